@@ -31,21 +31,21 @@ fn main() -> Result<(), Box<dyn Error>> {
             line(&mut out, field, property)?;
         }
     }
-    let folder = PathBuf::from(env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
-    fs::write(folder.join("descriptions.gz"), out.finish()?)?;
-    pack_dashboard(&folder)
+    let dir = PathBuf::from(env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
+    fs::write(dir.join("descriptions.gz"), out.finish()?)?;
+    pack_dashboard(&dir)
 }
 
-/// Writes the expression that `DASHBOARD` is: each file as it stands, and compressed.
+/// Generates the value of `DASHBOARD`: each file both uncompressed and gzipped.
 fn pack_dashboard(out: &Path) -> Result<(), Box<dyn Error>> {
-    let folder =
+    let dir =
         PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").ok_or("CARGO_MANIFEST_DIR is not set")?).join("dashboard");
-    println!("cargo::rerun-if-changed={}", folder.display());
-    let mut paths = fs::read_dir(&folder)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
+    println!("cargo::rerun-if-changed={}", dir.display());
+    let mut paths = fs::read_dir(&dir)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
     paths.sort();
     let mut pages = "&[\n".to_owned();
     for path in paths {
-        let name = path.file_name().and_then(OsStr::to_str).ok_or("a file of the dashboard has no readable name")?;
+        let name = path.file_name().and_then(OsStr::to_str).ok_or("a dashboard file name is not valid UTF-8")?;
         let packed = out.join(format!("{name}.gz"));
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
         gzip.write_all(&fs::read(&path)?)?;

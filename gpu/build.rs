@@ -1,7 +1,7 @@
-//! Builds the program that asks NVIDIA's library (`ask/ask.c`), to be packed into the executable.
+//! Builds the NVML helper program (`ask/ask.c`), which is embedded in the executable.
 //!
-//! It is linked against stubs instead of the build machine's C library, so that it runs with every glibc there has been
-//! for the architecture: a test reads the versions that it asks for.
+//! The helper links against stubs instead of the build machine's libc, so that it runs with every glibc version for the
+//! architecture. A test checks the symbol versions that it requires.
 
 use std::env;
 use std::error::Error;
@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const ALWAYS: [&str; 7] =
+const COMMON_FLAGS: [&str; 7] =
     ["-std=gnu11", "-Os", "-ffreestanding", "-fno-stack-protector", "-nostdlib", "-s", "-fno-lto"];
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -19,7 +19,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let oldest = match env::var("CARGO_CFG_TARGET_ARCH")?.as_str() {
         "x86_64" => "GLIBC_2.2.5",
         "aarch64" => "GLIBC_2.17",
-        // NVIDIA has no driver for others.
+        // NVIDIA has no driver for other architectures.
         _ => return Ok(fs::write(out.join("ask"), [])?),
     };
     let versions = out.join("versions");
@@ -40,10 +40,10 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn compile(source: &str, result: &Path, arguments: &[&str]) -> Result<(), Box<dyn Error>> {
     let compiler = cc::Build::new().debug(false).warnings(false).cargo_metadata(false).try_get_compiler()?;
     let mut command = Command::new(compiler.path());
-    // So is rk; this program loads libraries.
+    // rk is linked statically, but the helper must load shared libraries.
     command.args(compiler.args().iter().filter(|argument| *argument != "-static"));
     // Libraries come after what needs them.
-    command.args(ALWAYS).arg(source).args(arguments).arg("-o").arg(result);
+    command.args(COMMON_FLAGS).arg(source).args(arguments).arg("-o").arg(result);
     let status = command.status().map_err(|error| format!("the C compiler does not start: {command:?}: {error}"))?;
     if status.success() { Ok(()) } else { Err(format!("the C compiler failed: {command:?}").into()) }
 }

@@ -1,65 +1,64 @@
-//! Files packed into the executable.
+//! Files embedded in the executable.
 //!
-//! Bytes only: what they mean is known to the crates that use them. Tables of API facts (`tables/`) are included by
-//! `objects` itself.
+//! This crate only provides the bytes; the crates that use them interpret them. The API tables (`tables/`) are included
+//! by `objects` itself.
 #![forbid(unsafe_code)]
 
-/// Descriptions of the API's types and fields, gzip; see `build.rs` for the form and `objects::openapi` for the
-/// reader.
+/// Gzipped descriptions of the API's types and fields. `build.rs` defines the format, and `objects::openapi` reads it.
 pub static API_DESCRIPTIONS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptions.gz"));
 
-/// The Service that holds the cluster's DNS address; `${CLUSTER_DNS}` stands for it.
+/// The kube-dns Service. `${CLUSTER_DNS}` is a placeholder for its cluster IP.
 pub const KUBE_DNS: &str = include_str!("../manifests/kube-dns.yaml");
 
-/// Runtime classes that manifests of other distributions name.
+/// RuntimeClasses that manifests written for other distributions refer to.
 pub const RUNTIME_CLASSES: &str = include_str!("../manifests/runtime-classes.yaml");
 
-/// The class of Ingresses that nodes serve themselves.
+/// The IngressClass of the built-in Ingress controller.
 pub const INGRESS_CLASS: &str = include_str!("../manifests/ingress-class.yaml");
 
-/// The kinds of the Gateway API.
+/// The Gateway API CRDs.
 pub const GATEWAY_DEFINITIONS: &str = include_str!("../manifests/gateways.yaml");
 
-/// The kinds of Traefik that nodes serve.
+/// The Traefik CRDs that the built-in Ingress controller supports.
 pub const TRAEFIK_DEFINITIONS: &str = include_str!("../manifests/traefik.yaml");
 
-/// The class of Gateways that nodes serve themselves; its kind must be served first.
+/// The built-in GatewayClass. Its CRD must be established first.
 pub const GATEWAY_CLASS: &str = include_str!("../manifests/gateway-class.yaml");
 
-/// Classes of the built-in provisioner of volumes, and its configuration: a ConfigMap, the last of them.
+/// The StorageClasses of the built-in provisioner, followed by its ConfigMap.
 pub const LOCAL_STORAGE: &str = include_str!("../manifests/local-storage.yaml");
 
-/// The kinds of the volume snapshot API.
+/// The volume snapshot CRDs.
 pub const SNAPSHOT_DEFINITIONS: &str = include_str!("../manifests/snapshots.yaml");
 
-/// The kind of notes on files that were applied.
+/// The Addon CRD, which records applied manifest files.
 pub const ADDON_DEFINITION: &str = include_str!("../manifests/addons.yaml");
 
-/// The kinds of charts that the cluster installs by itself.
+/// The CRDs of the built-in Helm controller.
 pub const HELM_DEFINITIONS: &str = include_str!("../manifests/helm-charts.yaml");
 
-/// The kind of further networks for pods, and the nodes' right to read them.
+/// The NetworkAttachmentDefinition CRD and the RBAC rules that let nodes read it.
 pub const NETWORK_DEFINITIONS: &str = include_str!("../manifests/networks.yaml");
 
-/// The kinds of administrators' network policies.
+/// The admin network policy CRDs.
 pub const POLICY_DEFINITIONS: &str = include_str!("../manifests/network-policies.yaml");
 
-/// Classes of the GPUs that nodes offer by themselves.
+/// The DeviceClasses of the built-in GPU driver.
 pub const DEVICE_CLASSES: &str = include_str!("../manifests/device-classes.yaml");
 
 /// The web app of `rk server --demo`.
 pub const DEMO: &str = include_str!("../manifests/demo.yaml");
 
-/// The account of `rk dashboard`.
+/// The ServiceAccount of `rk dashboard`.
 pub const DASHBOARD_ACCOUNT: &str = include_str!("../manifests/dashboard.yaml");
 
 /// A file of the dashboard, `dashboard/`.
 #[derive(Debug, Clone, Copy)]
 pub struct Page {
-    /// Without a folder: `index.html`.
+    /// The file name without a directory, such as `index.html`.
     pub name: &'static str,
     pub plain: &'static [u8],
-    /// The same, gzip.
+    /// The gzipped contents.
     pub packed: &'static [u8],
 }
 

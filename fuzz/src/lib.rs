@@ -1,17 +1,17 @@
-//! What targets share.
+//! Code shared by the fuzz targets.
 
 use std::time::{Duration, Instant};
 
-/// For an input of a few kilobytes in a build without optimization, and a machine that does other things as well.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The time limit for an input of a few kilobytes, in a debug build on a busy machine.
+const TIME_LIMIT: Duration = Duration::from_secs(2);
 
-/// Does `work`, and counts it as a find when it takes long: one request must not keep others waiting.
+/// Runs `work` and reports slowness as a fuzzing failure: one request must not block others.
 ///
 /// # Panics
-/// When it does.
+/// If `work` exceeds the time limit.
 pub fn quickly<T>(what: &str, work: impl FnOnce() -> T) -> T {
     let begun = Instant::now();
     let done = work();
-    assert!(begun.elapsed() < PATIENCE, "{what} took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < TIME_LIMIT, "{what} took {:?}", begun.elapsed());
     done
 }

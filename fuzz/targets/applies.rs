@@ -1,5 +1,5 @@
-//! Server-side apply of any configuration to any object, and updates in between: never a panic, no long work, and what is
-//! applied twice by one manager changes nothing the second time.
+//! Fuzzes server-side apply, mixed with updates. It must not panic or be slow, and a repeated apply by the same field
+//! manager must be a no-op.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
-//! Archives are brought from anywhere: whatever the bytes are, they are described and restored, or refused, without a
-//! panic. What is behind a checksum is reached by giving the head one that is right.
+//! Fuzzes snapshot archives, which are untrusted input. Any bytes must be described and restored, or rejected, without
+//! a panic. The input is also wrapped in a header with a valid checksum, to reach the decoders.
 #![no_main]
 
 use std::path::Path;
@@ -23,7 +23,7 @@ fuzz_target!(|bytes: &[u8]| {
     drop(archive::describe_bytes(Path::new("input"), bytes));
     archive::head_bytes(bytes);
     restore(bytes);
-    // The input as a head that arrived as it was written.
+    // Also use the input as an archive header with a valid checksum.
     let length = u32::try_from(bytes.len()).unwrap_or(0).to_le_bytes();
     let head = [&b"rksave\0\x01"[..], &length, &crc32fast::hash(bytes).to_le_bytes(), bytes].concat();
     drop(archive::describe_bytes(Path::new("input"), &head));

@@ -1,4 +1,4 @@
-//! DNS messages: whatever comes in a datagram, the server goes on answering.
+//! Fuzzes the DNS server: it must keep responding after any datagram.
 #![no_main]
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -24,7 +24,7 @@ static SERVER: LazyLock<Server> = LazyLock::new(|| {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("start a runtime");
     let (dns, client) = runtime.block_on(async {
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        // No resolver: names of others are answered without asking anybody.
+        // No upstream resolver, so external names are never forwarded.
         let config = DnsConfig { listen, resolv_conf: "/nonexistent".into() };
         let dns = Dns::start(config).await.expect("start the server");
         dns.set_zone(Zone::new("cluster.local"));

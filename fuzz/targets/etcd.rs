@@ -1,4 +1,4 @@
-//! Calls of the etcd endpoint with any bytes for a body: each gets an answer, and the store goes on serving.
+//! Fuzzes the request bodies of the etcd endpoint: every call gets a response, and the store keeps serving.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -37,8 +37,8 @@ const METHODS: [&str; 22] = [
     "Maintenance/MoveLeader",
     "Maintenance/Defragment",
 ];
-/// A watch has no end.
-const PATIENCE: Duration = Duration::from_millis(20);
+/// A watch never ends, so calls need a timeout.
+const CALL_TIMEOUT: Duration = Duration::from_millis(20);
 
 struct Target {
     runtime: Runtime,
@@ -55,7 +55,8 @@ static TARGET: LazyLock<Target> = LazyLock::new(|| {
         let endpoint = Endpoint::new(store.clone(), Config::default()).await.expect("make an endpoint");
         let (near, far) = tokio::io::duplex(1 << 20);
         tokio::spawn(async move { endpoint.serve(far).await.expect("serve") });
-        // A stream of many small answers is no flood: this client would end its connection after some 170 in a row.
+        // Without this setting the client would treat about 170 small responses in a row as a flood and close the
+        // connection.
         let mut client = h2::client::Builder::new();
         let shaken = client.data_frame_budget(1 << 26).handshake(near).await;
         let (client, connection) = shaken.expect("shake hands");
@@ -91,14 +92,14 @@ fuzz_target!(|input: (u8, bool, &[u8])| {
     let method = METHODS[usize::from(method) % METHODS.len()];
     let mut body = Vec::new();
     if framed {
-        // Most inputs would fail at the length: give it.
+        // Add a valid length prefix, which most inputs would lack.
         body.push(0);
         body.extend(u32::try_from(bytes.len()).expect("a short input").to_be_bytes());
     }
     body.extend(bytes);
     let target = &*TARGET;
     target.runtime.block_on(async {
-        let answered = tokio::time::timeout(PATIENCE, call(target.client.clone(), method, body.into())).await;
+        let answered = tokio::time::timeout(CALL_TIMEOUT, call(target.client.clone(), method, body.into())).await;
         assert!(answered.is_ok() || method == "Watch/Watch" || target.store.read_barrier().await.is_ok());
         target.store.range(&RangeRequest::prefix("")).expect("the store reads");
     });

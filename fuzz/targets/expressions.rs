@@ -1,4 +1,5 @@
-//! CEL expressions over any JSON: whatever compiles ends with a value or an error, within its budget.
+//! Fuzzes CEL expressions on arbitrary JSON. Any expression that compiles must return a value or an error within its
+//! budget.
 #![no_main]
 
 use expressions::{Budget, Environment, Type, Value, limits};

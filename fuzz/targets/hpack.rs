@@ -1,5 +1,5 @@
-//! Header blocks of one client, any bytes: fields or an error, no more of them than is allowed, and the same ones when
-//! they are written again in full.
+//! Fuzzes the HPACK decoder. It must return fields or an error, respect the size limit, and return the same fields when
+//! they are re-encoded as literals.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -7,8 +7,8 @@ use storage::etcd::read_headers;
 
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// What one block may add up to.
-const MOST: usize = 256 << 10;
+/// The maximum decoded size of one block.
+const MAX_HEADER_LIST_BYTES: usize = 256 << 10;
 
 fn read(blocks: &[&[u8]]) -> (bool, Fields) {
     let mut fields = Fields::new();
@@ -31,7 +31,7 @@ fn string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend(bytes);
 }
 
-// A byte before each block says how long it is; 255 is all that is left.
+// Each block is prefixed with a length byte; 255 means the rest of the input.
 fuzz_target!(|input: &[u8]| {
     let mut blocks = Vec::new();
     let mut rest = input;
@@ -43,7 +43,7 @@ fuzz_target!(|input: &[u8]| {
     }
     let (good, fields) = read(&blocks);
     let size: usize = fields.iter().map(|(name, value)| name.len() + value.len() + 32).sum();
-    assert!(size <= MOST * blocks.len());
+    assert!(size <= MAX_HEADER_LIST_BYTES * blocks.len());
     let (good_again, ahead) = read(&blocks[..blocks.len() / 2]);
     assert!(fields.starts_with(&ahead) && (good_again || !good));
     let again: Vec<Vec<u8>> = fields

@@ -1,10 +1,10 @@
-//! What one client of the etcd endpoint sends, cut anywhere: calls, or the end of its connection.
+//! Fuzzes the HTTP/2 frame parser of the etcd endpoint, with the input split into chunks of any size.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use storage::etcd::read_frames;
 
-// The first byte says into pieces of which size it is cut; the preface and a first frame need not be guessed.
+// The first byte sets the chunk size. The preface and the SETTINGS frame are supplied.
 fuzz_target!(|input: &[u8]| {
     let Some((&size, frames)) = input.split_first() else { return };
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();

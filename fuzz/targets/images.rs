@@ -1,5 +1,5 @@
-//! Image archives: any bytes are refused or imported, and nothing is written outside the store. Takes root, as the
-//! runtime does.
+//! Fuzzes image archives. Any input must be rejected or imported, and nothing may be written outside the image store.
+//! Requires root, as the runtime does.
 #![no_main]
 
 use std::fs;
@@ -9,7 +9,7 @@ use libfuzzer_sys::fuzz_target;
 use runtime::{Runtime, RuntimeConfig};
 use tempfile::TempDir;
 
-/// The folder around the store, with the store in it.
+/// The image store and its parent directory.
 static STORE: LazyLock<(TempDir, Runtime)> = LazyLock::new(|| {
     let folder = tempfile::tempdir().expect("make a temporary folder");
     let config = RuntimeConfig {

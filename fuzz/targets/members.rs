@@ -1,6 +1,6 @@
-//! What arrives from other members: any bytes get an answer, and none of them a panic or a change of what is stored.
+//! Fuzzes Raft peer requests. Any bytes must get a response, without a panic or a change to the stored data.
 //!
-//! Half of the inputs get a proper frame around them, so that they reach the decoders behind the checksum.
+//! Half of the inputs are wrapped in a valid frame, so that they pass the checksum and reach the decoders.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -33,7 +33,7 @@ fn framed(body: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Votes and log entries: a member may change the log with them, so here they are only decoded.
+/// Vote and append requests may legitimately change the log, so they are only decoded here.
 const RAFT: [u8; 2] = [0, 2];
 
 fuzz_target!(|input: (bool, &[u8])| {

@@ -1,5 +1,5 @@
-//! Patches of all three kinds on any object: never a panic, nothing that is deeper than what went in or what may be stored,
-//! no long work, and a merge patch applied twice is one applied once.
+//! Fuzzes JSON patch, merge patch and strategic merge patch. They must not panic, be slow or exceed the nesting limit,
+//! and merge patch must be idempotent.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -14,7 +14,7 @@ fuzz_target!(|input: (&str, &str)| {
     let Ok(object) = serde_json::from_str::<Value>(object) else { return };
     if let Ok(operations) = parse_json_patch(patch.as_bytes()) {
         let mut patched = object.clone();
-        // An error is an answer, too.
+        // An error is an acceptable result.
         let done = quickly("a JSON patch", || json_patch(&mut patched, operations));
         assert!(done.is_err() || exceeds(&object, MAX_LEVELS) || !exceeds(&patched, MAX_LEVELS));
     }

@@ -1,4 +1,4 @@
-//! Image references: printed, they read back as the same.
+//! Fuzzes image references: formatting and parsing must round-trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
-//! Label and field selectors: what is accepted is printed so that it reads back as the same. None of it takes long.
+//! Fuzzes label and field selectors. An accepted selector must round-trip through its string form, and no input may be
+//! slow.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,6 +1,6 @@
-//! The store's files after damage: opening them succeeds or fails, but never panics or reads wild memory sizes.
+//! Fuzzes opening a corrupted data directory: it may fail, but must not panic or allocate from an unchecked length.
 //!
-//! A real data directory is made once; each input overwrites bytes of one of its files.
+//! A real data directory is created once; each input overwrites bytes in one of its files.
 #![no_main]
 
 use std::fs;
@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| tokio::runtime::Builder::new_current_thread().enable_all().build().expect("start a runtime"));
 
-/// Small files, so that an input is likely to hit something, and a snapshot after little.
+/// Uses small files, so that a mutation is likely to hit data, and takes snapshots early.
 fn config(dir: &Path) -> Config {
     Config { segment_bytes: 64 << 10, snapshot_after_bytes: 64 << 10, ..Config::new(dir, 1) }
 }

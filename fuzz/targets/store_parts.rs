@@ -1,5 +1,5 @@
-//! The store's decoders behind their checksums: an input becomes the body of a log record, of a snapshot's description or
-//! block, or of the hard state, with a checksum that is right. Opening succeeds or fails, but never panics.
+//! Fuzzes the store's decoders with valid checksums. The input becomes the body of a log record, of snapshot metadata
+//! or a snapshot block, or of the hard state. Opening the store may fail, but must not panic.
 #![no_main]
 
 use std::path::{Path, PathBuf};
@@ -37,8 +37,8 @@ static FILES: LazyLock<Vec<(PathBuf, Vec<u8>)>> = LazyLock::new(|| {
     disk.files().into_iter().filter_map(|(path, _)| content(path)).collect()
 });
 
-/// What the file is with the input in it.
-fn spoil(path: &Path, content: &[u8], which: u8, body: &[u8]) -> Option<Vec<u8>> {
+/// The file's content with the input inserted.
+fn corrupt(path: &Path, content: &[u8], which: u8, body: &[u8]) -> Option<Vec<u8>> {
     let kind = path.extension().and_then(|kind| kind.to_str()).unwrap_or_default();
     match (kind, which % 4) {
         ("log", 0) => {
@@ -65,7 +65,7 @@ fuzz_target!(|input: (u8, &[u8])| {
     disk.create_dir_all(Path::new("/store/log")).expect("make a folder");
     disk.create_dir_all(Path::new("/store/snapshots")).expect("make a folder");
     for (path, content) in FILES.iter() {
-        let content = spoil(path, content, which, body).unwrap_or_else(|| content.clone());
+        let content = corrupt(path, content, which, body).unwrap_or_else(|| content.clone());
         let file = disk.open(path, Mode::Fresh).expect("make a file");
         file.write_all_at(&content, 0).expect("write a file");
     }

@@ -1,4 +1,4 @@
-//! YAML bodies and files: never a panic, no long work, and not much out of little.
+//! Fuzzes the YAML parser: it must not panic, be slow, or expand a small input into a huge value.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,9 +1,9 @@
-//! Which files of the driver a container gets, by `NVIDIA_DRIVER_CAPABILITIES`, and where they go.
+//! Selects the driver files that a container gets for its `NVIDIA_DRIVER_CAPABILITIES`, and their mount paths.
 //!
-//! Libraries go to a folder of their own under the names by which programs load them: CUDA's images search it already, and
-//! nothing of the image is covered.
+//! Libraries are mounted under their sonames in a dedicated directory. CUDA images already search it, and no file of
+//! the image is hidden.
 
-use crate::config::Companions;
+use crate::config::CompanionDevices;
 use crate::host::Host;
 use crate::{Error, Mount, elf};
 use std::collections::BTreeMap;
@@ -31,14 +31,14 @@ const COMPUTE: &[&str] = &[
 ];
 const VIDEO: &[&str] = &["libnvcuvid", "libnvidia-encode", "libnvidia-opticalflow", "libvdpau_nvidia"];
 const NGX: &[&str] = &["libnvidia-ngx"];
-/// For graphics also: compilers and memory that it has in common with CUDA.
+/// Libraries that graphics shares with CUDA.
 const COMMON: &[&str] = &["libnvidia-allocator", "libnvidia-gpucomp"];
 /// For X servers and desktops, not for containers.
 const NEVER: &[&str] = &["libnvidia-gtk2", "libnvidia-gtk3", "libnvidia-wfb", "libglxserver_nvidia"];
 
 const UTILITY_PROGRAMS: &[&str] = &["nvidia-smi", "nvidia-debugdump", "nvidia-persistenced", "nv-fabricmanager"];
 const COMPUTE_PROGRAMS: &[&str] = &["nvidia-cuda-mps-control", "nvidia-cuda-mps-server"];
-const PROGRAM_FOLDERS: &[&str] = &[
+const PROGRAM_DIRS: &[&str] = &[
     "usr/bin",
     "usr/sbin",
     "run/current-system/sw/bin",
@@ -47,9 +47,9 @@ const PROGRAM_FOLDERS: &[&str] = &[
     "opt/nvidia/bin",
 ];
 
-/// The description by which OpenCL's loader finds the driver.
+/// The ICD file for the OpenCL loader.
 const COMPUTE_FILES: &[&str] = &["etc/OpenCL/vendors/nvidia.icd"];
-/// Descriptions by which loaders of OpenGL and Vulkan find the driver, and what ray tracing needs.
+/// Vendor files for the OpenGL and Vulkan loaders, and data for ray tracing.
 const GRAPHICS_FILES: &[&str] = &[
     "usr/share/glvnd/egl_vendor.d/10_nvidia.json",
     "usr/share/egl/egl_external_platform.d/09_nvidia_wayland2.json",
@@ -80,55 +80,54 @@ pub(crate) struct Capabilities {
 
 impl Capabilities {
     pub(crate) fn parse(value: Option<&str>) -> Result<Self, Error> {
-        let mut wanted = Self::default();
+        let mut requested = Self::default();
         let value = value.map(str::trim).filter(|value| !value.is_empty()).unwrap_or("compute,utility");
         for word in value.split(',').map(str::trim).filter(|word| !word.is_empty()) {
             match word.to_ascii_lowercase().as_str() {
                 "all" => {
-                    wanted =
+                    requested =
                         Self { compute: true, utility: true, video: true, graphics: true, ngx: true, compat32: true };
                 }
-                "compute" => wanted.compute = true,
-                "utility" => wanted.utility = true,
-                "video" => wanted.video = true,
-                "graphics" | "display" => wanted.graphics = true,
-                "ngx" => wanted.ngx = true,
-                "compat32" => wanted.compat32 = true,
+                "compute" => requested.compute = true,
+                "utility" => requested.utility = true,
+                "video" => requested.video = true,
+                "graphics" | "display" => requested.graphics = true,
+                "ngx" => requested.ngx = true,
+                "compat32" => requested.compat32 = true,
                 _ => return Err(Error::Capability(word.to_owned())),
             }
         }
-        Ok(wanted)
+        Ok(requested)
     }
 
     fn library(self, stem: &str) -> bool {
         let kinds = [(UTILITY, self.utility), (COMPUTE, self.compute), (VIDEO, self.video), (NGX, self.ngx)];
         let other = !kinds.iter().any(|(list, _)| list.contains(&stem)) && !NEVER.contains(&stem);
-        kinds.iter().any(|(list, wanted)| *wanted && list.contains(&stem))
+        kinds.iter().any(|(list, requested)| *requested && list.contains(&stem))
             || self.graphics && (other || COMMON.contains(&stem))
     }
 
-    /// What is mounted, and the folders with libraries among it.
-    pub(crate) fn files(self, host: &Host, companions: Companions) -> (Vec<Mount>, Vec<PathBuf>) {
+    /// Returns the mounts and the container directories that hold libraries.
+    pub(crate) fn files(self, host: &Host, companions: CompanionDevices) -> (Vec<Mount>, Vec<PathBuf>) {
         let mut mounts: BTreeMap<PathBuf, PathBuf> = BTreeMap::new();
         let version = host.library_version();
-        let folders = host.folders.iter().filter(|(_, native)| *native || self.compat32);
-        for (folder, native) in folders {
+        let folders = host.library_dirs.iter().filter(|(_, native)| *native || self.compat32);
+        for (dir, native) in folders {
             let target = Path::new(if *native { LIBRARIES } else { LIBRARIES_32 });
-            for folder in [folder.clone(), folder.join("vdpau")] {
-                for (name, file) in libraries(&folder, version.as_deref()) {
+            for dir in [dir.clone(), dir.join("vdpau")] {
+                for (name, file) in libraries(&dir, version.as_deref()) {
                     if self.library(name.split(".so").next().unwrap_or_default()) {
                         mounts.entry(target.join(name)).or_insert(file);
                     }
                 }
             }
         }
-        let holds = |folder: &&str| mounts.keys().any(|file| file.parent() == Some(Path::new(folder)));
+        let holds = |dir: &&str| mounts.keys().any(|file| file.parent() == Some(Path::new(dir)));
         let folders = [LIBRARIES, LIBRARIES_32].into_iter().filter(holds).map(PathBuf::from).collect();
         let programs = [(UTILITY_PROGRAMS, self.utility), (COMPUTE_PROGRAMS, self.compute)];
-        for program in programs.iter().filter(|(_, wanted)| *wanted).flat_map(|(list, _)| *list) {
-            let found = PROGRAM_FOLDERS
-                .iter()
-                .find_map(|folder| fs::canonicalize(host.driver_root.join(folder).join(program)).ok());
+        for program in programs.iter().filter(|(_, requested)| *requested).flat_map(|(list, _)| *list) {
+            let found =
+                PROGRAM_DIRS.iter().find_map(|dir| fs::canonicalize(host.driver_root.join(dir).join(program)).ok());
             if let Some(file) = found {
                 mounts.extend(store(&file));
                 mounts.insert(Path::new("/usr/bin").join(program), file);
@@ -140,7 +139,7 @@ impl Capabilities {
             (SOCKETS, self.utility, &host.root),
             (STORAGE_FILES, companions.storage, &host.root),
         ];
-        for (files, _, root) in others.into_iter().filter(|(_, wanted, _)| *wanted) {
+        for (files, _, root) in others.into_iter().filter(|(_, requested, _)| *requested) {
             let found = files.iter().filter_map(|file| Some((file, fs::canonicalize(root.join(file)).ok()?)));
             mounts.extend(found.map(|(file, found)| (Path::new("/").join(file), found)));
         }
@@ -148,15 +147,15 @@ impl Capabilities {
     }
 }
 
-/// The driver's libraries in a folder: the names by which they are loaded, and the files. Most have a short name
-/// (`libcuda.so.1`), some are loaded by their whole version; `libcuda.so` is what programs are linked with.
-fn libraries(folder: &Path, version: Option<&str>) -> Vec<(String, PathBuf)> {
+/// The driver libraries in a directory, as (load name, file). Most are loaded by soname (`libcuda.so.1`), some by their
+/// full version; `libcuda.so` is used for linking.
+fn libraries(dir: &Path, version: Option<&str>) -> Vec<(String, PathBuf)> {
     let names =
-        fs::read_dir(folder).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
     let mut found = Vec::new();
     for name in names {
         let Some((stem, suffix)) = name.split_once(".so") else { continue };
-        let Ok(file) = fs::canonicalize(folder.join(&name)) else { continue };
+        let Ok(file) = fs::canonicalize(dir.join(&name)) else { continue };
         let of_driver = version.is_none_or(|version| {
             // A few have versions of their own.
             file.to_string_lossy().ends_with(&format!(".so.{version}"))
@@ -175,7 +174,7 @@ fn libraries(folder: &Path, version: Option<&str>) -> Vec<(String, PathBuf)> {
     found.into_iter().filter(needed).map(|(_, _, name, file)| (name, file)).collect()
 }
 
-/// On NixOS a program names its loader and libraries by folders of the store, which no image has.
+/// On NixOS, programs reference their loader and libraries in the Nix store, which images lack.
 fn store(program: &Path) -> Vec<(PathBuf, PathBuf)> {
     let package = |path: &Path| {
         let rest = path.strip_prefix("/nix/store").ok()?;
@@ -184,7 +183,7 @@ fn store(program: &Path) -> Vec<(PathBuf, PathBuf)> {
     let Some(loader) = elf::interpreter(program).filter(|loader| loader.starts_with("/nix/store")) else {
         return Vec::new();
     };
-    [package(&loader), package(program)].into_iter().flatten().map(|folder| (folder.clone(), folder)).collect()
+    [package(&loader), package(program)].into_iter().flatten().map(|dir| (dir.clone(), dir)).collect()
 }
 
 #[cfg(test)]
@@ -192,16 +191,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn libraries_go_by_what_is_asked_for() {
-        let wanted = |value: Option<&str>| {
-            let wanted = Capabilities::parse(value).unwrap();
+    fn selects_libraries_by_capability() {
+        let requested = |value: Option<&str>| {
+            let requested = Capabilities::parse(value).unwrap();
             ["libnvidia-ml", "libcuda", "libnvidia-encode", "libnvidia-glcore", "libnvidia-gtk3"]
-                .map(|l| wanted.library(l))
+                .map(|l| requested.library(l))
         };
-        assert_eq!(wanted(None), [true, true, false, false, false]);
-        assert_eq!(wanted(Some("")), [true, true, false, false, false]);
-        assert_eq!(wanted(Some("utility, Video")), [true, false, true, false, false]);
-        assert_eq!(wanted(Some("all")), [true, true, true, true, false]);
+        assert_eq!(requested(None), [true, true, false, false, false]);
+        assert_eq!(requested(Some("")), [true, true, false, false, false]);
+        assert_eq!(requested(Some("utility, Video")), [true, false, true, false, false]);
+        assert_eq!(requested(Some("all")), [true, true, true, true, false]);
         let error = Capabilities::parse(Some("compute,cuda")).unwrap_err().to_string();
         assert!(error.contains("\"cuda\"") && error.contains("compat32"), "{error}");
     }

@@ -49,8 +49,8 @@ struct Mount {
 }
 
 impl Inventory {
-    /// JSON, for to some readers of YAML `0:1` is a number. Devices are named by index (`0`, `0:1` for MIG) and by UUID;
-    /// `all` are all.
+    /// Returns the CDI spec as JSON, because some YAML parsers read `0:1` as a number. Devices are named by index (`0`,
+    /// `0:1` for MIG) and by UUID; `all` selects every device.
     pub fn cdi(&self, capabilities: Option<&str>) -> Result<String, Error> {
         let common = self.edits(&[], capabilities)?;
         let mut names: Vec<(String, String)> = Vec::new();
@@ -80,7 +80,7 @@ impl Inventory {
     }
 }
 
-/// What each container gets. `void` keeps NVIDIA's own runtime, if there is one, from doing the work twice.
+/// The edits for every container. `void` stops NVIDIA's own runtime, if installed, from applying them again.
 fn shared(common: &Edits) -> ContainerEdits {
     let folders: Vec<String> = common.library_folders.iter().map(|folder| text(folder)).collect();
     let mut env = vec!["NVIDIA_VISIBLE_DEVICES=void".to_owned()];

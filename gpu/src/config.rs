@@ -1,8 +1,7 @@
-//! The configuration file of NVIDIA's device plugin, `version: v1`: how GPUs are shared and what MIG instances are called.
-//! Pure, apart from reading the file.
+//! The NVIDIA device plugin's configuration file (`version: v1`): GPU sharing and MIG resource names.
 //!
-//! What concerns the plugin's own process is passed over; a word that is unknown where sharing is described is an error,
-//! because a misspelt one would silently share nothing.
+//! Settings for the plugin's own process are ignored. Unknown keys in the sharing section are errors, because a typo
+//! would silently disable sharing.
 
 use serde::Deserialize;
 use serde_yaml_ng::Value;
@@ -16,18 +15,18 @@ pub(crate) struct Config {
     flags: Flags,
     #[serde(default)]
     sharing: Sharing,
-    /// Names by models. The plugin reads them and gives none.
+    /// Resource names per GPU model. The plugin parses this section but ignores it.
     resources: Option<Value>,
     imex: Option<Imex>,
 }
 
-/// Memory that GPUs of several machines share over NVLink.
+/// IMEX: memory sharing between machines over NVLink.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 struct Imex {
-    /// None, or 0 alone.
+    /// Empty or `[0]`.
     #[serde(rename = "channelIDs")]
     channels: Option<Vec<u32>>,
-    /// Without the channel nobody gets a GPU.
+    /// If true, no GPU is allocatable without the channel.
     required: Option<bool>,
 }
 
@@ -70,16 +69,16 @@ struct Discovery {
     no_timestamp: Option<bool>,
 }
 
-/// Devices of other drivers that containers with a GPU get, too.
+/// Devices of other drivers that GPU containers also get.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Companions {
+pub(crate) struct CompanionDevices {
     /// GPUDirect Storage.
     pub(crate) storage: bool,
     /// InfiniBand.
     pub(crate) network: bool,
     /// GDRCopy.
     pub(crate) copy: bool,
-    /// The channel of NVLink between machines.
+    /// The IMEX channel.
     pub(crate) channel: bool,
 }
 
@@ -114,18 +113,18 @@ pub(crate) struct TimeSlicing {
     #[serde(default)]
     pub(crate) fail_requests_greater_than_one: bool,
     #[serde(default)]
-    resources: Vec<Shared>,
+    resources: Vec<ReplicatedResource>,
 }
 
-/// A resource each of whose devices several pods may have.
+/// A resource whose devices are time-sliced between pods.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct Shared {
+pub(crate) struct ReplicatedResource {
     name: Name,
     rename: Option<Name>,
     #[serde(default)]
     devices: Devices,
-    #[serde(deserialize_with = "several")]
+    #[serde(deserialize_with = "deserialize_replicas")]
     pub(crate) replicas: u32,
 }
 
@@ -145,21 +144,21 @@ impl TryFrom<String> for Name {
                 && part.bytes().next().is_some_and(letter)
                 && part.bytes().next_back().is_some_and(letter)
         };
-        // A node whose status has another name is refused by the API, with all else that it says.
+        // The API server would reject the whole Node status for an invalid resource name.
         if name.len() > 52 || !name.split('.').all(fits) {
-            return Err(format!("{text:?} is no name of a resource"));
+            return Err(format!("{text:?} is not a valid resource name"));
         }
         Ok(Self(format!("nvidia.com/{name}")))
     }
 }
 
-/// `all`, how many, or which: by UUID, by index, by `GPU:INSTANCE`.
+/// `all`, a count, or a list of UUIDs, indexes and `GPU:INSTANCE` pairs.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(untagged, expecting = "devices are `all`, a number, or a list of indexes and UUIDs")]
 enum Devices {
     All(All),
     Count(u32),
-    These(Vec<Which>),
+    These(Vec<DeviceRef>),
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -170,7 +169,7 @@ enum All {
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(untagged)]
-enum Which {
+enum DeviceRef {
     Index(u32),
     Name(String),
 }
@@ -181,9 +180,9 @@ impl Default for Devices {
     }
 }
 
-fn several<'de, D: serde::Deserializer<'de>>(value: D) -> Result<u32, D::Error> {
+fn deserialize_replicas<'de, D: serde::Deserializer<'de>>(value: D) -> Result<u32, D::Error> {
     let replicas = u32::deserialize(value)?;
-    // More than this is a slip of the finger.
+    // A larger value is probably a typo.
     match replicas {
         2..=1000 => Ok(replicas),
         _ => Err(serde::de::Error::custom(format!("replicas is {replicas}: it must be from 2 to 1000"))),
@@ -212,12 +211,12 @@ impl Config {
 
     pub(crate) fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
         let file = path.display().to_string();
-        // Editors of other systems begin a file with this mark.
+        // Windows editors may write a byte order mark.
         let text = text.trim_start_matches('\u{feff}');
         let read: Result<Option<Self>, _> = serde_yaml_ng::from_str(text);
         let config = match read {
             Ok(config) => config.unwrap_or_default(),
-            // The parser has no line, or another word, for the very beginning of the text.
+            // The parser omits the line, or words it differently, for errors at the start of the text.
             Err(error) => {
                 let mut what = error.to_string().replace(" at position 0", "");
                 if !what.contains(" at line ") {
@@ -252,11 +251,11 @@ impl Config {
         self.flags.nvidia_driver_root.as_deref().filter(|root| *root != Path::new("/"))
     }
 
-    pub(crate) fn companions(&self) -> Companions {
+    pub(crate) fn companions(&self) -> CompanionDevices {
         let Flags { gds_enabled, mofed_enabled, gdrcopy_enabled, .. } = self.flags;
         let is_on = |flag: Option<bool>| flag.unwrap_or_default();
         let channels = self.imex.as_ref().and_then(|imex| imex.channels.as_ref());
-        Companions {
+        CompanionDevices {
             storage: is_on(gds_enabled),
             network: is_on(mofed_enabled),
             copy: is_on(gdrcopy_enabled),
@@ -264,12 +263,12 @@ impl Config {
         }
     }
 
-    /// Whether GPUs are of no use without the channel.
+    /// Whether the IMEX channel is required.
     pub(crate) fn needs_channel(&self) -> bool {
         self.companions().channel && self.imex.as_ref().and_then(|imex| imex.required) == Some(true)
     }
 
-    /// Whether a shared device is to be filled before the next one is begun.
+    /// Whether to fill one shared device before using the next.
     pub(crate) fn is_packed(&self) -> bool {
         let plugin = self.flags.plugin.as_ref();
         plugin.and_then(|plugin| plugin.shared_devices_allocation_policy) == Some(Policy::Packed)
@@ -279,8 +278,8 @@ impl Config {
         self.flags.gfd.as_ref().and_then(|gfd| gfd.no_timestamp) != Some(true)
     }
 
-    /// What looks as if it did something. The plugin's own defaults, which it logs, do not.
-    pub(crate) fn idle(&self) -> Option<&'static str> {
+    /// A warning about settings that have no effect. The plugin's own defaults, which it logs, cause no warning.
+    pub(crate) fn ignored_setting_warning(&self) -> Option<&'static str> {
         let lists = ["gpus", "mig"].map(|list| self.resources.as_ref().and_then(|all| all.get(list)?.as_sequence()));
         let mut names = lists.into_iter().flatten().flatten().filter_map(|resource| resource.get("name")?.as_str());
         let is_usual = |name: &str| {
@@ -288,7 +287,7 @@ impl Config {
             name == "gpu" || name.starts_with("mig-")
         };
         let text =
-            "the section resources names nothing, as with NVIDIA's plugin: use sharing.timeSlicing.resources[].rename";
+            "the resources section is ignored, as in NVIDIA's plugin: use sharing.timeSlicing.resources[].rename";
         names.any(|name| !is_usual(name)).then_some(text)
     }
 
@@ -298,12 +297,12 @@ impl Config {
 }
 
 impl TimeSlicing {
-    pub(crate) fn of(&self, resource: &str) -> Option<&Shared> {
+    pub(crate) fn replicated_resource(&self, resource: &str) -> Option<&ReplicatedResource> {
         self.resources.iter().find(|shared| shared.name.0 == resource)
     }
 
-    /// What the shared devices are called.
-    pub(crate) fn name(&self, shared: &Shared) -> String {
+    /// The resource name of the shared devices.
+    pub(crate) fn name(&self, shared: &ReplicatedResource) -> String {
         match &shared.rename {
             Some(name) => name.0.clone(),
             None if self.rename_by_default => format!("{}.shared", shared.name.0),
@@ -312,15 +311,15 @@ impl TimeSlicing {
     }
 }
 
-impl Shared {
-    /// Whether a device is among the shared: the `place`-th of its resource, with its index (`0`, or `0:1` for MIG) and UUID.
+impl ReplicatedResource {
+    /// Whether a device is shared. `place` is its position within the resource, and `index` is `0`, or `0:1` for MIG.
     pub(crate) fn has(&self, place: usize, index: &str, uuid: &str) -> bool {
         match &self.devices {
             Devices::All(All::All) => true,
             Devices::Count(count) => place < *count as usize,
             Devices::These(list) => list.iter().any(|which| match which {
-                Which::Index(number) => number.to_string() == index,
-                Which::Name(name) => name == index || name.eq_ignore_ascii_case(uuid),
+                DeviceRef::Index(number) => number.to_string() == index,
+                DeviceRef::Name(name) => name == index || name.eq_ignore_ascii_case(uuid),
             }),
         }
     }
@@ -338,10 +337,10 @@ mod tests {
                           resources:\n    - name: nvidia.com/gpu\n      replicas: 4\n";
 
     #[test]
-    fn the_plugins_file_is_understood_as_editors_save_it() {
+    fn parses_plugin_config_in_editor_encodings() {
         let config = parse(SHARED).unwrap();
         assert_eq!(config.mig_strategy(), MigStrategy::Mixed);
-        assert_eq!(config.time_slicing().of("nvidia.com/gpu").unwrap().replicas, 4);
+        assert_eq!(config.time_slicing().replicated_resource("nvidia.com/gpu").unwrap().replicas, 4);
         assert_eq!(parse(&format!("\u{feff}{}", SHARED.replace('\n', "\r\n"))).unwrap(), config);
         assert_eq!(parse(&SHARED.replace("nvidia.com/gpu", "gpu")).unwrap(), config);
         assert_eq!(parse("").unwrap(), Config::default());
@@ -355,7 +354,7 @@ mod tests {
             (SHARED.replace("replicas: 4", "replicas: many"), "line 9"),
             (SHARED.replace("timeSlicing", "timeslicing"), "timeslicing"),
             ("apiVersion: v1\nkind: ConfigMap\n".to_owned(), "line 1 "),
-            (SHARED.replace("nvidia.com/gpu", "example.com/gpu"), "is no name of a resource"),
+            (SHARED.replace("nvidia.com/gpu", "example.com/gpu"), "is not a valid resource name"),
             (SHARED.replace("replicas: 4", "replicas: 4\n      devices: some"), "devices are `all`"),
         ] {
             let error = parse(&wrong).unwrap_err();
@@ -375,7 +374,7 @@ mod tests {
         }
     }
 
-    /// All that the plugin knows, with the names that it gives by itself.
+    /// A configuration with every key of the plugin, and its default resource names.
     const WHOLE: &str = r#"{"version": "v1", "flags": {"migStrategy": "none", "failOnInitError": true, "mpsRoot": "/run/nvidia/mps",
         "nvidiaDriverRoot": "/srv/driver", "nvidiaDevRoot": "/", "gdrcopyEnabled": true, "gdsEnabled": false, "mofedEnabled": true,
         "useNodeFeatureAPI": null, "deviceDiscoveryStrategy": "auto",
@@ -387,27 +386,27 @@ mod tests {
         "sharing": {"timeSlicing": {}}, "imex": {"channelIDs": [0], "required": false}}"#;
 
     #[test]
-    fn every_key_of_the_plugin_is_taken() {
+    fn accepts_every_plugin_key() {
         let config = parse(WHOLE).unwrap();
         assert_eq!(config.driver_root(), Some(Path::new("/srv/driver")));
-        assert_eq!(config.companions(), Companions { storage: false, network: true, copy: true, channel: true });
+        assert_eq!(config.companions(), CompanionDevices { storage: false, network: true, copy: true, channel: true });
         assert!(config.is_packed() && !config.is_timestamped() && !config.needs_channel());
         assert!(parse(&WHOLE.replace("\"required\": false", "\"required\": true")).unwrap().needs_channel());
         assert!(!parse("imex: {channelIDs: [], required: true}").unwrap().needs_channel());
-        assert_eq!(config.idle(), None);
+        assert_eq!(config.ignored_setting_warning(), None);
         let usual = parse("flags: {nvidiaDriverRoot: /, plugin: , gfd: }").unwrap();
-        assert_eq!((usual.driver_root(), usual.companions()), (None, Companions::default()));
+        assert_eq!((usual.driver_root(), usual.companions()), (None, CompanionDevices::default()));
         assert!(!usual.is_packed() && usual.is_timestamped());
         let renamed = parse(&WHOLE.replace("nvidia.com/gpu", "a100")).unwrap();
-        assert!(renamed.idle().unwrap().contains("rename"));
+        assert!(renamed.ignored_setting_warning().unwrap().contains("rename"));
     }
 
     #[test]
-    fn devices_are_all_some_or_these() {
+    fn selects_devices_by_all_count_or_list() {
         let which = |devices: &str| -> Vec<bool> {
             let config =
                 parse(&SHARED.replace("replicas: 4", &format!("replicas: 4\n      devices: {devices}"))).unwrap();
-            let shared = config.time_slicing().of("nvidia.com/gpu").unwrap().clone();
+            let shared = config.time_slicing().replicated_resource("nvidia.com/gpu").unwrap().clone();
             [(0, "0", "GPU-a"), (1, "1", "GPU-b"), (2, "2:0", "MIG-c")].map(|(n, i, u)| shared.has(n, i, u)).to_vec()
         };
         assert_eq!(which("all"), [true, true, true]);

@@ -1,4 +1,4 @@
-//! The few facts that we read from programs and libraries: for which machine, and which loader starts them.
+//! Reads the architecture and the dynamic loader from ELF files.
 
 use std::fs::File;
 use std::io::Read;

@@ -1,17 +1,18 @@
-//! Which devices are fit for containers, and the way back. Pure.
+//! Tracks GPU health and recovery. No I/O.
 //!
-//! An XID that speaks of the device, and not of the program on it, shuts it out for a while that doubles with each relapse.
-//! What the driver itself says at each look (lost, needs a reset, memory beyond repair) counts as long as it says so.
+//! An XID that indicates a device error (not an application error) marks the device unhealthy for a back-off that
+//! doubles on each recurrence. A state that the driver reports (lost, needs a reset, unrepairable memory) applies for
+//! as long as it is reported.
 
-use crate::answer::{Event, Gpu};
+use crate::nvml_output::{Event, Gpu};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// XIDs that a program's own mistakes cause: the device is well. The same that NVIDIA's device plugin passes over.
-const OF_PROGRAMS: [u64; 6] = [13, 31, 43, 45, 68, 109];
+/// XIDs caused by application errors. NVIDIA's device plugin ignores the same ones.
+const APPLICATION_XIDS: [u64; 6] = [13, 31, 43, 45, 68, 109];
 
-const FIRST: Duration = Duration::from_secs(60);
-const LONGEST: Duration = Duration::from_secs(3600);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(3600);
 
 /// NVML's codes for a device without a handle.
 const LOST: u32 = 15;
@@ -20,23 +21,23 @@ const RESET_REQUIRED: u32 = 16;
 /// At most one entry for each device and instance.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
-    errors: BTreeMap<(String, Option<u32>), Trouble>,
+    errors: BTreeMap<(String, Option<u32>), XidBackoff>,
     last: BTreeMap<String, u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Trouble {
+struct XidBackoff {
     xid: u64,
     until: Instant,
     pause: Duration,
 }
 
 impl Health {
-    /// True if the event shuts a device out that was well.
-    pub(crate) fn note(&mut self, event: &Event, now: Instant) -> bool {
+    /// Returns true if the event makes a healthy device unhealthy.
+    pub(crate) fn record_event(&mut self, event: &Event, now: Instant) -> bool {
         let Some(xid) = event.xid else { return false };
         self.last.insert(event.bus.clone(), xid);
-        if OF_PROGRAMS.contains(&xid) {
+        if APPLICATION_XIDS.contains(&xid) {
             return false;
         }
         let key = (event.bus.clone(), event.instance);
@@ -44,8 +45,8 @@ impl Health {
         if before.is_some_and(|trouble| now < trouble.until) {
             return false;
         }
-        let pause = before.map_or(FIRST, |trouble| (trouble.pause * 2).min(LONGEST));
-        self.errors.insert(key, Trouble { xid, until: now + pause, pause });
+        let pause = before.map_or(INITIAL_BACKOFF, |trouble| (trouble.pause * 2).min(MAX_BACKOFF));
+        self.errors.insert(key, XidBackoff { xid, until: now + pause, pause });
         true
     }
 
@@ -54,14 +55,14 @@ impl Health {
         self.last.get(bus).copied().unwrap_or_default()
     }
 
-    /// Writes down which devices and instances are ill, and why.
-    pub(crate) fn judge(&self, gpus: &mut [Gpu], now: Instant) {
+    /// Marks unhealthy devices and instances, with the reason.
+    pub(crate) fn mark_unhealthy(&self, gpus: &mut [Gpu], now: Instant) {
         let xid = |bus: &str, instance: Option<u32>| {
             let trouble = self.errors.get(&(bus.to_owned(), instance)).filter(|trouble| now < trouble.until);
             trouble.map(|trouble| format!("XID {}: see `dmesg`", trouble.xid))
         };
         for gpu in gpus {
-            gpu.ill = said(gpu).or_else(|| xid(&gpu.bus, None));
+            gpu.ill = driver_reported_problem(gpu).or_else(|| xid(&gpu.bus, None));
             for instance in &mut gpu.instances {
                 instance.ill = gpu.ill.clone().or_else(|| xid(&gpu.bus, Some(instance.gpu_instance)));
             }
@@ -69,11 +70,11 @@ impl Health {
     }
 }
 
-fn said(gpu: &Gpu) -> Option<String> {
+fn driver_reported_problem(gpu: &Gpu) -> Option<String> {
     let text = match (gpu.lost, gpu.recovery) {
         (Some(LOST), _) => "fell off the bus: restart the machine",
         (Some(RESET_REQUIRED), _) | (None, 1 | 4) => "needs a reset: `nvidia-smi --gpu-reset`",
-        (Some(code), _) => return Some(format!("does not answer (NVML error {code})")),
+        (Some(code), _) => return Some(format!("does not respond (NVML error {code})")),
         (None, 2) => "needs a restart of the machine",
         (None, 0) if gpu.remapping_failed => "has memory that cannot be remapped any more: replace the card",
         // Before Ampere only a reset takes the bad memory out of use.
@@ -86,13 +87,13 @@ fn said(gpu: &Gpu) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// Puts devices that have gone missing back into the list, as lost: pods hold them, and they stay the node's.
-pub(crate) fn remember(known: &[Gpu], mut found: Vec<Gpu>) -> Vec<Gpu> {
+/// Keeps devices that have disappeared in the list, marked as lost, because pods may still hold them.
+pub(crate) fn retain_lost(known: &[Gpu], mut found: Vec<Gpu>) -> Vec<Gpu> {
     for old in known.iter().filter(|old| !old.uuid.is_empty()) {
         if found.iter().any(|gpu| gpu.uuid == old.uuid) {
             continue;
         }
-        // Without an answer it has a number in the list, and no name.
+        // An unresponsive device has an index but no UUID.
         let nameless = found.iter().position(|gpu| gpu.uuid.is_empty() && gpu.index == old.index);
         let lost = nameless.and_then(|place| found.remove(place).lost).or(Some(LOST));
         found.push(Gpu { lost, ..old.clone() });
@@ -114,18 +115,18 @@ mod tests {
     }
 
     #[test]
-    fn a_relapse_shuts_a_device_out_for_twice_as_long() {
+    fn repeated_xid_doubles_backoff() {
         let (mut health, mut gpus, start) = (Health::default(), [gpu(0, "a"), gpu(1, "b")], Instant::now());
         let mut ill = |health: &Health, seconds| {
-            health.judge(&mut gpus, start + Duration::from_secs(seconds));
+            health.mark_unhealthy(&mut gpus, start + Duration::from_secs(seconds));
             [gpus[0].ill.is_some(), gpus[1].ill.is_some()]
         };
-        assert!(!health.note(&xid(31, None), start), "a page fault is the program's");
-        assert!(health.note(&xid(48, None), start));
-        assert!(!health.note(&xid(48, None), start + Duration::from_secs(1)), "a storm changes nothing more");
+        assert!(!health.record_event(&xid(31, None), start), "a page fault is the program's");
+        assert!(health.record_event(&xid(48, None), start));
+        assert!(!health.record_event(&xid(48, None), start + Duration::from_secs(1)), "a storm changes nothing more");
         assert_eq!(ill(&health, 59), [true, false]);
         assert_eq!(ill(&health, 61), [false, false]);
-        assert!(health.note(&xid(48, None), start + Duration::from_secs(61)));
+        assert!(health.record_event(&xid(48, None), start + Duration::from_secs(61)));
         assert_eq!(ill(&health, 180), [true, false]);
         assert_eq!(ill(&health, 182), [false, false]);
         assert_eq!(health.last_xid("bus-a"), 48);
@@ -134,10 +135,10 @@ mod tests {
     #[test]
     fn an_error_of_one_instance_leaves_the_others_usable() {
         let mut health = Health::default();
-        let instances = [1, 2].map(|id| crate::answer::Instance { gpu_instance: id, ..Default::default() });
+        let instances = [1, 2].map(|id| crate::nvml_output::Instance { gpu_instance: id, ..Default::default() });
         let mut gpus = [Gpu { instances: instances.to_vec(), ..gpu(0, "a") }];
-        health.note(&xid(94, Some(2)), Instant::now());
-        health.judge(&mut gpus, Instant::now());
+        health.record_event(&xid(94, Some(2)), Instant::now());
+        health.mark_unhealthy(&mut gpus, Instant::now());
         assert!(gpus[0].ill.is_none() && gpus[0].instances[0].ill.is_none() && gpus[0].instances[1].ill.is_some());
     }
 
@@ -145,12 +146,12 @@ mod tests {
     fn a_vanished_device_stays_as_a_lost_one() {
         let known = [gpu(0, "a"), gpu(1, "b")];
         let silent = Gpu { index: 1, lost: Some(16), ..Gpu::default() };
-        let found = remember(&known, vec![gpu(0, "a"), silent]);
+        let found = retain_lost(&known, vec![gpu(0, "a"), silent]);
         assert_eq!(
             found.iter().map(|gpu| (gpu.uuid.as_str(), gpu.lost)).collect::<Vec<_>>(),
             [("a", None), ("b", Some(16))]
         );
         // Those behind it have moved up.
-        assert!(remember(&known, vec![gpu(0, "b")]).contains(&Gpu { lost: Some(LOST), ..gpu(0, "a") }));
+        assert!(retain_lost(&known, vec![gpu(0, "b")]).contains(&Gpu { lost: Some(LOST), ..gpu(0, "a") }));
     }
 }

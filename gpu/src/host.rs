@@ -1,16 +1,16 @@
-//! NVIDIA's driver as it lies on the machine: the kernel's module, its devices, the folders of its libraries.
+//! Discovers the NVIDIA driver installation: kernel module, devices and library directories.
 //!
-//! The driver's files may be the machine's own or those of a container that brings the driver (`/run/nvidia/driver`).
+//! The files may be installed on the host or by a driver container (`/run/nvidia/driver`).
 
-use crate::answer::Gpu;
 use crate::elf::{self, Kind};
+use crate::nvml_output::Gpu;
 use crate::vgpu;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Where distributions put the driver's libraries when the loader's cache does not say.
-const FOLDERS: &[&str] = &[
+/// Distribution-specific library directories, used if `ld.so.cache` has none.
+const LIBRARY_DIRS: &[&str] = &[
     "run/opengl-driver/lib",
     "run/opengl-driver-32/lib",
     "usr/lib/x86_64-linux-gnu",
@@ -35,19 +35,19 @@ const ROOTS: [&str; 2] = ["", "run/nvidia/driver"];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Host {
-    /// The machine's files.
+    /// The host's root directory.
     pub(crate) root: PathBuf,
-    /// The driver's.
+    /// The root of the driver's files.
     pub(crate) driver_root: PathBuf,
     /// Version of the loaded module.
     pub(crate) module: Option<String>,
     /// The management library, for this architecture.
     pub(crate) library: Option<PathBuf>,
-    /// Folders with libraries of the driver, and for which programs.
-    pub(crate) folders: Vec<(PathBuf, bool)>,
-    /// Numbers of character devices by the names of their drivers.
+    /// Directories with driver libraries, and whether each is for the native architecture.
+    pub(crate) library_dirs: Vec<(PathBuf, bool)>,
+    /// Character device majors by driver name.
     pub(crate) majors: BTreeMap<String, u32>,
-    /// The machine's name by its maker.
+    /// The DMI product name.
     pub(crate) machine: String,
 }
 
@@ -68,8 +68,8 @@ fn card(root: &Path) -> bool {
 }
 
 impl Host {
-    /// `named`: where the driver's files are said to be, before all other places.
-    pub(crate) fn look(root: &Path, named: Option<&Path>) -> Self {
+    /// `named` is the configured driver root, which is searched first.
+    pub(crate) fn discover(root: &Path, named: Option<&Path>) -> Self {
         let module = fs::read_to_string(root.join("proc/driver/nvidia/version")).ok().and_then(|text| version(&text));
         let majors = majors(&fs::read_to_string(root.join("proc/devices")).unwrap_or_default());
         let machine =
@@ -80,10 +80,10 @@ impl Host {
         let roots: Vec<PathBuf> =
             named.into_iter().chain(ROOTS.map(Path::new)).map(|below| host.root.join(below)).collect();
         for driver_root in roots {
-            let folders = library_folders(&driver_root);
+            let folders = library_dirs(&driver_root);
             if let Some((folder, _)) = folders.iter().find(|(folder, native)| *native && folder.join(NVML).exists()) {
                 host.library = Some(folder.join(NVML));
-                host.folders = folders;
+                host.library_dirs = folders;
                 host.driver_root = driver_root;
                 break;
             }
@@ -99,7 +99,7 @@ impl Host {
     }
 
     /// Adds what the PCI bus knows of a device.
-    pub(crate) fn place(&self, gpu: &mut Gpu) {
+    pub(crate) fn add_pci_info(&self, gpu: &mut Gpu) {
         let folder = self.pci(gpu);
         let read = |file: &str| fs::read_to_string(folder.join(file)).unwrap_or_default().trim().to_owned();
         // -1 where there is but one node.
@@ -108,15 +108,15 @@ impl Host {
         gpu.hypervisor = vgpu::hypervisor(&fs::read(folder.join("config")).unwrap_or_default());
     }
 
-    /// What the kernel knows of the device.
+    /// The device's sysfs directory.
     pub(crate) fn pci(&self, gpu: &Gpu) -> PathBuf {
         // The driver writes the domain with eight digits, the kernel with four.
         let bus = gpu.bus.to_ascii_lowercase();
         self.root.join("sys/bus/pci/devices").join(bus.strip_prefix("0000").unwrap_or(&bus))
     }
 
-    /// The program loader of this machine, for whose C library the driver's libraries are. `/bin/sh` knows it where it is
-    /// not in the usual place (NixOS).
+    /// The host's dynamic loader, which matches the libc that the driver was built for. On NixOS it is found through
+    /// `/bin/sh`.
     pub(crate) fn loader(&self) -> Option<PathBuf> {
         let usual =
             if cfg!(target_arch = "aarch64") { "lib/ld-linux-aarch64.so.1" } else { "lib64/ld-linux-x86-64.so.2" };
@@ -148,16 +148,16 @@ fn majors(text: &str) -> BTreeMap<String, u32> {
     lines.filter_map(parse).collect()
 }
 
-/// Folders with the management library or CUDA's, native ones marked. The loader's cache comes first: all that is needed of it
-/// are the paths, which stand in every version of its format as text between zeros.
-fn library_folders(root: &Path) -> Vec<(PathBuf, bool)> {
+/// Directories with NVML or CUDA, and whether each is native. `ld.so.cache` comes first; every version of its format
+/// stores the paths as NUL-terminated strings.
+fn library_dirs(root: &Path) -> Vec<(PathBuf, bool)> {
     let cache = fs::read(root.join("etc/ld.so.cache")).unwrap_or_default();
     let ours = |path: &&str| path.starts_with('/') && [NVML, "libcuda.so.1"].iter().any(|name| path.ends_with(name));
     let cached = cache.split(|byte| *byte == 0).filter_map(|text| std::str::from_utf8(text).ok()).filter(ours);
     let cached = cached.filter_map(|path| Path::new(path.trim_start_matches('/')).parent());
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
-    for folder in cached.chain(FOLDERS.iter().map(Path::new)) {
+    for folder in cached.chain(LIBRARY_DIRS.iter().map(Path::new)) {
         let folder = root.join(folder);
         let kind = elf::kind(&folder.join(NVML)).or_else(|| elf::kind(&folder.join("libcuda.so.1")));
         let Some(kind) = kind.filter(|kind| *kind != Kind::Foreign) else { continue };
@@ -175,7 +175,7 @@ mod tests {
     use std::io::Read;
 
     #[test]
-    fn both_modules_tell_their_version() {
+    fn parses_version_of_both_kernel_modules() {
         let closed =
             "NVRM version: NVIDIA UNIX x86_64 Kernel Module  470.256.02  Thu May  2 14:37:44 UTC 2024\nGCC 12.2.0";
         let open = "NVRM version: NVIDIA UNIX Open Kernel Module for x86_64  570.124.06  Release Build  (root@b)";
@@ -206,16 +206,16 @@ mod tests {
         fs::File::open("/proc/self/exe").and_then(|mut own| own.read_exact(&mut program)).unwrap();
         for (name, folder, named) in MACHINES {
             let machine = tempfile::tempdir().unwrap();
-            assert_eq!(Host::look(machine.path(), None).library, None);
+            assert_eq!(Host::discover(machine.path(), None).library, None);
             let library = machine.path().join(folder).join(NVML);
             fs::create_dir_all(machine.path().join(folder)).unwrap();
             fs::create_dir_all(machine.path().join("etc")).unwrap();
             fs::write(&library, program).unwrap();
             let cache = format!("glibc-ld.so.cache1.1\0{NVML}\0/opt/odd/{NVML}\0");
             fs::write(machine.path().join("etc/ld.so.cache"), cache).unwrap();
-            let host = Host::look(machine.path(), named.map(Path::new));
+            let host = Host::discover(machine.path(), named.map(Path::new));
             assert_eq!(host.library, Some(library), "{name}");
-            assert_eq!(host.folders, [(machine.path().join(folder), true)], "{name}");
+            assert_eq!(host.library_dirs, [(machine.path().join(folder), true)], "{name}");
             let is_elsewhere = folder.starts_with("run/nvidia") || named.is_some();
             assert_eq!(host.driver_root != host.root, is_elsewhere, "{name}");
         }

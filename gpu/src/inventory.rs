@@ -1,9 +1,9 @@
-//! What there is, as a value: the resources that pods ask for, built from the driver's answer and the rules of sharing. Pure.
+//! The GPU inventory: extended resources built from the NVML output and the sharing configuration. No I/O.
 
-use crate::answer::{Answer, Gpu, NO_FUNCTION, Refusal, VERSION_MISMATCH};
-use crate::config::{Companions, Config, MigStrategy};
+use crate::config::{CompanionDevices, Config, MigStrategy};
 use crate::host::Host;
-use crate::{labels, prefer};
+use crate::nvml_output::{Gpu, NO_FUNCTION, NvmlError, NvmlOutput, VERSION_MISMATCH};
+use crate::{labels, preferred_allocation};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -14,17 +14,16 @@ pub(crate) const GPU: &str = "nvidia.com/gpu";
 #[non_exhaustive]
 pub struct Inventory {
     pub driver: Option<Driver>,
-    /// Why there is less than one would expect, for people.
+    /// A human-readable explanation of missing or unusable GPUs.
     pub problem: Option<String>,
     pub resources: Vec<Resource>,
     /// Labels for the node, as GPU feature discovery has them.
     pub labels: BTreeMap<String, String>,
     pub gpus: Vec<Gpu>,
-    /// Whether the machine was looked at, and its driver, if there is one, has answered. What an earlier look found holds
-    /// until then.
+    /// Whether discovery has run and the driver, if any, has responded. Until then, earlier results remain valid.
     pub is_settled: bool,
     pub(crate) host: Arc<Host>,
-    pub(crate) companions: Companions,
+    pub(crate) companions: CompanionDevices,
     /// Shared devices are filled one after the other.
     pub(crate) is_packed: bool,
 }
@@ -33,7 +32,7 @@ pub struct Inventory {
 pub struct Driver {
     /// Of the kernel's module, such as `570.124.06`.
     pub version: String,
-    /// Of the library: another one after an upgrade without a reboot.
+    /// The library's version, which differs after an upgrade without a reboot.
     pub library: Option<String>,
     /// Newest CUDA that the driver runs, such as (12, 8).
     pub cuda: Option<(u32, u32)>,
@@ -44,7 +43,7 @@ pub struct Driver {
 pub struct Resource {
     pub name: String,
     pub units: Vec<Unit>,
-    /// A container that asks for more than one is to be refused (`failRequestsGreaterThanOne`).
+    /// Reject containers that request more than one (`failRequestsGreaterThanOne`).
     pub fails_above_one: bool,
 }
 
@@ -66,10 +65,10 @@ pub(crate) struct Device {
 }
 
 impl Inventory {
-    /// `gpus` are judged already; `answer` is what the driver said of itself. `since` is for a label.
+    /// `gpus` already carry their health. `answer` describes the driver. `since` is the timestamp label.
     pub(crate) fn build(
         host: Host,
-        answer: &Result<Answer, Refusal>,
+        answer: &Result<NvmlOutput, NvmlError>,
         gpus: Vec<Gpu>,
         config: &Config,
         since: u64,
@@ -81,9 +80,10 @@ impl Inventory {
         let installed = host.module.is_some() || host.library.is_some();
         let (devices, refused) = devices(&gpus, config.mig_strategy());
         let resources = share(devices, config);
-        // GPUs without their driver's library are remembered, for pods may have them; to be had they are not.
+        // GPUs are remembered without the driver library, because pods may hold them, but they are not allocatable.
         let described = !gpus.is_empty() && host.library.is_some();
-        let labels = if described { labels::of(&host, &driver, &gpus, config, since) } else { BTreeMap::new() };
+        let labels =
+            if described { labels::node_labels(&host, &driver, &gpus, config, since) } else { BTreeMap::new() };
         let problem = problem(&host, answer.as_ref().err()).or(refused);
         let is_settled = answer.is_ok() || host.library.is_none();
         let driver = installed.then_some(driver);
@@ -91,12 +91,12 @@ impl Inventory {
         Self { driver, problem, resources, labels, gpus, is_settled, host: Arc::new(host), companions, is_packed }
     }
 
-    /// Which `count` of the `free` units are best together (NVLink, then the way over PCIe and NUMA nodes); all of `must`
-    /// are among them. Replicas are spread over devices, if the configuration says nothing else. Fewer than `count` when there are
-    /// no more.
+    /// Selects the best `count` of the `free` units by topology (NVLink, then PCIe and NUMA distance), including all of
+    /// `must`. Replicas are spread over devices unless configured otherwise. Returns fewer if not enough are free.
     pub fn prefer(&self, resource: &str, free: &[String], must: &[String], count: usize) -> Vec<String> {
         let resource = self.resources.iter().find(|known| known.name == resource);
-        let choose = |units: &[Unit]| prefer::choose(&self.gpus, units, free, must, count, self.is_packed);
+        let choose =
+            |units: &[Unit]| preferred_allocation::choose(&self.gpus, units, free, must, count, self.is_packed);
         resource.map(|resource| choose(&resource.units)).unwrap_or_default()
     }
 }
@@ -108,29 +108,29 @@ pub(crate) fn mismatch(host: &Host) -> Option<String> {
     (*module != library).then_some(text)
 }
 
-fn problem(host: &Host, refusal: Option<&Refusal>) -> Option<String> {
+fn problem(host: &Host, refusal: Option<&NvmlError>) -> Option<String> {
     if let Some(mismatch) = mismatch(host) {
         return Some(mismatch);
     }
     match refusal {
         _ if host.library.is_none() => {
-            Some("there is a card of NVIDIA's, but its driver is not installed: libnvidia-ml.so.1 was not found".into())
+            Some("an NVIDIA GPU is present, but its driver is not installed: libnvidia-ml.so.1 was not found".into())
         }
         Some(refusal) if refusal.code == VERSION_MISMATCH => {
             Some("the driver's module and its library are of different versions: restart the machine".into())
         }
         Some(refusal) if refusal.code == NO_FUNCTION => {
-            Some(format!("the driver's library lacks {}: install the driver anew", refusal.function))
+            Some(format!("the driver's library lacks {}: reinstall the driver", refusal.function))
         }
         Some(refusal) => Some(refusal.to_string()),
         None if !host.majors.contains_key("nvidia-uvm") => {
-            Some("the kernel's module nvidia-uvm is not loaded, and CUDA needs it: `modprobe nvidia-uvm`".into())
+            Some("the kernel module nvidia-uvm is not loaded, and CUDA needs it: `modprobe nvidia-uvm`".into())
         }
         None => None,
     }
 }
 
-/// Every device that a pod can have, and why some are left out.
+/// The allocatable devices, and why some are omitted.
 fn devices(gpus: &[Gpu], strategy: MigStrategy) -> (Vec<Device>, Option<String>) {
     let sliced = |gpu: &Gpu| strategy != MigStrategy::None && gpu.mig == Some(true);
     let whole = |gpu: &Gpu| Device {
@@ -171,8 +171,9 @@ fn share(devices: Vec<Device>, config: &Config) -> Vec<Resource> {
     let mut places: BTreeMap<String, usize> = BTreeMap::new();
     for device in devices {
         let place = places.entry(device.resource.clone()).or_default();
-        let shared =
-            slicing.of(&device.resource).filter(|shared| shared.has(*place, &device.index, &device.unit.device));
+        let shared = slicing
+            .replicated_resource(&device.resource)
+            .filter(|shared| shared.has(*place, &device.index, &device.unit.device));
         *place += 1;
         let name = shared.map_or_else(|| device.resource.clone(), |shared| slicing.name(shared));
         let units = match shared {

@@ -1,25 +1,25 @@
-//! The labels by which GPU feature discovery describes a node; charts and node selectors go by them. Pure.
+//! Node labels compatible with GPU Feature Discovery, used by charts and node selectors. No I/O.
 
-use crate::answer::{Gpu, Instance};
 use crate::config::{Config, MigStrategy};
 use crate::host::Host;
 use crate::inventory::{Driver, GPU};
+use crate::nvml_output::{Gpu, Instance};
 use std::collections::BTreeMap;
 
 type Labels = BTreeMap<String, String>;
 
-/// `since` is when the GPUs were first looked at, in seconds of this era.
-pub(crate) fn of(host: &Host, driver: &Driver, gpus: &[Gpu], config: &Config, since: u64) -> Labels {
+/// `since` is the Unix time of the first discovery.
+pub(crate) fn node_labels(host: &Host, driver: &Driver, gpus: &[Gpu], config: &Config, since: u64) -> Labels {
     let mut labels = Labels::new();
     let mut set = |key: &str, value: String| {
         labels.insert(format!("nvidia.com/{key}"), value);
     };
     versions(driver, &mut set);
-    surroundings(gpus, &mut set);
+    vgpu_and_clique(gpus, &mut set);
     if config.is_timestamped() {
         set("gfd.timestamp", since.to_string());
     }
-    set("gpu.machine", words(if host.machine.is_empty() { "unknown" } else { &host.machine }));
+    set("gpu.machine", sanitize(if host.machine.is_empty() { "unknown" } else { &host.machine }));
     set("gpu.mode", mode(gpus).into());
     set("mig.capable", gpus.iter().any(|gpu| gpu.mig.is_some()).to_string());
     set("mps.capable", "false".into());
@@ -38,13 +38,13 @@ pub(crate) fn of(host: &Host, driver: &Driver, gpus: &[Gpu], config: &Config, si
         MigStrategy::Mixed => instances(&mut labels, &sliced, config, |profile| format!("nvidia.com/mig-{profile}")),
         MigStrategy::Single => single(&mut labels, &sliced, &whole, config),
     }
-    labels.values_mut().for_each(|value| *value = fitting(value));
+    labels.values_mut().for_each(|value| *value = truncate_value(value));
     labels
 }
 
-/// Whose parts the GPUs are, and what they are linked with.
-fn surroundings(gpus: &[Gpu], set: &mut impl FnMut(&str, String)) {
-    // NVIDIA's operator sets it, and many manifests choose nodes by it.
+/// Sets the presence, vGPU and NVLink clique labels.
+fn vgpu_and_clique(gpus: &[Gpu], set: &mut impl FnMut(&str, String)) {
+    // The GPU Operator sets this label, and many manifests select on it.
     set("gpu.present", "true".into());
     if let Some((version, branch)) = gpus.iter().find_map(|gpu| gpu.hypervisor.as_ref()) {
         set("vgpu.present", "true".into());
@@ -74,11 +74,11 @@ fn versions(driver: &Driver, set: &mut impl FnMut(&str, String)) {
     }
 }
 
-/// What every resource has. No `config` for a GPU that is divided instead of shared.
+/// Sets the labels common to all resources. `config` is `None` for a MIG-enabled GPU.
 fn resource(labels: &mut Labels, name: &str, product: &[&str], count: usize, config: Option<&Config>) {
     let slicing = config.map(Config::time_slicing);
-    let shared = slicing.and_then(|slicing| slicing.of(name));
-    let mut product = product.iter().map(|part| words(part)).collect::<Vec<_>>().join("-");
+    let shared = slicing.and_then(|slicing| slicing.replicated_resource(name));
+    let mut product = product.iter().map(|part| sanitize(part)).collect::<Vec<_>>().join("-");
     if shared.zip(slicing).is_some_and(|(shared, slicing)| slicing.name(shared) == name) {
         product.push_str("-SHARED");
     }
@@ -167,14 +167,14 @@ pub(crate) fn family(compute: (u32, u32)) -> &'static str {
 }
 
 /// What a label's value may hold, with dashes for spaces.
-fn words(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     let allowed = |letter: &char| letter.is_ascii_alphanumeric() || "-_. ".contains(*letter);
     let clean: String = text.chars().filter(allowed).collect();
     clean.split_whitespace().collect::<Vec<_>>().join("-")
 }
 
 /// A label's value has 63 characters at most, and a letter or digit at both ends.
-fn fitting(value: &str) -> String {
+fn truncate_value(value: &str) -> String {
     let is_edge = |letter: char| !letter.is_ascii_alphanumeric();
     let value = value.trim_start_matches(is_edge);
     value.get(..63).unwrap_or(value).trim_end_matches(is_edge).to_owned()
@@ -186,21 +186,21 @@ mod tests {
 
     #[test]
     fn names_become_values_of_labels() {
-        assert_eq!(words("NVIDIA GeForce RTX 4090"), "NVIDIA-GeForce-RTX-4090");
-        assert_eq!(words("  PowerEdge (R750)  x "), "PowerEdge-R750-x");
+        assert_eq!(sanitize("NVIDIA GeForce RTX 4090"), "NVIDIA-GeForce-RTX-4090");
+        assert_eq!(sanitize("  PowerEdge (R750)  x "), "PowerEdge-R750-x");
     }
 
     #[test]
-    fn values_are_such_as_the_api_takes() {
-        assert_eq!(fitting("To-be-filled-by-O.E.M."), "To-be-filled-by-O.E.M");
-        assert_eq!(fitting(&format!("{}-b", "a".repeat(62))), "a".repeat(62));
-        assert_eq!(fitting(""), "");
+    fn label_values_are_valid() {
+        assert_eq!(truncate_value("To-be-filled-by-O.E.M."), "To-be-filled-by-O.E.M");
+        assert_eq!(truncate_value(&format!("{}-b", "a".repeat(62))), "a".repeat(62));
+        assert_eq!(truncate_value(""), "");
     }
 
     #[test]
-    fn a_part_of_a_card_says_by_whose_driver_it_is_one() {
+    fn vgpu_labels_name_host_driver() {
         let part = Gpu { hypervisor: Some(("460.16".into(), "r460_00".into())), ..Gpu::default() };
-        let labels = of(&Host::default(), &Driver::default(), &[part], &Config::default(), 7);
+        let labels = node_labels(&Host::default(), &Driver::default(), &[part], &Config::default(), 7);
         for (label, value) in [
             ("vgpu.present", "true"),
             ("vgpu.host-driver-version", "460.16"),

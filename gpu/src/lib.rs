@@ -1,39 +1,37 @@
-//! NVIDIA's GPUs of this machine: what there is, how it fares, and what a container needs to use it.
+//! NVIDIA GPU support: discovery, health, metrics and container edits.
 //!
-//! The node's device manager calls this crate and translates for the API; nothing here knows Kubernetes. [`Gpus`] is the
-//! shell: it watches the machine and hands out [`Inventory`], a value that answers everything else without I/O.
-//! rk is statically linked and may load no library, so the driver's is asked by a small program of its own (`ask`).
-//! On a machine without NVIDIA's driver nothing is started.
+//! The node's device manager calls this crate, which knows nothing about Kubernetes. [`Gpus`] watches the host and
+//! publishes an [`Inventory`], which answers all other queries without I/O. rk is statically linked and cannot load
+//! NVML, so a small helper program (`nvml_helper`) does. Nothing is started on a host without the NVIDIA driver.
 #![forbid(unsafe_code)]
 
-mod answer;
-mod ask;
 mod capabilities;
 mod cdi;
 mod config;
-mod edits;
+mod container_edits;
+mod device_nodes;
+mod discovery;
+mod dra_attributes;
 mod elf;
-mod facts;
-mod files;
+mod file_watcher;
 mod health;
 mod host;
 mod inventory;
 mod labels;
-mod machine;
 mod metrics;
-mod nodes;
-mod prefer;
+mod nvml_helper;
+mod nvml_output;
+mod preferred_allocation;
 mod vgpu;
 mod watch;
 
 use std::path::{Path, PathBuf};
 
-pub use answer::{Gpu, Instance, Process};
 pub use inventory::{Driver, Inventory, Resource, Unit};
+pub use nvml_output::{Gpu, Instance, Process};
 pub use watch::{Gpus, Settings};
 
-/// Whether a configuration in the format of NVIDIA's device plugin can be followed; else why not, with the line. `name` is what it
-/// is called.
+/// Validates a configuration in the format of NVIDIA's device plugin. An error includes `name` and the line number.
 pub fn check(configuration: &str, name: &str) -> Result<(), String> {
     config::Config::parse(configuration, Path::new(name)).map(drop).map_err(|error| error.to_string())
 }
@@ -41,12 +39,12 @@ pub fn check(configuration: &str, name: &str) -> Result<(), String> {
 /// What a container gets so that it can use the units it was given.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Edits {
-    /// Takes the place of variables of the same name in the image and the pod.
+    /// Overrides variables of the same name in the image and the pod.
     pub env: Vec<(String, String)>,
     pub device_nodes: Vec<DeviceNode>,
     pub mounts: Vec<Mount>,
-    /// Folders of the container with libraries of the driver; its loader must find them (`ld.so.conf.d`, then `ldconfig`,
-    /// or `LD_LIBRARY_PATH` where the image has no loader's cache).
+    /// Container directories with driver libraries. The container's loader must find them, through `ld.so.conf.d` and
+    /// `ldconfig`, or `LD_LIBRARY_PATH` if the image has no loader cache.
     pub library_folders: Vec<PathBuf>,
 }
 
@@ -58,14 +56,14 @@ pub struct DeviceNode {
     pub minor: u32,
 }
 
-/// A file, folder or socket of the host, bound read-only, without `suid` and devices.
+/// A host file, directory or socket, bind-mounted read-only with `nosuid` and `nodev`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mount {
     pub host: PathBuf,
     pub container: PathBuf,
 }
 
-/// One figure of one device or MIG instance, by the name that DCGM's exporter gives it.
+/// One metric sample of a device or MIG instance, named as in the DCGM exporter.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sample {
     /// Such as `DCGM_FI_DEV_GPU_UTIL`.
@@ -75,16 +73,17 @@ pub struct Sample {
     pub counter: bool,
     /// `gpu`, `UUID`, `device`, `modelName` and others, as DCGM's exporter has them.
     pub labels: Vec<(&'static str, String)>,
-    /// UUID of the GPU or MIG instance that is spoken of.
+    /// UUID of the measured GPU or MIG instance.
     pub device: String,
     pub value: f64,
 }
 
-/// How busy one GPU or MIG instance is. `None`: the driver does not say, as of a GPU that is divided.
+/// Utilization of a GPU or MIG instance. `None` means that the driver does not report the value, as for a partitioned
+/// GPU.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Load {
     pub uuid: String,
-    /// Parts in a hundred of the time.
+    /// Percent of time.
     pub busy: Option<u64>,
     /// Bytes.
     pub memory_used: Option<u64>,

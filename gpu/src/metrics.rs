@@ -1,32 +1,32 @@
-//! Figures by the names and with the labels of DCGM's exporter, which dashboards expect. Pure.
+//! GPU metrics with the names and labels of the DCGM exporter, which dashboards expect. No I/O.
 
-use crate::answer::{Figures, Gpu};
 use crate::health::Health;
+use crate::nvml_output::{Gpu, Measurements};
 use crate::{Load, Sample};
 
 /// Name, help, whether it only grows, and the value in the exporter's unit.
-type Metric = (&'static str, &'static str, bool, fn(&Figures) -> Option<f64>);
+type Metric = (&'static str, &'static str, bool, fn(&Measurements) -> Option<f64>);
 
-/// What the exporter has by default, as far as the driver's library tells it.
+/// The exporter's default metrics that NVML can provide.
 const METRICS: &[Metric] = &[
-    ("DCGM_FI_DEV_SM_CLOCK", "SM clock frequency (in MHz).", false, |it| it.sm_clock.map(whole)),
-    ("DCGM_FI_DEV_MEM_CLOCK", "Memory clock frequency (in MHz).", false, |it| it.memory_clock.map(whole)),
+    ("DCGM_FI_DEV_SM_CLOCK", "SM clock frequency (in MHz).", false, |it| it.sm_clock.map(to_f64)),
+    ("DCGM_FI_DEV_MEM_CLOCK", "Memory clock frequency (in MHz).", false, |it| it.memory_clock.map(to_f64)),
     ("DCGM_FI_DEV_MEMORY_TEMP", "Memory temperature (in C).", false, |it| named(it, "memory-celsius")),
-    ("DCGM_FI_DEV_GPU_TEMP", "GPU temperature (in C).", false, |it| it.celsius.map(whole)),
-    ("DCGM_FI_DEV_POWER_USAGE", "Power draw (in W).", false, |it| it.milliwatts.map(|mw| whole(mw) / 1000.0)),
+    ("DCGM_FI_DEV_GPU_TEMP", "GPU temperature (in C).", false, |it| it.celsius.map(to_f64)),
+    ("DCGM_FI_DEV_POWER_USAGE", "Power draw (in W).", false, |it| it.milliwatts.map(|mw| to_f64(mw) / 1000.0)),
     ("DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", "Total energy consumption since boot (in mJ).", true, |it| {
-        it.millijoules.map(whole)
+        it.millijoules.map(to_f64)
     }),
     ("DCGM_FI_DEV_PCIE_REPLAY_COUNTER", "Total number of PCIe retries.", true, |it| named(it, "pcie-replays")),
-    ("DCGM_FI_DEV_GPU_UTIL", "GPU utilization (in %).", false, |it| it.busy.map(|busy| whole(busy.0))),
-    ("DCGM_FI_DEV_MEM_COPY_UTIL", "Memory utilization (in %).", false, |it| it.busy.map(|busy| whole(busy.1))),
+    ("DCGM_FI_DEV_GPU_UTIL", "GPU utilization (in %).", false, |it| it.busy.map(|busy| to_f64(busy.0))),
+    ("DCGM_FI_DEV_MEM_COPY_UTIL", "Memory utilization (in %).", false, |it| it.busy.map(|busy| to_f64(busy.1))),
     ("DCGM_FI_DEV_ENC_UTIL", "Encoder utilization (in %).", false, |it| named(it, "encoder")),
     ("DCGM_FI_DEV_DEC_UTIL", "Decoder utilization (in %).", false, |it| named(it, "decoder")),
     ("DCGM_FI_DEV_FB_FREE", "Framebuffer memory free (in MiB).", false, |it| {
-        it.memory.map(|memory| whole(memory.1 >> 20))
+        it.memory.map(|memory| to_f64(memory.1 >> 20))
     }),
     ("DCGM_FI_DEV_FB_USED", "Framebuffer memory used (in MiB).", false, |it| {
-        it.memory.map(|memory| whole(memory.0 >> 20))
+        it.memory.map(|memory| to_f64(memory.0 >> 20))
     }),
     ("DCGM_FI_DEV_FB_RESERVED", "Framebuffer memory reserved (in MiB).", false, |it| {
         named(it, "reserved").map(|bytes| (bytes / MIB).floor())
@@ -63,9 +63,9 @@ pub(crate) fn loads(gpu: &Gpu) -> Vec<Load> {
     std::iter::once(load(&gpu.uuid, &gpu.figures)).chain(instances).collect()
 }
 
-fn load(uuid: &str, figures: &Figures) -> Load {
+fn load(uuid: &str, figures: &Measurements) -> Load {
     let mut processes = figures.processes.clone();
-    // One that computes and draws is told of twice.
+    // A process with both compute and graphics contexts is reported twice.
     processes.sort_by_key(|process| (process.id, process.instance));
     processes.dedup_by_key(|process| (process.id, process.instance));
     Load {
@@ -81,7 +81,7 @@ fn load(uuid: &str, figures: &Figures) -> Load {
 /// A GPU or a MIG instance.
 struct Subject<'a> {
     device: &'a str,
-    figures: &'a Figures,
+    figures: &'a Measurements,
     labels: Vec<(&'static str, String)>,
 }
 
@@ -91,7 +91,7 @@ impl Subject<'_> {
     }
 }
 
-/// Metric by metric, as Prometheus wants them.
+/// Samples grouped by metric, as Prometheus requires.
 pub(crate) fn samples(gpus: &[Gpu], driver: &str, health: &Health) -> Vec<Sample> {
     let subjects: Vec<Subject<'_>> = gpus.iter().flat_map(|gpu| subjects(gpu, driver)).collect();
     let mut samples = Vec::new();
@@ -102,7 +102,7 @@ pub(crate) fn samples(gpus: &[Gpu], driver: &str, health: &Health) -> Vec<Sample
     }
     samples.extend(gpus.iter().map(|gpu| {
         let (metric, help) = ("DCGM_FI_DEV_XID_ERRORS", "Value of the last XID error encountered.");
-        whole_gpu(gpu, driver).sample(metric, help, false, whole(health.last_xid(&gpu.bus)))
+        whole_gpu(gpu, driver).sample(metric, help, false, to_f64(health.last_xid(&gpu.bus)))
     }));
     samples
 }
@@ -130,11 +130,11 @@ fn whole_gpu<'a>(gpu: &'a Gpu, driver: &str) -> Subject<'a> {
     Subject { device: &gpu.uuid, figures: &gpu.figures, labels }
 }
 
-fn named(figures: &Figures, word: &str) -> Option<f64> {
+fn named(figures: &Measurements, word: &str) -> Option<f64> {
     figures.named.iter().find(|(known, _)| known == word).map(|(_, value)| *value)
 }
 
 /// Metrics are floats; none of these comes near 2^53.
-fn whole(value: u64) -> f64 {
+fn to_f64(value: u64) -> f64 {
     value as f64
 }

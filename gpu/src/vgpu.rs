@@ -1,21 +1,24 @@
-//! Whether a GPU is a hypervisor's part of one. The hypervisor says so in the device's PCI configuration. Pure.
+//! Detects a vGPU from the capability that the hypervisor adds to its PCI configuration space. No I/O.
 
 /// More than fit into the configuration.
-const MOST_CAPABILITIES: usize = 64;
-/// The number of a capability that the device's maker has defined.
-const VENDORS_OWN: u8 = 9;
+const MAX_CAPABILITIES: usize = 64;
+/// The ID of a vendor-specific PCI capability.
+const VENDOR_SPECIFIC_ID: u8 = 9;
 
-/// Version and branch of the hypervisor's driver. `None` for a whole card, and for who may not read all of the configuration.
+/// Version and branch of the hypervisor's driver. `None` for a physical GPU, or if the caller cannot read the whole
+/// configuration space.
 pub(crate) fn hypervisor(configuration: &[u8]) -> Option<(String, String)> {
-    let at = |place: usize| configuration.get(place).copied();
+    let at = |offset: usize| configuration.get(offset).copied();
     let has_capabilities = at(6)? & 0x10 != 0;
-    let mut place = usize::from(at(0x34).filter(|_| has_capabilities)?);
-    for _ in 0..MOST_CAPABILITIES {
-        // Each has its number, the place of the next one, and, if it is the vendor's own, its length.
-        match (place, at(place)?) {
+    let mut offset = usize::from(at(0x34).filter(|_| has_capabilities)?);
+    for _ in 0..MAX_CAPABILITIES {
+        // Each capability has an ID, the offset of the next one and, if vendor-specific, a length.
+        match (offset, at(offset)?) {
             (0, _) | (_, 0xff) => return None,
-            (_, VENDORS_OWN) => return driver(configuration.get(place..place + usize::from(at(place + 2)?))?),
-            _ => place = usize::from(at(place + 1)?),
+            (_, VENDOR_SPECIFIC_ID) => {
+                return driver(configuration.get(offset..offset + usize::from(at(offset + 2)?))?);
+            }
+            _ => offset = usize::from(at(offset + 1)?),
         }
     }
     None
@@ -47,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_card_names_the_hypervisors_driver() {
+    fn reads_host_driver_version_of_vgpu() {
         let own = b"\x09\x00\x1f\x56\x46\x07\x04??\x00\x16460.16\0\0\0\0r460_00\0\0\0";
         assert_eq!(hypervisor(&configuration(own)), Some(("460.16".to_owned(), "r460_00".to_owned())));
         assert_eq!(hypervisor(&configuration(b"\x09\x00\x14\x01")), None);

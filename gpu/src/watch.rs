@@ -1,8 +1,8 @@
-//! Keeps the inventory true: one task, which sleeps until the driver, a file or a caller has something to say.
+//! Keeps the inventory up to date. One task sleeps until a driver event, a file change or a request arrives.
 
-use crate::ask::Watcher;
-use crate::files::Files;
-use crate::machine::Machine;
+use crate::discovery::GpuDiscovery;
+use crate::file_watcher::FileWatcher;
+use crate::nvml_helper::Watcher;
 use crate::{Error, Inventory, Load, Sample};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,19 +10,20 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-/// After trouble the next look comes soon, then ever later.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(512);
+/// Back-off between rescans after a failure.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(512);
 
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The machine's files: `/`, another folder in tests.
+    /// The host's root directory: `/`, except in tests.
     pub root: PathBuf,
     /// Sharing and MIG strategy in the format of NVIDIA's device plugin (`version: v1`); the file may be missing.
     pub config: Option<PathBuf>,
-    /// What the cluster wants of this machine, in the same format: takes the place of `config` while the file exists.
+    /// The configuration that the cluster assigns to this node, in the same format. It overrides `config` while the
+    /// file exists.
     pub assigned: Option<PathBuf>,
-    /// How long the driver may take for an answer. It wakes sleeping cards first, which takes seconds for each.
+    /// Timeout for a driver query. The driver first wakes idle GPUs, which takes seconds for each.
     pub patience: Duration,
 }
 
@@ -32,7 +33,7 @@ impl Default for Settings {
     }
 }
 
-/// What the driver says of the GPUs' work at one moment.
+/// GPU metrics and utilization at one moment.
 #[derive(Debug, Default)]
 pub(crate) struct Reading {
     pub(crate) samples: Vec<Sample>,
@@ -53,14 +54,14 @@ impl Gpus {
     pub fn watch(settings: Settings) -> Self {
         let (publish, inventory) = watch::channel(Arc::default());
         let (requests, inbox) = mpsc::channel(8);
-        tokio::spawn(run(Machine::new(settings), publish, inbox));
+        tokio::spawn(run(GpuDiscovery::new(settings), publish, inbox));
         Self { inventory, requests }
     }
 
-    /// Looks once, and watches nothing.
+    /// Runs discovery once, without watching.
     pub async fn look(settings: Settings) -> Inventory {
-        let mut machine = Machine::new(settings);
-        machine.look().await;
+        let mut machine = GpuDiscovery::new(settings);
+        machine.scan().await;
         machine.inventory()
     }
 
@@ -93,41 +94,44 @@ impl Gpus {
     }
 }
 
-async fn run(mut machine: Machine, publish: watch::Sender<Arc<Inventory>>, mut inbox: mpsc::Receiver<Request>) {
-    // Those of a card that is plugged in are made by the kernel, and by whoever first uses it.
+async fn run(mut machine: GpuDiscovery, publish: watch::Sender<Arc<Inventory>>, mut inbox: mpsc::Receiver<Request>) {
+    // A hot-plugged GPU's device nodes are created by the kernel and by its first user.
     let nodes = ["dev/nvidia", "dev/dri/card"].map(|start| machine.settings.root.join(start));
     let configs = [machine.settings.config.clone(), machine.settings.assigned.clone()];
     let files: Vec<_> = configs.iter().flatten().map(PathBuf::as_path).collect();
-    let mut files = match Files::watch(&nodes.each_ref().map(PathBuf::as_path), &files) {
+    let mut files = match FileWatcher::watch(&nodes.each_ref().map(PathBuf::as_path), &files) {
         Ok(files) => files,
-        Err(error) => return tracing::warn!(%error, "GPUs are not watched: inotify does not start"),
+        Err(error) => return tracing::warn!(%error, "cannot watch GPUs: inotify failed to start"),
     };
     let mut watcher = None;
-    let mut pause = FIRST_PAUSE;
+    let mut pause = INITIAL_BACKOFF;
     loop {
         let begun = Instant::now();
-        machine.look().await;
-        // Told before the driver is asked to watch, which may take it long.
-        tell(&publish, machine.inventory());
+        machine.scan().await;
+        // Publish before starting the event watcher, which can be slow.
+        publish_if_changed(&publish, machine.inventory());
         let inventory = publish.borrow().clone();
         watcher = machine.watch(&inventory, watcher).await;
         let well =
             inventory.gpus.iter().all(|gpu| gpu.ill.is_none() && gpu.instances.iter().all(|mig| mig.ill.is_none()));
-        let fine = well && !machine.is_refused() && (watcher.is_some() || inventory.gpus.is_empty());
+        let fine = well && !machine.needs_retry() && (watcher.is_some() || inventory.gpus.is_empty());
         let next = (!fine).then(|| Instant::now() + pause);
         if !wait(&mut machine, &mut watcher, &mut files, &publish, &mut inbox, next, pause).await {
             return;
         }
-        pause =
-            if begun.elapsed() > LONGEST_PAUSE + FIRST_PAUSE { FIRST_PAUSE } else { (pause * 2).min(LONGEST_PAUSE) };
+        pause = if begun.elapsed() > MAX_BACKOFF + INITIAL_BACKOFF {
+            INITIAL_BACKOFF
+        } else {
+            (pause * 2).min(MAX_BACKOFF)
+        };
     }
 }
 
-/// Until it is time for another look; false when nobody is interested any more.
+/// Waits until a rescan is due. Returns false when all handles are dropped.
 async fn wait(
-    machine: &mut Machine,
+    machine: &mut GpuDiscovery,
     watcher: &mut Option<Watcher>,
-    files: &mut Files,
+    files: &mut FileWatcher,
     publish: &watch::Sender<Arc<Inventory>>,
     inbox: &mut mpsc::Receiver<Request>,
     mut next: Option<Instant>,
@@ -149,7 +153,7 @@ async fn wait(
         let soon = Instant::now() + pause;
         tokio::select! {
             request = inbox.recv() => match request {
-                // Whoever asked may have gone meanwhile.
+                // The requester may have been cancelled.
                 Some(reply) if reply.is_closed() => {}
                 Some(reply) => drop(reply.send(machine.read().await)),
                 None => return false,
@@ -157,13 +161,13 @@ async fn wait(
             () = files.changed() => return true,
             () = time => return true,
             event = event => match event {
-                // At once: a sick device can keep the next look waiting.
-                Some(event) => if machine.note(&event) {
-                    tell(publish, machine.inventory());
+                // Publish now: a failing device can delay the next scan.
+                Some(event) => if machine.record_event(&event) {
+                    publish_if_changed(publish, machine.inventory());
                     next = Some(next.map_or(soon, |next| next.min(soon)));
                 },
                 None => {
-                    machine.leave(watcher.take()).await;
+                    machine.stop_watcher(watcher.take()).await;
                     next = Some(next.map_or(soon, |next| next.min(soon)));
                 }
             },
@@ -171,7 +175,7 @@ async fn wait(
     }
 }
 
-fn tell(publish: &watch::Sender<Arc<Inventory>>, new: Inventory) {
+fn publish_if_changed(publish: &watch::Sender<Arc<Inventory>>, new: Inventory) {
     publish.send_if_modified(|old| {
         if **old == new {
             return false;
@@ -180,9 +184,9 @@ fn tell(publish: &watch::Sender<Arc<Inventory>>, new: Inventory) {
             let before = old.gpus.iter().find(|other| other.uuid == gpu.uuid).and_then(|gpu| gpu.ill.as_ref());
             match &gpu.ill {
                 Some(reason) if before != Some(reason) => {
-                    tracing::warn!(gpu = gpu.uuid, reason, "a GPU is unfit for pods")
+                    tracing::warn!(gpu = gpu.uuid, reason, "GPU is unhealthy; it will not be allocated to pods")
                 }
-                None if before.is_some() => tracing::info!(gpu = gpu.uuid, "a GPU is fit for pods again"),
+                None if before.is_some() => tracing::info!(gpu = gpu.uuid, "GPU is healthy again"),
                 _ => {}
             }
         }

@@ -1,4 +1,4 @@
-//! What callers hand to [`crate::Net`] and get back: configuration, pods, peers. Plain data.
+//! The plain data types of the [`crate::Net`] API: configuration, pods and peers.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,56 +18,57 @@ pub enum Backend {
     /// VXLAN to every peer.
     #[default]
     Vxlan,
-    /// A plain route to peers on the uplink's own subnet, VXLAN to the others.
+    /// Direct routes to peers on the uplink's subnet, and VXLAN to the others.
     HostGw,
-    /// WireGuard to every peer that has told its key, and nothing to the others.
+    /// WireGuard to every peer that has published its public key; other peers are unreachable.
     Wireguard,
 }
 
-/// The ranges of the cluster's IPv6 addresses.
+/// The cluster's IPv6 CIDRs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Second {
+pub struct Ipv6Cidrs {
     pub cluster_cidr: Ipv6Net,
     pub service_cidr: Ipv6Net,
 }
 
-/// Static settings of the node's network. `Default` gives rk's own names and ranges; `node_ip` must be filled in.
+/// Static settings of the node's network. `Default` has rk's default names and CIDRs; `node_ip` must be set.
 #[derive(Clone, Debug)]
 pub struct NetConfig {
-    /// Where leases are kept (`leases.json`, mode 0600).
+    /// Directory for the IPAM leases (`leases.json`, mode 0600).
     pub state_dir: PathBuf,
     /// The address other nodes reach this one at.
     pub node_ip: Ipv4Addr,
-    /// The interface that holds `node_ip`; found by the address when `None`.
+    /// The interface that has `node_ip`. If `None`, it is looked up by that address.
     pub uplink: Option<String>,
-    /// This node's slice of the cluster's range; may come later through [`crate::Net::set_pod_cidr`].
+    /// This node's pod CIDR. May be set later with [`crate::Net::set_pod_cidr`].
     pub pod_cidr: Option<Ipv4Net>,
     pub cluster_cidr: Ipv4Net,
     pub service_cidr: Ipv4Net,
-    /// `None`: the cluster has IPv4 alone.
-    pub second: Option<Second>,
-    /// The cluster has IPv6 alone, that is `second`, and nodes reach each other by `node_ip6`. What is said of IPv4 here means nothing
-    /// then: no interface gets such an address, and leases count places in the node's range ([`crate::places`]).
+    /// `None` in an IPv4-only cluster.
+    pub second: Option<Ipv6Cidrs>,
+    /// Whether the cluster is IPv6-only. It then uses the CIDRs in `second`, and nodes communicate over `node_ip6`. The
+    /// IPv4 settings are ignored, and the IPv4 address of a lease is only a placeholder for its index in the pod CIDR.
     pub ipv6_alone: bool,
-    /// The node's IPv6 address, if it has one. The overlay goes by `node_ip` where the cluster has IPv4.
+    /// The node's IPv6 address, if any. The overlay uses `node_ip` if the cluster has IPv4.
     pub node_ip6: Option<Ipv6Addr>,
-    /// MTU of pod interfaces; the uplink's less the overlay's headers (VXLAN 50 bytes, 70 by IPv6, WireGuard 80) when `None`.
+    /// MTU of pod interfaces. Defaults to the uplink's MTU minus the overlay's overhead (VXLAN 50 bytes, VXLAN over
+    /// IPv6 70, WireGuard 80).
     pub mtu: Option<u32>,
     pub backend: Backend,
-    /// Names of what rk makes: bridge, overlay device, nftables table (of the families `ip` and `ip6`).
+    /// Names of the bridge, the overlay device and the nftables table (families `ip` and `ip6`).
     pub bridge: String,
     pub overlay: String,
     pub table: String,
-    /// VXLAN network identifier and UDP port (Linux' own default, which k3s' flannel uses too).
+    /// The VXLAN network identifier and UDP port. The port is the Linux default, which flannel in k3s also uses.
     pub vxlan_id: u32,
     pub vxlan_port: u16,
-    /// WireGuard's interface, and the UDP port that it listens on (as k3s' flannel has it).
+    /// The WireGuard interface and its UDP port (the same as flannel's in k3s).
     pub wireguard: String,
     pub wireguard_port: u16,
-    /// Others connect pods ([`crate::cni`]): rk makes no bridge, overlay or address for them, and its servers answer them at this
-    /// address, on an interface that has the bridge's name.
+    /// Set if a third-party CNI ([`crate::cni`]) connects pods. rk then creates no bridge, overlay or pod IPs, and
+    /// serves pods at this address, on a dummy interface with the bridge's name.
     pub stand: Option<Ipv4Addr>,
-    /// Whether rk serves Services; not where another program does.
+    /// Whether rk implements Services. False if another service proxy does.
     pub services: bool,
 }
 
@@ -99,12 +100,12 @@ impl Default for NetConfig {
 }
 
 impl NetConfig {
-    /// Where the other nodes reach this one.
+    /// The address at which other nodes reach this node.
     pub(crate) fn address(&self) -> IpAddr {
         if self.ipv6_alone { self.node_ip6.unwrap_or(Ipv6Addr::UNSPECIFIED).into() } else { self.node_ip.into() }
     }
 
-    /// The interface that leads to the pods of other nodes, and its kind.
+    /// The name and link type of the overlay device.
     pub(crate) fn device(&self) -> (&str, &'static str) {
         match self.backend {
             Backend::Vxlan | Backend::HostGw => (&self.overlay, "vxlan"),
@@ -112,7 +113,7 @@ impl NetConfig {
         }
     }
 
-    /// The one that another backend would have; left over where the cluster has changed it.
+    /// The overlay device of the other backend, which may be left over after a backend change.
     pub(crate) fn other_device(&self) -> (&str, &'static str) {
         match self.backend {
             Backend::Vxlan | Backend::HostGw => (&self.wireguard, "wireguard"),
@@ -120,7 +121,7 @@ impl NetConfig {
         }
     }
 
-    /// The UDP port by which pods' packets come from other nodes.
+    /// The overlay's UDP port.
     pub(crate) fn port(&self) -> u16 {
         match self.backend {
             Backend::Vxlan | Backend::HostGw => self.vxlan_port,
@@ -148,12 +149,13 @@ impl Protocol {
     }
 }
 
-/// A port of the node that leads to a pod.
+/// A pod's `hostPort` mapping.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostPort {
-    /// Only on this address of the node; on all of them, those of IPv6 included, when it is `None` and `host_ip6` as well.
+    /// Restricts the mapping to this node address. If this and `host_ip6` are both `None`, it applies to all addresses
+    /// of both families.
     pub host_ip: Option<Ipv4Addr>,
-    /// Only on this IPv6 address of the node.
+    /// Restricts the mapping to this IPv6 node address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_ip6: Option<Ipv6Addr>,
     pub host_port: u16,
@@ -161,12 +163,12 @@ pub struct HostPort {
     pub protocol: Protocol,
 }
 
-/// Where a pod's host port does not lead to the pod.
+/// Why a pod's host port is not forwarded to the pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PortConflict {
-    /// Nowhere: a service has it as its node port.
+    /// A Service uses the port as its node port, on all addresses.
     NodePort { port: u16, protocol: Protocol },
-    /// On one address, where a program of the node itself answers.
+    /// A host process listens on the port at this address.
     Program { ip: IpAddr, port: u16, protocol: Protocol },
 }
 
@@ -174,13 +176,18 @@ impl fmt::Display for PortConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NodePort { port, protocol } => {
-                write!(f, "host port {port}/{} is the node port of a service and leads there", protocol.name())
+                write!(
+                    f,
+                    "host port {port}/{} is not forwarded to the pod: a Service uses it as its node port",
+                    protocol.name()
+                )
             }
             Self::Program { ip, port, protocol } => {
                 let name = protocol.name();
                 write!(
                     f,
-                    "host port {port}/{name} does not lead to the pod on {ip}: a program of the node listens there"
+                    "host port {port}/{name} is not forwarded to the pod on {ip}: a process on the node is \
+                     listening on it"
                 )
             }
         }
@@ -197,21 +204,21 @@ pub struct PodAttach {
     pub host_ports: Vec<HostPort>,
 }
 
-/// What a pod may receive and send, in bits a second; `None`: as much as there is.
+/// A pod's bandwidth limits in bits per second. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bandwidth {
     pub ingress: Option<u64>,
     pub egress: Option<u64>,
 }
 
-/// Where a pod is.
+/// A pod's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodAddr {
-    /// In a cluster of IPv6 alone no address, but the pod's place ([`PodAddr::ip4`]); the same holds for `gateway`.
+    /// In an IPv6-only cluster, this and `gateway` are placeholders; see [`PodAddr::ip4`].
     pub ip: Ipv4Addr,
     pub gateway: Ipv4Addr,
     pub mac: [u8; 6],
-    /// Of the second family, while the node has a range of it.
+    /// Set if the node has an IPv6 pod CIDR.
     pub ip6: Option<Ipv6Addr>,
     pub gateway6: Option<Ipv6Addr>,
     /// The end of the veth pair on the host.
@@ -221,32 +228,32 @@ pub struct PodAddr {
 impl PodAddr {
     /// The pod's IPv4 address, if the cluster has any.
     pub fn ip4(&self) -> Option<Ipv4Addr> {
-        Some(self.ip).filter(|ip| !ipam::places().contains(ip))
+        Some(self.ip).filter(|ip| !ipam::placeholder_cidr().contains(ip))
     }
 }
 
 /// Another node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Peer {
-    /// Where tunnels to it end: of IPv4 where the cluster has that, as the range is.
+    /// The tunnel endpoint. Like `pod_cidr`, it is IPv4 unless the cluster is IPv6-only.
     pub node_ip: IpAddr,
     pub pod_cidr: IpNet,
-    /// Of IPv6 beside IPv4, if it has a range.
+    /// The IPv6 pod CIDR in a dual-stack cluster.
     pub pod_cidr6: Option<Ipv6Net>,
     pub node_ip6: Option<Ipv6Addr>,
-    /// Whether its DNS server is one that pods of this host ask when their own does not answer.
+    /// Whether this host's pods fall back to the peer's DNS server when the local one is down.
     pub resolves: bool,
-    /// What it has told of itself for [`Backend::Wireguard`].
+    /// The peer's published settings for [`Backend::Wireguard`].
     pub tunnel: Option<Tunnel>,
 }
 
 impl Peer {
-    /// The ranges of its pods.
+    /// The peer's pod CIDRs.
     pub(crate) fn ranges(&self) -> impl Iterator<Item = IpNet> {
         [self.pod_cidr].into_iter().chain(self.pod_cidr6.map(IpNet::V6)).map(|range| range.trunc())
     }
 
-    /// The node's addresses on its pods' network.
+    /// Returns the node's gateway addresses in its pod CIDRs.
     pub(crate) fn gateways(&self) -> impl Iterator<Item = IpAddr> {
         self.ranges().map(|range| match range {
             IpNet::V4(range) => ipam::gateway(range).into(),
@@ -254,7 +261,7 @@ impl Peer {
         })
     }
 
-    /// Its own addresses.
+    /// The peer's node IPs.
     pub(crate) fn ips(&self) -> impl Iterator<Item = IpAddr> {
         [self.node_ip].into_iter().chain(self.node_ip6.map(IpAddr::V6))
     }
@@ -264,27 +271,27 @@ impl Peer {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tunnel {
     pub key: PublicKey,
-    /// Where to look for it, the likeliest first. Once it was heard from, the kernel knows.
+    /// Candidate endpoints, most likely first. After a handshake, the kernel tracks the endpoint.
     pub endpoints: Vec<SocketAddr>,
-    /// It leads packets on to nodes that others cannot reach: it is a server.
+    /// Whether the peer is a server, which relays packets between nodes that cannot reach each other.
     pub relays: bool,
-    /// Those nodes are not servers, it and this one.
+    /// Whether neither the peer nor this node is a server.
     pub by_relay: bool,
 }
 
-/// Where packets for the cluster's DNS address go.
+/// The redirect of the cluster DNS IP to the node's DNS server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DnsRedirect<A: Address = Ipv4Addr> {
     pub vip: A,
     /// [`crate::dns::Dns::addr`] of this node's server.
     pub server: A::Socket,
-    /// An address for the servers of the other nodes, one of them at random: for when this node's does not answer.
+    /// A virtual IP that selects a random other node's DNS server, used when the local one is down.
     pub elsewhere: Option<A>,
 }
 
 impl<A: Address> DnsRedirect<A> {
     /// The server's address and port.
-    pub(crate) fn place(&self) -> Option<(A, u16)> {
+    pub(crate) fn server_endpoint(&self) -> Option<(A, u16)> {
         let server: SocketAddr = self.server.into();
         Some((A::of(server.ip())?, server.port()))
     }

@@ -1,12 +1,11 @@
-//! Forgets flows that lead to endpoints that are gone and will not answer.
+//! Deletes conntrack entries that point to removed endpoints.
 //!
-//! A flow keeps the translation that it was given with its first packet. UDP has no reset: as long as a client goes on
-//! sending, its flow stays. A TCP connection that nobody has answered yet stays as well, for two minutes, and takes all of
-//! the client's further tries to where the first one went; once forgotten, the next try finds an endpoint that lives.
-//! Connections that were answered are not touched: they end with their endpoint, which may take its time. So may an endpoint that
-//! ends and still answers datagrams.
+//! A flow keeps the NAT mapping of its first packet. UDP has no reset, so a flow lasts as long as the client keeps
+//! sending. An unreplied TCP entry lasts two minutes and sends all retransmissions to the same endpoint; once it is
+//! deleted, the next attempt reaches a live endpoint. Established connections are left alone and end with their
+//! endpoint. Flows to a terminating endpoint that still serves UDP are also kept.
 //!
-//! What is stale is worked out from the tables before and after ([`stale`], pure); [`forget`] deletes just those flows by tuple.
+//! [`stale`] computes the stale flows from the old and new state, and [`delete_stale`] deletes them by tuple.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -22,22 +21,22 @@ use crate::family::Address;
 use crate::netlink::conntrack::Flow;
 use crate::netlink::{self, Conntrack};
 use crate::netns::Netns;
-use crate::nft::guard::Guard;
+use crate::nft::port_conflicts::PortArbiter;
 use crate::nft::render::{Inputs, effective_ports};
 
-/// How long a connection is remembered of which one end alone has said all, in seconds: programs may take their time to close
-/// theirs. The kernel gives them a minute.
+/// Timeout of half-closed connections in seconds. Applications may be slow to close their side; the kernel's default is
+/// one minute.
 const CLOSE_WAIT: u64 = 3_600;
-/// Connections that are remembered at a time, for each processor and at least: the numbers of kube-proxy.
-const PER_PROCESSOR: u64 = 32_768;
-const LEAST: u64 = 131_072;
+/// Size of the conntrack table per CPU, and its minimum. Same as kube-proxy.
+const MAX_ENTRIES_PER_CPU: u64 = 32_768;
+const MIN_TABLE_SIZE: u64 = 131_072;
 
-/// Where a client sends: an address (any of the node's when `None`) and a port.
+/// The destination that clients use: an address and a port. `None` means any address of the node.
 type Frontend<A = Ipv4Addr> = (Protocol, Option<A>, u16);
 type Backends<A = Ipv4Addr> = BTreeSet<(A, u16)>;
 
-/// All frontends with the endpoints behind them. A Service of type LoadBalancer may have the addresses of all nodes, and thousands of
-/// endpoints: these are there once for all of its addresses.
+/// All frontends and their endpoints. A LoadBalancer Service may have every node's IP and thousands of endpoints, so
+/// its frontends share one endpoint set.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Flows<A: Address = Ipv4Addr>(BTreeMap<Frontend<A>, Arc<Backends<A>>>);
 
@@ -48,8 +47,8 @@ impl<A: Address> Default for Flows<A> {
 }
 
 impl<A: Address> Flows<A> {
-    pub(crate) fn of(inputs: &Inputs<A>) -> Self {
-        let guard = Guard::new(inputs);
+    pub(crate) fn from_inputs(inputs: &Inputs<A>) -> Self {
+        let guard = PortArbiter::new(inputs);
         let mut flows = Self::default();
         for port in effective_ports(inputs, &guard) {
             let addresses = port.cluster_ip.iter().chain(&port.external_ips).chain(&port.load_balancer_ips);
@@ -76,15 +75,15 @@ impl<A: Address> Flows<A> {
     }
 }
 
-/// Flows to delete: to these frontends, unless they lead to one of these endpoints.
+/// The flows to delete: those to these frontends, unless their backend is one of the listed endpoints.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Stale<A: Address = Ipv4Addr>(BTreeMap<Frontend<A>, Arc<Backends<A>>>);
 
-/// Frontends that lost an endpoint, and those that got their first (their flows went untranslated until now).
+/// Returns the frontends that lost an endpoint or gained their first one (their flows have had no NAT so far).
 pub(crate) fn stale<A: Address>(before: &Flows<A>, after: &Flows<A>) -> Stale<A> {
     let empty = Arc::new(Backends::new());
     let mut stale = BTreeMap::new();
-    // What many frontends share is compared once.
+    // Compare each shared endpoint set only once.
     let mut compared = HashMap::new();
     for front in before.0.keys().chain(after.0.keys()) {
         let old = before.0.get(front).unwrap_or(&empty);
@@ -104,18 +103,18 @@ impl<A: Address> Stale<A> {
 
     fn covers_flow(&self, protocol: Protocol, flow: &Flow) -> bool {
         let Some((to, served_by)) = ends::<A>(flow) else { return false };
-        // Who gets answers may well talk to the same port of another machine, through this one.
+        // A flow with replies may be routed through this node to the same port on another machine.
         let in_vain = !flow.is_answered || flow.original.from.0 == flow.original.to.0;
-        self.covers(protocol, to, served_by) || to == served_by && in_vain && self.covers_own(protocol, to.1)
+        self.covers(protocol, to, served_by) || to == served_by && in_vain && self.covers_node_port(protocol, to.1)
     }
 
-    /// Whether somebody may have called a port of the node that nobody served then. Such a flow went untranslated, and whatever
-    /// comes from the same port of the client would go the same way for as long as he tries.
-    fn covers_own(&self, protocol: Protocol, port: u16) -> bool {
+    /// Whether a client may have connected to a node port before it had endpoints. Such a flow has no NAT, and retries
+    /// from the same source port would keep matching it.
+    fn covers_node_port(&self, protocol: Protocol, port: u16) -> bool {
         self.0.contains_key(&(protocol, None, port))
     }
 
-    /// `translated` tells a node port's flow from one to the same port of another machine.
+    /// `translated` distinguishes a NodePort flow from a flow to the same port on another host.
     fn covers(&self, protocol: Protocol, to: (A, u16), served_by: (A, u16)) -> bool {
         let translated = to != served_by;
         let by_address = self.0.get(&(protocol, Some(to.0), to.1));
@@ -125,7 +124,7 @@ impl<A: Address> Stale<A> {
 }
 
 /// Deletes the stale flows; returns how many.
-pub(crate) async fn forget<A: Address>(connection: &Conntrack, stale: &Stale<A>) -> netlink::Result<usize> {
+pub(crate) async fn delete_stale<A: Address>(connection: &Conntrack, stale: &Stale<A>) -> netlink::Result<usize> {
     let concerns = |protocol| stale.0.keys().any(|(of, ..)| *of == protocol);
     let (udp, tcp) = (concerns(Protocol::Udp), concerns(Protocol::Tcp));
     if !udp && !tcp {
@@ -141,7 +140,7 @@ pub(crate) async fn forget<A: Address>(connection: &Conntrack, stale: &Stale<A>)
         if !protocol(&flow).is_some_and(|protocol| stale.covers_flow(protocol, &flow)) {
             continue;
         }
-        match connection.forget(&flow).await {
+        match connection.delete(&flow).await {
             Ok(()) => deleted += 1,
             Err(error) if error.is_not_found() => {}
             Err(error) => return Err(error),
@@ -150,11 +149,11 @@ pub(crate) async fn forget<A: Address>(connection: &Conntrack, stale: &Stale<A>)
     Ok(deleted)
 }
 
-/// Gives the connections of pods and Services what they need, unless the host gives more. An error says that connections are not tracked
-/// yet: the kernel begins with the first rule that asks for it.
-pub(crate) async fn make_room(host: &Netns) -> Result<(), NetError> {
+/// Raises the conntrack limits for pods and Services, unless they are already higher. Fails if conntrack is not loaded
+/// yet; the kernel loads it with the first rule that needs it.
+pub(crate) async fn raise_limits(host: &Netns) -> Result<(), NetError> {
     let processors = std::thread::available_parallelism().ok().and_then(|number| u64::try_from(number.get()).ok());
-    let most = (processors.unwrap_or(1) * PER_PROCESSOR).max(LEAST);
+    let most = (processors.unwrap_or(1) * MAX_ENTRIES_PER_CPU).max(MIN_TABLE_SIZE);
     let lasting = host.raise_sysctl("net/netfilter/nf_conntrack_tcp_timeout_close_wait", CLOSE_WAIT).await;
     if let Err(NetError::File { source, .. }) = &lasting
         && source.kind() == ErrorKind::NotFound
@@ -163,8 +162,8 @@ pub(crate) async fn make_room(host: &Netns) -> Result<(), NetError> {
     }
     for outcome in [lasting, host.raise_sysctl("net/netfilter/nf_conntrack_max", most).await] {
         if let Err(error) = outcome {
-            // In a container the machine's owner has set the second.
-            debug!(%error, "connection tracking stays as it is");
+            // In a container, only the host's administrator can set the table size.
+            debug!(%error, "cannot raise conntrack limits; keeping the current values");
         }
     }
     Ok(())
@@ -174,7 +173,7 @@ fn protocol(flow: &Flow) -> Option<Protocol> {
     [Protocol::Udp, Protocol::Tcp].into_iter().find(|protocol| protocol.number() == flow.protocol)
 }
 
-/// Where the client sent, and who answers.
+/// The flow's original destination and its reply source.
 fn ends<A: Address>(flow: &Flow) -> Option<((A, u16), (A, u16))> {
     let of = |(ip, port)| Some((A::of(ip)?, port));
     Some((of(flow.original.to)?, of(flow.reply.from)?))
@@ -183,7 +182,7 @@ fn ends<A: Address>(flow: &Flow) -> Option<((A, u16), (A, u16))> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::netlink::conntrack::Way;
+    use crate::netlink::conntrack::FlowTuple;
     use crate::service::{Endpoint, ServicePort, TrafficPolicy};
 
     const VIP: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 7);
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_stays_with_an_endpoint_that_ends_while_that_answers() {
+    fn keeps_flows_to_serving_terminating_endpoint() {
         let table = |endpoints: &[(Ipv4Addr, u16)], lasting: &[(Ipv4Addr, u16)]| {
             let of = |all: &[(Ipv4Addr, u16)]| -> Vec<Endpoint> {
                 all.iter().map(|(ip, port)| Endpoint { ip: *ip, port: *port, local: true }).collect()
@@ -229,7 +228,7 @@ mod tests {
                 internal_policy: TrafficPolicy::Cluster,
                 external_policy: TrafficPolicy::Cluster,
             });
-            Flows::of(&inputs)
+            Flows::from_inputs(&inputs)
         };
         let ending = table(&[B], &[A]);
         assert!(stale(&table(&[A, B], &[]), &ending).is_empty());
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn untranslated_flows_go_when_the_first_endpoint_comes() {
+    fn untranslated_flows_are_stale_after_first_endpoint() {
         let front = (UDP, Some(VIP), 53);
         let stale = stale(&flows(front, &[]), &flows(front, &[A]));
         assert!(stale.covers(UDP, (VIP, 53), (VIP, 53)));
@@ -245,13 +244,13 @@ mod tests {
     }
 
     #[test]
-    fn a_new_endpoint_beside_others_changes_no_flow() {
+    fn adding_an_endpoint_keeps_existing_flows() {
         let front = (UDP, Some(VIP), 53);
         assert!(stale(&flows(front, &[A]), &flows(front, &[A, B])).is_empty());
     }
 
     #[test]
-    fn addresses_share_their_endpoints_until_one_has_more() {
+    fn frontends_share_endpoint_sets_until_they_differ() {
         let (vip, node_port) = ((UDP, Some(VIP), 53), (UDP, None, 30053));
         let (mut flows, endpoints) = (Flows::default(), Arc::new(Backends::from([A])));
         flows.add(vip, &endpoints);
@@ -263,20 +262,20 @@ mod tests {
     }
 
     #[test]
-    fn what_the_node_sent_to_its_own_port_in_vain_is_stale_once_somebody_serves_it() {
+    fn local_flow_to_unserved_node_port_becomes_stale() {
         let served = stale(&flows((UDP, None, 30053), &[]), &flows((UDP, None, 30053), &[A]));
-        assert!(served.covers_own(UDP, 30053) && !served.covers_own(UDP, 30054));
+        assert!(served.covers_node_port(UDP, 30053) && !served.covers_node_port(UDP, 30054));
         let more = stale(&flows((UDP, None, 30053), &[A]), &flows((UDP, None, 30053), &[A, B]));
-        assert!(!more.covers_own(UDP, 30053));
+        assert!(!more.covers_node_port(UDP, 30053));
     }
 
     #[test]
-    fn who_has_called_a_node_port_in_vain_is_served_and_who_talks_to_another_machine_goes_on() {
+    fn unreplied_node_port_flow_is_stale_but_routed_flow_is_not() {
         let served = stale(&Flows::default(), &flows((UDP, None, 30053), &[A]));
         let flow = |port: u16, is_answered| {
             let (client, node) = (Ipv4Addr::new(192, 0, 2, 9).into(), Ipv4Addr::new(192, 0, 2, 2).into());
-            let original = Way { from: (client, 40000), to: (node, port) };
-            let reply = Way { from: original.to, to: original.from };
+            let original = FlowTuple { from: (client, 40000), to: (node, port) };
+            let reply = FlowTuple { from: original.to, to: original.from };
             Flow { protocol: UDP.number(), original, reply, is_answered, name: Default::default() }
         };
         assert!(served.covers_flow(UDP, &flow(30053, false)));
@@ -285,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_port_covers_only_translated_flows() {
+    fn node_port_matches_only_dnat_flows() {
         let stale = stale(&flows((UDP, None, 30053), &[A]), &Flows::default());
         let node = Ipv4Addr::new(192, 0, 2, 2);
         assert!(stale.covers(UDP, (node, 30053), A));

@@ -1,19 +1,20 @@
-//! The node's DNS server: the cluster's zone from memory, other names from the host's own servers.
+//! The node's DNS server. It serves the cluster zone from memory and forwards other names to the host's resolvers.
 //!
-//! [`answer`], [`zone`] and [`custom`] decide, pure; [`server`] owns the listening sockets, [`upstream`] asks other servers,
-//! [`cache`] remembers what they said. Nothing happens between queries: no timers, no refreshes.
+//! [`answer`], [`zone`] and [`custom`] do no I/O. [`server`] owns the listening sockets, [`upstream`] forwards queries,
+//! and [`cache`] stores the responses. There are no timers or background refreshes.
 
 mod answer;
 mod cache;
+mod client_limits;
 mod custom;
 mod metrics;
-mod places;
 mod resolv;
 mod server;
 mod upstream;
 mod zone;
 
-pub use custom::{Block, Common, Custom, Forward, Refusal, Rewrite, Servers, is_within};
+pub use crate::compat::in_dns::*;
+pub use custom::{Block, Custom, FixedRecord, FixedResponse, Forward, Rewrite, Servers, is_within};
 pub use zone::{Record, Zone};
 
 use std::io;
@@ -25,12 +26,13 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use server::Shared;
 
-/// Where to listen and whom to ask.
+/// The listen address and the source of upstream resolvers.
 #[derive(Clone, Debug)]
 pub struct DnsConfig {
-    /// UDP and TCP; port 0 picks one that is free for both.
+    /// The UDP and TCP listen address. Port 0 picks a port that is free for both.
     pub listen: SocketAddr,
-    /// Read again when it changes; `/run/systemd/resolve/resolv.conf` is read when it only names a loopback stub.
+    /// The host's resolv.conf, reloaded when it changes. If it only lists a loopback stub,
+    /// `/run/systemd/resolve/resolv.conf` is used instead.
     pub resolv_conf: PathBuf,
 }
 
@@ -50,7 +52,7 @@ pub struct Dns {
 }
 
 impl Dns {
-    /// Binds both sockets and begins to answer. Everything gets SERVFAIL, which clients retry, until the first
+    /// Binds both sockets and starts serving. All queries get SERVFAIL, which clients retry, until the first
     /// [`Dns::set_zone`].
     pub async fn start(config: DnsConfig) -> Result<Dns, DnsError> {
         let listen = |source| DnsError::Listen { addr: config.listen, source };
@@ -72,14 +74,14 @@ impl Dns {
         self.shared.set_zone(zone);
     }
 
-    /// Replaces what the cluster's owner wants of other names.
+    /// Replaces the custom configuration for names outside the cluster zone.
     pub fn set_custom(&self, custom: Custom) {
         self.shared.set_custom(custom);
     }
 
-    /// Tells what the server did, for as long as somebody wants to know.
-    pub fn figures(&self) -> Figures {
-        Figures(Arc::clone(&self.shared))
+    /// Returns a handle to the server's metrics.
+    pub fn metrics(&self) -> DnsMetrics {
+        DnsMetrics(Arc::clone(&self.shared))
     }
 
     /// Stops answering and closes the sockets.
@@ -89,12 +91,12 @@ impl Dns {
     }
 }
 
-/// What a server did. It keeps none running.
+/// A handle to a DNS server's metrics. It does not keep the server running.
 #[derive(Clone, Debug)]
-pub struct Figures(Arc<Shared>);
+pub struct DnsMetrics(Arc<Shared>);
 
-impl Figures {
-    /// In the Prometheus text format, under CoreDNS' names; empty where there was nothing.
+impl DnsMetrics {
+    /// Renders the metrics in the Prometheus text format, under CoreDNS's names. Empty if nothing was recorded.
     pub fn text(&self) -> String {
         self.0.metrics()
     }

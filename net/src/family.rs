@@ -1,4 +1,4 @@
-//! The two address families. Whatever is the same for both is written once, over [`Address`].
+//! The [`Address`] trait, which lets code be generic over IPv4 and IPv6.
 
 use std::fmt::{Debug, Display};
 use std::hash::Hash;
@@ -12,9 +12,9 @@ use crate::netlink::nftables::Family as Tables;
 
 /// The addresses of a family: [`Ipv4Addr`] or [`Ipv6Addr`].
 pub trait Address: Family + Copy + Ord + Hash + Debug + Display + Into<IpAddr> + Send + Sync + 'static {
-    /// Its ranges of addresses.
+    /// The family's CIDR type.
     type Net: Copy + Eq + Debug + Display + Into<IpNet> + Send + Sync + 'static;
-    /// Its addresses with ports.
+    /// The family's socket address type.
     type Socket: Copy + Eq + Debug + Into<SocketAddr> + Send + Sync + 'static;
 }
 
@@ -28,19 +28,19 @@ impl Address for Ipv6Addr {
     type Socket = SocketAddrV6;
 }
 
-/// What this crate alone asks of a family, so that nobody adds a third.
+/// Seals [`Address`] and holds its crate-private methods.
 pub(crate) mod sealed {
     use super::{HostPort, IpAddr};
 
     pub trait Family: Sized {
         const IS_IPV6: bool;
-        /// Stands for all addresses of a host.
+        /// The wildcard address.
         const ANY: Self;
-        /// The address, when it is one of this family.
+        /// Converts `ip` if it belongs to this family.
         fn of(ip: IpAddr) -> Option<Self>;
-        /// Where clients of this family reach a socket that is bound to `ip`.
+        /// The address at which clients of this family reach a socket bound to `ip`.
         fn reached_at(ip: IpAddr) -> Option<Self>;
-        /// The only address of this family at which the port answers.
+        /// The address of this family to which the host port is restricted, if any.
         fn host_ip(port: &HostPort) -> Option<Self>;
     }
 }
@@ -56,7 +56,7 @@ impl Family for Ipv4Addr {
         }
     }
 
-    /// Whoever listens on all IPv6 addresses does so on the IPv4 ones too, unless it said otherwise, which is not shown.
+    /// A socket bound to `::` also accepts IPv4 unless it sets `IPV6_V6ONLY`, which is not visible here.
     fn reached_at(ip: IpAddr) -> Option<Self> {
         match ip {
             IpAddr::V4(ip) => Some(ip),
@@ -85,29 +85,28 @@ impl Family for Ipv6Addr {
         Self::of(ip).filter(|ip| ip.to_ipv4_mapped().is_none())
     }
 
-    /// What was sent to the loopback address is led nowhere else.
+    /// Traffic to `::1` cannot be forwarded.
     fn host_ip(port: &HostPort) -> Option<Self> {
         port.host_ip6.filter(|ip| !ip.is_loopback())
     }
 }
 
-/// Whether the port answers at addresses of the family at all: one that names an address of the other does not.
+/// Whether the host port applies to this family. It does not if it is restricted to an address of the other family.
 pub(crate) fn has_port<A: Address>(port: &HostPort) -> bool {
     A::host_ip(port).is_some() || (port.host_ip.is_none() && port.host_ip6.is_none())
 }
 
-/// Whether the range has the address.
 pub(crate) fn contains<A: Address>(range: A::Net, ip: A) -> bool {
     let (range, ip): (IpNet, IpAddr) = (range.into(), ip.into());
     range.contains(&ip)
 }
 
-/// Those of the family.
+/// Keeps the addresses of family `A`.
 pub(crate) fn all<A: Address>(ips: impl Iterator<Item = IpAddr>) -> Vec<A> {
     ips.filter_map(A::of).collect()
 }
 
-/// The family of nftables' tables for it.
+/// The nftables table family for `A`.
 pub(crate) fn tables<A: Address>() -> Tables {
     if A::IS_IPV6 { Tables::Ip6 } else { Tables::Ip }
 }

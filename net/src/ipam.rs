@@ -1,10 +1,10 @@
-//! Pod addresses: which pod has which, kept on disk so that they survive a restart of rk.
+//! Pod IP address management. Leases are persisted so that they survive a restart of rk.
 //!
-//! The file is written before an address is handed out (0600, replaced by rename). A file that cannot be read is not
-//! fatal: the pods' interfaces name their pod and address (see `links::pod`), and `adopt` takes the leases from there.
+//! The file is replaced atomically (mode 0600) before an address is handed out. A corrupt file is not fatal: each pod's
+//! interface records its pod and address (see `links::pod`), and `adopt` recovers the leases from there.
 //!
-//! In a cluster of IPv6 alone the same leases count the places of the node's range: they are written as IPv4 addresses of [`places`],
-//! and nobody has these.
+//! In an IPv6-only cluster, leases are indexes into the node's pod CIDR, stored as placeholder IPv4 addresses from
+//! [`placeholder_cidr`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 use ipnet::{Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 
+use crate::atomic_file;
 use crate::config::HostPort;
 use crate::error::NetError;
-use crate::files;
 
 const FILE: &str = "leases.json";
 
-/// A pod's address and the node's ports that lead to it.
+/// A pod's IP and host ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lease {
     pub(crate) ip: Ipv4Addr,
@@ -29,8 +29,8 @@ pub(crate) struct Lease {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Saved {
-    /// Where the last address was found; the next search starts after it, so that addresses are not reused at once.
+struct LeaseFile {
+    /// The last allocated address. The next search starts after it, so that addresses are not reused at once.
     last: Option<Ipv4Addr>,
     leases: BTreeMap<String, Lease>,
 }
@@ -39,14 +39,14 @@ struct Saved {
 pub(crate) struct Ipam {
     path: PathBuf,
     range: Ipv4Net,
-    saved: Saved,
+    saved: LeaseFile,
     taken: BTreeSet<Ipv4Addr>,
-    /// Pods that are connected: a lease comes before the interface, and outlives it.
+    /// Pods whose interface exists. A lease is created before the interface and removed after it.
     connected: BTreeSet<String>,
 }
 
 impl Ipam {
-    /// Reads the leases of `range` from `dir`. Leases outside the range (the node was given another one) are dropped.
+    /// Loads the leases of `range` from `dir`. Leases from a previous pod CIDR are dropped.
     pub(crate) fn open(dir: &Path, range: Ipv4Net) -> Result<Self, NetError> {
         if range.prefix_len() > 29 {
             return Err(NetError::CidrTooSmall(range));
@@ -56,8 +56,8 @@ impl Ipam {
         let saved = match read(&path) {
             Ok(saved) => saved,
             Err(error @ NetError::Leases { .. }) => {
-                tracing::warn!(%error, "leases are lost; taking them from the interfaces");
-                Saved::default()
+                tracing::warn!(%error, "cannot load IP leases; recovering them from the pod interfaces");
+                LeaseFile::default()
             }
             Err(error) => return Err(error),
         };
@@ -71,7 +71,7 @@ impl Ipam {
         self.range
     }
 
-    /// The bridge's address: the first of the range.
+    /// Returns the bridge's address, which is the first of the pod CIDR.
     pub(crate) fn gateway(&self) -> Ipv4Addr {
         gateway(self.range)
     }
@@ -80,13 +80,13 @@ impl Ipam {
         self.saved.leases.get(pod_id)
     }
 
-    /// The lease of a pod whose interface is there.
+    /// Returns the pod's lease if its interface exists.
     pub(crate) fn connected(&self, pod_id: &str) -> Option<&Lease> {
         self.get(pod_id).filter(|_| self.connected.contains(pod_id))
     }
 
-    /// Whether these host ports of a pod are known to lead to it: a lease has them before the rules do.
-    pub(crate) fn has_led(&self, pod_id: &str, host_ports: &[HostPort]) -> bool {
+    /// Whether rules are known to exist for these host ports. A lease records the ports before the rules are written.
+    pub(crate) fn has_programmed_host_ports(&self, pod_id: &str, host_ports: &[HostPort]) -> bool {
         match self.get(pod_id) {
             Some(lease) if !lease.host_ports.is_empty() => {
                 self.connected.contains(pod_id) && lease.host_ports == host_ports
@@ -95,7 +95,7 @@ impl Ipam {
         }
     }
 
-    /// The pod's interface is complete.
+    /// Records that the pod's interface is complete.
     pub(crate) fn note_connected(&mut self, pod_id: &str) {
         self.connected.insert(pod_id.to_owned());
     }
@@ -104,8 +104,8 @@ impl Ipam {
         &self.connected
     }
 
-    /// The interfaces of these pods are complete no more.
-    pub(crate) fn note_cut(&mut self, pod_ids: &BTreeSet<String>) {
+    /// Records that these pods' interfaces are no longer complete.
+    pub(crate) fn note_disconnected(&mut self, pod_ids: &BTreeSet<String>) {
         self.connected.retain(|pod_id| !pod_ids.contains(pod_id));
     }
 
@@ -113,7 +113,7 @@ impl Ipam {
         self.saved.leases.iter()
     }
 
-    /// The pod's lease, made when it has none; on disk when this returns.
+    /// Returns the pod's lease, allocating one if needed. It is written to disk before this returns.
     pub(crate) fn acquire(&mut self, pod_id: &str, host_ports: &[HostPort]) -> Result<Lease, NetError> {
         if let Some(lease) = self.saved.leases.get_mut(pod_id) {
             if lease.host_ports != host_ports {
@@ -130,7 +130,7 @@ impl Ipam {
         Ok(self.saved.leases[pod_id].clone())
     }
 
-    /// Takes over an address a pod has in the kernel, unless the lease is known. Not saved until the next change.
+    /// Recovers a lease from a pod's interface, unless the pod has one. It is saved with the next change.
     pub(crate) fn adopt(&mut self, pod_id: &str, ip: Ipv4Addr) {
         let fits = self.range.contains(&ip) && !self.taken.contains(&ip);
         if fits && !self.saved.leases.contains_key(pod_id) {
@@ -138,13 +138,13 @@ impl Ipam {
         }
     }
 
-    /// A full disk does not keep the lease: the next change is written with it gone, or a restart finds no pod for it.
+    /// Succeeds even if the disk is full: the next save omits the lease, or a restart finds that its pod is gone.
     pub(crate) fn release(&mut self, pod_id: &str) -> Option<Lease> {
         self.connected.remove(pod_id);
         let lease = self.saved.leases.remove(pod_id)?;
         self.taken.remove(&lease.ip);
         if let Err(error) = self.save() {
-            tracing::warn!(pod_id, %error, "the address is free, but its lease is still on disk");
+            tracing::warn!(pod_id, %error, "released the pod IP, but cannot update the lease file");
         }
         Some(lease)
     }
@@ -154,7 +154,7 @@ impl Ipam {
         self.saved.leases.insert(pod_id.to_owned(), lease);
     }
 
-    /// The next free address after the last one given out; network, gateway and broadcast are never given.
+    /// The next free address after the last allocated one. Skips the network, gateway and broadcast addresses.
     fn free(&self) -> Result<Ipv4Addr, NetError> {
         let first = self.gateway().to_bits() + 1;
         let last = self.range.broadcast().to_bits() - 1;
@@ -169,11 +169,11 @@ impl Ipam {
     fn save(&self) -> Result<(), NetError> {
         let bytes =
             serde_json::to_vec(&self.saved).map_err(|source| NetError::Leases { path: self.path.clone(), source })?;
-        files::replace(&self.path, &bytes).map_err(|source| NetError::File { path: self.path.clone(), source })
+        atomic_file::replace(&self.path, &bytes).map_err(|source| NetError::File { path: self.path.clone(), source })
     }
 }
 
-/// Removes the leases kept in `dir`.
+/// Deletes the lease file in `dir`.
 pub(crate) fn forget(dir: &Path) -> Result<(), NetError> {
     let path = dir.join(FILE);
     match fs::remove_file(&path) {
@@ -182,39 +182,39 @@ pub(crate) fn forget(dir: &Path) -> Result<(), NetError> {
     }
 }
 
-fn read(path: &Path) -> Result<Saved, NetError> {
+fn read(path: &Path) -> Result<LeaseFile, NetError> {
     match fs::read(path) {
         Ok(bytes) => {
             serde_json::from_slice(&bytes).map_err(|source| NetError::Leases { path: path.to_owned(), source })
         }
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Saved::default()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(LeaseFile::default()),
         Err(source) => Err(NetError::File { path: path.to_owned(), source }),
     }
 }
 
-/// What [`crate::Net::set_pod_cidr`] is given in a cluster of IPv6 alone: of a range in which no machine can have an address.
-pub const fn places() -> Ipv4Net {
+/// The placeholder to pass to [`crate::Net::set_pod_cidr`] in an IPv6-only cluster. No host can have an address in it.
+pub const fn placeholder_cidr() -> Ipv4Net {
     Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 16)
 }
 
-/// The address of a node on its pods' network.
+/// Returns a node's gateway address in its pod CIDR.
 pub(crate) fn gateway(range: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from_bits(range.network().to_bits() + 1)
 }
 
-/// The address of the second family that goes with one of the first: the one at the same place of the node's range.
-pub(crate) fn twin(ip: Ipv4Addr, range: Ipv4Net, second: Ipv6Net) -> Ipv6Addr {
+/// The IPv6 address with the same index in `second` as `ip` has in `range`.
+pub(crate) fn matching_ipv6(ip: Ipv4Addr, range: Ipv4Net, second: Ipv6Net) -> Ipv6Addr {
     let place = ip.to_bits() & range.hostmask().to_bits();
     Ipv6Addr::from_bits(second.network().to_bits() | u128::from(place))
 }
 
-/// The same of a range of IPv6.
+/// The node's address in its IPv6 pod CIDR.
 pub(crate) fn gateway6(range: Ipv6Net) -> Ipv6Addr {
-    twin(gateway(places()), places(), range)
+    matching_ipv6(gateway(placeholder_cidr()), placeholder_cidr(), range)
 }
 
-/// Whether the second range has a place for each address of the first.
-pub(crate) fn has_twins(range: Ipv4Net, second: Ipv6Net) -> bool {
+/// Whether the IPv6 CIDR has at least as many addresses as the IPv4 CIDR.
+pub(crate) fn is_ipv6_cidr_large_enough(range: Ipv4Net, second: Ipv6Net) -> bool {
     128 - second.prefix_len() >= 32 - range.prefix_len()
 }
 
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_reused_only_after_the_range_went_round() {
+    fn reuses_addresses_only_after_wrapping_around() {
         let dir = tempfile::tempdir().unwrap();
         let mut ipam = Ipam::open(dir.path(), range()).unwrap();
         assert_eq!(ipam.acquire("a", &[]).unwrap().ip, ip(2));
@@ -256,24 +256,24 @@ mod tests {
     }
 
     #[test]
-    fn host_ports_lead_to_a_pod_once_it_is_connected() {
+    fn host_ports_count_as_programmed_once_connected() {
         let dir = tempfile::tempdir().unwrap();
         let mut ipam = Ipam::open(dir.path(), range()).unwrap();
         let protocol = crate::config::Protocol::Tcp;
         let ports = [HostPort { host_ip: None, host_ip6: None, host_port: 80, pod_port: 8080, protocol }];
-        assert!(ipam.has_led("a", &[]) && !ipam.has_led("a", &ports));
+        assert!(ipam.has_programmed_host_ports("a", &[]) && !ipam.has_programmed_host_ports("a", &ports));
         ipam.acquire("a", &ports).unwrap();
-        assert!(!ipam.has_led("a", &ports), "the rules may have failed since");
+        assert!(!ipam.has_programmed_host_ports("a", &ports), "the rules may have failed since");
         ipam.note_connected("a");
-        assert!(ipam.has_led("a", &ports) && !ipam.has_led("a", &[]));
+        assert!(ipam.has_programmed_host_ports("a", &ports) && !ipam.has_programmed_host_ports("a", &[]));
     }
 
     #[test]
-    fn an_address_is_given_back_although_the_disk_takes_nothing() {
+    fn releases_address_when_disk_is_full() {
         let dir = tempfile::tempdir().unwrap();
         let mut ipam = Ipam::open(dir.path(), range()).unwrap();
         ipam.acquire("a", &[]).unwrap();
-        // Stands for a full disk: root may write everywhere else.
+        // Simulates a full disk; permissions would not stop root.
         fs::remove_dir_all(dir.path()).unwrap();
         assert_eq!(ipam.release("a").unwrap().ip, ip(2), "host ports of the pod are closed by its lease");
         assert!(ipam.get("a").is_none());
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_alone_connects_nobody() {
+    fn lease_without_interface_is_not_connected() {
         let dir = tempfile::tempdir().unwrap();
         let mut ipam = Ipam::open(dir.path(), range()).unwrap();
         ipam.acquire("a", &[]).unwrap();
@@ -305,26 +305,28 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_address_follows_from_the_lease() {
+    fn ipv6_address_is_derived_from_lease() {
         let (first, second) = ("10.42.3.0/24".parse().unwrap(), "fd42:0:0:3::/64".parse().unwrap());
-        assert_eq!(twin(Ipv4Addr::new(10, 42, 3, 17), first, second).to_string(), "fd42:0:0:3::11");
-        assert_eq!(twin(gateway(first), first, second).to_string(), "fd42:0:0:3::1");
-        assert!(has_twins(first, second) && has_twins(first, "fd42::/120".parse().unwrap()));
-        assert!(!has_twins(first, "fd42::/121".parse().unwrap()));
+        assert_eq!(matching_ipv6(Ipv4Addr::new(10, 42, 3, 17), first, second).to_string(), "fd42:0:0:3::11");
+        assert_eq!(matching_ipv6(gateway(first), first, second).to_string(), "fd42:0:0:3::1");
+        assert!(
+            is_ipv6_cidr_large_enough(first, second) && is_ipv6_cidr_large_enough(first, "fd42::/120".parse().unwrap())
+        );
+        assert!(!is_ipv6_cidr_large_enough(first, "fd42::/121".parse().unwrap()));
     }
 
     #[test]
-    fn without_ipv4_leases_are_places_in_the_nodes_range() {
+    fn ipv6_only_leases_are_indexes_into_pod_cidr() {
         let dir = tempfile::tempdir().unwrap();
-        let lease = Ipam::open(dir.path(), places()).unwrap().acquire("a", &[]).unwrap();
+        let lease = Ipam::open(dir.path(), placeholder_cidr()).unwrap().acquire("a", &[]).unwrap();
         let range = "fd42:0:0:3::/64".parse().unwrap();
-        assert_eq!(twin(lease.ip, places(), range).to_string(), "fd42:0:0:3::2");
-        assert_eq!(gateway6(range), twin(gateway(places()), places(), range));
-        assert!(has_twins(places(), range));
+        assert_eq!(matching_ipv6(lease.ip, placeholder_cidr(), range).to_string(), "fd42:0:0:3::2");
+        assert_eq!(gateway6(range), matching_ipv6(gateway(placeholder_cidr()), placeholder_cidr(), range));
+        assert!(is_ipv6_cidr_large_enough(placeholder_cidr(), range));
     }
 
     #[test]
-    fn leases_of_another_range_are_dropped() {
+    fn drops_leases_outside_pod_cidr() {
         let dir = tempfile::tempdir().unwrap();
         Ipam::open(dir.path(), range()).unwrap().acquire("a", &[]).unwrap();
         let ipam = Ipam::open(dir.path(), "10.42.4.0/24".parse().unwrap()).unwrap();

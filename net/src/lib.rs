@@ -1,60 +1,63 @@
-//! Pod networking of one node: links, overlay, service tables and DNS. Knows nothing of Kubernetes.
+//! Pod networking for one node: links, overlay, Service rules and DNS. Has no dependency on the Kubernetes API.
 //!
-//! [`Net`] owns the bridge, the pods' veth pairs and leases, the VXLAN or WireGuard device with its routes, and an nftables table
-//! for each address family (what IPv6 has of its own is in `second`; there may be nothing else: [`NetConfig::ipv6_alone`]);
-//! [`dns::Dns`] answers names. Both act on the network namespace of the thread that starts them, and everything goes over netlink or
-//! `/proc/sys`: no other program is run but `iptables-legacy`, and that only where its tables are in use, and the plugins of networks
-//! that others make ([`cni`]).
+//! [`Net`] owns the bridge, the pods' veth pairs and IP leases, the VXLAN or WireGuard device with its routes, and one
+//! nftables table per IP family (IPv6 state is in `dual_stack`; see also [`NetConfig::ipv6_alone`]). [`dns::Dns`] is
+//! the DNS server. Both operate on the network namespace of the thread that starts them, through netlink and
+//! `/proc/sys`. The only external programs are `iptables-legacy`, if its tables are in use, and third-party CNI plugins
+//! ([`cni`]).
 //!
-//! Invariants: no table, chain, link or route that rk did not make is ever changed, but for rk's own rules in chains that
-//! would refuse its traffic (`passage`); every operation is idempotent, so a restarted process repeats its calls and
-//! nothing flaps. Called by `node` (attach, services, zone) and `rk` (start, teardown).
+//! Invariants: rk never changes a table, chain, link or route that it did not create, except to add its own accept
+//! rules to chains that would block its traffic (`host_firewall`). Every operation is idempotent, so a restarted
+//! process can repeat its calls without disrupting traffic. Called by `node` (pods, Services, DNS zone) and `rk`
+//! (start, teardown).
 #![forbid(unsafe_code)]
 
-mod announce;
-mod changes;
+mod atomic_file;
 pub mod cni;
 mod compat;
 mod config;
 mod conntrack;
 pub mod dns;
+mod dual_stack;
 mod error;
-mod extra;
-mod fabric;
 mod family;
-mod files;
+mod host_firewall;
 mod ipam;
+mod kernel_features;
+mod l2_announcer;
 mod links;
 mod listeners;
 mod netlink;
 mod netns;
 mod nft;
-mod passage;
+mod pod_network;
 mod pods;
 mod policies;
-mod probe;
 mod remove;
-mod rules;
-mod second;
+mod resync;
+mod route_monitor;
+mod secondary_interfaces;
 mod service;
-mod upkeep;
+mod service_rules;
 mod wireguard;
 
-pub use announce::{Announcer, Role};
-pub use changes::Changes;
 pub use compat::*;
 pub use config::{
-    Backend, Bandwidth, DnsRedirect, HostPort, NetConfig, Peer, PodAddr, PodAttach, PortConflict, Protocol, Second,
+    Backend, Bandwidth, DnsRedirect, HostPort, Ipv6Cidrs, NetConfig, Peer, PodAddr, PodAttach, PortConflict, Protocol,
     Tunnel,
 };
 pub use error::NetError;
-pub use extra::ExtraError;
 pub use family::Address;
-pub use ipam::places;
-pub use links::stand::ALIAS as STAND_ALIAS;
-pub use passage::Hindrance;
-pub use policies::{Allowed, Peers, PodRules, PolicyTable, Ports, Ruling, Rulings, Step, Tiers, Verdict};
-pub use probe::{Missing, probe, probe_wireguard};
+pub use host_firewall::FirewallConflict;
+pub use ipam::placeholder_cidr;
+pub use kernel_features::{MissingFeature, probe, probe_wireguard};
+pub use l2_announcer::{Announcer, Role};
+pub use links::dummy_interface::ALIAS as STAND_ALIAS;
+pub use policies::{
+    AdminRuleAction, AdminRuleGroup, AdminRuleList, Allowed, Peers, PodAdminTiers, PodRules, PolicyTable, Ports, Tiers,
+};
+pub use route_monitor::Changes;
+pub use secondary_interfaces::ExtraError;
 pub use service::{Endpoint, ServicePort, ServiceTable, TrafficPolicy};
 pub use wireguard::OwnTunnel;
 pub use wireguard::key::{NoKey, PublicKey};
@@ -65,21 +68,21 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::dual_stack::Ipv6Network;
+use crate::host_firewall::HostFirewall;
 use crate::ipam::Ipam;
-use crate::links::{Doing as _, uplink};
-use crate::listeners::Tables;
-use crate::netlink::Route;
+use crate::links::{NetlinkContext as _, uplink};
+use crate::listeners::SocketTables;
+use crate::netlink::RouteSocket;
 use crate::netlink::nftables::Family;
 use crate::netns::Netns;
 use crate::nft::firewall::Firewall;
 use crate::nft::render::Inputs;
-use crate::passage::Passage;
-use crate::policies::{Attached, Policies};
-use crate::rules::Rules;
-use crate::second::SecondFamily;
-use crate::wireguard::Tunnels;
+use crate::policies::{AttachedPods, Policies};
+use crate::service_rules::ServiceRules;
+use crate::wireguard::WireguardState;
 
-/// The node's network. Cheap to clone; every clone is the same network.
+/// The node's pod network. Clones are cheap and share state.
 #[derive(Clone)]
 pub struct Net {
     inner: Arc<Inner>,
@@ -87,35 +90,35 @@ pub struct Net {
 
 struct Inner {
     config: NetConfig,
-    /// Where the other nodes reach this one now; the configuration has what it was at the start.
+    /// The current node IP. `config` has the value from startup.
     node_ip: Mutex<IpAddr>,
     host: Netns,
-    route: Route,
+    route: RouteSocket,
     /// Short critical sections, never across an await.
     ipam: Mutex<Option<Ipam>>,
-    fabric: tokio::sync::Mutex<Fabric>,
-    rules: tokio::sync::Mutex<Rules>,
-    /// Whether connection tracking has room; it is there once there are rules.
-    tracked: tokio::sync::OnceCell<()>,
+    fabric: tokio::sync::Mutex<LinkState>,
+    rules: tokio::sync::Mutex<ServiceRules>,
+    /// Set once the conntrack limits are raised, which is only possible after rules exist.
+    conntrack_tuned: tokio::sync::OnceCell<()>,
     policies: tokio::sync::Mutex<Policies>,
-    second: Option<SecondFamily>,
-    tunnels: Tunnels,
-    passage: Arc<Passage>,
+    ipv6: Option<Ipv6Network>,
+    tunnels: WireguardState,
+    host_firewall: Arc<HostFirewall>,
     _listening: DropGuard,
-    _upkeep: DropGuard,
+    _resync: DropGuard,
 }
 
-/// Links that exist, and the peers wanted on them. Until the first list of peers comes, those in the kernel stay.
+/// The links that exist and the desired peers. Until the first peer list arrives, the kernel's peers are kept.
 #[derive(Default)]
-struct Fabric {
-    up: Option<Up>,
+struct LinkState {
+    up: Option<ActiveLinks>,
     peers: Option<Vec<Peer>>,
-    /// Whether routes were put back since they were last seen.
-    mended: bool,
+    /// Whether routes were restored since they were last seen intact.
+    repaired: bool,
 }
 
 #[derive(Clone)]
-struct Up {
+struct ActiveLinks {
     uplink: uplink::Uplink,
     bridge: u32,
     overlay: u32,
@@ -129,8 +132,8 @@ impl std::fmt::Debug for Net {
 }
 
 impl Net {
-    /// Opens the netlink sockets in the calling thread's network namespace and, when the pod CIDR is known, brings up
-    /// bridge, overlay and table. Leases on disk and links in the kernel are adopted.
+    /// Opens netlink sockets in the calling thread's network namespace and, if the pod CIDR is known, sets up the
+    /// bridge, overlay and table. Existing leases and links are adopted.
     pub async fn start(config: NetConfig) -> Result<Net, NetError> {
         let host = Netns::current()?;
         let opening = || "open a netlink socket".to_owned();
@@ -138,13 +141,13 @@ impl Net {
         let firewall = Firewall::new(host.nftables().doing(opening)?, Family::Ip, config.table.clone());
         let inputs = Inputs::new(&config.bridge, config.cluster_cidr, config.service_cidr, config.node_ip);
         let alone = config.ipv6_alone;
-        let rules = Rules::new(firewall, host.conntrack().doing(opening)?, Tables::open()?, inputs, alone);
+        let rules = ServiceRules::new(firewall, host.conntrack().doing(opening)?, SocketTables::open()?, inputs, alone);
         let pods = (config.bridge.as_str(), config.cluster_cidr);
         let policies = Policies::new(&host, &config.table, pods, !alone).doing(opening)?;
-        let second = config.second.map(|ranges| SecondFamily::new(&config, ranges, &host)).transpose()?;
+        let ipv6 = config.second.map(|ranges| Ipv6Network::new(&config, ranges, &host)).transpose()?;
         let pod_cidr = config.pod_cidr;
-        let (passage, listening) = Passage::start(&config, &host).doing(opening)?;
-        let (rulesets, interfaces, stop) = (passage.changes(), Changes::watch().ok(), CancellationToken::new());
+        let (host_firewall, listening) = HostFirewall::start(&config, &host).doing(opening)?;
+        let (rulesets, interfaces, stop) = (host_firewall.changes(), Changes::watch().ok(), CancellationToken::new());
         let net = Net {
             inner: Arc::new(Inner {
                 node_ip: Mutex::new(config.address()),
@@ -154,21 +157,21 @@ impl Net {
                 ipam: Mutex::new(None),
                 fabric: tokio::sync::Mutex::default(),
                 rules: tokio::sync::Mutex::new(rules),
-                tracked: tokio::sync::OnceCell::new(),
+                conntrack_tuned: tokio::sync::OnceCell::new(),
                 policies: tokio::sync::Mutex::new(policies),
-                second,
-                tunnels: Tunnels::default(),
-                passage,
+                ipv6,
+                tunnels: WireguardState::default(),
+                host_firewall,
                 _listening: listening,
-                _upkeep: stop.clone().drop_guard(),
+                _resync: stop.clone().drop_guard(),
             }),
         };
-        let upkeep = upkeep::run(Arc::downgrade(&net.inner), rulesets, interfaces);
+        let upkeep = resync::run(Arc::downgrade(&net.inner), rulesets, interfaces);
         let both = futures::future::join(upkeep, wireguard::watch(Arc::downgrade(&net.inner)));
         tokio::spawn(async move { stop.run_until_cancelled(both).await });
         match net.inner.config.stand {
-            Some(ip) => net.inner.stand(ip).await?,
-            None => links::stand::give_up(&net.inner.route, &net.inner.config.bridge).await?,
+            Some(ip) => net.inner.ensure_dummy_interface(ip).await?,
+            None => links::dummy_interface::remove_dummy_interface(&net.inner.route, &net.inner.config.bridge).await?,
         }
         if let Some(cidr) = pod_cidr.filter(|_| net.inner.config.stand.is_none()) {
             net.set_pod_cidr(cidr).await?;
@@ -176,86 +179,88 @@ impl Net {
         Ok(net)
     }
 
-    /// Where the other nodes reach this one now.
+    /// The address at which other nodes currently reach this node.
     pub fn node_ip(&self) -> IpAddr {
         *self.lock_node_ip()
     }
 
-    /// What the network was started with.
+    /// The configuration at startup.
     pub fn config(&self) -> &NetConfig {
         &self.inner.config
     }
 
-    /// The address of the bridge, which is every pod's gateway; known once the pod CIDR is. Where others connect pods, the one at
-    /// which rk's servers answer them. None in a cluster of IPv6 alone ([`Net::gateway6`]).
+    /// The bridge's address, which is every pod's gateway, once the pod CIDR is known. With a third-party CNI, the
+    /// address at which rk serves pods. `None` in an IPv6-only cluster ([`Net::gateway6`]).
     pub fn gateway(&self) -> Option<Ipv4Addr> {
-        self.inner.config.stand.or_else(|| self.first_place().filter(|_| !self.inner.config.ipv6_alone))
+        self.inner.config.stand.or_else(|| self.ipam_gateway().filter(|_| !self.inner.config.ipv6_alone))
     }
 
-    /// Whether pods can have addresses.
+    /// Whether pods can be given addresses.
     pub fn is_ready(&self) -> bool {
         self.gateway().is_some() || (self.inner.config.ipv6_alone && self.gateway6().is_some())
     }
 
-    /// Whether there is something to look after.
-    fn is_there(&self) -> bool {
-        self.inner.config.stand.is_some() || self.first_place().is_some()
+    /// Whether there is a network to resync.
+    fn is_configured(&self) -> bool {
+        self.inner.config.stand.is_some() || self.ipam_gateway().is_some()
     }
 
-    /// The bridge's address as leases count.
-    fn first_place(&self) -> Option<Ipv4Addr> {
+    /// The bridge's IPv4 address, which is a placeholder in an IPv6-only cluster.
+    fn ipam_gateway(&self) -> Option<Ipv4Addr> {
         self.with_ipam(|ipam| Ok(ipam.gateway())).ok()
     }
 
-    /// The services. Replaces the former table in one atomic batch; established flows go on. Until the first call, the
-    /// rules that an earlier process left stay in force.
+    /// Replaces the Service rules in one atomic batch, without affecting established flows. Until the first call, a
+    /// previous process's rules stay in effect.
     pub async fn set_services(&self, table: ServiceTable) -> Result<(), NetError> {
         self.inner.rules.lock().await.set_services(table).await?;
-        self.track().await;
+        self.tune_conntrack().await;
         Ok(())
     }
 
-    /// After rules were written: gives connection tracking room once it is there.
-    async fn track(&self) {
-        if let Err(error) = self.inner.tracked.get_or_try_init(|| conntrack::make_room(&self.inner.host)).await {
-            tracing::debug!(%error, "connections are not tracked yet");
+    /// Raises the conntrack limits once conntrack is loaded. Call after writing rules.
+    async fn tune_conntrack(&self) {
+        if let Err(error) =
+            self.inner.conntrack_tuned.get_or_try_init(|| conntrack::raise_limits(&self.inner.host)).await
+        {
+            tracing::debug!(%error, "cannot raise conntrack limits yet: conntrack is not loaded");
         }
     }
 
-    /// Which of these ports of services something else has on the node's own address: a program of the host, a node port or a
-    /// pod's host port. Each comes with the name that its row in the table has, or would have.
+    /// Returns those of these Service ports that a host process, a node port or a pod's host port already uses on the
+    /// node IP. Each port comes with its name in the Service table.
     pub async fn taken_ports(&self, ports: &[(String, Protocol, u16)]) -> BTreeSet<(Protocol, u16)> {
-        match &self.inner.second {
+        match &self.inner.ipv6 {
             _ if ports.is_empty() => BTreeSet::new(),
             Some(second) if self.inner.config.ipv6_alone => second.taken_ports(ports).await,
             _ => self.inner.rules.lock().await.taken_ports(ports),
         }
     }
 
-    /// Whom pods may connect to, and who to them. Replaces the former table in one atomic step; connections that there are
-    /// go on. Until the first call, the rules that an earlier process left stay in force.
+    /// Replaces the NetworkPolicy rules atomically, without affecting existing connections. Until the first call, a
+    /// previous process's rules stay in effect.
     pub async fn set_policies(&self, table: PolicyTable) -> Result<(), NetError> {
         if self.inner.config.ipv6_alone {
             return Ok(());
         }
         let mut policies = self.inner.policies.lock().await;
-        let attached = self.with_ipam(|ipam| Ok(Attached::of(ipam))).ok();
+        let attached = self.with_ipam(|ipam| Ok(AttachedPods::from_ipam(ipam))).ok();
         policies.set(table, attached.as_ref()).await
     }
 
-    /// Sends the cluster's DNS address to the node's own server; it wins over a service with the same address.
+    /// Redirects the cluster DNS IP to the node's own server. This takes precedence over a Service with the same IP.
     pub async fn set_dns(&self, redirect: Option<DnsRedirect>) -> Result<(), NetError> {
         self.inner.rules.lock().await.update(|inputs| inputs.dns = redirect).await
     }
 
-    /// Other firewalls of this host that refuse pods' traffic, and that rk cannot tell otherwise.
-    pub fn hindrances(&self) -> tokio::sync::watch::Receiver<Vec<Hindrance>> {
-        self.inner.passage.hindrances()
+    /// Host firewalls that block pod traffic and to which rk cannot add exceptions.
+    pub fn firewall_conflicts(&self) -> tokio::sync::watch::Receiver<Vec<FirewallConflict>> {
+        self.inner.host_firewall.conflicts()
     }
 
-    /// Removes every link, route, lease and the table. The sysctls stay as they are.
+    /// Removes all links, routes, leases and tables. Sysctls are left unchanged.
     pub async fn teardown(&self) -> Result<(), NetError> {
-        self.inner.passage.close().await;
+        self.inner.host_firewall.close().await;
         {
             let mut fabric = self.inner.fabric.lock().await;
             fabric.up = None;
@@ -263,23 +268,23 @@ impl Net {
         }
         self.inner.rules.lock().await.invalidate();
         self.inner.policies.lock().await.invalidate();
-        self.forget6().await;
+        self.reset6().await;
         remove::everything(&self.inner.config, &self.inner.host).await?;
         ipam::forget(&self.inner.config.state_dir)
     }
 
-    /// As [`Net::teardown`], without a running network: for whoever only knows the names. Leases stay: pods that begin again, perhaps
-    /// while no server answers, are found at their addresses.
+    /// Like [`Net::teardown`], but needs only the configuration. Leases are kept, so that restarted pods get the same
+    /// addresses even if no server is reachable.
     pub async fn remove(config: &NetConfig) -> Result<(), NetError> {
         remove::everything(config, &Netns::current()?).await
     }
 
-    /// After pods' addresses have changed.
+    /// Updates the policy rules after pod addresses have changed.
     async fn apply_policies(&self) -> Result<(), NetError> {
         let mut policies = self.inner.policies.lock().await;
-        // Read under the lock, as host ports are.
-        let first = match self.with_ipam(|ipam| Ok(Attached::of(ipam))) {
-            Ok(attached) if !self.inner.config.ipv6_alone => policies.follow(&attached).await,
+        // Read the attached pods while holding the lock, as for host ports.
+        let first = match self.with_ipam(|ipam| Ok(AttachedPods::from_ipam(ipam))) {
+            Ok(attached) if !self.inner.config.ipv6_alone => policies.sync(&attached).await,
             _ => Ok(()),
         };
         first.and(self.apply_policies6().await)
@@ -289,8 +294,8 @@ impl Net {
         self.inner.node_ip.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The configuration with the address that the node has now.
-    fn present_config(&self) -> NetConfig {
+    /// The configuration with the current node IP.
+    fn current_config(&self) -> NetConfig {
         let config = self.inner.config.clone();
         match *self.lock_node_ip() {
             IpAddr::V4(node_ip) => NetConfig { node_ip, ..config },
@@ -313,13 +318,13 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn every_call_can_run_on_any_thread_of_a_runtime() {
+    fn futures_are_send() {
         fn sendable<T: Send>(_: T) {}
         let _ = |net: &Net, attach: PodAttach, config: NetConfig, alive: &BTreeSet<String>| {
             sendable(Net::start(config));
             sendable(net.attach(attach));
             sendable(net.detach("a"));
-            sendable(net.slow_down("a", Path::new("/"), Bandwidth::default()));
+            sendable(net.limit_bandwidth("a", Path::new("/"), Bandwidth::default()));
             sendable(net.retain(alive));
             sendable(net.set_peers(Vec::new()));
             sendable(net.set_services(ServiceTable::default()));

@@ -1,6 +1,6 @@
-//! What the host's own programs listen on, out of the kernel's socket tables. [`crate::nft::guard`] keeps it theirs.
-//! Programs that ordinary users of the host run are not among them, but on loopback addresses: else whoever has an account
-//! there could take a Service's node port, and what clients send to it.
+//! Lists the ports that host processes listen on, from `/proc/net`, so that [`crate::nft::port_conflicts`] does not
+//! redirect them. Unprivileged ports of regular users only count on loopback addresses; otherwise any local user could
+//! hijack a Service's node port.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -12,22 +12,22 @@ use crate::config::Protocol;
 use crate::error::NetError;
 use crate::family::Address;
 
-/// The kernel gives clients their ports from here on: a datagram socket there is nobody's door.
-const FIRST_OF_CLIENTS: u16 = 32_768;
-/// Anybody may listen from here on.
-const FIRST_OF_ALL: u16 = 1024;
-/// Accounts below this number are the system's: root's, and those of services that an administrator installed.
-const FIRST_USER: u32 = 1000;
+/// The start of the ephemeral port range. UDP sockets in it are clients, not servers.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
+/// Lower UIDs are system accounts: root, and services installed by an administrator.
+const FIRST_REGULAR_UID: u32 = 1000;
 
-/// States of sockets.
+/// Socket states.
 const UNCONNECTED: u8 = 0x07;
 const LISTENS: u8 = 0x0a;
 
-/// The kernel's tables. Kept open, as each shows the network namespace of the thread that opened it.
-pub(crate) struct Tables(Vec<(Protocol, File)>);
+/// The kernel's socket tables. They are kept open, because each shows the network namespace of the thread that opened
+/// it.
+pub(crate) struct SocketTables(Vec<(Protocol, File)>);
 
-impl Tables {
-    /// Those of the calling thread's namespace.
+impl SocketTables {
+    /// Opens the tables of the calling thread's namespace.
     pub(crate) fn open() -> Result<Self, NetError> {
         let names = [("tcp", Protocol::Tcp), ("tcp6", Protocol::Tcp), ("udp", Protocol::Udp), ("udp6", Protocol::Udp)];
         let mut tables = Vec::new();
@@ -35,7 +35,7 @@ impl Tables {
             let path = PathBuf::from("/proc/thread-self/net").join(name);
             match File::open(&path) {
                 Ok(file) => tables.push((protocol, file)),
-                // A kernel without IPv6.
+                // The kernel has no IPv6 support.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && name.ends_with('6') => {}
                 Err(source) => return Err(NetError::File { path, source }),
             }
@@ -43,7 +43,7 @@ impl Tables {
         Ok(Self(tables))
     }
 
-    /// Who listens where clients of a family come.
+    /// Reads the listeners that clients of family `A` can reach.
     pub(crate) fn read<A: Address>(&self) -> io::Result<Listeners<A>> {
         let mut found = Listeners::default();
         for (protocol, mut file) in self.0.iter().map(|(protocol, file)| (*protocol, file)) {
@@ -52,12 +52,12 @@ impl Tables {
                 let Some(socket) = Socket::<A>::parse(&line?) else { continue };
                 match (protocol, socket.state) {
                     (Protocol::Tcp, LISTENS) => {}
-                    // Listening sockets come first; behind them may be many thousands of connections.
+                    // Listening sockets come first. Skip the rest, which may be many thousands of connections.
                     (Protocol::Tcp, _) => break,
-                    (_, UNCONNECTED) if socket.port < FIRST_OF_CLIENTS => {}
+                    (_, UNCONNECTED) if socket.port < FIRST_EPHEMERAL_PORT => {}
                     _ => continue,
                 }
-                let address = socket.address.filter(|address| socket.is_of_host(*address));
+                let address = socket.address.filter(|address| socket.takes_precedence(*address));
                 found.0.extend(address.map(|address| (protocol, address, socket.port)));
             }
         }
@@ -65,13 +65,13 @@ impl Tables {
     }
 }
 
-/// One line of a table.
+/// One line of a `/proc/net` socket table.
 struct Socket<A: Address = Ipv4Addr> {
-    /// None for the other family alone.
+    /// `None` if the socket only serves the other family.
     address: Option<A>,
     port: u16,
     state: u8,
-    /// Whose program it is.
+    /// The owner's UID.
     user: u32,
 }
 
@@ -84,14 +84,14 @@ impl<A: Address> Socket<A> {
         Some(Self { address: A::reached_at(ip(address)?), port: u16::from_str_radix(port, 16).ok()?, state, user })
     }
 
-    /// Whether it keeps its port there, whatever Services and pods want.
-    fn is_of_host(&self, address: A) -> bool {
+    /// Whether the socket takes precedence over Services and host ports at this address.
+    fn takes_precedence(&self, address: A) -> bool {
         let address: IpAddr = address.into();
-        self.user < FIRST_USER || self.port < FIRST_OF_ALL || address.is_loopback()
+        self.user < FIRST_REGULAR_UID || self.port < FIRST_UNPRIVILEGED_PORT || address.is_loopback()
     }
 }
 
-/// An address as the tables have it: words in the machine's byte order.
+/// Parses an address, which the tables print as 32-bit words in native byte order.
 fn ip(text: &str) -> Option<IpAddr> {
     let word = |at: usize| Some(u32::from_str_radix(text.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
     if text.len() == 8 {
@@ -104,7 +104,7 @@ fn ip(text: &str) -> Option<IpAddr> {
     Some(Ipv6Addr::from(bytes).into())
 }
 
-/// Where somebody listens; the unspecified address stands for all of the host's.
+/// The host's listening sockets. The unspecified address means all addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Listeners<A: Address = Ipv4Addr>(BTreeSet<(Protocol, A, u16)>);
 
@@ -115,17 +115,17 @@ impl<A: Address> Default for Listeners<A> {
 }
 
 impl<A: Address> Listeners<A> {
-    /// On all addresses of the host.
+    /// Whether a socket listens on the wildcard address.
     pub(crate) fn everywhere(&self, protocol: Protocol, port: u16) -> bool {
         self.at(protocol, A::ANY, port)
     }
 
-    /// On this very address.
+    /// Whether a socket listens on exactly this address.
     pub(crate) fn at(&self, protocol: Protocol, address: A, port: u16) -> bool {
         self.0.contains(&(protocol, address, port))
     }
 
-    /// Those on one address alone.
+    /// The sockets bound to a specific address.
     pub(crate) fn single(&self) -> impl Iterator<Item = (Protocol, A, u16)> {
         self.0.iter().copied().filter(|(_, address, _)| *address != A::ANY)
     }
@@ -147,25 +147,25 @@ mod tests {
     fn own_sockets_are_found_on_their_addresses() {
         let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
         let port = tcp.local_addr().unwrap().port();
-        let tables = Tables::open().unwrap();
+        let tables = SocketTables::open().unwrap();
         let listeners = tables.read().unwrap();
         assert!(listeners.at(Protocol::Tcp, Ipv4Addr::LOCALHOST, port));
         assert!(!listeners.everywhere(Protocol::Tcp, port));
         let client = udp.local_addr().unwrap().port();
-        assert_eq!(listeners.at(Protocol::Udp, Ipv4Addr::LOCALHOST, client), client < FIRST_OF_CLIENTS);
+        assert_eq!(listeners.at(Protocol::Udp, Ipv4Addr::LOCALHOST, client), client < FIRST_EPHEMERAL_PORT);
         drop(tcp);
         assert!(!tables.read().unwrap().at(Protocol::Tcp, Ipv4Addr::LOCALHOST, port), "read anew");
     }
 
-    /// Somebody who listens, as the kernel writes it.
+    /// Parses a listening socket from a line in the kernel's format.
     fn socket(address: &str, port: &str, user: u32) -> Socket {
         let rest = format!("0A 00000000:00000000 00:00000000 00000000 {user:>5}        0 31337 1");
         Socket::parse(&format!("   0: {address}:{port} 00000000:0000 {rest}")).unwrap()
     }
 
     #[test]
-    fn an_ordinary_user_keeps_no_port_from_services() {
-        let keeps = |port, user, address| socket("00000000", port, user).is_of_host(address);
+    fn regular_user_cannot_take_port_from_services() {
+        let keeps = |port, user, address| socket("00000000", port, user).takes_precedence(address);
         for user in [1000, 65_534] {
             assert!(!keeps("7580", user, Ipv4Addr::UNSPECIFIED), "30080, of user {user}");
             assert!(keeps("7580", user, Ipv4Addr::LOCALHOST));
@@ -176,7 +176,7 @@ mod tests {
 
     #[cfg(target_endian = "little")]
     #[test]
-    fn ipv6_sockets_count_where_ipv4_clients_reach_them() {
+    fn includes_ipv6_sockets_that_accept_ipv4() {
         let of = |text: &str| socket(text, "192B", 0);
         let any = of("00000000000000000000000000000000");
         assert_eq!((any.address, any.port, any.state), (Some(Ipv4Addr::UNSPECIFIED), 6443, LISTENS));

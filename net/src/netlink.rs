@@ -1,8 +1,8 @@
-//! The kernel's own language: links, addresses, routes and neighbours by the `rtnetlink` crate ([`route`]); nftables and connection
-//! tracking and WireGuard, which it does not speak, by messages of our own ([`nftables`], [`conntrack`], [`wireguard`]).
+//! Netlink clients. [`route`] manages links, addresses, routes and neighbors with the `rtnetlink` crate. [`nftables`],
+//! [`conntrack`] and [`wireguard`] encode their own messages.
 //!
-//! A connection belongs to the network namespace of the thread that opened it: [`crate::netns::Netns`] opens them where they are
-//! wanted.
+//! A connection belongs to the network namespace of the thread that opened it; [`crate::netns::Netns`] opens
+//! connections in a given namespace.
 
 pub(crate) mod attributes;
 pub(crate) mod conntrack;
@@ -18,23 +18,23 @@ use nix::errno::Errno;
 
 pub(crate) use self::conntrack::Conntrack;
 pub(crate) use self::nftables::Nftables;
-pub(crate) use self::route::Route;
+pub(crate) use self::route::RouteSocket;
 pub(crate) use self::wireguard::Wireguard;
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
-/// What the kernel answered, or why it could not be asked.
+/// An error from the kernel, or an I/O error on the socket.
 #[derive(Debug, thiserror::Error)]
 #[error("{cause}{detail}")]
 pub struct Error {
     cause: io::Error,
-    /// The kernel's own words, after a colon; often there are none.
+    /// The kernel's extended ACK message with a leading colon, or empty.
     detail: String,
 }
 
 impl Error {
-    /// From an answer: its error number, and what follows that.
-    fn refused(code: i32, rest: &[u8]) -> Self {
+    /// Builds the error from the code and remaining payload of a netlink error message.
+    fn from_kernel(code: i32, rest: &[u8]) -> Self {
         const REQUEST: usize = 16;
         const MESSAGE: u16 = 1;
         let words = attributes::find(rest.get(REQUEST..).unwrap_or_default(), MESSAGE).map(attributes::text);
@@ -54,7 +54,7 @@ impl Error {
         self.is(Errno::EEXIST)
     }
 
-    /// The kernel lacks what was asked for.
+    /// Whether the kernel lacks the requested feature.
     pub(crate) fn is_not_supported(&self) -> bool {
         self.is(Errno::EOPNOTSUPP)
     }
@@ -81,13 +81,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_says_what_the_kernel_says() {
+    fn error_includes_extended_ack_message() {
         let mut rest = vec![0; 16];
         rest.extend([12, 0, 1, 0]);
         rest.extend(b"Too bad\0");
-        let error = Error::refused(-17, &rest);
+        let error = Error::from_kernel(-17, &rest);
         assert_eq!(error.to_string(), "File exists (os error 17): Too bad");
         assert!(error.is_already_exists() && !error.is_not_found());
-        assert_eq!(Error::refused(-2, &[]).to_string(), "No such file or directory (os error 2)");
+        assert_eq!(Error::from_kernel(-2, &[]).to_string(), "No such file or directory (os error 2)");
     }
 }

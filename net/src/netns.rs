@@ -1,7 +1,7 @@
-//! Network namespaces: the one rk's sockets live in, and those of pods.
+//! Handles to network namespaces, the host's and the pods'.
 //!
-//! Invariant: no thread of the async runtime ever changes its namespace. What must happen inside one runs on a thread
-//! made for it, which ends there: sockets are opened so, and stay in the namespace that they were opened in.
+//! Invariant: no thread of the async runtime ever changes its namespace. Work inside a namespace runs on a short-lived
+//! thread of its own. Sockets opened there stay in that namespace.
 
 use std::fs::File;
 use std::io;
@@ -12,14 +12,14 @@ use std::sync::Arc;
 use nix::sched::{CloneFlags, setns};
 
 use crate::error::NetError;
-use crate::netlink::{self, Conntrack, Nftables, Route, Wireguard, nftables};
+use crate::netlink::{self, Conntrack, Nftables, RouteSocket, Wireguard, nftables};
 
 /// An open network namespace.
 #[derive(Clone, Debug)]
 pub(crate) struct Netns(Arc<File>);
 
 impl Netns {
-    /// The calling thread's own.
+    /// The calling thread's namespace.
     pub(crate) fn current() -> Result<Self, NetError> {
         Self::open(Path::new("/proc/thread-self/ns/net"))
     }
@@ -33,18 +33,18 @@ impl Netns {
         &self.0
     }
 
-    /// For the kernel, while this handle lasts.
+    /// The descriptor is valid while this handle exists.
     pub(crate) fn fd(&self) -> RawFd {
         self.0.as_raw_fd()
     }
 
-    /// Netlink connections inside.
-    pub(crate) fn route(&self) -> netlink::Result<Route> {
-        // Its socket belongs to the runtime, too.
+    /// Opens an rtnetlink connection in the namespace.
+    pub(crate) fn route(&self) -> netlink::Result<RouteSocket> {
+        // The socket must be registered with the runtime.
         let runtime = tokio::runtime::Handle::current();
         self.inside(|| {
             let _entered = runtime.enter();
-            Route::open()
+            RouteSocket::open()
         })
     }
 
@@ -60,9 +60,9 @@ impl Netns {
         self.inside(Wireguard::open)
     }
 
-    /// Tells of changes of the ruleset inside.
-    pub(crate) fn ruleset_changes(&self) -> netlink::Result<nftables::Changes> {
-        nftables::Changes::new(self.inside(nftables::Changes::open)?)
+    /// Subscribes to nftables changes in the namespace.
+    pub(crate) fn ruleset_changes(&self) -> netlink::Result<nftables::RulesetMonitor> {
+        nftables::RulesetMonitor::new(self.inside(nftables::RulesetMonitor::open)?)
     }
 
     fn inside<T: Send>(&self, open: impl FnOnce() -> netlink::Result<T> + Send) -> netlink::Result<T> {
@@ -71,7 +71,9 @@ impl Netns {
                 setns(self.file(), CloneFlags::CLONE_NEWNET)?;
                 open()
             })?;
-            opening.join().unwrap_or_else(|_| Err(io::Error::other("the network thread ended early").into()))
+            opening
+                .join()
+                .unwrap_or_else(|_| Err(io::Error::other("the network namespace thread exited unexpectedly").into()))
         })
     }
 
@@ -82,20 +84,20 @@ impl Netns {
         self.within(&path, move || write_if_different(&target, &value)).await
     }
 
-    /// The same for a number that may be larger.
+    /// Raises a numeric sysctl to at least `least`.
     pub(crate) async fn raise_sysctl(&self, name: &str, least: u64) -> Result<(), NetError> {
         let path = PathBuf::from("/proc/sys").join(name);
         let target = path.clone();
         self.within(&path, move || raise(&target, least)).await
     }
 
-    /// Turns settings below `/proc/sys/net` off. One that the kernel does not have is off.
+    /// Sets sysctls below `/proc/sys/net` to 0, ignoring those that the kernel lacks.
     pub(crate) async fn switch_off(&self, names: &'static [&'static str]) -> Result<(), NetError> {
         let root = Path::new("/proc/sys/net");
         self.within(root, move || names.iter().try_for_each(|name| switch_off(&root.join(name)))).await
     }
 
-    /// Does something with files of the namespace, of which `path` is named in errors.
+    /// Runs `act` inside the namespace. `path` is only used in errors.
     pub(crate) async fn within(
         &self,
         path: &Path,
@@ -109,7 +111,7 @@ impl Netns {
             .spawn(move || {
                 let outcome =
                     setns(file.as_ref(), CloneFlags::CLONE_NEWNET).map_err(io::Error::from).and_then(|()| act());
-                // The receiver is only gone when the caller was dropped.
+                // Sending only fails if the caller's future was dropped.
                 drop(done.send(outcome));
             })
             .map_err(error)?;
@@ -117,7 +119,7 @@ impl Netns {
     }
 }
 
-/// A setting that is right already is not written: `/proc/sys` may be read-only where a host prepared it.
+/// Skips the write if the value is already right, because `/proc/sys` may be read-only on a preconfigured host.
 fn write_if_different(path: &Path, value: &str) -> io::Result<()> {
     if std::fs::read_to_string(path)?.trim() == value {
         return Ok(());
@@ -142,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_raised_and_never_lowered() {
+    fn raise_sysctl_never_lowers_value() {
         let file = tempfile::NamedTempFile::new().unwrap();
         for (now, least, then) in [("65536\n", 131_072, "131072"), ("262144\n", 131_072, "262144\n"), ("?", 7, "7")] {
             std::fs::write(file.path(), now).unwrap();
@@ -152,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_setting_that_the_kernel_does_not_have_is_off() {
+    fn ignores_missing_sysctl() {
         let place = tempfile::tempdir().unwrap();
         let (known, unknown) = (place.path().join("accept_redirects"), place.path().join("accept_ra"));
         std::fs::write(&known, "1\n").unwrap();

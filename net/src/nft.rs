@@ -1,12 +1,12 @@
-//! rk's nftables table: services, node ports, host ports, masquerade.
+//! rk's nftables table for Services, node ports, host ports and masquerading.
 //!
-//! [`render`] turns inputs into a [`model::Ruleset`] and [`diff`] turns two of those into changes, both pure;
-//! [`guard`] says what no service can take; [`wire`] spells changes in netlink; [`firewall`] holds the socket and what was
-//! last applied. No table but rk's own is named here: [`crate::passage`] knows those of others.
+//! [`render`] turns inputs into a [`model::Ruleset`], and [`diff`] turns two rulesets into changes. [`port_conflicts`]
+//! decides who gets a contested port. [`encode`] converts changes to netlink, and [`firewall`] holds the socket and the
+//! last applied ruleset. Other programs' tables are handled by [`crate::host_firewall`].
 
 pub(crate) mod diff;
+pub(crate) mod encode;
 pub(crate) mod firewall;
-pub(crate) mod guard;
 pub(crate) mod model;
+pub(crate) mod port_conflicts;
 pub(crate) mod render;
-pub(crate) mod wire;

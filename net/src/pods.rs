@@ -1,4 +1,4 @@
-//! Pods on the network: their interfaces, addresses and host ports.
+//! Attaches and detaches pods: their interfaces, IPs and host ports.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -10,28 +10,28 @@ use crate::family::{self, Address};
 use crate::ipam::{Ipam, Lease};
 use crate::links::{mac_of, pod};
 use crate::netns::Netns;
-use crate::{Net, Up};
+use crate::{ActiveLinks, Net};
 
 impl Net {
-    /// Gives the pod its interface, address and host ports. Idempotent: a second call answers the same lease. A port that
-    /// the host itself listens on is refused.
+    /// Sets up the pod's interface, IP and host ports. Idempotent: a second call returns the same lease. Fails if a
+    /// host process listens on one of the host ports.
     pub async fn attach(&self, pod: PodAttach) -> Result<PodAddr, NetError> {
         let PodAttach { pod_id, netns, host_ports } = pod;
         let up = self.inner.fabric.lock().await.up.clone().filter(|_| self.is_ready()).ok_or(NetError::NotReady)?;
         let netns = Netns::open(&netns)?;
         let (known, led) = self.with_ipam(|ipam| {
             let known = ipam.get(&pod_id).map(|lease| lease.host_ports.clone());
-            Ok((known.unwrap_or_default(), ipam.has_led(&pod_id, &host_ports)))
+            Ok((known.unwrap_or_default(), ipam.has_programmed_host_ports(&pod_id, &host_ports)))
         })?;
         if known != host_ports {
             self.inner.rules.lock().await.check_host_ports(&host_ports)?;
             self.check_host_ports6(&host_ports).await?;
         }
         let (lease, gateway) = self.with_ipam(|ipam| Ok((ipam.acquire(&pod_id, &host_ports)?, ipam.gateway())))?;
-        // Before anything can come from the address, or to it.
+        // Apply policies before the address can send or receive.
         self.apply_policies().await?;
-        let (Up { bridge, mtu, .. }, is_place) = (up, self.inner.config.ipv6_alone);
-        let plug = pod::Plug { pod_id: &pod_id, netns: &netns, ip: lease.ip, gateway, bridge, mtu, is_place };
+        let (ActiveLinks { bridge, mtu, .. }, is_ipv6_only) = (up, self.inner.config.ipv6_alone);
+        let plug = pod::VethConfig { pod_id: &pod_id, netns: &netns, ip: lease.ip, gateway, bridge, mtu, is_ipv6_only };
         pod::ensure(&self.inner.route, &plug).await?;
         if !led {
             self.apply_host_ports().await?;
@@ -45,35 +45,35 @@ impl Net {
         Ok(address)
     }
 
-    /// Limits what an attached pod receives and sends. `netns` is a file that holds its namespace.
-    pub async fn slow_down(&self, pod_id: &str, netns: &Path, limits: Bandwidth) -> Result<(), NetError> {
-        pod::slow_down(&self.inner.route, pod_id, &Netns::open(netns)?, limits).await
+    /// Limits an attached pod's bandwidth. `netns` is the path of its network namespace.
+    pub async fn limit_bandwidth(&self, pod_id: &str, netns: &Path, limits: Bandwidth) -> Result<(), NetError> {
+        pod::limit_bandwidth(&self.inner.route, pod_id, &Netns::open(netns)?, limits).await
     }
 
-    /// Where the host ports of an attached pod do not lead to it, to be told to its owner.
+    /// The conflicts that keep an attached pod's host ports from reaching it, for reporting to the user.
     pub async fn port_conflicts(&self, ports: &[HostPort]) -> Vec<PortConflict> {
         if ports.is_empty() {
             return Vec::new();
         }
-        let mut told = self.inner.rules.lock().await.conflicts(ports);
+        let mut conflicts = self.inner.rules.lock().await.conflicts(ports);
         for conflict in self.port_conflicts6(ports).await {
-            // A node port is its service's in both families.
-            if !told.contains(&conflict) {
-                told.push(conflict);
+            // A node port conflict is reported by both families.
+            if !conflicts.contains(&conflict) {
+                conflicts.push(conflict);
             }
         }
-        told
+        conflicts
     }
 
-    /// The address of a pod that is connected.
+    /// The addresses of an attached pod.
     pub fn address(&self, pod_id: &str) -> Option<PodAddr> {
         let address = self
             .with_ipam(|ipam| Ok(ipam.connected(pod_id).map(|lease| address(pod_id, lease, ipam.gateway()))))
             .ok()??;
-        Some(self.with_second(address))
+        Some(self.with_ipv6(address))
     }
 
-    /// Takes interface, address and host ports of the pod away; a pod that is not attached is no error.
+    /// Removes the pod's interface, IP and host ports. Succeeds if the pod is not attached.
     pub async fn detach(&self, pod_id: &str) -> Result<(), NetError> {
         pod::remove(&self.inner.route, pod_id).await?;
         let lease = match self.with_ipam(|ipam| Ok(ipam.release(pod_id))) {
@@ -83,7 +83,7 @@ impl Net {
         if let Some(lease) = lease {
             let bridge = self.inner.fabric.lock().await.up.as_ref().map(|up| up.bridge);
             if let Some(bridge) = bridge {
-                pod::forget(&self.inner.route, bridge, lease.ip).await;
+                pod::remove_neighbour_entry(&self.inner.route, bridge, lease.ip).await;
             }
             self.detach6(lease.ip).await;
             if !lease.host_ports.is_empty() {
@@ -93,10 +93,10 @@ impl Net {
         self.apply_policies().await
     }
 
-    /// Detaches every pod that is not in `alive`; returns the ids that went. For the sweep after a restart.
+    /// Detaches every pod that is not in `alive` and returns their IDs. Used for cleanup after a restart.
     pub async fn retain(&self, alive: &BTreeSet<String>) -> Result<Vec<String>, NetError> {
         let leased = self.with_ipam(|ipam| Ok(ipam.iter().map(|(pod_id, _)| pod_id.clone()).collect::<Vec<_>>()))?;
-        let linked = pod::present(&self.inner.route).await?.into_iter().map(|pod| pod.pod_id);
+        let linked = pod::list(&self.inner.route).await?.into_iter().map(|pod| pod.pod_id);
         let known: BTreeSet<String> = leased.into_iter().chain(linked).collect();
         let gone: Vec<String> = known.difference(alive).cloned().collect();
         for pod_id in &gone {
@@ -107,7 +107,7 @@ impl Net {
 
     async fn apply_host_ports(&self) -> Result<(), NetError> {
         let mut rules = self.inner.rules.lock().await;
-        // Read under the lock, so that of two changes the later one is never overwritten by the earlier.
+        // Read under the lock, so that an earlier change cannot overwrite a later one.
         let ports = self.with_ipam(|ipam| Ok(host_ports(ipam, |ip| ip)))?;
         rules.update(|inputs| inputs.host_ports = ports).await?;
         drop(rules);
@@ -115,7 +115,7 @@ impl Net {
     }
 }
 
-/// The host ports that answer at addresses of a family, each with the pod's address of it.
+/// The host ports of an IP family, each with the pod's IP in that family.
 pub(crate) fn host_ports<A: Address>(ipam: &Ipam, address: impl Fn(Ipv4Addr) -> A) -> Vec<(A, HostPort)> {
     let all = ipam.iter().flat_map(|(_, lease)| lease.host_ports.iter().map(|port| (lease.ip, port)));
     all.filter(|(_, port)| family::has_port::<A>(port)).map(|(ip, port)| (address(ip), port.clone())).collect()

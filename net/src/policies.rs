@@ -1,15 +1,15 @@
-//! Which connections pods may have, in a table of its own: it is written as soon as the policies are known, whatever the
-//! services do, and stays in force while no process looks after it.
+//! Enforces NetworkPolicies in a separate nftables table. It is written as soon as the policies are known,
+//! independently of Services, and stays in effect while rk is not running.
 //!
-//! [`PolicyTable`] says it by pod id, so that a pod's rules are there before its address is: they are written between the
-//! lease and the link. `render` makes the rules, and `frames` sees to it that pods of one node reach each other by the
-//! node's routing alone, where the rules are. Without a restricted pod there is no such table, and no packet pays for it.
-//! `sources` holds for all pods: the rules know them by their addresses.
+//! [`PolicyTable`] is keyed by pod ID, so a pod's rules can be written after it gets its lease and before its link is
+//! up. `render` builds the rules, and `l2_isolation` forces traffic between local pods through the node's routing,
+//! where the rules apply. Without restricted pods the table does not exist and costs nothing. `anti_spoofing` applies
+//! to all pods, because the rules identify pods by IP.
 
-mod frames;
+mod admin_rules;
+mod anti_spoofing;
+mod l2_isolation;
 mod render;
-mod ruling;
-mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -18,10 +18,10 @@ use std::sync::Arc;
 use ipnet::{Ipv4Net, Ipv6Net};
 use tracing::debug;
 
-use self::frames::Frames;
-use self::render::{Numbers, entrance, render, without_ranges};
-pub use self::ruling::{Ruling, Rulings, Step, Tiers, Verdict};
-use self::sources::{SUFFIXES, Sources};
+pub use self::admin_rules::{AdminRuleAction, AdminRuleGroup, AdminRuleList, PodAdminTiers, Tiers};
+use self::anti_spoofing::{AntiSpoofing, SUFFIXES};
+use self::l2_isolation::L2Isolation;
+use self::render::{ChainIds, prerouting_chain, render, without_ranges};
 use crate::config::Protocol;
 use crate::error::NetError;
 use crate::family::{self, Address};
@@ -31,50 +31,48 @@ use crate::netns::Netns;
 use crate::nft::firewall::Firewall;
 use crate::nft::model::{Chain, Ruleset};
 
-/// What the name of the table has after that of the services' one.
+/// Appended to the Service table's name.
 const SUFFIX: &str = "-policies";
 
-/// The pods whose connections are restricted. All others are open.
+/// The pods whose traffic is restricted. All others are unrestricted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolicyTable<A: Address = Ipv4Addr> {
-    /// By the id that a pod is attached with.
+    /// NetworkPolicy rules, by the ID with which the pod is attached.
     pub pods: BTreeMap<String, PodRules<A>>,
-    /// What administrators say of pods, by the same ids.
-    pub rulings: BTreeMap<String, Rulings<A>>,
+    /// AdminNetworkPolicy rules, by the same IDs.
+    pub rulings: BTreeMap<String, PodAdminTiers<A>>,
 }
 
-/// What a pod may do. `None`: everything.
+/// A pod's NetworkPolicy rules. `None` allows everything in that direction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodRules<A: Address = Ipv4Addr> {
-    /// Who may connect to it.
     pub ingress: Option<Arc<Allowed<A>>>,
-    /// Whom it may connect to.
     pub egress: Option<Arc<Allowed<A>>>,
 }
 
-/// Connections that are allowed; all others are refused.
+/// The allowed connections. All others are rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Allowed<A: Address = Ipv4Addr> {
-    /// The same for all pods that these connections are allowed to, another for others, and stable over updates.
+    /// Identifies this rule set: shared by all pods that have it, unique among rule sets, and stable across updates.
     pub name: String,
     pub connections: BTreeMap<Ports, Peers<A>>,
 }
 
-/// Ports of the side that is connected to.
+/// Destination ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Ports {
-    /// With protocols that have none.
+    /// All ports, including protocols without ports.
     All,
-    /// Both ends included.
+    /// An inclusive range.
     Range { protocol: Protocol, first: u16, last: u16 },
 }
 
-/// Addresses of the other side.
+/// Peer addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peers<A: Address = Ipv4Addr> {
     pub everybody: bool,
     pub addresses: BTreeSet<A>,
-    /// First and last address. They may overlap, and come in any order.
+    /// Inclusive ranges. They may overlap and be in any order.
     pub ranges: Vec<(A, A)>,
 }
 
@@ -132,124 +130,128 @@ impl<A: Address> Peers<A> {
     }
 }
 
-/// Whether rk made the table of that name, when `own` is that of the services.
+/// Whether `table` is one of rk's, given that the Service table is named `own`.
 pub(crate) fn is_own(table: &str, own: &str) -> bool {
     table.strip_prefix(own).is_some_and(|rest| rest.is_empty() || rest == SUFFIX || SUFFIXES.contains(&rest))
 }
 
-/// The pods that have an address of the family, and that by whose MAC address they reach everything.
-pub(crate) struct Attached<A: Address = Ipv4Addr> {
+/// The pods that have an address in the family, and the gateway from which the bridge's MAC address is derived.
+pub(crate) struct AttachedPods<A: Address = Ipv4Addr> {
     pub(crate) gateway: Ipv4Addr,
     pub(crate) pods: Vec<(String, A)>,
 }
 
-impl Attached {
-    pub(crate) fn of(ipam: &Ipam) -> Self {
+impl AttachedPods {
+    pub(crate) fn from_ipam(ipam: &Ipam) -> Self {
         let pods = ipam.iter().map(|(pod_id, lease)| (pod_id.clone(), lease.ip)).collect();
         Self { gateway: ipam.gateway(), pods }
     }
 }
 
-/// The kernel's side of it.
+/// Programs one IP family's policy rules into the kernel.
 pub(crate) struct Policies<A: Address = Ipv4Addr> {
     firewall: Firewall,
-    frames: Frames,
-    sources: Sources<A>,
-    /// A chain that does not depend on the pods.
-    entrance: Chain,
-    /// `None` until somebody says: what an earlier process left holds until then.
-    wanted: Option<PolicyTable<A>>,
-    numbers: Numbers,
-    /// Whether the kernel takes no set of ranges.
-    is_old: bool,
-    /// Whether it is known that there is no table.
-    lifted: bool,
-    /// Frames are of no family. Whoever is restricted is so in both, and one of them sees to them.
-    guards_frames: bool,
+    l2_isolation: L2Isolation,
+    anti_spoofing: AntiSpoofing<A>,
+    /// The prerouting chain, which does not depend on the pods.
+    prerouting: Chain,
+    /// `None` until the first update; a previous process's rules stay in effect until then.
+    desired: Option<PolicyTable<A>>,
+    numbers: ChainIds,
+    /// Whether the kernel lacks concatenated interval sets.
+    lacks_interval_sets: bool,
+    /// Whether the table is known not to exist.
+    is_removed: bool,
+    /// Whether this instance manages layer 2 isolation, which is shared by both IP families.
+    manages_l2_isolation: bool,
 }
 
 impl<A: Address> Policies<A> {
-    /// `table` is that of the services, `range` has all pods of the cluster, and those of this node are behind `bridge`.
+    /// `table` is the Service table's name, `range` the cluster CIDR, and `bridge` the pod bridge.
     pub(crate) fn new(
         host: &Netns,
         table: &str,
         (bridge, range): (&str, A::Net),
-        guards_frames: bool,
+        manages_l2_isolation: bool,
     ) -> netlink::Result<Self> {
-        let sources = Sources::new(host.nftables()?, table, range);
+        let anti_spoofing = AntiSpoofing::new(host.nftables()?, table, range);
         let table = format!("{table}{SUFFIX}");
         Ok(Self {
-            sources,
-            entrance: entrance(bridge, range.into()),
-            frames: Frames::new(host.nftables()?, table.clone()),
+            anti_spoofing,
+            prerouting: prerouting_chain(bridge, range.into()),
+            l2_isolation: L2Isolation::new(host.nftables()?, table.clone()),
             firewall: Firewall::new(host.nftables()?, family::tables::<A>(), table),
-            wanted: None,
-            numbers: Numbers::default(),
-            is_old: false,
-            lifted: false,
-            guards_frames,
+            desired: None,
+            numbers: ChainIds::default(),
+            lacks_interval_sets: false,
+            is_removed: false,
+            manages_l2_isolation,
         })
     }
 
-    pub(crate) async fn set(&mut self, wanted: PolicyTable<A>, attached: Option<&Attached<A>>) -> Result<(), NetError> {
-        self.wanted = Some(wanted);
+    pub(crate) async fn set(
+        &mut self,
+        desired: PolicyTable<A>,
+        attached: Option<&AttachedPods<A>>,
+    ) -> Result<(), NetError> {
+        self.desired = Some(desired);
         match attached {
-            Some(attached) => self.follow(attached).await,
-            // The first pod that gets an address brings it about.
+            Some(attached) => self.sync(attached).await,
+            // The rules are written when the first pod gets an address.
             None => Ok(()),
         }
     }
 
-    /// Makes the rules fit the pods that are attached, in one step.
-    pub(crate) async fn follow(&mut self, attached: &Attached<A>) -> Result<(), NetError> {
-        self.sources.guard(&attached.pods).await;
-        let Some(wanted) = &self.wanted else { return Ok(()) };
-        if wanted.is_empty() {
-            return self.lift().await;
+    /// Atomically updates the rules for the attached pods.
+    pub(crate) async fn sync(&mut self, attached: &AttachedPods<A>) -> Result<(), NetError> {
+        self.anti_spoofing.ensure(&attached.pods).await;
+        let Some(desired) = &self.desired else { return Ok(()) };
+        if desired.is_empty() {
+            return self.remove_rules().await;
         }
-        self.lifted = false;
-        if self.guards_frames {
-            self.frames.guard(attached.gateway).await;
+        self.is_removed = false;
+        if self.manages_l2_isolation {
+            self.l2_isolation.ensure(attached.gateway).await;
         }
-        if !self.is_old {
-            let rules = with(&self.entrance, render(wanted, &attached.pods, &mut self.numbers));
+        if !self.lacks_interval_sets {
+            let rules = with(&self.prerouting, render(desired, &attached.pods, &mut self.numbers));
             let Err(error) = self.firewall.apply(rules).await else { return Ok(()) };
-            debug!(%error, "trying to do without sets of address ranges");
+            debug!(%error, "cannot write the NetworkPolicy rules; retrying without interval sets");
         }
-        let rules = without_ranges(render(wanted, &attached.pods, &mut self.numbers));
-        self.firewall.apply(with(&self.entrance, rules)).await?;
-        self.is_old = true;
+        let rules = without_ranges(render(desired, &attached.pods, &mut self.numbers));
+        self.firewall.apply(with(&self.prerouting, rules)).await?;
+        self.lacks_interval_sets = true;
         Ok(())
     }
 
-    async fn lift(&mut self) -> Result<(), NetError> {
-        if !self.lifted {
+    async fn remove_rules(&mut self) -> Result<(), NetError> {
+        if !self.is_removed {
             let doing = |source| NetError::Netlink { doing: "remove the rules of network policies".into(), source };
             self.firewall.clear().await.map_err(doing)?;
-            if self.guards_frames {
-                self.frames.clear().await.map_err(doing)?;
+            if self.manages_l2_isolation {
+                self.l2_isolation.clear().await.map_err(doing)?;
             }
-            self.lifted = true;
+            self.is_removed = true;
         }
         Ok(())
     }
 
-    /// Writes the rules again when another program removed them; true when it did.
-    pub(crate) async fn repair(&mut self, attached: &Attached<A>) -> Result<bool, NetError> {
+    /// Rewrites the rules if another program removed them, and returns whether it did.
+    pub(crate) async fn repair(&mut self, attached: &AttachedPods<A>) -> Result<bool, NetError> {
         let is_whole = !self.firewall.wrote() || self.firewall.exists().await.unwrap_or(false);
-        if is_whole && !self.sources.is_gone().await {
+        if is_whole && !self.anti_spoofing.is_gone().await {
             return Ok(false);
         }
         self.invalidate();
-        self.follow(attached).await.map(|()| true)
+        self.sync(attached).await.map(|()| true)
     }
 
-    /// After the tables were removed: the next change writes them anew.
+    /// Makes the next update rewrite the tables. Call after removing them.
     pub(crate) fn invalidate(&mut self) {
         self.firewall.invalidate();
-        self.frames.invalidate();
-        self.sources.invalidate();
-        self.lifted = false;
+        self.l2_isolation.invalidate();
+        self.anti_spoofing.invalidate();
+        self.is_removed = false;
     }
 }
 
@@ -258,20 +260,20 @@ fn with(entrance: &Chain, mut rules: Ruleset) -> Ruleset {
     rules
 }
 
-/// Removes the tables, known only by the name of the services' one; none is no error.
+/// Removes the policy tables, given the Service table's name. Succeeds if they do not exist.
 pub(crate) async fn remove(host: &Netns, table: &str) -> netlink::Result<()> {
     remove6(host, table).await?;
     let mut policies = Policies::<Ipv4Addr>::new(host, table, ("", Ipv4Net::default()), true)?;
     policies.firewall.clear().await?;
-    policies.sources.clear().await?;
-    policies.frames.clear().await
+    policies.anti_spoofing.clear().await?;
+    policies.l2_isolation.clear().await
 }
 
-/// Removes the tables of the second family alone.
+/// Removes only the IPv6 tables.
 pub(crate) async fn remove6(host: &Netns, table: &str) -> netlink::Result<()> {
     let mut policies = Policies::<Ipv6Addr>::new(host, table, ("", Ipv6Net::default()), false)?;
     policies.firewall.clear().await?;
-    policies.sources.clear().await
+    policies.anti_spoofing.clear().await
 }
 
 #[cfg(test)]
@@ -279,13 +281,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_tables_of_rk_are_its_own_and_similar_names_are_not() {
+    fn recognizes_own_table_names() {
         assert!(["rk", "rk-policies", "rk-sources", "rk-sources6"].into_iter().all(|table| is_own(table, "rk")));
         assert!(!is_own("rk2", "rk") && !is_own("rk-policies-of-mine", "rk") && !is_own("r", "rk"));
     }
 
     #[test]
-    fn ports_and_peers_must_both_fit() {
+    fn ports_and_peers_must_both_match() {
         let web = Ports::Range { protocol: Protocol::Tcp, first: 80, last: 81 };
         let (near, far) = (Ipv4Addr::new(10, 42, 0, 2), Ipv4Addr::new(192, 0, 2, 9));
         let friends = Peers { addresses: BTreeSet::from([near]), ..Peers::default() };

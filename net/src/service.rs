@@ -1,4 +1,4 @@
-//! The service table a caller sets: plain data, one row per service port.
+//! The Service table: plain data with one entry per Service port.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -23,11 +23,11 @@ impl<A: Address> Default for ServiceTable<A> {
 pub enum TrafficPolicy {
     #[default]
     Cluster,
-    /// Only endpoints on this node; the client's address is kept.
+    /// Only endpoints on this node. The client's source address is preserved.
     Local,
 }
 
-/// One port of one service. Headless services have no row.
+/// One port of one Service. Headless Services have no entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServicePort<A: Address = Ipv4Addr> {
     /// Unique in the table and stable over updates (`namespace/name:port`).
@@ -37,14 +37,15 @@ pub struct ServicePort<A: Address = Ipv4Addr> {
     pub cluster_ip: Option<A>,
     pub external_ips: Vec<A>,
     pub load_balancer_ips: Vec<A>,
-    /// Who may reach the load balancer addresses; empty means everyone.
+    /// `loadBalancerSourceRanges`. Empty allows all clients.
     pub source_ranges: Vec<A::Net>,
     pub node_port: Option<u16>,
     /// Ready endpoints (the caller falls back to serving-but-terminating ones).
     pub endpoints: Vec<Endpoint<A>>,
-    /// Further endpoints that still answer and get nobody new, such as ending ones: flows of datagrams that lead there go on.
+    /// Endpoints that get no new connections but are still serving, such as terminating ones. UDP flows to them are
+    /// kept.
     pub lasting: Vec<Endpoint<A>>,
-    /// Client-address affinity for this long.
+    /// The timeout of ClientIP session affinity.
     pub affinity: Option<Duration>,
     pub internal_policy: TrafficPolicy,
     pub external_policy: TrafficPolicy,
@@ -55,6 +56,6 @@ pub struct ServicePort<A: Address = Ipv4Addr> {
 pub struct Endpoint<A: Address = Ipv4Addr> {
     pub ip: A,
     pub port: u16,
-    /// On this node.
+    /// Whether the endpoint is on this node.
     pub local: bool,
 }

@@ -1,8 +1,8 @@
-//! Pods of other nodes by WireGuard, the kernel's: the node's own key, and the peers behind the interface.
+//! The WireGuard backend: manages the node's key and the kernel's peers.
 //!
-//! A peer is known by its key and may send only from its own pods' addresses. What the kernel has of it follows from what callers say
-//! ([`crate::Peer`]), and from the handshakes: [`paths`] decides by which way it is reached, [`plan`] what to change. Invariant: no
-//! packet for another node's pod leaves this one unencrypted while the network is WireGuard's.
+//! A peer is identified by its key and may only send from its own pod CIDRs. Its configuration follows from
+//! [`crate::Peer`] and from its handshakes: [`paths`] chooses between a direct and a relayed path, and [`plan`]
+//! computes the changes. Invariant: with this backend, no packet for another node's pod leaves this node unencrypted.
 
 pub(crate) mod key;
 mod paths;
@@ -20,20 +20,20 @@ use self::paths::{Now, Paths};
 use crate::config::{Backend, NetConfig, Peer};
 use crate::error::NetError;
 use crate::links::uplink::Uplink;
-use crate::links::{self, Doing as _, overlay};
+use crate::links::{self, NetlinkContext as _, overlay};
 use crate::netlink::Wireguard;
 use crate::{Inner, Net};
 
-/// In the folder of leases.
+/// In the state directory, next to the leases.
 const KEY_FILE: &str = "wireguard.key";
-/// After a failure.
-const RETRY: Duration = Duration::from_secs(30);
+/// The delay before retrying after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// What there is of it on this node; nothing with another backend.
+/// The node's WireGuard state. Empty with other backends.
 #[derive(Default)]
-pub(crate) struct Tunnels {
+pub(crate) struct WireguardState {
     state: Mutex<State>,
-    /// There are other peers.
+    /// Notified when the peers change.
     changed: Arc<Notify>,
 }
 
@@ -41,23 +41,23 @@ pub(crate) struct Tunnels {
 struct State {
     kernel: Option<Wireguard>,
     identity: Option<Identity>,
-    /// As the kernel has worked it out.
+    /// Derived by the kernel from the private key.
     public: Option<PublicKey>,
     paths: Paths,
 }
 
-/// By what the other nodes are to know this one.
+/// The WireGuard settings that this node publishes to the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnTunnel {
     pub key: PublicKey,
     pub port: u16,
-    /// When the key was made.
+    /// When the key was generated.
     pub made: SystemTime,
 }
 
 impl State {
-    /// Gives the interface its key, the same as ever unless there is none.
-    async fn identify(&mut self, net: &Net) -> Result<(), NetError> {
+    /// Sets the interface's private key, loading it from disk or generating it.
+    async fn apply_key(&mut self, net: &Net) -> Result<(), NetError> {
         let Inner { config, host, .. } = &*net.inner;
         let doing = || format!("set the key of interface {}", config.wireguard);
         if self.identity.is_none() {
@@ -68,69 +68,71 @@ impl State {
         }
         if let (Some(kernel), Some(identity)) = (&self.kernel, &self.identity) {
             let name = config.wireguard.as_str();
-            kernel.identify(name, &identity.key, config.wireguard_port).await.doing(doing)?;
+            kernel.set_key_and_port(name, &identity.key, config.wireguard_port).await.doing(doing)?;
             self.public = kernel.device(name).await.doing(doing)?.key;
         }
         Ok(())
     }
 
     fn own(&self, config: &NetConfig) -> Option<OwnTunnel> {
-        Some(OwnTunnel { key: self.public?, port: config.wireguard_port, made: self.identity.as_ref()?.made })
+        Some(OwnTunnel { key: self.public?, port: config.wireguard_port, made: self.identity.as_ref()?.created_at })
     }
 
-    /// Brings the kernel's peers up to date; when to look again.
-    async fn follow(&mut self, config: &NetConfig, peers: &[Peer]) -> Result<Option<Instant>, NetError> {
+    /// Syncs the kernel's peers and returns when to check again.
+    async fn sync_peers(&mut self, config: &NetConfig, peers: &[Peer]) -> Result<Option<Instant>, NetError> {
         let Some(kernel) = &self.kernel else { return Ok(None) };
         let (name, doing) = (config.wireguard.as_str(), || format!("set the peers of interface {}", config.wireguard));
         let known = kernel.device(name).await.doing(doing)?.peers;
-        let (wanted, next) = self.paths.look(peers, &known, Now::read());
-        kernel.change(name, &plan::plan(&known, &wanted)).await.doing(doing)?;
+        let (desired, next) = self.paths.evaluate(peers, &known, Now::read());
+        kernel.change(name, &plan::plan(&known, &desired)).await.doing(doing)?;
         Ok(next)
     }
 }
 
 impl Net {
-    /// What the other nodes need to reach this one; `None` with another backend, and until the pod CIDR is known.
+    /// The settings that other nodes need to reach this one. `None` with other backends, and until the pod CIDR is
+    /// known.
     pub async fn tunnel(&self) -> Option<OwnTunnel> {
         self.inner.tunnels.state.lock().await.own(&self.inner.config)
     }
 
-    /// Gives the node a new key. `tell` lets the others know and says whether it has; if not, the old key stays.
+    /// Rotates the node's key. `publish` announces the new key and returns whether it succeeded; if not, the old key is
+    /// kept.
     ///
-    /// No packet is lost by it: what the others send under the old key is taken until they know the new one, and what this node sends
-    /// waits in the kernel until they have answered, which they do when they are told.
-    pub async fn renew_tunnel<F>(&self, tell: impl FnOnce(OwnTunnel) -> F) -> Result<bool, NetError>
+    /// No packets are lost: peers' existing sessions stay valid until they learn the new key, and the kernel queues
+    /// outgoing packets until they complete a new handshake.
+    pub async fn renew_tunnel<F>(&self, publish: impl FnOnce(OwnTunnel) -> F) -> Result<bool, NetError>
     where
         F: Future<Output = bool>,
     {
         let config = &self.inner.config;
         let path = config.state_dir.join(KEY_FILE);
-        let fresh = Identity::fresh().map_err(|source| NetError::File { path: path.clone(), source })?;
+        let fresh = Identity::generate().map_err(|source| NetError::File { path: path.clone(), source })?;
         let (former, own) = {
             let mut state = self.inner.tunnels.state.lock().await;
             let Some(former) = state.identity.replace(fresh.clone()) else { return Ok(false) };
-            if let Err(error) = state.identify(self).await {
+            if let Err(error) = state.apply_key(self).await {
                 state.identity = Some(former);
-                state.identify(self).await?;
+                state.apply_key(self).await?;
                 return Err(error);
             }
             (former, state.own(config))
         };
-        let is_told = match own {
-            Some(own) => tell(own).await,
+        let is_published = match own {
+            Some(own) => publish(own).await,
             None => false,
         };
-        if is_told {
+        if is_published {
             fresh.save(&path)?;
         } else {
             let mut state = self.inner.tunnels.state.lock().await;
             state.identity = Some(former);
-            state.identify(self).await?;
+            state.apply_key(self).await?;
         }
-        Ok(is_told)
+        Ok(is_published)
     }
 
-    /// Makes the interface that leads to other nodes' pods; its index.
+    /// Creates the overlay interface and returns its index.
     pub(crate) async fn ensure_overlay(
         &self,
         config: &NetConfig,
@@ -142,13 +144,13 @@ impl Net {
         if config.backend != Backend::Wireguard {
             return overlay::ensure(route, config, uplink, range, mtu).await;
         }
-        let index = links::wireguard::make(route, &config.wireguard).await?;
-        self.inner.tunnels.state.lock().await.identify(self).await?;
-        links::wireguard::raise(route, config, index, range, mtu).await?;
+        let index = links::wireguard::create(route, &config.wireguard).await?;
+        self.inner.tunnels.state.lock().await.apply_key(self).await?;
+        links::wireguard::bring_up(route, config, index, range, mtu).await?;
         Ok(index)
     }
 
-    /// Makes the kernel know exactly these peers; `source` as [`overlay::set_peers`] has it.
+    /// Programs exactly these peers. See [`overlay::set_peers`] for `source`.
     pub(crate) async fn connect(
         &self,
         uplink: &Uplink,
@@ -158,36 +160,36 @@ impl Net {
     ) -> Result<(), NetError> {
         let Inner { config, route, tunnels, .. } = &*self.inner;
         if config.ipv6_alone && source.is_none() {
-            // They follow with the node's range; until then those in the kernel stay.
+            // Keep the kernel's peers until the node's pod CIDR is known.
             return Ok(());
         }
         if config.backend == Backend::Wireguard {
-            tunnels.state.lock().await.follow(config, peers).await?;
+            tunnels.state.lock().await.sync_peers(config, peers).await?;
             tunnels.changed.notify_one();
         }
         overlay::set_peers(route, config.backend, uplink, overlay, peers, source).await?;
-        // No route leads there any more.
+        // The other backend's device has no routes any more.
         let (former, kind) = config.other_device();
         links::remove(route, former, |link| link.kind == kind).await
     }
 
-    /// When to look again.
-    async fn look(&self) -> Option<Instant> {
+    /// Checks the peers' paths and returns when to check again.
+    async fn check_paths(&self) -> Option<Instant> {
         let Inner { config, tunnels, .. } = &*self.inner;
-        // Held until it is done: a node that is taken away meanwhile would be back.
+        // Hold the lock throughout, or a peer removed in the meantime would be added back.
         let fabric = self.inner.fabric.lock().await;
         let peers = fabric.up.as_ref().and(fabric.peers.as_ref())?;
-        match tunnels.state.lock().await.follow(config, peers).await {
+        match tunnels.state.lock().await.sync_peers(config, peers).await {
             Ok(next) => next,
             Err(error) => {
-                tracing::debug!(%error, "cannot see by which way other nodes are reached");
-                Some(Instant::now() + RETRY)
+                tracing::debug!(%error, "cannot check the WireGuard paths to other nodes; retrying");
+                Some(Instant::now() + RETRY_DELAY)
             }
         }
     }
 }
 
-/// Looks whether peers still answer, no sooner than that can have changed. Ends at once with another backend.
+/// Checks peer liveness whenever it may have changed. Returns at once with other backends.
 pub(crate) async fn watch(network: Weak<Inner>) {
     let Some(changed) = network
         .upgrade()
@@ -203,6 +205,6 @@ pub(crate) async fn watch(network: Weak<Inner>) {
             () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
         }
         let Some(inner) = network.upgrade() else { return };
-        next = Net { inner }.look().await;
+        next = Net { inner }.check_paths().await;
     }
 }

@@ -1,6 +1,7 @@
-//! The network on real kernels: hosts and pods are network namespaces made for each test and removed after it.
+//! Network tests against the real kernel. Hosts and pods are network namespaces created for each test.
 //!
-//! Needs root; skipped loudly otherwise. `ip`, `bridge`, `tc` and `nft` are only used to look.
+//! The tests need root and are skipped with a message otherwise. `ip`, `bridge`, `tc` and `nft` are only used to set up
+//! and inspect.
 
 #[cfg(test)]
 #[path = "network/lab.rs"]
@@ -19,8 +20,8 @@ mod services;
 mod overlay;
 
 #[cfg(test)]
-#[path = "network/second.rs"]
-mod second;
+#[path = "network/dual_stack.rs"]
+mod dual_stack;
 
 #[cfg(test)]
 #[path = "network/dns.rs"]
@@ -35,16 +36,16 @@ mod firewalls;
 mod policies;
 
 #[cfg(test)]
-#[path = "network/sources.rs"]
-mod sources;
+#[path = "network/anti_spoofing.rs"]
+mod anti_spoofing;
 
 #[cfg(test)]
-#[path = "network/announce.rs"]
-mod announce;
+#[path = "network/l2_announcer.rs"]
+mod l2_announcer;
 
 #[cfg(test)]
-#[path = "network/extra.rs"]
-mod extra;
+#[path = "network/secondary_interfaces.rs"]
+mod secondary_interfaces;
 
 #[cfg(test)]
 #[path = "network/wireguard.rs"]

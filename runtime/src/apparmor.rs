@@ -1,10 +1,10 @@
-//! AppArmor: the profile that a container's programs run under.
+//! Selects and loads containers' AppArmor profiles.
 //!
-//! The kernel knows profiles by name. Rk's own one is for containers of which nothing else is said, and is loaded when the first of
-//! them needs it; all others are the machine's owner's to load.
+//! rk's default profile applies to containers that specify none, and is loaded on first use. The administrator must
+//! load all other profiles.
 
-use crate::link::lock;
 use crate::records;
+use crate::shim_client::lock;
 use crate::spec::{AppArmorProfile, ContainerSpec};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -17,87 +17,87 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-const OWN: &str = "rk-default";
-const TEXT: &str = include_str!("apparmor/rk-default");
-/// What newer parsers are to take the text for: by later rules, it would forbid things that it does not know.
+const DEFAULT_PROFILE: &str = "rk-default";
+const DEFAULT_PROFILE_TEXT: &str = include_str!("apparmor/rk-default");
+/// Pins the policy ABI for newer parsers, which would otherwise deny operations that the profile does not mention.
 const ABI: &str = "abi <abi/3.0>,\n";
 const ABI_FILE: &str = "/etc/apparmor.d/abi/3.0";
 const LOADED: &str = "/sys/kernel/security/apparmor/profiles";
 const PARSER: &str = "apparmor_parser";
-/// Where it usually is. Who becomes root by a plain `su` does not have these folders in his PATH.
-const PLACES: [&str; 2] = ["/usr/sbin", "/sbin"];
-/// It takes a moment, and on a small and busy machine some seconds.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The parser's usual directories. They are not in `PATH` after a plain `su`.
+const PARSER_DIRS: [&str; 2] = ["/usr/sbin", "/sbin"];
+/// Loading can take several seconds on a small, busy machine.
+const PARSER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why a container does not get the profile that it asks for.
+/// Why a container cannot get its requested profile.
 #[derive(Debug, thiserror::Error)]
 pub enum AppArmorError {
     #[error("apparmor is not supported")]
     Unsupported,
     #[error("apparmor profile not found {0}")]
     NotFound(String),
-    #[error("cannot read which apparmor profiles are loaded")]
+    #[error("cannot list the loaded apparmor profiles")]
     Unreadable(#[source] io::Error),
     #[error("cannot load the apparmor profile rk-default at the moment")]
     NotLoaded(#[source] io::Error),
 }
 
-/// Whether this machine's kernel confines programs by AppArmor.
+/// Whether AppArmor is enabled in the kernel.
 pub fn is_enabled() -> bool {
     let enabled = fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|answer| answer.starts_with(b"Y"));
     enabled && Path::new(LOADED).exists()
 }
 
-/// The profiles of this machine.
+/// The host's AppArmor profiles.
 #[derive(Debug)]
 pub(crate) struct Profiles {
-    /// The text of rk's own profile that the kernel has. It goes with the machine's restart, as what is loaded does.
+    /// Records the loaded text of the default profile. Like the loaded profile, it does not survive a reboot.
     record: PathBuf,
-    own: Mutex<Own>,
+    default_state: Mutex<DefaultProfileState>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Own {
+enum DefaultProfileState {
     Unknown,
     Current,
-    /// It has been said why, once.
-    Impossible,
+    /// Loading failed permanently, which has been logged.
+    Unavailable,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Choice<'s> {
+enum ProfileChoice<'s> {
     Nothing,
-    Own,
+    RuntimeDefault,
     Named(&'s str),
 }
 
-/// What the container runs under. A machine without AppArmor has no default, and cannot give what is asked for by name.
-fn choose(spec: &ContainerSpec, enabled: bool) -> Result<Choice<'_>, AppArmorError> {
+/// Selects the container's profile. Without AppArmor, there is no default and a named profile is an error.
+fn choose(spec: &ContainerSpec, enabled: bool) -> Result<ProfileChoice<'_>, AppArmorError> {
     match &spec.apparmor {
-        AppArmorProfile::Unconfined => Ok(Choice::Nothing),
-        AppArmorProfile::RuntimeDefault if spec.privileged || !enabled => Ok(Choice::Nothing),
-        AppArmorProfile::RuntimeDefault => Ok(Choice::Own),
+        AppArmorProfile::Unconfined => Ok(ProfileChoice::Nothing),
+        AppArmorProfile::RuntimeDefault if spec.privileged || !enabled => Ok(ProfileChoice::Nothing),
+        AppArmorProfile::RuntimeDefault => Ok(ProfileChoice::RuntimeDefault),
         AppArmorProfile::Localhost(_) if !enabled => Err(AppArmorError::Unsupported),
-        AppArmorProfile::Localhost(name) => Ok(Choice::Named(name)),
+        AppArmorProfile::Localhost(name) => Ok(ProfileChoice::Named(name)),
     }
 }
 
-/// Whether a profile is in the kernel's list, whose lines are names with modes: `name (enforce)`.
+/// Whether the kernel's list, with lines such as `name (enforce)`, contains the profile.
 fn is_listed(list: &str, name: &str) -> bool {
     list.lines().any(|line| line.rsplit_once(" (").is_some_and(|(listed, _)| listed == name))
 }
 
 impl Profiles {
     pub(crate) fn new(state: &Path) -> Self {
-        Self { record: state.join("apparmor-profile"), own: Mutex::new(Own::Unknown) }
+        Self { record: state.join("apparmor-profile"), default_state: Mutex::new(DefaultProfileState::Unknown) }
     }
 
-    /// The name of the container's profile; `None`: it has none. May take as long as it takes to load one.
-    pub(crate) fn of(&self, spec: &ContainerSpec) -> Result<Option<String>, AppArmorError> {
+    /// The name of the container's profile, or `None` if it is unconfined. May block while loading the default profile.
+    pub(crate) fn profile_for(&self, spec: &ContainerSpec) -> Result<Option<String>, AppArmorError> {
         match choose(spec, is_enabled())? {
-            Choice::Nothing => Ok(None),
-            Choice::Own => Ok(self.has_own()?.then(|| OWN.to_owned())),
-            Choice::Named(name) => {
+            ProfileChoice::Nothing => Ok(None),
+            ProfileChoice::RuntimeDefault => Ok(self.ensure_default()?.then(|| DEFAULT_PROFILE.to_owned())),
+            ProfileChoice::Named(name) => {
                 let list = fs::read_to_string(LOADED).map_err(AppArmorError::Unreadable)?;
                 let found = is_listed(&list, name).then(|| name.to_owned());
                 found.map(Some).ok_or_else(|| AppArmorError::NotFound(name.to_owned()))
@@ -105,80 +105,84 @@ impl Profiles {
         }
     }
 
-    /// Sees to it that the profile by which a container runs is there for its further programs: `aa-teardown` takes away all, and
-    /// no program begins under one that the kernel does not have. Those of others are theirs to bring back.
-    pub(crate) fn keep(&self, profile: Option<&str>) -> Result<(), AppArmorError> {
-        if profile == Some(OWN) && is_enabled() {
-            self.has_own()?;
+    /// Reloads the default profile for an exec if needed: `aa-teardown` unloads all profiles, and no process can start
+    /// under a missing one. Other profiles are not restored.
+    pub(crate) fn ensure_loaded(&self, profile: Option<&str>) -> Result<(), AppArmorError> {
+        if profile == Some(DEFAULT_PROFILE) && is_enabled() {
+            self.ensure_default()?;
         }
         Ok(())
     }
 
-    /// Whether the kernel has rk's own profile, in this version's words. Others may have taken it away meanwhile.
-    fn has_own(&self) -> Result<bool, AppArmorError> {
-        let mut own = lock(&self.own);
-        if *own == Own::Impossible {
+    /// Ensures that this release's default profile is loaded, and returns whether it is. It may have been unloaded
+    /// externally.
+    fn ensure_default(&self) -> Result<bool, AppArmorError> {
+        let mut own = lock(&self.default_state);
+        if *own == DefaultProfileState::Unavailable {
             return Ok(false);
         }
         let text = text(Path::new(ABI_FILE).exists());
-        let is_current =
-            *own == Own::Current || records::read::<String>(&self.record).is_ok_and(|loaded| loaded == text);
-        if is_current && fs::read_to_string(LOADED).is_ok_and(|list| is_listed(&list, OWN)) {
-            *own = Own::Current;
+        let is_current = *own == DefaultProfileState::Current
+            || records::read::<String>(&self.record).is_ok_and(|loaded| loaded == text);
+        if is_current && fs::read_to_string(LOADED).is_ok_and(|list| is_listed(&list, DEFAULT_PROFILE)) {
+            *own = DefaultProfileState::Current;
             return Ok(true);
         }
         *own = match load(&text) {
-            Ok(()) => Own::Current,
-            // Else whoever takes the machine's memory at the right moment would have all containers unconfined from then on.
-            Err(error) if !is_lasting(&error) => return Err(AppArmorError::NotLoaded(error)),
+            Ok(()) => DefaultProfileState::Current,
+            // Fail on transient errors. Otherwise, exhausting memory at the right moment would leave all later
+            // containers unconfined.
+            Err(error) if !is_permanent(&error) => return Err(AppArmorError::NotLoaded(error)),
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "containers run without AppArmor's profile {OWN}: apparmor_parser, of the package apparmor, does not load it"
+                    "containers run without AppArmor profile {DEFAULT_PROFILE}: apparmor_parser (package \
+                     apparmor) cannot load it"
                 );
-                Own::Impossible
+                DefaultProfileState::Unavailable
             }
         };
-        if *own == Own::Current
+        if *own == DefaultProfileState::Current
             && let Err(error) = records::write(&self.record, &text)
         {
-            tracing::debug!(file = %self.record.display(), %error, "the next start loads the profile {OWN} again");
+            tracing::debug!(file = %self.record.display(), %error, "cannot record the loaded AppArmor profile {DEFAULT_PROFILE}; it will be reloaded at the next \
+                 start");
         }
-        Ok(*own == Own::Current)
+        Ok(*own == DefaultProfileState::Current)
     }
 }
 
-/// Whether the next attempt would fail as well: there is no parser to be run, or it says no. One that could not be started, or was
-/// killed, may do it the next time.
-fn is_lasting(error: &io::Error) -> bool {
+/// Whether the error is permanent: the parser is missing or rejects the profile. A failure to spawn or a kill may be
+/// transient.
+fn is_permanent(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, NotFound, Other, PermissionDenied};
     matches!(error.kind(), NotFound | PermissionDenied | BrokenPipe | Other)
 }
 
 fn text(has_abi: bool) -> String {
-    if has_abi { format!("{ABI}{TEXT}") } else { TEXT.to_owned() }
+    if has_abi { format!("{ABI}{DEFAULT_PROFILE_TEXT}") } else { DEFAULT_PROFILE_TEXT.to_owned() }
 }
 
-fn parser(places: &[&str]) -> PathBuf {
-    let mut usual = places.iter().map(|folder| Path::new(folder).join(PARSER));
+fn parser(dirs: &[&str]) -> PathBuf {
+    let mut usual = dirs.iter().map(|dir| Path::new(dir).join(PARSER));
     usual.find(|path| path.is_file()).unwrap_or_else(|| PathBuf::from(PARSER))
 }
 
-/// What becomes of a parser that has failed: one that was killed, as for want of memory, may do it the next time. One that crashes
-/// would do so again, and keep all pods from starting.
+/// Classifies a parser failure. SIGKILL, for example by the OOM killer, is transient. A crash would recur, and retrying
+/// it would keep all pods from starting.
 fn kind(status: ExitStatus) -> io::ErrorKind {
     if status.signal() == Some(libc::SIGKILL) { io::ErrorKind::Interrupted } else { io::ErrorKind::Other }
 }
 
-/// Gives the kernel a profile, in the place of one of that name.
+/// Loads a profile into the kernel, replacing any with the same name.
 fn load(text: &str) -> io::Result<()> {
-    let parser = Command::new(parser(&PLACES))
+    let parser = Command::new(parser(&PARSER_DIRS))
         .args(["--replace", "--skip-cache", "--quiet"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()?;
-    let (written, output) = tell(parser, text, PATIENCE)?;
+    let (written, output) = run_with_input(parser, text, PARSER_TIMEOUT)?;
     if output.status.success() {
         return written;
     }
@@ -186,21 +190,21 @@ fn load(text: &str) -> io::Result<()> {
     Err(io::Error::new(kind(output.status), format!("{}: {}", output.status, said.trim())))
 }
 
-/// Gives a program its input, and waits for its end. One that takes longer than `patience` is killed; where even that does not end it,
-/// for it hangs in the kernel, nobody waits for it but a thread of its own.
-fn tell(mut program: Child, text: &str, patience: Duration) -> io::Result<(io::Result<()>, Output)> {
+/// Writes `text` to the program's stdin and waits for it to exit. It is killed after `timeout`; if it is stuck in the
+/// kernel, only a background thread keeps waiting.
+fn run_with_input(mut program: Child, text: &str, timeout: Duration) -> io::Result<(io::Result<()>, Output)> {
     let pid = i32::try_from(program.id()).map_err(io::Error::other)?;
     let text = text.to_owned();
     let (end, ended) = mpsc::channel();
     thread::Builder::new().name("apparmor".to_owned()).spawn(move || {
-        // Its input ends here. One that ends before it has read all says why.
+        // Dropping stdin closes it. A program that exits early reports its own error.
         let written = program.stdin.take().map_or(Ok(()), |mut input| input.write_all(text.as_bytes()));
-        // Nobody may be there any more to be told.
+        // The receiver may have timed out.
         drop(end.send(program.wait_with_output().map(|output| (written, output))));
     })?;
-    ended.recv_timeout(patience).unwrap_or_else(|_| {
+    ended.recv_timeout(timeout).unwrap_or_else(|_| {
         kill(Pid::from_raw(pid), Signal::SIGKILL).ok();
-        Err(io::Error::new(io::ErrorKind::TimedOut, format!("{PARSER} did not end within {} s", patience.as_secs())))
+        Err(io::Error::new(io::ErrorKind::TimedOut, format!("{PARSER} did not exit within {} s", timeout.as_secs())))
     })
 }
 
@@ -213,81 +217,85 @@ mod tests {
     }
 
     #[test]
-    fn the_default_is_for_all_but_privileged_containers_where_the_kernel_has_apparmor() {
+    fn default_profile_applies_to_unprivileged_containers() {
         let default = |privileged, enabled| {
             let spec = spec(AppArmorProfile::RuntimeDefault, privileged);
-            choose(&spec, enabled).unwrap() == Choice::Own
+            choose(&spec, enabled).unwrap() == ProfileChoice::RuntimeDefault
         };
         assert!(default(false, true));
         assert!(!default(true, true) && !default(false, false));
-        assert_eq!(choose(&spec(AppArmorProfile::Unconfined, false), true).unwrap(), Choice::Nothing);
+        assert_eq!(choose(&spec(AppArmorProfile::Unconfined, false), true).unwrap(), ProfileChoice::Nothing);
     }
 
     #[test]
-    fn a_profile_that_is_named_is_for_privileged_containers_too_and_never_left_out() {
+    fn named_profile_always_applies_even_if_privileged() {
         let named = spec(AppArmorProfile::Localhost("web".into()), true);
-        assert_eq!(choose(&named, true).unwrap(), Choice::Named("web"));
+        assert_eq!(choose(&named, true).unwrap(), ProfileChoice::Named("web"));
         assert_eq!(choose(&named, false).unwrap_err().to_string(), "apparmor is not supported");
     }
 
     #[test]
-    fn containers_of_versions_without_profiles_stay_as_they_were_made() {
+    fn containers_from_releases_without_profiles_are_unchanged() {
         let old: ContainerSpec = serde_json::from_str(r#"{"name": "c", "seccomp": "RuntimeDefault"}"#).unwrap();
-        assert_eq!(choose(&old, true).unwrap(), Choice::Nothing);
+        assert_eq!(choose(&old, true).unwrap(), ProfileChoice::Nothing);
     }
 
     #[test]
-    fn a_parser_that_was_killed_is_asked_again_and_one_that_refuses_is_not() {
-        let fails = |kind: io::ErrorKind| is_lasting(&io::Error::new(kind, "why"));
+    fn killed_parser_is_retried_but_rejection_is_permanent() {
+        let fails = |kind: io::ErrorKind| is_permanent(&io::Error::new(kind, "why"));
         assert!(fails(io::ErrorKind::NotFound) && fails(io::ErrorKind::Other));
         assert!(!fails(io::ErrorKind::Interrupted) && !fails(io::ErrorKind::OutOfMemory));
-        assert!(!is_lasting(&io::Error::from_raw_os_error(libc::EMFILE)));
+        assert!(!is_permanent(&io::Error::from_raw_os_error(libc::EMFILE)));
         let ends = |signal: i32| fails(kind(ExitStatus::from_raw(signal)));
         assert!(!ends(libc::SIGKILL) && ends(libc::SIGSEGV), "a crash comes again");
     }
 
     #[test]
-    fn a_parser_that_hangs_is_given_up_and_asked_again_later() {
+    fn hung_parser_times_out_and_is_retried() {
         let start = |script: &str| {
             let mut shell = Command::new("sh");
             shell.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
             shell.spawn().unwrap()
         };
-        let (written, output) = tell(start("cat; echo no >&2; exit 3"), "profile", PATIENCE).unwrap();
+        let (written, output) = run_with_input(start("cat; echo no >&2; exit 3"), "profile", PARSER_TIMEOUT).unwrap();
         assert!(written.is_ok() && output.status.code() == Some(3));
         assert_eq!((&*output.stdout, &*output.stderr), (&b"profile"[..], &b"no\n"[..]));
-        let error = tell(start("exec sleep 600"), "profile", Duration::from_millis(10)).unwrap_err();
-        assert!(error.kind() == io::ErrorKind::TimedOut && !is_lasting(&error), "{error}");
+        let error = run_with_input(start("exec sleep 600"), "profile", Duration::from_millis(10)).unwrap_err();
+        assert!(error.kind() == io::ErrorKind::TimedOut && !is_permanent(&error), "{error}");
     }
 
     #[test]
-    fn profiles_of_others_are_not_brought_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let profiles = Profiles::new(folder.path());
-        profiles.keep(None).unwrap();
-        profiles.keep(Some("web")).unwrap();
-        assert_eq!(*lock(&profiles.own), Own::Unknown, "nobody looked for rk's own");
+    fn does_not_restore_other_profiles() {
+        let dir = tempfile::tempdir().unwrap();
+        let profiles = Profiles::new(dir.path());
+        profiles.ensure_loaded(None).unwrap();
+        profiles.ensure_loaded(Some("web")).unwrap();
+        assert_eq!(*lock(&profiles.default_state), DefaultProfileState::Unknown, "nobody looked for rk's own");
     }
 
     #[test]
-    fn the_parser_is_found_without_the_administrators_path() {
-        let folder = tempfile::tempdir().unwrap();
-        let places = ["/no/such/folder", folder.path().to_str().unwrap()];
-        assert_eq!(parser(&places), PathBuf::from(PARSER));
-        fs::write(folder.path().join(PARSER), "").unwrap();
-        assert_eq!(parser(&places), folder.path().join(PARSER));
+    fn finds_parser_without_sbin_in_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = ["/no/such/folder", dir.path().to_str().unwrap()];
+        assert_eq!(parser(&dirs), PathBuf::from(PARSER));
+        fs::write(dir.path().join(PARSER), "").unwrap();
+        assert_eq!(parser(&dirs), dir.path().join(PARSER));
     }
 
     #[test]
-    fn profiles_are_found_by_their_whole_names() {
+    fn matches_profiles_by_full_name() {
         let list = "rk-default (enforce)\nmy (own) profile (complain)\n/usr/sbin/ntpd (enforce)\n";
-        assert!(is_listed(list, OWN) && is_listed(list, "my (own) profile") && is_listed(list, "/usr/sbin/ntpd"));
+        assert!(
+            is_listed(list, DEFAULT_PROFILE)
+                && is_listed(list, "my (own) profile")
+                && is_listed(list, "/usr/sbin/ntpd")
+        );
         assert!(!is_listed(list, "rk") && !is_listed(list, "unconfined") && !is_listed(list, ""));
     }
 
     #[test]
-    fn the_own_profile_has_the_name_that_containers_are_given() {
-        assert!(text(false).contains(&format!("\nprofile {OWN} ")));
+    fn default_profile_text_has_expected_name() {
+        assert!(text(false).contains(&format!("\nprofile {DEFAULT_PROFILE} ")));
         assert!(text(true).starts_with("abi <abi/3.0>,\n"));
     }
 }

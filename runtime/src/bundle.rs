@@ -1,7 +1,7 @@
-//! From a [`ContainerSpec`] to what the kernel is asked for: the OCI runtime spec libcontainer reads, and the
-//! [`ProcessPlan`] that the init process and every exec carry out themselves (user, capabilities, seccomp).
+//! Translates a [`ContainerSpec`] into the OCI runtime spec for libcontainer, and into the [`ProcessPlan`] (user,
+//! capabilities, seccomp) that the init process and each exec apply themselves.
 //!
-//! Pure: what the machine and the image contribute is in [`Facts`]. Called in the shim's forked child.
+//! Does no I/O: everything from the host and the image is in [`BundleInputs`]. Called in the shim's forked child.
 
 pub(crate) mod capability;
 pub(crate) mod device;
@@ -9,7 +9,7 @@ mod hooks;
 mod mounts;
 pub(crate) mod user;
 
-pub(crate) use mounts::{WAITING_DEV, place};
+pub(crate) use mounts::{STAGED_DEV, initial_target};
 
 use crate::images::ImageConfig;
 use crate::spec::{ContainerSpec, PodSpec, Rlimit, SeccompProfile};
@@ -24,43 +24,43 @@ use std::path::PathBuf;
 
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What the spec depends on beyond the request.
+/// What the spec depends on, besides the request.
 #[derive(Debug)]
-pub(crate) struct Facts {
+pub(crate) struct BundleInputs {
     pub rootfs: PathBuf,
     pub cgroup_path: String,
-    /// Host folder that is every container's /dev/shm.
+    /// The host directory mounted at /dev/shm in every container of the pod.
     pub shm: PathBuf,
-    /// Process namespace to join; `None`: a new one, or the host's when the pod says so.
+    /// The PID namespace to join. `None` means a new one, or the host's with `hostPID`.
     pub shared_pid: Option<PathBuf>,
-    /// User namespace to join. Its root cannot make devices: they are among the mounts.
+    /// The user namespace to join. Its root cannot create device nodes, so they are bind mounts.
     pub users: Option<PathBuf>,
-    /// Capabilities this machine lets us give away.
+    /// The capabilities that can be granted on this host.
     pub available_capabilities: u64,
     pub unified_cgroups: bool,
     pub devices: Vec<device::Node>,
-    pub user: user::Resolved,
-    /// Refused by the kernel when it is below the shim's own and CAP_SYS_RESOURCE lacks.
+    pub user: user::ResolvedUser,
+    /// The kernel rejects a value below the shim's own without CAP_SYS_RESOURCE.
     pub oom_score_adj: Option<i32>,
     /// Name of the AppArmor profile.
     pub apparmor: Option<String>,
 }
 
-/// What a process of the container is to be, beyond its namespaces. Kept on disk for exec.
+/// The attributes of a container process, apart from its namespaces. Stored on disk for exec.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ProcessPlan {
     pub args: Vec<String>,
     /// `NAME=value`
     pub env: Vec<String>,
     pub cwd: String,
-    pub user: user::Resolved,
+    pub user: user::ResolvedUser,
     pub capabilities: u64,
     pub no_new_privs: bool,
     pub seccomp: SeccompProfile,
     /// Name of the AppArmor profile.
     #[serde(default)]
     pub apparmor: Option<String>,
-    /// Its programs are of 32 bits, and the machine of 64.
+    /// Whether the image is 32-bit on a 64-bit host.
     #[serde(default)]
     pub compat: bool,
     pub rlimits: Vec<Rlimit>,
@@ -77,7 +77,7 @@ pub(crate) enum BundleError {
     Rlimit(String),
     #[error("working directory {0:?} is not an absolute path")]
     RelativeCwd(String),
-    #[error("runtime spec")]
+    #[error("cannot build the OCI runtime spec")]
     Spec(#[from] OciSpecError),
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn plan(
     pod: &PodSpec,
     spec: &ContainerSpec,
     image: &ImageConfig,
-    facts: &Facts,
+    inputs: &BundleInputs,
 ) -> Result<ProcessPlan, BundleError> {
     let args = if spec.args.is_empty() {
         image.entrypoint.iter().chain(&image.cmd).cloned().collect()
@@ -102,21 +102,21 @@ pub(crate) fn plan(
     let wanted = capability::resolve(&spec.capabilities, spec.privileged).map_err(BundleError::Capability)?;
     Ok(ProcessPlan {
         args,
-        env: environment(pod, spec, image, &facts.user),
+        env: environment(pod, spec, image, &inputs.user),
         cwd: cwd.to_owned(),
-        user: facts.user.clone(),
-        capabilities: wanted & facts.available_capabilities,
+        user: inputs.user.clone(),
+        capabilities: wanted & inputs.available_capabilities,
         no_new_privs: spec.no_new_privs,
         seccomp: if spec.privileged { SeccompProfile::Unconfined } else { spec.seccomp.clone() },
-        apparmor: facts.apparmor.clone(),
+        apparmor: inputs.apparmor.clone(),
         compat: image.compat,
         rlimits: spec.rlimits.clone(),
-        oom_score_adj: facts.oom_score_adj,
+        oom_score_adj: inputs.oom_score_adj,
     })
 }
 
-/// The image's environment, over it the container's, and defaults for what programs rely on.
-fn environment(pod: &PodSpec, spec: &ContainerSpec, image: &ImageConfig, user: &user::Resolved) -> Vec<String> {
+/// The image's environment, overridden by the container's, plus defaults that programs rely on.
+fn environment(pod: &PodSpec, spec: &ContainerSpec, image: &ImageConfig, user: &user::ResolvedUser) -> Vec<String> {
     let mut env: Vec<String> = Vec::new();
     overlay(&mut env, image.env.iter().chain(&spec.env).map(String::as_str));
     let mut default = |variable: String| {
@@ -139,30 +139,30 @@ fn name_of(variable: &str) -> &str {
     variable.split_once('=').map_or(variable, |(name, _)| name)
 }
 
-/// Sets variables, each in the place of an earlier one of the same name.
+/// Sets variables, replacing earlier ones of the same name in place.
 pub(crate) fn overlay<'a>(env: &mut Vec<String>, variables: impl IntoIterator<Item = &'a str>) {
-    let mut places: HashMap<String, usize> = HashMap::new();
-    for (place, known) in env.iter().enumerate() {
-        places.entry(name_of(known).to_owned()).or_insert(place);
+    let mut positions: HashMap<String, usize> = HashMap::new();
+    for (position, known) in env.iter().enumerate() {
+        positions.entry(name_of(known).to_owned()).or_insert(position);
     }
     for variable in variables {
-        match places.get(name_of(variable)) {
-            Some(place) => variable.clone_into(&mut env[*place]),
+        match positions.get(name_of(variable)) {
+            Some(position) => variable.clone_into(&mut env[*position]),
             None => {
-                places.insert(name_of(variable).to_owned(), env.len());
+                positions.insert(name_of(variable).to_owned(), env.len());
                 env.push(variable.to_owned());
             }
         }
     }
 }
 
-/// The runtime spec. Its process has no capabilities: libcontainer then keeps all of them until our executor, which
-/// needs CAP_SYS_ADMIN to install seccomp filters, drops to the plan's. The AppArmor profile is the executor's, too.
+/// Builds the OCI spec. Its process lists no capabilities, so libcontainer keeps them all until rk's executor, which
+/// needs CAP_SYS_ADMIN to install seccomp filters, drops to the plan's. The executor also applies the AppArmor profile.
 pub(crate) fn runtime_spec(
     pod: &PodSpec,
     spec: &ContainerSpec,
     plan: &ProcessPlan,
-    facts: &Facts,
+    inputs: &BundleInputs,
 ) -> Result<Spec, BundleError> {
     let user = UserBuilder::default()
         .uid(plan.user.uid)
@@ -180,38 +180,38 @@ pub(crate) fn runtime_spec(
         .build()?;
     process.set_capabilities(None).set_apparmor_profile(None).set_oom_score_adj(plan.oom_score_adj);
 
-    let devices = if facts.users.is_some() { Vec::new() } else { device::nodes_to_make(&facts.devices)? };
+    let devices = if inputs.users.is_some() { Vec::new() } else { device::nodes_to_make(&inputs.devices)? };
     let mut linux = LinuxBuilder::default()
-        .namespaces(namespaces(pod, facts)?)
-        .cgroups_path(facts.cgroup_path.clone())
+        .namespaces(namespaces(pod, inputs)?)
+        .cgroups_path(inputs.cgroup_path.clone())
         .devices(devices)
         .rootfs_propagation(mounts::rootfs_propagation(&spec.mounts))
         .build()?;
     let (masked, readonly) = if spec.privileged { (Vec::new(), Vec::new()) } else { hidden_paths(spec) };
     linux.set_resources(None).set_seccomp(None).set_masked_paths(Some(masked)).set_readonly_paths(Some(readonly));
 
-    let root = RootBuilder::default().path(facts.rootfs.clone()).readonly(spec.readonly_rootfs).build()?;
+    let root = RootBuilder::default().path(inputs.rootfs.clone()).readonly(spec.readonly_rootfs).build()?;
     let hooks = hooks::all(&spec.hooks)?;
     let mut spec =
-        SpecBuilder::default().root(root).process(process).linux(linux).mounts(mounts::all(spec, facts)?).build()?;
+        SpecBuilder::default().root(root).process(process).linux(linux).mounts(mounts::all(spec, inputs)?).build()?;
     spec.set_hostname(None).set_hooks(hooks);
     Ok(spec)
 }
 
-/// net, ipc and uts are the shim's own, which its forked children are in already.
-fn namespaces(pod: &PodSpec, facts: &Facts) -> Result<Vec<LinuxNamespace>, BundleError> {
+/// The net, ipc and uts namespaces are inherited from the shim.
+fn namespaces(pod: &PodSpec, inputs: &BundleInputs) -> Result<Vec<LinuxNamespace>, BundleError> {
     let new = |typ| LinuxNamespaceBuilder::default().typ(typ).build();
     let join = |typ, path: &PathBuf| LinuxNamespaceBuilder::default().typ(typ).path(path.clone()).build();
     let mut namespaces = vec![new(LinuxNamespaceType::Mount)?];
-    if let Some(path) = &facts.users {
+    if let Some(path) = &inputs.users {
         namespaces.push(join(LinuxNamespaceType::User, path)?);
     }
-    match &facts.shared_pid {
+    match &inputs.shared_pid {
         Some(path) => namespaces.push(join(LinuxNamespaceType::Pid, path)?),
         None if pod.host_pid => {}
         None => namespaces.push(new(LinuxNamespaceType::Pid)?),
     }
-    if facts.unified_cgroups {
+    if inputs.unified_cgroups {
         namespaces.push(new(LinuxNamespaceType::Cgroup)?);
     }
     Ok(namespaces)
@@ -255,8 +255,8 @@ fn hidden_paths(spec: &ContainerSpec) -> (Vec<String>, Vec<String>) {
 pub(crate) mod tests {
     use super::*;
 
-    pub(crate) fn facts() -> Facts {
-        Facts {
+    pub(crate) fn inputs() -> BundleInputs {
+        BundleInputs {
             rootfs: "/rootfs".into(),
             cgroup_path: "/rk/pod1/c1".into(),
             shm: "/pods/1/shm".into(),
@@ -265,58 +265,58 @@ pub(crate) mod tests {
             available_capabilities: u64::MAX,
             unified_cgroups: false,
             devices: Vec::new(),
-            user: user::Resolved { uid: 0, gid: 0, groups: vec![0], home: "/root".into() },
+            user: user::ResolvedUser { uid: 0, gid: 0, groups: vec![0], home: "/root".into() },
             oom_score_adj: None,
             apparmor: None,
         }
     }
 
     #[test]
-    fn the_containers_environment_wins_over_the_images() {
+    fn container_env_overrides_image_env() {
         let image = ImageConfig { env: vec!["A=image".into(), "B=image".into()], ..ImageConfig::default() };
         let spec = ContainerSpec { env: vec!["B=pod".into()], ..ContainerSpec::default() };
-        let env = environment(&PodSpec::default(), &spec, &image, &facts().user);
+        let env = environment(&PodSpec::default(), &spec, &image, &inputs().user);
         assert_eq!(env, ["A=image", "B=pod", DEFAULT_PATH, "HOME=/root"]);
     }
 
     #[test]
-    fn many_variables_take_no_more_than_their_number() {
+    fn environment_merge_takes_linear_time() {
         let env = (0..200_000).map(|n| format!("VARIABLE_{n:08}=x")).collect();
         let spec = ContainerSpec { env, ..ContainerSpec::default() };
         let started = std::time::Instant::now();
-        let made = environment(&PodSpec::default(), &spec, &ImageConfig::default(), &facts().user);
+        let made = environment(&PodSpec::default(), &spec, &ImageConfig::default(), &inputs().user);
         assert_eq!(made.len(), 200_000 + 2);
-        // Twenty billion comparisons take minutes.
+        // A quadratic algorithm would need twenty billion comparisons, which take minutes.
         assert!(started.elapsed().as_secs() < 20, "{:?}", started.elapsed());
     }
 
     #[test]
     fn a_container_without_any_command_is_refused() {
-        let result = plan(&PodSpec::default(), &ContainerSpec::default(), &ImageConfig::default(), &facts());
+        let result = plan(&PodSpec::default(), &ContainerSpec::default(), &ImageConfig::default(), &inputs());
         assert!(matches!(result, Err(BundleError::NoCommand)));
     }
 
     #[test]
-    fn the_image_command_serves_when_none_is_given() {
+    fn defaults_to_image_command() {
         let image = ImageConfig { entrypoint: vec!["/e".into()], cmd: vec!["c".into()], ..ImageConfig::default() };
-        let plan = plan(&PodSpec::default(), &ContainerSpec::default(), &image, &facts()).unwrap();
+        let plan = plan(&PodSpec::default(), &ContainerSpec::default(), &image, &inputs()).unwrap();
         assert_eq!(plan.args, ["/e", "c"]);
         assert_eq!(plan.cwd, "/");
     }
 
     #[test]
-    fn privileged_containers_see_everything() {
+    fn privileged_containers_have_no_masked_paths() {
         let spec = ContainerSpec { args: vec!["x".into()], privileged: true, ..ContainerSpec::default() };
         let pod = PodSpec::default();
-        let plan = plan(&pod, &spec, &ImageConfig::default(), &facts()).unwrap();
-        let oci = runtime_spec(&pod, &spec, &plan, &facts()).unwrap();
+        let plan = plan(&pod, &spec, &ImageConfig::default(), &inputs()).unwrap();
+        let oci = runtime_spec(&pod, &spec, &plan, &inputs()).unwrap();
         let linux = oci.linux().as_ref().unwrap();
         assert_eq!(linux.masked_paths().as_deref(), Some(&[][..]));
         assert!(oci.process().as_ref().unwrap().capabilities().is_none());
     }
 
     #[test]
-    fn who_joins_a_user_namespace_makes_no_devices() {
+    fn user_namespace_spec_creates_no_devices() {
         let node = |path: &str| device::Node {
             path: path.into(),
             kind: 'c',
@@ -330,7 +330,8 @@ pub(crate) mod tests {
         let spec = ContainerSpec { args: vec!["x".into()], ..ContainerSpec::default() };
         let pod = PodSpec::default();
         for (users, made) in [(None, 1), (Some(PathBuf::from("/proc/self/fd/9")), 0)] {
-            let facts = Facts { users: users.clone(), devices: vec![node("/dev/kmsg"), node("/dev/null")], ..facts() };
+            let facts =
+                BundleInputs { users: users.clone(), devices: vec![node("/dev/kmsg"), node("/dev/null")], ..inputs() };
             let plan = plan(&pod, &spec, &ImageConfig::default(), &facts).unwrap();
             let oci = runtime_spec(&pod, &spec, &plan, &facts).unwrap();
             let linux = oci.linux().as_ref().unwrap();
@@ -341,9 +342,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_pod_with_the_hosts_processes_gets_no_process_namespace() {
+    fn host_pid_pod_gets_no_pid_namespace() {
         let pod = PodSpec { host_pid: true, ..PodSpec::default() };
-        let all = namespaces(&pod, &facts()).unwrap();
+        let all = namespaces(&pod, &inputs()).unwrap();
         assert!(all.iter().all(|n| n.typ() != LinuxNamespaceType::Pid));
     }
 }

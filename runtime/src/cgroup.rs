@@ -1,11 +1,11 @@
-//! Control groups of both generations: making, limiting, reading, killing and removing them.
+//! Creates, limits, reads, kills and removes cgroups, in v1 and v2.
 //!
-//! Paths are absolute inside the hierarchies and the same in each of them. All limits are written here, never by
-//! libcontainer, so that pods, containers and later updates behave alike. Used by [`crate::Runtime`] and by the shim.
+//! Paths are absolute within a hierarchy and the same in all hierarchies. All limits are written here rather than by
+//! libcontainer, so that pods, containers and later updates behave alike. Used by [`crate::Runtime`] and the shim.
 
 mod limits;
 mod nested;
-mod read;
+mod stats;
 mod v2_devices;
 
 use nix::errno::Errno;
@@ -18,7 +18,7 @@ use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Where this machine's hierarchies are mounted.
+/// The mount points of the host's cgroup hierarchies.
 #[derive(Clone, Debug)]
 pub(crate) enum Cgroups {
     /// One hierarchy per set of controllers.
@@ -35,7 +35,7 @@ pub(crate) struct Hierarchy {
 const ROOT: &str = "/sys/fs/cgroup";
 
 impl Cgroups {
-    /// Reads the mount table. The unified hierarchy counts only where it is mounted at the root.
+    /// Reads the mount table. The unified hierarchy is only used if it is mounted at /sys/fs/cgroup itself.
     pub(crate) fn detect() -> io::Result<Self> {
         let table = crate::sys::fs::mount_table()?;
         Self::from_mount_table(&table).ok_or_else(|| {
@@ -68,7 +68,7 @@ impl Cgroups {
         (!hierarchies.is_empty()).then_some(Self::V1(hierarchies))
     }
 
-    /// The directory of `path` where `controller` is managed; `None` where this machine lacks the controller.
+    /// The directory of `path` in the controller's hierarchy, or `None` if the host lacks the controller.
     fn directory(&self, controller: &str, path: &str) -> Option<PathBuf> {
         match self {
             Self::V2(root) => Some(below(root, path)),
@@ -96,12 +96,12 @@ impl Cgroups {
         }
     }
 
-    /// A hierarchy's directory that is good for listing processes.
+    /// A directory of `path` that is suitable for listing processes.
     fn process_directory(&self, path: &str) -> Option<PathBuf> {
         ["pids", "memory", "devices", "cpu"].iter().find_map(|controller| self.directory(controller, path))
     }
 
-    /// Makes the cgroup with its parents.
+    /// Creates the cgroup and its parents.
     pub(crate) fn create(&self, path: &str) -> io::Result<()> {
         match self {
             Self::V2(root) => create_v2(root, path),
@@ -109,15 +109,15 @@ impl Cgroups {
         }
     }
 
-    /// Lets somebody else make cgroups below this one and share its processes out to them, within the limits that it has. Version
-    /// 1 is not made for that.
+    /// Delegates the cgroup to `user`, who can then create child cgroups within its limits. Does nothing on cgroup v1,
+    /// which has no safe delegation.
     pub(crate) fn delegate(&self, path: &str, user: u32) -> io::Result<()> {
         let Self::V2(root) = self else { return Ok(()) };
         let directory = below(root, path);
         chown(&directory, Some(user), Some(user))?;
         for file in fs::read_to_string("/sys/kernel/cgroup/delegate")?.lines() {
             match chown(directory.join(file), Some(user), Some(user)) {
-                // Of a controller that this cgroup lacks.
+                // The file belongs to a controller that this cgroup lacks.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 changed => changed?,
             }
@@ -127,23 +127,23 @@ impl Cgroups {
 
     /// Moves the calling process into the cgroup.
     pub(crate) fn join(&self, path: &str) -> io::Result<()> {
-        // "0" names the writer itself, in whatever process namespace it is.
+        // "0" means the writing process, in any PID namespace.
         self.directories(path).iter().try_for_each(|dir| fs::write(dir.join("cgroup.procs"), "0"))
     }
 
-    /// Processes of the cgroup and of all below it.
+    /// The processes in the cgroup and its descendants.
     pub(crate) fn processes(&self, path: &str) -> BTreeSet<i32> {
         self.process_directory(path).map(|directory| nested::processes(&directory)).unwrap_or_default()
     }
 
-    /// Kills everything in the cgroup and below it, and waits until nothing is left or `patience` is over.
-    pub(crate) fn kill_all(&self, path: &str, patience: Duration) -> io::Result<()> {
-        let deadline = Instant::now() + patience;
+    /// Kills all processes in the cgroup and its descendants, and waits up to `timeout` for them to exit.
+    pub(crate) fn kill_all(&self, path: &str, timeout: Duration) -> io::Result<()> {
+        let deadline = Instant::now() + timeout;
         loop {
             if let Self::V2(root) = self
                 && fs::write(below(root, path).join("cgroup.kill"), "1").is_ok()
             {
-                tracing::trace!(path, "killed by the kernel");
+                tracing::trace!(path, "killed cgroup through cgroup.kill");
             }
             let pids = self.processes(path);
             if pids.is_empty() {
@@ -156,25 +156,24 @@ impl Cgroups {
                 }
             }
             if Instant::now() > deadline {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "processes survive SIGKILL"));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "processes are still running after SIGKILL"));
             }
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
-    /// Removes the cgroup and those below it, which must be empty of processes. Fine when absent.
+    /// Removes the cgroup and its descendants, which must have no processes. Succeeds if it does not exist.
     pub(crate) fn remove(&self, path: &str) -> io::Result<()> {
         self.directories(path).iter().try_for_each(|dir| nested::remove(dir))
     }
 
-    /// Gives the container its device rules: nothing but what `rules` allow. Where nobody would enforce them, a container
-    /// that may not use every device is refused.
+    /// Denies all devices except those in `rules`. Fails if the rules restrict anything but cannot be enforced.
     pub(crate) fn limit_devices(&self, path: &str, rules: &[DeviceRule]) -> io::Result<()> {
         match self {
             Self::V2(root) => v2_devices::attach(&below(root, path), rules),
             Self::V1(_) => {
                 let Some(directory) = self.directory("devices", path) else {
-                    return if DeviceRule::are_all(rules) { Ok(()) } else { Err(no_device_controller()) };
+                    return if DeviceRule::allow_everything(rules) { Ok(()) } else { Err(no_device_controller()) };
                 };
                 fs::write(directory.join("devices.deny"), "a")?;
                 rules.iter().try_for_each(|rule| fs::write(directory.join("devices.allow"), rule.to_string()))
@@ -195,8 +194,8 @@ pub(crate) struct DeviceRule {
 }
 
 impl DeviceRule {
-    /// Whether the rules leave no device out.
-    fn are_all(rules: &[Self]) -> bool {
+    /// Whether the rules allow every device.
+    fn allow_everything(rules: &[Self]) -> bool {
         let whole = |rule: &&Self| rule.major.is_none() && rule.minor.is_none() && rule.access == "rwm";
         ['b', 'c'].iter().all(|kind| rules.iter().filter(whole).any(|rule| rule.kind == *kind))
     }
@@ -210,7 +209,7 @@ fn no_device_controller() -> io::Error {
 }
 
 impl std::fmt::Display for DeviceRule {
-    /// The form of v1's devices.allow.
+    /// The format of v1's `devices.allow`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let number = |n: Option<u32>| n.map_or_else(|| "*".to_owned(), |n| n.to_string());
         write!(f, "{} {}:{} {}", self.kind, number(self.major), number(self.minor), self.access)
@@ -221,7 +220,7 @@ fn below(mount: &Path, path: &str) -> PathBuf {
     mount.join(path.trim_start_matches('/'))
 }
 
-/// Each ancestor of `path` from the top, itself last.
+/// The ancestors of `path` from the root down, ending with `path` itself.
 fn steps(path: &str) -> impl Iterator<Item = &Path> {
     let path = Path::new(path.trim_matches('/'));
     let mut steps: Vec<&Path> = path.ancestors().filter(|p| !p.as_os_str().is_empty()).collect();
@@ -234,10 +233,10 @@ fn create_v1(hierarchy: &Hierarchy, path: &str) -> io::Result<()> {
         let directory = hierarchy.mount.join(step);
         make_directory(&directory)?;
         if hierarchy.controllers.iter().any(|c| c == "memory") {
-            limit_children_too(&directory);
+            enable_memory_hierarchy(&directory);
         }
         if hierarchy.controllers.iter().any(|c| c == "cpuset") {
-            // A new v1 cpuset is empty, and no process can enter it before it has processors and memory.
+            // A new v1 cpuset is empty and accepts no processes until it has CPUs and memory nodes.
             for file in ["cpuset.cpus", "cpuset.mems"] {
                 inherit_from_parent(&directory, file)?;
             }
@@ -246,13 +245,13 @@ fn create_v1(hierarchy: &Hierarchy, path: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// On old kernels a v1 cgroup's limit holds for those below it only if that is asked for, before there are any.
-fn limit_children_too(directory: &Path) {
+/// On old kernels, a v1 memory limit only covers descendants if `memory.use_hierarchy` is set before they exist.
+fn enable_memory_hierarchy(directory: &Path) {
     let file = directory.join("memory.use_hierarchy");
     if fs::read_to_string(&file).is_ok_and(|text| text.trim() == "0")
         && let Err(error) = fs::write(&file, "1")
     {
-        tracing::debug!(?directory, %error, "limits on memory do not hold for the cgroups below");
+        tracing::debug!(?directory, %error, "cannot set memory.use_hierarchy; memory limits will not cover child cgroups");
     }
 }
 
@@ -281,7 +280,7 @@ fn enable_controllers(directory: &Path) -> io::Result<()> {
     let enabled = fs::read_to_string(&control)?;
     for controller in available.split_whitespace().filter(|c| !enabled.split_whitespace().any(|e| e == *c)) {
         if let Err(error) = fs::write(&control, format!("+{controller}")) {
-            tracing::warn!(?directory, controller, %error, "cgroup controller cannot be enabled");
+            tracing::warn!(?directory, controller, %error, "cannot enable cgroup controller");
         }
     }
     Ok(())
@@ -305,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hybrid_machine_is_v1_and_comounted_controllers_share_a_directory() {
+    fn hybrid_host_is_v1_and_comounted_controllers_share_directory() {
         let table = "40 24 0:30 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n\
                      41 24 0:31 / /sys/fs/cgroup/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n\
                      42 24 0:32 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory";
@@ -316,13 +315,13 @@ mod tests {
     }
 
     #[test]
-    fn ancestors_come_from_the_top() {
+    fn ancestors_are_listed_top_down() {
         let all: Vec<_> = steps("/a/b/c").map(|p| p.to_str().unwrap()).collect();
         assert_eq!(all, ["a", "a/b", "a/b/c"]);
     }
 
     #[test]
-    fn without_the_device_controller_only_privileged_containers_are_made() {
+    fn only_privileged_containers_run_without_devices_controller() {
         let table = "42 24 0:32 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory";
         let cgroups = Cgroups::from_mount_table(table).unwrap();
         let refused = cgroups.limit_devices("/a", &crate::bundle::device::rules(&[], false)).unwrap_err();
@@ -331,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn device_rules_are_written_as_the_kernel_reads_them() {
+    fn formats_v1_device_rules() {
         let rule = DeviceRule { kind: 'c', major: Some(136), minor: None, access: "rwm".into() };
         assert_eq!(rule.to_string(), "c 136:* rwm");
     }

@@ -12,23 +12,23 @@ pub enum RuntimeError {
     NoSuchPod(PodId),
     #[error("container {0} does not exist")]
     NoSuchContainer(ContainerId),
-    #[error("pod {0} exists already")]
+    #[error("pod {0} already exists")]
     PodExists(PodId),
-    #[error("{0:?} cannot serve as an identifier")]
+    #[error("{0:?} is not a valid ID")]
     BadId(String),
-    /// The shim refused, with its words; they are fit to be shown to the user.
+    /// The shim rejected the request. Its message is suitable for users.
     #[error("{0}")]
     Refused(String),
-    /// The container's process could not be made: a bad command, mount, user.
+    /// The container's process could not be started, for example because of an invalid command, mount or user.
     #[error("{0}")]
     CannotRun(String),
     #[error("container {0} is not running")]
     NotRunning(ContainerId),
-    #[error("the shim of pod {pod} is gone: {reason}")]
+    #[error("the shim of pod {pod} is no longer running: {reason}")]
     ShimGone { pod: PodId, reason: String },
     #[error("shim did not start: {0}")]
     ShimStart(String),
-    /// In the words of containerd, by which users look for help.
+    /// containerd's wording, which users search for.
     #[error("failed to get container spec opts: failed to generate apparmor spec opts")]
     AppArmor(#[from] AppArmorError),
     #[error("image")]
@@ -37,6 +37,6 @@ pub enum RuntimeError {
     Io { path: PathBuf, source: io::Error },
     #[error("cgroup {path}")]
     Cgroup { path: String, source: io::Error },
-    #[error("talking to the shim of pod {pod}")]
+    #[error("cannot communicate with the shim of pod {pod}")]
     Channel { pod: PodId, source: io::Error },
 }

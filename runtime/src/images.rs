@@ -1,20 +1,20 @@
-//! The images of this node: pulled, imported or built, unpacked into layered snapshots.
+//! The node's image store: pulls, imports and builds images and unpacks them into layered snapshots.
 //!
-//! On disk, below `RuntimeConfig::root`: `images/<digest>.json` (records), `snapshots/<layer>/fs` (unpacked layers, one
-//! per chain of layers, shared by images), `blobs/<digest>` (configs; where nodes [`share`], manifests and packed layers),
-//! `ingest/` (downloads under way).
-//! Every file appears by rename after it is complete; layers are verified while they are unpacked.
+//! Layout below `RuntimeConfig::root`: `images/<digest>.json` (records), `snapshots/<layer>/fs` (unpacked layers, one
+//! per chain ID, shared between images), `blobs/<digest>` (configs, plus manifests and compressed layers if nodes
+//! [`share`] images), `ingest/` (downloads in progress). Files are renamed into place when complete. Layers are
+//! verified while they are unpacked.
 
-mod bounds;
+mod archive_dir;
+mod archive_limits;
 mod build;
-mod collect;
 mod compression;
 mod connect;
 mod credentials;
 mod digest;
 mod download;
 mod endpoint;
-mod folder;
+mod gc;
 mod import;
 mod manifest;
 mod mount;
@@ -35,7 +35,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use folder::open_archive;
+pub use archive_dir::open_archive;
 pub use reference::{ImageRef, ParseRefError};
 pub use registries::{Identity, RegistriesConfig, Rewrite};
 pub use share::{MARKS, PEERS_PATH, PeerConnecting, PeerStream, Peers, SharedPart};
@@ -52,25 +52,25 @@ pub struct Images {
 /// An image present on this node, unpacked.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ImageRecord {
-    /// `sha256:…` of its config.
+    /// The digest of the image's config, `sha256:…`.
     pub id: String,
     /// Canonical names with tag, e.g. `docker.io/library/busybox:latest`.
     pub names: Vec<String>,
     /// `name@sha256:…`
     pub repo_digests: Vec<String>,
-    /// Bytes its layers take unpacked.
+    /// The unpacked size of its layers in bytes.
     pub size: u64,
     pub config: ImageConfig,
     /// sha256 of each layer's tar, lowest first.
     pub diff_ids: Vec<String>,
-    /// Never collected: made here or imported, so that perhaps no registry has it.
+    /// Exempt from garbage collection, because it was built or imported and may not be in any registry.
     #[serde(default)]
     pub pinned: bool,
-    /// For whom it was pulled, by repository: marks of the caller's ([`Images::pull_for`]). None: nobody has asked a
-    /// registry for it on somebody's behalf.
+    /// By repository, the credential marks with which it was pulled ([`Images::pull_for`]). Empty if it was never
+    /// pulled on anyone's behalf.
     #[serde(default)]
     pub grants: BTreeMap<String, Vec<String>>,
-    /// Digests of what other nodes can have of it: documents, the topmost first, and layers. Empty: nothing.
+    /// Digests of the blobs that other nodes can fetch: indexes and manifests from the top down, then layers.
     #[serde(default)]
     pub shared: Vec<String>,
     pub added_at: jiff::Timestamp,
@@ -89,11 +89,11 @@ pub struct ImageConfig {
     pub volumes: Vec<String>,
     pub stop_signal: Option<String>,
     pub labels: BTreeMap<String, String>,
-    /// An image of 32 bits on a machine of 64.
+    /// Whether the image is 32-bit on a 64-bit host.
     pub compat: bool,
 }
 
-/// How to prove oneself to a registry.
+/// Registry credentials.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum Auth {
     #[default]
@@ -104,12 +104,12 @@ pub enum Auth {
     },
     /// A refresh (identity) token, exchanged for access tokens.
     IdentityToken(String),
-    /// Sent as it is.
+    /// A bearer token that is sent unchanged.
     Bearer(String),
 }
 
 impl std::fmt::Debug for Auth {
-    /// Says the kind only: secrets stay out of logs.
+    /// Prints only the variant, to keep secrets out of logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Anonymous => "Anonymous",
@@ -154,13 +154,13 @@ pub enum ImageError {
     NotPresent(String),
     #[error("{0}: unauthorized: authentication required or credentials refused")]
     Unauthorized(String),
-    #[error("{registry}: too many requests: it asks to come back {}", when(*retry_after))]
+    #[error("{registry}: too many requests: retry {}", retry_hint(*retry_after))]
     TooManyRequests { registry: String, retry_after: Option<u64> },
-    #[error("{url}: unexpected status {status}: {body}{}", and_when(*retry_after))]
+    #[error("{url}: unexpected status {status}: {body}{}", retry_hint_suffix(*retry_after))]
     Status { url: String, status: u16, body: String, retry_after: Option<u64> },
     #[error("cannot reach {host}: {reason}")]
     Unreachable { host: String, reason: String },
-    /// As before, and so it will stay until somebody changes a setting, of ours or of a proxy's.
+    /// Like `Unreachable`, but permanent until rk's or a proxy's configuration changes.
     #[error("cannot reach {host}: {reason}")]
     Barred { host: String, reason: String },
     #[error("{0} has no image for this machine's platform ({1})")]
@@ -168,11 +168,12 @@ pub enum ImageError {
     #[error("{what} is malformed: {reason}")]
     Malformed { what: String, reason: String },
     #[error(
-        "not an image archive but {found}: accepted are docker-archive and OCI-archive tars, plain or compressed by \
+        "not an image archive but {found}: expected a docker-archive or OCI-archive tar, uncompressed or with \
          gzip or zstd"
     )]
     NotAnArchive { found: String },
-    #[error("image {image} is used by {}; with --force it goes, and its layers stay until those containers do", .users.join(", "))]
+    #[error("image {image} is used by {}; use --force to remove it (its layers stay until those containers are \
+         removed)", .users.join(", "))]
     InUse { image: String, users: Vec<String> },
     /// The archive itself is broken.
     #[error("broken archive: entry {entry:?} at offset {offset}: {reason}")]
@@ -185,47 +186,47 @@ pub enum ImageError {
     Unsupported(String),
     #[error("no space left on device while writing {0}")]
     NoSpace(PathBuf),
-    /// The disk has room for some more, but not for this.
+    /// The write would use up the disk space that is reserved for the node.
     #[error("{0}")]
     NoRoom(String),
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Reference(#[from] ParseRefError),
-    /// `last` is the registry's own answer.
-    #[error("{last}; its mirrors were asked first: {}", .mirrors.join("; "))]
+    /// `last` is the error from the registry itself.
+    #[error("{last}; mirrors tried first: {}", .mirrors.join("; "))]
     Everywhere { last: Box<ImageError>, mirrors: Vec<String> },
 }
 
-fn when(retry_after: Option<u64>) -> String {
+fn retry_hint(retry_after: Option<u64>) -> String {
     retry_after.map_or_else(|| "later".to_owned(), |seconds| format!("in {seconds} s"))
 }
 
-fn and_when(retry_after: Option<u64>) -> String {
-    retry_after.map_or_else(String::new, |_| format!("; it asks to come back {}", when(retry_after)))
+fn retry_hint_suffix(retry_after: Option<u64>) -> String {
+    retry_after.map_or_else(String::new, |_| format!("; retry {}", retry_hint(retry_after)))
 }
 
 impl ImageError {
-    /// What is wrong here cannot be better elsewhere.
-    fn is_of_this_machine(&self) -> bool {
+    /// Whether the error is local, so that trying another source would not help.
+    fn is_local(&self) -> bool {
         matches!(self, Self::NoSpace(_) | Self::NoRoom(_) | Self::Io { .. })
     }
 
-    /// A registry has said so, in words that do not depend on how it was reached.
-    fn is_answer(&self) -> bool {
+    /// Whether the error is a registry's response, independent of how the registry was reached.
+    fn is_registry_response(&self) -> bool {
         matches!(self, Self::NotFound(_) | Self::Unauthorized(_) | Self::TooManyRequests { .. })
     }
 
-    /// The registry does not let whoever asks have it.
-    fn is_refusal(&self) -> bool {
+    /// Whether the registry denied access.
+    fn is_unauthorized(&self) -> bool {
         match self {
             Self::Unauthorized(_) => true,
-            Self::Everywhere { last, .. } => last.is_refusal(),
+            Self::Everywhere { last, .. } => last.is_unauthorized(),
             _ => false,
         }
     }
 
-    /// How long the registry wants to be left alone.
+    /// The registry's `Retry-After` delay.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::TooManyRequests { retry_after, .. } | Self::Status { retry_after, .. } => {
@@ -236,10 +237,10 @@ impl ImageError {
         }
     }
 
-    /// Wraps an error on a file of ours; a full disk is told apart.
+    /// Wraps an I/O error on a store file, distinguishing a full disk.
     pub(crate) fn io(path: &Path) -> impl Fn(io::Error) -> Self + '_ {
         move |source| match source.kind() {
-            _ if bounds::is_no_room(&source) => Self::NoRoom(source.to_string()),
+            _ if archive_limits::is_budget_exceeded(&source) => Self::NoRoom(source.to_string()),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NoSpace(path.to_path_buf()),
             _ => Self::Io { path: path.to_path_buf(), source },
         }
@@ -253,7 +254,7 @@ impl Images {
         Ok(Self { store, puller })
     }
 
-    /// Brings an image here. Concurrent pulls of the same name share one download.
+    /// Pulls an image. Concurrent pulls of the same name share one download.
     pub async fn pull(
         &self,
         name: &ImageRef,
@@ -263,7 +264,7 @@ impl Images {
         self.pull_for(&[], name, auth, on_progress).await
     }
 
-    /// The same for somebody, whose `marks` are kept with the image: they were good for its repository.
+    /// Pulls an image and records `marks`, which identify the credentials, as authorized for its repository.
     pub async fn pull_for(
         &self,
         marks: &[String],
@@ -274,13 +275,13 @@ impl Images {
         self.puller.pull(marks, name, auth, &on_progress).await
     }
 
-    /// Reads a docker-archive or OCI-archive tar (plain, gzip or zstd); the records have the names that the archive
-    /// gives. Blocks: call it off the async threads.
+    /// Imports a docker-archive or OCI-archive tar (uncompressed, gzip or zstd). The records have the archive's names.
+    /// Blocks, so call it outside async code.
     pub fn import(&self, archive: impl Read) -> Result<Vec<ImageRecord>, ImageError> {
         import::import(&self.store, archive)
     }
 
-    /// Builds an image of a single layer, and pins it. The same input makes the same id. Blocks.
+    /// Builds and pins a single-layer image. The same input yields the same ID. Blocks.
     pub fn add_layer_image(
         &self,
         name: &ImageRef,
@@ -290,7 +291,7 @@ impl Images {
         build::build(&self.store, name, files, config)
     }
 
-    /// By name, `sha256:` id, or an unambiguous prefix (12 digits or more) of the id.
+    /// Looks up an image by name, by `sha256:` ID, or by an unambiguous ID prefix of at least 12 digits.
     pub fn get(&self, name_or_id: &str) -> Option<ImageRecord> {
         self.store.get(name_or_id)
     }
@@ -299,12 +300,13 @@ impl Images {
         self.store.list()
     }
 
-    /// The image that goes when this name or id is removed: `None` if it has further names.
-    pub(crate) fn doomed(&self, name_or_id: &str) -> Result<Option<ImageRecord>, ImageError> {
-        self.store.doomed(name_or_id)
+    /// The image that removing this name or ID would delete. `None` if it has other names.
+    pub(crate) fn image_to_delete(&self, name_or_id: &str) -> Result<Option<ImageRecord>, ImageError> {
+        self.store.image_to_delete(name_or_id)
     }
 
-    /// Removes a name, and the image with its last name; by id: all of it. Layers a container uses stay until it goes.
+    /// Removes a name, and the image with its last name. An ID removes the whole image. Layers stay while a container
+    /// uses them.
     pub fn remove(&self, name_or_id: &str) -> Result<(), ImageError> {
         self.store.remove(name_or_id)
     }
@@ -314,18 +316,18 @@ impl Images {
         self.store.tag(name_or_id, name)
     }
 
-    /// Keeps an image from being collected, or no longer.
+    /// Sets whether an image is exempt from garbage collection.
     pub fn pin(&self, name_or_id: &str, pinned: bool) -> Result<(), ImageError> {
         self.store.pin(name_or_id, pinned)
     }
 
-    /// From now on images of shared registries are looked for on other nodes, too.
+    /// Enables fetching images of shared registries from other nodes.
     pub fn share_with(&self, peers: Peers) {
         self.puller.share_with(peers);
     }
 
-    /// For another node: `part` of a repository is `manifests/<tag or digest>` or `blobs/<digest>`, and `may` says whether an
-    /// image is for whoever asks. Only registries that are shared are looked at.
+    /// Serves a request from another node. `part` is `manifests/<tag or digest>` or `blobs/<digest>`, and `may`
+    /// authorizes the requester for an image. Only shared registries are served.
     pub fn shared(
         &self,
         repository: &str,
@@ -341,30 +343,31 @@ impl Images {
         self.store.gc(in_use)
     }
 
-    /// Removes unpinned images whose id is not in `kept`, those that no container has used for longest first, until so many
-    /// bytes are free that were not. Returns how many are.
-    pub fn free(&self, bytes: u64, kept: &HashSet<String>) -> Result<u64, ImageError> {
-        self.store.free(bytes, kept)
+    /// Removes unpinned images whose ID is not in `retained`, least recently used first, until `bytes` are freed.
+    /// Returns the bytes freed.
+    pub fn free(&self, bytes: u64, retained: &HashSet<String>) -> Result<u64, ImageError> {
+        self.store.free(bytes, retained)
     }
 
-    /// Bytes that images take, and bytes of the file system under them: (used, available, capacity).
+    /// Returns the bytes used by images, and the available and total bytes of their file system: (used, available,
+    /// capacity).
     pub fn fs_usage(&self) -> io::Result<(u64, u64, u64)> {
         self.store.fs_usage()
     }
 
-    /// Mounts an image's content at a folder, to be read only and never run. Its layers stay for as long as it is mounted,
-    /// whichever process did that. Blocks.
+    /// Mounts an image read-only and non-executable at a directory. Its layers are kept while the mount exists,
+    /// whichever process created it. Blocks.
     pub fn mount(&self, image: &ImageRecord, at: &Path) -> io::Result<()> {
         mount::mount(&self.store, image, at)
     }
 
-    pub(crate) fn snapshots_folder(&self) -> PathBuf {
-        self.store.snapshots_folder()
+    pub(crate) fn snapshots_dir(&self) -> PathBuf {
+        self.store.snapshots_dir()
     }
 
-    /// Folders of the image's layers below the snapshots' folder, the topmost first.
-    pub(crate) fn layer_folders(&self, image: &ImageRecord) -> Vec<String> {
-        store::layer_folders(&image.diff_ids)
+    /// The image's layer directories below the snapshots directory, topmost first.
+    pub(crate) fn layer_dirs(&self, image: &ImageRecord) -> Vec<String> {
+        store::layer_dirs(&image.diff_ids)
     }
 
     pub(crate) fn lease(&self, layers: &[String]) -> LayerLease {

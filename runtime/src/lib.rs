@@ -1,80 +1,82 @@
-//! OCI images and containers in process, one shim per pod.
+//! An in-process OCI image store and container runtime, with one shim per pod.
 //!
-//! [`Runtime`] is the handle the node agent holds: images live under `RuntimeConfig::root`, everything about living
-//! pods under `RuntimeConfig::state`. Each pod is owned by a *shim*: this very executable run again with the hidden
-//! `shim` subcommand ([`shim::main`]), single-threaded, outliving the process that started it.
+//! [`Runtime`] is the node agent's handle. Images are stored under `RuntimeConfig::root`, and the state of running pods
+//! under `RuntimeConfig::state`. Each pod is owned by a *shim*: this executable, run with the hidden `shim` subcommand
+//! ([`shim::main`]). It is single-threaded and outlives the process that started it.
 //!
 //! Invariants: no Kubernetes types; unsafe code only under `sys`; this process never forks.
 
 #![deny(unsafe_code)]
 
-pub mod apart;
 pub mod apparmor;
+pub mod block_in_place;
 mod bundle;
 mod cgroup;
+mod compat;
+pub mod dir_tree;
 pub mod error;
-mod ids;
 pub mod images;
-mod link;
 pub mod open_files;
 mod overlay;
 mod pod;
-mod private;
-pub mod project;
+mod private_files;
+pub mod project_quota;
 mod protocol;
 mod records;
 mod runtime;
 mod seccomp;
+mod self_test;
 pub mod session;
 pub mod shim;
+mod shim_client;
 pub mod spec;
 pub mod status;
 #[expect(unsafe_code, reason = "the one place for system calls without a safe wrapper")]
 mod sys;
-pub mod tree;
-mod trial;
+mod userns_ids;
 
+pub use compat::*;
 pub use error::RuntimeError;
-pub use ids::{NoOwnUsers, own_users};
 pub use images::{Auth, ImageConfig, ImageError, ImageRecord, ImageRef, Images, Progress};
 pub use runtime::{Runtime, RuntimeConfig};
+pub use self_test::{try_cgroup, try_overlay};
 pub use session::{Session, SessionControl, SessionExit};
 pub use spec::{ContainerId, ContainerSpec, ExecSpec, PodId, PodSpec};
 pub use status::{
     ContainerState, ContainerStats, ContainerStatus, Event, GroupMemory, IoStats, PodPhase, PodStats, PodStatus,
 };
-pub use trial::{try_cgroup, try_overlay};
+pub use userns_ids::{UserNamespacesUnavailable, check_user_namespaces};
 
-/// Whether the kernel has a file system of that type. It is asked for one first, and may load a module for it.
+/// Whether the kernel supports this file system type. May load its module.
 pub fn filesystem_exists(name: &str) -> std::io::Result<bool> {
-    sys::fs::ask_for_filesystem(name)?;
+    sys::fs::load_filesystem_module(name)?;
     let known = std::fs::read_to_string("/proc/filesystems")?;
     Ok(known.lines().any(|line| line.split_whitespace().last() == Some(name)))
 }
 
-/// Whether file systems of that type are on block devices. The others show what this machine has, whatever device they are given.
-pub fn is_on_devices(name: &str) -> std::io::Result<bool> {
-    sys::fs::ask_for_filesystem(name)?;
+/// Whether this file system type needs a block device. Other types ignore their device and expose the host's own data.
+pub fn filesystem_needs_device(name: &str) -> std::io::Result<bool> {
+    sys::fs::load_filesystem_module(name)?;
     let known = std::fs::read_to_string("/proc/filesystems")?;
     Ok(known.lines().any(|line| line.strip_prefix('\t') == Some(name)))
 }
 
-/// What a folder takes on its disk. Hard links count once, mounts in it not at all.
-pub fn disk_usage(folder: &std::path::Path) -> status::FsStats {
-    runtime::measure(folder, None)
+/// A directory's disk usage. Hard links are counted once, and mounts are skipped.
+pub fn disk_usage(dir: &std::path::Path) -> status::FsStats {
+    runtime::measure(dir, None)
 }
 
-/// The same, or as much of it as can be counted by then.
-pub fn disk_usage_until(folder: &std::path::Path, end: std::time::Instant) -> status::FsStats {
-    runtime::measure(folder, Some(end))
+/// Like [`disk_usage`], but returns a partial count at the deadline.
+pub fn disk_usage_until(dir: &std::path::Path, end: std::time::Instant) -> status::FsStats {
+    runtime::measure(dir, Some(end))
 }
 
-/// Keeps the heap of this process small after a load. To be called before there are other threads.
+/// Configures the allocator to return memory after load spikes. Call before starting other threads.
 pub fn bound_heap() {
     sys::process::bound_heap();
 }
 
-/// Gives free pages of the heap back to the kernel. Takes milliseconds; for moments at which much was freed for good.
+/// Returns free heap pages to the kernel. Takes milliseconds; call after freeing a lot of memory.
 pub fn trim_heap() {
     sys::process::trim_heap();
 }

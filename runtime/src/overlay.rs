@@ -1,21 +1,21 @@
-//! Mounts of writable layers over others.
+//! Mounts containers' writable layers with overlayfs.
 //!
-//! They are volatile: nothing in them is flushed, neither on a program's demand nor when the mount ends, where overlayfs would
-//! write back the whole disk and hold up everybody on it. What a power cut leaves of such a layer is therefore worth nothing.
-//! Nobody gets to see it: each container has a layer of its own, mounted once and never taken up again, and the kernel refuses
-//! to mount one again that was volatile.
+//! The mounts are `volatile`: nothing is synced, neither on request nor at unmount, where overlayfs would otherwise
+//! flush the whole underlying file system and stall its other users. A layer is therefore worthless after a power
+//! failure. It is never reused: each container mounts its own layer once, and the kernel refuses to remount a volatile
+//! one.
 
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use std::io;
 use std::path::Path;
 
-/// Mounts an overlay. Relative paths in `options` start from the working folder.
+/// Mounts an overlay. Relative paths in `options` are resolved from the working directory.
 pub(crate) fn mount_overlay(at: &Path, options: &str) -> io::Result<()> {
     let attempt = |options: &str| mount(Some("overlay"), at, Some("overlay"), MsFlags::empty(), Some(options));
-    // The word comes last: where it does not fit into the page that the kernel reads, the kernel refuses what is left of it.
+    // Append `volatile` last: if the options exceed a page, the kernel rejects the truncated word.
     match attempt(&format!("{options},volatile")) {
-        // Kernels before 5.10 know no such thing.
+        // Kernels before 5.10 do not support `volatile`.
         Err(Errno::EINVAL) => attempt(options)?,
         mounted => mounted?,
     }
@@ -30,14 +30,14 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn a_layer_is_volatile_and_not_mounted_again() {
+    fn layer_is_volatile_and_cannot_be_remounted() {
         if !nix::unistd::geteuid().is_root() {
             println!("SKIPPED: mounts take root");
             return;
         }
         let folder = tempfile::tempdir().unwrap();
         let top = folder.path().to_owned();
-        // The mounts are this thread's own, and end with it.
+        // The thread has its own mount namespace, which ends with it.
         let tried = std::thread::spawn(move || {
             unshare(CloneFlags::CLONE_NEWNS).unwrap();
             mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();

@@ -1,19 +1,19 @@
-//! A pod as the runtime sees it: its records, the last known state of its containers, and the line to its shim.
+//! The runtime's view of a pod: its records, its containers' last known states, and the connection to its shim.
 
-use crate::ids::Range;
 use crate::images::LayerLease;
-use crate::link::{Link, lock};
 use crate::protocol::{Notice, StateRecord};
 use crate::records::{ContainerRecord, PodDir, PodRecord};
+use crate::shim_client::{ShimClient, lock};
 use crate::spec::{ContainerId, ContainerSpec, PodSpec};
 use crate::status::{ContainerState, ContainerStatus, Event, Exit, PodPhase, PodStatus};
+use crate::userns_ids::IdRange;
 use jiff::Timestamp;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
-/// What kubelet-like callers expect of a container whose end nobody saw.
+/// The exit code that the kubelet reports for a container whose exit was not observed.
 const UNKNOWN_EXIT: i32 = 137;
 
 #[derive(Debug)]
@@ -21,12 +21,12 @@ pub(crate) struct Pod {
     pub dir: PodDir,
     pub record: PodRecord,
     spec: Arc<PodSpec>,
-    /// `None` once the shim is gone, or from the start for a pod found dead.
-    pub link: Option<Link>,
-    /// Keeps the ids of its own from other pods.
-    _ids: Option<Range>,
+    /// `None` for a pod whose shim was already dead when it was adopted.
+    pub link: Option<ShimClient>,
+    /// Reserves the pod's user namespace ID range.
+    _ids: Option<IdRange>,
     state: Mutex<State>,
-    /// Counts changes of any container's state or of the phase.
+    /// A counter that increases when the phase or any container's state changes.
     changed: watch::Sender<u64>,
 }
 
@@ -57,10 +57,10 @@ impl Pod {
     pub(crate) fn new(
         dir: PodDir,
         record: PodRecord,
-        ids: Option<Range>,
+        ids: Option<IdRange>,
         phase: PodPhase,
         shim_pid: i32,
-        link: Option<Link>,
+        link: Option<ShimClient>,
     ) -> Self {
         Self {
             dir,
@@ -91,7 +91,7 @@ impl Pod {
         self.changed.subscribe()
     }
 
-    /// Takes in what the shim tells; answers with the event to publish.
+    /// Applies a notice from the shim and returns the event to publish.
     pub(crate) fn apply(&self, notice: Notice) -> Option<Event> {
         let Notice::State(id, new) = notice;
         let pod = self.spec.id.clone();
@@ -113,8 +113,8 @@ impl Pod {
         event
     }
 
-    /// The shim's socket is closed. Returns what to publish.
-    pub(crate) fn shim_left(&self, reason: &str) -> Vec<Event> {
+    /// Handles the closing of the shim's socket and returns the events to publish.
+    pub(crate) fn on_shim_exit(&self, reason: &str) -> Vec<Event> {
         let mut events = Vec::new();
         {
             let mut state = lock(&self.state);
@@ -154,7 +154,7 @@ impl Pod {
     }
 
     pub(crate) fn netns(&self) -> PathBuf {
-        // A pod on the host's network is where this process is.
+        // A host-network pod shares this process's namespace.
         let own = || PathBuf::from(format!("/proc/{}/ns/net", std::process::id()));
         self.record.netns.clone().unwrap_or_else(own)
     }

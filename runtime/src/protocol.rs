@@ -1,8 +1,8 @@
-//! What [`crate::Runtime`] and a shim say to each other over the shim's socket.
+//! The protocol between [`crate::Runtime`] and a shim.
 //!
-//! A connection carries frames: 4 bytes of payload length (little-endian), 1 byte of [`Kind`], payload. The first frame
-//! is a request. Exec and attach turn their connection into a session of stream frames; all other calls can share a
-//! connection. A shim may be older than the runtime that speaks to it, so new fields need serde defaults.
+//! A connection carries frames: a 4-byte little-endian payload length, a 1-byte [`Kind`], and the payload. The first
+//! frame is a request. Exec and attach turn their connection into a session of stream frames; other calls can share a
+//! connection. The shim may be from an older release, so new fields need serde defaults.
 
 use crate::spec::{AttachSpec, ContainerId, ExecSpec};
 use crate::status::{ContainerState, Exit};
@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const HEADER: usize = 5;
-/// Longest payload; a longer one means the stream is out of step.
+/// A longer payload means that the stream is corrupt.
 pub(crate) const MAX_PAYLOAD: usize = 4 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub(crate) fn header(kind: Kind, payload: usize) -> [u8; HEADER] {
     [length[0], length[1], length[2], length[3], kind]
 }
 
-/// The kind and payload length a header announces.
+/// Parses a header into the frame kind and payload length.
 pub(crate) fn parse_header(header: [u8; HEADER]) -> Option<(Kind, usize)> {
     let [a, b, c, d, kind] = header;
     let length = u32::from_le_bytes([a, b, c, d]) as usize;
@@ -64,18 +64,18 @@ pub(crate) struct Request {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
-    /// Asks for the state of things and for notices from now on.
+    /// Requests the current state and subscribes to notices.
     Hello,
-    /// Makes the container whose record lies in the pod's folder.
+    /// Creates the container from its record in the pod's directory.
     Create(ContainerId),
     Start(ContainerId),
     Kill(ContainerId, i32),
-    /// Drops what the shim holds of an ended container.
+    /// Drops the shim's state of an exited container.
     Forget(ContainerId),
     ReopenLog(ContainerId),
     Exec(ContainerId, ExecSpec),
     Attach(ContainerId, AttachSpec),
-    /// Kills everything and ends the shim.
+    /// Kills all containers and exits.
     Shutdown,
 }
 
@@ -101,7 +101,7 @@ pub(crate) struct Failure {
 pub(crate) enum FailureKind {
     NoSuchContainer,
     NotRunning,
-    /// The user's command, mounts, user or image are at fault.
+    /// The container's command, mounts, user or image are invalid.
     CannotRun,
     Refused,
 }
@@ -117,7 +117,7 @@ pub(crate) enum Notice {
     State(ContainerId, StateRecord),
 }
 
-/// Where a container is in its life; the shim keeps it on disk too.
+/// A container's lifecycle state. The shim also stores it on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StateRecord {
     pub state: ContainerState,
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_headers_are_refused() {
+    fn rejects_invalid_headers() {
         assert_eq!(parse_header([0, 0, 0, 0, 99]), None);
         assert_eq!(parse_header(header(Kind::Stdin, MAX_PAYLOAD + 1)), None);
     }

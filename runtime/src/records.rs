@@ -1,12 +1,12 @@
-//! The folder of a pod and the records in it.
+//! A pod's state directory and its records.
 //!
-//! `<state>/pods/<pod>/`: `pod.json`, `shim.sock`, `shim.log`, `shm/`, `oci/` (libcontainer's own state) and for each
-//! container `c/<id>/` with `container.json` (written by the runtime), `state.json` and `plan.json` (by the shim) and
-//! `bundle/`. Every record is replaced by rename, so that a reader sees an old or a new one, never half of one. They hold
-//! containers' environments: nobody but root opens them.
+//! `<state>/pods/<pod>/` contains `pod.json`, `shim.sock`, `shim.log`, `shm/`, `oci/` (libcontainer's state) and, per
+//! container, `c/<id>/` with `container.json` (written by the runtime), `state.json` and `plan.json` (written by the
+//! shim) and `bundle/`. Records are replaced atomically. They contain containers' environments, so only root can read
+//! them.
 
 use crate::images::ImageConfig;
-use crate::private;
+use crate::private_files;
 use crate::spec::{ContainerId, ContainerSpec, PodId, PodSpec};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
@@ -75,14 +75,14 @@ impl ContainerDir {
 pub(crate) struct PodRecord {
     pub spec: PodSpec,
     pub created_at: Timestamp,
-    /// Tells a restart of the machine from a death of the shim.
+    /// Distinguishes a reboot from a shim crash.
     pub boot_id: String,
     pub cgroup_path: String,
-    /// Where shims themselves live.
+    /// The cgroup of the shim processes.
     pub shim_cgroup: String,
-    /// Where the pod's network namespace is to be mounted; `None` with the host's.
+    /// The mount point of the pod's network namespace. `None` with the host network.
     pub netns: Option<PathBuf>,
-    /// The machine's id of the pod's root; `None`: the pod's ids are the machine's.
+    /// The host ID of the pod's root user. `None` without a user namespace.
     #[serde(default)]
     pub first_id: Option<u32>,
     #[serde(default)]
@@ -96,7 +96,7 @@ pub(crate) struct ContainerRecord {
     pub spec: ContainerSpec,
     pub image_id: String,
     pub image: ImageConfig,
-    /// Folders of the image's layers below `snapshots`, the topmost first.
+    /// The image's layer directories below `snapshots`, topmost first.
     pub layers: Vec<String>,
     pub snapshots: PathBuf,
     /// Holds the writable layer (`upper`, `work`) and the mounted `rootfs`.
@@ -112,7 +112,7 @@ pub(crate) struct ContainerRecord {
 pub(crate) fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let mut new = path.as_os_str().to_owned();
     new.push(".new");
-    private::file(Path::new(&new))?.write_all(&serde_json::to_vec(value)?)?;
+    private_files::create_file(Path::new(&new))?.write_all(&serde_json::to_vec(value)?)?;
     fs::rename(&new, path)
 }
 
@@ -120,7 +120,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     Ok(serde_json::from_slice(&fs::read(path)?)?)
 }
 
-/// Differs after each restart of the machine.
+/// Changes with each reboot.
 pub(crate) fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").map_or_else(|_| String::new(), |id| id.trim().to_owned())
 }
@@ -131,7 +131,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_record_is_replaced_as_a_whole() {
+    fn replaces_record_atomically() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.json");
         write(&path, &vec![1, 2]).unwrap();

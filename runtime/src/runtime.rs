@@ -1,24 +1,24 @@
-//! The handle to all pods of this node.
+//! [`Runtime`], the handle to all pods on this node.
 
 mod adopt;
 mod cleanup;
 mod containers;
-mod removal;
+mod image_removal;
 mod spawn;
 mod stats;
 pub(crate) use stats::measure;
 
-use crate::apart;
 use crate::apparmor::Profiles;
+use crate::block_in_place;
 use crate::cgroup::Cgroups;
 use crate::error::RuntimeError;
-use crate::ids::Ranges;
 use crate::images::{Images, RegistriesConfig};
-use crate::link::lock;
 use crate::pod::Pod;
-use crate::private;
+use crate::private_files;
+use crate::shim_client::lock;
 use crate::spec::{ContainerId, PodId, PodSpec, Resources};
 use crate::status::{ContainerStatus, Event, GroupMemory, PodPhase, PodStatus};
+use crate::userns_ids::IdRangeAllocator;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,14 +27,14 @@ use tokio::sync::broadcast;
 
 pub(crate) type Result<T> = std::result::Result<T, RuntimeError>;
 
-/// Events a slow subscriber may lag behind by; then it misses some and has to list again.
+/// A subscriber that lags by more events misses some and must relist.
 const EVENT_BACKLOG: usize = 1024;
 
 #[derive(Clone, Debug)]
 pub struct RuntimeConfig {
-    /// Images, snapshots and writable layers: on disk.
+    /// The on-disk directory for images, snapshots and writable layers.
     pub root: PathBuf,
-    /// Sockets and records of living pods: cleared by a restart of the machine (`/run/rk`).
+    /// Sockets and records of running pods. Cleared by a reboot (`/run/rk`).
     pub state: PathBuf,
     /// The executable that runs [`crate::shim::main`] for its `shim` subcommand.
     pub exe: PathBuf,
@@ -55,10 +55,10 @@ struct Inner {
     images: Images,
     cgroups: Cgroups,
     pods: Mutex<BTreeMap<PodId, Arc<Pod>>>,
-    /// Which pods have ids of their own.
-    ids: Ranges,
+    /// The user namespace ID ranges in use.
+    ids: IdRangeAllocator,
     profiles: Profiles,
-    /// Pods being made.
+    /// Pods that are being created.
     starting: Mutex<BTreeSet<PodId>>,
     events: broadcast::Sender<Event>,
 }
@@ -72,22 +72,22 @@ impl Inner {
         format!("{}/shims", self.config.cgroup_parent.trim_end_matches('/'))
     }
 
-    fn pods_folder(&self) -> PathBuf {
+    fn pods_dir(&self) -> PathBuf {
         self.config.state.join("pods")
     }
 
-    fn netns_folder(&self) -> PathBuf {
+    fn netns_dir(&self) -> PathBuf {
         self.config.state.join("netns")
     }
 
-    /// Writable layers of containers.
-    fn containers_folder(&self) -> PathBuf {
+    /// Returns the directory of the containers' writable layers.
+    fn containers_dir(&self) -> PathBuf {
         self.config.root.join("containers")
     }
 
     fn publish(&self, event: Event) {
         if self.events.send(event).is_err() {
-            tracing::trace!("nobody listens to runtime events");
+            tracing::trace!("runtime event has no subscribers");
         }
     }
 
@@ -104,25 +104,25 @@ impl Inner {
 }
 
 impl Runtime {
-    /// Opens the images, finds living shims again (same ids) and clears what dead ones left.
+    /// Opens the image store, adopts running shims and cleans up after dead ones.
     pub async fn open(config: RuntimeConfig) -> Result<Self> {
-        // Root file systems, with whatever set-user-id programs are in them, and what images were pulled with.
-        private::folder(&config.root).map_err(io_error(&config.root))?;
-        let images = apart::run(|| Images::open(config.root.clone(), config.registries.clone()))?;
+        // It holds root file systems, which may contain setuid programs, and the credential marks of images.
+        private_files::create_dir(&config.root).map_err(io_error(&config.root))?;
+        let images = block_in_place::run(|| Images::open(config.root.clone(), config.registries.clone()))?;
         let cgroups =
             Cgroups::detect().map_err(|source| RuntimeError::Cgroup { path: config.cgroup_parent.clone(), source })?;
         let inner = Arc::new(Inner {
             images,
             cgroups,
             pods: Mutex::default(),
-            ids: Ranges::default(),
+            ids: IdRangeAllocator::default(),
             profiles: Profiles::new(&config.state),
             starting: Mutex::default(),
             events: broadcast::Sender::new(EVENT_BACKLOG),
             config,
         });
-        for folder in [inner.pods_folder(), inner.netns_folder(), inner.containers_folder()] {
-            private::folder(&folder).map_err(io_error(&folder))?;
+        for folder in [inner.pods_dir(), inner.netns_dir(), inner.containers_dir()] {
+            private_files::create_dir(&folder).map_err(io_error(&folder))?;
         }
         let shim_cgroup = inner.shim_cgroup();
         inner.cgroups.create(&shim_cgroup).map_err(|source| RuntimeError::Cgroup { path: shim_cgroup, source })?;
@@ -136,8 +136,8 @@ impl Runtime {
         &self.inner.images
     }
 
-    /// Makes the pod's namespaces and cgroup. A second call with the same id answers with the living pod; one that is
-    /// stopped or gone has to be removed first.
+    /// Creates the pod's namespaces and cgroup. If the pod is already running, returns its status. A stopped or lost
+    /// pod must be removed first.
     pub async fn run_pod(&self, spec: PodSpec) -> Result<PodStatus> {
         if !spec.id.is_safe() {
             return Err(RuntimeError::BadId(spec.id.to_string()));
@@ -163,7 +163,7 @@ impl Runtime {
         cleanup::stop(&self.inner, &pod).await
     }
 
-    /// Removes everything of the pod. Fine when it does not exist.
+    /// Removes the pod and all its state. Succeeds if it does not exist.
     pub async fn remove_pod(&self, id: &PodId) -> Result<()> {
         let Ok(pod) = self.inner.pod(id) else { return Ok(()) };
         cleanup::stop(&self.inner, &pod).await?;
@@ -184,31 +184,31 @@ impl Runtime {
         self.inner.owner(id)?.container(id).ok_or_else(|| RuntimeError::NoSuchContainer(id.clone()))
     }
 
-    /// Starts and exits from now on. A receiver that lags is told so and has to list again.
+    /// Subscribes to container starts and exits. A lagging receiver gets an error and must relist.
     pub fn events(&self) -> broadcast::Receiver<Event> {
         self.inner.events.subscribe()
     }
 
-    /// Makes a cgroup of the caller's own (a class of pods) with limits, or changes its limits. The path is absolute.
+    /// Creates or updates a caller-managed cgroup, such as that of a QoS class. The path is absolute.
     pub fn ensure_cgroup(&self, path: &str, resources: &Resources) -> Result<()> {
         let cgroups = &self.inner.cgroups;
-        apart::run(|| cgroups.create(path).and_then(|()| cgroups.apply(path, resources)))
+        block_in_place::run(|| cgroups.create(path).and_then(|()| cgroups.apply(path, resources)))
             .map_err(|source| RuntimeError::Cgroup { path: path.to_owned(), source })
     }
 
-    /// Whether this machine can limit processes and threads; where it can't, [`Resources::pids_limit`] is left out.
+    /// Whether the host has the pids controller. Without it, [`Resources::pids_limit`] is ignored.
     pub fn limits_processes(&self) -> bool {
         self.inner.cgroups.has("pids")
     }
 
-    /// Memory of a cgroup of the caller's own.
+    /// The memory usage of a caller-managed cgroup.
     pub fn cgroup_memory(&self, path: &str) -> GroupMemory {
         self.inner.cgroups.group_memory(path)
     }
 
-    /// Removes a cgroup and those below it; fine when absent.
+    /// Removes a cgroup and its descendants. Succeeds if it does not exist.
     pub fn remove_cgroup(&self, path: &str) -> Result<()> {
-        apart::run(|| self.inner.cgroups.remove(path))
+        block_in_place::run(|| self.inner.cgroups.remove(path))
             .map_err(|source| RuntimeError::Cgroup { path: path.to_owned(), source })
     }
 }

@@ -1,9 +1,9 @@
-//! Seccomp profiles in the JSON form container engines share, compiled to BPF without a C library.
+//! Compiles seccomp profiles in the common JSON format to BPF, without libseccomp.
 //!
-//! One filter has one action besides "allow", so a profile with several becomes a stack of filters: the kernel takes
-//! the strictest answer of all. The default profile is data (`default.json`). Programs of another architecture than
-//! this build's are killed by any filter, but for those of 32 bits in an image of 32 bits: their way to make sockets hides
-//! from filters which kind they want, so that no other container is to have it. Used by the shim's forked children.
+//! A filter has only one action besides "allow", so a profile with several actions becomes a stack of filters, of which
+//! the kernel applies the strictest result. The default profile is `default.json`. Every filter kills processes of a
+//! foreign architecture, except 32-bit processes in a 32-bit image: their `socketcall` hides the socket family from
+//! filters, so other containers must not have it. Used by the shim's forked children.
 
 mod compat;
 mod syscalls;
@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use syscalls::Calls;
 
 const DEFAULT_PROFILE: &str = include_str!("seccomp/default.json");
-/// System calls newer than those known here answer ENOSYS, so that programs fall back; EPERM they take for final.
+/// Unknown newer system calls return ENOSYS so that programs fall back; they treat EPERM as final.
 const FUTURE_CALLS: i64 = 64;
 
 #[derive(Debug, thiserror::Error)]
@@ -82,11 +82,11 @@ struct Condition {
     arches: Vec<String>,
 }
 
-/// Rules by system call; an empty list matches whatever the arguments are.
+/// The rules of each system call. An empty list matches any arguments.
 type Rules = BTreeMap<i64, Vec<SeccompRule>>;
 
-/// The filters for a process that will have `capabilities`. `compat`: the image is one of 32 bits on a machine of 64, and so
-/// its calls are other ones.
+/// Compiles the filters for a process with `capabilities`. `compat` is set for a 32-bit image on a 64-bit host, which
+/// has different system call numbers.
 pub(crate) fn compile(
     profile: &SeccompProfile,
     capabilities: u64,
@@ -104,35 +104,42 @@ pub(crate) fn compile(
     }
 }
 
-/// What a profile says of the calls of one architecture.
-struct Sorted {
+/// A profile's rules for one architecture, grouped by action.
+struct GroupedRules {
     allowed: Rules,
     others: Vec<(SeccompAction, Rules)>,
 }
 
 fn compile_profile(profile: &Profile, capabilities: u64, compat: bool) -> Result<Vec<BpfProgram>, SeccompError> {
     let default = action(&profile.default_action, profile.default_errno_ret)?;
-    let own = sort(profile, &default, capabilities, &Calls::own())?;
+    let own = group_by_action(profile, &default, capabilities, &Calls::native())?;
     let compat = Calls::compat().filter(|_| compat);
-    let mut theirs = compat.as_ref().map(|calls| sort(profile, &default, capabilities, calls)).transpose()?;
+    let mut compat_rules =
+        compat.as_ref().map(|calls| group_by_action(profile, &default, capabilities, calls)).transpose()?;
     let mut filters = Vec::new();
     if default != SeccompAction::Allow {
-        let theirs = theirs.as_mut().map(|sorted| std::mem::take(&mut sorted.allowed));
-        filters.push(build(own.allowed, theirs, default, SeccompAction::Allow)?);
+        let compat_rules = compat_rules.as_mut().map(|sorted| std::mem::take(&mut sorted.allowed));
+        filters.push(build(own.allowed, compat_rules, default, SeccompAction::Allow)?);
     }
     let mut others = own.others;
-    // What is said of their calls alone has a filter that lets all of ours pass.
-    for (action, _) in theirs.iter().flat_map(|sorted| &sorted.others) {
+    // An action that only applies to 32-bit calls gets a filter that allows all native calls.
+    for (action, _) in compat_rules.iter().flat_map(|sorted| &sorted.others) {
         group(&mut others, action.clone());
     }
     for (action, rules) in others {
-        let theirs = theirs.as_mut().map(|sorted| std::mem::take(group(&mut sorted.others, action.clone())));
-        filters.push(build(rules, theirs, SeccompAction::Allow, action)?);
+        let compat_rules =
+            compat_rules.as_mut().map(|sorted| std::mem::take(group(&mut sorted.others, action.clone())));
+        filters.push(build(rules, compat_rules, SeccompAction::Allow, action)?);
     }
     Ok(filters)
 }
 
-fn sort(profile: &Profile, default: &SeccompAction, capabilities: u64, calls: &Calls) -> Result<Sorted, SeccompError> {
+fn group_by_action(
+    profile: &Profile,
+    default: &SeccompAction,
+    capabilities: u64,
+    calls: &Calls,
+) -> Result<GroupedRules, SeccompError> {
     let mut allowed = Rules::new();
     let mut others: Vec<(SeccompAction, Rules)> = Vec::new();
     for entry in profile.syscalls.iter().filter(|entry| applies(entry, capabilities, calls.architecture)) {
@@ -152,7 +159,7 @@ fn sort(profile: &Profile, default: &SeccompAction, capabilities: u64, calls: &C
             group(&mut others, enosys.clone()).insert(number, Vec::new());
         }
     }
-    Ok(Sorted { allowed, others })
+    Ok(GroupedRules { allowed, others })
 }
 
 fn group(groups: &mut Vec<(SeccompAction, Rules)>, action: SeccompAction) -> &mut Rules {
@@ -163,17 +170,17 @@ fn group(groups: &mut Vec<(SeccompAction, Rules)>, action: SeccompAction) -> &mu
     &mut groups[place].1
 }
 
-/// `theirs`: the rules for programs of 32 bits; without, these are killed.
+/// `compat_rules` apply to 32-bit processes. Without them, those are killed.
 fn build(
     rules: Rules,
-    theirs: Option<Rules>,
+    compat_rules: Option<Rules>,
     otherwise: SeccompAction,
     matched: SeccompAction,
 ) -> Result<BpfProgram, SeccompError> {
     let arch = TargetArch::try_from(std::env::consts::ARCH)?;
     let own: BpfProgram = SeccompFilter::new(rules, otherwise.clone(), matched.clone(), arch)?.try_into()?;
-    match theirs {
-        Some(theirs) => compat::join(own, theirs, otherwise, matched),
+    match compat_rules {
+        Some(compat_rules) => compat::join(own, compat_rules, otherwise, matched),
         None => Ok(own),
     }
 }
@@ -188,7 +195,7 @@ fn applies(entry: &Entry, capabilities: u64, arch: &str) -> bool {
 }
 
 fn add_entry(rules: &mut Rules, entry: &Entry, calls: &Calls) -> Result<(), SeccompError> {
-    // Names this architecture lacks are left out, as profiles list those of all.
+    // Profiles list the calls of all architectures, so skip unknown names.
     for number in entry.names.iter().chain(&entry.name).filter_map(|name| (calls.number)(name)) {
         match entry.args.as_deref() {
             None | Some([]) => {
@@ -241,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_profile_compiles_to_a_list_and_one_for_enosys() {
+    fn default_profile_compiles_to_allowlist_and_enosys_filter() {
         let filters = compile(&SeccompProfile::RuntimeDefault, 0, false).unwrap();
         let with_theirs = compile(&SeccompProfile::RuntimeDefault, 0, true).unwrap();
         assert_eq!((filters.len(), with_theirs.len()), (2, 2));
@@ -251,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_open_their_calls() {
+    fn capabilities_allow_their_syscalls() {
         let profile: Profile = serde_json::from_str(DEFAULT_PROFILE).unwrap();
         let mount = profile.syscalls.iter().find(|e| e.names.iter().any(|n| n == "mount")).unwrap();
         assert!(!applies(mount, 0, "amd64"));
@@ -270,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_dangerous_is_not_in_the_default_list() {
+    fn default_profile_excludes_dangerous_syscalls() {
         let profile: Profile = serde_json::from_str(DEFAULT_PROFILE).unwrap();
         let mut open = profile.syscalls.iter().filter(|e| applies(e, 0, "amd64")).flat_map(|e| &e.names);
         assert!(!open.any(|n| ["mount", "bpf", "keyctl", "kexec_load", "userfaultfd"].contains(&n.as_str())));

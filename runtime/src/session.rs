@@ -1,26 +1,26 @@
-//! Live streams to a process in a container: exec and attach.
+//! Exec and attach sessions: live streams to a container process.
 
 use crate::error::RuntimeError;
-use crate::link::{read_frame, write_frame};
 use crate::protocol::Kind;
+use crate::shim_client::{read_frame, write_frame};
 use crate::spec::TtySize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
-/// Bytes under way per stream.
+/// The buffer size per stream.
 const WINDOW: usize = 64 << 10;
 
-/// An exec or attach in progress. Fields are public so that callers can hand each stream to its own task.
+/// An exec or attach in progress. The fields are public so that each stream can go to its own task.
 ///
-/// Dropping `stdin` (or shutting it down) ends the process' input; dropping an output discards what would follow.
-/// Dropping `exit` abandons the session: a terminal is hung up, pipes break.
+/// Dropping or shutting down `stdin` closes the process's input. Dropping an output discards further data. Dropping
+/// `exit` abandons the session, which hangs up a terminal and breaks pipes.
 #[derive(Debug)]
 pub struct Session {
     pub stdin: Option<DuplexStream>,
     pub stdout: Option<DuplexStream>,
-    /// `None` with a terminal, where both streams are one.
+    /// `None` with a terminal, which merges both outputs.
     pub stderr: Option<DuplexStream>,
     pub control: SessionControl,
     pub exit: SessionExit,
@@ -28,21 +28,21 @@ pub struct Session {
 
 /// Which streams a session has.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct StreamSelection {
     pub stdin: bool,
     pub stdout: bool,
     pub stderr: bool,
 }
 
 impl Session {
-    pub(crate) fn start(stream: UnixStream, wanted: Wanted) -> Self {
+    pub(crate) fn start(stream: UnixStream, selected: StreamSelection) -> Self {
         let (read, write) = stream.into_split();
-        let (stdin, input) = pair(wanted.stdin);
-        let (stdout, out) = pair(wanted.stdout);
-        let (stderr, err) = pair(wanted.stderr);
-        let (commands, orders) = mpsc::channel(8);
+        let (stdin, input) = pair(selected.stdin);
+        let (stdout, out) = pair(selected.stdout);
+        let (stderr, err) = pair(selected.stderr);
+        let (commands, command_rx) = mpsc::channel(8);
         let (done_sender, done) = oneshot::channel();
-        let sending = tokio::spawn(send(write, input, orders));
+        let sending = tokio::spawn(send(write, input, command_rx));
         tokio::spawn(async move {
             receive(read, [out, err], done_sender).await;
             sending.abort();
@@ -56,8 +56,8 @@ impl Session {
     }
 }
 
-fn pair(wanted: bool) -> (Option<DuplexStream>, Option<DuplexStream>) {
-    if wanted {
+fn pair(selected: bool) -> (Option<DuplexStream>, Option<DuplexStream>) {
+    if selected {
         let (theirs, ours) = tokio::io::duplex(WINDOW);
         (Some(theirs), Some(ours))
     } else {
@@ -65,15 +65,15 @@ fn pair(wanted: bool) -> (Option<DuplexStream>, Option<DuplexStream>) {
     }
 }
 
-/// From the caller to the process, until the connection breaks or nothing can come any more.
-async fn send(mut writer: OwnedWriteHalf, mut input: Option<DuplexStream>, mut orders: mpsc::Receiver<Command>) {
+/// Forwards input and commands to the process, until the connection breaks or both sources close.
+async fn send(mut writer: OwnedWriteHalf, mut input: Option<DuplexStream>, mut command_rx: mpsc::Receiver<Command>) {
     let mut buffer = vec![0; 32 << 10];
     let mut orders_open = true;
     loop {
         let sent = tokio::select! {
-            // What is typed after a window has changed its size comes after the change.
+            // Send a resize before any input that was typed after it.
             biased;
-            order = orders.recv(), if orders_open => match order {
+            order = command_rx.recv(), if orders_open => match order {
                 Some(Command::Resize(size)) => match serde_json::to_vec(&size) {
                     Ok(payload) => write_frame(&mut writer, Kind::Resize, &payload).await,
                     Err(error) => Err(error.into()),
@@ -100,7 +100,7 @@ async fn send(mut writer: OwnedWriteHalf, mut input: Option<DuplexStream>, mut o
     }
 }
 
-/// Bytes read; 0 at the end. Never resolves without an input.
+/// Returns the bytes read, or 0 at EOF. Never resolves without an input.
 async fn read_some(input: &mut Option<DuplexStream>, buffer: &mut [u8]) -> usize {
     match input {
         Some(input) => input.read(buffer).await.unwrap_or(0),
@@ -108,7 +108,7 @@ async fn read_some(input: &mut Option<DuplexStream>, buffer: &mut [u8]) -> usize
     }
 }
 
-/// From the process to the caller, up to the exit frame. Dropping both halves closes the connection.
+/// Forwards the process's output until the exit frame. Dropping both halves closes the connection.
 async fn receive(
     mut reader: OwnedReadHalf,
     mut outputs: [Option<DuplexStream>; 2],
@@ -134,13 +134,13 @@ async fn receive(
             None => true,
         };
         if !written {
-            // The reader is gone; what still comes is nobody's.
+            // The reader was dropped; discard further output.
             outputs[slot] = None;
         }
     };
     drop(outputs);
     if done.send(result).is_err() {
-        tracing::trace!("nobody waits for the session's end");
+        tracing::trace!("the session's exit code has no receiver");
     }
 }
 
@@ -149,10 +149,10 @@ fn parse_exit(payload: &[u8]) -> Result<i32, RuntimeError> {
 }
 
 fn cut_off() -> RuntimeError {
-    RuntimeError::Refused("the session was cut off".into())
+    RuntimeError::Refused("the session ended without an exit code".into())
 }
 
-/// Steers a session; cheap to clone.
+/// Resizes and signals a session. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct SessionControl {
     commands: mpsc::Sender<Command>,
@@ -165,12 +165,12 @@ enum Command {
 }
 
 impl SessionControl {
-    /// Tells the terminal its size; nothing happens without one, or when the session is over.
+    /// Sets the terminal size. Does nothing without a terminal, or after the session has ended.
     pub async fn resize(&self, size: TtySize) {
         self.send(Command::Resize(size)).await;
     }
 
-    /// Signals an exec's process (not the container of an attach).
+    /// Signals the process of an exec session. It does not signal the container of an attach session.
     pub async fn kill(&self, signal: i32) {
         self.send(Command::Signal(signal)).await;
     }

@@ -1,8 +1,9 @@
 //! The per-pod shim: this executable run again, single-threaded, outliving the runtime that started it.
 //!
-//! It lives in the pod's net, ipc and uts namespaces and so holds them; makes each container in a short-lived fork of
-//! itself (libcontainer clones, changes directory and dumpability of its caller); copies output into CRI-format logs;
-//! keeps exit codes on disk; and serves [`crate::protocol`] on a socket. Nothing here may start a thread.
+//! It keeps the pod's net, ipc and uts namespaces alive by running in them. It creates each container in a short-lived
+//! fork, because libcontainer clones and changes its caller's working directory and dumpability. It also writes output
+//! to CRI-format logs, stores exit codes on disk, and serves [`crate::protocol`] on a socket. Nothing here may start a
+//! thread.
 
 mod attach;
 mod connection;
@@ -11,38 +12,38 @@ mod create;
 mod diagnostics;
 mod exec;
 mod executor;
-mod holder;
-mod job;
+mod fork_job;
 mod launch;
+mod pause;
 pub(crate) use launch::{READY, SERVING};
+mod host_dev;
+mod idmapped_staging;
 mod libraries;
 mod log;
-mod machine_dev;
 mod reap;
 mod request;
 mod rootfs;
 mod server;
-mod stage;
 mod streams;
-mod users;
+mod user_namespace;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// Runs the shim; the executable calls it for its hidden `shim` subcommand, before any thread exists. `args` is what
-/// follows the subcommand: the pod's folder.
+/// Runs the shim. The executable calls this for its hidden `shim` subcommand, before any thread exists. `args` holds
+/// the subcommand's arguments: the pod's state directory.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     if let Err(error) = crate::open_files::lower() {
-        eprintln!("cannot set the limit of open files: {error}");
+        eprintln!("cannot set the open file limit: {error}");
     }
-    // Only rk itself does without.
+    // Transparent huge pages are only disabled for rk itself.
     crate::sys::process::allow_huge_pages(true);
     let mut args = args.into_iter();
     let code = match (args.next(), args.next()) {
-        (Some(folder), None) => launch::from_runtime(&PathBuf::from(folder)),
-        (Some(folder), Some(flag)) if flag == launch::SEALED => launch::sealed(&PathBuf::from(folder)),
+        (Some(pod_dir), None) => launch::from_runtime(&PathBuf::from(pod_dir)),
+        (Some(pod_dir), Some(flag)) if flag == launch::SEALED => launch::sealed(&PathBuf::from(pod_dir)),
         _ => {
-            eprintln!("this command is rk's own; it takes the folder of a pod");
+            eprintln!("this is an internal rk command; it expects a pod's state directory");
             2
         }
     };

@@ -1,5 +1,6 @@
-//! What callers ask for: pods, containers, execs. Plain data, serialised onto disk and to the shim.
+//! Specifications of pods, containers and execs. They are plain data, serialized to disk and to the shim.
 
+pub use crate::compat::in_spec::*;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,15 +13,15 @@ macro_rules! id {
         #[serde(transparent)]
         pub struct $name(String);
         impl $name {
-            /// Wraps an identifier; [`Runtime`](crate::Runtime) refuses those that cannot be a file name.
+            /// Wraps an identifier. [`Runtime`](crate::Runtime) rejects those that are not safe file names.
             pub fn new(id: impl Into<String>) -> Self {
                 Self(id.into())
             }
             pub fn as_str(&self) -> &str {
                 &self.0
             }
-            /// One path component of harmless characters, short enough for a socket path.
-            #[cfg_attr(not(test), allow(dead_code, reason = "ids drawn here are safe by construction"))]
+            /// Whether the ID is a single path component of safe characters, and short enough for a socket path.
+            #[cfg_attr(not(test), allow(dead_code, reason = "generated IDs are safe by construction"))]
             pub(crate) fn is_safe(&self) -> bool {
                 !self.0.is_empty()
                     && self.0.len() <= 128
@@ -46,7 +47,7 @@ id!(
     PodId
 );
 id!(
-    /// A container's identifier: 64 hexadecimal digits drawn by the runtime.
+    /// A container's identifier: 64 random hexadecimal digits.
     ContainerId
 );
 
@@ -62,8 +63,8 @@ pub struct PodSpec {
     pub host_pid: bool,
     pub host_ipc: bool,
     pub share_process_namespace: bool,
-    /// Its ids are others on the machine, where its root is nobody. Not for a pod that shares namespaces of the machine, and
-    /// not on [every machine](crate::own_users).
+    /// Run in a user namespace, whose root is unprivileged on the host. Not possible with host namespaces, nor on
+    /// [every host](crate::check_user_namespaces).
     pub own_users: bool,
     pub sysctls: BTreeMap<String, String>,
     /// Absolute path inside the cgroup hierarchies; empty: `<cgroup_parent>/pod<id>`. Removed with the pod.
@@ -85,7 +86,7 @@ pub struct ContainerSpec {
     pub image: String,
     /// Full argument vector. Empty: the image's entrypoint and command.
     pub args: Vec<String>,
-    /// `NAME=value`, laid over the image's environment.
+    /// `NAME=value` pairs that override the image's environment.
     pub env: Vec<String>,
     /// Empty: the image's working directory, else `/`.
     pub cwd: String,
@@ -107,23 +108,23 @@ pub struct ContainerSpec {
     pub log_limits: LogLimits,
     pub resources: Resources,
     pub devices: Vec<Device>,
-    /// `None`: the usual list (ignored when privileged).
+    /// `None` means the default list. Ignored for privileged containers.
     pub masked_paths: Option<Vec<String>>,
     pub readonly_paths: Option<Vec<String>>,
     pub rlimits: Vec<Rlimit>,
-    /// A running container of the same pod whose process namespace this one lives in. Without meaning where the
-    /// pod's containers share processes anyway.
+    /// A running container of the same pod whose PID namespace to join. Ignored if the pod's containers already share
+    /// one.
     pub processes_of: Option<ContainerId>,
-    /// Programs of the host that are run while the container is made, in this order.
+    /// OCI hooks, run in this order while the container is created.
     pub hooks: Vec<Hook>,
-    /// Folders in the container, of whose mounted libraries its dynamic loader is to know.
+    /// Directories in the container whose mounted libraries are registered with the dynamic loader.
     pub library_folders: Vec<PathBuf>,
     /// Opaque to the runtime, kept for the caller.
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
 }
 
-/// When a log file is turned over, and how many are kept (the current one included).
+/// The size at which a log file is rotated, and how many files are kept, including the current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLimits {
     pub max_bytes: u64,
@@ -147,7 +148,7 @@ pub struct Mount {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountKind {
-    /// A host file or folder; it must exist.
+    /// A host file or directory, which must exist.
     Bind {
         source: PathBuf,
         recursive_readonly: bool,
@@ -166,13 +167,13 @@ pub enum Propagation {
     Bidirectional,
 }
 
-/// Who the process runs as. What is not given comes from the image's `User`, /etc/passwd and /etc/group.
+/// The process's user. Unset values come from the image's `User`, /etc/passwd and /etc/group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UserSpec {
     pub uid: Option<u32>,
     pub gid: Option<u32>,
-    /// A name or number as the image's `User` field has it: `user[:group]`.
+    /// A name or number in the format of the image's `User` field: `user[:group]`.
     pub username: Option<String>,
     pub supplementary: Vec<u32>,
     /// Leave out the groups /etc/group lists for the user.
@@ -196,14 +197,14 @@ pub enum SeccompProfile {
     Localhost(PathBuf),
 }
 
-/// Containers of versions that knew none are unconfined.
+/// Containers created by releases without AppArmor support are unconfined.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppArmorProfile {
     #[default]
     Unconfined,
-    /// Rk's own, where the machine has AppArmor. Privileged containers have none.
+    /// rk's default profile, if the host has AppArmor. Not applied to privileged containers.
     RuntimeDefault,
-    /// The name of one that the machine's kernel has.
+    /// The name of a profile that is loaded on the host.
     Localhost(String),
 }
 
@@ -215,18 +216,18 @@ pub struct Resources {
     pub cpu_period: Option<u64>,
     pub cpuset_cpus: Option<String>,
     pub cpuset_mems: Option<String>,
-    /// Bytes.
+    /// The memory limit in bytes.
     pub memory_limit: Option<i64>,
     /// Memory and swap together, bytes; -1: no limit.
     pub memory_swap_limit: Option<i64>,
-    /// No swap, whatever the limit on memory. Only cgroup v2 can have that apart from a limit.
+    /// Disable swap regardless of the memory limit. Only cgroup v2 supports this without a limit.
     pub forbid_swap: bool,
-    /// When memory runs out all processes end, not the largest alone. Only cgroup v2 knows that.
+    /// On OOM, kill all processes rather than only the largest. Only cgroup v2 supports this.
     pub kill_together: bool,
     pub pids_limit: Option<i64>,
     /// Page size as the kernel names it (`2MB`) and bytes.
     pub hugepage_limits: BTreeMap<String, u64>,
-    /// cgroup v2 files set as they are.
+    /// cgroup v2 files and values, written unchanged.
     pub unified: BTreeMap<String, String>,
     pub oom_score_adj: Option<i32>,
 }
@@ -237,39 +238,39 @@ pub struct Device {
     pub container_path: PathBuf,
     /// Any of `rwm`.
     pub permissions: String,
-    /// What the caller says of the node; the host's own says the rest.
+    /// Explicit attributes of the node. The rest come from the host's device.
     #[serde(default)]
-    pub stated: StatedNode,
+    pub stated: DeviceOverrides,
 }
 
-/// Properties of a device node in the container that do not come from the host's.
+/// Attributes of a container's device node that override the host's.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct StatedNode {
-    /// `c` or `b`, major and minor. With them the device need not exist on the host.
+pub struct DeviceOverrides {
+    /// The type (`c` or `b`) and the major and minor numbers. If set, the device need not exist on the host.
     pub numbers: Option<(char, u32, u32)>,
     pub mode: Option<u32>,
     pub uid: Option<u32>,
     pub gid: Option<u32>,
 }
 
-/// A program of the host that takes part in making a container, by the rules of the OCI runtime specification.
+/// An OCI hook: a host program that runs while a container is created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hook {
     pub stage: HookStage,
     pub path: PathBuf,
-    /// With the program's name as the first.
+    /// Includes the program name as the first argument.
     pub args: Vec<String>,
     pub env: Vec<String>,
     pub timeout_seconds: Option<i64>,
 }
 
-/// When a hook runs. Both are before the container's root is its root.
+/// When a hook runs. Both stages precede `pivot_root`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HookStage {
-    /// In the pod's namespaces.
+    /// Runs in the pod's namespaces.
     CreateRuntime,
-    /// In the container's.
+    /// Runs in the container's namespaces.
     CreateContainer,
 }
 
@@ -287,7 +288,7 @@ pub struct TtySize {
     pub height: u16,
 }
 
-/// A further process in a running container.
+/// An additional process in a running container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExecSpec {
@@ -303,7 +304,7 @@ pub struct ExecSpec {
     pub size: Option<TtySize>,
 }
 
-/// Which streams of a running container to join.
+/// The streams of a running container to attach to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachSpec {
     pub stdin: bool,

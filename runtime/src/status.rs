@@ -1,4 +1,4 @@
-//! What the runtime reports: states, exits, statistics.
+//! The status types that the runtime reports: states, exits and statistics.
 
 use crate::spec::{ContainerId, ContainerSpec, PodId, PodSpec};
 use jiff::Timestamp;
@@ -21,9 +21,9 @@ pub struct PodStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PodPhase {
     Ready,
-    /// Stopped by [`Runtime::stop_pod`](crate::Runtime::stop_pod): no process is left, records are.
+    /// Stopped by [`Runtime::stop_pod`](crate::Runtime::stop_pod). No processes remain, but the records do.
     Stopped,
-    /// The shim is no more (it was killed, or the machine restarted); the text says what is known.
+    /// The shim was killed or the host rebooted. `reason` has the details, as far as they are known.
     Gone {
         reason: String,
     },
@@ -44,7 +44,7 @@ pub struct ContainerStatus {
     /// `sha256:…` of the image's config.
     pub image_id: String,
     pub state: ContainerState,
-    /// Of the container's first process, in the host's process namespace; 0 when it does not live.
+    /// The host PID of the container's init process, or 0 if it is not running.
     pub pid: i32,
     pub created_at: Timestamp,
     pub started_at: Option<Timestamp>,
@@ -75,12 +75,12 @@ pub enum Event {
         container: ContainerId,
         exit: Exit,
     },
-    /// The shim died by itself; its containers are gone.
+    /// The shim died unexpectedly, and its containers were killed.
     PodGone {
         pod: PodId,
         reason: String,
     },
-    /// The subscriber lagged behind, or state was re-read: list again.
+    /// The subscriber lagged or the state was reloaded. The subscriber must list again.
     Resync,
 }
 
@@ -93,11 +93,11 @@ pub struct ContainerStats {
     /// The container's writable layer.
     pub filesystem: FsStats,
     pub io: IoStats,
-    /// The same by disk, which has its numbers for a name, such as `8:0`.
+    /// I/O by block device, keyed by device number, such as `8:0`.
     pub disks: Vec<(String, IoStats)>,
 }
 
-/// What went to and came from disks, in bytes and requests.
+/// Block I/O in bytes and requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IoStats {
     pub reads: u64,
@@ -110,14 +110,14 @@ pub struct IoStats {
 pub struct CpuStats {
     /// Cumulative CPU time in nanoseconds.
     pub usage_ns: u64,
-    /// Of that, in programs and in the kernel.
+    /// The part of it spent in user mode; `system_ns` is the kernel's part.
     pub user_ns: u64,
     pub system_ns: u64,
-    /// Microseconds in each period, where there is a limit.
+    /// The CFS quota in microseconds per period, if limited.
     pub quota: Option<u64>,
     /// In microseconds.
     pub period: u64,
-    /// Periods in which there was something to run, where there is a limit.
+    /// Enforcement periods in which the cgroup was runnable, if limited.
     pub periods: u64,
     pub throttled_periods: u64,
     pub throttled_ns: u64,
@@ -129,7 +129,7 @@ pub struct MemoryStats {
     /// Usage less inactive file pages.
     pub working_set: u64,
     pub rss: u64,
-    /// Pages of files.
+    /// The page cache.
     pub cache: u64,
     pub swap: u64,
     pub limit: Option<u64>,
@@ -137,10 +137,10 @@ pub struct MemoryStats {
     pub major_page_faults: u64,
 }
 
-/// Memory of a cgroup with all below it.
+/// The memory of a cgroup and its descendants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupMemory {
-    /// Without pages of files, which the kernel takes back when it has to.
+    /// Usage without the reclaimable page cache.
     pub used: u64,
     pub limit: Option<u64>,
 }

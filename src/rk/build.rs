@@ -1,7 +1,7 @@
-//! Link settings of the release executable.
+//! Linker settings of the release executable.
 //!
-//! Each crate that decodes a Kubernetes type has its own copy of the code for it. Where the linker is LLVM's, as the
-//! toolchain has it on x86-64, it keeps one of equal copies.
+//! Each crate that decodes a Kubernetes type gets its own copy of the decoder. Identical code folding merges them where
+//! the linker is LLD, the toolchain's default on x86-64.
 
 use std::env;
 

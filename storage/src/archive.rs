@@ -1,9 +1,9 @@
-//! Archives: the whole state in one file, to be kept elsewhere and restored into any data directory.
+//! Archives: the whole state in one file, for backup and for restore into any data directory.
 //!
-//! The form is that of a snapshot (its head, blocks and end block; see `snapshot`) with a magic of its own, more in the
-//! head, and a SHA-256 of everything before it at the very end. The head is JSON and says what the file is without
-//! reading the rest. A file gets its name only when it is on disk. Values are in it as they are: who must not see them
-//! must not get the file. [`Store::save`](crate::Store::save), [`save_offline`] and [`restore`] are the ways in and out.
+//! The format is that of a Raft snapshot (header, blocks, end block; see `snapshot`) with its own magic, a larger
+//! header and a trailing SHA-256. The header is JSON and describes the file without reading the rest. The file is
+//! renamed into place only after it is synced. Values are stored as they are, so the file is as sensitive as the store.
+//! The entry points are [`Store::save`](crate::Store::save), [`save_offline`] and [`restore`].
 
 mod read;
 mod restore;
@@ -24,10 +24,10 @@ pub use restore::{Restored, restore};
 pub(crate) use save::save;
 pub use save::save_offline;
 
-/// The newest form that this version reads and writes.
+/// The newest archive format that this version reads and writes.
 pub const FORMAT: u8 = 1;
 const MAGIC: [u8; 7] = *b"rksave\0";
-/// Heads hold what callers attach, and a few bytes of each lease.
+/// The header holds the caller's metadata and a few bytes per lease.
 const MAX_HEAD: u32 = 256 << 20;
 
 /// Why an archive could not be written or read.
@@ -50,7 +50,7 @@ pub enum ArchiveError {
     NoStore { dir: PathBuf },
     #[error(transparent)]
     Open(#[from] OpenError),
-    #[error("the task that writes it failed")]
+    #[error("the snapshot task failed")]
     Task(#[from] tokio::task::JoinError),
 }
 
@@ -63,18 +63,18 @@ impl From<SnapshotError> for ArchiveError {
     }
 }
 
-/// What the caller says of an archive that is to be written.
+/// Caller-supplied metadata for a new archive.
 #[derive(Clone, Debug, Default)]
 pub struct Label {
     /// Seconds since 1970.
     pub created: i64,
-    /// Which program writes it.
+    /// The version of the program that writes the archive.
     pub written_by: String,
-    /// Anything; it comes back as it is.
+    /// Arbitrary metadata, returned unchanged.
     pub about: serde_json::Value,
 }
 
-/// What an archive says about itself.
+/// An archive's metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
     pub format: u8,
@@ -87,14 +87,14 @@ pub struct Manifest {
     pub revision: Revision,
     /// See [`Store::changed`](crate::Store::changed).
     pub changed: Revision,
-    /// Living keys, and the bytes of them and their values.
+    /// The number of live keys, and the total size of their keys and values.
     pub keys: u64,
     pub bytes: u64,
     pub leases: u64,
     pub about: serde_json::Value,
 }
 
-/// The head as it is written.
+/// The serialized header.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Head {
     written_by: String,
@@ -142,17 +142,17 @@ pub fn in_use(dir: &Path) -> Result<bool, ArchiveError> {
     }
 }
 
-/// What a file says about itself; nothing after the head is looked at. Blocking.
+/// Reads only the header of an archive. Blocking.
 pub fn describe(path: &Path) -> Result<Manifest, ArchiveError> {
     read::Archive::open(&Files, path).map(|archive| archive.head.manifest())
 }
 
-/// The same of the first bytes of a file that is elsewhere; `name` is for errors.
+/// Like [`describe`], for the first bytes of a remote file. `name` is used in errors.
 pub fn describe_bytes(name: &Path, beginning: &[u8]) -> Result<Manifest, ArchiveError> {
     read::Archive::read(name, beginning).map(|archive| archive.head.manifest())
 }
 
-/// How many bytes from the beginning [`describe_bytes`] needs, if this is the beginning of an archive.
+/// The number of leading bytes that [`describe_bytes`] needs, if `beginning` is the start of an archive.
 pub fn head_bytes(beginning: &[u8]) -> Option<u64> {
     let (magic, rest) = beginning.split_first_chunk::<8>()?;
     let (length, _) = rest.split_first_chunk::<4>()?;
@@ -160,7 +160,7 @@ pub fn head_bytes(beginning: &[u8]) -> Option<u64> {
     (magic.starts_with(&MAGIC) && length <= MAX_HEAD).then_some(16 + u64::from(length))
 }
 
-/// Compares a file with its own checksum. Blocking.
+/// Verifies the file's checksum. Blocking.
 pub fn check(path: &Path) -> Result<Manifest, ArchiveError> {
     let archive = read::Archive::open(&Files, path)?;
     let manifest = archive.head.manifest();

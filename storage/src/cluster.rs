@@ -1,13 +1,13 @@
-//! The member in its cluster: what replication needs beside the Raft core.
+//! The parts of replication that rk adds around the Raft core.
 //!
-//! openraft keeps the log in step; here are elections ([`election`], with a vote before the vote), carrying requests to
-//! whoever leads ([`propose`]), reads that are never stale ([`reads`]), answering other members ([`serve`]), taking in
-//! snapshots ([`receive`]), changing the membership ([`change`]) and what members tell of themselves ([`describe`]). openraft's own timers are off: a member without
-//! peers must not wake up when idle.
+//! openraft replicates the log. This module adds elections with pre-vote ([`election`]), forwarding to the leader
+//! ([`propose`]), linearizable reads ([`reads`]), the peer RPC server ([`serve`]), snapshot transfer ([`receive`]),
+//! membership changes ([`membership_change`]) and client URLs ([`client_urls`]). openraft's timers are disabled, so
+//! that an idle single member never wakes up.
 
-pub(crate) mod change;
-pub(crate) mod describe;
+pub(crate) mod client_urls;
 pub(crate) mod election;
+pub(crate) mod membership_change;
 pub(crate) mod propose;
 pub(crate) mod reads;
 pub(crate) mod receive;
@@ -25,26 +25,25 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::error::StoreError;
-use crate::link::Link;
 use crate::members::{Member, MemberId};
+use crate::peer_client::PeerClient;
 use crate::raft::Raft;
 use crate::raft::log_files::LogFiles;
 use crate::state::Shared;
 use crate::store::Requests;
 
-/// How patient a member is with the others. The defaults suit slow disks and a local network.
+/// Raft timeouts. The defaults suit slow disks and a local network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Pause between two signs of life of the leader.
+    /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Silence after which a voter stands for election: a random time between these two. The shorter one should be four
-    /// heartbeats or more.
+    /// The election timeout is chosen at random from this range. The minimum should be at least four heartbeats.
     pub election: (Duration, Duration),
-    /// How long a request of a client may take in all, from its arrival on. One that is coalesced may be held back before.
+    /// The timeout of a client request. A coalesced write may also be delayed by `hold`.
     pub request: Duration,
-    /// How long another member's answer, or a flush, may take before it counts as never coming.
+    /// The timeout of a peer RPC or a flush.
     pub answer: Duration,
-    /// With several voters: the least time between two log entries that hold nothing but coalesced writes.
+    /// With several voters, the minimum interval between log entries that contain only coalesced writes.
     pub hold: Duration,
 }
 
@@ -60,18 +59,18 @@ impl Default for Timing {
     }
 }
 
-/// Who proposes to the log now.
+/// Where proposals go.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Lead {
-    Here,
-    There { id: MemberId, member: Member, term: u64 },
-    Nobody,
+pub(crate) enum LeaderLocation {
+    Local,
+    Remote { id: MemberId, member: Member, term: u64 },
+    Unknown,
 }
 
 pub(crate) type ReadRequest = oneshot::Sender<Result<u64, StoreError>>;
 
 pub(crate) struct Cluster {
-    pub(crate) link: Arc<Link>,
+    pub(crate) link: Arc<PeerClient>,
     pub(crate) raft: Raft,
     pub(crate) shared: Arc<Shared>,
     pub(crate) files: Arc<LogFiles>,
@@ -80,36 +79,37 @@ pub(crate) struct Cluster {
     pub(crate) timing: Timing,
     pub(crate) dir: PathBuf,
     pub(crate) snapshots: PathBuf,
-    /// Grows each time the store is opened.
+    /// Incremented each time the store is opened.
     pub(crate) session: u64,
     pub(crate) sequence: AtomicU64,
-    /// When a leader was last heard of.
+    /// The time of the last contact with a leader.
     heard_leader: Mutex<Instant>,
-    /// Set once this member has said that it has no space.
+    /// Set once this member has logged that its disk is full.
     full: AtomicBool,
-    /// Set while this member stands for election.
-    standing: AtomicBool,
+    /// Set while this member campaigns.
+    campaigning: AtomicBool,
     forwarded: Mutex<HashMap<MemberId, serve::Window>>,
-    /// The session and process that each member was last heard as.
+    /// The last seen session and process ID of each member.
     processes: Mutex<HashMap<MemberId, (u64, u64)>>,
-    /// When this member last gave up the leadership for want of space.
-    gave_up: Mutex<Option<Instant>>,
-    receiving: tokio::sync::Mutex<Option<receive::Receiving>>,
-    /// One change of the membership at a time.
+    /// When this member last transferred leadership because its disk was full.
+    last_full_disk_transfer: Mutex<Option<Instant>>,
+    receiving: tokio::sync::Mutex<Option<receive::IncomingSnapshot>>,
+    /// Serializes membership changes.
     changing: tokio::sync::Mutex<()>,
-    /// Shared by the proposals that are under way; a leader that hands over has it alone. Wakes in the order of arrival.
+    /// Proposals in flight hold a read lock; a leadership transfer holds the write lock. Waiters wake in FIFO order.
     proposing: tokio::sync::RwLock<()>,
-    /// Role, leader or membership may have changed. Wakes in the order of arrival, unlike the channel they come by.
-    news: tokio::sync::Notify,
-    /// Set by a leader that hands over to this member.
+    /// Notified when the role, leader or membership may have changed. Unlike the metrics channel, it wakes waiters in
+    /// FIFO order.
+    state_changed: tokio::sync::Notify,
+    /// Notified when the leader transfers leadership to this member.
     taking_over: tokio::sync::Notify,
-    /// Where clients reach this member, for others who ask.
+    /// This member's client URLs, returned to peers on request.
     advertised: Mutex<Vec<String>>,
 }
 
-/// What a cluster is made of.
-pub(crate) struct Parts {
-    pub(crate) link: Arc<Link>,
+/// The arguments of [`Cluster::new`].
+pub(crate) struct ClusterParts {
+    pub(crate) link: Arc<PeerClient>,
     pub(crate) raft: Raft,
     pub(crate) shared: Arc<Shared>,
     pub(crate) files: Arc<LogFiles>,
@@ -121,8 +121,8 @@ pub(crate) struct Parts {
 }
 
 impl Cluster {
-    pub(crate) fn new(parts: Parts) -> (Arc<Self>, mpsc::Receiver<ReadRequest>) {
-        let Parts { link, raft, shared, files, requests, timing, dir, snapshots, session } = parts;
+    pub(crate) fn new(parts: ClusterParts) -> (Arc<Self>, mpsc::Receiver<ReadRequest>) {
+        let ClusterParts { link, raft, shared, files, requests, timing, dir, snapshots, session } = parts;
         let (reads, receiver) = mpsc::channel(reads::QUEUE);
         let cluster = Self {
             link,
@@ -138,14 +138,14 @@ impl Cluster {
             sequence: AtomicU64::new(0),
             heard_leader: Mutex::new(Instant::now()),
             full: AtomicBool::new(false),
-            standing: AtomicBool::new(false),
+            campaigning: AtomicBool::new(false),
             forwarded: Mutex::default(),
             processes: Mutex::default(),
-            gave_up: Mutex::default(),
+            last_full_disk_transfer: Mutex::default(),
             receiving: tokio::sync::Mutex::default(),
             changing: tokio::sync::Mutex::default(),
             proposing: tokio::sync::RwLock::default(),
-            news: tokio::sync::Notify::new(),
+            state_changed: tokio::sync::Notify::new(),
             taking_over: tokio::sync::Notify::new(),
             advertised: Mutex::default(),
         };
@@ -156,12 +156,12 @@ impl Cluster {
         self.link.me
     }
 
-    /// Role, leader and effective membership, as a channel that changes with them.
+    /// A watch channel of the role, the leader and the effective membership.
     pub(crate) fn metrics(&self) -> watch::Receiver<RaftServerMetrics<u64, Member>> {
         self.raft.server_metrics()
     }
 
-    /// Whether this member is the only voter, so that nobody else can acknowledge anything.
+    /// Whether this member is the only voter, so that no other member can acknowledge writes.
     pub(crate) fn alone(&self) -> bool {
         self.files.alone()
     }
@@ -171,24 +171,26 @@ impl Cluster {
         self.metrics().borrow().membership_config.nodes().count() > 1
     }
 
-    /// A leader that has not been heard for so long that there may be another one counts as none: what is sent to it may
-    /// get no answer, and then nobody would know what came of it.
-    pub(crate) fn lead(&self) -> Lead {
+    /// Locates the leader. A leader that has been silent for an election timeout counts as unknown: a request sent to
+    /// it might get no response, and its outcome would then be unknown.
+    pub(crate) fn lead(&self) -> LeaderLocation {
         let metrics = self.metrics();
         let metrics = metrics.borrow();
         if metrics.state == ServerState::Leader {
-            return Lead::Here;
+            return LeaderLocation::Local;
         }
         let heard = self.heard_leader().elapsed() < self.timing.election.1;
         let leader = metrics.current_leader.filter(|id| *id != self.me() && heard);
         let found = leader.and_then(|id| Some((id, metrics.membership_config.membership().get_node(&id)?)));
         match found {
-            Some((id, member)) => Lead::There { id, member: member.clone(), term: metrics.vote.leader_id.term },
-            None => Lead::Nobody,
+            Some((id, member)) => {
+                LeaderLocation::Remote { id, member: member.clone(), term: metrics.vote.leader_id.term }
+            }
+            None => LeaderLocation::Unknown,
         }
     }
 
-    /// The term that this member leads in.
+    /// The current term, if this member is the leader.
     fn leading_term(&self) -> Option<u64> {
         let metrics = self.metrics();
         let metrics = metrics.borrow();
@@ -203,20 +205,21 @@ impl Cluster {
         self.heard_leader.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether so many voters have answered lately that something can be agreed on.
+    /// Whether a quorum of voters has responded recently.
     pub(crate) fn has_quorum(&self, except: Option<MemberId>) -> bool {
         let metrics = self.metrics();
         let metrics = metrics.borrow();
         let lately = self.timing.election.1;
         let alive = |id: &MemberId| {
-            *id == self.me() || Some(*id) != except && self.link.heard(*id).is_some_and(|since| since < lately)
+            *id == self.me()
+                || Some(*id) != except && self.link.time_since_response(*id).is_some_and(|since| since < lately)
         };
         let configs = metrics.membership_config.membership().get_joint_config();
         configs.iter().all(|voters| voters.iter().filter(|id| alive(id)).count() * 2 > voters.len())
     }
 
-    /// Time since this member was last in touch with who leads; for one that leads, with a quorum.
-    fn out_of_touch(&self) -> Duration {
+    /// Time since the last contact with the leader or, on the leader, with a quorum.
+    fn time_since_contact(&self) -> Duration {
         let metrics = self.metrics();
         let metrics = metrics.borrow();
         if metrics.state != ServerState::Leader {
@@ -224,7 +227,7 @@ impl Cluster {
         }
         let silence = |id: &MemberId| match *id == self.me() {
             true => Duration::ZERO,
-            false => self.link.heard(*id).unwrap_or(Duration::MAX),
+            false => self.link.time_since_response(*id).unwrap_or(Duration::MAX),
         };
         let configs = metrics.membership_config.membership().get_joint_config();
         let quorums = configs.iter().map(|voters| {
@@ -235,18 +238,18 @@ impl Cluster {
         quorums.max().unwrap_or_default()
     }
 
-    /// Until when a request that `arrived` then, and that nobody has taken, waits for a leader. Long enough for an election
-    /// that is lost and one that is won; where that time has passed already, a heartbeat.
-    fn hopes_until(&self, arrived: Instant) -> Instant {
-        let hope = (self.timing.election.1 * 2).saturating_sub(self.out_of_touch());
+    /// How long a request that has not been proposed waits for a leader: long enough for one failed and one successful
+    /// election, or one heartbeat if that time has already passed.
+    fn leader_wait_deadline(&self, arrived: Instant) -> Instant {
+        let hope = (self.timing.election.1 * 2).saturating_sub(self.time_since_contact());
         (arrived + self.timing.request).min((Instant::now() + hope).max(arrived + self.timing.heartbeat))
     }
 
-    /// Waits until who leads may have changed, at most until `deadline`; false when it is over.
+    /// Waits until the leader may have changed. Returns false once `deadline` has passed.
     async fn leader_may_have_changed(&self, deadline: Instant) -> bool {
         let pause = deadline.min(Instant::now() + self.timing.heartbeat / 5);
-        // Also by time: an answer may be ahead of the metrics.
-        drop(tokio::time::timeout_at(pause, self.news.notified()).await);
+        // Also poll, because an RPC response may be newer than the metrics.
+        drop(tokio::time::timeout_at(pause, self.state_changed.notified()).await);
         Instant::now() < deadline
     }
 }

@@ -1,7 +1,7 @@
-//! The byte form of log entries and snapshot records: little-endian base-128 integers and length-prefixed bytes.
+//! The binary encoding of log entries and snapshot records: LEB128 integers and length-prefixed bytes.
 //!
-//! Decoding copies keys and values into allocations of their own, so that one long-lived value never keeps a whole log
-//! record alive. Every decoder is total: damaged input gives [`DecodeError`], never a panic.
+//! Decoding copies keys and values into their own allocations, so that a long-lived value never keeps a whole log
+//! record alive. Corrupt input returns [`DecodeError`] and never panics.
 
 use bytes::Bytes;
 
@@ -76,7 +76,7 @@ impl<'a> Decoder<'a> {
         Ok(self.u64()?.cast_signed())
     }
 
-    /// A length that the remaining input could hold at one byte per element, so that it may size an allocation.
+    /// Reads a length that does not exceed the remaining input, so that it is safe to allocate that many elements.
     pub(crate) fn len(&mut self) -> Result<usize, DecodeError> {
         let len = usize::try_from(self.u64()?).map_err(|_| DecodeError("length"))?;
         if len > self.rest.len() { Err(DecodeError("length")) } else { Ok(len) }
@@ -94,7 +94,7 @@ impl<'a> Decoder<'a> {
         Ok(Bytes::copy_from_slice(self.slice()?))
     }
 
-    /// Length-prefixed bytes, in place.
+    /// Reads length-prefixed bytes without copying.
     pub(crate) fn slice(&mut self) -> Result<&'a [u8], DecodeError> {
         let len = self.len()?;
         let (bytes, rest) = self.rest.split_at(len);
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_of_every_width_come_back() {
+    fn integers_round_trip() {
         for value in [0, 1, 127, 128, 300, u64::from(u32::MAX), u64::MAX] {
             let mut out = Vec::new();
             put_u64(&mut out, value);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_beyond_the_input_is_refused() {
+    fn rejects_length_beyond_input() {
         let mut out = Vec::new();
         put_u64(&mut out, 1 << 40);
         assert_eq!(Decoder::new(&out).bytes(), Err(DecodeError("length")));

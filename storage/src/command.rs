@@ -1,4 +1,4 @@
-//! What is replicated: batches of commands, and how they are written in a log entry.
+//! The replicated commands, and their encoding in log entries.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,11 +18,11 @@ pub(crate) enum Command {
         ttl_secs: u64,
     },
     LeaseRevoke(LeaseId),
-    /// Skips revisions, so that none that was seen before a power cut comes back with another meaning.
+    /// Skips revisions, so that a revision lost in a power failure is never reused.
     Skip(u64),
 }
 
-/// Commands that share one log entry, thus one flush.
+/// Commands that share one log entry and therefore one flush.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Batch {
     /// Whether the entry must be on disk before it counts as appended.
@@ -30,7 +30,7 @@ pub(crate) struct Batch {
     pub(crate) commands: Vec<Command>,
 }
 
-/// What a command came to.
+/// The result of a command.
 #[derive(Clone, Debug)]
 pub(crate) enum Reply {
     Txn(TxnResponse),
@@ -38,7 +38,7 @@ pub(crate) enum Reply {
 }
 
 impl Reply {
-    /// What a transaction is answered.
+    /// Unwraps the response to a transaction.
     pub(crate) fn txn(self) -> Result<TxnResponse, StoreError> {
         match self {
             Self::Txn(response) => Ok(response),
@@ -47,7 +47,7 @@ impl Reply {
     }
 }
 
-/// What applying an entry came to. The outcomes stay on the member that proposed it.
+/// The result of applying an entry. The outcomes are not replicated.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Applied {
     #[serde(skip)]
@@ -82,7 +82,7 @@ impl Command {
         !matches!(self, Self::Txn(Txn { durability: Durability::Coalesced, .. }))
     }
 
-    /// Changes the state, and puts what that is to watchers in place of what `events` has. On error nothing has changed.
+    /// Applies the command and replaces `events` with its watch events. On error the state is unchanged.
     pub(crate) fn apply(&self, mvcc: &mut Mvcc, events: &mut Vec<Event>) -> Result<Reply, StoreError> {
         events.clear();
         match self {
@@ -323,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_comes_back_and_fits_its_estimate() {
+    fn batch_round_trips_within_size_estimate() {
         let key = bytes::Bytes::from_static(b"k");
         let order = Ordering::Less;
         let update = |value, lease| Op::Update { key: key.clone(), value, lease, prev_kv: true };
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn nesting_without_end_is_refused() {
+    fn rejects_excessive_nesting() {
         let deep = (0..100_000).fold(Vec::new(), |mut out, _| {
             out.extend([0, 0, 1, 4]);
             out

@@ -1,4 +1,4 @@
-//! The data directory: who holds it, which format and cluster it is of.
+//! The data directory: its lock, format version and cluster identity.
 
 use std::any::Any;
 use std::ffi::OsString;
@@ -22,38 +22,38 @@ struct Identity {
     written_by: String,
     cluster_id: String,
     node_id: u64,
-    /// Grows each time a survivor was made a cluster of its own.
+    /// Incremented each time a surviving member is reset to a single-member cluster.
     #[serde(default)]
     generation: u64,
-    /// The member came to a cluster that was there already, so it must never begin one.
+    /// The member joined an existing cluster, so it must never bootstrap one.
     #[serde(default)]
     joined: bool,
-    /// Another state is taking the place of what is here.
+    /// Set while a restore is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replacing: Option<Replacing>,
 }
 
-/// How far a replacement has come; whoever opens the directory next finishes it.
+/// The progress of a restore. The next process that opens the directory completes it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Replacing {
-    /// Where what was here goes, if there was something.
+    /// The directory to which the old state is moved, if there was one.
     aside: Option<String>,
-    /// It has gone there.
+    /// The old state has been moved.
     cleared: bool,
 }
 
-/// More than an identity file ever has.
-const MOST: u64 = 1 << 16;
+/// The size limit of the identity file.
+const MAX_IDENTITY_BYTES: u64 = 1 << 16;
 
-/// Where a state lies that is to replace the one that is here.
+/// The subdirectory in which the restored state is staged.
 pub(crate) const INCOMING: &str = "incoming";
 
-/// What is to be in a data directory.
+/// The identity that a data directory must have.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wanted {
-    /// 0: whatever is there, and a random one in a new directory.
+pub(crate) struct ExpectedIdentity {
+    /// 0 accepts any existing ID, and picks a random one for a new directory.
     pub(crate) node_id: u64,
-    /// The cluster to join with a new directory; without one it begins a cluster.
+    /// The cluster that a new directory joins. `None` bootstraps a new cluster.
     pub(crate) join: Option<ClusterId>,
 }
 
@@ -63,16 +63,16 @@ pub(crate) struct DataDir {
     path: PathBuf,
     pub(crate) cluster: ClusterId,
     pub(crate) node_id: u64,
-    /// The member came to a cluster that was there already.
+    /// The member joined an existing cluster.
     pub(crate) joined: bool,
     _lock: Box<dyn Any + Send + Sync>,
 }
 
 impl DataDir {
-    /// Takes the directory, making it if there is none.
-    pub(crate) fn open(disk: &dyn Disk, path: &Path, wanted: &Wanted) -> Result<Self, OpenError> {
+    /// Creates the directory if needed, and locks it.
+    pub(crate) fn open(disk: &dyn Disk, path: &Path, wanted: &ExpectedIdentity) -> Result<Self, OpenError> {
         let io = |source| OpenError::Io { path: path.to_owned(), source };
-        let lock = hold(disk, path)?;
+        let lock = lock_dir(disk, path)?;
         let mut identity = identify(disk, path, wanted)?;
         finish(disk, path, &mut identity).map_err(io)?;
         let damaged = |what| OpenError::Corrupt { file: path.join("FORMAT"), offset: 0, what };
@@ -91,7 +91,7 @@ impl DataDir {
         Ok(Self { path: path.to_owned(), cluster, node_id, joined, _lock: lock })
     }
 
-    /// From now on the directory belongs to a cluster that goes on without its other members.
+    /// Increments the generation, which excludes all other members of the cluster.
     pub(crate) fn next_generation(&mut self, disk: &dyn Disk) -> io::Result<()> {
         self.cluster.generation += 1;
         let identity = Identity {
@@ -123,12 +123,12 @@ impl DataDir {
     }
 }
 
-/// Takes the directory for this process alone, making it if there is none.
-fn hold(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Any + Send + Sync>, OpenError> {
+/// Creates the directory if needed, and locks it exclusively.
+fn lock_dir(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Any + Send + Sync>, OpenError> {
     let io = |source| OpenError::Io { path: path.to_owned(), source };
-    // The identity file comes into a directory whose place is on disk: once it is there, the folders above need no flush, which
-    // may take seconds each. The names in the directory do: whoever gave them, that of the identity file or of the hard state
-    // included, may have been killed before it flushed them, and what comes next builds on them.
+    // The identity file is written only after the directory's path is durable, so if it exists the parent directories
+    // need no fsync, which can take seconds each. The directory itself does need one: a previous process may have been
+    // killed before it synced the entries, including the identity file and the hard state.
     let flushed = if disk.exists(&path.join("FORMAT")) { disk.sync_dir(path) } else { disk::durable_path(disk, path) };
     flushed.map_err(io)?;
     match disk.lock(&path.join("LOCK")) {
@@ -138,19 +138,19 @@ fn hold(disk: &dyn Disk, path: &Path) -> Result<Box<dyn Any + Send + Sync>, Open
     }
 }
 
-/// A held directory whose state is to be replaced, whatever it holds, damage included.
-pub(crate) struct Vacating {
+/// A locked directory whose state, even if corrupt, is about to be replaced.
+pub(crate) struct RestoreTarget {
     path: PathBuf,
-    /// What the identity file says, as far as it can be read.
+    /// The cluster and member ID from the identity file, if it is readable.
     pub(crate) present: Option<(ClusterId, u64)>,
     _lock: Box<dyn Any + Send + Sync>,
 }
 
-impl Vacating {
-    /// Takes the directory, and makes room for what is to come in.
+impl RestoreTarget {
+    /// Locks the directory and prepares the staging directory.
     pub(crate) fn open(disk: &dyn Disk, path: &Path) -> Result<Self, OpenError> {
         let io = |source| OpenError::Io { path: path.to_owned(), source };
-        let lock = hold(disk, path)?;
+        let lock = lock_dir(disk, path)?;
         let mut identity = read(disk, path).ok();
         if let Some(interrupted) = &mut identity {
             finish(disk, path, interrupted).map_err(io)?;
@@ -160,7 +160,7 @@ impl Vacating {
             Some((ClusterId { id, generation: identity.generation }, identity.node_id))
         });
         let vacating = Self { path: path.to_owned(), present, _lock: lock };
-        for folder in FOLDERS {
+        for folder in STATE_DIRS {
             let place = vacating.incoming().join(folder);
             disk.create_dir_all(&place).map_err(io)?;
             for name in files(disk, &vacating.incoming(), folder).map_err(io)? {
@@ -171,13 +171,13 @@ impl Vacating {
         Ok(vacating)
     }
 
-    /// Where the other state is to be laid down, and flushed, before [`Vacating::replace`].
+    /// Where the new state must be written and synced before [`RestoreTarget::replace`].
     pub(crate) fn incoming(&self) -> PathBuf {
         self.path.join(INCOMING)
     }
 
-    /// Puts the incoming state in the place of what is here. Once it has begun it will be finished, if need be by the
-    /// next who opens the directory. Returns where the old one went, if there was one.
+    /// Replaces the current state with the staged one. If this is interrupted, the next process that opens the
+    /// directory completes it. Returns where the old state was moved, if there was one.
     pub(crate) fn replace(self, disk: &dyn Disk, cluster: ClusterId, node_id: u64) -> io::Result<Option<PathBuf>> {
         let there = disk.exists(&self.path.join("state"));
         let numbered = |number: u32| format!("before-restore-{number}");
@@ -185,7 +185,8 @@ impl Vacating {
         if let Some(aside) = &aside {
             let aside = self.path.join(aside);
             disk.create_dir_all(&aside)?;
-            let format = disk.open(&self.path.join("FORMAT"), Mode::Existing).and_then(|file| file.content(MOST));
+            let format =
+                disk.open(&self.path.join("FORMAT"), Mode::Existing).and_then(|file| file.content(MAX_IDENTITY_BYTES));
             if let Ok(format) = format {
                 let file = disk.open(&aside.join("FORMAT"), Mode::Fresh)?;
                 file.write_all_at(&format, 0)?;
@@ -209,10 +210,10 @@ impl Vacating {
     }
 }
 
-/// Where the files of a state are, below the directory.
-const FOLDERS: [&str; 3] = ["", "log", "snapshots"];
+/// The subdirectories that hold state files.
+const STATE_DIRS: [&str; 3] = ["", "log", "snapshots"];
 
-/// The files of a state in one of its folders. Those that the log is to write over have nothing of it: they stay for the next.
+/// Lists the state files in one subdirectory. Recycled log segments hold no state and stay for reuse.
 fn files(disk: &dyn Disk, dir: &Path, folder: &str) -> io::Result<Vec<OsString>> {
     let mut names = disk.list(&dir.join(folder))?;
     names.retain(|name| !folder.is_empty() || name == "state");
@@ -220,16 +221,16 @@ fn files(disk: &dyn Disk, dir: &Path, folder: &str) -> io::Result<Vec<OsString>>
     Ok(names)
 }
 
-/// Does what is left of a replacement. Each step can be done again.
+/// Completes an interrupted restore. Every step is idempotent.
 fn finish(disk: &dyn Disk, path: &Path, identity: &mut Identity) -> io::Result<()> {
     while let Some(replacing) = identity.replacing.clone() {
         let next = match (&replacing.aside, replacing.cleared) {
             (Some(aside), false) => {
-                carry(disk, path, &path.join(aside))?;
+                move_state(disk, path, &path.join(aside))?;
                 Some(Replacing { cleared: true, ..replacing })
             }
             _ => {
-                carry(disk, &path.join(INCOMING), path)?;
+                move_state(disk, &path.join(INCOMING), path)?;
                 None
             }
         };
@@ -239,9 +240,9 @@ fn finish(disk: &dyn Disk, path: &Path, identity: &mut Identity) -> io::Result<(
     Ok(())
 }
 
-/// Moves the files of a state; they are in one place or the other, also after a power cut.
-fn carry(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
-    for folder in FOLDERS {
+/// Moves the state files. Even after a power failure, each file is in one of the two directories.
+fn move_state(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
+    for folder in STATE_DIRS {
         let (source, target) = (from.join(folder), to.join(folder));
         disk.create_dir_all(&target)?;
         if !disk.exists(&source) {
@@ -260,7 +261,7 @@ fn carry(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
 fn read(disk: &dyn Disk, dir: &Path) -> Result<Identity, OpenError> {
     let path = dir.join("FORMAT");
     let damaged = |what| OpenError::Corrupt { file: path.clone(), offset: 0, what };
-    let text = disk.open(&path, Mode::Existing).and_then(|file| file.content(MOST));
+    let text = disk.open(&path, Mode::Existing).and_then(|file| file.content(MAX_IDENTITY_BYTES));
     let text = text.map_err(|source| OpenError::Io { path: path.clone(), source })?;
     // The format number is read on its own first: another format may have changed everything else.
     let value: serde_json::Value = serde_json::from_slice(&text).map_err(|_| damaged("it is not JSON"))?;
@@ -274,7 +275,7 @@ fn read(disk: &dyn Disk, dir: &Path) -> Result<Identity, OpenError> {
 }
 
 /// Reads or makes the identity file.
-fn identify(disk: &dyn Disk, dir: &Path, wanted: &Wanted) -> Result<Identity, OpenError> {
+fn identify(disk: &dyn Disk, dir: &Path, wanted: &ExpectedIdentity) -> Result<Identity, OpenError> {
     let path = dir.join("FORMAT");
     let io = |source| OpenError::Io { path: path.clone(), source };
     let identity = match read(disk, dir) {
@@ -295,7 +296,7 @@ fn identify(disk: &dyn Disk, dir: &Path, wanted: &Wanted) -> Result<Identity, Op
 }
 
 impl Identity {
-    fn new(disk: &dyn Disk, wanted: &Wanted) -> Self {
+    fn new(disk: &dyn Disk, wanted: &ExpectedIdentity) -> Self {
         let id = wanted.join.map_or_else(|| disk.random(), |cluster| cluster.id);
         let random = || disk.random().max(1);
         Self {
@@ -325,12 +326,12 @@ mod tests {
     use super::*;
     use crate::disk::Files;
 
-    fn wanted(node_id: u64) -> Wanted {
-        Wanted { node_id, join: None }
+    fn wanted(node_id: u64) -> ExpectedIdentity {
+        ExpectedIdentity { node_id, join: None }
     }
 
     #[test]
-    fn a_directory_is_held_by_one_and_keeps_its_identity() {
+    fn directory_is_locked_and_keeps_its_identity() {
         let dir = tempfile::tempdir().unwrap();
         let held = DataDir::open(&Files, dir.path(), &wanted(1)).unwrap();
         assert!(matches!(DataDir::open(&Files, dir.path(), &wanted(1)), Err(OpenError::Locked { .. })));
@@ -344,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn another_format_is_refused_with_both_numbers_and_the_writer() {
+    fn unsupported_format_error_names_versions_and_writer() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("FORMAT"), r#"{"format":9,"written_by":"7.1.0","shape":"unknown"}"#).unwrap();
         let error = DataDir::open(&Files, dir.path(), &wanted(1)).unwrap_err().to_string();

@@ -1,12 +1,12 @@
-//! The files under the log, the hard state, the snapshots and the data directory, behind one narrow seam.
+//! The file system abstraction for the log, the hard state, the snapshots and the data directory.
 //!
-//! [`Files`] is the machine's file system. A second implementation, in memory, forgets what was not flushed, fails on
-//! demand and answers without threads, so that power cuts can be tried by the thousand and a cluster of members be
-//! simulated. The contract is that of POSIX: a write counts after `sync_data` of its file, a name after `sync_dir` of its
-//! directory, and nothing else promises anything. Everything in this crate that keeps state goes through here.
+//! [`Files`] is the real file system. An in-memory implementation loses unflushed data, injects faults and needs no
+//! threads, so tests can simulate thousands of power failures and whole clusters. The contract is POSIX's: a write is
+//! durable only after `sync_data` on its file, and a directory entry only after `sync_dir`. All persistent state in
+//! this crate goes through this module.
 
 #[cfg(test)]
-pub(crate) mod directed;
+pub(crate) mod fault_injection;
 mod files;
 
 use std::any::Any;
@@ -23,15 +23,15 @@ pub use files::Files;
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// It must exist.
+    /// The file must exist.
     Existing,
-    /// An empty one takes its place.
+    /// Creates or truncates the file.
     Fresh,
 }
 
 /// A file system, or something that behaves like one.
 pub trait Disk: Debug + Send + Sync + 'static {
-    /// Makes a directory and those above it; none of their names is durable before [`Disk::sync_dir`].
+    /// Creates a directory and its parents. They are not durable until [`Disk::sync_dir`].
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
 
     /// Names in a directory, in any order.
@@ -41,12 +41,12 @@ pub trait Disk: Debug + Send + Sync + 'static {
 
     fn open(&self, path: &Path, mode: Mode) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Opens a file that may lie where nothing can be written.
+    /// Opens a file read-only.
     fn open_to_read(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         self.open(path, Mode::Existing)
     }
 
-    /// Gives a file another name, over one that has it already; durable after [`Disk::sync_dir`].
+    /// Renames a file, replacing the target. Durable after [`Disk::sync_dir`].
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     fn remove(&self, path: &Path) -> io::Result<()>;
@@ -54,23 +54,23 @@ pub trait Disk: Debug + Send + Sync + 'static {
     /// Makes the names in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Takes an exclusive lock, held until what it returns is dropped.
+    /// Takes an exclusive lock, which is held until the returned guard is dropped.
     fn lock(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, TryLockError>;
 
-    /// Another one after each start of the machine.
+    /// An ID that changes at every boot.
     fn boot_id(&self) -> String;
 
-    /// A number that nobody can guess; a machine that is to be repeated exactly has its own.
+    /// A random number. Simulated disks override this to be deterministic.
     fn random(&self) -> u64 {
         rand::random()
     }
 
-    /// Whether calls never wait, so that they need no thread of their own.
+    /// Whether calls never block, so that they need no separate thread.
     fn is_instant(&self) -> bool {
         false
     }
 
-    /// How long a disk that is instant pretends to take for what is worth a thread on others.
+    /// The simulated latency of blocking work on a disk that never blocks.
     fn pretended(&self) -> Duration {
         Duration::ZERO
     }
@@ -84,27 +84,28 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
         self.len().map(|length| length == 0)
     }
 
-    /// Fails with `UnexpectedEof` if the file ends before.
+    /// Fails with `UnexpectedEof` if the file is too short.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Writes whole sectors as they are, where the kernel would write the pages around them. They are on disk after `sync_data`,
-    /// as always, and it is that which waits for the disk. False when this file, or its disk, cannot do that: nothing is written then.
+    /// Writes whole sectors with direct I/O, so that the kernel does not write the surrounding pages. They are durable
+    /// after `sync_data`, which is also the call that blocks. Returns false, and writes nothing, if direct I/O is not
+    /// supported.
     fn write_sectors_at(&self, _sectors: &[u8], _offset: u64) -> io::Result<bool> {
         Ok(false)
     }
 
-    /// Takes space for `from..to`, read as zeros; the file grows to it.
+    /// Allocates `from..to`, which reads as zeros, and extends the file if necessary.
     fn allocate(&self, from: u64, to: u64) -> io::Result<()>;
 
-    /// Puts the content on disk, and the length as far as the content needs it.
+    /// `fdatasync`.
     fn sync_data(&self) -> io::Result<()>;
 
-    /// The same with everything else that the file system knows of the file.
+    /// `fsync`.
     fn sync_all(&self) -> io::Result<()>;
 
-    /// Everything in it, unless it has more than `most` bytes: whatever lies under a name may be anybody's.
+    /// Reads the whole file. Fails if it has more than `most` bytes, because the file may be untrusted.
     fn content(&self, most: u64) -> io::Result<Vec<u8>> {
         let length = Some(self.len()?).filter(|length| *length <= most);
         let length = length.and_then(|length| usize::try_from(length).ok()).ok_or(io::ErrorKind::FileTooLarge)?;
@@ -114,7 +115,7 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     }
 }
 
-/// Runs what waits for the disk where it may wait.
+/// Runs blocking disk work on the blocking thread pool.
 pub(crate) async fn blocking<T: Send + 'static>(
     disk: &dyn Disk,
     work: impl FnOnce() -> T + Send + 'static,
@@ -129,8 +130,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
     Ok(work())
 }
 
-/// The same, and does not wait for it.
-pub(crate) fn beside(disk: &dyn Disk, work: impl FnOnce() + Send + 'static) {
+/// Like [`blocking`], without waiting for the result.
+pub(crate) fn spawn_blocking(disk: &dyn Disk, work: impl FnOnce() + Send + 'static) {
     if !disk.is_instant() {
         tokio::task::spawn_blocking(work);
         return;
@@ -144,26 +145,25 @@ pub(crate) fn beside(disk: &dyn Disk, work: impl FnOnce() + Send + 'static) {
     });
 }
 
-/// Makes a folder of a data directory if there is none, and makes sure of the names in it: whoever gave them may have been
-/// killed before it was sure. The folder's own name is sure if it was there already, for whoever takes a data directory flushes
-/// the names in it.
+/// Creates a subdirectory of a data directory if needed, and syncs it, because a previous process may have been killed
+/// before it did. If the subdirectory exists, its own entry was already synced when the data directory was locked.
 pub(crate) fn durable_dir(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     if !disk.exists(path) {
         disk.create_dir_all(path)?;
-        disk.sync_dir(above(path))?;
+        disk.sync_dir(parent_dir(path))?;
     }
     disk.sync_dir(path)
 }
 
-/// Makes a directory if there is none, and makes sure of its name, of those in it and of those of all directories above it. Also
-/// if they were there: whoever made them may have been interrupted before it was sure.
+/// Creates a directory if needed, and syncs it and all its ancestors. Existing ones are synced too, because their
+/// creator may have been interrupted.
 pub(crate) fn durable_path(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     disk.create_dir_all(path)?;
-    disk.sync_dir(above(path))?;
+    disk.sync_dir(parent_dir(path))?;
     disk.sync_dir(path)?;
-    for dir in above(path).ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
-        // Those that this process may not read it has not made.
-        match disk.sync_dir(above(dir)) {
+    for dir in parent_dir(path).ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
+        // This process did not create a directory that it cannot read.
+        match disk.sync_dir(parent_dir(dir)) {
             Err(error) if error.kind() != io::ErrorKind::PermissionDenied => return Err(error),
             Ok(()) | Err(_) => {}
         }
@@ -171,7 +171,7 @@ pub(crate) fn durable_path(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn above(path: &Path) -> &Path {
+fn parent_dir(path: &Path) -> &Path {
     match path.parent() {
         Some(above) if !above.as_os_str().is_empty() => above,
         Some(_) => Path::new("."),
@@ -179,21 +179,21 @@ fn above(path: &Path) -> &Path {
     }
 }
 
-/// Makes a file of `size` zero bytes that has its space already, so that writing into it cannot run out of it.
+/// Creates a zero-filled file with `size` bytes preallocated, so that writes to it cannot fail with ENOSPC.
 pub(crate) fn allocated(disk: &dyn Disk, path: &Path, size: u64) -> io::Result<Arc<dyn DiskFile>> {
     let file = disk.open(path, Mode::Fresh)?;
     file.allocate(0, size).inspect_err(|_| drop(disk.remove(path)))?;
     Ok(file)
 }
 
-/// What disks write as a whole or not at all.
+/// The unit that disks write atomically.
 pub(crate) const SECTOR: usize = 512;
 
-/// Blocks of file systems and pages of the kernel have this size, or a multiple of it.
+/// File system blocks and kernel pages have this size or a multiple of it.
 pub(crate) const PAGE: u64 = 4 << 10;
 
-/// Writes zeros, page by page: after a larger write the kernel keeps that part of the file in one piece, and counts all of it
-/// as written for each small write that comes there.
+/// Writes zeros one page at a time. After a larger write the kernel caches the range as one large folio, and counts all
+/// of it as dirty for each later small write.
 pub(crate) fn write_zeros(file: &dyn DiskFile, from: u64, upto: u64) -> io::Result<()> {
     static ZEROS: [u8; 4 << 10] = [0; 4 << 10];
     let mut at = from;
@@ -205,7 +205,7 @@ pub(crate) fn write_zeros(file: &dyn DiskFile, from: u64, upto: u64) -> io::Resu
     Ok(())
 }
 
-/// A file from its beginning on.
+/// Reads or writes a file sequentially from the start.
 #[derive(Debug)]
 pub(crate) struct Sequential {
     file: Arc<dyn DiskFile>,

@@ -1,4 +1,4 @@
-//! What can go wrong, as the callers of [`Store`](crate::Store) see it.
+//! The errors that [`Store`](crate::Store) returns.
 
 use std::io;
 use std::path::PathBuf;
@@ -23,8 +23,8 @@ pub enum OpenError {
     #[error("data directory {dir} belongs to cluster {found:016x}, not to cluster {expected:016x}", dir = dir.display())]
     WrongCluster { dir: PathBuf, found: u64, expected: u64 },
     #[error(
-        "data directory {dir} is of generation {found} of its cluster, which has gone on as generation {expected}; move \
-         it aside and join again",
+        "data directory {dir} belongs to generation {found} of its cluster, but the cluster is now at \
+         generation {expected}; move the directory aside and join again",
         dir = dir.display()
     )]
     WrongGeneration { dir: PathBuf, found: u64, expected: u64 },
@@ -41,15 +41,15 @@ pub enum OpenError {
 #[non_exhaustive]
 pub enum StoreError {
     /// Nothing was written; writes work again once there is space.
-    #[error("no space left in {dir}: the store is read-only until there is", dir = dir.display())]
+    #[error("no space left in {dir}: the store is read-only until space is freed", dir = dir.display())]
     DiskFull { dir: PathBuf },
-    #[error("a key of {size} bytes; 1 to {max} are allowed")]
+    #[error("the key has {size} bytes; 1 to {max} are allowed")]
     KeySize { size: usize, max: usize },
     #[error("the request has {size} bytes; at most {max} are allowed")]
     TooLarge { size: usize, max: usize },
     #[error("a transaction may change a key only once")]
     DuplicateKey,
-    /// An update of a key that is not there.
+    /// The key to update does not exist.
     #[error("the key to update does not exist")]
     KeyNotFound,
     #[error("transactions, or conditions, are nested more than {max} deep")]
@@ -63,17 +63,16 @@ pub enum StoreError {
     #[error("lease {0} exists already")]
     LeaseExists(LeaseId),
     /// Nothing was written.
-    #[error("no leader: most of the voters cannot be reached")]
+    #[error("no leader: a majority of the voting members is unreachable")]
     NoLeader,
-    /// The leader, or its disk, did not answer in time: what was asked may or may not have been written. Read before asking
-    /// again.
+    /// The leader or its disk timed out. The write may or may not have been applied; read before retrying.
     #[error("the outcome is unknown: the leader did not answer in time")]
     Unknown,
     /// Nothing was written, and this member will never serve again.
     #[error(transparent)]
     Excluded(Exclusion),
-    /// The disk failed under the log: what was asked may or may not have been written, and the store must be reopened.
-    #[error("the store has stopped after an error of its disk")]
+    /// A disk error occurred in the log. The write may or may not have been applied, and the store must be reopened.
+    #[error("the store has stopped after a disk error")]
     Failed,
     #[error("the store is closed")]
     Closed,
@@ -91,7 +90,7 @@ pub enum RangeError {
 /// Why a watch ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// Changes since the wanted revision have been compacted away: list again, then watch.
+    /// Changes since the requested revision were compacted. List again, then watch.
     #[error("revision {revision} has been compacted; the oldest is {oldest}")]
     Compacted { revision: Revision, oldest: Revision },
     /// More changes were pending than the watcher's buffer holds. All before `resume_from` were delivered.

@@ -1,24 +1,24 @@
-//! etcd's v3 gRPC interface to a [`Store`]: keys, watches, leases, members, maintenance.
+//! An etcd v3 gRPC API for a [`Store`]: KV, Watch, Lease, Cluster and Maintenance.
 //!
-//! It speaks to any byte stream ([`Endpoint::serve`]); who may connect is for the caller to decide, since there are no
-//! users here: authentication answers as in an etcd that has it off. Fields, codes and words are etcd's 3.5. Differences
-//! are listed in `docs/internals/adr/0010-etcd-endpoint.md`. Called by the executable.
+//! [`Endpoint::serve`] accepts any byte stream. The caller must authenticate clients; the Auth service behaves like
+//! etcd with authentication disabled. Fields, status codes and error messages match etcd 3.5. The differences are
+//! listed in `docs/internals/adr/0010-etcd-endpoint.md`.
 
+mod alarm;
 mod backup;
 pub mod client;
 mod cluster;
+mod fast_path;
 mod grpc;
 mod http2;
+mod http_endpoints;
 mod keys;
 mod leader;
 mod lease;
 mod limits;
 mod maintenance;
-mod pages;
 mod range;
 mod serve;
-mod short;
-mod space;
 mod status;
 mod txn;
 mod watch;
@@ -42,16 +42,16 @@ use crate::store::Store;
 /// The version of etcd whose behaviour clients may expect.
 pub const VERSION: &str = "3.5.21";
 
-/// How this member shows itself to etcd's clients, beside what the cluster knows of it.
+/// Settings of this member's etcd endpoint.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// For a member that has not been given a name.
+    /// The name to report if the member has none.
     pub name: String,
-    /// Where this endpoint is reached; other members are told when they ask.
+    /// This endpoint's URLs, which are also reported to other members.
     pub client_urls: Vec<String>,
-    /// What makes a URL of a member's address, such as `https://`.
+    /// The prefix that turns a member's address into a peer URL, such as `https://`.
     pub peer_scheme: &'static str,
-    /// Time without changes after which a watch that asked for progress is told of it.
+    /// The interval of progress notifications on an idle watch that requested them.
     pub progress_every: Duration,
 }
 
@@ -66,11 +66,11 @@ impl Default for Config {
 struct Inner {
     store: Store,
     config: Config,
-    /// Where other members' endpoints were when they were last asked.
+    /// The last known client URLs of the other members.
     client_urls: Mutex<HashMap<MemberId, Vec<String>>>,
-    /// A write was refused for want of space, and none has been accepted since.
+    /// A write failed because the disk was full, and none has succeeded since.
     full: AtomicBool,
-    /// Set while no leader has been heard of for a while.
+    /// Set while there has been no leader for some time.
     leaderless: tokio::sync::watch::Sender<bool>,
 }
 
@@ -81,7 +81,8 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// An endpoint to `store`. A store at revision 0 goes to 1, where etcd begins: to its clients 0 says "newest".
+    /// Creates an endpoint for `store`. A store at revision 0 moves to 1, where etcd starts, because 0 means "latest"
+    /// to etcd clients.
     pub async fn new(store: Store, config: Config) -> Result<Self, StoreError> {
         store.leave_zero().await?;
         store.advertise(config.client_urls.clone());
@@ -92,7 +93,7 @@ impl Endpoint {
             full: AtomicBool::new(false),
             leaderless: tokio::sync::watch::Sender::new(false),
         });
-        tokio::spawn(leader::watch_over(Arc::downgrade(&inner), inner.store.metrics()));
+        tokio::spawn(leader::track_leader(Arc::downgrade(&inner), inner.store.metrics()));
         Ok(Self { inner })
     }
 
@@ -100,7 +101,7 @@ impl Endpoint {
         &self.inner.store
     }
 
-    /// What stands at the head of each answer.
+    /// Builds the response header.
     fn header(&self, revision: u64) -> wire::ResponseHeader {
         wire::ResponseHeader {
             cluster_id: self.store().cluster_id(),

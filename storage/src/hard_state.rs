@@ -1,8 +1,8 @@
-//! The little that must be rewritten in place: the vote, how far the log is purged, and how the last run ended.
+//! Raft's hard state, which is rewritten in place: the vote, the last purged log entry, and whether the last shutdown
+//! was clean.
 //!
-//! Two slots in one preallocated file, each with a sequence number and a checksum, are written one after the other: a torn
-//! write leaves the other valid, later damage to one of them costs nothing, and a full disk does not matter. Used by the Raft
-//! log storage.
+//! A preallocated file has two slots, each with a sequence number and a checksum, that are written one after the other.
+//! A torn write or later corruption of one slot leaves the other valid, and a full disk does not matter.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,16 +17,16 @@ const SLOT: usize = 4096;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct HardState {
-    /// Grows with each change, thus with each start.
+    /// Incremented on every change, and therefore on every start.
     pub(crate) sequence: u64,
     pub(crate) vote: Option<Vote<u64>>,
     pub(crate) purged: Option<LogId<u64>>,
-    /// The kernel's boot id while the store is open; empty after an orderly end.
+    /// The kernel's boot ID while the store is open; empty after a clean shutdown.
     pub(crate) open_in_boot: String,
-    /// A part of the log was lost to damage, and not yet made up for.
+    /// Part of the log was lost to corruption and has not been recovered yet.
     #[serde(default)]
     pub(crate) recovering: bool,
-    /// There are other voters, so that what is damaged here can be had from them.
+    /// There are other voters, from which corrupt data can be recovered.
     #[serde(default)]
     pub(crate) peers: bool,
 }
@@ -47,7 +47,7 @@ pub(crate) struct HardStateFile {
 }
 
 impl HardStateFile {
-    /// Opens the file, or makes it when the directory is new.
+    /// Opens the file, or creates it in a new directory.
     pub(crate) fn open(disk: &dyn Disk, path: PathBuf) -> Result<Self, HardStateError> {
         let io = |source| HardStateError::Io { path: path.clone(), source };
         if !disk.exists(&path) {
@@ -64,7 +64,7 @@ impl HardStateFile {
         let content = file.content(8 * SLOT as u64).map_err(io)?;
         let slots: Vec<_> = content.chunks(SLOT).map(decode).collect();
         if slots.iter().any(Option::is_none) {
-            tracing::warn!(file = %path.display(), "one of two copies is damaged, or was not written to its end");
+            tracing::warn!(file = %path.display(), "one of the two copies of the Raft hard state is damaged or incomplete; using the other");
         }
         let newest = slots.into_iter().flatten().max_by_key(|state| state.sequence);
         match newest {
@@ -73,7 +73,7 @@ impl HardStateFile {
         }
     }
 
-    /// Changes the state; on return it is on disk.
+    /// Changes the state and syncs it to disk.
     pub(crate) fn update(&mut self, change: impl FnOnce(&mut HardState)) -> io::Result<()> {
         let mut next = self.state.clone();
         change(&mut next);
@@ -87,7 +87,8 @@ impl HardStateFile {
         self.file.write_all_at(&slot, offset)?;
         self.file.sync_data()?;
         self.state = next;
-        // A second copy, which nobody waits for: with an older state in its place, damage to the first would take a vote back.
+        // Write the second copy without syncing. If it kept the older state, corruption of the first copy would revoke
+        // a vote.
         self.file.write_all_at(&slot, SLOT as u64 - offset)
     }
 
@@ -112,7 +113,7 @@ mod tests {
     use crate::disk::Files;
 
     #[test]
-    fn one_of_two_copies_may_be_lost() {
+    fn survives_loss_of_one_copy() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let mut file = HardStateFile::open(&Files, path.clone()).unwrap();

@@ -1,25 +1,27 @@
-//! Raft-replicated, multi-version key-value store.
+//! A Raft-replicated, multi-version key-value store.
 //!
-//! Invariants: nothing is acknowledged as [`Durability::Synced`] before it is on disk in the checksummed Raft log; reads
-//! and watches are served from memory; watch events come from the committed log in revision order, exactly once. The
-//! crate knows nothing of Kubernetes. Called by the API server and by the executable, both through [`Store`] only.
+//! Invariants: a [`Durability::Synced`] write is acknowledged only after it is on disk in the checksummed Raft log.
+//! Reads and watches are served from memory. Watch events come from the committed log, in revision order and exactly
+//! once. The crate knows nothing about Kubernetes. The API server and the executable use it only through [`Store`].
 #![forbid(unsafe_code)]
 
 pub mod archive;
+mod background;
 mod cluster;
 mod codec;
 mod command;
+mod compat;
 mod data_dir;
-mod deadlines;
 pub mod disk;
 mod error;
 pub mod etcd;
 mod hard_state;
-mod link;
+mod lease_deadlines;
 mod log;
 mod members;
 mod mvcc;
 mod open;
+mod peer_client;
 mod proposal;
 mod raft;
 mod repair;
@@ -32,7 +34,6 @@ mod store;
 mod thread;
 mod transport;
 mod types;
-mod upkeep;
 mod watch;
 mod writer;
 

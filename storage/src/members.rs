@@ -1,32 +1,32 @@
-//! Who belongs to the cluster: what a member is called and where it is reached, and what may be asked of the membership.
+//! Cluster membership types: member names, addresses, roles, status and errors.
 //!
-//! Members are replicated with the log, addresses included, so that they find each other after a restart. The shapes
-//! here are what [`Store`](crate::Store) takes and returns; changing the membership is the business of `cluster::change`.
+//! Members and their addresses are replicated in the log, so members find each other after a restart.
+//! `cluster::membership_change` implements membership changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Names a member. Chosen at random when its data directory is made, and never used again. 0 means none.
+/// A member's ID. It is chosen at random when the data directory is created, and never reused. 0 means none.
 pub type MemberId = u64;
 
-/// A member as all members know it.
+/// A member's replicated name and addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Unique in the cluster; empty until the member has been given one.
     #[serde(default)]
     pub name: String,
-    /// Where its transport reaches it; opaque to the store.
+    /// The member's transport addresses; opaque to the store.
     #[serde(default)]
     pub addresses: Vec<String>,
 }
 
-/// Which cluster a member is to join.
+/// Identifies a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterId {
     pub id: u64,
-    /// Grows each time a survivor was made a cluster of its own.
+    /// Incremented each time a surviving member is reset to a single-member cluster.
     pub generation: u64,
 }
 
@@ -36,12 +36,12 @@ impl std::fmt::Display for ClusterId {
     }
 }
 
-/// What a member may do.
+/// A member's Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Counts for elections and for what is acknowledged.
+    /// Votes and counts towards the quorum.
     Voter,
-    /// Receives everything and counts for nothing.
+    /// Replicates the log, but does not vote.
     Learner,
 }
 
@@ -52,9 +52,9 @@ pub struct MemberStatus {
     pub member: Member,
     pub role: Role,
     pub leader: bool,
-    /// Log entries that it does not have yet; only the leader knows.
+    /// The number of log entries by which the member lags. Only the leader knows it.
     pub lag: Option<u64>,
-    /// Time since it last answered this member; nothing for itself and for one that never did.
+    /// Time since its last response. `None` for this member and for one that has never responded.
     pub heard: Option<Duration>,
 }
 
@@ -70,24 +70,24 @@ pub struct Status {
     /// Index of the last applied log entry.
     pub applied: u64,
     pub members: Vec<MemberStatus>,
-    /// Why this member has no part in the cluster any more.
+    /// Why this member is no longer part of the cluster.
     pub excluded: Option<Exclusion>,
-    /// The member lost a part of its log to damage and does not vote before it has caught up.
+    /// The member lost part of its log to corruption, and does not vote until it has caught up.
     pub recovering: bool,
 }
 
-/// Why a member was shut out by the others. It must be started anew: as a member that joins, in an empty directory.
+/// Why the cluster rejects this member. It must join again with an empty data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Exclusion {
     #[error("this member was removed from the cluster; move its data directory aside and join again")]
     Removed,
     #[error(
-        "the cluster went on without this member after it had lost its quorum (generation {generation}); move its data \
-         directory aside and join again"
+        "the cluster was reset without this member after it lost its quorum (generation {generation}); move \
+         its data directory aside and join again"
     )]
     Forked { generation: u64 },
     #[error(
-        "another process has come up as this very member, with a copy of its data directory; stop one of them, move its \
+        "another process runs as this member with a copy of its data directory; stop one of them, move its \
          directory aside and join again"
     )]
     Twin,
@@ -97,7 +97,7 @@ pub enum Exclusion {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
-    #[error("member id {id:016x} belongs to {name:?}; a member that joins anew needs an empty data directory")]
+    #[error("member id {id:016x} belongs to {name:?}; a new member needs an empty data directory")]
     IdInUse { id: MemberId, name: String },
     #[error("a member {name:?} exists already, with id {id:016x}; remove it first, or choose another name")]
     NameInUse { name: String, id: MemberId },
@@ -108,8 +108,8 @@ pub enum MemberError {
     #[error("member {0:016x} is the only voter; add another one first")]
     LastVoter(MemberId),
     #[error(
-        "without member {id:016x} only {alive} of {voters} voters can be reached, too few to go on; repair or remove \
-         those that cannot be reached first"
+        "removing member {id:016x} would lose the quorum: only {alive} of {voters} voters can be reached; \
+         repair or remove the unreachable members first"
     )]
     WouldLoseQuorum { id: MemberId, alive: usize, voters: usize },
     #[error("member {id:016x} has not caught up in time: {lag} entries are missing; try again")]
@@ -118,12 +118,12 @@ pub enum MemberError {
     NotAVoter(MemberId),
     #[error("member {0:016x} has not taken over the leadership in time; try again")]
     NotTakenOver(MemberId),
-    #[error("another change of the membership is under way; try again")]
+    #[error("another membership change is in progress; try again")]
     Busy,
     #[error("no leader")]
     NoLeader,
-    /// It may still come into effect.
-    #[error("whether the membership has changed is unknown: the leader did not answer in time")]
+    /// The change may still take effect.
+    #[error("the outcome of the membership change is unknown: the leader did not answer in time")]
     Unknown,
     #[error("the store has stopped, or is closed")]
     Closed,
@@ -138,7 +138,7 @@ pub(crate) fn list(membership: &Membership) -> BTreeMap<u64, (Member, Role)> {
     membership.nodes().map(|(id, member)| (*id, (member.clone(), role(id)))).collect()
 }
 
-/// Whether `me` is the one voter there is.
+/// Whether `me` is the only voter.
 pub(crate) fn alone(membership: &Membership, me: u64) -> bool {
     let mut voters = membership.voter_ids();
     voters.next() == Some(me) && voters.next().is_none()

@@ -1,18 +1,18 @@
-//! The multi-version map: the deterministic state machine, in memory. No I/O, no clock.
+//! The in-memory multi-version map: the deterministic state machine, without I/O or a clock.
 //!
-//! Invariants: the versions of a key ascend in `mod_revision`; `history` names every change after `purged`, in revision
-//! order; nothing at or below `compacted` is promised, and versions leave memory later, in steps
-//! ([`Mvcc::purge_some`]), never while a snapshot reads them ([`Mvcc::pin`]). Driven by the Raft state machine.
+//! Invariants: a key's versions ascend by `mod_revision`. `history` lists every change after `purged` in revision
+//! order. Versions superseded at or below `compacted` are not readable; they are freed later, in steps
+//! ([`Mvcc::purge_some`]), and never while a snapshot reads them ([`Mvcc::pin`]).
 
 mod compact;
 mod hash;
 mod history;
 mod index;
 mod lease;
-mod live;
 #[cfg(test)]
 mod model;
 mod range;
+mod size_stats;
 mod txn;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,10 +25,10 @@ use crate::types::{Event, EventKind, KeyValue, LeaseId, Revision};
 pub(crate) use hash::Hashing;
 use index::Index;
 pub(crate) use lease::Lease;
-use live::Live;
-pub(crate) use range::{Reading, contains};
+pub(crate) use range::{RangeScan, contains};
+use size_stats::SizeStats;
 
-/// One version of a key, without the key. No value: the key was deleted.
+/// One version of a key, without the key itself. A version without a value is a tombstone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Version {
     pub(crate) mod_revision: Revision,
@@ -103,7 +103,8 @@ impl Versions {
         }
     }
 
-    /// What can still be read from a state compacted at `compacted`, up to a revision; the same whatever has been freed.
+    /// The versions up to `upto` that are readable after compaction at `compacted`. The result does not depend on what
+    /// has been freed.
     pub(crate) fn readable(&self, compacted: Revision, upto: Revision) -> &[Version] {
         let all = self.all();
         let upto = all.partition_point(|version| version.mod_revision <= upto);
@@ -129,7 +130,7 @@ impl Versions {
         }
     }
 
-    /// Drops the oldest ones.
+    /// Drops the oldest versions.
     fn forget(&mut self, oldest: usize) {
         match self {
             Self::One(_) if oldest > 0 => *self = Self::default(),
@@ -166,7 +167,7 @@ struct Change {
     key: Bytes,
 }
 
-/// Everything that the committed log says.
+/// The state that results from the committed log.
 #[derive(Debug, Default)]
 pub(crate) struct Mvcc {
     keys: Index,
@@ -176,7 +177,7 @@ pub(crate) struct Mvcc {
     history: VecDeque<Change>,
     leases: BTreeMap<LeaseId, Lease>,
     pins: usize,
-    live: Live,
+    live: SizeStats,
     versions: u64,
     /// Bytes of the keys and values of all versions.
     bytes: u64,
@@ -223,17 +224,17 @@ impl Mvcc {
         (self.live.keys, self.live.bytes)
     }
 
-    /// Bytes of the newest versions in all folders of this name; see [`live`].
+    /// Bytes of the newest versions in all directories with this name; see [`size_stats`].
     pub(crate) fn live_in(&self, name: &[u8]) -> u64 {
         self.live.of_name(name)
     }
 
-    /// Bytes of the newest versions in this one folder.
+    /// Bytes of the newest versions in this directory.
     pub(crate) fn live_at(&self, folder: &[u8]) -> u64 {
         self.live.of_folder(folder)
     }
 
-    /// Bytes of everything that is kept, superseded versions included: what a snapshot holds, before it is compressed.
+    /// The size of all retained versions, including superseded ones. This is the uncompressed size of a snapshot.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -1,4 +1,5 @@
-//! Opening: take the directory, read snapshot and log, start the Raft core, and become leader if nobody else could.
+//! Opens a store: locks the data directory, reads the snapshot and the log, starts the Raft core and, on a single
+//! voter, becomes leader.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,13 +11,13 @@ use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, ServerState, SnapshotPolicy};
 
 use crate::cluster::Timing;
-use crate::data_dir::{DataDir, Wanted};
+use crate::data_dir::{DataDir, ExpectedIdentity};
 use crate::disk::{self, Disk};
 use crate::error::OpenError;
 use crate::hard_state::{HardStateError, HardStateFile};
-use crate::link::Link;
 use crate::log::{self, Log, LogError};
 use crate::members::{self, Membership};
+use crate::peer_client::PeerClient;
 use crate::raft::log_files::LogFiles;
 use crate::raft::log_store::LogStore;
 use crate::raft::network::Network;
@@ -29,10 +30,10 @@ use crate::state::{Applied, Shared};
 use crate::store::Config;
 use crate::types::Revision;
 
-/// Longest time for this member to become leader; only a disk that hangs needs it.
+/// The timeout for a single voter to become leader. Only a hung disk reaches it.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Damaged files that are set aside in one start; more are taken for a broken disk.
+/// The maximum number of corrupt files moved aside in one start. More indicate a broken disk.
 const MAX_REPAIRS: u32 = 64;
 
 /// A store's parts, ready to serve.
@@ -40,11 +41,11 @@ pub(crate) struct Opened {
     pub(crate) shared: Arc<Shared>,
     pub(crate) files: Arc<LogFiles>,
     pub(crate) raft: Raft,
-    pub(crate) link: Arc<Link>,
+    pub(crate) link: Arc<PeerClient>,
     pub(crate) snapshots: PathBuf,
-    /// Grows each time the store is opened.
+    /// Incremented each time the store is opened.
     pub(crate) session: u64,
-    /// The machine went down while the store was open: coalesced writes may be missing.
+    /// The machine crashed while the store was open, so coalesced writes may be lost.
     pub(crate) power_cut: bool,
 }
 
@@ -78,12 +79,12 @@ impl From<HardStateError> for OpenError {
     }
 }
 
-/// What the files hold, before Raft runs.
+/// The state recovered from disk, before Raft starts.
 struct Recovered {
     dir: DataDir,
-    /// Of a sole voter, with all that its log says: everything in there counts.
+    /// On a single voter this includes the whole log, because all of it is committed.
     state: Applied,
-    /// Revision of the newest change that is worth keeping at once, or more.
+    /// An upper bound of the revision of the last synced change.
     changed: Revision,
     log: Log,
     hard_state: HardStateFile,
@@ -114,8 +115,8 @@ pub(crate) fn read(
     }
     let purged = hard_state.state.purged.map(|purged| purged.index);
     let mut log = Log::open(config.disk.clone(), &dir.log(), dir.cluster.id, config.segment_bytes, purged)?;
-    // A snapshot from the leader is in its place before what it supersedes is gone. A log that ends in an earlier term, or
-    // before it, has nothing to add, and may contradict it.
+    // A snapshot from the leader is stored before the log that it supersedes is removed. A log that ends before the
+    // snapshot, or in an earlier term, adds nothing and may conflict with it.
     let last = raft::last_log_id(&log).or(hard_state.state.purged);
     if let Some(snapshot) = state.last.filter(|snapshot| last < Some(*snapshot)) {
         let path = hard_state.path().to_owned();
@@ -126,7 +127,7 @@ pub(crate) fn read(
     Ok((state, log))
 }
 
-/// The hard state; a new one if there was never anything in the log.
+/// Opens the hard state. It is created only if there is no log.
 pub(crate) fn hard_state(disk: &dyn Disk, dir: &DataDir) -> Result<HardStateFile, OpenError> {
     let file = dir.hard_state();
     let log = log::exists(disk, &dir.log()).map_err(|source| OpenError::Io { path: dir.log(), source })?;
@@ -134,7 +135,7 @@ pub(crate) fn hard_state(disk: &dyn Disk, dir: &DataDir) -> Result<HardStateFile
         return Err(OpenError::Corrupt {
             file,
             offset: 0,
-            what: "it is missing, and with it how this member has voted",
+            what: "the file is missing, so this member's Raft vote is unknown",
         });
     }
     Ok(HardStateFile::open(disk, file)?)
@@ -142,14 +143,14 @@ pub(crate) fn hard_state(disk: &dyn Disk, dir: &DataDir) -> Result<HardStateFile
 
 fn recover(config: &Config) -> Result<Recovered, OpenError> {
     let disk = &*config.disk;
-    let dir = DataDir::open(disk, &config.dir, &Wanted { node_id: config.node_id, join: config.join })?;
+    let dir = DataDir::open(disk, &config.dir, &ExpectedIdentity { node_id: config.node_id, join: config.join })?;
     let mut hard_state = hard_state(disk, &dir)?;
     let mut repairs = 0;
     let (mut state, log) = loop {
         match read(config, &dir, &mut hard_state) {
             Err(OpenError::Corrupt { file, offset, what }) if hard_state.state.peers && repairs < MAX_REPAIRS => {
                 let name = file.display();
-                tracing::error!(file = %name, offset, "{what}; setting it aside, the rest comes from the other members");
+                tracing::error!(file = %name, offset, "{what}; moving the file aside and recovering the data from the other members");
                 repair::set_aside(disk, &dir, &mut hard_state, &file)?;
                 repairs += 1;
             }
@@ -158,7 +159,7 @@ fn recover(config: &Config) -> Result<Recovered, OpenError> {
     };
     let membership = newest_membership(&log, &state)?;
     let alone = match &membership {
-        // What is left of a damaged log may end when the member still was the only voter.
+        // The intact part of a corrupt log may end at a time when this member was still the only voter.
         _ if hard_state.state.recovering => false,
         Some((_, membership)) => members::alone(membership, dir.node_id),
         None => !dir.joined,
@@ -169,12 +170,13 @@ fn recover(config: &Config) -> Result<Recovered, OpenError> {
     let power_cut = alone && !open_in.is_empty() && *open_in != boot;
     let path = hard_state.path().to_owned();
     let updated = hard_state.update(|state| {
-        // After a power cut only once revisions are skipped: a start that is cut short before that must skip them again.
+        // After a power failure, record the boot only once revisions have been skipped, so that an interrupted start
+        // skips them again.
         if !power_cut {
             state.open_in_boot = boot;
         }
-        // With others about, a leader that was away begins as a follower, in no term that it led before: what it has
-        // promised from memory in that term is forgotten.
+        // With peers, a restarted leader starts as a follower and never leads its old term again, because it has lost
+        // that term's in-memory state.
         if let Some(vote) = state.vote.as_mut().filter(|_| !alone) {
             vote.committed &= vote.leader_id.node_id != dir.node_id;
         }
@@ -202,9 +204,9 @@ pub(crate) async fn open(config: &Config) -> Result<Opened, OpenError> {
     let Recovered { dir, state, changed, log, hard_state, membership, alone, power_cut } = recovered;
     let (cluster, joined, snapshots) = (dir.cluster, dir.joined, dir.snapshots());
     let session = hard_state.state.sequence;
-    // A store that is alone by its nature speaks to nobody.
+    // A store without a transport needs no process ID.
     let process = (session, config.transport.as_ref().map_or(0, |_| config.disk.random()));
-    let link = Arc::new(Link::new(cluster, dir.node_id, process, config.transport.clone()));
+    let link = Arc::new(PeerClient::new(cluster, dir.node_id, process, config.transport.clone()));
     let shared = Arc::new(Shared::new(state));
     shared.set_changed(changed);
     let files = Arc::new(LogFiles::new(config.disk.clone(), dir, log, hard_state, link.me, alone));
@@ -222,7 +224,7 @@ pub(crate) async fn open(config: &Config) -> Result<Opened, OpenError> {
     let log = LogStore { files: files.clone(), machine: machine.clone() };
     let raft = start(config, &link, log, machine, alone, joined).await?;
     if known {
-        // Who asks an open store for its members is not told that there are none.
+        // Wait for the metrics, so that an open store never reports an empty membership.
         let mut metrics = raft.metrics();
         let told = metrics.wait_for(|metrics| metrics.membership_config.nodes().next().is_some());
         told.await.map(drop).map_err(failed)?;
@@ -237,9 +239,8 @@ fn reserve(files: &LogFiles, dir: &Path) -> Result<(), OpenError> {
     files.log().reserve(0).map_err(|source: io::Error| OpenError::Io { path: dir.to_owned(), source })
 }
 
-/// Ticks are off: a single voter has nobody to send heartbeats to and nobody to wait for, and must not wake up when idle.
-/// With several, `cluster::election` does what ticks do. What openraft calls heartbeat and election times is then only
-/// how long it waits for an answer, and how long a member is loyal to a leader it has heard.
+/// Ticks are disabled, because an idle single voter must not wake up; with peers, `cluster::election` replaces them.
+/// openraft's heartbeat and election timeouts then only set its RPC timeout and its leader lease.
 fn raft_config(timing: &Timing) -> openraft::Config {
     let patience = u64::try_from(timing.heartbeat.as_millis()).unwrap_or(u64::MAX / 8).max(1) * 2;
     openraft::Config {
@@ -249,7 +250,7 @@ fn raft_config(timing: &Timing) -> openraft::Config {
         election_timeout_max: patience + 2,
         install_snapshot_timeout: 60_000,
         snapshot_policy: SnapshotPolicy::Never,
-        // The log is purged by `upkeep`, which knows whether others may still need it.
+        // `background` purges the log, because it knows whether other members still need it.
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_tick: false,
         ..openraft::Config::default()
@@ -262,7 +263,7 @@ fn failed(error: impl std::error::Error + Send + Sync + 'static) -> OpenError {
 
 async fn start(
     config: &Config,
-    link: &Arc<Link>,
+    link: &Arc<PeerClient>,
     log: LogStore,
     machine: StateMachine,
     alone: bool,
@@ -271,13 +272,13 @@ async fn start(
     let settings = Arc::new(raft_config(&config.timing).validate().map_err(failed)?);
     let mut reader = log.clone();
     let last = reader.get_log_state().await.map_err(failed)?.last_log_id.map_or(0, |last| last.index);
-    let pause = config.timing.heartbeat / 2;
+    let max_backoff = config.timing.heartbeat / 2;
     let network = Network {
         link: link.clone(),
         disk: config.disk.clone(),
         files: log.files.clone(),
-        pause,
-        patience: config.timing.answer,
+        max_backoff,
+        rpc_timeout: config.timing.answer,
     };
     let raft = Raft::new(link.me, settings, network, log, machine).await.map_err(failed)?;
     link.metrics.get_or_init(|| raft.server_metrics());
@@ -301,7 +302,7 @@ async fn start(
 mod tests {
     use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId};
 
-    use crate::data_dir::{DataDir, Wanted};
+    use crate::data_dir::{DataDir, ExpectedIdentity};
     use crate::disk::Files;
     use crate::hard_state::HardStateFile;
     use crate::log::Append;
@@ -312,11 +313,11 @@ mod tests {
         LogId::new(CommittedLeaderId::new(term, 1), index)
     }
 
-    /// What is left of the log, first and next index, after a start with a log of term 2 and a snapshot.
+    /// The log's first and next index after opening with a log of term 2 and a snapshot.
     fn left_of_log(entries: u64, snapshot: LogId<u64>) -> (u64, u64) {
         let folder = tempfile::tempdir().unwrap();
         let config = Config::new(folder.path(), 1);
-        let dir = DataDir::open(&Files, folder.path(), &Wanted { node_id: 1, join: None }).unwrap();
+        let dir = DataDir::open(&Files, folder.path(), &ExpectedIdentity { node_id: 1, join: None }).unwrap();
         let mut hard_state = HardStateFile::open(&Files, dir.hard_state()).unwrap();
         let (_, mut log) = super::read(&config, &dir, &mut hard_state).unwrap();
         log.reserve(0).unwrap();
@@ -328,7 +329,7 @@ mod tests {
         let state = Shared::new(Applied { last: Some(snapshot), ..Applied::default() });
         snapshot::write(&Files, &state, dir.cluster.id, &dir.snapshots()).unwrap();
         drop(log);
-        // A second start finds what the first has left.
+        // A second start reads the state that the first one left.
         let (_, once) = super::read(&config, &dir, &mut hard_state).unwrap();
         let found = (once.first(), once.next());
         drop(once);
@@ -337,7 +338,7 @@ mod tests {
         found
     }
 
-    /// The power went when a snapshot from the leader was in its place, and the log was not dealt with.
+    /// The power failed after a snapshot from the leader was stored, but before the log was purged.
     #[test]
     fn a_snapshot_supersedes_a_log_of_an_earlier_term() {
         assert_eq!(left_of_log(10, id(3, 5)), (6, 6), "the rest contradicts it");

@@ -1,8 +1,8 @@
-//! What one log entry carries, and who waits for its outcomes.
+//! Proposals: the batch of one log entry, and the callers that wait for its results.
 //!
-//! A batch that comes from the [`Lane`] is open until its entry is written: it then takes whatever waits, so that
-//! requests that come while the entry before it is flushed need not wait for a third one. Its outcomes go to those who
-//! wait without another step in between. Used by the writer, the Raft log storage and the state machine.
+//! A batch from the [`RequestQueue`] stays open until its entry is written, and then takes all waiting requests.
+//! Requests that arrive during the previous flush therefore share the next one. Results go directly to the waiting
+//! callers. Used by the writer, the Raft log storage and the state machine.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -17,46 +17,46 @@ use tokio::time::Instant;
 use crate::command::{Batch, Command, Reply};
 use crate::error::StoreError;
 
-/// Requests that share one entry at most; keeps the time in the state's write lock short.
+/// The maximum number of requests per entry, which keeps the state's write lock short.
 pub(crate) const MAX_BATCH: usize = 1024;
 pub(crate) const MAX_BATCH_BYTES: usize = 1 << 20;
 
-type Waiting = oneshot::Sender<Result<Reply, StoreError>>;
-/// Where the outcome of a request comes out.
-pub(crate) type Awaited = oneshot::Receiver<Result<Reply, StoreError>>;
+type ReplySender = oneshot::Sender<Result<Reply, StoreError>>;
+/// Receives the result of a request.
+pub(crate) type ReplyReceiver = oneshot::Receiver<Result<Reply, StoreError>>;
 
-/// A request that waits for its turn.
+/// A queued request.
 #[derive(Debug)]
 pub(crate) struct Pending {
     pub(crate) command: Command,
     pub(crate) size: usize,
-    /// It makes sense only if this member leads.
-    pub(crate) here_only: bool,
+    /// The request must not be forwarded to another leader.
+    pub(crate) local_only: bool,
     pub(crate) arrived: Instant,
-    pub(crate) reply: Waiting,
+    pub(crate) reply: ReplySender,
 }
 
-/// The caller may be gone; its request counts all the same.
-pub(crate) fn answer(reply: Waiting, outcome: Result<Reply, StoreError>) {
+/// Sends a result. The request takes effect even if the caller is gone.
+pub(crate) fn answer(reply: ReplySender, outcome: Result<Reply, StoreError>) {
     drop(reply.send(outcome));
 }
 
-/// Requests in the order in which they came.
+/// A FIFO queue of requests.
 #[derive(Debug)]
-pub(crate) struct Lane {
+pub(crate) struct RequestQueue {
     queue: Mutex<Queue>,
-    /// An open batch has taken its requests.
+    /// Notified when an open batch is sealed.
     pub(crate) sealed: Notify,
 }
 
 #[derive(Debug)]
 struct Queue {
-    /// Those that were looked at already, and come first.
+    /// Requests that were already received from the channel. They come first.
     next: VecDeque<Pending>,
     arriving: mpsc::Receiver<Pending>,
 }
 
-impl Lane {
+impl RequestQueue {
     pub(crate) fn new(arriving: mpsc::Receiver<Pending>) -> Self {
         Self { queue: Mutex::new(Queue { next: VecDeque::new(), arriving }), sealed: Notify::new() }
     }
@@ -65,7 +65,7 @@ impl Lane {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next request; none once the lane is closed and empty.
+    /// The next request, or `None` once the queue is closed and empty.
     pub(crate) async fn next(&self) -> Option<Pending> {
         poll_fn(|cx| {
             let mut queue = self.queue();
@@ -82,7 +82,7 @@ impl Lane {
         queue.next.len() + queue.arriving.len()
     }
 
-    /// Returns once so many requests wait, or no more can come.
+    /// Waits until `wanted` requests are queued or the queue is closed.
     pub(crate) async fn gathered(&self, wanted: usize) {
         poll_fn(|cx| {
             let mut queue = self.queue();
@@ -102,7 +102,7 @@ impl Lane {
         self.queue().next.push_front(pending);
     }
 
-    /// No more requests are accepted; those that wait are still answered.
+    /// Rejects new requests. Queued requests still get replies.
     pub(crate) fn close(&self) {
         self.queue().arriving.close();
     }
@@ -111,8 +111,8 @@ impl Lane {
         self.queue().arriving.is_closed()
     }
 
-    /// Those that came before have waited long enough.
-    pub(crate) fn give_up(&self, since: Instant) {
+    /// Fails the requests that arrived at or before `since`.
+    pub(crate) fn expire(&self, since: Instant) {
         let mut queue = self.queue();
         while let Some(next) = queue.next.pop_front().or_else(|| queue.arriving.try_recv().ok()) {
             if next.arrived > since {
@@ -123,7 +123,7 @@ impl Lane {
         }
     }
 
-    /// Takes requests for one entry for as long as `fits` agrees to the size of all of them.
+    /// Takes requests for one entry while `fits` accepts their total size.
     pub(crate) fn gather(&self, mut fits: impl FnMut(usize) -> bool) -> Vec<Pending> {
         let mut queue = self.queue();
         let mut batch: Vec<Pending> = Vec::with_capacity((queue.next.len() + queue.arriving.len()).min(MAX_BATCH));
@@ -145,9 +145,9 @@ impl Lane {
 /// A request without its command.
 #[derive(Debug)]
 struct Waiter {
-    here_only: bool,
+    local_only: bool,
     arrived: Instant,
-    reply: Waiting,
+    reply: ReplySender,
 }
 
 /// A shared batch: openraft clones entries on their way to disk and to the state machine.
@@ -158,26 +158,26 @@ pub(crate) struct Proposal(Arc<Inner>);
 struct Inner {
     batch: OnceLock<Batch>,
     waiting: Mutex<Vec<Waiter>>,
-    /// Where an open batch takes its requests.
-    lane: Option<Arc<Lane>>,
-    beside: AtomicBool,
+    /// The source of an open batch's requests.
+    lane: Option<Arc<RequestQueue>>,
+    applied_directly: AtomicBool,
 }
 
 static OPEN: Batch = Batch { synced: false, commands: Vec::new() };
 
 impl Proposal {
-    /// Commands whose outcomes go to whoever proposes them.
-    pub(crate) fn of(batch: Batch) -> Self {
+    /// A closed batch whose results go to the proposer.
+    pub(crate) fn from_batch(batch: Batch) -> Self {
         Self(Arc::new(Inner { batch: batch.into(), ..Inner::default() }))
     }
 
-    /// A batch that takes what waits when it is written.
-    pub(crate) fn open(lane: Arc<Lane>) -> Self {
+    /// An open batch, which takes the waiting requests when it is written.
+    pub(crate) fn open(lane: Arc<RequestQueue>) -> Self {
         Self(Arc::new(Inner { lane: Some(lane), ..Inner::default() }))
     }
 
-    /// Where an open batch takes its requests; its outcomes go straight to those who wait.
-    pub(crate) fn lane(&self) -> Option<&Arc<Lane>> {
+    /// The queue of an open batch.
+    pub(crate) fn lane(&self) -> Option<&Arc<RequestQueue>> {
         self.0.lane.as_ref()
     }
 
@@ -186,23 +186,24 @@ impl Proposal {
         self.0.batch.get().unwrap_or(&OPEN)
     }
 
-    /// It is applied by the log storage, and not when the Raft core says so.
-    pub(crate) fn apply_beside(&self) {
-        self.0.beside.store(true, Ordering::Release);
+    /// Marks the proposal as applied by the log storage instead of the Raft core.
+    pub(crate) fn mark_applied_directly(&self) {
+        self.0.applied_directly.store(true, Ordering::Release);
     }
 
-    pub(crate) fn is_applied_beside(&self) -> bool {
-        self.0.beside.load(Ordering::Acquire)
+    pub(crate) fn is_applied_directly(&self) -> bool {
+        self.0.applied_directly.load(Ordering::Acquire)
     }
 
     fn waiting(&self) -> MutexGuard<'_, Vec<Waiter>> {
         self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Closes an open batch, with what waits and fits.
+    /// Closes an open batch with the waiting requests that fit.
     pub(crate) fn seal(&self, fits: impl FnMut(usize) -> bool) {
         let Some(lane) = self.0.lane.as_ref().filter(|_| self.0.batch.get().is_none()) else { return };
-        let part = |Pending { command, here_only, arrived, reply, .. }| (command, Waiter { here_only, arrived, reply });
+        let part =
+            |Pending { command, local_only, arrived, reply, .. }| (command, Waiter { local_only, arrived, reply });
         let (commands, waiting): (Vec<_>, Vec<_>) = lane.gather(fits).into_iter().map(part).unzip();
         let synced = commands.iter().any(Command::synced);
         *self.waiting() = waiting;
@@ -210,7 +211,7 @@ impl Proposal {
         lane.sealed.notify_one();
     }
 
-    /// Hands the outcomes to those who wait, or back when nobody does.
+    /// Sends the results to the waiting callers, or returns them if there are none.
     pub(crate) fn answer(&self, outcomes: Vec<Result<Reply, StoreError>>) -> Vec<Result<Reply, StoreError>> {
         let waiting = std::mem::take(&mut *self.waiting());
         if waiting.is_empty() {
@@ -220,23 +221,23 @@ impl Proposal {
         Vec::new()
     }
 
-    /// Nobody waits any more.
+    /// Whether all callers have their replies.
     pub(crate) fn is_answered(&self) -> bool {
         self.waiting().is_empty()
     }
 
-    /// All who still wait get an error.
+    /// Fails all callers that are still waiting.
     pub(crate) fn fail(&self, error: &StoreError) {
         let waiting = std::mem::take(&mut *self.waiting());
         waiting.into_iter().for_each(|waiter| answer(waiter.reply, Err(error.clone())));
     }
 
-    /// The requests of a batch that certainly was not taken, for another attempt.
+    /// Takes back the requests of a batch that had no effect, for a retry.
     pub(crate) fn take_back(&self) -> Vec<Pending> {
         let waiting = std::mem::take(&mut *self.waiting());
         let again = |(command, waiter): (&Command, Waiter)| {
-            let Waiter { here_only, arrived, reply } = waiter;
-            Pending { command: command.clone(), size: command.size(), here_only, arrived, reply }
+            let Waiter { local_only, arrived, reply } = waiter;
+            Pending { command: command.clone(), size: command.size(), local_only, arrived, reply }
         };
         self.batch().commands.iter().zip(waiting).map(again).collect()
     }
@@ -253,6 +254,6 @@ impl Serialize for Proposal {
 impl<'de> Deserialize<'de> for Proposal {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes = bytes::Bytes::deserialize(deserializer)?;
-        Batch::decode(&bytes).map(Self::of).map_err(de::Error::custom)
+        Batch::decode(&bytes).map(Self::from_batch).map_err(de::Error::custom)
     }
 }

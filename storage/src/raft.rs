@@ -1,12 +1,12 @@
-//! The openraft side: its types, our log and state machine behind its traits, and the network.
+//! The openraft integration: type configuration, log storage, state machine and network.
 
-pub(crate) mod beside;
-mod company;
-pub(crate) mod honest;
+mod group_commit;
 pub(crate) mod log_files;
 pub(crate) mod log_store;
+pub(crate) mod message_validation;
 pub(crate) mod network;
 mod runtime;
+pub(crate) mod single_node_flush;
 pub(crate) mod state_machine;
 
 use std::sync::Arc;
@@ -29,7 +29,7 @@ openraft::declare_raft_types!(
         Node = Member,
         Entry = Entry<Types>,
         SnapshotData = SnapshotFile,
-        AsyncRuntime = runtime::Quiet,
+        AsyncRuntime = runtime::TicklessRuntime,
 );
 
 /// A snapshot as the Raft core passes it around.
@@ -37,7 +37,7 @@ openraft::declare_raft_types!(
 pub(crate) struct SnapshotFile(pub(crate) Arc<dyn DiskFile>);
 
 pub(crate) type Raft = openraft::Raft<Types>;
-/// What the Raft core says of a proposal.
+/// The Raft core's result for a proposal.
 pub(crate) type Outcome = openraft::raft::ClientWriteResult<Types>;
 pub(crate) type StorageError = openraft::StorageError<u64>;
 
@@ -95,7 +95,7 @@ pub(crate) fn decode(body: &[u8]) -> Result<Entry<Types>, DecodeError> {
     let head = Head::decode(body)?;
     let payload = match head.kind {
         BLANK => EntryPayload::Blank,
-        NORMAL => EntryPayload::Normal(Proposal::of(Batch::decode(head.body)?)),
+        NORMAL => EntryPayload::Normal(Proposal::from_batch(Batch::decode(head.body)?)),
         MEMBERSHIP => {
             let membership: Membership<u64, Member> =
                 serde_json::from_slice(head.body).map_err(|_| DecodeError("membership"))?;

@@ -1,10 +1,9 @@
-//! Damage on a member that has peers, and survivors that have lost theirs. Used while opening, and instead of it.
+//! Recovery from corruption on a member that has peers, and from loss of quorum.
 //!
-//! A damaged part of the log or a damaged snapshot is set aside, never deleted, and what is missing comes from the leader
-//! again. Raft's promise is kept by not voting meanwhile: the member may have acknowledged entries that it no longer has,
-//! and with its vote somebody could lead who never had them either. It votes again once an entry that it proposed after
-//! its start has come back to it through a leader's log: everything that was ever counted on is before that entry.
-//! A damaged vote cannot be made up for; such a member joins anew.
+//! A corrupt log segment or snapshot is moved aside, never deleted, and the leader replicates the missing data. The
+//! member does not vote meanwhile: it may have acknowledged entries that it has lost, and its vote could elect a leader
+//! that lacks them. It votes again once an entry that it proposed after starting comes back from a leader, because all
+//! committed entries precede that one. A corrupt vote cannot be recovered; such a member must join again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -13,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Vote};
 
-use crate::data_dir::{DataDir, Wanted};
+use crate::data_dir::{DataDir, ExpectedIdentity};
 use crate::disk::{Disk, Mode, Sequential};
 use crate::error::OpenError;
 use crate::hard_state::HardStateFile;
@@ -24,11 +23,11 @@ use crate::raft;
 use crate::snapshot;
 use crate::store::Config;
 
-/// Where damaged files go, in the data directory.
+/// The subdirectory of the data directory to which corrupt files are moved.
 const DAMAGED: &str = "damaged";
 const COPIED_AT_ONCE: usize = 128 << 10;
 
-/// Sets a damaged log or snapshot aside, with whatever cannot be used without it.
+/// Moves a corrupt log or snapshot aside, with the files that depend on it.
 pub(crate) fn set_aside(
     disk: &dyn Disk,
     dir: &DataDir,
@@ -36,34 +35,34 @@ pub(crate) fn set_aside(
     file: &Path,
 ) -> Result<(), OpenError> {
     let io = |source| OpenError::Io { path: file.to_owned(), source };
-    // First of all: from here on the member must not vote.
+    // First make sure that the member does not vote.
     hard_state.update(|state| state.recovering = true).map_err(io)?;
     let named = file.file_name().and_then(|name| name.to_str());
     let first = match named.and_then(segment::parse_name) {
         Some(first) if file.starts_with(dir.log()) => first,
         _ => {
             if disk.exists(file) && file.starts_with(dir.snapshots()) && file != dir.snapshots() {
-                put_away(disk, dir, file).map_err(io)?;
+                quarantine(disk, dir, file).map_err(io)?;
             }
             let base = snapshot::newest(disk, &dir.snapshots())?;
             let covers = |index: u64| base.as_deref().and_then(snapshot::index_of).is_some_and(|base| base >= index);
             if hard_state.state.purged.is_none_or(|purged| covers(purged.index)) {
                 return Ok(());
             }
-            // The log goes on from a state that is gone.
+            // The log depends on the snapshot that was lost.
             hard_state.update(|state| state.purged = None).map_err(io)?;
             0
         }
     };
     for name in disk.list(&dir.log()).map_err(io)? {
         if name.to_str().and_then(segment::parse_name).is_some_and(|other| other >= first) {
-            put_away(disk, dir, &dir.log().join(&name)).map_err(io)?;
+            quarantine(disk, dir, &dir.log().join(&name)).map_err(io)?;
         }
     }
     log::end_before(disk, &dir.log(), first).map_err(io)
 }
 
-fn put_away(disk: &dyn Disk, dir: &DataDir, file: &Path) -> io::Result<()> {
+fn quarantine(disk: &dyn Disk, dir: &DataDir, file: &Path) -> io::Result<()> {
     let aside = dir.path().join(DAMAGED);
     disk.create_dir_all(&aside)?;
     let name = file.file_name().unwrap_or_default();
@@ -78,27 +77,27 @@ fn put_away(disk: &dyn Disk, dir: &DataDir, file: &Path) -> io::Result<()> {
     disk.sync_dir(dir.path())
 }
 
-/// What became of a survivor.
+/// The result of [`force_one_voter`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Forced {
-    /// What others must join now.
+    /// The cluster that other members must now join.
     pub cluster: ClusterId,
-    /// The data as it was.
+    /// A copy of the previous data.
     pub aside: PathBuf,
 }
 
-/// Makes the member in a data directory, while it is not running, a cluster of its own: for when most of the voters are
-/// lost for good. It keeps all that it has. The others are told to join again when they next speak to it. Blocking.
+/// Resets a stopped member to a single-member cluster, for when the quorum is permanently lost. It keeps all its data.
+/// The other members are told to join again when they next contact it. Blocking.
 pub fn force_one_voter(config: &Config) -> Result<Forced, OpenError> {
     let disk = &*config.disk;
     let io = |source| OpenError::Io { path: config.dir.clone(), source };
-    let mut dir = DataDir::open(disk, &config.dir, &Wanted { node_id: config.node_id, join: None })?;
+    let mut dir = DataDir::open(disk, &config.dir, &ExpectedIdentity { node_id: config.node_id, join: None })?;
     let mut hard_state = open::hard_state(disk, &dir)?;
     let (state, mut log) = open::read(config, &dir, &mut hard_state)?;
     let known = open::newest_membership(&log, &state)?.map(|(_, known)| known).unwrap_or_default();
     let aside = config.dir.join(format!("before-generation-{}", dir.cluster.generation + 1));
     copy(disk, &config.dir, &aside).map_err(io)?;
-    // First of all: whoever still counts on the old cluster must not take this member for a part of it.
+    // Increment the generation first, so that members of the old cluster never accept this member again.
     dir.next_generation(disk).map_err(io)?;
     let me = dir.node_id;
     let member = known.get_node(&me).filter(|known| !known.name.is_empty()).unwrap_or(&config.member).clone();
@@ -124,11 +123,11 @@ pub fn force_one_voter(config: &Config) -> Result<Forced, OpenError> {
     Ok(Forced { cluster: dir.cluster, aside })
 }
 
-/// Moves the data of a member that must join again out of the way, and says where to. Blocking.
+/// Moves aside the data of a member that must join again, and returns the new path. Blocking.
 pub fn move_aside(config: &Config) -> Result<PathBuf, OpenError> {
     let disk = &*config.disk;
     let io = |source| OpenError::Io { path: config.dir.clone(), source };
-    let held = DataDir::open(disk, &config.dir, &Wanted { node_id: config.node_id, join: None })?;
+    let held = DataDir::open(disk, &config.dir, &ExpectedIdentity { node_id: config.node_id, join: None })?;
     let name = config.dir.file_name().unwrap_or_default().to_owned();
     let numbered = |number: u32| {
         let mut numbered = name.clone();

@@ -1,4 +1,4 @@
-//! Applies a log of which every entry counts to the state that it builds on, with nobody asked and nobody told.
+//! Replays a fully committed log onto its snapshot, without Raft, replies or watch events.
 
 use openraft::{EntryPayload, StoredMembership};
 
@@ -8,16 +8,16 @@ use crate::raft;
 use crate::state::Applied;
 use crate::types::Revision;
 
-/// Bytes of the log that are read at one go.
-const AT_ONCE: u64 = 256 << 10;
+/// The number of log bytes read per batch.
+const READ_BATCH_BYTES: u64 = 256 << 10;
 
-/// Returns the revision of the newest change that was not coalesced, or that of the state before. Blocking.
+/// Returns the revision of the newest non-coalesced change, or the starting revision if there is none. Blocking.
 pub(crate) fn replay(state: &mut Applied, log: &Log) -> Result<Revision, OpenError> {
     let mut changed = state.mvcc.revision();
     let mut events = Vec::new();
     let mut next = state.last.map_or(0, |last| last.index + 1).max(log.first());
     while next < log.next() {
-        let run = log.read(next..log.next(), AT_ONCE)?;
+        let run = log.read(next..log.next(), READ_BATCH_BYTES)?;
         next += run.len();
         for body in run.bodies() {
             let entry = raft::decode(body).map_err(|error| OpenError::Raft(Box::new(error)))?;
@@ -26,7 +26,7 @@ pub(crate) fn replay(state: &mut Applied, log: &Log) -> Result<Revision, OpenErr
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(proposal) => {
                     for command in &proposal.batch().commands {
-                        // What was refused when it was first applied is refused again.
+                        // A command that failed originally fails again here.
                         let applied = command.apply(&mut state.mvcc, &mut events);
                         if applied.is_ok() && command.synced() && !events.is_empty() {
                             changed = state.mvcc.revision();

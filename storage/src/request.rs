@@ -1,4 +1,4 @@
-//! What a request may look like, checked before it enters the log.
+//! Validates requests before they enter the log.
 
 use bytes::Bytes;
 
@@ -11,10 +11,10 @@ use crate::types::{Compare, Op, Txn};
 pub const MAX_KEY_BYTES: usize = 16 << 10;
 /// Largest transaction, in bytes of its keys and values with some overhead per operation.
 pub const MAX_TXN_BYTES: usize = 4 << 20;
-/// How deep transactions may stand in transactions.
+/// The maximum nesting depth of transactions.
 pub const MAX_TXN_DEPTH: usize = 16;
 
-/// Whether a transaction can change anything.
+/// Whether a transaction is read-only.
 pub(crate) fn only_reads(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| match op {
         Op::Range(_) => true,
@@ -23,11 +23,11 @@ pub(crate) fn only_reads(txn: &Txn) -> bool {
     })
 }
 
-/// Refuses what the state machine must not see. Returns the size.
+/// Validates a command and returns its size.
 pub(crate) fn check(command: &Command) -> Result<usize, StoreError> {
     if let Command::Txn(txn) = command {
         match (&txn.compares[..], &txn.success[..], &txn.failure[..]) {
-            // The most frequent one, which has nothing to collide with.
+            // Fast path for the most common case: a single put cannot conflict.
             ([], [Op::Put { key, .. }], []) => check_key(key)?,
             _ => drop(check_txn(txn, 0)?),
         }
@@ -36,7 +36,7 @@ pub(crate) fn check(command: &Command) -> Result<usize, StoreError> {
     if size > MAX_TXN_BYTES { Err(StoreError::TooLarge { size, max: MAX_TXN_BYTES }) } else { Ok(size) }
 }
 
-/// What one way through a transaction, or several of which one is taken, may change.
+/// The keys that a transaction may change, over all its branches.
 #[derive(Default)]
 struct Changes<'a> {
     puts: Vec<&'a Bytes>,
@@ -44,7 +44,7 @@ struct Changes<'a> {
 }
 
 impl Changes<'_> {
-    /// A key is put here and changed in some way there.
+    /// Whether one side puts a key that the other also changes.
     fn collide(&self, other: &Self) -> bool {
         let deleted =
             |by: &Self, put: &Bytes| by.deletes.iter().any(|(key, end)| contains(key, end.map(|e| &e[..]), put));
@@ -62,7 +62,7 @@ fn check_txn(txn: &Txn, depth: usize) -> Result<Changes<'_>, StoreError> {
     if depth > MAX_TXN_DEPTH {
         return Err(StoreError::TooDeep { max: MAX_TXN_DEPTH });
     }
-    // No log entry has a condition on ranges within another.
+    // The log format cannot encode nested range conditions.
     if txn.compares.iter().any(is_nested) {
         return Err(StoreError::TooDeep { max: 1 });
     }

@@ -1,8 +1,8 @@
-//! What members say to each other, and how it is written.
+//! The peer RPC messages and their wire format.
 //!
-//! A request is `magic, version | crc of the rest | cluster, generation, from, to, session, process | kind, body`, an answer
-//! `magic, version | crc of the rest | kind, body`. Decoding is total: whatever comes in gives a message or an error.
-//! Written by `link`, read by `cluster::serve`.
+//! A request is `magic, version | crc of the rest | cluster, generation, from, to, session, process | kind, body`. A
+//! response is `magic, version | crc of the rest | kind, body`. Decoding never panics. `peer_client` sends requests and
+//! `cluster::serve` handles them.
 
 mod fields;
 pub(crate) mod frame;
@@ -15,7 +15,7 @@ pub(crate) use response::{Refusal, Response};
 
 use crate::codec::Decoder;
 
-/// Whether bytes are a request that another member could have sent: well framed, and of a kind that is known here.
+/// Whether `bytes` is a well-framed peer request of a known type.
 pub fn is_request(bytes: &[u8]) -> bool {
     frame::open_request(bytes).is_ok_and(|(_, body)| Request::decode(&mut Decoder::new(body)).is_ok())
 }
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_come_back_and_nothing_less_or_other_is_read() {
+    fn requests_round_trip_and_reject_truncated_or_changed_input() {
         for request in requests() {
             let bytes = framed(&request);
             let (_, body) = frame::open_request(&bytes).unwrap();
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_description_comes_back() {
+    fn client_urls_round_trip() {
         let mut bytes = Vec::new();
         Response::Described(vec!["https://a:1".to_owned(), "b".to_owned()]).encode(&mut bytes);
         let Ok(Response::Described(urls)) = Response::decode(&mut Decoder::new(&bytes)) else { unreachable!() };
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_out_of_order_and_endless_terms_are_refused() {
+    fn rejects_unordered_entries_and_huge_terms() {
         let id = |index| LogId::new(CommittedLeaderId::new(3, 2), index);
         let entry = openraft::Entry { log_id: id(5), payload: openraft::EntryPayload::Blank };
         let vote = Vote::new_committed(3, 2);

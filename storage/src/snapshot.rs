@@ -1,8 +1,8 @@
-//! Snapshot files: the whole state at one log entry, in compressed, checksummed blocks.
+//! Raft snapshot files: the whole state at one log entry, in compressed, checksummed blocks.
 //!
-//! `magic | meta length, crc | meta (JSON) | blocks | end block`. A block is `raw length, stored length, crc | zstd`. The
-//! end block has a raw length of 0 and holds the number of keys, so that a short file is noticed. A file gets its name
-//! only when it is on disk. Written in steps from a pinned state, so writers never wait for it.
+//! `magic | meta length, crc | meta (JSON) | blocks | end block`. A block is `raw length, stored length, crc | zstd`.
+//! The end block has a raw length of 0 and holds the number of keys, so truncation is detected. A file is renamed into
+//! place only after it is synced. It is written in steps from pinned state, so writers never wait.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::ops::Bound;
@@ -22,7 +22,7 @@ use crate::types::{LeaseId, Revision};
 
 pub(crate) const MAGIC: [u8; 8] = *b"rksnap\0\x01";
 const BLOCK: usize = 256 << 10;
-/// No block is larger: one key's versions are never split, and a record has a bounded size.
+/// The maximum block size. A key's versions are never split across blocks, and a record has a bounded size.
 const MAX_BLOCK: u32 = 1 << 30;
 const LEVEL: i32 = 1;
 
@@ -34,7 +34,7 @@ pub(crate) enum SnapshotError {
     Corrupt { path: PathBuf, offset: u64, what: &'static str },
 }
 
-/// What a snapshot says about itself.
+/// A snapshot's metadata.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Meta {
     pub(crate) cluster_id: u64,
@@ -46,7 +46,7 @@ pub(crate) struct Meta {
 }
 
 impl Meta {
-    pub(crate) fn of(cluster_id: u64, state: &Applied) -> Self {
+    pub(crate) fn from_state(cluster_id: u64, state: &Applied) -> Self {
         Self {
             cluster_id,
             last: state.last,
@@ -81,7 +81,7 @@ pub(crate) fn write(disk: &dyn Disk, shared: &Shared, cluster_id: u64, dir: &Pat
         let mut state = shared.write();
         state.mvcc.pin();
         shared.snapshot_held.store(state.mvcc.bytes(), Ordering::Relaxed);
-        Meta::of(cluster_id, &state)
+        Meta::from_state(cluster_id, &state)
     };
     let pin = Pinned(shared);
     let partial = dir.join("partial.tmp");
@@ -90,7 +90,7 @@ pub(crate) fn write(disk: &dyn Disk, shared: &Shared, cluster_id: u64, dir: &Pat
     let name = meta.file_name();
     disk.rename(&partial, &dir.join(&name)).and_then(|()| disk.sync_dir(dir)).map_err(io)?;
     shared.snapshot_bytes.fetch_add(size, Ordering::Relaxed);
-    // Older ones only: a newer one may have come in from another member meanwhile.
+    // Remove only older snapshots. A newer one may have arrived from another member in the meantime.
     let index = meta.last.map_or(0, |last| last.index);
     for (_, path) in list(disk, dir)?.into_iter().filter(|(older, _)| *older < index) {
         disk.remove(&path).map_err(io)?;
@@ -106,7 +106,7 @@ fn write_file(disk: &dyn Disk, shared: &Shared, meta: &Meta, path: &Path) -> io:
     Ok(size)
 }
 
-/// Writes what stands before the blocks.
+/// Writes the magic and the metadata.
 pub(crate) fn write_head(out: &mut impl Write, magic: [u8; 8], head: &impl Serialize) -> io::Result<u64> {
     let body = serde_json::to_vec(head)?;
     out.write_all(&magic)?;
@@ -122,7 +122,7 @@ pub(crate) fn write_state(out: &mut impl Write, shared: &Shared, revision: Revis
     let mut after = None;
     loop {
         after = blocks.fill(&shared.read().mvcc, after.as_ref(), revision);
-        // Not under the lock: compressing takes a while, and so may the disk.
+        // Do this outside the lock, because compression and disk writes can be slow.
         blocks.end_block()?;
         if after.is_none() {
             return blocks.finish();
@@ -130,7 +130,7 @@ pub(crate) fn write_state(out: &mut impl Write, shared: &Shared, revision: Revis
     }
 }
 
-/// Keys on their way into blocks.
+/// Packs keys into blocks.
 pub(crate) struct Blocks<'a, W> {
     out: &'a mut W,
     raw: Vec<u8>,
@@ -143,7 +143,7 @@ impl<'a, W: Write> Blocks<'a, W> {
         Self { out, raw: Vec::with_capacity(BLOCK + BLOCK / 8), keys: 0, size: 0 }
     }
 
-    /// Encodes keys that follow `after` until a block is full. Returns the last key, or nothing at the end of the map.
+    /// Encodes the keys after `after` until a block is full. Returns the last key, or `None` at the end of the map.
     fn fill(&mut self, mvcc: &Mvcc, after: Option<&Bytes>, upto: Revision) -> Option<Bytes> {
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(after.as_ref()));
         for (key, versions) in mvcc.keys_from(from) {
@@ -210,7 +210,7 @@ fn encode(out: &mut Vec<u8>, version: &Version) {
 
 fn decode(input: &mut Decoder<'_>) -> Result<(Bytes, Versions), DecodeError> {
     let key = input.bytes()?;
-    // The count is only a claim, and a version takes more room than it does in a file.
+    // Do not preallocate: the count is untrusted, and a version is larger in memory than in the file.
     let mut versions: Vec<Version> = Vec::new();
     for _ in 0..input.len()? {
         let mod_revision = input.u64()?;
@@ -228,7 +228,7 @@ fn decode(input: &mut Decoder<'_>) -> Result<(Bytes, Versions), DecodeError> {
     Ok((key, Versions::from_vec(versions)))
 }
 
-/// The log index of the snapshot that a file's name announces.
+/// Parses the log index from a snapshot's file name.
 pub(crate) fn index_of(path: &Path) -> Option<u64> {
     let stem = path.file_name().and_then(|name| name.to_str()).and_then(|name| name.strip_suffix(".snap"));
     stem.and_then(|stem| u64::from_str_radix(stem, 16).ok())
@@ -260,15 +260,15 @@ pub(crate) fn newest_upto(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Opt
     Ok(found.map(|(_, path)| path))
 }
 
-/// Puts a snapshot that has come in, and is on disk, among the others; returns once it is there to stay.
-pub(crate) fn place(disk: &dyn Disk, received: &Path, dir: &Path, meta: &Meta) -> io::Result<PathBuf> {
+/// Durably moves a received, synced snapshot into the snapshot directory.
+pub(crate) fn move_into_place(disk: &dyn Disk, received: &Path, dir: &Path, meta: &Meta) -> io::Result<PathBuf> {
     let path = dir.join(meta.file_name());
     disk.rename(received, &path)?;
     disk.sync_dir(dir)?;
     Ok(path)
 }
 
-/// Reads what [`write_head`] and [`Blocks`] wrote, and trusts none of it.
+/// Reads and validates what [`write_head`] and [`Blocks`] wrote.
 pub(crate) struct Reader<R> {
     pub(crate) path: PathBuf,
     pub(crate) input: R,
@@ -315,7 +315,8 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// The next block, verified: its length when it is decompressed, and what is stored. The end block has a length of 0.
+    /// Reads and verifies the next block. Returns its decompressed length, which is 0 for the end block, and its stored
+    /// bytes.
     fn stored(&mut self) -> Result<(usize, Vec<u8>), SnapshotError> {
         let (raw, stored, crc) = (self.word()?, self.word()?, self.word()?);
         if raw.max(stored) > MAX_BLOCK {
@@ -339,7 +340,7 @@ impl<R: Read> Reader<R> {
         Ok(bytes)
     }
 
-    /// The description, after the magic.
+    /// Reads the metadata that follows the magic number.
     pub(crate) fn head(&mut self, most: u32) -> Result<Vec<u8>, SnapshotError> {
         let (length, crc) = (self.word()?, self.word()?);
         if length > most {
@@ -365,12 +366,12 @@ impl<R: Read> Reader<R> {
     }
 }
 
-/// What a snapshot says about itself, without reading the rest.
+/// Reads only a snapshot's metadata.
 pub(crate) fn read_meta(disk: &dyn Disk, path: &Path) -> Result<Meta, SnapshotError> {
     Reader::open(disk, path)?.meta()
 }
 
-/// The same, and makes sure that the rest is as it was written. Blocking.
+/// Reads the metadata and verifies all block checksums. Blocking.
 pub(crate) fn verify(disk: &dyn Disk, path: &Path) -> Result<Meta, SnapshotError> {
     let mut reader = Reader::open(disk, path)?;
     let meta = reader.meta()?;
@@ -393,9 +394,9 @@ pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Result<(Meta, Applied), Snap
 mod tests {
     use super::*;
 
-    /// A few kilobytes in a file can be a gigabyte of such.
+    /// A few kilobytes of such versions could decompress to a gigabyte.
     #[test]
-    fn versions_that_do_not_follow_each_other_are_refused_at_once() {
+    fn rejects_unordered_versions_early() {
         let mut bytes = Vec::new();
         put_bytes(&mut bytes, b"key");
         put_u64(&mut bytes, 1 << 20);

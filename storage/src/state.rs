@@ -1,4 +1,4 @@
-//! What every part of an open store shares: the applied state, the watch hub, lease deadlines, counters.
+//! The state shared by all parts of an open store: applied state, watch hub, lease deadlines and counters.
 //!
 //! Lock order: state, hub, deadlines. No lock is held across an await.
 
@@ -11,14 +11,14 @@ use openraft::{LogId, StoredMembership};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::deadlines::Deadlines;
 use crate::error::RangeError;
+use crate::lease_deadlines::Deadlines;
 use crate::members::Member;
-use crate::mvcc::{Hashing, Mvcc, Reading};
+use crate::mvcc::{Hashing, Mvcc, RangeScan};
 use crate::types::{RangeRequest, RangeResponse, Revision, StateHash};
 use crate::watch::Hub;
 
-/// The state machine with its place in the log.
+/// The state machine and its position in the log.
 #[derive(Debug, Default)]
 pub(crate) struct Applied {
     pub(crate) mvcc: Mvcc,
@@ -26,10 +26,11 @@ pub(crate) struct Applied {
     pub(crate) membership: StoredMembership<u64, Member>,
 }
 
-/// Takes up changes on the very thread that has applied them, before those are answered who have made them: what they ask next
-/// finds it, and no other thread had to be woken in between.
+/// A callback that runs on the applying thread before writers get their replies. A writer's next read therefore sees
+/// its change, and no other thread has to be woken.
 pub trait Follower: Send + Sync {
-    /// There may be more to take of its watches, or they are over. Nobody can write meanwhile: what takes long belongs elsewhere.
+    /// Called when the follower's watches may have new events or have ended. Writes are blocked meanwhile, so slow work
+    /// must run elsewhere.
     fn follow(&self);
 }
 
@@ -39,30 +40,30 @@ pub(crate) struct Shared {
     hub: Mutex<Hub>,
     followers: Mutex<Vec<Weak<dyn Follower>>>,
     deadlines: Mutex<Deadlines>,
-    /// The earliest deadline may have changed.
+    /// Notified when the earliest lease deadline may have changed.
     pub(crate) deadlines_changed: Notify,
-    /// There may be versions to free.
+    /// Notified when there may be versions to free.
     pub(crate) purge: Notify,
     pub(crate) snapshot_bytes: AtomicU64,
     /// Bytes of all versions in the last snapshot, before they are compressed.
     pub(crate) snapshot_held: AtomicU64,
-    /// The log has grown enough for a snapshot.
+    /// Notified when the log has grown enough for a snapshot.
     pub(crate) snapshot_due: Notify,
-    /// Bytes of log after which that is so; none before the store serves.
+    /// The log size that triggers a snapshot. Unset until the store serves.
     snapshot_after: OnceLock<u64>,
-    /// Revision of the newest change that is worth keeping at once.
+    /// The revision of the last synced change.
     changed: AtomicU64,
     /// Index of the last applied log entry.
     applied: AtomicU64,
-    /// Wakes in the order of arrival, unlike a watch channel, so that a simulated run can be repeated.
+    /// Unlike a watch channel, this wakes in FIFO order, which keeps simulations deterministic.
     applied_more: Notify,
-    /// This member leads; only then do leases end here.
+    /// This member is the leader. Only the leader expires leases.
     leading: AtomicBool,
     /// The state of a snapshot that is about to be installed, already read and verified.
     prepared: Mutex<Option<(Option<LogId<u64>>, Applied)>>,
 }
 
-/// Holds versions in memory for as long as somebody reads them in steps; made after [`Mvcc::pin`].
+/// Keeps versions in memory while they are read in steps. Create it after [`Mvcc::pin`].
 pub(crate) struct Pinned<'a>(pub(crate) &'a Shared);
 
 impl Drop for Pinned<'_> {
@@ -72,7 +73,7 @@ impl Drop for Pinned<'_> {
     }
 }
 
-/// Bytes that are hashed while the state's lock is held.
+/// The number of bytes hashed per acquisition of the state lock.
 const HASH_STEP: usize = 1 << 20;
 
 /// The checksum at a revision. Blocking.
@@ -91,18 +92,18 @@ pub(crate) fn hash(shared: &Shared, revision: Option<Revision>) -> Result<StateH
     }
 }
 
-/// Keys that a range looks at while the state's lock is held; a fraction of a millisecond.
+/// The number of keys that a range scans per acquisition of the state lock. This takes well under a millisecond.
 const RANGE_STEP: usize = 1024;
-/// So often a range of what is newest begins anew because that was compacted meanwhile; then writers wait for it.
+/// How often a range at the newest revision restarts after a concurrent compaction, before it blocks writers instead.
 const RANGE_ATTEMPTS: usize = 3;
 
-/// Reads keys, however many there are. Writers go on meanwhile, and what they write is not seen.
+/// Reads a range of any size at one revision, without blocking writers.
 pub(crate) fn range(shared: &Shared, request: &RangeRequest) -> Result<RangeResponse, RangeError> {
     if request.end.is_none() {
         return shared.read().mvcc.range(request);
     }
     for _ in 0..RANGE_ATTEMPTS {
-        let mut reading = Reading::new(request.clone());
+        let mut reading = RangeScan::new(request.clone());
         loop {
             let step = reading.step(&shared.read().mvcc, RANGE_STEP);
             match step {
@@ -119,13 +120,13 @@ pub(crate) fn range(shared: &Shared, request: &RangeRequest) -> Result<RangeResp
 impl Shared {
     pub(crate) fn new(state: Applied) -> Self {
         let applied = AtomicU64::new(state.last.map_or(0, |last| last.index));
-        // Which of the changes in a snapshot were such is not known.
+        // A snapshot does not record which changes were coalesced.
         let changed = AtomicU64::new(state.mvcc.revision());
         let snapshot_held = AtomicU64::new(state.mvcc.bytes());
         Self { state: RwLock::new(state), applied, changed, snapshot_held, ..Self::default() }
     }
 
-    /// Recovery is over: snapshots are made once the log has so many bytes, or as many as the live data.
+    /// Ends recovery. From now on a snapshot is due when the log exceeds both `snapshot_after` and the live data.
     pub(crate) fn serve(&self, snapshot_after: u64) {
         self.snapshot_after.get_or_init(|| snapshot_after);
     }
@@ -134,8 +135,8 @@ impl Shared {
         self.snapshot_after.get().is_some()
     }
 
-    /// The log has so many bytes that no snapshot covers, with this state. As long as that is less than the live data, or
-    /// than what the last snapshot held, superseded versions included, the log is the smaller evil.
+    /// Requests a snapshot if `bytes` of log are not covered by one. The log is cheaper than a snapshot as long as it
+    /// is smaller than the live data, or than the last snapshot including superseded versions.
     pub(crate) fn consider_snapshot(&self, bytes: u64, mvcc: &Mvcc) {
         let held = self.snapshot_held.load(Ordering::Relaxed).max(mvcc.live().1);
         if self.snapshot_after.get().is_some_and(|least| bytes > *least.max(&held)) {
@@ -148,7 +149,7 @@ impl Shared {
         self.applied.load(Ordering::SeqCst)
     }
 
-    /// Revision of the newest change that was not coalesced, or more.
+    /// An upper bound on the revision of the newest non-coalesced change.
     pub(crate) fn changed(&self) -> Revision {
         self.changed.load(Ordering::Relaxed)
     }
@@ -157,7 +158,7 @@ impl Shared {
         self.changed.store(revision, Ordering::Relaxed);
     }
 
-    /// To be called without the state's lock: who has applied more on another thread may have said so before.
+    /// Call this without the state's lock. Another thread may already have reported a higher index.
     pub(crate) fn set_applied(&self, index: u64) {
         self.applied.fetch_max(index, Ordering::SeqCst);
         self.applied_more.notify_waiters();
@@ -170,7 +171,7 @@ impl Shared {
         }
         loop {
             let more = self.applied_more.notified();
-            // From here on nothing is missed.
+            // No notification can be missed after this point.
             if self.applied() >= index {
                 return true;
             }
@@ -184,7 +185,7 @@ impl Shared {
         self.leading.load(Ordering::Relaxed)
     }
 
-    /// This member leads from now on, or does not. A new leader grants every lease its full time again.
+    /// Sets whether this member is the leader. A new leader restarts the TTL of every lease.
     pub(crate) fn lead(&self, leading: bool) {
         if self.leading.swap(leading, Ordering::Relaxed) != leading && leading {
             self.start_leases();
@@ -200,7 +201,7 @@ impl Shared {
         self.prepared.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Gives every lease of the state its full time from now.
+    /// Resets every lease to its full TTL.
     pub(crate) fn start_leases(&self) {
         let state = self.read();
         let mut deadlines = Deadlines::default();
@@ -227,8 +228,8 @@ impl Shared {
         self.followers.lock().unwrap_or_else(PoisonError::into_inner).push(follower);
     }
 
-    /// To be called without any lock, after changes were applied. A follower that panics takes nobody down with it.
-    pub(crate) fn tell_followers(&self) {
+    /// Notifies the followers after changes were applied. Call this without any lock. A follower's panic is caught.
+    pub(crate) fn notify_followers(&self) {
         let followers: Vec<_> = {
             let mut followers = self.followers.lock().unwrap_or_else(PoisonError::into_inner);
             followers.retain(|follower| follower.strong_count() > 0);
@@ -236,15 +237,15 @@ impl Shared {
         };
         for follower in followers {
             if catch_unwind(AssertUnwindSafe(|| follower.follow())).is_err() {
-                tracing::error!("who follows the store panicked");
+                tracing::error!("a store change callback panicked");
             }
         }
     }
 
-    /// Ends every watch, now and later.
+    /// Ends all current and future watches.
     pub(crate) fn close_watches(&self) {
         self.hub().close();
-        self.tell_followers();
+        self.notify_followers();
     }
 
     pub(crate) fn deadlines(&self) -> MutexGuard<'_, Deadlines> {
@@ -258,7 +259,7 @@ mod tests {
     use crate::types::{Op, Txn};
 
     #[test]
-    fn what_is_applied_stays_so_when_a_slower_thread_speaks_last() {
+    fn applied_index_never_decreases() {
         let shared = Shared::new(Applied::default());
         [11, 10].into_iter().for_each(|index| shared.set_applied(index));
         assert_eq!(shared.applied(), 11);

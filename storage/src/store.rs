@@ -1,4 +1,4 @@
-//! The [`Store`] handle: the only way into this crate.
+//! The [`Store`] handle, which is this crate's entry point.
 
 mod config;
 mod leases;
@@ -12,18 +12,18 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 
 use crate::archive::{self, ArchiveError, Label, Manifest};
-use crate::cluster::{Cluster, Parts, Timing};
+use crate::background::{self, Snapshots};
+use crate::cluster::{Cluster, ClusterParts, Timing};
 use crate::command::{Command, Reply};
 use crate::error::{OpenError, RangeError, StoreError, WatchError};
 use crate::open::{self, Opened};
-use crate::proposal::{Awaited, Pending};
+use crate::proposal::{Pending, ReplyReceiver};
 use crate::raft::Raft;
 use crate::raft::log_files::LogFiles;
 use crate::state::{self, Follower, Shared};
 use crate::types::{
     Bytes, Compare, Ordering, RangeRequest, RangeResponse, Revision, StateHash, Stats, Txn, TxnResponse, WatchRequest,
 };
-use crate::upkeep::{self, Snapshots};
 use crate::watch::{Ready, Watcher};
 use crate::writer::Writer;
 use crate::{disk, request};
@@ -31,13 +31,13 @@ use crate::{disk, request};
 pub use config::Config;
 pub use membership::{LeaderChanges, MemberChanges};
 
-/// Requests that may wait for the writer; more wait in their callers.
+/// The capacity of the writer's request queue. Callers wait when it is full.
 const QUEUE: usize = 4096;
-/// More than can have been acknowledged from memory and lost.
+/// More than the number of coalesced revisions that a power failure can lose.
 const SKIPPED_REVISIONS: u64 = 1_000_000;
 pub(crate) const MAX_LEASE_SECS: u64 = 10 * 365 * 24 * 3600;
 
-/// The way into the writer.
+/// The sending side of the writer's queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Requests {
     sender: mpsc::Sender<Pending>,
@@ -48,39 +48,39 @@ impl Requests {
         self.enqueue(command).await?.await.map_err(|_| StoreError::Closed)?
     }
 
-    /// Queues a request; what is returned waits for its outcome.
-    pub(crate) async fn enqueue(&self, command: Command) -> Result<Awaited, StoreError> {
+    /// Queues a request and returns the receiver for its result.
+    pub(crate) async fn enqueue(&self, command: Command) -> Result<ReplyReceiver, StoreError> {
         self.send(command, false).await
     }
 
-    /// Only if this member leads.
+    /// Submits a command that must not be forwarded to another leader.
     pub(crate) async fn submit_here(&self, command: Command) -> Result<Reply, StoreError> {
         self.send(command, true).await?.await.map_err(|_| StoreError::Closed)?
     }
 
-    async fn send(&self, command: Command, here_only: bool) -> Result<Awaited, StoreError> {
-        // Before it waits for room.
+    async fn send(&self, command: Command, here_only: bool) -> Result<ReplyReceiver, StoreError> {
+        // Validate before waiting for queue space.
         let size = request::check(&command)?;
         let permit = self.sender.reserve().await.map_err(|_| StoreError::Closed)?;
         Ok(Slot { permit }.take(command, size, here_only))
     }
 }
 
-/// Room for one request that waits for the writer.
+/// A reserved slot in the writer's queue.
 pub(crate) struct Slot<'a> {
     permit: mpsc::Permit<'a, Pending>,
 }
 
 impl Slot<'_> {
-    /// Queues a request; what is returned waits for its outcome.
-    pub(crate) fn submit(self, command: Command) -> Result<Awaited, StoreError> {
+    /// Queues a request and returns the receiver for its result.
+    pub(crate) fn submit(self, command: Command) -> Result<ReplyReceiver, StoreError> {
         let size = request::check(&command)?;
         Ok(self.take(command, size, false))
     }
 
-    fn take(self, command: Command, size: usize, here_only: bool) -> Awaited {
+    fn take(self, command: Command, size: usize, local_only: bool) -> ReplyReceiver {
         let (reply, answered) = oneshot::channel();
-        self.permit.send(Pending { command, size, here_only, arrived: Instant::now(), reply });
+        self.permit.send(Pending { command, size, local_only, arrived: Instant::now(), reply });
         answered
     }
 }
@@ -108,8 +108,8 @@ impl Drop for Inner {
     }
 }
 
-/// An open store. Cheap to clone. [`Store::shutdown`] releases the data directory; when the last clone is dropped
-/// instead, that happens soon after, and the next start counts as one after a crash.
+/// An open store. Cheap to clone. [`Store::shutdown`] releases the data directory. Dropping the last clone also
+/// releases it shortly afterwards, but the next start then treats it as a crash.
 #[derive(Clone)]
 pub struct Store {
     inner: Arc<Inner>,
@@ -122,17 +122,17 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens or creates the data directory and recovers what was acknowledged.
+    /// Opens or creates the data directory and recovers all acknowledged writes.
     ///
-    /// A member without peers can write when this returns. One with peers takes part as soon as its transport hands over
-    /// what arrives; until a leader is known its requests wait.
+    /// A member without peers accepts writes when this returns. A member with peers participates as soon as its
+    /// transport delivers requests; its own requests wait until a leader is known.
     pub async fn open(config: Config) -> Result<Self, OpenError> {
         let Opened { shared, files, raft, link, snapshots, session, power_cut } = open::open(&config).await?;
         let (sender, receiver) = mpsc::channel(QUEUE);
         let (closing, closed) = watch::channel(false);
         let requests = Requests { sender };
         let (cluster_id, node_id) = (link.cluster.id, link.me);
-        let (cluster, reads) = Cluster::new(Parts {
+        let (cluster, reads) = Cluster::new(ClusterParts {
             link,
             raft: raft.clone(),
             shared: shared.clone(),
@@ -147,14 +147,14 @@ impl Store {
         let snapshots =
             Snapshots { cluster: cluster.clone(), dir: snapshots, cluster_id, keep_bytes: config.snapshot_after_bytes };
         let upkeep = vec![
-            tokio::spawn(upkeep::flush_coalesced(files.clone(), config.coalesce_for)).abort_handle(),
-            tokio::spawn(upkeep::fill_files(files.clone())).abort_handle(),
-            tokio::spawn(upkeep::purge(shared.clone())).abort_handle(),
-            tokio::spawn(upkeep::expire_leases(shared.clone(), requests.clone())).abort_handle(),
+            tokio::spawn(background::flush_coalesced(files.clone(), config.coalesce_for)).abort_handle(),
+            tokio::spawn(background::fill_files(files.clone())).abort_handle(),
+            tokio::spawn(background::purge(shared.clone())).abort_handle(),
+            tokio::spawn(background::expire_leases(shared.clone(), requests.clone())).abort_handle(),
             tokio::spawn(snapshots.run()).abort_handle(),
-            tokio::spawn(cluster.clone().watch_over_elections()).abort_handle(),
+            tokio::spawn(cluster.clone().run_election_timers()).abort_handle(),
             tokio::spawn(cluster.clone().serve_reads(reads)).abort_handle(),
-            tokio::spawn(cluster.clone().make_up_for_damage()).abort_handle(),
+            tokio::spawn(cluster.clone().finish_corruption_recovery()).abort_handle(),
         ];
         let writer = Writer::new(cluster.clone(), receiver, closed);
         let writer = Mutex::new(Some(tokio::spawn(writer.run())));
@@ -175,7 +175,7 @@ impl Store {
         };
         let store = Self { inner: Arc::new(inner) };
         if power_cut {
-            tracing::info!("the machine went down while the store was open; skipping revisions");
+            tracing::info!("the machine was not shut down cleanly; skipping revisions that may have been lost");
             let skipped = store.submit(Command::Skip(SKIPPED_REVISIONS)).await;
             skipped.map_err(|error| OpenError::Raft(Box::new(error)))?;
             let files = store.inner.files.clone();
@@ -214,14 +214,14 @@ impl Store {
         sender.max_capacity() - sender.capacity()
     }
 
-    /// Room for a request, when there is some at once.
+    /// Reserves a queue slot, if one is free.
     pub(crate) fn slot(&self) -> Option<Slot<'_>> {
         let permit = self.inner.requests.sender.try_reserve().ok().filter(|_| !*self.inner.closing.borrow())?;
         Some(Slot { permit })
     }
 
-    /// Reads from memory: what this member has applied. Many keys take long, and should be read where nothing else waits;
-    /// writes do not.
+    /// Reads this member's applied state from memory. A large range is slow and should run on a blocking thread; it
+    /// does not block writes.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, RangeError> {
         state::range(&self.inner.shared, request)
     }
@@ -232,7 +232,7 @@ impl Store {
         if *self.inner.closing.borrow() {
             return Err(StoreError::Closed);
         }
-        // A sole voter acknowledges nothing before it has applied it, and nobody else can.
+        // A single voter applies every write before it is acknowledged.
         if !self.inner.cluster.alone() {
             self.inner.cluster.barrier().await?;
         }
@@ -244,19 +244,19 @@ impl Store {
         Watcher::open(self.inner.shared.clone(), request, self.inner.watch_buffer)
     }
 
-    /// Has `follower` told of all that is applied from now on, until it is dropped.
+    /// Notifies `follower` of every applied change until it is dropped.
     pub fn follow(&self, follower: Weak<dyn Follower>) {
         self.inner.shared.add_follower(follower);
     }
 
-    /// One of many watches of a reader.
+    /// Opens a watch that shares one reader task with others.
     pub(crate) fn watch_among(
         &self,
         request: WatchRequest,
         ready: &Arc<Ready>,
         token: u64,
     ) -> Result<Watcher, WatchError> {
-        Watcher::among(self.inner.shared.clone(), request, self.inner.watch_buffer, ready, token)
+        Watcher::open_shared(self.inner.shared.clone(), request, self.inner.watch_buffer, ready, token)
     }
 
     /// Forgets versions superseded at or before `revision`; ranges below it, and watches from it or below, fail from
@@ -270,13 +270,13 @@ impl Store {
         self.inner.shared.read().mvcc.revision()
     }
 
-    /// The newest revision that is worth a copy elsewhere: that of the newest change that was not coalesced, as far as
-    /// this member knows since it was opened, or one after it.
+    /// An upper bound of the revision of the last change that was not coalesced. It shows whether a new backup is
+    /// needed.
     pub fn changed(&self) -> Revision {
         self.inner.shared.changed()
     }
 
-    /// Writes everything to a file that [`restore`](crate::archive::restore) takes; writers do not wait.
+    /// Saves the whole state to a file for [`restore`](crate::archive::restore), without blocking writes.
     pub async fn save(&self, target: PathBuf, label: Label) -> Result<Manifest, ArchiveError> {
         let Inner { shared, files, cluster, .. } = &*self.inner;
         let (shared, disk, cluster) = (shared.clone(), files.disk.clone(), cluster.link.cluster);
@@ -288,16 +288,16 @@ impl Store {
         self.inner.shared.read().mvcc.compacted()
     }
 
-    /// Leaves out revision 0, at which a fresh store stands, for readers to whom 0 means something else.
+    /// Moves a new store past revision 0, which has a special meaning to some clients.
     pub(crate) async fn leave_zero(&self) -> Result<(), StoreError> {
-        // A member that has just joined may only not have heard yet.
+        // A member that has just joined may simply be lagging.
         if self.revision() == 0 && self.read_barrier().await? == 0 {
             self.submit(Command::Skip(1)).await?;
         }
         Ok(())
     }
 
-    /// Finds out whether writes of `size` bytes are taken, by one that changes nothing.
+    /// Checks whether a write of `size` bytes succeeds, using a transaction that changes nothing.
     pub(crate) async fn probe(&self, size: usize) -> Result<(), StoreError> {
         let condition = Compare::Value { key: Bytes::new(), order: Ordering::Equal, value: vec![0; size].into() };
         self.submit(Command::Txn(Txn { compares: vec![condition], ..Txn::default() })).await.map(drop)
@@ -319,7 +319,7 @@ impl Store {
         self.inner.raft.metrics().borrow().current_term
     }
 
-    /// Chosen at random when the cluster was made.
+    /// The cluster ID, chosen at random when the cluster was created.
     pub fn cluster_id(&self) -> u64 {
         self.inner.cluster_id
     }
@@ -336,21 +336,20 @@ impl Store {
         hashed.map_err(|_| StoreError::Failed)?.map_err(Into::into)
     }
 
-    /// Frees the memory of what was compacted, as far as no snapshot is reading it. Without this call that happens soon
-    /// after a compaction, too.
+    /// Frees compacted versions that no snapshot is reading. This also happens automatically soon after a compaction.
     pub async fn purge(&self) {
-        upkeep::purge_all(&self.inner.shared).await;
+        background::purge_all(&self.inner.shared).await;
     }
 
-    /// Bytes of the newest versions' keys and values: of all, and of those whose key has `folder` before its last name, as
-    /// `…/folder/key`. Cheap enough to ask before each write.
+    /// Returns the bytes of all live keys and values, and of those whose key has the form `…/folder/key`. Cheap enough
+    /// to call before each write.
     pub fn live_bytes(&self, folder: &str) -> (u64, u64) {
         let state = self.inner.shared.read();
         let (_, all) = state.mvcc.live();
         (all, state.mvcc.live_in(folder.as_bytes()))
     }
 
-    /// Bytes of the newest versions' keys and values that lie in this very folder, as `path/key` in `path`.
+    /// The bytes of live keys and values directly under `path`, as in `path/key`.
     pub fn live_bytes_at(&self, path: &str) -> u64 {
         self.inner.shared.read().mvcc.live_at(path.as_bytes())
     }
@@ -378,10 +377,10 @@ impl Store {
         }
     }
 
-    /// Returns when this store can serve no more, because its disk failed, say; the log tells why. What was acknowledged is there
-    /// when it is opened again.
+    /// Returns when the store has failed, for example after a disk error; the log gives the reason. Acknowledged writes
+    /// are present when it is reopened.
     pub async fn failed(&self) {
-        // These change with members and leaders only, the Raft core's others with every entry: whoever waits here is woken once.
+        // Server metrics change only with the membership or the leader, not with every entry, so this rarely wakes.
         let mut core = self.inner.raft.server_metrics();
         tokio::select! {
             () = self.inner.files.failed() => {}
@@ -390,13 +389,13 @@ impl Store {
                     std::future::pending::<()>().await;
                 }
                 let failure = self.inner.raft.metrics().borrow().running_state.clone().err();
-                tracing::error!(?failure, "the Raft core has ended");
+                tracing::error!(?failure, "the Raft core has stopped");
             }
         }
     }
 
-    /// Hands over the leadership, answers what was accepted, ends all watches, and releases the data directory. Further
-    /// calls find it closed.
+    /// Transfers leadership, completes accepted requests, ends all watches and unlocks the data directory. Later calls
+    /// fail as closed.
     pub async fn shutdown(&self) {
         if !*self.inner.closing.borrow() {
             self.inner.cluster.hand_over().await;
@@ -411,12 +410,12 @@ impl Store {
         let files = self.inner.files.clone();
         let released = disk::blocking(&*self.inner.files.disk, move || files.release()).await;
         if let Ok(released) = released {
-            report("the record of an orderly end", released);
+            report("recording the clean shutdown", released);
         }
     }
 }
 
-/// Logs what went wrong on the way out: there is nobody left to tell.
+/// Logs an error during shutdown, when there is no caller to return it to.
 fn report<T, E: std::fmt::Display>(what: &str, outcome: Result<T, E>) {
     if let Err(error) = outcome {
         tracing::error!(%error, "{what} failed");

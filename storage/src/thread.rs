@@ -1,12 +1,11 @@
-//! A thread of its own for a store, and for the endpoint that serves it.
+//! A dedicated thread for a store and its etcd endpoint.
 //!
-//! A write passes through half a dozen tasks: of its connection, the writer, the Raft core, and those who wait for the
-//! outcome. A runtime of several threads wakes another thread for many of these steps, and to wake one that sleeps on
-//! another processor takes longer than the step does. On one thread nobody is woken, and what other threads do delays
-//! neither heartbeats nor elections. In exchange nothing may run here that takes long: reads of many keys, which may, are
-//! left to threads that wait (`etcd::keys`).
+//! A write passes through about six tasks: the connection, the writer, the Raft core and the waiting callers. A
+//! multi-threaded runtime wakes another thread for many of these steps, which takes longer than the step itself. A
+//! single thread avoids those wake-ups, and load on other threads cannot delay heartbeats or elections. In return,
+//! nothing slow may run here: large reads go to the blocking pool (`etcd::keys`).
 //!
-//! Used by the executable and by the example `etcd`; a store that is opened elsewhere lives on the caller's runtime.
+//! The executable and the `etcd` example use it. Otherwise a store runs on the caller's runtime.
 
 use std::convert::Infallible;
 use std::io;
@@ -14,10 +13,10 @@ use std::io;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// Followers read what others have written, however deep it is. What is not used takes no memory.
+/// Followers decode stored values, which may be deeply nested. Unused stack takes no memory.
 const STACK: usize = 16 << 20;
 
-/// The thread. It ends, and with it what runs on it, when this is dropped; shut the store down before.
+/// The store's thread. Dropping it stops the thread and its tasks, so shut the store down first.
 #[derive(Debug)]
 pub struct StoreThread {
     runtime: Handle,
@@ -37,7 +36,7 @@ impl StoreThread {
         Ok(Self { runtime: handle, _end: end })
     }
 
-    /// What is spawned here runs on the thread, and so do the tasks that it starts.
+    /// The runtime handle. Tasks spawned on it, and their subtasks, run on the store's thread.
     pub fn handle(&self) -> &Handle {
         &self.runtime
     }
@@ -50,7 +49,7 @@ mod tests {
     use crate::types::{Op, RangeRequest, Txn};
 
     #[tokio::test]
-    async fn a_store_lives_on_its_thread_and_is_used_from_elsewhere() {
+    async fn store_on_its_thread_is_usable_from_other_threads() {
         let dir = tempfile::tempdir().unwrap();
         let thread = StoreThread::start().unwrap();
         let name = thread.handle().spawn(async { std::thread::current().name().map(str::to_owned) }).await.unwrap();

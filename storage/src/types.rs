@@ -1,7 +1,7 @@
-//! The data model: keys, versions, transactions, ranges and watch events, shaped after etcd's.
+//! The data model, based on etcd's: keys, versions, transactions, ranges and watch events.
 //!
-//! Keys and values are `Bytes`: the store keeps the very allocation the caller hands in and hands the same one out, so a
-//! value should be an allocation of its own rather than a slice that keeps a larger buffer alive.
+//! Keys and values are `Bytes`. The store keeps and returns the caller's allocation, so a value should have its own
+//! allocation rather than be a slice that keeps a larger buffer alive.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub struct KeyValue {
     pub key: Bytes,
     /// Empty in a delete event and in a keys-only range.
     pub value: Bytes,
-    /// Revision at which this life of the key began.
+    /// The revision at which the key was last created.
     pub create_revision: Revision,
     /// Revision of this version.
     pub mod_revision: Revision,
@@ -34,12 +34,12 @@ pub enum Durability {
     /// After the log that holds it is on disk.
     #[default]
     Synced,
-    /// From memory: for heartbeat-like writes. It survives the end of the process at once, and a power cut after at
-    /// most [`Config::coalesce_for`](crate::Config::coalesce_for) or the next synced write.
+    /// Before the flush, for heartbeat-like writes. The write survives a process crash immediately. It survives a power
+    /// failure after at most [`Config::coalesce_for`](crate::Config::coalesce_for), or after the next synced write.
     Coalesced,
 }
 
-/// How a compare relates what the store has to what the caller names.
+/// The comparison operator between the stored and the given value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ordering {
     Equal,
@@ -77,8 +77,8 @@ pub enum Compare {
         order: Ordering,
         lease: LeaseId,
     },
-    /// The condition holds for every key from its own up to `end` (exclusive; empty has no upper bound). When there is
-    /// no such key it counts as for one that is missing.
+    /// The condition must hold for every key from its own key up to `end` (exclusive; empty means no upper bound). An
+    /// empty range is treated like a missing key.
     All {
         condition: Box<Self>,
         end: Bytes,
@@ -97,7 +97,7 @@ impl Compare {
     }
 }
 
-/// One step of a transaction. Steps run in order, and ranges see what those before them did.
+/// One operation of a transaction. Operations run in order, and ranges see the effects of earlier ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
     Put {
@@ -113,14 +113,15 @@ pub enum Op {
         prev_kv: bool,
     },
     Range(RangeRequest),
-    /// A put into a key that exists: `None` keeps what is there. Fails the transaction when the key is missing.
+    /// Updates an existing key; a `None` field keeps its current value. Fails the transaction if the key is missing.
     Update {
         key: Bytes,
         value: Option<Bytes>,
         lease: Option<LeaseId>,
         prev_kv: bool,
     },
-    /// A transaction inside. Its compares, too, see the state before the outermost one; its durability is ignored.
+    /// A nested transaction. Its compares also see the state before the outermost transaction. Its durability is
+    /// ignored.
     Txn(Txn),
 }
 
@@ -162,11 +163,11 @@ pub struct TxnResponse {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
-    /// The previous version when it was asked for and there was one.
+    /// Holds the previous version, if it was requested and exists.
     Put {
         prev: Option<KeyValue>,
     },
-    /// How many keys went, and their last versions when asked for.
+    /// The number of deleted keys, and their last versions if requested.
     Delete {
         deleted: u64,
         prev: Vec<KeyValue>,
@@ -183,7 +184,7 @@ pub struct RangeRequest {
     pub end: Option<Bytes>,
     /// `None` reads the newest.
     pub revision: Option<Revision>,
-    /// 0 is without limit.
+    /// 0 means no limit.
     pub limit: usize,
     pub count_only: bool,
     pub keys_only: bool,
@@ -221,9 +222,9 @@ pub struct RangeResponse {
     /// The store's revision when the range was read, whatever revision was asked for.
     pub revision: Revision,
     pub kvs: Vec<KeyValue>,
-    /// The limit cut the answer short.
+    /// The result was truncated by the limit.
     pub more: bool,
-    /// Keys in the range, the limit aside.
+    /// The number of keys in the range, ignoring the limit.
     pub count: u64,
 }
 
@@ -233,7 +234,7 @@ pub struct WatchRequest {
     pub key: Bytes,
     /// Exclusive; empty has no upper bound; `None` watches the single key.
     pub end: Option<Bytes>,
-    /// The first revision wanted; 0 starts with the next change.
+    /// The first revision to deliver. With 0, the watch starts at the next change.
     pub from: Revision,
     /// Fill [`Event::prev`].
     pub prev_kv: bool,
@@ -248,7 +249,8 @@ impl WatchRequest {
     }
 }
 
-/// All matching changes of one revision, in key order. Without events it is progress: nothing older is still to come.
+/// All matching changes of one revision, in key order. A batch without events is a progress notification: no older
+/// event will follow.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchBatch {
     pub revision: Revision,
@@ -266,7 +268,7 @@ pub struct Event {
     pub kind: EventKind,
     /// For a delete: the key and the revision of the deletion, with an empty value.
     pub kv: KeyValue,
-    /// The version before, when asked for and not compacted.
+    /// The previous version, if requested and not compacted.
     pub prev: Option<KeyValue>,
 }
 
@@ -277,7 +279,7 @@ pub struct LeaseGrant {
     pub ttl: Duration,
 }
 
-/// A living lease.
+/// An active lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseStatus {
     pub id: LeaseId,
@@ -290,9 +292,9 @@ pub struct LeaseStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateHash {
     pub hash: u32,
-    /// What was hashed goes up to here.
+    /// The revision at which the state was hashed.
     pub revision: Revision,
-    /// What was compacted when it was computed; hashes of different compactions do not compare.
+    /// The compaction revision at that time. Hashes with different compaction revisions are not comparable.
     pub compacted: Revision,
 }
 

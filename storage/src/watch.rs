@@ -1,10 +1,10 @@
-//! Watches: the hub that the apply path feeds, and the receiving side.
+//! Watches: the hub that distributes applied changes, and the watchers that receive them.
 //!
-//! Invariants: the hub is fed under the state's write lock, and a watcher goes live under its read lock, so no change is
-//! missed or repeated. A live watcher's buffer is bounded; one that overflows delivers what it has, then fails as too
-//! slow. A watcher that starts in the past reads the history in steps, at its own pace, and buffers nothing meanwhile.
+//! Invariants: the hub is fed under the state's write lock and a watcher registers under its read lock, so no change is
+//! missed or repeated. A live watcher has a bounded buffer; on overflow it delivers the buffered events and then fails
+//! as too slow. A watcher that starts in the past reads the history in steps and buffers nothing meanwhile.
 //!
-//! One task may read many watchers ([`Ready`]): it is woken once, however many of them have something to take.
+//! One task may read many watchers ([`Ready`]), and is woken once however many have events.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,12 +18,11 @@ use crate::mvcc::contains;
 use crate::state::Shared;
 use crate::types::{Event, KeyValue, Revision, WatchBatch, WatchRequest};
 
-/// Changes that a watcher looks at in one step through the history.
+/// The number of changes that a watcher scans per step of history replay.
 const REPLAY_STEP: usize = 512;
 
-/// Bytes of keys and values that wait in a watcher before it is cut as too slow, whatever their number. The store may hold them
-/// for nobody else any more.
-const MOST_BYTES: usize = 16 << 20;
+/// The maximum bytes buffered per watcher, whatever the number of events. The buffer may be the last reference to them.
+const MAX_BUFFERED_BYTES: usize = 16 << 20;
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -32,7 +31,7 @@ struct Queue {
     bytes: usize,
     /// Set when the buffer overflowed: the first revision that was not kept.
     missed: Option<Revision>,
-    /// Set when the state has jumped ahead: the first revision to look for in its history.
+    /// Set after a snapshot was installed: the revision from which to replay the history.
     rewind: Option<Revision>,
     closed: bool,
     progress: bool,
@@ -59,7 +58,7 @@ impl Queue {
     }
 }
 
-/// The watchers of one reader that have something to take: each at most once, the one that has waited longest first.
+/// A FIFO queue of one reader's watchers that have events. Each appears at most once.
 #[derive(Debug, Default)]
 pub(crate) struct Ready {
     tokens: Mutex<VecDeque<u64>>,
@@ -90,7 +89,7 @@ impl Ready {
         self.tokens().is_empty()
     }
 
-    /// Returns when there is one. For one reader; cancel-safe.
+    /// Waits until a watcher is ready. Supports one reader, and is cancel-safe.
     pub(crate) async fn wait(&self) {
         while self.is_empty() {
             self.more.notified().await;
@@ -98,21 +97,21 @@ impl Ready {
     }
 }
 
-/// Who is told that there is something to take.
+/// How the reader is notified.
 #[derive(Debug)]
 enum Wake {
     Own(Notify),
     Shared {
         ready: Arc<Ready>,
         token: u64,
-        /// Set while the token is in there.
+        /// Set while the token is in the ready queue.
         queued: AtomicBool,
     },
 }
 
 #[derive(Debug)]
 struct Slot {
-    /// With the first revision that is handed over in `from`.
+    /// The request, with `from` set to the first revision to deliver.
     request: WatchRequest,
     queue: Mutex<Queue>,
     wake: Wake,
@@ -135,7 +134,7 @@ impl Slot {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds all changes of one revision. False once the watcher takes no more.
+    /// Queues all changes of one revision. Returns false once the watcher accepts no more.
     fn offer(&self, revision: Revision, mut events: Vec<Event>) -> bool {
         if revision < self.request.from {
             return true;
@@ -148,7 +147,7 @@ impl Slot {
             events.iter_mut().for_each(|event| event.prev = None);
         }
         // An empty buffer takes any revision, however many changes it has.
-        let full = queue.events + events.len() > self.capacity || queue.bytes + size(&events) > MOST_BYTES;
+        let full = queue.events + events.len() > self.capacity || queue.bytes + size(&events) > MAX_BUFFERED_BYTES;
         if queue.events > 0 && full {
             queue.missed = Some(revision);
             return false;
@@ -168,7 +167,7 @@ pub(crate) struct Hub {
 }
 
 impl Hub {
-    /// Hands the changes of one revision to whoever watches them.
+    /// Delivers the changes of one revision to the matching watchers.
     pub(crate) fn publish(&mut self, revision: Revision, events: &[Event]) {
         if let [event] = events {
             return self.publish_one(revision, event);
@@ -190,7 +189,7 @@ impl Hub {
         }
     }
 
-    /// The same for a single change: nothing has to be gathered, and most revisions are such.
+    /// The fast path for a revision with a single change, which is the common case.
     fn publish_one(&mut self, revision: Revision, event: &Event) {
         let key = &event.kv.key;
         let hand_over = |(_, slot): &(u64, Arc<Slot>)| {
@@ -208,7 +207,7 @@ impl Hub {
         self.ranges.retain(|entry| !matching(&entry.1.request) || hand_over(entry));
     }
 
-    /// Ends every watch, now and later.
+    /// Ends all current and future watches.
     pub(crate) fn close(&mut self) {
         self.closed = true;
         let slots = self.keys.drain().flat_map(|(_, slots)| slots).chain(self.ranges.drain(..));
@@ -218,7 +217,7 @@ impl Hub {
         }
     }
 
-    /// The state has jumped ahead without its changes: every live watch looks for them in the history.
+    /// Makes every live watch replay the history, after a snapshot has replaced the state.
     pub(crate) fn reset(&mut self, revision: Revision) {
         let slots = self.keys.drain().flat_map(|(_, slots)| slots).chain(self.ranges.drain(..));
         for (_, slot) in slots {
@@ -257,14 +256,14 @@ impl Hub {
     }
 }
 
-/// What a watcher has at the moment.
+/// The result of polling a watcher.
 #[derive(Debug)]
-pub(crate) enum Taken {
+pub(crate) enum WatchPoll {
     /// Changes, progress, or the end.
-    This(Result<WatchBatch, WatchError>),
-    /// Nothing in this part of the history; there is more of it.
+    Item(Result<WatchBatch, WatchError>),
+    /// No match in this part of the history; poll again.
     Further,
-    /// Nothing before it is woken.
+    /// Nothing is available until the watcher is woken.
     Nothing,
 }
 
@@ -291,8 +290,9 @@ impl Watcher {
         Self::begin(shared, request, capacity, Wake::Own(Notify::new()))
     }
 
-    /// One of many of a reader, who calls [`Watcher::take`] when its token is ready; it is so at once.
-    pub(crate) fn among(
+    /// Opens a watcher that shares a reader, which calls [`Watcher::take`] when the token is ready. The token starts
+    /// out ready.
+    pub(crate) fn open_shared(
         shared: Arc<Shared>,
         request: WatchRequest,
         capacity: usize,
@@ -326,72 +326,72 @@ impl Watcher {
         Ok(Self { shared, slot, phase, delivered: Arc::new(AtomicU64::new(delivered)) })
     }
 
-    /// The next revision that has matching changes, or progress that was asked for. Cancel-safe. After an error there
-    /// is nothing more to come.
+    /// Waits for the next revision with matching changes, or for requested progress. Cancel-safe. An error ends the
+    /// watch.
     pub async fn next(&mut self) -> Result<WatchBatch, WatchError> {
         loop {
             match self.take() {
-                Taken::This(outcome) => return outcome,
-                Taken::Further => {}
-                Taken::Nothing => match &self.slot.wake {
+                WatchPoll::Item(outcome) => return outcome,
+                WatchPoll::Further => {}
+                WatchPoll::Nothing => match &self.slot.wake {
                     Wake::Own(woken) => woken.notified().await,
-                    // Read by nobody but who has the token.
+                    // Only the shared reader polls this watcher.
                     Wake::Shared { .. } => std::future::pending().await,
                 },
             }
         }
     }
 
-    /// What there is, without waiting for more.
+    /// Returns the next batch if one is available, without waiting.
     pub fn try_next(&mut self) -> Option<Result<WatchBatch, WatchError>> {
         loop {
             match self.take() {
-                Taken::This(outcome) => return Some(outcome),
-                Taken::Further => {}
-                Taken::Nothing => return None,
+                WatchPoll::Item(outcome) => return Some(outcome),
+                WatchPoll::Further => {}
+                WatchPoll::Nothing => return None,
             }
         }
     }
 
-    /// What there is, without waiting, and with a look at one part of the history at most.
-    pub(crate) fn take(&mut self) -> Taken {
+    /// Polls without waiting, and reads at most one step of history.
+    pub(crate) fn take(&mut self) -> WatchPoll {
         loop {
             if let Some(batch) = self.buffered() {
-                return Taken::This(Ok(batch));
+                return WatchPoll::Item(Ok(batch));
             }
             match self.phase {
                 Phase::Past(next) => match self.step(next) {
-                    Err(error) => return Taken::This(Err(error)),
+                    Err(error) => return WatchPoll::Item(Err(error)),
                     Ok(()) => {
-                        return self.buffered().map_or(Taken::Further, |batch| Taken::This(Ok(batch)));
+                        return self.buffered().map_or(WatchPoll::Further, |batch| WatchPoll::Item(Ok(batch)));
                     }
                 },
                 Phase::Live(_) => {
                     if let Some(next) = self.rewound() {
                         self.phase = Phase::Past(next.max(self.slot.request.from));
                     } else if let Some(outcome) = self.idle() {
-                        return Taken::This(outcome);
+                        return WatchPoll::Item(outcome);
                     } else if self.slot.queue().batches.is_empty() {
-                        return Taken::Nothing;
+                        return WatchPoll::Nothing;
                     }
                 }
             }
         }
     }
 
-    /// Its token has been taken out: what comes from now on puts it in again.
-    pub(crate) fn taken_out(&self) {
+    /// Records that the token left the ready queue, so that the next event queues it again.
+    pub(crate) fn mark_dequeued(&self) {
         if let Wake::Shared { queued, .. } = &self.slot.wake {
             queued.swap(false, Ordering::AcqRel);
         }
     }
 
-    /// Puts its token in behind the others.
+    /// Adds this watcher's token to the back of the ready queue.
     pub(crate) fn wake(&self) {
         self.slot.wake();
     }
 
-    /// What has been buffered.
+    /// Takes the next buffered batch.
     fn buffered(&mut self) -> Option<WatchBatch> {
         let mut queue = self.slot.queue();
         let batch = queue.pop()?;
@@ -400,22 +400,22 @@ impl Watcher {
         Some(batch)
     }
 
-    /// With an empty buffer: where to go on in the history.
+    /// If the buffer is empty, the revision from which to replay the history.
     fn rewound(&self) -> Option<Revision> {
         let mut queue = self.slot.queue();
         if queue.batches.is_empty() && queue.missed.is_none() { queue.rewind.take() } else { None }
     }
 
-    /// With an empty buffer: the end of the watch, or progress if it was asked for.
+    /// With an empty buffer, returns the watch's final error or a requested progress notification.
     fn idle(&self) -> Option<Result<WatchBatch, WatchError>> {
         {
-            // Nearly always there is neither, and whoever writes need not wait for the answer.
+            // In the common case there is neither, so avoid the state's lock, which would block writers.
             let queue = self.slot.queue();
             if queue.missed.is_none() && !queue.closed && !queue.progress {
                 return None;
             }
         }
-        // The state's lock keeps changes out between the look at the buffer and at the revision.
+        // Hold the state lock, so that no change is applied between checking the buffer and reading the revision.
         let state = self.shared.read();
         let mut queue = self.slot.queue();
         if !queue.batches.is_empty() {
@@ -461,7 +461,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Asks for progress from elsewhere while [`Watcher::next`] waits.
+    /// A handle that requests progress from another task while [`Watcher::next`] waits.
     pub fn progress_handle(&self) -> ProgressHandle {
         ProgressHandle { slot: self.slot.clone() }
     }

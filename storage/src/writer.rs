@@ -1,8 +1,8 @@
-//! The writer: one task that turns the requests that wait into one proposal, thus one log entry and one flush.
+//! The writer: one task that batches waiting requests into one proposal, and therefore one log entry and one flush.
 //!
-//! While a proposal is on its way the next requests gather, so the batch grows with the load by itself. Space for the
-//! entry is taken before it is proposed: a full disk refuses the requests and leaves the Raft core alone. Who leads, and
-//! thus where a batch goes, is the business of `cluster::propose`.
+//! Requests accumulate while a proposal is in flight, so batches grow with the load. Log space is reserved before
+//! proposing, so a full disk rejects the requests without failing the Raft core. `cluster::propose` routes each batch
+//! to the leader.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,43 +15,43 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep};
 
 use crate::cluster::propose::Written;
-use crate::cluster::{Cluster, Lead};
+use crate::cluster::{Cluster, LeaderLocation};
 use crate::error::StoreError;
-use crate::proposal::{Lane, MAX_BATCH, Pending, Proposal};
+use crate::proposal::{MAX_BATCH, Pending, Proposal, RequestQueue};
 use crate::raft::Outcome;
 
-/// Batches on their way at a time: to the own log, and to another leader.
-const OPEN: usize = 4;
-const PROPOSED: usize = 4;
-const FORWARDED: usize = 32;
+/// The maximum number of batches in flight: open, proposed locally, and forwarded to the leader.
+const MAX_OPEN: usize = 4;
+const MAX_PROPOSED: usize = 4;
+const MAX_FORWARDED: usize = 32;
 
 enum Event {
     Request(Pending),
-    /// What became of the oldest open batch.
+    /// The result of the oldest open batch.
     Written(Proposal, Instant, Result<Outcome, RecvError>),
-    HeldLongEnough,
-    /// Nothing has come back for a while.
-    Silence,
+    HoldExpired,
+    /// It is time to check for requests that have timed out.
+    TimeoutCheck,
     Closing,
     End,
 }
 
 pub(crate) struct Writer {
     cluster: Arc<Cluster>,
-    lane: Arc<Lane>,
-    /// Batches of a member that leads alone, and when they were proposed, oldest first.
+    lane: Arc<RequestQueue>,
+    /// A single-voter leader's open batches and when they were proposed, oldest first.
     open: VecDeque<(Proposal, Written, Instant)>,
-    /// Those that the Raft core is done with, while they are flushed and applied beside it.
+    /// Batches that the Raft core has finished with, but that are still being flushed and applied.
     unanswered: VecDeque<(Proposal, Instant)>,
     closing: watch::Receiver<bool>,
-    /// Coalesced writes that wait for company, since with several voters each entry is flushed.
+    /// Coalesced writes that are delayed for batching, because with several voters every entry is flushed.
     held: Vec<Pending>,
     last_entry: Instant,
-    on_their_way: JoinSet<()>,
-    /// When to look for what has waited too long, if it is set. Left alone once set: a timer that is set anew for each batch
-    /// would wake another thread each time.
-    silence: Pin<Box<Sleep>>,
-    silence_set: bool,
+    in_flight: JoinSet<()>,
+    /// The timer for the timeout check. It is not reset once armed, because resetting it for each batch would wake
+    /// another thread.
+    timeout_check: Pin<Box<Sleep>>,
+    timeout_check_armed: bool,
 }
 
 impl Writer {
@@ -61,8 +61,8 @@ impl Writer {
         closing: watch::Receiver<bool>,
     ) -> Self {
         let last_entry = Instant::now();
-        let silence = Box::pin(tokio::time::sleep_until(last_entry));
-        let lane = Arc::new(Lane::new(requests));
+        let timeout_check = Box::pin(tokio::time::sleep_until(last_entry));
+        let lane = Arc::new(RequestQueue::new(requests));
         Self {
             cluster,
             lane,
@@ -71,13 +71,13 @@ impl Writer {
             closing,
             held: Vec::new(),
             last_entry,
-            on_their_way: JoinSet::new(),
-            silence,
-            silence_set: false,
+            in_flight: JoinSet::new(),
+            timeout_check,
+            timeout_check_armed: false,
         }
     }
 
-    /// Runs until the store closes; what was accepted before is still answered.
+    /// Runs until the store closes. Requests that were already accepted still get replies.
     pub(crate) async fn run(mut self) {
         loop {
             match self.event().await {
@@ -87,8 +87,8 @@ impl Writer {
                     self.dispatch(batch).await;
                 }
                 Event::Written(proposal, proposed, outcome) => self.written(proposal, proposed, outcome),
-                Event::HeldLongEnough => self.dispatch(Vec::new()).await,
-                Event::Silence => self.give_up(),
+                Event::HoldExpired => self.dispatch(Vec::new()).await,
+                Event::TimeoutCheck => self.fail_timed_out(),
                 Event::Closing => self.lane.close(),
                 Event::End => break,
             }
@@ -97,8 +97,8 @@ impl Writer {
         while let Some((proposal, written, proposed)) = self.open.pop_front() {
             self.written(proposal, proposed, written.await);
         }
-        while self.on_their_way.join_next().await.is_some() {}
-        self.cluster.files.done_beside().await;
+        while self.in_flight.join_next().await.is_some() {}
+        self.cluster.files.wait_single_node_flush().await;
     }
 
     async fn event(&mut self) -> Event {
@@ -106,9 +106,9 @@ impl Writer {
         loop {
             while self.unanswered.pop_front_if(|(proposal, _)| proposal.is_answered()).is_some() {}
             if !self.open.is_empty() || !self.unanswered.is_empty() {
-                self.set_silence();
+                self.arm_timeout_check();
             }
-            let room = self.open.len() < OPEN;
+            let room = self.open.len() < MAX_OPEN;
             let oldest = async {
                 match self.open.front_mut() {
                     Some((_, written, _)) => written.await,
@@ -118,13 +118,13 @@ impl Writer {
             let outcome = tokio::select! {
                 biased;
                 _ = self.closing.wait_for(|closing| *closing), if !self.lane.is_closed() => return Event::Closing,
-                () = tokio::time::sleep_until(due), if !self.held.is_empty() => return Event::HeldLongEnough,
-                Some(_) = self.on_their_way.join_next() => continue,
+                () = tokio::time::sleep_until(due), if !self.held.is_empty() => return Event::HoldExpired,
+                Some(_) = self.in_flight.join_next() => continue,
                 outcome = oldest => outcome,
                 first = self.lane.next(), if room => {
                     return first.map_or(Event::End, Event::Request);
                 }
-                () = self.silence.as_mut(), if self.silence_set => return Event::Silence,
+                () = self.timeout_check.as_mut(), if self.timeout_check_armed => return Event::TimeoutCheck,
             };
             if let Some((proposal, _, proposed)) = self.open.pop_front() {
                 return Event::Written(proposal, proposed, outcome);
@@ -132,12 +132,12 @@ impl Writer {
         }
     }
 
-    /// Proposes a batch, and lets it take what comes until it is written.
+    /// Proposes an open batch, and waits until it is closed.
     async fn write(&mut self, first: Pending) {
         let Some((proposal, written)) = self.cluster.propose_open(first, &self.lane).await else { return };
         self.open.push_back((proposal, written, Instant::now()));
         loop {
-            self.set_silence();
+            self.arm_timeout_check();
             let Some((_, written, _)) = self.open.back_mut() else { return };
             tokio::select! {
                 biased;
@@ -148,37 +148,37 @@ impl Writer {
                     }
                     return;
                 }
-                () = self.silence.as_mut() => self.give_up(),
+                () = self.timeout_check.as_mut() => self.fail_timed_out(),
             }
         }
     }
 
-    fn set_silence(&mut self) {
-        if !std::mem::replace(&mut self.silence_set, true) {
-            self.silence.as_mut().reset(Instant::now() + self.cluster.timing.answer / 4);
+    fn arm_timeout_check(&mut self) {
+        if !std::mem::replace(&mut self.timeout_check_armed, true) {
+            self.timeout_check.as_mut().reset(Instant::now() + self.cluster.timing.answer / 4);
         }
     }
 
-    /// Tells those who have waited for longer than a flush may take that nobody knows what comes of their requests.
-    fn give_up(&mut self) {
-        self.silence_set = false;
+    /// Fails requests that have waited longer than the flush timeout, with an unknown outcome.
+    fn fail_timed_out(&mut self) {
+        self.timeout_check_armed = false;
         let Some(since) = Instant::now().checked_sub(self.cluster.timing.answer) else { return };
         let open = self.open.iter().map(|(proposal, _, proposed)| (proposal, proposed));
         let all = self.unanswered.iter().map(|(proposal, proposed)| (proposal, proposed)).chain(open);
         all.filter(|(_, proposed)| **proposed <= since).for_each(|(proposal, _)| proposal.fail(&StoreError::Unknown));
-        self.lane.give_up(since);
+        self.lane.expire(since);
     }
 
-    /// Those who wait were told when the batch was applied, unless it was not.
+    /// Handles the Raft core's result. The callers already have their replies if the batch was applied.
     fn written(&mut self, proposal: Proposal, proposed: Instant, outcome: Result<Outcome, RecvError>) {
         match outcome {
             Ok(Ok(_)) if proposal.is_answered() => {}
             Ok(Ok(_)) => self.unanswered.push_back((proposal, proposed)),
-            // It has not happened, and may elsewhere.
+            // The batch had no effect, so retry it, possibly on another leader.
             Ok(Err(_)) => {
                 for pending in proposal.take_back() {
                     let cluster = self.cluster.clone();
-                    self.on_their_way.spawn(async move { cluster.carry_out(vec![pending]).await });
+                    self.in_flight.spawn(async move { cluster.commit_batch(vec![pending]).await });
                 }
             }
             Err(_) => proposal.fail(&StoreError::Failed),
@@ -186,26 +186,26 @@ impl Writer {
     }
 
     fn gather(&mut self, first: Pending) -> Vec<Pending> {
-        let here_only = first.here_only;
+        let here_only = first.local_only;
         let size = first.size;
         self.lane.put_back(first);
-        // One that must not be passed on begins no batch of others.
+        // A request that must not be forwarded gets its own batch.
         self.lane.gather(|total| total == size || !here_only)
     }
 
     async fn dispatch(&mut self, mut batch: Vec<Pending>) {
         if self.held.is_empty() && self.cluster.alone() {
-            self.cluster.carry_out(batch).await;
+            self.cluster.commit_batch(batch).await;
             return;
         }
-        // One that must not be passed on stands alone, so that it takes no other down with it.
-        let (here_only, others): (Vec<_>, Vec<_>) = batch.drain(..).partition(|pending| pending.here_only);
+        // A request that must not be forwarded gets its own batch, so that its failure affects no others.
+        let (here_only, others): (Vec<_>, Vec<_>) = batch.drain(..).partition(|pending| pending.local_only);
         for pending in here_only {
-            self.send(vec![pending], PROPOSED).await;
+            self.send(vec![pending], MAX_PROPOSED).await;
         }
-        if self.cluster.lead() != Lead::Here {
+        if self.cluster.lead() != LeaderLocation::Local {
             let (synced, coalesced) = others.into_iter().partition(|pending| pending.command.synced());
-            self.send(synced, FORWARDED).await;
+            self.send(synced, MAX_FORWARDED).await;
             self.held.extend(coalesced);
             self.send_held().await;
             return;
@@ -219,23 +219,23 @@ impl Writer {
 
     async fn send_held(&mut self) {
         let held = std::mem::take(&mut self.held);
-        self.send(held, PROPOSED).await;
+        self.send(held, MAX_PROPOSED).await;
     }
 
     async fn send(&mut self, batch: Vec<Pending>, at_once: usize) {
         if batch.is_empty() {
             return;
         }
-        while self.on_their_way.len() >= at_once {
-            self.on_their_way.join_next().await;
+        while self.in_flight.len() >= at_once {
+            self.in_flight.join_next().await;
         }
         self.last_entry = Instant::now();
         let cluster = self.cluster.clone();
-        self.on_their_way.spawn(async move { cluster.carry_out(batch).await });
+        self.in_flight.spawn(async move { cluster.commit_batch(batch).await });
     }
 }
 
-/// No space, or no more allowed by a quota.
+/// Whether the disk is full or a quota is exceeded.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

@@ -1,5 +1,4 @@
-//! A cluster of the real executable: a server on one host, further servers and agents on others, each with folders of its
-//! own.
+//! A test cluster of real rk processes: a server, further servers and agents, each with its own host and directories.
 
 use crate::host::{Host, Network};
 use crate::kubectl::Kubectl;
@@ -11,13 +10,13 @@ use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// How long a start may take on a busy machine; the budget itself is measured by the benches.
+/// The startup timeout on a busy machine. The benchmarks measure the real startup time.
 pub const START: Duration = Duration::from_secs(60);
 
-/// One rk process with its host and folders.
+/// One rk process with its host and directories.
 #[derive(Debug)]
 pub struct Machine {
-    /// Of its node, if it is one, and of the server.
+    /// The node name and server name.
     pub name: String,
     pub host: Host,
     pub folder: PathBuf,
@@ -29,7 +28,7 @@ pub struct Machine {
 /// A server machine.
 pub type Server = Machine;
 
-/// Declared in the order in which things must go: processes, then folders, then the network.
+/// Fields are declared in drop order: processes, then directories, then the network.
 #[derive(Debug)]
 pub struct Cluster {
     pub server: Server,
@@ -53,13 +52,13 @@ impl Machine {
         use_it(&Kubectl { host: Some(&self.host), kubeconfig: &kubeconfig })
     }
 
-    /// Starts a machine that ends by itself; returns its log.
+    /// Starts a machine that is expected to exit with an error, and returns its log.
     pub fn refused(&mut self) -> String {
         self.start();
         self.ends_by_itself()
     }
 
-    /// Waits until rk ends with an error; returns its log, and begins a new one.
+    /// Waits until rk exits with an error. Returns its log and starts a new one.
     pub fn ends_by_itself(&mut self) -> String {
         let process = self.process.as_mut().expect("it was started");
         let status = crate::until("rk ends by itself", START, || process.ended().ok_or("it runs"));
@@ -75,7 +74,7 @@ impl Machine {
         self.kubectl(|kubectl| kubectl.until(START, &["get", "--raw", "/readyz"], |text| text == "ok"));
     }
 
-    /// An `rk member` command on this machine, by its own server.
+    /// An `rk member` command on this machine, against its own server.
     pub fn member(&self, arguments: &[&str]) -> Command {
         let mut command = self.rk(&["member"]);
         command.args(arguments).arg("--kubeconfig").arg(self.kubeconfig());
@@ -90,7 +89,7 @@ impl Machine {
         command
     }
 
-    /// Where this server is reached.
+    /// This server's URL.
     pub fn url(&self) -> String {
         format!("https://{}:6443", self.host.address)
     }
@@ -107,12 +106,12 @@ impl Machine {
         self.process = Some(Background::start(self.rk(&arguments), &self.folder.join("rk.log")));
     }
 
-    /// Leaves out flags that begin so at the next start.
+    /// Removes the flags with this prefix for the next start.
     pub fn drop_flags(&mut self, beginning: &str) {
         self.arguments.retain(|flag| !flag.starts_with(beginning));
     }
 
-    /// A further flag for the next start; one given before gives way to it.
+    /// Adds a flag for the next start. It overrides an earlier value.
     pub fn set_flag(&mut self, flag: &str) {
         self.arguments.push(flag.to_owned());
     }
@@ -143,7 +142,7 @@ impl Machine {
         self.folder.join("rk.yaml")
     }
 
-    /// Lays down the busybox test image, to be imported at the start.
+    /// Writes the busybox test image to the directory that is imported at startup.
     pub fn lay_down_busybox(&self) {
         let images = self.data_dir().join("agent/images");
         std::fs::create_dir_all(&images).expect("make the images folder");
@@ -172,7 +171,7 @@ fn cgroup_root(folder: &Path) -> String {
     format!("/rk-test-{}-{}", name(folder.parent()).trim_start_matches('.'), name(Some(folder)))
 }
 
-fn folders(folder: &Path) -> Vec<String> {
+fn directory_flags(folder: &Path) -> Vec<String> {
     let path = |name: &str| folder.join(name).display().to_string();
     let flag = |name: &str, value: String| format!("--{name}={value}");
     vec![
@@ -186,7 +185,7 @@ fn folders(folder: &Path) -> Vec<String> {
 }
 
 impl Cluster {
-    /// A started server whose API answers. `extra` are further flags.
+    /// Starts a server with the `extra` flags, and waits until its API is ready.
     pub fn start(extra: &[&str]) -> Self {
         let mut cluster = Self::prepare(extra);
         cluster.server.start();
@@ -210,7 +209,7 @@ impl Cluster {
         let place = folder.path().join("server");
         let kubeconfig = format!("--write-kubeconfig={}", place.join("rk.yaml").display());
         let mut arguments = vec!["server".to_owned(), "--node-name=server".to_owned(), kubeconfig];
-        arguments.extend(folders(&place));
+        arguments.extend(directory_flags(&place));
         arguments.extend(extra.iter().map(|&flag| flag.to_owned()));
         let server = Machine::new(network.host(), place, arguments);
         Self { server, servers: Vec::new(), agents: Vec::new(), folder, network }
@@ -232,7 +231,7 @@ impl Cluster {
         self.kubectl_until_ready(&["get", "node", name, path], |text| text == "True");
     }
 
-    /// A further server on a host of its own, named `name`, that is to join through the first one; not started yet.
+    /// Prepares a server on a new host that will join through the first server. It is not started.
     pub fn further_server(&mut self, name: &str, extra: &[&str]) -> &mut Server {
         let token = std::fs::read_to_string(self.server.data_dir().join("server/token")).expect("read the token");
         let place = self.folder.path().join(name);
@@ -240,14 +239,14 @@ impl Cluster {
         arguments.push(format!("--write-kubeconfig={}", place.join("rk.yaml").display()));
         arguments.push(format!("--server={}", self.server.url()));
         arguments.push(format!("--token={}", token.trim()));
-        arguments.extend(folders(&place));
+        arguments.extend(directory_flags(&place));
         arguments.extend(extra.iter().map(|&flag| flag.to_owned()));
         let machine = Machine::new(self.network.host(), place, arguments);
         self.servers.push(machine);
         self.servers.last_mut().expect("just pushed")
     }
 
-    /// The same, started, and with an API that answers.
+    /// Starts a joining server, and waits until its API is ready.
     pub fn join_server(&mut self, name: &str, extra: &[&str]) -> &mut Server {
         let server = self.further_server(name, extra);
         server.start();
@@ -255,24 +254,24 @@ impl Cluster {
         server
     }
 
-    /// Every server, the first one first.
+    /// All servers, starting with the first.
     pub fn all_servers(&mut self) -> impl Iterator<Item = &mut Server> {
         std::iter::once(&mut self.server).chain(&mut self.servers)
     }
 
-    /// Starts an agent on a host of its own, named `name`, with the server's token.
+    /// Starts an agent named `name` on its own host, with the server's token.
     pub fn agent(&mut self, name: &str, extra: &[&str]) -> &mut Machine {
         self.agent_with(name, extra, |_| {})
     }
 
-    /// The same, after `prepare` has laid down files on the machine.
+    /// Like [`Cluster::agent`], but `prepare` can write files before the agent starts.
     pub fn agent_with(&mut self, name: &str, extra: &[&str], prepare: impl FnOnce(&Machine)) -> &mut Machine {
         let token = std::fs::read_to_string(self.server.data_dir().join("server/node-token")).expect("read the token");
         let place = self.folder.path().join(name);
         let mut arguments = vec!["agent".to_owned(), format!("--node-name={name}")];
         arguments.push(format!("--server=https://{}:6443", self.server.host.address));
         arguments.push(format!("--token={}", token.trim()));
-        arguments.extend(folders(&place));
+        arguments.extend(directory_flags(&place));
         arguments.extend(extra.iter().map(|&flag| flag.to_owned()));
         let mut machine = Machine::new(self.network.host(), place, arguments);
         prepare(&machine);
@@ -299,7 +298,7 @@ impl Cluster {
         &self.network
     }
 
-    /// Makes the busybox test image, as `rk.local/busybox:test`, and puts it in the machines' images folder.
+    /// Puts the busybox test image, `rk.local/busybox:test`, in the server's images directory.
     pub fn with_busybox(self) -> Self {
         self.server.lay_down_busybox();
         self

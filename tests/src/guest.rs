@@ -1,9 +1,8 @@
-//! A whole machine of its own in QEMU: Debian's cloud kernel, an initramfs of busybox and rk, no systemd.
+//! A QEMU virtual machine with Debian's cloud kernel and an initramfs of busybox and rk, without systemd.
 //!
-//! For what this machine's kernel cannot show, such as a cgroup v2 hierarchy and nothing else, modules that are loaded
-//! on demand, a disk with quotas, and a machine that goes down. The kernel comes from `target/guest-kernel` (`.ci/run`
-//! unpacks Debian's package there), from the folder that `RK_GUEST_KERNEL` names, or from this machine's own /boot and
-//! /lib/modules.
+//! It tests what the host kernel cannot: pure cgroup v2, on-demand module loading, disk quotas and shutdown. The kernel
+//! comes from `target/guest-kernel` (`.ci/run` unpacks Debian's package there), from the directory in
+//! `RK_GUEST_KERNEL`, or from the host's /boot and /lib/modules.
 
 use crate::image;
 use crate::kubectl::Kubectl;
@@ -17,10 +16,11 @@ use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tempfile::TempDir;
 
-/// An emulated machine is slow, and a busy one beneath it makes it slower.
+/// A long timeout, because emulation is slow, especially on a busy host.
 pub const PATIENCE: Duration = Duration::from_secs(300);
 
-/// What the guest loads by itself, as any Debian does: none of it is loaded for rk. Parts of paths in `modules.dep`.
+/// Modules that the guest can load on demand, as on any Debian system; none is preloaded for rk. These are substrings
+/// of paths in `modules.dep`.
 const MODULES: &[&str] = &[
     "/virtio_pci.",
     "/virtio_net.",
@@ -36,8 +36,8 @@ const MODULES: &[&str] = &[
     "crc32c",
 ];
 
-/// Becomes the first process of the initramfs, which no container could leave: its files move into a root that is
-/// mounted.
+/// The initramfs init. Containers cannot pivot away from an initramfs, so it copies its files to a tmpfs and switches
+/// root.
 const UNPACK: &str = "#!/bin/sh
 /bin/busybox --install -s /bin
 mkdir /root
@@ -46,10 +46,10 @@ cp -a bin etc lib sbin var /root
 exec switch_root /root /sbin/init
 ";
 
-/// The first process. Answers go to the second serial port: the kubeconfig, and how it went when the machine ended.
+/// The real init. It writes the kubeconfig and the shutdown result to the second serial port.
 ///
-/// The machine has no clock of its own, like many a small board, and learns the time when rk runs already. Certificates of 1970
-/// would be of no use on this side of the port.
+/// Like many small boards, the guest has no real-time clock and gets the time only after rk has started. Certificates
+/// issued in 1970 would be invalid on the host.
 const INIT: &str = "#!/bin/sh
 export PATH=/bin:/sbin HOME=/
 mkdir -p proc sys dev tmp run etc/rk
@@ -87,12 +87,12 @@ echo \"all shims gone after $seconds s\" >/dev/ttyS1
 poweroff -f
 ";
 
-/// Runs a program of this machine, with the libraries of this machine.
+/// Runs a host program with the host's libraries.
 const PARSER: &str = "#!/bin/sh
 exec /lib/ld.so --library-path /lib /lib/apparmor_parser \"$@\"
 ";
 
-/// What the program needs, with its names there.
+/// The parser's libraries, and their paths in the guest.
 const LIBRARIES: &[(&str, &str)] =
     &[("/lib64/ld-linux-x86-64.so.2", "lib/ld.so"), ("/lib/x86_64-linux-gnu/libc.so.6", "lib/libc.so.6")];
 
@@ -102,11 +102,11 @@ pub struct Guest {
     machine: Background,
     folder: TempDir,
     has_parser: bool,
-    /// Holds the volumes, and keeps them to their sizes.
+    /// The disk for volumes, with project quotas.
     disk: Option<PathBuf>,
 }
 
-/// What a project takes of the guest's disk, as its quotas have it on record.
+/// The disk usage and limit of one quota project.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Project {
     pub number: u32,
@@ -114,7 +114,7 @@ pub struct Project {
     pub limit: u64,
 }
 
-/// The kernel's image and its modules, and what comes from Debian besides.
+/// The kernel image, its modules, and other files from Debian packages.
 struct Kernel {
     image: PathBuf,
     modules: PathBuf,
@@ -123,13 +123,13 @@ struct Kernel {
 }
 
 impl Guest {
-    /// Starts the machine, or says what is missing for it.
+    /// Starts the guest, or returns the missing requirement.
     pub fn start() -> Result<Self, String> {
         let kernel = Kernel::find()?;
         let folder = tempfile::Builder::new().prefix("rkguest").tempdir_in("/tmp").expect("make a folder");
         let initramfs = folder.path().join("initramfs");
         fs::write(&initramfs, contents(&kernel, folder.path())).expect("write the initramfs");
-        // Nothing holds the port until the machine listens; another test that takes it meanwhile fails this one.
+        // The port is not reserved until QEMU listens; if another test takes it first, this test fails.
         let port = TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("find a free port").port();
         fs::write(folder.path().join("port"), port.to_string()).expect("note the port");
         let mut command = Command::new("qemu-system-x86_64");
@@ -155,18 +155,18 @@ impl Guest {
         Ok(Self { machine, folder, has_parser: kernel.parser.is_some(), disk })
     }
 
-    /// Whether volumes are on a disk that keeps them to their sizes.
+    /// Whether volume sizes are enforced with quotas.
     pub fn has_quotas(&self) -> bool {
         self.disk.is_some()
     }
 
-    /// The projects on the disk of a machine that has ended; the files that count for none are not among them.
+    /// The quota projects on the disk of a stopped guest, except the default project.
     pub fn projects(&self) -> Vec<Project> {
         let Some(disk) = &self.disk else { return Vec::new() };
         let mut command = Command::new("debugfs");
         command.args(["-R", "list_quota project"]).arg(disk);
         let text = check(&mut command, None).expect("read the disk's quotas");
-        // number, bytes, soft and hard limit in KiB, and the same of files
+        // The columns are the project ID, then usage, soft limit and hard limit in KiB, then the same for inodes.
         let rows = text.lines().filter_map(|line| {
             let numbers: Vec<u64> = line.split_whitespace().map_while(|word| word.parse().ok()).collect();
             let (number, bytes, limit) = (*numbers.first()?, *numbers.get(1)?, *numbers.get(3)?);
@@ -180,12 +180,12 @@ impl Guest {
         self.has_parser
     }
 
-    /// What the guest's first process has said.
+    /// The output of the guest's init.
     pub fn answers(&self) -> String {
         fs::read_to_string(self.folder.path().join("answers")).unwrap_or_default().replace('\r', "")
     }
 
-    /// Waits for the API server's kubeconfig, for use on this side of the port.
+    /// Waits for the kubeconfig, and rewrites it for use on the host.
     pub fn kubeconfig(&mut self) -> PathBuf {
         let text = crate::until("the guest's kubeconfig", PATIENCE, || {
             assert!(self.machine.ended().is_none(), "the guest has ended");
@@ -199,7 +199,7 @@ impl Guest {
         path
     }
 
-    /// Waits for the machine's own end, and returns its first process' answers.
+    /// Waits until the guest powers off, and returns the output of its init.
     pub fn ended(&mut self) -> String {
         crate::until("the guest switches itself off", PATIENCE, || self.machine.ended().ok_or("still running"));
         self.answers()
@@ -215,7 +215,7 @@ impl Drop for Guest {
 }
 
 impl<'a> Kubectl<'a> {
-    /// On this machine itself.
+    /// Runs kubectl on the real host.
     pub fn here(kubeconfig: &'a Path) -> Self {
         Self { host: None, kubeconfig }
     }
@@ -254,10 +254,10 @@ impl Kernel {
         found.pop()
     }
 
-    /// Paths, relative to the modules' folder, of [`MODULES`] and of what they need.
+    /// The paths of [`MODULES`] and their dependencies, relative to the modules directory.
     fn needed(&self) -> BTreeSet<String> {
         let table = fs::read_to_string(self.modules.join("modules.dep")).expect("read modules.dep");
-        // Each line names all that a module needs, directly or not.
+        // Each line lists all direct and indirect dependencies of a module.
         let lines = table.lines().filter(|line| {
             let module = line.split(':').next().unwrap_or_default();
             MODULES.iter().any(|part| module.contains(part))
@@ -305,7 +305,8 @@ fn disk(folder: &Path) -> Option<PathBuf> {
     check(&mut command, None).is_ok().then_some(path)
 }
 
-/// The executable without its debug information, which is most of it; as it is, where no `strip` is installed.
+/// The executable stripped of debug information, which is most of its size. It is used unchanged if `strip` is not
+/// installed.
 fn stripped(folder: &Path) -> PathBuf {
     let small = folder.join("rk");
     let mut command = Command::new("strip");

@@ -1,5 +1,5 @@
-//! Hosts that are network namespaces, joined by a switch that is a bridge in a namespace of its own: nothing of a
-//! test is seen by the machine's own network, and all of it goes with the namespaces.
+//! Simulated hosts: network namespaces joined by a bridge in its own namespace. Tests never touch the machine's
+//! network, and deleting the namespaces cleans up everything.
 
 use crate::process::check;
 use std::fs::File;
@@ -16,7 +16,7 @@ pub struct Network {
     hosts: u8,
 }
 
-/// One machine of the network. A copy is the same machine.
+/// One host on the network. Clones refer to the same host.
 #[derive(Debug, Clone)]
 pub struct Host {
     namespace: String,
@@ -43,7 +43,7 @@ impl Network {
         Self { switch, hosts: 0 }
     }
 
-    /// A new host with an address, and a default route to the (silent) switch.
+    /// Adds a host with an address and a default route to the switch, which does not respond.
     pub fn host(&mut self) -> Host {
         self.hosts += 1;
         let (switch, number) = (&self.switch, self.hosts);
@@ -59,7 +59,7 @@ impl Network {
         Host { namespace, address }
     }
 
-    /// Gives a host another address, in the place of the one it has; its route goes with that, and comes back.
+    /// Replaces a host's address and restores its default route.
     pub fn move_host(&self, host: &mut Host, address: &str) {
         let namespace = &host.namespace;
         ip(&format!("-n {namespace} addr del {}/24 dev eth0", host.address));
@@ -68,7 +68,7 @@ impl Network {
         address.clone_into(&mut host.address);
     }
 
-    /// Cuts or mends the cable of a host.
+    /// Sets a host's switch port up or down.
     pub fn set_link(&self, host: &Host, up: bool) {
         let number = host.namespace.rsplit_once('h').map_or("", |(_, number)| number);
         ip(&format!("-n {} link set p{number} {}", self.switch, if up { "up" } else { "down" }));
@@ -96,15 +96,15 @@ impl Host {
         File::open(format!("/run/netns/{}", self.namespace)).expect("open the namespace")
     }
 
-    /// Gives the host an IPv6 address beside the one that it has: fd99::11 to 10.99.0.11.
+    /// Adds an IPv6 address: fd99::11 for 10.99.0.11.
     pub fn add_ipv6(&self) -> String {
         let address = format!("fd99::{}", self.address.rsplit('.').next().unwrap_or_default());
-        // Nobody else can have it, and whoever starts at once finds it usable.
+        // The address is unique, so skip duplicate address detection and make it usable at once.
         ip(&format!("-n {} addr add {address}/64 dev eth0 nodad", self.namespace));
         address
     }
 
-    /// Leaves the host nothing but its IPv6 address, which it is known by from then on, as URLs have it.
+    /// Makes the host IPv6-only. `address` becomes the bracketed IPv6 address.
     pub fn leave_ipv4(&mut self) {
         let (namespace, address) = (&self.namespace, self.add_ipv6());
         ip(&format!("-n {namespace} addr del {}/24 dev eth0", self.address));
@@ -118,7 +118,7 @@ impl Host {
     /// When the namespace cannot be entered.
     pub fn listen(&self) -> TcpListener {
         let place = self.network_namespace();
-        // A thread of its own: the socket stays in the namespace, the test does not.
+        // Use a separate thread, so that the socket is in the namespace but the test is not.
         let bind = move || {
             nix::sched::setns(place, nix::sched::CloneFlags::CLONE_NEWNET).expect("enter the namespace");
             TcpListener::bind("127.0.0.1:0").expect("listen on loopback")

@@ -1,7 +1,6 @@
-//! Images for tests, made of Debian's static busybox: docker-archive tars, as `docker save` writes them, OCI-archive
-//! tars, and the pages of a registry.
+//! Test images built from Debian's static busybox: docker-archive and OCI tars, and registry responses.
 
-use crate::site::Pages;
+use crate::http_server::Pages;
 use sha2::{Digest, Sha256};
 use std::path::Path;
 
@@ -17,7 +16,7 @@ pub fn digest(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// What the suite calls its busybox image.
+/// The name of the busybox test image.
 pub const NAME: &str = "rk.local/busybox:test";
 
 /// Writes an archive of an image called `name`: busybox with its applets as links in /bin, a /tmp and a passwd file.
@@ -142,7 +141,7 @@ pub fn fetch(address: &str, port: &str) -> String {
 
 /// The same for a path without its first slash.
 pub fn fetch_path(address: &str, port: &str, path: &str) -> String {
-    // Only the head is read line by line: a body may be any bytes.
+    // Read only the headers line by line, because the body may be binary.
     let body = "(while read -r line && [ \"$line\" != \"$(printf '\\r')\" ]; do :; done; busybox cat)";
     format!("printf 'GET /{path} HTTP/1.0\\r\\n\\r\\n' | busybox nc -w 5 {address} {port} | {body}")
 }

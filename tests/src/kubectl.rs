@@ -1,4 +1,4 @@
-//! The real kubectl against a server.
+//! Runs upstream kubectl against a server.
 
 use crate::host::Host;
 use crate::process::{check, output};
@@ -9,13 +9,13 @@ use std::time::Duration;
 /// kubectl on a host, with a kubeconfig.
 #[derive(Debug)]
 pub struct Kubectl<'a> {
-    /// `None`: this machine itself.
+    /// `None` means the real host.
     pub(crate) host: Option<&'a Host>,
     pub(crate) kubeconfig: &'a Path,
 }
 
 impl<'a> Kubectl<'a> {
-    /// On a host.
+    /// Runs kubectl on a simulated host.
     pub fn on(host: &'a Host, kubeconfig: &'a Path) -> Self {
         Self { host: Some(host), kubeconfig }
     }

@@ -1,4 +1,4 @@
-//! The servers of a cluster, as one of them shows them by `rk member list`.
+//! Queries a cluster's servers with `rk member list`.
 
 use crate::cluster::{Machine, START, Server};
 use crate::process::check;
@@ -20,7 +20,7 @@ pub fn leader(server: &Server) -> String {
     })
 }
 
-/// Waits until a server shows so many members, all of them voters that have everything and were heard lately.
+/// Waits until a server lists `count` members that are all healthy, up-to-date voters.
 pub fn all_well(server: &Server, count: usize) {
     crate::until(&format!("{count} voters that keep up"), START, || {
         let members = members(server)?;
@@ -33,7 +33,7 @@ pub fn all_well(server: &Server, count: usize) {
     });
 }
 
-/// Waits until an agent has these servers, and no other, on disk.
+/// Waits until the agent's persisted server list is exactly `urls`.
 pub fn knows(agent: &Machine, urls: &[String]) {
     crate::until("the agent knows the servers", START, || {
         let kept = std::fs::read_to_string(agent.data_dir().join("agent/servers.json")).unwrap_or_default();

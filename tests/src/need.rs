@@ -1,9 +1,9 @@
-//! What a test needs of the machine. Absent: the test is skipped, and says so on standard error.
+//! Test requirements. If one is missing, the test is skipped with a message on standard error.
 
 use std::io::Write as _;
 use std::path::Path;
 
-/// Something a machine may lack.
+/// A test requirement that a machine may lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
     Root,
@@ -25,17 +25,17 @@ impl Need {
     }
 }
 
-/// Whether the machine has all `needs`; says loudly what it lacks when not.
+/// Whether the machine meets all `needs`. Prints the missing ones.
 pub fn met(test: &str, needs: &[Need]) -> bool {
     let missing: Vec<_> = needs.iter().filter_map(|need| need.missing()).collect();
     if !missing.is_empty() {
-        // Not `eprintln!`, whose output is shown for tests that fail only.
+        // Avoid `eprintln!`, whose output is shown only for failing tests.
         drop(writeln!(std::io::stderr(), "SKIPPED {test}: {}", missing.join(", ")));
     }
     missing.is_empty()
 }
 
-/// What a scenario with pods needs.
+/// The requirements of a test that runs pods.
 pub const CLUSTER: &[Need] =
     &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter"), Need::File("/bin/busybox")];
 

@@ -1,4 +1,4 @@
-//! Child processes of a test, ended with it.
+//! Child processes that are killed when the test ends.
 
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
@@ -39,10 +39,10 @@ impl Background {
         self.child.try_wait().expect("ask for the exit status")
     }
 
-    /// Sends a signal and waits for the end.
+    /// Sends a signal and waits for the process to exit.
     ///
     /// # Panics
-    /// When the process has not ended within 30 s.
+    /// When the process has not exited within 30 s.
     pub fn end(&mut self, signal: Signal) -> ExitStatus {
         self.signal(signal);
         let deadline = Instant::now() + Duration::from_secs(30);
@@ -56,7 +56,7 @@ impl Background {
         }
     }
 
-    /// Shows the end of the log, for a test that has failed.
+    /// Prints the end of the log, for a failed test.
     pub fn tell_log(&self) {
         let log = self.log();
         let tail: Vec<_> = log.lines().rev().take(60).collect();
@@ -76,7 +76,7 @@ impl Drop for Background {
     }
 }
 
-/// Runs a command to its end; an exit status other than 0 is an error that shows its output.
+/// Runs a command to completion. A non-zero exit status is an error that includes its output.
 pub fn check(command: &mut Command, input: Option<&str>) -> anyhow::Result<String> {
     let output = output(command, input)?;
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -86,7 +86,7 @@ pub fn check(command: &mut Command, input: Option<&str>) -> anyhow::Result<Strin
     Ok(stdout.into_owned())
 }
 
-/// Runs a command to its end, whatever it answers.
+/// Runs a command to completion, whatever its exit status.
 pub fn output(command: &mut Command, input: Option<&str>) -> anyhow::Result<Output> {
     command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
     command.stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -1,5 +1,5 @@
-//! A client that asks all the time, from a host or from within a pod, and remembers what failed and how long it ever had
-//! to wait: what a user of the cluster would notice.
+//! A client that sends requests continuously from a host or a pod, and records failures and the longest gap between
+//! responses.
 
 use nix::sched::{CloneFlags, setns};
 use std::collections::BTreeMap;
@@ -11,19 +11,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Between two requests.
-const PAUSE: Duration = Duration::from_millis(50);
-/// A request that takes longer has failed: three times what a lost first packet costs.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// The interval between requests.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
+/// Three times the delay that a lost SYN causes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What is asked for.
+/// The kind of request.
 #[derive(Debug, Clone)]
 pub enum Ask {
-    /// The page at `/`, over a connection of its own.
+    /// An HTTP GET of `/` on a new connection.
     Page(SocketAddrV4),
-    /// The address of a name, of the first DNS server that answers.
+    /// Resolves a name with the first DNS server that responds.
     Name { servers: Vec<Ipv4Addr>, name: String },
-    /// The page at `/` of a name, port 80.
+    /// An HTTP GET of `/` on port 80 of a DNS name.
     NamedPage { servers: Vec<Ipv4Addr>, name: String },
 }
 
@@ -36,14 +36,14 @@ pub struct Traffic {
     thread: Option<JoinHandle<()>>,
 }
 
-/// What a client has seen.
+/// A client's results.
 #[derive(Debug, Clone, Default)]
 pub struct Seen {
-    /// How often each answer came.
+    /// The count of each distinct response.
     pub answers: BTreeMap<String, usize>,
-    /// When what failed, and how.
+    /// The time and error of each failure.
     pub failures: Vec<(Instant, String)>,
-    /// The longest time from one answer to the next.
+    /// The longest gap between responses.
     pub longest: Duration,
     last: Option<Instant>,
 }
@@ -80,23 +80,23 @@ impl Traffic {
                 let asked = Instant::now();
                 let outcome = ask.once().map_err(|error| error.to_string());
                 lock(&shared).note(asked, outcome);
-                std::thread::park_timeout(PAUSE);
+                std::thread::park_timeout(REQUEST_INTERVAL);
             }
         });
         Self { what: what.to_owned(), stop, seen, thread: Some(thread) }
     }
 
-    /// Waits for so many more answers.
+    /// Waits for `more` further responses.
     pub fn goes_on(&self, more: usize, limit: Duration) {
         self.has_answered(self.answered() + more, limit);
     }
 
-    /// Answers since they were last taken.
+    /// The number of responses since the results were last taken.
     pub fn answered(&self) -> usize {
         lock(&self.seen).answered()
     }
 
-    /// Waits until there are so many answers since they were last taken.
+    /// Waits until there are `wanted` responses since the results were last taken.
     pub fn has_answered(&self, wanted: usize, limit: Duration) {
         crate::until(&format!("{}: answers", self.what), limit, || {
             let seen = lock(&self.seen);
@@ -104,17 +104,17 @@ impl Traffic {
         });
     }
 
-    /// What was seen since the last call. The time without an answer goes on counting.
+    /// Takes the results since the last call. The current gap keeps counting.
     pub fn take(&self) -> Seen {
         let mut seen = lock(&self.seen);
         let last = seen.last;
         std::mem::replace(&mut *seen, Seen { last, ..Seen::default() })
     }
 
-    /// Expects that nothing has failed since the last time, and returns the longest time without an answer.
+    /// Asserts that nothing has failed since the last call, and returns the longest gap between responses.
     ///
     /// # Panics
-    /// With what failed.
+    /// If a request failed.
     pub fn never_failed(&self, when: &str) -> Duration {
         let seen = self.take();
         println!("{when}: {}: {} answers, longest wait {:?}", self.what, seen.answered(), seen.longest);
@@ -128,7 +128,7 @@ impl Drop for Traffic {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // Its panic was told when it happened.
+            // Its panic was already printed.
             drop(thread.join());
         }
     }
@@ -148,7 +148,7 @@ impl Ask {
     }
 }
 
-/// Twice round, as resolvers do.
+/// Tries each server twice, as resolvers do.
 fn lookup(servers: &[Ipv4Addr], name: &str) -> std::io::Result<Ipv4Addr> {
     let mut last = Err(std::io::ErrorKind::NotFound.into());
     for server in servers.iter().chain(servers) {
@@ -161,9 +161,9 @@ fn lookup(servers: &[Ipv4Addr], name: &str) -> std::io::Result<Ipv4Addr> {
 }
 
 fn page(address: SocketAddrV4) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::V4(address), PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&SocketAddr::V4(address), REQUEST_TIMEOUT)?;
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+    stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
@@ -184,7 +184,7 @@ fn resolve(server: Ipv4Addr, name: &str) -> std::io::Result<Ipv4Addr> {
     let mut answer = [0; 512];
     socket.send(&question)?;
     let read = socket.recv(&mut answer)?;
-    // The only answer is the last record, and an address its last four bytes.
+    // The only answer is the last record, and its last four bytes are the address.
     match answer.get(..read) {
         Some([0x12, 0x34, _, code, _, _, 0, 1, .., a, b, c, d]) if code & 0xf == 0 => Ok(Ipv4Addr::new(*a, *b, *c, *d)),
         other => Err(std::io::Error::other(format!("{other:?}"))),

@@ -1,10 +1,10 @@
-//! Level-triggered waits: a condition is asked again until it holds or its deadline passes.
+//! Polls a condition until it holds or a deadline passes.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-/// How often a condition is asked; conditions are commands, so this bounds their number.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Conditions usually run commands, so this limits their rate.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until `condition` gives a value. At the deadline panics with the last reason it gave.
 ///
@@ -17,6 +17,6 @@ pub fn until<T, E: Display>(what: &str, limit: Duration, mut condition: impl FnM
             Ok(value) => return value,
             Err(last) => assert!(Instant::now() < deadline, "{what}: not within {limit:?}; last: {last}"),
         }
-        std::thread::park_timeout(PAUSE);
+        std::thread::park_timeout(POLL_INTERVAL);
     }
 }

@@ -1,18 +1,18 @@
-//! What users of a cluster run in scenarios: web servers behind services, and pods to ask from.
+//! Test workloads: web servers behind Services, and client pods.
 
 use crate::cluster::Server;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-/// A deployment of web servers that answer with their names, and its service.
+/// A Deployment of web servers that respond with their pod names, and its Service.
 #[derive(Debug, Clone, Copy)]
 pub struct Web<'a> {
     pub name: &'a str,
     pub replicas: usize,
     pub node_port: Option<u16>,
-    /// On which nodes: a part of the pods' specification.
+    /// Scheduling constraints, as part of the pod spec.
     pub place: &'a str,
-    /// For how many seconds a pod that is told to end goes on answering, while clients learn of it.
+    /// The seconds for which a terminating pod keeps serving (its preStop sleep).
     pub lingers: u32,
 }
 
@@ -59,7 +59,7 @@ spec:
     }
 }
 
-/// A pod on a node that does nothing.
+/// An idle pod on the given node.
 pub fn client(name: &str, node: &str) -> String {
     format!(
         "apiVersion: v1
@@ -84,7 +84,7 @@ pub fn service(server: &Server, name: &str) -> Ipv4Addr {
     text.parse().expect("the service has an address")
 }
 
-/// Waits until a service's endpoints that are ready are so many.
+/// Waits until a Service has `count` ready endpoints.
 pub fn endpoints(server: &Server, name: &str, count: usize, limit: Duration) {
     let label = format!("-lkubernetes.io/service-name={name}");
     let path = "-o=jsonpath={range .items[*].endpoints[*]}{.conditions.ready} {end}";

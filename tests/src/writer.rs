@@ -1,4 +1,4 @@
-//! A client that writes all the time and keeps what was acknowledged, to be looked for in the end.
+//! A client that writes continuously and finally checks that every acknowledged write exists.
 
 use crate::cluster::{START, Server};
 use crate::host::Host;
@@ -11,15 +11,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Between two attempts of one write, and between writes that go to several servers in turn.
+/// The delay between retries of a write, and between writes that rotate over several servers.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Where writes go: kubectl on a host, with a kubeconfig of the cluster, to a server that may be another one.
+/// Where to write: a host, a kubeconfig and optionally another server URL.
 #[derive(Debug, Clone)]
 pub struct Target {
     pub host: Host,
     pub kubeconfig: PathBuf,
-    /// Instead of the kubeconfig's.
+    /// Overrides the server URL in the kubeconfig.
     pub url: Option<String>,
 }
 
@@ -41,13 +41,13 @@ struct Written {
 }
 
 impl Writer {
-    /// By one server.
+    /// Writes through one server.
     pub fn start(server: &Server, prefix: &str) -> Self {
         let target = Target { host: server.host.clone(), kubeconfig: server.kubeconfig(), url: None };
         Self::balanced(vec![target], prefix)
     }
 
-    /// By several in turn: one that refuses gives way to the next, as by a load balancer.
+    /// Writes through several servers in turn, and fails over like a load balancer.
     pub fn balanced(targets: Vec<Target>, prefix: &str) -> Self {
         let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Written::default())));
         let targets = Arc::new(Mutex::new(targets));
@@ -81,7 +81,7 @@ impl Writer {
         Self { stop, targets, written, thread }
     }
 
-    /// One more of several.
+    /// Adds a target.
     pub fn also(&self, target: Target) {
         lock(&self.targets).push(target);
     }
@@ -90,14 +90,14 @@ impl Writer {
         lock(&self.written).names.len()
     }
 
-    /// Waits for so many more acknowledged writes, and returns the longest time without one since the last call.
+    /// Waits for `more` acknowledged writes, and returns the longest gap between writes since the last call.
     pub fn goes_on(&self, more: usize) -> Duration {
         let wanted = self.count() + more;
         crate::until("writes are acknowledged", START, || (self.count() >= wanted).then_some(()).ok_or("too few"));
         std::mem::take(&mut lock(&self.written).longest)
     }
 
-    /// What was not acknowledged at once, with its reason, since the last call.
+    /// The errors of failed attempts since the last call.
     pub fn refused(&self) -> Vec<String> {
         std::mem::take(&mut lock(&self.written).refused)
     }
@@ -143,7 +143,7 @@ impl Target {
         command.args(self.url.iter().map(|url| format!("--server={url}")));
         let output = output(&mut command, None).expect("run kubectl");
         let error = String::from_utf8_lossy(&output.stderr);
-        // One whose answer was lost may have been written.
+        // An earlier attempt may have succeeded although its response was lost.
         if output.status.success() || error.contains("already exists") {
             Ok(())
         } else {

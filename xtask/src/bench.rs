@@ -1,25 +1,26 @@
-//! `cargo xtask bench`: what the release executable costs and how fast it is, on this machine, as a table and as JSON.
+//! `cargo xtask bench`: measures the release executable's resource usage and speed on this machine, and prints a table
+//! and JSON.
 //!
-//! Each server under test runs on a host of its own, a network namespace, with fresh folders; all of it is removed
-//! again, whatever the outcome. The clients are part of this process and share the machine's cores with the server,
-//! so the server's CPU seconds are the steadier figure. What each row means stands in docs/reference/benchmarks.md.
+//! Each server under test runs in its own network namespace with fresh directories, which are always removed
+//! afterwards. The clients run in this process and share the CPUs with the server, so the server's CPU time is the more
+//! stable metric. docs/reference/benchmarks.md explains each row.
 
 pub(crate) mod api;
 mod churn;
-mod claims;
-mod crew;
+mod cli_latency;
 pub(crate) mod executable;
 mod history;
+mod http_load;
 mod idle;
 mod ingress;
-mod keyboard;
 mod latency;
 mod load;
 mod machine;
-pub(crate) mod patience;
 mod pods;
+pub(crate) mod polling;
 pub(crate) mod processes;
 mod proxies;
+mod pvcs;
 mod python;
 mod report;
 pub(crate) mod server;
@@ -46,32 +47,32 @@ const CLIENTS: [usize; 3] = [1, 16, 64];
 const PODS: usize = 50;
 const FULL_NODE: usize = 110;
 
-/// What can be measured on its own.
+/// A benchmark that can run on its own.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// Starts on a fresh data dir
+    /// Startup time with a fresh data directory
     Start,
     /// Memory, CPU and disk writes of an idle cluster
     Idle,
-    /// What thousands of objects leave behind when they are gone
+    /// Memory retained after thousands of objects are created and deleted
     Churn,
-    /// Pods, one after another
+    /// Pod startup latency, one pod at a time
     Pods,
-    /// As many pods as a node takes, at once
+    /// Time to start a full node's pods at once
     FullNode,
-    /// The proxy for Ingresses, beside nginx and HAProxy where they are installed
+    /// The Ingress proxy, compared with nginx and HAProxy if they are installed
     Ingress,
-    /// Creating, reading and listing objects, beside upstream's API server where it is installed
+    /// Create, get and list throughput, compared with upstream's API server if it is installed
     Api,
-    /// A changed endpoint among thousands of Services
+    /// Latency of an endpoint change among thousands of Services
     Services,
-    /// Claims of the built-in provisioner: one after another with their pods, and a thousand on ten nodes
+    /// PVCs of the built-in provisioner: one at a time with their pods, and a thousand on ten nodes
     Claims,
-    /// Commands that somebody types and waits for, beside upstream's kubectl where it is installed
+    /// Latency of interactive commands, compared with upstream's kubectl if it is installed
     Keyboard,
-    /// What it costs to remember what pods used
+    /// Overhead of recording pod usage history
     History,
-    /// The store alone, beside an etcd if one is installed; not among the steps by default
+    /// The store alone, compared with etcd if it is installed; not run by default
     Store,
 }
 
@@ -83,28 +84,28 @@ pub(crate) struct Args {
     /// Also write the results as JSON to this file
     #[arg(long)]
     json: Option<PathBuf>,
-    /// Folder on the disk to measure; folders made in it are removed again
+    /// Directory on the disk to measure; temporary directories in it are removed afterwards
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
     /// Only these steps, in their usual order [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     steps: Vec<Step>,
-    /// Starts on a fresh data dir
+    /// Number of startups to measure
     #[arg(long, default_value_t = 3)]
     starts: usize,
-    /// How often a full node's pods are created at once
+    /// Number of times to create a full node's pods at once
     #[arg(long, default_value_t = 1)]
     bursts: usize,
-    /// Seconds before and during which the idle cluster is observed
+    /// Seconds to let the idle cluster settle, and then to observe it
     #[arg(long, default_value_t = 60)]
     idle: u64,
-    /// ConfigMaps, and pods for LIST, that the API is loaded with
+    /// Number of ConfigMaps, and of pods for LIST, in the API benchmark
     #[arg(long, default_value_t = 2000)]
     objects: usize,
-    /// Claims on ten nodes at once; a node takes 110 pods
+    /// Number of PVCs with pods to create at once on ten nodes; a node holds 110 pods
     #[arg(long, default_value_t = 200)]
     claims: usize,
-    /// An upstream kube-apiserver to load beside rk, with the etcd on the PATH [default: the one on the PATH]
+    /// An upstream kube-apiserver to compare with, using the etcd on the PATH [default: the one on the PATH]
     #[arg(long, value_name = "PATH", conflicts_with = "load_client")]
     peer_apiserver: Option<PathBuf>,
     /// A Python load client to use for the API rows instead of the built-in one, so that peers can be measured with
@@ -124,7 +125,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let rk = executable::find(args.rk.as_deref())?;
     let mut report = Report::new(machine::describe(&args.dir)?, executable::describe(&rk)?);
     let measured = measure(args, &rk, &mut report);
-    // Also of a run that broke off.
+    // Print partial results even if the run failed.
     print!("\n{}", report.text());
     measured?;
     if let Some(path) = &args.json {
@@ -133,7 +134,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a server can run here on a host of its own, with pods.
+/// Checks that this machine can run a server with pods on a simulated host.
 pub(crate) fn check_machine(task: &str) -> anyhow::Result<()> {
     let needs = [Need::Root, Need::Program("ip"), Need::Program("nsenter"), Need::File("/bin/busybox")];
     ensure!(met(task, &needs), "this machine cannot run {task}");
@@ -196,10 +197,10 @@ fn measure(args: &Args, rk: &Path, report: &mut Report) -> anyhow::Result<()> {
         churn::run(rk, &args.dir, report)?;
     }
     if wanted(Step::Claims) {
-        claims::run(rk, &args.dir, args.claims, report)?;
+        pvcs::run(rk, &args.dir, args.claims, report)?;
     }
     if wanted(Step::Keyboard) {
-        keyboard::run(rk, &args.dir, report)?;
+        cli_latency::run(rk, &args.dir, report)?;
     }
     if wanted(Step::History) {
         history::run(rk, &args.dir, args.idle, report)?;
@@ -226,7 +227,7 @@ fn api(args: &Args, subject: &Subject, report: &mut Report) -> anyhow::Result<()
         let program = upstream::find(args.peer_apiserver.as_deref())?;
         let mut peer = program.map(|program| Upstream::start(subject, &program)).transpose()?;
         let (phases, peer_kib) = subject.inside(async {
-            let mut servers = vec![Load::of(subject)?];
+            let mut servers = vec![Load::for_subject(subject)?];
             if let Some(peer) = &mut peer {
                 servers.push(peer.load().await?);
             }
@@ -243,7 +244,7 @@ fn api(args: &Args, subject: &Subject, report: &mut Report) -> anyhow::Result<()
     Ok(())
 }
 
-/// Starts `count` servers one after another; the last one goes on running.
+/// Starts `count` servers one after another, and leaves the last one running.
 fn starts(rk: &Path, args: &Args, count: usize, report: &mut Report) -> anyhow::Result<Subject> {
     progress("start on a fresh data dir");
     let mut last = None;
@@ -258,7 +259,7 @@ fn starts(rk: &Path, args: &Args, count: usize, report: &mut Report) -> anyhow::
     last.context("no start")
 }
 
-/// What is being measured now, for whoever waits.
+/// Prints the current step.
 fn progress(what: &str) {
     eprintln!("bench: {what}");
 }

@@ -1,8 +1,8 @@
-//! `cargo xtask chaos`: the store's power cuts, simulated clusters and clusters of processes over many seeds. A seed that fails is printed, and
-//! what led to it is written to a file. The same seed gives the same power cuts, and nearly always the same simulated run
-//! (docs/internals/adr/0009-store-verification.md, Limits).
+//! `cargo xtask chaos`: runs the store's power failure, simulation and multi-process tests over many seeds. A failing
+//! seed is printed and its trace is written to a file. A seed reproduces power failures exactly, and simulations almost
+//! always (ADR 0009).
 
-mod claims;
+mod pvcs;
 
 use std::fmt::Debug;
 use std::fs;
@@ -26,7 +26,7 @@ pub(crate) struct Args {
     /// What to run.
     #[arg(long, value_enum, default_value = "power-cut")]
     model: Model,
-    /// How many seeds: 10,000 power cuts or 500 clusters unless given.
+    /// Number of seeds [default: 10,000 for power cuts, 500 for clusters].
     #[arg(long)]
     seeds: Option<u64>,
     /// The first seed.
@@ -35,22 +35,22 @@ pub(crate) struct Args {
     /// Only this seed.
     #[arg(long, conflicts_with_all = ["seeds", "from"])]
     seed: Option<u64>,
-    /// Seeds at a time: as many as there are cores unless given.
+    /// Number of seeds to run in parallel [default: the number of cores].
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
-    /// With claims: how often rk is killed.
+    /// With `--model claims`: the number of times that rk is killed.
     #[arg(long, default_value_t = 200)]
     kills: u64,
-    /// With claims: the executable [default: built with `cargo build --profile dist -p rk`].
+    /// With `--model claims`: the executable [default: built with `cargo build --profile dist -p rk`].
     #[arg(long)]
     rk: Option<PathBuf>,
-    /// With claims: where the server has its folder, which stays when something is wrong.
+    /// With claims: the parent of the server's directory, which is kept on failure.
     #[arg(long, default_value = "/var/tmp")]
     dir: PathBuf,
-    /// With processes: how long to go on.
+    /// With processes: how many seconds to run.
     #[arg(long, default_value_t = 300)]
     seconds: u64,
-    /// Folder for what led to a failure.
+    /// Directory for failure traces.
     #[arg(long, default_value = "target/chaos")]
     out: PathBuf,
 }
@@ -59,25 +59,25 @@ pub(crate) struct Args {
 enum Model {
     /// One store on a disk that loses power, breaks and fills up.
     PowerCut,
-    /// The same with flushes that take time and many clients.
+    /// Like `power-cut`, with slow flushes and many clients.
     Busy,
-    /// Three or five members with all that and a bad network.
+    /// Three or five simulated members with disk and network faults.
     Simulation,
     /// One member that others join and leave.
     Growing,
-    /// Three or five processes that are killed, stopped, cut off and have full disks; one cluster after the other.
+    /// Clusters of three or five processes that are killed, paused, partitioned and run out of disk space.
     Processes,
-    /// Claims of the built-in provisioner on a server that is killed again and again.
+    /// PVCs of the built-in provisioner on a server that is killed repeatedly.
     Claims,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let began = Instant::now();
     let (name, failed) = match args.model {
-        Model::PowerCut => ("power-cut", over(args, 10_000, power_cut::run, power_cut::Tried::add)?),
-        Model::Busy => ("busy", over(args, 10_000, power_cut::run_busy, power_cut::Tried::add)?),
-        Model::Growing => ("growing", over(args, 500, simulation::run_growing, simulation::Tried::add)?),
-        Model::Simulation => ("simulation", over(args, 500, simulation::run, simulation::Tried::add)?),
+        Model::PowerCut => ("power-cut", run_seeds(args, 10_000, power_cut::run, power_cut::Tried::add)?),
+        Model::Busy => ("busy", run_seeds(args, 10_000, power_cut::run_busy, power_cut::Tried::add)?),
+        Model::Growing => ("growing", run_seeds(args, 500, simulation::run_growing, simulation::Tried::add)?),
+        Model::Simulation => ("simulation", run_seeds(args, 500, simulation::run, simulation::Tried::add)?),
         Model::Processes => ("processes", clusters(args)?),
         Model::Claims => ("claims", claims(args)?),
     };
@@ -89,7 +89,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     for violation in &failed {
         let path = args.out.join(format!("{name}-{}.txt", violation.seed));
         fs::write(&path, violation.to_string()).with_context(|| format!("write {}", path.display()))?;
-        println!("seed {}: {}\n    what led to it: {}", violation.seed, violation.what, path.display());
+        println!("seed {}: {}\n    trace: {}", violation.seed, violation.what, path.display());
     }
     let seeds: Vec<_> = failed.iter().map(|violation| violation.seed).collect();
     bail!("{} seeds fail: {seeds:?}; repeat one with --model {name} --seed N", failed.len())
@@ -98,13 +98,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
 fn claims(args: &Args) -> anyhow::Result<Vec<Violation>> {
     bench::check_machine("chaos")?;
     let rk = bench::executable::find(args.rk.as_deref())?;
-    claims::run(&rk, &args.dir, args.seed.unwrap_or(args.from), args.kills)
+    pvcs::run(&rk, &args.dir, args.seed.unwrap_or(args.from), args.kills)
 }
 
-/// Trouble of one cluster of processes.
-const TROUBLE: Duration = Duration::from_secs(30);
+/// How long faults are injected into each cluster of processes.
+const FAULT_DURATION: Duration = Duration::from_secs(30);
 
-/// Clusters of three and of five processes in turn, until the time is over or one fails.
+/// Alternates between clusters of three and five processes, until the time is up or one fails.
 fn clusters(args: &Args) -> anyhow::Result<Vec<Violation>> {
     let executable = std::env::current_exe().context("find this executable")?;
     let program = Program { executable, arguments: vec!["chaos-member".into()] };
@@ -113,7 +113,7 @@ fn clusters(args: &Args) -> anyhow::Result<Vec<Violation>> {
     let mut seed = args.seed.unwrap_or(args.from);
     while began.elapsed() < Duration::from_secs(args.seconds) {
         let root = tempfile::Builder::new().prefix("rk-proof-").tempdir().context("make a folder")?;
-        let left = Duration::from_secs(args.seconds).saturating_sub(began.elapsed()).min(TROUBLE);
+        let left = Duration::from_secs(args.seconds).saturating_sub(began.elapsed()).min(FAULT_DURATION);
         let trouble = processes::Trouble { time: left, acknowledged: 0, watched: 0 };
         let members = if seed.is_multiple_of(2) { 3 } else { 5 };
         match processes::run(&program, root.path(), seed, members, trouble) {
@@ -133,11 +133,11 @@ struct Results<T> {
     done: u64,
     tried: T,
     failed: Vec<Violation>,
-    told: Instant,
+    last_progress: Instant,
 }
 
-/// Runs the seeds on all cores until one fails; returns those that do.
-fn over<T: Default + Debug + Send>(
+/// Runs the seeds on all cores until one fails, and returns the failures.
+fn run_seeds<T: Default + Debug + Send>(
     args: &Args,
     usual: u64,
     run: impl Fn(u64) -> Result<T, Violation> + Sync,
@@ -149,7 +149,7 @@ fn over<T: Default + Debug + Send>(
     };
     let next = AtomicU64::new(from);
     let began = Instant::now();
-    let results = Mutex::new(Results { done: 0, tried: T::default(), failed: Vec::new(), told: began });
+    let results = Mutex::new(Results { done: 0, tried: T::default(), failed: Vec::new(), last_progress: began });
     let jobs = args.jobs.map_or_else(thread::available_parallelism, Ok).context("count the cores")?;
     thread::scope(|scope| {
         for _ in 0..jobs.get() {
@@ -170,8 +170,8 @@ fn over<T: Default + Debug + Send>(
                             next.store(to, Ordering::Relaxed);
                         }
                     }
-                    if results.told.elapsed() > PROGRESS {
-                        results.told = Instant::now();
+                    if results.last_progress.elapsed() > PROGRESS {
+                        results.last_progress = Instant::now();
                         let took = began.elapsed().as_secs();
                         println!("{} of {} seeds in {took} s, now at seed {seed}", results.done, to - from);
                     }

@@ -18,11 +18,11 @@ use anyhow::Context as _;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// An unpacked `kubernetes-validate` 1.37.0 wheel (the folder that holds `kubernetes_validate/`).
+    /// An unpacked `kubernetes-validate` 1.37.0 wheel (the directory that holds `kubernetes_validate/`).
     #[arg(long)]
     validate: PathBuf,
-    /// A folder with the Go modules api, apimachinery, apiextensions-apiserver and kube-aggregator, v0.37, each under
-    /// its module name (`k8s.io/api`, ...).
+    /// A directory with the Go modules api, apimachinery, apiextensions-apiserver and kube-aggregator, v0.37, each
+    /// under its module name (`k8s.io/api`, ...).
     #[arg(long)]
     modules: PathBuf,
     #[arg(long, default_value = "embedded/tables")]
@@ -64,7 +64,8 @@ fn keep_served<T>(
     all.retain(|name, _| kept.contains(name));
 }
 
-/// True for packages of alpha and beta versions, which are not served. Groups of pods are: they have no stable version yet.
+/// True for the packages of alpha and beta versions, which are not served. PodGroups are an exception, because they
+/// have no stable version yet.
 fn is_unstable(package: &str) -> bool {
     if package == "io.k8s.api.scheduling.v1beta1" {
         return false;

@@ -18,9 +18,10 @@ struct Cli {
 enum Task {
     /// Rebuild embedded/tables from published API descriptions.
     GenTables(gen_tables::Args),
-    /// Measure the release executable against the budgets of docs/reference/benchmarks.md. Takes root and about twenty minutes.
+    /// Measure the release executable against the budgets of docs/reference/benchmarks.md. Requires root and takes
+    /// about twenty minutes.
     Bench(bench::Args),
-    /// Run the store through power cuts or simulated clusters by the thousand, or clusters of processes for some time.
+    /// Run thousands of power failure or cluster simulations of the store, or timed tests with real processes.
     Chaos(chaos::Args),
     /// One member of the clusters of `chaos --model processes`.
     #[command(hide = true)]

@@ -1,4 +1,4 @@
-//! What there is, what it is called, and what containers get.
+//! GPU discovery, resource names and container edits.
 
 use crate::support::{Machine, VERSION, healthy, when};
 use gpu::{Error, Gpus, Inventory, Settings};
@@ -17,7 +17,7 @@ fn own(ids: &[&str]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn gpus_are_listed_with_labels_and_chosen_by_their_links() {
+async fn lists_labels_and_selects_gpus_by_topology() {
     let machine = Machine::new("gpus 8\ngpu1.links 6 6\ngpu6.links 1 1\ngpu0.clique 3\n");
     let inventory = Gpus::look(machine.settings()).await;
     assert_eq!(inventory.problem, None);
@@ -50,7 +50,7 @@ async fn gpus_are_listed_with_labels_and_chosen_by_their_links() {
 }
 
 #[tokio::test]
-async fn devices_of_other_drivers_come_along_if_they_are_to() {
+async fn injects_companion_devices_when_enabled() {
     let machine = Machine::new("gpus 1\n");
     fs::create_dir_all(machine.path("dev/infiniband")).unwrap();
     symlink("/dev/null", machine.path("dev/infiniband/uverbs0")).unwrap();
@@ -67,12 +67,12 @@ async fn devices_of_other_drivers_come_along_if_they_are_to() {
     assert_eq!(network.iter().find(|node| !usual.contains(node)), Some(&("/dev/infiniband/uverbs0".to_owned(), 1, 3)));
     assert_eq!(network.len(), 5, "{network:?}");
     assert!(nodes("gdrcopyEnabled: true", None).await.contains(&("/dev/gdrdrv".to_owned(), 1, 3)));
-    // Who draws without a display gets the card's own way to do so.
+    // The graphics capability adds the GPU's render node.
     assert!(nodes("", Some("graphics")).await.contains(&("/dev/dri/renderD128".to_owned(), 226, 128)));
 }
 
 #[tokio::test]
-async fn device_nodes_that_the_machine_lacks_are_made() {
+async fn creates_missing_device_nodes() {
     if !nix::unistd::geteuid().is_root() {
         return drop(writeln!(std::io::stderr(), "SKIPPED: only root makes device nodes"));
     }
@@ -88,7 +88,7 @@ async fn device_nodes_that_the_machine_lacks_are_made() {
 }
 
 #[tokio::test]
-async fn a_container_gets_nodes_libraries_and_programs_of_what_it_asks_for() {
+async fn container_edits_follow_requested_capabilities() {
     let machine = Machine::new("gpus 4\n");
     for (bus, numa) in [("07", 0), ("08", 0), ("09", 1), ("0a", 1)] {
         machine.write(&format!("sys/bus/pci/devices/0000:{bus}:00.0/numa_node"), &format!("{numa}\n"));
@@ -172,7 +172,7 @@ async fn mig_instances_are_resources_by_strategy() {
 }
 
 #[tokio::test]
-async fn shared_gpus_follow_the_file_and_a_malformed_one_changes_nothing() {
+async fn time_slicing_follows_config_and_ignores_invalid_file() {
     let machine = Machine::new("gpus 2\n");
     let shared = |replicas: &str| {
         format!(
@@ -199,7 +199,7 @@ async fn shared_gpus_follow_the_file_and_a_malformed_one_changes_nothing() {
 }
 
 #[tokio::test]
-async fn what_the_cluster_wants_takes_the_place_of_the_machines_own_file() {
+async fn assigned_config_overrides_local_file() {
     let machine = Machine::new("gpus 1\n");
     let shared = |replicas: u32| {
         format!("sharing: {{timeSlicing: {{resources: [{{name: nvidia.com/gpu, replicas: {replicas}}}]}}}}\n")
@@ -215,7 +215,7 @@ async fn what_the_cluster_wants_takes_the_place_of_the_machines_own_file() {
 }
 
 #[tokio::test]
-async fn names_by_models_change_nothing_and_that_is_told() {
+async fn warns_that_resources_section_is_ignored() {
     let machine = Machine::new("gpus 1\n");
     machine.write("etc/gpu.yaml", "resources: {gpus: [{pattern: '*A100*', name: a100}]}\n");
     let inventory = Gpus::look(machine.settings()).await;
@@ -224,7 +224,7 @@ async fn names_by_models_change_nothing_and_that_is_told() {
 }
 
 #[tokio::test]
-async fn figures_have_the_names_of_dcgm() {
+async fn metrics_use_dcgm_names() {
     let machine = Machine::new("gpus 2\n");
     let gpus = Gpus::watch(machine.settings());
     when(&gpus, |now| !now.gpus.is_empty()).await;
@@ -245,7 +245,7 @@ async fn figures_have_the_names_of_dcgm() {
     assert_eq!(named("device"), Some("nvidia0"));
     assert_eq!(named("modelName"), Some("NVIDIA A100-SXM4-40GB"));
     assert_eq!(named("DCGM_FI_DRIVER_VERSION"), Some(VERSION));
-    // Cards before Hopper do not count how busy their parts are.
+    // GPUs before Hopper have no profiling counters.
     assert!(value("DCGM_FI_PROF_PIPE_TENSOR_ACTIVE").is_empty());
 }
 
@@ -260,7 +260,7 @@ const DASHBOARD: [&str; 6] = [
 ];
 
 #[tokio::test]
-async fn a_dashboard_finds_all_of_a_card_that_counts_how_busy_its_parts_are() {
+async fn exports_all_metrics_of_grafana_dashboard() {
     let machine = Machine::new("gpus 2\ngpm yes\ngpu1.mig 1g.5gb 1g.5gb\n");
     let gpus = Gpus::watch(machine.settings());
     when(&gpus, |now| !now.gpus.is_empty()).await;
@@ -291,7 +291,7 @@ async fn a_dashboard_finds_all_of_a_card_that_counts_how_busy_its_parts_are() {
 }
 
 #[tokio::test]
-async fn who_works_on_a_gpu_is_told_with_how_busy_it_is() {
+async fn load_lists_processes_and_utilization() {
     let machine = Machine::new("gpus 2\ngpu1.processes 7 8\n");
     let gpus = Gpus::watch(machine.settings());
     when(&gpus, |now| !now.gpus.is_empty()).await;

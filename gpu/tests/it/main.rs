@@ -1,8 +1,8 @@
-//! The crate against a stand-in for NVIDIA's library.
+//! Integration tests against a fake NVML.
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a failed step of a test ends it")]
 
 mod devices;
+mod failures;
 mod speed;
 mod support;
-mod trouble;

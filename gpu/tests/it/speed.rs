@@ -1,4 +1,4 @@
-//! What GPUs cost a node, but for the time that the driver itself takes.
+//! The overhead of GPU support on a node, excluding time spent in the driver.
 
 use crate::support::Machine;
 use gpu::Gpus;
@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The quickest try counts: in the others the machine has done something else.
+/// Uses the fastest attempt, because other load on the machine slows the others.
 #[tokio::test]
-async fn gpus_are_found_within_50_ms_and_given_within_20() {
+async fn discovery_takes_under_50_ms_and_allocation_under_20() {
     let machine = Machine::new("gpus 2\n");
     let (mut found, mut given) = (Duration::MAX, Duration::MAX);
     for _ in 0..20 {
@@ -41,7 +41,7 @@ fn watching(machine: &Machine, field: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn who_waits_for_the_drivers_events_is_small_and_rests() {
+async fn event_watcher_is_small_and_idle() {
     let machine = Machine::new("gpus 1\n");
     let gpus = Gpus::watch(machine.settings());
     let _events = machine.events().await;

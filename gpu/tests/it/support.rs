@@ -1,4 +1,4 @@
-//! A machine whose driver is a stand-in (`tests/nvml.c`): the real program asks it by the real protocol.
+//! A fake host with a fake NVML (`tests/nvml.c`), queried by the real helper over the real protocol.
 
 use gpu::{Gpus, Inventory, Settings};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -37,7 +37,7 @@ impl Machine {
 
     fn with(script: &str, defines: &[&str]) -> Self {
         let machine = Self { folder: tempfile::tempdir().unwrap() };
-        // The program that asks has the rights of nobody.
+        // The NVML helper runs as `nobody`.
         fs::set_permissions(machine.folder.path(), Permissions::from_mode(0o755)).unwrap();
         machine.write(
             "proc/driver/nvidia/version",
@@ -80,7 +80,7 @@ impl Machine {
         self.folder.path().join(below)
     }
 
-    /// Makes or replaces a file as editors do, so that nobody reads half of it.
+    /// Creates or replaces a file atomically.
     pub(crate) fn write(&self, below: &str, text: &str) {
         let path = self.path(below);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -89,7 +89,7 @@ impl Machine {
         fs::rename(new, path).unwrap();
     }
 
-    /// What the driver says from now on.
+    /// Sets the fake driver's responses.
     pub(crate) fn script(&self, text: &str) {
         self.write(&format!("{LIBRARIES}/script"), text);
     }
@@ -133,7 +133,7 @@ impl Events {
         writeln!(self.0, "{event}").unwrap();
     }
 
-    /// Until the process has gone that watched.
+    /// Waits until the watcher process has exited.
     pub(crate) async fn end(self) {
         let wait = move || {
             let mut pipe = [PollFd::new(self.0.as_fd(), PollFlags::empty())];

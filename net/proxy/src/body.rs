@@ -1,4 +1,4 @@
-//! Bodies on their way through: never held, counted where there is a limit, and given up when the other side is silent.
+//! Streams request and response bodies, enforcing the size limit and the idle timeout.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use http_body_util::{BodyExt as _, Empty, Full};
 use hyper::body::Incoming;
 use tokio::time::Sleep;
 
-use super::mirror::Copies;
-use super::pool::{Link, Pool};
-use super::serve::Held;
+use super::mirror::MirrorSinks;
+use super::pool::{Pool, PooledConnection};
+use super::serve::RequestPermits;
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
@@ -28,16 +28,16 @@ pub(crate) fn text(text: impl Into<Bytes>) -> Body {
     Full::new(text.into()).map_err(BoxError::from).boxed_unsync()
 }
 
-/// How a request's body fares.
+/// The progress of a request body.
 #[derive(Default)]
-pub(crate) struct Sent {
-    pieces: AtomicU64,
+pub(crate) struct UploadProgress {
+    frames: AtomicU64,
     too_large: AtomicBool,
 }
 
-impl Sent {
-    pub(crate) fn pieces(&self) -> u64 {
-        self.pieces.load(Ordering::Relaxed)
+impl UploadProgress {
+    pub(crate) fn frames(&self) -> u64 {
+        self.frames.load(Ordering::Relaxed)
     }
 
     pub(crate) fn was_too_large(&self) -> bool {
@@ -45,18 +45,18 @@ impl Sent {
     }
 }
 
-/// A client's body on its way to the backend.
+/// A request body that is streamed to the backend.
 pub(crate) struct Upload {
     body: Incoming,
-    /// Bytes that may still come.
+    /// Bytes remaining until the size limit.
     left: u64,
-    sent: Arc<Sent>,
-    copies: Copies,
+    sent: Arc<UploadProgress>,
+    copies: MirrorSinks,
 }
 
 impl Upload {
-    pub(crate) fn new(body: Incoming, most: Option<u64>, sent: Arc<Sent>, copies: Copies) -> Self {
-        Self { body, left: most.unwrap_or(u64::MAX), sent, copies }
+    pub(crate) fn new(body: Incoming, max_bytes: Option<u64>, sent: Arc<UploadProgress>, copies: MirrorSinks) -> Self {
+        Self { body, left: max_bytes.unwrap_or(u64::MAX), sent, copies }
     }
 }
 
@@ -66,13 +66,13 @@ impl http_body::Body for Upload {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(cx));
-        self.sent.pieces.fetch_add(1, Ordering::Relaxed);
+        self.sent.frames.fetch_add(1, Ordering::Relaxed);
         let size = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()).map_or(0, Bytes::len);
         match self.left.checked_sub(size as u64) {
             Some(left) => self.left = left,
             None => {
                 self.sent.too_large.store(true, Ordering::Relaxed);
-                return Poll::Ready(Some(Err("the body is larger than allowed".into())));
+                return Poll::Ready(Some(Err("the request body exceeds the size limit".into())));
             }
         }
         if let Some(Ok(frame)) = &frame {
@@ -93,21 +93,27 @@ impl http_body::Body for Upload {
     }
 }
 
-/// A backend's body on its way to the client. Its connection is free for others afterwards.
+/// A response body that is streamed to the client. The backend connection returns to the pool afterwards.
 pub(crate) struct Download {
     body: Incoming,
     ended: bool,
-    patience: Duration,
-    silence: Option<Pin<Box<Sleep>>>,
+    idle_timeout: Duration,
+    idle_timer: Option<Pin<Box<Sleep>>>,
     pool: Arc<Pool>,
-    link: Option<Link>,
-    /// The client's connection is at work.
-    _held: Held,
+    link: Option<PooledConnection>,
+    /// Keeps the client connection marked as busy.
+    _held: RequestPermits,
 }
 
 impl Download {
-    pub(crate) fn new(body: Incoming, patience: Duration, pool: Arc<Pool>, link: Link, held: Held) -> Self {
-        Self { body, ended: false, patience, silence: None, pool, link: Some(link), _held: held }
+    pub(crate) fn new(
+        body: Incoming,
+        idle_timeout: Duration,
+        pool: Arc<Pool>,
+        link: PooledConnection,
+        held: RequestPermits,
+    ) -> Self {
+        Self { body, ended: false, idle_timeout, idle_timer: None, pool, link: Some(link), _held: held }
     }
 }
 
@@ -118,14 +124,14 @@ impl http_body::Body for Download {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = &mut *self;
         if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) {
-            this.silence = None;
+            this.idle_timer = None;
             this.ended = frame.is_none();
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
-        let patience = this.patience;
-        let silence = this.silence.get_or_insert_with(|| Box::pin(tokio::time::sleep(patience)));
+        let idle_timeout = this.idle_timeout;
+        let silence = this.idle_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(idle_timeout)));
         std::task::ready!(silence.as_mut().poll(cx));
-        Poll::Ready(Some(Err("the backend is silent".into())))
+        Poll::Ready(Some(Err("timed out reading the response body from the backend".into())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -141,7 +147,7 @@ impl Drop for Download {
     fn drop(&mut self) {
         let ended = self.ended || self.body.is_end_stream();
         if let Some(link) = self.link.take().filter(|_| ended) {
-            self.pool.give(link);
+            self.pool.checkin(link);
         }
     }
 }

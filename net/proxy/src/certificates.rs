@@ -1,5 +1,5 @@
-//! Which certificate a client is shown: by the name that it asks for, of the hosts that certificates are said to be for, and of
-//! the names in those that are for none in particular. Who asks for another gets one that nobody believes.
+//! Selects the server certificate by SNI name: first among the hosts that certificates are configured for, then among
+//! the SANs of certificates without hosts. Other names get a self-signed fallback certificate.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -17,29 +17,29 @@ use rustls::{DEFAULT_VERSIONS, Error, ServerConfig, SupportedCipherSuite};
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-use super::live::Live;
-use super::table::{Certificate, Security};
+use super::active_config::ActiveConfig;
+use super::table::{Certificate, TlsProtocolConfig};
 
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    #[error("it is not PEM")]
+    #[error("invalid PEM data")]
     Pem(#[from] rustls::pki_types::pem::Error),
-    #[error("certificate and key do not go together, or are of an unknown kind")]
+    #[error("the certificate and key do not match, or their type is not supported")]
     Key(#[from] rustls::Error),
-    #[error("there is no certificate in it")]
+    #[error("the PEM data contains no certificate")]
     Empty,
 }
 
 impl Certificate {
-    /// Hosts of its list that the certificate does not name.
-    pub fn strange_hosts(&self) -> Result<Vec<&str>, CertificateError> {
+    /// The configured hosts for which the certificate is not valid.
+    pub fn uncovered_hosts(&self) -> Result<Vec<&str>, CertificateError> {
         let key = certified(&self.chain, &self.key)?;
-        Ok(self.hosts.iter().map(String::as_str).filter(|host| !names(&key, host)).collect())
+        Ok(self.hosts.iter().map(String::as_str).filter(|host| !is_valid_for(&key, host)).collect())
     }
 
-    /// The hosts that the certificate names itself.
+    /// The DNS names in the certificate's SANs.
     pub fn own_hosts(&self) -> Result<Vec<String>, CertificateError> {
-        Ok(own_names(&certified(&self.chain, &self.key)?))
+        Ok(dns_sans(&certified(&self.chain, &self.key)?))
     }
 }
 
@@ -52,15 +52,15 @@ fn certified(chain: &str, key: &str) -> Result<CertifiedKey, CertificateError> {
     Ok(CertifiedKey::from_der(chain, key, &ring::default_provider())?)
 }
 
-/// Whether the certificate is for a host, which may begin with `*.`.
-fn names(key: &CertifiedKey, host: &str) -> bool {
+/// Whether the certificate is valid for `host`, which may start with `*.`.
+fn is_valid_for(key: &CertifiedKey, host: &str) -> bool {
     let host = host.replacen('*', "any", 1);
     let Ok(certificate) = key.end_entity_cert().and_then(ParsedCertificate::try_from) else { return false };
     ServerName::try_from(host).is_ok_and(|name| verify_server_name(&certificate, &name).is_ok())
 }
 
-/// The hosts that a certificate names, in lower case.
-fn own_names(key: &CertifiedKey) -> Vec<String> {
+/// The DNS names in the certificate's SANs, in lower case.
+fn dns_sans(key: &CertifiedKey) -> Vec<String> {
     let Some((_, certificate)) = key.cert.first().and_then(|der| parse_x509_certificate(der).ok()) else {
         return Vec::new();
     };
@@ -75,12 +75,12 @@ fn own_names(key: &CertifiedKey) -> Vec<String> {
 #[derive(Default)]
 pub(crate) struct Certificates {
     named: HashMap<String, Arc<CertifiedKey>>,
-    /// By the names in them, for those that are for whatever they name. There may be thousands, and strangers ask for any name.
+    /// Certificates without configured hosts, indexed by SAN. There may be thousands, and clients can request any name.
     others: HashMap<String, Arc<CertifiedKey>>,
 }
 
 impl Certificates {
-    /// Those that cannot be used are left out. Of two for a host the first has it.
+    /// Skips invalid certificates. If two are for the same host, the first wins.
     pub(crate) fn new(list: &[Certificate]) -> Self {
         let mut all = Self::default();
         for one in list {
@@ -88,7 +88,7 @@ impl Certificates {
             for host in &one.hosts {
                 all.named.entry(host.clone()).or_insert_with(|| Arc::clone(&key));
             }
-            let own = if one.hosts.is_empty() { own_names(&key) } else { Vec::new() };
+            let own = if one.hosts.is_empty() { dns_sans(&key) } else { Vec::new() };
             for name in own {
                 all.others.entry(name).or_insert_with(|| Arc::clone(&key));
             }
@@ -96,7 +96,7 @@ impl Certificates {
         all
     }
 
-    /// The one for a host, else the one for `*`, which is for all that have none.
+    /// The certificate for a host, or else the default one, which is stored under `*`.
     pub(crate) fn find(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let wild = name.split_once('.').map(|(_, domain)| format!("*.{domain}"));
         let places = [&self.named, &self.others];
@@ -106,8 +106,8 @@ impl Certificates {
 }
 
 pub(crate) struct Resolver {
-    /// What is in force has, in what it asks of clients, this resolver.
-    live: Weak<ArcSwap<Live>>,
+    /// Weak, because the active configuration holds this resolver in its client certificate settings.
+    live: Weak<ArcSwap<ActiveConfig>>,
     fallback: Arc<CertifiedKey>,
 }
 
@@ -118,23 +118,23 @@ impl std::fmt::Debug for Resolver {
 }
 
 impl Resolver {
-    pub(crate) fn new(live: &Arc<ArcSwap<Live>>) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+    pub(crate) fn new(live: &Arc<ArcSwap<ActiveConfig>>) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
         let own = rcgen::generate_simple_self_signed(vec!["no-certificate.invalid".to_owned()])?;
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(own.signing_key.serialize_der()));
         let fallback = CertifiedKey::from_der(vec![own.cert.der().clone()], key, &ring::default_provider())?;
         Ok(Self { live: Arc::downgrade(live), fallback: Arc::new(fallback) })
     }
 
-    /// TLS for HTTP, with the certificates that are in force.
-    pub(crate) fn serving(
+    /// Builds the TLS server configuration for HTTP, using the active certificates.
+    pub(crate) fn server_config(
         self: &Arc<Self>,
         clients: Arc<dyn ClientCertVerifier>,
-        security: &Security,
+        security: &TlsProtocolConfig,
     ) -> Result<ServerConfig, Error> {
         let (mut provider, latest) = (ring::default_provider(), [&TLS13]);
         let is_wanted = |suite: &SupportedCipherSuite| {
             let name = format!("{:?}", suite.suite());
-            // Some leave out the hash where a suite has but one.
+            // Some cipher suite names omit the hash if there is only one choice.
             let mut names = security.suites.iter();
             matches!(suite, SupportedCipherSuite::Tls13(_))
                 || names.any(|wanted| name.strip_prefix(&**wanted).is_some_and(|rest| matches!(rest, "" | "_SHA256")))
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_shown_the_certificate_of_its_host() {
+    fn selects_certificate_by_sni() {
         let list = [
             certificate(&["a.example"], &["a.example"]),
             certificate(&["*.example"], &["*.example"]),
@@ -193,14 +193,14 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_go_together_is_told() {
+    fn reports_mismatched_key_and_hosts() {
         let (one, other) = (certificate(&["a.example", "*.a.example"], &[]), certificate(&["b.example"], &[]));
         let hosts = ["a.example", "*.a.example", "b.example"].map(str::to_owned).to_vec();
         let all = Certificate { hosts, ..one.clone() };
-        assert_eq!(all.strange_hosts().unwrap(), ["b.example"]);
+        assert_eq!(all.uncovered_hosts().unwrap(), ["b.example"]);
         let mixed = Certificate { key: other.key, ..one.clone() };
-        assert!(matches!(mixed.strange_hosts(), Err(CertificateError::Key(_))));
+        assert!(matches!(mixed.uncovered_hosts(), Err(CertificateError::Key(_))));
         let empty = Certificate { chain: String::new(), ..one };
-        assert!(matches!(empty.strange_hosts(), Err(CertificateError::Empty)));
+        assert!(matches!(empty.uncovered_hosts(), Err(CertificateError::Empty)));
     }
 }

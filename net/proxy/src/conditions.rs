@@ -1,4 +1,4 @@
-//! What a request must have beside host and path, for routes that ask for it. Pure.
+//! Route match conditions other than host and path: port, address, method, headers, query and client IP.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -6,47 +6,46 @@ use http::HeaderMap;
 use ipnet::IpNet;
 use regex_lite::Regex;
 
+use super::match_budget::{MatchBudget, SCAN_WEIGHT, TooLong};
 use super::path;
-use super::patterns::Press;
+use super::patterns::RegexCompiler;
 use super::table::{Conditions, Value};
-use super::work::{READING, TooLong, Work};
 
-/// The header by whose name a route asks for hosts: what it says is held against the host as routes have it, without a port, however the
-/// client has named it.
+/// A header condition with this name matches the normalized request host, without its port, however the client sent it.
 pub const HOST: &str = "host";
-/// What a route that asks for clients' addresses asks for as well: nodes of earlier versions, which know nothing of those, look for a header
-/// that nobody can send, and let nobody in.
+/// A pseudo-header that accompanies client IP conditions. Older nodes do not support those conditions; they look for
+/// this header, which no client can send, and so fail closed.
 pub const CLIENT: &str = "client address";
 
-/// The address that a client came to.
+/// The local address that a client connected to.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Spot {
+pub(crate) struct ListenAddress {
     pub(crate) ip: IpAddr,
-    /// Only those answer there that name it.
-    pub(crate) apart: bool,
+    /// Whether only routes that list this address are served on it.
+    pub(crate) is_dedicated: bool,
 }
 
-impl Default for Spot {
+impl Default for ListenAddress {
     fn default() -> Self {
-        Self { ip: Ipv4Addr::UNSPECIFIED.into(), apart: false }
+        Self { ip: Ipv4Addr::UNSPECIFIED.into(), is_dedicated: false }
     }
 }
 
-impl Spot {
-    /// Whether one with these addresses answers here.
+impl ListenAddress {
+    /// Whether a route with these addresses is served here.
     pub(crate) fn is_for(&self, addresses: Option<&[IpAddr]>) -> bool {
-        addresses.map_or(!self.apart, |addresses| addresses.contains(&self.ip))
+        addresses.map_or(!self.is_dedicated, |addresses| addresses.contains(&self.ip))
     }
 }
 
-/// What a route is looked up by; host and path in the form of [`path`].
+/// The request attributes that routes are matched against. Host and path are normalized by [`path`].
 #[derive(Clone, Copy)]
-pub(crate) struct Question<'a> {
+pub(crate) struct MatchRequest<'a> {
     pub(crate) host: &'a str,
     pub(crate) path: &'a str,
     pub(crate) port: Option<u16>,
-    pub(crate) spot: Spot,
-    /// Who asks.
+    pub(crate) listen_address: ListenAddress,
+    /// The client's IP.
     pub(crate) client: IpAddr,
     pub(crate) secure: bool,
     pub(crate) method: &'a str,
@@ -56,12 +55,12 @@ pub(crate) struct Question<'a> {
 
 enum Check {
     Exact(String),
-    /// With its weight.
+    /// A regular expression and its matching cost.
     Pattern(Regex, usize),
 }
 
 impl Check {
-    fn new(value: &Value, press: &Press<'_>) -> Option<Self> {
+    fn new(value: &Value, press: &RegexCompiler<'_>) -> Option<Self> {
         Some(match value {
             Value::Exact(text) => Self::Exact(text.clone()),
             Value::Pattern(pattern) => {
@@ -73,44 +72,49 @@ impl Check {
 
     fn weight(&self) -> usize {
         match self {
-            Self::Exact(_) => READING,
+            Self::Exact(_) => SCAN_WEIGHT,
             Self::Pattern(_, weight) => *weight,
         }
     }
 
-    fn holds(&self, text: &str) -> bool {
+    fn matches(&self, text: &str) -> bool {
         match self {
             Self::Exact(wanted) => wanted == text,
             Self::Pattern(pattern, _) => pattern.is_match(text),
         }
     }
 
-    /// Whether it holds for a header of that name.
-    fn holds_for_header(&self, name: &str, question: &Question<'_>, work: &mut Work) -> Result<bool, TooLong> {
+    /// Whether the check matches the named header.
+    fn matches_header(&self, name: &str, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
         if name == CLIENT {
             return Ok(true);
         }
         if name == HOST {
-            work.take(question.host.len(), self.weight())?;
-            return Ok(self.holds(question.host));
+            work.charge(request.host.len(), self.weight())?;
+            return Ok(self.matches(request.host));
         }
-        for value in question.headers.get_all(name) {
-            work.take(value.len(), self.weight())?;
-            if value.to_str().is_ok_and(|text| self.holds(text)) {
+        for value in request.headers.get_all(name) {
+            work.charge(value.len(), self.weight())?;
+            if value.to_str().is_ok_and(|text| self.matches(text)) {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Whether it holds for a parameter of the query; the first of several counts.
-    fn holds_for_parameter(&self, name: &str, question: &Question<'_>, work: &mut Work) -> Result<bool, TooLong> {
-        let Some(query) = question.query else { return Ok(false) };
-        work.take(query.len(), READING)?;
+    /// Whether the check matches a query parameter. Only its first occurrence counts.
+    fn matches_parameter(
+        &self,
+        name: &str,
+        request: &MatchRequest<'_>,
+        work: &mut MatchBudget,
+    ) -> Result<bool, TooLong> {
+        let Some(query) = request.query else { return Ok(false) };
+        work.charge(query.len(), SCAN_WEIGHT)?;
         let mut pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let Some((_, value)) = pairs.find(|(key, _)| *key == name) else { return Ok(false) };
-        work.take(value.len(), self.weight())?;
-        Ok(self.holds(&path::decoded(value)))
+        work.charge(value.len(), self.weight())?;
+        Ok(self.matches(&path::decoded(value)))
     }
 }
 
@@ -126,8 +130,8 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    /// `None`: a pattern cannot be used.
-    pub(crate) fn new(conditions: &Conditions, press: &Press<'_>) -> Option<Self> {
+    /// `None` if a pattern is invalid.
+    pub(crate) fn new(conditions: &Conditions, press: &RegexCompiler<'_>) -> Option<Self> {
         let checks = |list: &[(String, Value)]| {
             list.iter().map(|(name, value)| Some((name.clone(), Check::new(value, press)?))).collect::<Option<Vec<_>>>()
         };
@@ -143,33 +147,33 @@ impl Checks {
         })
     }
 
-    pub(crate) fn hold(&self, question: &Question<'_>, work: &mut Work) -> Result<bool, TooLong> {
-        let is_here = self.port == question.port
-            && question.spot.is_for(self.addresses.as_deref())
-            && self.secure.is_none_or(|secure| secure == question.secure)
-            && self.method.as_deref().is_none_or(|method| method == question.method);
+    pub(crate) fn match_all(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
+        let is_here = self.port == request.port
+            && request.listen_address.is_for(self.addresses.as_deref())
+            && self.secure.is_none_or(|secure| secure == request.secure)
+            && self.method.as_deref().is_none_or(|method| method == request.method);
         if !is_here {
             return Ok(false);
         }
         if !self.from.is_empty() {
-            work.take(self.from.len(), READING)?;
-            if !self.from.iter().any(|range| range.contains(&question.client)) {
+            work.charge(self.from.len(), SCAN_WEIGHT)?;
+            if !self.from.iter().any(|range| range.contains(&request.client)) {
                 return Ok(false);
             }
         }
         for host in &self.except {
-            work.take(host.len(), READING)?;
-            if path::is_host(host, question.host) {
+            work.charge(host.len(), SCAN_WEIGHT)?;
+            if path::is_host(host, request.host) {
                 return Ok(false);
             }
         }
         for (name, check) in &self.headers {
-            if !check.holds_for_header(name, question, work)? {
+            if !check.matches_header(name, request, work)? {
                 return Ok(false);
             }
         }
         for (name, check) in &self.query {
-            if !check.holds_for_parameter(name, question, work)? {
+            if !check.matches_parameter(name, request, work)? {
                 return Ok(false);
             }
         }
@@ -179,19 +183,19 @@ impl Checks {
 
 #[cfg(test)]
 mod tests {
-    use super::super::patterns::Known;
+    use super::super::patterns::RegexCache;
     use super::*;
     use http::HeaderValue;
 
     #[test]
-    fn all_conditions_must_hold() {
+    fn all_conditions_must_match() {
         let mut headers = HeaderMap::new();
         headers.insert("version", HeaderValue::from_static("two"));
-        let question = Question {
+        let request = MatchRequest {
             host: "a",
             path: "/",
             port: None,
-            spot: Spot { ip: [192, 0, 2, 1].into(), apart: false },
+            listen_address: ListenAddress { ip: [192, 0, 2, 1].into(), is_dedicated: false },
             client: [198, 51, 100, 7].into(),
             secure: true,
             method: "GET",
@@ -225,18 +229,21 @@ mod tests {
             (Conditions { except: vec!["b".to_owned(), "**.a".to_owned()], ..none() }, true),
             (Conditions { except: vec!["b".to_owned(), "a".to_owned()], ..none() }, false),
         ] {
-            let found =
-                Checks::new(&conditions, &Press::new(&Known::new())).unwrap().hold(&question, &mut Work::default());
+            let found = Checks::new(&conditions, &RegexCompiler::new(&RegexCache::new()))
+                .unwrap()
+                .match_all(&request, &mut MatchBudget::default());
             assert_eq!(found, Ok(hold), "{conditions:?}");
         }
-        let apart = Question { spot: Spot { apart: true, ..question.spot }, ..question };
+        let apart =
+            MatchRequest { listen_address: ListenAddress { is_dedicated: true, ..request.listen_address }, ..request };
         let own = Conditions { addresses: Some(vec![[192, 0, 2, 1].into()]), ..none() };
         for (conditions, hold) in [(own, true), (none(), false)] {
-            let found =
-                Checks::new(&conditions, &Press::new(&Known::new())).unwrap().hold(&apart, &mut Work::default());
+            let found = Checks::new(&conditions, &RegexCompiler::new(&RegexCache::new()))
+                .unwrap()
+                .match_all(&apart, &mut MatchBudget::default());
             assert_eq!(found, Ok(hold), "{conditions:?} where only those answer that name the address");
         }
         let wrong = Conditions { headers: pattern("a", "("), ..none() };
-        assert!(Checks::new(&wrong, &Press::new(&Known::new())).is_none());
+        assert!(Checks::new(&wrong, &RegexCompiler::new(&RegexCache::new())).is_none());
     }
 }

@@ -1,10 +1,10 @@
-//! What changes in the headers of requests and answers on their way: those that are for one connection stay with it, and the
-//! backend is told who asked. Pure.
+//! Header processing: removes hop-by-hop headers, sets the `X-Forwarded-*` headers and applies a route's header
+//! modifiers.
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
-use super::gate::Visitor;
-use super::table::Edits;
+use super::early_response::ClientConnection;
+use super::table::HeaderEdits;
 
 const FORWARDED_FOR: &str = "x-forwarded-for";
 const FORWARDED_PROTO: &str = "x-forwarded-proto";
@@ -13,15 +13,15 @@ const FORWARDED_PORT: &str = "x-forwarded-port";
 const REAL_IP: &str = "x-real-ip";
 const KEEP_ALIVE: &str = "keep-alive";
 const PROXY_CONNECTION: &str = "proxy-connection";
-/// By which the backend is told who asked.
-const TELLING: [&str; 5] = [FORWARDED_FOR, FORWARDED_PROTO, FORWARDED_HOST, FORWARDED_PORT, REAL_IP];
+/// The headers that identify the client to the backend.
+const FORWARDING_HEADERS: [&str; 5] = [FORWARDED_FOR, FORWARDED_PROTO, FORWARDED_HOST, FORWARDED_PORT, REAL_IP];
 
 /// The size of a header list as HTTP/2 defines it: names, values, and 32 bytes per field.
 pub(crate) fn size<'a>(headers: impl IntoIterator<Item = (&'a HeaderName, &'a HeaderValue)>) -> usize {
     headers.into_iter().map(|(name, value)| name.as_str().len() + value.len() + 32).sum()
 }
 
-/// The protocol that the sender wants to go on with, such as `websocket`.
+/// The protocol that the sender wants to upgrade to, such as `websocket`.
 pub(crate) fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
     let listed = connection(headers).any(|name| name.eq_ignore_ascii_case("upgrade"));
     headers.get(header::UPGRADE).filter(|_| listed).cloned()
@@ -32,16 +32,16 @@ fn connection(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     values.flat_map(|value| value.split(',')).map(str::trim)
 }
 
-/// Takes out what is for one connection alone.
+/// Removes hop-by-hop headers.
 pub(crate) fn strip(headers: &mut HeaderMap) {
     let named: Vec<HeaderName> = connection(headers).filter_map(|name| name.parse().ok()).collect();
-    // Who may name these could take them from the backend.
+    // Listing these in `Connection` must not hide them from the backend.
     let kept = [header::HOST, header::AUTHORIZATION, header::CONTENT_LENGTH, header::COOKIE];
     for name in named.into_iter().filter(|name| !kept.contains(name)) {
         headers.remove(name);
     }
     if headers.contains_key(header::TRANSFER_ENCODING) {
-        // Of two that say how long the body is this one counts (RFC 9112 section 6.3).
+        // `Transfer-Encoding` overrides `Content-Length` (RFC 9112 section 6.3).
         headers.remove(header::CONTENT_LENGTH);
     }
     let trailers = headers.get(header::TE).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"trailers"));
@@ -52,18 +52,18 @@ pub(crate) fn strip(headers: &mut HeaderMap) {
     headers.remove(KEEP_ALIVE);
     headers.remove(PROXY_CONNECTION);
     if trailers {
-        // gRPC's servers ask for it.
+        // gRPC servers require it.
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
 }
 
-/// The connection goes on with another protocol.
+/// Restores the headers of a protocol upgrade.
 pub(crate) fn keep_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(header::UPGRADE, protocol);
 }
 
-/// Makes one header of those with a name.
+/// Joins all values of a header into one.
 fn join(headers: &mut HeaderMap, name: HeaderName, between: &[u8]) {
     let all: Vec<&[u8]> = headers.get_all(&name).iter().map(HeaderValue::as_bytes).collect();
     if all.len() > 1
@@ -73,19 +73,17 @@ fn join(headers: &mut HeaderMap, name: HeaderName, between: &[u8]) {
     }
 }
 
-/// Whether a backend may take a client's header for one of the proxy's: many read `_` in a name as `-`.
-fn imitates(name: &HeaderName) -> bool {
-    name.as_str().contains('_') && TELLING.contains(&name.as_str().replace('_', "-").as_str())
+/// Whether a backend could mistake this client header for a forwarding header: many treat `_` as `-`.
+fn spoofs_proxy_header(name: &HeaderName) -> bool {
+    name.as_str().contains('_') && FORWARDING_HEADERS.contains(&name.as_str().replace('_', "-").as_str())
 }
 
-/// Makes the headers of a client's request those of the backend's. What the client says of its own address is believed of
-/// proxies alone that are trusted.
-pub(crate) fn forward(headers: &mut HeaderMap, visitor: &Visitor, host: &HeaderValue) {
+/// Turns a client's request headers into the backend's. Incoming forwarding headers are only kept from trusted proxies.
+pub(crate) fn forward(headers: &mut HeaderMap, visitor: &ClientConnection, host: &HeaderValue) {
     strip(headers);
-    // Clients of HTTP/2, as browsers are, send each cookie in a header of its own, which HTTP/1.1 does not know (RFC 9113 section
-    // 8.2.3).
+    // HTTP/2 clients send each cookie in its own header, which HTTP/1.1 does not allow (RFC 9113 section 8.2.3).
     join(headers, header::COOKIE, b"; ");
-    let imitations: Vec<HeaderName> = headers.keys().filter(|name| imitates(name)).cloned().collect();
+    let imitations: Vec<HeaderName> = headers.keys().filter(|name| spoofs_proxy_header(name)).cloned().collect();
     for name in imitations {
         headers.remove(name);
     }
@@ -93,7 +91,7 @@ pub(crate) fn forward(headers: &mut HeaderMap, visitor: &Visitor, host: &HeaderV
     headers.insert(header::HOST, host.clone());
     let address = value(&visitor.address.ip().to_canonical().to_string());
     if visitor.trusted {
-        // Some proxies add a header of their own after what their client has sent, and theirs is the one that counts.
+        // Some proxies append a separate header after the client's, and theirs is authoritative.
         join(headers, HeaderName::from_static(FORWARDED_FOR), b", ");
         let before = headers.get(FORWARDED_FOR).and_then(|value| value.to_str().ok());
         let all = before.map(|before| value(&format!("{before}, {}", visitor.address.ip().to_canonical())));
@@ -112,25 +110,25 @@ pub(crate) fn forward(headers: &mut HeaderMap, visitor: &Visitor, host: &HeaderV
     headers.insert(FORWARDED_PORT, HeaderValue::from(port));
 }
 
-/// Leaves headers of these names, and those that tell who asked.
+/// Removes all headers except the named ones and the forwarding headers.
 pub(crate) fn keep(headers: &mut HeaderMap, names: &[String]) {
-    let is_kept = |name: &str| TELLING.contains(&name) || names.iter().any(|one| one.eq_ignore_ascii_case(name));
+    let is_kept =
+        |name: &str| FORWARDING_HEADERS.contains(&name) || names.iter().any(|one| one.eq_ignore_ascii_case(name));
     let others: Vec<HeaderName> = headers.keys().filter(|name| !is_kept(name.as_str())).cloned().collect();
     for name in others {
         headers.remove(name);
     }
 }
 
-/// They say where a message ends, and what becomes of its connection. Who could write them could let a backend take the next
-/// request, which may be a stranger's, for a part of this one.
+/// Whether the header controls message framing or the connection. Letting users set these would allow request
+/// smuggling.
 pub(crate) fn is_framing(name: &HeaderName) -> bool {
     let all = [header::CONNECTION, header::CONTENT_LENGTH, header::TE, header::TRANSFER_ENCODING, header::UPGRADE];
     all.contains(name)
 }
 
-/// What a route's owner wants of headers; names that cannot be any, or are not his, are left out, and so are more than a request can
-/// have.
-pub(crate) fn edit(headers: &mut HeaderMap, edits: &Edits) {
+/// Applies a route's header modifiers. Skips invalid names, framing headers, and headers beyond the map's capacity.
+pub(crate) fn edit(headers: &mut HeaderMap, edits: &HeaderEdits) {
     let name = |text: &String| text.parse::<HeaderName>().ok().filter(|name| !is_framing(name));
     for (name, text) in edits.set.iter().filter_map(|(key, text)| Some((name(key)?, text))) {
         headers.try_insert(name, value(text)).ok();
@@ -143,7 +141,7 @@ pub(crate) fn edit(headers: &mut HeaderMap, edits: &Edits) {
     }
 }
 
-/// Text that may come from outside as a header's value; nothing where it cannot be one.
+/// Converts untrusted text to a header value, which is empty if the text is invalid.
 pub(crate) fn value(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or_else(|_| HeaderValue::from_static(""))
 }
@@ -165,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_one_connection_stays_with_it() {
+    fn strips_hop_by_hop_headers() {
         let mut headers = map(&[
             ("connection", "close, X-Secret, Host, authorization"),
             ("x-secret", "1"),
@@ -182,7 +180,7 @@ mod tests {
         headers.append("cookie", HeaderValue::from_static("b=2=3"));
         assert_eq!(upgrade(&headers), None);
         assert_eq!(cookie(&headers, "b"), Some("2=3"));
-        let mut visitor = Visitor::at([192, 0, 2, 7]);
+        let mut visitor = ClientConnection::at([192, 0, 2, 7]);
         forward(&mut headers, &visitor, &HeaderValue::from_static("shop"));
         let wanted = map(&[
             ("te", "trailers"),
@@ -207,16 +205,16 @@ mod tests {
     fn headers_are_set_added_and_removed() {
         let mut headers = map(&[("a", "1"), ("b", "1"), ("c", "1")]);
         let pair = |name: &str| vec![(name.to_owned(), "2".to_owned()), ("no name".to_owned(), "2".to_owned())];
-        edit(&mut headers, &Edits { set: pair("A"), add: pair("b"), remove: vec!["C".to_owned()] });
+        edit(&mut headers, &HeaderEdits { set: pair("A"), add: pair("b"), remove: vec!["C".to_owned()] });
         let mut wanted = map(&[("a", "2"), ("b", "1")]);
         wanted.append("b", HeaderValue::from_static("2"));
         assert_eq!(headers, wanted);
-        edit(&mut headers, &Edits { set: pair("Content-Length"), add: pair("connection"), remove: Vec::new() });
+        edit(&mut headers, &HeaderEdits { set: pair("Content-Length"), add: pair("connection"), remove: Vec::new() });
         assert_eq!(headers, wanted, "where a request ends is not for its route to say");
     }
 
     #[test]
-    fn an_upgrade_is_one_that_the_connection_names() {
+    fn upgrade_requires_connection_header() {
         let named = map(&[("connection", "keep-alive, Upgrade"), ("upgrade", "websocket")]);
         assert_eq!(upgrade(&named).unwrap(), "websocket");
         assert_eq!(upgrade(&map(&[("upgrade", "h2c")])), None);

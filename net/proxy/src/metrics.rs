@@ -1,4 +1,4 @@
-//! What there was to do, by owner of routes, in the Prometheus text format.
+//! Request metrics per route owner, in the Prometheus text format.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -6,23 +6,23 @@ use std::time::Duration;
 
 use exposition::Exposition;
 
-/// Upper ends, in milliseconds.
+/// Upper bounds in milliseconds.
 const BUCKETS: [u32; 9] = [5, 10, 25, 50, 100, 250, 1000, 5000, 30_000];
 
 #[derive(Default)]
 struct Counts {
     codes: BTreeMap<u16, u64>,
-    /// Each counts those of no smaller one.
-    within: [u64; BUCKETS.len()],
+    /// Non-cumulative bucket counts.
+    bucket_counts: [u64; BUCKETS.len()],
     total: Duration,
 }
 
-/// By owner; the empty one has what no route has taken.
+/// Keyed by owner. The empty key counts requests that matched no route.
 #[derive(Default)]
 pub(crate) struct Metrics(Mutex<BTreeMap<String, Counts>>);
 
 impl Metrics {
-    /// `took`: until the answer began.
+    /// `took` is the time until the response headers.
     pub(crate) fn count(&self, owner: &str, code: u16, took: Duration) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !all.contains_key(owner) {
@@ -32,12 +32,12 @@ impl Metrics {
         *counts.codes.entry(code).or_default() += 1;
         counts.total += took;
         let bucket = BUCKETS.iter().position(|end| took <= Duration::from_millis(u64::from(*end)));
-        if let Some(count) = bucket.and_then(|at| counts.within.get_mut(at)) {
+        if let Some(count) = bucket.and_then(|at| counts.bucket_counts.get_mut(at)) {
             *count += 1;
         }
     }
 
-    /// Forgets owners that are no more.
+    /// Drops the metrics of deleted owners.
     pub(crate) fn retain(&self, is_there: impl Fn(&str) -> bool) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|owner, _| owner.is_empty() || is_there(owner));
@@ -69,7 +69,7 @@ fn write(all: &BTreeMap<String, Counts>, text: &mut String) {
     let name = "rk_ingress_response_seconds";
     text.family(name, "histogram", "Time until the response headers, by Ingress.");
     for (owner, counts) in all {
-        let buckets = BUCKETS.map(|bound| Duration::from_millis(bound.into())).into_iter().zip(counts.within);
+        let buckets = BUCKETS.map(|bound| Duration::from_millis(bound.into())).into_iter().zip(counts.bucket_counts);
         text.histogram(name, &labels(owner), buckets, counts.codes.values().sum(), counts.total);
     }
 }

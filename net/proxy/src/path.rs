@@ -1,24 +1,24 @@
-//! Paths of requests, in the one form in which they are compared and passed on. Pure.
+//! Normalizes request paths for matching and forwarding.
 //!
-//! What a backend would read otherwise than the router is not let through: else a path under `/public` could mean one under
-//! `/admin`, which has a password.
+//! Paths that a backend could interpret differently from the router are rejected. Otherwise a path under `/public`
+//! could reach a password-protected `/admin`.
 
 use std::borrow::Cow;
 
-use super::patterns::LONGEST;
-use super::work::TooLong;
+use super::match_budget::TooLong;
+use super::patterns::MAX_REWRITE_BYTES;
 
-/// The path with letters, digits and `-._~` written as such. `None`: it has steps such as `..`, which browsers and other clients
-/// take out before they send a path.
-pub(crate) fn normal(path: &str) -> Option<Cow<'_, str>> {
+/// Decodes percent-encoded unreserved characters. Returns `None` if the path has dot segments such as `..`, which
+/// well-behaved clients resolve before sending.
+pub(crate) fn normalize(path: &str) -> Option<Cow<'_, str>> {
     let path = if path.contains('%') { Cow::Owned(decoded(path)) } else { Cow::Borrowed(path) };
-    let steps = opened(&path).split(['/', '\\']).any(|element| matches!(element, "." | ".."));
-    // `%%361` has become `%61`: routes would be looked up by another path than backends read.
+    let steps = decode_slashes(&path).split(['/', '\\']).any(|element| matches!(element, "." | ".."));
+    // `%%361` has become `%61`, which a backend would decode to a path other than the routed one.
     let is_plain = !path.contains('%') || decoded(&path) == *path;
     (path.starts_with('/') && !steps && is_plain).then_some(path)
 }
 
-/// Letters, digits and `-._~` written as such.
+/// Decodes percent-encoded letters, digits and `-._~`.
 pub(crate) fn decoded(path: &str) -> String {
     let mut text = String::with_capacity(path.len());
     let mut rest = path;
@@ -39,8 +39,8 @@ pub(crate) fn decoded(path: &str) -> String {
     text + rest
 }
 
-/// Slashes written as such, as many backends read them.
-fn opened(path: &str) -> Cow<'_, str> {
+/// Decodes percent-encoded slashes, as many backends do.
+fn decode_slashes(path: &str) -> Cow<'_, str> {
     if !path.contains('%') {
         return Cow::Borrowed(path);
     }
@@ -48,16 +48,16 @@ fn opened(path: &str) -> Cow<'_, str> {
     Cow::Owned(slashes.replace("%5C", "\\").replace("%5c", "\\"))
 }
 
-/// The path by which a route is found: `/admin%2Fusers` is below `/admin`, and as well guarded.
-pub(crate) fn compared(path: &str) -> Cow<'_, str> {
-    match opened(path) {
-        Cow::Borrowed(path) => merged(path),
-        Cow::Owned(path) => Cow::Owned(merged(&path).into_owned()),
+/// The path used for route matching: `/admin%2Fusers` is below `/admin` and gets the same protection.
+pub(crate) fn for_matching(path: &str) -> Cow<'_, str> {
+    match decode_slashes(path) {
+        Cow::Borrowed(path) => merge_slashes(path),
+        Cow::Owned(path) => Cow::Owned(merge_slashes(&path).into_owned()),
     }
 }
 
-/// The path for rewriting: backends take several slashes for one.
-pub(crate) fn merged(path: &str) -> Cow<'_, str> {
+/// Merges repeated slashes, as backends do. Used for rewriting.
+pub(crate) fn merge_slashes(path: &str) -> Cow<'_, str> {
     if !path.contains("//") {
         return Cow::Borrowed(path);
     }
@@ -70,19 +70,19 @@ pub(crate) fn merged(path: &str) -> Cow<'_, str> {
     Cow::Owned(text)
 }
 
-/// Whether `path` is `prefix` or below it, by whole elements; a slash at the prefix's end does not count.
+/// Whether `path` is `prefix` or below it, by whole segments. A trailing slash in the prefix is ignored.
 pub(crate) fn is_below(path: &str, prefix: &str) -> bool {
     let rest = path.strip_prefix(prefix.trim_end_matches('/'));
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// The host of a request without its port, as routes have it.
+/// The request's host in lower case, without port or trailing dot.
 pub(crate) fn host(authority: &str) -> String {
     let port = authority.rfind(':').filter(|at| !authority[*at..].contains(']'));
     authority[..port.unwrap_or(authority.len())].trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// Whether the host of a request is one that a route's stands for.
+/// Whether a request's host matches a route's host pattern.
 pub(crate) fn is_host(route: &str, host: &str) -> bool {
     let labels = |domain: &str| host.strip_suffix(domain)?.strip_suffix('.').filter(|labels| !labels.is_empty());
     match (route.strip_prefix("**."), route.strip_prefix("*.")) {
@@ -92,9 +92,9 @@ pub(crate) fn is_host(route: &str, host: &str) -> bool {
     }
 }
 
-/// `$1` to `$9` of `template`, filled in. Fails as soon as the result is longer than [`LONGEST`].
+/// `$1` to `$9` of `template`, filled in. Fails as soon as the result is longer than [`MAX_REWRITE_BYTES`].
 pub(crate) fn fill<'a>(template: &str, group: impl Fn(usize) -> Option<&'a str>) -> Result<String, TooLong> {
-    let mut text = String::with_capacity(template.len().min(LONGEST));
+    let mut text = String::with_capacity(template.len().min(MAX_REWRITE_BYTES));
     let mut chars = template.chars().peekable();
     while let Some(char) = chars.next() {
         match chars.peek().and_then(|digit| digit.to_digit(10)).filter(|_| char == '$') {
@@ -104,7 +104,7 @@ pub(crate) fn fill<'a>(template: &str, group: impl Fn(usize) -> Option<&'a str>)
             }
             None => text.push(char),
         }
-        if text.len() > LONGEST {
+        if text.len() > MAX_REWRITE_BYTES {
             return Err(TooLong);
         }
     }
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_has_one_form() {
+    fn normalizes_paths() {
         for (given, wanted) in [
             ("/a/b", Some("/a/b")),
             ("/%61dmin", Some("/admin")),
@@ -134,14 +134,17 @@ mod tests {
             ("/a..b/...", Some("/a..b/...")),
             ("*", None),
         ] {
-            assert_eq!(normal(given).as_deref(), wanted, "{given}");
+            assert_eq!(normalize(given).as_deref(), wanted, "{given}");
         }
-        assert_eq!(merged("//a///b/"), "/a/b/");
-        assert_eq!(["/admin%2Fusers", "/%2fadmin", "//a/b%20c"].map(compared), ["/admin/users", "/admin", "/a/b%20c"]);
+        assert_eq!(merge_slashes("//a///b/"), "/a/b/");
+        assert_eq!(
+            ["/admin%2Fusers", "/%2fadmin", "//a/b%20c"].map(for_matching),
+            ["/admin/users", "/admin", "/a/b%20c"]
+        );
     }
 
     #[test]
-    fn prefixes_are_whole_elements() {
+    fn prefixes_match_whole_segments() {
         for (prefix, path, below) in [
             ("/", "/any/path", true),
             ("/foo", "/foo", true),
@@ -160,13 +163,13 @@ mod tests {
     }
 
     #[test]
-    fn hosts_come_without_port_and_case() {
+    fn host_ignores_port_and_case() {
         let all = ["Shop.Example:8080", "shop.example.", "[::1]:80", "[::1]"];
         assert_eq!(all.map(host), ["shop.example", "shop.example", "[::1]", "[::1]"]);
     }
 
     #[test]
-    fn a_star_stands_for_one_label_and_two_for_any_number() {
+    fn single_star_matches_one_label_and_double_star_many() {
         let fits = |route: &str| ["a.b", "x.a.b", "y.x.a.b", "xa.b"].map(|host| is_host(route, host));
         assert_eq!(fits("a.b"), [true, false, false, false]);
         assert_eq!(fits("*.a.b"), [false, true, false, false]);
@@ -174,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_filled_in() {
+    fn expands_capture_groups() {
         let groups = ["/all", "/", "x$1"];
         assert_eq!(fill("/v1/$2$9?a=$", |at| groups.get(at).copied()).unwrap(), "/v1/x$1?a=$");
     }

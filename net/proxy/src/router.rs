@@ -1,8 +1,8 @@
-//! Which route a request takes. Pure.
+//! Matches a request to a route.
 //!
-//! The host decides first: the very name, then `*.` and all but its first label, then routes for any host. Among the paths of a
-//! host the longest that fits has it, and an exact one before others of its length. Where no path of a host fits, routes of less
-//! particular hosts are asked, as far as the host is for their namespaces. Of two routes for the same the first has it.
+//! The host is matched first: the exact name, then wildcards, then routes for any host. Within a host, the longest
+//! matching path wins, and an exact path wins over others of the same length. If no path matches, less specific hosts
+//! are tried, provided that the route's namespace may use the host. Among equal routes, the first wins.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -10,83 +10,85 @@ use std::sync::Arc;
 
 use regex_lite::Regex;
 
-use super::claims::{ADMINISTRATORS, Claims, allow};
-use super::conditions::{Checks, HOST, Question};
-use super::patterns::{Known, Press};
-use super::steps::{Changed, Compiled};
+use super::conditions::{Checks, HOST, MatchRequest};
+use super::host_ownership::{ADMIN_NAMESPACE, HostOwners, allow};
+use super::match_budget::{MatchBudget, TooLong};
+use super::path_rewrite::{CompiledStep, RewrittenPath};
+use super::patterns::{RegexCache, RegexCompiler};
 use super::table::{Canary, Conditions, PathRule, Route};
-use super::work::{TooLong, Work};
 use super::{path, patterns};
 
-/// Ends a pattern that is to be met by whole elements of the path; it makes the pattern no longer in the order of routes.
+/// Suffix for a pattern that must match whole path segments. It does not count toward the pattern's length in route
+/// precedence.
 pub const ELEMENT_END: &str = "(?:/|$)";
-/// Ends one of a text that is to be met by longer elements alone; that is no longer than the text, either.
+/// Suffix for a literal that must be followed by more characters in the same segment. It does not count toward the
+/// length either.
 pub const WITHIN_ELEMENT: &str = "([^/].*)";
-/// Canaries that requests of one route are offered to; further ones have none.
-const MOST_CANARIES: usize = 256;
+/// Further canaries of a route get no traffic.
+const MAX_CANARIES: usize = 256;
 
-pub(crate) struct Entry {
+pub(crate) struct CompiledRoute {
     pub(crate) route: Route,
     pattern: Option<Regex>,
-    /// Bytes of the pattern.
+    /// The pattern's compiled size.
     weight: usize,
     checks: Checks,
-    /// Those of the route's options, with their weights.
+    /// The compiled patterns of the route's options, with their weights.
     moves: Vec<(Regex, usize)>,
     closed: Vec<(Regex, usize)>,
-    steps: Vec<Compiled>,
-    /// They may take requests from this one, and from others.
+    steps: Vec<CompiledStep>,
+    /// Canaries that may take requests from this route. The lists are shared between routes.
     canaries: Vec<Canaries>,
 }
 
-type Canaries = Arc<[Arc<Entry>]>;
+type Canaries = Arc<[Arc<CompiledRoute>]>;
 
 #[derive(Default)]
 pub(crate) struct Router {
-    /// By host; `*.` is left out of those with one.
-    named: HashMap<String, Vec<Arc<Entry>>>,
-    wild: HashMap<String, Vec<Arc<Entry>>>,
-    /// The same, for those with `**.`.
-    deep: HashMap<String, Vec<Arc<Entry>>>,
-    any: Vec<Arc<Entry>>,
-    known: Known,
-    pub(crate) claims: Claims,
+    /// By host. The keys of `wild` omit the leading `*.`.
+    named: HashMap<String, Vec<Arc<CompiledRoute>>>,
+    wildcard: HashMap<String, Vec<Arc<CompiledRoute>>>,
+    /// By domain, for `**.` hosts.
+    deep_wildcard: HashMap<String, Vec<Arc<CompiledRoute>>>,
+    any: Vec<Arc<CompiledRoute>>,
+    regex_cache: RegexCache,
+    pub(crate) host_owners: HostOwners,
 }
 
-impl Entry {
-    fn new(route: Route, canaries: Vec<Canaries>, press: &Press<'_>) -> Option<Self> {
+impl CompiledRoute {
+    fn new(route: Route, canaries: Vec<Canaries>, compiler: &RegexCompiler<'_>) -> Option<Self> {
         let (pattern, weight) = match &route.path {
-            PathRule::Pattern(pattern) => press.beginning(pattern).map(|(regex, size)| (Some(regex), size))?,
+            PathRule::Pattern(pattern) => compiler.beginning(pattern).map(|(regex, size)| (Some(regex), size))?,
             _ => (None, 0),
         };
-        let checks = Checks::new(&route.conditions, press)?;
-        let compiled = |pattern: &String| press.anywhere(pattern);
+        let checks = Checks::new(&route.conditions, compiler)?;
+        let compiled = |pattern: &String| compiler.anywhere(pattern);
         let moves = route.options.moves.iter().map(|one| compiled(&one.pattern)).collect::<Option<Vec<_>>>()?;
         let closed = route.options.closed.iter().map(compiled).collect::<Option<Vec<_>>>()?;
         let steps = route.options.steps.iter().map(|step| step.patterns().iter().map(compiled).collect());
-        let steps = steps.collect::<Option<Vec<Compiled>>>()?;
+        let steps = steps.collect::<Option<Vec<CompiledStep>>>()?;
         Some(Self { route, pattern, weight, checks, moves, closed, steps, canaries })
     }
 
-    fn fits(&self, question: &Question<'_>, work: &mut Work) -> Result<bool, TooLong> {
-        let path = question.path;
-        work.take(path.len(), self.weight)?;
+    fn matches(&self, request: &MatchRequest<'_>, work: &mut MatchBudget) -> Result<bool, TooLong> {
+        let path = request.path;
+        work.charge(path.len(), self.weight)?;
         let fits = match &self.route.path {
             PathRule::Exact(exact) => exact == path,
             PathRule::Prefix(prefix) => path::is_below(path, prefix),
             PathRule::Pattern(_) => self.pattern.as_ref().is_some_and(|pattern| pattern.is_match(path)),
             PathRule::Rest => true,
         };
-        Ok(fits && self.checks.hold(question, work)?)
+        Ok(fits && self.checks.match_all(request, work)?)
     }
 
-    /// Longer ones first, then exact ones, then those that ask for more; what takes the rest is last. Before all of them are those that
-    /// say by an expression which hosts they are for: they have them as others have the hosts that they name.
+    /// Route precedence: longer paths, then exact paths, then more conditions, with the default route last. Routes that
+    /// match hosts by regular expression come before all of these, like routes for a named host.
     fn rank(&self) -> (Reverse<bool>, Reverse<usize>, u8, Reverse<[usize; 3]>) {
         let (length, kind) = match &self.route.path {
             PathRule::Exact(path) => (path.len() + 1, 0),
             PathRule::Pattern(path) => (length(path) + 1, 1),
-            // Of one written in both ways the first has the requests.
+            // With and without a trailing slash rank the same, so the first wins.
             PathRule::Prefix(path) => (path.trim_end_matches('/').len() + 1, 1),
             PathRule::Rest => (0, 2),
         };
@@ -96,7 +98,7 @@ impl Entry {
         (Reverse(is_for_some), Reverse(length), kind, Reverse(more))
     }
 
-    /// The path that the backend gets, if it is another; the template may bring a query.
+    /// The rewritten path, if any. The template may add a query.
     pub(crate) fn rewritten(&self, path: &str) -> Result<Option<String>, TooLong> {
         let Some(template) = self.route.options.rewrite.as_deref() else { return Ok(None) };
         let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(path));
@@ -112,19 +114,19 @@ impl Entry {
         Ok(Some(if text.starts_with('/') { text } else { format!("/{text}") }))
     }
 
-    /// What the backend gets instead of the path, if it is something else.
-    pub(crate) fn changed(&self, path: &str) -> Result<Option<Changed>, TooLong> {
+    /// The path after all rewrite steps, if it is changed.
+    pub(crate) fn changed(&self, path: &str) -> Result<Option<RewrittenPath>, TooLong> {
         if self.steps.is_empty() {
-            return Ok(self.rewritten(path)?.map(Changed::from));
+            return Ok(self.rewritten(path)?.map(RewrittenPath::from));
         }
-        Changed::from(path.to_owned()).follow(&self.route.options.steps, &self.steps).map(Some)
+        RewrittenPath::from(path.to_owned()).apply_steps(&self.route.options.steps, &self.steps).map(Some)
     }
 
-    /// Whether nobody is let in at a path.
+    /// Whether access to the path is blocked.
     pub(crate) fn is_closed(&self, path: &str) -> Result<bool, TooLong> {
-        let mut work = Work::default();
+        let mut work = MatchBudget::default();
         for (pattern, weight) in &self.closed {
-            work.take(path.len(), *weight)?;
+            work.charge(path.len(), *weight)?;
             if pattern.is_match(path) {
                 return Ok(true);
             }
@@ -132,11 +134,11 @@ impl Entry {
         Ok(false)
     }
 
-    /// Another address that clients are sent to, and whether for good.
-    pub(crate) fn moved(&self, address: &str) -> Result<Option<(String, bool)>, TooLong> {
-        let mut work = Work::default();
+    /// The redirect URL, if any, and whether the redirect is permanent.
+    pub(crate) fn redirect_for(&self, address: &str) -> Result<Option<(String, bool)>, TooLong> {
+        let mut work = MatchBudget::default();
         for (pattern, wanted) in self.moves.iter().zip(&self.route.options.moves) {
-            let place = patterns::replaced(pattern, &wanted.to, address, &mut work)?;
+            let place = patterns::replace_all(pattern, &wanted.to, address, &mut work)?;
             if place != address {
                 return Ok(Some((place, wanted.permanent)));
             }
@@ -144,7 +146,7 @@ impl Entry {
         Ok(None)
     }
 
-    /// This route, or the canary that takes the request. `header` and `cookie` read the request; `chance` is any number.
+    /// Selects this route or one of its canaries. `header` and `cookie` read the request; `chance` is a random number.
     pub(crate) fn choose<'a>(
         self: &Arc<Self>,
         header: impl Fn(&str) -> Option<&'a str>,
@@ -167,17 +169,17 @@ impl Entry {
     }
 }
 
-/// What stands around the patterns of some owners.
-const AROUND: [(&str, &str); 3] = [("(?-i:", ")"), (".*(?:", ")"), ("(?:", ")$")];
+/// Prefixes and suffixes that the translation wraps around users' patterns.
+const WRAPPERS: [(&str, &str); 3] = [("(?-i:", ")"), (".*(?:", ")"), ("(?:", ")$")];
 
-/// Of a pattern, in the order of routes: as its owner has written it, so that it does not come before longer paths of others.
+/// A pattern's length for precedence, as the user wrote it, so that wrappers do not rank it above others' longer paths.
 fn length(pattern: &str) -> usize {
     match pattern.strip_suffix(WITHIN_ELEMENT) {
-        // What escapes its letters does not count.
+        // Escape characters do not count.
         Some(text) => text.len() - text.matches('\\').count(),
         None => {
             let pattern = pattern.strip_suffix(ELEMENT_END).unwrap_or(pattern);
-            AROUND.into_iter().fold(pattern, |pattern, around| within(pattern, around).unwrap_or(pattern)).len()
+            WRAPPERS.into_iter().fold(pattern, |pattern, around| within(pattern, around).unwrap_or(pattern)).len()
         }
     }
 }
@@ -195,71 +197,71 @@ fn word(said: Option<&str>) -> Option<bool> {
 }
 
 impl Router {
-    /// The one that comes after this.
-    pub(crate) fn next(&self, routes: Vec<Route>) -> Self {
-        let (mut router, press) = (Self::default(), Press::new(&self.known));
+    /// Builds a router for `routes`, reusing this router's compiled patterns.
+    pub(crate) fn rebuild(&self, routes: Vec<Route>) -> Self {
+        let (mut router, compiler) = (Self::default(), RegexCompiler::new(&self.regex_cache));
         let (canaries, mains): (Vec<_>, Vec<_>) = routes.into_iter().partition(|route| route.canary.is_some());
-        let mut families: HashMap<Family, Vec<Arc<Entry>>> = HashMap::new();
-        for entry in canaries.into_iter().filter_map(|route| Entry::new(route, Vec::new(), &press)) {
-            let family = Family::narrow(&entry.route).unwrap_or_else(|| Family::wide(&entry.route));
+        let mut families: HashMap<CanaryKey, Vec<Arc<CompiledRoute>>> = HashMap::new();
+        for entry in canaries.into_iter().filter_map(|route| CompiledRoute::new(route, Vec::new(), &compiler)) {
+            let family = CanaryKey::narrow(&entry.route).unwrap_or_else(|| CanaryKey::wide(&entry.route));
             families.entry(family).or_default().push(Arc::new(entry));
         }
-        let shared = |(family, mut list): (Family, Vec<Arc<Entry>>)| {
-            list.truncate(MOST_CANARIES);
+        let shared = |(family, mut list): (CanaryKey, Vec<Arc<CompiledRoute>>)| {
+            list.truncate(MAX_CANARIES);
             (family, Canaries::from(list))
         };
-        let families: HashMap<Family, Canaries> = families.into_iter().map(shared).collect();
+        let families: HashMap<CanaryKey, Canaries> = families.into_iter().map(shared).collect();
         let mut taken = HashSet::new();
         for route in mains {
             let place =
                 (route.namespace().to_owned(), route.host.clone(), route.path.clone(), route.conditions.clone());
             if taken.insert(place) {
-                let own = Family::narrow(&route).into_iter().chain([Family::wide(&route)]);
+                let own = CanaryKey::narrow(&route).into_iter().chain([CanaryKey::wide(&route)]);
                 let own = own.filter_map(|family| families.get(&family).cloned()).collect();
-                let place = router.place(route.host.as_deref());
-                place.extend(Entry::new(route, own, &press).map(Arc::new));
+                let place = router.routes_for_host(route.host.as_deref());
+                place.extend(CompiledRoute::new(route, own, &compiler).map(Arc::new));
             }
         }
-        let hosts = [&mut router.named, &mut router.wild, &mut router.deep];
+        let hosts = [&mut router.named, &mut router.wildcard, &mut router.deep_wildcard];
         for list in hosts.into_iter().flat_map(|hosts| hosts.values_mut()).chain([&mut router.any]) {
             list.sort_by_key(|entry| entry.rank());
         }
-        router.known = press.known();
+        router.regex_cache = compiler.into_cache();
         router
     }
 
-    /// The same, where hosts are not everybody's.
-    pub(crate) fn heeding(self, claims: Claims) -> Self {
-        Self { claims, ..self }
+    /// Sets the host ownership to enforce.
+    pub(crate) fn with_host_owners(self, host_owners: HostOwners) -> Self {
+        Self { host_owners, ..self }
     }
 
-    fn place(&mut self, host: Option<&str>) -> &mut Vec<Arc<Entry>> {
+    fn routes_for_host(&mut self, host: Option<&str>) -> &mut Vec<Arc<CompiledRoute>> {
         let Some(host) = host else { return &mut self.any };
         let (hosts, name) = match (host.strip_prefix("**."), host.strip_prefix("*.")) {
-            (Some(domain), _) => (&mut self.deep, domain),
-            (None, Some(domain)) => (&mut self.wild, domain),
+            (Some(domain), _) => (&mut self.deep_wildcard, domain),
+            (None, Some(domain)) => (&mut self.wildcard, domain),
             (None, None) => (&mut self.named, host),
         };
         hosts.entry(name.to_owned()).or_default()
     }
 
-    pub(crate) fn find(&self, question: &Question<'_>) -> Result<Option<&Arc<Entry>>, TooLong> {
-        let mut lists = vec![self.named.get(question.host)];
-        let mut rest = question.host;
+    pub(crate) fn find(&self, request: &MatchRequest<'_>) -> Result<Option<&Arc<CompiledRoute>>, TooLong> {
+        let mut lists = vec![self.named.get(request.host)];
+        let mut rest = request.host;
         while let Some((_, domain)) = rest.split_once('.') {
-            // `*.` stands for the first label alone.
-            let wild = if rest.len() == question.host.len() { self.wild.get(domain) } else { None };
-            lists.extend([wild, self.deep.get(domain)]);
+            // `*.` matches exactly one label.
+            let wild = if rest.len() == request.host.len() { self.wildcard.get(domain) } else { None };
+            lists.extend([wild, self.deep_wildcard.get(domain)]);
             rest = domain;
         }
         lists.push(Some(&self.any));
-        let holders = self.claims.holders(question.host);
+        let holders = self.host_owners.owners(request.host);
         let entries = || lists.iter().copied().flatten().flatten();
         let own = entries().filter(|entry| allow(holders, entry.route.namespaces()));
-        let last = entries().filter(|entry| !holders.is_empty() && entry.route.namespace() == ADMINISTRATORS);
-        let mut work = Work::default();
+        let last = entries().filter(|entry| !holders.is_empty() && entry.route.namespace() == ADMIN_NAMESPACE);
+        let mut work = MatchBudget::default();
         for entry in own.chain(last) {
-            if entry.fits(question, &mut work)? {
+            if entry.matches(request, &mut work)? {
                 return Ok(Some(entry));
             }
         }
@@ -267,18 +269,19 @@ impl Router {
     }
 }
 
-/// What canaries have in common with the route that they take requests from. In one namespace: nobody takes a stranger's.
+/// What a canary must share with its main route. It includes the namespace, so that a canary cannot take another
+/// namespace's traffic.
 #[derive(PartialEq, Eq, Hash)]
-struct Family {
+struct CanaryKey {
     host: Option<String>,
     path: PathRule,
-    /// Or its namespace alone.
+    /// The owning object, or only its namespace.
     owner: String,
     part: Option<(u32, Conditions)>,
 }
 
-impl Family {
-    /// Of one part of the owner.
+impl CanaryKey {
+    /// The key for one rule of the owning object.
     fn narrow(route: &Route) -> Option<Self> {
         let part = Some((route.part?, route.conditions.clone()));
         Some(Self { host: route.host.clone(), path: route.path.clone(), owner: route.owner.clone(), part })
@@ -287,7 +290,7 @@ impl Family {
     fn wide(route: &Route) -> Self {
         let owner = route.namespace().to_owned();
         let path = match &route.path {
-            // The same path is a pattern where the main route rewrites it, and the canary does not say so again.
+            // A main route that rewrites has a pattern, while its canary has the same path as a plain prefix.
             PathRule::Pattern(text) | PathRule::Prefix(text) => {
                 let text = text.strip_suffix(ELEMENT_END).unwrap_or(text);
                 PathRule::Prefix(text.trim_end_matches('/').to_owned())
@@ -298,6 +301,368 @@ impl Family {
     }
 }
 
+/// Route matching tests, with cases from the Ingress specification, its conformance suite and ingress-nginx.
 #[cfg(test)]
-#[path = "router_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::conditions::ListenAddress;
+    use crate::patterns::check_pattern;
+    use crate::table::{Options, Protocol, Value};
+    use http::HeaderMap;
+
+    impl Router {
+        fn new(routes: Vec<Route>) -> Self {
+            Self::default().rebuild(routes)
+        }
+    }
+
+    fn route(host: &str, path: PathRule, backend: &str) -> Route {
+        Route {
+            owner: "shop/web".to_owned(),
+            host: (!host.is_empty()).then(|| host.to_owned()),
+            path,
+            backend: backend.to_owned(),
+            protocol: Protocol::Http,
+            options: Arc::default(),
+            canary: None,
+            conditions: Conditions::default(),
+            part: None,
+        }
+    }
+
+    fn ask<'a>(router: &'a Router, host: &str, path: &str) -> Option<&'a Arc<CompiledRoute>> {
+        let headers = HeaderMap::new();
+        router
+            .find(&MatchRequest {
+                host,
+                path,
+                port: None,
+                listen_address: ListenAddress::default(),
+                client: ListenAddress::default().ip,
+                secure: false,
+                method: "GET",
+                headers: &headers,
+                query: None,
+            })
+            .unwrap()
+    }
+
+    fn prefix(path: &str) -> PathRule {
+        PathRule::Prefix(path.to_owned())
+    }
+
+    fn exact(path: &str) -> PathRule {
+        PathRule::Exact(path.to_owned())
+    }
+
+    fn found<'a>(router: &'a Router, host: &str, path: &str) -> &'a str {
+        ask(router, host, path).map_or("none", |entry| entry.route.backend.as_str())
+    }
+
+    /// Cases from the Ingress conformance suite and the path examples in its documentation.
+    #[test]
+    fn longest_path_of_most_specific_host_wins() {
+        let router = Router::new(vec![
+            route("foo.com", prefix("/"), "root"),
+            route("foo.com", prefix("/aaa"), "aaa"),
+            route("foo.com", prefix("/aaa/bbb"), "aaa-bbb"),
+            route("foo.com", prefix("/foo/"), "foo-prefix"),
+            route("foo.com", exact("/foo"), "foo-exact"),
+            route("*.foo.com", prefix("/"), "wild"),
+            route("bar.com", exact("/only"), "only"),
+            route("", prefix("/health"), "health"),
+            route("", PathRule::Rest, "rest"),
+        ]);
+        for (host, path, backend) in [
+            ("foo.com", "/", "root"),
+            ("foo.com", "/aaa/ccc", "aaa"),
+            ("foo.com", "/aaa/bbb/", "aaa-bbb"),
+            ("foo.com", "/aaabbb", "root"),
+            ("foo.com", "/foo", "foo-exact"),
+            ("foo.com", "/foo/", "foo-prefix"),
+            ("foo.com", "/FOO", "root"),
+            ("bar.foo.com", "/x", "wild"),
+            ("baz.bar.foo.com", "/x", "rest"),
+            ("bar.com", "/only", "only"),
+            ("bar.com", "/only/", "rest"),
+            ("bar.com", "/health/live", "health"),
+        ] {
+            assert_eq!(found(&router, host, path), backend, "{host}{path}");
+        }
+    }
+
+    #[test]
+    fn first_of_equal_routes_wins() {
+        let all = vec![route("a", prefix("/"), "older"), route("a", prefix("/"), "younger")];
+        assert_eq!(found(&Router::new(all), "a", "/"), "older");
+        assert_eq!(found(&Router::default(), "a", "/"), "none");
+    }
+
+    #[test]
+    fn rewrites_with_capture_groups() {
+        let pattern = PathRule::Pattern("/something(/|$)(.*)".to_owned());
+        let options = Options { rewrite: Some("/$2".to_owned()), ..Options::default() };
+        let router = Router::new(vec![Route { options: Arc::new(options), ..route("a", pattern, "app") }]);
+        for (path, wanted) in [
+            ("/something", Some("/")),
+            ("/something/", Some("/")),
+            ("/Something/new", Some("/new")),
+            ("/somethingelse", None),
+            ("/x/something/", None),
+        ] {
+            let rewritten = ask(&router, "a", path).and_then(|entry| entry.rewritten(path).unwrap());
+            assert_eq!(rewritten.as_deref(), wanted, "{path}");
+        }
+        assert!(
+            check_pattern("/a(").is_err() && check_pattern("/a{2000}").is_err() && check_pattern("/a{200}").is_ok()
+        );
+        let root = PathRule::Pattern(ELEMENT_END.to_owned());
+        let router = Router::new(vec![route("a", root, "root"), route("a", prefix("/a"), "longer")]);
+        assert_eq!([found(&router, "a", "/a/b"), found(&router, "a", "/b")], ["longer", "root"]);
+        let within = PathRule::Pattern(format!("{}{WITHIN_ELEMENT}", crate::literal("/a-b")));
+        let router = Router::new(vec![
+            route("a", prefix("/"), "root"),
+            route("a", within, "within"),
+            route("a", prefix("/a-bc"), "longer"),
+        ]);
+        let all = ["/a-b.php", "/a-b", "/a-b/c", "/a-bc"].map(|path| found(&router, "a", path));
+        assert_eq!(all, ["within", "root", "root", "longer"]);
+    }
+
+    #[test]
+    fn selects_canary_by_header_cookie_and_weight() {
+        let canary = |owner: &str, canary| Route {
+            owner: owner.to_owned(),
+            canary: Some(canary),
+            ..route("a", prefix("/"), "canary")
+        };
+        let by_header = Canary {
+            header: Some("x-canary".to_owned()),
+            cookie: Some("canary".to_owned()),
+            weight: 10,
+            total: 100,
+            ..Canary::default()
+        };
+        let taken = |owner: &str, one: &Canary, header: Option<&'static str>, cookie: Option<&'static str>, chance| {
+            let router = Router::new(vec![route("a", prefix("/"), "main"), canary(owner, one.clone())]);
+            let entry = ask(&router, "a", "/").unwrap();
+            entry.choose(|_| header, |_| cookie, chance).route.backend.clone()
+        };
+        for (header, cookie, chance, backend) in [
+            (Some("always"), None, 99, "canary"),
+            (Some("never"), Some("always"), 0, "main"),
+            (Some("else"), Some("always"), 99, "canary"),
+            (None, None, 109, "canary"),
+            (None, None, 110, "main"),
+        ] {
+            assert_eq!(
+                taken("shop/new", &by_header, header, cookie, chance),
+                backend,
+                "{header:?} {cookie:?} {chance}"
+            );
+        }
+        let by_value = Canary { value: Some("eu".to_owned()), weight: 0, ..by_header };
+        assert_eq!(taken("shop/new", &by_value, Some("eu"), None, 0), "canary");
+        assert_eq!(taken("shop/new", &by_value, Some("us"), None, 0), "main");
+        assert_eq!(taken("thief/new", &by_value, Some("eu"), None, 0), "main", "of another namespace");
+    }
+
+    #[test]
+    fn canary_matches_main_route_with_rewrite() {
+        for (main, wanted) in [("/app", "canary"), ("/app2", "main")] {
+            let canary = Some(Canary { weight: 1, total: 1, ..Canary::default() });
+            let canary = Route { canary, ..route("a", prefix("/app/"), "canary") };
+            let pattern = PathRule::Pattern(format!("{main}{ELEMENT_END}"));
+            let router = Router::new(vec![route("a", pattern, "main"), canary]);
+            let entry = ask(&router, "a", main).unwrap();
+            assert_eq!(entry.choose(|_| None, |_| None, 0).route.backend, wanted, "{main}");
+        }
+    }
+
+    #[test]
+    fn routes_with_more_conditions_win() {
+        let of = |value: &str| vec![("version".to_owned(), Value::Exact(value.to_owned()))];
+        let with = |conditions, backend| Route { conditions, ..route("**.a.b", prefix("/"), backend) };
+        let router = Router::new(vec![
+            with(Conditions::default(), "plain"),
+            with(Conditions { headers: of("two"), ..Conditions::default() }, "header"),
+            with(Conditions { method: Some("PUT".to_owned()), ..Conditions::default() }, "method"),
+        ]);
+        let mut headers = HeaderMap::new();
+        headers.insert("version", http::HeaderValue::from_static("two"));
+        let bare = HeaderMap::new();
+        let backend = |host, method, headers| {
+            let question = MatchRequest {
+                host,
+                path: "/",
+                port: None,
+                listen_address: ListenAddress::default(),
+                client: ListenAddress::default().ip,
+                secure: false,
+                method,
+                headers,
+                query: None,
+            };
+            router.find(&question).unwrap().map(|entry| entry.route.backend.as_str())
+        };
+        assert_eq!(backend("x.a.b", "GET", &headers), Some("header"));
+        assert_eq!(backend("y.x.a.b", "PUT", &headers), Some("method"));
+        assert_eq!(backend("x.a.b", "GET", &bare), Some("plain"));
+        assert_eq!(backend("a.b", "GET", &headers), None);
+    }
+
+    #[test]
+    fn prefix_rewrite_keeps_remainder() {
+        let options = |rewrite: &str| Arc::new(Options { rewrite: Some(rewrite.to_owned()), ..Options::default() });
+        for (rewrite, path, wanted) in [
+            ("/v2$1", "/v1", "/v2"),
+            ("/v2$1", "/v1/x", "/v2/x"),
+            ("$1", "/v1", "/"),
+            ("$1", "/v1/x", "/x"),
+            ("/", "/v1/x", "/"),
+        ] {
+            let router = Router::new(vec![Route { options: options(rewrite), ..route("a", prefix("/v1"), "app") }]);
+            assert_eq!(
+                ask(&router, "a", path).unwrap().rewritten(path).unwrap().as_deref(),
+                Some(wanted),
+                "{rewrite} {path}"
+            );
+        }
+    }
+
+    #[test]
+    fn path_over_match_budget_is_rejected_without_fallthrough() {
+        let patterns =
+            (0..32).map(|number| route("a", PathRule::Pattern(format!("/{number}(?:a{{30}}){{20}}")), "large"));
+        let router =
+            Router::new(patterns.chain([route("a", prefix("/"), "rest"), route("b", prefix("/"), "b")]).collect());
+        let long = "/x".repeat(4000);
+        let headers = HeaderMap::new();
+        let find = |host| {
+            let question = MatchRequest {
+                host,
+                path: &long,
+                port: None,
+                listen_address: ListenAddress::default(),
+                client: ListenAddress::default().ip,
+                secure: false,
+                method: "GET",
+                headers: &headers,
+                query: None,
+            };
+            router.find(&question).map(|entry| entry.map(|entry| entry.route.backend.as_str()))
+        };
+        assert_eq!((find("a"), find("b")), (Err(TooLong), Ok(Some("b"))));
+        assert_eq!(found(&router, "a", "/x"), "rest");
+    }
+
+    #[test]
+    fn header_and_query_patterns_count_toward_match_budget() {
+        let large = |number: usize| vec![("a".to_owned(), Value::Pattern(format!("{number}(?:a{{30}}){{20}}")))];
+        let by = |conditions| Route { conditions, ..route("a", prefix("/"), "large") };
+        let headers = |number| by(Conditions { headers: large(number), ..Conditions::default() });
+        let query = |number| by(Conditions { query: large(number), ..Conditions::default() });
+        let long = "a".repeat(8000);
+        let find = |routes: Vec<Route>, text: &str| {
+            let parameter = format!("a={text}");
+            let headers: HeaderMap =
+                HeaderMap::from_iter([(http::HeaderName::from_static("a"), text.parse().unwrap())]);
+            let (secure, method, query) = (false, "GET", Some(parameter.as_str()));
+            let router = Router::new(routes);
+            let question = MatchRequest {
+                host: "a",
+                path: "/",
+                port: None,
+                listen_address: ListenAddress::default(),
+                client: ListenAddress::default().ip,
+                secure,
+                method,
+                headers: &headers,
+                query,
+            };
+            router.find(&question).map(|entry| entry.is_some())
+        };
+        for all in [(0..32).map(headers).collect::<Vec<_>>(), (0..32).map(query).collect()] {
+            assert_eq!((find(all.clone(), &long), find(all, "a")), (Err(TooLong), Ok(false)));
+        }
+    }
+
+    #[test]
+    fn routes_share_canary_lists() {
+        let canary = Route { canary: Some(Canary::default()), ..route("a", prefix("/"), "canary") };
+        let by = |version: usize| {
+            let headers = vec![("version".to_owned(), Value::Exact(version.to_string()))];
+            Route { conditions: Conditions { headers, ..Conditions::default() }, ..route("a", prefix("/"), "main") }
+        };
+        let router = Router::new(vec![canary; 2 * MAX_CANARIES].into_iter().chain((0..2).map(by)).collect());
+        let [one, other] = router.named["a"].as_slice() else { panic!("two routes") };
+        assert!(Arc::ptr_eq(&one.canaries[0], &other.canaries[0]));
+        assert_eq!(one.canaries[0].len(), MAX_CANARIES);
+    }
+
+    #[test]
+    fn fallthrough_is_limited_to_host_owners() {
+        let of = |namespace: &str, host: &str, path: PathRule, backend: &str| Route {
+            owner: format!("{namespace}/web"),
+            ..route(host, path, backend)
+        };
+        let gateway = Conditions { gateway: Some("infra".to_owned()), ..Conditions::default() };
+        let router = Router::new(vec![
+            of("kube-system", "", PathRule::Rest, "sorry"),
+            of("thief", "", prefix("/"), "thief"),
+            of("shop", "", PathRule::Rest, "shop"),
+            of("shop", "pay.a.b", exact("/pay"), "pay"),
+            of("other", "*.a.b", prefix("/"), "wild"),
+            Route { conditions: gateway, ..of("guest", "", prefix("/"), "guest") },
+        ]);
+        let hosts = [("pay.a.b", "shop"), ("*.a.b", "other"), ("bare.c", "bare"), ("infra.c", "infra")];
+        let hosts = hosts.map(|(host, namespace)| (host.to_owned(), vec![namespace.to_owned()]));
+        let router = router.with_host_owners(HostOwners::new(hosts.into()));
+        for (host, path, backend) in [
+            ("pay.a.b", "/pay", "pay"),
+            ("pay.a.b", "/.well-known/acme-challenge/x", "shop"),
+            ("x.a.b", "/", "wild"),
+            ("bare.c", "/", "sorry"),
+            ("infra.c", "/", "guest"),
+            ("nobody.c", "/", "thief"),
+        ] {
+            assert_eq!(found(&router, host, path), backend, "{host}{path}");
+        }
+    }
+
+    #[test]
+    fn regex_hosts_rank_between_named_and_any_host() {
+        let by = |path: PathRule, backend: &str| {
+            let headers = vec![(HOST.to_owned(), Value::Pattern(r"[a-z]+\.b".to_owned()))];
+            Route { conditions: Conditions { headers, ..Conditions::default() }, ..route("", path, backend) }
+        };
+        let router = Router::new(vec![
+            route("", prefix("/api"), "any"),
+            route("named.b", prefix("/"), "named"),
+            by(PathRule::Rest, "some"),
+            by(prefix("/x"), "some-x"),
+        ]);
+        for (host, path, backend) in [
+            ("a.b", "/api", "some"),
+            ("a.b", "/x", "some-x"),
+            ("named.b", "/api", "named"),
+            ("1.b", "/api", "any"),
+            ("1.b", "/x", "none"),
+        ] {
+            assert_eq!(found(&router, host, path), backend, "{host}{path}");
+        }
+    }
+
+    #[test]
+    fn pattern_length_excludes_wrappers() {
+        let pattern = |text: &str| PathRule::Pattern(text.to_owned());
+        for text in ["(?-i:/a)", "(?-i:.*(?:/a))", "(?:/a.*)$"] {
+            let router = Router::new(vec![route("a", pattern(text), "short"), route("a", prefix("/a/b/c"), "long")]);
+            assert_eq!([found(&router, "a", "/a/b/c"), found(&router, "a", "/a/b")], ["long", "short"], "{text}");
+        }
+        for (one, other) in [(prefix("/a"), pattern("(?-i:/a)")), (pattern("(?-i:/a)"), prefix("/a"))] {
+            let router = Router::new(vec![route("a", one, "older"), route("a", other, "younger")]);
+            assert_eq!(found(&router, "a", "/a"), "older");
+        }
+    }
+}

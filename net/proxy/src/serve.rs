@@ -1,5 +1,5 @@
-//! Connections of clients: accepted while there is room, greeted within a time, closed when they do nothing. A client that has
-//! said all it has to say has its answer all the same; what one that has gone asked for is given up.
+//! Accepts and serves client connections, with a connection limit and handshake and idle timeouts. A client that
+//! half-closes its connection still gets its response; the request of a disconnected client is cancelled.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -22,164 +22,178 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::active_config::ActiveConfig;
 use super::backlog::Backlog;
+use super::basic_auth::BasicAuthenticator;
 use super::body::{Body, BoxError};
-use super::clients::Client;
-use super::conditions::Spot;
-use super::gate::{self, Visitor};
-use super::hello::Hello;
-use super::limits::Limits;
-use super::live::Live;
+use super::client_certificates::ClientIdentity;
+use super::client_hello::PeekedHello;
+use super::client_socket::ClientSocket;
+use super::concurrency_limit::{ConcurrencyLimiter, ConcurrencyPermit};
+use super::conditions::ListenAddress;
+use super::early_response::{self, ClientConnection};
+use super::l4_routes::{self, TlsDestination};
 use super::metrics::Metrics;
 use super::mirror::Mirrors;
 use super::pool::Pool;
-use super::queues::{Queues, Ticket};
-use super::sign_ins::SignIns;
-use super::table::Bare;
-use super::tunnels::{self, Way};
-use super::wire::Wire;
-use super::{announce, hello, proofs};
+use super::rate_limit::RateLimiter;
+use super::table::L4Protocol;
+use super::{acme_tls_alpn, client_hello, proxy_protocol};
 
-/// Open connections of clients.
-pub(crate) const ROOM: usize = 16_384;
-/// For TLS, and for what a balancer says.
-pub(crate) const GREETING: Duration = Duration::from_secs(10);
-/// For a request's headers, and between requests.
-const IDLE: Duration = Duration::from_secs(60);
-/// For requests under way when the port is closed.
-const DRAIN: Duration = Duration::from_secs(30);
-const PULSE: Duration = Duration::from_secs(30);
-/// When no more can be accepted.
-const PAUSE: Duration = Duration::from_millis(100);
-/// Bytes of a request's headers.
-const HEADERS: u16 = 32 << 10;
-const STREAMS: u32 = 128;
-/// No method begins like this but the one that HTTP/2 opens with, which clients send in one piece.
+pub(crate) const MAX_CONNECTIONS: usize = 16_384;
+/// For the TLS handshake and the PROXY protocol header.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for reading a request's headers, and the idle timeout between requests.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// For requests in flight when the listener is closed.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// Delay after `accept` fails.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_HEADER_BYTES: u16 = 32 << 10;
+const MAX_CONCURRENT_STREAMS: u32 = 128;
+/// The start of the HTTP/2 preface, which clients send in one write. No HTTP/1 method starts with it.
 const HTTP2: &[u8; 3] = b"PRI";
 
-/// A client's connection has its place for as long as any part of it holds this.
-pub(crate) type Turn = Arc<OwnedSemaphorePermit>;
-/// The same for a request, with its place among those of its client where these are counted.
-pub(crate) type Held = (Turn, Option<Ticket>);
+/// A client connection counts toward the limit while any clone of this exists.
+pub(crate) type ConnectionPermit = Arc<OwnedSemaphorePermit>;
+/// The permits that a request holds: its connection's, and its client's concurrency permit if the route has a limit.
+pub(crate) type RequestPermits = (ConnectionPermit, Option<ConcurrencyPermit>);
 
-/// What all connections share.
-pub(crate) struct Shared {
-    pub(crate) live: Arc<ArcSwap<Live>>,
+/// The state that all connections share.
+pub(crate) struct ProxyState {
+    pub(crate) live: Arc<ArcSwap<ActiveConfig>>,
     pub(crate) pool: Arc<Pool>,
     pub(crate) mirrors: Mirrors,
     pub(crate) metrics: Metrics,
-    pub(crate) limits: Limits,
+    pub(crate) limits: RateLimiter,
     pub(crate) backlog: Arc<Backlog>,
-    pub(crate) queues: Arc<Queues>,
-    pub(crate) sign_ins: SignIns,
-    pub(crate) room: Arc<Semaphore>,
+    pub(crate) concurrency: Arc<ConcurrencyLimiter>,
+    pub(crate) basic_auth: BasicAuthenticator,
+    pub(crate) connection_slots: Arc<Semaphore>,
     pub(crate) began: Instant,
 }
 
-impl Shared {
+impl ProxyState {
     /// Milliseconds since the start.
     pub(crate) fn now(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 }
 
-/// Who ends the TLS of clients.
+/// The acceptors that terminate client TLS.
 #[derive(Clone)]
 pub(crate) struct Tls {
     pub(crate) http: TlsAcceptor,
-    /// Whatever is spoken in it.
+    /// Without ALPN, for any application protocol.
     pub(crate) any: TlsAcceptor,
 }
 
-/// `port`: the one that routes name which are for clients that come here.
+/// `port` is the port that routes must specify to be served by this listener.
 pub(crate) async fn accept(
     listener: TcpListener,
     port: Option<u16>,
-    shared: Arc<Shared>,
+    shared: Arc<ProxyState>,
     tls: Option<Tls>,
     stop: CancellationToken,
 ) {
     let _deadlines = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&shared.backlog).enforce_deadline()));
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         let Ok((stream, address)) = accepted else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let Ok(permit) = Arc::clone(&shared.room).try_acquire_owned() else { continue };
+        let Ok(permit) = Arc::clone(&shared.connection_slots).try_acquire_owned() else { continue };
         let (shared, tls, stop) = (Arc::clone(&shared), tls.clone(), stop.clone());
         tokio::spawn(async move {
             let disconnect = CancellationToken::new();
-            let guest = Guest { port, shared, turn: Arc::new(permit), stop, disconnect: disconnect.clone() };
+            let guest = ConnectionHandler {
+                port,
+                shared,
+                connection_permit: Arc::new(permit),
+                stop,
+                disconnect: disconnect.clone(),
+            };
             let served = tokio::select! {
-                served = guest.welcome(stream, address, tls) => served,
+                served = guest.serve(stream, address, tls) => served,
                 () = disconnect.cancelled() => Err("the client does not read its responses".into()),
             };
             if let Err(error) = served {
-                tracing::trace!(%address, %error, "a connection broke off");
+                tracing::trace!(%address, %error, "client connection failed");
             }
         });
     }
-    // A program that is just being started has a copy of the socket, and would keep the port.
+    // A child process that is being spawned holds a copy of the socket and would keep the port bound.
     socket2::SockRef::from(&listener).shutdown(std::net::Shutdown::Read).ok();
 }
 
-struct Guest {
+struct ConnectionHandler {
     port: Option<u16>,
-    shared: Arc<Shared>,
-    turn: Turn,
+    shared: Arc<ProxyState>,
+    connection_permit: ConnectionPermit,
     stop: CancellationToken,
     /// Cancelled to close this connection at once.
     disconnect: CancellationToken,
 }
 
-impl Guest {
-    async fn welcome(self, stream: TcpStream, peer: SocketAddr, tls: Option<Tls>) -> Result<(), BoxError> {
-        let mut wire = Wire::new(stream)?;
-        let (announces, relays, spot) = {
+impl ConnectionHandler {
+    async fn serve(self, stream: TcpStream, peer: SocketAddr, tls: Option<Tls>) -> Result<(), BoxError> {
+        let mut wire = ClientSocket::new(stream)?;
+        let (announces, trusted_proxies, listen_address) = {
             let live = self.shared.live.load();
-            let ip = wire.destination(!live.apart.is_empty());
-            let spot = Spot { ip, apart: live.apart.contains(&ip) };
-            let relays = gate::contain(&live.relays, peer).then(|| Arc::clone(&live.relays));
-            (gate::contain(&live.proxies.announcing, peer), relays, spot)
+            let ip = wire.destination(!live.dedicated_addresses.is_empty());
+            let listen_address = ListenAddress { ip, is_dedicated: live.dedicated_addresses.contains(&ip) };
+            let trusted_proxies =
+                early_response::cidrs_contain(&live.trusted_proxies, peer).then(|| Arc::clone(&live.trusted_proxies));
+            (early_response::cidrs_contain(&live.proxies.announcing, peer), trusted_proxies, listen_address)
         };
-        let announced = if announces { timeout(GREETING, announce::read(&mut wire)).await?? } else { None };
-        let (address, secure, trusted) = (announced.unwrap_or(peer), tls.is_some(), relays.is_some());
-        // Whose address was announced may have written the header himself.
-        let relays = relays.filter(|_| announced.is_none());
-        let mut visitor =
-            Visitor { address, port: self.port, spot, secure, trusted, relays, client: None, named: None };
+        let announced =
+            if announces { timeout(HANDSHAKE_TIMEOUT, proxy_protocol::read(&mut wire)).await?? } else { None };
+        let (address, secure, trusted) = (announced.unwrap_or(peer), tls.is_some(), trusted_proxies.is_some());
+        // A client reported by the PROXY protocol may have forged `X-Forwarded-For`.
+        let trusted_proxies = trusted_proxies.filter(|_| announced.is_none());
+        let mut visitor = ClientConnection {
+            address,
+            port: self.port,
+            listen_address,
+            secure,
+            trusted,
+            trusted_proxies,
+            client_address: None,
+            sni: None,
+        };
         let Some(tls) = tls else {
-            let tunnel = self.shared.live.load().tunnels.bare(Bare::Tcp, self.port, spot);
+            let tunnel = self.shared.live.load().tunnels.bare(L4Protocol::Tcp, self.port, listen_address);
             if let Some(tunnel) = tunnel {
-                return Box::pin(tunnels::pass_bare(&self.shared, &tunnel, (wire, address))).await;
+                return Box::pin(l4_routes::forward_tcp(&self.shared, &tunnel, (wire, address))).await;
             }
-            // Who says nothing costs no buffers.
+            // Allocate no buffers until the client sends something.
             let mut first = [0; HTTP2.len()];
-            timeout(IDLE, wire.peek(&mut first)).await??;
-            // As clients of gRPC without TLS begin, who know that there is HTTP/2.
+            timeout(IDLE_TIMEOUT, wire.peek(&mut first)).await??;
+            // HTTP/2 with prior knowledge, as used by plaintext gRPC clients.
             let stream = wire.clone();
             return match &first == HTTP2 {
                 true => self.http2(stream, visitor).await,
                 false => self.http1(stream, wire, visitor).await,
             };
         };
-        let (stream, way) = self.sort(&mut wire, spot).await?;
+        let (stream, way) = self.route_tls(&mut wire, listen_address).await?;
         let guard = match way {
-            Way::Tunnel(tunnel) => {
-                return Box::pin(tunnels::pass(&self.shared, &tunnel, (stream, address), &tls.any)).await;
+            TlsDestination::Tunnel(tunnel) => {
+                return Box::pin(l4_routes::forward_tls(&self.shared, &tunnel, (stream, address), &tls.any)).await;
             }
-            Way::Proof(acceptor) => {
-                timeout(GREETING, acceptor.accept(stream)).await??.shutdown().await.ok();
+            TlsDestination::AcmeChallenge(acceptor) => {
+                timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??.shutdown().await.ok();
                 return Ok(());
             }
-            Way::Proxy(guard) => guard,
+            TlsDestination::Proxy(guard) => guard,
         };
         let acceptor = guard.as_ref().map_or(&tls.http, |(guard, is_strict)| guard.acceptor(*is_strict));
-        let stream = timeout(GREETING, acceptor.accept(stream)).await??;
-        visitor.named = stream.get_ref().1.server_name().map(|name| name.to_ascii_lowercase().into());
-        visitor.client = guard.map(|(guard, is_strict)| {
+        let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
+        visitor.sni = stream.get_ref().1.server_name().map(|name| name.to_ascii_lowercase().into());
+        visitor.client_address = guard.map(|(guard, is_strict)| {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-            Arc::new(Client::new(guard, is_strict, chain))
+            Arc::new(ClientIdentity::new(guard, is_strict, chain))
         });
         if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
             return self.http2(stream, visitor).await;
@@ -187,81 +201,102 @@ impl Guest {
         self.http1(stream, wire, visitor).await
     }
 
-    /// What is to be read of a client with TLS, and where it goes.
-    async fn sort(&self, wire: &mut Wire, spot: Spot) -> Result<(Wire, Way), BoxError> {
-        let is_usual = |live: &Live| live.tunnels.is_empty() && live.proofs.is_empty();
+    /// Routes a TLS connection by its ClientHello. The returned socket replays the bytes read.
+    async fn route_tls(
+        &self,
+        wire: &mut ClientSocket,
+        spot: ListenAddress,
+    ) -> Result<(ClientSocket, TlsDestination), BoxError> {
+        let is_usual = |live: &ActiveConfig| live.tunnels.is_empty() && live.tls_alpn_challenges.is_empty();
         if is_usual(&self.shared.live.load()) {
-            return Ok((wire.clone(), Way::Proxy(None)));
+            return Ok((wire.clone(), TlsDestination::Proxy(None)));
         }
-        let Hello { begun, host, wants_proof } = timeout(GREETING, hello::read(wire)).await??;
+        let PeekedHello { begun, host, is_acme_challenge } =
+            timeout(HANDSHAKE_TIMEOUT, client_hello::read(wire)).await??;
         let live = self.shared.live.load();
-        if let Some(digest) = live.proofs.get(&host).filter(|_| wants_proof) {
-            return Ok((wire.again(begun), Way::Proof(proofs::acceptor(&host, digest)?)));
+        if let Some(digest) = live.tls_alpn_challenges.get(&host).filter(|_| is_acme_challenge) {
+            return Ok((
+                wire.with_replay(begun),
+                TlsDestination::AcmeChallenge(acme_tls_alpn::acceptor(&host, digest)?),
+            ));
         }
-        let way = live.tunnels.find(self.port, spot, &host, live.router.claims.holders(&host))?;
-        Ok((wire.again(begun), way))
+        let way = live.tunnels.find(self.port, spot, &host, live.router.host_owners.owners(&host))?;
+        Ok((wire.with_replay(begun), way))
     }
 
-    /// `wire` is what the stream runs over.
-    async fn http1(self, stream: impl Stream, wire: Wire, visitor: Visitor) -> Result<(), BoxError> {
-        self.one_by_one(stream, &wire, visitor).await?;
+    /// `wire` is the socket under `stream`.
+    async fn http1(self, stream: impl Stream, wire: ClientSocket, visitor: ClientConnection) -> Result<(), BoxError> {
+        self.serve_http1_requests(stream, &wire, visitor).await?;
         self.stop.run_until_cancelled(wire.linger()).await;
         Ok(())
     }
 
-    async fn one_by_one(&self, stream: impl Stream, wire: &Wire, visitor: Visitor) -> Result<(), BoxError> {
+    async fn serve_http1_requests(
+        &self,
+        stream: impl Stream,
+        wire: &ClientSocket,
+        visitor: ClientConnection,
+    ) -> Result<(), BoxError> {
         let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(IDLE).max_buf_size(usize::from(HEADERS)).half_close(true);
-        let service = service(&self.shared, visitor, &self.turn, self.disconnect.clone());
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(IDLE_TIMEOUT)
+            .max_buf_size(usize::from(MAX_HEADER_BYTES))
+            .half_close(true);
+        let service = service(&self.shared, visitor, &self.connection_permit, self.disconnect.clone());
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
         let ended = tokio::select! {
             ended = self.stop.run_until_cancelled(connection.as_mut()) => ended,
-            () = wire.broken() => return Err("the client has gone".into()),
+            () = wire.broken() => return Err("the client disconnected".into()),
         };
         if let Some(ended) = ended {
             return ended.map_err(Into::into);
         }
         connection.as_mut().graceful_shutdown();
-        timeout(DRAIN, connection).await?.map_err(Into::into)
+        timeout(DRAIN_TIMEOUT, connection).await?.map_err(Into::into)
     }
 
-    async fn http2(self, stream: impl Stream, visitor: Visitor) -> Result<(), BoxError> {
+    async fn http2(self, stream: impl Stream, visitor: ClientConnection) -> Result<(), BoxError> {
         let mut builder = http2::Builder::new(TokioExecutor::new());
-        builder.timer(TokioTimer::new()).max_concurrent_streams(STREAMS).max_header_list_size(u32::from(HEADERS));
-        builder.keep_alive_interval(PULSE).keep_alive_timeout(PULSE);
-        let service = service(&self.shared, visitor, &self.turn, self.disconnect.clone());
+        builder
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+            .max_header_list_size(u32::from(MAX_HEADER_BYTES));
+        builder.keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_INTERVAL);
+        let service = service(&self.shared, visitor, &self.connection_permit, self.disconnect.clone());
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
-        // One here and one with the service: nobody else holds the turn while there is no request.
+        // Without a request in flight, only this handler and the service hold the permit.
         loop {
-            match timeout(IDLE, self.stop.run_until_cancelled(connection.as_mut())).await {
+            match timeout(IDLE_TIMEOUT, self.stop.run_until_cancelled(connection.as_mut())).await {
                 Ok(Some(ended)) => return ended.map_err(Into::into),
-                Err(_) if Arc::strong_count(&self.turn) > 2 => {}
+                Err(_) if Arc::strong_count(&self.connection_permit) > 2 => {}
                 Ok(None) | Err(_) => break,
             }
         }
         connection.as_mut().graceful_shutdown();
-        timeout(DRAIN, connection).await?.map_err(Into::into)
+        timeout(DRAIN_TIMEOUT, connection).await?.map_err(Into::into)
     }
 }
 
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for T {}
 
-type Answering = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
 fn service(
-    shared: &Arc<Shared>,
-    visitor: Visitor,
-    turn: &Turn,
+    shared: &Arc<ProxyState>,
+    visitor: ClientConnection,
+    connection_permit: &ConnectionPermit,
     disconnect: CancellationToken,
-) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future = Answering> + use<> {
-    let (shared, turn) = (Arc::clone(shared), Arc::clone(turn));
-    service_fn(move |request: Request<Incoming>| -> Answering {
-        let (shared, turn, visitor) = (Arc::clone(&shared), Arc::clone(&turn), visitor.clone());
+) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture> + use<> {
+    let (shared, connection_permit) = (Arc::clone(shared), Arc::clone(connection_permit));
+    service_fn(move |request: Request<Incoming>| -> ResponseFuture {
+        let (shared, connection_permit, visitor) =
+            (Arc::clone(&shared), Arc::clone(&connection_permit), visitor.clone());
         let (version, address, disconnect) = (request.version(), visitor.address.ip(), disconnect.clone());
-        // On the heap, so that a connection without a request is small.
+        // Boxed to keep idle connections small.
         Box::pin(async move {
-            let response = shared.answer(request, visitor, turn).await;
+            let response = shared.answer(request, visitor, connection_permit).await;
             Ok(shared.backlog.track(response, version, address, disconnect))
         })
     })

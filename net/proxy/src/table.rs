@@ -1,6 +1,6 @@
-//! What the proxy is told: routes, backends and certificates as plain data, which can be sent to other machines.
+//! The proxy's configuration: routes, backends and certificates as plain, serializable data that servers send to nodes.
 
-mod clients;
+mod client_tls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,140 +9,143 @@ use std::sync::Arc;
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
-use super::steps::Step;
+use super::path_rewrite::RewriteStep;
 
-pub use self::clients::{Clients, Demand, Named, Security};
+pub use self::client_tls::{ClientAuthConfig, ClientAuthMode, SubjectFilter, TlsProtocolConfig};
 
-/// All that the proxy does. Where two routes want the same, the first has it.
+/// The proxy's whole configuration. If two routes conflict, the first wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     pub routes: Vec<Route>,
     pub tunnels: Vec<Tunnel>,
-    /// The namespaces that a host is for; none: it is everybody's. `*.` stands for any number of labels, and the nearest counts.
+    /// The namespaces that own each host; empty means any. `*.` matches any number of labels, and the most specific
+    /// entry wins.
     pub hosts: BTreeMap<String, Vec<String>>,
-    /// Where requests go, by the names that routes have for it.
+    /// Endpoints by backend name.
     pub backends: BTreeMap<String, Vec<SocketAddr>>,
-    /// Others, by the same kind of names, which have to prove who they are.
-    pub secured: BTreeMap<String, Secured>,
+    /// Backends that use verified TLS. Their names share a namespace with `backends`.
+    pub secured: BTreeMap<String, BackendTlsConfig>,
     pub certificates: Vec<Certificate>,
-    /// What routes want to see of clients, by the names that they have for it.
-    pub clients: BTreeMap<String, Clients>,
-    /// Addresses at which only those answer that name them.
+    /// Client certificate settings, by the names that routes refer to.
+    pub clients: BTreeMap<String, ClientAuthConfig>,
+    /// Addresses that only serve the routes that list them.
     pub apart: BTreeSet<IpAddr>,
     pub proxies: Proxies,
-    /// Texts for whoever asks for a path without TLS, whatever the host.
+    /// Fixed responses by path, served over plain HTTP for any host.
     pub answers: BTreeMap<String, String>,
-    /// Digests that hosts show to authorities (RFC 8737), as base64url.
+    /// ACME TLS-ALPN-01 digests (RFC 8737) by host, in base64url.
     pub proofs: BTreeMap<String, String>,
 }
 
-/// Other proxies in front of this one, by their addresses.
+/// The addresses of proxies and load balancers in front of this proxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proxies {
-    /// Their word on who asks, in `X-Forwarded-…`, counts.
+    /// Peers whose `X-Forwarded-*` headers are trusted.
     pub trusted: Vec<IpNet>,
-    /// They begin each connection with the PROXY protocol, and others do not.
+    /// Peers that start each connection with a PROXY protocol header. It is not accepted from others.
     pub announcing: Vec<IpNet>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
-    /// Whose it is, for metrics: `namespace/name`.
+    /// The owning object as `namespace/name`, for metrics.
     pub owner: String,
-    /// Lower case; `*.` stands for one more label, `**.` for any number of them. `None`: any host.
+    /// In lower case. `*.` matches one label and `**.` any number. `None` matches any host.
     pub host: Option<String>,
     pub path: PathRule,
     pub backend: String,
     pub protocol: Protocol,
     pub options: Arc<Options>,
-    /// Takes a part of the requests from the owner's neighbour that has the same host and path.
+    /// Set if this route takes part of the traffic of a route in the same namespace with the same host and path.
     pub canary: Option<Canary>,
     #[serde(default)]
     pub conditions: Conditions,
-    /// Of the owner, where its canaries are for one part of it alone.
+    /// The rule within the owner, if its canaries apply to that rule only.
     #[serde(default)]
     pub part: Option<u32>,
 }
 
 impl Route {
-    /// Of its owner.
+    /// The owner's namespace.
     pub(crate) fn namespace(&self) -> &str {
         self.owner.split('/').next().unwrap_or_default()
     }
 
-    /// Whose hosts it may serve.
+    /// The namespaces whose hosts the route may serve.
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = &str> {
         std::iter::once(self.namespace()).chain(self.conditions.gateway.as_deref())
     }
 }
 
-/// Connections with TLS for a host, which go to a backend whatever is in them.
+/// A layer 4 route: forwards TLS connections for a host, or a port's TCP or UDP traffic, without parsing HTTP.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tunnel {
-    /// As routes have it.
+    /// See [`Conditions::port`].
     #[serde(default)]
     pub port: Option<u16>,
-    /// As routes have them.
+    /// See [`Conditions::addresses`].
     #[serde(default)]
     pub addresses: Option<Vec<IpAddr>>,
-    /// As routes have it.
+    /// See [`Route::host`].
     pub host: Option<String>,
-    /// Whose hosts it may serve.
+    /// The namespaces whose hosts the tunnel may serve.
     #[serde(default)]
     pub namespaces: Vec<String>,
-    /// The backend gets what is in the TLS; else all as it comes, and it has the certificate.
+    /// Whether the proxy terminates TLS. Otherwise TLS is passed through to the backend.
     pub ends_tls: bool,
-    /// What comes to its port, if it is no TLS: of any host, and as it is.
+    /// Set for plain TCP or UDP routes, which take all traffic on their port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bare: Option<Bare>,
-    /// Each with its part of the connections. Those for a name that no backend has are closed.
+    pub bare: Option<L4Protocol>,
+    /// Backend names and weights. Connections for an unknown backend are closed.
     pub backends: Vec<(String, u32)>,
-    /// Not everybody is let in.
+    /// Access restrictions, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gate: Option<Gate>,
+    pub gate: Option<TunnelAccess>,
 }
 
-/// Who may come by a tunnel.
+/// The access restrictions of a [`Tunnel`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Gate {
-    /// All, when there is none.
+pub struct TunnelAccess {
+    /// Allowed client CIDRs. Empty allows all.
     pub allow: Vec<IpNet>,
-    /// What is asked of clients where TLS is ended, by its name in [`Table::clients`].
+    /// The key in [`Table::clients`] of the client certificate settings, if TLS is terminated.
     pub clients: Option<String>,
-    /// Instead of those of the tunnel, where there are none: nodes of earlier versions, which know of no gates, let nobody in.
+    /// Replaces the tunnel's own backends, which are left empty so that older nodes, which ignore these restrictions,
+    /// fail closed.
     pub backends: Vec<(String, u32)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Bare {
+pub enum L4Protocol {
     Tcp,
     Udp,
 }
 
-/// What a request must have beside host and path.
+/// Match conditions other than host and path.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Conditions {
-    /// Where clients come to: this port, or those that all others share ([`super::Proxy::open`]).
+    /// The listener port. `None` means the shared ports ([`super::Proxy::open`]).
     pub port: Option<u16>,
-    /// The addresses that they come to; none: all that are not some routes' alone.
+    /// The listener addresses. `None` means all that are not in [`Table::apart`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub addresses: Option<Vec<IpAddr>>,
-    /// With TLS, or without.
+    /// Matches only TLS, or only plaintext, connections.
     pub secure: Option<bool>,
     pub method: Option<String>,
     pub headers: Vec<(String, Value)>,
     pub query: Vec<(String, Value)>,
-    /// The client's address is one of these; none: any.
+    /// Client CIDRs. Empty matches any client.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub from: Vec<IpNet>,
-    /// Hosts, as routes have them, whose requests are for others alone.
+    /// Host patterns that this route does not match.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub except: Vec<String>,
-    /// The namespace of the Gateway that the route belongs to, which lets it serve hosts of its own.
+    /// The namespace of the route's Gateway, whose hosts the route may also serve.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gateway: Option<String>,
-    /// What clients have to show, by its name in the table. Who does not is refused, and not passed on to another route.
+    /// The key in [`Table::clients`] of the client certificate settings. A client that fails them is rejected and does
+    /// not fall through to another route.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clients: Option<String>,
 }
@@ -150,33 +153,33 @@ pub struct Conditions {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Value {
     Exact(String),
-    /// A regular expression for the whole.
+    /// A regular expression that must match the whole value.
     Pattern(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum PathRule {
     Exact(String),
-    /// By whole elements: `/a` is no prefix of `/ab`.
+    /// Matches whole segments: `/a` is not a prefix of `/ab`.
     Prefix(String),
-    /// A regular expression for the path's beginning, in any case of letters.
+    /// A case-insensitive regular expression, anchored at the start of the path.
     Pattern(String),
-    /// What no other route wants, of any host.
+    /// The default route, for requests that match no other.
     Rest,
 }
 
-/// A backend that is spoken to by TLS alone, and only after it has shown a certificate.
+/// A backend that is reached over TLS with certificate verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Secured {
-    /// Whose endpoints it has.
+pub struct BackendTlsConfig {
+    /// The backend that provides the endpoints.
     pub backend: String,
-    /// What it is asked for.
+    /// The SNI name.
     pub host: String,
-    /// One of these is in its certificate; none: `host`.
+    /// The certificate must contain one of these SANs. Empty means `host`.
     pub names: Vec<AltName>,
-    /// Who vouches for it, in PEM; none: whom the machine trusts.
+    /// The CA bundle in PEM. `None` uses the system roots.
     pub authorities: Option<String>,
-    /// What it is shown.
+    /// The client certificate to present.
     pub own: Option<Certificate>,
 }
 
@@ -186,14 +189,14 @@ pub enum AltName {
     Uri(String),
 }
 
-/// How the backend is spoken to.
+/// The protocol used to reach the backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Protocol {
     #[default]
     Http,
-    /// HTTP/2 without TLS, as gRPC has it.
+    /// HTTP/2 without TLS, as used by gRPC.
     H2c,
-    /// Whatever certificate the backend shows.
+    /// HTTP/1.1 over TLS, without certificate verification.
     Https,
     /// HTTP/2 over TLS.
     H2,
@@ -202,91 +205,91 @@ pub enum Protocol {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Options {
-    /// What the path becomes; `$1` stands for what the pattern's first group has found, or for what is below the prefix.
+    /// The rewrite template. `$1` is the pattern's first capture group, or the path after the prefix.
     pub rewrite: Option<String>,
-    /// What becomes of it instead, step by step; then the other is for nodes of earlier versions alone.
+    /// Rewrite steps. If there are any, `rewrite` is only used by older nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub steps: Vec<Step>,
-    /// The host that the backend is told instead of the client's.
+    pub steps: Vec<RewriteStep>,
+    /// Overrides the `Host` header sent to the backend.
     pub host: Option<String>,
-    /// To the backend, and to the client.
-    pub request_headers: Edits,
-    pub response_headers: Edits,
-    /// The request is for another place, which may depend on it.
-    pub elsewhere: Option<Elsewhere>,
-    /// Requests without TLS are sent to the same place with it.
+    /// Modifiers for request and response headers.
+    pub request_headers: HeaderEdits,
+    pub response_headers: HeaderEdits,
+    /// A redirect whose URL is derived from the request.
+    pub elsewhere: Option<UrlRedirect>,
+    /// Redirect HTTP requests to HTTPS.
     pub secure: bool,
-    /// Whether they are for good; none: as by nginx, which has one status for all.
+    /// Whether that redirect is permanent. `None` uses one status for all methods, as nginx does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lasting: Option<bool>,
     pub redirect: Option<Redirect>,
-    /// Where `/` leads.
+    /// The redirect target for `/`.
     pub app_root: Option<String>,
-    /// Bytes of a request's body.
+    /// Maximum request body size in bytes.
     pub max_body: Option<u64>,
-    /// Seconds.
+    /// The connect timeout in seconds.
     pub connect_timeout: u32,
-    /// Seconds without a sign from the backend until its answer begins.
+    /// Seconds without progress allowed before the response headers.
     pub read_timeout: u32,
-    /// Seconds without a sign from the backend within an answer.
+    /// Seconds without progress allowed during the response body.
     pub idle_timeout: u32,
-    /// Milliseconds until an answer begins, whatever is still being sent.
+    /// Milliseconds allowed until the response headers, even while the request is still being sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub within: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry: Option<Retry>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mirrors: Vec<Mirror>,
-    /// Clients that may come; all, when there is none.
+    /// Allowed client CIDRs. Empty allows all.
     pub allow: Vec<IpNet>,
-    /// The same, beside something that earlier versions do not know of and that keeps people out: their nodes read `allow`, where
-    /// nobody is then ([`Options::guarded`]).
+    /// Replaces `allow` on routes with restrictions that older releases do not support. Their nodes read `allow`, which
+    /// then matches no client ([`Options::guarded`]).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub among: Option<Vec<IpNet>>,
-    /// Clients that may not, whatever `allow` says.
+    /// Denied client CIDRs. They take precedence over `allow`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deny: Vec<IpNet>,
-    /// How often each client may ask, except these.
+    /// Rate limits per client, except for clients in `unlimited`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub limits: Vec<Limit>,
-    /// Requests that a client may have under way, with the same exceptions.
+    /// Maximum concurrent requests per client, with the same exceptions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at_once: Option<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unlimited: Vec<IpNet>,
-    pub sign_in: Option<SignIn>,
+    pub sign_in: Option<BasicAuthConfig>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub inquiry: Option<Inquiry>,
+    pub inquiry: Option<ExternalAuthConfig>,
     pub affinity: Option<Affinity>,
     pub cors: Option<Cors>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub pages: Option<Pages>,
+    pub pages: Option<ErrorPagesConfig>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub moves: Vec<Move>,
-    /// Expressions for parts of paths at which nobody is let in.
+    pub moves: Vec<RegexRedirect>,
+    /// Unanchored regular expressions for paths that are blocked.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub closed: Vec<String>,
 }
 
-/// No client has it.
-pub const NOBODY: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 32));
+/// A CIDR that matches no client.
+pub const NO_CLIENTS: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 32));
 
 impl Options {
-    /// Clients that may come; all, when there is none.
+    /// Allowed client CIDRs. Empty allows all.
     pub(crate) fn allowed(&self) -> &[IpNet] {
         self.among.as_deref().unwrap_or(&self.allow)
     }
 
-    /// Whether somebody may be kept out.
+    /// Whether the route has any access restriction.
     pub fn is_guarding(&self) -> bool {
         let is_listed = !(self.allowed().is_empty() && self.deny.is_empty() && self.closed.is_empty());
         is_listed || self.sign_in.is_some() || self.inquiry.is_some()
     }
 
-    /// The same, so that nodes of earlier versions let nobody in where they would have to keep some out.
+    /// Makes older nodes deny all requests if the route has restrictions that they cannot enforce.
     pub fn guarded(mut self) -> Self {
         if self.among.is_none() && (self.inquiry.is_some() || !self.deny.is_empty()) {
-            self.among = Some(std::mem::replace(&mut self.allow, vec![NOBODY]));
+            self.among = Some(std::mem::replace(&mut self.allow, vec![NO_CLIENTS]));
         }
         self
     }
@@ -298,8 +301,8 @@ impl Default for Options {
             rewrite: None,
             steps: Vec::new(),
             host: None,
-            request_headers: Edits::default(),
-            response_headers: Edits::default(),
+            request_headers: HeaderEdits::default(),
+            response_headers: HeaderEdits::default(),
             elsewhere: None,
             secure: false,
             lasting: None,
@@ -329,55 +332,55 @@ impl Default for Options {
     }
 }
 
-/// So many requests in so many seconds.
+/// A rate limit of `requests` per `seconds`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limit {
     pub requests: u32,
     pub seconds: u32,
-    /// Further ones that may come before their time.
+    /// Additional requests allowed in a burst.
     pub burst: u32,
-    /// What others are answered.
+    /// The status code for rejected requests.
     pub status: u16,
 }
 
-/// Instead of answers with one of these codes clients get what another backend has to say to them.
+/// Replaces responses with these status codes by a page from another backend.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pages {
+pub struct ErrorPagesConfig {
     pub codes: Vec<u16>,
     pub backend: String,
-    /// What the backend is asked for: `{status}` stands for the answer's code, which the client gets, too. Without it the backend says
-    /// which he gets.
+    /// The path to request, in which `{status}` is replaced by the status code. If set, the client gets the original
+    /// status; otherwise it gets the error backend's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// Headers that tell it of the route.
+    /// Headers that describe the route to the error backend.
     pub told: Vec<(String, String)>,
 }
 
-/// A redirect to what a regular expression makes of the whole address, where it makes another.
+/// Redirects if the regular expression replacement changes the full URL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Move {
+pub struct RegexRedirect {
     pub pattern: String,
-    /// `$1` and the like stand for what groups have found.
+    /// `$1` and so on refer to capture groups.
     pub to: String,
     pub permanent: bool,
 }
 
-/// Requests that may be repeated are, where the answer has one of these codes, or there is none.
+/// Retries repeatable requests that get one of these status codes, or no response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retry {
     pub codes: Vec<u16>,
-    /// After the first one.
+    /// The number of retries after the first attempt.
     pub attempts: u32,
-    /// Milliseconds before each of them.
+    /// Delay before each retry, in milliseconds.
     pub pause: u32,
 }
 
-/// A backend that gets copies of requests. Nobody hears what it answers.
+/// A backend that receives copies of requests. Its responses are discarded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mirror {
     pub backend: String,
     pub protocol: Protocol,
-    /// So many requests of `total`.
+    /// `part` of every `total` requests are mirrored.
     pub part: u32,
     pub total: u32,
 }
@@ -388,78 +391,78 @@ pub struct Redirect {
     pub status: u16,
 }
 
-/// A redirect; what is not given stays, and the path is the rewritten one.
+/// A redirect that keeps the unspecified parts of the URL and uses the rewritten path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Elsewhere {
+pub struct UrlRedirect {
     pub scheme: Option<String>,
     pub host: Option<String>,
     pub port: Option<u16>,
     pub status: u16,
 }
 
-/// What happens to headers.
+/// Header modifiers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Edits {
+pub struct HeaderEdits {
     pub set: Vec<(String, String)>,
     pub add: Vec<(String, String)>,
     pub remove: Vec<String>,
 }
 
-/// Names and passwords (HTTP Basic).
+/// HTTP basic authentication.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SignIn {
+pub struct BasicAuthConfig {
     pub realm: String,
-    /// Lines of `htpasswd`. Nobody gets in without any.
+    /// `htpasswd` entries. Empty denies everyone.
     pub users: Vec<(String, String)>,
-    /// The header by which the backend is told who it is.
+    /// The header that passes the user name to the backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub told: Option<String>,
 }
 
-impl std::fmt::Debug for SignIn {
+impl std::fmt::Debug for BasicAuthConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SignIn").field("realm", &self.realm).finish_non_exhaustive()
     }
 }
 
-/// Another service that decides on each request by its head: a status of 2xx lets it pass. In texts `$host` and the like stand for
-/// what was asked for.
+/// External authentication: a service receives each request's headers and allows it with a 2xx status. The strings may
+/// contain variables such as `$host`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inquiry {
-    /// None: what routes of this proxy lead to.
+pub struct ExternalAuthConfig {
+    /// `None` reaches the service through this proxy's own routes.
     pub backend: Option<String>,
     pub protocol: Protocol,
     pub host: String,
     /// Path and query.
     pub target: String,
     pub method: String,
-    /// Headers of the client that it gets; empty: all.
+    /// The client headers sent to the service. Empty means all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub heard: Vec<String>,
-    /// Headers of its answer that the backend gets, and that no client can write.
+    /// The response headers copied to the backend request. Clients cannot set them.
     pub told: Vec<String>,
-    /// Where people are sent who have not signed in.
+    /// The URL to which unauthenticated users are redirected.
     pub sign_in: Option<String>,
-    /// Whoever may not pass gets the service's own answer, whatever it is.
+    /// Whether denied clients get the service's own response.
     pub speaks: bool,
 }
 
-/// A client comes back to the endpoint that it had.
+/// Cookie-based session affinity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Affinity {
     pub cookie: String,
     pub path: String,
-    /// Seconds; none: until the browser is closed.
+    /// In seconds. `None` makes it a session cookie.
     pub max_age: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cors {
-    /// `*`, or origins, with `*` for one more label of the host, and `**` for any number of them. `**` alone is `*`, but names
-    /// who asks: he may read what is for the person who is signed in.
+    /// `*`, or origins in which `*` matches one label and `**` any number. `**` alone allows every origin and echoes
+    /// it, which permits credentialed requests.
     pub origins: Vec<String>,
-    /// `*`: all.
+    /// `*` allows all.
     pub methods: String,
     pub headers: String,
     pub expose: Option<String>,
@@ -467,25 +470,25 @@ pub struct Cors {
     pub max_age: u64,
 }
 
-/// Which requests a canary takes: by header, else by cookie, else by chance.
+/// Selects a canary's requests: by header, then by cookie, then by weight.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Canary {
     pub header: Option<String>,
-    /// The header's value that means yes; else `always` and `never` do.
+    /// The header value that selects the canary. By default, `always` and `never` apply.
     pub value: Option<String>,
     pub cookie: Option<String>,
     pub weight: u32,
-    /// What `weight` is a part of.
+    /// The denominator of `weight`.
     pub total: u32,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
-    /// Hosts that it is for, as routes have them; none: all that it names itself.
+    /// The host patterns to serve it for. Empty means the certificate's own SANs.
     pub hosts: Vec<String>,
-    /// PEM.
+    /// The certificate chain in PEM.
     pub chain: String,
-    /// PEM.
+    /// The private key in PEM.
     pub key: String,
 }
 

@@ -1,10 +1,10 @@
-//! nginx's variables in texts that owners of routes write, such as `$host`. Pure.
+//! Expands nginx variables, such as `$host`, in user-supplied strings.
 
 use std::borrow::Cow;
 
-use super::gate::Asked;
+use super::early_response::RequestInfo;
+use super::match_budget::TooLong;
 use super::path;
-use super::work::TooLong;
 
 const KNOWN: [&str; 8] = [
     "scheme",
@@ -16,39 +16,39 @@ const KNOWN: [&str; 8] = [
     "escaped_request_uri",
     "request_method",
 ];
-/// In one text: each may stand for all of a request's head.
-const MOST: usize = 16;
+/// Per string. Each variable may expand to the size of the request headers.
+const MAX_VARIABLES: usize = 16;
 /// The most bytes that a text may have after its variables are expanded.
 const MAX_EXPANDED: usize = 32 << 10;
 const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
 
-/// Whether the proxy knows what all variables in a text stand for.
+/// Whether all variables in `text` are supported.
 pub fn has_known_variables(text: &str) -> bool {
     expand(text, |name| KNOWN.contains(&name).then_some(Cow::Borrowed(""))).is_some()
 }
 
-/// The text with what its variables stand for; empty where one is not known.
-pub(crate) fn fill(text: &str, asked: &Asked<'_>) -> Result<String, TooLong> {
-    // `MOST` limits how much is allocated before this check.
-    let filled = expand(text, |name| value(name, asked)).unwrap_or_default();
+/// Expands the variables. Returns an empty string if one is unknown.
+pub(crate) fn fill(text: &str, request: &RequestInfo<'_>) -> Result<String, TooLong> {
+    // `MAX_VARIABLES` limits how much is allocated before this check.
+    let filled = expand(text, |name| value(name, request)).unwrap_or_default();
     if filled.len() > MAX_EXPANDED { Err(TooLong) } else { Ok(filled) }
 }
 
-fn value<'a>(name: &str, asked: &Asked<'a>) -> Option<Cow<'a, str>> {
+fn value<'a>(name: &str, request: &RequestInfo<'a>) -> Option<Cow<'a, str>> {
     Some(match name {
-        "scheme" | "pass_access_scheme" => Cow::Borrowed(asked.scheme()),
-        "host" => Cow::Owned(path::host(asked.host)),
-        "http_host" | "best_http_host" => Cow::Borrowed(asked.host),
-        "request_uri" => Cow::Borrowed(asked.target),
-        "escaped_request_uri" => Cow::Owned(escaped(asked.target)),
-        "request_method" => Cow::Borrowed(asked.method.as_str()),
+        "scheme" | "pass_access_scheme" => Cow::Borrowed(request.scheme()),
+        "host" => Cow::Owned(path::host(request.host)),
+        "http_host" | "best_http_host" => Cow::Borrowed(request.host),
+        "request_uri" => Cow::Borrowed(request.target),
+        "escaped_request_uri" => Cow::Owned(escaped(request.target)),
+        "request_method" => Cow::Borrowed(request.method.as_str()),
         _ => return None,
     })
 }
 
-/// `$name` and `${name}`, filled in. `None`: there is no value for one, or they are too many.
+/// Expands `$name` and `${name}`. `None` if a variable is unknown or there are too many.
 fn expand<'a>(text: &str, value: impl Fn(&str) -> Option<Cow<'a, str>>) -> Option<String> {
-    if text.matches('$').nth(MOST).is_some() {
+    if text.matches('$').nth(MAX_VARIABLES).is_some() {
         return None;
     }
     let mut parts = text.split('$');
@@ -65,7 +65,7 @@ fn expand<'a>(text: &str, value: impl Fn(&str) -> Option<Cow<'a, str>>) -> Optio
     Some(filled)
 }
 
-/// As one value of a query.
+/// Percent-encodes a query value.
 fn escaped(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -84,30 +84,30 @@ mod tests {
     use http::{HeaderMap, Method};
 
     use super::*;
-    use crate::gate::Visitor;
+    use crate::early_response::ClientConnection;
 
     #[test]
-    fn variables_say_what_was_asked_for() {
-        let visitor = Visitor::at([192, 0, 2, 7]);
-        let asked = Asked {
+    fn expands_request_variables() {
+        let visitor = ClientConnection::at([192, 0, 2, 7]);
+        let request = RequestInfo {
             method: &Method::GET,
             headers: &HeaderMap::new(),
             host: "Shop.example:443",
             path: "/a",
             target: "/a?b=1 2",
-            moved: "/a",
+            rewritten: "/a",
             visitor: &visitor,
         };
         let text = "https://auth.example/start?rd=$scheme://$http_host$escaped_request_uri";
         assert_eq!(
-            fill(text, &asked).unwrap(),
+            fill(text, &request).unwrap(),
             "https://auth.example/start?rd=https://Shop.example:443%2Fa%3Fb%3D1%202"
         );
-        assert_eq!(fill("${host}s$request_uri", &asked).unwrap(), "shop.examples/a?b=1 2");
-        assert!(KNOWN.iter().all(|name| value(name, &asked).is_some()));
+        assert_eq!(fill("${host}s$request_uri", &request).unwrap(), "shop.examples/a?b=1 2");
+        assert!(KNOWN.iter().all(|name| value(name, &request).is_some()));
         assert!(has_known_variables("$host/${request_uri}") && has_known_variables("/plain"));
         for unknown in ["$cookie_a", "$", "${host", "a$1"] {
-            assert!(!has_known_variables(unknown) && fill(unknown, &asked).unwrap().is_empty(), "{unknown}");
+            assert!(!has_known_variables(unknown) && fill(unknown, &request).unwrap().is_empty(), "{unknown}");
         }
     }
 }

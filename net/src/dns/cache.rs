@@ -1,4 +1,4 @@
-//! Remembers upstream answers for a short while. Pure: the time is a parameter, and the number of entries is bounded.
+//! A bounded, short-lived cache of upstream DNS responses. The current time is a parameter.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
@@ -8,11 +8,11 @@ use hickory_proto::rr::{RData, RecordType};
 
 use super::custom::Servers;
 
-/// Answers are kept no longer, whatever their TTL says: upstream has a cache of its own.
-const LONGEST: u32 = 30;
+/// Upper bound on TTLs; upstream has its own cache.
+const MAX_TTL_SECONDS: u32 = 30;
 const CAPACITY: usize = 2048;
 
-/// Lower-case name, type, whether DNSSEC records were asked for, and of whom, if not of the host's servers.
+/// Lower-case name, record type, DNSSEC OK bit, and the upstream servers if they are not the host's.
 pub(super) type Key = (String, RecordType, bool, Option<Servers>);
 
 struct Entry {
@@ -24,12 +24,12 @@ struct Entry {
 #[derive(Default)]
 pub(super) struct Cache {
     entries: HashMap<Key, Entry>,
-    /// Keys in the order they came; the oldest goes first.
+    /// Keys in insertion order, for eviction.
     order: VecDeque<Key>,
 }
 
 impl Cache {
-    /// The answer, with TTLs counted down, while it is fresh.
+    /// Returns the cached response with decremented TTLs, unless it has expired.
     pub(super) fn get(&self, key: &Key, now: Instant) -> Option<Message> {
         let entry = self.entries.get(key)?;
         let age = u32::try_from(now.saturating_duration_since(entry.stored).as_secs()).ok()?;
@@ -57,7 +57,7 @@ impl Cache {
         self.entries.insert(key, Entry { answer: answer.clone(), stored: now, ttl });
     }
 
-    /// How many answers there are: those with records, and those that say that there are none.
+    /// The numbers of positive and negative entries.
     pub(super) fn sizes(&self) -> (usize, usize) {
         let with_records = self.entries.values().filter(|entry| !entry.answer.answers.is_empty()).count();
         (with_records, self.entries.len() - with_records)
@@ -69,7 +69,8 @@ impl Cache {
     }
 }
 
-/// Seconds the answer may be kept; none when it may not. The lack of one is kept as long as its SOA says (RFC 2308).
+/// How many seconds to cache the response, or `None` if it is not cacheable. Negative responses use their SOA (RFC
+/// 2308).
 fn lifetime(answer: &Message) -> Option<u32> {
     let ttl = match answer.metadata.response_code {
         ResponseCode::NoError if !answer.answers.is_empty() => answer.answers.iter().map(|record| record.ttl).min(),
@@ -79,7 +80,7 @@ fn lifetime(answer: &Message) -> Option<u32> {
         }),
         _ => None,
     };
-    ttl.map(|ttl| ttl.min(LONGEST)).filter(|ttl| *ttl > 0 && !answer.metadata.truncation)
+    ttl.map(|ttl| ttl.min(MAX_TTL_SECONDS)).filter(|ttl| *ttl > 0 && !answer.metadata.truncation)
 }
 
 #[cfg(test)]
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn ttls_count_down_and_end() {
+    fn ttls_count_down_and_expire() {
         let (mut cache, start) = (Cache::default(), Instant::now());
         cache.put(key("a"), &message(10), start);
         let later = cache.get(&key("a"), start + Duration::from_secs(4)).unwrap();
@@ -114,17 +115,17 @@ mod tests {
     }
 
     #[test]
-    fn long_ttls_are_cut_and_zero_is_not_kept() {
+    fn caps_long_ttls_and_skips_zero_ttl() {
         let (mut cache, start) = (Cache::default(), Instant::now());
         cache.put(key("a"), &message(86400), start);
-        assert_eq!(cache.get(&key("a"), start).unwrap().answers[0].ttl, LONGEST);
-        assert!(cache.get(&key("a"), start + Duration::from_secs(LONGEST.into())).is_none());
+        assert_eq!(cache.get(&key("a"), start).unwrap().answers[0].ttl, MAX_TTL_SECONDS);
+        assert!(cache.get(&key("a"), start + Duration::from_secs(MAX_TTL_SECONDS.into())).is_none());
         cache.put(key("b"), &message(0), start);
         assert!(cache.get(&key("b"), start).is_none());
     }
 
     #[test]
-    fn the_oldest_entry_makes_room() {
+    fn evicts_oldest_entry() {
         let (mut cache, now) = (Cache::default(), Instant::now());
         for number in 0..=CAPACITY {
             cache.put(key(&number.to_string()), &message(10), now);
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_not_kept() {
+    fn does_not_cache_failures() {
         let (mut cache, now) = (Cache::default(), Instant::now());
         let mut failed = message(10);
         failed.metadata.response_code = ResponseCode::ServFail;

@@ -1,5 +1,5 @@
-//! What the cluster's owner wants of names that are not the cluster's: looked up under other names, refused, answered alike, asked of
-//! other servers. Pure. Addresses that the owner gives to names stand in the [`Zone`].
+//! Custom DNS configuration for names outside the cluster zone: rewrites, fixed responses and forwarders, as in
+//! CoreDNS. Custom host entries are stored in the [`Zone`]. Does no I/O.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -10,20 +10,20 @@ use hickory_proto::rr::rdata::{A, AAAA, CNAME};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use regex_lite::{Regex, RegexBuilder};
 
-use super::answer::{Step, absolute, answer, frame};
-use super::zone::{Zone, normal};
+use super::answer::{QueryAction, absolute, answer, empty_reply};
+use super::zone::{Zone, normalize_name};
 
-/// Bytes of a compiled pattern: a question costs the more time the larger it is.
-const LARGEST_PATTERN: usize = 64 << 10;
-/// Of a name (RFC 1035 section 2.3.4).
-const LONGEST_NAME: usize = 255;
-/// Seconds that an answer may be kept where the owner does not say.
-const HOUR: u32 = 3600;
+/// Limits the size of a compiled regular expression, and with it the cost of each query.
+const MAX_REGEX_BYTES: usize = 64 << 10;
+/// RFC 1035 section 2.3.4.
+const MAX_NAME_LENGTH: usize = 255;
+/// TTL of records that do not specify one.
+const DEFAULT_TTL_SECONDS: u32 = 3600;
 
-/// In the order to ask; none: the host's own.
+/// Upstream servers in query order. Empty means the host's resolvers.
 pub type Servers = Arc<[SocketAddr]>;
 
-/// Of several blocks for a name, that for the longest zone counts, and of several for the same zone the first.
+/// The server blocks. The block with the longest matching zone wins, and the first among equals.
 #[derive(Clone, Debug, Default)]
 pub struct Custom {
     pub blocks: Vec<Block>,
@@ -31,13 +31,13 @@ pub struct Custom {
 
 #[derive(Clone, Debug, Default)]
 pub struct Block {
-    /// Each with all that is below it; the empty one is for all names.
+    /// Zones, including their subdomains. The empty string matches all names.
     pub zones: Vec<String>,
     pub rewrites: Vec<Rewrite>,
-    pub refusals: Vec<Refusal>,
-    /// The first that fits counts.
+    pub refusals: Vec<FixedResponse>,
+    /// The first match wins.
     pub forwards: Vec<Forward>,
-    /// No server is asked: what the zone does not have does not exist.
+    /// Never forward: names that are not in the zone get NXDOMAIN.
     pub closed: bool,
 }
 
@@ -48,16 +48,16 @@ pub struct Forward {
     pub servers: Servers,
 }
 
-/// Looks a name up under another one.
+/// Rewrites the query name.
 #[derive(Clone, Debug)]
 pub struct Rewrite {
     from: Pattern,
     to: String,
-    /// Further ones may change the name again.
-    goes_on: bool,
+    /// Whether later rewrites apply too (CoreDNS's `continue`).
+    continues: bool,
 }
 
-/// Of names with their last dot.
+/// Matches names with their trailing dot.
 #[derive(Clone, Debug)]
 enum Pattern {
     Exact(String),
@@ -67,63 +67,65 @@ enum Pattern {
     Regex(Regex),
 }
 
-/// Questions that no server is asked: they get no record, or the same ones for each name.
+/// A fixed response for matching queries, which are not forwarded: either no records, or the same records for every
+/// name.
 #[derive(Clone, Debug)]
-pub struct Refusal {
+pub struct FixedResponse {
     zones: Vec<String>,
-    /// All without one.
+    /// `None` matches all types.
     kind: Option<RecordType>,
     patterns: Vec<Regex>,
     code: ResponseCode,
-    records: Vec<Common>,
+    records: Vec<FixedRecord>,
 }
 
-/// A record of all names that a [`Refusal`] is for: an address, or an alias.
+/// An address or CNAME record returned for every name that a [`FixedResponse`] matches.
 #[derive(Clone, Debug)]
-pub struct Common {
+pub struct FixedRecord {
     ttl: u32,
     data: RData,
 }
 
-/// How a question goes on to other servers.
+/// How to forward a query.
 #[derive(Debug, Default)]
-pub(super) struct Way {
-    /// What they are asked, where that is not what the client has asked.
+pub(super) struct ForwardTarget {
+    /// The question to send upstream, if it was rewritten.
     pub(super) renamed: Option<Query>,
     pub(super) servers: Option<Servers>,
 }
 
-/// Whether a name is a zone's: both in lower case, without the last dot.
+/// Whether `name` is in `zone`. Both must be lower case, without a trailing dot.
 pub fn is_within(name: &str, zone: &str) -> bool {
     zone.is_empty() || name.strip_suffix(zone).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
 fn compile(pattern: &str) -> Result<Regex, String> {
-    let compiled = RegexBuilder::new(pattern).size_limit(LARGEST_PATTERN).build();
-    compiled.map_err(|error| format!("{pattern:?} is no regular expression: {error}"))
+    let compiled = RegexBuilder::new(pattern).size_limit(MAX_REGEX_BYTES).build();
+    compiled.map_err(|error| format!("invalid regular expression {pattern:?}: {error}"))
 }
 
-/// Whether a pattern fits a name: written with its last dot, as CoreDNS has it, or without.
-fn fits(pattern: &Regex, name: &str) -> bool {
+/// Matches the name with its trailing dot, as CoreDNS does, or without it.
+fn matches_name(pattern: &Regex, name: &str) -> bool {
     pattern.is_match(&format!("{name}.")) || pattern.is_match(name)
 }
 
 impl Rewrite {
-    /// `kind` is one of `exact`, `prefix`, `suffix`, `substring` and `regex`; in `to` of the last, `{1}` stands for a group.
-    pub fn new(kind: &str, from: &str, to: &str, goes_on: bool) -> Result<Self, String> {
-        if to.len() > LONGEST_NAME {
-            return Err("what a name becomes is longer than names can be".to_owned());
+    /// `kind` is `exact`, `prefix`, `suffix`, `substring` or `regex`. With `regex`, `{1}` in `to` refers to a capture
+    /// group.
+    pub fn new(kind: &str, from: &str, to: &str, continues: bool) -> Result<Self, String> {
+        if to.len() > MAX_NAME_LENGTH {
+            return Err("the rewrite target is longer than a DNS name can be".to_owned());
         }
-        let dotted = |name: &str| format!("{}.", normal(name));
+        let dotted = |name: &str| format!("{}.", normalize_name(name));
         let pattern = match kind {
             "exact" => Pattern::Exact(dotted(from)),
             "prefix" => Pattern::Prefix(dotted(from)),
             "suffix" => Pattern::Suffix(dotted(from)),
             "substring" => Pattern::Substring(dotted(from)),
             "regex" => Pattern::Regex(compile(from)?),
-            _ => return Err(format!("{kind:?} is no way to compare names")),
+            _ => return Err(format!("unknown rewrite match type {kind:?}")),
         };
-        Ok(Self { from: pattern, to: dotted(to), goes_on })
+        Ok(Self { from: pattern, to: dotted(to), continues })
     }
 
     fn apply(&self, name: &str) -> Option<String> {
@@ -144,12 +146,12 @@ impl Rewrite {
     }
 }
 
-impl Refusal {
-    /// Without zones it is for all names of its block, without patterns for all of these zones.
+impl FixedResponse {
+    /// Empty `zones` matches all names of the block; empty `patterns` matches all names in the zones.
     pub fn new(kind: &str, code: &str, zones: Vec<String>, patterns: &[&str]) -> Result<Self, String> {
         let kind = match kind.to_ascii_uppercase().as_str() {
             "ANY" => None,
-            kind => Some(kind.parse::<RecordType>().map_err(|_| format!("{kind:?} is no type of records"))?),
+            kind => Some(kind.parse::<RecordType>().map_err(|_| format!("unknown record type {kind:?}"))?),
         };
         let code = match code.to_ascii_uppercase().as_str() {
             "NOERROR" => ResponseCode::NoError,
@@ -158,20 +160,20 @@ impl Refusal {
             "NXDOMAIN" => ResponseCode::NXDomain,
             "NOTIMP" => ResponseCode::NotImp,
             "REFUSED" => ResponseCode::Refused,
-            _ => return Err(format!("{code:?} is no answer")),
+            _ => return Err(format!("unknown response code {code:?}")),
         };
         let patterns = patterns.iter().map(|pattern| compile(pattern)).collect::<Result<_, _>>()?;
         Ok(Self { zones, kind, patterns, code, records: Vec::new() })
     }
 
-    pub fn with(self, records: Vec<Common>) -> Self {
+    pub fn with(self, records: Vec<FixedRecord>) -> Self {
         Self { records, ..self }
     }
 
-    /// An alias is followed to where it leads.
-    fn reply(&self, query: &Message, question: &Query) -> Step {
-        let (mut reply, kind, mut alias) = (frame(query, self.code), question.query_type(), None);
-        for Common { ttl, data } in &self.records {
+    /// CNAME targets are resolved as well.
+    fn reply(&self, query: &Message, question: &Query) -> QueryAction {
+        let (mut reply, kind, mut alias) = (empty_reply(query, self.code), question.query_type(), None);
+        for FixedRecord { ttl, data } in &self.records {
             let is_asked = kind == RecordType::ANY || data.record_type() == kind;
             let target = match data {
                 RData::CNAME(CNAME(target)) if !is_asked => Some(target),
@@ -183,22 +185,23 @@ impl Refusal {
             alias = alias.or(target);
         }
         match alias {
-            Some(target) => Step::Chase(reply, target.clone()),
-            None => Step::Reply(reply),
+            Some(target) => QueryAction::Chase(reply, target.clone()),
+            None => QueryAction::Reply(reply),
         }
     }
 
     fn is_for(&self, name: &str, kind: RecordType) -> bool {
         self.kind.is_none_or(|wanted| wanted == kind)
             && (self.zones.is_empty() || self.zones.iter().any(|zone| is_within(name, zone)))
-            && (self.patterns.is_empty() || self.patterns.iter().any(|pattern| fits(pattern, name)))
+            && (self.patterns.is_empty() || self.patterns.iter().any(|pattern| matches_name(pattern, name)))
     }
 }
 
-impl Common {
-    /// What zone files have behind a name: `60 IN A 192.0.2.1`. `None`: it is neither an address nor an alias.
+impl FixedRecord {
+    /// Parses a zone file record without its name, such as `60 IN A 192.0.2.1`. `None` unless it is an address or a
+    /// CNAME.
     pub fn parse(text: &str) -> Option<Self> {
-        let (mut ttl, mut words) = (HOUR, text.split_whitespace());
+        let (mut ttl, mut words) = (DEFAULT_TTL_SECONDS, text.split_whitespace());
         let kind = loop {
             let word = words.next()?;
             match word.parse::<u32>() {
@@ -219,26 +222,26 @@ impl Common {
 }
 
 impl Block {
-    /// The name that is looked up, where it is another one.
+    /// The rewritten name, if any rewrite applies.
     fn rename(&self, name: &str) -> Option<String> {
         let mut renamed: Option<String> = None;
         for rewrite in &self.rewrites {
             let Some(new) = rewrite.apply(renamed.as_deref().unwrap_or(name)) else { continue };
-            if new.len() > LONGEST_NAME {
+            if new.len() > MAX_NAME_LENGTH {
                 return None;
             }
-            renamed = Some(normal(&new));
-            if !rewrite.goes_on {
+            renamed = Some(normalize_name(&new));
+            if !rewrite.continues {
                 break;
             }
         }
         renamed
     }
 
-    /// Without asking anybody.
-    fn reply(&self, query: &Message, question: &Query, name: &str) -> Option<Step> {
+    /// The reply, if the query is not to be forwarded.
+    fn reply(&self, query: &Message, question: &Query, name: &str) -> Option<QueryAction> {
         let refusal = self.refusals.iter().find(|refusal| refusal.is_for(name, question.query_type()));
-        let closed = || self.closed.then(|| Step::Reply(frame(query, ResponseCode::NXDomain)));
+        let closed = || self.closed.then(|| QueryAction::Reply(empty_reply(query, ResponseCode::NXDomain)));
         refusal.map(|refusal| refusal.reply(query, question)).or_else(closed)
     }
 
@@ -258,60 +261,199 @@ impl Custom {
             let zones = block.zones.iter().filter(|zone| is_within(name, zone));
             Some((zones.map(String::len).max()?, block))
         });
-        // Of several, `max_by_key` has the last.
+        // `max_by_key` returns the last maximum, so reverse the order.
         fitting.rev().max_by_key(|(length, _)| *length).map(|(_, block)| block)
     }
 
-    /// Decides as [`answer`] does. What the zone has is the zone's to answer.
-    pub(super) fn answer(&self, query: &Message, zone: Option<&Zone>) -> (Step, Way) {
-        let plain = || (answer(query, zone), Way::default());
+    /// Like [`answer`], with the custom configuration applied. The cluster zone takes precedence.
+    pub(super) fn answer(&self, query: &Message, zone: Option<&Zone>) -> (QueryAction, ForwardTarget) {
+        let plain = || (answer(query, zone), ForwardTarget::default());
         let [question] = query.queries.as_slice() else { return plain() };
-        let asked = normal(&question.name().to_ascii());
-        let Some(block) = self.block(&asked) else { return plain() };
-        let (name, renamed) = match block.rename(&asked).and_then(|name| Some((under(question, &name)?, name))) {
+        let original = normalize_name(&question.name().to_ascii());
+        let Some(block) = self.block(&original) else { return plain() };
+        let (name, renamed) = match block.rename(&original).and_then(|name| Some((with_name(question, &name)?, name))) {
             Some((renamed, name)) => (name, Some(renamed)),
-            None => (asked, None),
+            None => (original, None),
         };
         let mut inner = Cow::Borrowed(query);
         if let Some(renamed) = &renamed {
             inner.to_mut().queries = vec![renamed.clone()];
         }
         match answer(&inner, zone) {
-            Step::Forward => match block.reply(query, question, &name) {
-                Some(step) => (step, Way::default()),
-                None => (Step::Forward, Way { renamed, servers: block.servers(&name) }),
+            QueryAction::Forward => match block.reply(query, question, &name) {
+                Some(step) => (step, ForwardTarget::default()),
+                None => (QueryAction::Forward, ForwardTarget { renamed, servers: block.servers(&name) }),
             },
-            Step::Reply(mut reply) => {
+            QueryAction::Reply(mut reply) => {
                 restore(&mut reply, query, renamed.as_ref());
-                (Step::Reply(reply), Way::default())
+                (QueryAction::Reply(reply), ForwardTarget::default())
             }
-            Step::Chase(mut reply, target) => {
+            QueryAction::Chase(mut reply, target) => {
                 restore(&mut reply, query, renamed.as_ref());
-                (Step::Chase(reply, target), Way::default())
+                (QueryAction::Chase(reply, target), ForwardTarget::default())
             }
         }
     }
 }
 
-/// The same question for another name; `None`: it is none.
-fn under(question: &Query, name: &str) -> Option<Query> {
+/// The same question for another name. `None` if the name is invalid.
+fn with_name(question: &Query, name: &str) -> Option<Query> {
     let (mut question, mut name) = (question.clone(), Name::from_ascii(name).ok()?);
     name.set_fqdn(true);
     question.set_name(name);
     Some(question)
 }
 
-/// Makes an answer to another question one to the client's, who would not believe it otherwise.
+/// Restores the original name in the reply to a rewritten query; clients would reject the reply otherwise.
 pub(super) fn restore(reply: &mut Message, query: &Message, renamed: Option<&Query>) {
-    let (Some(renamed), Some(asked)) = (renamed, query.queries.first()) else { return };
+    let (Some(renamed), Some(original)) = (renamed, query.queries.first()) else { return };
     for record in &mut reply.answers {
         if record.name == *renamed.name() {
-            record.name = asked.name().clone();
+            record.name = original.name().clone();
         }
     }
     reply.queries.clone_from(&query.queries);
 }
 
+/// Tests of custom DNS configuration.
 #[cfg(test)]
-#[path = "custom_tests.rs"]
-mod tests;
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use hickory_proto::op::{MessageType, OpCode};
+
+    use super::*;
+    use crate::dns::Record;
+
+    fn query(name: &str, kind: RecordType) -> Message {
+        let mut query = Message::new(7, MessageType::Query, OpCode::Query);
+        query.queries.push(Query::query(Name::from_ascii(format!("{name}.")).unwrap(), kind));
+        query
+    }
+
+    fn forward(zone: &str, except: &[&str], last: u8) -> Forward {
+        let except = except.iter().map(|name| (*name).to_owned()).collect();
+        Forward { zone: zone.to_owned(), except, servers: Arc::from([SocketAddr::from(([192, 0, 2, last], 53))]) }
+    }
+
+    fn block(zones: &[&str], forwards: Vec<Forward>) -> Block {
+        Block { zones: zones.iter().map(|zone| (*zone).to_owned()).collect(), forwards, ..Block::default() }
+    }
+
+    #[test]
+    fn names_are_rewritten_as_coredns_does() {
+        for (kind, from, to, name, wanted) in [
+            ("exact", "a.example", "b.example", "a.example", Some("b.example.")),
+            ("exact", "a.example", "b.example", "x.a.example", None),
+            ("prefix", "old", "new", "old.example", Some("new.example.")),
+            ("prefix", "old", "new", "older.example", None),
+            (
+                "suffix",
+                ".Example.org.",
+                ".svc.cluster.local",
+                "web.default.example.org",
+                Some("web.default.svc.cluster.local."),
+            ),
+            ("substring", "east.example", "west.example", "db.east.example", Some("db.west.example.")),
+            ("regex", r"(.*)-(eu)\.example\.org$", "{2}.{1}.example", "web-eu.example.org", Some("eu.web.example.")),
+            ("regex", r"^(.*)\.example\.org\.$", "{1}.example", "web.example.org", Some("web.example.")),
+        ] {
+            let rewrite = Rewrite::new(kind, from, to, false).unwrap();
+            assert_eq!(rewrite.apply(name).as_deref(), wanted, "{kind} {from}");
+        }
+        assert!(Rewrite::new("regex", "(", "", false).is_err() && Rewrite::new("like", "a", "b", false).is_err());
+    }
+
+    #[test]
+    fn rewrites_chain_only_with_continue_and_limit_name_length() {
+        let rewrite = |from: &str, to: &str, goes_on| Rewrite::new("exact", from, to, goes_on).unwrap();
+        let mut block = Block { rewrites: vec![rewrite("a", "b", true), rewrite("b", "c", false)], ..Block::default() };
+        block.rewrites.push(rewrite("c", "d", false));
+        assert_eq!(block.rename("a").as_deref(), Some("c"));
+        assert_eq!(block.rename("x"), None);
+        block.rewrites = vec![Rewrite::new("regex", "(.*)", &"{1}".repeat(80), true).unwrap(); 9];
+        assert_eq!(block.rename("a"), None);
+    }
+
+    #[test]
+    fn longest_zone_selects_upstream() {
+        let custom = Custom {
+            blocks: vec![
+                block(&[""], vec![forward("lab.example", &["own.lab.example"], 1), forward("", &[], 2)]),
+                block(&["corp", "corp.example"], vec![forward("", &[], 3)]),
+                block(&["b.corp"], Vec::new()),
+            ],
+        };
+        let asked = |name: &str| {
+            let (step, way) = custom.answer(&query(name, RecordType::A), Some(&Zone::new("cluster.local")));
+            assert!(matches!(step, QueryAction::Forward), "{step:?}");
+            way.servers.map(|servers| servers[0].ip().to_string())
+        };
+        for (name, last) in
+            [("x.lab.example", 1), ("own.lab.example", 2), ("a.corp", 3), ("corp.example", 3), ("xcorp", 2)]
+        {
+            assert_eq!(asked(name), Some(format!("192.0.2.{last}")), "{name}");
+        }
+        assert_eq!(asked("a.b.corp"), None, "the host's own");
+    }
+
+    #[test]
+    fn fixed_responses_do_not_affect_cluster_names() {
+        let mut zone = Zone::new("cluster.local");
+        zone.add("web.default.svc.cluster.local", Record::A(Ipv4Addr::new(10, 43, 0, 7)));
+        let refusals = vec![
+            FixedResponse::new("AAAA", "noerror", Vec::new(), &[]).unwrap(),
+            FixedResponse::new("any", "NXDOMAIN", vec!["ads.example".to_owned()], &[r"^track\."]).unwrap(),
+        ];
+        let closed = Block { closed: true, ..block(&["closed"], Vec::new()) };
+        let custom = Custom { blocks: vec![Block { refusals, ..block(&[""], Vec::new()) }, closed] };
+        let code = |name: &str, kind| match custom.answer(&query(name, kind), Some(&zone)).0 {
+            QueryAction::Reply(reply) => Some(reply.metadata.response_code),
+            _ => None,
+        };
+        assert_eq!(code("example.org", RecordType::AAAA), Some(ResponseCode::NoError));
+        assert_eq!(code("track.ads.example", RecordType::A), Some(ResponseCode::NXDomain));
+        assert_eq!(code("www.ads.example", RecordType::A), None);
+        assert_eq!(code("a.closed", RecordType::A), Some(ResponseCode::NXDomain));
+        assert_eq!(code("gone.default.svc.cluster.local", RecordType::AAAA), Some(ResponseCode::NXDomain));
+        assert!(FixedResponse::new("A", "MAYBE", Vec::new(), &[]).is_err());
+    }
+
+    #[test]
+    fn wildcard_address_or_cname_for_domain() {
+        let common = |text: &str| FixedRecord::parse(text).unwrap();
+        let refusal = |zone: &str, records| {
+            FixedResponse::new("ANY", "NOERROR", vec![zone.to_owned()], &[]).unwrap().with(records)
+        };
+        let both = vec![common("60 IN A 192.0.2.1"), common("AAAA 2001:db8::1")];
+        let refusals =
+            vec![refusal("lab.example", both), refusal("apps.example", vec![common("IN 5 CNAME web.example.")])];
+        let custom = Custom { blocks: vec![Block { refusals, ..block(&[""], Vec::new()) }] };
+        let ask = |name: &str, kind| custom.answer(&query(name, kind), Some(&Zone::new("cluster.local"))).0;
+        let QueryAction::Reply(reply) = ask("nas.lab.example", RecordType::A) else { panic!() };
+        let [record] = reply.answers.as_slice() else { panic!("{reply:?}") };
+        assert_eq!((record.name.to_ascii().as_str(), record.ttl), ("nas.lab.example.", 60));
+        assert_eq!(record.data, RData::A(A::new(192, 0, 2, 1)));
+        assert!(matches!(ask("x.lab.example", RecordType::MX), QueryAction::Reply(reply) if reply.answers.is_empty()));
+        let QueryAction::Chase(reply, target) = ask("shop.apps.example", RecordType::A) else { panic!() };
+        assert_eq!((reply.answers.len(), target.to_ascii().as_str()), (1, "web.example."));
+        assert!(
+            matches!(ask("shop.apps.example", RecordType::CNAME), QueryAction::Reply(reply) if reply.answers.len() == 1)
+        );
+        for wrong in ["", "60 IN", "A", "A 2001:db8::1", "A 192.0.2.1 x", "TXT a", "CNAME 192.0.2.1"] {
+            assert!(FixedRecord::parse(wrong).is_none(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn reply_to_rewritten_query_has_original_name() {
+        let mut zone = Zone::new("cluster.local");
+        zone.add("web.default.svc.cluster.local", Record::A(Ipv4Addr::new(10, 43, 0, 7)));
+        let rewrites = vec![Rewrite::new("exact", "shop.example", "web.default.svc.cluster.local", false).unwrap()];
+        let custom = Custom { blocks: vec![Block { rewrites, ..block(&[""], Vec::new()) }] };
+        let query = query("shop.example", RecordType::A);
+        let (QueryAction::Reply(reply), _) = custom.answer(&query, Some(&zone)) else { panic!() };
+        assert_eq!(reply.queries, query.queries);
+        assert_eq!(reply.answers[0].name.to_ascii(), "shop.example.");
+    }
+}

@@ -1,4 +1,4 @@
-//! What there was to do, in the Prometheus text format, under the names that dashboards for CoreDNS ask for.
+//! DNS server metrics in the Prometheus text format, under CoreDNS's names so that existing dashboards work.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,26 +8,26 @@ use std::time::{Duration, Instant};
 use exposition::{Exposition, labels};
 use hickory_proto::op::{Message, ResponseCode};
 
-/// Of the durations of answers: the first ends at a quarter of a millisecond, and each next one at twice the time.
+/// Buckets of the request duration histogram, starting at 0.25 ms and doubling.
 const BUCKETS: usize = 16;
-const FIRST: Duration = Duration::from_micros(250);
+const FIRST_BUCKET: Duration = Duration::from_micros(250);
 
-/// Types of records that have a row of their own.
+/// Record types that get their own label value.
 const TYPES: [&str; 17] = [
     "A", "AAAA", "ANY", "CNAME", "DNSKEY", "DS", "HTTPS", "MX", "NAPTR", "NS", "NSEC", "PTR", "RRSIG", "SOA", "SRV",
     "SVCB", "TXT",
 ];
 
-/// A question, as far as it is counted.
+/// The metric labels and start time of a query.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Visit {
+pub(super) struct QueryLabels {
     proto: &'static str,
     family: char,
     kind: &'static str,
     since: Instant,
 }
 
-impl Visit {
+impl QueryLabels {
     pub(super) fn new(query: &Message, client: IpAddr, proto: &'static str) -> Self {
         let kind = query.queries.first().map_or("other", |question| question.query_type().into());
         let kind = if TYPES.contains(&kind) { kind } else { "other" };
@@ -40,10 +40,10 @@ impl Visit {
 struct Counts {
     requests: BTreeMap<(char, &'static str, &'static str), u64>,
     responses: BTreeMap<&'static str, u64>,
-    /// Each counts those of no smaller one.
-    within: [u64; BUCKETS],
-    took: Duration,
-    /// With records, and without.
+    /// Non-cumulative bucket counts.
+    bucket_counts: [u64; BUCKETS],
+    total_duration: Duration,
+    /// Positive and negative hits.
     hits: (u64, u64),
     misses: u64,
 }
@@ -52,20 +52,20 @@ struct Counts {
 pub(super) struct Metrics(Mutex<Counts>);
 
 impl Metrics {
-    pub(super) fn count(&self, visit: &Visit, reply: &Message) {
-        let took = visit.since.elapsed();
+    pub(super) fn count(&self, query_labels: &QueryLabels, reply: &Message) {
+        let took = query_labels.since.elapsed();
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *counts.requests.entry((visit.family, visit.proto, visit.kind)).or_default() += 1;
+        *counts.requests.entry((query_labels.family, query_labels.proto, query_labels.kind)).or_default() += 1;
         *counts.responses.entry(code(reply.metadata.response_code)).or_default() += 1;
-        counts.took += took;
-        let bucket = ends().position(|end| took <= end);
-        if let Some(count) = bucket.and_then(|at| counts.within.get_mut(at)) {
+        counts.total_duration += took;
+        let bucket = bucket_bounds().position(|end| took <= end);
+        if let Some(count) = bucket.and_then(|at| counts.bucket_counts.get_mut(at)) {
             *count += 1;
         }
     }
 
-    /// Another server's answer was looked for among those that are remembered.
-    pub(super) fn looked_up(&self, found: Option<&Message>) {
+    /// Records a cache hit or miss.
+    pub(super) fn record_cache_lookup(&self, found: Option<&Message>) {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match found.map(|answer| answer.answers.is_empty()) {
             Some(false) => counts.hits.0 += 1,
@@ -74,19 +74,19 @@ impl Metrics {
         }
     }
 
-    /// `remembered` are answers with records, and without.
-    pub(super) fn text(&self, remembered: (usize, usize)) -> String {
+    /// `cache_entries` holds the numbers of positive and negative cache entries.
+    pub(super) fn text(&self, cache_entries: (usize, usize)) -> String {
         let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut text = String::new();
         if !counts.requests.is_empty() {
-            write(&counts, remembered, &mut text);
+            write(&counts, cache_entries, &mut text);
         }
         text
     }
 }
 
-fn ends() -> impl Iterator<Item = Duration> {
-    std::iter::successors(Some(FIRST), |end| Some(*end * 2)).take(BUCKETS)
+fn bucket_bounds() -> impl Iterator<Item = Duration> {
+    std::iter::successors(Some(FIRST_BUCKET), |end| Some(*end * 2)).take(BUCKETS)
 }
 
 fn code(code: ResponseCode) -> &'static str {
@@ -103,13 +103,13 @@ fn code(code: ResponseCode) -> &'static str {
 
 const SERVER: (&str, &str) = ("server", "dns://:53");
 
-/// Of answers with records, and without.
-fn both(text: &mut String, name: &str, (success, denial): (u64, u64)) {
+/// Writes the samples for positive and negative responses.
+fn write_success_and_denial(text: &mut String, name: &str, (success, denial): (u64, u64)) {
     text.sample(name, &[SERVER, ("type", "success"), ("zones", "."), ("view", "")], success);
     text.sample(name, &[SERVER, ("type", "denial"), ("zones", "."), ("view", "")], denial);
 }
 
-fn write(counts: &Counts, remembered: (usize, usize), text: &mut String) {
+fn write(counts: &Counts, cache_entries: (usize, usize), text: &mut String) {
     let zone = labels(&[SERVER, ("zone", "."), ("view", "")]);
     let name = "coredns_dns_requests_total";
     text.family(name, "counter", "DNS requests, by protocol, family and type.");
@@ -124,11 +124,17 @@ fn write(counts: &Counts, remembered: (usize, usize), text: &mut String) {
     }
     let name = "coredns_dns_request_duration_seconds";
     text.family(name, "histogram", "Time taken to answer DNS requests.");
-    text.histogram(name, &zone, ends().zip(counts.within), counts.responses.values().sum(), counts.took);
+    text.histogram(
+        name,
+        &zone,
+        bucket_bounds().zip(counts.bucket_counts),
+        counts.responses.values().sum(),
+        counts.total_duration,
+    );
     text.family("coredns_cache_entries", "gauge", "Number of upstream responses in the cache.");
-    both(text, "coredns_cache_entries", (remembered.0 as u64, remembered.1 as u64));
+    write_success_and_denial(text, "coredns_cache_entries", (cache_entries.0 as u64, cache_entries.1 as u64));
     text.family("coredns_cache_hits_total", "counter", "Queries answered from the cache.");
-    both(text, "coredns_cache_hits_total", counts.hits);
+    write_success_and_denial(text, "coredns_cache_hits_total", counts.hits);
     let requests = counts.hits.0 + counts.hits.1 + counts.misses;
     for (name, help, count) in [
         ("coredns_cache_requests_total", "Cache lookups.", requests),
@@ -146,15 +152,15 @@ mod tests {
     use hickory_proto::rr::{Name, RecordType};
 
     #[test]
-    fn questions_and_answers_have_the_names_that_coredns_gives_them() {
+    fn uses_coredns_metric_names() {
         let metrics = Metrics::default();
         assert_eq!(metrics.text((0, 0)), "");
         let mut query = Message::new(1, MessageType::Query, OpCode::Query);
         query.queries.push(Query::query(Name::root(), RecordType::AAAA));
-        let visit = Visit::new(&query, [10, 42, 0, 7].into(), "udp");
-        metrics.count(&visit, &Message::new(1, MessageType::Response, OpCode::Query));
-        metrics.looked_up(None);
-        metrics.looked_up(Some(&query));
+        let query_labels = QueryLabels::new(&query, [10, 42, 0, 7].into(), "udp");
+        metrics.count(&query_labels, &Message::new(1, MessageType::Response, OpCode::Query));
+        metrics.record_cache_lookup(None);
+        metrics.record_cache_lookup(Some(&query));
         let text = metrics.text((3, 4));
         for line in [
             r#"coredns_dns_requests_total{server="dns://:53",zone=".",view="",proto="udp",family="1",type="AAAA"} 1"#,

@@ -1,4 +1,4 @@
-//! Which servers outside names are asked of: the host's `resolv.conf`, read when a query needs it and it changed.
+//! Reads the upstream DNS servers from the host's `resolv.conf`, reloading it on demand when it changes.
 
 use nix::net::if_::if_nametoindex;
 use std::fs;
@@ -6,31 +6,31 @@ use std::net::{SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Where systemd-resolved keeps the real servers behind its stub.
-const BEHIND_STUB: &str = "/run/systemd/resolve/resolv.conf";
+/// The file in which systemd-resolved lists its upstream servers.
+const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
-/// The file is looked at no more often.
-const RECHECK: Duration = Duration::from_secs(1);
+/// Minimum time between checks of the file.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PORT: u16 = 53;
 
 #[derive(Debug)]
-pub(super) struct Servers {
+pub(super) struct HostResolvers {
     path: PathBuf,
-    /// This server's own address: asking it would be asking ourselves.
+    /// This server's own address, which is excluded to avoid a forwarding loop.
     own: SocketAddr,
     checked: Option<Instant>,
     stamp: Option<(SystemTime, u64)>,
     list: Vec<SocketAddr>,
 }
 
-impl Servers {
+impl HostResolvers {
     pub(super) fn new(path: PathBuf, own: SocketAddr) -> Self {
         Self { path, own, checked: None, stamp: None, list: Vec::new() }
     }
 
-    /// The servers now, in the order to ask, and whether they are others than before.
+    /// The current servers in query order, and whether the list has changed.
     pub(super) fn current(&mut self, now: Instant) -> (Vec<SocketAddr>, bool) {
-        let fresh = self.checked.is_some_and(|checked| now.saturating_duration_since(checked) < RECHECK);
+        let fresh = self.checked.is_some_and(|checked| now.saturating_duration_since(checked) < RECHECK_INTERVAL);
         if fresh {
             return (self.list.clone(), false);
         }
@@ -40,13 +40,13 @@ impl Servers {
             return (self.list.clone(), false);
         }
         self.stamp = stamp;
-        // Remarks may be in any encoding.
+        // Comments may be in any encoding.
         let read = |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-        let list = choose(&read(&self.path), || read(Path::new(BEHIND_STUB)), self.own);
+        let list = choose(&read(&self.path), || read(Path::new(SYSTEMD_RESOLV_CONF)), self.own);
         let changed = list != self.list;
         self.list = list;
         if changed {
-            tracing::info!(servers = ?self.list, file = %self.path.display(), "dns servers for outside names");
+            tracing::info!(servers = ?self.list, file = %self.path.display(), "using upstream DNS servers");
         }
         (self.list.clone(), changed)
     }
@@ -57,7 +57,7 @@ fn stamp(path: &Path) -> Option<(SystemTime, u64)> {
     Some((metadata.modified().ok()?, metadata.len()))
 }
 
-/// Real servers before stubs: a loopback address is used only when there is nothing else.
+/// Chooses the upstream servers. A loopback stub is used only if there is no other server.
 fn choose(main: &str, behind_stub: impl FnOnce() -> String, own: SocketAddr) -> Vec<SocketAddr> {
     let not_us = |server: &SocketAddr| server.ip() != own.ip() || server.port() != own.port();
     let servers: Vec<SocketAddr> = nameservers(main).into_iter().filter(not_us).collect();
@@ -70,7 +70,7 @@ fn choose(main: &str, behind_stub: impl FnOnce() -> String, own: SocketAddr) -> 
     if behind.is_empty() { stubs } else { behind }
 }
 
-/// `nameserver` lines.
+/// Parses the `nameserver` lines.
 fn nameservers(text: &str) -> Vec<SocketAddr> {
     text.lines()
         .filter_map(|line| {
@@ -81,7 +81,7 @@ fn nameservers(text: &str) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// An address, perhaps one that a link has (`fe80::1%eth0`, `fe80::1%2`), as routers announce themselves.
+/// Parses an address, which may be link-local with a zone (`fe80::1%eth0`, `fe80::1%2`), as in router advertisements.
 fn address(word: &str) -> Option<SocketAddr> {
     let Some((ip, link)) = word.split_once('%') else { return Some(SocketAddr::new(word.parse().ok()?, PORT)) };
     let link = link.parse::<u32>().ok().or_else(|| if_nametoindex(link).ok())?;
@@ -98,21 +98,21 @@ mod tests {
     }
 
     #[test]
-    fn real_servers_win_over_loopback_stubs() {
+    fn prefers_upstream_servers_to_loopback_stubs() {
         assert_eq!(chosen("nameserver 127.0.0.53\nnameserver 192.0.2.1 # x\n", ""), ["192.0.2.1"]);
         assert_eq!(chosen("nameserver 127.0.0.53\n", "nameserver 192.0.2.9\n"), ["192.0.2.9"]);
         assert_eq!(chosen("nameserver 127.0.0.1\n", ""), ["127.0.0.1"]);
     }
 
     #[test]
-    fn comments_odd_lines_and_this_server_are_left_out() {
+    fn skips_comments_invalid_lines_and_own_address() {
         let text =
             "# nameserver 192.0.2.1\nsearch a b\nnameserver\nnameserver ten\nnameserver 10.42.0.1\nnameserver ::2\n";
         assert_eq!(chosen(text, ""), ["::2"]);
     }
 
     #[test]
-    fn a_server_may_be_on_a_link_of_the_host() {
+    fn accepts_link_local_server_with_zone() {
         let link = if_nametoindex("lo").unwrap();
         let expected = |link| vec![SocketAddr::from(SocketAddrV6::new("fe80::1".parse().unwrap(), PORT, 0, link))];
         assert_eq!(nameservers("nameserver fe80::1%lo\n"), expected(link));
@@ -125,11 +125,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
         fs::write(&path, b"# B\xfcro\nnameserver 192.0.2.1\n").unwrap();
-        let mut servers = Servers::new(path.clone(), "10.42.0.1:53".parse().unwrap());
+        let mut servers = HostResolvers::new(path.clone(), "10.42.0.1:53".parse().unwrap());
         let now = Instant::now();
         assert_eq!(servers.current(now), (vec!["192.0.2.1:53".parse().unwrap()], true));
         fs::write(&path, "nameserver 192.0.2.22\n").unwrap();
         assert!(!servers.current(now).1, "not looked at again so soon");
-        assert_eq!(servers.current(now + RECHECK), (vec!["192.0.2.22:53".parse().unwrap()], true));
+        assert_eq!(servers.current(now + RECHECK_INTERVAL), (vec!["192.0.2.22:53".parse().unwrap()], true));
     }
 }

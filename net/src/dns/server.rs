@@ -1,8 +1,8 @@
-//! The listening sockets: reads queries, answers what the zone knows at once, and hands the rest to upstream.
+//! The DNS server's UDP and TCP listeners.
 //!
-//! Names of the cluster are answered in the receiving task itself; a query that must wait for others gets a task of
-//! its own. Both kinds of waiting are bounded, so that a flood costs a bounded amount of memory, and shared out among the
-//! clients ([`super::places`]). What names mean beside the zone says [`super::custom`].
+//! Queries for cluster names are answered in the receiving task. Each forwarded query gets its own task. Forwarded
+//! queries and TCP connections are limited, which bounds memory under a flood, and the limits are shared fairly between
+//! clients ([`super::client_limits`]). [`super::custom`] handles names outside the zone.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -20,22 +20,22 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::answer::{Step, encode_udp, frame};
-use super::custom::{Custom, Way, restore};
-use super::metrics::{Metrics, Visit};
-use super::places::Places;
+use super::answer::{QueryAction, empty_reply, encode_udp};
+use super::client_limits::FairLimiter;
+use super::custom::{Custom, ForwardTarget, restore};
+use super::metrics::{Metrics, QueryLabels};
 use super::upstream::{Upstream, read_framed, write_framed};
 use super::zone::Zone;
 
-/// Queries waiting for upstream at once; further ones are told to come again.
-const FORWARDS: usize = 512;
-const CONNECTIONS: usize = 128;
-/// A TCP client that asks nothing is let go (RFC 7766 section 6.2.3).
-const IDLE: Duration = Duration::from_secs(10);
-/// After a failure of a socket (no descriptors or memory left), others get the time to give some back.
-const RECOVERY: Duration = Duration::from_millis(50);
+/// Further queries are rejected, and clients retry them.
+const MAX_CONCURRENT_FORWARDS: usize = 512;
+const MAX_CONNECTIONS: usize = 128;
+/// Idle TCP connections are closed (RFC 7766 section 6.2.3).
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay after a socket error, such as running out of file descriptors or memory.
+const ERROR_BACKOFF: Duration = Duration::from_millis(50);
 const BIND_TRIES: usize = 16;
-/// What a query can be over UDP.
+/// Maximum size of a UDP query.
 const QUERY_SIZE: usize = 4096;
 
 pub(super) struct Shared {
@@ -43,10 +43,10 @@ pub(super) struct Shared {
     custom: ArcSwap<Custom>,
     metrics: Metrics,
     upstream: Upstream,
-    forwards: Arc<Places>,
+    forwards: Arc<FairLimiter>,
     connections: Arc<Semaphore>,
-    /// Of the connections, what each client may have.
-    shares: Arc<Places>,
+    /// Limits each client's share of the TCP connections.
+    shares: Arc<FairLimiter>,
     tasks: TaskTracker,
 }
 
@@ -63,15 +63,15 @@ impl Shared {
             custom: ArcSwap::default(),
             metrics: Metrics::default(),
             upstream: Upstream::new(resolv_conf, own),
-            forwards: Places::new(FORWARDS),
-            connections: Arc::new(Semaphore::new(CONNECTIONS)),
-            shares: Places::new(CONNECTIONS),
+            forwards: FairLimiter::new(MAX_CONCURRENT_FORWARDS),
+            connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            shares: FairLimiter::new(MAX_CONNECTIONS),
             tasks: TaskTracker::new(),
         }
     }
 
     pub(super) fn set_zone(&self, mut zone: Zone) {
-        zone.tidy();
+        zone.dedup_records();
         self.zone.store(Some(Arc::new(zone)));
     }
 
@@ -80,7 +80,7 @@ impl Shared {
     }
 
     pub(super) fn metrics(&self) -> String {
-        self.metrics.text(self.upstream.remembered())
+        self.metrics.text(self.upstream.cache_sizes())
     }
 
     /// Returns when all tasks have ended, after a cancellation.
@@ -89,43 +89,43 @@ impl Shared {
         self.tasks.wait().await;
     }
 
-    /// What the zone says, its addresses in another order each time.
-    fn decide(&self, query: &Message) -> (Step, Way) {
-        let (mut step, way) = self.custom.load().answer(query, self.zone.load().as_deref());
-        if let Step::Reply(reply) = &mut step {
+    /// Answers from the zone, shuffling the addresses.
+    fn decide(&self, query: &Message) -> (QueryAction, ForwardTarget) {
+        let (mut step, forwarding) = self.custom.load().answer(query, self.zone.load().as_deref());
+        if let QueryAction::Reply(reply) = &mut step {
             reply.answers.shuffle(&mut rand::rng());
-            // An alias comes before what it stands for.
+            // A CNAME must precede its target's records.
             reply.answers.sort_by_key(|record| record.record_type() != RecordType::CNAME);
         }
-        (step, way)
+        (step, forwarding)
     }
 
-    /// Asks upstream on behalf of `query`.
-    async fn forward(&self, query: &Message, way: Way) -> Message {
-        let Some(question) = query.queries.first() else { return frame(query, ResponseCode::FormErr) };
+    /// Forwards `query` upstream.
+    async fn forward(&self, query: &Message, forwarding: ForwardTarget) -> Message {
+        let Some(question) = query.queries.first() else { return empty_reply(query, ResponseCode::FormErr) };
         let dnssec = query.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok);
-        let question = way.renamed.as_ref().unwrap_or(question);
-        let Some(answer) = self.upstream.resolve(question, dnssec, way.servers, &self.metrics).await else {
-            return frame(query, ResponseCode::ServFail);
+        let question = forwarding.renamed.as_ref().unwrap_or(question);
+        let Some(answer) = self.upstream.resolve(question, dnssec, forwarding.servers, &self.metrics).await else {
+            return empty_reply(query, ResponseCode::ServFail);
         };
-        let mut reply = frame(query, answer.metadata.response_code);
+        let mut reply = empty_reply(query, answer.metadata.response_code);
         reply.metadata.authentic_data = answer.metadata.authentic_data;
         reply.answers = answer.answers;
         reply.authorities = answer.authorities;
         reply.additionals = answer.additionals;
-        restore(&mut reply, query, way.renamed.as_ref());
+        restore(&mut reply, query, forwarding.renamed.as_ref());
         reply
     }
 
-    /// Completes an alias that leads out of the cluster.
-    async fn chase(&self, mut reply: Message, target: Name) -> Message {
+    /// Resolves the target of a CNAME that points outside the cluster.
+    async fn resolve_external_cname(&self, mut reply: Message, target: Name) -> Message {
         let Some(mut question) = reply.queries.first().cloned() else { return reply };
         question.set_name(target);
         let mut query = Message::new(reply.metadata.id, MessageType::Query, OpCode::Query);
         query.queries.push(question);
         let answer = match self.decide(&query) {
-            (Step::Reply(answer), _) => answer,
-            (_, way) => self.forward(&query, way).await,
+            (QueryAction::Reply(answer), _) => answer,
+            (_, forwarding) => self.forward(&query, forwarding).await,
         };
         reply.answers.extend(answer.answers);
         reply.metadata.response_code = answer.metadata.response_code;
@@ -133,16 +133,16 @@ impl Shared {
         reply
     }
 
-    async fn finish(&self, query: &Message, (step, way): (Step, Way)) -> Message {
+    async fn finish(&self, query: &Message, (step, forwarding): (QueryAction, ForwardTarget)) -> Message {
         match step {
-            Step::Reply(reply) => reply,
-            Step::Forward => self.forward(query, way).await,
-            Step::Chase(reply, target) => self.chase(reply, target).await,
+            QueryAction::Reply(reply) => reply,
+            QueryAction::Forward => self.forward(query, forwarding).await,
+            QueryAction::Chase(reply, target) => self.resolve_external_cname(reply, target).await,
         }
     }
 }
 
-/// Both sockets on one port; with port 0, one that is free for both.
+/// Binds the UDP and TCP sockets to the same port. Port 0 picks a port that is free for both.
 pub(super) async fn bind(listen: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     let mut tries = 0;
     loop {
@@ -170,33 +170,33 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>, stop: Cancellati
         let (length, from) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                tracing::debug!(%error, "dns socket");
-                tokio::time::sleep(RECOVERY).await;
+                tracing::debug!(%error, "cannot receive DNS query");
+                tokio::time::sleep(ERROR_BACKOFF).await;
                 continue;
             }
         };
         let Some(query) = parse(&buffer[..length]) else { continue };
-        let visit = Visit::new(&query, from.ip(), "udp");
+        let query_labels = QueryLabels::new(&query, from.ip(), "udp");
         let decided = match shared.decide(&query) {
-            (Step::Reply(reply), _) => {
-                shared.metrics.count(&visit, &reply);
+            (QueryAction::Reply(reply), _) => {
+                shared.metrics.count(&query_labels, &reply);
                 send(&socket, from, &query, reply).await;
                 continue;
             }
             decided => decided,
         };
-        let Some(place) = shared.forwards.take(from.ip()) else {
-            let reply = frame(&query, ResponseCode::ServFail);
-            shared.metrics.count(&visit, &reply);
+        let Some(client_permit) = shared.forwards.try_acquire(from.ip()) else {
+            let reply = empty_reply(&query, ResponseCode::ServFail);
+            shared.metrics.count(&query_labels, &reply);
             send(&socket, from, &query, reply).await;
             continue;
         };
         let (socket, owner) = (Arc::clone(&socket), Arc::clone(&shared));
         shared.tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
             let reply = owner.finish(&query, decided).await;
-            owner.metrics.count(&visit, &reply);
+            owner.metrics.count(&query_labels, &reply);
             send(&socket, from, &query, reply).await;
-            drop(place);
+            drop(client_permit);
         }));
     }
 }
@@ -204,52 +204,52 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>, stop: Cancellati
 async fn send(socket: &UdpSocket, to: SocketAddr, query: &Message, reply: Message) {
     let Some(bytes) = encode_udp(reply, query) else { return };
     if let Err(error) = socket.send_to(&bytes, to).await {
-        tracing::debug!(%to, %error, "dns reply not sent");
+        tracing::debug!(%to, %error, "cannot send DNS reply");
     }
 }
 
 async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>, stop: CancellationToken) {
     loop {
-        // A place first: what waits for one waits in the kernel's queue.
+        // Acquire a permit first, so that excess connections wait in the listen backlog.
         let Ok(permit) = Arc::clone(&shared.connections).acquire_owned().await else { return };
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::debug!(%error, "dns connection");
-                tokio::time::sleep(RECOVERY).await;
+                tracing::debug!(%error, "cannot accept DNS connection");
+                tokio::time::sleep(ERROR_BACKOFF).await;
                 continue;
             }
         };
-        // Who has as many as are left for others gets no more: this one is closed at once.
-        let Some(place) = shared.shares.take(from.ip()) else { continue };
+        // Close the connection at once if the client has reached its share.
+        let Some(client_permit) = shared.shares.try_acquire(from.ip()) else { continue };
         let owner = Arc::clone(&shared);
         shared.tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
-            if let Err(error) = converse(stream, from.ip(), &owner).await {
-                tracing::debug!(%error, "dns connection ended");
+            if let Err(error) = serve_connection(stream, from.ip(), &owner).await {
+                tracing::debug!(%error, "DNS connection closed with an error");
             }
-            drop((place, permit));
+            drop((client_permit, permit));
         }));
     }
 }
 
-/// Answers one query after the other until the client closes or idles.
-async fn converse(mut stream: TcpStream, client: IpAddr, shared: &Shared) -> io::Result<()> {
-    while let Ok(message) = timeout(IDLE, read_framed(&mut stream)).await {
+/// Serves queries on a TCP connection until the client closes it or is idle.
+async fn serve_connection(mut stream: TcpStream, client: IpAddr, shared: &Shared) -> io::Result<()> {
+    while let Ok(message) = timeout(IDLE_TIMEOUT, read_framed(&mut stream)).await {
         let message = match message {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
             other => other?,
         };
         let Some(query) = parse(&message) else { return Ok(()) };
-        let visit = Visit::new(&query, client, "tcp");
+        let query_labels = QueryLabels::new(&query, client, "tcp");
         let reply = shared.finish(&query, shared.decide(&query)).await;
-        shared.metrics.count(&visit, &reply);
+        shared.metrics.count(&query_labels, &reply);
         let bytes = reply.to_vec().map_err(io::Error::other)?;
-        timeout(IDLE, write_framed(&mut stream, &bytes)).await??;
+        timeout(IDLE_TIMEOUT, write_framed(&mut stream, &bytes)).await??;
     }
     Ok(())
 }
 
-/// A query; anything else gets no answer, so that nobody can make two servers talk to each other.
+/// Parses a query. Other messages get no reply, so that two servers cannot be made to loop.
 fn parse(bytes: &[u8]) -> Option<Message> {
     let query = Message::from_vec(bytes).ok()?;
     (query.metadata.message_type == MessageType::Query).then_some(query)

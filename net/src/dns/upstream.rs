@@ -1,7 +1,8 @@
-//! Asks other servers: UDP first, TCP when the answer was cut short, the next server when one fails.
+//! Forwards queries to upstream DNS servers: over UDP first, over TCP if the response is truncated, and to the next
+//! server on failure.
 //!
-//! Each question goes out from a socket of its own with a fresh id, and only an answer from the asked server with
-//! that id and question counts. Old servers refuse questions with EDNS: they are asked without, and so from then on.
+//! Each query uses a new socket and a random ID, and only a response from that server with the same ID and question is
+//! accepted. If a server rejects EDNS, the query is retried without it, and so are later queries.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,30 +20,32 @@ use tokio::time::timeout;
 use super::cache::{Cache, Key};
 use super::custom::Servers as Chosen;
 use super::metrics::Metrics;
-use super::resolv::Servers;
-use super::zone::normal;
+use super::resolv::HostResolvers;
+use super::zone::normalize_name;
 
-/// How long one server may take, and how often all of them are tried: within the five seconds most clients wait.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout per server, and the number of passes over all servers. Chosen to fit the five seconds that most clients
+/// wait.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUNDS: usize = 2;
 const PAYLOAD: u16 = 1232;
-/// For which a server that refused EDNS is not asked with it: somebody may have replaced it.
-const MEMORY: Duration = Duration::from_secs(3600);
+/// How long to avoid EDNS with a server that rejected it. The server may be upgraded.
+const EDNS_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub(super) struct Upstream {
-    servers: Mutex<Servers>,
+    servers: Mutex<HostResolvers>,
     cache: Mutex<Cache>,
-    /// Servers that know no EDNS, and since when that is known.
-    old: Mutex<HashMap<SocketAddr, Instant>>,
+    /// Servers that do not support EDNS, and when that was detected.
+    without_edns: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
 impl Upstream {
     pub(super) fn new(resolv_conf: PathBuf, own: SocketAddr) -> Self {
-        let servers = Mutex::new(Servers::new(resolv_conf, own));
-        Self { servers, cache: Mutex::default(), old: Mutex::default() }
+        let servers = Mutex::new(HostResolvers::new(resolv_conf, own));
+        Self { servers, cache: Mutex::default(), without_edns: Mutex::default() }
     }
 
-    /// The answer to `question`; none when no server gave one. Without `chosen` servers it is the host's that are asked.
+    /// Resolves `question` using the `chosen` servers, or the host's resolvers by default. `None` if no server
+    /// responds.
     pub(super) async fn resolve(
         &self,
         question: &Query,
@@ -51,19 +54,19 @@ impl Upstream {
         metrics: &Metrics,
     ) -> Option<Message> {
         let own = self.servers();
-        let key: Key = (normal(&question.name().to_ascii()), question.query_type(), dnssec, chosen.clone());
+        let key: Key = (normalize_name(&question.name().to_ascii()), question.query_type(), dnssec, chosen.clone());
         let cached = self.cache().get(&key, Instant::now());
-        metrics.looked_up(cached.as_ref());
+        metrics.record_cache_lookup(cached.as_ref());
         if cached.is_some() {
             return cached;
         }
-        let answer = self.ask_all(chosen.as_deref().unwrap_or(&own), question, dnssec).await?;
+        let answer = self.query_servers(chosen.as_deref().unwrap_or(&own), question, dnssec).await?;
         self.cache().put(key, &answer, Instant::now());
         Some(answer)
     }
 
-    /// Answers that are remembered: with records, and without.
-    pub(super) fn remembered(&self) -> (usize, usize) {
+    /// The numbers of positive and negative cache entries.
+    pub(super) fn cache_sizes(&self) -> (usize, usize) {
         self.cache().sizes()
     }
 
@@ -71,7 +74,7 @@ impl Upstream {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Other servers may know other names: what the former ones said is forgotten.
+    /// Clears the cache when the servers change, because the new ones may resolve names differently.
     fn servers(&self) -> Vec<SocketAddr> {
         let (list, changed) = self.servers.lock().unwrap_or_else(PoisonError::into_inner).current(Instant::now());
         if changed {
@@ -80,58 +83,58 @@ impl Upstream {
         list
     }
 
-    async fn ask_all(&self, servers: &[SocketAddr], question: &Query, dnssec: bool) -> Option<Message> {
+    async fn query_servers(&self, servers: &[SocketAddr], question: &Query, dnssec: bool) -> Option<Message> {
         let mut refusal = None;
         for server in servers.iter().cycle().take(servers.len() * ROUNDS) {
-            match timeout(PATIENCE, self.ask(*server, question, dnssec)).await {
+            match timeout(QUERY_TIMEOUT, self.query_server(*server, question, dnssec)).await {
                 Ok(Ok(answer)) => match answer.metadata.response_code {
                     ResponseCode::NoError | ResponseCode::NXDomain => return Some(answer),
                     _ => refusal = Some(answer),
                 },
-                Ok(Err(error)) => tracing::debug!(%server, %error, "dns server failed"),
-                Err(_) => tracing::debug!(%server, "dns server did not answer in time"),
+                Ok(Err(error)) => tracing::debug!(%server, %error, "query to upstream DNS server failed"),
+                Err(_) => tracing::debug!(%server, "query to upstream DNS server timed out"),
             }
         }
         refusal
     }
 
-    async fn ask(&self, server: SocketAddr, question: &Query, dnssec: bool) -> io::Result<Message> {
-        if self.is_old(server) {
-            return ask(server, question, None).await;
+    async fn query_server(&self, server: SocketAddr, question: &Query, dnssec: bool) -> io::Result<Message> {
+        if self.lacks_edns(server) {
+            return send_query(server, question, None).await;
         }
-        let answer = ask(server, question, Some(dnssec)).await?;
+        let answer = send_query(server, question, Some(dnssec)).await?;
         if !is_refusal(&answer) {
             return Ok(answer);
         }
-        match ask(server, question, None).await {
-            // It was not the question that it refused.
+        match send_query(server, question, None).await {
+            // The server rejected EDNS, not the question.
             Ok(other) if !is_refusal(&other) => {
-                tracing::debug!(%server, "dns server knows no EDNS");
-                self.old().insert(server, Instant::now());
+                tracing::debug!(%server, "upstream DNS server does not support EDNS");
+                self.without_edns().insert(server, Instant::now());
                 Ok(other)
             }
             _ => Ok(answer),
         }
     }
 
-    fn old(&self) -> MutexGuard<'_, HashMap<SocketAddr, Instant>> {
-        self.old.lock().unwrap_or_else(PoisonError::into_inner)
+    fn without_edns(&self) -> MutexGuard<'_, HashMap<SocketAddr, Instant>> {
+        self.without_edns.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_old(&self, server: SocketAddr) -> bool {
-        let mut old = self.old();
-        old.retain(|_, since| since.elapsed() < MEMORY);
+    fn lacks_edns(&self, server: SocketAddr) -> bool {
+        let mut old = self.without_edns();
+        old.retain(|_, since| since.elapsed() < EDNS_RETRY_INTERVAL);
         old.contains_key(&server)
     }
 }
 
-/// One that servers give, too, which do not know EDNS (RFC 6891 section 7).
+/// Whether the response code may mean that the server does not support EDNS (RFC 6891 section 7).
 fn is_refusal(answer: &Message) -> bool {
     matches!(answer.metadata.response_code, ResponseCode::FormErr | ResponseCode::NotImp | ResponseCode::Refused)
 }
 
-/// Without `dnssec` the question has no EDNS.
-async fn ask(server: SocketAddr, question: &Query, dnssec: Option<bool>) -> io::Result<Message> {
+/// Sends the query without EDNS if `dnssec` is `None`.
+async fn send_query(server: SocketAddr, question: &Query, dnssec: Option<bool>) -> io::Result<Message> {
     let mut query = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     query.metadata.recursion_desired = true;
     query.queries.push(question.clone());
@@ -167,10 +170,10 @@ async fn over_tcp(server: SocketAddr, query: &Message, bytes: &[u8]) -> io::Resu
     write_framed(&mut stream, bytes).await?;
     let answer = read_framed(&mut stream).await?;
     matching(&answer, query)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the answer is to another question"))
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the DNS response does not match the query"))
 }
 
-/// The answer, if it is one to this very query. Who does not understand a query may leave the question out.
+/// Parses the response if it matches the query. A server that cannot parse a query may omit the question.
 fn matching(bytes: &[u8], query: &Message) -> Option<Message> {
     let answer = Message::from_vec(bytes).ok()?;
     let same = answer.metadata.id == query.metadata.id
@@ -184,7 +187,7 @@ fn question(query: &Query) -> (Name, hickory_proto::rr::RecordType) {
     (query.name().to_lowercase(), query.query_type())
 }
 
-/// A message over TCP: two bytes of length before it (RFC 1035 section 4.2.2).
+/// Writes a DNS message over TCP, with its two-byte length prefix (RFC 1035, section 4.2.2).
 pub(super) async fn write_framed(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(|_| io::Error::from(io::ErrorKind::InvalidData))?;
     let mut framed = Vec::with_capacity(message.len() + 2);
@@ -205,7 +208,7 @@ mod tests {
     use super::*;
     use hickory_proto::rr::RecordType;
 
-    /// Answers three questions, and tells which had EDNS.
+    /// Answers three queries and returns which of them used EDNS.
     async fn old_server(socket: UdpSocket) -> Vec<bool> {
         let (mut seen, mut buffer) = (Vec::new(), [0; 512]);
         while seen.len() < 3 {
@@ -223,13 +226,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_knows_no_edns_is_asked_without() {
+    async fn retries_without_edns_for_legacy_server() {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let server = socket.local_addr().unwrap();
         let serving = tokio::spawn(old_server(socket));
         let upstream = Upstream::new(PathBuf::new(), server);
         for _ in 0..2 {
-            let answer = upstream.ask(server, &Query::query(Name::root(), RecordType::NS), false).await.unwrap();
+            let answer =
+                upstream.query_server(server, &Query::query(Name::root(), RecordType::NS), false).await.unwrap();
             assert_eq!(answer.metadata.response_code, ResponseCode::NoError);
         }
         assert_eq!(serving.await.unwrap(), [true, false, false]);

@@ -1,4 +1,4 @@
-//! The cluster's records, by owner name. Pure data, built by the caller and swapped in whole.
+//! The cluster's DNS records by owner name. The caller builds the zone, and it is replaced atomically.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -29,40 +29,40 @@ impl Record {
     }
 }
 
-/// All records of the cluster domain, and the reverse names of its addresses.
+/// All records of the cluster domain, and the PTR records of its addresses.
 ///
-/// Names that follow from an address (`10-42-0-7.default.pod.cluster.local`) need no record.
+/// Names that are derived from an address (`10-42-0-7.default.pod.cluster.local`) need no record.
 #[derive(Clone, Debug)]
 pub struct Zone {
     domain: String,
     records: HashMap<String, Vec<Record>>,
-    /// Names with something below them: they answer "no data", not "no such name".
+    /// Empty non-terminals, which get NODATA instead of NXDOMAIN.
     parents: HashSet<String>,
 }
 
-/// What the zone knows of a name.
+/// The result of a zone lookup.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Found<'a> {
+pub(super) enum LookupResult<'a> {
     Records(&'a [Record]),
-    /// A name made from an address.
+    /// A name that encodes an IP address.
     Address(IpAddr),
-    /// The name is there, perhaps only as a parent of others.
+    /// The name exists, possibly only as a parent of other names (NODATA).
     NoData,
     NoSuchName,
-    /// Not a name of the cluster: somebody else knows.
-    Elsewhere,
+    /// The name is outside the cluster zone.
+    OutOfZone,
 }
 
-/// The version of the naming scheme that is answered, from the Kubernetes DNS specification.
-const SCHEME: &str = "1.1.0";
+/// The schema version of the Kubernetes DNS specification that is served.
+const DNS_SCHEMA_VERSION: &str = "1.1.0";
 
 impl Zone {
     /// An empty zone for `domain` (`cluster.local`).
     pub fn new(domain: &str) -> Self {
-        let mut zone = Self { domain: normal(domain), records: HashMap::new(), parents: HashSet::new() };
+        let mut zone = Self { domain: normalize_name(domain), records: HashMap::new(), parents: HashSet::new() };
         let domain = zone.domain.clone();
         zone.parents.extend([domain.clone(), format!("svc.{domain}"), format!("pod.{domain}")]);
-        zone.add(&format!("dns-version.{domain}"), Record::Txt(SCHEME.into()));
+        zone.add(&format!("dns-version.{domain}"), Record::Txt(DNS_SCHEMA_VERSION.into()));
         zone
     }
 
@@ -70,9 +70,9 @@ impl Zone {
         &self.domain
     }
 
-    /// Adds a record under an absolute name (`web.default.svc.cluster.local`). A record twice is answered once.
+    /// Adds a record under an absolute name (`web.default.svc.cluster.local`). Duplicates are served once.
     pub fn add(&mut self, name: &str, record: Record) {
-        let name = normal(name);
+        let name = normalize_name(name);
         let mut rest = name.as_str();
         while let Some((_, parent)) = rest.split_once('.') {
             if !self.covers(parent) || !self.parents.insert(parent.to_owned()) {
@@ -83,8 +83,9 @@ impl Zone {
         self.records.entry(name).or_default().push(record);
     }
 
-    /// Keeps each record once. All at the end: a headless service may have tens of thousands under one name.
-    pub(super) fn tidy(&mut self) {
+    /// Removes duplicate records. Done once at the end, because a headless Service may have tens of thousands under one
+    /// name.
+    pub(super) fn dedup_records(&mut self) {
         for records in self.records.values_mut() {
             records.sort_unstable();
             records.dedup();
@@ -97,24 +98,24 @@ impl Zone {
     }
 
     /// Looks up a name in lower case without the trailing dot.
-    pub(super) fn find(&self, name: &str) -> Found<'_> {
+    pub(super) fn find(&self, name: &str) -> LookupResult<'_> {
         if let Some(records) = self.records.get(name) {
-            return Found::Records(records);
+            return LookupResult::Records(records);
         }
         if !self.covers(name) {
-            return Found::Elsewhere;
+            return LookupResult::OutOfZone;
         }
         if self.parents.contains(name) {
-            return Found::NoData;
+            return LookupResult::NoData;
         }
         let pod = name.strip_suffix(&self.domain).and_then(|rest| rest.strip_suffix(".pod."));
         match pod.map(|pod| pod.split_once('.').unwrap_or(("", pod))) {
-            // A namespace; whether it exists is not known here.
-            Some(("", namespace)) if !namespace.is_empty() => Found::NoData,
+            // The name is a namespace. The zone does not know whether it exists.
+            Some(("", namespace)) if !namespace.is_empty() => LookupResult::NoData,
             Some((dashed, namespace)) if !namespace.contains('.') => {
-                address(dashed).map_or(Found::NoSuchName, Found::Address)
+                address(dashed).map_or(LookupResult::NoSuchName, LookupResult::Address)
             }
-            _ => Found::NoSuchName,
+            _ => LookupResult::NoSuchName,
         }
     }
 
@@ -124,7 +125,7 @@ impl Zone {
     }
 }
 
-/// `7.0.42.10.in-addr.arpa`, or the same by half bytes in `ip6.arpa`.
+/// `7.0.42.10.in-addr.arpa`, or the nibble format under `ip6.arpa`.
 fn reverse(ip: IpAddr) -> String {
     match ip {
         IpAddr::V4(ip) => {
@@ -138,14 +139,14 @@ fn reverse(ip: IpAddr) -> String {
     }
 }
 
-/// `10-42-0-7` or `fd00--7`.
+/// Parses a dashed address such as `10-42-0-7` or `fd00--7`.
 fn address(dashed: &str) -> Option<IpAddr> {
     let v4 = dashed.replace('-', ".").parse().map(IpAddr::V4);
     v4.or_else(|_| dashed.replace('-', ":").parse().map(IpAddr::V6)).ok()
 }
 
-/// The form names are kept and compared in: lower case, no trailing dot.
-pub(super) fn normal(name: &str) -> String {
+/// Normalizes a name for storage and comparison: lower case, without the trailing dot.
+pub(super) fn normalize_name(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
@@ -163,32 +164,32 @@ mod tests {
     #[test]
     fn parents_of_names_exist_without_data() {
         let zone = zone();
-        assert!(matches!(zone.find("web.default.svc.cluster.local"), Found::Records([Record::A(_)])));
+        assert!(matches!(zone.find("web.default.svc.cluster.local"), LookupResult::Records([Record::A(_)])));
         for parent in ["default.svc.cluster.local", "svc.cluster.local", "cluster.local", "default.pod.cluster.local"] {
-            assert_eq!(zone.find(parent), Found::NoData, "{parent}");
+            assert_eq!(zone.find(parent), LookupResult::NoData, "{parent}");
         }
-        assert_eq!(zone.find("db.default.svc.cluster.local"), Found::NoSuchName);
-        assert_eq!(zone.find("web.default.svc.cluster.local.default.svc.cluster.local"), Found::NoSuchName);
+        assert_eq!(zone.find("db.default.svc.cluster.local"), LookupResult::NoSuchName);
+        assert_eq!(zone.find("web.default.svc.cluster.local.default.svc.cluster.local"), LookupResult::NoSuchName);
     }
 
     #[test]
-    fn names_of_others_are_elsewhere_even_with_a_similar_ending() {
+    fn similar_suffix_is_out_of_zone() {
         let zone = zone();
         for name in ["example.org", "notcluster.local", "local", "8.0.43.10.in-addr.arpa", "arpa"] {
-            assert_eq!(zone.find(name), Found::Elsewhere, "{name}");
+            assert_eq!(zone.find(name), LookupResult::OutOfZone, "{name}");
         }
-        assert!(matches!(zone.find("7.0.43.10.in-addr.arpa"), Found::Records([Record::Ptr(_)])));
+        assert!(matches!(zone.find("7.0.43.10.in-addr.arpa"), LookupResult::Records([Record::Ptr(_)])));
     }
 
     #[test]
-    fn a_record_twice_is_kept_once() {
+    fn deduplicates_records() {
         let mut zone = zone();
         let (one, other) = (Record::A(Ipv4Addr::new(10, 43, 0, 7)), Record::A(Ipv4Addr::new(10, 43, 0, 8)));
         for record in [&other, &one, &other] {
             zone.add("web.default.svc.cluster.local", record.clone());
         }
-        zone.tidy();
-        assert_eq!(zone.find("web.default.svc.cluster.local"), Found::Records(&[one, other]));
+        zone.dedup_records();
+        assert_eq!(zone.find("web.default.svc.cluster.local"), LookupResult::Records(&[one, other]));
     }
 
     #[test]
@@ -198,15 +199,18 @@ mod tests {
         zone.add("web.default.svc.cluster.local", Record::Aaaa(ip));
         zone.add_reverse(ip, "web.default.svc.cluster.local");
         let name = format!("7.a.0.0.1.0.0.0.{}3.4.d.f.ip6.arpa", "0.".repeat(20));
-        assert!(matches!(zone.find(&name), Found::Records([Record::Ptr(_)])), "{name}");
-        assert!(matches!(zone.find("web.default.svc.cluster.local"), Found::Records([Record::A(_), Record::Aaaa(_)])));
+        assert!(matches!(zone.find(&name), LookupResult::Records([Record::Ptr(_)])), "{name}");
+        assert!(matches!(
+            zone.find("web.default.svc.cluster.local"),
+            LookupResult::Records([Record::A(_), Record::Aaaa(_)])
+        ));
     }
 
     #[test]
-    fn pod_names_follow_from_the_address() {
+    fn pod_names_are_derived_from_address() {
         let zone = zone();
         let found = |name: &str| match zone.find(&format!("{name}.pod.cluster.local")) {
-            Found::Address(ip) => Some(ip.to_string()),
+            LookupResult::Address(ip) => Some(ip.to_string()),
             _ => None,
         };
         assert_eq!(found("10-42-0-7.default").as_deref(), Some("10.42.0.7"));

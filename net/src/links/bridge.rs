@@ -1,17 +1,19 @@
-//! The node's bridge: gateway of its pods, and where the route for cluster IPs points.
+//! The node's bridge, which is the pods' gateway and the target of the Service CIDR route.
 
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 
-use super::{Doing as _, ROUTE_LOCALNET, ROUTE_OWNER, SEND_REDIRECTS, index_of, mac_of, own_link, set_address};
+use super::{
+    NetlinkContext as _, ROUTE_LOCALNET, ROUTE_OWNER, SEND_REDIRECTS, index_of, mac_of, own_link, set_address,
+};
 use crate::error::NetError;
-use crate::netlink::Route;
-use crate::netlink::route::{Way, bridge};
+use crate::netlink::RouteSocket;
+use crate::netlink::route::{RouteEntry, bridge};
 
-/// Makes the bridge as wanted; its index. Without a `range` it has no IPv4 address.
+/// Creates or updates the bridge and returns its index. Without `range`, it gets no IPv4 address.
 pub(crate) async fn ensure(
-    route: &Route,
+    route: &RouteSocket,
     name: &str,
     gateway: Ipv4Addr,
     range: Option<Ipv4Net>,
@@ -32,9 +34,9 @@ pub(crate) async fn ensure(
     };
     route.pin_mtu(index, mtu).await.doing(doing)?;
     if !up {
-        // No link-local address, nor router solicitations: see [`super::second`].
-        if let Err(error) = route.leave_unaddressed(index).await {
-            tracing::debug!(%error, "bridge keeps its IPv6 address mode");
+        // No link-local address and no router solicitations; see [`super::ipv6`].
+        if let Err(error) = route.disable_addr_gen(index).await {
+            tracing::debug!(%error, "cannot disable IPv6 address generation on the bridge");
         }
         route.change(index, |link| link.up()).await.doing(doing)?;
     }
@@ -45,14 +47,14 @@ pub(crate) async fn ensure(
     Ok(index)
 }
 
-/// The route for cluster IPs. Packets never follow it (they are translated first), but a node without a default route
-/// could not send them at all, and the source it names is an address every node's pods can answer.
+/// Adds the route for the Service CIDR. Packets are translated before they would follow it, but a node without a
+/// default route could not send them otherwise. Its source address is reachable from the pods of all nodes.
 pub(crate) async fn ensure_service_route(
-    route: &Route,
+    route: &RouteSocket,
     index: u32,
     services: Ipv4Net,
     gateway: Ipv4Addr,
 ) -> Result<(), NetError> {
-    let wanted = Way::new(services, index).from(gateway).made_by(ROUTE_OWNER);
-    route.replace_way(wanted).await.doing(|| format!("add the route for {services}"))
+    let wanted = RouteEntry::new(services, index).with_source(gateway).with_protocol(ROUTE_OWNER);
+    route.replace_route(wanted).await.doing(|| format!("add the route for {services}"))
 }

@@ -1,8 +1,8 @@
-//! Routes to the pods of other nodes: VXLAN, WireGuard, or straight through the uplink where it reaches the peer.
+//! Routes to other nodes' pods, over VXLAN, WireGuard, or directly if the peer is on the uplink's subnet.
 //!
-//! Nothing is learned or flooded: a peer's tunnel address (the first of its range) and MAC follow from what the API
-//! says of it, so each peer is one forwarding entry, and one neighbour and one route for each family. The tunnels themselves
-//! go by IPv4, and by IPv6 where the cluster has nothing else.
+//! Nothing is learned or flooded. A peer's tunnel address (the first of its pod CIDR) and MAC address are derived from
+//! its Node object, so each peer needs one FDB entry, plus one neighbor entry and one route per IP family. Tunnels use
+//! IPv4, unless the cluster is IPv6-only.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,15 +11,15 @@ use ipnet::{IpNet, Ipv4Net};
 use rtnetlink::LinkVxlan;
 
 use super::uplink::Uplink;
-use super::{Doing as _, ROUTE_LOCALNET, ROUTE_OWNER, index_of, mac_of_node, own_link, set_address};
+use super::{NetlinkContext as _, ROUTE_LOCALNET, ROUTE_OWNER, index_of, mac_of_node, own_link, set_address};
 use crate::config::{Backend, NetConfig, Peer};
 use crate::error::NetError;
-use crate::netlink::route::{Neighbour, Way};
-use crate::netlink::{self, Route};
+use crate::netlink::route::{Neighbour, RouteEntry};
+use crate::netlink::{self, RouteSocket};
 
-/// Makes the VXLAN device as wanted; its index. One with other settings is made anew.
+/// Creates the VXLAN device and returns its index. A device with different settings is recreated.
 pub(crate) async fn ensure(
-    route: &Route,
+    route: &RouteSocket,
     config: &NetConfig,
     uplink: &Uplink,
     range: Ipv4Net,
@@ -27,7 +27,7 @@ pub(crate) async fn ensure(
 ) -> Result<u32, NetError> {
     let (name, own) = (config.overlay.as_str(), config.address());
     let doing = || format!("set up overlay {name}");
-    // The settings cannot be changed on a living device; the alias says what it was made with.
+    // The settings of an existing device cannot be changed; its alias records them.
     let settings = format!("vni {} port {} local {own} dev {}", config.vxlan_id, config.vxlan_port, uplink.name);
     let current = own_link(route, name, "vxlan").await?;
     let index = match current {
@@ -50,8 +50,8 @@ pub(crate) async fn ensure(
             route.add_link(link).await.doing(doing)?;
             let index = index_of(route, name).await?;
             route.change(index, |link| link.alias(settings)).await.doing(doing)?;
-            if let Err(error) = route.leave_unaddressed(index).await {
-                tracing::debug!(%error, "overlay keeps its IPv6 address mode");
+            if let Err(error) = route.disable_addr_gen(index).await {
+                tracing::debug!(%error, "cannot disable IPv6 address generation on the overlay device");
             }
             index
         }
@@ -63,7 +63,8 @@ pub(crate) async fn ensure(
     }
     route.configure(index, &[(ROUTE_LOCALNET, 1)]).await.doing(doing)?;
     if config.backend == Backend::HostGw {
-        // Node ports on loopback lead out of the uplink too; the table drops loopback addresses that come in there.
+        // Node port traffic from loopback may leave through the uplink too. The nftables rules drop loopback addresses
+        // that arrive there.
         route.configure(uplink.index, &[(ROUTE_LOCALNET, 1)]).await.doing(doing)?;
     }
     set_address(route, index, range.network(), 32).await?;
@@ -79,24 +80,24 @@ enum Hop {
 
 fn hop(backend: Backend, uplink: &Uplink, peer: &Peer) -> Hop {
     match backend {
-        Backend::HostGw if uplink.is_near(peer.node_ip) => Hop::Direct(peer.node_ip),
+        Backend::HostGw if uplink.is_on_link(peer.node_ip) => Hop::Direct(peer.node_ip),
         _ => Hop::Tunnel(peer.node_ip),
     }
 }
 
-/// The same for its pods' IPv6 addresses beside those of IPv4.
+/// The hop for the peer's IPv6 pod CIDR in a dual-stack cluster.
 fn hop6(backend: Backend, uplink: &Uplink, peer: &Peer) -> Hop {
-    let near = peer.node_ip6.map(IpAddr::V6).filter(|ip| uplink.is_near(*ip));
+    let near = peer.node_ip6.map(IpAddr::V6).filter(|ip| uplink.is_on_link(*ip));
     match (backend, near) {
         (Backend::HostGw, Some(ip)) => Hop::Direct(ip),
         _ => Hop::Tunnel(peer.node_ip),
     }
 }
 
-/// Makes the kernel know exactly these peers. `source` is the node's own IPv6 address on its pods' network; without one, what there
-/// is of that family stays as it is.
+/// Programs exactly these peers in the kernel. `source` is the node's IPv6 address in its pod CIDR; without it, IPv6
+/// entries are left unchanged.
 pub(crate) async fn set_peers(
-    route: &Route,
+    route: &RouteSocket,
     backend: Backend,
     uplink: &Uplink,
     overlay: u32,
@@ -116,7 +117,8 @@ pub(crate) async fn set_peers(
             Hop::Direct(_) => None,
         })
         .collect();
-    // Additions before removals, and what a route leans on before the route. WireGuard knows by the packet's address whose it is.
+    // Add before removing, and add FDB and neighbor entries before their routes. WireGuard needs neither: it selects
+    // the peer by destination address.
     if backend != Backend::Wireguard {
         set_forwarding(route, overlay, &tunnels).await?;
         set_neighbours(route, overlay, &tunnels, source.is_some()).await?;
@@ -124,18 +126,24 @@ pub(crate) async fn set_peers(
     set_routes(route, (uplink.index, overlay), &hops, source).await
 }
 
-/// Whether packets for the peer's pods leave as [`set_peers`] wants it.
-pub(crate) async fn is_connected(route: &Route, backend: Backend, uplink: &Uplink, overlay: u32, peer: &Peer) -> bool {
+/// Whether the route to the peer's pods is as [`set_peers`] would program it.
+pub(crate) async fn is_connected(
+    route: &RouteSocket,
+    backend: Backend,
+    uplink: &Uplink,
+    overlay: u32,
+    peer: &Peer,
+) -> bool {
     let range = peer.pod_cidr.trunc();
     let (via, dev) = match hop(backend, uplink, peer) {
         Hop::Direct(node) => (node, uplink.index),
         Hop::Tunnel(_) => (range.network(), overlay),
     };
-    let way = route.way_to(range.network()).await;
+    let way = route.route_to(range.network()).await;
     way.is_some_and(|way| (way.gateway, way.interface) == (Some(via), dev))
 }
 
-async fn set_forwarding(route: &Route, overlay: u32, tunnels: &BTreeMap<IpAddr, IpAddr>) -> Result<(), NetError> {
+async fn set_forwarding(route: &RouteSocket, overlay: u32, tunnels: &BTreeMap<IpAddr, IpAddr>) -> Result<(), NetError> {
     let entry = |mac: [u8; 6], node| Neighbour { interface: overlay, ip: Some(node), mac: mac.into() };
     let entries = route.forwarding(overlay).await.doing(|| "list forwarding entries".into())?;
     let known = entries.into_iter().filter_map(|entry| Some((<[u8; 6]>::try_from(entry.mac).ok()?, entry.ip)));
@@ -156,7 +164,7 @@ async fn set_forwarding(route: &Route, overlay: u32, tunnels: &BTreeMap<IpAddr, 
 }
 
 async fn set_neighbours(
-    route: &Route,
+    route: &RouteSocket,
     overlay: u32,
     tunnels: &BTreeMap<IpAddr, IpAddr>,
     both: bool,
@@ -179,7 +187,7 @@ async fn set_neighbours(
 }
 
 async fn set_routes(
-    route: &Route,
+    route: &RouteSocket,
     (uplink, overlay): (u32, u32),
     hops: &BTreeMap<IpNet, Hop>,
     source: Option<Ipv6Addr>,
@@ -195,12 +203,12 @@ async fn set_routes(
             continue;
         }
         if let (IpNet::V6(_), Some((via, dev))) = (range, former) {
-            // IPv6 refuses a gateway to which a route leads by another interface.
+            // IPv6 rejects a gateway that is routed through another interface.
             remove_route(route, *range, *via, *dev).await?;
         }
         let source = source.filter(|_| via.is_ipv6()).map(IpAddr::from);
-        let wanted = Way { source, ..Way::new(*range, dev).by(via).onlink().made_by(ROUTE_OWNER) };
-        route.replace_way(wanted).await.doing(|| format!("add the route to {range}"))?;
+        let wanted = RouteEntry { source, ..RouteEntry::new(*range, dev).via(via).onlink().with_protocol(ROUTE_OWNER) };
+        route.replace_route(wanted).await.doing(|| format!("add the route to {range}"))?;
     }
     let stale = current.iter().filter(|(range, (via, _))| {
         via.is_some() && !hops.contains_key(*range) && (source.is_some() || matches!(range, IpNet::V4(_)))
@@ -211,34 +219,34 @@ async fn set_routes(
     Ok(())
 }
 
-/// Removes every peer's route; entries of the overlay go with the device.
-pub(crate) async fn remove_routes(route: &Route) -> Result<(), NetError> {
+/// Removes the routes of all peers. FDB and neighbor entries are removed with the device.
+pub(crate) async fn remove_routes(route: &RouteSocket) -> Result<(), NetError> {
     remove_routes_if(route, |_| true).await
 }
 
-/// The same, of the second family alone.
-pub(crate) async fn remove_routes6(route: &Route) -> Result<(), NetError> {
+/// Removes only the IPv6 routes.
+pub(crate) async fn remove_routes6(route: &RouteSocket) -> Result<(), NetError> {
     remove_routes_if(route, |range| matches!(range, IpNet::V6(_))).await
 }
 
-async fn remove_routes_if(route: &Route, goes: fn(&IpNet) -> bool) -> Result<(), NetError> {
-    for (range, (via, dev)) in own_routes(route).await?.into_iter().filter(|(range, _)| goes(range)) {
+async fn remove_routes_if(route: &RouteSocket, should_remove: fn(&IpNet) -> bool) -> Result<(), NetError> {
+    for (range, (via, dev)) in own_routes(route).await?.into_iter().filter(|(range, _)| should_remove(range)) {
         remove_route(route, range, via, dev).await?;
     }
     Ok(())
 }
 
-async fn remove_route(route: &Route, range: IpNet, via: Option<IpAddr>, dev: u32) -> Result<(), NetError> {
-    // The kernel compares the flag as well.
+async fn remove_route(route: &RouteSocket, range: IpNet, via: Option<IpAddr>, dev: u32) -> Result<(), NetError> {
+    // The kernel also matches the onlink flag when it deletes a route.
     let is_onlink = via.is_some_and(|via| via.is_ipv4());
-    let gone = Way { gateway: via, is_onlink, ..Way::new(range, dev).made_by(ROUTE_OWNER) };
-    route.remove_way(gone).await.doing(|| format!("remove the route to {range}"))
+    let gone = RouteEntry { gateway: via, is_onlink, ..RouteEntry::new(range, dev).with_protocol(ROUTE_OWNER) };
+    route.remove_route(gone).await.doing(|| format!("remove the route to {range}"))
 }
 
-/// The routes rk made: range → (gateway, interface).
-async fn own_routes(route: &Route) -> Result<BTreeMap<IpNet, (Option<IpAddr>, u32)>, NetError> {
-    let ways = route.ways().await.doing(|| "list routes".into())?;
-    let own = ways.into_iter().filter(|way| way.maker == ROUTE_OWNER && !way.is_default());
+/// Returns the routes that rk created, as CIDR → (gateway, interface).
+async fn own_routes(route: &RouteSocket) -> Result<BTreeMap<IpNet, (Option<IpAddr>, u32)>, NetError> {
+    let ways = route.routes().await.doing(|| "list routes".into())?;
+    let own = ways.into_iter().filter(|way| way.protocol == ROUTE_OWNER && !way.is_default());
     Ok(own.map(|way| (way.to, (way.gateway, way.interface))).collect())
 }
 

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use super::Doing as _;
+use super::NetlinkContext as _;
 use crate::error::NetError;
-use crate::netlink::Route;
+use crate::netlink::RouteSocket;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Uplink {
@@ -15,15 +15,15 @@ pub(crate) struct Uplink {
     pub(crate) mtu: u32,
     /// The subnet the node's IPv4 address is in.
     pub(crate) subnet: Option<Ipv4Net>,
-    /// Those of IPv6, on which others are reached without a router.
+    /// The on-link IPv6 subnets.
     pub(crate) subnets6: Vec<Ipv6Net>,
 }
 
 const DEFAULT_MTU: u32 = 1500;
 
 impl Uplink {
-    /// Whether the address is reached without a router.
-    pub(crate) fn is_near(&self, ip: IpAddr) -> bool {
+    /// Whether the address is on-link.
+    pub(crate) fn is_on_link(&self, ip: IpAddr) -> bool {
         match ip {
             IpAddr::V4(ip) => self.subnet.is_some_and(|subnet| subnet.contains(&ip)),
             IpAddr::V6(ip) => self.subnets6.iter().any(|subnet| subnet.contains(&ip)),
@@ -31,8 +31,8 @@ impl Uplink {
     }
 }
 
-/// The interface with `node_ip`, or the one of that `name` (whose own subnet then counts).
-pub(crate) async fn find(route: &Route, node_ip: IpAddr, name: Option<&str>) -> Result<Uplink, NetError> {
+/// Finds the interface that has `node_ip`, or the one called `name`, whose own subnet is then used.
+pub(crate) async fn find(route: &RouteSocket, node_ip: IpAddr, name: Option<&str>) -> Result<Uplink, NetError> {
     let addresses = route.addresses().await.doing(|| "list addresses".into())?;
     let wanted = match name {
         Some(name) => Some(super::index_of(route, name).await?),

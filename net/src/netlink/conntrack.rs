@@ -1,5 +1,4 @@
-//! Connection tracking: the flows that the kernel knows, and their end. The numbers are those of
-//! linux/netfilter/nfnetlink_conntrack.h.
+//! Lists and deletes conntrack entries. Constants are from linux/netfilter/nfnetlink_conntrack.h.
 
 use std::net::IpAddr;
 
@@ -18,7 +17,7 @@ const ZONE: u16 = 18;
 
 /// One direction of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Way {
+pub(crate) struct FlowTuple {
     pub(crate) from: (IpAddr, u16),
     pub(crate) to: (IpAddr, u16),
 }
@@ -28,21 +27,21 @@ pub(crate) struct Way {
 pub(crate) struct Flow {
     /// The IP protocol's number.
     pub(crate) protocol: u8,
-    /// As the client sent it, and as answers come.
-    pub(crate) original: Way,
-    pub(crate) reply: Way,
+    /// The original direction, as the client sent it. `reply` is the reverse direction.
+    pub(crate) original: FlowTuple,
+    pub(crate) reply: FlowTuple,
     pub(crate) is_answered: bool,
-    /// What it is known by to the kernel, with the family.
+    /// The address family and the attributes that identify the entry to the kernel.
     pub(crate) name: (u8, Attributes),
 }
 
 impl Flow {
-    /// None for one without ports.
+    /// `None` for a flow without ports.
     fn read(body: &[u8]) -> Option<Self> {
         const ANSWERED: u32 = 1 << 1;
         let ([family, ..], all) = body.split_first_chunk::<4>()?;
-        let (protocol, original) = way(attributes::find(all, ORIGINAL)?)?;
-        let (_, reply) = way(attributes::find(all, REPLY)?)?;
+        let (protocol, original) = parse_tuple(attributes::find(all, ORIGINAL)?)?;
+        let (_, reply) = parse_tuple(attributes::find(all, REPLY)?)?;
         let name = attributes::read(all).filter(|(kind, _)| matches!(*kind, ORIGINAL | ID | ZONE));
         let name = name.fold(Attributes::new(), |name, (kind, value)| name.bytes(kind, value));
         let status = attributes::number(all, STATUS).unwrap_or_default();
@@ -50,28 +49,28 @@ impl Flow {
     }
 }
 
-/// The protocol, and both ends.
-fn way(tuple: &[u8]) -> Option<(u8, Way)> {
+/// Parses a conntrack tuple into its protocol, source and destination.
+fn parse_tuple(tuple: &[u8]) -> Option<(u8, FlowTuple)> {
     let (addresses, protocol) = (attributes::find(tuple, 1)?, attributes::find(tuple, 2)?);
     let ip = |v4, v6| {
         let short = attributes::find(addresses, v4).and_then(|ip| Some(IpAddr::from(*ip.first_chunk::<4>()?)));
         short.or_else(|| Some(IpAddr::from(*attributes::find(addresses, v6)?.first_chunk::<16>()?)))
     };
     let port = |kind| Some(u16::from_be_bytes(*attributes::find(protocol, kind)?.first_chunk()?));
-    let way = Way { from: (ip(1, 3)?, port(2)?), to: (ip(2, 4)?, port(3)?) };
+    let way = FlowTuple { from: (ip(1, 3)?, port(2)?), to: (ip(2, 4)?, port(3)?) };
     Some((*attributes::find(protocol, 1)?.first()?, way))
 }
 
-/// A connection to the table of flows of a network namespace.
+/// A connection to a network namespace's conntrack table.
 pub(crate) struct Conntrack(Socket);
 
 impl Conntrack {
-    /// In the calling thread's namespace.
+    /// Opens a socket in the calling thread's network namespace.
     pub(crate) fn open() -> Result<Self> {
         Socket::open().map(Self)
     }
 
-    /// The flows of a family that are wanted.
+    /// Lists a family's flows that match the filter.
     pub(crate) async fn flows(
         &self,
         is_ipv6: bool,
@@ -80,13 +79,13 @@ impl Conntrack {
         let mut request = Request::default();
         let family = if is_ipv6 { 10 } else { 2 };
         request.push(GET, LIST, (family, 0), &Attributes::new());
-        self.0.ask(request, move |body| Flow::read(body).filter(|flow| is_wanted(flow))).await
+        self.0.request(request, move |body| Flow::read(body).filter(|flow| is_wanted(flow))).await
     }
 
-    pub(crate) async fn forget(&self, flow: &Flow) -> Result<()> {
+    pub(crate) async fn delete(&self, flow: &Flow) -> Result<()> {
         let (mut request, (family, name)) = (Request::default(), &flow.name);
         request.push(DELETE, ACK, (*family, 0), name);
-        self.0.ask(request, |_| None::<()>).await.map(drop)
+        self.0.request(request, |_| None::<()>).await.map(drop)
     }
 }
 
@@ -102,16 +101,16 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_is_read_with_the_name_that_it_is_forgotten_by() {
+    fn parses_flow_with_attributes_for_deletion() {
         let (client, service, pod) = (([10, 42, 0, 2], 40000), ([10, 43, 0, 10], 53), ([10, 42, 0, 3], 5353));
         let original = tuple(client, service);
         let all = Attributes::new().nest(ORIGINAL, &original).nest(REPLY, &tuple(pod, client));
         let all = all.number(STATUS, 0x18a).number(ID, 7);
-        let body = [&[2, 0, 0, 0], all.fit().unwrap()].concat();
+        let body = [&[2, 0, 0, 0], all.encoded().unwrap()].concat();
         let flow = Flow::read(&body).unwrap();
         assert_eq!((flow.protocol, flow.is_answered), (17, true));
         assert_eq!((flow.original.to, flow.reply.from), ((service.0.into(), 53), (pod.0.into(), 5353)));
-        let name = Attributes::new().bytes(ORIGINAL, original.fit().unwrap()).number(ID, 7);
+        let name = Attributes::new().bytes(ORIGINAL, original.encoded().unwrap()).number(ID, 7);
         assert_eq!(flow.name, (2, name));
     }
 }

@@ -1,18 +1,18 @@
-//! What nftables' rules are made of: expressions that put something of a packet into a register, compare one, and decide.
-//! The numbers are those of linux/netfilter/nf_tables.h.
+//! nftables expressions, which load packet data into registers, compare it and issue verdicts. Constants are from
+//! linux/netfilter/nf_tables.h.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
 use super::attributes::{self, Attributes};
 
-/// One of the kernel's sixteen words, in which values lie side by side; longer ones take several.
+/// One of the kernel's sixteen 32-bit registers. Longer values span several.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Register(u32);
 
 impl Register {
     pub(crate) const VERDICT: Self = Self(0);
-    /// The first four words by their older name, as `nft` has it.
+    /// The legacy 128-bit register that covers the first four, as `nft` uses it.
     pub(crate) const FIRST: Self = Self(1);
 
     pub(crate) const fn word(number: u32) -> Self {
@@ -20,9 +20,9 @@ impl Register {
     }
 }
 
-/// What is known of a packet beside its bytes.
+/// Keys of packet metadata.
 pub(crate) mod meta {
-    /// As Ethernet numbers them.
+    /// The EtherType.
     pub(crate) const PROTOCOL: u32 = 1;
     pub(crate) const MARK: u32 = 3;
     pub(crate) const IIF: u32 = 4;
@@ -34,13 +34,13 @@ pub(crate) mod meta {
     pub(crate) const PKTTYPE: u32 = 19;
 }
 
-/// What is known of its connection.
+/// Keys of conntrack state.
 pub(crate) mod ct {
     pub(crate) const STATE: u32 = 0;
     pub(crate) const STATUS: u32 = 2;
 }
 
-/// The header that a payload is counted from.
+/// The header that a payload offset is relative to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Base {
     Link = 0,
@@ -62,7 +62,7 @@ impl Op {
     }
 }
 
-/// The end that an address is looked up of.
+/// Which of a packet's addresses a FIB lookup uses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fib {
     Source = 1,
@@ -88,7 +88,7 @@ fn value(bytes: &[u8]) -> Attributes {
 }
 
 impl Verdict {
-    /// As data, of an expression or of a map's element.
+    /// Encodes the verdict for an expression or a map element.
     pub(super) fn data(&self) -> Attributes {
         let (code, chain) = match self {
             Self::Drop => (0, None),
@@ -153,67 +153,67 @@ impl Expression {
         Self::new("cmp", Attributes::new().number(1, from.0).number(2, op as u32).nest(3, &value(with)))
     }
 
-    /// Keeps the bits of `mask`, and turns those of `xor`.
+    /// Computes `(register & mask) ^ xor`.
     pub(crate) fn bitwise(register: Register, mask: &[u8], xor: &[u8]) -> Self {
         let length = u32::try_from(mask.len()).unwrap_or(u32::MAX);
         let place = Attributes::new().number(1, register.0).number(2, register.0).number(3, length);
         Self::new("bitwise", place.nest(4, &value(mask)).nest(5, &value(xor)))
     }
 
-    /// The kind of route that there is to the address at an end.
+    /// Loads the route type of the source or destination address.
     pub(crate) fn fib(end: Fib, to: Register) -> Self {
         const KIND: u32 = 3;
         Self::new("fib", Attributes::new().number(1, to.0).number(2, KIND).number(3, end as u32))
     }
 
-    /// The number of the interface that the packet came by, if the way to its sender leads there, too; else 0.
-    pub(crate) fn way_back(to: Register) -> Self {
+    /// Reverse path check: loads the input interface's index if the route to the source uses it, and 0 otherwise.
+    pub(crate) fn reverse_path(to: Register) -> Self {
         const INTERFACE: u32 = 1;
         const OF_SOURCE_BY_INPUT: u32 = 1 | 8;
         Self::new("fib", Attributes::new().number(1, to.0).number(2, INTERFACE).number(3, OF_SOURCE_BY_INPUT))
     }
 
-    /// Goes on if the set has the key. What a map has for it is put in `to`.
+    /// Matches if the set contains the key. For a map, loads the value into `to`.
     pub(crate) fn lookup(set: &str, key: Register, to: Option<Register>) -> Self {
         let data = Attributes::new().text(1, set).number(2, key.0);
         Self::new("lookup", if let Some(to) = to { data.number(3, to.0) } else { data })
     }
 
-    /// Goes on if the set does not have the key.
+    /// Matches if the set does not contain the key.
     pub(crate) fn lookup_none(set: &str, key: Register) -> Self {
         const INVERTED: u32 = 1;
         Self::new("lookup", Attributes::new().text(1, set).number(2, key.0).number(5, INVERTED))
     }
 
-    /// Has the key in the set for a while from now on.
-    pub(crate) fn remember(set: &str, key: Register, keep: Duration) -> Self {
+    /// Adds the key to the set, or refreshes it, with a timeout.
+    pub(crate) fn update_set(set: &str, key: Register, keep: Duration) -> Self {
         const UPDATE: u32 = 1;
         let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
         Self::new("dynset", Attributes::new().text(1, set).number(3, UPDATE).number(4, key.0).long(6, keep))
     }
 
-    /// A number below `limit`.
+    /// Loads a random number below `limit`.
     pub(crate) fn random(limit: u32, to: Register) -> Self {
         const RANDOM: u32 = 1;
         Self::new("numgen", Attributes::new().number(1, to.0).number(2, limit).number(3, RANDOM).number(4, 0))
     }
 
-    /// From a port at random.
+    /// Masquerades with a fully random source port.
     pub(crate) fn masquerade() -> Self {
         const FULLY_RANDOM: u32 = 1 << 4;
         Self::new("masq", Attributes::new().number(1, FULLY_RANDOM))
     }
 
-    /// To the address and port in two registers; `family` is netfilter's number.
+    /// DNAT to the address and port in two registers. `family` is the netfilter protocol family.
     pub(crate) fn translate(family: u32, address: Register, port: Register) -> Self {
         const DESTINATION: u32 = 1;
         const ADDRESS_AND_PORT: u32 = 1 | 2;
-        // Each from the first to the last one.
+        // The address and the port are each given as a min and max register.
         let values = [DESTINATION, family, address.0, address.0, port.0, port.0, ADDRESS_AND_PORT];
         Self::new("nat", (1..).zip(values).fold(Attributes::new(), |all, (kind, value)| all.number(kind, value)))
     }
 
-    /// With that code of the family's "destination unreachable".
+    /// Rejects with this ICMP destination unreachable code.
     pub(crate) fn reject(code: u8) -> Self {
         Self::new("reject", Attributes::new().number(1, 0).bytes(2, &[code]))
     }
@@ -232,9 +232,9 @@ impl Expression {
     }
 }
 
-/// An expression that was read: those that tell whom a rule means and what it does to them.
+/// A parsed expression. Only the kinds needed to understand a rule's matches and verdict are decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Seen<'a> {
+pub(crate) enum ParsedExpression<'a> {
     Meta(u32),
     Ct(u32),
     Compare { op: Option<Op>, with: &'a [u8] },
@@ -244,11 +244,11 @@ pub(crate) enum Seen<'a> {
 }
 
 /// Reads a rule's expressions, as the kernel lists them.
-pub(crate) fn read(list: &[u8]) -> Vec<Seen<'_>> {
-    attributes::read(list).map(|(_, one)| Seen::read(one)).collect()
+pub(crate) fn read(list: &[u8]) -> Vec<ParsedExpression<'_>> {
+    attributes::read(list).map(|(_, one)| ParsedExpression::read(one)).collect()
 }
 
-impl<'a> Seen<'a> {
+impl<'a> ParsedExpression<'a> {
     fn read(one: &'a [u8]) -> Self {
         let name = attributes::find(one, 1).unwrap_or_default();
         let name = String::from_utf8_lossy(name.strip_suffix(&[0]).unwrap_or(name));
@@ -260,7 +260,7 @@ impl<'a> Seen<'a> {
         let number = |kind| attributes::number(data, kind);
         let nested = |kind| attributes::find(data, kind);
         match name {
-            // Those without a register to put it in set it.
+            // Without a destination register, the expression sets the value.
             "meta" => number(1).and(number(2)).map(Self::Meta),
             "ct" => number(1).and(number(2)).map(Self::Ct),
             "cmp" => Some(Self::Compare { op: Op::read(number(2)?), with: attributes::find(nested(3)?, VALUE)? }),

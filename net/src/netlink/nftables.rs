@@ -1,5 +1,5 @@
-//! nftables: changes of the ruleset in batches, of which all or nothing happens, and what there is of others' tables.
-//! The numbers are those of linux/netfilter/nf_tables.h.
+//! The nftables netlink client: changes the ruleset in atomic batches, and lists tables, chains and rules. Constants
+//! are from linux/netfilter/nf_tables.h.
 
 use std::io;
 use std::os::unix::net::UnixDatagram as StdDatagram;
@@ -7,15 +7,15 @@ use std::os::unix::net::UnixDatagram as StdDatagram;
 use super::Result;
 use super::attributes::{self, Attributes};
 use super::expression::{Expression, Verdict};
-use super::socket::{LIST, News, Request, Socket};
+use super::socket::{LIST, NotificationSocket, Request, Socket};
 
 const SUBSYSTEM: u16 = 10;
-/// Who listens to this group is told of all changes.
+/// The multicast group for ruleset changes.
 const GROUP: u32 = 7;
 const BEGIN: u16 = 0x10;
 const END: u16 = 0x11;
 
-/// Messages: what is made, listed or deleted.
+/// Message types.
 const NEW_TABLE: u16 = 0;
 const GET_TABLE: u16 = 1;
 const DELETE_TABLE: u16 = 2;
@@ -29,9 +29,9 @@ const NEW_SET: u16 = 9;
 const NEW_ELEMENTS: u16 = 12;
 const DELETE_ELEMENTS: u16 = 14;
 
-/// It must not be there yet.
+/// Fails if the object exists.
 const CREATE: u16 = 0x400 | 0x200;
-/// At the end of the chain, whose beginning is the place without it.
+/// Appends to the chain; without this flag, rules are inserted at the top.
 const APPEND: u16 = 0x400 | 0x800;
 const INSERT: u16 = 0x400;
 
@@ -41,7 +41,7 @@ const TABLE: u16 = 1;
 /// A family of tables, by netfilter's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Family {
-    /// Both of the next two.
+    /// Both IPv4 and IPv6.
     Inet = 1,
     Ip = 2,
     Bridge = 7,
@@ -63,7 +63,7 @@ impl Family {
     }
 }
 
-/// Where packets come into a chain, the same for all families above.
+/// A netfilter hook. The numbers are the same in all of these families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hook {
     Prerouting = 0,
@@ -73,7 +73,7 @@ pub(crate) enum Hook {
     Postrouting = 4,
 }
 
-/// What makes a chain one that packets come into by themselves.
+/// The type, hook and priority of a base chain.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Base {
     /// `filter` or `nat`
@@ -82,7 +82,7 @@ pub(crate) struct Base {
     pub(crate) priority: i32,
 }
 
-/// A type of values as `nft` numbers and shows them, and how many bytes one has.
+/// A data type's `nft` ID and its size in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Type(u32, u32);
 
@@ -92,11 +92,11 @@ impl Type {
     pub(crate) const PROTOCOL: Self = Self(12, 1);
     pub(crate) const PORT: Self = Self(13, 2);
     pub(crate) const MARK: Self = Self(19, 4);
-    /// By name.
+    /// An interface name.
     pub(crate) const INTERFACE: Self = Self(41, 16);
     const VERDICT: Self = Self(0xffff_ff00, 0);
 
-    /// Several side by side, each beginning with a word of its own.
+    /// A concatenation. Each field is padded to 32 bits.
     fn joined(fields: &[Self]) -> Self {
         match fields {
             [one] => *one,
@@ -107,25 +107,25 @@ impl Type {
     }
 }
 
-/// What a map has for its keys.
+/// The value type of a map.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Maps<'a> {
-    /// It is a plain set.
+    /// A plain set.
     Nothing,
     Verdicts,
     Values(&'a [Type]),
 }
 
-/// A set or map to be made.
+/// The definition of a set or map.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Set<'a> {
     pub(crate) name: &'a str,
     pub(crate) key: &'a [Type],
     pub(crate) maps: Maps<'a>,
-    /// Its elements are ranges, in each field of the key.
+    /// Whether elements are intervals in each key field.
     pub(crate) has_ranges: bool,
-    /// Rules put elements in, which go after a while: no more than these.
-    pub(crate) remembers: Option<u32>,
+    /// For a dynamic set with timeouts, its maximum size.
+    pub(crate) dynamic_size: Option<u32>,
 }
 
 impl Set<'_> {
@@ -139,8 +139,11 @@ impl Set<'_> {
             Maps::Verdicts => Some(Type::VERDICT),
             Maps::Values(fields) => Some(Type::joined(fields)),
         };
-        let flags =
-            [(self.has_ranges, RANGES_OF_FIELDS), (data.is_some(), MAP), (self.remembers.is_some(), TIMEOUT_BY_RULES)];
+        let flags = [
+            (self.has_ranges, RANGES_OF_FIELDS),
+            (data.is_some(), MAP),
+            (self.dynamic_size.is_some(), TIMEOUT_BY_RULES),
+        ];
         let flags = flags.into_iter().filter(|(has, _)| *has).fold(0, |all, (_, flag)| all | flag);
         let mut all = Attributes::new().text(TABLE, table).text(2, self.name).number(3, flags);
         all = all.number(4, key).number(5, length);
@@ -148,7 +151,7 @@ impl Set<'_> {
             all = all.number(6, data).number(7, length);
         }
         let mut more = Attributes::new();
-        if let Some(size) = self.remembers {
+        if let Some(size) = self.dynamic_size {
             more = more.number(1, size);
         }
         if self.has_ranges {
@@ -165,7 +168,7 @@ pub(crate) struct Element<'a> {
     pub(crate) key: &'a [u8],
     /// The last key of a range.
     pub(crate) last: Option<Vec<u8>>,
-    pub(crate) leads_to: Target,
+    pub(crate) target: Target,
 }
 
 #[derive(Clone, Debug)]
@@ -182,7 +185,7 @@ impl Element<'_> {
         if let Some(last) = self.last.as_deref().filter(|last| *last != self.key) {
             all = all.nest(10, &value(last));
         }
-        match &self.leads_to {
+        match &self.target {
             Target::Nothing => all,
             Target::Verdict(verdict) => all.nest(2, &verdict.data()),
             Target::Value(bytes) => all.nest(2, &value(bytes)),
@@ -190,7 +193,7 @@ impl Element<'_> {
     }
 }
 
-/// Changes that happen together, or not at all.
+/// An atomic batch of changes.
 #[derive(Debug)]
 pub(crate) struct Batch(Request);
 
@@ -214,7 +217,7 @@ impl Batch {
         self.push(DELETE_TABLE, 0, family, &Attributes::new().text(TABLE, table))
     }
 
-    /// One without a base is only jumped to.
+    /// Without `base`, the chain is a regular chain.
     pub(crate) fn add_chain(self, family: Family, table: &str, chain: &str, base: Option<Base>) -> Self {
         let mut all = Attributes::new().text(TABLE, table).text(3, chain);
         if let Some(Base { kind, hook, priority }) = base {
@@ -232,7 +235,7 @@ impl Batch {
         self.push(DELETE_RULE, 0, family, &Attributes::new().text(TABLE, table).text(2, chain))
     }
 
-    /// At the end of the chain.
+    /// Appends a rule to the chain.
     pub(crate) fn add_rule(
         self,
         family: Family,
@@ -243,7 +246,7 @@ impl Batch {
         self.push(NEW_RULE, APPEND, family, &rule_attributes((table, chain), rule, comment))
     }
 
-    /// At the very top of the chain.
+    /// Inserts a rule at the top of the chain.
     pub(crate) fn insert_rule(
         self,
         family: Family,
@@ -272,7 +275,7 @@ impl Batch {
         self.push(DELETE_ELEMENTS, 0, family, &element_attributes(place, elements))
     }
 
-    /// The end is not answered by older kernels, so the last change is to be.
+    /// Older kernels do not acknowledge the end of a batch, so request an ACK for the last change.
     fn finish(mut self) -> Request {
         self.0.acknowledge();
         self.0.push(END, 0, (0, SUBSYSTEM), &Attributes::new());
@@ -282,7 +285,7 @@ impl Batch {
 
 fn rule_attributes((table, chain): (&str, &str), rule: &[Expression], comment: Option<&str>) -> Attributes {
     let all = Attributes::new().text(TABLE, table).text(2, chain).nest(4, &Expression::list(rule));
-    if let Some(comment) = comment { all.bytes(7, &note(comment)) } else { all }
+    if let Some(comment) = comment { all.bytes(7, &encode_comment(comment)) } else { all }
 }
 
 fn element_attributes((table, set): (&str, &str), elements: &[Element<'_>]) -> Attributes {
@@ -292,10 +295,10 @@ fn element_attributes((table, set): (&str, &str), elements: &[Element<'_>]) -> A
 
 const COMMENT: u8 = 0;
 
-/// A comment as `nft` and `iptables` read it: kind, length, text with its end.
-fn note(comment: &str) -> Vec<u8> {
-    const LONGEST: usize = 127;
-    let text = &comment.as_bytes()[..comment.len().min(LONGEST)];
+/// Encodes a comment as `nft` and `iptables` expect it: type, length and NUL-terminated text.
+fn encode_comment(comment: &str) -> Vec<u8> {
+    const MAX_COMMENT_BYTES: usize = 127;
+    let text = &comment.as_bytes()[..comment.len().min(MAX_COMMENT_BYTES)];
     let length = u8::try_from(text.len() + 1).unwrap_or(u8::MAX);
     [&[COMMENT, length][..], text, &[0]].concat()
 }
@@ -311,35 +314,35 @@ fn comment(mut notes: &[u8]) -> Option<String> {
     }
 }
 
-/// A table that is there.
+/// An existing table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Table {
     pub(crate) family: Family,
     pub(crate) name: String,
-    /// Nobody but the program that made it may change it.
+    /// Whether only the process that created the table may change it.
     pub(crate) is_owned: bool,
 }
 
-/// A chain that is there.
+/// An existing chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Chain {
     pub(crate) family: Family,
     pub(crate) table: String,
     pub(crate) name: String,
-    /// `filter`, `nat` or `route`; none for one that is only jumped to.
+    /// `filter`, `nat` or `route`. `None` for a regular chain.
     pub(crate) kind: Option<String>,
     pub(crate) hook: Option<u32>,
-    /// What comes to its end is dropped.
+    /// Whether the chain's policy is drop.
     pub(crate) drops: bool,
 }
 
-/// A rule that is there.
+/// An existing rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rule {
     pub(crate) chain: String,
     pub(crate) handle: u64,
     pub(crate) comment: Option<String>,
-    /// For [`super::expression::read`].
+    /// The encoded expressions. [`super::expression::read`] decodes them.
     pub(crate) expressions: Vec<u8>,
 }
 
@@ -388,7 +391,7 @@ impl Rule {
 pub(crate) struct Nftables(Socket);
 
 impl Nftables {
-    /// In the calling thread's namespace.
+    /// Opens a socket in the calling thread's network namespace.
     pub(crate) fn open() -> Result<Self> {
         Socket::open().map(Self)
     }
@@ -398,10 +401,10 @@ impl Nftables {
         if batch.0.count() == BEGIN_ALONE {
             return Ok(());
         }
-        self.0.ask(batch.finish(), |_| None::<()>).await.map(drop)
+        self.0.request(batch.finish(), |_| None::<()>).await.map(drop)
     }
 
-    /// Deletes the table; none is no error.
+    /// Deletes the table. Succeeds if it does not exist.
     pub(crate) async fn remove_table(&self, family: Family, table: &str) -> Result<()> {
         match self.commit(Batch::new().delete_table(family, table)).await {
             Err(error) if error.is_not_found() => Ok(()),
@@ -414,7 +417,7 @@ impl Nftables {
         Ok(tables.iter().any(|one| one.family == family && one.name == table))
     }
 
-    /// Those of the families that [`Family`] has.
+    /// Lists the tables of all families in [`Family`].
     pub(crate) async fn tables(&self) -> Result<Vec<Table>> {
         self.list(GET_TABLE, 0, &Attributes::new(), Table::read).await
     }
@@ -436,44 +439,116 @@ impl Nftables {
     ) -> Result<Vec<T>> {
         let mut request = Request::default();
         request.push(SUBSYSTEM << 8 | kind, LIST, (family, 0), filter);
-        self.0.ask(request, read).await
+        self.0.request(request, read).await
     }
 }
 
-/// A table that has changed: itself, its chains or rules.
+/// A change to a table, or to its chains or rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Changed {
+pub(crate) struct TableChange {
     pub(crate) table: String,
     pub(crate) is_gone: bool,
 }
 
-/// Tells of changes by whomever.
-pub(crate) struct Changes(News);
+/// A subscription to all ruleset changes.
+pub(crate) struct RulesetMonitor(NotificationSocket);
 
-impl Changes {
-    /// In the calling thread's namespace; to be given to [`Changes::new`].
+impl RulesetMonitor {
+    /// Opens the socket in the calling thread's namespace, for [`RulesetMonitor::new`].
     pub(crate) fn open() -> Result<StdDatagram> {
-        News::open(GROUP)
+        NotificationSocket::open(GROUP)
     }
 
     /// Must be called within a tokio runtime.
     pub(crate) fn new(socket: StdDatagram) -> Result<Self> {
-        News::new(socket).map(Self)
+        NotificationSocket::new(socket).map(Self)
     }
 
-    /// Waits for changes, of which there may be none that matter.
-    pub(crate) async fn next(&mut self) -> io::Result<Vec<Changed>> {
+    /// Waits for changes. The result may be empty if none is relevant.
+    pub(crate) async fn next(&mut self) -> io::Result<Vec<TableChange>> {
         self.0.next(changed).await
     }
 }
 
-fn changed(kind: u16, body: &[u8]) -> Option<Changed> {
+fn changed(kind: u16, body: &[u8]) -> Option<TableChange> {
     let kind = kind.checked_sub(SUBSYSTEM << 8)?;
     let matters = matches!(kind, NEW_TABLE | DELETE_TABLE | NEW_CHAIN | DELETE_CHAIN | NEW_RULE | DELETE_RULE);
     let table = text(body.get(4..)?, TABLE).filter(|_| matters)?;
-    Some(Changed { table, is_gone: kind == DELETE_TABLE })
+    Some(TableChange { table, is_gone: kind == DELETE_TABLE })
 }
 
+/// Tests that the encoded messages are identical to those of `nft`.
 #[cfg(test)]
-#[path = "nftables_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::netlink::expression::{self, Base as Header, Op, ParsedExpression, Register, ct, meta};
+
+    /// What `nft` sends for `add rule ip rk in ip saddr 10.42.0.0/17 iifname "rk0" ct state new goto svc comment "why"`.
+    const RULE: &str = "07000100726b000007000200696e0000cc010480340001800c0001007061796c6f6164002400028008000100000000010800\
+ 020000000001080003000000000c0800040000000004440001800c0001006269747769736500340002800800010000000001\
+ 080002000000000108000300000000040c00048008000100ffff80000c00058008000100000000002c00018008000100636d\
+ 700020000280080001000000000108000200000000000c000380080001000a2a000024000180090001006d65746100000000\
+ 14000280080002000000000608000100000000013800018008000100636d70002c0002800800010000000001080002000000\
+ 00001800038014000100726b3000000000000000000000000000200001800700010063740000140002800800020000000000\
+ 0800010000000001440001800c00010062697477697365003400028008000100000000010800020000000001080003000000\
+ 00040c00048008000100080000000c00058008000100000000002c00018008000100636d7000200002800800010000000001\
+ 08000200000000010c0003800800010000000000380001800e000100696d6d65646961746500000024000280080001000000\
+ 0000180002801400028008000100fffffffc08000200737663000a0007000004776879000000";
+
+    fn hex(bytes: &[u8]) -> String {
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    fn rule() -> Vec<Expression> {
+        let register = Register::FIRST;
+        let is = |op, value: &[u8]| Expression::compare(register, op, value);
+        vec![
+            Expression::payload(Header::Network, 12, 4, register),
+            Expression::bitwise(register, &[255, 255, 128, 0], &[0; 4]),
+            is(Op::Equal, &[10, 42, 0, 0]),
+            Expression::meta(meta::IIFNAME, register),
+            is(Op::Equal, b"rk0\0\0\0\0\0\0\0\0\0\0\0\0\0"),
+            Expression::ct(ct::STATE, register),
+            Expression::bitwise(register, &8_u32.to_ne_bytes(), &[0; 4]),
+            is(Op::Unequal, &[0; 4]),
+            Expression::verdict(&Verdict::Goto("svc".to_owned())),
+        ]
+    }
+
+    #[test]
+    fn encodes_rule_like_nft() {
+        let batch = Batch::new().add_rule(Family::Ip, ("rk", "in"), &rule(), Some("why"));
+        assert_eq!(hex(batch.0.last()), RULE);
+    }
+
+    #[test]
+    fn round_trips_rule() {
+        let batch = Batch::new().insert_rule(Family::Ip, ("rk", "in"), &rule(), "why");
+        let handle = Attributes::new().long(3, 7);
+        let body = [&[2, 0, 0, 0], batch.0.last(), handle.encoded().unwrap()].concat();
+        let read = Rule::read(&body).unwrap();
+        assert_eq!((read.chain.as_str(), read.handle, read.comment.as_deref()), ("in", 7, Some("why")));
+        let seen = expression::read(&read.expressions);
+        assert!(
+            matches!(&seen[..3], [ParsedExpression::Other { name, .. }, ParsedExpression::Mask(_), _] if name == "payload")
+        );
+        assert_eq!(seen[3], ParsedExpression::Meta(meta::IIFNAME));
+        assert_eq!(seen[7], ParsedExpression::Compare { op: Some(Op::Unequal), with: &[0; 4] });
+        assert_eq!(seen[8], ParsedExpression::Verdict(Verdict::Goto("svc".to_owned())));
+    }
+
+    #[test]
+    fn encodes_chains_and_intervals_like_nft() {
+        let base = Base { kind: "filter", hook: Hook::Input, priority: 5 };
+        let batch = Batch::new().add_chain(Family::Ip, "rk", "in", Some(base));
+        let chain = "07000100726b000007000300696e00000b00070066696c74657200001400048008000100000000010800020000000005";
+        assert_eq!(hex(batch.0.last()), chain);
+        let last = Some(vec![10, 42, 0, 7, 10, 0, 0, 9]);
+        let range = Element { key: &[10, 42, 0, 7, 10, 0, 0, 1], last, target: Target::Nothing };
+        let batch = Batch::new().add_elements(Family::Ip, ("rk", "seen"), &[range]);
+        let table_and_set = "07000100726b0000090002007365656e00000000";
+        let range = "28000380240001801000018\
+                 00c0001000a2a00070a00000110000a800c0001000a2a00070a000009";
+        assert_eq!(hex(batch.0.last()), format!("{table_and_set}{range}"));
+    }
+}

@@ -1,8 +1,8 @@
-//! Links, addresses, routes and neighbours, by the `rtnetlink` crate: its words for what is to be made or changed, and plain values
-//! for what is there.
+//! Manages links, addresses, routes and neighbors with the `rtnetlink` crate. Changes use its builders; queries return
+//! plain structs.
 
 mod neighbour;
-mod queue;
+mod qdisc;
 
 pub(crate) use self::neighbour::Neighbour;
 
@@ -39,28 +39,28 @@ use tokio::time::timeout;
 
 use super::{Error, Result};
 
-/// How often a list is asked for that changes while it is read.
+/// How often to retry a dump that was interrupted by a change.
 const ATTEMPTS: usize = 10;
-/// For the next piece of an answer. The kernel drops answers where memory is short, and nobody says whose: who waits for one holds up
-/// the whole network.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for each part of a response. Under memory pressure the kernel drops responses without saying which, and
+/// waiting forever would block the whole network.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is to become of an interface.
+/// A builder for changes to an interface.
 pub(crate) type Change = LinkMessageBuilder<LinkUnspec>;
 
-/// An interface as it is.
+/// An existing interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) name: String,
-    /// `bridge`, `veth`; empty for a device.
+    /// For example `bridge` or `veth`. Empty for a physical device.
     pub(crate) kind: String,
     pub(crate) mac: Vec<u8>,
     pub(crate) alias: String,
     pub(crate) mtu: Option<u32>,
-    /// The bridge that it is a port of.
+    /// The index of the bridge that this link is attached to.
     pub(crate) bridge: Option<u32>,
-    /// The other end of a pair, by its number where that is.
+    /// The index of the veth peer, in the peer's namespace.
     pub(crate) peer: Option<u32>,
     pub(crate) is_up: bool,
 }
@@ -91,51 +91,51 @@ impl Link {
     }
 }
 
-/// A bridge that is down, and forwards at once when it is up.
+/// A new bridge without STP or forwarding delay. It starts down.
 pub(crate) fn bridge(name: &str) -> LinkMessageBuilder<LinkBridge> {
     LinkMessageBuilder::<LinkBridge>::new(name).stp_state(BridgeStpState::Disabled).forward_delay(0)
 }
 
-/// A pair of interfaces. `peer` says the other one's name and where it is to be.
+/// A veth pair. `peer` sets the other end's name and namespace.
 pub(crate) fn pair(name: &str, peer: Change) -> LinkMessageBuilder<LinkVeth> {
     LinkVeth::new(name, "").set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())))
 }
 
-/// A route of the main table; when it is read, of any.
+/// A route. Routes are written to the main table, but read from all tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Way {
+pub(crate) struct RouteEntry {
     pub(crate) to: IpNet,
     pub(crate) gateway: Option<IpAddr>,
     pub(crate) interface: u32,
-    /// The address that the host sends from.
+    /// The preferred source address.
     pub(crate) source: Option<IpAddr>,
-    /// Who made it.
-    pub(crate) maker: RouteProtocol,
-    /// The gateway is there, whatever the addresses of the interface say.
+    /// The route protocol, which identifies its creator.
+    pub(crate) protocol: RouteProtocol,
+    /// Treat the gateway as on-link, regardless of the interface's addresses.
     pub(crate) is_onlink: bool,
 }
 
-impl Way {
+impl RouteEntry {
     pub(crate) fn new(to: impl Into<IpNet>, interface: u32) -> Self {
-        let maker = RouteProtocol::Boot;
-        Self { to: to.into(), gateway: None, interface, source: None, maker, is_onlink: false }
+        let protocol = RouteProtocol::Boot;
+        Self { to: to.into(), gateway: None, interface, source: None, protocol, is_onlink: false }
     }
 
-    /// To whatever no other route leads to, by the gateway.
-    pub(crate) fn out(gateway: IpAddr, interface: u32) -> Self {
-        Self::new(everywhere(gateway.is_ipv4()), interface).by(gateway)
+    /// A default route through the gateway.
+    pub(crate) fn default_via(gateway: IpAddr, interface: u32) -> Self {
+        Self::new(default_destination(gateway.is_ipv4()), interface).via(gateway)
     }
 
-    pub(crate) fn by(self, gateway: impl Into<IpAddr>) -> Self {
+    pub(crate) fn via(self, gateway: impl Into<IpAddr>) -> Self {
         Self { gateway: Some(gateway.into()), ..self }
     }
 
-    pub(crate) fn from(self, source: impl Into<IpAddr>) -> Self {
+    pub(crate) fn with_source(self, source: impl Into<IpAddr>) -> Self {
         Self { source: Some(source.into()), ..self }
     }
 
-    pub(crate) fn made_by(self, maker: RouteProtocol) -> Self {
-        Self { maker, ..self }
+    pub(crate) fn with_protocol(self, protocol: RouteProtocol) -> Self {
+        Self { protocol, ..self }
     }
 
     pub(crate) fn onlink(self) -> Self {
@@ -152,7 +152,7 @@ impl Way {
         header.address_family = family(self.to.addr());
         header.destination_prefix_length = self.to.prefix_len();
         header.table = RouteHeader::RT_TABLE_MAIN;
-        header.protocol = self.maker;
+        header.protocol = self.protocol;
         header.scope = if self.gateway.is_some() { RouteScope::Universe } else { RouteScope::Link };
         header.kind = RouteType::Unicast;
         if self.is_onlink {
@@ -166,7 +166,7 @@ impl Way {
         message
     }
 
-    /// None for one that leads to no interface, or to several.
+    /// `None` for a route without an interface, or with several.
     fn read(message: &RouteMessage) -> Option<Self> {
         let header = &message.header;
         let is_ipv4 = match header.address_family {
@@ -174,7 +174,7 @@ impl Way {
             AddressFamily::Inet6 => false,
             _ => return None,
         };
-        let (mut to, mut gateway, mut interface) = (everywhere(is_ipv4).addr(), None, None);
+        let (mut to, mut gateway, mut interface) = (default_destination(is_ipv4).addr(), None, None);
         for attribute in &message.attributes {
             match attribute {
                 RouteAttribute::Destination(address) => to = ip(address)?,
@@ -184,7 +184,7 @@ impl Way {
             }
         }
         let to = IpNet::new(to, header.destination_prefix_length).ok()?;
-        Some(Self { gateway, maker: header.protocol, ..Self::new(to, interface?) })
+        Some(Self { gateway, protocol: header.protocol, ..Self::new(to, interface?) })
     }
 }
 
@@ -200,39 +200,39 @@ fn family(ip: IpAddr) -> AddressFamily {
     if ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
-fn everywhere(is_ipv4: bool) -> IpNet {
+fn default_destination(is_ipv4: bool) -> IpNet {
     if is_ipv4 { IpNet::V4(Default::default()) } else { IpNet::V6(Default::default()) }
 }
 
-const MAKE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
+const CREATE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
 const REPLACE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
 
-/// A connection to the interfaces and routes of a network namespace.
+/// An rtnetlink connection to a network namespace.
 #[derive(Clone)]
-pub(crate) struct Route {
+pub(crate) struct RouteSocket {
     handle: Handle,
-    /// Whoever asks for a list. The kernel writes one at a time for a connection, and refuses a second one meanwhile.
+    /// Serializes dumps: the kernel rejects a second concurrent dump on one socket.
     listing: Arc<Mutex<()>>,
 }
 
-impl Route {
-    /// In the calling thread's namespace. Must be called within a tokio runtime.
+impl RouteSocket {
+    /// Opens a socket in the calling thread's network namespace. Must be called within a tokio runtime.
     pub(crate) fn open() -> Result<Self> {
         let (mut connection, handle, _) = rtnetlink::new_connection()?;
-        // The end of an answer tells a whole one from one that was lost.
+        // Forward ACK and DONE messages, to tell a complete response from a lost one.
         connection.set_forward_ack(true);
         connection.set_forward_done(true);
         let socket = connection.socket_mut().socket_mut();
-        // Refusals with words, and without the message that was refused.
+        // Request extended error messages, without a copy of the failed request.
         socket.set_ext_ack(true)?;
         socket.set_cap_ack(true)?;
-        // It ends with the last handle.
+        // The task ends when the last handle is dropped.
         tokio::spawn(connection);
         Ok(Self { handle, listing: Arc::default() })
     }
 
-    /// What `take` makes of the answers.
-    async fn ask<T>(&self, message: Message, flags: u16, take: impl Fn(Message) -> Option<T>) -> Result<Vec<T>> {
+    /// Sends a request and maps its responses through `take`.
+    async fn request<T>(&self, message: Message, flags: u16, take: impl Fn(Message) -> Option<T>) -> Result<Vec<T>> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
         let is_list = flags & NLM_F_DUMP == NLM_F_DUMP;
@@ -240,7 +240,7 @@ impl Route {
         for _ in 0..ATTEMPTS {
             let mut answers = self.handle.clone().request(request.clone()).map_err(io::Error::other)?;
             let (mut taken, mut is_complete, mut is_interrupted) = (Vec::new(), false, false);
-            while let Some(answer) = timeout(PATIENCE, answers.next()).await.map_err(|_| Errno::ETIMEDOUT)? {
+            while let Some(answer) = timeout(RESPONSE_TIMEOUT, answers.next()).await.map_err(|_| Errno::ETIMEDOUT)? {
                 is_interrupted |= answer.header.flags & NLM_F_DUMP_INTR != 0;
                 let (code, rest) = match answer.payload {
                     NetlinkPayload::InnerMessage(message) => {
@@ -253,16 +253,16 @@ impl Route {
                 };
                 match code {
                     0 => is_complete = true,
-                    // Somebody asked for a list, and did not wait for its end.
+                    // An earlier dump was abandoned before its end.
                     code if is_list && code.abs() == Errno::EBUSY as i32 => {
                         is_complete = true;
                         is_interrupted = true;
                     }
-                    code => return Err(Error::refused(code, &rest)),
+                    code => return Err(Error::from_kernel(code, &rest)),
                 }
             }
             if !is_complete {
-                return Err(io::Error::other("the kernel has not answered").into());
+                return Err(io::Error::other("no netlink response from the kernel").into());
             }
             if !is_interrupted {
                 return Ok(taken);
@@ -271,14 +271,14 @@ impl Route {
         Err(Errno::EINTR.into())
     }
 
-    async fn tell(&self, message: Message, flags: u16) -> Result<()> {
-        self.ask(message, flags, |_| None::<()>).await.map(drop)
+    async fn execute(&self, message: Message, flags: u16) -> Result<()> {
+        self.request(message, flags, |_| None::<()>).await.map(drop)
     }
 
     async fn link_by(&self, message: LinkMessage) -> Result<Option<Link>> {
-        match self.ask(Message::GetLink(message), NLM_F_ACK, link).await {
+        match self.request(Message::GetLink(message), NLM_F_ACK, link).await {
             Ok(mut links) => match links.pop() {
-                None => Err(io::Error::other("what the kernel says of an interface cannot be read").into()),
+                None => Err(io::Error::other("cannot parse the kernel's description of an interface").into()),
                 one => Ok(one),
             },
             Err(error) if error.is_not_found() => Ok(None),
@@ -295,58 +295,59 @@ impl Route {
     }
 
     pub(crate) async fn links(&self) -> Result<Vec<Link>> {
-        self.ask(Message::GetLink(LinkMessage::default()), NLM_F_DUMP, link).await
+        self.request(Message::GetLink(LinkMessage::default()), NLM_F_DUMP, link).await
     }
 
     pub(crate) async fn add_link<T>(&self, link: LinkMessageBuilder<T>) -> Result<()> {
-        self.tell(Message::NewLink(link.build()), MAKE).await
+        self.execute(Message::NewLink(link.build()), CREATE).await
     }
 
     pub(crate) async fn remove_link(&self, index: u32) -> Result<()> {
-        self.tell(Message::DelLink(Change::new().index(index).build()), NLM_F_ACK).await
+        self.execute(Message::DelLink(Change::new().index(index).build()), NLM_F_ACK).await
     }
 
-    /// None of that name is no error.
+    /// Succeeds if the interface does not exist.
     pub(crate) async fn remove_link_named(&self, name: &str) -> Result<()> {
-        match self.tell(Message::DelLink(Change::new().name(name).build()), NLM_F_ACK).await {
+        match self.execute(Message::DelLink(Change::new().name(name).build()), NLM_F_ACK).await {
             Err(error) if error.is_not_found() => Ok(()),
             other => other,
         }
     }
 
     pub(crate) async fn change(&self, index: u32, how: impl FnOnce(Change) -> Change) -> Result<()> {
-        self.tell(Message::SetLink(how(Change::new().index(index)).build()), NLM_F_ACK).await
+        self.execute(Message::SetLink(how(Change::new().index(index)).build()), NLM_F_ACK).await
     }
 
-    /// Whether the bridge sends a port's frames back to it.
+    /// Sets hairpin mode on a bridge port.
     pub(crate) async fn set_hairpin(&self, port: u32, on: bool) -> Result<()> {
-        self.tell(Message::NewLink(LinkBridgePort::new(port).hairpin(on).build()), NLM_F_ACK).await
+        self.execute(Message::NewLink(LinkBridgePort::new(port).hairpin(on).build()), NLM_F_ACK).await
     }
 
-    /// A bridge sends frames for the MAC address to this port, and takes nobody's word there for whose an address is.
-    pub(crate) async fn place(&self, port: u32, mac: [u8; 6]) -> Result<()> {
+    /// Adds a static FDB entry for the MAC address and disables learning on the port.
+    pub(crate) async fn pin_mac_to_port(&self, port: u32, mac: [u8; 6]) -> Result<()> {
         let entry = Neighbour { interface: port, ip: None, mac: mac.into() };
-        self.tell(Message::NewNeighbour(entry.placed()), REPLACE).await?;
-        self.tell(Message::NewLink(LinkBridgePort::new(port).learning(false).build()), NLM_F_ACK).await
+        self.execute(Message::NewNeighbour(entry.bridge_port_message()), REPLACE).await?;
+        self.execute(Message::NewLink(LinkBridgePort::new(port).learning(false).build()), NLM_F_ACK).await
     }
 
-    /// A bridge's MTU follows those of its ports until it is changed; one that is right already counts as changed by a way round.
+    /// A bridge's MTU follows its ports until it is changed explicitly. If it is already right, change it and change it
+    /// back.
     pub(crate) async fn pin_mtu(&self, bridge: u32, mtu: u32) -> Result<()> {
-        const LEAST: u32 = 68;
+        const MIN_MTU: u32 = 68;
         if self.link_at(bridge).await?.and_then(|link| link.mtu) == Some(mtu) {
-            let other = if mtu > LEAST { mtu - 1 } else { mtu + 1 };
+            let other = if mtu > MIN_MTU { mtu - 1 } else { mtu + 1 };
             self.change(bridge, |link| link.mtu(other)).await?;
         }
         self.change(bridge, |link| link.mtu(mtu)).await
     }
 
-    /// The interface gets no link-local address of IPv6.
-    pub(crate) async fn leave_unaddressed(&self, index: u32) -> Result<()> {
+    /// Disables IPv6 link-local address generation.
+    pub(crate) async fn disable_addr_gen(&self, index: u32) -> Result<()> {
         let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
         self.change(index, |link| link.append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![mode]))).await
     }
 
-    /// Settings of `/proc/sys/net/ipv4/conf`, by their numbers in linux/ip.h. The crate's own words for them leave out zeros.
+    /// Sets values of `/proc/sys/net/ipv4/conf`, numbered as in linux/ip.h. The crate's own encoding omits zeros.
     pub(crate) async fn configure(&self, index: u32, settings: &[(u16, u32)]) -> Result<()> {
         const SETTINGS: u16 = 1;
         const LENGTH: u16 = 8;
@@ -358,62 +359,62 @@ impl Route {
         self.change(index, |link| link.append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![all]))).await
     }
 
-    /// All addresses, each with its interface and the length of its subnet's prefix.
+    /// All addresses with their interface index and prefix length.
     pub(crate) async fn addresses(&self) -> Result<Vec<(u32, IpNet)>> {
         let read = |message| if let Message::NewAddress(message) = message { address(&message) } else { None };
-        self.ask(Message::GetAddress(AddressMessage::default()), NLM_F_DUMP, read).await
+        self.request(Message::GetAddress(AddressMessage::default()), NLM_F_DUMP, read).await
     }
 
-    /// If `is_certain`, one of IPv6 is in use at once: nobody else is asked whether he has it.
-    pub(crate) async fn add_address(&self, index: u32, address: IpNet, is_certain: bool) -> Result<()> {
+    /// `skip_dad` disables IPv6 duplicate address detection.
+    pub(crate) async fn add_address(&self, index: u32, address: IpNet, skip_dad: bool) -> Result<()> {
         let mut message = address_message(index, address);
-        if is_certain && address.addr().is_ipv6() {
+        if skip_dad && address.addr().is_ipv6() {
             message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
         }
-        self.tell(Message::NewAddress(message), MAKE).await
+        self.execute(Message::NewAddress(message), CREATE).await
     }
 
     pub(crate) async fn remove_address(&self, index: u32, address: IpNet) -> Result<()> {
-        self.tell(Message::DelAddress(address_message(index, address)), NLM_F_ACK).await
+        self.execute(Message::DelAddress(address_message(index, address)), NLM_F_ACK).await
     }
 
-    pub(crate) async fn ways(&self) -> Result<Vec<Way>> {
-        let read = |message| if let Message::NewRoute(message) = message { Way::read(&message) } else { None };
-        self.ask(Message::GetRoute(RouteMessage::default()), NLM_F_DUMP, read).await
+    pub(crate) async fn routes(&self) -> Result<Vec<RouteEntry>> {
+        let read = |message| if let Message::NewRoute(message) = message { RouteEntry::read(&message) } else { None };
+        self.request(Message::GetRoute(RouteMessage::default()), NLM_F_DUMP, read).await
     }
 
-    /// The way that packets for an address take, if there is any.
-    pub(crate) async fn way_to(&self, ip: IpAddr) -> Option<Way> {
+    /// The route that the kernel selects for `ip`, if any.
+    pub(crate) async fn route_to(&self, ip: IpAddr) -> Option<RouteEntry> {
         let mut message = RouteMessage::default();
         message.header.address_family = family(ip);
         message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
         message.attributes = vec![RouteAttribute::Destination(ip.into())];
-        let read = |message| if let Message::NewRoute(message) = message { Way::read(&message) } else { None };
-        self.ask(Message::GetRoute(message), NLM_F_ACK, read).await.ok()?.pop()
+        let read = |message| if let Message::NewRoute(message) = message { RouteEntry::read(&message) } else { None };
+        self.request(Message::GetRoute(message), NLM_F_ACK, read).await.ok()?.pop()
     }
 
-    pub(crate) async fn add_way(&self, way: Way) -> Result<()> {
-        self.tell(Message::NewRoute(way.message()), MAKE).await
+    pub(crate) async fn add_route(&self, entry: RouteEntry) -> Result<()> {
+        self.execute(Message::NewRoute(entry.message()), CREATE).await
     }
 
-    pub(crate) async fn replace_way(&self, way: Way) -> Result<()> {
-        self.tell(Message::NewRoute(way.message()), REPLACE).await
+    pub(crate) async fn replace_route(&self, entry: RouteEntry) -> Result<()> {
+        self.execute(Message::NewRoute(entry.message()), REPLACE).await
     }
 
-    /// None is no error.
-    pub(crate) async fn remove_way(&self, way: Way) -> Result<()> {
-        match self.tell(Message::DelRoute(way.message()), NLM_F_ACK).await {
+    /// Succeeds if the route does not exist.
+    pub(crate) async fn remove_route(&self, entry: RouteEntry) -> Result<()> {
+        match self.execute(Message::DelRoute(entry.message()), NLM_F_ACK).await {
             Err(error) if error.is(Errno::ESRCH) || error.is_not_found() => Ok(()),
             other => other,
         }
     }
 
-    /// Those of both families on an interface.
+    /// An interface's neighbor entries in both families.
     pub(crate) async fn neighbours(&self, interface: u32) -> Result<Vec<Neighbour>> {
         self.neighbours_of(NeighbourMessage::default(), interface).await
     }
 
-    /// What an interface sends to which host.
+    /// An interface's FDB entries.
     pub(crate) async fn forwarding(&self, interface: u32) -> Result<Vec<Neighbour>> {
         let mut message = NeighbourMessage::default();
         message.header.family = AddressFamily::Bridge;
@@ -425,32 +426,32 @@ impl Route {
             Message::NewNeighbour(message) if message.header.ifindex == interface => Some(Neighbour::read(message)),
             _ => None,
         };
-        self.ask(Message::GetNeighbour(message), NLM_F_DUMP, read).await
+        self.request(Message::GetNeighbour(message), NLM_F_DUMP, read).await
     }
 
     pub(crate) async fn replace_neighbour(&self, neighbour: &Neighbour) -> Result<()> {
-        self.tell(Message::NewNeighbour(neighbour.resolved()), REPLACE).await
+        self.execute(Message::NewNeighbour(neighbour.neighbour_message()), REPLACE).await
     }
 
     pub(crate) async fn remove_neighbour(&self, neighbour: &Neighbour) -> Result<()> {
-        self.tell(Message::DelNeighbour(neighbour.resolved()), NLM_F_ACK).await
+        self.execute(Message::DelNeighbour(neighbour.neighbour_message()), NLM_F_ACK).await
     }
 
     pub(crate) async fn replace_forwarding(&self, entry: &Neighbour) -> Result<()> {
-        self.tell(Message::NewNeighbour(entry.forwarded()), REPLACE).await
+        self.execute(Message::NewNeighbour(entry.fdb_message()), REPLACE).await
     }
 
     pub(crate) async fn remove_forwarding(&self, entry: &Neighbour) -> Result<()> {
-        self.tell(Message::DelNeighbour(entry.forwarded()), NLM_F_ACK).await
+        self.execute(Message::DelNeighbour(entry.fdb_message()), NLM_F_ACK).await
     }
 
-    /// Whether an interface here leads to that namespace: it has a number then.
-    pub(crate) async fn leads_to(&self, namespace: &File) -> Result<bool> {
+    /// Whether the namespace has an ID here, which means that an interface links to it.
+    pub(crate) async fn has_namespace_id(&self, namespace: &File) -> Result<bool> {
         let fd = u32::try_from(namespace.as_raw_fd()).map_err(io::Error::other)?;
         let mut message = NsidMessage::default();
         message.attributes = vec![NsidAttribute::Fd(fd)];
         let read = |message| if let Message::NewNsId(message) = message { Some(message.attributes) } else { None };
-        let answers = self.ask(Message::GetNsId(message), NLM_F_ACK, read).await?;
+        let answers = self.request(Message::GetNsId(message), NLM_F_ACK, read).await?;
         Ok(answers.into_iter().flatten().any(|one| matches!(one, NsidAttribute::Id(number) if number >= 0)))
     }
 }
@@ -459,7 +460,7 @@ fn link(message: Message) -> Option<Link> {
     if let Message::NewLink(message) = message { Some(Link::read(message)) } else { None }
 }
 
-/// The interface's own address, which differs from the other attribute where there are but two ends.
+/// Prefers `IFA_LOCAL`, which differs from `IFA_ADDRESS` on point-to-point links.
 fn address(message: &AddressMessage) -> Option<(u32, IpNet)> {
     let (mut own, mut other) = (None, None);
     for attribute in &message.attributes {
@@ -486,11 +487,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn lists_that_are_asked_for_at_the_same_time_all_come() {
-        let route = Route::open().unwrap();
+    async fn concurrent_dumps_all_succeed() {
+        let route = RouteSocket::open().unwrap();
         let asked = (0..50).map(|_| async {
             route.links().await?;
-            route.ways().await.map(drop)
+            route.routes().await.map(drop)
         });
         for list in futures::future::join_all(asked).await {
             list.unwrap();

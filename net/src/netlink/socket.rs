@@ -1,8 +1,8 @@
-//! A socket to netfilter, or to a family of generic netlink: requests with their answers, and news.
+//! Netfilter and generic netlink sockets, for requests and notifications.
 //!
-//! The kernel works on a request while it is being sent, and continues a list whenever some of it is received. So all answers are
-//! there when `send` returns, and an exchange ends with the last of them: nothing is waited for, or left to the next one. A big
-//! batch takes its time, and has a thread where waiting does no harm; whoever goes away meanwhile leaves nothing half done.
+//! The kernel processes a request during `send`, and continues a dump during each `recv`. All responses are therefore
+//! available without waiting, and each exchange drains them, leaving nothing for the next. Large batches are slow, so
+//! exchanges run on a blocking thread and complete even if the caller is cancelled.
 
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd as _;
@@ -21,41 +21,42 @@ use tokio::net::UnixDatagram;
 use super::attributes::Attributes;
 use super::{Error, Result};
 
-/// A batch travels in one piece: room for tens of thousands of services.
+/// A batch must be sent in one message. This is enough for tens of thousands of Services.
 const SEND_BUFFER: usize = 64 << 20;
-/// The kernel puts no more than half of it into one piece of a list.
-const RECEIVE: usize = 1 << 16;
-/// How often a list is asked for that changes while it is read.
+/// The kernel fills at most half of this per dump message.
+const RECEIVE_BUFFER: usize = 1 << 16;
+/// How often to retry a dump that was interrupted by a change.
 const ATTEMPTS: usize = 10;
 
 const HEADER: usize = 16;
-/// Of netfilter's own header: family, version and two bytes more. Generic netlink has its command in the family's place.
+/// The size of netfilter's header: family, version and resource ID. Generic netlink has its command in place of the
+/// family.
 const FAMILY: usize = 4;
 const ERROR: u16 = 2;
 const DONE: u16 = 3;
 const REQUEST: u16 = 1;
 const INTERRUPTED: u16 = 0x10;
 
-/// Asks for an answer, which says that all went well.
+/// `NLM_F_ACK`.
 pub(super) const ACK: u16 = 4;
-/// Asks for all there are.
+/// `NLM_F_DUMP`.
 pub(super) const LIST: u16 = 0x300;
 
-/// Messages that go together.
+/// Messages that are sent together.
 #[derive(Debug, Default)]
 pub(super) struct Request {
     bytes: Vec<u8>,
-    /// Where the last message begins.
+    /// The offset of the last message.
     last: usize,
     count: u32,
     is_too_long: bool,
 }
 
 impl Request {
-    /// Appends a message; `resource` has a meaning only where a batch begins or ends.
+    /// Appends a message. `resource` is only used by batch begin and end messages.
     pub(super) fn push(&mut self, kind: u16, flags: u16, (family, resource): (u8, u16), attributes: &Attributes) {
-        let body = attributes.fit().unwrap_or_default();
-        self.is_too_long |= attributes.fit().is_none();
+        let body = attributes.encoded().unwrap_or_default();
+        self.is_too_long |= attributes.encoded().is_none();
         self.last = self.bytes.len();
         self.count += 1;
         let length = u32::try_from(HEADER + FAMILY + body.len()).unwrap_or(u32::MAX);
@@ -69,19 +70,19 @@ impl Request {
         self.bytes.extend(body);
     }
 
-    /// How many messages there are: the number of the last.
+    /// The number of messages, which is also the last one's sequence number.
     pub(super) fn count(&self) -> u32 {
         self.count
     }
 
-    /// Asks for an answer to the last message.
+    /// Requests an ACK for the last message.
     pub(super) fn acknowledge(&mut self) {
         if let Some(flags) = self.bytes.get_mut(self.last + 6..).and_then(<[u8]>::first_chunk_mut) {
             *flags = (u16::from_ne_bytes(*flags) | ACK).to_ne_bytes();
         }
     }
 
-    /// What the last message says, after both headers.
+    /// The last message's payload, after both headers.
     #[cfg(test)]
     pub(super) fn last(&self) -> &[u8] {
         &self.bytes[self.last + HEADER + FAMILY..]
@@ -95,7 +96,7 @@ struct Message<'a> {
     body: &'a [u8],
 }
 
-/// The messages of one piece. One that is cut off has what there is of it.
+/// Splits a datagram into messages. A truncated message keeps the bytes that are present.
 fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let (header, _) = bytes.split_first_chunk::<HEADER>()?;
@@ -107,7 +108,7 @@ fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     })
 }
 
-/// One exchange at a time.
+/// A netlink socket that runs one exchange at a time.
 #[derive(Clone)]
 pub(super) struct Socket(Arc<Mutex<Netlink>>);
 
@@ -123,7 +124,7 @@ impl Socket {
     fn to(protocol: isize) -> Result<Self> {
         let socket = Netlink::new(protocol)?;
         socket.set_non_blocking(true)?;
-        // Refusals with words, and without the message that was refused.
+        // Request extended error messages, without a copy of the failed request.
         socket.set_ext_ack(true)?;
         socket.set_cap_ack(true)?;
         if let Err(error) = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER) {
@@ -132,8 +133,8 @@ impl Socket {
         Ok(Self(Arc::new(Mutex::new(socket))))
     }
 
-    /// What `take` makes of the answers, each of which begins with the family.
-    pub(super) async fn ask<T: Send + 'static>(
+    /// Sends a request and maps its responses, each starting with the netfilter header, through `take`.
+    pub(super) async fn request<T: Send + 'static>(
         &self,
         request: Request,
         mut take: impl FnMut(&[u8]) -> Option<T> + Send + 'static,
@@ -155,11 +156,12 @@ impl Socket {
     }
 }
 
-/// None: what was listed has changed meanwhile.
+/// Returns `None` if the dump was interrupted by a change.
 fn exchange<T>(socket: &Netlink, request: &[u8], take: impl FnMut(&[u8]) -> Option<T>) -> Result<Option<Vec<T>>> {
     socket.send(request, 0)?;
-    let mut answers = Answers { take, taken: Vec::new(), refusal: None, is_complete: false, is_interrupted: false };
-    let mut buffer = Vec::with_capacity(RECEIVE);
+    let mut answers =
+        ResponseCollector { take, taken: Vec::new(), first_error: None, is_complete: false, is_interrupted: false };
+    let mut buffer = Vec::with_capacity(RECEIVE_BUFFER);
     let mut is_lossy = false;
     loop {
         buffer.clear();
@@ -170,29 +172,29 @@ fn exchange<T>(socket: &Netlink, request: &[u8], take: impl FnMut(&[u8]) -> Opti
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => break,
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            // There were more refusals than the kernel keeps.
+            // There were more errors than the receive buffer holds.
             Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => is_lossy = true,
             Err(error) => return Err(error.into()),
         }
     }
-    match answers.refusal {
+    match answers.first_error {
         Some(refusal) => Err(refusal),
         None if is_lossy => Err(Errno::ENOBUFS.into()),
-        None if !answers.is_complete => Err(io::Error::other("the kernel has not answered").into()),
+        None if !answers.is_complete => Err(io::Error::other("no netlink response from the kernel").into()),
         None => Ok((!answers.is_interrupted).then_some(answers.taken)),
     }
 }
 
-struct Answers<T, F> {
+struct ResponseCollector<T, F> {
     take: F,
     taken: Vec<T>,
-    /// The first: those after it often follow from it.
-    refusal: Option<Error>,
+    /// The first error; later ones are often its consequences.
+    first_error: Option<Error>,
     is_complete: bool,
     is_interrupted: bool,
 }
 
-impl<T, F: FnMut(&[u8]) -> Option<T>> Answers<T, F> {
+impl<T, F: FnMut(&[u8]) -> Option<T>> ResponseCollector<T, F> {
     fn add(&mut self, message: &Message<'_>) {
         self.is_interrupted |= message.flags & INTERRUPTED != 0;
         if !matches!(message.kind, ERROR | DONE) {
@@ -204,19 +206,19 @@ impl<T, F: FnMut(&[u8]) -> Option<T>> Answers<T, F> {
         match i32::from_ne_bytes(*code) {
             0 => {}
             code if code == -(Errno::EINTR as i32) => self.is_interrupted = true,
-            code => self.refusal = self.refusal.take().or_else(|| Some(Error::refused(code, rest))),
+            code => self.first_error = self.first_error.take().or_else(|| Some(Error::from_kernel(code, rest))),
         }
     }
 }
 
-/// What the kernel tells a group of listeners.
-pub(super) struct News {
-    /// To tokio, one socket for datagrams is as good as another.
+/// A subscription to a netlink multicast group.
+pub(super) struct NotificationSocket {
+    /// A netlink socket; tokio treats all datagram sockets alike.
     socket: UnixDatagram,
     buffer: Vec<u8>,
 }
 
-impl News {
+impl NotificationSocket {
     pub(super) fn open(group: u32) -> Result<StdDatagram> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkNetFilter)?;
@@ -226,10 +228,10 @@ impl News {
 
     /// Must be called within a tokio runtime.
     pub(super) fn new(socket: StdDatagram) -> Result<Self> {
-        Ok(Self { socket: UnixDatagram::from_std(socket)?, buffer: vec![0; RECEIVE] })
+        Ok(Self { socket: UnixDatagram::from_std(socket)?, buffer: vec![0; RECEIVE_BUFFER] })
     }
 
-    /// Waits for some, and says what `take` makes of each message's kind and body.
+    /// Waits for notifications and maps each message's type and body through `take`.
     pub(super) async fn next<T>(&mut self, take: impl Fn(u16, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
         let length = self.socket.recv(&mut self.buffer).await?;
         let received = self.buffer.get(..length).unwrap_or_default();
@@ -248,29 +250,30 @@ mod tests {
 
     type Take = fn(&[u8]) -> Option<usize>;
 
-    fn answers(pieces: &[Vec<u8>]) -> Answers<usize, Take> {
+    fn answers(pieces: &[Vec<u8>]) -> ResponseCollector<usize, Take> {
         let take: Take = |body| Some(body.len());
-        let mut answers = Answers { take, taken: Vec::new(), refusal: None, is_complete: false, is_interrupted: false };
+        let mut answers =
+            ResponseCollector { take, taken: Vec::new(), first_error: None, is_complete: false, is_interrupted: false };
         messages(&pieces.concat()).for_each(|message| answers.add(&message));
         answers
     }
 
     #[test]
-    fn a_list_is_whole_with_its_end_only() {
+    fn dump_is_complete_only_after_done() {
         let (one, end) = (answer(0xa00, 2, &[2, 0, 0, 0]), answer(DONE, 2, &[0; 4]));
         let part = answers(&[one.clone(), one.clone()]);
         assert!(!part.is_complete && part.taken.len() == 2);
         assert!(answers(&[one.clone(), end.clone()]).is_complete);
         assert!(answers(&[answer(0xa00, 2 | INTERRUPTED, &[2, 0, 0, 0]), end]).is_interrupted);
         let interrupted = answers(&[one, answer(DONE, 2, &(-(Errno::EINTR as i32)).to_ne_bytes())]);
-        assert!(interrupted.is_interrupted && interrupted.refusal.is_none());
+        assert!(interrupted.is_interrupted && interrupted.first_error.is_none());
     }
 
     #[test]
-    fn the_first_refusal_counts_whatever_else_went_well() {
+    fn reports_first_error() {
         let code = |errno: Errno| answer(ERROR, 0, &(-(errno as i32)).to_ne_bytes());
         let all =
             answers(&[answer(ERROR, 0, &[0; 4]), code(Errno::ENOENT), code(Errno::EINVAL), answer(ERROR, 0, &[0; 4])]);
-        assert!(all.refusal.unwrap().is_not_found());
+        assert!(all.first_error.unwrap().is_not_found());
     }
 }

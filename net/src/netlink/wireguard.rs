@@ -1,5 +1,5 @@
-//! WireGuard: the kernel's interfaces of that kind, with their keys and peers. It speaks generic netlink, in a family that is asked
-//! for by its name; the numbers are those of linux/genetlink.h and linux/wireguard.h.
+//! The generic netlink client for WireGuard devices, keys and peers. Constants are from linux/genetlink.h and
+//! linux/wireguard.h.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -14,13 +14,13 @@ use super::attributes::{self, Attributes};
 use super::socket::{ACK, LIST, Request, Socket};
 use crate::wireguard::key::{PrivateKey, PublicKey};
 
-/// Who knows the families, and what he is asked.
+/// The generic netlink controller, which resolves family names.
 const CONTROLLER: u16 = 0x10;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
 const FAMILY_NAME: u16 = 2;
 
-/// Of generic netlink's own header.
+/// The size of the generic netlink header.
 const HEADER: usize = 4;
 const GET_DEVICE: u8 = 0;
 const SET_DEVICE: u8 = 1;
@@ -48,39 +48,40 @@ const RANGE_LENGTH: u16 = 3;
 const IPV4: u16 = 2;
 const IPV6: u16 = 10;
 
-/// Seconds between packets that keep the way through a router open; what WireGuard's manual advises.
+/// The persistent keepalive interval in seconds, which keeps NAT mappings open. WireGuard's manual recommends this
+/// value.
 const KEEPALIVE: u16 = 25;
-/// Ranges per message: an attribute's length is 16 bits, and this many of the longest stay well under it.
+/// Allowed IPs per message. This keeps the attribute well below its 16-bit length limit.
 const CHUNK: usize = 1000;
 
-/// An interface as it is.
+/// The state of a WireGuard interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Device {
     pub(crate) key: Option<PublicKey>,
-    pub(crate) peers: Vec<Known>,
+    pub(crate) peers: Vec<KernelPeer>,
 }
 
-/// A peer that the kernel has.
+/// A peer as configured in the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct KernelPeer {
     pub(crate) key: PublicKey,
-    /// Where it was heard from last.
+    /// The peer's last known endpoint.
     pub(crate) endpoint: Option<SocketAddr>,
     pub(crate) handshake: Option<SystemTime>,
     pub(crate) ranges: BTreeSet<IpNet>,
 }
 
-/// What is to become of a peer.
+/// A change to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Change {
-    /// Is there, and gets these ranges from whoever has them.
-    Give {
+pub(crate) enum PeerChange {
+    /// Creates or updates the peer and adds these allowed IPs, taking them from any other peer.
+    Upsert {
         key: PublicKey,
         endpoint: Option<SocketAddr>,
         ranges: Vec<IpNet>,
     },
-    /// Has no others than these.
-    Confine {
+    /// Replaces the peer's allowed IPs.
+    ReplaceAllowedIps {
         key: PublicKey,
         ranges: Vec<IpNet>,
     },
@@ -101,66 +102,68 @@ impl Wireguard {
     }
 
     async fn family(&self) -> Result<u16> {
-        self.family.get_or_try_init(|| self.ask_for_family()).await.copied()
+        self.family.get_or_try_init(|| self.resolve_family()).await.copied()
     }
 
-    async fn ask_for_family(&self) -> Result<u16> {
+    async fn resolve_family(&self) -> Result<u16> {
         let mut request = Request::default();
         request.push(CONTROLLER, ACK, (GET_FAMILY, 0), &Attributes::new().text(FAMILY_NAME, "wireguard"));
-        let mut answers = self.socket.ask(request, |answer| short(answer.get(HEADER..)?, FAMILY_ID)).await?;
+        let mut answers = self.socket.request(request, |answer| short(answer.get(HEADER..)?, FAMILY_ID)).await?;
         answers.pop().ok_or_else(|| Errno::ENOENT.into())
     }
 
     pub(crate) async fn device(&self, name: &str) -> Result<Device> {
         let mut request = Request::default();
         request.push(self.family().await?, LIST, (GET_DEVICE, 0), &Attributes::new().text(DEVICE_NAME, name));
-        let pieces = self.socket.ask(request, |answer| answer.get(HEADER..).map(Device::read)).await?;
+        let pieces = self.socket.request(request, |answer| answer.get(HEADER..).map(Device::read)).await?;
         Ok(Device::join(pieces))
     }
 
-    /// A key that the interface has already changes nothing, and ends no session.
-    pub(crate) async fn identify(&self, name: &str, key: &PrivateKey, port: u16) -> Result<()> {
+    /// Sets the private key and listen port. Setting the same key again does not end any session.
+    pub(crate) async fn set_key_and_port(&self, name: &str, key: &PrivateKey, port: u16) -> Result<()> {
         let settings = Attributes::new()
             .text(DEVICE_NAME, name)
             .bytes(DEVICE_PORT, &port.to_ne_bytes())
             .bytes(DEVICE_PRIVATE_KEY, key.as_bytes());
         let mut request = Request::default();
         request.push(self.family().await?, ACK, (SET_DEVICE, 0), &settings);
-        self.socket.ask(request, |_| None::<()>).await.map(drop)
+        self.socket.request(request, |_| None::<()>).await.map(drop)
     }
 
-    /// In this order, each with a message of its own: together they could be longer than one may be.
-    pub(crate) async fn change(&self, name: &str, changes: &[Change]) -> Result<()> {
+    /// Applies the changes in order, each in its own message, since together they could exceed the size limit.
+    pub(crate) async fn change(&self, name: &str, changes: &[PeerChange]) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
         let (mut request, family) = (Request::default(), self.family().await?);
-        for change in changes.iter().flat_map(Change::parts) {
+        for change in changes.iter().flat_map(PeerChange::parts) {
             let peers = Attributes::new().nest(0, &change.attributes());
             let all = Attributes::new().text(DEVICE_NAME, name).nest(DEVICE_PEERS, &peers);
             request.push(family, 0, (SET_DEVICE, 0), &all);
         }
         request.acknowledge();
-        self.socket.ask(request, |_| None::<()>).await.map(drop)
+        self.socket.request(request, |_| None::<()>).await.map(drop)
     }
 }
 
-impl Change {
-    /// The same in pieces that are not too long: a server may carry what is for thousands of nodes.
+impl PeerChange {
+    /// Splits the change to fit the message size limit. A server may relay for thousands of nodes.
     fn parts(&self) -> Vec<Self> {
         let mut first = self.clone();
         let rest = match &mut first {
-            Self::Give { ranges, .. } | Self::Confine { ranges, .. } => ranges.split_off(ranges.len().min(CHUNK)),
+            Self::Upsert { ranges, .. } | Self::ReplaceAllowedIps { ranges, .. } => {
+                ranges.split_off(ranges.len().min(CHUNK))
+            }
             Self::Remove { .. } => Vec::new(),
         };
         let key = self.key();
-        let more = rest.chunks(CHUNK).map(|ranges| Self::Give { key, endpoint: None, ranges: ranges.to_vec() });
+        let more = rest.chunks(CHUNK).map(|ranges| Self::Upsert { key, endpoint: None, ranges: ranges.to_vec() });
         std::iter::once(first).chain(more).collect()
     }
 
     fn key(&self) -> PublicKey {
         match self {
-            Self::Give { key, .. } | Self::Confine { key, .. } | Self::Remove { key } => *key,
+            Self::Upsert { key, .. } | Self::ReplaceAllowedIps { key, .. } | Self::Remove { key } => *key,
         }
     }
 
@@ -169,16 +172,16 @@ impl Change {
         let flags = |flags: u32| flags.to_ne_bytes();
         match self {
             Self::Remove { key } => peer(key).bytes(PEER_FLAGS, &flags(REMOVE)),
-            Self::Confine { key, ranges } => {
+            Self::ReplaceAllowedIps { key, ranges } => {
                 peer(key).bytes(PEER_FLAGS, &flags(REPLACE_RANGES)).nest(PEER_RANGES, &all(ranges))
             }
-            Self::Give { key, endpoint, ranges } => {
+            Self::Upsert { key, endpoint, ranges } => {
                 let peer = peer(key).nest(PEER_RANGES, &all(ranges));
                 let peer = match endpoint {
                     Some(endpoint) => peer.bytes(PEER_ENDPOINT, &socket_address(*endpoint)),
                     None => peer,
                 };
-                // Last: the first such packet leaves at once, to where the peer is by then.
+                // Set this last: it sends a keepalive immediately, to the endpoint configured so far.
                 peer.bytes(PEER_KEEPALIVE, &KEEPALIVE.to_ne_bytes())
             }
         }
@@ -188,11 +191,11 @@ impl Change {
 impl Device {
     fn read(body: &[u8]) -> Self {
         let peers = attributes::find(body, DEVICE_PEERS).unwrap_or_default();
-        let peers = attributes::read(peers).filter_map(|(_, peer)| Known::read(peer)).collect();
+        let peers = attributes::read(peers).filter_map(|(_, peer)| KernelPeer::read(peer)).collect();
         Self { key: key(body, DEVICE_PUBLIC_KEY), peers }
     }
 
-    /// A peer with many ranges goes on in the next piece.
+    /// Merges the parts of a dump. A peer with many allowed IPs continues in the next part.
     fn join(pieces: Vec<Self>) -> Self {
         let mut whole = Self::default();
         for piece in pieces {
@@ -208,7 +211,7 @@ impl Device {
     }
 }
 
-impl Known {
+impl KernelPeer {
     fn read(peer: &[u8]) -> Option<Self> {
         let ranges = attributes::find(peer, PEER_RANGES).unwrap_or_default();
         Some(Self {
@@ -224,12 +227,12 @@ fn key(body: &[u8], kind: u16) -> Option<PublicKey> {
     attributes::find(body, kind)?.first_chunk().copied().map(PublicKey::new)
 }
 
-/// In the machine's byte order, as generic netlink has its numbers.
+/// Generic netlink uses native byte order.
 fn short(body: &[u8], kind: u16) -> Option<u16> {
     Some(u16::from_ne_bytes(*attributes::find(body, kind)?.first_chunk()?))
 }
 
-/// Seconds and nanoseconds; all zero: never.
+/// Parses seconds and nanoseconds. Zero means never.
 fn time(value: &[u8]) -> Option<SystemTime> {
     let (seconds, rest) = value.split_first_chunk()?;
     let (seconds, rest) = (u64::try_from(i64::from_ne_bytes(*seconds)).ok()?, i64::from_ne_bytes(*rest.first_chunk()?));
@@ -296,13 +299,13 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_written_as_the_kernel_reads_it() {
+    fn encodes_peer() {
         let endpoint = Some("192.0.2.7:51820".parse().unwrap());
-        let peer = Change::Give { key: KEY, endpoint, ranges: nets(&["10.42.7.0/24"]) }.attributes();
+        let peer = PeerChange::Upsert { key: KEY, endpoint, ranges: nets(&["10.42.7.0/24"]) }.attributes();
         let wanted = [
             &[36, 0, 1, 0][..],
             &[7; 32],
-            // One range: family, address, length; each value padded to four bytes.
+            // One allowed IP: family, address and prefix length, each padded to four bytes.
             &[32, 0, 9, 0x80, 28, 0, 0, 0x80],
             &[6, 0, 1, 0, 2, 0, 0, 0],
             &[8, 0, 2, 0, 10, 42, 7, 0],
@@ -310,53 +313,60 @@ mod tests {
             &[20, 0, 4, 0, 2, 0, 0xca, 0x6c, 192, 0, 2, 7, 0, 0, 0, 0, 0, 0, 0, 0],
             &[6, 0, 5, 0, 25, 0, 0, 0],
         ];
-        assert_eq!(peer.fit().unwrap(), wanted.concat());
-        let gone = Change::Remove { key: KEY }.attributes();
-        assert_eq!(gone.fit().unwrap()[36..], [8, 0, 3, 0, 1, 0, 0, 0]);
-        let less = Change::Confine { key: KEY, ranges: Vec::new() }.attributes();
-        assert_eq!(less.fit().unwrap()[36..], [8, 0, 3, 0, 2, 0, 0, 0, 4, 0, 9, 0x80], "an empty list takes all away");
+        assert_eq!(peer.encoded().unwrap(), wanted.concat());
+        let gone = PeerChange::Remove { key: KEY }.attributes();
+        assert_eq!(gone.encoded().unwrap()[36..], [8, 0, 3, 0, 1, 0, 0, 0]);
+        let less = PeerChange::ReplaceAllowedIps { key: KEY, ranges: Vec::new() }.attributes();
+        assert_eq!(
+            less.encoded().unwrap()[36..],
+            [8, 0, 3, 0, 2, 0, 0, 0, 4, 0, 9, 0x80],
+            "an empty list takes all away"
+        );
     }
 
     #[test]
-    fn ranges_of_thousands_of_nodes_fit_into_messages() {
+    fn splits_allowed_ips_of_thousands_of_nodes() {
         let ranges: Vec<IpNet> = (0..3 * CHUNK).map(|n| format!("fd42:0:0:{n:x}::/64").parse().unwrap()).collect();
         let endpoint = Some("192.0.2.7:51820".parse().unwrap());
         for change in [
-            Change::Give { key: KEY, endpoint, ranges: ranges.clone() },
-            Change::Confine { key: KEY, ranges: ranges.clone() },
+            PeerChange::Upsert { key: KEY, endpoint, ranges: ranges.clone() },
+            PeerChange::ReplaceAllowedIps { key: KEY, ranges: ranges.clone() },
         ] {
             let parts = change.parts();
-            assert!(parts.iter().all(|part| part.attributes().fit().is_some()));
+            assert!(parts.iter().all(|part| part.attributes().encoded().is_some()));
             assert_eq!(std::mem::discriminant(&parts[0]), std::mem::discriminant(&change));
             let all = parts.iter().flat_map(|part| match part {
-                Change::Give { ranges, .. } | Change::Confine { ranges, .. } => ranges.clone(),
-                Change::Remove { .. } => Vec::new(),
+                PeerChange::Upsert { ranges, .. } | PeerChange::ReplaceAllowedIps { ranges, .. } => ranges.clone(),
+                PeerChange::Remove { .. } => Vec::new(),
             });
             assert_eq!(all.collect::<Vec<_>>(), ranges);
         }
-        assert_eq!(Change::Remove { key: KEY }.parts(), [Change::Remove { key: KEY }]);
+        assert_eq!(PeerChange::Remove { key: KEY }.parts(), [PeerChange::Remove { key: KEY }]);
     }
 
     #[test]
-    fn what_is_written_is_read_and_a_peer_may_come_in_pieces() {
+    fn round_trips_peer_split_across_messages() {
         let endpoint: SocketAddr = "[2001:db8::7]:51821".parse().unwrap();
         let piece = |ranges: &[&str], head: Attributes| {
-            let change = Change::Give { key: KEY, endpoint: Some(endpoint), ranges: nets(ranges) };
+            let change = PeerChange::Upsert { key: KEY, endpoint: Some(endpoint), ranges: nets(ranges) };
             let shaken = [1_700_000_000_i64.to_ne_bytes(), 5_i64.to_ne_bytes()].concat();
             let peer = change.attributes().bytes(PEER_HANDSHAKE, &shaken);
             let all = head.nest(DEVICE_PEERS, &Attributes::new().nest(0, &peer));
-            Device::read(all.fit().unwrap())
+            Device::read(all.encoded().unwrap())
         };
         let first = piece(&["10.42.7.0/24"], Attributes::new().bytes(DEVICE_PUBLIC_KEY, &[9; 32]));
         let device = Device::join(vec![first, piece(&["fd42:0:0:7::/64"], Attributes::new())]);
         assert_eq!(device.key, Some(PublicKey::new([9; 32])));
         let handshake = UNIX_EPOCH + Duration::new(1_700_000_000, 5);
         let ranges = nets(&["10.42.7.0/24", "fd42:0:0:7::/64"]).into_iter().collect();
-        assert_eq!(device.peers, [Known { key: KEY, endpoint: Some(endpoint), handshake: Some(handshake), ranges }]);
+        assert_eq!(
+            device.peers,
+            [KernelPeer { key: KEY, endpoint: Some(endpoint), handshake: Some(handshake), ranges }]
+        );
     }
 
     #[test]
-    fn a_peer_that_was_never_heard_of_has_no_time() {
+    fn peer_without_handshake_has_no_time() {
         assert_eq!(time(&[0; 16]), None);
         assert_eq!(time(&[0; 9]), None);
     }

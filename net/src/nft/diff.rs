@@ -1,7 +1,7 @@
-//! From what is applied to what is wanted, in an order the kernel takes in one batch. Pure.
+//! Computes the changes from the applied ruleset to the desired one, in an order that the kernel accepts in one batch.
 //!
-//! The order matters because references are counted while the batch is read: new chains come before the elements
-//! that name them, elements go before the chains they name, and a key is removed before it is added with other data.
+//! The kernel counts references while it reads the batch. New chains must precede the elements that refer to them,
+//! elements must be removed before their chains, and a key must be removed before it is added with other data.
 
 use super::model::{ChainKind, Data, Rule, Ruleset, SetName};
 
@@ -17,14 +17,14 @@ pub(crate) enum Change<'a> {
     RemoveChain(&'a str),
 }
 
-/// Steps that make the whole table in an empty one.
-pub(crate) fn build(wanted: &Ruleset) -> Vec<Change<'_>> {
-    let mut changes: Vec<Change<'_>> = wanted.sets.keys().map(|name| Change::AddSet(*name)).collect();
-    changes.extend(wanted.chains.iter().map(|(name, chain)| Change::AddChain(name, chain.kind)));
-    for (name, chain) in &wanted.chains {
+/// The changes that fill an empty table.
+pub(crate) fn build(desired: &Ruleset) -> Vec<Change<'_>> {
+    let mut changes: Vec<Change<'_>> = desired.sets.keys().map(|name| Change::AddSet(*name)).collect();
+    changes.extend(desired.chains.iter().map(|(name, chain)| Change::AddChain(name, chain.kind)));
+    for (name, chain) in &desired.chains {
         changes.extend(chain.rules.iter().map(|rule| Change::AddRule(name, rule)));
     }
-    for (name, elements) in &wanted.sets {
+    for (name, elements) in &desired.sets {
         if !elements.is_empty() {
             changes.push(Change::AddElements(*name, elements.iter().map(|(k, d)| (k.as_slice(), d)).collect()));
         }
@@ -32,14 +32,14 @@ pub(crate) fn build(wanted: &Ruleset) -> Vec<Change<'_>> {
     changes
 }
 
-/// Steps from `applied` to `wanted`; `None` when only a rebuild will do (a base chain or the list of sets differs).
-pub(crate) fn delta<'a>(applied: &'a Ruleset, wanted: &'a Ruleset) -> Option<Vec<Change<'a>>> {
-    if !applied.sets.keys().eq(wanted.sets.keys()) {
+/// The changes from `applied` to `desired`. `None` if a base chain or the list of sets differs, which needs a rebuild.
+pub(crate) fn delta<'a>(applied: &'a Ruleset, desired: &'a Ruleset) -> Option<Vec<Change<'a>>> {
+    if !applied.sets.keys().eq(desired.sets.keys()) {
         return None;
     }
     let mut changes = Vec::new();
     let mut rules = Vec::new();
-    for (name, chain) in &wanted.chains {
+    for (name, chain) in &desired.chains {
         match applied.chains.get(name) {
             Some(old) if old == chain => continue,
             Some(old) if old.kind != chain.kind => return None,
@@ -48,12 +48,12 @@ pub(crate) fn delta<'a>(applied: &'a Ruleset, wanted: &'a Ruleset) -> Option<Vec
         }
         rules.extend(chain.rules.iter().map(|rule| Change::AddRule(name, rule)));
     }
-    let gone: Vec<&String> = applied.chains.keys().filter(|name| !wanted.chains.contains_key(*name)).collect();
+    let gone: Vec<&String> = applied.chains.keys().filter(|name| !desired.chains.contains_key(*name)).collect();
     if gone.iter().any(|name| applied.chains[*name].kind != ChainKind::Regular) {
         return None;
     }
     let mut additions = Vec::new();
-    for (name, elements) in &wanted.sets {
+    for (name, elements) in &desired.sets {
         let old = &applied.sets[name];
         let removed: Vec<_> = old.iter().filter(|(k, d)| elements.get(*k) != Some(d)).map(element).collect();
         let added: Vec<_> = elements.iter().filter(|(k, d)| old.get(*k) != Some(d)).map(element).collect();
@@ -95,11 +95,11 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_chain_goes_after_the_elements_that_name_it() {
+    fn removes_chain_after_elements_that_refer_to_it() {
         let before = ruleset(&[("a", Action::Drop)], &[(1, Data::Goto("a".into()))]);
         let after = ruleset(&[], &[]);
         let changes = delta(&before, &after).unwrap();
-        let at = |wanted: fn(&Change<'_>) -> bool| changes.iter().position(wanted).unwrap();
+        let at = |desired: fn(&Change<'_>) -> bool| changes.iter().position(desired).unwrap();
         assert!(at(|c| matches!(c, Change::RemoveElements(..))) < at(|c| matches!(c, Change::RemoveChain("a"))));
     }
 
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn another_list_of_sets_is_a_rebuild() {
+    fn different_set_list_needs_rebuild() {
         let before = ruleset(&[], &[]);
         assert_eq!(delta(&before, &Ruleset::default()), None);
     }

@@ -1,13 +1,13 @@
-//! The applied table: holds the netlink socket and the last ruleset, applies a new one as one batch.
+//! Applies a ruleset to one of rk's nftables tables.
 //!
-//! The first apply after a start, and any after a failure, replaces the whole table; the others send the difference.
-//! Either is one transaction, and neither touches connection tracking: established flows keep their translation.
+//! The first apply after a start or a failure replaces the whole table; later ones send only the difference. Each is
+//! one transaction and leaves conntrack alone, so established flows keep their NAT mapping.
 
 use tracing::warn;
 
 use super::diff::{self, Change};
+use super::encode::{self, TableRef};
 use super::model::Ruleset;
-use super::wire::{self, Place};
 use crate::error::NetError;
 use crate::netlink::nftables::{Batch, Family};
 use crate::netlink::{self, Nftables};
@@ -24,46 +24,49 @@ impl Firewall {
         Self { connection, family, table, applied: None }
     }
 
-    fn place(&self) -> Place<'_> {
-        Place { family: self.family, table: &self.table }
+    fn table_ref(&self) -> TableRef<'_> {
+        TableRef { family: self.family, table: &self.table }
     }
 
-    /// Makes the kernel's table be `wanted`.
-    pub(crate) async fn apply(&mut self, wanted: Ruleset) -> Result<(), NetError> {
+    /// Makes the kernel's table equal to `desired`.
+    pub(crate) async fn apply(&mut self, desired: Ruleset) -> Result<(), NetError> {
         if let Some(applied) = self.applied.take() {
-            match self.apply_delta(&applied, &wanted).await {
+            match self.apply_delta(&applied, &desired).await {
                 Ok(true) => {
-                    self.applied = Some(wanted);
+                    self.applied = Some(desired);
                     return Ok(());
                 }
                 Ok(false) => {}
-                Err(error) => warn!(%error, table = %self.table, "nftables table is not as it was left; rebuilding it"),
+                Err(error) => {
+                    warn!(%error, table = %self.table, "cannot update nftables table incrementally, it may have been modified externally; \
+                     rebuilding it")
+                }
             }
         }
-        self.rebuild(&wanted).await.map_err(|source| NetError::Netlink {
+        self.rebuild(&desired).await.map_err(|source| NetError::Netlink {
             doing: format!("write nftables table {} {}", self.family.name(), self.table),
             source,
         })?;
-        self.applied = Some(wanted);
+        self.applied = Some(desired);
         Ok(())
     }
 
-    /// True when the difference was applied, false when there is no way but a rebuild.
-    async fn apply_delta(&self, applied: &Ruleset, wanted: &Ruleset) -> netlink::Result<bool> {
-        let Some(changes) = diff::delta(applied, wanted) else { return Ok(false) };
+    /// Returns false if a rebuild is needed.
+    async fn apply_delta(&self, applied: &Ruleset, desired: &Ruleset) -> netlink::Result<bool> {
+        let Some(changes) = diff::delta(applied, desired) else { return Ok(false) };
         if !changes.is_empty() {
-            commit(&self.connection, self.place(), Batch::new(), &changes).await?;
+            commit(&self.connection, self.table_ref(), Batch::new(), &changes).await?;
         }
         Ok(true)
     }
 
-    async fn rebuild(&self, wanted: &Ruleset) -> netlink::Result<()> {
+    async fn rebuild(&self, desired: &Ruleset) -> netlink::Result<()> {
         let mut batch = Batch::new();
         if self.exists().await? {
             batch = batch.delete_table(self.family, &self.table);
         }
         let batch = batch.add_table(self.family, &self.table);
-        commit(&self.connection, self.place(), batch, &diff::build(wanted)).await
+        commit(&self.connection, self.table_ref(), batch, &diff::build(desired)).await
     }
 
     /// Whether the kernel still has the table (another program may have flushed everything).
@@ -76,22 +79,22 @@ impl Firewall {
         self.applied.is_some()
     }
 
-    /// Takes the table away; none is no error.
+    /// Deletes the table. Succeeds if it does not exist.
     pub(crate) async fn clear(&mut self) -> netlink::Result<()> {
         self.applied = None;
-        remove(&self.connection, self.place()).await
+        remove(&self.connection, self.table_ref()).await
     }
 
-    /// Makes the next apply a rebuild.
+    /// Forces the next apply to rebuild the table.
     pub(crate) fn invalidate(&mut self) {
         self.applied = None;
     }
 }
 
-/// Deletes the table; none is no error.
-pub(crate) async fn remove(connection: &Nftables, place: Place<'_>) -> netlink::Result<()> {
-    match connection.remove_table(place.family, place.table).await {
-        // Nor is a kernel that has no such tables.
+/// Deletes a table. Succeeds if it does not exist.
+pub(crate) async fn remove(connection: &Nftables, table_ref: TableRef<'_>) -> netlink::Result<()> {
+    match connection.remove_table(table_ref.family, table_ref.table).await {
+        // The kernel may not support this table family at all.
         Err(error) if error.is_not_supported() => Ok(()),
         other => other,
     }
@@ -100,9 +103,9 @@ pub(crate) async fn remove(connection: &Nftables, place: Place<'_>) -> netlink::
 /// Sends the changes as one batch.
 pub(crate) async fn commit(
     connection: &Nftables,
-    place: Place<'_>,
+    table_ref: TableRef<'_>,
     batch: Batch,
     changes: &[Change<'_>],
 ) -> netlink::Result<()> {
-    connection.commit(changes.iter().fold(batch, |batch, change| wire::append(batch, place, change))).await
+    connection.commit(changes.iter().fold(batch, |batch, change| encode::append(batch, table_ref, change))).await
 }

@@ -1,7 +1,7 @@
-//! What rk's table contains, as values that can be compared: chains with rules, sets with elements.
+//! A comparable model of rk's nftables tables: chains with rules, and sets with elements.
 //!
-//! Closed on purpose: the matches and actions are the few rk needs, so the renderer cannot ask for something that
-//! `wire` does not know how to spell.
+//! It deliberately has only the matches and actions that rk needs, so the renderer cannot produce anything that
+//! `encode` does not support.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use ipnet::IpNet;
 
 use crate::config::Protocol;
 
-/// The packet mark bit that asks for masquerading; the same bit kube-proxy uses, so that other tools leave it alone.
+/// The packet mark bit that requests masquerading. It is the same as kube-proxy's, so that other tools leave it alone.
 pub(crate) const MASQUERADE_BIT: u32 = 0x4000;
 
 /// The whole table.
@@ -46,7 +46,7 @@ pub(crate) enum Hook {
     Postrouting,
 }
 
-/// All matches must hold for the action to happen.
+/// The action applies if all matches hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rule {
     pub(crate) matches: Vec<Match>,
@@ -59,7 +59,7 @@ pub(crate) struct Rule {
 pub(crate) enum Match {
     Source(IpNet),
     NotSource(IpNet),
-    /// From this address or one before it.
+    /// The source address is at most this one.
     SourceUpTo(IpAddr),
     NotDestination(IpNet),
     Destination(IpNet),
@@ -69,22 +69,22 @@ pub(crate) enum Match {
     InterfaceOutNot(String),
     DestinationIsLocal,
     SourceIsLocal,
-    /// The node would answer the sender by another interface. For chains at prerouting.
-    NoWayBack,
+    /// The reverse path check fails. Only valid in prerouting.
+    ReversePathFails,
     NewConnection,
     InvalidConnection,
     DestinationTranslated,
     Marked,
     InSet(Fields, SetName),
-    /// The client used this endpoint a short while ago.
-    Remembered(u32),
-    /// A packet of a connection that was allowed before, or about one.
+    /// The client has session affinity to this endpoint.
+    HasAffinity(u32),
+    /// The conntrack state is established or related.
     EstablishedConnection,
-    /// What hosts of a network find each other by under IPv6. No connection is known for it.
+    /// IPv6 neighbor discovery, which conntrack does not track.
     NeighbourDiscovery,
-    /// To a port of this range, both ends included.
+    /// The destination port is in this inclusive range.
     Ports(Protocol, u16, u16),
-    /// Whether the address at that end is in a group of [`SetName::PeerAddresses`] or [`SetName::PeerRanges`].
+    /// The source or destination address is in a group of [`SetName::PeerAddresses`] or [`SetName::PeerRanges`].
     Peer(End, u32, SetName),
 }
 
@@ -99,29 +99,29 @@ pub(crate) enum Action {
     Accept,
     Drop,
     Reject,
-    /// Go on where this chain was jumped to.
+    /// Return to the calling chain.
     Return,
     Jump(String),
     Goto(String),
-    /// Ask for masquerading in postrouting.
+    /// Mark the packet for masquerading in postrouting.
     Mark,
     Masquerade,
     /// Look the packet up in a verdict map.
     Dispatch(Fields, SetName),
-    /// Translate the destination to what a map has for the packet.
+    /// DNAT to the result of a map lookup.
     Translate(Fields, SetName),
-    /// Translate to one of the group's `size` endpoints at random.
+    /// DNAT to a random one of the group's `size` endpoints.
     Balance {
         group: u32,
         size: u32,
     },
-    /// Go to the chain of one of the group's `size` endpoints at random.
+    /// Jump to the chain of a random one of the group's `size` endpoints.
     Choose {
         group: u32,
         size: u32,
     },
-    /// Remember for a while that this client uses the endpoint; goes on with the next rule in any case.
-    Remember {
+    /// Record the client's session affinity to the endpoint, and continue with the next rule.
+    UpdateAffinity {
         endpoint: u32,
         keep: Duration,
     },
@@ -141,32 +141,32 @@ pub(crate) enum Fields {
 /// The table's sets and maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SetName {
-    /// Every cluster IP, with endpoints or without.
+    /// Every cluster IP, whether or not it has endpoints.
     ClusterIps,
     /// Address, protocol, port → chain.
     Services,
     /// Protocol, port → chain.
     NodePorts,
-    /// As `Services` and `NodePorts`, for those that must be refused.
+    /// Like `Services` and `NodePorts`, for ports whose traffic is rejected.
     Unserved,
     UnservedNodePorts,
     /// Protocol, port → pod address, port.
     HostPorts,
     /// Address, protocol, port → pod address, port.
     HostAddressPorts,
-    /// Pairs of a local endpoint's address with itself.
+    /// Each local endpoint's address paired with itself, to detect hairpin traffic.
     Hairpin,
     /// Group, number → address, port.
     Endpoints,
-    /// Group, number → chain, for services that remember their clients.
+    /// Group, index → chain, for Services with session affinity.
     EndpointChains,
-    /// Endpoint, client. Filled by the kernel, with timeouts.
+    /// Endpoint and client pairs for session affinity. The kernel adds them, with timeouts.
     Affinity,
-    /// Of the table of policies: the address of a pod → what may reach it.
+    /// In the policy table: pod IP → its ingress chain.
     IngressPods,
-    /// The address of a pod → what it may reach.
+    /// Pod IP → its egress chain.
     EgressPods,
-    /// Pairs of a pod's address with itself.
+    /// Each pod's address paired with itself.
     Themselves,
     /// Group, address.
     PeerAddresses,
@@ -175,7 +175,7 @@ pub(crate) enum SetName {
 }
 
 impl SetName {
-    /// Those of the table of services.
+    /// The sets of the Service table.
     pub(crate) const ALL: [SetName; 11] = [
         SetName::ClusterIps,
         SetName::Services,
@@ -190,7 +190,7 @@ impl SetName {
         SetName::Affinity,
     ];
 
-    /// Those of the table of policies.
+    /// The sets of the policy table.
     pub(crate) const OF_POLICIES: [SetName; 5] =
         [SetName::IngressPods, SetName::EgressPods, SetName::Themselves, SetName::PeerAddresses, SetName::PeerRanges];
 
@@ -216,7 +216,7 @@ impl SetName {
     }
 }
 
-/// What an element of a map leads to.
+/// The value of a set or map element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Data {
     /// Plain set.
@@ -224,7 +224,7 @@ pub(crate) enum Data {
     Goto(String),
     Drop,
     Endpoint(IpAddr, u16),
-    /// The key is the first of a range, and this is its last address.
+    /// An interval from the key to this address.
     Through(IpAddr),
 }
 
@@ -276,12 +276,12 @@ pub(crate) mod key {
         [address(ip), port(protocol, number)].concat()
     }
 
-    /// Network byte order, for the kernel compares ranges so.
+    /// In network byte order, which the kernel needs to compare intervals.
     pub(crate) fn peer(group: u32, ip: impl Into<IpAddr>) -> Vec<u8> {
         [&group.to_be_bytes()[..], &address(ip)].concat()
     }
 
-    /// Host byte order, as the kernel's own numbers are.
+    /// In host byte order, like the kernel's generated numbers.
     pub(crate) fn member(group: u32, index: u32) -> Vec<u8> {
         [group.to_ne_bytes(), index.to_ne_bytes()].concat()
     }

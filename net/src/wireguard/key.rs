@@ -1,4 +1,5 @@
-//! Keys. The private one lies in a file as `wg genkey` writes it, and never leaves the node; the kernel works out the public one.
+//! WireGuard keys. The private key is stored in the format of `wg genkey` and never leaves the node. The kernel derives
+//! the public key.
 
 use std::fmt;
 use std::fs;
@@ -12,24 +13,24 @@ use base64::engine::general_purpose::STANDARD;
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;
 
+use crate::atomic_file;
 use crate::error::NetError;
-use crate::files;
 
 const LENGTH: usize = 32;
 
-/// By which others know a node. Shown as `wg` shows it.
+/// A node's public key. Displays in base64, like `wg`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PublicKey([u8; LENGTH]);
 
-/// No text of it is ever made but the file's.
+/// A private key. It is only ever formatted for the key file.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct PrivateKey([u8; LENGTH]);
 
-/// A node's own key.
+/// The node's private key and its creation time.
 #[derive(Clone)]
 pub(crate) struct Identity {
     pub(crate) key: PrivateKey,
-    pub(crate) made: SystemTime,
+    pub(crate) created_at: SystemTime,
 }
 
 impl PublicKey {
@@ -48,9 +49,9 @@ impl fmt::Display for PublicKey {
     }
 }
 
-/// The text is no key of WireGuard's.
+/// The text is not a valid WireGuard key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no key of WireGuard's: 32 bytes in base64")]
+#[error("invalid WireGuard key: expected 32 bytes in base64")]
 pub struct NoKey;
 
 impl FromStr for PublicKey {
@@ -69,11 +70,11 @@ impl PrivateKey {
     fn random() -> io::Result<Self> {
         let mut bytes = [0; LENGTH];
         OsRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
-        Ok(Self::of(bytes))
+        Ok(Self::clamped(bytes))
     }
 
-    /// As the kernel keeps it: one that differs in the fixed bits would seem new to it at every start, and end all sessions.
-    fn of(mut bytes: [u8; LENGTH]) -> Self {
+    /// Clamps the key as the kernel does. An unclamped key would look new at every start and end all sessions.
+    fn clamped(mut bytes: [u8; LENGTH]) -> Self {
         bytes[0] &= 0xf8;
         bytes[LENGTH - 1] = (bytes[LENGTH - 1] & 0x7f) | 0x40;
         Self(bytes)
@@ -85,17 +86,17 @@ impl PrivateKey {
 }
 
 impl Identity {
-    pub(crate) fn fresh() -> io::Result<Self> {
-        Ok(Self { key: PrivateKey::random()?, made: SystemTime::now() })
+    pub(crate) fn generate() -> io::Result<Self> {
+        Ok(Self { key: PrivateKey::random()?, created_at: SystemTime::now() })
     }
 
-    /// What lies there, or a new one where nothing does.
+    /// Loads the key file, or creates it with a new key.
     pub(crate) fn open(path: &Path) -> Result<Self, NetError> {
         let failed = |source| NetError::File { path: path.to_owned(), source };
         let text = match fs::read_to_string(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let fresh = Self::fresh().map_err(failed)?;
+                let fresh = Self::generate().map_err(failed)?;
                 fresh.save(path)?;
                 return Ok(fresh);
             }
@@ -103,11 +104,11 @@ impl Identity {
         };
         let Some(bytes) = decode(text.trim()) else {
             return Err(failed(io::Error::other(
-                "no key of WireGuard's: remove the file, and the node makes a new one",
+                "invalid WireGuard key: delete the file, and the node will generate a new key",
             )));
         };
-        let made = fs::metadata(path).and_then(|about| about.modified()).map_err(failed)?;
-        Ok(Self { key: PrivateKey::of(bytes), made })
+        let created_at = fs::metadata(path).and_then(|about| about.modified()).map_err(failed)?;
+        Ok(Self { key: PrivateKey::clamped(bytes), created_at })
     }
 
     pub(crate) fn save(&self, path: &Path) -> Result<(), NetError> {
@@ -116,7 +117,7 @@ impl Identity {
 
     fn write(&self, path: &Path) -> io::Result<()> {
         fs::create_dir_all(path.parent().unwrap_or(path))?;
-        files::replace_for_good(path, format!("{}\n", STANDARD.encode(self.key.0)).as_bytes())
+        atomic_file::replace_durably(path, format!("{}\n", STANDARD.encode(self.key.0)).as_bytes())
     }
 }
 
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_makes_its_key_once_and_for_itself_alone() {
+    fn generates_key_once_with_private_permissions() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("net/wireguard.key");
         let made = Identity::open(&path).unwrap();
@@ -138,11 +139,11 @@ mod tests {
         fs::write(&path, "nonsense\n").unwrap();
         let error = Identity::open(&path).err().unwrap();
         let NetError::File { source, .. } = error else { panic!("{error}") };
-        assert!(source.to_string().contains("remove the file"), "{source}");
+        assert!(source.to_string().contains("delete the file"), "{source}");
     }
 
     #[test]
-    fn a_public_key_is_read_as_it_is_shown() {
+    fn public_key_round_trips_as_text() {
         let key = PublicKey([200; LENGTH]);
         assert_eq!(key.to_string().parse(), Ok(key));
         for text in ["", "AAAA", "not base64 at all", "yMjIyMjIyMjIyMjIyMjIyMjIyMjIyMjIyMjIyMjIyMjIyMg="] {

@@ -1,4 +1,4 @@
-//! What to change about the kernel's peers, so that packets for a range always have somebody to go to. Pure.
+//! Plans changes to the kernel's WireGuard peers so that every CIDR always has a peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -6,43 +6,43 @@ use std::net::SocketAddr;
 use ipnet::IpNet;
 
 use super::key::PublicKey;
-use crate::netlink::wireguard::{Change, Known};
+use crate::netlink::wireguard::{KernelPeer, PeerChange};
 
-/// What a peer is to be.
+/// The desired state of a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct DesiredPeer {
     pub(crate) ranges: BTreeSet<IpNet>,
-    /// Where it is looked for first.
+    /// The initial endpoint.
     pub(crate) endpoint: Option<SocketAddr>,
-    /// Whether it is looked for there although it is known already: the kernel follows a peer that moves.
-    pub(crate) moves: bool,
+    /// Whether to overwrite an existing peer's endpoint. Otherwise the kernel tracks roaming peers.
+    pub(crate) reset_endpoint: bool,
 }
 
-/// In the order in which it is to be done: a range goes from one peer to the other at once, before anybody is taken away.
-pub(crate) fn plan(known: &[Known], wanted: &BTreeMap<PublicKey, Wanted>) -> Vec<Change> {
+/// Returns the changes in order. A CIDR moves between peers atomically, before any peer is removed.
+pub(crate) fn plan(known: &[KernelPeer], desired: &BTreeMap<PublicKey, DesiredPeer>) -> Vec<PeerChange> {
     let mut has: BTreeMap<PublicKey, BTreeSet<IpNet>> =
         known.iter().map(|peer| (peer.key, peer.ranges.clone())).collect();
     let mut changes = Vec::new();
-    for (key, peer) in wanted {
+    for (key, peer) in desired {
         let is_new = !has.contains_key(key);
         let present = has.entry(*key).or_default();
         let ranges: Vec<IpNet> = peer.ranges.difference(present).copied().collect();
         let endpoint = if is_new {
-            former_endpoint(known, wanted, peer).or(peer.endpoint)
+            previous_endpoint(known, desired, peer).or(peer.endpoint)
         } else {
-            peer.endpoint.filter(|_| peer.moves)
+            peer.endpoint.filter(|_| peer.reset_endpoint)
         };
         if !is_new && endpoint.is_none() && ranges.is_empty() {
             continue;
         }
         has.values_mut().for_each(|all| all.retain(|range| !ranges.contains(range)));
         has.entry(*key).or_default().extend(&ranges);
-        changes.push(Change::Give { key: *key, endpoint, ranges });
+        changes.push(PeerChange::Upsert { key: *key, endpoint, ranges });
     }
-    let rest = has.into_iter().filter_map(|(key, ranges)| match wanted.get(&key) {
-        None => Some(Change::Remove { key }),
+    let rest = has.into_iter().filter_map(|(key, ranges)| match desired.get(&key) {
+        None => Some(PeerChange::Remove { key }),
         Some(peer) if peer.ranges != ranges => {
-            Some(Change::Confine { key, ranges: peer.ranges.iter().copied().collect() })
+            Some(PeerChange::ReplaceAllowedIps { key, ranges: peer.ranges.iter().copied().collect() })
         }
         Some(_) => None,
     });
@@ -50,9 +50,13 @@ pub(crate) fn plan(known: &[Known], wanted: &BTreeMap<PublicKey, Wanted>) -> Vec
     changes
 }
 
-/// Where a node with a new key was heard from while it had its old one: behind a router, nobody else would know.
-fn former_endpoint(known: &[Known], wanted: &BTreeMap<PublicKey, Wanted>, peer: &Wanted) -> Option<SocketAddr> {
-    let mut former = known.iter().filter(|one| !wanted.contains_key(&one.key));
+/// The endpoint that a node had under its old key. Behind NAT, it is not known from anywhere else.
+fn previous_endpoint(
+    known: &[KernelPeer],
+    desired: &BTreeMap<PublicKey, DesiredPeer>,
+    peer: &DesiredPeer,
+) -> Option<SocketAddr> {
+    let mut former = known.iter().filter(|one| !desired.contains_key(&one.key));
     former.find(|one| !one.ranges.is_disjoint(&peer.ranges))?.endpoint
 }
 
@@ -72,29 +76,29 @@ mod tests {
         Some(([192, 0, 2, number], 51820).into())
     }
 
-    fn known(number: u8, ranges: &[u8]) -> Known {
+    fn known(number: u8, ranges: &[u8]) -> KernelPeer {
         let ranges = ranges.iter().copied().map(net).collect();
-        Known { key: key(number), endpoint: at(number), handshake: None, ranges }
+        KernelPeer { key: key(number), endpoint: at(number), handshake: None, ranges }
     }
 
-    fn wanted(all: &[(u8, &[u8])]) -> BTreeMap<PublicKey, Wanted> {
+    fn wanted(all: &[(u8, &[u8])]) -> BTreeMap<PublicKey, DesiredPeer> {
         let peer = |number: u8, ranges: &[u8]| {
             let ranges = ranges.iter().copied().map(net).collect();
-            (key(number), Wanted { ranges, endpoint: at(number), moves: false })
+            (key(number), DesiredPeer { ranges, endpoint: at(number), reset_endpoint: false })
         };
         all.iter().map(|(number, ranges)| peer(*number, ranges)).collect()
     }
 
     #[test]
-    fn what_is_right_is_left_alone() {
+    fn leaves_correct_peers_unchanged() {
         assert_eq!(plan(&[known(1, &[1])], &wanted(&[(1, &[1])])), []);
-        let give = Change::Give { key: key(1), endpoint: at(1), ranges: vec![net(1)] };
+        let give = PeerChange::Upsert { key: key(1), endpoint: at(1), ranges: vec![net(1)] };
         assert_eq!(plan(&[], &wanted(&[(1, &[1])])), [give]);
     }
 
     #[test]
-    fn a_range_goes_to_whoever_relays_it_and_back_in_one_step() {
-        let give = |to, ranges: &[u8]| Change::Give {
+    fn moves_cidr_to_relay_and_back_atomically() {
+        let give = |to, ranges: &[u8]| PeerChange::Upsert {
             key: key(to),
             endpoint: None,
             ranges: ranges.iter().copied().map(net).collect(),
@@ -104,14 +108,14 @@ mod tests {
     }
 
     #[test]
-    fn a_new_key_has_its_ranges_before_the_old_one_goes_and_is_looked_for_at_the_same_place() {
-        let give = Change::Give { key: key(9), endpoint: at(1), ranges: vec![net(1)] };
-        assert_eq!(plan(&[known(1, &[1])], &wanted(&[(9, &[1])])), [give, Change::Remove { key: key(1) }]);
+    fn new_key_takes_over_cidrs_and_endpoint_before_removal() {
+        let give = PeerChange::Upsert { key: key(9), endpoint: at(1), ranges: vec![net(1)] };
+        assert_eq!(plan(&[known(1, &[1])], &wanted(&[(9, &[1])])), [give, PeerChange::Remove { key: key(1) }]);
     }
 
     #[test]
-    fn a_range_that_nobody_has_any_more_is_taken_away() {
-        let less = Change::Confine { key: key(1), ranges: vec![net(1)] };
+    fn removes_unused_cidr() {
+        let less = PeerChange::ReplaceAllowedIps { key: key(1), ranges: vec![net(1)] };
         assert_eq!(plan(&[known(1, &[1, 7])], &wanted(&[(1, &[1])])), [less]);
     }
 }

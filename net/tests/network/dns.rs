@@ -1,4 +1,4 @@
-//! The DNS server, asked by pods through the cluster's DNS address.
+//! Tests of the DNS server, queried by pods through the cluster DNS IP.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
@@ -12,7 +12,7 @@ use hickory_proto::rr::{Name, RData, Record as Wire, RecordType};
 use net::DnsRedirect;
 use net::dns::{Dns, DnsConfig, Record, Zone};
 
-use crate::lab::{Host, Pod, Segment, able};
+use crate::lab::{Host, Pod, Segment, can_run};
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
@@ -47,7 +47,7 @@ fn query(name: &str, kind: RecordType) -> Vec<u8> {
     query.to_vec().unwrap()
 }
 
-/// Asks on a thread while the host's runtime, which has just this one to serve, is driven.
+/// Queries on another thread while driving the host's single-threaded runtime.
 fn ask(host: &Host, pod: &Pod, tcp: bool, name: &str, kind: RecordType) -> Message {
     let bytes = query(name, kind);
     let asking = pod.ns.spawn(move || if tcp { over_tcp(&bytes) } else { over_udp(&bytes) });
@@ -76,7 +76,7 @@ fn over_tcp(query: &[u8]) -> Message {
     Message::from_vec(&answer).unwrap()
 }
 
-/// A server for the world: knows example.org and counts questions.
+/// An upstream server that resolves example.org and counts queries.
 fn outside(segment: &Segment) -> Arc<AtomicUsize> {
     let questions = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&questions);
@@ -101,7 +101,7 @@ fn outside(segment: &Segment) -> Arc<AtomicUsize> {
 
 #[test]
 fn pods_resolve_cluster_and_outside_names_over_udp_and_tcp() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -131,8 +131,8 @@ fn pods_resolve_cluster_and_outside_names_over_udp_and_tcp() {
 }
 
 #[test]
-fn a_zone_is_replaced_whole_and_a_dead_upstream_is_an_error_not_a_silence() {
-    if !able() {
+fn replaces_zone_and_reports_dead_upstream_as_error() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();

@@ -1,18 +1,19 @@
-//! Other firewalls on the host: pods have their traffic whichever came first, and nothing of rk is left in them.
+//! Tests with other firewalls on the host: pod traffic works whichever starts first, and teardown leaves no rules
+//! behind.
 
 use std::io::Read as _;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use crate::lab::{Host, Pod, Segment, able, eventually};
+use crate::lab::{Host, Pod, Segment, can_run, eventually};
 
-/// As ufw has it: only what is established passes, and ssh.
+/// Like ufw, allows only established connections and SSH.
 const STRICT: &str = "table inet strict {
     chain input { type filter hook input priority 0; policy drop; ct state established,related accept; tcp dport 22 accept; }
     chain forward { type filter hook forward priority 0; policy drop; ct state established,related accept; }
 }";
 
-/// Asks once, while the host's own tasks go on.
+/// Connects once while the host's tasks keep running.
 fn ask(host: &Host, pod: &Pod, to: SocketAddr) -> std::io::Result<String> {
     let asking = pod.ns.spawn(move || {
         let mut stream = TcpStream::connect_timeout(&to, Duration::from_millis(300))?;
@@ -28,8 +29,8 @@ fn rules(host: &Host) -> usize {
 }
 
 #[test]
-fn pods_have_their_traffic_when_another_firewall_was_there_first() {
-    if !able() {
+fn allows_pod_traffic_through_existing_firewall() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -50,8 +51,8 @@ fn pods_have_their_traffic_when_another_firewall_was_there_first() {
 }
 
 #[test]
-fn a_firewall_that_comes_later_or_is_loaded_anew_has_rks_rules_and_loses_them_at_the_end() {
-    if !able() {
+fn restores_rules_after_firewall_reload_and_removes_them_on_teardown() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -65,7 +66,7 @@ fn a_firewall_that_comes_later_or_is_loaded_anew_has_rks_rules_and_loses_them_at
     host.ns.nft(&[&format!("delete table inet strict; {STRICT}")]);
     assert_eq!(rules(&host), 0, "all of it is new");
     eventually("pods answer after a reload", || ask(&host, &a, to));
-    // Who lets everybody pass needs no rules of rk.
+    // A chain that accepts everything needs no rules from rk.
     host.ns.nft(&["chain inet strict forward { policy accept; }"]);
     eventually("the rules that nobody needs go", || {
         ask(&host, &a, to).unwrap();

@@ -1,4 +1,4 @@
-//! Namespaces as hosts and pods, servers and clients inside them.
+//! Test fixtures: network namespaces as hosts and pods, with servers and clients inside them.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use net::{Net, NetConfig, PodAddr, PodAttach};
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// True when the test can run; says why when not.
-pub(crate) fn able() -> bool {
+/// Whether the test can run. Prints the reason if not.
+pub(crate) fn can_run() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
         drop(writeln!(std::io::stderr(), "SKIPPED: making network namespaces needs root"));
@@ -76,7 +76,7 @@ impl Ns {
         self.serve_at(name, Ipv4Addr::UNSPECIFIED, port)
     }
 
-    /// The same, on one address.
+    /// Like `serve`, but listens on one address.
     pub(crate) fn serve_at(&self, name: &str, ip: impl Into<IpAddr>, port: u16) -> Server {
         let ip = ip.into();
         let stop = Arc::new(AtomicBool::new(false));
@@ -99,16 +99,16 @@ impl Ns {
                 while let Ok((mut stream, from)) = tcp.accept() {
                     stream.write_all(format!("{answer} {}", from.ip()).as_bytes()).ok();
                 }
-                // Wake up for connections soon: the datagram wait is the loop's clock.
+                // A short UDP timeout paces the loop, so that connections are accepted promptly.
                 udp.set_read_timeout(Some(Duration::from_millis(5))).unwrap();
             }
-            // A program that another test is just starting has a copy of it.
+            // A process that another test is spawning may hold a copy of the socket.
             socket2::SockRef::from(&tcp).shutdown(std::net::Shutdown::Both).ok();
         });
         Server { stop, thread: Some(datagrams) }
     }
 
-    /// What a server at `to` answers: its name and the client address it saw.
+    /// Returns the name of the server at `to` and the client address that it saw.
     pub(crate) fn ask(&self, to: impl Into<SocketAddr>) -> std::io::Result<(String, IpAddr)> {
         let to = to.into();
         self.enter(move || {
@@ -129,7 +129,7 @@ impl Ns {
     }
 }
 
-/// One question and its answer on a socket.
+/// Sends one datagram and waits for the reply.
 pub(crate) fn datagram(socket: &UdpSocket, to: SocketAddr) -> std::io::Result<(String, IpAddr)> {
     socket.set_read_timeout(Some(Duration::from_secs(2)))?;
     socket.send_to(b"?", to)?;
@@ -162,9 +162,9 @@ impl Drop for Server {
     }
 }
 
-/// Asks until an answer comes; for what becomes true a moment later.
+/// Retries until the call succeeds.
 pub(crate) fn eventually<T, E: std::fmt::Debug>(what: &str, mut ask: impl FnMut() -> Result<T, E>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match ask() {
             Ok(value) => return value,
@@ -186,7 +186,7 @@ pub(crate) struct Host {
 
 type Call = Box<dyn FnOnce(&mut Option<Net>, &tokio::runtime::Runtime) + Send>;
 
-/// A cable between hosts: a bridge in a namespace of its own.
+/// A network segment between hosts: a bridge in its own namespace.
 pub(crate) struct Segment {
     pub(crate) ns: Ns,
 }
@@ -226,7 +226,7 @@ impl Segment {
 }
 
 impl Host {
-    /// Starts (again) as a new process would: same namespace, same state directory, nothing in memory.
+    /// Starts or restarts like a new process: with the same namespace and state directory, but no in-memory state.
     pub(crate) fn start(&mut self) {
         self.stop();
         let (calls, queue) = std::sync::mpsc::channel::<Call>();
@@ -244,7 +244,7 @@ impl Host {
         self.calls = Some(calls);
     }
 
-    /// The same, with other settings.
+    /// Like `start`, with a modified configuration.
     pub(crate) fn start_with(&mut self, change: impl FnOnce(&mut NetConfig)) {
         change(&mut self.config);
         self.start();
@@ -272,7 +272,7 @@ impl Host {
         receive.recv().expect("the call returns")
     }
 
-    /// Runs the host's tasks (servers among them) until a thread elsewhere is done.
+    /// Drives the host's tasks, including its servers, until the other thread finishes.
     pub(crate) fn drive<T: Send + 'static>(&self, work: JoinHandle<T>) -> T {
         self.with(async move |_| tokio::task::spawn_blocking(|| work.join()).await.unwrap()).unwrap()
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use net::{Backend, Endpoint, Peer, Protocol, ServicePort, ServiceTable, TrafficPolicy};
 
-use crate::lab::{Host, Pod, Segment, able};
+use crate::lab::{Host, Pod, Segment, can_run};
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 7);
 
@@ -46,8 +46,8 @@ fn service(pod: &Pod, host: &Host, policy: TrafficPolicy) {
 }
 
 #[test]
-fn pods_and_services_reach_across_hosts() {
-    if !able() {
+fn pods_and_services_are_reachable_across_hosts() {
+    if !can_run() {
         return;
     }
     for backend in [Backend::Vxlan, Backend::HostGw] {
@@ -71,8 +71,8 @@ fn pods_and_services_reach_across_hosts() {
 }
 
 #[test]
-fn routes_that_others_take_away_are_put_back() {
-    if !able() {
+fn restores_externally_removed_routes() {
+    if !can_run() {
         return;
     }
     for backend in [Backend::Vxlan, Backend::HostGw] {
@@ -82,7 +82,7 @@ fn routes_that_others_take_away_are_put_back() {
         join(&one, &two);
         let (a, b) = (one.pod("a"), two.pod("b"));
         let _server = b.ns.serve("b", 8080);
-        // As network managers do when they begin anew, and whoever takes an interface down for a moment.
+        // Simulates a restarting network manager and an interface that flaps.
         for loss in [
             &["route", "flush", "proto", "82"][..],
             &["link", "set", "rk-vxlan", "down"],
@@ -100,8 +100,8 @@ fn routes_that_others_take_away_are_put_back() {
 }
 
 #[test]
-fn full_sized_packets_pass_the_tunnel() {
-    if !able() {
+fn mtu_sized_packets_cross_the_overlay() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -127,8 +127,8 @@ fn full_sized_packets_pass_the_tunnel() {
 }
 
 #[test]
-fn peers_come_go_and_survive_a_restart() {
-    if !able() {
+fn peers_are_added_removed_and_survive_restart() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();

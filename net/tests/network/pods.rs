@@ -9,15 +9,15 @@ use std::time::Instant;
 
 use net::{Bandwidth, HostPort, PodAttach, PodRules, PolicyTable, Protocol, ServiceTable};
 
-use crate::lab::{Host, Ns, Segment, able, eventually};
+use crate::lab::{Host, Ns, Segment, can_run, eventually};
 
 fn at(ip: Ipv4Addr, port: u16) -> SocketAddr {
     (ip, port).into()
 }
 
 #[test]
-fn pods_of_one_host_reach_each_other_the_host_and_the_outside() {
-    if !able() {
+fn pods_reach_each_other_the_host_and_external_hosts() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -36,8 +36,8 @@ fn pods_of_one_host_reach_each_other_the_host_and_the_outside() {
 }
 
 #[test]
-fn who_says_that_he_is_another_pod_gets_nothing_of_what_is_sent_to_it() {
-    if !able() {
+fn pod_cannot_intercept_traffic_by_spoofing_another() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -47,7 +47,7 @@ fn who_says_that_he_is_another_pod_gets_nothing_of_what_is_sent_to_it() {
     let (is_known, gateway) = (format!("lladdr {mac} PERMANENT"), pod.addr.gateway);
     assert!(pod.ns.ip(&["neigh", "show", &gateway.to_string()]).contains("PERMANENT"));
     other.ns.ip(&["link", "set", "eth0", "address", &mac]);
-    // The other one has to ask for its gateway now, by frames that come from the pod's address.
+    // The other pod must now resolve its gateway, using frames with the first pod's address.
     let sent = other.ns.enter(move || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(b"?", (gateway, 9)));
     sent.unwrap();
     let places = host.ns.bridge(&["fdb", "show", "dev", &pod.addr.host_interface]);
@@ -62,8 +62,8 @@ fn who_says_that_he_is_another_pod_gets_nothing_of_what_is_sent_to_it() {
 }
 
 #[test]
-fn a_pod_lets_no_neighbour_tell_it_where_to_send_its_packets() {
-    if !able() {
+fn pod_ignores_icmp_redirects() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -73,7 +73,8 @@ fn a_pod_lets_no_neighbour_tell_it_where_to_send_its_packets() {
     let is_on = |name: &str| fs::read_to_string(format!("/proc/sys/net/{name}")).is_ok_and(|value| value.trim() != "0");
     let trusts = || pod.ns.enter(move || settings.into_iter().any(is_on));
     assert!(!trusts());
-    // As an earlier version left it. Pods are found by what runs in them, which ends with its input.
+    // Restore an earlier release's setting. Pods are found through their processes; this one exits when its stdin
+    // closes.
     pod.ns.enter(|| fs::write("/proc/sys/net/ipv4/conf/eth0/accept_redirects", "1")).unwrap();
     let mut running = pod.ns.enter(|| Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
     host.start();
@@ -86,8 +87,8 @@ fn a_pod_lets_no_neighbour_tell_it_where_to_send_its_packets() {
 }
 
 #[test]
-fn a_pod_receives_and_sends_no_more_than_it_may() {
-    if !able() {
+fn enforces_bandwidth_limits() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -95,7 +96,7 @@ fn a_pod_receives_and_sends_no_more_than_it_may() {
     let pod = host.pod("a");
     for (ingress, shown) in [(8_000_000, "8Mbit"), (16_000_000, "16Mbit")] {
         let (netns, limits) = (pod.ns.path(), Bandwidth { ingress: Some(ingress), egress: Some(24_000_000) });
-        host.with(async move |net| net.slow_down("a", &netns, limits).await).unwrap();
+        host.with(async move |net| net.limit_bandwidth("a", &netns, limits).await).unwrap();
         let queue = |ns: &Ns, interface: &str| ns.tc(&["qdisc", "show", "dev", interface]);
         let (outer, inner) = (queue(&host.ns, &pod.addr.host_interface), queue(&pod.ns, "eth0"));
         assert!(outer.contains("tbf") && outer.contains(&format!("rate {shown}")), "{outer}");
@@ -106,8 +107,8 @@ fn a_pod_receives_and_sends_no_more_than_it_may() {
 }
 
 #[test]
-fn attach_is_idempotent_and_mends_a_half_made_pod() {
-    if !able() {
+fn attach_is_idempotent_and_completes_partial_setup() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -122,15 +123,15 @@ fn attach_is_idempotent_and_mends_a_half_made_pod() {
     assert_eq!(again(a.ns.path()), a.addr);
     let _node = host.ns.serve("node", 81);
     assert_eq!(a.ns.ask(at(host.ip, 81)).unwrap().0, "node");
-    // The pod's sandbox was made anew: another namespace, the same pod.
+    // The pod's sandbox is recreated with a new namespace.
     let other = Ns::new("a2");
     assert_eq!(again(other.path()), a.addr);
     assert_eq!(other.ask(at(host.ip, 81)).unwrap().0, "node");
 }
 
 #[test]
-fn a_restart_keeps_addresses_and_connections_and_sweeps_vanished_pods() {
-    if !able() {
+fn restart_keeps_ips_and_connections_and_removes_stale_pods() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -152,14 +153,14 @@ fn a_restart_keeps_addresses_and_connections_and_sweeps_vanished_pods() {
 }
 
 #[test]
-fn a_pod_that_was_half_connected_when_rk_was_killed_is_connected_anew() {
-    if !able() {
+fn reattaches_pod_that_was_half_attached_at_crash() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
     let mut host = segment.host(1);
     let a = host.pod("a");
-    // As it is until the last step.
+    // The state before the last step of attaching.
     host.ns.ip(&["link", "set", &a.addr.host_interface, "nomaster", "down"]);
     host.start();
     assert_eq!(host.with(async |net| net.address("a")), None);
@@ -172,7 +173,7 @@ fn a_pod_that_was_half_connected_when_rk_was_killed_is_connected_anew() {
 
 #[test]
 fn leases_survive_the_loss_of_their_file() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -186,8 +187,8 @@ fn leases_survive_the_loss_of_their_file() {
 }
 
 #[test]
-fn host_ports_lead_to_the_pod_until_it_goes() {
-    if !able() {
+fn forwards_host_ports_until_detach() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -211,8 +212,8 @@ fn host_ports_lead_to_the_pod_until_it_goes() {
 }
 
 #[test]
-fn a_host_port_that_the_host_listens_on_is_refused_until_it_is_free() {
-    if !able() {
+fn rejects_host_port_while_host_process_listens() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -225,7 +226,7 @@ fn a_host_port_that_the_host_listens_on_is_refused_until_it_is_free() {
     };
     let sshd = host.ns.serve("sshd", 22);
     let refused = attach().unwrap_err().to_string();
-    assert_eq!(refused, "host port 22/TCP is in use by a program of the node itself");
+    assert_eq!(refused, "host port 22/TCP is in use by a process on the node");
     assert_eq!(segment.ns.ask(at(host.ip, 22)).unwrap().0, "sshd");
     drop(sshd);
     attach().unwrap();
@@ -234,8 +235,8 @@ fn a_host_port_that_the_host_listens_on_is_refused_until_it_is_free() {
 }
 
 #[test]
-fn a_host_port_takes_neither_a_program_on_loopback_nor_the_pods_dns() {
-    if !able() {
+fn host_port_does_not_shadow_loopback_process_or_dns() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -269,9 +270,9 @@ fn a_host_port_takes_neither_a_program_on_loopback_nor_the_pods_dns() {
     }
     let told = host.with(async move |net| net.port_conflicts(&host_ports).await);
     let told: Vec<String> = told.iter().map(ToString::to_string).collect();
-    let text = "does not lead to the pod on 127.0.0.53: a program of the node listens there";
+    let text = "is not forwarded to the pod on 127.0.0.53: a process on the node is listening on it";
     assert_eq!(told, [format!("host port 53/TCP {text}"), format!("host port 53/UDP {text}")]);
-    // Nor is one shut out that starts again meanwhile.
+    // A process that restarts in the meantime is not shadowed either.
     let late = Ipv4Addr::new(127, 0, 0, 54);
     let _late = host.ns.serve_at("late", late, 53);
     assert_eq!(host.ns.ask(at(late, 53)).unwrap().0, "late");
@@ -279,7 +280,7 @@ fn a_host_port_takes_neither_a_program_on_loopback_nor_the_pods_dns() {
 
 #[test]
 fn teardown_leaves_nothing() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -307,7 +308,7 @@ fn teardown_leaves_nothing() {
     assert_ne!(look(&probe.ns), before);
     probe.with(async |net| net.teardown().await).unwrap();
     assert_eq!(look(&probe.ns), before);
-    // And as an uninstaller does it: another process, which only knows the names.
+    // Again as the uninstaller does it: from another process that only has the configuration.
     probe.start();
     probe.with(async move |net| net.set_pod_cidr(range).await).unwrap();
     let _other = probe.pod("b");
@@ -322,8 +323,8 @@ fn teardown_leaves_nothing() {
 }
 
 #[test]
-fn a_flushed_ruleset_and_a_deleted_bridge_are_put_back() {
-    if !able() {
+fn repairs_flushed_ruleset_and_deleted_bridge() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -338,7 +339,7 @@ fn a_flushed_ruleset_and_a_deleted_bridge_are_put_back() {
     assert_eq!(client, host.ip);
 }
 
-/// Lets the host's own tasks go on until the command says so.
+/// Drives the host's tasks until the check succeeds.
 fn eventually_there(host: &Host, what: &str, look: impl Fn() -> bool) {
     eventually(what, || {
         host.with(async |_| {
@@ -351,8 +352,8 @@ fn eventually_there(host: &Host, what: &str, look: impl Fn() -> bool) {
 }
 
 #[test]
-fn tables_are_back_after_each_flush_without_being_asked_for() {
-    if !able() {
+fn restores_tables_automatically_after_flush() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -362,7 +363,7 @@ fn tables_are_back_after_each_flush_without_being_asked_for() {
     let policies = PolicyTable { pods: [("a".to_owned(), closed)].into(), ..PolicyTable::default() };
     host.with(async move |net| net.set_policies(policies).await).unwrap();
     for _ in 0..2 {
-        // As a file that is loaded at start has it: rk's tables go, another one comes.
+        // Like a ruleset file loaded at boot: it flushes rk's tables and adds its own.
         host.ns.nft(&["flush ruleset; table inet mine { chain input { type filter hook input priority 0; }; }"]);
         eventually_there(&host, "both tables are back", || {
             let tables = host.ns.nft(&["list", "tables", "ip"]);
@@ -374,8 +375,8 @@ fn tables_are_back_after_each_flush_without_being_asked_for() {
 }
 
 #[test]
-fn services_outlive_a_flush_where_others_connect_pods() {
-    if !able() {
+fn restores_services_after_flush_with_third_party_cni() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -387,8 +388,8 @@ fn services_outlive_a_flush_where_others_connect_pods() {
 }
 
 #[test]
-fn the_overlay_is_back_with_the_network_card_below_it() {
-    if !able() {
+fn restores_overlay_when_uplink_returns() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -405,8 +406,8 @@ fn the_overlay_is_back_with_the_network_card_below_it() {
 }
 
 #[test]
-fn many_pods_at_once_each_get_their_own_address() {
-    if !able() {
+fn concurrently_attached_pods_get_distinct_ips() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -431,8 +432,8 @@ fn many_pods_at_once_each_get_their_own_address() {
 }
 
 #[test]
-fn the_interface_that_leads_nowhere_is_made_once_by_all_who_miss_it() {
-    if !able() {
+fn concurrent_repairs_create_dummy_interface_once() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -442,10 +443,10 @@ fn the_interface_that_leads_nowhere_is_made_once_by_all_who_miss_it() {
     assert!(host.ns.ip(&["addr", "show", "rk0"]).contains("169.254.20.10/32"));
 }
 
-/// Those on disk would lack what comes and goes while the interfaces are made.
+/// The leases on disk would miss pods that are attached or detached during the repair.
 #[test]
-fn a_repair_goes_by_the_leases_in_memory() {
-    if !able() {
+fn repair_uses_in_memory_leases() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();

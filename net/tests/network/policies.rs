@@ -1,4 +1,4 @@
-//! What restricted pods may do, with real packets.
+//! Tests of NetworkPolicy enforcement with real packets.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, TcpListener, TcpStream};
@@ -6,12 +6,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use net::{Allowed, Peers, PodRules, PolicyTable, Ports, Protocol, Ruling, Rulings, Step, Tiers, Verdict};
+use net::{
+    AdminRuleAction, AdminRuleGroup, AdminRuleList, Allowed, Peers, PodAdminTiers, PodRules, PolicyTable, Ports,
+    Protocol, Tiers,
+};
 
-use crate::lab::{Host, Segment, able, eventually};
+use crate::lab::{Host, Segment, can_run, eventually};
 
 const WEB: Ports = Ports::Range { protocol: Protocol::Tcp, first: 80, last: 81 };
-/// Beside the hosts.
+/// On the hosts' segment.
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
 
 fn at(ip: Ipv4Addr, port: u16) -> SocketAddr {
@@ -32,8 +35,8 @@ fn set(host: &Host, pods: &[(&str, PodRules)]) {
 }
 
 #[test]
-fn a_pod_is_reached_by_whom_its_rules_name_and_by_its_node() {
-    if !able() {
+fn ingress_allows_listed_peers_and_own_node() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -63,8 +66,8 @@ fn a_pod_is_reached_by_whom_its_rules_name_and_by_its_node() {
 }
 
 #[test]
-fn a_pods_rules_are_there_before_its_address() {
-    if !able() {
+fn rules_apply_before_pod_gets_address() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -74,15 +77,15 @@ fn a_pods_rules_are_there_before_its_address() {
     let later = host.pod("later");
     let _server = later.ns.serve("later", 80);
     assert!(client.ns.ask(at(later.addr.ip, 80)).is_err());
-    // Whoever gets the address afterwards has nothing to do with them.
+    // The rules do not apply to the next pod with this address.
     host.with(async |net| net.detach("later").await).unwrap();
     let listed = host.ns.nft(&["list", "map", "ip", "rk-policies", "ingress-pods"]);
     assert!(!listed.contains(&later.addr.ip.to_string()), "{listed}");
 }
 
 #[test]
-fn a_pod_reaches_only_the_ranges_that_it_may() {
-    if !able() {
+fn egress_is_limited_to_allowed_ranges() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -96,40 +99,40 @@ fn a_pod_reaches_only_the_ranges_that_it_may() {
     let reached = || [OUTSIDE, host.ip].map(|ip| client.ns.ask(at(ip, 80)).is_ok());
     set(&host, &[("client", rules(&[(OUTSIDE, OUTSIDE)]))]);
     assert_eq!(reached(), [true, false]);
-    // Ranges that overlap with those that were there.
+    // These ranges overlap with the previous ones.
     set(&host, &[("client", rules(&[(Ipv4Addr::new(192, 0, 2, 0), host.ip)]))]);
     assert_eq!(reached(), [false, true]);
     let all = [(Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST)];
     set(&host, &[("client", rules(&all))]);
     assert_eq!(reached(), [true, true]);
-    // Administrators are heard first: they pass one on, refuse the others, and accept what its own rules do not.
-    let step = |verdict, ranges: &[(Ipv4Addr, Ipv4Addr)]| Step {
+    // Admin rules come first: they pass one connection on, deny the others, and accept one that the pod's rules deny.
+    let step = |verdict, ranges: &[(Ipv4Addr, Ipv4Addr)]| AdminRuleGroup {
         verdict,
         connections: BTreeMap::from([(WEB, Peers { ranges: ranges.to_vec(), ..Peers::default() })]),
     };
-    let rule = |own: PodRules, steps: Vec<Step>| {
-        let first = Some(Arc::new(Ruling { name: "administrators".into(), steps }));
-        let rulings = Rulings { egress: Tiers { first, last: None }, ..Rulings::default() };
+    let rule = |own: PodRules, steps: Vec<AdminRuleGroup>| {
+        let first = Some(Arc::new(AdminRuleList { name: "administrators".into(), steps }));
+        let rulings = PodAdminTiers { egress: Tiers { first, last: None }, ..PodAdminTiers::default() };
         let table =
             PolicyTable { pods: [("client".to_owned(), own)].into(), rulings: [("client".to_owned(), rulings)].into() };
         host.with(async move |net| net.set_policies(table).await).unwrap();
     };
-    rule(rules(&all), vec![step(Verdict::Pass, &[(OUTSIDE, OUTSIDE)]), step(Verdict::Refuse, &all)]);
+    rule(rules(&all), vec![step(AdminRuleAction::Pass, &[(OUTSIDE, OUTSIDE)]), step(AdminRuleAction::Refuse, &all)]);
     assert_eq!(reached(), [true, false]);
-    rule(rules(&[]), vec![step(Verdict::Accept, &[(host.ip, host.ip)])]);
+    rule(rules(&[]), vec![step(AdminRuleAction::Accept, &[(host.ip, host.ip)])]);
     assert_eq!(reached(), [false, true]);
 }
 
 #[test]
-fn no_frame_goes_from_pod_to_pod_past_the_rules() {
-    if !able() || !Path::new("/proc/sys/net/ipv6").exists() {
+fn pods_cannot_bypass_rules_at_layer_2() {
+    if !can_run() || !Path::new("/proc/sys/net/ipv6").exists() {
         return;
     }
     let segment = Segment::new();
     let host = segment.host(1);
     let (web, stranger) = (host.pod("web"), host.pod("stranger"));
     let _listener = web.ns.enter(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, 82)).unwrap());
-    // The address that the kernel makes of the interface's.
+    // The link-local address that the kernel derives from the MAC address.
     let [a, b, c, d, e, f] = web.addr.mac;
     let ip = Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
     let dial = || {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use net::{DnsRedirect, Endpoint, Protocol, ServicePort, ServiceTable, TrafficPolicy};
 
-use crate::lab::{Host, Pod, Segment, able, datagram, eventually};
+use crate::lab::{Host, Pod, Segment, can_run, datagram, eventually};
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 7);
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
@@ -39,14 +39,14 @@ pub(crate) fn at(ip: Ipv4Addr, port: u16) -> SocketAddr {
     (ip, port).into()
 }
 
-/// The names that answer over many tries.
+/// Returns the names of the backends that respond over many attempts.
 fn answers(tries: usize, ask: impl Fn() -> std::io::Result<(String, std::net::IpAddr)>) -> BTreeSet<String> {
     (0..tries).map(|_| ask().unwrap().0).collect()
 }
 
 #[test]
-fn a_cluster_ip_is_balanced_for_pods_themselves_and_the_host() {
-    if !able() {
+fn cluster_ip_balances_pod_hairpin_and_host_traffic() {
+    if !can_run() {
         return;
     }
     for bridged_frames in ["0", "1"] {
@@ -71,7 +71,7 @@ fn a_cluster_ip_is_balanced_for_pods_themselves_and_the_host() {
 
 #[test]
 fn node_ports_answer_on_every_address_of_the_node() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -90,8 +90,8 @@ fn node_ports_answer_on_every_address_of_the_node() {
 }
 
 #[test]
-fn what_the_host_listens_on_stays_its_own() {
-    if !able() {
+fn services_do_not_shadow_host_listeners() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -116,8 +116,8 @@ fn what_the_host_listens_on_stays_its_own() {
 }
 
 #[test]
-fn local_policy_keeps_the_clients_address_and_drops_without_a_local_endpoint() {
-    if !able() {
+fn local_policy_preserves_client_ip_and_drops_without_endpoint() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -138,8 +138,8 @@ fn local_policy_keeps_the_clients_address_and_drops_without_a_local_endpoint() {
 }
 
 #[test]
-fn datagrams_for_a_balancers_address_are_answered_from_there() {
-    if !able() {
+fn udp_replies_come_from_load_balancer_ip() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -167,7 +167,7 @@ fn timed_out<T>(result: &std::io::Result<T>) -> bool {
 
 #[test]
 fn without_endpoints_clients_are_refused_at_once() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -189,8 +189,8 @@ fn without_endpoints_clients_are_refused_at_once() {
 }
 
 #[test]
-fn affinity_keeps_a_client_until_its_endpoint_goes() {
-    if !able() {
+fn affinity_lasts_until_endpoint_is_removed() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -218,8 +218,8 @@ fn affinity_keeps_a_client_until_its_endpoint_goes() {
 }
 
 #[test]
-fn a_udp_client_that_never_stops_is_moved_when_its_endpoint_goes() {
-    if !able() {
+fn active_udp_flow_moves_when_endpoint_is_removed() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -238,15 +238,15 @@ fn a_udp_client_that_never_stops_is_moved_when_its_endpoint_goes() {
 }
 
 #[test]
-fn a_connection_that_nobody_has_answered_is_moved_when_its_endpoint_goes() {
-    if !able() {
+fn unreplied_connection_moves_when_endpoint_is_removed() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
     let host = segment.host(1);
     let (gone, b, client) = (host.pod("gone"), host.pod("b"), host.pod("client"));
     let _server = b.ns.serve("b", 8080);
-    // As on a machine that was cut off: what is sent there is lost.
+    // Simulates an unreachable machine by dropping all packets.
     gone.ns.nft(&["add table ip lost; add chain ip lost input { type filter hook input priority 0; policy drop; }"]);
     gone.ns.nft(&["add rule ip lost input counter"]);
     set(&host, vec![service("web", Protocol::Tcp, &[&gone])]);
@@ -260,8 +260,8 @@ fn a_connection_that_nobody_has_answered_is_moved_when_its_endpoint_goes() {
 }
 
 #[test]
-fn a_connection_of_which_one_end_is_closed_is_remembered_for_an_hour() {
-    if !able() {
+fn half_closed_connection_is_tracked_for_an_hour() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -272,8 +272,8 @@ fn a_connection_of_which_one_end_is_closed_is_remembered_for_an_hour() {
 }
 
 #[test]
-fn the_dns_address_leads_to_the_nodes_own_server() {
-    if !able() {
+fn cluster_dns_ip_reaches_node_dns_server() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -296,8 +296,8 @@ fn the_dns_address_leads_to_the_nodes_own_server() {
 }
 
 #[test]
-fn a_thousand_services_are_set_and_changed_quickly_and_flows_stay() {
-    if !able() {
+fn updates_thousand_services_quickly_and_keeps_flows() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -332,8 +332,8 @@ fn a_thousand_services_are_set_and_changed_quickly_and_flows_stay() {
 }
 
 #[test]
-fn services_work_through_a_restart_and_connections_outlive_every_change() {
-    if !able() {
+fn services_and_connections_survive_restart_and_updates() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();

@@ -1,5 +1,5 @@
-//! What Services and policies cost, as figures of this machine:
-//! `cargo test --release -p net --test network -- --ignored --nocapture --test-threads=1 cost`
+//! Benchmarks of Services and policies: `cargo test --release -p net --test network -- --ignored --nocapture
+//! --test-threads=1 cost`
 
 use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -8,18 +8,18 @@ use std::time::{Duration, Instant};
 
 use net::{Allowed, Endpoint, Peers, PodRules, PolicyTable, Ports, Protocol, ServicePort};
 
-use crate::lab::{Host, Ns, Pod, Segment, able};
+use crate::lab::{Host, Ns, Pod, Segment, can_run};
 use crate::services::{at, service, set};
 
 const PIECE: usize = 128 << 10;
 const PIECES: usize = 8 << 10;
 const ROUNDS: usize = 5;
-/// Restricted pods of the node, policies of each, and all pods of the cluster.
+/// Restricted pods on the node, policies per pod, and pods in the cluster.
 const PODS: u8 = 100;
 const POLICIES: u16 = 10;
 const PEERS: u32 = 2_000;
 
-/// Two namespaces with nothing but a cable between them; the second is 192.0.2.2.
+/// Two namespaces connected by a plain veth pair. The second is 192.0.2.2.
 fn cable() -> [Ns; 2] {
     let ends = ["one", "two"].map(Ns::new);
     ends[0].ip(&["link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", &ends[1].name]);
@@ -30,8 +30,8 @@ fn cable() -> [Ns; 2] {
     ends
 }
 
-/// How long a gibibyte takes from one namespace to another by this address.
-fn travel(from: &Ns, to: &Ns, by: SocketAddr) -> Duration {
+/// The time to send 1 GiB between two namespaces through this address.
+fn transfer_time(from: &Ns, to: &Ns, by: SocketAddr) -> Duration {
     let listener = to.enter(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080)).unwrap());
     let reading = std::thread::spawn(move || io::copy(&mut listener.accept().unwrap().0, &mut io::sink()).unwrap());
     let start = Instant::now();
@@ -48,7 +48,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
     times[times.len() / 2]
 }
 
-/// Pods and what each of them lets in: others on a port of its own for each policy. `shift` says which.
+/// Pods whose policies each allow some peers on a separate port. `shift` selects the peers.
 fn policies(shift: u32) -> PolicyTable {
     let rules = |pod: u8| {
         let connections = (0..POLICIES).map(|policy| {
@@ -73,7 +73,7 @@ fn restrict(host: &Host, shift: u32) -> Duration {
 #[test]
 #[ignore = "it measures"]
 fn the_cost_of_a_service_and_of_a_thousand_policies() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();
@@ -84,11 +84,11 @@ fn the_cost_of_a_service_and_of_a_thousand_policies() {
     let vip = at(web.cluster_ip.unwrap(), web.port);
     set(&host, vec![web]);
     let direct = at(pods[0].addr.ip, 8080);
-    let measure = |by: SocketAddr| travel(&client.ns, &pods[0].ns, by);
+    let measure = |by: SocketAddr| transfer_time(&client.ns, &pods[0].ns, by);
     let [here, there] = cable();
     let (mut bare, mut plain, mut served) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
-        bare.push(travel(&here, &there, at(Ipv4Addr::new(192, 0, 2, 2), 8080)));
+        bare.push(transfer_time(&here, &there, at(Ipv4Addr::new(192, 0, 2, 2), 8080)));
         plain.push(measure(direct));
         served.push(measure(vip));
     }
@@ -106,7 +106,7 @@ fn the_cost_of_a_service_and_of_a_thousand_policies() {
 #[test]
 #[ignore = "it measures"]
 fn the_cost_of_a_change_among_five_thousand_services() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let segment = Segment::new();

@@ -1,14 +1,14 @@
-//! Hosts that reach each other's pods by WireGuard. Where the kernel has none, `net/tests/in-guest` runs these in a machine that does.
+//! Tests of the WireGuard backend. If the kernel lacks WireGuard, `net/tests/in-guest` runs them in a virtual machine.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use net::{Backend, OwnTunnel, Peer, Tunnel};
 
-use crate::lab::{Host, Segment, able, eventually};
+use crate::lab::{Host, Segment, can_run, eventually};
 
-fn wired() -> bool {
-    let missing = if able() { net::probe_wireguard() } else { return false };
+fn has_wireguard() -> bool {
+    let missing = if can_run() { net::probe_wireguard() } else { return false };
     if let Some(missing) = missing.first() {
         drop(writeln!(std::io::stderr(), "SKIPPED: {missing}"));
     }
@@ -23,7 +23,7 @@ fn own(host: &Host) -> OwnTunnel {
     host.with(async |net| net.tunnel().await).expect("a key")
 }
 
-/// The host as the others see it. The first is a server.
+/// The host as a peer of another host. Host 1 is a server.
 fn peer(host: &Host, seen_by: u8) -> Peer {
     let OwnTunnel { key, port, .. } = own(host);
     let number = host.ip.octets()[3];
@@ -42,7 +42,7 @@ fn peer(host: &Host, seen_by: u8) -> Peer {
     }
 }
 
-fn tell(host: &Host, peers: Vec<Peer>) {
+fn set_peers(host: &Host, peers: Vec<Peer>) {
     host.with(async move |net| net.set_peers(peers).await).unwrap();
 }
 
@@ -51,8 +51,8 @@ fn at(ip: Ipv4Addr) -> SocketAddr {
 }
 
 #[test]
-fn pods_reach_each_other_by_wireguard_and_by_nothing_else() {
-    if !wired() {
+fn pod_traffic_uses_only_wireguard() {
+    if !has_wireguard() {
         return;
     }
     let segment = Segment::new();
@@ -61,10 +61,10 @@ fn pods_reach_each_other_by_wireguard_and_by_nothing_else() {
     let _servers = [a.ns.serve("a", 8080), b.ns.serve("b", 8080)];
     let way = one.ns.ip(&["route", "get", &b.addr.ip.to_string()]);
     assert!(way.contains("dev rk-wireguard"), "no packet for a pod of an unknown node leaves in the clear: {way}");
-    tell(&one, vec![peer(&two, 1)]);
-    tell(&two, vec![Peer { tunnel: None, ..peer(&one, 2) }]);
+    set_peers(&one, vec![peer(&two, 1)]);
+    set_peers(&two, vec![Peer { tunnel: None, ..peer(&one, 2) }]);
     assert!(a.ns.ask(at(b.addr.ip)).is_err(), "two does not know the key of one");
-    tell(&two, vec![peer(&one, 2)]);
+    set_peers(&two, vec![peer(&one, 2)]);
     assert_eq!(a.ns.ask(at(b.addr.ip)).unwrap(), ("b".to_owned(), a.addr.ip.into()));
     assert_eq!(one.ns.ask(at(b.addr.ip)).unwrap().0, "b", "host to pod of another host");
     assert!(a.ns.ip(&["link", "show", "eth0"]).contains("mtu 1420"));
@@ -77,28 +77,28 @@ fn pods_reach_each_other_by_wireguard_and_by_nothing_else() {
 }
 
 #[test]
-fn a_new_key_loses_no_packet() {
-    if !wired() {
+fn key_rotation_loses_no_packets() {
+    if !has_wireguard() {
         return;
     }
     let segment = Segment::new();
     let (one, two) = (host(&segment, 1), host(&segment, 2));
     let (a, b) = (one.pod("a"), two.pod("b"));
     let _servers = [a.ns.serve("a", 8080), b.ns.serve("b", 8080)];
-    tell(&one, vec![peer(&two, 1)]);
-    tell(&two, vec![peer(&one, 2)]);
+    set_peers(&one, vec![peer(&two, 1)]);
+    set_peers(&two, vec![peer(&one, 2)]);
     b.ns.ask_udp(at(a.addr.ip)).unwrap();
     let former = own(&one);
     let renewed = one.with(async |net| net.renew_tunnel(async |_| true).await);
     assert!(renewed.unwrap() && own(&one).key != former.key);
-    // What is sent before the other has heard of it waits.
+    // Packets sent before the peer learns the new key are queued.
     let answer = std::thread::scope(|scope| {
         let asking = scope.spawn(|| a.ns.ask_udp(at(b.addr.ip)));
-        tell(&two, vec![peer(&one, 2)]);
+        set_peers(&two, vec![peer(&one, 2)]);
         asking.join().unwrap()
     });
     assert_eq!(answer.unwrap().0, "b");
-    // Where nobody can be told, all stays as it was.
+    // If the new key cannot be published, the old one is kept.
     let present = own(&one).key;
     assert!(!one.with(async |net| net.renew_tunnel(async |_| false).await).unwrap());
     assert_eq!(own(&one).key, present);
@@ -106,26 +106,26 @@ fn a_new_key_loses_no_packet() {
 }
 
 #[test]
-fn a_network_that_was_vxlan_goes_over_with_its_pods() {
-    if !wired() {
+fn migrates_from_vxlan_with_running_pods() {
+    if !has_wireguard() {
         return;
     }
     let segment = Segment::new();
     let (mut one, two) = (segment.host(1), host(&segment, 2));
     let (a, b) = (one.pod("a"), two.pod("b"));
     let _server = b.ns.serve("b", 8080);
-    tell(&one, vec![peer(&two, 1)]);
+    set_peers(&one, vec![peer(&two, 1)]);
     one.start_with(|config| config.backend = Backend::Wireguard);
-    tell(&one, vec![peer(&two, 1)]);
-    tell(&two, vec![peer(&one, 2)]);
+    set_peers(&one, vec![peer(&two, 1)]);
+    set_peers(&two, vec![peer(&one, 2)]);
     assert_eq!(a.ns.ask(at(b.addr.ip)).unwrap().0, "b");
     assert!(!one.ns.ip(&["link"]).contains("rk-vxlan"));
 }
 
 #[test]
 #[ignore = "takes the quarter of a minute after which a node gives up"]
-fn nodes_that_cannot_reach_each_other_do_so_through_a_server() {
-    if !wired() {
+fn relays_through_server_when_nodes_cannot_connect() {
+    if !has_wireguard() {
         return;
     }
     let segment = Segment::new();
@@ -139,9 +139,9 @@ fn nodes_that_cannot_reach_each_other_do_so_through_a_server() {
         let others = hosts.iter().filter(|other| other.ip != host.ip);
         others.map(|other| peer(other, number)).collect()
     };
-    // Each question waits for two seconds. The hosts' own tasks stand still between calls, so they are made to look.
+    // Each attempt waits two seconds. The hosts' tasks only run during calls, so trigger their checks explicitly.
     let answer = (0..12).find_map(|_| {
-        hosts.iter().zip(1..).for_each(|(host, number)| tell(host, peers(host, number)));
+        hosts.iter().zip(1..).for_each(|(host, number)| set_peers(host, peers(host, number)));
         a.ns.ask(at(b.addr.ip)).ok()
     });
     assert_eq!(answer, Some(("b".to_owned(), a.addr.ip.into())));

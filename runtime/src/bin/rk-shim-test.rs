@@ -1,5 +1,5 @@
-//! Stands in for the rk executable in this crate's tests: it knows the hidden `shim` subcommand, and `hold`, which
-//! runs a container of an image that is there and then waits to be killed.
+//! Replaces the rk executable in this crate's tests. It implements the hidden `shim` subcommand, and `hold`, which runs
+//! a container from a local image and then waits to be killed.
 
 use runtime::images::RegistriesConfig;
 use runtime::{ContainerSpec, PodSpec, Runtime, RuntimeConfig};
@@ -11,17 +11,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         Some(arg) if arg == "shim" => runtime::shim::main(args),
         Some(arg) if arg == "hold" => {
             let args: Vec<String> = args.filter_map(|arg| arg.into_string().ok()).collect();
-            let [folder, cgroup, image] = <[String; 3]>::try_from(args).map_err(|_| "hold FOLDER CGROUP IMAGE")?;
-            tokio::runtime::Runtime::new()?.block_on(hold(folder.into(), cgroup, image))
+            let [dir, cgroup, image] = <[String; 3]>::try_from(args).map_err(|_| "hold FOLDER CGROUP IMAGE")?;
+            tokio::runtime::Runtime::new()?.block_on(hold(dir.into(), cgroup, image))
         }
         _ => Err("usage: rk-shim-test shim FOLDER | hold FOLDER CGROUP IMAGE".into()),
     }
 }
 
-async fn hold(folder: PathBuf, cgroup_parent: String, image: String) -> Result<(), Box<dyn std::error::Error>> {
+async fn hold(dir: PathBuf, cgroup_parent: String, image: String) -> Result<(), Box<dyn std::error::Error>> {
     let runtime = Runtime::open(RuntimeConfig {
-        root: folder.join("root"),
-        state: folder.join("run"),
+        root: dir.join("root"),
+        state: dir.join("run"),
         exe: std::env::current_exe()?,
         cgroup_parent,
         registries: RegistriesConfig::default(),

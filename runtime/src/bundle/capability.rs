@@ -1,4 +1,4 @@
-//! Names of capabilities and the sets containers get.
+//! Capability names and the capability sets of containers.
 
 use crate::spec::Capabilities;
 
@@ -47,7 +47,7 @@ const NAMES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
-/// What container engines give by default.
+/// The default capabilities of container engines.
 const DEFAULT: [&str; 14] = [
     "AUDIT_WRITE",
     "CHOWN",
@@ -74,7 +74,7 @@ pub(crate) fn bit(name: &str) -> Option<u64> {
     NAMES.iter().position(|n| *n == name).map(|number| 1 << number)
 }
 
-/// The set after additions and removals; the error is the first unknown name.
+/// The default set after additions and drops. The error is the first unknown name.
 pub(crate) fn resolve(changes: &Capabilities, privileged: bool) -> Result<u64, String> {
     if privileged {
         return Ok(ALL);
@@ -111,13 +111,13 @@ mod tests {
     }
 
     #[test]
-    fn adding_all_still_honours_single_drops() {
+    fn adding_all_respects_individual_drops() {
         let set = resolve(&changes(&["all"], &["CAP_SYS_ADMIN"]), false).unwrap();
         assert_eq!(set, ALL & !bit("SYS_ADMIN").unwrap());
     }
 
     #[test]
-    fn unknown_names_are_named() {
+    fn reports_unknown_capability() {
         assert_eq!(resolve(&changes(&["FLY"], &[]), false), Err("FLY".to_owned()));
     }
 

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 /// A device node that exists on the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Node {
-    /// In the container.
+    /// The path in the container.
     pub path: PathBuf,
     /// `c` or `b`.
     pub kind: char,
@@ -25,7 +25,7 @@ pub(crate) struct Node {
     pub permissions: String,
 }
 
-/// Looks a requested device up; a folder stands for all devices in it.
+/// Resolves a requested device. A directory expands to all devices in it.
 pub(crate) fn inspect(device: &Device) -> io::Result<Vec<Node>> {
     let stated = &device.stated;
     let mut nodes = Vec::new();
@@ -52,21 +52,21 @@ pub(crate) fn host_devices() -> Vec<Node> {
     let mut nodes = Vec::new();
     let Ok(entries) = fs::read_dir("/dev") else { return nodes };
     for entry in entries.flatten() {
-        // These are file systems and terminals the container has of its own.
+        // The container has its own instances of these file systems and terminals.
         let own = ["pts", "shm", "fd", "mqueue", "console", "ptmx", "hugepages"];
         if own.iter().any(|name| entry.file_name() == *name) {
             continue;
         }
         if let Err(error) = collect(&entry.path(), &entry.path(), "rwm", &mut nodes) {
-            tracing::debug!(path = ?entry.path(), %error, "device skipped");
+            tracing::debug!(path = ?entry.path(), %error, "skipping host device that cannot be inspected");
         }
     }
     nodes
 }
 
-/// What the root of a pod whose users are its own gets of them: he is nobody on the machine, and may do with each what everybody
-/// may.
-pub(crate) fn open_to_all(mut nodes: Vec<Node>) -> Vec<Node> {
+/// Restricts devices for a pod with a user namespace. Its root is unprivileged on the host, so it only gets each
+/// device's world permissions.
+pub(crate) fn world_accessible(mut nodes: Vec<Node>) -> Vec<Node> {
     for node in &mut nodes {
         let may = [(0o4, 'r'), (0o2, 'w')].into_iter().filter(|(bit, _)| node.mode & bit != 0);
         node.permissions = may.map(|(_, letter)| letter).collect();
@@ -97,13 +97,13 @@ fn collect(host: &Path, container: &Path, permissions: &str, nodes: &mut Vec<Nod
     Ok(())
 }
 
-/// Device numbers have 12 and 20 bits.
+/// Converts a major (12 bits) or minor (20 bits) device number.
 fn number(n: u64) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
 
-/// Whether every container has the node: libcontainer makes these by itself.
-pub(crate) fn is_usual(node: &Node) -> bool {
+/// Whether libcontainer creates the node in every container.
+pub(crate) fn is_default(node: &Node) -> bool {
     let usual = ["/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/tty"];
     usual.iter().any(|path| node.path == Path::new(path))
 }
@@ -111,10 +111,10 @@ pub(crate) fn is_usual(node: &Node) -> bool {
 pub(super) fn nodes_to_make(nodes: &[Node]) -> Result<Vec<LinuxDevice>, OciSpecError> {
     nodes
         .iter()
-        .filter(|node| !is_usual(node))
+        .filter(|node| !is_default(node))
         .map(|node| {
             LinuxDeviceBuilder::default()
-                .path(place(&node.path))
+                .path(path_via_dev(&node.path))
                 .typ(if node.kind == 'b' { LinuxDeviceType::B } else { LinuxDeviceType::C })
                 .major(i64::from(node.major))
                 .minor(i64::from(node.minor))
@@ -126,27 +126,28 @@ pub(super) fn nodes_to_make(nodes: &[Node]) -> Result<Vec<LinuxDevice>, OciSpecE
         .collect()
 }
 
-/// Disks of volumes may be anywhere, but libcontainer takes no node outside `/dev`. It resolves the way back from there.
-fn place(path: &Path) -> PathBuf {
+/// Block volumes may have any path, but libcontainer only accepts paths below `/dev`, so go through `/dev/..`.
+fn path_via_dev(path: &Path) -> PathBuf {
     match path.strip_prefix("/") {
         Ok(rest) if !path.starts_with("/dev") => Path::new("/dev/..").join(rest),
         _ => path.to_owned(),
     }
 }
 
-/// What the device cgroup allows.
+/// Returns the allow rules of the device cgroup.
 pub(crate) fn rules(nodes: &[Node], privileged: bool) -> Vec<DeviceRule> {
     let any = |kind, access: &str| DeviceRule { kind, major: None, minor: None, access: access.to_owned() };
     if privileged {
         return vec![any('c', "rwm"), any('b', "rwm")];
     }
     let one = |major, minor| DeviceRule { kind: 'c', major: Some(major), minor, access: "rwm".to_owned() };
-    // Nodes may be made, but only these used: null, zero, full, random, urandom, tty, console, ptmx and terminals.
+    // Any node may be created, but only these may be opened: null, zero, full, random, urandom, tty, console, ptmx and
+    // terminals.
     let mut rules = vec![any('c', "m"), any('b', "m")];
     rules.extend([3, 5, 7, 8, 9].map(|minor| one(1, Some(minor))));
     rules.extend([0, 1, 2].map(|minor| one(5, Some(minor))));
     rules.push(one(136, None));
-    // Tunnels of VPNs: who may make them in his network namespace may use them.
+    // `/dev/net/tun`, for VPNs. Creating a tunnel needs NET_ADMIN in the network namespace anyway.
     rules.push(one(10, Some(200)));
     rules.extend(nodes.iter().map(|node| DeviceRule {
         kind: node.kind,
@@ -160,7 +161,7 @@ pub(crate) fn rules(nodes: &[Node], privileged: bool) -> Vec<DeviceRule> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::StatedNode;
+    use crate::spec::DeviceOverrides;
 
     fn device(host: &str, container: &str) -> Device {
         let permissions = "r".to_owned();
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_device_is_taken_over_with_its_numbers() {
+    fn host_device_keeps_its_numbers() {
         let device = device("/dev/zero", "/dev/nought");
         let nodes = inspect(&device).unwrap();
         assert_eq!((nodes[0].kind, nodes[0].major, nodes[0].minor), ('c', 1, 5));
@@ -176,30 +177,30 @@ mod tests {
     }
 
     #[test]
-    fn an_ordinary_file_is_no_device() {
+    fn rejects_regular_file_as_device() {
         assert!(inspect(&device("/etc/passwd", "/dev/x")).is_err());
     }
 
     #[test]
-    fn a_volumes_disk_may_be_anywhere() {
+    fn block_volume_may_have_any_path() {
         let paths =
             [("/dev/xvda", "/dev/xvda"), ("/mnt/volume1", "/dev/../mnt/volume1"), ("/device", "/dev/../device")];
         for (path, expected) in paths {
-            assert_eq!(place(Path::new(path)), Path::new(expected));
+            assert_eq!(path_via_dev(Path::new(path)), Path::new(expected));
         }
     }
 
     #[test]
-    fn vpns_have_their_tunnels() {
+    fn allows_tun_device() {
         let tunnel = |rule: &DeviceRule| {
             (rule.kind, rule.major, rule.minor, rule.access.as_str()) == ('c', Some(10), Some(200), "rwm")
         };
         assert!(rules(&[], false).iter().any(tunnel));
     }
 
-    /// An image or a volume may have a node of its own for the disk, and that one belongs to the pod's root.
+    /// An image or volume may contain its own node for a disk, owned by the pod's root.
     #[test]
-    fn a_privileged_root_who_is_nobody_on_the_machine_gets_no_disks() {
+    fn privileged_user_namespace_pod_gets_no_disks() {
         let node = |kind, major, minor, mode| Node {
             path: "/dev/x".into(),
             kind,
@@ -210,16 +211,16 @@ mod tests {
             gid: 0,
             permissions: "rwm".into(),
         };
-        let open = open_to_all(vec![node('b', 8, 0, 0o660), node('c', 10, 229, 0o666), node('c', 1, 11, 0o644)]);
+        let open = world_accessible(vec![node('b', 8, 0, 0o660), node('c', 10, 229, 0o666), node('c', 1, 11, 0o644)]);
         let seen: Vec<_> = open.iter().map(|node| (node.minor, node.permissions.as_str())).collect();
         assert_eq!(seen, [(229, "rw"), (11, "r")]);
         assert!(rules(&open, false).iter().all(|rule| rule.kind == 'c' || rule.access == "m"));
     }
 
     #[test]
-    fn what_is_stated_of_a_node_goes_before_what_the_host_has() {
+    fn explicit_device_attributes_override_the_hosts() {
         let mut stated = device("/dev/zero", "/dev/nought");
-        stated.stated = StatedNode { mode: Some(0o600), gid: Some(44), ..StatedNode::default() };
+        stated.stated = DeviceOverrides { mode: Some(0o600), gid: Some(44), ..DeviceOverrides::default() };
         let node = inspect(&stated).unwrap().remove(0);
         assert_eq!((node.minor, node.mode, node.gid), (5, 0o600, 44));
         let mut absent = device("/dev/no-such-device", "/dev/x");

@@ -1,10 +1,10 @@
-//! Programs of the host that libcontainer runs while it makes a container.
+//! OCI hooks: host programs that libcontainer runs while it creates a container.
 
 use crate::spec::{Hook, HookStage};
 use libcontainer::oci_spec::OciSpecError;
 use libcontainer::oci_spec::runtime::{Hook as OciHook, HookBuilder, Hooks, HooksBuilder};
 
-/// `None` where there are none: libcontainer then takes no step for them.
+/// Returns `None` without hooks, so that libcontainer skips the hook steps.
 pub(super) fn all(hooks: &[Hook]) -> Result<Option<Hooks>, OciSpecError> {
     if hooks.is_empty() {
         return Ok(None);

@@ -1,32 +1,32 @@
-//! The mounts of a container: the kernel's file systems first, then the caller's, outer ones before inner ones.
+//! A container's mounts: kernel file systems first, then the requested mounts, parents before children.
 
-use super::Facts;
+use super::BundleInputs;
 use crate::spec::{ContainerSpec, Mount, MountKind, Propagation};
 use libcontainer::oci_spec::OciSpecError;
 use libcontainer::oci_spec::runtime::{Mount as OciMount, MountBuilder};
 use std::path::Path;
 
-/// Where the machine's `/dev` waits in a container that has it at `/dev`, until the container is built.
-pub(crate) const WAITING_DEV: &str = "/dev/.machine";
+/// Where a host directory destined for `/dev` is staged until the container is set up.
+pub(crate) const STAGED_DEV: &str = "/dev/.machine";
 
-/// Where a mount is made. All but the machine's `/dev` are at their destination at once.
-pub(crate) fn place(mount: &Mount) -> &Path {
+/// Where a mount is first made: its destination, except for a bind mount at `/dev`.
+pub(crate) fn initial_target(mount: &Mount) -> &Path {
     let waits = mount.destination == Path::new("/dev") && matches!(mount.kind, MountKind::Bind { .. });
-    if waits { Path::new(WAITING_DEV) } else { &mount.destination }
+    if waits { Path::new(STAGED_DEV) } else { &mount.destination }
 }
 
-pub(super) fn all(spec: &ContainerSpec, facts: &Facts) -> Result<Vec<OciMount>, OciSpecError> {
+pub(super) fn all(spec: &ContainerSpec, inputs: &BundleInputs) -> Result<Vec<OciMount>, OciSpecError> {
     let mut own: Vec<&Mount> = spec.mounts.iter().collect();
     own.sort_by_key(|m| m.destination.components().count());
-    let mut mounts = kernel_mounts(spec, facts)?;
-    mounts.retain(|m| !own.iter().any(|o| place(o) == m.destination()));
+    let mut mounts = kernel_mounts(spec, inputs)?;
+    mounts.retain(|m| !own.iter().any(|o| initial_target(o) == m.destination()));
     for mount in own {
         mounts.push(convert(mount)?);
     }
     Ok(mounts)
 }
 
-fn kernel_mounts(spec: &ContainerSpec, facts: &Facts) -> Result<Vec<OciMount>, OciSpecError> {
+fn kernel_mounts(spec: &ContainerSpec, inputs: &BundleInputs) -> Result<Vec<OciMount>, OciSpecError> {
     let access = if spec.privileged { "rw" } else { "ro" };
     let pts = ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"];
     let mut mounts = vec![
@@ -36,16 +36,16 @@ fn kernel_mounts(spec: &ContainerSpec, facts: &Facts) -> Result<Vec<OciMount>, O
         mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"])?,
         mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", access])?,
     ];
-    // By version 1, libcontainer looks for the container's first process among the machine's, by the number that it has in its
-    // own namespace: 1 is always there, and another, as in a shared one, is somebody else's or nobody's.
-    if facts.unified_cgroups || facts.shared_pid.is_none() {
+    // With cgroup v1, libcontainer looks up the init process in the host's `/proc` by its PID in the container. PID 1
+    // always exists, but a PID in a shared namespace may be another process or none.
+    if inputs.unified_cgroups || inputs.shared_pid.is_none() {
         mounts.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", access])?);
     }
     mounts.push(
         MountBuilder::default()
             .destination("/dev/shm")
             .typ("bind")
-            .source(facts.shm.clone())
+            .source(inputs.shm.clone())
             .options(owned(&["rbind", "nosuid", "noexec", "nodev"]))
             .build()?,
     );
@@ -70,9 +70,9 @@ fn convert(mount: &Mount) -> Result<OciMount, OciSpecError> {
                 Propagation::Bidirectional => "rshared",
             };
             let access = if mount.readonly && *recursive_readonly { "rro" } else { access };
-            let at = place(mount);
-            // What waits becomes read-only when it is complete.
-            let access = if at == Path::new(WAITING_DEV) { "rw" } else { access };
+            let at = initial_target(mount);
+            // A staged mount becomes read-only once it is complete.
+            let access = if at == Path::new(STAGED_DEV) { "rw" } else { access };
             bind(at, source, owned(&["rbind", propagation, access]))
         }
         MountKind::Tmpfs { size, mode } => {
@@ -93,7 +93,7 @@ fn bind(destination: &Path, source: &Path, options: Vec<String>) -> Result<OciMo
     MountBuilder::default().destination(destination).typ("bind").source(source).options(options).build()
 }
 
-/// The container's root has to take part in the widest propagation any of its mounts asks for.
+/// The rootfs must have the widest propagation that any mount requests.
 pub(super) fn rootfs_propagation(mounts: &[Mount]) -> String {
     let widest = |p| mounts.iter().any(|m| m.propagation == p);
     if widest(Propagation::Bidirectional) { "shared" } else { "slave" }.to_owned()
@@ -102,7 +102,7 @@ pub(super) fn rootfs_propagation(mounts: &[Mount]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bundle::tests::facts;
+    use crate::bundle::tests::inputs;
 
     fn bind_at(destination: &str) -> Mount {
         Mount {
@@ -114,17 +114,17 @@ mod tests {
     }
 
     #[test]
-    fn outer_mounts_come_before_inner_ones() {
+    fn parent_mounts_precede_nested_mounts() {
         let spec = ContainerSpec { mounts: vec![bind_at("/a/b"), bind_at("/a")], ..ContainerSpec::default() };
-        let mounts = all(&spec, &facts()).unwrap();
+        let mounts = all(&spec, &inputs()).unwrap();
         let last: Vec<_> = mounts.iter().rev().take(2).map(|m| m.destination().to_str().unwrap()).collect();
         assert_eq!(last, ["/a/b", "/a"]);
     }
 
     #[test]
-    fn cgroups_are_not_looked_for_by_a_number_of_another_namespace() {
+    fn skips_cgroup_v1_mount_with_shared_pid_namespace() {
         let is_seen = |shared_pid: Option<&str>, unified_cgroups| {
-            let facts = Facts { shared_pid: shared_pid.map(Into::into), unified_cgroups, ..facts() };
+            let facts = BundleInputs { shared_pid: shared_pid.map(Into::into), unified_cgroups, ..inputs() };
             all(&ContainerSpec::default(), &facts)
                 .unwrap()
                 .iter()
@@ -135,29 +135,29 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_of_the_callers_replaces_the_default_at_its_place() {
+    fn requested_mount_replaces_default_mount() {
         let spec = ContainerSpec { mounts: vec![bind_at("/dev/shm")], ..ContainerSpec::default() };
-        let mounts = all(&spec, &facts()).unwrap();
+        let mounts = all(&spec, &inputs()).unwrap();
         let shm: Vec<_> = mounts.iter().filter(|m| m.destination() == Path::new("/dev/shm")).collect();
         assert_eq!(shm.len(), 1);
         assert_eq!(shm[0].source().as_deref(), Some(Path::new("/src")));
     }
 
     #[test]
-    fn the_machines_dev_waits_beside_the_containers_own() {
+    fn host_dev_mount_is_staged() {
         let spec = ContainerSpec { mounts: vec![bind_at("/dev")], ..ContainerSpec::default() };
-        let mounts = all(&spec, &facts()).unwrap();
+        let mounts = all(&spec, &inputs()).unwrap();
         let find = |path: &str| mounts.iter().find(|m| m.destination() == Path::new(path)).unwrap();
         assert_eq!(find("/dev").typ().as_deref(), Some("tmpfs"));
-        assert_eq!(find(WAITING_DEV).source().as_deref(), Some(Path::new("/src")));
-        assert!(find(WAITING_DEV).options().as_ref().unwrap().iter().any(|o| o == "rw"));
+        assert_eq!(find(STAGED_DEV).source().as_deref(), Some(Path::new("/src")));
+        assert!(find(STAGED_DEV).options().as_ref().unwrap().iter().any(|o| o == "rw"));
     }
 
     #[test]
     fn only_privileged_containers_may_write_to_sysfs() {
         for (privileged, access) in [(false, "ro"), (true, "rw")] {
             let spec = ContainerSpec { privileged, ..ContainerSpec::default() };
-            let mounts = all(&spec, &facts()).unwrap();
+            let mounts = all(&spec, &inputs()).unwrap();
             let sys = mounts.iter().find(|m| m.destination() == Path::new("/sys")).unwrap();
             assert!(sys.options().as_ref().unwrap().iter().any(|o| o == access));
         }

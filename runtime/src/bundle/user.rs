@@ -1,11 +1,11 @@
-//! Who a process runs as, by the image's own /etc/passwd and /etc/group.
+//! Resolves a container's user and groups from the image's /etc/passwd and /etc/group.
 
 use crate::spec::UserSpec;
 use serde::{Deserialize, Serialize};
 
-/// A user in numbers.
+/// A user with numeric IDs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Resolved {
+pub(crate) struct ResolvedUser {
     pub uid: u32,
     pub gid: u32,
     /// All supplementary groups, the primary one first.
@@ -51,8 +51,8 @@ fn group_entries(group: &str) -> impl Iterator<Item = (&str, u32, &str)> {
     })
 }
 
-/// `image_user` is the image's `User` field, used when the spec names nobody.
-pub(crate) fn resolve(spec: &UserSpec, image_user: &str, passwd: &str, group: &str) -> Result<Resolved, UserError> {
+/// `image_user` is the image's `User` field, used if the spec sets no user.
+pub(crate) fn resolve(spec: &UserSpec, image_user: &str, passwd: &str, group: &str) -> Result<ResolvedUser, UserError> {
     let text = spec.username.as_deref().unwrap_or(if spec.uid.is_some() { "" } else { image_user });
     let (user, named_group) = match text.split_once(':') {
         Some((user, group)) => (user, Some(group).filter(|g| !g.is_empty())),
@@ -79,7 +79,7 @@ pub(crate) fn resolve(spec: &UserSpec, image_user: &str, passwd: &str, group: &s
     let listed = group_entries(group)
         .filter(|(_, _, members)| entry.as_ref().is_some_and(|e| members.split(',').any(|m| m == e.name)))
         .map(|(_, gid, _)| gid)
-        // A group given outright replaces those the file lists, as `user:group` does in engines.
+        // An explicit group replaces those in the file, like `user:group` in other runtimes.
         .filter(|_| !spec.strict_supplementary && named_group.is_none());
     for extra in spec.supplementary.iter().copied().chain(listed) {
         if !groups.contains(&extra) {
@@ -87,7 +87,7 @@ pub(crate) fn resolve(spec: &UserSpec, image_user: &str, passwd: &str, group: &s
         }
     }
     let home = entry.map_or("/", |e| e.home);
-    Ok(Resolved { uid, gid, groups, home: if home.is_empty() { "/" } else { home }.to_owned() })
+    Ok(ResolvedUser { uid, gid, groups, home: if home.is_empty() { "/" } else { home }.to_owned() })
 }
 
 fn find_group(name: &str, group: &str) -> Result<u32, UserError> {
@@ -109,28 +109,28 @@ mod tests {
     }
 
     #[test]
-    fn nobody_named_means_root() {
+    fn defaults_to_root() {
         let user = resolve(&UserSpec::default(), "", PASSWD, GROUP).unwrap();
-        assert_eq!(user, Resolved { uid: 0, gid: 0, groups: vec![0], home: "/root".into() });
+        assert_eq!(user, ResolvedUser { uid: 0, gid: 0, groups: vec![0], home: "/root".into() });
         assert_eq!(resolve(&UserSpec::default(), "", "", "").unwrap().home, "/");
     }
 
     #[test]
-    fn a_name_brings_its_groups_and_home() {
+    fn user_name_resolves_groups_and_home() {
         let user = resolve(&UserSpec::default(), "web", PASSWD, GROUP).unwrap();
-        assert_eq!(user, Resolved { uid: 33, gid: 34, groups: vec![34, 6], home: "/var/www".into() });
+        assert_eq!(user, ResolvedUser { uid: 33, gid: 34, groups: vec![34, 6], home: "/var/www".into() });
     }
 
     #[test]
-    fn numbers_need_no_entry() {
+    fn numeric_ids_need_no_passwd_entry() {
         let spec = UserSpec { uid: Some(1000), supplementary: vec![7], ..UserSpec::default() };
         let user = resolve(&spec, "web", PASSWD, GROUP).unwrap();
-        assert_eq!(user, Resolved { uid: 1000, gid: 0, groups: vec![0, 7], home: "/".into() });
+        assert_eq!(user, ResolvedUser { uid: 1000, gid: 0, groups: vec![0, 7], home: "/".into() });
         assert_eq!(resolve(&named("1234:56"), "", PASSWD, GROUP).unwrap().gid, 56);
     }
 
     #[test]
-    fn strict_groups_leave_out_the_files() {
+    fn strict_policy_ignores_groups_from_image() {
         let spec = UserSpec { strict_supplementary: true, ..named("web") };
         assert_eq!(resolve(&spec, "", PASSWD, GROUP).unwrap().groups, [34]);
     }

@@ -1,4 +1,4 @@
-//! Writing [`Resources`] into a cgroup of either generation.
+//! Writes [`Resources`] to a v1 or v2 cgroup.
 
 use super::Cgroups;
 use crate::spec::Resources;
@@ -12,7 +12,7 @@ struct Setting {
     controller: &'static str,
     file: String,
     value: String,
-    /// A machine without this file goes without the limit.
+    /// Whether the setting is skipped if the host lacks the file.
     optional: bool,
 }
 
@@ -28,17 +28,17 @@ impl Setting {
 }
 
 impl Cgroups {
-    /// Writes every limit that is given; the others stay as they are.
+    /// Writes the limits that are set and leaves the others unchanged.
     pub(crate) fn apply(&self, path: &str, resources: &Resources) -> io::Result<()> {
         let settings = match self {
             Self::V1(_) => v1_settings(resources),
             Self::V2(_) => v2_settings(resources),
         };
-        // Limits that depend on each other (memory and memory+swap) may need the other order when they shrink.
+        // Dependent limits (memory and memory+swap) may need the opposite order, so retry failures once.
         let mut refused = Vec::new();
         for setting in settings {
             if let Err(error) = self.write(path, &setting) {
-                tracing::debug!(path, file = setting.file, %error, "limit refused at first");
+                tracing::debug!(path, file = setting.file, %error, "cannot write cgroup limit; retrying after the other limits");
                 refused.push(setting);
             }
         }
@@ -84,7 +84,7 @@ fn v1_settings(r: &Resources) -> Vec<Setting> {
         add(Setting::new("memory", "memory.limit_in_bytes", limit));
     }
     if let Some(limit) = r.memory_swap_limit {
-        // Without swap accounting the file is absent, and so is what it would limit.
+        // The file does not exist without swap accounting.
         add(Setting::new("memory", "memory.memsw.limit_in_bytes", limit).optional());
     }
     if let Some(limit) = r.pids_limit {
@@ -111,7 +111,7 @@ fn v2_settings(r: &Resources) -> Vec<Setting> {
         add(Setting::new("memory", "memory.max", maximum(limit)));
     }
     if let Some(both) = r.memory_swap_limit {
-        // v2 counts swap by itself.
+        // v2 limits swap separately from memory.
         let swap = if both < 0 { both } else { both.saturating_sub(r.memory_limit.unwrap_or(0)).max(0) };
         let swap = if swap < 0 { "max".to_owned() } else { swap.to_string() };
         add(Setting::new("memory", "memory.swap.max", swap).optional());
@@ -144,8 +144,8 @@ fn maximum(limit: i64) -> String {
     if limit <= 0 { "max".to_owned() } else { limit.to_string() }
 }
 
-/// Maps 2..262144 shares onto 1..10000 weight so that 1024, which is both one processor and what a cgroup has unless told
-/// otherwise, is 100, which is that too. All runtimes do it so by now; the straight line of before made it 39.
+/// Maps 2..262144 shares to weights 1..10000 so that the default of 1024 shares (one CPU) becomes the default weight
+/// of 100. Current OCI runtimes use this formula; the earlier linear one gave 39.
 fn weight_of_shares(shares: u64) -> f64 {
     let log = f64::from(u32::try_from(shares.clamp(2, 262_144)).unwrap_or(u32::MAX)).log2();
     10_f64.powf((log * log + 125.0 * log) / 612.0 - 7.0 / 34.0).ceil()
@@ -156,19 +156,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_map_onto_the_whole_range_of_weights() {
+    fn cpu_shares_map_to_full_weight_range() {
         assert_eq!([0, 2, 102, 1024, 2048, 262_144].map(weight_of_shares), [1.0, 1.0, 17.0, 100.0, 174.0, 10_000.0]);
     }
 
     #[test]
-    fn v2_counts_swap_apart_from_memory() {
+    fn v2_limits_swap_separately_from_memory() {
         let resources = Resources { memory_limit: Some(100), memory_swap_limit: Some(150), ..Resources::default() };
         let values: Vec<_> = v2_settings(&resources).into_iter().map(|s| (s.file, s.value)).collect();
         assert_eq!(values, [("memory.max".into(), "100".into()), ("memory.swap.max".into(), "50".into())]);
     }
 
     #[test]
-    fn v2_forbids_swap_and_kills_together_without_a_limit() {
+    fn v2_disables_swap_and_sets_oom_group_without_limit() {
         let resources = Resources { forbid_swap: true, kill_together: true, ..Resources::default() };
         let values: Vec<_> = v2_settings(&resources).into_iter().map(|s| (s.file, s.value)).collect();
         assert_eq!(values, [("memory.swap.max".into(), "0".into()), ("memory.oom.group".into(), "1".into())]);
@@ -176,13 +176,13 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_that_is_lifted_reads_max() {
+    fn removed_quota_is_written_as_max() {
         let resources = Resources { cpu_quota: Some(-1), cpu_period: Some(50_000), ..Resources::default() };
         assert_eq!(v2_settings(&resources)[0].value, "max 50000");
     }
 
     #[test]
-    fn nothing_given_writes_nothing() {
+    fn empty_resources_write_nothing() {
         assert!(v1_settings(&Resources::default()).is_empty());
         assert!(v2_settings(&Resources::default()).is_empty());
     }

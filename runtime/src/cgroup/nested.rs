@@ -1,6 +1,6 @@
-//! Cgroups below a pod's own. Privileged containers make them as they like, as deep as they like.
+//! Walks the cgroups below a pod's own. Privileged containers can nest them to any depth.
 
-use crate::tree::{self, Entry, Visitor};
+use crate::dir_tree::{self, Entry, Visitor};
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
@@ -10,24 +10,24 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Processes of the cgroup and of all below it.
+/// The processes in the cgroup and its descendants.
 pub(super) fn processes(directory: &Path) -> BTreeSet<i32> {
     let mut found = Processes::default();
     found.read(directory);
-    let walked = open(directory).and_then(|top| tree::walk(top, &mut found));
+    let walked = open(directory).and_then(|top| dir_tree::walk(top, &mut found));
     if let Err(error) = walked
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(?directory, %error, "not all processes of a cgroup are found");
+        tracing::warn!(?directory, %error, "cannot list all processes of a cgroup");
     }
     found.0
 }
 
-/// Removes the cgroup and those below it. Fine when absent.
+/// Removes the cgroup and its descendants. Succeeds if it does not exist.
 pub(super) fn remove(directory: &Path) -> io::Result<()> {
     match open(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        top => tree::walk(top?, &mut Removal)?,
+        top => dir_tree::walk(top?, &mut Removal)?,
     }
     remove_one(directory)
 }
@@ -49,7 +49,7 @@ impl Processes {
 
 impl Visitor for Processes {
     fn entry(&mut self, entry: &Entry<'_>) -> io::Result<bool> {
-        let is_cgroup = entry.is_folder()?;
+        let is_cgroup = entry.is_dir()?;
         if is_cgroup {
             self.read(&entry.path());
         }
@@ -61,7 +61,7 @@ struct Removal;
 
 impl Visitor for Removal {
     fn entry(&mut self, entry: &Entry<'_>) -> io::Result<bool> {
-        entry.is_folder()
+        entry.is_dir()
     }
 
     fn leave(&mut self, parent: Option<&File>, name: &OsStr) -> io::Result<()> {
@@ -70,7 +70,7 @@ impl Visitor for Removal {
     }
 }
 
-/// rmdir answers EBUSY for a moment after the last process has gone; it is retried that long.
+/// Retries while `rmdir` returns EBUSY, as it briefly does after the last process exits.
 fn remove_one(directory: &Path) -> io::Result<()> {
     let deadline = Instant::now() + Duration::from_millis(500);
     loop {
@@ -88,9 +88,9 @@ fn remove_one(directory: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// To the walk, cgroups are folders like others.
+    /// The walk treats cgroups as ordinary directories.
     #[test]
-    fn all_levels_are_looked_through_and_removed() {
+    fn lists_and_removes_all_levels() {
         let top = tempfile::tempdir().unwrap();
         let group = top.path().join("pod");
         fs::create_dir_all(group.join("a/b")).unwrap();

@@ -1,4 +1,4 @@
-//! Device rules on the unified hierarchy, where the kernel asks a BPF program instead of reading a file.
+//! Device rules for cgroup v2, which are enforced by a BPF program.
 
 use super::DeviceRule;
 use crate::sys::bpf::{Instruction, attach_device_program};
@@ -20,7 +20,8 @@ pub(super) fn attach(directory: &Path, rules: &[DeviceRule]) -> io::Result<()> {
     attach_device_program(&File::open(directory)?, &program(rules))
 }
 
-/// R2 kind, R3 access, R4 major, R5 minor; each rule either allows at once or falls through to the next.
+/// Builds the BPF program. R2 holds the device type, R3 the access, R4 the major and R5 the minor number. Each rule
+/// either allows the access or falls through to the next.
 fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
     let mut code = vec![
         Instruction::load_word(2, 1, OFFSET_ACCESS),
@@ -70,7 +71,7 @@ fn rule_block(rule: &DeviceRule) -> Vec<Instruction> {
 
 enum Check {
     NotEqual(u8, i32),
-    /// Access bits beyond these are wanted.
+    /// Fails if access bits other than these are requested.
     OtherBits(i32),
 }
 
@@ -104,21 +105,21 @@ mod tests {
     fn a_failed_check_jumps_to_the_next_rule() {
         let rule = DeviceRule { kind: 'c', major: Some(1), minor: Some(3), access: "rw".into() };
         let block = rule_block(&rule);
-        // kind, 3 for access, major, minor, then allow.
+        // One instruction for the type, three for the access, one each for major and minor, then the allow.
         assert_eq!(block.len(), 8);
         assert_eq!(block[0], Instruction::jump_not_equal(2, KIND_CHAR, 7));
         assert_eq!(block[5], Instruction::jump_not_equal(5, 3, 2));
     }
 
     #[test]
-    fn what_no_rule_allows_is_denied() {
+    fn denies_by_default() {
         let code = program(&[]);
         assert_eq!(code[code.len() - 2..], [Instruction::mov_imm(0, 0), Instruction::exit()]);
     }
 
-    /// On a hybrid machine the unified hierarchy is mounted aside; device programs work there just as well.
+    /// On a hybrid host the unified hierarchy is mounted elsewhere; device programs work there too.
     #[test]
-    fn the_kernel_takes_the_program_and_goes_by_it() {
+    fn kernel_loads_and_enforces_program() {
         let root = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);
         let Some(root) = root.into_iter().find(|r| r.join("cgroup.controllers").exists()) else {
             drop(writeln!(std::io::stderr(), "SKIPPED: no cgroup v2 hierarchy is mounted"));

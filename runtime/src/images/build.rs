@@ -1,9 +1,9 @@
-//! Images of a single layer made from files, such as the one that carries rk's own executable.
+//! Builds single-layer images from files, such as the image that contains rk's executable.
 
 use super::digest;
 use super::manifest::{ConfigFile, RootFs, RunConfig};
 use super::platform::architecture;
-use super::store::{Origin, Store, layer_folders};
+use super::store::{Origin, Store, layer_dirs};
 use super::{FileSource, ImageConfig, ImageError, ImageFile, ImageRecord, ImageRef};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ pub(super) fn build(
     files: &[ImageFile],
     config: &ImageConfig,
 ) -> Result<ImageRecord, ImageError> {
-    let path = store.temporary(&store.ingest_folder());
+    let path = store.temporary(&store.ingest_dir());
     let result = File::options()
         .create_new(true)
         .read(true)
@@ -27,7 +27,7 @@ pub(super) fn build(
         .and_then(|file| write_layer(files, file))
         .map_err(ImageError::io(&path))
         .and_then(|mut tar| register(store, name, config, &mut tar));
-    crate::tree::discard(&path);
+    crate::dir_tree::discard(&path);
     result
 }
 
@@ -37,9 +37,9 @@ fn register(
     config: &ImageConfig,
     tar: &mut File,
 ) -> Result<ImageRecord, ImageError> {
-    let folder = store.ingest_folder();
-    tar.seek(SeekFrom::Start(0)).map_err(ImageError::io(&folder))?;
-    let (diff_id, _) = digest::Hashing::new(&mut *tar).finish().map_err(ImageError::io(&folder))?;
+    let dir = store.ingest_dir();
+    tar.seek(SeekFrom::Start(0)).map_err(ImageError::io(&dir))?;
+    let (diff_id, _) = digest::Hashing::new(&mut *tar).finish().map_err(ImageError::io(&dir))?;
     let file = ConfigFile {
         created: None,
         architecture: architecture().to_owned(),
@@ -49,17 +49,17 @@ fn register(
         rootfs: RootFs { kind: "layers".to_owned(), diff_ids: vec![diff_id] },
     };
     let diff_ids = &file.rootfs.diff_ids;
-    let _lease = Store::lease(store, &layer_folders(diff_ids));
+    let _lease = Store::lease(store, &layer_dirs(diff_ids));
     if !store.has_layer(&diff_ids[0]) {
-        tar.seek(SeekFrom::Start(0)).map_err(ImageError::io(&folder))?;
+        tar.seek(SeekFrom::Start(0)).map_err(ImageError::io(&dir))?;
         store.add_layer(diff_ids, 0, tar)?;
     }
     let bytes = serde_json::to_vec(&file)
         .map_err(|error| ImageError::Malformed { what: name.to_string(), reason: error.to_string() })?;
-    let id = digest::of(&bytes);
+    let id = digest::sha256(&bytes);
     store.write_blob(&id, &bytes)?;
     let digest = format!("{}@{id}", name.repository());
-    store.register(&id, Some(&file), &[name.tagged_name().unwrap_or_default()], Some(digest), Origin::Kept)
+    store.register(&id, Some(&file), &[name.tagged_name().unwrap_or_default()], Some(digest), Origin::Local)
 }
 
 fn run_config(config: &ImageConfig) -> RunConfig {
@@ -79,7 +79,7 @@ fn run_config(config: &ImageConfig) -> RunConfig {
     }
 }
 
-/// Owners and times are zero, so that the same files make the same layer.
+/// Owners and times are zero, so that the layer is reproducible.
 fn write_layer<W: Write>(files: &[ImageFile], into: W) -> io::Result<W> {
     let mut tar = Builder::new(into);
     for file in files {

@@ -1,15 +1,15 @@
-//! Streams that may be compressed, told by their first bytes.
+//! Detects compression by magic bytes and decompresses streams.
 
 use std::io::{self, BufRead, BufReader, Read};
 
 const GZIP: &[u8] = &[0x1f, 0x8b];
 const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
-/// Frames zstd decoders skip, as some layers begin with: 0x184D2A5?, little-endian.
+/// zstd skippable frames, with which some layers start: 0x184D2A5?, little-endian.
 const ZSTD_SKIPPABLE: &[u8] = &[0x2a, 0x4d, 0x18];
 const XZ: &[u8] = &[0xfd, b'7', b'z', b'X', b'Z', 0];
 const BZIP2: &[u8] = b"BZh";
 
-/// How a stream that begins so is compressed, in words.
+/// The name of the compression format with these magic bytes.
 pub(super) fn name(start: &[u8]) -> Option<&'static str> {
     match start {
         _ if start.starts_with(GZIP) => Some("gzip"),
@@ -24,7 +24,7 @@ fn is_skippable(start: &[u8]) -> bool {
     start.len() > 4 && start[0] & 0xf0 == 0x50 && start[1..4] == *ZSTD_SKIPPABLE
 }
 
-/// The plain bytes of a stream that is plain, gzip or zstd.
+/// Decompresses a gzip or zstd stream, and passes an uncompressed one through.
 pub(super) fn decompress<'a>(stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut stream = BufReader::with_capacity(128 << 10, stream);
     let start = stream.fill_buf()?;
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn all_forms_come_out_the_same() {
+    fn decompresses_all_supported_formats() {
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gzip.write_all(b"text").unwrap();
         assert_eq!(plain(&gzip.finish().unwrap()), b"text");
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn other_compressions_are_named_as_such() {
+    fn reports_unsupported_compression() {
         let error = decompress(&b"BZh91AY"[..]).map(drop).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::Unsupported);
         assert_eq!((name(b"BZh91AY"), name(b"hello")), (Some("bzip2"), None));

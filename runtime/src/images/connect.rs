@@ -1,4 +1,5 @@
-//! Connections to registries: names resolved without NSS, plain TCP or TLS with the host's certificate authorities.
+//! Opens connections to registries, over plain TCP or over TLS with the host's CA certificates. Names are resolved
+//! without NSS.
 
 use super::{Identity, ImageError, RegistriesConfig, registries};
 use egress::tls::{Exemption, Verifier};
@@ -16,16 +17,16 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
-const CONNECT_PATIENCE: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// How to speak to a host.
+/// The transport security for a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Security {
+pub(super) enum TransportSecurity {
     Verified,
-    /// TLS with whatever certificate.
+    /// TLS without certificate verification.
     Unverified,
     Plain,
 }
@@ -47,11 +48,11 @@ impl Dialer {
         }
     }
 
-    /// The way to a host, by a proxy or not.
-    pub(super) fn route(&self, host: &str, port: u16, security: Security) -> Result<Route, ImageError> {
+    /// Whether to connect directly or through a proxy.
+    pub(super) fn route(&self, host: &str, port: u16, security: TransportSecurity) -> Result<Route, ImageError> {
         let barred =
             |error: egress::Error| ImageError::Barred { host: format!("{host}:{port}"), reason: error.to_string() };
-        self.proxies.route(security != Security::Plain, host, port).map_err(barred)
+        self.proxies.route(security != TransportSecurity::Plain, host, port).map_err(barred)
     }
 
     pub(super) async fn dial(
@@ -59,19 +60,19 @@ impl Dialer {
         route: &Route,
         host: &str,
         port: u16,
-        security: Security,
+        security: TransportSecurity,
     ) -> Result<Box<dyn Io>, ImageError> {
         let unreachable = |reason: String| ImageError::Unreachable { host: format!("{host}:{port}"), reason };
         let dialing = async {
             let addresses = egress::resolve(route.next()).await.map_err(|error| unreachable(error.to_string()))?;
             let line = Box::pin(route.connect(&addresses)).await.map_err(|error| match error {
-                // What a proxy refuses it refuses the next time, too.
+                // A 4xx from the proxy is permanent.
                 egress::Error::Refused { status: 400..500, .. } => {
                     ImageError::Barred { host: format!("{host}:{port}"), reason: error.to_string() }
                 }
                 other => unreachable(other.to_string()),
             })?;
-            if security == Security::Plain {
+            if security == TransportSecurity::Plain {
                 return Ok(Box::new(line) as Box<dyn Io>);
             }
             let name = ServerName::try_from(bare(host).to_owned()).map_err(|e| unreachable(e.to_string()))?;
@@ -79,12 +80,15 @@ impl Dialer {
             let tls = connector.connect(name, line).await.map_err(|e| unreachable(format!("TLS: {e}")))?;
             Ok(Box::new(tls) as Box<dyn Io>)
         };
-        tokio::time::timeout(CONNECT_PATIENCE, dialing).await.unwrap_or_else(|_| Err(unreachable("timed out".into())))
+        tokio::time::timeout(CONNECT_TIMEOUT, dialing).await.unwrap_or_else(|_| Err(unreachable("timed out".into())))
     }
 
-    fn tls(&self, host: &str, port: u16, security: Security) -> Result<ClientConfig, ImageError> {
-        let verifier =
-            if security == Security::Unverified { Verifier::any_certificate() } else { self.trust(host, port)? };
+    fn tls(&self, host: &str, port: u16, security: TransportSecurity) -> Result<ClientConfig, ImageError> {
+        let verifier = if security == TransportSecurity::Unverified {
+            Verifier::any_certificate()
+        } else {
+            self.verifier(host, port)?
+        };
         let builder = verifier
             .into_builder(rustls::DEFAULT_VERSIONS)
             .map_err(|e| ImageError::Unsupported(format!("TLS: {e}")))?;
@@ -96,11 +100,10 @@ impl Dialer {
         Ok(config)
     }
 
-    /// The machine's authorities and the registry's own. Read anew each time, so that a changed bundle counts without a
-    /// restart.
-    fn trust(&self, host: &str, port: u16) -> Result<Verifier, ImageError> {
+    /// The system CAs plus the registry's own. They are reloaded each time, so that changes apply without a restart.
+    fn verifier(&self, host: &str, port: u16) -> Result<Verifier, ImageError> {
         let own = setting(&self.ca_files, host, port).map_or_else(|| Ok(Vec::new()), |file| certificates(file))?;
-        let mut roots = egress::authorities();
+        let mut roots = egress::system_roots();
         roots.add_parsable_certificates(own.iter().cloned());
         if roots.is_empty() {
             return Err(ImageError::Unsupported(
@@ -111,9 +114,9 @@ impl Dialer {
     }
 }
 
-/// Of the port, of the host whatever its port, of Docker Hub by its other names, or of all.
+/// Looks up a setting by `host:port`, then by host, by Docker Hub's aliases, and by the wildcard.
 fn setting<'t, T>(table: &'t BTreeMap<String, T>, host: &str, port: u16) -> Option<&'t T> {
-    table.get(&format!("{host}:{port}")).or_else(|| registries::of(table, host))
+    table.get(&format!("{host}:{port}")).or_else(|| registries::lookup(table, host))
 }
 
 fn unreadable(file: &Path) -> impl Fn(pem::Error) -> ImageError + '_ {
@@ -128,7 +131,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ImageError>
     found.collect::<Result<_, _>>().map_err(unreadable(file))
 }
 
-/// Read anew each time, like the authorities.
+/// Adds the client certificate, which is reloaded each time like the CAs.
 fn with_identity(
     builder: ConfigBuilder<ClientConfig, WantsClientCert>,
     Identity { certificate, key }: &Identity,
@@ -141,7 +144,7 @@ fn with_identity(
     builder.with_client_auth_cert(certificates(certificate)?, secret).map_err(refused)
 }
 
-/// Without the brackets that IPv6 addresses have in URLs.
+/// Strips the brackets of an IPv6 address in a URL.
 fn bare(host: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
@@ -157,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loopback_has_many_names() {
+    fn recognizes_loopback_hosts() {
         for host in ["localhost", "127.0.0.1", "127.1.2.3", "[::1]", "::1"] {
             assert!(is_loopback(host), "{host}");
         }

@@ -1,10 +1,10 @@
-//! sha256 in the forms registries use.
+//! SHA-256 digests in the format that registries use.
 
 use sha2::{Digest, Sha256};
 use std::io::{self, Read};
 
-/// `sha256:<hex>`
-pub(super) fn of(data: &[u8]) -> String {
+/// Returns the digest of `data` as `sha256:<hex>`.
+pub(super) fn sha256(data: &[u8]) -> String {
     finish(Sha256::new_with_prefix(data))
 }
 
@@ -24,12 +24,12 @@ pub(super) fn hex(digest: &str) -> Option<&str> {
     (hex.len() == 64 && hex.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))).then_some(hex)
 }
 
-/// The identity of a layer on top of all below it (OCI image-spec, "ChainID").
+/// Returns each layer's ChainID, which identifies it together with all layers below it (OCI image-spec).
 pub(super) fn chain_ids(diff_ids: &[String]) -> Vec<String> {
     let mut chain: Vec<String> = Vec::with_capacity(diff_ids.len());
     for diff_id in diff_ids {
         let next = match chain.last() {
-            Some(below) => of(format!("{below} {diff_id}").as_bytes()),
+            Some(below) => sha256(format!("{below} {diff_id}").as_bytes()),
             None => diff_id.clone(),
         };
         chain.push(next);
@@ -37,7 +37,7 @@ pub(super) fn chain_ids(diff_ids: &[String]) -> Vec<String> {
     chain
 }
 
-/// Passes bytes through and digests them.
+/// A reader that hashes the bytes that pass through it.
 pub(super) struct Hashing<R> {
     inner: R,
     hasher: Sha256,
@@ -49,7 +49,7 @@ impl<R: Read> Hashing<R> {
         Self { inner, hasher: Sha256::new(), count: 0 }
     }
 
-    /// Reads what is left, for the digest's sake.
+    /// Reads the rest of the stream and returns the digest and length.
     pub(super) fn finish(mut self) -> io::Result<(String, u64)> {
         io::copy(&mut self, &mut io::sink())?;
         Ok((finish(self.hasher), self.count))
@@ -71,20 +71,20 @@ mod tests {
 
     #[test]
     fn digests_are_lower_case_hexadecimal() {
-        assert_eq!(of(b""), "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855");
+        assert_eq!(sha256(b""), "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855");
     }
 
     #[test]
-    fn only_whole_sha256_digests_become_file_names() {
-        assert!(hex(&of(b"x")).is_some());
+    fn only_valid_sha256_digests_become_file_names() {
+        assert!(hex(&sha256(b"x")).is_some());
         for bad in ["sha256:..", "sha512:aa", "", "sha256:ZZ"] {
             assert_eq!(hex(bad), None, "{bad}");
         }
     }
 
     #[test]
-    fn a_chain_depends_on_the_order() {
-        let (a, b) = (of(b"a"), of(b"b"));
+    fn chain_id_depends_on_layer_order() {
+        let (a, b) = (sha256(b"a"), sha256(b"b"));
         let ab = chain_ids(&[a.clone(), b.clone()]);
         assert_eq!(ab[0], a);
         assert_ne!(ab[1], chain_ids(&[b, a])[1]);

@@ -1,66 +1,66 @@
-//! Where a registry's images can be asked for: the registry itself, or a mirror of it.
+//! The endpoints from which a registry's images can be pulled: the registry itself, its mirrors and other nodes.
 
 use super::RegistriesConfig;
-use super::connect::{Security, is_loopback};
+use super::connect::{TransportSecurity, is_loopback};
 use super::share::PEERS_PATH;
 use http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-/// The root of the protocol's paths.
+/// The path prefix of the registry API.
 const ROOT: &str = "/v2";
-/// In the place of a host's name: connections to the other nodes, however they are made.
+/// The placeholder host name for connections to other nodes.
 pub(super) const PEERS: &str = "other-nodes";
-/// What a host's name is made of stays readable in a query.
+/// Leaves the characters of a host name unescaped in a query.
 const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
-/// One place to ask for images.
+/// One source of images.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Endpoint {
     /// `host[:port]`
     pub authority: String,
-    /// `None`: to be found out (a registry on this machine, or one called insecure).
-    pub security: Option<Security>,
-    /// What all paths begin with.
+    /// `None` means auto-detect, for loopback and insecure registries.
+    pub security: Option<TransportSecurity>,
+    /// The prefix of all request paths.
     pub root: String,
-    /// Of a mirror, the registry whose images are wanted: one that stands for several needs to be told.
+    /// For a mirror, the upstream registry, which is sent as the `ns` parameter.
     pub namespace: Option<String>,
     pub insecure: bool,
 }
 
 impl Endpoint {
-    /// A registry by its domain, as image names have it.
+    /// The endpoint of a registry, by its domain in image names.
     pub(super) fn of_registry(domain: &str, config: &RegistriesConfig) -> Self {
         let authority = if domain == "docker.io" { "registry-1.docker.io" } else { domain };
         let insecure = config.is_insecure(domain);
         let open = insecure || is_loopback(split_port(authority).0);
-        let security = (!open).then_some(Security::Verified);
+        let security = (!open).then_some(TransportSecurity::Verified);
         Self { authority: authority.to_owned(), security, root: ROOT.to_owned(), namespace: None, insecure }
     }
 
-    /// The other nodes of the cluster, which answer for a registry.
+    /// The endpoint for a registry's images on the cluster's other nodes.
     pub(super) fn of_peers(domain: &str) -> Self {
         let (authority, root, namespace) = (PEERS.to_owned(), PEERS_PATH.to_owned(), Some(domain.to_owned()));
-        Self { authority, security: Some(Security::Plain), root, namespace, insecure: false }
+        Self { authority, security: Some(TransportSecurity::Plain), root, namespace, insecure: false }
     }
 
     pub(super) fn is_peers(&self) -> bool {
         self.authority == PEERS && self.root == PEERS_PATH
     }
 
-    /// The places that a mirror's URL may mean. A path that names the protocol's version is the whole of it; another one
-    /// may stand before the version, or be all there is.
+    /// The candidate endpoints for a mirror URL. A path that includes the API version is used as is. Any other path may
+    /// be a prefix of `/v2` or the whole root.
     pub(super) fn of_mirror(url: &str, domain: &str, config: &RegistriesConfig) -> Result<Vec<Self>, String> {
         let (scheme, rest) =
             url.trim().split_once("://").map_or((None, url.trim()), |(scheme, rest)| (Some(scheme), rest));
-        let uri: Uri = format!("http://{rest}").parse().map_err(|error| format!("is no URL: {error}"))?;
-        let authority = uri.authority().ok_or("is no URL: it has no host")?.as_str();
+        let uri: Uri = format!("http://{rest}").parse().map_err(|error| format!("is not a valid URL: {error}"))?;
+        let authority = uri.authority().ok_or("is not a valid URL: it has no host")?.as_str();
         let own = Self::of_registry(authority, config);
         let security = match scheme.map(str::to_ascii_lowercase).as_deref() {
             None => own.security,
-            Some("http") => Some(Security::Plain),
-            Some("https") if own.insecure => Some(Security::Unverified),
-            Some("https") => Some(Security::Verified),
-            Some(other) => return Err(format!("begins with {other}://, and only http:// and https:// can be asked")),
+            Some("http") => Some(TransportSecurity::Plain),
+            Some("https") if own.insecure => Some(TransportSecurity::Unverified),
+            Some("https") => Some(TransportSecurity::Verified),
+            Some(other) => return Err(format!("has the unsupported scheme {other}://: use http:// or https://")),
         };
         let path = uri.path().trim_end_matches('/');
         let roots = match path {
@@ -72,17 +72,18 @@ impl Endpoint {
         Ok(roots.into_iter().map(|root| Self { security, root, namespace: namespace.clone(), ..own.clone() }).collect())
     }
 
-    /// Whether both are one place, however it is secured: the entry of a registry may say how it is reached itself.
-    pub(super) fn is_at(&self, other: &Self) -> bool {
+    /// Whether both have the same address and root, regardless of TLS. A mirror entry may name the registry itself to
+    /// set how it is reached.
+    pub(super) fn same_location(&self, other: &Self) -> bool {
         let place = |endpoint: &Self| {
             let (host, port) = split_port(&endpoint.authority);
-            let usual = if endpoint.security == Some(Security::Plain) { 80 } else { 443 };
+            let usual = if endpoint.security == Some(TransportSecurity::Plain) { 80 } else { 443 };
             (host.to_ascii_lowercase(), port.unwrap_or(usual))
         };
         self.root == other.root && place(self) == place(other)
     }
 
-    /// The target of a request for a part of a repository.
+    /// The request path and query for a part of a repository.
     pub(super) fn target(&self, repository: &str, part: &str) -> String {
         let namespace = self.namespace.as_ref().map(|name| utf8_percent_encode(name, QUERY));
         let query = namespace.map(|name| format!("?ns={name}")).unwrap_or_default();
@@ -102,11 +103,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn docker_hub_lives_elsewhere() {
+    fn docker_hub_uses_registry_1_host() {
         let config = RegistriesConfig::default();
         let hub = Endpoint::of_registry("docker.io", &config);
         assert_eq!(hub.authority, "registry-1.docker.io");
-        assert_eq!(hub.security, Some(Security::Verified));
+        assert_eq!(hub.security, Some(TransportSecurity::Verified));
         assert_eq!(hub.target("library/a", "manifests/1"), "/v2/library/a/manifests/1");
         assert_eq!(Endpoint::of_registry("127.0.0.1:5000", &config).security, None);
     }
@@ -124,23 +125,28 @@ mod tests {
             ("reg.lab:5000", "http://mirror.lab:5000", false),
         ] {
             let mirror = &Endpoint::of_mirror(url, domain, &config).unwrap()[0];
-            assert_eq!(mirror.is_at(&Endpoint::of_registry(domain, &config)), same, "{domain} by {url}");
+            assert_eq!(mirror.same_location(&Endpoint::of_registry(domain, &config)), same, "{domain} by {url}");
         }
     }
 
     #[test]
-    fn mirrors_are_written_in_many_ways() {
+    fn parses_mirror_url_forms() {
         let config = RegistriesConfig { insecure: vec!["open.lab".to_owned()], ..RegistriesConfig::default() };
         for (url, authority, security, roots) in [
-            ("http://mirror.lan:8080/hub/", "mirror.lan:8080", Some(Security::Plain), &["/hub/v2", "/hub"][..]),
-            ("https://a.lab/v2/dockerhub", "a.lab", Some(Security::Verified), &["/v2/dockerhub"]),
-            ("https://a.lab/v2/", "a.lab", Some(Security::Verified), &["/v2"]),
-            ("https://a.lab/api/docker/hub/v2", "a.lab", Some(Security::Verified), &["/api/docker/hub/v2"]),
-            ("https://open.lab", "open.lab", Some(Security::Unverified), &["/v2"]),
-            ("a.lab:5000", "a.lab:5000", Some(Security::Verified), &["/v2"]),
+            (
+                "http://mirror.lan:8080/hub/",
+                "mirror.lan:8080",
+                Some(TransportSecurity::Plain),
+                &["/hub/v2", "/hub"][..],
+            ),
+            ("https://a.lab/v2/dockerhub", "a.lab", Some(TransportSecurity::Verified), &["/v2/dockerhub"]),
+            ("https://a.lab/v2/", "a.lab", Some(TransportSecurity::Verified), &["/v2"]),
+            ("https://a.lab/api/docker/hub/v2", "a.lab", Some(TransportSecurity::Verified), &["/api/docker/hub/v2"]),
+            ("https://open.lab", "open.lab", Some(TransportSecurity::Unverified), &["/v2"]),
+            ("a.lab:5000", "a.lab:5000", Some(TransportSecurity::Verified), &["/v2"]),
             ("127.0.0.1:5000", "127.0.0.1:5000", None, &["/v2"]),
             ("[::1]:5000/v2", "[::1]:5000", None, &["/v2"]),
-            ("docker.io", "registry-1.docker.io", Some(Security::Verified), &["/v2"]),
+            ("docker.io", "registry-1.docker.io", Some(TransportSecurity::Verified), &["/v2"]),
         ] {
             let found = Endpoint::of_mirror(url, "quay.io", &config).unwrap();
             assert_eq!(found.iter().map(|endpoint| endpoint.root.as_str()).collect::<Vec<_>>(), roots, "{url}");

@@ -1,16 +1,16 @@
-//! docker-archive and OCI-archive tars, read as a stream.
+//! Imports docker-archive and OCI-archive tars from a stream.
 //!
-//! The manifest may come last, so every file is set aside first and looked up by name afterwards. Both layouts can be
-//! in one archive (docker since 25 writes both); docker's manifest.json, which knows full names, then wins.
+//! The manifest may come last, so all files are first extracted to a temporary directory. An archive can have both
+//! layouts (Docker 25 and later); Docker's manifest.json then takes precedence, because it has the full names.
 
-use super::bounds::{self, Headers, Room};
+use super::archive_limits::{self, DiskBudget, HeaderLimit};
 use super::digest::{self, Hashing};
 use super::manifest::{self, ConfigFile, Descriptor, DockerEntry, Document};
 use super::platform;
 use super::sniff;
-use super::store::{Origin, Store, layer_folders};
+use super::store::{Origin, Store, layer_dirs};
 use super::{ImageError, ImageRecord, ImageRef};
-use crate::tree::discard;
+use crate::dir_tree::discard;
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -19,35 +19,35 @@ use std::sync::Arc;
 use tar::{Archive, Entry, EntryType};
 
 const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
-/// Links in archives point at files; a longer chain is a loop.
+/// A longer chain of links is treated as a loop.
 const MAX_LINKS: usize = 8;
-/// Indexes within indexes; by way of a link one can even name itself.
+/// Limits nested indexes. Through a link, an index can even refer to itself.
 const MAX_NESTING: usize = 4;
 
 pub(super) fn import(store: &Arc<Store>, archive: impl Read) -> Result<Vec<ImageRecord>, ImageError> {
-    let folder = store.temporary(&store.ingest_folder());
-    fs::create_dir_all(&folder).map_err(ImageError::io(&folder))?;
-    let result = Contents::read(archive, &folder).and_then(|contents| contents.register(store));
-    discard(&folder);
+    let dir = store.temporary(&store.ingest_dir());
+    fs::create_dir_all(&dir).map_err(ImageError::io(&dir))?;
+    let result = Contents::read(archive, &dir).and_then(|contents| contents.register(store));
+    discard(&dir);
     result
 }
 
-/// The files of an archive, set aside.
+/// The extracted files of an archive.
 struct Contents {
     files: HashMap<PathBuf, PathBuf>,
     links: HashMap<PathBuf, PathBuf>,
-    room: Room,
+    budget: DiskBudget,
 }
 
-fn broken(entry: &str, offset: u64, folder: &Path, error: &io::Error) -> ImageError {
+fn broken(entry: &str, offset: u64, dir: &Path, error: &io::Error) -> ImageError {
     match error.kind() {
-        _ if bounds::is_no_room(error) => ImageError::NoRoom(error.to_string()),
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ImageError::NoSpace(folder.to_path_buf()),
+        _ if archive_limits::is_budget_exceeded(error) => ImageError::NoRoom(error.to_string()),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ImageError::NoSpace(dir.to_path_buf()),
         _ => ImageError::BrokenArchive { entry: entry.to_owned(), offset, reason: error.to_string() },
     }
 }
 
-/// Resolves `.` and `..` by name only; these paths are keys, never opened.
+/// Resolves `.` and `..` lexically. These paths are only used as keys and are never opened.
 fn normal(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for component in path.components() {
@@ -63,21 +63,21 @@ fn normal(path: &Path) -> PathBuf {
 }
 
 impl Contents {
-    fn read(archive: impl Read, folder: &Path) -> Result<Self, ImageError> {
-        let tar = sniff::tar_in(archive).map_err(|error| broken("", 0, folder, &error))?;
-        let headers = Headers::default();
-        let mut archive = Archive::new(headers.of(tar.map_err(|found| ImageError::NotAnArchive { found })?));
-        let mut contents = Self { files: HashMap::new(), links: HashMap::new(), room: Room::new(folder) };
+    fn read(archive: impl Read, dir: &Path) -> Result<Self, ImageError> {
+        let tar = sniff::tar_in(archive).map_err(|error| broken("", 0, dir, &error))?;
+        let headers = HeaderLimit::default();
+        let mut archive = Archive::new(headers.wrap(tar.map_err(|found| ImageError::NotAnArchive { found })?));
+        let mut contents = Self { files: HashMap::new(), links: HashMap::new(), budget: DiskBudget::new(dir) };
         let mut last = (0, String::new());
-        let mut entries = archive.entries().map_err(|error| broken("", 0, folder, &error))?;
-        while let Some(entry) = headers.next(&mut entries) {
-            let mut entry = entry.map_err(|error| broken(&last.1, last.0, folder, &error))?;
-            last = (entry.raw_header_position(), bounds::shown(&entry.path_bytes()));
-            contents.take(&mut entry, folder).map_err(|error| match error {
-                ImageError::Io { source, .. } => broken(&last.1, last.0, folder, &source),
+        let mut entries = archive.entries().map_err(|error| broken("", 0, dir, &error))?;
+        while let Some(entry) = headers.next_entry(&mut entries) {
+            let mut entry = entry.map_err(|error| broken(&last.1, last.0, dir, &error))?;
+            last = (entry.raw_header_position(), archive_limits::display_name(&entry.path_bytes()));
+            contents.extract(&mut entry, dir).map_err(|error| match error {
+                ImageError::Io { source, .. } => broken(&last.1, last.0, dir, &source),
                 other => other,
             })?;
-            io::copy(&mut entry, &mut io::sink()).map_err(|error| broken(&last.1, last.0, folder, &error))?;
+            io::copy(&mut entry, &mut io::sink()).map_err(|error| broken(&last.1, last.0, dir, &error))?;
         }
         if contents.files.is_empty() {
             return Err(ImageError::UnknownArchive("the input".into()));
@@ -85,16 +85,16 @@ impl Contents {
         Ok(contents)
     }
 
-    fn take(&mut self, entry: &mut Entry<'_, impl Read>, folder: &Path) -> Result<(), ImageError> {
-        let at = ImageError::io(folder);
+    fn extract(&mut self, entry: &mut Entry<'_, impl Read>, dir: &Path) -> Result<(), ImageError> {
+        let at = ImageError::io(dir);
         let path = normal(&entry.path().map_err(&at)?);
         let refused = |reason: String| Err(ImageError::Malformed { what: "archive".into(), reason });
-        if self.files.len() + self.links.len() >= bounds::ARCHIVE_ENTRIES {
-            return refused(format!("it has more than {} entries", bounds::ARCHIVE_ENTRIES));
+        if self.files.len() + self.links.len() >= archive_limits::MAX_ARCHIVE_ENTRIES {
+            return refused(format!("it has more than {} entries", archive_limits::MAX_ARCHIVE_ENTRIES));
         }
         let link = entry.link_name_bytes().map_or(0, |target| target.len());
-        if path.as_os_str().len().max(link) > bounds::PATH {
-            return refused(format!("a path in it is longer than {} bytes", bounds::PATH));
+        if path.as_os_str().len().max(link) > archive_limits::MAX_PATH_BYTES {
+            return refused(format!("a path in it is longer than {} bytes", archive_limits::MAX_PATH_BYTES));
         }
         match entry.header().entry_type() {
             EntryType::Symlink | EntryType::Link => {
@@ -106,12 +106,12 @@ impl Contents {
                 self.links.insert(path.clone(), normal(&base.join(target)));
             }
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                let aside = folder.join(self.files.len().to_string());
+                let aside = dir.join(self.files.len().to_string());
                 let mut file = File::create(&aside).map_err(&at)?;
                 match path.strip_prefix("blobs/sha256") {
                     Ok(name) => {
                         let mut hashing = Hashing::new(&mut *entry);
-                        self.room.copy(&mut hashing, &mut file).map_err(&at)?;
+                        self.budget.copy(&mut hashing, &mut file).map_err(&at)?;
                         let (actual, _) = hashing.finish().map_err(&at)?;
                         let expected = format!("sha256:{}", name.display());
                         if actual != expected {
@@ -120,7 +120,7 @@ impl Contents {
                         }
                     }
                     Err(_) => {
-                        self.room.copy(entry, &mut file).map_err(&at)?;
+                        self.budget.copy(entry, &mut file).map_err(&at)?;
                     }
                 }
                 self.files.insert(path, aside);
@@ -144,7 +144,7 @@ impl Contents {
     fn open(&self, path: &Path) -> Result<File, ImageError> {
         let aside = self.find(path).ok_or_else(|| ImageError::Malformed {
             what: "archive".into(),
-            reason: format!("{} is named in its manifest but missing", path.display()),
+            reason: format!("{} is listed in its manifest but missing", path.display()),
         })?;
         File::open(aside).map_err(ImageError::io(aside))
     }
@@ -166,7 +166,7 @@ impl Contents {
             return Err(ImageError::UnknownArchive("the input".into()));
         }
         let index: Document = manifest::parse("index.json", &self.document(Path::new("index.json"))?)?;
-        // Entries of one name are platforms of one image.
+        // Entries with the same name are platforms of one image.
         let mut by_name: Vec<(Option<String>, Vec<Descriptor>)> = Vec::new();
         for descriptor in index.manifests {
             let name = name_of(&descriptor);
@@ -178,7 +178,7 @@ impl Contents {
         for_this_machine(by_name.iter().map(|(name, all)| self.oci_image(store, name.as_deref(), all)))
     }
 
-    /// Without those that are there again under the same names for a platform that suits this machine better.
+    /// Drops entries for which another with the same names has a better platform for this host.
     fn best<'e>(&self, entries: &'e [DockerEntry]) -> Vec<&'e DockerEntry> {
         let rank = |entry: &DockerEntry| {
             let config = self.document(Path::new(&entry.config)).ok()?;
@@ -217,7 +217,7 @@ impl Contents {
             _ => manifest::choose(what, choices)?.clone(),
         };
         let mut document: Document = manifest::parse(&descriptor.digest, &self.blob(&descriptor.digest)?)?;
-        // An entry may itself be the index of an image for several platforms.
+        // An entry may itself be a multi-platform index.
         for _ in 0..MAX_NESTING {
             if document.config.is_some() || document.manifests.is_empty() {
                 break;
@@ -226,7 +226,7 @@ impl Contents {
             document = manifest::parse(&descriptor.digest, &self.blob(&descriptor.digest)?)?;
         }
         let Some(config) = &document.config else {
-            return Err(ImageError::Malformed { what: descriptor.digest, reason: "it names no config".into() });
+            return Err(ImageError::Malformed { what: descriptor.digest, reason: "it has no config".into() });
         };
         let layers = document.layers.iter().map(|layer| blob_path(&layer.digest)).collect::<Result<Vec<_>, _>>()?;
         let name = name.map(str::parse::<ImageRef>).transpose()?;
@@ -239,7 +239,7 @@ impl Contents {
         self.document(&blob_path(digest)?)
     }
 
-    /// `own`: the name with the digest of the archive's manifest, and that digest.
+    /// `own` is the image's repo digest and its manifest digest.
     fn image(
         &self,
         store: &Arc<Store>,
@@ -257,31 +257,31 @@ impl Contents {
             return Err(ImageError::Malformed { what: what.to_owned(), reason });
         }
         let chain = digest::chain_ids(diff_ids);
-        let _lease = Store::lease(store, &layer_folders(diff_ids));
+        let _lease = Store::lease(store, &layer_dirs(diff_ids));
         for (index, path) in layers.iter().enumerate() {
             if !store.has_layer(&chain[index]) {
                 store.add_layer(diff_ids, index, self.open(path)?)?;
             }
         }
-        let id = digest::of(config_bytes);
+        let id = digest::sha256(config_bytes);
         store.write_blob(&id, config_bytes)?;
-        // Pinned: perhaps no registry has it, and whoever imported it may be without one.
+        // Pin it: it may not be in any registry, or the node may be air-gapped.
         let (repo_digest, manifest) = own.unzip();
-        let record = store.register(&id, Some(&config), names, repo_digest, Origin::Kept)?;
+        let record = store.register(&id, Some(&config), names, repo_digest, Origin::Local)?;
         if names.iter().any(|name| store.registries.shares(name.split('/').next().unwrap_or_default())) {
             let manifest = manifest.and_then(|digest| self.blob(&digest).ok());
             let files: Vec<PathBuf> =
                 layers.iter().filter_map(|layer| self.find(layer)).map(Path::to_path_buf).collect();
             if let Err(error) = store.share_import(&record, manifest.as_deref(), &files, config_bytes.len()) {
-                tracing::warn!(image = what, %error, "other nodes cannot have the image from here");
+                tracing::warn!(image = what, %error, "cannot share the imported image with other nodes");
             }
         }
-        // Told are the names that the archive brings; the image may have had others before.
+        // Report only the archive's names; the image may already have others.
         Ok(ImageRecord { names: names.to_vec(), ..record })
     }
 }
 
-/// Images for other machines are left out, unless there are no others.
+/// Skips images for other platforms, unless the archive has no others.
 fn for_this_machine(
     images: impl Iterator<Item = Result<ImageRecord, ImageError>>,
 ) -> Result<Vec<ImageRecord>, ImageError> {
@@ -290,7 +290,7 @@ fn for_this_machine(
         match image {
             Ok(image) => taken.push(image),
             Err(error @ ImageError::Platform(..)) => {
-                tracing::info!(%error, "an image of the archive is left out");
+                tracing::info!(%error, "skipping an image in the archive that is for another platform");
                 foreign = Some(error);
             }
             Err(error) => return Err(error),
@@ -307,7 +307,7 @@ fn blob_path(digest: &str) -> Result<PathBuf, ImageError> {
     Ok(Path::new("blobs/sha256").join(hex))
 }
 
-/// A bare tag is no name: it does not say of what.
+/// A bare tag is not a name, because it has no repository.
 fn name_of(descriptor: &Descriptor) -> Option<String> {
     let name = NAME_ANNOTATIONS.iter().find_map(|key| descriptor.annotations.get(*key))?;
     name.contains(['/', ':']).then(|| name.clone())

@@ -14,10 +14,10 @@ pub(super) const MEDIA_TYPES: [&str; 4] = [
     "application/vnd.docker.distribution.manifest.v2+json",
 ];
 
-/// Larger documents are not read: these are lists of a few dozen entries.
+/// The size limit of a JSON document. Real ones list only a few dozen entries.
 pub(super) const MAX_DOCUMENT: u64 = 8 << 20;
-/// Platforms that are named where none fits.
-const SHOWN: usize = 10;
+/// How many platforms an error lists when none matches.
+const MAX_LISTED_PLATFORMS: usize = 10;
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -37,7 +37,7 @@ pub(super) struct Platform {
     pub variant: Option<String>,
 }
 
-/// An index and a manifest in one: which it is shows in what it has.
+/// An index or a manifest, distinguished by which fields are set.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Document {
@@ -107,15 +107,16 @@ fn null_is_empty<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from:
 
 pub(super) fn parse<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, ImageError> {
     serde_json::from_slice(bytes)
-        .map_err(|error| ImageError::Malformed { what: what.to_owned(), reason: place(&error) })
+        .map_err(|error| ImageError::Malformed { what: what.to_owned(), reason: describe_error(&error) })
 }
 
-/// Where a document is wrong. The parser's own words quote what they could not use, however long and whosever it is.
-fn place(error: &serde_json::Error) -> String {
+/// Describes a parse error by position only. serde's own message would quote content, which may be long or
+/// confidential.
+fn describe_error(error: &serde_json::Error) -> String {
     let what = match error.classify() {
-        Category::Data => "not what belongs there",
-        Category::Eof => "it breaks off",
-        Category::Io | Category::Syntax => "no JSON",
+        Category::Data => "unexpected value",
+        Category::Eof => "unexpected end of input",
+        Category::Io | Category::Syntax => "invalid JSON",
     };
     format!("{what} at line {} column {}", error.line(), error.column())
 }
@@ -142,34 +143,34 @@ impl ConfigFile {
         Platform { architecture: self.architecture.clone(), os: self.os.clone(), variant: self.variant.clone() }
     }
 
-    /// An image for another machine is refused; one that does not say is taken.
+    /// Rejects an image for another platform. An image without a platform is accepted.
     pub(super) fn check_platform(&self, what: &str) -> Result<(), ImageError> {
         let platform = self.platform();
         let linux = platform.os.is_empty() || platform.os == "linux";
         if (linux && platform.architecture.is_empty()) || platform::rank(&platform).is_some() {
             return Ok(());
         }
-        Err(foreign(what, std::iter::once(&platform)))
+        Err(platform_error(what, std::iter::once(&platform)))
     }
 }
 
-/// The manifest for this machine: of several that run, the best.
+/// Selects the best manifest for this host's platform.
 pub(super) fn choose<'a>(what: &str, manifests: &'a [Descriptor]) -> Result<&'a Descriptor, ImageError> {
     let declared = |d: &&Descriptor| d.platform.as_ref().is_some_and(|p| !p.architecture.is_empty());
     let fitting = manifests.iter().filter(declared).filter_map(|d| Some((platform::rank(d.platform.as_ref()?)?, d)));
     let best = fitting.min_by_key(|(rank, _)| *rank).map(|(_, descriptor)| descriptor);
     best.or_else(|| manifests.first().filter(|only| manifests.len() == 1 && !declared(only)))
-        .ok_or_else(|| foreign(what, manifests.iter().filter_map(|d| d.platform.as_ref())))
+        .ok_or_else(|| platform_error(what, manifests.iter().filter_map(|d| d.platform.as_ref())))
 }
 
-/// `others`: for which machines it is. What comes with images and is none says `unknown`.
-fn foreign<'p>(what: &str, others: impl Iterator<Item = &'p Platform>) -> ImageError {
+/// The error for a platform mismatch. Attestations, which have the platform `unknown`, are not listed.
+fn platform_error<'p>(what: &str, others: impl Iterator<Item = &'p Platform>) -> ImageError {
     let mut others: Vec<String> = others.filter(|p| p.architecture != "unknown").map(platform::name).collect();
     others.dedup();
-    others.truncate(SHOWN);
+    others.truncate(MAX_LISTED_PLATFORMS);
     let ours = format!("linux/{}", architecture());
-    let told = if others.is_empty() { ours } else { format!("{ours}; it is for {}", others.join(", ")) };
-    ImageError::Platform(what.to_owned(), told)
+    let platforms = if others.is_empty() { ours } else { format!("{ours}; it is for {}", others.join(", ")) };
+    ImageError::Platform(what.to_owned(), platforms)
 }
 
 #[cfg(test)]
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machines_own_platform_is_chosen() {
+    fn chooses_host_platform() {
         let all = [descriptor("mips", "a"), descriptor(architecture(), "b"), descriptor("unknown", "c")];
         assert_eq!(choose("x", &all).unwrap().digest, "b");
         let error = choose("x", &all[..1]).unwrap_err().to_string();
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_manifest_without_platform_will_do() {
+    fn accepts_single_manifest_without_platform() {
         assert_eq!(choose("x", &[Descriptor { digest: "d".into(), ..Descriptor::default() }]).unwrap().digest, "d");
     }
 
@@ -209,14 +210,14 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_document_is_not_quoted() {
+    fn parse_error_does_not_quote_document() {
         let error = parse::<Document>("manifest", br#"{"manifests": "hush"}"#).unwrap_err().to_string();
-        assert_eq!(error, "manifest is malformed: not what belongs there at line 1 column 20");
+        assert_eq!(error, "manifest is malformed: unexpected value at line 1 column 20");
         assert!(parse::<Document>("manifest", b"<html>").unwrap_err().to_string().contains("no JSON at line 1"));
     }
 
     #[test]
-    fn images_for_other_machines_are_refused() {
+    fn rejects_images_for_other_platforms() {
         let config = ConfigFile { architecture: "mips".into(), ..ConfigFile::default() };
         assert!(config.check_platform("x").is_err());
     }

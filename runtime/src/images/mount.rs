@@ -1,9 +1,9 @@
-//! Images as folders of the host, for containers that want the files of one without running it.
+//! Mounts images on the host, for image volumes.
 //!
-//! Which layers are mounted is asked of the kernel, so that no record can be wrong about it.
+//! The layers in use are read from the kernel's mount table, so no record can be out of date.
 
 use super::ImageRecord;
-use super::store::{EMPTY, Store, layer_folders};
+use super::store::{EMPTY, Store, layer_dirs};
 use nix::mount::{MsFlags, mount as mount_at};
 use nix::sched::{CloneFlags, unshare};
 use std::collections::HashSet;
@@ -13,16 +13,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Mounts the image at a folder that exists.
+/// Mounts the image on an existing directory.
 pub(super) fn mount(store: &Arc<Store>, image: &ImageRecord, at: &Path) -> io::Result<()> {
-    let layers = layer_folders(&image.diff_ids);
+    let layers = layer_dirs(&image.diff_ids);
     let _lease = Store::lease(store, &layers);
     let options = options(&layers);
-    let snapshots = store.snapshots_folder();
-    let mark = mark(&snapshots)?;
+    let snapshots = store.snapshots_dir();
+    let mark = mount_source(&snapshots)?;
     let at = at.to_owned();
-    // Lower folders are named relative to the snapshots' folder, as all of them have to fit into one page; and only a thread of
-    // its own may be in a folder of its own.
+    // The mount options must fit in one page, so lower directories are relative to the snapshots directory. That needs
+    // a thread with its own working directory.
     let work = move || -> io::Result<()> {
         unshare(CloneFlags::CLONE_FS)?;
         std::env::set_current_dir(&snapshots)?;
@@ -37,34 +37,33 @@ pub(super) fn mount(store: &Arc<Store>, image: &ImageRecord, at: &Path) -> io::R
     thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that mounts an image failed")))
 }
 
-/// Without a writable layer an overlay takes two others. `None`: the image has no files.
+/// An overlay without an upper layer needs at least two lower layers. `None` if the image has no files.
 fn options(layers: &[String]) -> Option<String> {
-    let mut folders: Vec<String> =
+    let mut dirs: Vec<String> =
         layers.iter().filter(|layer| *layer != EMPTY).map(|layer| format!("{layer}/fs")).collect();
-    if folders.len() == 1 {
-        folders.push(format!("{EMPTY}/fs"));
+    if dirs.len() == 1 {
+        dirs.push(format!("{EMPTY}/fs"));
     }
-    (!folders.is_empty()).then(|| format!("lowerdir={}", folders.join(":")))
+    (!dirs.is_empty()).then(|| format!("lowerdir={}", dirs.join(":")))
 }
 
-/// What the kernel's table calls the source of our mounts. Other stores on the machine have layers of the same names, and
-/// a folder keeps its numbers by whatever path it is reached.
-fn mark(snapshots: &Path) -> io::Result<String> {
-    let folder = fs::metadata(snapshots)?;
-    Ok(format!("rk-images-{:x}-{:x}", folder.dev(), folder.ino()))
+/// The source name that marks this store's mounts. Other stores on the host have layers with the same names, so it uses
+/// the directory's device and inode, which do not depend on the path.
+fn mount_source(snapshots: &Path) -> io::Result<String> {
+    let dir = fs::metadata(snapshots)?;
+    Ok(format!("rk-images-{:x}-{:x}", dir.dev(), dir.ino()))
 }
 
-/// Folders of layers in `snapshots` that images are mounted from. Those of containers are leased.
+/// The layer directories in `snapshots` that image mounts use. Containers' layers are protected by leases instead.
 pub(super) fn mounted(snapshots: &Path) -> io::Result<HashSet<String>> {
-    Ok(named_in(&crate::sys::fs::mount_table()?, &mark(snapshots)?))
+    Ok(named_in(&crate::sys::fs::mount_table()?, &mount_source(snapshots)?))
 }
 
 fn named_in(mountinfo: &str, mark: &str) -> HashSet<String> {
     let ours = format!(" - overlay {mark} ");
     let options = mountinfo.lines().filter_map(|line| Some(line.split_once(ours.as_str())?.1));
-    let folders =
-        options.flat_map(|options| options.split([',', '=', ':'])).filter_map(|part| part.strip_suffix("/fs"));
-    folders.map(str::to_owned).collect()
+    let dirs = options.flat_map(|options| options.split([',', '=', ':'])).filter_map(|part| part.strip_suffix("/fs"));
+    dirs.map(str::to_owned).collect()
 }
 
 #[cfg(test)]
@@ -72,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_overlay_has_two_layers_at_the_least() {
+    fn overlay_has_at_least_two_layers() {
         let of = |layers: &[&str]| options(&layers.iter().map(|layer| (*layer).to_owned()).collect::<Vec<_>>());
         assert_eq!(of(&["b", "a"]).as_deref(), Some("lowerdir=b/fs:a/fs"));
         assert_eq!(of(&["a"]).as_deref(), Some("lowerdir=a/fs:empty/fs"));
@@ -80,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_that_are_mounted_are_known_and_those_of_other_stores_are_not_ours() {
+    fn finds_mounted_layers_of_own_store_only() {
         let table = "1 0 0:50 / /pods/u/v/1 ro,noexec - overlay rk-images-8-1 ro,lowerdir=abc/fs:def/fs\n\
                      2 0 0:51 / /pods/u/v/2 ro shared:7 - overlay rk-images-8-1 ro,lowerdir+=012/fs,lowerdir+=empty/fs\n\
                      3 0 0:52 / /others/u/v/1 ro,noexec - overlay rk-images-8-12 ro,lowerdir=345/fs:def/fs\n\

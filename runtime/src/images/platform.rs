@@ -1,18 +1,17 @@
-//! Which images run on this machine, and which of several runs best. As container engines have it, 64-bit machines take
-//! 32-bit images where there is nothing else.
+//! Matches and ranks image platforms for this host. As in other runtimes, 64-bit hosts fall back to 32-bit images.
 
 use super::manifest::Platform;
 use std::sync::LazyLock;
 
-/// Architectures with their variants, the best first.
-type Runs = Vec<(&'static str, &'static str)>;
+/// The supported architectures with their variants, in order of preference.
+type SupportedPlatforms = Vec<(&'static str, &'static str)>;
 
-static HERE: LazyLock<Runs> = LazyLock::new(|| {
+static HOST_PLATFORMS: LazyLock<SupportedPlatforms> = LazyLock::new(|| {
     let processor = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    runs(architecture(), &processor)
+    supported_platforms(architecture(), &processor)
 });
 
-/// What a processor of the level has, besides what those below it have, as the kernel calls it.
+/// The CPU flags that each x86-64 level adds, as named in `/proc/cpuinfo`.
 static LEVELS: [(&str, &[&str]); 3] = [
     ("v2", &["cx16", "lahf_lm", "popcnt", "pni", "sse4_1", "sse4_2", "ssse3"]),
     ("v3", &["abm", "avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "movbe", "xsave"]),
@@ -30,19 +29,19 @@ pub(super) fn architecture() -> &'static str {
     }
 }
 
-fn runs(architecture: &'static str, processor: &str) -> Runs {
+fn supported_platforms(architecture: &'static str, cpuinfo: &str) -> SupportedPlatforms {
     match architecture {
         "amd64" => {
-            let flags = processor.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
+            let flags = cpuinfo.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
             let has = |flag: &&str| flags.split_whitespace().any(|known| known == *flag);
             let reached = LEVELS.iter().take_while(|(_, needed)| needed.iter().all(has));
-            let mut runs: Runs = reached.map(|(level, _)| ("amd64", *level)).collect();
+            let mut runs: SupportedPlatforms = reached.map(|(level, _)| ("amd64", *level)).collect();
             runs.reverse();
             runs.extend([("amd64", "v1"), ("386", "")]);
             runs
         }
         "arm64" => [("arm64", "v8")].into_iter().chain(arm(8)).collect(),
-        "arm" => arm(generation(processor)).collect(),
+        "arm" => arm(generation(cpuinfo)).collect(),
         other => vec![(other, "")],
     }
 }
@@ -52,22 +51,22 @@ fn arm(generation: u8) -> impl Iterator<Item = (&'static str, &'static str)> {
     all.into_iter().filter(move |(of, _)| *of <= generation).map(|(_, variant)| ("arm", variant))
 }
 
-fn generation(processor: &str) -> u8 {
-    let told = |key: &str| {
-        let line = processor.lines().find(|line| line.starts_with(key))?;
+fn generation(cpuinfo: &str) -> u8 {
+    let field = |key: &str| {
+        let line = cpuinfo.lines().find(|line| line.starts_with(key))?;
         line.split_once(':').map(|(_, value)| value.trim())
     };
-    // The first Raspberry Pis say 7, which is the version of something else.
-    if told("model name").is_some_and(|name| name.starts_with("ARMv6")) {
+    // The first Raspberry Pis report `CPU architecture: 7`, although they are ARMv6.
+    if field("model name").is_some_and(|name| name.starts_with("ARMv6")) {
         return 6;
     }
-    let digits = told("CPU architecture").map(|value| value.trim_end_matches(|c: char| !c.is_ascii_digit()));
+    let digits = field("CPU architecture").map(|value| value.trim_end_matches(|c: char| !c.is_ascii_digit()));
     digits.and_then(|digits| digits.parse().ok()).unwrap_or(7)
 }
 
-/// How far from the best an image is on this machine; `None`: it does not run.
+/// The platform's rank on this host, where 0 is best. `None` if it cannot run.
 pub(super) fn rank(platform: &Platform) -> Option<usize> {
-    rank_among(&HERE, platform)
+    rank_among(&HOST_PLATFORMS, platform)
 }
 
 fn rank_among(runs: &[(&'static str, &'static str)], platform: &Platform) -> Option<usize> {
@@ -89,7 +88,7 @@ fn rank_among(runs: &[(&'static str, &'static str)], platform: &Platform) -> Opt
     runs.iter().position(|(ours, level)| linux && *ours == architecture && (level.is_empty() || *level == variant))
 }
 
-/// Whether programs of that architecture are those of 32 bits that this machine runs besides its own.
+/// Whether the architecture is a 32-bit one that this 64-bit host can run.
 pub(super) fn is_compat(architecture: &str) -> bool {
     match self::architecture() {
         "amd64" => matches!(architecture, "386" | "i386"),
@@ -98,7 +97,7 @@ pub(super) fn is_compat(architecture: &str) -> bool {
     }
 }
 
-/// As people write it: `linux/arm/v7`.
+/// Formats a platform, such as `linux/arm/v7`.
 pub(super) fn name(platform: &Platform) -> String {
     let variant = platform.variant.as_deref().unwrap_or_default();
     let parts = [platform.os.as_str(), platform.architecture.as_str(), variant];
@@ -121,12 +120,12 @@ mod tests {
     }
 
     #[test]
-    fn a_processor_takes_the_best_that_it_runs() {
+    fn picks_best_supported_cpu_level() {
         let flags = |levels: usize| {
             let flags: Vec<&str> = LEVELS[..levels].iter().flat_map(|(_, flags)| flags.iter().copied()).collect();
             format!("processor : 0\nflags\t\t: fpu {}\n", flags.join(" "))
         };
-        let (old, new) = (runs("amd64", &flags(0)), runs("amd64", &flags(2)));
+        let (old, new) = (supported_platforms("amd64", &flags(0)), supported_platforms("amd64", &flags(2)));
         let all = ["386", "amd64", "amd64/v2", "amd64/v3", "amd64/v4", "arm64"];
         assert_eq!((best(&old, &all), best(&new, &all)), (Some("amd64"), Some("amd64/v3")));
         assert_eq!(best(&old, &["amd64/v2", "386", "arm/v7"]), Some("386"));
@@ -134,14 +133,14 @@ mod tests {
     }
 
     #[test]
-    fn arm_has_generations() {
+    fn ranks_arm_variants() {
         let all = ["arm/v5", "arm/v6", "arm/v7", "arm64"];
-        let arm = |told: &str| runs("arm", told);
+        let arm = |field: &str| supported_platforms("arm", field);
         assert_eq!(best(&arm("CPU architecture: 7\n"), &all), Some("arm/v7"));
         assert_eq!(best(&arm("model name\t: ARMv6-compatible processor\nCPU architecture: 7\n"), &all), Some("arm/v6"));
-        assert_eq!(best(&runs("arm64", ""), &all), Some("arm64"));
-        assert_eq!(best(&runs("arm64", ""), &all[..3]), Some("arm/v7"));
-        assert_eq!(best(&runs("arm64", ""), &["arm64/v8"]), Some("arm64/v8"));
-        assert_eq!(best(&runs("riscv64", ""), &["arm64", "riscv64"]), Some("riscv64"));
+        assert_eq!(best(&supported_platforms("arm64", ""), &all), Some("arm64"));
+        assert_eq!(best(&supported_platforms("arm64", ""), &all[..3]), Some("arm/v7"));
+        assert_eq!(best(&supported_platforms("arm64", ""), &["arm64/v8"]), Some("arm64/v8"));
+        assert_eq!(best(&supported_platforms("riscv64", ""), &["arm64", "riscv64"]), Some("riscv64"));
     }
 }

@@ -1,5 +1,5 @@
-//! Pulling an image: resolve, choose the platform, fetch the config, download missing layers side by side, unpack them
-//! in order, record.
+//! Pulls an image: resolves the name, selects the platform, fetches the config, downloads missing layers in parallel,
+//! unpacks them in order and records the image.
 
 use super::digest;
 use super::download::{Blob, download};
@@ -7,9 +7,9 @@ use super::endpoint::Endpoint;
 use super::manifest::{self, ConfigFile, Descriptor, Document, MAX_DOCUMENT, MEDIA_TYPES};
 use super::registry::{ATTEMPTS, Client, Session, read_body};
 use super::share::{self, Peers};
-use super::store::{Origin, Store, layer_folders};
+use super::store::{Origin, Store, layer_dirs};
 use super::{Auth, ImageError, ImageRecord, ImageRef, Progress, RegistriesConfig};
-use crate::link::lock;
+use crate::shim_client::lock;
 use http::HeaderValue;
 use std::collections::HashMap;
 use std::fs::File;
@@ -17,42 +17,42 @@ use std::sync::{Arc, Mutex, Weak};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Indexes within indexes.
+/// Limits nested indexes.
 const MAX_NESTING: usize = 4;
-/// Downloads side by side, per image.
-const PARALLEL: usize = 3;
+/// Per image.
+const MAX_PARALLEL_DOWNLOADS: usize = 3;
 
 #[derive(Debug)]
 pub(super) struct Puller {
     store: Arc<Store>,
     config: RegistriesConfig,
     client: Arc<Client>,
-    under_way: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
+    in_flight: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
-/// What a registry has under a name.
-struct Found {
+/// The manifest and config that a name resolves to.
+struct ResolvedImage {
     manifest: Document,
-    /// As they came, with their digests: indexes first, the manifest last.
+    /// The raw documents and their digests: indexes first, the manifest last.
     documents: Vec<(String, Vec<u8>)>,
     digest: String,
     config: ConfigFile,
     config_bytes: Vec<u8>,
 }
 
-/// Who was asked for an image in vain.
+/// The errors of the endpoints tried so far.
 #[derive(Default)]
-struct Refused {
+struct EndpointErrors {
     mirrors: Vec<String>,
-    /// The registry's own answer, where an entry says how it is reached: it is not asked again in another way.
-    answer: Option<ImageError>,
+    /// The registry's own error, if a mirror entry names the registry. It is then not tried again in another way.
+    registry_error: Option<ImageError>,
 }
 
-impl Refused {
-    fn note(&mut self, name: &ImageRef, place: &str, error: ImageError, itself: bool) {
-        tracing::info!(image = %name, place, %error, "mirror does not serve the image");
-        if itself && error.is_answer() {
-            self.answer = Some(error);
+impl EndpointErrors {
+    fn record(&mut self, name: &ImageRef, place: &str, error: ImageError, itself: bool) {
+        tracing::info!(image = %name, place, %error, "cannot pull image from mirror; trying the next endpoint");
+        if itself && error.is_registry_response() {
+            self.registry_error = Some(error);
         } else {
             self.mirrors.push(format!("{place}: {error}"));
         }
@@ -62,7 +62,7 @@ impl Refused {
 impl Puller {
     pub(super) fn new(store: Arc<Store>, config: RegistriesConfig) -> Self {
         let client = Arc::new(Client::new(&config));
-        Self { store, config, client, under_way: Mutex::default() }
+        Self { store, config, client, in_flight: Mutex::default() }
     }
 
     pub(super) async fn pull(
@@ -72,8 +72,8 @@ impl Puller {
         auth: &Auth,
         on_progress: &(impl Fn(Progress) + Send + Sync),
     ) -> Result<ImageRecord, ImageError> {
-        let turn = self.turn(&name.to_string());
-        // Who waited finds the layers present and fetches documents only.
+        let turn = self.pull_lock(&name.to_string());
+        // A pull that waited here finds the layers present and only fetches the manifests.
         let _guard = turn.lock().await;
         let (progress, mut steps) = mpsc::unbounded_channel();
         let mut work = std::pin::pin!(self.pull_from_anywhere(marks, name, auth, progress));
@@ -95,8 +95,8 @@ impl Puller {
         self.client.peers.set(peers);
     }
 
-    /// The registry's way, and that of other nodes where they share its images: first for what a digest names, which is the
-    /// same everywhere, and at last for the rest. They ask by the marks whether it may be given.
+    /// Pulls from the registry and, if it is shared, from other nodes: first for a digest, whose content is the same
+    /// everywhere, and as a last resort for a tag. Other nodes authorize the pull by its marks.
     async fn pull_from_anywhere(
         &self,
         marks: &[String],
@@ -112,14 +112,14 @@ impl Puller {
             return Ok(record);
         }
         let error = match self.try_endpoints(marks, name, auth, &progress).await {
-            Err(error) if shared && !error.is_of_this_machine() => error,
+            Err(error) if shared && !error.is_local() => error,
             result => return result,
         };
-        // Whom the registry refuses gets no more than everybody.
-        let marks: &[String] = if error.is_refusal() { &[] } else { marks };
+        // If the registry denies access, other nodes may only provide public images.
+        let marks: &[String] = if error.is_unauthorized() { &[] } else { marks };
         match self.pull_from_peers(marks, name, &progress).await {
             Ok(record) => {
-                tracing::info!(image = %name, %error, "another node has given the image, as its registry does not");
+                tracing::info!(image = %name, %error, "cannot pull image from its registry; pulled it from another node");
                 Ok(record)
             }
             Err(_) => Err(error),
@@ -134,21 +134,21 @@ impl Puller {
     ) -> Result<ImageRecord, ImageError> {
         let endpoint = Endpoint::of_peers(name.domain());
         let pulled = self.pull_from(endpoint, name.path(), marks, name, Auth::Anonymous, progress).await;
-        pulled.inspect_err(|error| tracing::debug!(image = %name, %error, "no other node gives the image"))
+        pulled.inspect_err(|error| tracing::debug!(image = %name, %error, "cannot pull image from other nodes"))
     }
 
-    fn turn(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut under_way = lock(&self.under_way);
-        under_way.retain(|_, turn| turn.strong_count() > 0);
-        if let Some(turn) = under_way.get(key).and_then(Weak::upgrade) {
+    fn pull_lock(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut in_flight = lock(&self.in_flight);
+        in_flight.retain(|_, turn| turn.strong_count() > 0);
+        if let Some(turn) = in_flight.get(key).and_then(Weak::upgrade) {
             return turn;
         }
         let turn = Arc::default();
-        under_way.insert(key.to_owned(), Arc::downgrade(&turn));
+        in_flight.insert(key.to_owned(), Arc::downgrade(&turn));
         turn
     }
 
-    /// Mirrors first, in their order. The registry's own answer is what the caller is told, and why no mirror had it.
+    /// Tries the mirrors in order, then the registry. The error is the registry's, with the mirrors' errors attached.
     async fn try_endpoints(
         &self,
         marks: &[String],
@@ -157,7 +157,7 @@ impl Puller {
         progress: &mpsc::UnboundedSender<Progress>,
     ) -> Result<ImageRecord, ImageError> {
         let registry = Endpoint::of_registry(name.domain(), &self.config);
-        let mut refused = Refused::default();
+        let mut refused = EndpointErrors::default();
         let (mirrors, repository) = self.config.mirrors_of(name.domain(), name.path());
         for url in mirrors {
             let endpoints = match Endpoint::of_mirror(url, name.domain(), &self.config) {
@@ -168,15 +168,15 @@ impl Puller {
                 }
             };
             for endpoint in endpoints {
-                let itself = endpoint.is_at(&registry) && repository == name.path();
+                let itself = endpoint.same_location(&registry) && repository == name.path();
                 let place = format!("{url} ({})", endpoint.root);
                 match self.pull_from_mirror(endpoint, &repository, marks, name, auth, progress).await {
                     Ok(record) => return Ok(record),
-                    // What is wrong here cannot be better elsewhere.
-                    Err(error) if error.is_of_this_machine() => return Err(error),
+                    // Another endpoint would not fix a local error.
+                    Err(error) if error.is_local() => return Err(error),
                     Err(error) => {
                         let elsewhere = !matches!(error, ImageError::NotFound(_));
-                        refused.note(name, &place, error, itself);
+                        refused.record(name, &place, error, itself);
                         if elsewhere {
                             break;
                         }
@@ -184,7 +184,7 @@ impl Puller {
                 }
             }
         }
-        let pulled = match refused.answer {
+        let pulled = match refused.registry_error {
             Some(error) => Err(error),
             None if self.config.only_mirrors && !mirrors.is_empty() => Err(ImageError::NotFound(name.to_string())),
             None => {
@@ -204,8 +204,8 @@ impl Puller {
             })
     }
 
-    /// A mirror is shown what this node has for it. The registry itself, where it is among them, sees the pod's credentials
-    /// first, as it would without an entry.
+    /// A mirror gets the node's credentials for it. If the entry is the registry itself, the pod's credentials are
+    /// tried first, as they would be without an entry.
     async fn pull_from_mirror(
         &self,
         endpoint: Endpoint,
@@ -236,39 +236,39 @@ impl Puller {
         progress: &mpsc::UnboundedSender<Progress>,
     ) -> Result<ImageRecord, ImageError> {
         let shared = self.config.shares(name.domain());
-        let near = (shared && self.client.peers.is_set()).then(|| self.near(marks, name));
-        let source = match &near {
-            Some(near) if endpoint == near.endpoint => near.clone(),
-            // Who has another way need not wait for long.
+        let peers = (shared && self.client.peers.is_set()).then(|| self.peer_source(marks, name));
+        let source = match &peers {
+            Some(peers) if endpoint == peers.endpoint => peers.clone(),
+            // Retry less if other nodes are available as a fallback.
             _ => {
-                let attempts = if near.is_some() { 2 } else { ATTEMPTS };
+                let attempts = if peers.is_some() { 2 } else { ATTEMPTS };
                 let (client, repository) = (Arc::clone(&self.client), repository.to_owned());
                 Source { client, endpoint, repository, auth, marks: None, attempts }
             }
         };
-        let near = near.filter(|near| near.endpoint != source.endpoint);
+        let peers = peers.filter(|peers| peers.endpoint != source.endpoint);
         let session = source.session();
         let here = match self.unchanged(&session, marks, name).await? {
-            Some(record) if !shared || self.store.gives(&record) => return Ok(record),
+            Some(record) if !shared || self.store.can_serve(&record) => return Ok(record),
             here => here,
         };
         let found = match (find(&session, name).await, here) {
-            // Nobody here needs what is missing for the others.
+            // The missing blobs are only needed for sharing with other nodes.
             (Err(_), Some(record)) => return Ok(record),
             (found, _) => found?,
         };
         let layers = found.manifest.layers.len();
-        tell(progress, Progress::Resolved { digest: found.digest.clone(), layers });
-        let folders = layer_folders(&found.config.rootfs.diff_ids);
+        report_progress(progress, Progress::Resolved { digest: found.digest.clone(), layers });
+        let folders = layer_dirs(&found.config.rootfs.diff_ids);
         let _lease = Store::lease(&self.store, &folders);
-        let proof = lock(&session.proof).clone();
-        self.fetch_layers(&source, near.as_ref(), proof.clone(), &found, (shared, progress)).await?;
-        let layers = found.manifest.layers.iter().filter(|layer| shared && !self.store.keeps(&layer.digest));
+        let authorization = lock(&session.authorization).clone();
+        self.fetch_layers(&source, peers.as_ref(), authorization.clone(), &found, (shared, progress)).await?;
+        let layers = found.manifest.layers.iter().filter(|layer| shared && !self.store.has_blob(&layer.digest));
         let unkept: Vec<Descriptor> = layers.cloned().collect();
-        let id = digest::of(&found.config_bytes);
+        let id = digest::sha256(&found.config_bytes);
         let names: Vec<String> = name.tagged_name().filter(|_| name.digest().is_none()).into_iter().collect();
-        let asked = name.digest().unwrap_or(&found.digest);
-        let digest = format!("{}@{asked}", name.repository());
+        let reference = name.digest().unwrap_or(&found.digest);
+        let digest = format!("{}@{reference}", name.repository());
         let store = Arc::clone(&self.store);
         let origin = Origin::Pulled { repository: name.repository(), marks: marks.to_vec() };
         let record = blocking(move || {
@@ -278,19 +278,19 @@ impl Puller {
                 for (digest, document) in &found.documents {
                     store.write_blob(digest, document)?;
                 }
-                store.note_shared(&id, share::parts(&found.documents, &found.manifest))?;
+                store.set_shared_blobs(&id, share::parts(&found.documents, &found.manifest))?;
             }
             Ok(record)
         })
         .await?;
         if !unkept.is_empty() {
-            tokio::spawn(keep_packed(Arc::clone(&self.store), source.clone(), proof, unkept));
+            tokio::spawn(fetch_for_sharing(Arc::clone(&self.store), source.clone(), authorization, unkept));
         }
         Ok(record)
     }
 
-    /// The other nodes, as a source of a name's image.
-    fn near(&self, marks: &[String], name: &ImageRef) -> Source {
+    /// The other nodes as a source for this image.
+    fn peer_source(&self, marks: &[String], name: &ImageRef) -> Source {
         Source {
             client: Arc::clone(&self.client),
             endpoint: Endpoint::of_peers(name.domain()),
@@ -301,8 +301,8 @@ impl Puller {
         }
     }
 
-    /// The image, if it is here as the registry has it now. The registry has let whoever asks know, and so would let him
-    /// have it.
+    /// Returns the local image if it matches the registry's current digest. The registry answered the HEAD request, so
+    /// these credentials are authorized to pull it.
     async fn unchanged(
         &self,
         session: &Session<'_>,
@@ -314,21 +314,21 @@ impl Puller {
         if !self.store.list().iter().any(|image| image.repo_digests.iter().any(|known| known.starts_with(&begins))) {
             return Ok(None);
         }
-        let asked = name.digest().or(name.tag()).unwrap_or("latest");
-        let told = match session.digest(&format!("manifests/{asked}"), &MEDIA_TYPES).await {
-            Ok(told) => name.digest().map(str::to_owned).or(told),
-            // There are registries that answer nothing but GET, which also says more of what is wrong.
+        let reference = name.digest().or(name.tag()).unwrap_or("latest");
+        let remote_digest = match session.digest(&format!("manifests/{reference}"), &MEDIA_TYPES).await {
+            Ok(remote_digest) => name.digest().map(str::to_owned).or(remote_digest),
+            // Some registries only support GET, which also returns better errors.
             Err(ImageError::NotFound(_) | ImageError::Status { status: 400..500, .. }) => None,
             Err(error) => return Err(error),
         };
-        let wanted = told.map(|digest| format!("{begins}{digest}"));
+        let wanted = remote_digest.map(|digest| format!("{begins}{digest}"));
         let here = wanted.and_then(|it| self.store.list().into_iter().find(|image| image.repo_digests.contains(&it)));
         let Some(here) = here else { return Ok(None) };
         let names: Vec<String> = name.tagged_name().filter(|_| name.digest().is_none()).into_iter().collect();
         let store = Arc::clone(&self.store);
         let origin = Origin::Pulled { repository, marks: marks.to_vec() };
         match blocking(move || store.register(&here.id, None, &names, None, origin)).await {
-            // Collected at this moment: it is pulled again.
+            // It was just garbage-collected, so pull it again.
             Err(ImageError::NotPresent(_)) => Ok(None),
             renewed => renewed.map(Some),
         }
@@ -337,14 +337,14 @@ impl Puller {
     async fn fetch_layers(
         &self,
         source: &Source,
-        near: Option<&Source>,
-        proof: Option<HeaderValue>,
-        found: &Found,
+        peers: Option<&Source>,
+        authorization: Option<HeaderValue>,
+        found: &ResolvedImage,
         (keep, progress): (bool, &mpsc::UnboundedSender<Progress>),
     ) -> Result<(), ImageError> {
         let diff_ids = &found.config.rootfs.diff_ids;
         let chain = digest::chain_ids(diff_ids);
-        let slots = Arc::new(Semaphore::new(PARALLEL));
+        let slots = Arc::new(Semaphore::new(MAX_PARALLEL_DOWNLOADS));
         let downloads: Vec<Option<AbortOnDropHandle<Result<Blob, ImageError>>>> = found
             .manifest
             .layers
@@ -352,21 +352,23 @@ impl Puller {
             .enumerate()
             .map(|(index, layer)| {
                 if self.store.has_layer(&chain[index]) {
-                    tell(progress, Progress::LayerPresent { digest: layer.digest.clone() });
+                    report_progress(progress, Progress::LayerPresent { digest: layer.digest.clone() });
                     return None;
                 }
-                let (source, near, proof, layer) = (source.clone(), near.cloned(), proof.clone(), layer.clone());
+                let (source, peers, authorization, layer) =
+                    (source.clone(), peers.cloned(), authorization.clone(), layer.clone());
                 let (store, slots, progress) = (Arc::clone(&self.store), Arc::clone(&slots), progress.clone());
                 let task = tokio::spawn(async move {
                     let _slot = slots.acquire().await;
-                    if let Some(near) = near
-                        && let Ok(blob) = download(&store, &near.session(), &layer, |step| tell(&progress, step)).await
+                    if let Some(peers) = peers
+                        && let Ok(blob) =
+                            download(&store, &peers.session(), &layer, |step| report_progress(&progress, step)).await
                     {
                         return Ok(blob);
                     }
                     let session = source.session();
-                    *lock(&session.proof) = proof;
-                    download(&store, &session, &layer, |step| tell(&progress, step)).await
+                    *lock(&session.authorization) = authorization;
+                    download(&store, &session, &layer, |step| report_progress(&progress, step)).await
                 });
                 Some(AbortOnDropHandle::new(task))
             })
@@ -385,13 +387,13 @@ impl Puller {
                 Ok(())
             })
             .await?;
-            tell(progress, Progress::Unpacked { digest: found.manifest.layers[index].digest.clone() });
+            report_progress(progress, Progress::Unpacked { digest: found.manifest.layers[index].digest.clone() });
         }
         Ok(())
     }
 }
 
-/// Where downloads come from; each opens a session of its own.
+/// The parameters from which each download opens its own session.
 #[derive(Clone)]
 struct Source {
     client: Arc<Client>,
@@ -409,31 +411,37 @@ impl Source {
             endpoint: self.endpoint.clone(),
             repository: self.repository.clone(),
             auth: self.auth.clone(),
-            proof: Mutex::new(None),
+            authorization: Mutex::new(None),
             marks: self.marks.clone(),
             attempts: self.attempts,
         }
     }
 }
 
-/// Layers that were unpacked here before nodes shared them: fetched once more for the others, while the image is in use here.
-async fn keep_packed(store: Arc<Store>, source: Source, proof: Option<HeaderValue>, layers: Vec<Descriptor>) {
+/// Downloads the compressed form of layers that were unpacked before sharing was enabled, so that other nodes can fetch
+/// them. Runs in the background.
+async fn fetch_for_sharing(
+    store: Arc<Store>,
+    source: Source,
+    authorization: Option<HeaderValue>,
+    layers: Vec<Descriptor>,
+) {
     for layer in layers {
         let session = source.session();
-        lock(&session.proof).clone_from(&proof);
+        lock(&session.authorization).clone_from(&authorization);
         match download(&store, &session, &layer, |_| ()).await {
             Ok(blob) => store.keep_file(&layer.digest, &blob.path),
             Err(error) => {
-                tracing::info!(digest = layer.digest, %error, "other nodes cannot have a layer from here");
+                tracing::info!(digest = layer.digest, %error, "cannot download a layer for sharing with other nodes");
                 return;
             }
         }
     }
 }
 
-fn tell(progress: &mpsc::UnboundedSender<Progress>, step: Progress) {
+fn report_progress(progress: &mpsc::UnboundedSender<Progress>, step: Progress) {
     if progress.send(step).is_err() {
-        tracing::trace!("nobody follows the pull");
+        tracing::trace!("the pull's progress receiver is gone");
     }
 }
 
@@ -445,9 +453,9 @@ async fn blocking<T: Send + 'static>(
         .unwrap_or_else(|error| Err(ImageError::Unsupported(format!("unpacking panicked: {error}"))))
 }
 
-async fn find(session: &Session<'_>, name: &ImageRef) -> Result<Found, ImageError> {
-    let asked = name.digest().or(name.tag()).unwrap_or("latest");
-    let (mut bytes, mut digest) = document(session, &format!("manifests/{asked}"), name.digest()).await?;
+async fn find(session: &Session<'_>, name: &ImageRef) -> Result<ResolvedImage, ImageError> {
+    let reference = name.digest().or(name.tag()).unwrap_or("latest");
+    let (mut bytes, mut digest) = document(session, &format!("manifests/{reference}"), name.digest()).await?;
     let top = digest.clone();
     let mut document_: Document = manifest::parse(&digest, &bytes)?;
     let mut documents = Vec::new();
@@ -455,7 +463,10 @@ async fn find(session: &Session<'_>, name: &ImageRef) -> Result<Found, ImageErro
         let chosen = manifest::choose(&name.to_string(), &document_.manifests)?.digest.clone();
         documents.push((digest, bytes));
         if documents.len() > MAX_NESTING {
-            return Err(ImageError::Malformed { what: name.to_string(), reason: "its indexes have no end".into() });
+            return Err(ImageError::Malformed {
+                what: name.to_string(),
+                reason: "its indexes are nested too deeply".into(),
+            });
         }
         (bytes, digest) = document(session, &format!("manifests/{chosen}"), Some(&chosen)).await?;
         document_ = manifest::parse(&digest, &bytes)?;
@@ -471,16 +482,16 @@ async fn find(session: &Session<'_>, name: &ImageRef) -> Result<Found, ImageErro
         let reason = format!("{} layers, {} diff ids", document_.layers.len(), config.rootfs.diff_ids.len());
         return Err(ImageError::Malformed { what: name.to_string(), reason });
     }
-    Ok(Found { manifest: document_, documents, digest: top, config, config_bytes })
+    Ok(ResolvedImage { manifest: document_, documents, digest: top, config, config_bytes })
 }
 
-/// A small document and its digest, which is checked where it is known.
+/// Fetches a small document and returns it with its digest, which is verified if `expected` is set.
 async fn document(session: &Session<'_>, path: &str, expected: Option<&str>) -> Result<(Vec<u8>, String), ImageError> {
     let accept: &[&str] = if path.starts_with("manifests/") { &MEDIA_TYPES } else { &[] };
     let answer = session.get(path, accept, None).await?;
     let limit = usize::try_from(MAX_DOCUMENT).unwrap_or(usize::MAX);
     let bytes = read_body(answer, limit).await?.to_vec();
-    let actual = digest::of(&bytes);
+    let actual = digest::sha256(&bytes);
     match expected {
         Some(expected) if expected != actual => {
             Err(ImageError::DigestMismatch { what: path.to_owned(), expected: expected.to_owned(), actual })

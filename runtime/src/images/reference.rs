@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn short_names_mean_docker_hub() {
+    fn short_names_default_to_docker_hub() {
         assert_eq!(canonical("busybox"), "docker.io/library/busybox:latest");
         assert_eq!(canonical("me/app:1"), "docker.io/me/app:1");
         assert_eq!(canonical("index.docker.io/busybox"), "docker.io/library/busybox:latest");
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_names_are_refused() {
+    fn rejects_invalid_names() {
         for name in ["", "a b", "busybox:", "busybox@sha256:12", "a//b", "a___b", ":x", "-a", "a:b c", "x/y-"] {
             assert!(name.parse::<ImageRef>().is_err(), "{name:?}");
         }

@@ -1,36 +1,36 @@
-//! What an administrator says of registries: where images are to be asked for, with whose credentials and certificates.
-//! Decisions only; `pull` asks, `connect` dials.
+//! The registry configuration: mirrors, rewrites, credentials and certificates. This module only looks up settings;
+//! `pull` and `connect` use them.
 
 use super::Auth;
 use regex_lite::Regex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-/// In the place of a host's name: what holds for all that have no entry of their own.
+/// The wildcard entry, for hosts without their own.
 const ANY: &str = "*";
-/// Docker Hub's names: in images, in old clients' files, and the real one.
+/// Docker Hub's real host, its name in image references, and its name in old config files.
 const HUB: [&str; 3] = ["registry-1.docker.io", "docker.io", "index.docker.io"];
 
-/// Per-registry settings. Hosts are `host` or `host:port`, as image names have them; `*` is any other.
+/// Per-registry settings. Keys are `host` or `host:port` as in image names, or `*` for all others.
 #[derive(Clone, Debug, Default)]
 pub struct RegistriesConfig {
-    /// Registries spoken to in plain HTTP or without verifying TLS (loopback ones always may be plain).
+    /// Registries that may use plain HTTP or unverified TLS. Loopback registries may always use plain HTTP.
     pub insecure: Vec<String>,
     /// Registry → endpoints (`[https://]host[:port][/path]`) tried before it, in order.
     pub mirrors: BTreeMap<String, Vec<String>>,
-    /// Whether a registry that has mirrors is never asked itself.
+    /// Never fall back to a registry that has mirrors.
     pub only_mirrors: bool,
-    /// Registry → how its mirrors call its repositories; the first that fits counts.
+    /// Registry → repository rewrites for its mirrors. The first match wins.
     pub rewrites: BTreeMap<String, Vec<Rewrite>>,
-    /// Registry → PEM file of certificate authorities to trust besides the machine's own.
+    /// Registry → PEM file of CAs to trust in addition to the system's.
     pub ca_files: BTreeMap<String, PathBuf>,
-    /// Registry → the certificate and key that we show it.
+    /// Registry → client certificate and key.
     pub identities: BTreeMap<String, Identity>,
-    /// Credentials by registry, used when a pull brings none.
+    /// Credentials by registry, used if a pull has none.
     pub auth: BTreeMap<String, Auth>,
-    /// Registries whose images nodes give each other ([`super::Images::share_with`]); `*` stands for all.
+    /// Registries whose images are shared between nodes ([`super::Images::share_with`]). `*` means all.
     pub shared: BTreeSet<String>,
-    /// By which proxies registries are called; by default, what the environment says.
+    /// The HTTP proxies for registry traffic. Defaults to the environment's.
     pub proxies: egress::Proxies,
 }
 
@@ -41,7 +41,7 @@ pub struct Identity {
     pub key: PathBuf,
 }
 
-/// A regular expression on repositories, and what takes the place of its matches, with `$1` for groups.
+/// A regular expression replacement for repository names. `$1` and so on refer to capture groups.
 #[derive(Clone, Debug)]
 pub struct Rewrite {
     pattern: Regex,
@@ -53,8 +53,8 @@ impl Rewrite {
         Ok(Self { pattern: Regex::new(pattern)?, replacement: replacement.to_owned() })
     }
 
-    /// A group that the replacement names and the pattern lacks: nothing would ever stand in its place.
-    pub fn lost_group(&self) -> Option<&str> {
+    /// A capture group that the replacement refers to but the pattern does not define.
+    pub fn undefined_group(&self) -> Option<&str> {
         let is_letter = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
         let mut names = self.replacement.split('$').skip(1).map(|rest| match rest.strip_prefix('{') {
             Some(rest) => rest.split('}').next().unwrap_or_default(),
@@ -69,7 +69,7 @@ impl Rewrite {
 }
 
 impl RegistriesConfig {
-    /// The mirrors of a registry, and what they call one of its repositories.
+    /// A registry's mirrors, and the repository's rewritten name on them.
     pub(super) fn mirrors_of(&self, domain: &str, repository: &str) -> (&[String], String) {
         let key = names(domain).find(|name| self.mirrors.contains_key(*name)).unwrap_or(ANY);
         let rewrites = self.rewrites.get(key).map(Vec::as_slice).unwrap_or_default();
@@ -84,16 +84,16 @@ impl RegistriesConfig {
     }
 
     pub(super) fn auth_of(&self, host: &str) -> Auth {
-        of(&self.auth, host).cloned().unwrap_or_default()
+        lookup(&self.auth, host).cloned().unwrap_or_default()
     }
 }
 
-/// What a table says of a host.
-pub(super) fn of<'t, T>(table: &'t BTreeMap<String, T>, host: &str) -> Option<&'t T> {
+/// Looks up a host's entry in a table.
+pub(super) fn lookup<'t, T>(table: &'t BTreeMap<String, T>, host: &str) -> Option<&'t T> {
     names(host).find_map(|name| table.get(name))
 }
 
-/// The names that a host may have in a configuration, the most exact first.
+/// The keys under which a host may be configured, most specific first.
 fn names(host: &str) -> impl Iterator<Item = &str> {
     let usual = host.strip_suffix(":443").unwrap_or(host);
     let hub = if HUB.contains(&usual) { &HUB[..] } else { &[] };
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hosts_own_entry_counts_before_that_for_all() {
+    fn host_entry_wins_over_wildcard() {
         let table = |names: &[&str]| -> BTreeMap<String, String> {
             names.iter().map(|name| ((*name).to_owned(), (*name).to_owned())).collect()
         };
@@ -116,14 +116,14 @@ mod tests {
             ("registry-1.docker.io", "docker.io"),
             ("b.lab", "*"),
         ] {
-            assert_eq!(of(&all, host).map(String::as_str), Some(expected), "{host}");
+            assert_eq!(lookup(&all, host).map(String::as_str), Some(expected), "{host}");
         }
-        assert_eq!(of(&table(&["registry-1.docker.io"]), "docker.io").map(String::len), Some(20));
-        assert_eq!(of(&table(&["a.lab"]), "a.lab:5000"), None, "another port is another registry");
+        assert_eq!(lookup(&table(&["registry-1.docker.io"]), "docker.io").map(String::len), Some(20));
+        assert_eq!(lookup(&table(&["a.lab"]), "a.lab:5000"), None, "another port is another registry");
     }
 
     #[test]
-    fn a_replacement_names_groups_that_are_there() {
+    fn detects_undefined_capture_group() {
         for (pattern, replacement, lost) in [
             ("^rancher/(.*)", "x/$1", None),
             ("^rancher/(?P<name>.*)", "$0/${name}-$1", None),
@@ -131,12 +131,12 @@ mod tests {
             ("^rancher/(.*)", "x/$1_y", Some("1_y")),
             ("^rancher/(.*)", "x/${2}", Some("2")),
         ] {
-            assert_eq!(Rewrite::new(pattern, replacement).unwrap().lost_group(), lost, "{pattern} {replacement}");
+            assert_eq!(Rewrite::new(pattern, replacement).unwrap().undefined_group(), lost, "{pattern} {replacement}");
         }
     }
 
     #[test]
-    fn mirrors_may_call_a_repository_otherwise() {
+    fn rewrites_repository_for_mirrors() {
         let rewrite = |pattern, replacement| Rewrite::new(pattern, replacement).unwrap();
         let config = RegistriesConfig {
             mirrors: [("docker.io".to_owned(), vec!["m".to_owned()]), ("*".to_owned(), vec!["all".to_owned()])].into(),

@@ -1,15 +1,15 @@
-//! The registry protocol (OCI distribution-spec): requests with redirects and retries.
+//! The registry client (OCI distribution-spec), with redirects and retries.
 
-mod proof;
-mod trouble;
+mod auth;
+mod retry;
 
-use self::proof::Challenge;
-use self::trouble::{pause, trouble};
-use super::connect::{Dialer, Io, Security};
+use self::auth::Challenge;
+use self::retry::{response_error, retry_delay};
+use super::connect::{Dialer, Io, TransportSecurity};
 use super::endpoint::{Endpoint, PEERS, split_port};
-use super::share::{Known, MARKS};
+use super::share::{MARKS, PeerConnector};
 use super::{Auth, ImageError, RegistriesConfig};
-use crate::link::lock;
+use crate::shim_client::lock;
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, HOST, LOCATION, RANGE, USER_AGENT, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri};
@@ -19,17 +19,17 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-const REDIRECTS: usize = 10;
+const MAX_REDIRECTS: usize = 10;
 pub(super) const ATTEMPTS: u32 = 4;
-const ANSWER_PATIENCE: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const CONTENT_DIGEST: &str = "docker-content-digest";
 
 #[derive(Debug)]
 pub(super) struct Client {
     dialer: Dialer,
-    pub(super) peers: Known,
-    /// What was found out about open endpoints.
-    security: Mutex<HashMap<String, Security>>,
+    pub(super) peers: PeerConnector,
+    /// The detected transport security of endpoints that may use plain HTTP.
+    security: Mutex<HashMap<String, TransportSecurity>>,
 }
 
 /// Requests for one repository, with one identity.
@@ -40,31 +40,31 @@ pub(super) struct Session<'a> {
     pub repository: String,
     pub auth: Auth,
     /// The value of the Authorization header that the registry accepts.
-    pub proof: Mutex<Option<HeaderValue>>,
-    /// For whom it is, where other nodes are asked.
+    pub authorization: Mutex<Option<HeaderValue>>,
+    /// The credential marks to send to other nodes.
     pub marks: Option<HeaderValue>,
-    /// How often each request may be tried.
+    /// The maximum attempts per request.
     pub attempts: u32,
 }
 
 impl Client {
     pub(super) fn new(config: &RegistriesConfig) -> Self {
-        Self { dialer: Dialer::new(config), peers: Known::default(), security: Mutex::default() }
+        Self { dialer: Dialer::new(config), peers: PeerConnector::default(), security: Mutex::default() }
     }
 
-    /// Sends one request on a connection of its own.
+    /// Sends one request on a new connection.
     async fn send(
         &self,
         authority: &str,
-        security: Security,
+        security: TransportSecurity,
         mut request: Request<Full<Bytes>>,
     ) -> Result<Response<Incoming>, ImageError> {
         let stream = self.connect(authority, security, &mut request).await?;
         exchange(authority, stream, request).await
     }
 
-    /// The same to the other nodes. These connections bear this node's name: only the endpoint leads here, and no answer of a
-    /// registry, which may name any host.
+    /// Sends a request to the other nodes. These connections authenticate as this node, so only the peer endpoint may
+    /// use them, never a registry's redirect.
     async fn send_to_peers(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, ImageError> {
         let connected = self.peers.connect().await;
         let stream =
@@ -75,32 +75,32 @@ impl Client {
     async fn connect(
         &self,
         authority: &str,
-        security: Security,
+        security: TransportSecurity,
         request: &mut Request<Full<Bytes>>,
     ) -> Result<Box<dyn Io>, ImageError> {
         let (host, port) = split_port(authority);
-        let port = port.unwrap_or(if security == Security::Plain { 80 } else { 443 });
+        let port = port.unwrap_or(if security == TransportSecurity::Plain { 80 } else { 443 });
         let route = self.dialer.route(host, port, security)?;
         route.adapt(request);
         self.dialer.dial(&route, host, port, security).await
     }
 
-    /// As [`Client::send`], to an endpoint whose scheme may have to be found out: TLS first, then plain.
-    async fn send_open(
+    /// Like [`Client::send`], but detects the endpoint's scheme if necessary: TLS first, then plain HTTP.
+    async fn send_detecting_scheme(
         &self,
         endpoint: &Endpoint,
         request: &Request<Full<Bytes>>,
-    ) -> Result<(Response<Incoming>, Security), ImageError> {
+    ) -> Result<(Response<Incoming>, TransportSecurity), ImageError> {
         if endpoint.is_peers() {
-            return Ok((self.send_to_peers(request.clone()).await?, Security::Plain));
+            return Ok((self.send_to_peers(request.clone()).await?, TransportSecurity::Plain));
         }
         let known = endpoint.security.or_else(|| lock(&self.security).get(&endpoint.authority).copied());
         if let Some(security) = known {
             return Ok((self.send(&endpoint.authority, security, request.clone()).await?, security));
         }
-        let first = if endpoint.insecure { Security::Unverified } else { Security::Verified };
-        let mut outcome = Err(ImageError::Unsupported("no way to connect".into()));
-        for security in [first, Security::Plain] {
+        let first = if endpoint.insecure { TransportSecurity::Unverified } else { TransportSecurity::Verified };
+        let mut outcome = Err(ImageError::Unsupported("a connection without any usable transport".into()));
+        for security in [first, TransportSecurity::Plain] {
             outcome = self.send(&endpoint.authority, security, request.clone()).await.map(|a| (a, security));
             if outcome.is_ok() {
                 lock(&self.security).insert(endpoint.authority.clone(), security);
@@ -120,9 +120,9 @@ async fn exchange(
     let host = HeaderValue::from_str(authority).map_err(|e| failed(e.to_string()))?;
     request.headers_mut().insert(HOST, host);
     request.headers_mut().insert(USER_AGENT, HeaderValue::from_static("rk"));
-    match tokio::time::timeout(ANSWER_PATIENCE, egress::http1::send(stream, request)).await {
-        Ok(answer) => answer.map_err(|e| failed(e.to_string())),
-        Err(_) => Err(failed("no answer in time".into())),
+    match tokio::time::timeout(RESPONSE_TIMEOUT, egress::http1::send(stream, request)).await {
+        Ok(response) => response.map_err(|e| failed(e.to_string())),
+        Err(_) => Err(failed("timed out waiting for a response".into())),
     }
 }
 
@@ -130,30 +130,30 @@ fn headers(pairs: &[(http::HeaderName, &str)]) -> HeaderMap {
     pairs.iter().filter_map(|(name, value)| Some((name.clone(), HeaderValue::from_str(value).ok()?))).collect()
 }
 
-/// What is asked of a registry.
-struct Wanted {
+/// A request that can be repeated and redirected.
+struct RequestTemplate {
     method: Method,
     target: String,
     headers: HeaderMap,
 }
 
-impl Wanted {
+impl RequestTemplate {
     fn at(&self, target: &str) -> Result<Request<Full<Bytes>>, ImageError> {
         request(self.method.clone(), target, &self.headers)
     }
 }
 
 impl Session<'_> {
-    /// The digest of a manifest, as the registry has it now; `None`: it does not say. Registries that count pulls do not
-    /// count this.
+    /// The manifest's current digest, or `None` if the registry does not report it. HEAD requests do not count toward
+    /// pull rate limits.
     pub(super) async fn digest(&self, path: &str, accept: &[&str]) -> Result<Option<String>, ImageError> {
         let pairs: Vec<_> = accept.iter().map(|a| (ACCEPT, *a)).collect();
         let target = self.endpoint.target(&self.repository, path);
-        let answer = self.request(&self.wanted(Method::HEAD, target, &pairs)).await?;
-        Ok(answer.headers().get(CONTENT_DIGEST).and_then(|value| value.to_str().ok()).map(str::to_owned))
+        let response = self.request(&self.template(Method::HEAD, target, &pairs)).await?;
+        Ok(response.headers().get(CONTENT_DIGEST).and_then(|value| value.to_str().ok()).map(str::to_owned))
     }
 
-    /// GETs a part of the repository; `from`: only the bytes from there on.
+    /// GETs a part of the repository, starting at byte offset `from` if given.
     pub(super) async fn get(
         &self,
         path: &str,
@@ -164,21 +164,21 @@ impl Session<'_> {
         let range = from.map(|from| format!("bytes={from}-"));
         pairs.extend(range.iter().map(|range| (RANGE, range.as_str())));
         let target = self.endpoint.target(&self.repository, path);
-        self.request(&self.wanted(Method::GET, target, &pairs)).await
+        self.request(&self.template(Method::GET, target, &pairs)).await
     }
 
-    fn wanted(&self, method: Method, target: String, pairs: &[(http::HeaderName, &str)]) -> Wanted {
+    fn template(&self, method: Method, target: String, pairs: &[(http::HeaderName, &str)]) -> RequestTemplate {
         let mut headers = headers(pairs);
         headers.extend(self.marks.iter().map(|marks| (http::HeaderName::from_static(MARKS), marks.clone())));
-        Wanted { method, target, headers }
+        RequestTemplate { method, target, headers }
     }
 
-    async fn request(&self, wanted: &Wanted) -> Result<Response<Incoming>, ImageError> {
+    async fn request(&self, template: &RequestTemplate) -> Result<Response<Incoming>, ImageError> {
         let mut attempt = 0;
         loop {
             attempt += 1;
-            let result = self.request_once(wanted).await;
-            let wait = result.as_ref().err().and_then(|error| pause(error, attempt, self.attempts));
+            let result = self.request_once(template).await;
+            let wait = result.as_ref().err().and_then(|error| retry_delay(error, attempt, self.attempts));
             match wait {
                 Some(pause) => tokio::time::sleep(pause).await,
                 None => return result,
@@ -186,79 +186,82 @@ impl Session<'_> {
         }
     }
 
-    async fn request_once(&self, wanted: &Wanted) -> Result<Response<Incoming>, ImageError> {
-        let (answer, security) = self.ask(wanted).await?;
-        let answer = if answer.status() == StatusCode::UNAUTHORIZED {
-            let challenge = answer.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(|v| v.to_str().ok());
+    async fn request_once(&self, template: &RequestTemplate) -> Result<Response<Incoming>, ImageError> {
+        let (response, security) = self.send_authorized(template).await?;
+        let response = if response.status() == StatusCode::UNAUTHORIZED {
+            let challenge = response.headers().get_all(WWW_AUTHENTICATE).iter().filter_map(|v| v.to_str().ok());
             let challenges: Vec<Challenge> = challenge.filter_map(Challenge::parse).collect();
-            self.prove(&challenges, security).await?;
-            self.ask(wanted).await?.0
+            self.authenticate(&challenges, security).await?;
+            self.send_authorized(template).await?.0
         } else {
-            answer
+            response
         };
-        let answer = self.follow(answer, wanted, security).await?;
-        self.check(answer, &wanted.target).await
+        let response = self.follow_redirects(response, template, security).await?;
+        self.check(response, &template.target).await
     }
 
-    async fn ask(&self, wanted: &Wanted) -> Result<(Response<Incoming>, Security), ImageError> {
-        let mut request = wanted.at(&wanted.target)?;
-        if let Some(proof) = lock(&self.proof).clone() {
-            request.headers_mut().insert(AUTHORIZATION, proof);
-        }
-        self.client.send_open(&self.endpoint, &request).await
-    }
-
-    /// Blobs often lie elsewhere; what proves us to the registry is not shown to others, nor on a line that is less safe
-    /// than the one it was asked for on.
-    async fn follow(
+    async fn send_authorized(
         &self,
-        mut answer: Response<Incoming>,
-        wanted: &Wanted,
-        mut security: Security,
+        template: &RequestTemplate,
+    ) -> Result<(Response<Incoming>, TransportSecurity), ImageError> {
+        let mut request = template.at(&template.target)?;
+        if let Some(authorization) = lock(&self.authorization).clone() {
+            request.headers_mut().insert(AUTHORIZATION, authorization);
+        }
+        self.client.send_detecting_scheme(&self.endpoint, &request).await
+    }
+
+    /// Follows redirects, which are common for blobs. Credentials are not sent to other hosts, nor over a less secure
+    /// transport.
+    async fn follow_redirects(
+        &self,
+        mut response: Response<Incoming>,
+        template: &RequestTemplate,
+        mut security: TransportSecurity,
     ) -> Result<Response<Incoming>, ImageError> {
-        let asked = security;
+        let original_security = security;
         let mut authority = self.endpoint.authority.clone();
-        let mut place = wanted.target.clone();
-        for _ in 0..REDIRECTS {
-            if !answer.status().is_redirection() {
-                return Ok(answer);
+        let mut current_target = template.target.clone();
+        for _ in 0..MAX_REDIRECTS {
+            if !response.status().is_redirection() {
+                return Ok(response);
             }
-            let location = answer.headers().get(LOCATION).and_then(|l| l.to_str().ok()).unwrap_or_default();
+            let location = response.headers().get(LOCATION).and_then(|l| l.to_str().ok()).unwrap_or_default();
             let uri: Uri = location.parse().map_err(|_| ImageError::Malformed {
-                what: format!("redirection from {authority}{place}"),
-                reason: "it leads to no URL".to_owned(),
+                what: format!("redirect from {authority}{current_target}"),
+                reason: "its Location is not a valid URL".to_owned(),
             })?;
             if let Some(other) = uri.authority() {
                 security = match uri.scheme_str() {
-                    Some("http") => Security::Plain,
-                    _ if security == Security::Unverified && other.as_str() == authority => security,
-                    _ => Security::Verified,
+                    Some("http") => TransportSecurity::Plain,
+                    _ if security == TransportSecurity::Unverified && other.as_str() == authority => security,
+                    _ => TransportSecurity::Verified,
                 };
                 authority = other.to_string();
             }
-            place = uri.path_and_query().map_or_else(|| "/".to_owned(), ToString::to_string);
-            let mut next = wanted.at(&place)?;
+            current_target = uri.path_and_query().map_or_else(|| "/".to_owned(), ToString::to_string);
+            let mut next = template.at(&current_target)?;
             if authority == self.endpoint.authority
-                && (security == asked || security == Security::Verified)
-                && let Some(proof) = lock(&self.proof).clone()
+                && (security == original_security || security == TransportSecurity::Verified)
+                && let Some(authorization) = lock(&self.authorization).clone()
             {
-                next.headers_mut().insert(AUTHORIZATION, proof);
+                next.headers_mut().insert(AUTHORIZATION, authorization);
             }
-            answer = self.client.send(&authority, security, next).await?;
+            response = self.client.send(&authority, security, next).await?;
         }
-        Err(ImageError::Unsupported(format!("more than {REDIRECTS} redirections from {}", self.endpoint.authority)))
+        Err(ImageError::Unsupported(format!("more than {MAX_REDIRECTS} redirects from {}", self.endpoint.authority)))
     }
 
-    async fn check(&self, answer: Response<Incoming>, target: &str) -> Result<Response<Incoming>, ImageError> {
-        let status = answer.status();
+    async fn check(&self, response: Response<Incoming>, target: &str) -> Result<Response<Incoming>, ImageError> {
+        let status = response.status();
         if status.is_success() || status == StatusCode::RANGE_NOT_SATISFIABLE {
-            return Ok(answer);
+            return Ok(response);
         }
         let name = format!("{}/{}", self.endpoint.authority, self.repository);
         Err(match status {
             StatusCode::NOT_FOUND => ImageError::NotFound(name),
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ImageError::Unauthorized(name),
-            _ => trouble(answer, &self.endpoint.authority, target).await,
+            _ => response_error(response, &self.endpoint.authority, target).await,
         })
     }
 }
@@ -273,13 +276,13 @@ fn request(method: Method, target: &str, headers: &HeaderMap) -> Result<Request<
     Ok(request)
 }
 
-/// A whole small body.
-pub(super) async fn read_body(answer: Response<Incoming>, limit: usize) -> Result<Bytes, ImageError> {
-    let body = tokio::time::timeout(ANSWER_PATIENCE, Limited::new(answer.into_body(), limit).collect());
+/// Reads a whole body of up to `limit` bytes.
+pub(super) async fn read_body(response: Response<Incoming>, limit: usize) -> Result<Bytes, ImageError> {
+    let body = tokio::time::timeout(RESPONSE_TIMEOUT, Limited::new(response.into_body(), limit).collect());
     let failed = |reason: String| ImageError::Unreachable { host: "registry".into(), reason };
     match body.await {
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(error)) => Err(failed(error.to_string())),
-        Err(_) => Err(failed("its answer stopped midway".into())),
+        Err(_) => Err(failed("timed out reading the response body".into())),
     }
 }

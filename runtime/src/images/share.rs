@@ -1,9 +1,8 @@
-//! What other nodes may have of the images here, as a registry would give it: manifests by tag and digest, layers as they
-//! were downloaded or imported.
+//! Serves this node's images to other nodes like a registry: manifests by tag and digest, and layers as they were
+//! downloaded or imported.
 //!
-//! Images are unpacked when they come, and nobody can make their layers out of that again to the byte. So layers of
-//! registries that nodes share are kept as well, in `blobs/`. [`ImageRecord::shared`] says what belongs to an image; a file
-//! of it that is missing is asked for elsewhere.
+//! An unpacked layer cannot be repacked byte for byte, so the layers of shared registries are also kept in `blobs/`.
+//! [`ImageRecord::shared`] lists an image's blobs; a missing one is fetched from another source.
 
 use super::digest::{self, Hashing, hex};
 use super::download;
@@ -11,7 +10,7 @@ use super::manifest::Document;
 use super::registries::RegistriesConfig;
 use super::store::Store;
 use super::{ImageError, ImageRecord, ImageRef};
-use crate::tree::discard;
+use crate::dir_tree::discard;
 use serde_json::json;
 use std::collections::HashSet;
 use std::fs::{self, DirEntry, File};
@@ -19,11 +18,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// What has just come may belong to an image that is not recorded yet.
-const SETTLED: Duration = Duration::from_secs(3600);
+/// A newer blob may belong to an image that is not recorded yet.
+const MIN_UNUSED_AGE: Duration = Duration::from_secs(3600);
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// A part of an image that is here.
+/// A local manifest or blob of an image.
 #[derive(Debug)]
 pub struct SharedPart {
     /// `sha256:…` of the file.
@@ -32,7 +31,7 @@ pub struct SharedPart {
 }
 
 impl RegistriesConfig {
-    /// Whether nodes give each other the images of a registry.
+    /// Whether a registry's images are shared between nodes.
     pub(super) fn shares(&self, domain: &str) -> bool {
         [domain, "*"].iter().any(|name| self.shared.contains(*name))
     }
@@ -40,32 +39,32 @@ impl RegistriesConfig {
 
 impl Store {
     fn blob(&self, digest: &str) -> Option<PathBuf> {
-        Some(self.blobs_folder().join(hex(digest)?))
+        Some(self.blobs_dir().join(hex(digest)?))
     }
 
-    pub(super) fn keeps(&self, digest: &str) -> bool {
+    pub(super) fn has_blob(&self, digest: &str) -> bool {
         self.blob(digest).is_some_and(|file| file.exists())
     }
 
-    /// Whether others can have the whole image from here: not one from before nodes shared its registry's.
-    pub(super) fn gives(&self, image: &ImageRecord) -> bool {
-        !image.shared.is_empty() && image.shared.iter().all(|digest| self.keeps(digest))
+    /// Whether all of the image's blobs are available, which they are not if it was pulled before sharing was enabled.
+    pub(super) fn can_serve(&self, image: &ImageRecord) -> bool {
+        !image.shared.is_empty() && image.shared.iter().all(|digest| self.has_blob(digest))
     }
 
-    /// Keeps a file whose digest has been checked. A failure costs others the file, and nobody here.
+    /// Keeps a verified blob for sharing. A failure only affects other nodes.
     pub(super) fn keep_file(&self, digest: &str, from: &Path) {
         let Some(to) = self.blob(digest).filter(|to| !to.exists()) else { return };
         if let Err(error) = fs::hard_link(from, &to) {
-            tracing::info!(digest, %error, "a layer is not kept for other nodes");
+            tracing::info!(digest, %error, "cannot keep a layer for sharing with other nodes");
         }
     }
 
-    /// Notes what belongs to an image, the document that its names stand for first.
-    pub(super) fn note_shared(&self, id: &str, parts: Vec<String>) -> Result<(), ImageError> {
+    /// Records an image's blobs, starting with the document that its names resolve to.
+    pub(super) fn set_shared_blobs(&self, id: &str, parts: Vec<String>) -> Result<(), ImageError> {
         self.change(id, |record| record.shared = parts)
     }
 
-    /// An archive's image as a registry has it: `manifest` is its own, or is made from what there is.
+    /// Makes an imported image shareable, generating a manifest if the archive has none.
     pub(super) fn share_import(
         &self,
         record: &ImageRecord,
@@ -82,22 +81,22 @@ impl Store {
         }
         let manifest = match manifest {
             Some(manifest) => manifest.to_vec(),
-            None => made_manifest(&record.id, config_size, &described),
+            None => generate_manifest(&record.id, config_size, &described),
         };
-        let top = digest::of(&manifest);
+        let top = digest::sha256(&manifest);
         self.write_blob(&top, &manifest)?;
         let parts = std::iter::once(top).chain(described.into_iter().map(|(digest, _)| digest)).collect();
-        self.note_shared(&record.id, parts)
+        self.set_shared_blobs(&record.id, parts)
     }
 
-    /// `part` is `manifests/<tag or digest>` or `blobs/<digest>`; `may`: whether who asks may have an image.
+    /// `part` is `manifests/<tag or digest>` or `blobs/<digest>`. `may` authorizes the requester for an image.
     pub(super) fn shared(
         &self,
         repository: &str,
         part: &str,
         may: &dyn Fn(&ImageRecord, &ImageRef) -> bool,
     ) -> Option<SharedPart> {
-        let (kind, wanted) = part.split_once('/')?;
+        let (kind, reference) = part.split_once('/')?;
         let (by_digest, by_name) = (format!("{repository}@"), format!("{repository}:"));
         let name: ImageRef = repository.parse().ok()?;
         let images = self.list().into_iter().filter(|image| {
@@ -106,11 +105,11 @@ impl Store {
         });
         for image in images.filter(|image| !image.shared.is_empty() && may(image, &name)) {
             let digest = match kind {
-                "manifests" if !wanted.contains(':') => {
-                    let named = image.names.contains(&format!("{by_name}{wanted}"));
+                "manifests" if !reference.contains(':') => {
+                    let named = image.names.contains(&format!("{by_name}{reference}"));
                     image.shared.first().filter(|_| named).cloned()
                 }
-                _ => image.shared.iter().chain([&image.id]).find(|known| *known == wanted).cloned(),
+                _ => image.shared.iter().chain([&image.id]).find(|known| *known == reference).cloned(),
             };
             let file = digest.as_ref().and_then(|digest| self.blob(digest)).filter(|file| file.exists());
             if let (Some(digest), Some(file)) = (digest, file) {
@@ -120,31 +119,31 @@ impl Store {
         None
     }
 
-    /// Removes what no image has any more, or never came to have.
+    /// Removes blobs that no image refers to.
     pub(super) fn collect_blobs(&self) {
-        download::collect(&self.ingest_folder());
+        download::remove_stale(&self.ingest_dir());
         let images = self.list();
         let digests = images.iter().flat_map(|image| {
             let named = image.repo_digests.iter().filter_map(|name| name.split_once('@')).map(|(_, digest)| digest);
             image.shared.iter().map(String::as_str).chain([image.id.as_str()]).chain(named)
         });
         let needed: HashSet<&str> = digests.filter_map(hex).collect();
-        let Ok(entries) = fs::read_dir(self.blobs_folder()) else { return };
+        let Ok(entries) = fs::read_dir(self.blobs_dir()) else { return };
         for entry in entries.flatten() {
-            if is_settled(&entry) && !needed.contains(&*entry.file_name().to_string_lossy()) {
+            if is_stale(&entry) && !needed.contains(&*entry.file_name().to_string_lossy()) {
                 discard(&entry.path());
             }
         }
     }
 }
 
-/// Whether nothing has come to the file for a while.
-pub(super) fn is_settled(file: &DirEntry) -> bool {
+/// Whether the file has not been modified for a while.
+pub(super) fn is_stale(file: &DirEntry) -> bool {
     let came = file.metadata().and_then(|metadata| metadata.modified());
-    came.is_ok_and(|came| SystemTime::now().duration_since(came).is_ok_and(|age| age > SETTLED))
+    came.is_ok_and(|came| SystemTime::now().duration_since(came).is_ok_and(|age| age > MIN_UNUSED_AGE))
 }
 
-fn made_manifest(id: &str, config_size: usize, layers: &[(String, u64)]) -> Vec<u8> {
+fn generate_manifest(id: &str, config_size: usize, layers: &[(String, u64)]) -> Vec<u8> {
     let layers: Vec<_> = layers
         .iter()
         .map(|(digest, size)| json!({"mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": digest, "size": size}))
@@ -153,29 +152,28 @@ fn made_manifest(id: &str, config_size: usize, layers: &[(String, u64)]) -> Vec<
     json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers}).to_string().into_bytes()
 }
 
-/// What a pulled image consists of: its documents, the topmost first, and its layers.
+/// The digests of a pulled image's documents, topmost first, and of its layers.
 pub(super) fn parts(documents: &[(String, Vec<u8>)], manifest: &Document) -> Vec<String> {
     let documents = documents.iter().map(|(digest, _)| digest.clone());
     documents.chain(manifest.layers.iter().map(|layer| layer.digest.clone())).collect()
 }
 
-/// Whoever knows other nodes' images: makes connections on which they are asked for as a registry's, by HTTP/1.1, below
-/// [`PEERS_PATH`].
+/// Opens connections on which other nodes serve the registry API over HTTP/1.1, below [`PEERS_PATH`].
 pub type Peers = std::sync::Arc<dyn Fn() -> PeerConnecting + Send + Sync>;
-/// Set once somebody knows them.
+/// The peer connector, once it is set.
 #[derive(Default)]
-pub(super) struct Known(std::sync::OnceLock<Peers>);
+pub(super) struct PeerConnector(std::sync::OnceLock<Peers>);
 
-impl std::fmt::Debug for Known {
+impl std::fmt::Debug for PeerConnector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Known({})", self.is_set())
+        write!(f, "PeerConnector({})", self.is_set())
     }
 }
 
-impl Known {
+impl PeerConnector {
     pub(super) fn set(&self, peers: Peers) {
         if self.0.set(peers).is_err() {
-            tracing::error!("the other nodes were made known twice");
+            tracing::error!("the connector for image sharing was set twice");
         }
     }
 
@@ -186,19 +184,19 @@ impl Known {
     pub(super) async fn connect(&self) -> io::Result<Box<dyn PeerStream>> {
         match self.0.get() {
             Some(peers) => peers().await,
-            None => Err(io::Error::new(io::ErrorKind::NotConnected, "no other nodes are known")),
+            None => Err(io::Error::new(io::ErrorKind::NotConnected, "image sharing with other nodes is not set up")),
         }
     }
 }
 
-/// A connection under way.
+/// A pending connection to other nodes.
 pub type PeerConnecting = std::pin::Pin<Box<dyn Future<Output = io::Result<Box<dyn PeerStream>>> + Send>>;
 
-/// A connection to other nodes' images.
+/// A connection to other nodes' image servers.
 pub trait PeerStream: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin {}
 impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> PeerStream for T {}
 
-/// Where they are asked for.
+/// The path prefix of the image sharing API.
 pub const PEERS_PATH: &str = "/rk/v1/images";
-/// The header with the marks of whoever an image is for ([`super::Images::pull_for`]), between commas.
+/// The header with the comma-separated credential marks of a pull ([`super::Images::pull_for`]).
 pub const MARKS: &str = "rk-marks";

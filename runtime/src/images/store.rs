@@ -1,18 +1,18 @@
-//! Images on disk: their records, names and small documents. Their layers are in [`layers`].
+//! The on-disk image store: records, names and small documents. Layers are in [`layers`].
 //!
-//! What is asked often is answered from memory: nobody who waits for a disk holds the lock of that.
+//! Frequent queries are answered from memory, under a lock that is never held during disk I/O.
 
 mod layers;
 
 pub(crate) use layers::LayerLease;
-pub(super) use layers::{EMPTY, layer_folders};
+pub(super) use layers::{EMPTY, layer_dirs};
 
 use super::digest::hex;
 use super::manifest::ConfigFile;
 use super::{ImageError, ImageRecord, ImageRef, RegistriesConfig};
-use crate::link::lock;
+use crate::dir_tree::discard;
 use crate::records;
-use crate::tree::discard;
+use crate::shim_client::lock;
 use jiff::Timestamp;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
@@ -24,9 +24,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug)]
 pub(super) struct Store {
     root: PathBuf,
-    /// Which registries' images are kept for other nodes, too.
+    /// Says which registries' images are kept for sharing.
     pub(super) registries: RegistriesConfig,
-    /// Who changes what is on disk; taken before `state`.
+    /// Serializes changes on disk. Acquire it before `state`.
     writing: Mutex<()>,
     state: Mutex<State>,
     counter: AtomicU64,
@@ -35,34 +35,34 @@ pub(super) struct Store {
 #[derive(Debug, Default)]
 struct State {
     images: BTreeMap<String, ImageRecord>,
-    /// Layer folders that containers and work under way rely on.
+    /// Reference counts of the layer directories that containers and running operations use.
     leases: HashMap<String, usize>,
 }
 
-/// How an image, or a name of it, came here.
+/// How an image, or one of its names, was added.
 pub(super) enum Origin {
-    /// Imported or made here, so that it is pinned.
-    Kept,
-    /// From a registry, for those whose marks these are.
+    /// Imported or built locally, and therefore pinned.
+    Local,
+    /// Pulled from a registry with these credential marks.
     Pulled { repository: String, marks: Vec<String> },
-    /// It was here already.
-    Known,
+    /// The image already exists.
+    Existing,
 }
 
-/// Marks that are kept for one repository of an image.
-const GRANTS: usize = 100;
+/// The maximum number of marks per repository of an image.
+const MAX_GRANTS: usize = 100;
 
 impl Store {
     pub(super) fn open(root: PathBuf, registries: RegistriesConfig) -> Result<Self, ImageError> {
         let (writing, state) = (Mutex::default(), Mutex::default());
         let store = Self { root, registries, writing, state, counter: AtomicU64::new(0) };
-        let empty = store.snapshots_folder().join(EMPTY).join("fs");
-        for folder in [store.records_folder(), store.blobs_folder(), store.ingest_folder(), empty] {
-            fs::create_dir_all(&folder).map_err(ImageError::io(&folder))?;
+        let empty = store.snapshots_dir().join(EMPTY).join("fs");
+        for dir in [store.records_dir(), store.blobs_dir(), store.ingest_dir(), empty] {
+            fs::create_dir_all(&dir).map_err(ImageError::io(&dir))?;
         }
         store.clear_unfinished();
-        let folder = store.records_folder();
-        for entry in fs::read_dir(&folder).map_err(ImageError::io(&folder))?.flatten() {
+        let dir = store.records_dir();
+        for entry in fs::read_dir(&dir).map_err(ImageError::io(&dir))?.flatten() {
             if entry.path().extension().is_none_or(|e| e != "json") {
                 continue;
             }
@@ -70,16 +70,16 @@ impl Store {
                 Ok(record) => {
                     lock(&store.state).images.insert(record.id.clone(), record);
                 }
-                Err(error) => tracing::warn!(path = ?entry.path(), %error, "image record is skipped"),
+                Err(error) => tracing::warn!(path = ?entry.path(), %error, "skipping unreadable image record"),
             }
         }
         Ok(store)
     }
 
-    /// What an earlier process had under way, except downloads that can go on.
+    /// Removes a previous process's temporary files, except resumable downloads.
     fn clear_unfinished(&self) {
-        for (folder, keep) in [(self.ingest_folder(), ".part"), (self.snapshots_folder(), "")] {
-            let Ok(entries) = fs::read_dir(&folder) else { continue };
+        for (dir, keep) in [(self.ingest_dir(), ".part"), (self.snapshots_dir(), "")] {
+            let Ok(entries) = fs::read_dir(&dir) else { continue };
             for entry in entries.flatten() {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 let unfinished = if keep.is_empty() { name.starts_with("new-") } else { !name.ends_with(keep) };
@@ -90,35 +90,35 @@ impl Store {
         }
     }
 
-    fn records_folder(&self) -> PathBuf {
+    fn records_dir(&self) -> PathBuf {
         self.root.join("images")
     }
 
-    pub(super) fn blobs_folder(&self) -> PathBuf {
+    pub(super) fn blobs_dir(&self) -> PathBuf {
         self.root.join("blobs")
     }
 
-    pub(super) fn ingest_folder(&self) -> PathBuf {
+    pub(super) fn ingest_dir(&self) -> PathBuf {
         self.root.join("ingest")
     }
 
-    /// A fresh name in a folder, for something to be renamed when complete.
-    pub(super) fn temporary(&self, folder: &Path) -> PathBuf {
+    /// A unique path in `dir` for a file that is renamed when complete.
+    pub(super) fn temporary(&self, dir: &Path) -> PathBuf {
         let number = self.counter.fetch_add(1, Ordering::Relaxed);
-        folder.join(format!("new-{}-{number}", std::process::id()))
+        dir.join(format!("new-{}-{number}", std::process::id()))
     }
 
-    /// Keeps a small document, named by its digest.
+    /// Stores a small document under its digest.
     pub(super) fn write_blob(&self, digest: &str, bytes: &[u8]) -> Result<(), ImageError> {
         let Some(hex) = hex(digest) else { return Err(bad_digest(digest)) };
-        let path = self.blobs_folder().join(hex);
-        let new = self.temporary(&self.blobs_folder());
+        let path = self.blobs_dir().join(hex);
+        let new = self.temporary(&self.blobs_dir());
         let written = File::create(&new).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_data()));
         written.and_then(|()| fs::rename(&new, &path)).map_err(ImageError::io(&path))
     }
 
-    /// Records an image whose layers are unpacked; without a config, one that is here. Names it takes over leave the images
-    /// that had them.
+    /// Records an image whose layers are unpacked, or updates an existing one if there is no config. Its names are
+    /// removed from other images.
     pub(super) fn register(
         &self,
         id: &str,
@@ -138,14 +138,14 @@ impl Store {
             (None, None) => return Err(ImageError::NotPresent(id.to_owned())),
         };
         match origin {
-            Origin::Kept => record.pinned = true,
+            Origin::Local => record.pinned = true,
             Origin::Pulled { repository, marks } if !marks.is_empty() => {
                 let grants = record.grants.entry(repository).or_default();
                 grants.retain(|mark| !marks.contains(mark));
                 grants.extend(marks);
-                grants.drain(..grants.len().saturating_sub(GRANTS));
+                grants.drain(..grants.len().saturating_sub(MAX_GRANTS));
             }
-            Origin::Pulled { .. } | Origin::Known => {}
+            Origin::Pulled { .. } | Origin::Existing => {}
         }
         for name in names.iter().filter(|n| !n.is_empty()) {
             if !record.names.contains(name) {
@@ -166,7 +166,7 @@ impl Store {
             .collect();
         for mut other in others {
             other.names.retain(|n| !names.contains(n));
-            // What was pinned for its name has lost its reason to stay.
+            // An image that has lost its last name is no longer pinned.
             other.pinned &= !other.names.is_empty();
             self.write(other)?;
         }
@@ -174,7 +174,7 @@ impl Store {
         Ok(record)
     }
 
-    /// To be called by whoever holds `writing`.
+    /// The caller must hold `writing`.
     fn write(&self, record: ImageRecord) -> Result<(), ImageError> {
         self.save(&record)?;
         lock(&self.state).images.insert(record.id.clone(), record);
@@ -199,7 +199,7 @@ impl Store {
 
     fn save(&self, record: &ImageRecord) -> Result<(), ImageError> {
         let Some(hex) = hex(&record.id) else { return Err(bad_digest(&record.id)) };
-        let path = self.records_folder().join(format!("{hex}.json"));
+        let path = self.records_dir().join(format!("{hex}.json"));
         records::write(&path, record).map_err(ImageError::io(&path))
     }
 
@@ -242,7 +242,7 @@ impl Store {
         self.collect_layers().map(drop)
     }
 
-    pub(super) fn doomed(&self, name_or_id: &str) -> Result<Option<ImageRecord>, ImageError> {
+    pub(super) fn image_to_delete(&self, name_or_id: &str) -> Result<Option<ImageRecord>, ImageError> {
         let record = self.present(name_or_id)?;
         Ok(Some(record).filter(|record| one_of_several(record, name_or_id).is_none()))
     }
@@ -254,12 +254,12 @@ impl Store {
     pub(super) fn drop_image(&self, record: &ImageRecord) -> Result<(), ImageError> {
         let _writing = lock(&self.writing);
         if let Some(hex) = hex(&record.id) {
-            let path = self.records_folder().join(format!("{hex}.json"));
+            let path = self.records_dir().join(format!("{hex}.json"));
             fs::remove_file(&path).map_err(ImageError::io(&path))?;
-            discard(&self.blobs_folder().join(hex));
+            discard(&self.blobs_dir().join(hex));
         }
         for digest in record.repo_digests.iter().filter_map(|d| d.split_once('@')).filter_map(|(_, d)| hex(d)) {
-            discard(&self.blobs_folder().join(digest));
+            discard(&self.blobs_dir().join(digest));
         }
         lock(&self.state).images.remove(&record.id);
         Ok(())
@@ -267,7 +267,7 @@ impl Store {
 
     pub(super) fn tag(&self, name_or_id: &str, name: &ImageRef) -> Result<(), ImageError> {
         let record = self.present(name_or_id)?;
-        self.register(&record.id, None, &[name.tagged_name().unwrap_or_default()], None, Origin::Known).map(drop)
+        self.register(&record.id, None, &[name.tagged_name().unwrap_or_default()], None, Origin::Existing).map(drop)
     }
 
     pub(super) fn pin(&self, name_or_id: &str, pinned: bool) -> Result<(), ImageError> {
@@ -276,7 +276,7 @@ impl Store {
 
     pub(super) fn change(&self, name_or_id: &str, change: impl FnOnce(&mut ImageRecord)) -> Result<(), ImageError> {
         let id = self.present(name_or_id)?.id;
-        // Held over both: a pull may give the image another name just now, or somebody may remove it.
+        // Hold the lock across read and write: a pull may rename the image, or it may be removed concurrently.
         let _writing = lock(&self.writing);
         let known = lock(&self.state).images.get(&id).cloned();
         let mut record = known.ok_or_else(|| ImageError::NotPresent(name_or_id.to_owned()))?;
@@ -294,7 +294,7 @@ impl Store {
     }
 }
 
-/// The name in full, when it is one and the image has others.
+/// The canonical name, if `name_or_id` is a name and the image has others.
 fn one_of_several(record: &ImageRecord, name_or_id: &str) -> Option<String> {
     let name = name_or_id.parse::<ImageRef>().ok()?.to_string();
     (record.names.contains(&name) && record.names.len() > 1).then_some(name)

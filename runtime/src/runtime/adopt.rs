@@ -1,41 +1,41 @@
-//! At start: pods whose shims have outlived the last runtime are taken over; of the others only records are left.
+//! At startup, adopts the pods whose shims are still running, and loads the records of the others.
 
 use super::{Inner, Result, Runtime, cleanup, io_error, spawn};
-use crate::apart;
-use crate::link::{Link, lock};
+use crate::block_in_place;
+use crate::dir_tree::discard;
 use crate::pod::{Entry, Pod, unknown_exit};
-use crate::private;
+use crate::private_files;
 use crate::protocol::StateRecord;
 use crate::records::{self, ContainerRecord, PodDir, PodRecord};
+use crate::shim_client::{ShimClient, lock};
 use crate::spec::{ContainerId, PodId};
 use crate::status::{ContainerState, PodPhase};
-use crate::tree::discard;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 pub(super) async fn all(inner: &Arc<Inner>) -> Result<()> {
-    let folder = inner.pods_folder();
+    let folder = inner.pods_dir();
     for entry in fs::read_dir(&folder).map_err(io_error(&folder))?.flatten() {
         let dir = PodDir::new(entry.path());
-        if let Err(error) = apart::run(|| private::close_all(dir.path(), &dir.shm())) {
-            tracing::warn!(folder = ?dir.path(), %error, "others may still open files of a pod");
+        if let Err(error) = block_in_place::run(|| private_files::restrict_all(dir.path(), &dir.shm())) {
+            tracing::warn!(folder = ?dir.path(), %error, "cannot restrict the permissions of a pod's state directory");
         }
         match records::read::<PodRecord>(&dir.record()) {
-            Ok(record) => one(inner, dir, record).await,
+            Ok(record) => adopt_pod(inner, dir, record).await,
             Err(error) => {
-                tracing::warn!(folder = ?dir.path(), %error, "pod without a record is removed");
-                apart::run(|| discard(dir.path()));
+                tracing::warn!(folder = ?dir.path(), %error, "removing pod directory without a readable record");
+                block_in_place::run(|| discard(dir.path()));
             }
         }
     }
-    apart::run(|| sweep(inner));
+    block_in_place::run(|| sweep(inner));
     Ok(())
 }
 
-/// A container that was killed before its start was being removed when the last runtime died. It has never run: left there, it would
-/// count as one that has failed, and a pod that is never restarted would fail with it.
+/// Finishes removing containers that were killed before they started, because the previous runtime died during their
+/// removal. Otherwise they would count as failed, and fail a pod with `restartPolicy: Never`.
 pub(super) async fn finish_removals(runtime: &Runtime) {
     let living = runtime.list_pods().into_iter().filter(|pod| pod.phase == PodPhase::Ready);
     for container in living.flat_map(|pod| pod.containers) {
@@ -44,18 +44,18 @@ pub(super) async fn finish_removals(runtime: &Runtime) {
             && container.started_at.is_none()
             && let Err(error) = runtime.remove_container(&container.id).await
         {
-            tracing::warn!(container = %container.id, %error, "a container that was never started cannot be removed");
+            tracing::warn!(container = %container.id, %error, "cannot remove a container that was never started");
         }
     }
 }
 
-async fn one(inner: &Arc<Inner>, dir: PodDir, record: PodRecord) {
+async fn adopt_pod(inner: &Arc<Inner>, dir: PodDir, record: PodRecord) {
     let id = record.spec.id.clone();
-    let alive = match spawn::reach(&id, &dir) {
+    let alive = match spawn::connect_to_shim(&id, &dir) {
         Ok((link, mut inbox)) => match spawn::hello(&link, &mut inbox).await {
             Ok((pid, containers)) => Some((link, inbox, pid, containers)),
             Err(error) => {
-                tracing::warn!(pod = %id, %error, "shim does not answer");
+                tracing::warn!(pod = %id, %error, "shim is not responding");
                 cleanup::kill_peer(&link);
                 None
             }
@@ -64,17 +64,17 @@ async fn one(inner: &Arc<Inner>, dir: PodDir, record: PodRecord) {
     };
     match alive {
         Some((link, inbox, pid, states)) => {
-            tracing::info!(pod = %id, pid, containers = states.len(), "shim taken over");
+            tracing::info!(pod = %id, pid, containers = states.len(), "adopted running shim");
             let states: BTreeMap<_, _> = states.into_iter().collect();
-            let pod = apart::run(|| assemble(inner, dir, record, PodPhase::Ready, pid, Some(link), states));
+            let pod = block_in_place::run(|| assemble(inner, dir, record, PodPhase::Ready, pid, Some(link), states));
             lock(&inner.pods).insert(id, Arc::clone(&pod));
             spawn::watch(inner, &pod, inbox);
         }
-        None => dead(inner, dir, record, id).await,
+        None => load_dead_pod(inner, dir, record, id).await,
     }
 }
 
-async fn dead(inner: &Arc<Inner>, dir: PodDir, record: PodRecord, id: PodId) {
+async fn load_dead_pod(inner: &Arc<Inner>, dir: PodDir, record: PodRecord, id: PodId) {
     let phase = if record.stopped {
         PodPhase::Stopped
     } else if record.boot_id == records::boot_id() {
@@ -82,24 +82,24 @@ async fn dead(inner: &Arc<Inner>, dir: PodDir, record: PodRecord, id: PodId) {
     } else {
         PodPhase::Gone { reason: "the machine was restarted".into() }
     };
-    tracing::info!(pod = %id, ?phase, "pod found without its shim");
-    let pod = apart::run(|| assemble(inner, dir, record, phase, 0, None, BTreeMap::new()));
+    tracing::info!(pod = %id, ?phase, "found pod whose shim is not running");
+    let pod = block_in_place::run(|| assemble(inner, dir, record, phase, 0, None, BTreeMap::new()));
     cleanup::kill_leftovers(inner, &pod).await;
     lock(&inner.pods).insert(id, pod);
 }
 
-/// Puts a pod together from its records and from what its shim says.
+/// Builds a pod from its records and the states that its shim reports.
 fn assemble(
     inner: &Arc<Inner>,
     dir: PodDir,
     record: PodRecord,
     phase: PodPhase,
     pid: i32,
-    link: Option<Link>,
+    link: Option<ShimClient>,
     mut states: BTreeMap<ContainerId, StateRecord>,
 ) -> Arc<Pod> {
     let living = link.is_some();
-    let ids = record.first_id.map(|first| inner.ids.keep(first));
+    let ids = record.first_id.map(|first| inner.ids.reserve(first));
     let pod = Pod::new(dir, record, ids, phase.clone(), pid, link);
     let Ok(folders) = fs::read_dir(pod.dir.containers()) else { return Arc::new(pod) };
     for folder in folders.flatten() {
@@ -108,7 +108,7 @@ fn assemble(
         let record: ContainerRecord = match records::read(&container.record()) {
             Ok(record) => record,
             Err(error) => {
-                tracing::warn!(container = %id, %error, "container without a record is removed");
+                tracing::warn!(container = %id, %error, "removing container directory without a readable record");
                 discard(container.path());
                 continue;
             }
@@ -117,7 +117,7 @@ fn assemble(
             (Some(state), _) => state,
             (None, Ok(state)) if state.state == ContainerState::Exited => state,
             (None, _) if living => {
-                // The last runtime died between writing the record and asking for the container.
+                // The previous runtime died between writing the record and creating the container.
                 cleanup::container_files(inner, &pod, &record);
                 continue;
             }
@@ -142,16 +142,16 @@ fn lost(state: Option<StateRecord>, phase: &PodPhase) -> StateRecord {
     }
 }
 
-/// Removes writable layers and namespaces that belong to no known pod (the state folder does not outlive the machine).
+/// Removes writable layers and namespaces of unknown pods. The state directory does not survive a reboot.
 fn sweep(inner: &Arc<Inner>) {
     let (containers, pods): (BTreeSet<String>, BTreeSet<String>) = {
         let pods = lock(&inner.pods);
         let containers = pods.values().flat_map(|pod| pod.container_ids()).map(|id| id.to_string()).collect();
         (containers, pods.keys().map(ToString::to_string).collect())
     };
-    for (folder, known) in [(inner.containers_folder(), &containers), (inner.netns_folder(), &pods)] {
-        for path in strangers(&folder, known) {
-            tracing::info!(?path, "leftover is removed");
+    for (folder, known) in [(inner.containers_dir(), &containers), (inner.netns_dir(), &pods)] {
+        for path in unknown_entries(&folder, known) {
+            tracing::info!(?path, "removing orphaned container layer or network namespace");
             cleanup::unmount(&path.join("rootfs"));
             cleanup::unmount(&path);
             discard(&path);
@@ -159,7 +159,7 @@ fn sweep(inner: &Arc<Inner>) {
     }
 }
 
-fn strangers(folder: &Path, known: &BTreeSet<String>) -> Vec<std::path::PathBuf> {
+fn unknown_entries(folder: &Path, known: &BTreeSet<String>) -> Vec<std::path::PathBuf> {
     let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
     entries.flatten().filter(|e| !known.contains(&*e.file_name().to_string_lossy())).map(|e| e.path()).collect()
 }

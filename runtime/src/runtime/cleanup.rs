@@ -1,15 +1,15 @@
-//! Ends: stopping pods, and removing what they and their containers leave. Every step is fine with what is missing.
+//! Stops pods and removes the resources of pods and containers. Every step tolerates missing resources.
 
 use super::{Inner, Result};
-use crate::apart;
+use crate::block_in_place;
+use crate::dir_tree::discard;
 use crate::error::RuntimeError;
-use crate::link::Link;
 use crate::pod::Pod;
 use crate::protocol::Call;
 use crate::records::{self, ContainerRecord};
 use crate::shim::SERVING;
+use crate::shim_client::ShimClient;
 use crate::status::PodPhase;
-use crate::tree::discard;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
@@ -20,15 +20,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What the kernel needs to end killed processes, generously.
-const KILL_PATIENCE: Duration = Duration::from_secs(10);
+/// A generous time for killed processes to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn stop(inner: &Arc<Inner>, pod: &Arc<Pod>) -> Result<()> {
     if pod.phase() == PodPhase::Ready {
         pod.begin_stop();
         let mut changes = pod.changes();
         let stopped = match &pod.link {
-            Some(link) => tokio::time::timeout(KILL_PATIENCE * 2, link.call(Call::Shutdown)).await,
+            Some(link) => tokio::time::timeout(KILL_TIMEOUT * 2, link.call(Call::Shutdown)).await,
             None => Ok(Ok(crate::protocol::Reply::Done)),
         };
         match stopped {
@@ -36,8 +36,8 @@ pub(super) async fn stop(inner: &Arc<Inner>, pod: &Arc<Pod>) -> Result<()> {
             Ok(Err(error)) => return Err(error),
             Err(_) => kill_shim(pod),
         }
-        // The watching task sees the socket close and settles the pod's phase.
-        let settled = tokio::time::timeout(KILL_PATIENCE, async {
+        // The watcher task sees the socket close and updates the pod's phase.
+        let settled = tokio::time::timeout(KILL_TIMEOUT, async {
             while pod.phase() == PodPhase::Ready {
                 if changes.changed().await.is_err() {
                     return;
@@ -48,26 +48,26 @@ pub(super) async fn stop(inner: &Arc<Inner>, pod: &Arc<Pod>) -> Result<()> {
             kill_shim(pod);
         }
         let stopped = records::PodRecord { stopped: true, ..pod.record.clone() };
-        if let Err(error) = apart::run(|| records::write(&pod.dir.record(), &stopped)) {
-            tracing::warn!(pod = %pod.record.spec.id, %error, "pod record is not updated");
+        if let Err(error) = block_in_place::run(|| records::write(&pod.dir.record(), &stopped)) {
+            tracing::warn!(pod = %pod.record.spec.id, %error, "cannot record that the pod is stopped");
         }
     }
     kill_leftovers(inner, pod).await;
-    apart::run(|| release_namespaces(pod));
+    block_in_place::run(|| release_namespaces(pod));
     Ok(())
 }
 
 fn kill_shim(pod: &Pod) {
     let pid = pod.shim_pid();
-    tracing::warn!(pod = %pod.record.spec.id, pid, "shim does not end and is killed");
+    tracing::warn!(pod = %pod.record.spec.id, pid, "shim did not exit; killing it");
     kill_process(pid);
 }
 
-/// Ends a shim that took the connection and then did not answer: whoever takes its place must find the pod's folder
-/// its own.
-pub(super) fn kill_peer(link: &Link) {
+/// Kills a shim that accepted the connection but did not respond, so that its replacement has the pod's directory to
+/// itself.
+pub(super) fn kill_peer(link: &ShimClient) {
     if let Some(pid) = link.peer() {
-        tracing::warn!(pid, "shim does not answer and is killed");
+        tracing::warn!(pid, "shim is not responding; killing it");
         kill_process(pid);
     }
 }
@@ -77,21 +77,21 @@ fn kill_process(pid: i32) {
         && let Err(errno) = kill(Pid::from_raw(pid), Signal::SIGKILL)
         && errno != Errno::ESRCH
     {
-        tracing::warn!(pid, %errno, "shim cannot be killed");
+        tracing::warn!(pid, %errno, "cannot kill shim");
     }
 }
 
-/// The shim's socket was closed: settle the states and end what it leaves behind.
+/// After the shim's socket closes, kills the remaining processes and updates the container states.
 pub(super) async fn after_shim(inner: &Arc<Inner>, pod: &Arc<Pod>) {
-    let reason = death(&fs::read_to_string(pod.dir.log()).unwrap_or_default());
+    let reason = exit_reason(&fs::read_to_string(pod.dir.log()).unwrap_or_default());
     kill_leftovers(inner, pod).await;
-    for event in pod.shim_left(&reason) {
+    for event in pod.on_shim_exit(&reason) {
         inner.publish(event);
     }
 }
 
-/// What the log of a shim that is no more says of its end: its last line, if it is about that.
-fn death(log: &str) -> String {
+/// The reason for a shim's death: the last line that it logged after startup, if any.
+fn exit_reason(log: &str) -> String {
     let serving = log.trim().lines().rev().take_while(|line| *line != SERVING);
     match serving.into_iter().next().filter(|_| log.lines().any(|line| line == SERVING)) {
         Some(last) => format!("the shim died: {last}"),
@@ -99,12 +99,12 @@ fn death(log: &str) -> String {
     }
 }
 
-/// Containers' first processes survive their shim; nothing of a pod without one may go on.
+/// Kills the pod's remaining processes. Container init processes survive their shim.
 pub(super) async fn kill_leftovers(inner: &Arc<Inner>, pod: &Arc<Pod>) {
     let (inner, path) = (Arc::clone(inner), pod.record.cgroup_path.clone());
     let killed = tokio::task::spawn_blocking(move || {
-        if let Err(error) = inner.cgroups.kill_all(&path, KILL_PATIENCE) {
-            tracing::warn!(path, %error, "processes of a pod are left");
+        if let Err(error) = inner.cgroups.kill_all(&path, KILL_TIMEOUT) {
+            tracing::warn!(path, %error, "cannot kill the pod's remaining processes");
         }
     });
     if let Err(error) = killed.await {
@@ -118,13 +118,13 @@ fn release_namespaces(pod: &Pod) {
         if let Err(error) = fs::remove_file(netns)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = ?netns, %error, "namespace file is left");
+            tracing::warn!(path = ?netns, %error, "cannot remove the pod's network namespace file");
         }
     }
     unmount(&pod.dir.shm());
 }
 
-/// Removes all that is left of a stopped pod.
+/// Removes the remaining resources of a stopped pod.
 pub(super) async fn remove(inner: &Arc<Inner>, pod: &Arc<Pod>) -> Result<()> {
     let (inner, pod) = (Arc::clone(inner), Arc::clone(pod));
     let removed = tokio::task::spawn_blocking(move || {
@@ -147,31 +147,31 @@ pub(super) async fn remove(inner: &Arc<Inner>, pod: &Arc<Pod>) -> Result<()> {
 pub(super) fn container_files(inner: &Inner, pod: &Pod, record: &ContainerRecord) {
     if let Err(error) = inner
         .cgroups
-        .kill_all(&record.cgroup_path, KILL_PATIENCE)
+        .kill_all(&record.cgroup_path, KILL_TIMEOUT)
         .and_then(|()| inner.cgroups.remove(&record.cgroup_path))
     {
-        tracing::warn!(container = %record.id, %error, "cgroup is left");
+        tracing::warn!(container = %record.id, %error, "cannot remove the container's cgroup");
     }
     writable_layer(record);
     discard(&pod.dir.oci_root().join(record.id.as_str()));
     discard(pod.dir.container(&record.id).path());
 }
 
-/// Removes what a dead container wrote into its own file system.
+/// Removes an exited container's writable layer.
 pub(super) fn writable_layer(record: &ContainerRecord) {
     unmount(&record.writable.join("rootfs"));
     discard(&record.writable);
 }
 
-/// Detaches whatever is mounted at the path, however often.
+/// Detaches all mounts stacked at the path.
 pub(super) fn unmount(path: &Path) {
     loop {
         match umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
             Ok(()) => {}
-            // Nothing is mounted there, or nothing is there.
+            // The path is not a mount point, or does not exist.
             Err(Errno::EINVAL | Errno::ENOENT) => return,
             Err(errno) => {
-                tracing::warn!(?path, %errno, "mount is left");
+                tracing::warn!(?path, %errno, "cannot unmount");
                 return;
             }
         }
@@ -183,9 +183,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_death_is_not_explained_by_what_went_wrong_at_the_start() {
-        assert_eq!(death("oom_score_adj stays as it is\nserving\n"), "the shim died");
-        assert_eq!(death("serving\nlog: no space\nshim ends: bad\n"), "the shim died: shim ends: bad");
-        assert_eq!(death(""), "the shim died");
+    fn exit_reason_ignores_startup_log_lines() {
+        assert_eq!(exit_reason("oom_score_adj stays as it is\nserving\n"), "the shim died");
+        assert_eq!(exit_reason("serving\nlog: no space\nshim ends: bad\n"), "the shim died: shim ends: bad");
+        assert_eq!(exit_reason(""), "the shim died");
     }
 }

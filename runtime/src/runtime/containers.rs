@@ -1,15 +1,15 @@
 //! Containers: create, start, stop, remove, exec, attach.
 
 use super::{Result, Runtime, cleanup, io_error};
-use crate::apart;
+use crate::block_in_place;
 use crate::error::RuntimeError;
 use crate::images::ImageError;
-use crate::link;
 use crate::pod::{Entry, Pod};
-use crate::private;
+use crate::private_files;
 use crate::protocol::{Call, Reply, StateRecord};
 use crate::records::{self, ContainerRecord};
-use crate::session::{Session, Wanted};
+use crate::session::{Session, StreamSelection};
+use crate::shim_client;
 use crate::spec::{AttachSpec, ContainerId, ContainerSpec, ExecSpec, PodId, Resources};
 use crate::status::{ContainerState, ContainerStatus, PodPhase};
 use jiff::Timestamp;
@@ -18,10 +18,10 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A killed process that stays longer hangs in the kernel.
-const KILL_PATIENCE: Duration = Duration::from_secs(30);
+/// A killed process that takes longer to exit is stuck in the kernel.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn draw_id() -> ContainerId {
+fn random_id() -> ContainerId {
     let mut bytes = [0u8; 32];
     rand::rng().fill_bytes(&mut bytes);
     ContainerId::new(bytes.iter().fold(String::with_capacity(64), |mut id, byte| {
@@ -40,37 +40,37 @@ async fn call(pod: &Pod, call: Call) -> Result<Reply> {
 }
 
 impl Runtime {
-    /// Makes the container up to the point where its process waits to be started.
+    /// Creates the container. Its process then waits to be started.
     pub async fn create_container(&self, pod: &PodId, spec: ContainerSpec) -> Result<ContainerId> {
         let pod = self.inner.pod(pod)?;
-        let apparmor = apart::run(|| self.inner.profiles.of(&spec))?;
+        let apparmor = block_in_place::run(|| self.inner.profiles.profile_for(&spec))?;
         let images = &self.inner.images;
         let image = images.get(&spec.image).ok_or_else(|| ImageError::NotPresent(spec.image.clone()))?;
-        let layers = images.layer_folders(&image);
+        let layers = images.layer_dirs(&image);
         let lease = images.lease(&layers);
-        let id = draw_id();
+        let id = random_id();
         let record = ContainerRecord {
             id: id.clone(),
             pod_id: pod.record.spec.id.clone(),
             image_id: image.id,
             image: image.config,
             layers,
-            snapshots: images.snapshots_folder(),
-            writable: self.inner.containers_folder().join(id.as_str()),
+            snapshots: images.snapshots_dir(),
+            writable: self.inner.containers_dir().join(id.as_str()),
             cgroup_path: format!("{}/{id}", pod.record.cgroup_path),
             created_at: Timestamp::now(),
             apparmor,
             spec,
         };
         let dir = pod.dir.container(&id);
-        apart::run(|| -> Result<()> {
+        block_in_place::run(|| -> Result<()> {
             for folder in [dir.path(), &record.writable] {
-                private::folder(folder).map_err(io_error(folder))?;
+                private_files::create_dir(folder).map_err(io_error(folder))?;
             }
             records::write(&dir.record(), &record).map_err(io_error(&dir.record()))
         })?;
         let state = StateRecord { state: ContainerState::Created, pid: 0, started_at: None, exit: None };
-        // Known before the shim speaks of it.
+        // Register the container before the shim sends notices about it.
         pod.insert(Entry::new(record, state, lease));
         if let Err(error) = call(&pod, Call::Create(id.clone())).await {
             self.discard(&pod, &id).await;
@@ -83,8 +83,8 @@ impl Runtime {
         call(&*self.inner.owner(id)?, Call::Start(id.clone())).await.map(drop)
     }
 
-    /// Sends `signal` (`None`: the image's stop signal, else SIGTERM), waits up to `grace`, then kills. Returns when it
-    /// has ended.
+    /// Sends `signal` (by default the image's stop signal, or SIGTERM), waits up to `grace`, then sends SIGKILL.
+    /// Returns once the container has exited.
     pub async fn stop_container(&self, id: &ContainerId, signal: Option<i32>, grace: Duration) -> Result<()> {
         let pod = self.inner.owner(id)?;
         let record = pod.container_record(id);
@@ -101,24 +101,24 @@ impl Runtime {
         }
         match self.kill(id, libc::SIGKILL).await {
             Ok(()) => {}
-            // The shim does not know one whose making failed while nobody was there to be told.
+            // The shim does not know a container whose creation failed while no runtime was connected.
             Err(RuntimeError::NotRunning(_) | RuntimeError::NoSuchContainer(_) | RuntimeError::ShimGone { .. }) => {
                 return Ok(());
             }
             Err(error) => return Err(error),
         }
-        match tokio::time::timeout(KILL_PATIENCE, self.wait_container(id)).await {
+        match tokio::time::timeout(KILL_TIMEOUT, self.wait_container(id)).await {
             Ok(result) => result.map(drop),
-            Err(_) => Err(RuntimeError::Refused(format!("container {id} does not end on SIGKILL"))),
+            Err(_) => Err(RuntimeError::Refused(format!("container {id} did not exit after SIGKILL"))),
         }
     }
 
-    /// Sends a signal to the container's first process.
+    /// Sends a signal to the container's init process.
     pub async fn kill(&self, id: &ContainerId, signal: i32) -> Result<()> {
         call(&*self.inner.owner(id)?, Call::Kill(id.clone(), signal)).await.map(drop)
     }
 
-    /// Removes the container, killing it if need be. Fine when it does not exist.
+    /// Removes the container, killing it if necessary. Succeeds if it does not exist.
     pub async fn remove_container(&self, id: &ContainerId) -> Result<()> {
         let Ok(pod) = self.inner.owner(id) else { return Ok(()) };
         self.stop_container(id, None, Duration::ZERO).await?;
@@ -129,9 +129,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// Gives back the disk that an ended container's own files take. Its record and its log stay; one that still runs
-    /// is left alone.
-    pub async fn shed_files(&self, id: &ContainerId) -> Result<()> {
+    /// Removes an exited container's writable layer, keeping its record and log. Does nothing to a running container.
+    pub async fn remove_writable_layer(&self, id: &ContainerId) -> Result<()> {
         if self.container_status(id)?.state != ContainerState::Exited {
             return Ok(());
         }
@@ -166,43 +165,43 @@ impl Runtime {
     pub async fn exec(&self, id: &ContainerId, spec: ExecSpec) -> Result<Session> {
         let pod = self.inner.owner(id)?;
         if let Some(record) = pod.container_record(id) {
-            apart::run(|| self.inner.profiles.keep(record.apparmor.as_deref()))?;
+            block_in_place::run(|| self.inner.profiles.ensure_loaded(record.apparmor.as_deref()))?;
         }
-        let wanted = Wanted { stdin: spec.stdin, stdout: true, stderr: !spec.tty };
-        self.session(&pod, Call::Exec(id.clone(), spec), wanted).await
+        let streams = StreamSelection { stdin: spec.stdin, stdout: true, stderr: !spec.tty };
+        self.session(&pod, Call::Exec(id.clone(), spec), streams).await
     }
 
     pub async fn attach(&self, id: &ContainerId, spec: AttachSpec) -> Result<Session> {
         let pod = self.inner.owner(id)?;
         let tty = self.container_status(id)?.spec.tty;
-        let wanted = Wanted { stdin: spec.stdin, stdout: spec.stdout, stderr: spec.stderr && !tty };
-        self.session(&pod, Call::Attach(id.clone(), spec), wanted).await
+        let streams = StreamSelection { stdin: spec.stdin, stdout: spec.stdout, stderr: spec.stderr && !tty };
+        self.session(&pod, Call::Attach(id.clone(), spec), streams).await
     }
 
-    async fn session(&self, pod: &Pod, call: Call, wanted: Wanted) -> Result<Session> {
+    async fn session(&self, pod: &Pod, call: Call, streams: StreamSelection) -> Result<Session> {
         if let PodPhase::Gone { reason } = pod.phase() {
             return Err(RuntimeError::ShimGone { pod: pod.record.spec.id.clone(), reason });
         }
-        let stream = link::open_session(&pod.record.spec.id, &pod.dir, call).await?;
-        Ok(Session::start(stream, wanted))
+        let stream = shim_client::open_session(&pod.record.spec.id, &pod.dir, call).await?;
+        Ok(Session::start(stream, streams))
     }
 
-    /// Changes limits of a living container; those not given stay.
+    /// Updates a running container's limits. Unset limits are left unchanged.
     pub async fn update_resources(&self, id: &ContainerId, resources: &Resources) -> Result<()> {
         let pod = self.inner.owner(id)?;
         let record = pod.container_record(id).ok_or_else(|| RuntimeError::NoSuchContainer(id.clone()))?;
         let path = &record.cgroup_path;
-        let applied = apart::run(|| self.inner.cgroups.apply(path, resources));
+        let applied = block_in_place::run(|| self.inner.cgroups.apply(path, resources));
         applied.map_err(|source| RuntimeError::Cgroup { path: path.clone(), source })
     }
 
-    /// Opens a fresh log file (after somebody moved it away).
+    /// Reopens the log file after external rotation.
     pub async fn reopen_log(&self, id: &ContainerId) -> Result<()> {
         call(&*self.inner.owner(id)?, Call::ReopenLog(id.clone())).await.map(drop)
     }
 }
 
-/// `SIGTERM`, `TERM` or a number, as images have it.
+/// Parses an image's stop signal: `SIGTERM`, `TERM` or a number.
 fn parse_signal(text: &str) -> Option<i32> {
     let name = text.trim().to_ascii_uppercase();
     if let Ok(number) = name.parse::<i32>() {
@@ -221,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stop_signals_come_in_several_spellings() {
+    fn parses_stop_signal_spellings() {
         assert_eq!(parse_signal("SIGQUIT"), Some(libc::SIGQUIT));
         assert_eq!(parse_signal("term"), Some(libc::SIGTERM));
         assert_eq!(parse_signal("9"), Some(9));
@@ -231,7 +230,7 @@ mod tests {
 
     #[test]
     fn container_ids_are_long_hexadecimal() {
-        let id = draw_id();
+        let id = random_id();
         assert_eq!(id.as_str().len(), 64);
         assert!(id.is_safe());
     }

@@ -1,18 +1,18 @@
-//! Making a pod: its records and cgroup, then the shim, then the line to it.
+//! Creates a pod: writes its records, creates its cgroup, starts the shim and connects to it.
 
 use super::{Inner, Result, cleanup, io_error};
-use crate::apart;
+use crate::block_in_place;
 use crate::error::RuntimeError;
-use crate::ids::{Range, own_users};
-use crate::link::{self, Inbox, Link, lock};
 use crate::open_files;
 use crate::pod::Pod;
-use crate::private;
+use crate::private_files;
 use crate::protocol::{Reply, StateRecord};
 use crate::records::{self, PodDir, PodRecord};
 use crate::shim::READY;
+use crate::shim_client::{self, Inbox, ShimClient, lock};
 use crate::spec::{ContainerId, PodId, PodSpec};
 use crate::status::PodPhase;
+use crate::userns_ids::{IdRange, check_user_namespaces};
 use jiff::Timestamp;
 use std::fs;
 use std::process::{Command, Stdio};
@@ -21,8 +21,8 @@ use std::time::Duration;
 
 pub(super) async fn pod(inner: &Arc<Inner>, spec: PodSpec) -> Result<Arc<Pod>> {
     let id = spec.id.clone();
-    let dir = PodDir::new(inner.pods_folder().join(id.as_str()));
-    let ids = own_ids(inner, &spec)?;
+    let dir = PodDir::new(inner.pods_dir().join(id.as_str()));
+    let ids = allocate_id_range(inner, &spec)?;
     let record = PodRecord {
         created_at: Timestamp::now(),
         boot_id: records::boot_id(),
@@ -32,7 +32,7 @@ pub(super) async fn pod(inner: &Arc<Inner>, spec: PodSpec) -> Result<Arc<Pod>> {
             spec.cgroup_path.clone()
         },
         shim_cgroup: inner.shim_cgroup(),
-        netns: (!spec.host_network).then(|| inner.netns_folder().join(id.as_str())),
+        netns: (!spec.host_network).then(|| inner.netns_dir().join(id.as_str())),
         first_id: ids.as_ref().map(|ids| ids.first),
         stopped: false,
         spec,
@@ -47,30 +47,30 @@ pub(super) async fn pod(inner: &Arc<Inner>, spec: PodSpec) -> Result<Arc<Pod>> {
         Err(error) => {
             let failed = Pod::new(dir, record, ids, PodPhase::Stopped, 0, None);
             if let Err(error) = cleanup::remove(inner, &Arc::new(failed)).await {
-                tracing::warn!(pod = %id, %error, "leftovers of a pod that did not start");
+                tracing::warn!(pod = %id, %error, "cannot clean up after a pod that failed to start");
             }
             Err(error)
         }
     }
 }
 
-/// Ids for a pod whose users are to be its own.
-fn own_ids(inner: &Inner, spec: &PodSpec) -> Result<Option<Range>> {
+/// Allocates an ID range if the pod uses a user namespace.
+fn allocate_id_range(inner: &Inner, spec: &PodSpec) -> Result<Option<IdRange>> {
     if !spec.own_users {
         return Ok(None);
     }
-    let refused = |why: &str| RuntimeError::Refused(format!("the pod cannot have users of its own: {why}"));
+    let refused = |why: &str| RuntimeError::Refused(format!("cannot create a user namespace for the pod: {why}"));
     if spec.host_network || spec.host_pid || spec.host_ipc {
-        return Err(refused("it shares the machine's network, processes or IPC"));
+        return Err(refused("it uses the host's network, PID or IPC namespace"));
     }
-    own_users().map_err(|why| refused(&why.to_string()))?;
-    inner.ids.take().map(Some).ok_or_else(|| refused("other pods have all ids that are there for it"))
+    check_user_namespaces().map_err(|why| refused(&why.to_string()))?;
+    inner.ids.allocate().map(Some).ok_or_else(|| refused("all ID ranges are in use by other pods"))
 }
 
-/// What the shim finds when it begins.
+/// Creates the directories, record and cgroup that the shim needs.
 fn prepare(inner: &Inner, dir: &PodDir, record: &PodRecord) -> Result<()> {
     for folder in [dir.path().to_path_buf(), dir.containers(), dir.oci_root()] {
-        private::folder(&folder).map_err(io_error(&folder))?;
+        private_files::create_dir(&folder).map_err(io_error(&folder))?;
     }
     records::write(&dir.record(), record).map_err(io_error(&dir.record()))?;
     inner
@@ -79,11 +79,11 @@ fn prepare(inner: &Inner, dir: &PodDir, record: &PodRecord) -> Result<()> {
         .map_err(|source| RuntimeError::Cgroup { path: record.cgroup_path.clone(), source })
 }
 
-async fn start(inner: &Arc<Inner>, dir: &PodDir, record: &PodRecord) -> Result<(Link, Inbox, i32)> {
-    apart::run(|| prepare(inner, dir, record))?;
+async fn start(inner: &Arc<Inner>, dir: &PodDir, record: &PodRecord) -> Result<(ShimClient, Inbox, i32)> {
+    block_in_place::run(|| prepare(inner, dir, record))?;
     launch(inner, dir).await?;
-    let (link, mut inbox) =
-        reach(&record.spec.id, dir).map_err(|source| RuntimeError::Channel { pod: record.spec.id.clone(), source })?;
+    let (link, mut inbox) = connect_to_shim(&record.spec.id, dir)
+        .map_err(|source| RuntimeError::Channel { pod: record.spec.id.clone(), source })?;
     match hello(&link, &mut inbox).await {
         Ok((pid, _)) => Ok((link, inbox, pid)),
         Err(error) => {
@@ -93,9 +93,9 @@ async fn start(inner: &Arc<Inner>, dir: &PodDir, record: &PodRecord) -> Result<(
     }
 }
 
-/// Runs the executable; it answers when the shim serves, which by then is a process of its own.
+/// Starts the shim. The command returns once the shim has daemonized and is ready.
 async fn launch(inner: &Arc<Inner>, dir: &PodDir) -> Result<()> {
-    let log = private::file(&dir.log()).map_err(io_error(&dir.log()))?;
+    let log = private_files::create_file(&dir.log()).map_err(io_error(&dir.log()))?;
     let mut command = Command::new(&inner.config.exe);
     command.arg("shim").arg(dir.path()).env_clear().envs(open_files::for_shim());
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
@@ -110,28 +110,28 @@ async fn launch(inner: &Arc<Inner>, dir: &PodDir) -> Result<()> {
     }
     let log = fs::read_to_string(dir.log()).unwrap_or_default();
     Err(RuntimeError::ShimStart(match (answer, log.trim()) {
-        ("", "") => format!("it ended with {}", output.status),
+        ("", "") => format!("it exited with {}", output.status),
         ("", log) => log.to_owned(),
         (answer, _) => answer.to_owned(),
     }))
 }
 
-pub(super) fn reach(pod: &PodId, dir: &PodDir) -> std::io::Result<(Link, Inbox)> {
-    Ok(Link::new(pod.clone(), link::connect(dir)?))
+pub(super) fn connect_to_shim(pod: &PodId, dir: &PodDir) -> std::io::Result<(ShimClient, Inbox)> {
+    Ok(ShimClient::new(pod.clone(), shim_client::connect(dir)?))
 }
 
-/// The shim's pid and what it knows of its containers.
-pub(super) async fn hello(link: &Link, inbox: &mut Inbox) -> Result<(i32, Vec<(ContainerId, StateRecord)>)> {
-    let greeting = tokio::time::timeout(Duration::from_secs(10), link.greet(inbox));
+/// Returns the shim's PID and its containers' states.
+pub(super) async fn hello(link: &ShimClient, inbox: &mut Inbox) -> Result<(i32, Vec<(ContainerId, StateRecord)>)> {
+    let greeting = tokio::time::timeout(Duration::from_secs(10), link.handshake(inbox));
     match greeting.await {
         Ok(Ok(Reply::Hello { pid, containers })) => Ok((pid, containers)),
-        Ok(Ok(Reply::Done)) => Err(RuntimeError::Refused("the shim did not say who it is".into())),
+        Ok(Ok(Reply::Done)) => Err(RuntimeError::Refused("the shim sent an unexpected reply to Hello".into())),
         Ok(Err(error)) => Err(error),
-        Err(_) => Err(RuntimeError::Refused("the shim does not answer".into())),
+        Err(_) => Err(RuntimeError::Refused("the shim is not responding".into())),
     }
 }
 
-/// Follows the shim for as long as it lives.
+/// Processes the shim's notices until it exits.
 pub(super) fn watch(inner: &Arc<Inner>, pod: &Arc<Pod>, mut inbox: Inbox) {
     let (inner, pod): (Weak<Inner>, Arc<Pod>) = (Arc::downgrade(inner), Arc::clone(pod));
     tokio::spawn(async move {

@@ -1,10 +1,10 @@
-//! Usage of pods and containers, read straight from cgroups and from the writable layer.
+//! Resource usage of pods and containers, read from cgroups and the writable layer.
 
 use super::{Result, Runtime};
+use crate::dir_tree;
 use crate::error::RuntimeError;
 use crate::spec::{ContainerId, PodId};
 use crate::status::{ContainerState, ContainerStats, FsStats, IoStats, PodStats};
-use crate::tree;
 use nix::sys::statvfs::fstatvfs;
 use std::collections::HashSet;
 use std::fs::OpenOptions;
@@ -18,12 +18,13 @@ impl Runtime {
         let pod = self.inner.owner(id)?;
         let record = pod.container_record(id).ok_or_else(|| RuntimeError::NoSuchContainer(id.clone()))?;
         let upper = record.writable.join("upper");
-        let measured = tokio::task::spawn_blocking(move || measure(&upper, Some(Instant::now() + PATIENCE))).await;
+        let measured =
+            tokio::task::spawn_blocking(move || measure(&upper, Some(Instant::now() + MEASURE_TIMEOUT))).await;
         let filesystem = measured.unwrap_or_default();
         Ok(ContainerStats { filesystem, ..self.cgroup_stats(&record.cgroup_path) })
     }
 
-    /// All but the file system.
+    /// All statistics except file system usage.
     fn cgroup_stats(&self, path: &str) -> ContainerStats {
         let cgroups = &self.inner.cgroups;
         let (pids, pids_limit) = cgroups.pid_stats(path);
@@ -37,12 +38,12 @@ impl Runtime {
         ContainerStats { cpu, memory, pids, pids_limit, io, disks, filesystem: FsStats::default() }
     }
 
-    /// Processor time of the pod so far, in nanoseconds.
+    /// The pod's total CPU time in nanoseconds.
     pub fn pod_cpu_time(&self, id: &PodId) -> Result<u64> {
         Ok(self.inner.cgroups.cpu_stats(&self.inner.pod(id)?.record.cgroup_path).usage_ns)
     }
 
-    /// The folder of what the container has written into its own file system.
+    /// The upper directory of the container's writable layer.
     pub fn writable_layer(&self, id: &ContainerId) -> Result<PathBuf> {
         let record = self.inner.owner(id)?.container_record(id);
         record.map(|record| record.writable.join("upper")).ok_or_else(|| RuntimeError::NoSuchContainer(id.clone()))
@@ -64,7 +65,7 @@ impl Runtime {
         Ok(PodStats { cpu: all.cpu, memory: all.memory, pids: all.pids, containers })
     }
 
-    /// As [`Runtime::pod_stats`], without a look at files: their figures are zero.
+    /// Like [`Runtime::pod_stats`], but with file system usage left at zero.
     pub fn pod_usage(&self, id: &PodId) -> Result<PodStats> {
         let pod = self.inner.pod(id)?;
         let status = pod.status();
@@ -76,41 +77,42 @@ impl Runtime {
     }
 }
 
-/// Files with several names that are remembered while a folder is measured.
-const MOST_SEEN: usize = 1 << 20;
-/// Somebody waits for the figures of a container.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Limits the hard-linked inodes that are tracked while measuring a directory.
+const MAX_TRACKED_INODES: usize = 1 << 20;
+/// A caller is waiting for the statistics.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a folder takes on disk. Files that vanish meanwhile do not count, nor what is mounted; hard links count once. Beyond
-/// [`MOST_SEEN`] of them each name counts for its share of the blocks, and as a file. Where it takes longer than `until`, what was
-/// seen by then. A folder that nests others so deep that they are not looked at counts as all that the disk holds.
-pub(crate) fn measure(folder: &Path, until: Option<Instant>) -> FsStats {
-    measure_within(folder, until, MOST_SEEN)
+/// Measures a directory's disk usage, skipping mounts and files that vanish meanwhile. Hard links count once; beyond
+/// [`MAX_TRACKED_INODES`], each link counts as a file with its share of the blocks. Returns a partial result at
+/// `until`. A directory nested too deeply to walk is charged the whole file system's usage.
+pub(crate) fn measure(dir: &Path, until: Option<Instant>) -> FsStats {
+    measure_within(dir, until, MAX_TRACKED_INODES)
 }
 
-fn measure_within(folder: &Path, until: Option<Instant>, most: usize) -> FsStats {
-    let folder = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(folder);
-    let Ok((top, metadata)) = folder.and_then(|top| top.metadata().map(|metadata| (top, metadata))) else {
+fn measure_within(dir: &Path, until: Option<Instant>, max_tracked: usize) -> FsStats {
+    let dir = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY).open(dir);
+    let Ok((top, metadata)) = dir.and_then(|top| top.metadata().map(|metadata| (top, metadata))) else {
         return FsStats::default();
     };
-    let mut count = Count { disk: metadata.dev(), until, seen: HashSet::new(), most, stats: FsStats::default() };
-    if let Err(error) = tree::walk(top, &mut count) {
-        tracing::debug!(%error, "not all of a folder is counted");
+    let mut count =
+        UsageCounter { disk: metadata.dev(), until, seen: HashSet::new(), max_tracked, stats: FsStats::default() };
+    if let Err(error) = dir_tree::walk(top, &mut count) {
+        tracing::debug!(%error, "cannot measure the whole directory");
     }
     count.stats
 }
 
-struct Count {
+struct UsageCounter {
     disk: u64,
     until: Option<Instant>,
-    /// Files with several names.
+    /// The hard-linked inodes counted so far.
     seen: HashSet<u64>,
-    most: usize,
+    max_tracked: usize,
     stats: FsStats,
 }
 
-impl tree::Visitor for Count {
-    fn entry(&mut self, entry: &tree::Entry<'_>) -> io::Result<bool> {
+impl dir_tree::Visitor for UsageCounter {
+    fn entry(&mut self, entry: &dir_tree::Entry<'_>) -> io::Result<bool> {
         if self.until.is_some_and(|until| Instant::now() >= until) {
             return Err(io::ErrorKind::TimedOut.into());
         }
@@ -124,7 +126,7 @@ impl tree::Visitor for Count {
             if self.seen.contains(&file) {
                 return Ok(false);
             }
-            if self.seen.len() < self.most {
+            if self.seen.len() < self.max_tracked {
                 self.seen.insert(file);
             } else {
                 bytes /= names;
@@ -135,15 +137,15 @@ impl tree::Visitor for Count {
         Ok(metadata.is_dir())
     }
 
-    /// Whoever hides files from the count gains nothing by it.
-    fn beyond(&mut self, entry: &tree::Entry<'_>) -> io::Result<()> {
+    /// Charges the whole file system's usage, so that hiding files at great depth gains nothing.
+    fn beyond(&mut self, entry: &dir_tree::Entry<'_>) -> io::Result<()> {
         let disk = fstatvfs(entry.folder)?;
         self.stats.used_bytes = disk.blocks().saturating_sub(disk.blocks_free()) * disk.fragment_size();
         self.stats.inodes_used = disk.files().saturating_sub(disk.files_free());
-        Err(io::Error::other("folders lie too deep in each other"))
+        Err(io::Error::other("directories are nested too deeply"))
     }
 
-    /// What cannot be read does not keep the rest from being counted.
+    /// Unreadable directories are skipped.
     fn closed(&mut self, _error: io::Error) -> io::Result<()> {
         Ok(())
     }
@@ -168,32 +170,32 @@ mod tests {
         assert_eq!(measure(dir.path(), Some(Instant::now())), FsStats::default(), "there was no time");
     }
 
-    /// Counts as [`Count`] does, and goes into no folder.
-    struct Shallow(Count);
+    /// A [`UsageCounter`] with a maximum depth of zero.
+    struct Shallow(UsageCounter);
 
-    impl tree::Visitor for Shallow {
+    impl dir_tree::Visitor for Shallow {
         const DEEPEST: usize = 0;
 
-        fn entry(&mut self, entry: &tree::Entry<'_>) -> io::Result<bool> {
+        fn entry(&mut self, entry: &dir_tree::Entry<'_>) -> io::Result<bool> {
             self.0.entry(entry)
         }
 
-        fn beyond(&mut self, entry: &tree::Entry<'_>) -> io::Result<()> {
+        fn beyond(&mut self, entry: &dir_tree::Entry<'_>) -> io::Result<()> {
             self.0.beyond(entry)
         }
     }
 
     #[test]
-    fn what_is_hidden_below_too_many_folders_counts_all_the_same() {
+    fn files_below_max_depth_are_still_charged() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("d")).unwrap();
         fs::write(dir.path().join("d/hidden"), vec![1; 2 << 20]).unwrap();
         let top = fs::File::open(dir.path()).unwrap();
-        // Of some file systems, the space is taken only then.
+        // Some file systems only allocate the space on sync.
         fs::File::open(dir.path().join("d/hidden")).unwrap().sync_all().unwrap();
         let (disk, stats) = (top.metadata().unwrap().dev(), FsStats::default());
-        let mut count = Shallow(Count { disk, until: None, seen: HashSet::new(), most: 1, stats });
-        assert!(tree::walk(top, &mut count).is_err());
+        let mut count = Shallow(UsageCounter { disk, until: None, seen: HashSet::new(), max_tracked: 1, stats });
+        assert!(dir_tree::walk(top, &mut count).is_err());
         assert!(count.0.stats.used_bytes >= 2 << 20);
     }
 }

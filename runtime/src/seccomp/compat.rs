@@ -1,15 +1,16 @@
-//! Filters for the 32-bit programs of a 64-bit machine. seccompiler makes none; what it makes is put behind them here.
+//! Seccomp filters for 32-bit processes on a 64-bit host. seccompiler cannot generate them, so they are built here and
+//! prepended to its native filter.
 
 use super::{Rules, SeccompError};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, TargetArch, sock_filter};
 
-/// As the kernel's audit names it: i386, or ARM with the byte order of these machines.
+/// The audit architecture: i386 or little-endian ARM.
 const ARCHITECTURE: u32 = if cfg!(target_arch = "x86_64") { 0x4000_0003 } else { 0x4000_0028 };
-/// The kernel takes no longer program.
-const LONGEST: usize = 4096;
-/// Instructions with which seccompiler's programs check the architecture.
+/// The kernel's limit on program length.
+const MAX_INSTRUCTIONS: usize = 4096;
+/// The length of seccompiler's architecture check.
 const CHECK: usize = 3;
-/// Where a call's number and its architecture are in what a filter sees.
+/// Offsets in `struct seccomp_data`.
 const NUMBER_AT: u32 = 0;
 const ARCHITECTURE_AT: u32 = 4;
 
@@ -22,31 +23,34 @@ fn step(code: u16, k: u32) -> sock_filter {
     sock_filter { code, jt: 0, jf: 0, k }
 }
 
-/// Goes on with the next instruction if what is loaded is `k`, else leaves out one.
+/// Continues with the next instruction if the accumulator is `k`, and skips it otherwise.
 fn unless(k: u32) -> sock_filter {
     sock_filter { code: JUMP_IF_EQUAL, jt: 0, jf: 1, k }
 }
 
-/// One program for both: `theirs` for 32-bit calls, else `own`. Where that would be too long, 32-bit programs are killed.
+/// Combines `compat_rules` for 32-bit calls with the native filter `own`. If the result would be too long, 32-bit
+/// processes are killed instead.
 pub(super) fn join(
     own: BpfProgram,
-    theirs: Rules,
+    compat_rules: Rules,
     otherwise: SeccompAction,
     matched: SeccompAction,
 ) -> Result<BpfProgram, SeccompError> {
-    let (whole, conditional): (Rules, Rules) = theirs.into_iter().partition(|(_, rules)| rules.is_empty());
+    let (whole, conditional): (Rules, Rules) = compat_rules.into_iter().partition(|(_, rules)| rules.is_empty());
     let answer = u32::from(matched.clone());
     let mut program = vec![step(LOAD, NUMBER_AT)];
     for number in whole.into_keys().filter_map(|number| u32::try_from(number).ok()) {
         program.extend([unless(number), step(RETURN, answer)]);
     }
-    // The target's name matters to the check alone, which is left out.
+    // The target only affects the architecture check, which is removed.
     let target = TargetArch::try_from(std::env::consts::ARCH)?;
     let rest: BpfProgram = SeccompFilter::new(conditional, otherwise, matched, target)?.try_into()?;
     program.extend(rest.into_iter().skip(CHECK));
     let head = 3;
-    if head + program.len() + own.len() > LONGEST {
-        tracing::warn!("the seccomp profile is too long to hold for 32-bit programs, too: they are killed");
+    if head + program.len() + own.len() > MAX_INSTRUCTIONS {
+        tracing::warn!(
+            "the seccomp profile is too long to include 32-bit system calls; 32-bit processes will be killed"
+        );
         return Ok(own);
     }
     let over = u32::try_from(program.len()).unwrap_or(u32::MAX);
@@ -61,7 +65,7 @@ pub(super) fn join(
 mod tests {
     use super::*;
 
-    /// What the program answers to a call, as the kernel would run it.
+    /// Evaluates the program for a system call, as the kernel would.
     fn run(program: &[sock_filter], architecture: u32, number: u32) -> u32 {
         let (mut at, mut loaded) = (0, 0);
         loop {

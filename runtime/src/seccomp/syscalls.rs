@@ -1,4 +1,4 @@
-//! Numbers of system calls by name, for the architecture this is built for. The names are libc's.
+//! System call numbers by name for the build's architecture. The names are libc's.
 
 use std::collections::HashMap;
 
@@ -304,7 +304,7 @@ const COMMON: &[(&str, libc::c_long)] = &[
     ("waitid", libc::SYS_waitid),
     ("write", libc::SYS_write),
     ("writev", libc::SYS_writev),
-    // Newer than libc's table; from 424 on, all architectures share their numbers.
+    // These are newer than libc's table. From 424 on, the numbers are the same on all architectures.
     ("cachestat", 451),
     ("fchmodat2", 452),
     ("map_shadow_stack", 453),
@@ -324,7 +324,7 @@ const COMMON: &[(&str, libc::c_long)] = &[
 ];
 
 #[cfg(target_arch = "x86_64")]
-const OWN: &[(&str, libc::c_long)] = &[
+const NATIVE: &[(&str, libc::c_long)] = &[
     ("io_pgetevents", 333),
     ("uretprobe", 335),
     ("_sysctl", libc::SYS__sysctl),
@@ -387,18 +387,18 @@ const OWN: &[(&str, libc::c_long)] = &[
     ("vserver", libc::SYS_vserver),
 ];
 #[cfg(target_arch = "aarch64")]
-const OWN: &[(&str, libc::c_long)] = &[("io_pgetevents", 292), ("kexec_file_load", libc::SYS_kexec_file_load)];
+const NATIVE: &[(&str, libc::c_long)] = &[("io_pgetevents", 292), ("kexec_file_load", libc::SYS_kexec_file_load)];
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-const OWN: &[(&str, libc::c_long)] = &[];
+const NATIVE: &[(&str, libc::c_long)] = &[];
 
-/// Calls of 32-bit programs on this machine: the architecture as profiles name it, and lines of names and numbers.
+/// The host's 32-bit architecture, as named in profiles, and its table of system calls.
 #[cfg(target_arch = "x86_64")]
 const COMPAT: Option<(&str, &str)> = Some(("x86", include_str!("x86.txt")));
 #[cfg(target_arch = "aarch64")]
 const COMPAT: Option<(&str, &str)> = Some(("arm", include_str!("arm.txt")));
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 const COMPAT: Option<(&str, &str)> = None;
-/// Numbers from here on are ARM's own, and no newer calls follow them.
+/// The start of ARM's private system calls, which do not count toward the highest number.
 const PRIVATE: i64 = 0xf_0000;
 
 /// From a call's name to its number.
@@ -406,22 +406,22 @@ type Numbers = Box<dyn Fn(&str) -> Option<i64>>;
 
 /// The calls of one architecture.
 pub(super) struct Calls {
-    /// As profiles name it.
+    /// The architecture's name in seccomp profiles.
     pub(super) architecture: &'static str,
-    /// `None` for calls other architectures or other kernels have.
+    /// Returns `None` for calls of other architectures or kernels.
     pub(super) number: Numbers,
     /// The highest known number.
     pub(super) highest: i64,
 }
 
 impl Calls {
-    pub(super) fn own() -> Self {
+    pub(super) fn native() -> Self {
         let architecture = match std::env::consts::ARCH {
             "x86_64" => "amd64",
             "aarch64" => "arm64",
             other => other,
         };
-        let highest = COMMON.iter().chain(OWN).map(|(_, number)| *number).max().unwrap_or(0);
+        let highest = COMMON.iter().chain(NATIVE).map(|(_, number)| *number).max().unwrap_or(0);
         Self { architecture, number: Box::new(number), highest }
     }
 
@@ -438,5 +438,5 @@ impl Calls {
 }
 
 fn number(name: &str) -> Option<i64> {
-    COMMON.iter().chain(OWN).find(|(known, _)| *known == name).map(|(_, number)| *number)
+    COMMON.iter().chain(NATIVE).find(|(known, _)| *known == name).map(|(_, number)| *number)
 }

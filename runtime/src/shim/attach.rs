@@ -1,7 +1,7 @@
-//! Streams between clients and processes: attach and exec sessions, container output.
+//! Copies data between clients and processes: attach and exec sessions, and container output.
 
 use super::container::{Caller, Role};
-use super::job::Made;
+use super::fork_job::SpawnedProcess;
 use super::log::Stream;
 use super::request::read_status;
 use super::server::Server;
@@ -64,7 +64,7 @@ impl Server {
                 if let (Some(pid), Some(signal)) = (exec.pid, signal)
                     && let Err(error) = sys::process::send_signal(pid, signal)
                 {
-                    eprintln!("signal {signal} to {pid}: {error}");
+                    eprintln!("cannot send signal {signal} to process {pid}: {error}");
                 }
             }
             _ => {}
@@ -81,12 +81,12 @@ impl Server {
         }
     }
 
-    /// A connection has ended, for whatever reason.
-    pub(super) fn client_left(&mut self, role: &Role) {
+    /// Cleans up after a client connection closes.
+    pub(super) fn on_client_closed(&mut self, role: &Role) {
         match role {
             Role::Calls { .. } => {}
             Role::Exec(id) => {
-                // As when a terminal is hung up: the process notices, or ends by itself.
+                // Like a terminal hangup: the process notices the closed streams or exits by itself.
                 if let Some(exec) = self.execs.get_mut(id) {
                     exec.streams.close();
                 }
@@ -106,7 +106,7 @@ impl Server {
         self.copy_output_once(id, stream, buffer);
     }
 
-    /// Whether there was something.
+    /// Returns whether any data was copied.
     pub(super) fn copy_output_once(&mut self, id: &ContainerId, stream: Stream, buffer: &mut [u8]) -> bool {
         let Some(container) = self.containers.get_mut(id) else { return false };
         let Some(data) = container.streams.read(stream, buffer) else { return false };
@@ -132,8 +132,8 @@ impl Server {
         true
     }
 
-    /// The exec's process exists, or could not be made.
-    pub(super) fn exec_made(&mut self, id: u64, answer: Result<Made, Failure>) {
+    /// Handles the result of creating an exec's process.
+    pub(super) fn on_exec_spawned(&mut self, id: u64, answer: Result<SpawnedProcess, Failure>) {
         let Some(exec) = self.execs.get_mut(&id) else { return };
         let result = answer.and_then(|made| {
             exec.pid = Some(made.pid);
@@ -146,7 +146,7 @@ impl Server {
         }
     }
 
-    /// The status pipe has ended: the program runs, or has said why not.
+    /// Handles the end of the status pipe, which is empty if the program started and holds an error otherwise.
     pub(super) fn exec_started(&mut self, id: u64, buffer: &mut [u8]) {
         let Some(exec) = self.execs.get_mut(&id) else { return };
         let Some(mut status) = exec.status.take() else { return };
@@ -168,7 +168,7 @@ impl Server {
         }
     }
 
-    /// Those attached to an ended container are told its exit code.
+    /// Sends the exit code to the clients attached to an exited container.
     pub(super) fn end_attachments(&mut self, id: &ContainerId, code: i32) {
         for client in self.clients.values_mut() {
             if matches!(&client.role, Role::Attach(attached, _) if attached == id) {
@@ -182,6 +182,6 @@ impl Server {
 fn resize(streams: &mut super::streams::Streams, payload: &[u8]) {
     match serde_json::from_slice::<TtySize>(payload) {
         Ok(size) => streams.resize(size),
-        Err(error) => eprintln!("unreadable terminal size: {error}"),
+        Err(error) => eprintln!("cannot parse terminal size: {error}"),
     }
 }

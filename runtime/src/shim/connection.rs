@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 
-/// While this much waits to be sent, the sources of the data are not read.
+/// While this many bytes are queued, the data sources are not read.
 const HIGH_WATER: usize = 256 << 10;
 
 #[derive(Debug)]
@@ -14,7 +14,7 @@ pub(super) struct Connection {
     incoming: Vec<u8>,
     outgoing: Vec<u8>,
     closed: bool,
-    /// Ends once everything is sent.
+    /// Close the connection once the queue is empty.
     finishing: bool,
 }
 
@@ -56,7 +56,7 @@ impl Connection {
         }
     }
 
-    /// Reads what is there and takes the complete frames out of it.
+    /// Reads the available data and returns the complete frames.
     pub(super) fn receive(&mut self, buffer: &mut [u8]) -> Vec<(Kind, Vec<u8>)> {
         match self.stream.read(buffer) {
             Ok(0) => self.closed = true,
@@ -95,8 +95,8 @@ impl Connection {
         !self.outgoing.is_empty()
     }
 
-    /// Whether the other side keeps up.
-    pub(super) fn has_room(&self) -> bool {
+    /// Whether the send queue is below the high-water mark.
+    pub(super) fn has_capacity(&self) -> bool {
         self.closed || self.outgoing.len() < HIGH_WATER
     }
 
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_put_together_from_pieces() {
+    fn reassembles_split_frames() {
         let (near, mut far) = UnixStream::pair().unwrap();
         let mut connection = Connection::new(near).unwrap();
         let mut bytes = protocol::header(Kind::Stdin, 3).to_vec();
@@ -128,13 +128,13 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_reader_takes_away_the_room() {
+    fn slow_reader_causes_backpressure() {
         let (near, _far) = UnixStream::pair().unwrap();
         let mut connection = Connection::new(near).unwrap();
         for _ in 0..16 {
             connection.send(Kind::Stdout, &[0; 64 << 10]);
         }
-        assert!(!connection.has_room());
+        assert!(!connection.has_capacity());
         assert!(connection.wants_to_send());
     }
 }

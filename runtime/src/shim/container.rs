@@ -1,4 +1,4 @@
-//! What the shim holds of each container and of each exec.
+//! The shim's state for each container, exec and client.
 
 use super::connection::Connection;
 use super::log::{Log, Stream};
@@ -9,7 +9,7 @@ use crate::spec::{AttachSpec, ContainerId};
 use crate::status::ContainerState;
 use std::fs::File;
 
-/// Who waits for the answer to a call.
+/// Identifies a call that awaits its response.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Caller {
     pub client: u64,
@@ -25,22 +25,22 @@ pub(super) struct Container {
     pub stdin: bool,
     pub stdin_once: bool,
     pub cgroup_path: String,
-    /// The kernel ends all of its processes with the first one.
-    pub own_processes: bool,
-    /// Says, by ending empty, that the program runs.
+    /// Whether it has its own PID namespace, so that the kernel kills all its processes when init exits.
+    pub has_pid_namespace: bool,
+    /// The status pipe. EOF without data means that the program started.
     pub status: Option<File>,
     pub starting: Option<Caller>,
-    /// It was killed while it was being made: it ends as soon as there is a process.
-    pub doomed: bool,
+    /// It was killed during creation, so its process is killed as soon as it exists.
+    pub kill_pending: bool,
     /// Why the program could not be executed.
     pub start_error: Option<String>,
 }
 
 impl Container {
-    /// Writes the state to disk; a reader after a crash of the shim relies on it.
+    /// Persists the state, which the runtime relies on if the shim crashes.
     pub(super) fn save(&self) {
         if let Err(error) = records::write(&self.dir.state(), &self.state) {
-            eprintln!("state of {} is not on disk: {error}", self.dir.path().display());
+            eprintln!("cannot save the container state in {}: {error}", self.dir.path().display());
         }
     }
 
@@ -55,7 +55,7 @@ pub(super) struct Exec {
     pub streams: Streams,
     pub pid: Option<i32>,
     pub status: Option<File>,
-    /// Set until the call is answered.
+    /// The caller that is waiting for a response, if any.
     pub caller: Option<Caller>,
 }
 
@@ -74,7 +74,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Whether output of that container's stream goes to this client.
+    /// Whether this client receives that stream of the container.
     pub(super) fn follows(&self, id: &ContainerId, stream: Stream) -> bool {
         match &self.role {
             Role::Attach(attached, spec) if attached == id => match stream {

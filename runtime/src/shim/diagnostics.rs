@@ -1,6 +1,6 @@
-//! Why making a container failed. libcontainer passes only the outermost words of an error from the new container to
-//! its maker and logs the rest, so the forked child that uses it collects error events in a file and quotes the first,
-//! which is the innermost.
+//! Captures why creating a container failed. libcontainer returns only the outermost error from the new container and
+//! logs the rest, so the forked child collects error events in a file and reports the first, which is the innermost
+//! cause.
 
 use std::fmt::{Debug, Write as _};
 use std::fs::{self, File};
@@ -22,7 +22,7 @@ impl Diagnostics {
         Ok(Self { path })
     }
 
-    /// What was said first, if anything.
+    /// The first error logged, if any.
     pub(super) fn innermost(&self) -> Option<String> {
         let text = fs::read_to_string(&self.path).ok()?;
         text.lines().next().map(str::to_owned)
@@ -79,7 +79,7 @@ impl Subscriber for Collector {
         let mut line = Line::default();
         event.record(&mut line);
         let text = if line.fields.is_empty() { line.message } else { format!("{} ({})", line.message, line.fields) };
-        // Nobody could be told that this failed.
+        // There is nowhere to report a failure.
         (&self.file).write_all(format!("{}\n", text.replace('\n', " ")).as_bytes()).unwrap_or_default();
     }
 

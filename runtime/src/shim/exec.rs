@@ -1,12 +1,11 @@
-//! A further process in a running container, made by a forked child of the shim: join the container's cgroup and
-//! namespaces, fork once more into its process namespace, become the wanted user, and launch as the container's first
-//! process did, seccomp included.
+//! Starts an exec process from a forked child of the shim: joins the container's cgroup and namespaces, forks again to
+//! enter its PID namespace, switches user, and launches like the container's init process, including seccomp.
 
 use super::executor::Launcher;
-use super::job::Made;
+use super::fork_job::SpawnedProcess;
 use super::rootfs;
 use super::streams::ChildEnds;
-use super::users;
+use super::user_namespace;
 use crate::bundle::{self, ProcessPlan, user};
 use crate::cgroup::Cgroups;
 use crate::protocol::{Failure, FailureKind};
@@ -22,14 +21,14 @@ use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::Path;
 
-pub(super) struct Plan<'a> {
+pub(super) struct ExecParams<'a> {
     pub dir: ContainerDir,
     pub cgroups: &'a Cgroups,
-    /// The machine's id of the pod's root, where its users are its own.
+    /// The host ID of the pod's root user, if the pod has a user namespace.
     pub first_id: Option<u32>,
     pub init: i32,
     pub spec: &'a ExecSpec,
-    pub ends: ChildEnds,
+    pub stdio: ChildEnds,
     pub status: RawFd,
 }
 
@@ -37,43 +36,44 @@ fn cannot<E: Display>(what: &'static str) -> impl Fn(E) -> Failure {
     move |error| Failure::new(FailureKind::CannotRun, format!("{what}: {error}"))
 }
 
-pub(super) fn run(plan: Plan<'_>) -> Result<Made, Failure> {
-    let record: ContainerRecord = records::read(&plan.dir.record()).map_err(cannot("container record"))?;
-    let init: ProcessPlan = records::read(&plan.dir.plan()).map_err(cannot("process record"))?;
-    // The profile's file is the host's; once inside the container it is out of sight.
+pub(super) fn run(plan: ExecParams<'_>) -> Result<SpawnedProcess, Failure> {
+    let record: ContainerRecord =
+        records::read(&plan.dir.record()).map_err(cannot("cannot read the container record"))?;
+    let init: ProcessPlan = records::read(&plan.dir.plan()).map_err(cannot("cannot read the process record"))?;
+    // Compile now: the profile's file is on the host and is not visible inside the container.
     let filters = seccomp::compile(&init.seccomp, init.capabilities, init.compat).map_err(cannot("seccomp profile"))?;
     let pidfd = process::pidfd_open(Pid::from_raw(plan.init)).map_err(cannot("container process"))?;
     process::set_undumpable().map_err(cannot("dumpable"))?;
-    plan.cgroups.join(&record.cgroup_path).map_err(cannot("joining the cgroup"))?;
+    plan.cgroups.join(&record.cgroup_path).map_err(cannot("cannot join the cgroup"))?;
     if let Some(score) = init.oom_score_adj
         && let Err(error) = fs::write("/proc/self/oom_score_adj", score.to_string())
     {
-        eprintln!("oom_score_adj {score} is refused: {error}");
+        eprintln!("cannot set oom_score_adj to {score}: {error}");
     }
     let mut namespaces = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID;
     namespaces.set(CloneFlags::CLONE_NEWCGROUP, matches!(plan.cgroups, Cgroups::V2(_)));
     if let Some(first) = plan.first_id {
         namespaces |= CloneFlags::CLONE_NEWUSER;
-        // Inside, nobody could give away what the machine's root has.
-        plan.ends.give_to(first, first).map_err(cannot("standard streams"))?;
+        // Inside the user namespace, files owned by the host's root cannot be chowned.
+        plan.stdio.chown(first, first).map_err(cannot("standard streams"))?;
     }
-    process::join_namespaces(&pidfd, namespaces).map_err(cannot("joining the container"))?;
+    process::join_namespaces(&pidfd, namespaces).map_err(cannot("cannot join the container's namespaces"))?;
     drop(pidfd);
     if plan.first_id.is_some() {
-        users::become_root().map_err(cannot("becoming the container's root"))?;
+        user_namespace::become_root().map_err(cannot("cannot switch to the container's root user"))?;
     }
     let process = adapt(init, plan.spec, &record)?;
-    plan.ends.give_to(process.user.uid, 0).map_err(cannot("standard streams"))?;
+    plan.stdio.chown(process.user.uid, 0).map_err(cannot("standard streams"))?;
     let terminal = if plan.spec.tty { Some(sys::tty::open_pair().map_err(cannot("terminal"))?) } else { None };
     let (master, slave) = terminal.map_or((None, None), |(master, slave)| (Some(master), Some(slave)));
     let launcher = Launcher::new(process.clone(), filters, plan.status);
     launcher.find_program().map_err(|error| Failure::new(FailureKind::CannotRun, error.to_string()))?;
-    // The shim shall be the parent, to learn of the end.
+    // Make the shim the parent, so that it can reap the process.
     match process::fork_with(CloneFlags::CLONE_PARENT).map_err(cannot("fork"))? {
-        Fork::Parent(pid) => Ok(Made { pid: pid.as_raw(), master }),
+        Fork::Parent(pid) => Ok(SpawnedProcess { pid: pid.as_raw(), master }),
         Fork::Child => {
             drop(master);
-            match become_process(&process, plan.ends, slave) {
+            match become_process(&process, plan.stdio, slave) {
                 Ok(()) => match launcher.launch() {
                     Ok(never) => match never {},
                     Err(error) => launcher.report_text(&error.to_string()),
@@ -85,7 +85,7 @@ pub(super) fn run(plan: Plan<'_>) -> Result<Made, Failure> {
     }
 }
 
-/// The container's own plan with what the exec asks for instead.
+/// The container's process plan with the exec's overrides.
 fn adapt(mut plan: ProcessPlan, spec: &ExecSpec, record: &ContainerRecord) -> Result<ProcessPlan, Failure> {
     if spec.args.is_empty() {
         return Err(Failure::new(FailureKind::CannotRun, "no command specified"));
@@ -138,7 +138,7 @@ fn become_process(plan: &ProcessPlan, ends: ChildEnds, slave: Option<OwnedFd>) -
     nix::unistd::setresgid(gid, gid, gid).map_err(cannot("setgid"))?;
     nix::unistd::setresuid(uid, uid, uid).map_err(cannot("setuid"))?;
     sys::caps::keep_on_setuid(false).map_err(cannot("capabilities"))?;
-    // The change of user has emptied the effective set; the launcher still needs all of it.
+    // Changing the user cleared the effective capabilities, which the launcher still needs.
     let all = sys::caps::permitted().map_err(cannot("capabilities"))?;
     sys::caps::set(all, all, 0).map_err(cannot("capabilities"))
 }

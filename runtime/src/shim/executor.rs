@@ -1,10 +1,10 @@
-//! The last steps of every container process: AppArmor, capabilities, seccomp, environment, execve.
+//! The last steps of every container process: AppArmor, capabilities, seccomp, environment and execve.
 //!
-//! libcontainer calls it for a container's first process, `exec` for the others, so that both end up confined alike.
-//! Installing a filter without no_new_privs takes CAP_SYS_ADMIN, so the process arrives here with all its
-//! capabilities, and they are dropped only afterwards.
+//! libcontainer calls this for the init process and `exec` for the others, so that all are confined alike. Installing a
+//! filter without no_new_privs needs CAP_SYS_ADMIN, so the process arrives with all capabilities and drops them
+//! afterwards.
 
-use super::machine_dev::MachineDev;
+use super::host_dev::HostDevMount;
 use crate::bundle::ProcessPlan;
 use crate::spec::Propagation;
 use crate::sys::{self, process};
@@ -28,10 +28,10 @@ pub(super) struct Launcher {
     plan: Arc<ProcessPlan>,
     filters: Arc<Vec<BpfProgram>>,
     last_capability: u32,
-    /// Mounts and how they take part in mounts made elsewhere: libcontainer leaves all as their source is.
+    /// The requested propagation of each bind mount. libcontainer leaves each like its source.
     propagation: Arc<Vec<(PathBuf, Propagation)>>,
-    machine_dev: Option<MachineDev>,
-    /// Close-on-exec: its closing says that the program runs; text says why it does not.
+    host_dev: Option<HostDevMount>,
+    /// The close-on-exec status pipe. It closes when the program starts, or carries the error text.
     status: RawFd,
 }
 
@@ -54,29 +54,29 @@ pub(super) enum LaunchError {
 }
 
 impl Launcher {
-    /// `filters` are the plan's profile, compiled where its file can still be read.
+    /// `filters` is the plan's seccomp profile, compiled while its file was still accessible.
     pub(super) fn new(plan: ProcessPlan, filters: Vec<BpfProgram>, status: RawFd) -> Self {
         let last_capability = sys::caps::last_capability();
         let propagation = Arc::default();
-        let machine_dev = None;
-        Self { plan: Arc::new(plan), filters: Arc::new(filters), last_capability, propagation, machine_dev, status }
+        let host_dev = None;
+        Self { plan: Arc::new(plan), filters: Arc::new(filters), last_capability, propagation, host_dev, status }
     }
 
     pub(super) fn with_propagation(self, mounts: Vec<(PathBuf, Propagation)>) -> Self {
         Self { propagation: Arc::new(mounts), ..self }
     }
 
-    pub(super) fn with_machine_dev(self, machine_dev: Option<MachineDev>) -> Self {
-        Self { machine_dev, ..self }
+    pub(super) fn with_host_dev(self, host_dev: Option<HostDevMount>) -> Self {
+        Self { host_dev, ..self }
     }
 
-    fn settle_machine_dev(&self) -> Result<(), ExecutorValidationError> {
-        self.machine_dev.as_ref().map_or(Ok(()), MachineDev::settle).map_err(|error| {
-            ExecutorValidationError::ArgValidationError(format!("putting the machine's /dev in place: {error}"))
+    fn mount_host_dev(&self) -> Result<(), ExecutorValidationError> {
+        self.host_dev.as_ref().map_or(Ok(()), HostDevMount::apply).map_err(|error| {
+            ExecutorValidationError::ArgValidationError(format!("cannot mount the host's /dev: {error}"))
         })
     }
 
-    fn settle_propagation(&self) -> Result<(), ExecutorValidationError> {
+    fn apply_propagation(&self) -> Result<(), ExecutorValidationError> {
         for (path, propagation) in self.propagation.iter() {
             let flag = match propagation {
                 Propagation::Private => MsFlags::MS_PRIVATE,
@@ -85,13 +85,16 @@ impl Launcher {
             };
             let none: Option<&str> = None;
             mount(none, path, none, flag | MsFlags::MS_REC, none).map_err(|errno| {
-                ExecutorValidationError::ArgValidationError(format!("propagation of {}: {errno}", path.display()))
+                ExecutorValidationError::ArgValidationError(format!(
+                    "cannot set the mount propagation of {}: {errno}",
+                    path.display()
+                ))
             })?;
         }
         Ok(())
     }
 
-    /// Becomes the program. The process already is the right user, in the right folder and namespaces.
+    /// Executes the program. The user, working directory and namespaces must already be set.
     pub(super) fn launch(&self) -> Result<Infallible, LaunchError> {
         let program = self.find_program()?;
         let path = c_string(&program.to_string_lossy())?;
@@ -109,7 +112,7 @@ impl Launcher {
     fn confine(&self) -> Result<(), LaunchError> {
         let step = |step: &'static str| move |source: io::Error| LaunchError::Confine { step, source };
         if let Some(profile) = &self.plan.apparmor {
-            // In force from execve on.
+            // The profile takes effect at execve.
             enter_profile(profile).map_err(step("entering the AppArmor profile"))?;
         }
         let keep = self.plan.capabilities;
@@ -128,12 +131,12 @@ impl Launcher {
         }
         let path = self.plan.env.iter().find_map(|v| v.strip_prefix("PATH=")).unwrap_or("");
         path.split(':')
-            .map(|folder| Path::new(if folder.is_empty() { "." } else { folder }).join(name))
+            .map(|dir| Path::new(if dir.is_empty() { "." } else { dir }).join(name))
             .find(|candidate| check_program(candidate).is_ok())
             .ok_or_else(|| LaunchError::NotInPath(name.to_owned()))
     }
 
-    /// Says on the status pipe why there is no program.
+    /// Writes the error to the status pipe.
     pub(super) fn report(&self, error: &LaunchError) {
         self.report_text(&error.to_string());
     }
@@ -170,7 +173,7 @@ fn plain(error: &io::Error) -> String {
     error.raw_os_error().map_or_else(|| error.to_string(), |code| describe(nix::errno::Errno::from_raw(code)))
 }
 
-/// The system's words, as other runtimes show them.
+/// The errno text as other runtimes show it.
 fn describe(errno: nix::errno::Errno) -> String {
     match errno {
         nix::errno::Errno::ENOENT => "no such file or directory".to_owned(),
@@ -199,10 +202,10 @@ impl Executor for Launcher {
         }
     }
 
-    /// Runs inside the container while it is being created, so that a missing program is an error of that.
+    /// Runs inside the container during creation, so that a missing program fails the create call.
     fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
-        self.settle_propagation()?;
-        self.settle_machine_dev()?;
+        self.apply_propagation()?;
+        self.mount_host_dev()?;
         self.find_program().map(drop).map_err(|error| ExecutorValidationError::ArgValidationError(error.to_string()))
     }
 

@@ -1,11 +1,11 @@
-//! From the runtime's spawn to a shim that serves: detach, seal the executable, make the pod's namespaces, open the
-//! socket, and only then report readiness on standard output; then enter the shim cgroup, and serve.
+//! Shim startup: seals the executable, daemonizes, creates the pod's namespaces, opens the socket, and only then
+//! reports readiness on stdout. It then joins the shim cgroup and serves.
 
-use super::holder;
+use super::pause;
 use super::server::Server;
-use super::users::{self, Users};
+use super::user_namespace::{self, UserNamespace};
 use crate::cgroup::Cgroups;
-use crate::private;
+use crate::private_files;
 use crate::records::{self, PodDir, PodRecord};
 use crate::sys;
 use crate::sys::process::Fork;
@@ -19,16 +19,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
-/// Second argument of the second execution, from the sealed view.
+/// The second argument when the shim re-executes itself from the sealed executable.
 pub(super) const SEALED: &str = "--sealed";
-/// What the runtime reads when all is well.
+/// The readiness line that the runtime expects.
 pub(crate) const READY: &str = "ready";
-/// Line of the shim's log that parts what was noted on the way from what happens to a shim that serves.
+/// The log line that separates startup messages from later ones. Older shims write it too, so it must not change.
 pub(crate) const SERVING: &str = "serving";
 const DEFAULT_SHM: u64 = 64 << 20;
 
-/// First execution, as the runtime's child.
-pub(super) fn from_runtime(folder: &Path) -> i32 {
+/// The first stage, which runs as the runtime's child.
+pub(super) fn from_runtime(pod_dir: &Path) -> i32 {
     sys::process::reset_signals();
     if let (Err(error), _) =
         (std::env::set_current_dir("/"), nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022)))
@@ -38,11 +38,13 @@ pub(super) fn from_runtime(folder: &Path) -> i32 {
     if let Err(error) = sys::process::close_from(3) {
         return fail(&format!("cannot close inherited files: {error}"));
     }
-    let Ok(folder_arg) = CString::new(folder.as_os_str().as_bytes()) else { return fail("bad folder") };
-    let error = sys::exe::reexec_sealed(&[c"rk".into(), c"shim".into(), folder_arg, c"--sealed".into()]);
-    // Kernels before 5.12 cannot; the shim is as good, only its executable less well guarded.
-    eprintln!("executable not sealed: {error}");
-    sealed(folder)
+    let Ok(dir_arg) = CString::new(pod_dir.as_os_str().as_bytes()) else {
+        return fail("the pod directory's path contains a NUL byte");
+    };
+    let error = sys::exe::reexec_sealed(&[c"rk".into(), c"shim".into(), dir_arg, c"--sealed".into()]);
+    // Kernels before 5.12 do not support this. The shim still works, but its executable is less protected.
+    eprintln!("cannot seal the executable: {error}");
+    sealed(pod_dir)
 }
 
 fn fail(message: &str) -> i32 {
@@ -57,11 +59,11 @@ fn report(line: &str) -> io::Result<()> {
     writeln!(out, "{line}").and_then(|()| out.flush())
 }
 
-/// Second execution: detaches and becomes the shim.
-pub(super) fn sealed(folder: &Path) -> i32 {
+/// The second stage, after the re-exec: daemonizes and becomes the shim.
+pub(super) fn sealed(pod_dir: &Path) -> i32 {
     match sys::process::fork() {
         Ok(Fork::Parent(_)) => 0,
-        Ok(Fork::Child) => match become_shim(&PodDir::new(folder)) {
+        Ok(Fork::Child) => match become_shim(&PodDir::new(pod_dir)) {
             Ok(server) => serve(server),
             Err(message) => fail(&message),
         },
@@ -70,20 +72,20 @@ pub(super) fn sealed(folder: &Path) -> i32 {
 }
 
 fn serve(mut server: Server) -> i32 {
-    // The runtime that asked is gone. The next one takes a pod whose shim it did not reach for dead, and makes another.
+    // The runtime has exited. The next one will treat this pod as dead and start another shim.
     if let Err(error) = report(READY) {
-        return fail(&format!("nobody waits for this shim: {error}"));
+        return fail(&format!("cannot report readiness to the runtime: {error}"));
     }
     if let Err(error) = silence_stdout() {
-        eprintln!("standard output stays open: {error}");
+        eprintln!("cannot close standard output: {error}");
     }
     eprintln!("{SERVING}");
-    // Late, because the kernel takes its time to move a process: meanwhile the runtime connects the pod's network.
+    // Moving a process between cgroups is slow, so do it while the runtime sets up the pod's network.
     let moved = server.cgroups.join(&server.record.shim_cgroup);
     match moved.and_then(|()| server.run()) {
         Ok(()) => 0,
         Err(error) => {
-            eprintln!("shim ends: {error}");
+            eprintln!("shim exiting: {error}");
             1
         }
     }
@@ -100,53 +102,53 @@ fn become_shim(dir: &PodDir) -> Result<Server, String> {
     nix::unistd::setsid().map_err(|e| format!("setsid: {e}"))?;
     sys::process::set_name(c"rk-shim");
     sys::process::become_subreaper().map_err(context("subreaper"))?;
-    let record: PodRecord = records::read(&dir.record()).map_err(context("pod record"))?;
+    let record: PodRecord = records::read(&dir.record()).map_err(context("cannot read the pod record"))?;
     let cgroups = Cgroups::detect().map_err(context("cgroups"))?;
     protect_from_oom();
-    let (users, pid_holder) = enter_namespaces(dir, &record).map_err(context("pod namespaces"))?;
-    set_up_network(&record).map_err(context("pod namespaces"))?;
+    let (users, pid_holder) = enter_namespaces(dir, &record).map_err(context("cannot create the pod's namespaces"))?;
+    set_up_network(&record).map_err(context("cannot configure the pod's namespaces"))?;
     set_sysctls(&record)?;
-    mount_shm(dir, &record).map_err(context("mounting /dev/shm"))?;
+    mount_shm(dir, &record).map_err(context("cannot mount /dev/shm"))?;
     let listener = listen(dir, &record).map_err(context("socket"))?;
     Server::new(dir.clone(), record, cgroups, listener, users, pid_holder).map_err(context("signals"))
 }
 
-/// Opens the socket in place of a former one, unless the pod has been made anew since this shim was started for it.
+/// Binds the socket, replacing any old one, unless the pod was recreated since this shim started.
 fn listen(dir: &PodDir, record: &PodRecord) -> io::Result<UnixListener> {
     let current: PodRecord = records::read(&dir.record())?;
     if current.created_at != record.created_at {
-        return Err(io::Error::other("the pod has another shim by now"));
+        return Err(io::Error::other("the pod was recreated and has another shim"));
     }
     match fs::remove_file(dir.socket()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => {
             let listener = sys::fd::bind_in(dir.path(), PodDir::SOCKET)?;
-            private::close(&dir.socket())?;
+            private_files::restrict(&dir.socket())?;
             Ok(listener)
         }
     }
 }
 
-/// Containers set their own value; without CAP_SYS_RESOURCE the shim stays as killable as its parent.
+/// Containers set their own score. Without CAP_SYS_RESOURCE, the shim keeps its parent's.
 fn protect_from_oom() {
     if let Err(error) = fs::write("/proc/self/oom_score_adj", "-998") {
-        eprintln!("oom_score_adj stays as it is: {error}");
+        eprintln!("cannot lower the shim's oom_score_adj: {error}");
     }
 }
 
-/// Makes the pod's namespaces, and the process that holds the one for processes if containers are to share it.
-fn enter_namespaces(dir: &PodDir, record: &PodRecord) -> io::Result<(Option<Users>, Option<Pid>)> {
+/// Creates the pod's namespaces, and the pause process if containers share a PID namespace.
+fn enter_namespaces(dir: &PodDir, record: &PodRecord) -> io::Result<(Option<UserNamespace>, Option<Pid>)> {
     let spec = &record.spec;
     let share_processes = spec.share_process_namespace && !spec.host_pid;
     if let Some(first) = record.first_id {
-        let (users, holder) = Users::enter(dir, first, share_processes)?;
+        let (users, holder) = UserNamespace::enter(dir, first, share_processes)?;
         return Ok((Some(users), holder));
     }
     let mut flags = CloneFlags::empty();
     flags.set(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWUTS, !spec.host_network);
     flags.set(CloneFlags::CLONE_NEWIPC, !spec.host_ipc);
     unshare(flags)?;
-    let holder = if share_processes { Some(holder::start(dir)?) } else { None };
+    let holder = if share_processes { Some(pause::start(dir)?) } else { None };
     Ok((None, holder))
 }
 
@@ -172,10 +174,10 @@ fn set_sysctls(record: &PodRecord) -> Result<(), String> {
         if name.split(['.', '/']).any(|part| part.is_empty() || part == "..") {
             return Err(format!("sysctl {name:?} is malformed"));
         }
-        // A slash in the name stands for a dot in a path component (net/ipv4/conf/eth0.1).
+        // A name with slashes is used as a path, so that components may contain dots (net/ipv4/conf/eth0.1).
         let path: String = if name.contains('/') { name.clone() } else { name.replace('.', "/") };
-        let told = users::sysctl(&path, value, record.first_id);
-        fs::write(Path::new("/proc/sys").join(path), told).map_err(|e| format!("sysctl {name}={value}: {e}"))?;
+        let host_value = user_namespace::sysctl(&path, value, record.first_id);
+        fs::write(Path::new("/proc/sys").join(path), host_value).map_err(|e| format!("sysctl {name}={value}: {e}"))?;
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! Makes libraries that are mounted into a container known to its dynamic loader, without running anything of the
-//! container or of the host: glibc's loader looks names up in `/etc/ld.so.cache`, so the container gets one that has
-//! them, beside what its image's had. A file in `/etc/ld.so.conf.d` keeps them known when the container runs `ldconfig`.
+//! Registers libraries that are mounted into a container with its dynamic loader, without running any program of the
+//! container or the host. glibc's loader reads `/etc/ld.so.cache`, so the container gets a cache with these libraries
+//! added to the image's. A file in `/etc/ld.so.conf.d` preserves them if the container runs `ldconfig`.
 //!
-//! It is written to the container's own layer, before anything is mounted over it.
+//! Both are written to the container's writable layer, before any mounts are made.
 
 mod cache;
 
@@ -15,25 +15,25 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::fchown;
 use std::path::Path;
 
-/// Longer files are no caches.
+/// Only this much of an existing cache is read.
 const MAX_CACHE: u64 = 16 << 20;
 const CACHE: &str = "etc/ld.so.cache";
-const FOLDERS: &str = "etc/ld.so.conf.d/00-rk-devices.conf";
+const LD_SO_CONF: &str = "etc/ld.so.conf.d/00-rk-devices.conf";
 
-/// `owner`: who the container's root is on the machine, if not root.
-pub(super) fn announce(root: &Path, spec: &ContainerSpec, owner: Option<u32>) -> io::Result<()> {
+/// `owner` is the host ID of the container's root user, if it is not root.
+pub(super) fn register(root: &Path, spec: &ContainerSpec, owner: Option<u32>) -> io::Result<()> {
     if spec.library_folders.is_empty() {
         return Ok(());
     }
     let folders: String = spec.library_folders.iter().map(|folder| format!("{}\n", folder.display())).collect();
-    rootfs::ensure_folder(root, "/etc/ld.so.conf.d", owner)?;
+    rootfs::ensure_dir(root, "/etc/ld.so.conf.d", owner)?;
     let root = File::open(root)?;
-    write(&root, FOLDERS, folders.as_bytes(), owner)?;
+    write(&root, LD_SO_CONF, folders.as_bytes(), owner)?;
     let former = read(&root)?;
-    write(&root, CACHE, &cache::with(&former, mounted(spec)), owner)
+    write(&root, CACHE, &cache::merge(&former, mounted(spec)), owner)
 }
 
-/// The libraries that mounts bring into the folders, by the names that they have there.
+/// The libraries that mounts place in the library directories, under their names there.
 fn mounted(spec: &ContainerSpec) -> Vec<Library> {
     let mut found = Vec::new();
     for mount in &spec.mounts {
@@ -51,10 +51,10 @@ fn mounted(spec: &ContainerSpec) -> Vec<Library> {
 
 fn library(path: &Path, source: &Path) -> Option<Library> {
     let name = path.file_name()?.to_str().filter(|name| name.contains(".so"))?.to_owned();
-    // The fifth byte of a program file tells 32 bits from 64.
+    // The fifth byte of an ELF file is its class: 32 or 64 bits.
     let mut head = [0; 5];
-    let narrow = File::open(source).and_then(|mut file| file.read_exact(&mut head)).is_ok() && head[4] == 1;
-    Some(Library { name, path: path.to_str()?.to_owned(), narrow })
+    let is_32_bit = File::open(source).and_then(|mut file| file.read_exact(&mut head)).is_ok() && head[4] == 1;
+    Some(Library { name, path: path.to_str()?.to_owned(), is_32_bit })
 }
 
 fn read(root: &File) -> io::Result<Vec<u8>> {
@@ -70,7 +70,7 @@ fn read(root: &File) -> io::Result<Vec<u8>> {
 fn write(root: &File, path: &str, content: &[u8], owner: Option<u32>) -> io::Result<()> {
     let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC | libc::O_NONBLOCK;
     let mut file = File::from(open_confined(root, Path::new(path), flags, 0o644, Confine::InRoot)?);
-    // An image may have a device node there: what is written to it would go to the host's device.
+    // The image may have a device node there, and writing to it would reach the host's device.
     if !file.metadata()?.is_file() {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("/{path} is not a file")));
     }
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn libraries_of_the_named_folders_are_found_alone_and_in_folders() {
+    fn finds_libraries_in_file_and_directory_mounts() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("libinner.so.2"), "").unwrap();
         fs::write(dir.path().join("readme"), "").unwrap();
@@ -114,23 +114,23 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_written_to_what_is_no_file() {
+    fn refuses_to_write_to_non_regular_file() {
         let root = tempfile::tempdir().unwrap();
         let place = root.path().join(CACHE);
         fs::create_dir(root.path().join("etc")).unwrap();
         nix::unistd::mkfifo(&place, nix::sys::stat::Mode::from_bits_truncate(0o600)).unwrap();
-        // With a reader a pipe takes what it is given.
+        // With a reader, the FIFO would accept the write.
         let _reader = File::options().read(true).write(true).open(&place).unwrap();
         let folder = File::open(root.path()).unwrap();
         assert_eq!(write(&folder, CACHE, b"cache", None).unwrap_err().kind(), io::ErrorKind::InvalidInput);
     }
 
     #[test]
-    fn a_link_of_the_image_cannot_lead_the_cache_outside() {
+    fn image_symlink_cannot_redirect_cache_outside_rootfs() {
         let (root, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         std::os::unix::fs::symlink(outside.path(), root.path().join("etc")).unwrap();
         let spec = ContainerSpec { library_folders: vec!["/opt".into()], ..ContainerSpec::default() };
-        assert!(announce(root.path(), &spec, None).is_err());
+        assert!(register(root.path(), &spec, None).is_err());
         assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
     }
 }

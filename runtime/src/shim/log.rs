@@ -1,9 +1,9 @@
 //! Container logs in the CRI format: `<RFC 3339 time, nanoseconds> <stdout|stderr> <P|F> <text>`.
 //!
-//! The files have the mode that container engines give them: log collectors run as a group.
+//! Files are group-readable, as with other runtimes, for log collectors.
 //!
-//! A line longer than [`CHUNK`] is cut into partial entries. A file that has grown past its limit is renamed with the
-//! time in its name, and the oldest ones are removed.
+//! Lines longer than [`CHUNK`] are split into partial entries. A file that reaches its size limit is renamed with a
+//! timestamp, and the oldest files are removed.
 
 use crate::spec::LogLimits;
 use jiff::Timestamp;
@@ -12,9 +12,9 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Of log files.
+/// The mode of log files.
 const MODE: u32 = 0o640;
-/// Longest text of one entry.
+/// The maximum text length of one log entry.
 const CHUNK: usize = 16 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,14 +40,14 @@ pub(super) struct Log {
     size: u64,
     /// Text of the current line, per stream.
     pending: [Vec<u8>; 2],
-    /// The last write failed; said once, until one succeeds.
+    /// Whether the last write failed. The error is logged once until a write succeeds.
     failing: bool,
 }
 
 impl Log {
     pub(super) fn open(path: &Path, limits: LogLimits) -> io::Result<Self> {
-        if let Some(folder) = path.parent() {
-            fs::create_dir_all(folder)?;
+        if let Some(dir) = path.parent() {
+            fs::create_dir_all(dir)?;
         }
         let mut log = Self {
             path: path.to_path_buf(),
@@ -61,7 +61,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Goes on in the file that is at the path now.
+    /// Reopens the file at the log path.
     pub(super) fn reopen(&mut self) -> io::Result<()> {
         let file = fs::OpenOptions::new().create(true).append(true).mode(MODE).open(&self.path)?;
         self.size = file.metadata()?.len();
@@ -93,7 +93,7 @@ impl Log {
         self.append(&entries);
     }
 
-    /// Writes what has come of an unfinished line; its stream has ended.
+    /// Writes any unfinished lines after the streams have ended.
     pub(super) fn finish(&mut self) {
         let now = Timestamp::now();
         let mut entries = Vec::new();
@@ -113,9 +113,9 @@ impl Log {
         match self.try_append(entries) {
             Ok(()) => self.failing = false,
             Err(error) => {
-                // The container goes on; what a full disk cannot hold is lost.
+                // The container keeps running; output is lost while the disk is full.
                 if !self.failing {
-                    eprintln!("log {}: {error}", self.path.display());
+                    eprintln!("cannot write to log {}: {error}", self.path.display());
                 }
                 self.failing = true;
             }
@@ -162,8 +162,8 @@ impl Log {
         self.reopen()
     }
 
-    /// `<path>.<UTC time>`, counted up within a second: names sort by age, also when older ones of that second are
-    /// gone already.
+    /// `<path>.<UTC time>`, with a counter within one second. Names sort by age, even if older files of that second
+    /// were removed.
     fn free_name(&self) -> io::Result<PathBuf> {
         let time = Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();
         let mut name = self.path.as_os_str().to_owned();
@@ -180,11 +180,11 @@ impl Log {
         Ok(PathBuf::from(name))
     }
 
-    /// The files moved away, the oldest first.
+    /// The rotated files, oldest first.
     fn rotated(&self) -> io::Result<Vec<PathBuf>> {
-        let (Some(folder), Some(name)) = (self.path.parent(), self.path.file_name()) else { return Ok(Vec::new()) };
+        let (Some(dir), Some(name)) = (self.path.parent(), self.path.file_name()) else { return Ok(Vec::new()) };
         let prefix = format!("{}.", name.to_string_lossy());
-        let entries = fs::read_dir(folder)?.flatten();
+        let entries = fs::read_dir(dir)?.flatten();
         let ours = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
         let mut old: Vec<PathBuf> = ours.map(|entry| entry.path()).collect();
         old.sort();
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_stamped_and_streams_kept_apart() {
+    fn lines_have_timestamps_and_separate_streams() {
         let (_dir, path, mut log) = log(LogLimits::default());
         log.write(Stream::Stdout, b"he");
         log.write(Stream::Stderr, b"oops\n");
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_come_in_partial_entries() {
+    fn long_lines_are_split_into_partial_entries() {
         let (_dir, path, mut log) = log(LogLimits::default());
         let mut line = vec![b'a'; CHUNK + 1];
         line.push(b'\n');
@@ -244,7 +244,7 @@ mod tests {
         let lines = without_times(&path);
         assert_eq!(lines[0], format!("stdout P {}", "a".repeat(CHUNK)));
         assert_eq!(lines[1], "stdout F a");
-        // A line of just the limit is whole.
+        // A line of exactly the limit is not split.
         let mut line = vec![b'b'; CHUNK];
         line.push(b'\n');
         log.write(Stream::Stdout, &line);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn full_files_are_turned_over_and_old_ones_go() {
+    fn rotates_full_files_and_removes_old_ones() {
         let (dir, path, mut log) = log(LogLimits { max_bytes: 100, max_files: 3 });
         for count in 0..10 {
             log.write(Stream::Stdout, format!("line number {count} with some text\n").as_bytes());
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn reopening_follows_a_moved_file() {
+    fn reopen_handles_moved_log_file() {
         let (dir, path, mut log) = log(LogLimits::default());
         log.write(Stream::Stdout, b"old\n");
         fs::rename(&path, dir.path().join("moved")).unwrap();

@@ -1,4 +1,4 @@
-//! Ends of children: jobs, containers' first processes, execs, and orphans the shim has inherited.
+//! Reaps the shim's children: jobs, container init processes, execs and inherited orphans.
 
 use super::container::Caller;
 use super::log::Stream;
@@ -24,7 +24,7 @@ impl Server {
                 Ok(WaitStatus::StillAlive) | Err(_) => break,
                 Ok(_) => continue,
             };
-            if !self.claim_end(pid, code) && !self.jobs.is_empty() {
+            if !self.handle_exit(pid, code) && !self.jobs.is_empty() {
                 self.unclaimed.insert(pid, code);
             }
         }
@@ -33,7 +33,7 @@ impl Server {
         }
     }
 
-    fn claim_end(&mut self, pid: i32, code: i32) -> bool {
+    fn handle_exit(&mut self, pid: i32, code: i32) -> bool {
         if let Some(id) = self.containers.iter().find(|(_, c)| c.is_live() && c.state.pid == pid).map(|(id, _)| id) {
             let id = id.clone();
             self.container_ended(&id, code);
@@ -46,10 +46,10 @@ impl Server {
         false
     }
 
-    /// A job has answered, or died without an answer.
+    /// Handles a job that has replied, or died without replying.
     pub(super) fn finish_job(&mut self, number: u64) {
         let Some((job, purpose)) = self.jobs.remove(&number) else { return };
-        let answer = job.answer();
+        let answer = job.read_result();
         let pid = answer.as_ref().ok().map(|made| made.pid);
         match purpose {
             Purpose::Create(id, caller) => {
@@ -66,28 +66,28 @@ impl Server {
                 });
                 self.created(&id, caller, result);
             }
-            Purpose::Exec(id) => self.exec_made(id, answer),
+            Purpose::Exec(id) => self.on_exec_spawned(id, answer),
         }
         if let Some((pid, code)) = pid.and_then(|pid| self.unclaimed.remove_entry(&pid)) {
-            self.claim_end(pid, code);
+            self.handle_exit(pid, code);
         }
     }
 
     fn created(&mut self, id: &ContainerId, caller: Caller, result: Result<Reply, Failure>) {
         match self.containers.get_mut(id) {
             Some(container) if result.is_ok() => {
-                if container.doomed
+                if container.kill_pending
                     && let Err(error) = sys::process::send_signal(container.state.pid, libc::SIGKILL)
                 {
-                    eprintln!("killing {id}: {error}");
+                    eprintln!("cannot kill container {id}: {error}");
                 }
-                self.announce(id);
+                self.publish_state(id);
             }
-            // Whoever killed it waits for its end.
-            Some(container) if container.doomed => {
+            // The caller that killed it is waiting for its exit.
+            Some(container) if container.kill_pending => {
                 container.state.state = ContainerState::Exited;
-                container.state.exit = Some(describe_end(SIGNALLED + libc::SIGKILL, 0, None));
-                self.announce(id);
+                container.state.exit = Some(describe_exit(SIGNALLED + libc::SIGKILL, 0, None));
+                self.publish_state(id);
             }
             _ => drop(self.containers.remove(id)),
         }
@@ -98,12 +98,12 @@ impl Server {
         let oom_kills = self.containers.get(id).map_or(0, |c| self.cgroups.oom_kills(&c.cgroup_path));
         self.drain(id);
         let Some(container) = self.containers.get_mut(id) else { return };
-        if !container.own_processes
+        if !container.has_pid_namespace
             && let Err(error) = self.cgroups.kill_all(&container.cgroup_path, Duration::from_millis(200))
         {
-            eprintln!("processes of {id} are left: {error}");
+            eprintln!("cannot kill the remaining processes of container {id}: {error}");
         }
-        // Killed before the outcome of its start was read: the pipe has it.
+        // It exited before its start result was read; that result is still in the pipe.
         let caller = container.starting.take();
         if caller.is_some()
             && container.start_error.is_none()
@@ -114,19 +114,19 @@ impl Server {
         }
         let start_error = container.start_error.clone();
         if caller.is_some() && start_error.is_none() {
-            // Its start is told, too, however soon it ended.
+            // Report its start too, however soon it exited.
             container.state.started_at = Some(Timestamp::now());
             container.state.state = ContainerState::Running;
-            self.announce(id);
+            self.publish_state(id);
         }
         let Some(container) = self.containers.get_mut(id) else { return };
-        container.state.exit = Some(describe_end(code, oom_kills, start_error.clone()));
+        container.state.exit = Some(describe_exit(code, oom_kills, start_error.clone()));
         container.state.state = ContainerState::Exited;
         container.state.pid = 0;
         container.streams.close();
         container.log = None;
         container.status = None;
-        self.announce(id);
+        self.publish_state(id);
         if let Some(caller) = caller {
             let failure = |text| Failure::new(FailureKind::CannotRun, text);
             self.respond(caller, start_error.map_or(Ok(Reply::Done), |text| Err(failure(text))));
@@ -134,7 +134,7 @@ impl Server {
         self.end_attachments(id, code);
     }
 
-    /// Takes what is left in the pipes into the log and to those attached.
+    /// Copies the remaining output to the log and to attached clients.
     fn drain(&mut self, id: &ContainerId) {
         let mut buffer = vec![0; 16 << 10];
         for stream in [Stream::Stdout, Stream::Stderr] {
@@ -147,7 +147,7 @@ impl Server {
 
     fn exec_ended(&mut self, id: u64, code: i32) {
         let mut buffer = vec![0; 16 << 10];
-        // The call may not be answered yet when the process was quick; its status pipe is then already complete.
+        // A short-lived process may exit before the call is answered; its status pipe is then already complete.
         self.exec_started(id, &mut buffer);
         for stream in [Stream::Stdout, Stream::Stderr] {
             while self.copy_exec_output_once(id, stream, &mut buffer) {}
@@ -159,9 +159,9 @@ impl Server {
         }
     }
 
-    /// Waits for the ends of all containers, which have been killed.
-    pub(super) fn wait_for_ends(&mut self, patience: Duration) {
-        let deadline = Instant::now() + patience;
+    /// Waits for all containers to exit after they were killed.
+    pub(super) fn wait_for_exits(&mut self, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
         loop {
             self.reap_children();
             if self.containers.values().all(|c| !c.is_live()) || Instant::now() > deadline {
@@ -172,7 +172,7 @@ impl Server {
     }
 }
 
-fn describe_end(code: i32, oom_kills: u64, start_error: Option<String>) -> Exit {
+fn describe_exit(code: i32, oom_kills: u64, start_error: Option<String>) -> Exit {
     let finished_at = Timestamp::now();
     if let Some(message) = start_error {
         return Exit { code: START_ERROR, signal: None, finished_at, reason: "StartError".into(), message };
@@ -191,10 +191,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_are_told_by_their_cause() {
-        assert_eq!(describe_end(0, 1, None).reason, "Completed");
-        assert_eq!(describe_end(137, 1, None).reason, "OOMKilled");
-        assert_eq!(describe_end(137, 0, None).signal, Some(9));
-        assert_eq!(describe_end(255, 0, Some("no".into())).code, START_ERROR);
+    fn exit_reason_reflects_cause() {
+        assert_eq!(describe_exit(0, 1, None).reason, "Completed");
+        assert_eq!(describe_exit(137, 1, None).reason, "OOMKilled");
+        assert_eq!(describe_exit(137, 0, None).signal, Some(9));
+        assert_eq!(describe_exit(255, 0, Some("no".into())).code, START_ERROR);
     }
 }

@@ -1,11 +1,11 @@
-//! Answering calls: the shim's verbs.
+//! The shim's handlers for the runtime's calls.
 
 use super::container::{Caller, Container, Exec, Role};
-use super::job::Job;
+use super::fork_job::Job;
 use super::log::Log;
 use super::server::{Purpose, Server};
 use super::streams::{ChildEnds, Streams};
-use super::users::Users;
+use super::user_namespace::UserNamespace;
 use super::{create, exec};
 use crate::protocol::{Call, Failure, FailureKind, Kind, Notice, Reply, Request, Response, StateRecord};
 use crate::records::{self, ContainerRecord};
@@ -21,7 +21,7 @@ use std::io::{Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
-type Answer = Result<Option<Reply>, Failure>;
+type CallResult = Result<Option<Reply>, Failure>;
 
 fn refused(what: &str) -> impl Fn(std::io::Error) -> Failure + '_ {
     move |error| Failure::new(FailureKind::Refused, format!("{what}: {error}"))
@@ -37,7 +37,7 @@ impl Server {
             Kind::Request => match serde_json::from_slice::<Request>(payload) {
                 Ok(request) => self.request(Caller { client, seq: request.seq }, request.call),
                 Err(error) => {
-                    eprintln!("unreadable request: {error}");
+                    eprintln!("cannot parse request: {error}");
                     if let Some(client) = self.clients.get_mut(&client) {
                         client.connection.finish();
                     }
@@ -74,12 +74,12 @@ impl Server {
         let Some(client) = self.clients.get_mut(&caller.client) else { return };
         match serde_json::to_vec(&Response { seq: caller.seq, result }) {
             Ok(payload) => client.connection.send(Kind::Response, &payload),
-            Err(error) => eprintln!("response lost: {error}"),
+            Err(error) => eprintln!("cannot serialize response: {error}"),
         }
     }
 
-    /// Saves a container's state and tells everyone who asked for notices.
-    pub(super) fn announce(&mut self, id: &ContainerId) {
+    /// Persists a container's state and notifies all subscribers.
+    pub(super) fn publish_state(&mut self, id: &ContainerId) {
         let Some(container) = self.containers.get(id) else { return };
         container.save();
         let notice = Notice::State(id.clone(), container.state.clone());
@@ -91,7 +91,7 @@ impl Server {
         }
     }
 
-    fn hello(&mut self, caller: Caller) -> Answer {
+    fn hello(&mut self, caller: Caller) -> CallResult {
         if let Some(client) = self.clients.get_mut(&caller.client) {
             client.role = Role::Calls { notices: true };
         }
@@ -99,32 +99,33 @@ impl Server {
         Ok(Some(Reply::Hello { pid: std::process::id().cast_signed(), containers }))
     }
 
-    fn create(&mut self, id: &ContainerId, caller: Caller) -> Answer {
+    fn create(&mut self, id: &ContainerId, caller: Caller) -> CallResult {
         if self.containers.contains_key(id) {
-            return Err(Failure::new(FailureKind::Refused, format!("container {id} exists already")));
+            return Err(Failure::new(FailureKind::Refused, format!("container {id} already exists")));
         }
         let dir = self.dir.container(id);
-        let record: ContainerRecord = records::read(&dir.record()).map_err(refused("container record"))?;
+        let record: ContainerRecord =
+            records::read(&dir.record()).map_err(refused("cannot read the container record"))?;
         let spec = &record.spec;
-        let process_holder = self.process_holder(spec)?;
-        let (streams, ends) = if spec.tty {
+        let pid_namespace_holder = self.pid_namespace_holder(spec)?;
+        let (streams, stdio) = if spec.tty {
             (Streams::terminal(None), ChildEnds::default())
         } else {
             Streams::pipes(spec.stdin).map_err(refused("pipes"))?
         };
         let log = spec.log_path.as_ref().map(|path| Log::open(path, spec.log_limits));
         let (status, status_end) = status_pipe()?;
-        let mut keep = ends.raw();
+        let mut keep = stdio.raw();
         keep.push(status_end.as_raw_fd());
-        keep.extend(self.users.as_ref().map(Users::fd));
-        let plan = create::Plan {
+        keep.extend(self.users.as_ref().map(UserNamespace::fd));
+        let plan = create::CreateParams {
             pod_dir: &self.dir,
             pod: &self.record,
             dir: dir.clone(),
             cgroups: &self.cgroups,
             users: self.users.as_ref(),
-            process_holder,
-            ends,
+            pid_namespace_holder,
+            stdio,
             status: status_end.as_raw_fd(),
         };
         let job = Job::spawn(&keep, || create::run(plan)).map_err(refused("fork"))?;
@@ -133,25 +134,25 @@ impl Server {
             dir,
             state: StateRecord { state: ContainerState::Created, pid: 0, started_at: None, exit: None },
             streams,
-            log: log.transpose().map_err(refused("log file"))?,
+            log: log.transpose().map_err(refused("cannot open the log file"))?,
             stdin: spec.stdin,
             stdin_once: spec.stdin_once,
             cgroup_path: record.cgroup_path,
-            own_processes: process_holder.is_none() && !self.record.spec.host_pid,
+            has_pid_namespace: pid_namespace_holder.is_none() && !self.record.spec.host_pid,
             status: Some(status),
             starting: None,
-            doomed: false,
+            kill_pending: false,
             start_error: None,
         };
         self.containers.insert(id.clone(), container);
-        let number = self.number();
+        let number = self.next_id();
         self.jobs.insert(number, (job, Purpose::Create(id.clone(), caller)));
         Ok(None)
     }
 
-    /// A process in the namespace that a new container's processes are to live in; `None`: its own, or the host's.
-    fn process_holder(&self, spec: &ContainerSpec) -> Result<Option<i32>, Failure> {
-        let shared = self.pid_holder.map(Pid::as_raw);
+    /// A process in the PID namespace that a new container must join. `None` means its own or the host's.
+    fn pid_namespace_holder(&self, spec: &ContainerSpec) -> Result<Option<i32>, Failure> {
+        let shared = self.pause_pid.map(Pid::as_raw);
         let Some(target) = spec.processes_of.as_ref().filter(|_| shared.is_none() && !self.record.spec.host_pid) else {
             return Ok(shared);
         };
@@ -161,21 +162,21 @@ impl Server {
         running.map(|state| Some(state.pid)).ok_or_else(refused)
     }
 
-    fn start(&mut self, id: &ContainerId, caller: Caller) -> Answer {
+    fn start(&mut self, id: &ContainerId, caller: Caller) -> CallResult {
         let oci = self.dir.oci_root().join(id.as_str());
         let container = self.containers.get_mut(id).ok_or_else(|| no_such(id))?;
         if container.state.state != ContainerState::Created || container.starting.is_some() {
-            return Err(Failure::new(FailureKind::Refused, format!("container {id} was started before")));
+            return Err(Failure::new(FailureKind::Refused, format!("container {id} was already started")));
         }
-        // What libcontainer's own start does, without its change of directory.
+        // The same as libcontainer's `start`, without changing the working directory.
         sys::fd::connect_in(&oci, "notify.sock")
             .and_then(|mut socket| socket.write_all(b"start container"))
-            .map_err(refused("starting the container"))?;
+            .map_err(refused("cannot start the container"))?;
         container.starting = Some(caller);
         Ok(None)
     }
 
-    /// The status pipe of a starting container can be read.
+    /// Handles a starting container's status pipe becoming readable.
     pub(super) fn started(&mut self, id: &ContainerId, buffer: &mut [u8]) {
         let Some(container) = self.containers.get_mut(id) else { return };
         let Some(mut status) = container.status.take() else { return };
@@ -184,7 +185,7 @@ impl Server {
         if text.is_empty() {
             container.state.state = ContainerState::Running;
             container.state.started_at = Some(Timestamp::now());
-            self.announce(id);
+            self.publish_state(id);
             self.respond(caller, Ok(Reply::Done));
         } else {
             container.start_error = Some(text.clone());
@@ -192,10 +193,10 @@ impl Server {
         }
     }
 
-    fn kill(&mut self, id: &ContainerId, signal: i32) -> Answer {
+    fn kill(&mut self, id: &ContainerId, signal: i32) -> CallResult {
         let container = self.containers.get_mut(id).ok_or_else(|| no_such(id))?;
         if container.is_live() && container.state.pid == 0 && signal == libc::SIGKILL {
-            container.doomed = true;
+            container.kill_pending = true;
             return Ok(Some(Reply::Done));
         }
         if !container.is_live() || container.state.pid == 0 {
@@ -205,7 +206,7 @@ impl Server {
         Ok(Some(Reply::Done))
     }
 
-    fn forget(&mut self, id: &ContainerId) -> Answer {
+    fn forget(&mut self, id: &ContainerId) -> CallResult {
         if let Some(container) = self.containers.get(id) {
             if container.is_live() {
                 return Err(Failure::new(FailureKind::Refused, format!("container {id} is still running")));
@@ -215,39 +216,39 @@ impl Server {
         Ok(Some(Reply::Done))
     }
 
-    fn reopen_log(&mut self, id: &ContainerId) -> Answer {
+    fn reopen_log(&mut self, id: &ContainerId) -> CallResult {
         let container = self.containers.get_mut(id).ok_or_else(|| no_such(id))?;
         if let Some(log) = &mut container.log {
-            log.reopen().map_err(refused("log file"))?;
+            log.reopen().map_err(refused("cannot reopen the log file"))?;
         }
         Ok(Some(Reply::Done))
     }
 
-    fn exec(&mut self, id: &ContainerId, spec: &ExecSpec, caller: Caller) -> Answer {
+    fn exec(&mut self, id: &ContainerId, spec: &ExecSpec, caller: Caller) -> CallResult {
         let container = self.containers.get(id).ok_or_else(|| no_such(id))?;
         if container.state.state != ContainerState::Running {
             return Err(Failure::new(FailureKind::NotRunning, format!("container {id} is not running")));
         }
-        let (streams, ends) = if spec.tty {
+        let (streams, stdio) = if spec.tty {
             (Streams::terminal(spec.size), ChildEnds::default())
         } else {
             Streams::pipes(spec.stdin).map_err(refused("pipes"))?
         };
         let (status, status_end) = status_pipe()?;
-        let mut keep = ends.raw();
+        let mut keep = stdio.raw();
         keep.push(status_end.as_raw_fd());
-        let plan = exec::Plan {
+        let plan = exec::ExecParams {
             dir: self.dir.container(id),
             cgroups: &self.cgroups,
             first_id: self.record.first_id,
             init: container.state.pid,
             spec,
-            ends,
+            stdio,
             status: status_end.as_raw_fd(),
         };
         let job = Job::spawn(&keep, || exec::run(plan)).map_err(refused("fork"))?;
         drop(status_end);
-        let number = self.number();
+        let number = self.next_id();
         self.execs.insert(
             number,
             Exec { client: caller.client, streams, pid: None, status: Some(status), caller: Some(caller) },
@@ -259,16 +260,16 @@ impl Server {
         Ok(None)
     }
 
-    /// Ends everything of the pod. What survives SIGKILL is left to the runtime.
+    /// Kills all of the pod's processes. Any that survive SIGKILL are left to the runtime.
     pub(super) fn shutdown(&mut self) {
         if let Err(error) = self.cgroups.kill_all(&self.record.cgroup_path, Duration::from_secs(10)) {
-            eprintln!("killing the pod's processes: {error}");
+            eprintln!("cannot kill the pod's processes: {error}");
         }
-        self.wait_for_ends(Duration::from_secs(2));
-        if let Some(holder) = self.pid_holder.take()
+        self.wait_for_exits(Duration::from_secs(2));
+        if let Some(holder) = self.pause_pid.take()
             && let Err(errno) = kill(holder, nix::sys::signal::Signal::SIGKILL)
         {
-            eprintln!("killing the holder of the process namespace: {errno}");
+            eprintln!("cannot kill the pause process: {errno}");
         }
         self.ending = true;
     }
@@ -279,7 +280,7 @@ fn status_pipe() -> Result<(File, OwnedFd), Failure> {
     Ok((File::from(read), write))
 }
 
-/// All of the text on a status pipe. Its writer is about to execute or to end, so this does not block for long.
+/// Reads a status pipe to its end. The writer is about to exec or exit, so this blocks only briefly.
 pub(super) fn read_status(status: &mut File, buffer: &mut [u8]) -> String {
     let mut text = Vec::new();
     loop {

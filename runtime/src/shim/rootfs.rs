@@ -1,6 +1,7 @@
-//! The container's root: its image's layers under a writable one, and files in it looked up without leaving it.
+//! Mounts a container's root file system from its image layers and a writable layer, and accesses files in it without
+//! escaping it.
 
-use super::users::Users;
+use super::user_namespace::UserNamespace;
 use crate::overlay;
 use crate::records::ContainerRecord;
 use crate::sys;
@@ -13,39 +14,39 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::chown;
 use std::path::{Component, Path, PathBuf};
 
-/// Longer files are no passwd or group files.
+/// Limits how much of a passwd or group file is read.
 const MAX_TEXT: u64 = 4 << 20;
 
-/// Mounts the overlay and returns where. The mount stays until the runtime removes the container. With users of the pod's own
-/// the image's files belong to them, and the writable layer to their root.
-pub(super) fn mount_overlay(record: &ContainerRecord, users: Option<&Users>) -> io::Result<PathBuf> {
-    let folder = |name: &str| record.writable.join(name);
+/// Mounts the overlay and returns its path. It stays mounted until the runtime removes the container. With a user
+/// namespace, the image's files are idmapped and the writable layer belongs to the pod's root.
+pub(super) fn mount_overlay(record: &ContainerRecord, users: Option<&UserNamespace>) -> io::Result<PathBuf> {
+    let subdir = |name: &str| record.writable.join(name);
     for name in ["upper", "work", "rootfs"] {
-        fs::create_dir_all(folder(name))?;
+        fs::create_dir_all(subdir(name))?;
     }
     let mut snapshots = record.snapshots.clone();
     if let Some(users) = users {
-        let shifted = users.take_over(&snapshots)?;
-        snapshots = folder("snapshots");
+        let shifted = users.idmapped_mount(&snapshots)?;
+        snapshots = subdir("snapshots");
         fs::create_dir_all(&snapshots)?;
-        sys::mount::put(shifted, &snapshots)?;
-        chown(folder("upper"), Some(users.first), Some(users.first))?;
+        sys::mount::attach(shifted, &snapshots)?;
+        chown(subdir("upper"), Some(users.first), Some(users.first))?;
     }
-    // Lower folders are named relative to the snapshots' folder: all of them have to fit into one page.
+    // The mount options must fit in one page, so lower directories are relative to the snapshots directory.
     std::env::set_current_dir(&snapshots)?;
     let options = format!(
         "lowerdir={},upperdir={},workdir={}",
         record.layers.iter().map(|layer| format!("{layer}/fs")).collect::<Vec<_>>().join(":"),
-        folder("upper").display(),
-        folder("work").display(),
+        subdir("upper").display(),
+        subdir("work").display(),
     );
-    let rootfs = folder("rootfs");
+    let rootfs = subdir("rootfs");
     overlay::mount_overlay(&rootfs, &options)?;
     std::env::set_current_dir("/")?;
     Ok(rootfs)
 }
 
-/// A text file of the container; empty when it has none.
+/// Reads a text file in the container. Empty if it does not exist.
 pub(super) fn read_text(rootfs: &Path, path: &str) -> io::Result<String> {
     let root = File::open(rootfs)?;
     let relative = Path::new(path.trim_start_matches('/'));
@@ -61,8 +62,9 @@ pub(super) fn read_text(rootfs: &Path, path: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
-/// Makes the folder, with its parents, where it is missing. `owner`: who the container's root is on the machine, if not root.
-pub(super) fn ensure_folder(rootfs: &Path, path: &str, owner: Option<u32>) -> io::Result<()> {
+/// Creates a directory and its parents if missing. `owner` is the host ID of the container's root user, if it is not
+/// root.
+pub(super) fn ensure_dir(rootfs: &Path, path: &str, owner: Option<u32>) -> io::Result<()> {
     let root = File::open(rootfs)?;
     let mut done = PathBuf::new();
     for component in Path::new(path).components() {
@@ -97,13 +99,13 @@ mod tests {
     }
 
     #[test]
-    fn a_link_cannot_lead_a_new_folder_outside() {
+    fn symlink_cannot_redirect_new_directory_outside_rootfs() {
         let dir = tempfile::tempdir().unwrap();
         let outside = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(outside.path(), dir.path().join("out")).unwrap();
-        assert!(ensure_folder(dir.path(), "/out/x", None).is_err());
+        assert!(ensure_dir(dir.path(), "/out/x", None).is_err());
         assert!(!outside.path().join("x").exists());
-        ensure_folder(dir.path(), "/a/b", None).unwrap();
+        ensure_dir(dir.path(), "/a/b", None).unwrap();
         assert!(dir.path().join("a/b").is_dir());
     }
 }

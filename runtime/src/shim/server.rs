@@ -1,10 +1,10 @@
-//! The shim's event loop. One thread, one poll; everything it waits for is a [`Source`].
+//! The shim's single-threaded `poll` loop. Each descriptor that it waits on is a [`Source`].
 
 use super::connection::Connection;
 use super::container::{Caller, Client, Container, Exec, Role};
-use super::job::Job;
+use super::fork_job::Job;
 use super::log::Stream;
-use super::users::Users;
+use super::user_namespace::UserNamespace;
 use crate::cgroup::Cgroups;
 use crate::records::{PodDir, PodRecord};
 use crate::spec::ContainerId;
@@ -20,9 +20,9 @@ use std::os::unix::net::UnixListener;
 use std::time::{Duration, Instant};
 
 const BUFFER: usize = 32 << 10;
-/// How long containers may take to end when the machine goes down: what Kubernetes gives a pod that names no time.
-const PARTING: Duration = Duration::from_secs(30);
-/// Only the machine's first process sends SIGTERM to everyone, as the last step before it is switched off.
+/// How long containers may take to exit at host shutdown. It is Kubernetes's default grace period.
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// PID 1 sends SIGTERM to all processes as the last step of a host shutdown.
 const INIT: u32 = 1;
 
 #[derive(Debug)]
@@ -32,19 +32,19 @@ pub(super) struct Server {
     pub(super) cgroups: Cgroups,
     listener: UnixListener,
     signals: SignalFd,
-    /// Of a pod whose users are its own.
-    pub(super) users: Option<Users>,
-    pub(super) pid_holder: Option<Pid>,
+    /// Set if the pod has a user namespace.
+    pub(super) users: Option<UserNamespace>,
+    pub(super) pause_pid: Option<Pid>,
     pub(super) clients: BTreeMap<u64, Client>,
     pub(super) containers: BTreeMap<ContainerId, Container>,
     pub(super) execs: BTreeMap<u64, Exec>,
     pub(super) jobs: BTreeMap<u64, (Job, Purpose)>,
-    /// Ends of children nobody has claimed yet: a job may still be about to name them.
+    /// Exit codes of unknown children, which a pending job may still report as its process.
     pub(super) unclaimed: HashMap<i32, i32>,
     next: u64,
     pub(super) ending: bool,
-    /// Set when the machine goes down: when containers that are still there are killed.
-    parting: Option<Instant>,
+    /// During host shutdown, the deadline at which remaining containers are killed.
+    shutdown_deadline: Option<Instant>,
 }
 
 /// What a job was started for.
@@ -75,11 +75,12 @@ impl Server {
         record: PodRecord,
         cgroups: Cgroups,
         listener: UnixListener,
-        users: Option<Users>,
-        pid_holder: Option<Pid>,
+        users: Option<UserNamespace>,
+        pause_pid: Option<Pid>,
     ) -> io::Result<Self> {
         let mut mask = SigSet::empty();
-        // All but SIGCHLD are only kept from ending the shim: its pod ends when the runtime says so, or the machine.
+        // The other signals are blocked only so that they cannot kill the shim. The pod ends on the runtime's request
+        // or at host shutdown.
         for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGPIPE] {
             mask.add(signal);
         }
@@ -92,7 +93,7 @@ impl Server {
             listener,
             signals: SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
             users,
-            pid_holder,
+            pause_pid,
             clients: BTreeMap::new(),
             containers: BTreeMap::new(),
             execs: BTreeMap::new(),
@@ -100,11 +101,11 @@ impl Server {
             unclaimed: HashMap::new(),
             next: 0,
             ending: false,
-            parting: None,
+            shutdown_deadline: None,
         })
     }
 
-    pub(super) fn number(&mut self) -> u64 {
+    pub(super) fn next_id(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
@@ -117,9 +118,9 @@ impl Server {
                 self.handle(source, &mut buffer);
             }
             self.drop_closed();
-            self.part();
+            self.check_host_shutdown();
         }
-        // Answers on their way are sent before the end.
+        // Flush pending responses before exiting.
         for client in self.clients.values_mut() {
             client.connection.flush();
         }
@@ -147,7 +148,7 @@ impl Server {
         self.add_containers(&mut add);
         self.add_execs(&mut add);
         loop {
-            match poll(&mut fds, self.patience()) {
+            match poll(&mut fds, self.poll_timeout()) {
                 Ok(0) => return Ok(Vec::new()),
                 Ok(_) => break,
                 Err(nix::errno::Errno::EINTR) => {}
@@ -161,8 +162,8 @@ impl Server {
     fn add_containers<'a>(&'a self, add: &mut impl FnMut(Source, BorrowedFd<'a>, PollFlags)) {
         for (id, container) in &self.containers {
             for (stream, fd) in container.streams.output_fds() {
-                // Nobody attached may be left behind.
-                if self.clients.values().all(|c| !c.follows(id, stream) || c.connection.has_room()) {
+                // Apply backpressure: only read while all attached clients keep up.
+                if self.clients.values().all(|c| !c.follows(id, stream) || c.connection.has_capacity()) {
                     add(Source::Output(id.clone(), stream), fd, PollFlags::POLLIN);
                 }
             }
@@ -177,9 +178,9 @@ impl Server {
 
     fn add_execs<'a>(&'a self, add: &mut impl FnMut(Source, BorrowedFd<'a>, PollFlags)) {
         for (id, exec) in &self.execs {
-            // Nothing may come before the call's answer.
+            // No output may precede the call's response.
             let answered = exec.caller.is_none();
-            if answered && self.clients.get(&exec.client).is_some_and(|c| c.connection.has_room()) {
+            if answered && self.clients.get(&exec.client).is_some_and(|c| c.connection.has_capacity()) {
                 for (stream, fd) in exec.streams.output_fds() {
                     add(Source::ExecOutput(*id, stream), fd, PollFlags::POLLIN);
                 }
@@ -193,12 +194,12 @@ impl Server {
         }
     }
 
-    /// A client whose process does not take its input fast enough is not read.
+    /// Stop reading from a client whose process does not consume its input fast enough.
     fn accepts_input(&self, client: &Client) -> bool {
         match &client.role {
             Role::Calls { .. } => true,
-            Role::Exec(id) => self.execs.get(id).is_none_or(|e| e.streams.has_input_room()),
-            Role::Attach(id, _) => self.containers.get(id).is_none_or(|c| c.streams.has_input_room()),
+            Role::Exec(id) => self.execs.get(id).is_none_or(|e| e.streams.has_input_capacity()),
+            Role::Attach(id, _) => self.containers.get(id).is_none_or(|c| c.streams.has_input_capacity()),
         }
     }
 
@@ -228,23 +229,23 @@ impl Server {
     fn reap(&mut self) {
         while let Ok(Some(signal)) = self.signals.read_signal() {
             let machine_ends = signal.ssi_signo == Signal::SIGTERM as u32 && signal.ssi_pid == INIT;
-            if machine_ends && self.parting.is_none() {
-                self.parting = Some(Instant::now() + PARTING);
+            if machine_ends && self.shutdown_deadline.is_none() {
+                self.shutdown_deadline = Some(Instant::now() + SHUTDOWN_GRACE_PERIOD);
             }
         }
         self.reap_children();
     }
 
-    /// Until when the loop may sleep.
-    fn patience(&self) -> PollTimeout {
-        let left = self.parting.map(|end| end.saturating_duration_since(Instant::now()) + Duration::from_millis(1));
+    fn poll_timeout(&self) -> PollTimeout {
+        let left =
+            self.shutdown_deadline.map(|end| end.saturating_duration_since(Instant::now()) + Duration::from_millis(1));
         left.map_or(PollTimeout::NONE, |left| PollTimeout::try_from(left).unwrap_or(PollTimeout::MAX))
     }
 
-    /// A machine that goes down waits for the shim, which goes with the last container. All of them have had their
-    /// SIGTERM, but a first process without a handler does not even see it.
-    fn part(&mut self) {
-        let Some(end) = self.parting else { return };
+    /// During host shutdown, exits with the last container or at the deadline. The host waits for the shim, and an init
+    /// process without a handler ignores SIGTERM.
+    fn check_host_shutdown(&mut self) {
+        let Some(end) = self.shutdown_deadline else { return };
         if Instant::now() >= end || !self.containers.values().any(super::container::Container::is_live) {
             self.shutdown();
         }
@@ -254,10 +255,10 @@ impl Server {
         while let Ok((stream, _)) = self.listener.accept() {
             match Connection::new(stream) {
                 Ok(connection) => {
-                    let id = self.number();
+                    let id = self.next_id();
                     self.clients.insert(id, Client { connection, role: Role::Calls { notices: false } });
                 }
-                Err(error) => eprintln!("connection refused: {error}"),
+                Err(error) => eprintln!("cannot set up client connection: {error}"),
             }
         }
     }
@@ -276,7 +277,7 @@ impl Server {
             self.clients.iter().filter(|(_, c)| c.connection.is_closed()).map(|(id, _)| *id).collect();
         for id in closed {
             if let Some(client) = self.clients.remove(&id) {
-                self.client_left(&client.role);
+                self.on_client_closed(&client.role);
             }
         }
     }

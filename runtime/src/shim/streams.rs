@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-/// Input waiting for the process beyond this stops reading from the client.
+/// While this much input is queued, the client is not read.
 const INPUT_HIGH_WATER: usize = 256 << 10;
 
 #[derive(Debug, Default)]
@@ -21,11 +21,11 @@ pub(super) struct Streams {
     stdout: Option<File>,
     stderr: Option<File>,
     terminal: bool,
-    /// Asked for before there was a terminal.
+    /// A size that was requested before the terminal existed.
     size: Option<TtySize>,
 }
 
-/// The process's ends.
+/// The child process's ends of the standard streams.
 #[derive(Debug, Default)]
 pub(super) struct ChildEnds {
     pub stdin: Option<OwnedFd>,
@@ -38,8 +38,8 @@ impl ChildEnds {
         [&self.stdin, &self.stdout, &self.stderr].into_iter().flatten().map(AsRawFd::as_raw_fd).collect()
     }
 
-    /// Lets the process open its streams by name, as `/dev/stdout`: that takes a right to the pipe, which is its owner's.
-    pub(super) fn give_to(&self, uid: u32, gid: u32) -> nix::Result<()> {
+    /// Chowns the pipes, so that the process can reopen them by name, as `/dev/stdout`.
+    pub(super) fn chown(&self, uid: u32, gid: u32) -> nix::Result<()> {
         let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
         self.raw().into_iter().try_for_each(|end| fchown(end, Some(uid), Some(gid)))
     }
@@ -61,7 +61,7 @@ impl Streams {
         Ok((streams, ends))
     }
 
-    /// A terminal whose master is yet to come.
+    /// A terminal whose master has not been received yet.
     pub(super) fn terminal(size: Option<TtySize>) -> Self {
         Self { terminal: true, size, ..Self::default() }
     }
@@ -82,7 +82,7 @@ impl Streams {
         }
         self.size = Some(size);
         if let Some(Err(error)) = self.stdout.as_ref().map(|master| sys::tty::set_size(master, size)) {
-            eprintln!("terminal keeps its size: {error}");
+            eprintln!("cannot resize the terminal: {error}");
         }
     }
 
@@ -97,7 +97,7 @@ impl Streams {
         self.stdin.as_ref().filter(|_| !self.input.is_empty()).map(AsFd::as_fd)
     }
 
-    pub(super) fn has_input_room(&self) -> bool {
+    pub(super) fn has_input_capacity(&self) -> bool {
         self.input.len() < INPUT_HIGH_WATER
     }
 
@@ -108,7 +108,8 @@ impl Streams {
         }
     }
 
-    /// End of input: closes the pipe; a terminal's programs see their end-of-file character.
+    /// Closes stdin once the queued input is written. Does nothing for a terminal, where the client sends the EOF
+    /// character.
     pub(super) fn end_input(&mut self) {
         if self.terminal {
             return;
@@ -137,7 +138,7 @@ impl Streams {
         }
     }
 
-    /// Reads once. `None`: nothing now, or the stream's end, which closes it.
+    /// Reads once. Returns `None` if no data is available, or at EOF, which closes the stream.
     pub(super) fn read<'b>(&mut self, stream: Stream, buffer: &'b mut [u8]) -> Option<&'b [u8]> {
         let slot = match stream {
             Stream::Stdout => &mut self.stdout,

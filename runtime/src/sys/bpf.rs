@@ -33,12 +33,12 @@ impl Instruction {
         Self::new(0xb7, destination, 0, 0, value)
     }
 
-    /// On the low 32 bits.
+    /// Operates on the low 32 bits.
     pub(crate) const fn and_imm(destination: u8, value: i32) -> Self {
         Self::new(0x54, destination, 0, 0, value)
     }
 
-    /// On the low 32 bits.
+    /// Operates on the low 32 bits.
     pub(crate) const fn shift_right(destination: u8, bits: i32) -> Self {
         Self::new(0x74, destination, 0, 0, bits)
     }
@@ -87,7 +87,7 @@ fn bpf<T>(command: libc::c_long, attributes: &T) -> io::Result<i32> {
     i32::try_from(result).map_err(|_| io::Error::from_raw_os_error(libc::EMFILE))
 }
 
-/// Makes `code` decide on device access in `cgroup`. The kernel keeps the program for as long as the cgroup lives.
+/// Attaches `code` as the device filter of `cgroup`. The kernel keeps the program as long as the cgroup exists.
 pub(crate) fn attach_device_program(cgroup: impl AsFd, code: &[Instruction]) -> io::Result<()> {
     let load = LoadAttributes {
         program_type: PROG_TYPE_CGROUP_DEVICE,

@@ -20,7 +20,7 @@ struct Half {
     inheritable: u32,
 }
 
-/// Capabilities up to the last one this kernel knows.
+/// The highest capability number that this kernel supports.
 pub(crate) fn last_capability() -> u32 {
     std::fs::read_to_string("/proc/sys/kernel/cap_last_cap")
         .ok()
@@ -28,7 +28,7 @@ pub(crate) fn last_capability() -> u32 {
         .unwrap_or(40)
 }
 
-/// Removes all that are not in `keep` from the bounding set; takes CAP_SETPCAP.
+/// Drops all capabilities not in `keep` from the bounding set. Needs CAP_SETPCAP.
 pub(crate) fn limit_bounding(keep: u64, last: u32) -> io::Result<()> {
     for capability in (0..=last).filter(|c| keep & (1 << c) == 0) {
         // SAFETY: takes integers only.

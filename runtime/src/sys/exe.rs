@@ -1,7 +1,7 @@
-//! Running this executable from a read-only mount of its own.
+//! Re-executes this executable from a detached read-only mount.
 //!
-//! A container's process can reach the executable of whoever enters its namespaces through `/proc/<pid>/exe` and, as
-//! root, write to it once it is no longer running. Through a detached read-only mount that write fails with EROFS.
+//! A container process can reach the executable of any process that enters its namespaces through `/proc/<pid>/exe`
+//! and, as root, overwrite it once it is no longer running. On a read-only mount that write fails with EROFS.
 
 use super::{check_int, mount};
 use std::ffi::CString;
@@ -9,10 +9,10 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
-/// A read-only view of this executable, on a mount that no namespace shows.
+/// Opens this executable on a detached read-only mount.
 fn sealed_executable() -> io::Result<OwnedFd> {
-    let tree = mount::copy(Path::new("/proc/self/exe"), false)?;
-    mount::forbid_writing(&tree)?;
+    let tree = mount::clone_tree(Path::new("/proc/self/exe"), false)?;
+    mount::set_read_only(&tree)?;
     Ok(tree)
 }
 

@@ -13,7 +13,7 @@ pub(crate) fn send_message(socket: impl AsFd, payload: &[u8], fd: Option<&OwnedF
     Ok(())
 }
 
-/// Receives one message into `buffer`; 0 bytes is the other side's end.
+/// Receives one message into `buffer`. A length of 0 means that the peer has closed.
 pub(crate) fn receive_message(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
     let mut space = nix::cmsg_space!([i32; 1]);
     let mut slices = [IoSliceMut::new(buffer)];
@@ -30,7 +30,7 @@ pub(crate) fn receive_message(socket: impl AsFd, buffer: &mut [u8]) -> io::Resul
     Ok((message.bytes, received))
 }
 
-/// Takes over a descriptor nix handed out as a plain number.
+/// Takes ownership of a descriptor that nix returned as a raw number.
 pub(crate) fn adopt(fd: i32) -> OwnedFd {
     // SAFETY: callers pass what a system call has just returned to them, once.
     unsafe { OwnedFd::from_raw_fd(fd) }
@@ -42,14 +42,14 @@ pub(crate) fn borrow<'a>(fd: i32) -> std::os::fd::BorrowedFd<'a> {
     unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) }
 }
 
-/// Binds a socket in a folder whose full path may be longer than a socket address allows.
-pub(crate) fn bind_in(folder: &std::path::Path, name: &str) -> io::Result<std::os::unix::net::UnixListener> {
-    let folder = std::fs::File::open(folder)?;
-    std::os::unix::net::UnixListener::bind(format!("/proc/self/fd/{}/{name}", folder.as_raw_fd()))
+/// Binds a socket in a directory whose path may exceed the length limit of socket addresses.
+pub(crate) fn bind_in(dir: &std::path::Path, name: &str) -> io::Result<std::os::unix::net::UnixListener> {
+    let dir = std::fs::File::open(dir)?;
+    std::os::unix::net::UnixListener::bind(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()))
 }
 
-/// Connects to a socket in a folder whose full path may be longer than a socket address allows.
-pub(crate) fn connect_in(folder: &std::path::Path, name: &str) -> io::Result<std::os::unix::net::UnixStream> {
-    let folder = std::fs::File::open(folder)?;
-    std::os::unix::net::UnixStream::connect(format!("/proc/self/fd/{}/{name}", folder.as_raw_fd()))
+/// Connects to a socket in a directory whose path may exceed the length limit of socket addresses.
+pub(crate) fn connect_in(dir: &std::path::Path, name: &str) -> io::Result<std::os::unix::net::UnixStream> {
+    let dir = std::fs::File::open(dir)?;
+    std::os::unix::net::UnixStream::connect(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()))
 }

@@ -1,4 +1,4 @@
-//! File-system calls: lookups confined to a folder, extended attributes of links.
+//! File system calls: path lookups confined to a directory, and extended attributes without following symlinks.
 
 use super::{check, check_int};
 use std::ffi::CString;
@@ -11,14 +11,14 @@ pub(super) fn c_path(path: &Path) -> io::Result<CString> {
     CString::new(path.as_os_str().as_bytes()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))
 }
 
-/// How a lookup treats what lies outside of the folder it starts from.
+/// How a lookup is confined to its starting directory.
 #[derive(Clone, Copy)]
 pub(crate) enum Confine {
-    /// The folder is the root: absolute links and `..` stay inside (`RESOLVE_IN_ROOT`).
+    /// The directory acts as root: absolute symlinks and `..` stay inside (`RESOLVE_IN_ROOT`).
     InRoot,
     /// Following a link is an error (`RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS`).
     NoLinks,
-    /// For one name, or `..`: neither a link nor a mount is gone through (`RESOLVE_NO_SYMLINKS | RESOLVE_NO_XDEV`).
+    /// For a single name or `..`: crosses neither symlinks nor mounts (`RESOLVE_NO_SYMLINKS | RESOLVE_NO_XDEV`).
     OneMount,
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn open_confined(
             )
         });
         match result {
-            // The kernel could not rule out a concurrent rename; the lookup is to be repeated.
+            // The kernel could not rule out a concurrent rename, so retry the lookup.
             Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => {}
             Err(error) => return Err(error),
             Ok(fd) => {
@@ -70,7 +70,7 @@ pub(crate) fn open_confined(
 pub(crate) fn set_xattr(path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
     let path = c_path(path)?;
     let name = CString::new(name).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
-    // SAFETY: both strings are NUL-terminated, the value's pointer and length belong together.
+    // SAFETY: both strings are NUL-terminated, and the value's pointer is valid for its length.
     check_int(unsafe { libc::lsetxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) }).map(drop)
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn get_xattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
     let path = c_path(path)?;
     let name = CString::new(name).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
     let mut value = vec![0u8; 4096];
-    // SAFETY: both strings are NUL-terminated, the buffer's pointer and length belong together.
+    // SAFETY: both strings are NUL-terminated, and the buffer's pointer is valid for its length.
     let length = unsafe { libc::lgetxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
     if length < 0 {
         return Err(io::Error::last_os_error());
@@ -91,9 +91,9 @@ pub(crate) fn get_xattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
 /// Copies all extended attributes; neither path's final link is followed.
 pub(crate) fn copy_xattrs(from: &Path, to: &Path) -> io::Result<()> {
     let (source, target) = (c_path(from)?, c_path(to)?);
-    // As long as the kernel lets names together, and a value, be.
+    // The kernel's limits for the name list and for a value.
     let (mut names, mut value) = (vec![0u8; 1 << 16], vec![0u8; 1 << 16]);
-    // SAFETY: the path is NUL-terminated, the buffer's pointer and length belong together.
+    // SAFETY: the path is NUL-terminated, and the buffer's pointer is valid for its length.
     let length = unsafe { libc::llistxattr(source.as_ptr(), names.as_mut_ptr().cast(), names.len()) };
     if length < 0 {
         let error = io::Error::last_os_error();
@@ -102,7 +102,7 @@ pub(crate) fn copy_xattrs(from: &Path, to: &Path) -> io::Result<()> {
     names.truncate(length.unsigned_abs());
     for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let name = CString::new(name).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
-        // SAFETY: both strings are NUL-terminated, the buffer's pointer and length belong together.
+        // SAFETY: both strings are NUL-terminated, and the buffer's pointer is valid for its length.
         let length = unsafe { libc::lgetxattr(source.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
         if length < 0 {
             return Err(io::Error::last_os_error());
@@ -114,35 +114,35 @@ pub(crate) fn copy_xattrs(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The next entries of an open folder, as `getdents64` writes them, in at most so many bytes; none at its end.
-pub(crate) fn read_entries(folder: impl AsFd, most: usize) -> io::Result<Vec<u8>> {
-    let mut entries = vec![0u8; most];
-    let folder = folder.as_fd().as_raw_fd();
-    // SAFETY: the buffer's pointer and length belong together.
-    let length = check(unsafe { libc::syscall(libc::SYS_getdents64, folder, entries.as_mut_ptr(), entries.len()) })?;
+/// Reads up to `max_bytes` of directory entries in the `getdents64` format. Empty at the end.
+pub(crate) fn read_entries(dir: impl AsFd, max_bytes: usize) -> io::Result<Vec<u8>> {
+    let mut entries = vec![0u8; max_bytes];
+    let dir = dir.as_fd().as_raw_fd();
+    // SAFETY: the buffer's pointer is valid for its length.
+    let length = check(unsafe { libc::syscall(libc::SYS_getdents64, dir, entries.as_mut_ptr(), entries.len()) })?;
     entries.truncate(usize::try_from(length).unwrap_or_default());
     Ok(entries)
 }
 
-/// What this process sees mounted. Among it may be folders that containers have made, whose names need not be text: of these
-/// something like them is told.
+/// This process's mount table. Containers can create mount points whose names are not UTF-8; those are converted
+/// lossily.
 pub(crate) fn mount_table() -> io::Result<String> {
     Ok(String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?).into_owned())
 }
 
-/// Writes back all of the file system that holds `file`.
+/// Flushes the whole file system that contains `file`.
 pub(crate) fn sync_file_system(file: impl AsFd) -> io::Result<()> {
     // SAFETY: takes a descriptor that lives through the call.
     check_int(unsafe { libc::syncfs(file.as_fd().as_raw_fd()) }).map(drop)
 }
 
-/// Opens a file system of type `name` without mounting it: a kernel that has it as a module loads that.
-pub(crate) fn ask_for_filesystem(name: &str) -> io::Result<()> {
+/// Opens a file system context of type `name` without mounting it, which makes the kernel load its module.
+pub(crate) fn load_filesystem_module(name: &str) -> io::Result<()> {
     const CLOSE_ON_EXEC: libc::c_uint = 1;
     let name = CString::new(name).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
     // SAFETY: the string is NUL-terminated and lives through the call.
     let result = check(unsafe { libc::syscall(libc::SYS_fsopen, name.as_ptr(), CLOSE_ON_EXEC) });
-    // A refusal (an old kernel, a sandbox, no such file system) leaves the kernel as it was, which is no error here.
+    // A failure (old kernel, sandbox, unknown type) has no effect and is ignored.
     if let Some(fd) = result.ok().and_then(|fd| i32::try_from(fd).ok()) {
         // SAFETY: the kernel has just handed us this descriptor.
         drop(unsafe { OwnedFd::from_raw_fd(fd) });

@@ -1,4 +1,4 @@
-//! Mounts by descriptor: copied from where they are, changed while nobody sees them, and put elsewhere.
+//! The descriptor-based mount API: clones mounts, changes them while detached, and attaches them elsewhere.
 
 use super::fs::c_path;
 use super::{check, fd};
@@ -21,22 +21,22 @@ const MOVE_MOUNT_F_EMPTY_PATH: u32 = 4;
 const MOUNT_ATTR_RDONLY: u64 = 1;
 const MOUNT_ATTR_IDMAP: u64 = 1 << 20;
 
-/// What is at the path, as a mount that no namespace shows; `with_inner`: and what is mounted below it.
-pub(crate) fn copy(path: &Path, with_inner: bool) -> io::Result<OwnedFd> {
+/// Clones the mount at `path` as a detached mount. `recursive` includes its submounts.
+pub(crate) fn clone_tree(path: &Path, recursive: bool) -> io::Result<OwnedFd> {
     let path = c_path(path)?;
-    let inner = if with_inner { libc::AT_RECURSIVE } else { 0 };
+    let inner = if recursive { libc::AT_RECURSIVE } else { 0 };
     let flags = OPEN_TREE_CLONE | (libc::O_CLOEXEC | inner).cast_unsigned();
-    // SAFETY: the path is NUL-terminated and lives through the call, which answers a descriptor.
+    // SAFETY: the path is NUL-terminated and lives through the call, which returns a descriptor.
     let tree = check(unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags) })?;
     i32::try_from(tree).map(fd::adopt).map_err(|_| io::Error::from_raw_os_error(libc::EMFILE))
 }
 
-/// Makes a copied mount read-only, but none that is below it.
-pub(crate) fn forbid_writing(tree: impl AsFd) -> io::Result<()> {
+/// Makes a detached mount read-only, but not its submounts.
+pub(crate) fn set_read_only(tree: impl AsFd) -> io::Result<()> {
     change(tree, &Attributes { set: MOUNT_ATTR_RDONLY, ..Attributes::default() })
 }
 
-/// Shifts the owners of all files in a copied mount, but not in those below it, to where a user namespace has the ids.
+/// Idmaps a detached mount, but not its submounts, to a user namespace.
 pub(crate) fn map_ids(tree: impl AsFd, users: impl AsFd) -> io::Result<()> {
     let users = u64::from(users.as_fd().as_raw_fd().cast_unsigned());
     change(tree, &Attributes { set: MOUNT_ATTR_IDMAP, users, ..Attributes::default() })
@@ -57,8 +57,8 @@ fn change(tree: impl AsFd, attributes: &Attributes) -> io::Result<()> {
     .map(drop)
 }
 
-/// Puts a copied mount, with those below it, to a path of the caller's mount namespace.
-pub(crate) fn put(tree: impl AsFd, at: &Path) -> io::Result<()> {
+/// Attaches a detached mount and its submounts at a path in the caller's mount namespace.
+pub(crate) fn attach(tree: impl AsFd, at: &Path) -> io::Result<()> {
     let at = c_path(at)?;
     // SAFETY: both strings are NUL-terminated, and they and the descriptor live through the call.
     check(unsafe {

@@ -1,4 +1,4 @@
-//! The one piece of network set-up a pod's namespace needs from the shim: its loopback device.
+//! Brings up a pod's loopback device, which is the only network setup that the shim does.
 
 use super::check_int;
 use std::io;

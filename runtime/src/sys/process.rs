@@ -31,7 +31,7 @@ pub(crate) fn fork_with(flags: CloneFlags) -> io::Result<Fork> {
     }
 }
 
-/// Ends a forked child without running what the parent registered.
+/// Exits a forked child without running the parent's exit handlers.
 pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: _exit takes any value and does not return.
     unsafe { libc::_exit(code) }
@@ -78,7 +78,7 @@ pub(crate) fn close_from(first: u32) -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) }).map(drop)
 }
 
-/// Makes this process the parent of orphans below it.
+/// Makes this process the subreaper of its orphaned descendants.
 pub(crate) fn become_subreaper() -> io::Result<()> {
     // SAFETY: takes integers only.
     check_int(unsafe { libc::prctl(libc::PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) }).map(drop)
@@ -106,27 +106,31 @@ pub(crate) fn set_name(name: &std::ffi::CStr) {
     unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr(), 0, 0, 0) };
 }
 
-/// Hands unused heap back to the kernel.
+/// Returns unused heap memory to the kernel.
 pub(crate) fn trim_heap() {
     // SAFETY: only touches the allocator's free lists.
     unsafe { libc::malloc_trim(0) };
 }
 
-/// Settings of the allocator for a process of many threads that answers with megabytes now and then. Left alone, it
-/// keeps a heap for each thread, and ever more of what was once used.
+/// Tunes the allocator for a multi-threaded process with occasional large responses. By default it keeps an arena per
+/// thread and retains more and more freed memory.
 pub(crate) fn bound_heap() {
-    const HEAPS: i32 = 2;
-    const KEPT: i32 = 32 << 20;
-    for (setting, value) in [(libc::M_ARENA_MAX, HEAPS), (libc::M_TRIM_THRESHOLD, KEPT), (libc::M_MMAP_THRESHOLD, KEPT)]
-    {
-        // SAFETY: sets integers of the allocator, before there are other threads. A value it refuses stays as it was.
+    const MAX_ARENAS: i32 = 2;
+    const THRESHOLD_BYTES: i32 = 32 << 20;
+    for (setting, value) in [
+        (libc::M_ARENA_MAX, MAX_ARENAS),
+        (libc::M_TRIM_THRESHOLD, THRESHOLD_BYTES),
+        (libc::M_MMAP_THRESHOLD, THRESHOLD_BYTES),
+    ] {
+        // SAFETY: only sets integer options of the allocator, before other threads exist. A rejected option keeps its
+        // old value.
         unsafe { libc::mallopt(setting, value) };
     }
-    // Where the kernel makes huge pages unasked, it would soon fill all holes that are given back to it.
+    // With transparent huge pages always on, the kernel would soon refill the freed pages.
     allow_huge_pages(false);
 }
 
-/// Whether the kernel may make huge pages unasked of what this process has, and of what those have that it starts.
+/// Enables or disables transparent huge pages for this process and its future children.
 pub(crate) fn allow_huge_pages(allowed: bool) {
     const NONE: libc::c_ulong = 0;
     // SAFETY: takes integers only.
@@ -162,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn huge_pages_are_allowed_again_after_they_were_not() {
+    fn huge_pages_can_be_reenabled() {
         let status = || std::fs::read_to_string("/proc/self/status").unwrap();
         let allowed = || status().lines().any(|line| line.starts_with("THP_enabled:") && line.ends_with('1'));
         let before = allowed();

@@ -1,4 +1,4 @@
-//! Project quotas: which project a file counts for, and how much a project may take of its file system.
+//! Project quota system calls: a file's project ID, and a project's usage and limit.
 
 use super::{check, check_int};
 use nix::sys::stat::{fstat, major, minor};
@@ -23,7 +23,7 @@ const _: () = assert!(size_of::<Attributes>() == 28);
 const FS_IOC_FSGETXATTR: libc::c_ulong = 0x801c_581f;
 const FS_IOC_FSSETXATTR: libc::c_ulong = 0x401c_5820;
 const FICLONE: libc::c_ulong = 0x4004_9409;
-/// New files of the folder count for its project.
+/// New files in the directory inherit its project.
 const FS_XFLAG_PROJINHERIT: u32 = 0x200;
 
 const SYS_QUOTACTL_FD: libc::c_long = 443;
@@ -32,15 +32,15 @@ const Q_GETQUOTA: u32 = 0x80_0007;
 const Q_SETQUOTA: u32 = 0x80_0008;
 const Q_XGETQSTATV: u32 = 0x5808;
 const QIF_BLIMITS: u32 = 1;
-/// Limits on projects are enforced.
+/// The flag that project quota limits are enforced.
 const FS_QUOTA_PDQ_ENFD: u16 = 1 << 5;
 
-/// What a project takes, and how much it may.
+/// A project's usage and limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
     pub(crate) bytes: u64,
     pub(crate) files: u64,
-    /// 0: as much as there is.
+    /// 0 means unlimited.
     pub(crate) limit: u64,
 }
 
@@ -51,12 +51,12 @@ fn attributes(file: impl AsFd) -> io::Result<Attributes> {
     Ok(found)
 }
 
-/// The project that a file counts for; 0 is none.
+/// The file's project ID, or 0 for none.
 pub(crate) fn project(file: impl AsFd) -> io::Result<u32> {
     attributes(file).map(|found| found.project)
 }
 
-/// Makes a file count for a project, and with `inherit` what is made in the folder, too.
+/// Assigns a file to a project. With `inherit`, new files in the directory join it too.
 pub(crate) fn set_project(file: impl AsFd, project: u32, inherit: bool) -> io::Result<()> {
     let mut wanted = attributes(file.as_fd())?;
     wanted.project = project;
@@ -67,15 +67,15 @@ pub(crate) fn set_project(file: impl AsFd, project: u32, inherit: bool) -> io::R
     check_int(unsafe { libc::ioctl(file.as_fd().as_raw_fd(), FS_IOC_FSSETXATTR, &raw const wanted) }).map(drop)
 }
 
-/// From now on what is made in the folder, or moved to it, keeps its own project.
-pub(crate) fn disinherit(folder: impl AsFd) -> io::Result<()> {
-    let mut wanted = attributes(folder.as_fd())?;
+/// Stops files created in or moved to the directory from inheriting its project.
+pub(crate) fn disinherit(dir: impl AsFd) -> io::Result<()> {
+    let mut wanted = attributes(dir.as_fd())?;
     if wanted.flags & FS_XFLAG_PROJINHERIT == 0 {
         return Ok(());
     }
     wanted.flags &= !FS_XFLAG_PROJINHERIT;
     // SAFETY: the descriptor and the structure live through the call, which only reads the latter.
-    check_int(unsafe { libc::ioctl(folder.as_fd().as_raw_fd(), FS_IOC_FSSETXATTR, &raw const wanted) }).map(drop)
+    check_int(unsafe { libc::ioctl(dir.as_fd().as_raw_fd(), FS_IOC_FSSETXATTR, &raw const wanted) }).map(drop)
 }
 
 /// Makes `to` share all of `from`'s blocks.
@@ -84,9 +84,10 @@ pub(crate) fn reflink(from: impl AsFd, to: impl AsFd) -> io::Result<()> {
     check_int(unsafe { libc::ioctl(to.as_fd().as_raw_fd(), FICLONE, from.as_fd().as_raw_fd()) }).map(drop)
 }
 
-/// Whether the file system that holds `file` keeps projects to their limits.
+/// Whether the file system that holds `file` enforces project quotas.
 pub(crate) fn is_enforced(file: impl AsFd) -> io::Result<bool> {
-    // `struct fs_quota_statv` is shorter; its first byte says which version is asked for, its second pair are the flags.
+    // `struct fs_quota_statv` fits in this buffer. Its first byte is the requested version, and its second `u16` holds
+    // the flags.
     let mut state = [0u16; 256];
     state[0] = u16::from_ne_bytes([1, 0]);
     // SAFETY: the kernel writes one `struct fs_quota_statv`, which is well below 512 bytes.
@@ -94,13 +95,13 @@ pub(crate) fn is_enforced(file: impl AsFd) -> io::Result<bool> {
     Ok(state[1] & FS_QUOTA_PDQ_ENFD != 0)
 }
 
-/// What a project takes of the file system that holds `file`.
+/// A project's usage on the file system that holds `file`.
 pub(crate) fn usage(file: impl AsFd, project: u32) -> io::Result<Usage> {
     // SAFETY: all fields are numbers, for which zero is valid.
     let mut found: libc::dqblk = unsafe { std::mem::zeroed() };
     // SAFETY: the kernel writes one `struct if_dqblk`, which `dqblk` is.
     match unsafe { quotactl(file, Q_GETQUOTA, project, (&raw mut found).cast()) } {
-        // Nobody has used or limited it.
+        // The project has no usage and no limit.
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(Usage::default()),
         Err(error) => Err(error),
         Ok(()) => {
@@ -109,7 +110,7 @@ pub(crate) fn usage(file: impl AsFd, project: u32) -> io::Result<Usage> {
     }
 }
 
-/// Sets how many bytes a project may take there; 0: as many as there are.
+/// Sets a project's limit in bytes. 0 means unlimited.
 pub(crate) fn set_limit(file: impl AsFd, project: u32, bytes: u64) -> io::Result<()> {
     // SAFETY: all fields are numbers, for which zero is valid.
     let mut wanted: libc::dqblk = unsafe { std::mem::zeroed() };
@@ -120,10 +121,10 @@ pub(crate) fn set_limit(file: impl AsFd, project: u32, bytes: u64) -> io::Result
     unsafe { quotactl(file, Q_SETQUOTA, project, (&raw mut wanted).cast()) }
 }
 
-/// Asks about projects of the file system that holds `file`.
+/// Runs a project quota command on the file system that holds `file`.
 ///
 /// # Safety
-/// `data` must be what the command reads or writes.
+/// `data` must point to what the command reads or writes.
 unsafe fn quotactl(file: impl AsFd, command: u32, project: u32, data: *mut libc::c_char) -> io::Result<()> {
     let command = (command << 8) | PROJECTS;
     let descriptor = file.as_fd().as_raw_fd();
@@ -132,7 +133,8 @@ unsafe fn quotactl(file: impl AsFd, command: u32, project: u32, data: *mut libc:
         Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {}
         result => return result.map(drop),
     }
-    // Before Linux 5.14 there is only the way by the device; the same answer where the first call was understood.
+    // Before Linux 5.14, only `quotactl` with a device path exists. Where `quotactl_fd` exists, this returns the same
+    // result.
     let device = fstat(descriptor)?.st_dev;
     let path = format!("/dev/block/{}:{}", major(device), minor(device));
     let path = CString::new(path).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;

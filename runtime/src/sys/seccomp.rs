@@ -5,7 +5,7 @@ use super::check;
 use seccompiler::BpfProgram;
 use std::io;
 
-/// Adds a filter to this thread. Takes no_new_privs or CAP_SYS_ADMIN.
+/// Adds a filter to this thread. Needs no_new_privs or CAP_SYS_ADMIN.
 pub(crate) fn install(program: &BpfProgram) -> io::Result<()> {
     let length = u16::try_from(program.len()).map_err(|_| io::Error::from_raw_os_error(libc::E2BIG))?;
     let filter = libc::sock_fprog { len: length, filter: program.as_ptr().cast_mut().cast() };

@@ -22,7 +22,7 @@ pub(crate) fn open_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let unlocked: libc::c_int = 0;
     // SAFETY: TIOCSPTLCK reads an int, which lives through the call.
     check_int(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSPTLCK, &raw const unlocked) })?;
-    // SAFETY: TIOCGPTPEER takes open flags and answers a descriptor.
+    // SAFETY: TIOCGPTPEER takes open flags and returns a descriptor.
     let slave = check_int(unsafe {
         libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC)
     })?;

@@ -1,19 +1,19 @@
-//! What a process may and may not do, and who it is: for first processes and execs alike.
+//! Tests of users, capabilities, seccomp and mounts, for both init and exec processes.
 
 use crate::sessions::{command, outcome};
-use crate::support::{Host, able, lasting, shell};
+use crate::support::{Host, can_run, long_running, shell};
 use runtime::ContainerSpec;
 use runtime::spec::{Capabilities, Device, Mount, MountKind, PodId, Propagation, SeccompProfile, UserSpec};
 use std::path::PathBuf;
 
 const STATUS: &str = "grep -E '^(CapBnd|CapEff|NoNewPrivs|Seccomp|Seccomp_filters):' /proc/self/status; id";
 
-/// Output of a script run as first process, and run by exec in a container of the same spec.
+/// The output of a script run as the init process, and by exec in a container with the same spec.
 async fn both(host: &Host, pod: &PodId, name: &str, spec: ContainerSpec, script: &str) -> [String; 2] {
     let first = ContainerSpec { args: shell("", script).args, name: format!("{name}-first"), ..spec.clone() };
     let (_, log) = host.run(pod, first).await;
     let log: String = log.lines().map(|l| format!("{}\n", l.splitn(3, ' ').nth(2).unwrap_or_default())).collect();
-    let second = ContainerSpec { args: lasting("").args, name: format!("{name}-exec"), ..spec };
+    let second = ContainerSpec { args: long_running("").args, name: format!("{name}-exec"), ..spec };
     let id = host.start(pod, second).await;
     let session = host.runtime.exec(&id, command(&["sh", "-c", &format!("{{ {script}; }} 2>&1")])).await.unwrap();
     let (_, out, _) = outcome(session).await;
@@ -36,7 +36,7 @@ fn field<'a>(text: &'a str, name: &str) -> &'a str {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_default_container_has_few_capabilities() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -50,8 +50,8 @@ async fn the_default_container_has_few_capabilities() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restricted_container_is_so_in_every_process() {
-    if !able() {
+async fn restrictions_apply_to_init_and_exec() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -76,7 +76,7 @@ async fn a_restricted_container_is_so_in_every_process() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_default_seccomp_profile_filters_without_no_new_privs() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -97,7 +97,7 @@ async fn the_default_seccomp_profile_filters_without_no_new_privs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_profile_from_a_file_is_applied() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -114,8 +114,8 @@ async fn a_profile_from_a_file_is_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_privileged_container_has_what_the_machine_has() {
-    if !able() {
+async fn privileged_container_has_host_capabilities_and_devices() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -130,8 +130,8 @@ async fn a_privileged_container_has_what_the_machine_has() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mounts_and_devices_are_where_they_are_asked_for() {
-    if !able() {
+async fn mounts_and_devices_appear_at_requested_paths() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -168,8 +168,8 @@ async fn mounts_and_devices_are_where_they_are_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mounts_made_later_on_the_host_show_when_asked_to() {
-    if !able() {
+async fn host_mounts_propagate_when_requested() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -188,7 +188,7 @@ async fn mounts_made_later_on_the_host_show_when_asked_to() {
             propagation,
         }],
         privileged: true,
-        ..lasting(name)
+        ..long_running(name)
     };
     let private = host.start(&pod, with("private", Propagation::Private)).await;
     let follows = host.start(&pod, with("follows", Propagation::HostToContainer)).await;

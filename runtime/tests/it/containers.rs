@@ -1,13 +1,13 @@
-//! Life of containers: create, start, logs, exit, limits, identity.
+//! Tests of the container lifecycle: create, start, logs, exit, limits and identity.
 
-use crate::support::{Host, able, lasting, log_text, shell};
+use crate::support::{Host, can_run, log_text, long_running, shell};
 use runtime::spec::{Capabilities, ContainerSpec, PodSpec};
 use runtime::{ContainerState, Event, RuntimeError};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_runs_logs_and_ends() {
-    if !able() {
+async fn container_runs_logs_and_exits() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -28,14 +28,14 @@ async fn a_container_runs_logs_and_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stopping_asks_first_and_then_kills() {
-    if !able() {
+async fn stop_sends_sigterm_then_sigkill() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
     let pod = host.pod("stop").await;
     let log = host.log_path("s");
-    let polite = host.start(&pod, ContainerSpec { log_path: Some(log.clone()), ..lasting("polite") }).await;
+    let polite = host.start(&pod, ContainerSpec { log_path: Some(log.clone()), ..long_running("polite") }).await;
     crate::support::eventually("the trap is set", || log_text(&log).contains("up")).await;
     host.runtime.stop_container(&polite, None, Duration::from_secs(10)).await.unwrap();
     assert_eq!(host.wait(&polite).await.exit.unwrap().code, 7);
@@ -47,8 +47,8 @@ async fn stopping_asks_first_and_then_kills() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_program_is_an_error_of_create() {
-    if !able() {
+async fn create_fails_for_missing_executable() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -61,8 +61,8 @@ async fn a_missing_program_is_an_error_of_create() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn containers_of_a_pod_share_its_network_and_name_but_not_processes() {
-    if !able() {
+async fn pod_containers_share_network_and_hostname_but_not_pids() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -81,18 +81,18 @@ async fn containers_of_a_pod_share_its_network_and_name_but_not_processes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shared_process_namespace_shows_the_neighbours() {
-    if !able() {
+async fn shared_pid_namespace_shows_other_containers() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
     let spec = PodSpec { id: "pids".into(), share_process_namespace: true, ..PodSpec::default() };
     let pod = host.pod_with(spec).await;
-    let long = host.start(&pod, lasting("long")).await;
+    let long = host.start(&pod, long_running("long")).await;
     let (_, log) = host.run(&pod, shell("ps", "ps | grep -c 'echo up'; echo $$")).await;
     assert!(!log.contains("stdout F 0\n"), "{log}");
     assert!(!log.contains("stdout F 1\n") || log.matches("F 1\n").count() == 1, "{log}");
-    // Whoever may trace the first of them does not get to the machine's files by it.
+    // A container with SYS_PTRACE cannot reach the host's files through PID 1.
     let capabilities = Capabilities { add: vec!["SYS_PTRACE".into()], drop: vec![] };
     let look = "for way in . ..; do [ -e /proc/1/root/$way/proc ] || echo nothing; done";
     let (_, log) = host.run(&pod, ContainerSpec { capabilities, ..shell("tracer", look) }).await;
@@ -102,8 +102,8 @@ async fn a_shared_process_namespace_shows_the_neighbours() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_debugger_lives_among_the_processes_of_its_target_alone() {
-    if !able() {
+async fn debug_container_joins_only_its_targets_pid_namespace() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;

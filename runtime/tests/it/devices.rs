@@ -1,6 +1,6 @@
-//! What comes with devices: libraries that the loader finds, and the vendor's programs that help to make a container.
+//! Tests of device support: mounted libraries, OCI hooks and the host's `/dev`.
 
-use crate::support::{Host, able, shell};
+use crate::support::{Host, can_run, shell};
 use runtime::ContainerSpec;
 use runtime::spec::{Hook, HookStage, Mount, MountKind, Propagation};
 use std::fs;
@@ -16,12 +16,12 @@ fn bind(source: &Path, destination: impl Into<PathBuf>) -> Mount {
     }
 }
 
-/// The image has neither a C library nor a loader's cache: those of this machine come with a program and its library.
+/// The image has no C library or loader cache, so the host's are mounted along with a program and its library.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mounted_library_is_found_by_its_name() {
     let files = ["/lib64/ld-linux-x86-64.so.2", "/lib/x86_64-linux-gnu/libc.so.6", "/usr/bin/xz"].map(Path::new);
     let library = Path::new("/lib/x86_64-linux-gnu/liblzma.so.5");
-    if !able() {
+    if !can_run() {
         return;
     }
     if let Some(missing) = files.iter().chain([&library]).find(|file| !file.exists()) {
@@ -43,8 +43,8 @@ async fn a_mounted_library_is_found_by_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hook_knows_the_container_and_its_failure_stops_it() {
-    if !able() {
+async fn hook_gets_container_state_and_its_failure_aborts_creation() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -70,11 +70,11 @@ async fn a_hook_knows_the_container_and_its_failure_stops_it() {
     host.close().await;
 }
 
-/// Storage drivers have the machine's `/dev` as theirs. A folder stands for it: what is in it stays, and nothing is added
-/// but the places that other mounts need.
+/// CSI drivers mount the host's `/dev`, simulated here by a directory. Its contents must stay, and only mount points
+/// may be added.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_can_have_the_machines_dev() {
-    if !able() {
+async fn container_can_mount_host_dev() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;

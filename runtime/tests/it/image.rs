@@ -1,7 +1,7 @@
-//! Images: archives, layers, names, collection; and what broken or hostile ones come to.
+//! Tests of image archives, layers, names and garbage collection, including broken and hostile archives.
 
 use crate::support::{
-    Host, IMAGE, able, busybox_archive, busybox_layer, config_json, docker_archive, gzip, sha256, shell, tar_entry,
+    Host, IMAGE, busybox_archive, busybox_layer, can_run, config_json, docker_archive, gzip, sha256, shell, tar_entry,
     tar_link,
 };
 use runtime::images::{FileSource, ImageFile};
@@ -27,7 +27,7 @@ fn special(tar: &mut tar::Builder<Vec<u8>>, path: &str, kind: tar::EntryType, se
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_is_found_by_name_id_and_prefix() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -45,7 +45,7 @@ async fn an_image_is_found_by_name_id_and_prefix() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn compressed_and_oci_archives_make_the_same_image() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -82,8 +82,8 @@ async fn compressed_and_oci_archives_make_the_same_image() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn upper_layers_hide_and_replace() {
-    if !able() {
+async fn upper_layers_hide_and_replace_lower_files() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -119,8 +119,8 @@ async fn upper_layers_hide_and_replace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hostile_layer_stays_in_its_folder() {
-    if !able() {
+async fn hostile_layer_cannot_escape_its_directory() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -139,7 +139,7 @@ async fn a_hostile_layer_stays_in_its_folder() {
         tar_link(&mut tar, "escape", outside.to_str().unwrap());
         tar_link(&mut tar, "up", "../../../../../../../../tmp");
         tar_entry(&mut tar, name, 0o644, b"evil");
-        // Inside the layer the link leads nowhere; that is an error of the archive, or a folder of the layer.
+        // Inside the layer the symlink dangles, so the import either fails or creates a directory in the layer.
         drop(import(images, docker_archive(&format!("rk.test/evil:{case}"), &[tar.into_inner().unwrap()])).await);
     }
     assert_eq!(std::fs::read_dir(&outside).unwrap().count(), 0);
@@ -152,13 +152,13 @@ async fn a_hostile_layer_stays_in_its_folder() {
     let mut tar = tar::Builder::new(Vec::new());
     tar.append(&header, std::io::empty()).unwrap();
     let error = import(images, docker_archive("rk.test/dots:1", &[tar.into_inner().unwrap()])).await.unwrap_err();
-    assert!(error.to_string().contains("leads out of the layer"), "{error}");
+    assert!(error.to_string().contains("escapes the layer"), "{error}");
     host.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn broken_archives_are_named_by_entry_and_offset() {
-    if !able() {
+async fn broken_archive_error_names_entry_and_offset() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -178,15 +178,16 @@ async fn broken_archives_are_named_by_entry_and_offset() {
     tar_entry(&mut other, "readme", 0o644, b"hello");
     let error = import(images, other.into_inner().unwrap()).await.unwrap_err();
     assert!(matches!(error, ImageError::UnknownArchive(_)), "{error}");
-    // A layer that is not the one its config promises.
+    // A layer that does not match the config's diff ID.
     let mut tar = tar::Builder::new(Vec::new());
     tar_entry(&mut tar, "l", 0o644, &busybox_layer());
     tar_entry(&mut tar, "c", 0o644, &config_json(&[sha256(b"another layer")]));
     tar_entry(&mut tar, "manifest.json", 0o644, br#"[{"Config":"c","RepoTags":null,"Layers":["l"]}]"#);
     let error = import(images, tar.into_inner().unwrap()).await.unwrap_err();
     assert!(matches!(error, ImageError::DigestMismatch { .. }), "{error}");
-    // A layer that is named but not there, one that is a link out of the archive, a blob that is not what its name says.
-    for (layer, words) in [("absent", "absent is named in its manifest but missing"), ("link", "named in its manifest")]
+    // A missing layer, a layer that is a symlink out of the archive, and a blob with the wrong digest.
+    for (layer, words) in
+        [("absent", "absent is listed in its manifest but missing"), ("link", "listed in its manifest")]
     {
         let mut tar = tar::Builder::new(Vec::new());
         tar_link(&mut tar, "link", "/etc/passwd");
@@ -206,7 +207,7 @@ async fn broken_archives_are_named_by_entry_and_offset() {
     host.close().await;
 }
 
-/// A hard link; unlike the builder's own, to a path that may not exist.
+/// Appends a hard link. Unlike the tar builder's method, this allows a target that does not exist.
 fn hard_link(tar: &mut tar::Builder<Vec<u8>>, path: &str, target: &str) {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(tar::EntryType::Link);
@@ -215,8 +216,8 @@ fn hard_link(tar: &mut tar::Builder<Vec<u8>>, path: &str, target: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn links_and_folders_respect_what_the_layers_below_have() {
-    if !able() {
+async fn links_and_directories_respect_lower_layers() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -229,7 +230,7 @@ async fn links_and_folders_respect_what_the_layers_below_have() {
     tar_entry(&mut middle, ".wh.removed", 0o644, b"");
     let mut upper = tar::Builder::new(Vec::new());
     hard_link(&mut upper, "e/hard", "d/file");
-    // A folder that takes the place of a removed one shows nothing of it, whether it has an entry of its own or not.
+    // A directory that replaces a removed one hides its contents, with or without its own tar entry.
     tar_entry(&mut upper, ".wh.was", 0o644, b"");
     special(&mut upper, "was", tar::EntryType::Directory, |_| {});
     tar_entry(&mut upper, "was/new", 0o644, b"new\n");
@@ -254,8 +255,8 @@ async fn links_and_folders_respect_what_the_layers_below_have() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn layers_may_have_links_before_their_targets_and_headers_for_all() {
-    if !able() {
+async fn accepts_early_hard_links_and_global_headers() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -276,8 +277,8 @@ async fn layers_may_have_links_before_their_targets_and_headers_for_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_an_archive_for_several_machines_ours_is_taken() {
-    if !able() {
+async fn imports_host_platform_from_multi_platform_archive() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -304,8 +305,8 @@ async fn of_an_archive_for_several_machines_ours_is_taken() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_is_called_so() {
-    if !able() {
+async fn reports_full_disk() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -323,7 +324,7 @@ async fn a_full_disk_is_called_so() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn images_built_from_files_are_reproducible_and_run() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -353,8 +354,8 @@ async fn images_built_from_files_are_reproducible_and_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_index_that_names_itself_is_refused() {
-    if !able() {
+async fn rejects_self_referencing_index() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -370,13 +371,13 @@ async fn an_index_that_names_itself_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn layers_in_use_outlive_their_image() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
     let images = host.runtime.images().clone();
     let pod = host.pod("gc").await;
-    let id = host.start(&pod, crate::support::lasting("c")).await;
+    let id = host.start(&pod, crate::support::long_running("c")).await;
     let in_use: HashSet<String> = [host.runtime.container_status(&id).unwrap().image_id].into();
     assert_eq!(images.gc(&in_use).unwrap(), 0);
     assert_eq!(images.gc(&HashSet::new()).unwrap(), 0, "what was imported stays");

@@ -1,13 +1,13 @@
-//! Resources: limits, their changes, what exceeds them, and statistics.
+//! Tests of resource limits, their updates and enforcement, and statistics.
 
 use crate::sessions::{command, outcome};
-use crate::support::{Host, able, eventually, lasting, log_text, shell};
+use crate::support::{Host, can_run, eventually, log_text, long_running, shell};
 use runtime::spec::{LogLimits, PodSpec, Resources};
 use runtime::{ContainerSpec, RuntimeError};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_beyond_its_memory_is_killed_and_called_so() {
-    if !able() {
+async fn container_over_memory_limit_is_oom_killed() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -22,8 +22,8 @@ async fn a_container_beyond_its_memory_is_killed_and_called_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_limit_that_nothing_can_start_with_is_named() {
-    if !able() {
+async fn rejects_too_low_memory_limit() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -38,7 +38,7 @@ async fn a_limit_that_nothing_can_start_with_is_named() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn limits_are_set_changed_and_measured() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -74,8 +74,8 @@ async fn limits_are_set_changed_and_measured() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_oom_score_does_not_keep_a_container_from_running() {
-    if !able() {
+async fn rejected_oom_score_does_not_prevent_start() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -87,8 +87,8 @@ async fn a_refused_oom_score_does_not_keep_a_container_from_running() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sysctls_are_the_pods_own() {
-    if !able() {
+async fn sysctls_apply_only_to_the_pod() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -110,7 +110,7 @@ async fn sysctls_are_the_pods_own() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn logs_are_rotated_while_a_container_writes() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -127,17 +127,17 @@ async fn logs_are_rotated_while_a_container_writes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_shim_is_small() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
     let pod = host.pod("small").await;
-    host.start(&pod, lasting("c")).await;
+    host.start(&pod, long_running("c")).await;
     let shim = host.runtime.pod_status(&pod).unwrap().shim_pid;
     let rollup = std::fs::read_to_string(format!("/proc/{shim}/smaps_rollup")).unwrap();
     let private: u64 = rollup
         .lines()
-        // Clean pages are the executable's, which rk itself maps too.
+        // Count only dirty pages. Clean pages belong to the executable, which rk also maps.
         .filter(|l| l.starts_with("Private_Dirty"))
         .filter_map(|l| l.split_whitespace().nth(1)?.parse::<u64>().ok())
         .sum();
@@ -148,7 +148,7 @@ async fn an_idle_shim_is_small() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn making_and_starting_a_container_takes_milliseconds() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -156,7 +156,7 @@ async fn making_and_starting_a_container_takes_milliseconds() {
     let mut times = Vec::new();
     for count in 0..10 {
         let begin = std::time::Instant::now();
-        host.start(&pod, lasting(&format!("c{count}"))).await;
+        host.start(&pod, long_running(&format!("c{count}"))).await;
         times.push(begin.elapsed());
     }
     times.sort();
@@ -165,8 +165,8 @@ async fn making_and_starting_a_container_takes_milliseconds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_pods_start_side_by_side() {
-    if !able() {
+async fn many_pods_start_concurrently() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -177,7 +177,7 @@ async fn many_pods_start_side_by_side() {
         tasks.spawn(async move {
             let id = format!("many{count}").as_str().into();
             let pod = runtime.run_pod(PodSpec { id, ..PodSpec::default() }).await.unwrap().spec.id.clone();
-            let container = runtime.create_container(&pod, lasting("c")).await.unwrap();
+            let container = runtime.create_container(&pod, long_running("c")).await.unwrap();
             runtime.start_container(&container).await.unwrap();
             let session = runtime.exec(&container, command(&["true"])).await.unwrap();
             assert_eq!(outcome(session).await.0, 0);

@@ -2,16 +2,16 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed step of a test ends it")]
 
-mod bombs;
+mod archive_bombs;
+mod compat_32bit;
 mod confinement;
 mod containers;
+mod crash_recovery;
 mod devices;
+mod file_permissions;
 mod image;
 mod limits;
-mod privacy;
 mod registry;
 mod sessions;
-mod small;
 mod support;
-mod survival;
-mod users;
+mod user_namespaces;

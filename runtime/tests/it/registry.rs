@@ -1,8 +1,8 @@
-//! Pulls from a registry on loopback, made here: plain and TLS, anonymous and with tokens, good and bad days.
+//! Tests of pulls from a mock registry on loopback: plain and TLS, anonymous and authenticated, healthy and failing.
 
-mod roads;
+mod transport;
 
-use crate::support::{Host, able, busybox_layer, config_json, gzip, sha256};
+use crate::support::{Host, busybox_layer, can_run, config_json, gzip, sha256};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use tokio::net::TcpListener;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Gate {
+enum AuthMode {
     #[default]
     Open,
     Basic,
@@ -27,25 +27,25 @@ enum Gate {
 
 #[derive(Default)]
 struct Registry {
-    gate: Gate,
+    gate: AuthMode,
     address: String,
     blobs: HashMap<String, Vec<u8>>,
     manifest: Vec<u8>,
-    /// Answers so many blob requests with half of what was asked for.
+    /// The number of blob responses to cut off halfway.
     interruptions: Mutex<u32>,
-    /// Answers so many requests with 503.
+    /// The number of requests to fail with 503.
     outages: Mutex<u32>,
     requests: Mutex<Vec<String>>,
-    /// Sends whoever asks for a blob by TLS to its plain side, which has it for everybody.
+    /// Redirects blob requests over TLS to plain HTTP, where they need no credentials.
     moves_blobs: bool,
-    /// The credentials that were shown there.
-    overheard: Mutex<Vec<String>>,
-    /// Where a path has this part, it answers with this status, and wants two hours of rest.
+    /// The credentials received over plain HTTP.
+    leaked_credentials: Mutex<Vec<String>>,
+    /// Paths that contain this string get this status, with a `Retry-After` of two hours.
     trouble: Option<(&'static str, u16)>,
 }
 
 impl Registry {
-    fn new(gate: Gate) -> Self {
+    fn new(gate: AuthMode) -> Self {
         let layer = gzip(&busybox_layer());
         let config = config_json(&[sha256(&busybox_layer())]);
         let manifest = serde_json::to_vec(&serde_json::json!({
@@ -107,7 +107,7 @@ impl Registry {
         let Some(digest) = digest.filter(|_| self.moves_blobs) else { return self.answer(request) };
         if !safe {
             let shown = request.headers().get("authorization").and_then(|v| v.to_str().ok());
-            self.overheard.lock().unwrap().extend(shown.map(str::to_owned));
+            self.leaked_credentials.lock().unwrap().extend(shown.map(str::to_owned));
             return self.blob(request, &self.blobs[digest]);
         }
         let mut response = Response::new(Full::default());
@@ -146,9 +146,11 @@ impl Registry {
             };
         }
         let (wanted, challenge) = match self.gate {
-            Gate::Open => ("", String::new()),
-            Gate::Basic => (good, "Basic realm=\"r\"".to_owned()),
-            Gate::Bearer => ("Bearer t0ken", format!("Bearer realm=\"http://{}/token\",service=\"s\"", self.address)),
+            AuthMode::Open => ("", String::new()),
+            AuthMode::Basic => (good, "Basic realm=\"r\"".to_owned()),
+            AuthMode::Bearer => {
+                ("Bearer t0ken", format!("Bearer realm=\"http://{}/token\",service=\"s\"", self.address))
+            }
         };
         if shown != wanted {
             let mut response = reply(StatusCode::UNAUTHORIZED, b"");
@@ -217,11 +219,11 @@ fn me() -> Auth {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_is_pulled_once_and_for_this_platform() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
-    let registry = Registry::new(Gate::Open).with_index().listen(None).await;
+    let registry = Registry::new(AuthMode::Open).with_index().listen(None).await;
     let runtime = fresh(&host, RegistriesConfig::default()).await;
     let name = registry.name();
     let steps = Mutex::new(Vec::new());
@@ -245,13 +247,13 @@ async fn an_image_is_pulled_once_and_for_this_platform() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn credentials_open_basic_and_token_registries() {
-    if !able() {
+async fn authenticates_with_basic_and_token_auth() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
     let runtime = fresh(&host, RegistriesConfig::default()).await;
-    for gate in [Gate::Basic, Gate::Bearer] {
+    for gate in [AuthMode::Basic, AuthMode::Bearer] {
         let registry = Registry::new(gate).listen(None).await;
         let refused = runtime.images().pull(&registry.name(), &Auth::Anonymous, |_| ()).await.unwrap_err();
         assert!(matches!(refused, ImageError::Unauthorized(_)), "{refused}");
@@ -264,12 +266,12 @@ async fn credentials_open_basic_and_token_registries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn interrupted_downloads_go_on_where_they_were() {
-    if !able() {
+async fn resumes_interrupted_downloads() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
-    let registry = Registry::new(Gate::Open);
+    let registry = Registry::new(AuthMode::Open);
     *registry.interruptions.lock().unwrap() = 2;
     *registry.outages.lock().unwrap() = 1;
     let registry = registry.listen(None).await;
@@ -281,8 +283,8 @@ async fn interrupted_downloads_go_on_where_they_were() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_download_cut_off_by_a_restart_is_resumed() {
-    if !able() {
+async fn download_resumes_after_restart() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -291,7 +293,7 @@ async fn a_download_cut_off_by_a_restart_is_resumed() {
     std::fs::create_dir_all(&ingest).unwrap();
     let begun = ingest.join(format!("{}.part", &sha256(&layer)[7..]));
     std::fs::write(&begun, &layer[..layer.len() / 3]).unwrap();
-    let registry = Registry::new(Gate::Open).listen(None).await;
+    let registry = Registry::new(AuthMode::Open).listen(None).await;
     let runtime = fresh(&host, RegistriesConfig::default()).await;
     let least = Mutex::new(u64::MAX);
     let tell = |step| {
@@ -306,12 +308,12 @@ async fn a_download_cut_off_by_a_restart_is_resumed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_there_is_not_found() {
-    if !able() {
+async fn reports_missing_image_as_not_found() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
-    let registry = Registry::new(Gate::Open).listen(None).await;
+    let registry = Registry::new(AuthMode::Open).listen(None).await;
     let runtime = fresh(&host, RegistriesConfig::default()).await;
     let name: ImageRef = format!("{}/team/nosuch:1", registry.address).parse().unwrap();
     let error = runtime.images().pull(&name, &Auth::Anonymous, |_| ()).await.unwrap_err();
@@ -324,11 +326,11 @@ async fn what_is_not_there_is_not_found() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tampered_layers_are_refused() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
-    let mut registry = Registry::new(Gate::Open);
+    let mut registry = Registry::new(AuthMode::Open);
     let digest = sha256(&gzip(&busybox_layer()));
     if let Some(layer) = registry.blobs.get_mut(&digest) {
         layer[5000] ^= 1;
@@ -342,12 +344,12 @@ async fn tampered_layers_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mirrors_are_asked_first_and_the_registry_after_them() {
-    if !able() {
+async fn tries_mirrors_before_registry() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
-    let mirror = Registry::new(Gate::Open).listen(None).await;
+    let mirror = Registry::new(AuthMode::Open).listen(None).await;
     let urls = vec!["http://127.0.0.1:1".to_owned(), format!("http://{}", mirror.address)];
     let mirrors = [("registry.invalid".to_owned(), urls)].into();
     let runtime = fresh(&host, RegistriesConfig { mirrors, ..RegistriesConfig::default() }).await;
@@ -356,7 +358,7 @@ async fn mirrors_are_asked_first_and_the_registry_after_them() {
     let pulling = tokio::spawn(async move { images.pull(&name, &Auth::Anonymous, |_| ()).await });
     assert_eq!(pulling.await.unwrap().unwrap().names, ["registry.invalid/team/app:1"]);
 
-    // Without a scheme, with the protocol's own path, and by another name of the repository.
+    // Without a scheme, with the `/v2` path, and with a rewritten repository.
     let nowhere = "127.0.0.1:1".to_owned();
     let urls = vec!["ftp://a.lab".to_owned(), "http://127.0.0.1:2".to_owned(), format!("{}/v2", mirror.address)];
     let config = |urls: &[String], replacement| RegistriesConfig {
@@ -389,12 +391,12 @@ async fn mirrors_are_asked_first_and_the_registry_after_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_whose_entry_names_itself_is_asked_once_and_with_the_pods_credentials() {
-    if !able() {
+async fn self_mirroring_registry_is_tried_once_with_pod_credentials() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
-    let registry = Registry::new(Gate::Basic).listen(None).await;
+    let registry = Registry::new(AuthMode::Basic).listen(None).await;
     let mirrors = [(registry.address.clone(), vec![format!("http://{}", registry.address)])].into();
     let runtime = fresh(&host, RegistriesConfig { mirrors, ..RegistriesConfig::default() }).await;
     let refused = runtime.images().pull(&registry.name(), &Auth::Anonymous, |_| ()).await.unwrap_err();
@@ -405,7 +407,7 @@ async fn a_registry_whose_entry_names_itself_is_asked_once_and_with_the_pods_cre
     host.close().await;
 }
 
-/// An authority in a file, and the server's side with its certificate.
+/// A CA file, and a TLS acceptor with a certificate from that CA.
 fn certified(host: &Host) -> (PathBuf, tokio_rustls::TlsAcceptor) {
     let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let ca_file = host.dir.path().join("ca.pem");
@@ -423,30 +425,30 @@ fn certified(host: &Host) -> (PathBuf, tokio_rustls::TlsAcceptor) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn credentials_of_a_tls_registry_never_go_over_plain_http() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
     let (ca_file, tls) = certified(&host);
-    let moving = Registry { moves_blobs: true, ..Registry::new(Gate::Basic) }.listen(Some(tls.clone())).await;
-    let asking = Registry::new(Gate::Bearer).listen(Some(tls)).await;
+    let moving = Registry { moves_blobs: true, ..Registry::new(AuthMode::Basic) }.listen(Some(tls.clone())).await;
+    let asking = Registry::new(AuthMode::Bearer).listen(Some(tls)).await;
     let ca_files = [&moving, &asking].map(|registry| (registry.address.clone(), ca_file.clone())).into();
     let runtime = fresh(&host, RegistriesConfig { ca_files, ..RegistriesConfig::default() }).await;
     runtime.images().pull(&moving.name(), &me(), |_| ()).await.unwrap();
-    assert!(moving.overheard.lock().unwrap().is_empty(), "a redirect to the same host, without TLS");
+    assert!(moving.leaked_credentials.lock().unwrap().is_empty(), "a redirect to the same host, without TLS");
     let error = runtime.images().pull(&asking.name(), &me(), |_| ()).await.unwrap_err();
     assert!(error.to_string().contains("plain HTTP"), "{error}");
     host.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_is_verified_against_the_configured_authority() {
-    if !able() {
+async fn tls_is_verified_against_configured_ca() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
     let (ca_file, tls) = certified(&host);
-    let registry = Registry::new(Gate::Open).listen(Some(tls)).await;
+    let registry = Registry::new(AuthMode::Open).listen(Some(tls)).await;
     let name = registry.name();
     let runtime = fresh(&host, RegistriesConfig::default()).await;
     let error = runtime.images().pull(&name, &Auth::Anonymous, |_| ()).await.unwrap_err();

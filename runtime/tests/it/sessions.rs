@@ -1,6 +1,6 @@
-//! exec and attach.
+//! Tests of exec and attach.
 
-use crate::support::{Host, able, lasting, shell};
+use crate::support::{Host, can_run, long_running, shell};
 use runtime::spec::{AttachSpec, ContainerSpec, ExecSpec, TtySize, UserSpec};
 use runtime::{RuntimeError, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -32,12 +32,12 @@ pub(crate) fn command(args: &[&str]) -> ExecSpec {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exec_has_streams_environment_user_and_exit_code() {
-    if !able() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
     let pod = host.pod("exec").await;
-    let id = host.start(&pod, ContainerSpec { env: vec!["OF=container".into()], ..lasting("c") }).await;
+    let id = host.start(&pod, ContainerSpec { env: vec!["OF=container".into()], ..long_running("c") }).await;
     let spec =
         ExecSpec { env: vec!["EXTRA=1".into()], ..command(&["sh", "-c", "echo $OF $EXTRA; pwd; echo no >&2; exit 5"]) };
     let (code, out, err) = outcome(host.runtime.exec(&id, spec).await.unwrap()).await;
@@ -50,13 +50,13 @@ async fn exec_has_streams_environment_user_and_exit_code() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exec_takes_input_to_its_end() {
-    if !able() {
+async fn exec_reads_stdin_to_eof() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
     let pod = host.pod("cat").await;
-    let id = host.start(&pod, lasting("c")).await;
+    let id = host.start(&pod, long_running("c")).await;
     let mut session = host.runtime.exec(&id, ExecSpec { stdin: true, ..command(&["wc", "-c"]) }).await.unwrap();
     let mut stdin = session.stdin.take().unwrap();
     let data = vec![b'x'; 3 << 20];
@@ -70,13 +70,13 @@ async fn exec_takes_input_to_its_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exec_of_a_missing_program_says_so() {
-    if !able() {
+async fn exec_reports_missing_program() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
     let pod = host.pod("nope").await;
-    let id = host.start(&pod, lasting("c")).await;
+    let id = host.start(&pod, long_running("c")).await;
     let error = host.runtime.exec(&id, command(&["nosuch"])).await.unwrap_err();
     assert!(matches!(&error, RuntimeError::CannotRun(text) if text.contains("executable file not found in $PATH")));
     let error = host.runtime.exec(&id, command(&["/etc/passwd"])).await.unwrap_err();
@@ -85,13 +85,13 @@ async fn exec_of_a_missing_program_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exec_on_a_terminal_knows_its_size() {
-    if !able() {
+async fn exec_with_tty_gets_terminal_size() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
     let pod = host.pod("tty").await;
-    let id = host.start(&pod, lasting("c")).await;
+    let id = host.start(&pod, long_running("c")).await;
     let size = TtySize { width: 101, height: 33 };
     let spec =
         ExecSpec { tty: true, stdin: true, size: Some(size), ..command(&["sh", "-c", "read x; stty size; tty"]) };
@@ -108,8 +108,8 @@ async fn exec_on_a_terminal_knows_its_size() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn attach_speaks_with_the_first_process() {
-    if !able() {
+async fn attach_connects_to_init_process() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;
@@ -127,8 +127,8 @@ async fn attach_speaks_with_the_first_process() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_on_a_terminal_is_attached_to_and_logged() {
-    if !able() {
+async fn tty_container_supports_attach_and_logs() {
+    if !can_run() {
         return;
     }
     let host = Host::new().await;

@@ -1,4 +1,4 @@
-//! A runtime of one test's own, removed without a trace at the end.
+//! Test fixtures: a runtime per test, which is removed completely afterwards.
 
 use runtime::images::RegistriesConfig;
 use runtime::spec::{ContainerId, ContainerSpec, PodId, PodSpec};
@@ -11,8 +11,8 @@ use tempfile::TempDir;
 pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
 pub(crate) const IMAGE: &str = "rk.test/busybox:1";
 
-/// Says loudly why a test cannot run here.
-pub(crate) fn able() -> bool {
+/// Whether the test can run here. Prints the reason if not.
+pub(crate) fn can_run() -> bool {
     let reason = if !nix::unistd::geteuid().is_root() {
         "not root"
     } else if !Path::new("/bin/busybox").exists() {
@@ -54,7 +54,7 @@ impl Host {
         .unwrap()
     }
 
-    /// A second runtime on the same folders, as after a restart of rk.
+    /// A second runtime on the same directories, as after a restart of rk.
     pub(crate) async fn reopen(&self) -> Runtime {
         Self::open(self.dir.path(), &self.cgroup).await
     }
@@ -71,7 +71,7 @@ impl Host {
         self.dir.path().join("logs").join(name)
     }
 
-    /// Creates and starts.
+    /// Creates and starts a container.
     pub(crate) async fn start(&self, pod: &PodId, spec: ContainerSpec) -> ContainerId {
         let id = self.runtime.create_container(pod, spec).await.unwrap();
         self.runtime.start_container(&id).await.unwrap();
@@ -104,7 +104,7 @@ impl Host {
 }
 
 impl Drop for Host {
-    /// After a failed test: whatever is left goes by force.
+    /// Forcibly cleans up after a failed test.
     fn drop(&mut self) {
         if self.closed {
             return;
@@ -140,7 +140,7 @@ fn sweep(group: &Path) {
     std::fs::remove_dir(group).unwrap_or_default();
 }
 
-/// Entries without their times.
+/// Returns the log entries without their timestamps.
 pub(crate) fn log_text(path: &Path) -> String {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     text.lines().map(|line| format!("{}\n", line.split_once(' ').map_or(line, |(_, rest)| rest))).collect()
@@ -165,7 +165,7 @@ pub(crate) fn shell(name: &str, script: &str) -> ContainerSpec {
     }
 }
 
-pub(crate) fn lasting(name: &str) -> ContainerSpec {
+pub(crate) fn long_running(name: &str) -> ContainerSpec {
     shell(name, "trap 'exit 7' TERM; echo up; tail -f /dev/null & wait")
 }
 

@@ -1,16 +1,16 @@
-//! Whether this machine can run rk, and what to do where it cannot.
+//! Preflight checks: whether this host can run rk, and how to fix it if not.
 //!
-//! Each module below reads facts and judges them in a pure function: `judge`. `rk check` asks all of them, the start of a node
-//! those that cost next to nothing. What makes pods impossible is an error and keeps a node from starting, what hurts later is
-//! a warning. Invariant: nothing of the machine is changed, and what was tried is gone afterwards.
+//! Each submodule reads the host's state and evaluates it in a pure function, `evaluate`. `rk check` runs all checks,
+//! and node startup runs the cheap ones. A problem that prevents pods is an error and stops the node from starting.
+//! Anything else is a warning. Invariant: the checks leave the host unchanged.
 
 mod cgroups;
 mod clock;
+mod conflicts;
 mod disk;
 mod hardware;
 mod kernel;
 mod name;
-mod others;
 mod report;
 mod routes;
 
@@ -57,13 +57,13 @@ pub struct NodeOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Level {
-    /// With a message: worth knowing, and nothing to do.
+    /// Passed. A message, if any, is informational.
     Ok,
     Warning,
     Error,
 }
 
-/// One thing that was found. Its display is one line: what, and the way out.
+/// The result of one check. It is displayed as one line: the problem and the fix.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 struct Finding {
     check: &'static str,
@@ -99,31 +99,31 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What this machine is to be.
+/// The configuration to check the host against.
 #[derive(Debug, Clone)]
-struct Plan {
+struct CheckConfig {
     data_dir: PathBuf,
     cgroup_root: String,
-    /// `None`: the host name.
+    /// `None` means the hostname.
     node_name: Option<String>,
-    /// Of the API; an agent has none.
+    /// The API server port. `None` on an agent.
     port: Option<u16>,
-    /// Pods' and services' addresses, as far as they are known here.
+    /// The pod and Service CIDRs, where known.
     ranges: Vec<(&'static str, IpNet)>,
-    /// Whether pods are to run here.
+    /// Whether this host will run pods.
     node: bool,
-    /// By what nodes are to be connected, if that is known.
+    /// The pod network backend, if known.
     pods: Option<PodNetwork>,
 }
 
-/// How much may be done to find out.
+/// How thorough the checks are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Depth {
-    /// Files of the kernel are read.
-    Look,
-    /// What every pod needs is made once.
-    Try,
-    /// All processes are looked at, and the disk is written to.
+    /// Only read kernel files.
+    ReadOnly,
+    /// Also create each resource that a pod needs, once.
+    Probe,
+    /// Also scan all processes and write to the disk.
     Full,
 }
 
@@ -131,34 +131,34 @@ fn ranges(network: &ClusterNetwork) -> Vec<(&'static str, IpNet)> {
     network.families().flat_map(|(pods, services)| [("--cluster-cidr", pods), ("--service-cidr", services)]).collect()
 }
 
-fn examine(plan: &Plan, depth: Depth) -> Vec<Finding> {
+fn run_checks(plan: &CheckConfig, depth: Depth) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut add = |check: &'static str, found: Vec<Finding>| {
         let nothing = if found.is_empty() { vec![Finding::note("")] } else { Vec::new() };
         findings.extend(found.into_iter().chain(nothing).map(|finding| Finding { check, ..finding }));
     };
     if plan.node {
-        add("cgroups", cgroups::Facts::read(&plan.cgroup_root, depth).judge());
-        add("kernel", kernel::Facts::read(depth, plan.pods == Some(PodNetwork::Wireguard)).judge());
+        add("cgroups", cgroups::CgroupCheck::read(&plan.cgroup_root, depth).evaluate());
+        add("kernel", kernel::KernelCheck::read(depth, plan.pods == Some(PodNetwork::Wireguard)).evaluate());
     }
-    add("data folder", disk::Facts::read(plan, depth).judge());
-    add("clock", clock::judge(clock::now(), clock::written(&plan.data_dir)));
+    add("data folder", disk::DiskCheck::read(plan, depth).evaluate());
+    add("clock", clock::evaluate(clock::now(), clock::last_write_time(&plan.data_dir)));
     if plan.node {
-        add("network", routes::Facts::read().judge(&plan.ranges));
-        if nix::unistd::geteuid().is_root() || !machine_name::is_kept(&plan.data_dir) {
-            add("node name", name::judge(&named(&plan.data_dir, plan.node_name.clone())));
+        add("network", routes::NetworkCheck::read().evaluate(&plan.ranges));
+        if nix::unistd::geteuid().is_root() || !machine_name::is_saved(&plan.data_dir) {
+            add("node name", name::evaluate(&effective_node_name(&plan.data_dir, plan.node_name.clone())));
         }
     }
-    add("other clusters", others::Facts::read(depth).judge());
+    add("other clusters", conflicts::ConflictCheck::read(depth).evaluate());
     if depth == Depth::Full {
-        add("ports", others::ports(plan));
-        add("hardware", hardware::Facts::read().judge());
+        add("ports", conflicts::ports(plan));
+        add("hardware", hardware::HardwareCheck::read().evaluate());
     }
     findings
 }
 
-/// What this machine is, or would be, called in its cluster.
-fn named(data_dir: &Path, given: Option<String>) -> anyhow::Result<String> {
+/// The node name that this host has or would get.
+fn effective_node_name(data_dir: &Path, given: Option<String>) -> anyhow::Result<String> {
     let name = machine_name::resolve(data_dir, given)?;
     machine_name::check_node_name(&name)?;
     Ok(name)
@@ -168,10 +168,10 @@ fn named(data_dir: &Path, given: Option<String>) -> anyhow::Result<String> {
 pub fn run(options: CheckOptions, planned: impl FnOnce() -> anyhow::Result<ClusterNetwork>) -> anyhow::Result<()> {
     let CheckOptions { server, data_dir, cgroup_root, node_name, https_listen_port, network, disable_agent, output } =
         options;
-    // An agent's ranges are its server's.
-    let is_routed = network.is_some_and(|pods| is_routed(pods, &data_dir));
+    // An agent gets its CIDRs from the server.
+    let is_routed = network.is_some_and(|pods| may_have_pod_routes(pods, &data_dir));
     let ranges = if server && !is_routed { ranges(&planned()?) } else { Vec::new() };
-    let plan = Plan {
+    let plan = CheckConfig {
         data_dir: host::paths::real_path(&data_dir)?,
         cgroup_root,
         node_name,
@@ -180,9 +180,9 @@ pub fn run(options: CheckOptions, planned: impl FnOnce() -> anyhow::Result<Clust
         node: !(server && disable_agent),
         pods: network,
     };
-    let mut findings = examine(&plan, Depth::Full);
+    let mut findings = run_checks(&plan, Depth::Full);
     if !nix::unistd::geteuid().is_root() {
-        let root = Finding::warning("not run as root: what takes root was not tried", "sudo rk check");
+        let root = Finding::warning("not running as root, so checks that need root were skipped", "sudo rk check");
         findings.push(Finding { check: "rights", ..root });
     }
     let text = match output {
@@ -192,48 +192,51 @@ pub fn run(options: CheckOptions, planned: impl FnOnce() -> anyhow::Result<Clust
     std::io::stdout().write_all(text.as_bytes())?;
     match findings.iter().filter(|finding| finding.result == Level::Error).count() {
         0 => Ok(()),
-        1 => bail!("one error keeps this machine from running rk, see above"),
-        errors => bail!("{errors} errors keep this machine from running rk, see above"),
+        1 => bail!("this machine cannot run rk: fix the error above"),
+        errors => bail!("this machine cannot run rk: fix the {errors} errors above"),
     }
 }
 
-/// Kept for as long as the machine runs, so that a restart of rk alone tries nothing again.
-pub fn mark(node: &NodeOptions) -> node::Mark {
+/// A marker that lasts until reboot, so that restarting rk skips the probes.
+pub fn mark(node: &NodeOptions) -> node::SelfTestMarker {
     let subject = format!("{} {} {}", host::version(), node.data_dir.display(), node.cgroup_root);
-    node::Mark::new(&node.state_dir, &subject)
+    node::SelfTestMarker::new(&node.state_dir, &subject)
 }
 
-/// Whether the machine has been a node: the network keeps its leases there. `install.sh` asks the same.
-fn has_run(data_dir: &Path) -> bool {
+/// Whether this host has run as a node, judged by the IP lease directory. `install.sh` uses the same test.
+fn was_node_before(data_dir: &Path) -> bool {
     data_dir.join("agent/net").is_dir()
 }
 
-/// Whether the machine may have routes to the pods of other nodes, which are no network that the cluster's ranges hide.
-fn is_routed(pods: PodNetwork, data_dir: &Path) -> bool {
-    matches!(pods, PodNetwork::HostGw | PodNetwork::Cni) && has_run(data_dir)
+/// Whether the host may have routes to other nodes' pods. These are not CIDR conflicts.
+fn may_have_pod_routes(pods: PodNetwork, data_dir: &Path) -> bool {
+    matches!(pods, PodNetwork::HostGw | PodNetwork::Cni) && was_node_before(data_dir)
 }
 
-/// Before a node starts: warnings go to the log, errors keep it from starting. Where it is to start in spite of them, they are the
-/// answer: by `--skip-check`, and after an update or a defect, for a server's API has other machines that need it.
+/// Runs the startup checks. Warnings are logged and errors abort the start. With `--skip-check`, or on a host that has
+/// run before, errors are returned as text instead, because other nodes may need this server's API.
 pub fn before_start(node: &NodeOptions, network: Option<&ClusterNetwork>) -> anyhow::Result<Option<String>> {
-    let plan = Plan {
+    let plan = CheckConfig {
         data_dir: node.data_dir.clone(),
         cgroup_root: node.cgroup_root.clone(),
         node_name: Some(node.name.clone()),
         port: None,
-        ranges: network.filter(|network| !is_routed(network.pods, &node.data_dir)).map(ranges).unwrap_or_default(),
+        ranges: network
+            .filter(|network| !may_have_pod_routes(network.pods, &node.data_dir))
+            .map(ranges)
+            .unwrap_or_default(),
         node: true,
         pods: network.map(|network| network.pods),
     };
-    let depth = if mark(node).is_set() { Depth::Look } else { Depth::Try };
-    let findings = examine(&plan, depth);
+    let depth = if mark(node).is_set() { Depth::ReadOnly } else { Depth::Probe };
+    let findings = run_checks(&plan, depth);
     for finding in findings.iter().filter(|finding| finding.result == Level::Warning) {
         tracing::warn!(check = finding.check, "{finding}");
     }
-    verdict(&findings, node.skip_check || has_run(&node.data_dir))
+    enforce(&findings, node.skip_check || was_node_before(&node.data_dir))
 }
 
-fn verdict(findings: &[Finding], skip: bool) -> anyhow::Result<Option<String>> {
+fn enforce(findings: &[Finding], skip: bool) -> anyhow::Result<Option<String>> {
     let errors = findings.iter().filter(|finding| finding.result == Level::Error);
     let errors: Vec<_> = errors.map(ToString::to_string).collect();
     if errors.is_empty() {
@@ -241,9 +244,9 @@ fn verdict(findings: &[Finding], skip: bool) -> anyhow::Result<Option<String>> {
     }
     let errors = errors.join("\n");
     if !skip {
-        bail!("this machine cannot run pods (`rk check` tells all):\n{errors}");
+        bail!("this machine cannot run pods (run `rk check` for details):\n{errors}");
     }
-    tracing::error!(errors, "this machine cannot run pods: its node will not be ready");
+    tracing::error!(errors, "this machine cannot run pods; the node will stay NotReady");
     Ok(Some(errors))
 }
 
@@ -252,23 +255,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_machine_that_was_a_node_has_run() {
+    fn detects_host_that_was_a_node_before() {
         let folder = std::env::temp_dir().join(format!("rk-has-run-{}", std::process::id()));
-        assert!(!has_run(&folder));
+        assert!(!was_node_before(&folder));
         std::fs::create_dir_all(folder.join("agent/net")).unwrap();
-        assert!(has_run(&folder));
-        assert!(is_routed(PodNetwork::HostGw, &folder) && !is_routed(PodNetwork::Rk, &folder));
+        assert!(was_node_before(&folder));
+        assert!(may_have_pod_routes(PodNetwork::HostGw, &folder) && !may_have_pod_routes(PodNetwork::Rk, &folder));
         std::fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]
-    fn errors_keep_a_node_from_starting_unless_told_otherwise() {
+    fn errors_abort_startup_unless_skipped() {
         let warning = Finding::warning("the clock is slow", "set it");
         let error = Finding::error("no memory cgroup", "mount cgroup2");
-        assert_eq!(verdict(std::slice::from_ref(&warning), false).unwrap(), None);
+        assert_eq!(enforce(std::slice::from_ref(&warning), false).unwrap(), None);
         let both = [warning, error];
-        let told = verdict(&both, false).unwrap_err().to_string();
+        let told = enforce(&both, false).unwrap_err().to_string();
         assert!(told.ends_with("\nno memory cgroup: mount cgroup2"), "{told}");
-        assert_eq!(verdict(&both, true).unwrap().as_deref(), Some("no memory cgroup: mount cgroup2"));
+        assert_eq!(enforce(&both, true).unwrap().as_deref(), Some("no memory cgroup: mount cgroup2"));
     }
 }

@@ -1,18 +1,18 @@
-//! `rk gpu`: this machine's GPUs, for people and for other container engines. Asks the driver, not a running rk; who has them
-//! ([`top`]) and who waits for them ([`waiting`]) is the cluster's to say.
+//! `rk gpu`: lists this host's GPUs and describes them for other container engines. It queries the driver directly.
+//! Usage ([`top`]) and pending pods ([`pending`]) come from the cluster.
 
+mod pending;
 pub mod top;
-mod waiting;
 
 use anyhow::{Context, bail};
 use gpu::{Gpu, Gpus, Inventory, Settings};
-use host::screen::aligned;
+use host::terminal::format_table;
 use std::path::{Path, PathBuf};
 
 /// Lists the GPUs of this machine and the pods that wait for one.
 pub async fn list_gpus(gpu_config: PathBuf, data_dir: &Path, kubeconfig: &Path) -> anyhow::Result<()> {
     print!("{}", list(&discover(gpu_config, data_dir).await));
-    waiting::tell(kubeconfig).await;
+    pending::print_pending_pods(kubeconfig).await;
     Ok(())
 }
 
@@ -31,7 +31,7 @@ pub async fn write_cdi(
     match output {
         Some(file) => {
             let folder = file.parent().context("--output must be a file")?;
-            std::fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
+            std::fs::create_dir_all(folder).with_context(|| format!("create directory {}", folder.display()))?;
             std::fs::write(&file, specification).with_context(|| format!("write {}", file.display()))?;
         }
         None => println!("{specification}"),
@@ -46,7 +46,7 @@ async fn discover(gpu_config: PathBuf, data_dir: &Path) -> Inventory {
 
 fn list(inventory: &Inventory) -> String {
     let Some(driver) = &inventory.driver else {
-        return format!("{}\n", inventory.problem.as_deref().unwrap_or("no NVIDIA driver, and no card of NVIDIA's"));
+        return format!("{}\n", inventory.problem.as_deref().unwrap_or("no NVIDIA driver or GPU found"));
     };
     let known = |version: &str| if version.is_empty() { "not loaded".to_owned() } else { version.to_owned() };
     let library = driver.library.as_deref().unwrap_or("of unknown version");
@@ -57,18 +57,18 @@ fn list(inventory: &Inventory) -> String {
     }
     if !inventory.gpus.is_empty() {
         let mut rows = vec![["GPU", "NAME", "MEMORY", "UUID", "STATE"].map(str::to_owned)];
-        rows.extend(inventory.gpus.iter().flat_map(described));
-        text.push_str(&aligned(&rows));
+        rows.extend(inventory.gpus.iter().flat_map(gpu_rows));
+        text.push_str(&format_table(&rows));
     }
     for resource in &inventory.resources {
         let healthy = resource.units.iter().filter(|unit| unit.healthy).count();
-        text.push_str(&format!("pods can ask for {}: {healthy} of {}\n", resource.name, resource.units.len()));
+        text.push_str(&format!("allocatable {}: {healthy} of {}\n", resource.name, resource.units.len()));
     }
     text
 }
 
-/// A row for the device and one for each MIG instance.
-fn described(gpu: &Gpu) -> Vec<[String; 5]> {
+/// Returns a table row for the GPU and one for each MIG instance.
+fn gpu_rows(gpu: &Gpu) -> Vec<[String; 5]> {
     let state = |ill: &Option<String>| ill.clone().unwrap_or_else(|| "ok".to_owned());
     let memory = format!("{} MiB", gpu.memory >> 20);
     let whole = [gpu.index.to_string(), gpu.name.clone(), memory, gpu.uuid.clone(), state(&gpu.ill)];
@@ -90,9 +90,9 @@ mod tests {
     use gpu::Driver;
 
     #[test]
-    fn an_upgrade_without_a_restart_is_seen_at_once() {
+    fn detects_a_driver_upgrade_without_reboot() {
         let mut inventory = Inventory::default();
-        assert_eq!(list(&inventory), "no NVIDIA driver, and no card of NVIDIA's\n");
+        assert_eq!(list(&inventory), "no NVIDIA driver or GPU found\n");
         inventory.driver =
             Some(Driver { version: "550.54.14".into(), library: Some("570.124.06".into()), cuda: Some((12, 4)) });
         inventory.problem = Some("restart the machine".into());

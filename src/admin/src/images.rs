@@ -1,14 +1,14 @@
-//! `rk images`: import, list, remove and pull. The image store belongs to the running rk, which is asked over its
-//! socket; when none runs, the command opens the store itself.
+//! `rk images`: import, list, remove and pull. The command uses the admin socket if rk is running, and otherwise opens
+//! the image store itself.
 //!
-//! Never do two processes have it open, for each clears away at its start what was under way. A server binds its socket, and
-//! then takes its [`turn`] to open the store; a command takes its turn, and then looks for the socket. So either the command
-//! finds the server, or the server waits for the command.
+//! Only one process may open the store, because opening it cleans up unfinished work. A server binds its socket and
+//! then calls [`lock_store`]. A command takes the lock and then looks for the socket. So either the command finds the
+//! server, or the server waits for the command.
 
-use crate::local::Local;
+use crate::admin_socket::AdminClient;
 use anyhow::Context;
 use host::registries;
-use host::screen::aligned;
+use host::terminal::format_table;
 use runtime::images::{RegistriesConfig, open_archive};
 use runtime::{Auth, ImageRecord, ImageRef, Images, Runtime, RuntimeConfig};
 use std::collections::BTreeSet;
@@ -30,8 +30,8 @@ pub fn store_path(data_dir: &Path) -> PathBuf {
     data_dir.join("agent/containers")
 }
 
-/// The right to open the store, until it is dropped.
-pub async fn turn(data_dir: &Path) -> anyhow::Result<File> {
+/// Takes the exclusive lock on the image store. Dropping the file releases it.
+pub async fn lock_store(data_dir: &Path) -> anyhow::Result<File> {
     let path = data_dir.join("agent/images.lock");
     let place = path.display().to_string();
     let locked = tokio::task::spawn_blocking(move || {
@@ -47,7 +47,7 @@ pub async fn turn(data_dir: &Path) -> anyhow::Result<File> {
         }
         Ok(file)
     });
-    locked.await.context("waiting for the image store stopped")?.with_context(|| format!("lock {place}"))
+    locked.await.context("the image store lock task failed")?.with_context(|| format!("lock {place}"))
 }
 
 /// Imports the images in an archive. `-` is standard input.
@@ -64,8 +64,8 @@ pub async fn import_archive(store: &StoreOptions, file: PathBuf) -> anyhow::Resu
 pub async fn list(store: &StoreOptions) -> anyhow::Result<()> {
     let door = open_as_root(store).await?;
     let records = match door {
-        Door::Running(rk) => rk.images().await?,
-        Door::Own(runtime, _) => runtime.images().list(),
+        StoreAccess::Running(rk) => rk.images().await?,
+        StoreAccess::Direct(runtime, _) => runtime.images().list(),
     };
     print!("{}", table(&records));
     Ok(())
@@ -77,20 +77,22 @@ pub async fn remove(store: &StoreOptions, force: bool, names: Vec<String>) -> an
     let mut door = Some(door);
     for name in names {
         let users = match door.take() {
-            Some(Door::Own(runtime, turn)) => {
+            Some(StoreAccess::Direct(runtime, turn)) => {
                 let users = runtime.remove_image(&name, force)?;
-                door = Some(Door::Own(runtime, turn));
+                door = Some(StoreAccess::Direct(runtime, turn));
                 users
             }
-            Some(Door::Running(rk)) => rk.remove(&name, force).await?,
+            Some(StoreAccess::Running(rk)) => rk.remove(&name, force).await?,
             None => {
-                let rk = Local::connect(&store.state_dir).await?.context("rk was stopped meanwhile")?;
+                let rk = AdminClient::connect(&store.state_dir)
+                    .await?
+                    .context("rk stopped while the command was running")?;
                 rk.remove(&name, force).await?
             }
         };
         match users.is_empty() {
             true => println!("removed {name}"),
-            false => println!("removed {name}; its layers stay for {}", users.join(", ")),
+            false => println!("removed {name}; its layers remain in use by {}", users.join(", ")),
         }
     }
     Ok(())
@@ -100,8 +102,8 @@ pub async fn remove(store: &StoreOptions, force: bool, names: Vec<String>) -> an
 pub async fn pull(store: &StoreOptions, image: String, creds: Option<String>) -> anyhow::Result<()> {
     let door = open_as_root(store).await?;
     let records = match door {
-        Door::Running(rk) => rk.pull(image, creds).await?,
-        Door::Own(runtime, _turn) => {
+        StoreAccess::Running(rk) => rk.pull(image, creds).await?,
+        StoreAccess::Direct(runtime, _turn) => {
             let name: ImageRef = image.parse()?;
             let auth = creds.as_deref().map_or(Ok(Auth::Anonymous), registries::parse_pair)?;
             vec![runtime.images().pull(&name, &auth, |_| ()).await?]
@@ -111,46 +113,46 @@ pub async fn pull(store: &StoreOptions, image: String, creds: Option<String>) ->
     Ok(())
 }
 
-async fn open_as_root(store: &StoreOptions) -> anyhow::Result<Door> {
+async fn open_as_root(store: &StoreOptions) -> anyhow::Result<StoreAccess> {
     host::preflight::require_root("rk images")?;
-    Door::open(store).await
+    StoreAccess::open(store).await
 }
 
-/// The way to the store.
-pub(crate) enum Door {
-    Running(Local),
-    /// With the turn that keeps others out.
-    Own(Runtime, File),
+/// Access to the image store: through the running rk, or direct.
+pub(crate) enum StoreAccess {
+    Running(AdminClient),
+    /// Holds the store's lock.
+    Direct(Runtime, File),
 }
 
-impl Door {
+impl StoreAccess {
     pub(crate) async fn open(args: &StoreOptions) -> anyhow::Result<Self> {
-        if let Some(rk) = Local::connect(&args.state_dir).await? {
+        if let Some(rk) = AdminClient::connect(&args.state_dir).await? {
             return Ok(Self::Running(rk));
         }
         let data_dir = host::paths::real_path(&args.data_dir)?;
-        let turn = turn(&data_dir).await?;
-        // One that has come meanwhile waits for its turn, or has had it.
-        if let Some(rk) = Local::connect(&args.state_dir).await? {
+        let turn = lock_store(&data_dir).await?;
+        // An rk that started in the meantime is waiting for the lock or has opened the store.
+        if let Some(rk) = AdminClient::connect(&args.state_dir).await? {
             return Ok(Self::Running(rk));
         }
-        // Opened with the containers: layers that one of them still uses stay.
+        // Load the containers too, so that layers in use are kept.
         let runtime = Runtime::open(RuntimeConfig {
             root: store_path(&data_dir),
             state: host::paths::real_path(&args.state_dir)?,
             exe: std::env::current_exe().context("find rk's own executable")?,
             cgroup_parent: args.cgroup_root.clone(),
-            // Whether nodes share images is the running rk's to know.
+            // Only the running rk can share images between nodes.
             registries: RegistriesConfig { shared: BTreeSet::new(), ..registries::load(&args.registries)? },
         })
         .await
         .context("open the image store")?;
-        Ok(Self::Own(runtime, turn))
+        Ok(Self::Direct(runtime, turn))
     }
 
     async fn import(self, file: PathBuf) -> anyhow::Result<Vec<ImageRecord>> {
         let rk = match self {
-            Self::Own(runtime, _turn) => return import(runtime.images().clone(), file).await,
+            Self::Direct(runtime, _turn) => return import(runtime.images().clone(), file).await,
             Self::Running(rk) => rk,
         };
         if file.as_os_str() == "-" {
@@ -172,7 +174,7 @@ pub async fn import(images: Images, file: PathBuf) -> anyhow::Result<Vec<ImageRe
         images.import(archive).with_context(|| format!("import {}", file.display()))
     })
     .await
-    .context("the import stopped")?
+    .context("the import task failed")?
 }
 
 fn table(records: &[ImageRecord]) -> String {
@@ -182,7 +184,7 @@ fn table(records: &[ImageRecord]) -> String {
         let names = if record.names.is_empty() { vec!["<none>".to_owned()] } else { record.names.clone() };
         rows.extend(names.into_iter().map(|name| [name, id.clone(), human_size(record.size)]));
     }
-    aligned(&rows)
+    format_table(&rows)
 }
 
 pub(crate) fn human_size(bytes: u64) -> String {

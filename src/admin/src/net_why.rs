@@ -1,18 +1,18 @@
-//! `rk net why`: which network policies let a connection through, or stop it. It asks the API for what there is, and judges by the
-//! model that nodes make their rules of; no packet is sent.
+//! `rk net why`: explains which network policies allow or deny a connection. It evaluates the API objects with the same
+//! model that nodes use, and sends no packets.
 
 use anyhow::{Context, bail, ensure};
 use client::Api;
-use host::screen;
+use host::terminal;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, PodStatus, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::ListParams;
 use membership::kubeconfig;
 use net::Protocol;
-use node::network::policies::decrees::ClusterPolicy;
-use node::network::policies::facts::{NodeFacts, PodFacts, name_server};
-use node::network::policies::model::{Direction, Judgement, Party, World};
+use node::network::policies::admin_policies::ClusterPolicy;
+use node::network::policies::model::{ConnectionPeer, Direction, PolicyDecision, PolicyModel};
+use node::network::policies::peer_info::{NodePeerInfo, PodPeerInfo, name_server};
 use objects::network_policies::{AdminNetworkPolicy, BaselineAdminNetworkPolicy, ClusterNetworkPolicy, ClusterWide};
 use serde::de::DeserializeOwned;
 use std::net::{IpAddr, Ipv6Addr};
@@ -20,46 +20,51 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What to do where a Service is named.
-const BEHIND: &str = "policies go by the pod behind it, so name one of these, with its own port";
-/// How long name servers have to find a host.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// The advice when a Service is given.
+const SERVICE_ADVICE: &str = "policies apply to the pods behind it, so specify one of those pods and its port";
+const DNS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Prints which policies allow or deny a connection. Fails if the connection is denied.
 pub async fn run(kubeconfig: &Path, namespace: &str, from: &str, to: &str) -> anyhow::Result<()> {
     let (place, protocol, port) = target(to)?;
-    let cluster = Cluster::read(client::https(kubeconfig::read(kubeconfig)?.into_https())?).await?;
+    let cluster = ClusterObjects::read(client::https(kubeconfig::read(kubeconfig)?.into_https())?).await?;
     let (senders, receivers) = (cluster.find(namespace, from).await?, cluster.find(namespace, place).await?);
-    let (from, to) = of_one_family(&senders, &receivers)
+    let (from, to) = same_family_pair(&senders, &receivers)
         .with_context(|| format!("{from} and {place} have no addresses of the same family, IPv4 or IPv6"))?;
-    let world = cluster.world();
+    let world = cluster.policy_model();
     let (passes, reasons) = if from == to || cluster.is_node_of(from, to) {
-        (true, vec!["a pod is always reached by itself and by its own node".to_owned()])
+        (true, vec!["traffic from a pod to itself, and from its own node, is always allowed".to_owned()])
     } else if let Some((node, seen)) = cluster.overlay_address(from, to) {
         let (passes, mut reasons) = explain(&world, seen, to, protocol, port);
-        reasons.insert(0, format!("pods of other nodes see {seen} when node {node} connects: an ipBlock goes by that"));
+        reasons.insert(
+            0,
+            format!(
+                "pods on other nodes see connections from node {node} as coming from {seen}, so an ipBlock must \
+             match that address"
+            ),
+        );
         (passes, reasons)
     } else {
         explain(&world, from, to, protocol, port)
     };
-    let verdict = if passes { "passes" } else { "is refused" };
+    let verdict = if passes { "is allowed" } else { "is denied" };
     let protocol = format!("{protocol:?}").to_uppercase();
-    println!("{} to {} port {port}/{protocol} {verdict}", shown(&world, from), shown(&world, to));
-    // Rules of administrators have names that are any text.
-    reasons.iter().for_each(|reason| println!("  {}", screen::plain(reason)));
+    println!("{} to {} port {port}/{protocol} {verdict}", describe_ip(&world, from), describe_ip(&world, to));
+    // Admin policy rule names are arbitrary text, so escape them.
+    reasons.iter().for_each(|reason| println!("  {}", terminal::sanitize_line(reason)));
     ensure!(passes, "the network policies do not allow this connection");
     Ok(())
 }
 
-/// The first addresses by which they can talk.
-fn of_one_family(senders: &[IpAddr], receivers: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
+/// The first pair of addresses in the same IP family.
+fn same_family_pair(senders: &[IpAddr], receivers: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
     let with = |from: &IpAddr| receivers.iter().find(|to| to.is_ipv4() == from.is_ipv4()).map(|to| (*from, *to));
     senders.iter().find_map(with)
 }
 
-/// `PLACE:PORT[/PROTOCOL]`
+/// Parses `TARGET:PORT[/PROTOCOL]`.
 fn target(text: &str) -> anyhow::Result<(&str, Protocol, u16)> {
-    ensure!(text.parse::<Ipv6Addr>().is_err(), "an IPv6 address takes brackets before its port: write [{text}]:80");
+    ensure!(text.parse::<Ipv6Addr>().is_err(), "an IPv6 address needs brackets before the port: write [{text}]:80");
     let (place, port) = text.rsplit_once(':').with_context(|| format!("{text:?} has no port: write {text}:80"))?;
     let place = place.strip_prefix('[').and_then(|place| place.strip_suffix(']')).unwrap_or(place);
     let (port, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
@@ -67,24 +72,23 @@ fn target(text: &str) -> anyhow::Result<(&str, Protocol, u16)> {
         "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
         "sctp" => Protocol::Sctp,
-        other => bail!("{other:?} is no protocol that has ports: take tcp, udp or sctp"),
+        other => bail!("unsupported protocol {other:?}: use tcp, udp or sctp"),
     };
     let number = port.parse().ok().filter(|number| *number != 0);
-    Ok((place, protocol, number.with_context(|| format!("{port:?} is no port: take a number from 1 to 65535"))?))
+    Ok((place, protocol, number.with_context(|| format!("invalid port {port:?}: use a number from 1 to 65535"))?))
 }
 
-/// What the API has.
-struct Cluster {
+/// The API objects that the evaluation needs.
+struct ClusterObjects {
     pods: Vec<Pod>,
     namespaces: Vec<Namespace>,
     policies: Vec<Arc<NetworkPolicy>>,
-    /// Of administrators.
-    decrees: Vec<ClusterPolicy>,
+    admin_policies: Vec<ClusterPolicy>,
     services: Vec<Service>,
     nodes: Vec<Node>,
 }
 
-impl Cluster {
+impl ClusterObjects {
     async fn read(client: kube::Client) -> anyhow::Result<Self> {
         let all = ListParams::default();
         Ok(Self {
@@ -95,10 +99,10 @@ impl Cluster {
                     Api::<NetworkPolicy>::all(client.clone()).list(&all).await.context("list the network policies")?;
                 policies.into_iter().map(Arc::new).collect()
             },
-            decrees: [
-                decrees::<ClusterNetworkPolicy>(&client).await?,
-                decrees::<AdminNetworkPolicy>(&client).await?,
-                decrees::<BaselineAdminNetworkPolicy>(&client).await?,
+            admin_policies: [
+                admin_policies::<ClusterNetworkPolicy>(&client).await?,
+                admin_policies::<AdminNetworkPolicy>(&client).await?,
+                admin_policies::<BaselineAdminNetworkPolicy>(&client).await?,
             ]
             .concat(),
             services: Api::<Service>::all(client.clone()).list(&all).await.context("list the services")?,
@@ -106,30 +110,30 @@ impl Cluster {
         })
     }
 
-    fn world(&self) -> World {
+    fn policy_model(&self) -> PolicyModel {
         let namespaces = self.namespaces.iter().map(|namespace| {
             let meta = &namespace.metadata;
             (meta.name.clone().unwrap_or_default(), meta.labels.clone().unwrap_or_default())
         });
-        let pods = self.pods.iter().filter_map(PodFacts::of).chain(self.name_servers()).map(Arc::new);
-        let nodes: Vec<NodeFacts> = self.nodes.iter().map(NodeFacts::of).collect();
-        World::new(namespaces, pods, &self.policies).ruled_by(&self.decrees, &nodes)
+        let pods = self.pods.iter().filter_map(PodPeerInfo::from_pod).chain(self.name_servers()).map(Arc::new);
+        let nodes: Vec<NodePeerInfo> = self.nodes.iter().map(NodePeerInfo::from_node).collect();
+        PolicyModel::new(namespaces, pods, &self.policies).with_admin_policies(&self.admin_policies, &nodes)
     }
 
-    /// The servers for names, which are no pods and count as some.
-    fn name_servers(&self) -> impl Iterator<Item = PodFacts> {
-        self.nodes.iter().filter_map(name_server).map(PodFacts::dns)
+    /// The nodes' DNS servers, which policies treat as pods.
+    fn name_servers(&self) -> impl Iterator<Item = PodPeerInfo> {
+        self.nodes.iter().filter_map(name_server).map(PodPeerInfo::dns)
     }
 
-    /// One of them, if that is what they are called.
+    /// The address of the DNS server with this pod name.
     fn name_server(&self, namespace: &str, name: &str) -> Option<IpAddr> {
         self.name_servers().find(|server| server.namespace == namespace && server.name == name)?.ips().next()
     }
 
-    /// The addresses of a pod or a host, those of IPv4 first, or an address.
+    /// Resolves a pod name, host name or IP address. IPv4 addresses come first.
     async fn find(&self, namespace: &str, place: &str) -> anyhow::Result<Vec<IpAddr>> {
         if let Ok(ip) = place.parse() {
-            return Ok(vec![self.no_service(ip)?]);
+            return Ok(vec![self.reject_service_ip(ip)?]);
         }
         let (home, name) = place.split_once('/').unwrap_or((namespace, place));
         let is =
@@ -142,28 +146,29 @@ impl Cluster {
         if let Some(ip) = self.name_server(home, name) {
             return Ok(vec![ip]);
         }
-        self.no_service_called(home, name)?;
+        self.reject_service_name(home, name)?;
         ensure!(
             place.contains('.') && !place.contains('/'),
             "there is no pod {name} in namespace {home}: name it as NAMESPACE/NAME, or set --namespace"
         );
-        let mut addresses =
-            look_up(place).await.with_context(|| format!("no pod of {home} is called {place}, nor a host"))?;
+        let mut addresses = look_up(place)
+            .await
+            .with_context(|| format!("{place} is neither a pod in namespace {home} nor a resolvable host"))?;
         addresses.sort_by_key(IpAddr::is_ipv6);
-        addresses.into_iter().map(|ip| self.no_service(ip)).collect()
+        addresses.into_iter().map(|ip| self.reject_service_ip(ip)).collect()
     }
 
-    fn no_service_called(&self, namespace: &str, name: &str) -> anyhow::Result<()> {
-        let called = |service: &&Service| is_called(service, namespace, name);
+    fn reject_service_name(&self, namespace: &str, name: &str) -> anyhow::Result<()> {
+        let called = |service: &&Service| matches_dns_name(service, namespace, name);
         if let Some(service) = self.services.iter().find(called) {
             let (namespace, name) = (&service.metadata.namespace, &service.metadata.name);
             let (namespace, name) = (namespace.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default());
-            bail!("{namespace}/{name} is a Service: {BEHIND}");
+            bail!("{namespace}/{name} is a Service: {SERVICE_ADVICE}");
         }
         Ok(())
     }
 
-    fn no_service(&self, ip: IpAddr) -> anyhow::Result<IpAddr> {
+    fn reject_service_ip(&self, ip: IpAddr) -> anyhow::Result<IpAddr> {
         let has = |service: &&Service| {
             let spec = service.spec.iter();
             let mut ips = spec.flat_map(|spec| spec.cluster_ip.iter().chain(spec.cluster_ips.iter().flatten()));
@@ -175,23 +180,23 @@ impl Cluster {
             if let Some(ip) = self.name_server(namespace, name) {
                 return Ok(ip);
             }
-            bail!("{ip} is the Service {namespace}/{name}: {BEHIND}");
+            bail!("{ip} is the Service {namespace}/{name}: {SERVICE_ADVICE}");
         }
         Ok(ip)
     }
 
-    /// The node that `from` is, and the address by which it reaches the pod at `to`, when that is on another one.
+    /// If `from` is a node and `to` is a pod on another node: the node's name and the source address that the pod sees.
     fn overlay_address(&self, from: IpAddr, to: IpAddr) -> Option<(&str, IpAddr)> {
         let is_sender = |node: &&Node| {
             let addresses = node.status.as_ref().and_then(|status| status.addresses.as_ref());
             addresses.into_iter().flatten().any(|address| address.address.parse() == Ok(from))
         };
         let sender = self.nodes.iter().find(is_sender)?;
-        let receiver = self.nodes.iter().find(|node| ranges(node).any(|range| range.contains(&to)))?;
+        let receiver = self.nodes.iter().find(|node| pod_cidrs(node).any(|range| range.contains(&to)))?;
         let name = sender.metadata.name.as_deref()?;
-        let seen = match ranges(sender).find(|range| range.addr().is_ipv4() == from.is_ipv4())? {
+        let seen = match pod_cidrs(sender).find(|range| range.addr().is_ipv4() == from.is_ipv4())? {
             IpNet::V4(range) => range.network().into(),
-            // The node's address on its pods' network.
+            // The node's gateway address in its pod CIDR.
             IpNet::V6(range) => Ipv6Addr::from_bits(range.network().to_bits() + 1).into(),
         };
         (receiver.metadata.name.as_deref() != Some(name)).then_some((name, seen))
@@ -205,14 +210,14 @@ impl Cluster {
 }
 
 async fn look_up(host: &str) -> anyhow::Result<Vec<IpAddr>> {
-    let found = tokio::time::timeout(PATIENCE, egress::resolve(host)).await.ok();
-    let late = || format!("the name servers have not found {host} within {} seconds", PATIENCE.as_secs());
+    let found = tokio::time::timeout(DNS_TIMEOUT, egress::resolve(host)).await.ok();
+    let late = || format!("cannot resolve {host} within {} seconds", DNS_TIMEOUT.as_secs());
     Ok(found.with_context(late)??)
 }
 
-/// Whether pods of `namespace` mean the Service by `name`: `web`, `web.shop`, or `web.shop.svc` with whatever domain. The
-/// host's own name servers know none of these.
-fn is_called(service: &Service, namespace: &str, name: &str) -> bool {
+/// Whether pods in `namespace` resolve `name` to the Service: `web`, `web.shop`, or `web.shop.svc` with any domain. The
+/// host's resolver knows none of these.
+fn matches_dns_name(service: &Service, namespace: &str, name: &str) -> bool {
     let (Some(home), Some(own)) = (service.metadata.namespace.as_deref(), service.metadata.name.as_deref()) else {
         return false;
     };
@@ -221,8 +226,7 @@ fn is_called(service: &Service, namespace: &str, name: &str) -> bool {
     first == own && labels.next() == Some(home) && labels.next().is_none_or(|label| label == "svc")
 }
 
-/// The ranges of the node's pods.
-fn ranges(node: &Node) -> impl Iterator<Item = IpNet> {
+fn pod_cidrs(node: &Node) -> impl Iterator<Item = IpNet> {
     let all = node.spec.iter().flat_map(|spec| spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten()));
     all.filter_map(|range| range.parse().ok())
 }
@@ -237,48 +241,48 @@ fn host_ips(status: &PodStatus) -> impl Iterator<Item = IpAddr> {
     all.filter_map(|ip| ip.parse().ok())
 }
 
-/// None of a kind that the cluster does not have.
-async fn decrees<K>(client: &kube::Client) -> anyhow::Result<Vec<ClusterPolicy>>
+/// Lists the admin policies of one kind. Empty if the CRD is not installed.
+async fn admin_policies<K>(client: &kube::Client) -> anyhow::Result<Vec<ClusterPolicy>>
 where
     K: kube::Resource<DynamicType = ()> + ClusterWide + DeserializeOwned,
 {
     let listed = Api::<K>::all(client.clone()).list(&ListParams::default()).await;
     let listed = client::retry::optional(listed).with_context(|| format!("list the {}", K::plural(&())))?;
-    Ok(listed.iter().flatten().map(ClusterPolicy::of).collect())
+    Ok(listed.iter().flatten().map(ClusterPolicy::from_object).collect())
 }
 
-fn shown(world: &World, ip: IpAddr) -> String {
+fn describe_ip(world: &PolicyModel, ip: IpAddr) -> String {
     world.pod_at(ip).map_or_else(|| ip.to_string(), |pod| format!("{}/{} ({ip})", pod.namespace, pod.name))
 }
 
-/// Whether the connection passes, and what each end's policies say.
-fn explain(world: &World, from: IpAddr, to: IpAddr, protocol: Protocol, port: u16) -> (bool, Vec<String>) {
+/// Whether the connection is allowed, and the policy decision at each end.
+fn explain(world: &PolicyModel, from: IpAddr, to: IpAddr, protocol: Protocol, port: u16) -> (bool, Vec<String>) {
     let mut reasons = Vec::new();
     let mut passes = true;
     for (own, other, direction) in [(from, to, Direction::Egress), (to, from, Direction::Ingress)] {
         let Some(pod) = world.pod_at(own) else { continue };
-        let party = Party { ip: other, pod: world.pod_at(other) };
-        let judgement = world.judge(pod, direction, party, protocol, port);
-        passes &= judgement.passes();
+        let party = ConnectionPeer { ip: other, pod: world.pod_at(other) };
+        let judgement = world.evaluate(pod, direction, party, protocol, port);
+        passes &= judgement.is_allowed();
         reasons.push(reason(direction, pod, &judgement));
     }
     (passes, reasons)
 }
 
-fn reason(direction: Direction, pod: &PodFacts, judgement: &Judgement<'_>) -> String {
+fn reason(direction: Direction, pod: &PodPeerInfo, judgement: &PolicyDecision<'_>) -> String {
     let word = if direction == Direction::Ingress { "ingress" } else { "egress" };
     let pod = format!("{word} of {}/{}", pod.namespace, pod.name);
     match judgement {
-        Judgement::Open => format!("{pod}: no policy restricts it"),
-        Judgement::Allowed(policy, rule) => {
+        PolicyDecision::Open => format!("{pod}: no policy restricts it"),
+        PolicyDecision::Allowed(policy, rule) => {
             format!("{pod}: allowed by {}/{}, {word} rule {}", policy.namespace, policy.name, rule + 1)
         }
-        Judgement::Refused(policies) => {
+        PolicyDecision::Refused(policies) => {
             let names: Vec<String> = policies.iter().map(|one| format!("{}/{}", one.namespace, one.name)).collect();
             format!("{pod}: restricted by {}, and no {word} rule there allows it", names.join(", "))
         }
-        Judgement::Decreed(decree, clause) => {
-            let verdict = if judgement.passes() { "accepted" } else { "refused" };
+        PolicyDecision::Decreed(decree, clause) => {
+            let verdict = if judgement.is_allowed() { "allowed" } else { "denied" };
             let name = if clause.name.is_empty() { String::new() } else { format!(" ({})", clause.name) };
             format!("{pod}: {verdict} by {}, {word} rule {}{name}", decree.title, clause.number + 1)
         }
@@ -292,7 +296,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn the_port_has_a_protocol_and_the_place_may_have_a_namespace() {
+    fn parses_the_target() {
         assert_eq!(target("team/web:80/udp").unwrap(), ("team/web", Protocol::Udp, 80));
         assert_eq!(target("example.com:443").unwrap(), ("example.com", Protocol::Tcp, 443));
         assert_eq!(target("[2001:db8::1]:80").unwrap(), ("2001:db8::1", Protocol::Tcp, 80));
@@ -302,36 +306,36 @@ mod tests {
     }
 
     #[test]
-    fn the_address_for_names_is_that_of_a_server_and_other_services_are_refused() {
+    fn dns_address_is_a_pod_and_other_services_are_rejected() {
         let service = |name: &str, ip: &str| {
             let service = json!({"metadata": {"namespace": "kube-system", "name": name}, "spec": {"clusterIP": ip}});
             serde_json::from_value(service).unwrap()
         };
-        let cluster = Cluster {
+        let cluster = ClusterObjects {
             pods: Vec::new(),
             namespaces: Vec::new(),
             policies: Vec::new(),
-            decrees: Vec::new(),
+            admin_policies: Vec::new(),
             services: vec![service("kube-dns", "10.43.0.10"), service("web", "10.43.0.11")],
             nodes: vec![serde_json::from_value(json!({"metadata": {}, "spec": {"podCIDR": "10.42.3.0/24"}})).unwrap()],
         };
         let server = IpAddr::from([10, 42, 3, 1]);
         assert_eq!(cluster.name_server("kube-system", "kube-dns"), Some(server));
-        assert_eq!(cluster.no_service([10, 43, 0, 10].into()).unwrap(), server);
-        let refused = cluster.no_service([10, 43, 0, 11].into()).unwrap_err().to_string();
+        assert_eq!(cluster.reject_service_ip([10, 43, 0, 10].into()).unwrap(), server);
+        let refused = cluster.reject_service_ip([10, 43, 0, 11].into()).unwrap_err().to_string();
         assert!(refused.contains("kube-system/web"), "{refused}");
-        let refused = cluster.no_service_called("kube-system", "web").unwrap_err().to_string();
+        let refused = cluster.reject_service_name("kube-system", "web").unwrap_err().to_string();
         assert!(refused.starts_with("kube-system/web is a Service"), "{refused}");
-        assert!(cluster.no_service_called("shop", "web").is_ok());
+        assert!(cluster.reject_service_name("shop", "web").is_ok());
         for name in ["web.kube-system", "web.kube-system.svc", "web.kube-system.svc.cluster.local"] {
-            let refused = cluster.no_service_called("shop", name).unwrap_err().to_string();
+            let refused = cluster.reject_service_name("shop", name).unwrap_err().to_string();
             assert!(refused.starts_with("kube-system/web is a Service"), "{refused}");
         }
-        assert!(cluster.no_service_called("shop", "web.kube-system.example").is_ok(), "a host");
+        assert!(cluster.reject_service_name("shop", "web.kube-system.example").is_ok(), "a host");
     }
 
     #[test]
-    fn pods_of_other_nodes_see_a_node_by_its_address_in_the_overlay() {
+    fn remote_pods_see_a_nodes_overlay_address() {
         let node = |name: &str, last: u8| {
             let ip = |ip: String| json!({"type": "InternalIP", "address": ip});
             let ips = [ip(format!("192.0.2.{last}")), ip(format!("2001:db8::{last}"))];
@@ -343,7 +347,7 @@ mod tests {
         };
         let (pods, namespaces, policies, services) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let nodes = vec![node("a", 1), node("b", 2)];
-        let cluster = Cluster { pods, namespaces, policies, decrees: Vec::new(), services, nodes };
+        let cluster = ClusterObjects { pods, namespaces, policies, admin_policies: Vec::new(), services, nodes };
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let seen = |from: &str, to: &str| cluster.overlay_address(ip(from), ip(to));
         assert_eq!(seen("192.0.2.1", "10.42.2.5"), Some(("a", ip("10.42.1.0"))));
@@ -354,28 +358,28 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_are_of_one_family_the_first_where_there_is_a_choice() {
+    fn picks_addresses_of_one_ip_family() {
         let [four, six]: [IpAddr; 2] = [[10, 42, 0, 2].into(), Ipv6Addr::new(0xfd42, 0, 0, 0, 0, 0, 0, 2).into()];
-        assert_eq!(of_one_family(&[four, six], &[four, six]), Some((four, four)));
-        assert_eq!(of_one_family(&[four, six], &[six]), Some((six, six)));
-        assert_eq!(of_one_family(&[four], &[six]), None);
+        assert_eq!(same_family_pair(&[four, six], &[four, six]), Some((four, four)));
+        assert_eq!(same_family_pair(&[four, six], &[six]), Some((six, six)));
+        assert_eq!(same_family_pair(&[four], &[six]), None);
     }
 
     #[test]
-    fn the_rule_is_named_that_decides() {
-        let pod = |name: &str, last: u8| PodFacts {
+    fn names_the_deciding_rule() {
+        let pod = |name: &str, last: u8| PodPeerInfo {
             namespace: "n".into(),
             name: name.into(),
             labels: [("app".to_owned(), name.to_owned())].into(),
             ip: Some(Ipv4Addr::new(10, 42, 0, last)),
-            ..PodFacts::default()
+            ..PodPeerInfo::default()
         };
         let from = json!([{"podSelector": {"matchLabels": {"app": "client"}}}]);
         let policy = json!({"metadata": {"namespace": "n", "name": "web"}, "spec": {
             "podSelector": {"matchLabels": {"app": "web"}}, "ingress": [{"ports": [{"port": 81}]}, {"from": from}]}});
         let pods = [pod("web", 2), pod("client", 3), pod("other", 4)].map(Arc::new);
         let namespaces = [("n".to_owned(), std::collections::BTreeMap::new())];
-        let world = World::new(namespaces, pods, &[Arc::new(serde_json::from_value(policy).unwrap())]);
+        let world = PolicyModel::new(namespaces, pods, &[Arc::new(serde_json::from_value(policy).unwrap())]);
         let ask = |last| explain(&world, [10, 42, 0, last].into(), [10, 42, 0, 2].into(), Protocol::Tcp, 80);
         let (passes, reasons) = ask(3);
         assert!(
@@ -388,10 +392,10 @@ mod tests {
         let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": rules});
         let decree: ClusterNetworkPolicy =
             serde_json::from_value(json!({"metadata": {"name": "all"}, "spec": spec})).unwrap();
-        let world = world.ruled_by(&[ClusterPolicy::of(&decree)], &[]);
+        let world = world.with_admin_policies(&[ClusterPolicy::from_object(&decree)], &[]);
         let (passes, reasons) = explain(&world, [10, 42, 0, 3].into(), [10, 42, 0, 2].into(), Protocol::Tcp, 80);
         assert!(
-            !passes && reasons[1].ends_with("refused by ClusterNetworkPolicy all, ingress rule 1 (walls)"),
+            !passes && reasons[1].ends_with("denied by ClusterNetworkPolicy all, ingress rule 1 (walls)"),
             "{reasons:?}"
         );
     }

@@ -1,51 +1,52 @@
-//! `rk secrets-encrypt`: how Secrets lie in the store, and new keys for them, by the local server's API.
+//! `rk secrets-encrypt`: shows and changes encryption at rest through the local server's API. Also loads
+//! `--encryption-provider-config`.
 
-use crate::member::{ask, tell};
+use crate::member_command::{admin_post, admin_request};
 use http::Method;
 use membership::members::ENCRYPTION_PATH;
-use membership::members::encryption::{Change, Status};
+use membership::members::encryption::{EncryptionChange, EncryptionStatus};
 use std::path::Path;
 
 /// The output format of [`status`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum StatusForm {
+pub enum StatusFormat {
     Text,
     Json,
 }
 
 /// Prints the state of encryption at rest.
-pub async fn status(kubeconfig: &Path, output: StatusForm) -> anyhow::Result<()> {
-    let status: Status = ask(kubeconfig, Method::GET, ENCRYPTION_PATH).await?;
+pub async fn status(kubeconfig: &Path, output: StatusFormat) -> anyhow::Result<()> {
+    let status: EncryptionStatus = admin_request(kubeconfig, Method::GET, ENCRYPTION_PATH).await?;
     match output {
-        StatusForm::Text => print!("{}", text(&status)),
-        StatusForm::Json => println!("{}", serde_json::to_string_pretty(&status)?),
+        StatusFormat::Text => print!("{}", text(&status)),
+        StatusFormat::Json => println!("{}", serde_json::to_string_pretty(&status)?),
     }
     Ok(())
 }
 
 /// Creates a new key and re-encrypts all Secrets with it.
 pub async fn rotate_keys(kubeconfig: &Path) -> anyhow::Result<()> {
-    tell(kubeconfig, ENCRYPTION_PATH, &Change::Rotate).await?;
+    admin_post(kubeconfig, ENCRYPTION_PATH, &EncryptionChange::Rotate).await?;
     println!("keys rotated, reencryption started: `rk secrets-encrypt status` shows when it is done");
     Ok(())
 }
 
 /// Turns encryption at rest on.
 pub async fn enable(kubeconfig: &Path) -> anyhow::Result<()> {
-    tell(kubeconfig, ENCRYPTION_PATH, &Change::Enable).await?;
+    admin_post(kubeconfig, ENCRYPTION_PATH, &EncryptionChange::Enable).await?;
     println!("secrets-encryption enabled: `rk secrets-encrypt status` shows when all Secrets are encrypted");
     Ok(())
 }
 
 /// Turns encryption at rest off.
 pub async fn disable(kubeconfig: &Path) -> anyhow::Result<()> {
-    tell(kubeconfig, ENCRYPTION_PATH, &Change::Disable).await?;
+    admin_post(kubeconfig, ENCRYPTION_PATH, &EncryptionChange::Disable).await?;
     println!("secrets-encryption disabled: `rk secrets-encrypt status` shows when all Secrets are decrypted");
     Ok(())
 }
 
-/// The first lines are k3s's: scripts look for them.
-fn text(status: &Status) -> String {
+/// The first lines match k3s's output, which scripts parse.
+fn text(status: &EncryptionStatus) -> String {
     let enabled = if status.enabled { "Enabled" } else { "Disabled" };
     let stage = if status.written { "reencrypt_finished" } else { "reencrypt_active" };
     let hashes = match status.differing.as_slice() {
@@ -66,20 +67,21 @@ fn text(status: &Status) -> String {
     }
     if status.by_file {
         text.push_str(
-            "\nSecrets are written as --encryption-provider-config says, not with the cluster's keys (rk-…).\n",
+            "\nSecrets are encrypted according to --encryption-provider-config, not with the cluster's keys \
+             (rk-…).\n",
         );
     }
     if status.unreadable > 0 {
         let objects = if status.unreadable == 1 { "object" } else { "objects" };
         text.push_str(&format!(
-            "\n{} {objects} cannot be decrypted: the server's log names them.\n",
+            "\n{} {objects} cannot be decrypted: see the server's log for the names.\n",
             status.unreadable
         ));
     }
     text
 }
 
-/// What k3s calls a form.
+/// k3s's name for an encryption provider.
 fn kind(form: &str) -> &str {
     match form {
         "aescbc" => "AES-CBC",
@@ -92,12 +94,12 @@ fn kind(form: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use membership::members::encryption::OwnKey;
+    use membership::members::encryption::FileKey;
 
     #[test]
-    fn the_status_is_told_as_scripts_expect_it() {
+    fn status_output_matches_k3s() {
         let keys = vec!["rk-2".to_owned(), "rk-1".to_owned()];
-        let mut status = Status {
+        let mut status = EncryptionStatus {
             enabled: true,
             written: false,
             keys,
@@ -110,18 +112,18 @@ mod tests {
         let told = text(&status);
         assert!(told.starts_with("Encryption Status: Enabled\nCurrent Rotation Stage: reencrypt_active\n"), "{told}");
         assert!(told.ends_with(" *      AES-256-GCM  rk-2\n        AES-256-GCM  rk-1\n"), "{told}");
-        status = Status { enabled: false, written: true, differing: vec!["b".into()], ..status };
+        status = EncryptionStatus { enabled: false, written: true, differing: vec!["b".into()], ..status };
         let told = text(&status);
         assert!(told.contains("Disabled") && told.contains("finished") && told.contains("that of b"), "{told}");
         assert!(!told.contains('*'), "{told}");
-        status = Status { enabled: true, by_file: true, ..status };
+        status = EncryptionStatus { enabled: true, by_file: true, ..status };
         let told = text(&status);
         assert!(!told.contains('*') && told.ends_with("not with the cluster's keys (rk-…).\n"), "{told}");
-        let own = |name: &str, writes| OwnKey { form: "aescbc".into(), name: name.into(), writes };
+        let own = |name: &str, writes| FileKey { form: "aescbc".into(), name: name.into(), writes };
         status.own = vec![own("mine", true), own("old", false)];
         let told = text(&status);
         assert!(told.contains("\n *      AES-CBC      mine\n        AES-CBC      old\n"), "{told}");
-        let told = text(&Status { unreadable: 3, ..status });
+        let told = text(&EncryptionStatus { unreadable: 3, ..status });
         assert!(told.contains("\n3 objects cannot be decrypted"), "{told}");
     }
 }

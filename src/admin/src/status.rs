@@ -1,40 +1,40 @@
-//! `rk status`: whether all is well, on one screen, and what to do where it is not. Fails when something needs somebody.
+//! `rk status`: a one-screen health summary with a next step for each problem. It exits with an error if there are
+//! problems.
 //!
-//! All questions go to the API server at once, over one connection; [`judge`] makes findings of the answers. What cannot be
-//! asked (by a kubeconfig with few rights, say) is left out, but for nodes and pods.
+//! All requests are sent concurrently over one connection, and [`report`] turns the responses into findings. Nodes and
+//! pods are required. Anything else that cannot be read, for example because of RBAC, is omitted.
 
 mod events;
-mod judge;
 mod manifests;
 mod memory;
 mod pods;
+mod report;
 mod volumes;
 mod webhooks;
 mod workloads;
 
-use crate::ListForm;
+use crate::ListFormat;
 use anyhow::Context;
 use client::Api;
 use futures::future::{join, join3};
-use host::Next;
+use host::ExitAction;
 use http::Request;
 use jiff::Timestamp;
-use judge::Facts;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::Client;
 use kube::api::ListParams;
 use membership::kubeconfig;
-use membership::members::certificates::Certificates;
-use membership::members::gate::MemberList;
+use membership::members::certificates::CertificateList;
+use membership::members::join_api::MemberList;
 use membership::members::{CERTIFICATES_PATH, MEMBERS_PATH};
+use report::ClusterStatus;
 use serde::de::DeserializeOwned;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// For what other machines are asked about: one that is lost must not hold up the rest.
-const PATIENCE: Duration = Duration::from_millis(1500);
-/// For everything.
-const LIMIT: Duration = Duration::from_secs(10);
+/// The timeout of optional requests, so that an unreachable node does not delay the rest.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The options of `rk status`. Each field holds the flag with the same name.
 #[derive(Debug)]
@@ -42,65 +42,69 @@ pub struct StatusOptions {
     pub kubeconfig: PathBuf,
     pub state_dir: PathBuf,
     pub within: String,
-    pub output: ListForm,
+    pub output: ListFormat,
 }
 
-pub async fn run(args: StatusOptions) -> anyhow::Result<Next> {
+pub async fn run(args: StatusOptions) -> anyhow::Result<ExitAction> {
     let within = objects::duration::parse(&args.within)
         .with_context(|| format!("--within {:?} must look like 720h", args.within))?;
     let config = kubeconfig::read(&args.kubeconfig)
-        .context("no server runs here, or you may not ask it: run this as root on a server, or name its kubeconfig")?;
+        .context("cannot read the admin kubeconfig: run this command as root on a server, or pass --kubeconfig")?;
     let server = config.server.clone();
     let client = client::https(config.into_https())?;
-    let asked = tokio::time::timeout(LIMIT, ask(&client)).await.map_err(anyhow::Error::from).and_then(|facts| facts);
+    let asked =
+        tokio::time::timeout(TOTAL_TIMEOUT, gather(&client)).await.map_err(anyhow::Error::from).and_then(|facts| facts);
     let mut facts = asked.map_err(|error| {
-        let way_out = unanswered(&format!("{error:#}"));
-        error.context(format!("{server} does not answer: {way_out}"))
+        let way_out = connection_advice(&format!("{error:#}"));
+        error.context(format!("cannot query the API server at {server}: {way_out}"))
     })?;
-    facts.own_memory = memory::of_running(&args.state_dir).await;
-    let report = judge::report(&facts, within, Timestamp::now());
+    facts.own_memory = memory::local_rk_memory(&args.state_dir).await;
+    let report = report::build_report(&facts, within, Timestamp::now());
     match args.output {
-        ListForm::Table => print!("{}", report.text(kubectl::terminal_width().map_or(usize::MAX, usize::from))),
-        ListForm::Json => println!("{}", serde_json::to_string_pretty(&report)?),
+        ListFormat::Table => print!("{}", report.text(kubectl::terminal_width().map_or(usize::MAX, usize::from))),
+        ListFormat::Json => println!("{}", serde_json::to_string_pretty(&report)?),
     }
-    Ok(if report.well { Next::End } else { Next::Unwell })
+    Ok(if report.well { ExitAction::Success } else { ExitAction::Failure })
 }
 
-/// What to look at, by the reason why nothing can be asked.
-fn unanswered(why: &str) -> &'static str {
+/// Advice for a failed connection, based on the error text.
+fn connection_advice(why: &str) -> &'static str {
     let says = |words: &[&str]| words.iter().any(|word| why.contains(word));
     if says(&["xpired", "NotValidYet", "not valid yet"]) {
-        "the clocks of the two machines differ (`date` on both), or this kubeconfig is a copy that has run out: copy /etc/rk/rk.yaml of \
-         a server again"
+        "a certificate is expired or not yet valid; compare the clocks (`date` on both machines), or copy \
+         /etc/rk/rk.yaml from a server again"
     } else if says(&["UnknownIssuer", "BadSignature", "Unauthorized"]) {
-        "it is of another cluster than this kubeconfig: `rk check` on that machine names who has the port, such as k3s; or copy \
-         /etc/rk/rk.yaml of a server again"
+        "the server belongs to another cluster than this kubeconfig; run `rk check` on that machine to see \
+         what uses the port (for example k3s), or copy /etc/rk/rk.yaml from a server again"
     } else {
-        "`systemctl status rk` says whether rk runs there, `journalctl -u rk` why not"
+        "on that server, check `systemctl status rk` and `journalctl -u rk`"
     }
 }
 
-async fn ask(client: &Client) -> anyhow::Result<Facts> {
+async fn gather(client: &Client) -> anyhow::Result<ClusterStatus> {
     let all = ListParams::default();
     let pods = Api::<Pod>::all(client.clone());
     let nodes = async {
         let nodes = Api::<Node>::all(client.clone()).list(&all).await.context("list the nodes")?;
-        let memory = memory::of_nodes(client, &nodes).await;
+        let memory = memory::node_summaries(client, &nodes).await;
         anyhow::Ok((nodes, memory))
     };
     let objects = join(nodes, pods.list(&all));
     let cluster = join3(
         document::<MemberList>(client, MEMBERS_PATH),
-        document::<Certificates>(client, CERTIFICATES_PATH),
+        document::<CertificateList>(client, CERTIFICATES_PATH),
         text(client, "/metrics"),
     );
-    let held =
-        join3(webhooks::silent(client), Box::pin(workloads::refused(client)), Box::pin(manifests::waiting(client)));
+    let held = join3(
+        webhooks::unavailable(client),
+        Box::pin(workloads::failing(client)),
+        Box::pin(manifests::failures(client)),
+    );
     let ((nodes, pods), (members, certificates, metrics), (webhooks, refused, manifests)) =
         join3(objects, cluster, held).await;
     let ((nodes, memory), pods) = (nodes?, pods.context("list the pods")?);
-    let store = metrics.as_deref().and_then(judge::store_size);
-    Ok(Facts {
+    let store = metrics.as_deref().and_then(report::store_size);
+    Ok(ClusterStatus {
         nodes,
         pods,
         members,
@@ -113,10 +117,10 @@ async fn ask(client: &Client) -> anyhow::Result<Facts> {
     })
 }
 
-/// `None`: there is no answer in time, or none for this user.
+/// Returns `None` on timeout or any error, including 403.
 async fn text(client: &Client, path: &str) -> Option<String> {
     let request = Request::get(path).body(Vec::new()).ok()?;
-    tokio::time::timeout(PATIENCE, client.request_text(request)).await.ok()?.ok()
+    tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await.ok()?.ok()
 }
 
 async fn document<T: DeserializeOwned>(client: &Client, path: &str) -> Option<T> {
@@ -125,12 +129,14 @@ async fn document<T: DeserializeOwned>(client: &Client, path: &str) -> Option<T>
 
 #[cfg(test)]
 mod tests {
-    use super::unanswered;
+    use super::connection_advice;
 
     #[test]
-    fn the_reason_decides_where_to_look() {
-        assert!(unanswered("invalid peer certificate: certificate expired: verification time 1").contains("`date`"));
-        assert!(unanswered("invalid peer certificate: UnknownIssuer").contains("k3s"));
-        assert!(unanswered("Connection refused (os error 111)").contains("journalctl"));
+    fn advice_depends_on_the_error() {
+        assert!(
+            connection_advice("invalid peer certificate: certificate expired: verification time 1").contains("`date`")
+        );
+        assert!(connection_advice("invalid peer certificate: UnknownIssuer").contains("k3s"));
+        assert!(connection_advice("Connection refused (os error 111)").contains("journalctl"));
     }
 }

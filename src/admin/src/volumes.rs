@@ -1,15 +1,15 @@
-//! `rk volume`: the local volumes and snapshots of all nodes, what they take, and what is left of former ones. Objects come from
-//! the API, folders from the nodes, through the API server's proxy.
+//! `rk volume`: lists the local volumes and snapshots of all nodes with their disk usage, and removes orphaned
+//! directories. Objects come from the API, and directories from the nodes through the API server's proxy.
 
-use crate::ListForm;
+use crate::ListFormat;
 use crate::images::human_size;
-use crate::member::ask;
+use crate::member_command::admin_request;
 use anyhow::bail;
-use host::screen::aligned;
+use host::terminal::format_table;
 use http::Method;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume};
 use node::KeptFolder;
-use objects::local_volumes::{self, FOLDER, NODE, note};
+use objects::local_volumes::{self, DIRECTORY, NODE, non_empty_value};
 use objects::quantity::{Format, Quantity};
 use objects::snapshots::{VolumeSnapshot, VolumeSnapshotContent};
 use serde::de::DeserializeOwned;
@@ -24,21 +24,22 @@ const CONTENTS: &str = "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents"
 const SNAPSHOTS: &str = "/apis/snapshot.storage.k8s.io/v1/volumesnapshots";
 const CONFIG: &str = "/api/v1/namespaces/kube-system/configmaps/local-path-config";
 
-/// What is in a folder.
+/// One volume directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Row {
+struct VolumeRow {
     node: String,
     folder: PathBuf,
-    /// The object's name; none: nobody owns the folder any more.
+    /// The PersistentVolume or VolumeSnapshotContent. `None` for an orphaned directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     volume: Option<String>,
-    /// `namespace/name` of the claim, or of the snapshot. None: it is gone, and another may have its name.
+    /// The `namespace/name` of the PVC or VolumeSnapshot. `None` if it was deleted, because the name may have been
+    /// reused.
     #[serde(skip_serializing_if = "Option::is_none")]
     owner: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     size: Option<String>,
-    /// None where the node does not answer, or the folder is not there.
+    /// `None` if the node did not respond or the directory does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     used_bytes: Option<u64>,
     state: String,
@@ -46,47 +47,48 @@ struct Row {
 
 #[derive(Deserialize)]
 struct Page<T> {
-    metadata: Place,
+    metadata: PageMeta,
     items: Vec<T>,
 }
 
 #[derive(Deserialize)]
-struct Place {
+struct PageMeta {
     #[serde(default, rename = "continue")]
     next: String,
 }
 
 /// Lists local volumes and snapshots. `folder` names additional directories to search.
-pub async fn list(kubeconfig: &Path, folder: Vec<PathBuf>, output: ListForm) -> anyhow::Result<()> {
-    let rows = look(kubeconfig, folder).await?;
+pub async fn list(kubeconfig: &Path, folder: Vec<PathBuf>, output: ListFormat) -> anyhow::Result<()> {
+    let rows = list_volumes(kubeconfig, folder).await?;
     match output {
-        ListForm::Table => print!("{}", table(&rows)),
-        ListForm::Json => println!("{}", serde_json::to_string_pretty(&rows)?),
+        ListFormat::Table => print!("{}", table(&rows)),
+        ListFormat::Json => println!("{}", serde_json::to_string_pretty(&rows)?),
     }
     Ok(())
 }
 
 /// Deletes orphaned volume directories on a node.
 pub async fn remove(kubeconfig: &Path, node: &str, folders: Vec<PathBuf>) -> anyhow::Result<()> {
-    let owned = owned(kubeconfig).await?;
+    let owned = api_volumes(kubeconfig).await?;
     for folder in folders {
         if let Some(row) = owned.iter().find(|row| overlap(&row.folder, &folder)) {
-            bail!("{} is {}", folder.display(), of_object(row));
+            bail!("{} is {}", folder.display(), in_use_message(row));
         }
-        ask::<bool>(kubeconfig, Method::DELETE, &on_node(node, [folder.as_path()])).await?;
+        admin_request::<bool>(kubeconfig, Method::DELETE, &node_volumes_path(node, [folder.as_path()])).await?;
         println!("{} is removed", folder.display());
     }
     Ok(())
 }
 
-/// Whose a folder is, and what frees it. With `Retain` the object outlives its claim or snapshot.
-fn of_object(row: &Row) -> String {
+/// Explains which object uses a directory and how to release it. With `Retain`, the object outlives its PVC or
+/// snapshot.
+fn in_use_message(row: &VolumeRow) -> String {
     let volume = row.volume.as_deref().unwrap_or_default();
     let first = row.owner.as_ref().map(|owner| format!("{owner}, and then ")).unwrap_or_default();
-    format!("the folder of {volume}: delete {first}{volume} if it is still there")
+    format!("the directory of {volume}: delete {first}{volume} if it still exists")
 }
 
-/// All objects of a kind, in pages that an answer holds.
+/// Lists all objects of a kind, in pages that fit the response size limit.
 async fn all<T: DeserializeOwned>(kubeconfig: &Path, path: &str) -> anyhow::Result<Vec<T>> {
     let (mut found, mut next) = (Vec::new(), String::new());
     loop {
@@ -95,7 +97,7 @@ async fn all<T: DeserializeOwned>(kubeconfig: &Path, path: &str) -> anyhow::Resu
         if !next.is_empty() {
             query.append_pair("continue", &next);
         }
-        let page: Page<T> = ask(kubeconfig, Method::GET, &format!("{path}?{}", query.finish())).await?;
+        let page: Page<T> = admin_request(kubeconfig, Method::GET, &format!("{path}?{}", query.finish())).await?;
         found.extend(page.items);
         next = page.metadata.next;
         if next.is_empty() {
@@ -104,7 +106,7 @@ async fn all<T: DeserializeOwned>(kubeconfig: &Path, path: &str) -> anyhow::Resu
     }
 }
 
-fn on_node<'f>(node: &str, folders: impl IntoIterator<Item = &'f Path>) -> String {
+fn node_volumes_path<'f>(node: &str, folders: impl IntoIterator<Item = &'f Path>) -> String {
     let mut query = Serializer::new(String::new());
     for folder in folders {
         query.append_pair("folder", &folder.to_string_lossy());
@@ -112,10 +114,10 @@ fn on_node<'f>(node: &str, folders: impl IntoIterator<Item = &'f Path>) -> Strin
     format!("/api/v1/nodes/{node}/proxy/volumes?{}", query.finish())
 }
 
-/// What the API has.
-async fn owned(kubeconfig: &Path) -> anyhow::Result<Vec<Row>> {
+/// The volumes and snapshots that have API objects.
+async fn api_volumes(kubeconfig: &Path) -> anyhow::Result<Vec<VolumeRow>> {
     let volumes: Vec<PersistentVolume> = all(kubeconfig, VOLUMES).await?;
-    // Without the snapshot API there are none.
+    // The snapshot CRDs may not be installed.
     let contents: Vec<VolumeSnapshotContent> = all(kubeconfig, CONTENTS).await.unwrap_or_default();
     let snapshots: Vec<VolumeSnapshot> =
         if contents.is_empty() { Vec::new() } else { all(kubeconfig, SNAPSHOTS).await? };
@@ -123,15 +125,15 @@ async fn owned(kubeconfig: &Path) -> anyhow::Result<Vec<Row>> {
     Ok(volumes.iter().filter_map(of_volume).chain(contents).collect())
 }
 
-fn of_volume(volume: &PersistentVolume) -> Option<Row> {
+fn of_volume(volume: &PersistentVolume) -> Option<VolumeRow> {
     let state = volume.status.as_ref().and_then(|status| status.phase.clone()).unwrap_or_default();
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let claim = claim.filter(|_| !matches!(state.as_str(), "Released" | "Failed"));
     let name = |claim: &k8s_openapi::api::core::v1::ObjectReference| {
         format!("{}/{}", claim.namespace.as_deref().unwrap_or_default(), claim.name.as_deref().unwrap_or_default())
     };
-    Some(Row {
-        node: note(&volume.metadata, NODE).unwrap_or_default().to_owned(),
+    Some(VolumeRow {
+        node: non_empty_value(&volume.metadata, NODE).unwrap_or_default().to_owned(),
         folder: PathBuf::from(local_volumes::path(volume)?),
         volume: volume.metadata.name.clone(),
         owner: claim.map(name),
@@ -141,7 +143,7 @@ fn of_volume(volume: &PersistentVolume) -> Option<Row> {
     })
 }
 
-fn of_snapshot(content: &VolumeSnapshotContent, snapshots: &[VolumeSnapshot]) -> Option<Row> {
+fn of_snapshot(content: &VolumeSnapshotContent, snapshots: &[VolumeSnapshot]) -> Option<VolumeRow> {
     let status = content.status.clone().unwrap_or_default();
     let owner = snapshots.iter().find(|snapshot| content.is_of(snapshot)).map(|snapshot| &snapshot.metadata);
     let was_owned = content.spec.volume_snapshot_ref.uid.as_ref().is_some_and(|uid| !uid.is_empty());
@@ -150,9 +152,9 @@ fn of_snapshot(content: &VolumeSnapshotContent, snapshots: &[VolumeSnapshot]) ->
         Some(true) => "Snapshot",
         _ => "Pending",
     };
-    Some(Row {
-        node: note(&content.metadata, NODE)?.to_owned(),
-        folder: PathBuf::from(note(&content.metadata, FOLDER)?),
+    Some(VolumeRow {
+        node: non_empty_value(&content.metadata, NODE)?.to_owned(),
+        folder: PathBuf::from(non_empty_value(&content.metadata, DIRECTORY)?),
         volume: content.metadata.name.clone(),
         owner: owner.map(|owner| {
             format!("{}/{}", owner.namespace.as_deref().unwrap_or_default(), owner.name.as_deref().unwrap_or_default())
@@ -163,7 +165,7 @@ fn of_snapshot(content: &VolumeSnapshotContent, snapshots: &[VolumeSnapshot]) ->
     })
 }
 
-/// Whether one folder is the other, or in it: a volume may have folders that are named as volumes are.
+/// Whether one path contains the other. A volume may contain directories that are named like volumes.
 fn overlap(one: &Path, other: &Path) -> bool {
     one.starts_with(other) || other.starts_with(one)
 }
@@ -180,30 +182,30 @@ fn paths(value: &Value, found: &mut BTreeSet<PathBuf>) {
     }
 }
 
-async fn look(kubeconfig: &Path, further: Vec<PathBuf>) -> anyhow::Result<Vec<Row>> {
-    let owned = owned(kubeconfig).await?;
+async fn list_volumes(kubeconfig: &Path, further: Vec<PathBuf>) -> anyhow::Result<Vec<VolumeRow>> {
+    let owned = api_volumes(kubeconfig).await?;
     let mut places: BTreeSet<PathBuf> = further.into_iter().collect();
     places.extend(owned.iter().filter_map(|row| row.folder.parent().map(Path::to_owned)));
-    if let Ok(config) = ask::<ConfigMap>(kubeconfig, Method::GET, CONFIG).await {
+    if let Ok(config) = admin_request::<ConfigMap>(kubeconfig, Method::GET, CONFIG).await {
         let text = config.data.unwrap_or_default().remove("config.json").unwrap_or_default();
         paths(&serde_json::from_str(&text).unwrap_or_default(), &mut places);
     }
     let mut folders = BTreeMap::new();
     for node in all::<Node>(kubeconfig, "/api/v1/nodes").await? {
         let name = node.metadata.name.unwrap_or_default();
-        let path = on_node(&name, places.iter().map(PathBuf::as_path));
-        match ask::<Vec<KeptFolder>>(kubeconfig, Method::GET, &path).await {
+        let path = node_volumes_path(&name, places.iter().map(PathBuf::as_path));
+        match admin_request::<Vec<KeptFolder>>(kubeconfig, Method::GET, &path).await {
             Ok(kept) => {
                 folders.insert(name, kept);
             }
-            Err(error) => eprintln!("rk: node {name} does not say what it has: {error:#}"),
+            Err(error) => eprintln!("rk: cannot list the volume directories of node {name}: {error:#}"),
         }
     }
     Ok(merge(owned, &folders))
 }
 
-/// Puts what nodes have beside what the API knows. A volume that is on all nodes has no node.
-fn merge(mut owned: Vec<Row>, folders: &BTreeMap<String, Vec<KeptFolder>>) -> Vec<Row> {
+/// Joins the nodes' directories with the API objects. A volume that is on all nodes has no node.
+fn merge(mut owned: Vec<VolumeRow>, folders: &BTreeMap<String, Vec<KeptFolder>>) -> Vec<VolumeRow> {
     let known: BTreeSet<PathBuf> = owned.iter().map(|row| row.folder.clone()).collect();
     let is_known = |folder: &Path| known.iter().any(|known| overlap(known, folder));
     for row in &mut owned {
@@ -214,7 +216,7 @@ fn merge(mut owned: Vec<Row>, folders: &BTreeMap<String, Vec<KeptFolder>>) -> Ve
         }
     }
     let left = folders.iter().flat_map(|(node, kept)| kept.iter().map(move |kept| (node, kept)));
-    let left = left.filter(|(_, kept)| !is_known(&kept.path)).map(|(node, kept)| Row {
+    let left = left.filter(|(_, kept)| !is_known(&kept.path)).map(|(node, kept)| VolumeRow {
         node: node.clone(),
         folder: kept.path.clone(),
         volume: None,
@@ -223,13 +225,13 @@ fn merge(mut owned: Vec<Row>, folders: &BTreeMap<String, Vec<KeptFolder>>) -> Ve
         used_bytes: Some(kept.used_bytes),
         state: "Leftover".to_owned(),
     });
-    let mut rows: Vec<Row> = left.collect();
+    let mut rows: Vec<VolumeRow> = left.collect();
     rows.extend(owned);
     rows.sort_by(|a, b| (&a.node, &a.folder).cmp(&(&b.node, &b.folder)));
     rows
 }
 
-fn table(rows: &[Row]) -> String {
+fn table(rows: &[VolumeRow]) -> String {
     let text = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
     let mut lines = vec![["NODE", "OWNER", "SIZE", "USED", "STATE", "VOLUME", "FOLDER"].map(str::to_owned)];
     lines.extend(rows.iter().map(|row| {
@@ -243,7 +245,7 @@ fn table(rows: &[Row]) -> String {
             row.folder.display().to_string(),
         ]
     }));
-    aligned(&lines)
+    format_table(&lines)
 }
 
 #[cfg(test)]
@@ -252,7 +254,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_folder_without_an_object_is_a_leftover() {
+    fn directory_without_an_object_is_a_leftover() {
         let volume = json!({"metadata": {"name": "pvc-1", "labels": {NODE: "n1"}}, "status": {"phase": "Bound"},
             "spec": {"local": {"path": "/v/pvc-1_a_b"}, "capacity": {"storage": "1Gi"}, "claimRef": {"namespace": "a", "name": "b"}}});
         let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
@@ -261,22 +263,22 @@ mod tests {
         let rows = merge(of_volume(&volume).into_iter().collect(), &folders);
         let states: Vec<_> = rows.iter().map(|row| (row.state.as_str(), row.owner.as_deref())).collect();
         assert_eq!(states, [("Leftover", None), ("Bound", Some("a/b"))]);
-        assert_eq!(of_object(&rows[1]), "the folder of pvc-1: delete a/b, and then pvc-1 if it is still there");
+        assert_eq!(in_use_message(&rows[1]), "the directory of pvc-1: delete a/b, and then pvc-1 if it still exists");
         assert!(table(&rows).lines().count() == 3 && rows.iter().all(|row| row.used_bytes == Some(2_000_000)));
     }
 
     #[test]
-    fn a_snapshots_size_is_written_as_a_claims() {
-        let content = json!({"metadata": {"name": "s", "annotations": {NODE: "n1", FOLDER: "/v/s"}},
+    fn snapshot_size_is_formatted_like_a_pvc_size() {
+        let content = json!({"metadata": {"name": "s", "annotations": {NODE: "n1", DIRECTORY: "/v/s"}},
             "status": {"readyToUse": true, "restoreSize": 104_857_600}});
         let content: VolumeSnapshotContent = serde_json::from_value(content).unwrap();
         assert_eq!(of_snapshot(&content, &[]).unwrap().size.as_deref(), Some("100Mi"));
     }
 
     #[test]
-    fn what_was_kept_has_no_owner_whatever_is_called_so_now() {
+    fn retained_volume_has_no_owner_even_if_the_name_is_reused() {
         let owner = json!({"namespace": "a", "name": "s", "uid": "1"});
-        let meta = json!({"name": "c", "annotations": {NODE: "n1", FOLDER: "/v/s"}});
+        let meta = json!({"name": "c", "annotations": {NODE: "n1", DIRECTORY: "/v/s"}});
         let content = json!({"metadata": meta, "spec": {"volumeSnapshotRef": owner}, "status": {"readyToUse": true}});
         let content: VolumeSnapshotContent = serde_json::from_value(content).unwrap();
         let row = |uid: &str| {
@@ -289,16 +291,16 @@ mod tests {
         let volume = json!({"metadata": {"name": "pvc-1"}, "status": {"phase": "Released"},
                             "spec": {"local": {"path": "/v/1"}, "claimRef": {"namespace": "a", "name": "b"}}});
         let row = of_volume(&serde_json::from_value(volume).unwrap()).unwrap();
-        assert_eq!(of_object(&row), "the folder of pvc-1: delete pvc-1 if it is still there");
+        assert_eq!(in_use_message(&row), "the directory of pvc-1: delete pvc-1 if it still exists");
     }
 
     #[test]
-    fn folders_are_found_in_the_configuration() {
+    fn finds_directories_in_provisioner_config() {
         let mut found = BTreeSet::new();
         let config =
             json!({"nodePathMap": [{"node": "n", "paths": ["/a", {"path": "/b"}]}], "sharedFileSystemPath": "/c"});
         paths(&config, &mut found);
         assert_eq!(found, BTreeSet::from(["/a", "/b", "/c"].map(PathBuf::from)));
-        assert_eq!(on_node("n", [Path::new("/a b")]), "/api/v1/nodes/n/proxy/volumes?folder=%2Fa+b");
+        assert_eq!(node_volumes_path("n", [Path::new("/a b")]), "/api/v1/nodes/n/proxy/volumes?folder=%2Fa+b");
     }
 }

@@ -1,5 +1,5 @@
-//! An API server by itself, for trying things with kubectl: `cargo run -p apiserver --example serve -- DIR [PORT]`
-//! keeps its data in DIR, writes DIR/admin.yaml and serves on loopback.
+//! A standalone API server for experiments with kubectl. `cargo run -p apiserver --example serve -- DIR [PORT]` stores
+//! its data in DIR, writes DIR/admin.yaml and serves on loopback.
 
 use std::{error::Error, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 

@@ -1,7 +1,7 @@
-//! Who somebody is, what he may do, and what is written of it.
+//! Authentication, authorization and audit logging.
 
 pub(crate) mod audit;
 pub(crate) mod authn;
 pub(crate) mod authz;
 pub(crate) mod config;
-pub mod sign_in;
+pub mod external_auth;

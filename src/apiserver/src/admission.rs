@@ -1,40 +1,40 @@
-//! Admission: what an authorized write still has to pass. First the steps that may change the object, then those
-//! that only look, each in upstream's order. A step is a function; which ones a request meets follows from its
-//! resource and operation, so a ConfigMap meets two and a Pod a dozen. Steps read the caches, which have by then whatever was
-//! acknowledged before the request, by any server.
+//! Admission control for authorized writes: first the mutating plugins, then the validating ones, each in upstream's
+//! order. A plugin is a function, and the resource and operation determine which ones run: two for a ConfigMap, a dozen
+//! for a Pod. Plugins read the watch caches, which by then contain every write that any server acknowledged before the
+//! request.
 
+mod cel_variables;
 mod certificates;
-mod claim_status;
-mod conditions;
+mod compiled_cache;
+mod conversion_ca_bundle;
 mod defaults;
-mod definitions;
-mod device_access;
+mod device_admin_access;
 mod escalation;
 mod external_addresses;
-mod facts;
 mod finalizers;
-mod kept;
-mod key_pairs;
 mod limit_ranger;
+mod match_conditions;
 mod namespace;
 pub(crate) mod node_restriction;
-pub(crate) mod owners;
-mod pod_bounds;
+pub(crate) mod owner_references;
 mod pod_certificates;
+mod pod_complexity;
 mod pod_groups;
 mod pod_resize;
 mod pod_security;
 mod pods;
 pub(crate) mod policies;
+mod pvc_resize;
 pub(crate) mod quota;
+mod reinvocation;
 mod request;
-mod resize;
-mod rounds;
+mod resource_claim_status;
 mod rules;
 mod service_account;
+mod tls_secrets;
 pub(crate) mod topology;
 mod trust_bundles;
-mod unbuilt;
+mod unsupported_warnings;
 pub(crate) mod webhooks;
 
 use std::{
@@ -50,96 +50,99 @@ use objects::{
 };
 use serde_json::Value;
 
-use self::{kept::Kept, policies::Policies, quota::Turns, rounds::Rounds, webhooks::Webhooks};
+use self::{
+    compiled_cache::CompiledCache, policies::Policies, quota::KeyedLocks, reinvocation::ReinvocationState,
+    webhooks::Webhooks,
+};
 use crate::{
-    access::{audit::trail::Trail, authn::User},
+    access::{audit::trail::AuditTrail, authn::User},
+    persistence::namespaces,
     state::{
-        State,
+        ServerState,
         alloc::Allocators,
-        place::{Place, WriteOptions},
+        request_scope::{RequestScope, WriteOptions},
     },
-    stored::namespaces,
 };
 
-/// What it takes to write: the state, and who has a say in what becomes of it.
+/// Everything that a write needs: the server state, the allocators and the admission plugins' state.
 pub(crate) struct Api {
-    pub(crate) state: State,
+    pub(crate) state: ServerState,
     pub(crate) allocators: Allocators,
-    pub(crate) quota_turns: Turns,
-    /// Of those who change one object at the same time.
-    pub(crate) change_turns: Turns,
+    pub(crate) quota_locks: KeyedLocks,
+    /// Serializes concurrent updates of the same object.
+    pub(crate) update_locks: KeyedLocks,
     pub(crate) webhooks: Webhooks,
     pub(crate) policies: Policies,
-    /// Of pods that name none.
-    pub(crate) default_priorities: Kept<PriorityClass>,
+    /// The default PriorityClasses, for pods that name none.
+    pub(crate) default_priorities: CompiledCache<PriorityClass>,
 }
 
 impl Api {
-    pub(crate) fn new(state: State) -> Api {
+    pub(crate) fn new(state: ServerState) -> Api {
         Api {
             allocators: Allocators::new(&state.config.service_cidrs, state.config.node_ports.clone()),
-            quota_turns: Turns::default(),
-            change_turns: Turns::default(),
+            quota_locks: KeyedLocks::default(),
+            update_locks: KeyedLocks::default(),
             webhooks: Webhooks::default(),
             policies: Policies::default(),
-            default_priorities: Kept::new("scheduling.k8s.io/priorityclasses"),
+            default_priorities: CompiledCache::new("scheduling.k8s.io/priorityclasses"),
             state,
         }
     }
 }
 
 impl Deref for Api {
-    type Target = State;
+    type Target = ServerState;
 
-    fn deref(&self) -> &State {
+    fn deref(&self) -> &ServerState {
         &self.state
     }
 }
 
-/// What a request does.
+/// The operation under admission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum AdmissionOperation {
     Create,
     Update,
     Delete,
 }
 
-/// What a request says besides its object.
+/// The options of a request.
 #[derive(Clone, Copy)]
-pub(crate) enum Options<'r> {
+pub(crate) enum OperationOptions<'r> {
     Write(&'r WriteOptions),
-    /// Of a delete, and whether it is a dry run.
+    /// The delete options, and whether the request is a dry run.
     Delete(&'r DeleteOptions, bool),
 }
 
-impl Options<'_> {
+impl OperationOptions<'_> {
     fn is_dry_run(&self) -> bool {
         match self {
-            Options::Write(write) => write.dry_run,
-            Options::Delete(_, dry_run) => *dry_run,
+            OperationOptions::Write(write) => write.dry_run,
+            OperationOptions::Delete(_, dry_run) => *dry_run,
         }
     }
 }
 
-/// One request under review.
-pub(crate) struct Review<'r> {
+/// One request under admission.
+pub(crate) struct AdmissionContext<'r> {
     pub(crate) api: &'r Api,
     pub(crate) user: &'r User,
-    pub(crate) place: &'r Place<'r>,
-    pub(crate) operation: Operation,
-    pub(crate) options: Options<'r>,
+    pub(crate) scope: &'r RequestScope<'r>,
+    pub(crate) operation: AdmissionOperation,
+    pub(crate) options: OperationOptions<'r>,
     /// The stored object, for updates and deletes.
     pub(crate) old: Option<&'r Value>,
-    /// Texts for `Warning` headers, which a refusal has as well.
+    /// Messages for `Warning` headers, which are also sent with a rejection.
     pub(crate) warnings: &'r mut Vec<String>,
-    /// For the audit log; the server's own writes have none.
-    pub(crate) trail: Option<&'r Trail>,
-    /// The final state of a pod, once somebody has it as its type.
+    /// The audit trail; `None` for the server's own writes.
+    pub(crate) trail: Option<&'r AuditTrail>,
+    /// The final pod, cached once a plugin has decoded it.
     pub(crate) pod: OnceLock<Arc<Pod>>,
 }
 
-impl Review<'_> {
-    /// The final state of a pod, which is `object`, read once for all steps.
+impl AdmissionContext<'_> {
+    /// Decodes `object`, the final pod, once for all plugins.
     fn pod(&self, object: &Value) -> Result<Arc<Pod>, Status> {
         if let Some(pod) = self.pod.get() {
             return Ok(pod.clone());
@@ -149,17 +152,17 @@ impl Review<'_> {
     }
 
     fn is(&self, group: &str, plural: &str) -> bool {
-        self.place.resource.is(group, plural)
+        self.scope.resource.is(group, plural)
     }
 
-    /// A create or update of the object itself, not of a subresource.
-    fn is_main(&self, group: &str, plural: &str, operation: Operation) -> bool {
-        self.operation == operation && self.place.subresource.is_empty() && self.is(group, plural)
+    /// Whether this is `operation` on the given resource itself, not on a subresource.
+    fn is_main(&self, group: &str, plural: &str, operation: AdmissionOperation) -> bool {
+        self.operation == operation && self.scope.subresource.is_empty() && self.is(group, plural)
     }
 
-    /// Where an object that makes pods holds their template.
+    /// The JSON pointer to the pod template, for kinds that have one.
     fn template(&self) -> Option<&'static str> {
-        let kind = &self.place.resource.kind;
+        let kind = &self.scope.resource.kind;
         match (&*kind.group, &*kind.plural) {
             _ if kind.custom => None,
             ("", "podtemplates") => Some("/template"),
@@ -171,82 +174,88 @@ impl Review<'_> {
         }
     }
 
-    /// The step's refusal of this object.
+    /// A Forbidden error for this object.
     fn forbid(&self, name: &str, why: &str) -> Status {
-        Status::forbidden(self.place.resource.qualified(), name, why)
+        Status::forbidden(self.scope.resource.qualified(), name, why)
     }
 }
 
-/// Steps that may change the object: this server's own, then policies, then webhooks. Where one of those did, all of it comes once
-/// more. What they leave is of the kind's type, and gets the defaults of what was added when it is made ready for the store.
-pub(crate) async fn mutate(review: &mut Review<'_>, draft: &mut Draft) -> Result<(), Status> {
-    review.api.hub.keep_up().await;
+/// Runs the mutating plugins: built-in ones, then policies, then webhooks. If a policy or webhook changes the object,
+/// all run once more. The result matches the kind's type; added fields are defaulted when the object is prepared for
+/// storage.
+pub(crate) async fn mutate(review: &mut AdmissionContext<'_>, draft: &mut Draft) -> Result<(), Status> {
+    review.api.watch_cache.sync_with_store().await;
     namespace::check(review, draft.tree()?).await?;
-    let (mut of_policies, mut of_webhooks) = (Rounds::default(), Rounds::default());
+    let (mut policy_reinvocation, mut webhook_reinvocation) =
+        (ReinvocationState::default(), ReinvocationState::default());
     for _ in 0..2 {
-        complete(review, draft).await?;
-        let by_policies = policies::mutate(review, draft, &mut of_policies).await?;
-        if !webhooks::mutate(review, draft, &mut of_webhooks).await? && !by_policies {
+        mutate_built_in(review, draft).await?;
+        let by_policies = policies::mutate(review, draft, &mut policy_reinvocation).await?;
+        if !webhooks::mutate(review, draft, &mut webhook_reinvocation).await? && !by_policies {
             break;
         }
-        owners::drop_repeated(draft.tree()?, owners::Found::Made, review.warnings);
+        owner_references::remove_duplicates(
+            draft.tree()?,
+            owner_references::DuplicateSource::Mutation,
+            review.warnings,
+        );
     }
     Ok(())
 }
 
-async fn complete(review: &mut Review<'_>, draft: &mut Draft) -> Result<(), Status> {
-    if review.is_main("", "pods", Operation::Create) {
+async fn mutate_built_in(review: &mut AdmissionContext<'_>, draft: &mut Draft) -> Result<(), Status> {
+    if review.is_main("", "pods", AdmissionOperation::Create) {
         pods::mutate(review, draft).await
-    } else if review.is_main("", "pods", Operation::Update) {
+    } else if review.is_main("", "pods", AdmissionOperation::Update) {
         pods::mutate_update(draft.typed_mut()?, review.old, review.api.config.toleration_seconds);
         Ok(())
-    } else if review.is_main("scheduling.k8s.io", "podgroups", Operation::Create) {
+    } else if review.is_main("scheduling.k8s.io", "podgroups", AdmissionOperation::Create) {
         pod_groups::mutate(review, draft.tree_mut()?)
-    } else if review.operation == Operation::Create {
+    } else if review.operation == AdmissionOperation::Create {
         defaults::mutate(review, draft)
     } else {
         Ok(())
     }
 }
 
-/// Steps that only look. `object` is the final state; none for a delete. The last one is apart: [`quota::validate`], from which on others
-/// have to wait.
-pub(crate) async fn validate(review: &mut Review<'_>, object: Option<&Value>) -> Result<(), Status> {
-    if review.operation == Operation::Delete {
-        review.api.hub.keep_up().await;
-        namespaces::check_delete(&review.place.resource, review.place.name)?;
+/// Runs the validating plugins. `object` is the final object, or `None` for a delete. The caller runs
+/// [`quota::validate`] last and separately, because it takes a lock that blocks other requests.
+pub(crate) async fn validate(review: &mut AdmissionContext<'_>, object: Option<&Value>) -> Result<(), Status> {
+    if review.operation == AdmissionOperation::Delete {
+        review.api.watch_cache.sync_with_store().await;
+        namespaces::check_delete(&review.scope.resource, review.scope.name)?;
     }
     node_restriction::validate(review, object)?;
-    let Some(object) = object else { return webhooks::remove(review).await };
+    let Some(object) = object else { return webhooks::admit_delete(review).await };
     if review.is("", "pods") {
         service_account::validate(review, object).await?;
-        pod_bounds::validate(review, object)?;
+        pod_complexity::validate(review, object)?;
         pod_resize::validate(review, object)?;
         limit_ranger::validate(review, object)?;
         pod_security::pod(review, object).await?;
     } else if review.is("", "persistentvolumeclaims") {
         limit_ranger::validate(review, object)?;
-        resize::validate(review, object)?;
+        pvc_resize::validate(review, object)?;
     } else if review.is("", "namespaces") {
         pod_security::namespace(review, object).await?;
     } else if review.is("", "services") {
         external_addresses::validate(review, object).await?;
     } else if review.is("", "secrets") {
-        key_pairs::warn(review, object);
+        tls_secrets::warn(review, object);
     } else if review.is("resource.k8s.io", "resourceclaims") || review.is("resource.k8s.io", "resourceclaimtemplates") {
-        device_access::validate(review, object).await?;
-        claim_status::validate(review, object).await?;
+        device_admin_access::validate(review, object).await?;
+        resource_claim_status::validate(review, object).await?;
     } else if let Some(path) = review.template() {
         pod_security::template(review, object, path).await?;
     }
     escalation::validate(review, object).await?;
-    policies::writers::validate(review, object).await?;
+    policies::param_authorization::validate(review, object).await?;
     certificates::validate(review, object).await?;
     pod_certificates::validate(review, object)?;
     pod_groups::validate(review, object).await?;
     trust_bundles::validate(review, object).await?;
-    definitions::validate(review, object)?;
-    unbuilt::warn(review, object)?;
+    conversion_ca_bundle::validate(review, object)?;
+    unsupported_warnings::warn(review, object)?;
     finalizers::warn(review, object);
     policies::validate(review, object).await?;
     webhooks::validate(review, object).await

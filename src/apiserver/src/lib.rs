@@ -1,19 +1,20 @@
 //! The Kubernetes API server over the rk store.
 //!
-//! The modules below are layers: each knows those under it, and none above. A request comes in by `transport`
-//! ([`ApiServer::serve`] or [`ApiServer::service_for`]) → `handler` (authentication, authorization, its turn) → `verbs` (the
-//! generic ones, in `verbs::rest`) with `admission` and the kind's strategy → `state`, which reads and writes the store; and back as the
-//! store's own bytes. Watches and lists read `stored::cache`, which follows the store's committed log. Nothing outside this crate and the
-//! executable knows the store.
+//! The top-level modules are layers: each depends only on those below it. A request passes through `transport`
+//! ([`ApiServer::serve`] or [`ApiServer::service_for`]) → `handler` (authentication, authorization, flow control) →
+//! `verbs` (the generic ones are in `rest`), with `admission` and the kind's strategy → `state`, which reads and writes
+//! the store. The response is built from the stored bytes. Watches and lists read `persistence::cache`, which follows
+//! the store's committed log. Only this crate and the executable access the store.
 #![forbid(unsafe_code)]
 
 mod access;
 mod admission;
+mod compat;
 mod handler;
-mod plain;
+mod persistence;
 mod server;
 mod state;
-mod stored;
+mod support;
 mod tasks;
 mod transport;
 mod verbs;
@@ -31,16 +32,17 @@ pub use access::authn::{
     user::{ETCD_CLIENTS, SERVERS},
 };
 pub use access::config::{Config, ServiceAccountConfig, StaticToken, TolerationSeconds};
-pub use access::sign_in;
+pub use access::external_auth;
+pub use compat::*;
 pub use handler::aggregation::FRONT_PROXY;
-pub use handler::gate::ExtraRoute;
-pub use plain::body::{Body, BoxError, RequestBody, request_body};
-pub use plain::dial::{NoNodes, NodeDialer, NodeStream};
-pub use plain::limits::Limits;
-pub use server::{ApiServer, StartError};
-pub use stored::encryption::{
+pub use handler::filter_chain::ExtraRoute;
+pub use persistence::encryption::{
     ConfigurationError, ConfiguredKey, DataKey, Encryption, EncryptionConfiguration, KEYS_RECORD, KeyKeeper, KeyRing,
 };
-pub use stored::exclusions::{Exclusion, Exclusions};
+pub use persistence::excluded_nodes::{Exclusion, Exclusions};
+pub use server::{ApiServer, StartError};
+pub use support::body::{Body, BoxError, RequestBody, request_body};
+pub use support::dial::{NoNodes, NodeDialer, NodeStream};
+pub use support::limits::Limits;
 pub use transport::in_process::InProcess;
 pub use verbs::respond::accepts_gzip;

@@ -1,8 +1,8 @@
-//! The server's shared state, its start and its stop. Start: caches, then keys and roles that every cluster has,
-//! then ready; stop: no new connections, running requests drain, watches end.
+//! The [`ApiServer`] handle, with startup and shutdown. Startup fills the caches, writes the bootstrap objects and then
+//! reports ready. Shutdown stops accepting connections, drains running requests and ends watches.
 //!
-//! What is served before the start is done are questions after health, and the paths of [`ExtraRoute`]s: by these the servers of a
-//! cluster reach each other, and without each other they have no store to start on.
+//! During startup only health endpoints and [`ExtraRoute`]s are served. The servers of a cluster reach each other
+//! through those routes, and need each other before the store is available.
 
 use std::{
     net::SocketAddr,
@@ -25,138 +25,138 @@ use crate::{
         audit::Audit,
         authn::{
             Authenticator, User,
-            early::OrEarly,
+            cert_validity::LenientValidityVerifier,
             jwt::{JwtError, SigningKey},
             service_account::TokenAuthenticator,
         },
         authz::Authorizer,
         config::Config,
-        sign_in::{SignIn, SignInError},
+        external_auth::{ExternalAuthConfig, ExternalAuthError},
     },
     admission::Api,
     handler::{
-        flow::FlowControl,
-        gate::{ExtraRoute, Gate},
-        guests::Guests,
+        connection_limits::ConnectionLimiter,
+        filter_chain::{ApiHandler, ExtraRoute},
+        flow_control::FlowControl,
     },
-    plain::{limits::Room, memory::Memory, metrics::Metrics, summaries::Gatherer},
-    state::State,
-    stored::{
-        cache::{Hub, Shelf},
+    persistence::{
+        cache::{ProtobufBudget, WatchCache},
         encryption::Encryption,
         events::TtlLeases,
-        exclusions::Exclusions,
+        excluded_nodes::Exclusions,
         registry::Registry,
     },
-    tasks::{self, bootstrap, recryption},
+    state::ServerState,
+    support::{limits::ResourceLimiter, memory::MemoryBudget, metrics::Metrics, node_stats::NodeStatsClient},
+    tasks::{self, bootstrap, reencryption},
     transport::{
         in_process::InProcess,
-        serve::{self, Port},
+        serve::{self, ListenerState},
     },
 };
 
-/// How long the other servers' connections are given to end.
-const CLOSE: Duration = Duration::from_secs(1);
+/// How long shutdown waits for the other servers' connections to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why the server cannot start.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// The client CA bundle has no usable certificate.
-    #[error("the client CA bundle cannot be used")]
+    #[error("invalid client CA bundle")]
     ClientCa(#[source] VerifierBuilderError),
-    /// A certificate of the bundle is broken.
-    #[error("a certificate of the client CA bundle cannot be used")]
+    /// A certificate in the bundle is invalid.
+    #[error("invalid certificate in the client CA bundle")]
     Certificate(#[source] rustls::Error),
     /// TLS cannot be set up.
-    #[error("TLS cannot be set up")]
+    #[error("cannot set up TLS")]
     Tls(#[source] rustls::Error),
-    /// The service-account signing key is of no use.
-    #[error("the service-account signing key cannot be used")]
+    /// The service account signing key is invalid.
+    #[error("invalid service account signing key")]
     SigningKey(#[source] JwtError),
-    /// The objects every cluster has could not be written.
-    #[error("cannot write the objects every cluster has")]
+    /// The bootstrap objects could not be written.
+    #[error("cannot write the bootstrap objects (system namespaces, roles and the kubernetes Service)")]
     Bootstrap(#[source] objects::status::Status),
 }
 
-/// The API server. Cheap to clone; all clones are one server.
+/// The API server. Cheap to clone; clones share the same server.
 #[derive(Clone)]
 pub struct ApiServer {
-    port: Arc<Port>,
+    port: Arc<ListenerState>,
 }
 
 impl ApiServer {
-    /// [`ApiServer::new`] and [`ApiServer::bootstrap`] in one.
+    /// Calls [`ApiServer::new`] and then [`ApiServer::bootstrap`].
     ///
     /// # Errors
-    /// When keys or certificates are unusable or the store refuses the first writes.
+    /// If keys or certificates are invalid, or the store rejects the first writes.
     pub async fn start(config: Config) -> Result<ApiServer, StartError> {
         let server = ApiServer::new(config)?;
         server.bootstrap().await?;
         Ok(server)
     }
 
-    /// A server that is starting: it answers requests with 503 but for questions after health, and the paths of
-    /// [`ExtraRoute`]s. No connection is accepted until [`ApiServer::serve`].
+    /// Creates a server in the starting state. It responds with 503, except for health endpoints and [`ExtraRoute`]s.
+    /// It accepts no connections until [`ApiServer::serve`].
     ///
     /// # Errors
-    /// When keys or certificates are unusable.
+    /// If keys or certificates are invalid.
     pub fn new(config: Config) -> Result<ApiServer, StartError> {
         ApiServer::encrypting(config, Encryption::none())
     }
 
-    /// [`ApiServer::new`] for a server that does not store everything as it is.
+    /// Like [`ApiServer::new`], with encryption at rest.
     ///
     /// # Errors
-    /// When keys or certificates are unusable.
+    /// If keys or certificates are invalid.
     pub fn encrypting(mut config: Config, encryption: Encryption) -> Result<ApiServer, StartError> {
         let signing_key =
             Arc::new(SigningKey::from_pkcs8(&config.service_accounts.signing_key).map_err(StartError::SigningKey)?);
         config.service_accounts.signing_key.clear();
-        let verifier = Arc::new(OrEarly::new(verifier(&config.client_ca_pem)?));
+        let verifier = Arc::new(LenientValidityVerifier::new(verifier(&config.client_ca_pem)?));
         let tls = tls_acceptor(&config, verifier.clone())?;
-        let hub = Hub::new(config.store.clone(), encryption, Shelf::new(config.limits.stored));
+        let watch_cache = WatchCache::new(config.store.clone(), encryption, ProtobufBudget::new(config.limits.stored));
         let metrics = Metrics::new(&config.version);
-        let flow = FlowControl::new(hub.clone(), &config.limits);
+        let flow = FlowControl::new(watch_cache.clone(), &config.limits);
         metrics.extend(|registry| flow.register(registry));
-        let memory = Memory::new();
+        let memory = MemoryBudget::new();
         let audit = metrics.extend(|registry| Audit::start(config.audit.take(), registry, memory.clone()));
         let exclusions = Exclusions::new(config.store.clone());
-        let guests = Guests::new(config.limits.connections);
-        let state = state(config, signing_key, hub, metrics, memory);
-        let port = Arc::new(Port {
-            gate: Arc::new(Gate::new(Arc::new(Api::new(state)), audit, flow)),
+        let connections = ConnectionLimiter::new(config.limits.connections);
+        let state = state(config, signing_key, watch_cache, metrics, memory);
+        let port = Arc::new(ListenerState {
+            api_handler: Arc::new(ApiHandler::new(Arc::new(Api::new(state)), audit, flow)),
             tls,
             verifier,
             exclusions,
-            guests,
+            connections,
             closed: CancellationToken::new(),
             ports: TaskTracker::new(),
         });
-        port.tasks.spawn(port.hub.clone().run(port.stop.clone()));
-        port.tasks.spawn(port.hub.clone().forget_changes(port.stop.clone()));
-        port.tasks.spawn(port.hub.clone().give_up_forms(port.stop.clone()));
-        port.tasks.spawn(port.exclusions.clone().follow(port.stop.clone()));
+        port.tasks.spawn(port.watch_cache.clone().run(port.stop.clone()));
+        port.tasks.spawn(port.watch_cache.clone().expire_events(port.stop.clone()));
+        port.tasks.spawn(port.watch_cache.clone().evict_unused_encodings(port.stop.clone()));
+        port.tasks.spawn(port.exclusions.clone().run_sync(port.stop.clone()));
         Ok(ApiServer { port })
     }
 
-    /// Says, while the server is starting, what it waits for; whoever asks is told.
+    /// Sets what startup is waiting for. Clients see it in the 503 response.
     pub fn waits_for(&self, what: &str) {
         if self.port.starting.load().is_some() {
             self.port.starting.store(Some(Arc::new(what.to_owned())));
         }
     }
 
-    /// Waits for what the cluster has, writes the objects every cluster has, and starts the server's own tasks. It may be
-    /// tried again when it fails.
+    /// Waits for the caches, writes the bootstrap objects and starts the background tasks. It can be retried after a
+    /// failure.
     ///
     /// # Errors
-    /// When the store refuses the first writes.
+    /// If the store rejects the first writes.
     pub async fn bootstrap(&self) -> Result<(), StartError> {
-        let gate = &self.port.gate;
-        bootstrap::run(&gate.api).await.map_err(StartError::Bootstrap)?;
-        tasks::spawn(gate);
-        gate.starting.store(None);
-        gate.ready.store(true, Ordering::Release);
+        let handler = &self.port.api_handler;
+        bootstrap::run(&handler.api).await.map_err(StartError::Bootstrap)?;
+        tasks::spawn(handler);
+        handler.starting.store(None);
+        handler.ready.store(true, Ordering::Release);
         tracing::info!("api server ready");
         Ok(())
     }
@@ -171,26 +171,25 @@ impl ApiServer {
         serve::connection(self.port.clone(), stream).await;
     }
 
-    /// A tower service that sends requests as `user` through the same chain as the network does.
+    /// Returns a tower service that sends requests as `user` through the same handler chain as network requests.
     pub fn service_for(&self, user: User) -> InProcess {
-        InProcess::new(self.port.gate.clone(), Arc::new(user.authenticated()))
+        InProcess::new(self.port.api_handler.clone(), Arc::new(user.authenticated()))
     }
 
-    /// Asks others who somebody is, and what he may do, from now on: identity providers and webhooks. Their files are read
-    /// here, and nobody is called yet.
+    /// Applies the configuration of OIDC providers and auth webhooks. Reads their files, but makes no calls.
     ///
     /// # Errors
-    /// When something in it does not do; then all stays as it was.
-    pub fn sign_in(&self, sign_in: &SignIn) -> Result<(), SignInError> {
-        let chain = Authorizer::chain_of(sign_in.authorization.as_ref())?;
-        self.port.authn.configure(sign_in)?;
+    /// If the configuration is invalid. The previous one then stays in effect.
+    pub fn configure_external_auth(&self, external_auth: &ExternalAuthConfig) -> Result<(), ExternalAuthError> {
+        let chain = Authorizer::build_chain(external_auth.authorization.as_ref())?;
+        self.port.authn.configure(external_auth)?;
         self.port.authz.configure(chain);
         Ok(())
     }
 
     /// Adds a handler for all paths that begin with `prefix`, for example `/rk/v1/`.
     pub fn add_route(&self, prefix: &str, route: Arc<dyn ExtraRoute>) {
-        self.port.authn.open(prefix);
+        self.port.authn.allow_anonymous_prefix(prefix);
         self.port.routes.rcu(|routes| {
             let mut routes = routes.as_ref().clone();
             routes.push((prefix.to_owned(), route.clone()));
@@ -198,51 +197,51 @@ impl ApiServer {
         });
     }
 
-    /// Leads browsers that ask for `/` to this path, which ends in a slash, from now on. All other clients get what they ask for.
+    /// Redirects browsers that request `/` to this path, which ends with a slash. Other clients are unaffected.
     pub fn front_page(&self, path: &str) {
-        self.port.front.store(Some(Arc::new(path.to_owned())));
+        self.port.front_page.store(Some(Arc::new(path.to_owned())));
     }
 
-    /// Believes client certificates of these authorities (PEM) from now on, and of no other.
+    /// Replaces the CAs (PEM) that are trusted for client certificates.
     ///
     /// # Errors
-    /// When there is no usable certificate among them; then all stays as it was.
+    /// If the bundle has no valid certificate. The previous CAs then stay in effect.
     pub fn trust(&self, client_ca_pem: &str) -> Result<(), StartError> {
         self.port.verifier.replace(verifier(client_ca_pem)?);
-        self.port.trusted.send_replace(client_ca_pem.to_owned());
+        self.port.client_ca_bundle.send_replace(client_ca_pem.to_owned());
         Ok(())
     }
 
-    /// Shows this certificate, for [`FRONT_PROXY`](crate::FRONT_PROXY), to the API servers that requests are passed on to. Both are PEM.
-    pub fn introduce(&self, certificate: String, key: String) {
-        self.port.aggregator.introduce(certificate, key);
+    /// Sets the [`FRONT_PROXY`](crate::FRONT_PROXY) client certificate and key (PEM) for extension API servers.
+    pub fn set_front_proxy_certificate(&self, certificate: String, key: String) {
+        self.port.aggregator.set_client_certificate(certificate, key);
     }
 
-    /// Where this server is reached, now and whenever that changes.
+    /// Watches this server's advertised address.
     pub fn advertised(&self) -> watch::Receiver<SocketAddr> {
         self.port.advertise.subscribe()
     }
 
-    /// This server is reached at another address from now on: the endpoints of the `kubernetes` Service follow. Its certificate must
-    /// be for that one already.
+    /// Changes the advertised address and, with it, the endpoints of the `kubernetes` Service. The serving certificate
+    /// must already cover the new address.
     pub fn advertise(&self, address: SocketAddr) {
         self.port.advertise.send_if_modified(|current| std::mem::replace(current, address) != address);
     }
 
-    /// The nodes that are shut out.
+    /// The nodes whose access is revoked.
     pub fn exclusions(&self) -> &Exclusions {
         &self.port.exclusions
     }
 
-    /// How many stored objects this server cannot decrypt.
+    /// Returns the number of stored objects that this server cannot decrypt.
     ///
     /// # Errors
-    /// When the store cannot be read.
+    /// Fails if the store cannot be read.
     pub async fn unreadable(&self) -> Result<usize, objects::status::Status> {
-        recryption::unreadable(&self.port.api).await
+        reencryption::count_undecryptable(&self.port.api).await
     }
 
-    /// Shows metrics of other components of the process at `/metrics`.
+    /// Registers metrics of other in-process components at `/metrics`.
     pub fn extend_metrics(&self, register: impl FnOnce(&mut prometheus_client::registry::Registry)) {
         self.port.metrics.extend(register);
     }
@@ -252,53 +251,62 @@ impl ApiServer {
         self.port.ready.load(Ordering::Acquire) && !self.port.stop.is_cancelled()
     }
 
-    /// [`ApiServer::drain`] and [`ApiServer::close`] in one.
+    /// Calls [`ApiServer::drain`] and then [`ApiServer::close`].
     pub async fn shutdown(&self, grace: Duration) {
         self.drain(grace).await;
         self.close().await;
     }
 
-    /// Ends watches, takes nobody in any more, and waits up to `grace` for running requests. The other servers still come
-    /// through: by this port the store hears that what it is writing has been written.
+    /// Ends watches, rejects new clients, and waits up to `grace` for running requests. Other servers can still
+    /// connect, because the store needs this port to commit its pending writes.
     pub async fn drain(&self, grace: Duration) {
         self.port.ready.store(false, Ordering::Release);
         self.port.stop.cancel();
         self.port.tasks.close();
         if tokio::time::timeout(grace, self.port.tasks.wait()).await.is_err() {
-            tracing::warn!(open = self.port.tasks.len(), "requests still running at the end of the grace period");
+            tracing::warn!(
+                open = self.port.tasks.len(),
+                "requests are still running at the end of the shutdown grace period"
+            );
         }
     }
 
-    /// Gives up the port, and the connections of the other servers. The audit log is whole then.
+    /// Closes the listener and the other servers' connections, and flushes the audit log.
     pub async fn close(&self) {
         self.port.closed.cancel();
         self.port.ports.close();
-        if tokio::time::timeout(CLOSE, self.port.ports.wait()).await.is_err() {
-            tracing::debug!(open = self.port.ports.len(), "other servers still ask this one");
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.port.ports.wait()).await.is_err() {
+            tracing::debug!(open = self.port.ports.len(), "connections from other servers are still open at shutdown");
         }
         self.port.audit.close().await;
     }
 }
 
-/// `config` has no secrets any more.
-fn state(config: Config, signing_key: Arc<SigningKey>, hub: Arc<Hub>, metrics: Metrics, memory: Arc<Memory>) -> State {
-    let tokens = Arc::new(TokenAuthenticator::new(signing_key.clone(), &config.service_accounts, hub.clone()));
+/// The secrets have already been removed from `config`.
+fn state(
+    config: Config,
+    signing_key: Arc<SigningKey>,
+    watch_cache: Arc<WatchCache>,
+    metrics: Metrics,
+    memory: Arc<MemoryBudget>,
+) -> ServerState {
+    let tokens = Arc::new(TokenAuthenticator::new(signing_key.clone(), &config.service_accounts, watch_cache.clone()));
     let tasks = TaskTracker::new();
-    State {
+    ServerState {
         authn: Authenticator::new(&config.tokens, tokens, config.anonymous),
-        authz: Authorizer::new(hub.clone()),
+        authz: Authorizer::new(watch_cache.clone()),
         registry: Registry::built_in(),
         event_leases: TtlLeases::new(config.store.clone(), config.event_ttl),
-        room: Room::new(&config.limits),
+        limiter: ResourceLimiter::new(&config.limits),
         dialer: config.dialer.clone(),
-        home: Handle::current(),
-        usage: Gatherer::new(config.dialer.clone(), tasks.clone()),
-        trusted: watch::Sender::new(config.client_ca_pem.clone()),
+        runtime: Handle::current(),
+        node_stats: NodeStatsClient::new(config.dialer.clone(), tasks.clone()),
+        client_ca_bundle: watch::Sender::new(config.client_ca_pem.clone()),
         advertise: watch::Sender::new(config.advertise),
         stop: CancellationToken::new(),
         tasks,
         signing_key,
-        hub,
+        watch_cache,
         metrics,
         memory,
         config,
@@ -315,16 +323,16 @@ fn verifier(client_ca_pem: &str) -> Result<Arc<dyn ClientCertVerifier>, StartErr
     verifier.build().map_err(StartError::ClientCa)
 }
 
-fn tls_acceptor(config: &Config, verifier: Arc<OrEarly>) -> Result<TlsAcceptor, StartError> {
-    let usual = rustls::crypto::ring::default_provider();
-    let provider = rustls::crypto::CryptoProvider { cipher_suites: config.cipher_suites.clone(), ..usual };
+fn tls_acceptor(config: &Config, verifier: Arc<LenientValidityVerifier>) -> Result<TlsAcceptor, StartError> {
+    let defaults = rustls::crypto::ring::default_provider();
+    let provider = rustls::crypto::CryptoProvider { cipher_suites: config.cipher_suites.clone(), ..defaults };
     let mut tls = rustls::ServerConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .map_err(StartError::Tls)?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(config.serving.clone());
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    // A session that is taken up again is not verified anew, and may be of an authority that counts no more.
+    // Disable session resumption: a resumed session is not verified again, and its CA may no longer be trusted.
     tls.session_storage = Arc::new(NoServerSessionStorage {});
     tls.send_tls13_tickets = 0;
     Ok(TlsAcceptor::from(Arc::new(tls)))

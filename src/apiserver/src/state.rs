@@ -1,11 +1,11 @@
-//! What all that serves a cluster's API goes by: its stored objects and kinds, who may do what, and this server's own figures and
-//! threads. Made once at the start.
+//! The state that all request handling shares: the store and its caches, the resource registry, authentication and
+//! authorization, metrics and runtime handles. Created once at startup.
 
 pub(crate) mod alloc;
 pub(crate) mod conversion;
-pub(crate) mod place;
+pub(crate) mod request_scope;
+pub(crate) mod service_resolver;
 pub(crate) mod store;
-pub(crate) mod way;
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -18,30 +18,34 @@ use crate::{
         authz::Authorizer,
         config::Config,
     },
-    plain::{dial::SharedDialer, limits::Room, memory::Memory, metrics::Metrics, summaries::Gatherer},
-    stored::{cache::Hub, events::TtlLeases, registry::Registry},
+    persistence::{cache::WatchCache, events::TtlLeases, registry::Registry},
+    support::{
+        dial::SharedDialer, limits::ResourceLimiter, memory::MemoryBudget, metrics::Metrics,
+        node_stats::NodeStatsClient,
+    },
 };
 
-/// See the module.
-pub(crate) struct State {
+/// The shared state of an API server.
+pub(crate) struct ServerState {
     pub(crate) config: Config,
-    /// Where this server is reached now; the configuration has what it was at the start.
+    /// The current advertised address. `config` has the one from startup.
     pub(crate) advertise: watch::Sender<SocketAddr>,
-    pub(crate) hub: Arc<Hub>,
+    pub(crate) watch_cache: Arc<WatchCache>,
     pub(crate) registry: Registry,
     pub(crate) authn: Authenticator,
     pub(crate) authz: Authorizer,
     pub(crate) signing_key: Arc<SigningKey>,
     pub(crate) event_leases: TtlLeases,
     pub(crate) metrics: Metrics,
-    pub(crate) memory: Arc<Memory>,
-    pub(crate) room: Room,
+    pub(crate) memory: Arc<MemoryBudget>,
+    pub(crate) limiter: ResourceLimiter,
     pub(crate) dialer: SharedDialer,
-    /// The server's own threads. Requests come on others, too: of users, and of a node that may end before the server.
-    pub(crate) home: Handle,
-    pub(crate) usage: Gatherer,
-    /// The authorities that it believes, PEM, as clients are told of them.
-    pub(crate) trusted: watch::Sender<String>,
+    /// The server's own runtime. Requests also arrive on the user runtime, and on that of a node, which may stop before
+    /// the server.
+    pub(crate) runtime: Handle,
+    pub(crate) node_stats: NodeStatsClient,
+    /// The trusted client CAs (PEM), as published to clients.
+    pub(crate) client_ca_bundle: watch::Sender<String>,
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
 }

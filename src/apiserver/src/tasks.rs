@@ -1,25 +1,27 @@
-//! The server's own continuous work. Each server keeps its own rows of custom resources, says that it lives, learns whether
-//! the others have its keys, notes which tokens of secrets were used, and forgets old history. What is to be done once for the whole
-//! cluster is done by the server whose store leads, for as long as it does: repair of service records, further ranges of cluster IPs,
-//! what new machines are told of the cluster, the status and the removal of custom resource definitions, the status of admission
-//! policies and flow schemas, the sums of aggregated roles, the tokens in secrets, the encryption of what is stored already, the
-//! endpoints of the `kubernetes` Service.
+//! The server's background tasks.
+//!
+//! Every server syncs its registry with the CRDs, renews its own lease, checks that the others have its encryption
+//! keys, records the use of legacy tokens, and compacts history.
+//!
+//! The server that leads the store also runs the cluster-wide tasks: Service allocation repair, ServiceCIDRs, the
+//! `cluster-info` ConfigMap, CRD status and finalization, the status of admission policies and flow schemas,
+//! ClusterRole aggregation, legacy token Secrets, re-encryption, and the endpoints of the `kubernetes` Service.
 
 pub(crate) mod api_services;
 pub(crate) mod availability;
 pub(crate) mod bootstrap;
 pub(crate) mod cluster_info;
-pub(crate) mod dangling_schemas;
-pub(crate) mod definitions;
-mod instances;
+pub(crate) mod clusterrole_aggregation;
+pub(crate) mod crd_controller;
+mod crd_finalizer;
+pub(crate) mod endpoint_reconciler;
+pub(crate) mod flow_schema_status;
 pub(crate) mod legacy_tokens;
-mod patience;
 pub(crate) mod policy_status;
-pub(crate) mod recryption;
-pub(crate) mod role_sums;
-pub(crate) mod servers;
-pub(crate) mod service_ranges;
-pub(crate) mod service_records;
+pub(crate) mod reencryption;
+mod retry_backoff;
+pub(crate) mod service_cidr_controller;
+pub(crate) mod service_repair;
 pub(crate) mod writer;
 
 use std::{sync::Arc, time::Duration};
@@ -27,44 +29,44 @@ use std::{sync::Arc, time::Duration};
 use storage::Revision;
 use tokio::task::JoinSet;
 
-use crate::{admission::Api, handler::gate::Gate, stored::encryption::agreement};
+use crate::{admission::Api, handler::filter_chain::ApiHandler, persistence::encryption::key_agreement};
 
-/// Pause before a new leader's caches are waited for again, and between looks at what is written.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Bytes that may be written before history is forgotten early. Of it the last two such parts are kept.
-const HISTORY: u64 = 128 << 20;
+/// The delay before a new leader retries its cache sync, and between checks of the write volume.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The write volume that triggers an early compaction. History of up to twice this size is kept.
+const COMPACTION_THRESHOLD_BYTES: u64 = 128 << 20;
 
-/// Starts all of it.
-pub(crate) fn spawn(gate: &Arc<Gate>) {
-    gate.tasks.spawn(compact(gate.api.clone()));
-    gate.tasks.spawn(crate::tasks::definitions::keep_rows(gate.api.clone()));
-    gate.tasks.spawn(servers::announce(gate.api.clone()));
-    gate.tasks.spawn(crate::tasks::legacy_tokens::note_uses(gate.api.clone()));
-    gate.tasks.spawn(agree(gate.api.clone()));
-    gate.tasks.spawn(lead(gate.clone()));
+/// Starts all background tasks.
+pub(crate) fn spawn(handler: &Arc<ApiHandler>) {
+    handler.tasks.spawn(compact(handler.api.clone()));
+    handler.tasks.spawn(crate::tasks::crd_controller::run_registry_sync(handler.api.clone()));
+    handler.tasks.spawn(endpoint_reconciler::maintain_lease(handler.api.clone()));
+    handler.tasks.spawn(crate::tasks::legacy_tokens::track_last_used(handler.api.clone()));
+    handler.tasks.spawn(track_key_agreement(handler.api.clone()));
+    handler.tasks.spawn(run_while_leader(handler.clone()));
 }
 
-/// Does what one server does for all, whenever that is this one.
-async fn lead(gate: Arc<Gate>) {
-    let me = gate.config.store.node_id();
-    let mut leaders = gate.config.store.leader_changes();
+/// Runs the cluster-wide tasks while this server is the leader.
+async fn run_while_leader(handler: Arc<ApiHandler>) {
+    let me = handler.config.store.node_id();
+    let mut leaders = handler.config.store.leader_changes();
     let mut leading = false;
     let mut work = JoinSet::new();
     loop {
         tokio::select! {
-            () = gate.stop.cancelled() => return,
+            () = handler.stop.cancelled() => return,
             Some(ended) = work.join_next() => {
                 if let Err(error) = ended && error.is_panic() {
-                    tracing::error!(%error, "a part of the leader's work panicked; it begins again with the next leader");
+                    tracing::error!(%error, "a leader-only task panicked; it restarts at the next leader change");
                 }
             }
             leader = leaders.next() => {
                 let Some(leader) = leader else { return };
                 let before = std::mem::replace(&mut leading, leader == Some(me));
                 if leading && !before {
-                    begin(&gate, &mut work);
+                    start_leader_tasks(&handler, &mut work);
                 } else if !leading {
-                    // What is dropped ends.
+                    // Dropping the old set aborts its tasks.
                     work = JoinSet::new();
                 }
             }
@@ -72,42 +74,42 @@ async fn lead(gate: Arc<Gate>) {
     }
 }
 
-fn begin(gate: &Arc<Gate>, work: &mut JoinSet<()>) {
-    let of = || gate.api.clone();
-    work.spawn(caught_up(of(), service_records::run(of())));
-    work.spawn(caught_up(of(), service_ranges::run(of())));
-    work.spawn(caught_up(of(), crate::tasks::cluster_info::run(of())));
-    work.spawn(caught_up(of(), crate::tasks::definitions::keep_status(of())));
-    work.spawn(caught_up(of(), instances::remove(of())));
-    work.spawn(caught_up(of(), crate::tasks::policy_status::keep(of())));
-    work.spawn(caught_up(of(), crate::tasks::role_sums::run(of())));
-    work.spawn(caught_up(of(), crate::tasks::availability::run(gate.clone())));
-    work.spawn(caught_up(of(), crate::tasks::dangling_schemas::run(of())));
-    work.spawn(caught_up(of(), crate::tasks::legacy_tokens::run(of())));
-    work.spawn(caught_up(of(), crate::tasks::bootstrap::tell_of_authorities(of())));
-    work.spawn(caught_up(of(), crate::tasks::recryption::run(of())));
-    work.spawn(caught_up(of(), servers::publish(of())));
+fn start_leader_tasks(handler: &Arc<ApiHandler>, work: &mut JoinSet<()>) {
+    let of = || handler.api.clone();
+    work.spawn(after_cache_sync(of(), service_repair::run(of())));
+    work.spawn(after_cache_sync(of(), service_cidr_controller::run(of())));
+    work.spawn(after_cache_sync(of(), crate::tasks::cluster_info::run(of())));
+    work.spawn(after_cache_sync(of(), crate::tasks::crd_controller::run_status_sync(of())));
+    work.spawn(after_cache_sync(of(), crd_finalizer::run(of())));
+    work.spawn(after_cache_sync(of(), crate::tasks::policy_status::run(of())));
+    work.spawn(after_cache_sync(of(), crate::tasks::clusterrole_aggregation::run(of())));
+    work.spawn(after_cache_sync(of(), crate::tasks::availability::run(handler.clone())));
+    work.spawn(after_cache_sync(of(), crate::tasks::flow_schema_status::run(of())));
+    work.spawn(after_cache_sync(of(), crate::tasks::legacy_tokens::run(of())));
+    work.spawn(after_cache_sync(of(), crate::tasks::bootstrap::publish_client_cas(of())));
+    work.spawn(after_cache_sync(of(), crate::tasks::reencryption::run(of())));
+    work.spawn(after_cache_sync(of(), endpoint_reconciler::publish(of())));
 }
 
-/// Begins once the caches have what the leader before has written.
-async fn caught_up(api: Arc<Api>, work: impl Future<Output = ()>) {
-    while let Err(error) = api.hub.linearize().await {
-        tracing::debug!(%error, "leading, and not sure of it yet");
-        tokio::time::sleep(PAUSE).await;
+/// Runs the work once the caches have all writes of the previous leader.
+async fn after_cache_sync(api: Arc<Api>, work: impl Future<Output = ()>) {
+    while let Err(error) = api.watch_cache.linearize().await {
+        tracing::debug!(%error, "cannot confirm leadership yet; retrying");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     work.await;
 }
 
-/// Every interval, forgets the history from before the previous interval, if anything was written since: in the store if
-/// this one leads, and in the caches in any case. An interval ends early when much is written, for all of it is in memory.
+/// After each interval with writes, compacts the history from before the previous interval: in the caches, and in the
+/// store if this server leads. A high write volume ends the interval early, because the history is in memory.
 async fn compact(api: Arc<Api>) {
     let store = &api.config.store;
     let mut previous: Revision = store.revision();
     loop {
         tokio::select! {
             () = api.stop.cancelled() => return,
-            () = tokio::time::sleep(api.config.compaction_interval.max(PAUSE)) => {}
-            () = much_is_written(&api) => {}
+            () = tokio::time::sleep(api.config.compaction_interval.max(POLL_INTERVAL)) => {}
+            () = write_threshold_reached(&api) => {}
         }
         if previous > store.compacted()
             && store.is_leader()
@@ -115,25 +117,26 @@ async fn compact(api: Arc<Api>) {
         {
             tracing::warn!(revision = previous, %error, "cannot compact the store");
         }
-        // Watches are called to move on, and come at least so far.
-        previous = api.hub.revision();
-        api.hub.trim(store.compacted());
+        // Watches are woken to advance, and will reach at least this revision.
+        previous = api.watch_cache.revision();
+        api.watch_cache.trim(store.compacted());
     }
 }
 
-/// Returns when [`HISTORY`] has been written since the call. Looks once a second while there are changes, and never else.
-async fn much_is_written(api: &Api) {
+/// Completes when [`COMPACTION_THRESHOLD_BYTES`] have been written since the call. Checks once a second, and only while
+/// there are changes.
+async fn write_threshold_reached(api: &Api) {
     let written = || api.config.store.stats().written_bytes;
-    let (mut revisions, before) = (api.hub.revisions(), written());
+    let (mut revisions, before) = (api.watch_cache.revisions(), written());
     while revisions.changed().await.is_ok() {
-        if written().saturating_sub(before) > HISTORY {
+        if written().saturating_sub(before) > COMPACTION_THRESHOLD_BYTES {
             return;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     std::future::pending().await
 }
 
-async fn agree(api: Arc<Api>) {
-    agreement::keep(api.hub.encryption(), &api.config.store, &api.stop).await;
+async fn track_key_agreement(api: Arc<Api>) {
+    key_agreement::run(api.watch_cache.encryption(), &api.config.store, &api.stop).await;
 }

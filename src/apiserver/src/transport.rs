@@ -1,6 +1,6 @@
-//! How requests come in: by the port, or from components of this process.
+//! The transports: the TLS listener and the in-process service.
 
 pub(crate) mod connection;
 pub(crate) mod in_process;
-pub(crate) mod own_calls;
+pub(crate) mod self_wake;
 pub(crate) mod serve;

@@ -1,15 +1,15 @@
-//! What the API does with a request that may be. [`dispatch`] looks the resource up and hands over to the verb's file, to the
-//! subresource's, or to the kind's where nothing is stored.
+//! Executes authorized requests. [`dispatch`] looks up the resource and calls the handler of the verb, the subresource
+//! or the virtual resource.
 
-pub(crate) mod call;
-pub(crate) mod frames;
-pub(crate) mod managed;
+pub(crate) mod managed_fields;
 pub(crate) mod proxy;
+pub(crate) mod request_context;
 pub(crate) mod respond;
 pub(crate) mod rest;
-pub(crate) mod space;
+pub(crate) mod storage_quota;
 pub(crate) mod subresource;
-pub(crate) mod virtuals;
+pub(crate) mod virtual_resources;
+pub(crate) mod watch_encoder;
 pub(crate) mod websocket;
 
 use std::sync::Arc;
@@ -23,69 +23,70 @@ use objects::{
 
 use crate::{
     admission::Api,
-    plain::{body::Body, path::ResourcePath},
-    state::place::Place,
-    stored::{crd::registrar, registry::Resource},
+    persistence::{crd::registrar, registry::Resource},
+    state::request_scope::RequestScope,
+    support::{body::Body, path::ResourcePath},
     verbs::{
-        call::{Call, verb_of},
+        request_context::{RequestContext, verb_of},
         rest::{collection, create, delete, get, list, patch, update, watch},
     },
 };
 
-/// Answers an authorized request on a resource path. Reads, of which there are most, carry nothing of all else with them.
-pub(crate) async fn dispatch(call: &mut Call, at: &ResourcePath<'_>) -> Result<Response<Body>, Status> {
+/// Serves an authorized request on a resource path. The other verbs are boxed, so that reads, which are most common,
+/// have small futures.
+pub(crate) async fn dispatch(call: &mut RequestContext, at: &ResourcePath<'_>) -> Result<Response<Body>, Status> {
     let resource = resource(&call.api, at).await?;
     let below = !at.namespace.is_empty();
-    // What was authorized was authorized in the path's scope: nothing else may be found there.
-    if at.odd || below && !resource.kind.is_namespaced() {
+    // The request was authorized for the path's scope, so it must not reach anything outside that scope.
+    if at.malformed || below && !resource.kind.is_namespaced() {
         return Err(Status::unknown_path());
     }
     if resource.kind.is_namespaced() && !below {
         match call.method {
             _ if !at.name.is_empty() => return Err(Status::unknown_path()),
-            // Of all namespaces together.
+            // Across all namespaces.
             Method::GET | Method::HEAD => {}
             _ => return Err(Status::method_not_on_path()),
         }
     }
-    let place = Place { resource, namespace: &at.namespace, name: &at.name, subresource: at.subresource };
-    call.warnings.extend(deprecation(&place.resource));
+    let scope = RequestScope { resource, namespace: &at.namespace, name: &at.name, subresource: at.subresource };
+    call.warnings.extend(deprecation(&scope.resource));
     if !at.subresource.is_empty() {
-        return Box::pin(subresource::dispatch(call, &place)).await;
+        return Box::pin(subresource::dispatch(call, &scope)).await;
     }
     let verb = verb(call, at)?;
-    if !place.resource.kind.has_verb(verb) {
+    if !scope.resource.kind.has_verb(verb) {
         return Err(Status::method_not_on_path());
     }
-    if !place.resource.kind.is_stored() {
-        return Box::pin(virtuals::dispatch(call, &place, verb)).await;
+    if !scope.resource.kind.is_stored() {
+        return Box::pin(virtual_resources::dispatch(call, &scope, verb)).await;
     }
     match verb {
-        Verb::Get => get::get(call, &place).await,
-        Verb::List => list::list(call, &place).await,
-        Verb::Watch => Box::pin(events(call, &place)).await,
-        Verb::Create => Box::pin(create::create(call, &place)).await,
-        Verb::Update => Box::pin(update::update(call, &place, Part::Main)).await,
-        Verb::Patch => Box::pin(patch::patch(call, &place, Part::Main)).await,
-        Verb::Delete => Box::pin(delete::delete(call, &place)).await,
-        Verb::DeleteCollection => Box::pin(collection::delete_collection(call, &place)).await,
+        Verb::Get => get::get(call, &scope).await,
+        Verb::List => list::list(call, &scope).await,
+        Verb::Watch => Box::pin(events(call, &scope)).await,
+        Verb::Create => Box::pin(create::create(call, &scope)).await,
+        Verb::Update => Box::pin(update::update(call, &scope, Part::Main)).await,
+        Verb::Patch => Box::pin(patch::patch(call, &scope, Part::Main)).await,
+        Verb::Delete => Box::pin(delete::delete(call, &scope)).await,
+        Verb::DeleteCollection => Box::pin(collection::delete_collection(call, &scope)).await,
     }
 }
 
-/// A watch, over a WebSocket where the client wants one.
-async fn events(call: &mut Call, place: &Place<'_>) -> Result<Response<Body>, Status> {
-    let wish = websocket::take_for_events(call)?;
-    let events = watch::watch(call, place).await?;
-    let Some(wish) = wish else { return Ok(events) };
-    // What is sent beside the answer is held as the answer would be.
-    let events = match call.hold.clone() {
-        Some(hold) => hold.until_sent(events)?,
+/// Serves a watch, over a WebSocket if the client requests one.
+async fn events(call: &mut RequestContext, scope: &RequestScope<'_>) -> Result<Response<Body>, Status> {
+    let upgrade = websocket::take_for_events(call)?;
+    let events = watch::watch(call, scope).await?;
+    let Some(upgrade) = upgrade else { return Ok(events) };
+    // WebSocket frames are charged like a response body.
+    let events = match call.reservation.clone() {
+        Some(reservation) => reservation.until_sent(events)?,
         None => events,
     };
-    Ok(wish.answer(call, events))
+    Ok(upgrade.respond(call, events))
 }
 
-/// What is told with each answer of a resource that is deprecated.
+/// The warning for every response of a deprecated resource.
 fn deprecation(resource: &Resource) -> Option<String> {
     if resource.is("", "endpoints") {
         return Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice".to_owned());
@@ -98,16 +99,16 @@ async fn resource(api: &Api, at: &ResourcePath<'_>) -> Result<Arc<Resource>, Sta
     if let Some(found) = find() {
         return Ok(found);
     }
-    // Perhaps its definition was established a moment ago, and another server has told the client so.
+    // Its CRD may have just been established, and the client may have seen that on another server.
     if !api.config.store.is_sole_member() {
-        api.hub.linearize().await?;
-        registrar::sync(&api.hub, &api.registry)?;
+        api.watch_cache.linearize().await?;
+        registrar::sync(&api.watch_cache, &api.registry)?;
     }
     find().ok_or_else(Status::unknown_path)
 }
 
-/// The verb that was authorized, where the path has it.
-fn verb(call: &Call, at: &ResourcePath<'_>) -> Result<Verb, Status> {
+/// The authorized verb, if the path supports it.
+fn verb(call: &RequestContext, at: &ResourcePath<'_>) -> Result<Verb, Status> {
     let authorized = verb_of(&call.method, at, call.uri.query());
     let verb = verbs::ALL.iter().copied().find(|verb| verb.as_str() == authorized);
     let fits = |verb: &Verb| match verb {

@@ -1,10 +1,10 @@
-//! `rk migrate k3s`: what a k3s cluster holds, for this one. Its datastore is read from disk, never written; objects go through the
-//! API, so that they are checked as any others are ([`choose`] says which).
+//! `rk migrate k3s`: imports the objects of a k3s cluster. The k3s datastore is only read. Objects are created through
+//! the API, so they are validated as usual ([`filter`] selects them).
 //!
-//! May be run again: what is there stays, and what was refused is tried anew.
+//! The command can be repeated: existing objects are left unchanged, and rejected ones are retried.
 
 mod bolt;
-mod choose;
+mod filter;
 mod nodes;
 mod send;
 mod source;
@@ -12,11 +12,11 @@ mod sqlite;
 mod volumes;
 
 use anyhow::{Context, ensure};
-use choose::{World, cleaned, rank, text};
-use host::{machine_name, screen};
+use filter::{ImportFilter, cleaned, rank, text};
+use host::{machine_name, terminal};
 use membership::kubeconfig;
 use pki::JoinToken;
-use send::{Parcel, Sender};
+use send::{ImportItem, Importer};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -37,77 +37,82 @@ pub async fn run(
     args: K3sOptions,
     set_tokens: impl AsyncFnOnce(&str, &str) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let stop = "k3s or its containers run here: stop them first (`systemctl disable --now k3s`, then `k3s-killall.sh`)";
-    ensure!(args.dry_run || !is_running(), stop);
+    let stop = "k3s or its containers are still running on this host: stop them first (`systemctl disable --now k3s`, \
+         then `k3s-killall.sh`)";
+    ensure!(args.dry_run || !is_k3s_running(), stop);
     let datastore = source::datastore(&args.from)?;
     let keys = source::encryption(&args.from, args.encryption_provider_config.as_deref())?;
     let found = source::read(&datastore, &keys)?;
-    let world = World::of(&found.objects);
+    let world = ImportFilter::new(&found.objects);
     let marked: Vec<_> = found.objects.iter().filter_map(nodes::marks).collect();
-    let (mut coming, mut staying) = (Vec::new(), BTreeMap::<(String, String), usize>::new());
+    let (mut imported, mut skipped) = (Vec::new(), BTreeMap::<(String, String), usize>::new());
     for object in found.objects {
-        match world.obstacle(&object) {
-            None => coming.push(object),
-            Some(why) => *staying.entry((why.to_owned(), text(&object, "/kind").to_owned())).or_default() += 1,
+        match world.skip_reason(&object) {
+            None => imported.push(object),
+            Some(why) => *skipped.entry((why.to_owned(), text(&object, "/kind").to_owned())).or_default() += 1,
         }
     }
-    coming.sort_by_key(rank);
-    print!("{}", summary(&coming, &staying));
-    found.unreadable.iter().for_each(|(key, why)| eprintln!("rk: {key} cannot be read: {why}"));
+    imported.sort_by_key(rank);
+    print!("{}", summary(&imported, &skipped));
+    found.unreadable.iter().for_each(|(key, why)| eprintln!("rk: cannot read {key}: {why}"));
     if args.dry_run {
         return Ok(());
     }
-    // Before the workloads that choose their nodes by it.
-    let absent = nodes::bring(client::https(kubeconfig::read(&args.kubeconfig)?.into_https())?, marked).await?;
+    // Do this before importing workloads that select nodes by label.
+    let absent = nodes::import(client::https(kubeconfig::read(&args.kubeconfig)?.into_https())?, marked).await?;
     if !absent.is_empty() {
-        eprintln!("rk: labels and taints of {} come once these have joined: run this again then", absent.join(", "));
+        eprintln!(
+            "rk: skipped the labels and taints of {}, which have not joined yet: run this command again after \
+             they join",
+            absent.join(", ")
+        );
     }
-    bring(&args, coming).await?;
+    import_objects(&args, imported).await?;
     if args.tokens {
-        bring_tokens(&args, set_tokens).await?;
+        import_tokens(&args, set_tokens).await?;
     }
     ensure!(found.unreadable.is_empty(), "{} objects could not be read, see above", found.unreadable.len());
     Ok(())
 }
 
-/// How many of each kind come and stay.
-fn summary(coming: &[Value], staying: &BTreeMap<(String, String), usize>) -> String {
+/// Counts the imported and skipped objects by kind.
+fn summary(imported: &[Value], skipped: &BTreeMap<(String, String), usize>) -> String {
     let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
-    for object in coming {
+    for object in imported {
         *kinds.entry(text(object, "/kind")).or_default() += 1;
     }
-    let line = |(kind, count): (&&str, &usize)| format!("comes  {count:>5} {kind}\n");
-    let behind = staying.iter().map(|((why, kind), count)| format!("stays  {count:>5} {kind}: {why}\n"));
-    screen::lines(&kinds.iter().map(line).chain(behind).collect::<String>())
+    let line = |(kind, count): (&&str, &usize)| format!("import {count:>5} {kind}\n");
+    let behind = skipped.iter().map(|((why, kind), count)| format!("skip   {count:>5} {kind}: {why}\n"));
+    terminal::sanitize_lines(&kinds.iter().map(line).chain(behind).collect::<String>())
 }
 
-async fn bring(args: &K3sOptions, coming: Vec<Value>) -> anyhow::Result<()> {
+async fn import_objects(args: &K3sOptions, imported: Vec<Value>) -> anyhow::Result<()> {
     let config = kubeconfig::read(&args.kubeconfig)?;
-    let node = machine_name::of_command(&args.data_dir, None)?;
+    let node = machine_name::for_command(&args.data_dir, None)?;
     let (theirs, ours) = (args.from.join("storage"), args.data_dir.join("storage"));
     let mut parcels = Vec::new();
-    for object in coming {
+    for object in imported {
         let uid = text(&object, "/metadata/uid").to_owned();
         let is_volume = text(&object, "/kind") == "PersistentVolume";
         let moved = if is_volume { volumes::plan(&object, &theirs, &ours, &node) } else { None };
         let object = match moved {
             Some(way) => {
-                way.carry_out()?;
-                way.told(object)
+                way.execute()?;
+                way.with_new_path(object)
             }
             None => object,
         };
-        parcels.push(Parcel { uid, object: cleaned(object) });
+        parcels.push(ImportItem { uid, object: cleaned(object) });
     }
-    let outcome = Sender::new(client::https(config.into_https())?).send(parcels).await;
-    println!("{} objects made, {} were there already", outcome.made, outcome.there);
+    let outcome = Importer::new(client::https(config.into_https())?).send(parcels).await;
+    println!("{} objects created, {} already existed", outcome.created, outcome.existing);
     outcome.refused.iter().for_each(|(object, why)| eprintln!("rk: {object}: {why}"));
-    ensure!(outcome.refused.is_empty(), "{} objects were refused, see above", outcome.refused.len());
+    ensure!(outcome.refused.is_empty(), "{} objects were rejected, see above", outcome.refused.len());
     Ok(())
 }
 
-/// Makes k3s's secrets this cluster's own.
-async fn bring_tokens(
+/// Sets this cluster's join tokens to k3s's secrets.
+async fn import_tokens(
     args: &K3sOptions,
     set_tokens: impl AsyncFnOnce(&str, &str) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
@@ -120,24 +125,24 @@ async fn bring_tokens(
     set_tokens(&server, &agent).await
 }
 
-/// The secret of a token, which may stand behind the hash of k3s's authority.
+/// The secret part of a full token, or a bare secret.
 fn secret_of(token: &str) -> String {
     let token = token.trim();
     token.parse::<JoinToken>().map_or_else(|_| token.to_owned(), |token| token.secret().to_owned())
 }
 
-/// Volumes are renamed, and containers that go on running would write to them beside rk's.
-fn is_running() -> bool {
+/// Volumes are moved, so k3s containers must not keep writing to them.
+fn is_k3s_running() -> bool {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let mut folders = processes.map(|process| process.path());
     folders.any(|folder| {
         let read = |name: &str| std::fs::read(folder.join(name)).unwrap_or_default();
-        is_of_k3s(&read("comm"), &read("cmdline"))
+        is_k3s_process(&read("comm"), &read("cmdline"))
     })
 }
 
-/// Its server, or what keeps a container of its running after it.
-fn is_of_k3s(name: &[u8], command: &[u8]) -> bool {
+/// Matches the k3s server and its containerd shims, which outlive it.
+fn is_k3s_process(name: &[u8], command: &[u8]) -> bool {
     name.trim_ascii() == b"k3s-server"
         || command.split(|byte| *byte == 0).any(|word| word.starts_with(b"/run/k3s/containerd/"))
 }
@@ -150,20 +155,20 @@ mod tests {
     #[test]
     fn a_summary_counts_kinds_and_reasons() {
         let objects = ["Secret", "Secret", "Pod", "\x1bc"].map(|kind| json!({"kind": kind}));
-        let staying = BTreeMap::from([(("finished".to_owned(), "Job".to_owned()), 3)]);
-        let expected = "comes      1 \u{fffd}c\ncomes      1 Pod\ncomes      2 Secret\nstays      3 Job: finished\n";
-        assert_eq!(summary(&objects, &staying), expected);
+        let skipped = BTreeMap::from([(("finished".to_owned(), "Job".to_owned()), 3)]);
+        let expected = "import     1 \u{fffd}c\nimport     1 Pod\nimport     2 Secret\nskip       3 Job: finished\n";
+        assert_eq!(summary(&objects, &skipped), expected);
     }
 
     #[test]
-    fn containers_that_outlive_k3s_are_seen() {
+    fn detects_containers_that_outlive_k3s() {
         let shim = b"/var/lib/rancher/k3s/data/current/bin/containerd-shim-runc-v2\0-address\0/run/k3s/containerd/containerd.sock\0";
-        assert!(is_of_k3s(b"containerd-shim\n", shim) && is_of_k3s(b"k3s-server\n", b""));
-        assert!(!is_of_k3s(b"less\n", b"less\0/etc/rancher/k3s/k3s.yaml\0"));
+        assert!(is_k3s_process(b"containerd-shim\n", shim) && is_k3s_process(b"k3s-server\n", b""));
+        assert!(!is_k3s_process(b"less\n", b"less\0/etc/rancher/k3s/k3s.yaml\0"));
     }
 
     #[test]
-    fn the_secret_is_what_stands_behind_the_hash() {
+    fn extracts_the_secret_from_a_full_token() {
         let hash = "a".repeat(64);
         assert_eq!(secret_of(&format!("K10{hash}::server:s3cret\n")), "s3cret");
         assert_eq!(secret_of("plain\n"), "plain");

@@ -1,34 +1,35 @@
-//! `rk snapshot`, and the snapshots that a server takes by itself (docs/guides/backup-restore.md, ADR 0015).
+//! `rk snapshot` and scheduled snapshots (ADR 0015).
 //!
-//! `storage::archive` knows what a file holds and how it is verified; what is here says which file, when, where it goes,
-//! and what of a cluster is not in its store. `maker` and `schedule` run in the server, the rest in the command.
+//! `storage::archive` defines and verifies the file format. This module handles naming, scheduling, storage locations,
+//! and the cluster state outside the datastore. `snapshotter` and `schedule` run in the server, and the rest runs in
+//! the command.
 
-mod about;
-mod described;
-mod folder;
+mod catalog;
 mod keys;
-mod maker;
+mod metadata;
 pub mod options;
 mod restore;
-pub mod route;
 mod s3;
+mod s3_config;
+pub mod save_api;
 mod schedule;
 mod settings;
+mod snapshotter;
 
-pub use maker::Snapshots;
-pub use settings::Settings;
+pub use settings::SnapshotSettings;
+pub use snapshotter::Snapshotter;
 
-use about::About;
 use anyhow::{Context, ensure};
-use folder::{Entry, State};
+use catalog::{SnapshotEntry, SnapshotState};
 use host::machine_name;
-use host::screen::aligned;
+use host::terminal::format_table;
 use jiff::Timestamp;
-use maker::{Saved, Target};
-use membership::members::kept::{Kept, store_folder};
+use membership::members::local_state::{LocalClusterState, store_dir};
+use metadata::SnapshotMetadata;
 use options::{Output, S3Options};
-use restore::Order;
-use s3::S3;
+use restore::RestoreRequest;
+use s3::S3Bucket;
+use snapshotter::{SavedSnapshot, SnapshotTarget};
 use std::path::{Path, PathBuf};
 use storage::{Config, archive};
 
@@ -55,7 +56,7 @@ impl Location {
         let data_dir = host::paths::real_path(data_dir)?;
         let elsewhere = snapshot_dir.is_some();
         let dir = settings::resolve_dir(snapshot_dir, &data_dir)?;
-        let node = machine_name::of_command(&data_dir, node_name)?;
+        let node = machine_name::for_command(&data_dir, node_name)?;
         machine_name::check_node_name(&node)?;
         Ok(Self { data_dir, dir, elsewhere, node, kubeconfig, s3 })
     }
@@ -64,17 +65,17 @@ impl Location {
 /// Takes a snapshot, through the server if it is running, and uploads it if S3 is configured.
 pub async fn save(location: Location, name: String) -> anyhow::Result<()> {
     let Location { data_dir, dir, elsewhere, node, kubeconfig, s3 } = location;
-    let s3 = described::of_command(s3, &kubeconfig).await?;
-    let saved = if archive::in_use(&store_folder(&data_dir))? {
-        route::ask(&kubeconfig, &name, elsewhere.then_some(dir)).await?
+    let s3 = s3_config::for_command(s3, &kubeconfig).await?;
+    let saved = if archive::in_use(&store_dir(&data_dir))? {
+        save_api::request_snapshot(&kubeconfig, &name, elsewhere.then_some(dir)).await?
     } else {
         let (dir, base) = (dir.clone(), name.clone());
-        tokio::task::spawn_blocking(move || save_at_rest(&data_dir, &dir, &base, &node)).await??
+        tokio::task::spawn_blocking(move || save_offline(&data_dir, &dir, &base, &node)).await??
     };
     println!("{}: revision {}, {} keys, {} bytes", saved.path.display(), saved.revision, saved.keys, saved.size);
     if let Some(s3) = s3 {
-        let uploaded = S3::new(&s3)?.upload(&saved.path).await;
-        uploaded.with_context(|| format!("{} is on this box, but not in the bucket", saved.path.display()))?;
+        let uploaded = S3Bucket::new(&s3)?.upload(&saved.path).await;
+        uploaded.with_context(|| format!("{} was saved locally, but the upload to S3 failed", saved.path.display()))?;
         println!("uploaded");
     }
     Ok(())
@@ -83,9 +84,9 @@ pub async fn save(location: Location, name: String) -> anyhow::Result<()> {
 /// Lists the snapshots in the directory and in the bucket.
 pub async fn list(location: Location, output: Output) -> anyhow::Result<()> {
     let Location { dir, kubeconfig, s3, .. } = location;
-    let mut entries = tokio::task::spawn_blocking(move || folder::list(&dir)).await??;
-    if let Some(s3) = described::of_command(s3, &kubeconfig).await? {
-        entries.extend(S3::new(&s3)?.list().await?);
+    let mut entries = tokio::task::spawn_blocking(move || catalog::list(&dir)).await??;
+    if let Some(s3) = s3_config::for_command(s3, &kubeconfig).await? {
+        entries.extend(S3Bucket::new(&s3)?.list().await?);
     }
     match output {
         Output::Table => print!("{}", table(&entries)),
@@ -106,7 +107,7 @@ pub async fn restore(
         Some(path) => Some(pki::files::read(&path).context("--token-file")?),
         None => token,
     };
-    restore::run(Order { data_dir, dir, node, snapshot, token, s3 }).await?;
+    restore::run(RestoreRequest { data_dir, dir, node, snapshot, token, s3 }).await?;
     Ok(())
 }
 
@@ -114,10 +115,10 @@ pub async fn restore(
 pub async fn prune(location: Location, name: String, keep: usize) -> anyhow::Result<()> {
     let Location { dir, node, kubeconfig, s3, .. } = location;
     let (own, base) = (node.clone(), name.clone());
-    let removed = tokio::task::spawn_blocking(move || folder::prune(&dir, &base, &own, keep)).await??;
+    let removed = tokio::task::spawn_blocking(move || catalog::prune(&dir, &base, &own, keep)).await??;
     removed.iter().for_each(|name| println!("removed {name}"));
-    if let Some(s3) = described::of_command(s3, &kubeconfig).await? {
-        let removed = S3::new(&s3)?.prune(&name, &node, keep).await?;
+    if let Some(s3) = s3_config::for_command(s3, &kubeconfig).await? {
+        let removed = S3Bucket::new(&s3)?.prune(&name, &node, keep).await?;
         removed.iter().for_each(|name| println!("removed {name} from the bucket"));
     }
     Ok(())
@@ -126,31 +127,31 @@ pub async fn prune(location: Location, name: String, keep: usize) -> anyhow::Res
 /// Deletes the named snapshots from the directory and from the bucket.
 pub async fn delete_named(location: Location, names: Vec<String>) -> anyhow::Result<()> {
     let Location { dir, kubeconfig, s3, .. } = location;
-    let bucket = described::of_command(s3, &kubeconfig).await?.map(|s3| S3::new(&s3)).transpose()?;
+    let bucket = s3_config::for_command(s3, &kubeconfig).await?.map(|s3| S3Bucket::new(&s3)).transpose()?;
     for name in names {
         delete(&dir, &name, bucket.as_ref()).await?;
     }
     Ok(())
 }
 
-/// A snapshot of a server that is stopped. Blocking.
-fn save_at_rest(data_dir: &Path, dir: &Path, base: &str, node: &str) -> anyhow::Result<Saved> {
-    let cluster = Kept::load(data_dir)?.map(|kept| kept.settings);
-    let about = About::gather(data_dir, base, node, cluster)?;
-    let target = Target::new(dir, &about)?;
+/// Takes a snapshot of a stopped server. Blocking.
+fn save_offline(data_dir: &Path, dir: &Path, base: &str, node: &str) -> anyhow::Result<SavedSnapshot> {
+    let cluster = LocalClusterState::load(data_dir)?.map(|kept| kept.settings);
+    let about = SnapshotMetadata::gather(data_dir, base, node, cluster)?;
+    let target = SnapshotTarget::new(dir, &about)?;
     let label = target.label(&about)?;
-    let manifest = archive::save_offline(&Config::new(store_folder(data_dir), 0), &target.path, label)?;
+    let manifest = archive::save_offline(&Config::new(store_dir(data_dir), 0), &target.path, label)?;
     target.saved(&manifest)
 }
 
-async fn delete(dir: &Path, name: &str, bucket: Option<&S3>) -> anyhow::Result<()> {
-    let path = folder::path(dir, name)?;
+async fn delete(dir: &Path, name: &str, bucket: Option<&S3Bucket>) -> anyhow::Result<()> {
+    let path = catalog::path(dir, name)?;
     let there = path.exists();
     ensure!(there || bucket.is_some(), "there is no snapshot {name:?} in {}", dir.display());
     if there {
-        // What is no snapshot is somebody's own.
+        // Do not delete files that are not snapshots.
         let foreign = matches!(archive::describe(&path), Err(archive::ArchiveError::Foreign { .. }));
-        ensure!(!foreign, "{} is not a snapshot of rk: remove it by hand", path.display());
+        ensure!(!foreign, "{} is not a snapshot of rk: remove it manually", path.display());
         std::fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
         println!("removed {}", path.display());
     }
@@ -161,17 +162,17 @@ async fn delete(dir: &Path, name: &str, bucket: Option<&S3>) -> anyhow::Result<(
     Ok(())
 }
 
-fn table(entries: &[Entry]) -> String {
+fn table(entries: &[SnapshotEntry]) -> String {
     let mut rows = vec![["NAME", "LOCATION", "SIZE", "CREATED", "REVISION", "STATUS"].map(str::to_owned)];
-    for Entry { name, location, size, state } in entries {
+    for SnapshotEntry { name, location, size, state } in entries {
         let (created, revision, status) = match state {
-            State::Good(facts) => {
+            SnapshotState::Good(facts) => {
                 let created = Timestamp::from_second(facts.created).map(|time| time.to_string());
                 (created.unwrap_or_default(), facts.revision.to_string(), "ok".to_owned())
             }
-            State::Bad { error } => ("-".to_owned(), "-".to_owned(), error.clone()),
+            SnapshotState::Bad { error } => ("-".to_owned(), "-".to_owned(), error.clone()),
         };
         rows.push([name.clone(), location.clone(), size.to_string(), created, revision, status]);
     }
-    aligned(&rows)
+    format_table(&rows)
 }

@@ -1,8 +1,8 @@
-//! Typed requests on one collection: [`kube::Api`]'s verbs with one way of decoding.
+//! Typed requests on one collection: the verbs of [`kube::Api`] with a single decoder.
 //!
-//! kube reads an answer through a decoder of its own for each kind of answer, and each costs a copy of the code for
-//! every type and all it holds: half of the executable, once. Here every typed object of the process, in an answer or
-//! a watch, is read from bytes by [`decode`]. Objects whose type is known at run time only go through [`kube::Api`].
+//! kube uses a different decoder for each kind of response, and each decoder is instantiated for every type and its
+//! fields. That once made up half of the executable. Here [`decode`] reads every typed object from bytes, in responses
+//! and in watches. Objects whose type is only known at run time go through [`kube::Api`].
 
 mod page;
 
@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use self::page::{Header, Page};
 
-/// The objects of type `K`, of one namespace or all. Cheap to clone.
+/// A client for objects of type `K` in one namespace or in all. Cheap to clone.
 pub struct Api<K> {
     client: Client,
     request: Request,
@@ -59,23 +59,23 @@ impl<K: Resource<DynamicType = ()>> Api<K> {
 
 impl<K: DeserializeOwned> Api<K> {
     pub async fn get(&self, name: &str) -> Result<K> {
-        self.answer(self.request.get(name, &GetParams::default())).await
+        self.send_and_decode(self.request.get(name, &GetParams::default())).await
     }
 
-    /// `None` when there is no such object.
+    /// Returns the object, or `None` if it does not exist.
     pub async fn get_opt(&self, name: &str) -> Result<Option<K>> {
         crate::retry::optional(self.get(name).await)
     }
 
-    /// All objects that the parameters select, in one answer. One that cannot be read is left out, and named in the log.
+    /// Lists all matching objects in one response. Objects that cannot be decoded are logged and skipped.
     pub async fn list(&self, params: &ListParams) -> Result<Vec<K>> {
         let answer = send(&self.client, self.request.list(params)).await?;
         let mut objects = Vec::new();
-        for item in Page::of(&answer)?.items() {
+        for item in Page::parse(&answer)?.items() {
             match decode(item) {
                 Ok(object) => objects.push(object),
                 Err(error) => {
-                    Header::of_unreadable(item, &error)?;
+                    Header::from_undecodable(item, &error)?;
                 }
             }
         }
@@ -86,14 +86,14 @@ impl<K: DeserializeOwned> Api<K> {
     where
         K: Serialize,
     {
-        self.answer(self.request.create(params, encode(object)?)).await
+        self.send_and_decode(self.request.create(params, encode(object)?)).await
     }
 
     pub async fn replace(&self, name: &str, params: &PostParams, object: &K) -> Result<K>
     where
         K: Serialize,
     {
-        self.answer(self.request.replace(name, params, encode(object)?)).await
+        self.send_and_decode(self.request.replace(name, params, encode(object)?)).await
     }
 
     pub async fn replace_status(&self, name: &str, params: &PostParams, object: &K) -> Result<K>
@@ -107,7 +107,7 @@ impl<K: DeserializeOwned> Api<K> {
     where
         K: Serialize,
     {
-        self.answer(self.request.replace_subresource(part, name, params, encode(object)?)).await
+        self.send_and_decode(self.request.replace_subresource(part, name, params, encode(object)?)).await
     }
 
     pub async fn patch<P: Serialize + fmt::Debug>(
@@ -116,7 +116,7 @@ impl<K: DeserializeOwned> Api<K> {
         params: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        self.answer(self.request.patch(name, params, patch)).await
+        self.send_and_decode(self.request.patch(name, params, patch)).await
     }
 
     pub async fn patch_status<P: Serialize + fmt::Debug>(
@@ -125,21 +125,21 @@ impl<K: DeserializeOwned> Api<K> {
         params: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        self.answer(self.request.patch_subresource("status", name, params, patch)).await
+        self.send_and_decode(self.request.patch_subresource("status", name, params, patch)).await
     }
 
-    async fn answer(&self, request: std::result::Result<http::Request<Vec<u8>>, request::Error>) -> Result<K> {
+    async fn send_and_decode(&self, request: std::result::Result<http::Request<Vec<u8>>, request::Error>) -> Result<K> {
         decode(&send(&self.client, request).await?)
     }
 }
 
 impl<K> Api<K> {
-    /// Asks for the object's deletion. Whether it is gone at once is the server's to decide.
+    /// Requests deletion of the object. The server decides whether it is removed immediately.
     pub async fn delete(&self, name: &str, params: &DeleteParams) -> Result<()> {
         send(&self.client, self.request.delete(name, params)).await.map(drop)
     }
 
-    /// Posts to a part of an object, such as a pod's `binding`. The answer is `T`.
+    /// Posts to a subresource, such as a pod's `binding`, and decodes the response as `T`.
     pub async fn create_subresource<T: DeserializeOwned>(
         &self,
         part: &str,
@@ -152,7 +152,7 @@ impl<K> Api<K> {
 }
 
 impl Api<ServiceAccount> {
-    /// Asks for a token of the account.
+    /// Requests a token for the ServiceAccount.
     pub async fn create_token_request(&self, name: &str, request: &TokenRequest) -> Result<TokenRequest> {
         self.create_subresource("token", name, &PostParams::default(), request).await
     }
@@ -166,7 +166,7 @@ fn encode(object: &impl Serialize) -> Result<Vec<u8>> {
     serde_json::to_vec(object).map_err(Error::SerdeError)
 }
 
-/// Reads a typed object, from bytes as all of them are.
+/// Decodes a typed object. This is the only decoder; see the module documentation.
 pub(crate) fn decode<T: DeserializeOwned>(json: impl AsRef<[u8]>) -> Result<T> {
     serde_json::from_slice(json.as_ref()).map_err(Error::SerdeError)
 }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-/// Doubles from `first` to `max`; every delay is jittered by up to a quarter so that clients do not move in step.
+/// A delay that doubles from `first` to `max`. Each delay has up to 25% jitter, so that clients do not retry in
+/// lockstep.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     first: Duration,
@@ -28,12 +29,12 @@ impl Backoff {
     }
 }
 
-/// A random part of `within`: for those who would else all do the same at one moment.
+/// Returns a random duration up to `within`, to spread out callers that would otherwise act at the same time.
 pub fn scatter(within: Duration) -> Duration {
     within.mul_f64(rand::random_range(0.0..1.0))
 }
 
-/// Ends at that moment; never, where there is none to wait for.
+/// Sleeps until `moment`, or forever if it is `None`.
 pub async fn until(moment: Option<Instant>) {
     match moment {
         Some(moment) => sleep_until(moment).await,

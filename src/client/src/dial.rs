@@ -1,5 +1,5 @@
-//! TLS connections to servers named by a URL: beneath the HTTPS transport, and for whoever speaks something else on
-//! such a connection (joining, the agent's tunnel, benches).
+//! Opens TLS connections to servers given by URL. Used by the HTTPS transport and by other protocols (join, the agent
+//! tunnel, benchmarks).
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use egress::{Line, Proxies, Route};
+use egress::{OutboundStream, Proxies, Route};
 use futures::future::{Either, select};
 use http::Uri;
 use rustls::ClientConfig;
@@ -18,22 +18,22 @@ use tokio_rustls::client::TlsStream;
 
 use crate::resolve::ResolveError;
 
-/// For one address, the TLS handshake included.
+/// The timeout for connecting to one address, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A proxy takes longer: it connects to the host in its turn.
+/// Longer, because the proxy has to connect to the host as well.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(15);
-/// A server of the cluster is called by a proxy too when it has not answered by then.
-const HEAD_START: Duration = Duration::from_secs(2);
+/// If a cluster server has not responded after this delay, the proxy is tried in parallel.
+const PROXY_FALLBACK_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     #[error("not an https://HOST:PORT address")]
     Address,
-    #[error("name cannot be resolved")]
+    #[error("cannot resolve the host name")]
     Resolve(#[from] ResolveError),
     #[error("connection failed")]
     Io(#[from] io::Error),
-    #[error("no answer within {CONNECT_TIMEOUT:?}")]
+    #[error("no response within {CONNECT_TIMEOUT:?}")]
     Timeout(#[from] tokio::time::error::Elapsed),
     #[error(transparent)]
     Proxy(egress::Error),
@@ -49,32 +49,32 @@ impl From<egress::Error> for DialError {
 }
 
 impl DialError {
-    /// The host is reached, and is not who it should be: no other way leads to a better one.
-    fn is_about_trust(&self) -> bool {
+    /// The host is reachable but TLS failed, so a proxy would not help.
+    fn is_tls_error(&self) -> bool {
         matches!(self, Self::Io(error) if error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()))
     }
 }
 
-/// Whether the environment's proxy is asked.
+/// When to use the proxy from the environment.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ByProxy {
+enum ProxyMode {
     Never,
-    /// Where the environment says so.
-    AsSet,
-    /// As before, but only where the host itself cannot be reached.
-    AtLast,
+    /// Whenever the environment selects a proxy for the host.
+    FromEnvironment,
+    /// Only if the direct connection fails.
+    Fallback,
 }
 
-/// Opens connections, all with the same idea of whom to trust.
+/// Opens connections that share one TLS configuration.
 pub struct Dialer {
     tls: TlsConnector,
-    /// Whom the certificate must be for, whatever the address; else it must be for the host called.
+    /// The name to verify the certificate against. Defaults to the dialed host.
     name: Option<ServerName<'static>>,
-    by_proxy: ByProxy,
+    by_proxy: ProxyMode,
     proxies: Proxies,
 }
 
-/// In the certificate of every API server, and in no node's.
+/// A name that is in every API server's certificate and in no node's certificate.
 const API_SERVER: &str = "kubernetes.default.svc";
 
 impl Dialer {
@@ -82,72 +82,80 @@ impl Dialer {
         Self {
             tls: TlsConnector::from(Arc::new(tls)),
             name: None,
-            by_proxy: ByProxy::Never,
+            by_proxy: ProxyMode::Never,
             proxies: Proxies::default(),
         }
     }
 
-    /// Takes any server of the cluster, wherever it is, and nobody else: a node's certificate is of the same CA, and it is
-    /// for the node's address.
+    /// Accepts any API server of the cluster, at any address. Verifying the address is not enough: a node's certificate
+    /// has the same CA and is valid for the node's address.
     #[must_use]
     pub fn to_api_server(self) -> Self {
         Self { name: ServerName::try_from(API_SERVER).ok(), ..self }
     }
 
-    /// Takes whoever has a certificate for this name, whatever the address; `None`: it is no name.
+    /// Verifies the certificate against `name` instead of the address. Returns `None` if the name is invalid.
     #[must_use]
     pub fn to(self, name: &str) -> Option<Self> {
         Some(Self { name: Some(ServerName::try_from(name.to_owned()).ok()?), ..self })
     }
 
-    /// For services of others: by the proxy that the environment names for them.
+    /// Uses the proxy from the environment. For external services.
     #[must_use]
     pub fn by_proxy(self) -> Self {
-        Self { by_proxy: ByProxy::AsSet, ..self }
+        Self { by_proxy: ProxyMode::FromEnvironment, ..self }
     }
 
-    /// For the cluster's servers: most are near, and no proxy leads there, whatever the environment says; one that is far may
-    /// be reached by the proxy alone.
+    /// Uses the proxy only as a fallback. Cluster servers are usually local and unreachable through the proxy, but a
+    /// remote server may be reachable only through it.
     #[must_use]
     pub fn or_by_proxy(self) -> Self {
-        Self { by_proxy: ByProxy::AtLast, ..self }
+        Self { by_proxy: ProxyMode::Fallback, ..self }
     }
 
-    /// By this proxy, whatever the environment says.
+    /// Uses this proxy and ignores the environment.
     #[must_use]
     pub fn by(self, proxy: &str) -> Self {
         let proxies = Proxies::new(|name| (name == "ALL_PROXY").then(|| proxy.to_owned()));
-        Self { by_proxy: ByProxy::AsSet, proxies, ..self }
+        Self { by_proxy: ProxyMode::FromEnvironment, proxies, ..self }
     }
 
-    /// Connects to `server`, `https://HOST:PORT`: to the first of its addresses that answers.
-    pub async fn dial(&self, server: &str) -> Result<TlsStream<Line>, DialError> {
+    /// Connects to the first address of `server` (`https://HOST:PORT`) that responds.
+    pub async fn dial(&self, server: &str) -> Result<TlsStream<OutboundStream>, DialError> {
         let target = Target::parse(server).ok_or(DialError::Address)?;
         let name = match &self.name {
             Some(name) => name.clone(),
             None => ServerName::try_from(target.host.clone()).map_err(|_invalid| DialError::Address)?,
         };
         match (self.by_proxy, self.proxies.route(true, &target.host, target.port)) {
-            (ByProxy::AsSet, route) => {
+            (ProxyMode::FromEnvironment, route) => {
                 let route = route?;
                 if route.has_proxy() {
-                    Box::pin(self.through(&route, &name)).await
+                    Box::pin(self.via_proxy(&route, &name)).await
                 } else {
                     self.direct(&target, &name).await
                 }
             }
-            (ByProxy::AtLast, Ok(route)) if route.has_proxy() && !is_near(&target.host) => {
-                Box::pin(self.either(&target, &route, &name)).await
+            (ProxyMode::Fallback, Ok(route)) if route.has_proxy() && !is_private_address(&target.host) => {
+                Box::pin(self.direct_or_via_proxy(&target, &route, &name)).await
             }
             _ => self.direct(&target, &name).await,
         }
     }
 
-    async fn direct(&self, target: &Target, name: &ServerName<'static>) -> Result<TlsStream<Line>, DialError> {
+    async fn direct(
+        &self,
+        target: &Target,
+        name: &ServerName<'static>,
+    ) -> Result<TlsStream<OutboundStream>, DialError> {
         self.first(target, |address| self.handshake(address, name)).await
     }
 
-    async fn through(&self, route: &Route, name: &ServerName<'static>) -> Result<TlsStream<Line>, DialError> {
+    async fn via_proxy(
+        &self,
+        route: &Route,
+        name: &ServerName<'static>,
+    ) -> Result<TlsStream<OutboundStream>, DialError> {
         let calling = async {
             let line = route.connect(&egress::resolve(route.next()).await?).await?;
             Ok(self.tls.connect(name.clone(), line).await?)
@@ -155,17 +163,17 @@ impl Dialer {
         tokio::time::timeout(PROXY_TIMEOUT, calling).await?
     }
 
-    async fn either(
+    async fn direct_or_via_proxy(
         &self,
         target: &Target,
         route: &Route,
         name: &ServerName<'static>,
-    ) -> Result<TlsStream<Line>, DialError> {
+    ) -> Result<TlsStream<OutboundStream>, DialError> {
         let mut direct = pin!(self.direct(target, name));
-        let through = pin!(self.through(route, name));
-        match tokio::time::timeout(HEAD_START, &mut direct).await {
+        let through = pin!(self.via_proxy(route, name));
+        match tokio::time::timeout(PROXY_FALLBACK_DELAY, &mut direct).await {
             Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(error)) if error.is_about_trust() => return Err(error),
+            Ok(Err(error)) if error.is_tls_error() => return Err(error),
             Ok(Err(_)) => return through.await,
             Err(_) => {}
         }
@@ -176,10 +184,10 @@ impl Dialer {
         }
     }
 
-    /// The same without TLS, for `http://HOST:PORT`.
-    pub async fn dial_plain(&self, server: &str) -> Result<Line, DialError> {
+    /// Connects to `http://HOST:PORT` without TLS.
+    pub async fn dial_plain(&self, server: &str) -> Result<OutboundStream, DialError> {
         let target = Target::parse_as(server, "http", 80).ok_or(DialError::Address)?;
-        if self.by_proxy == ByProxy::AsSet {
+        if self.by_proxy == ProxyMode::FromEnvironment {
             let route = self.proxies.route(false, &target.host, target.port)?;
             let addresses = egress::resolve(route.next()).await?;
             return Ok(tokio::time::timeout(CONNECT_TIMEOUT, route.connect(&addresses)).await??);
@@ -194,20 +202,24 @@ impl Dialer {
     ) -> Result<T, DialError> {
         let addresses = egress::resolve(&target.host).await?;
         let addresses = addresses.into_iter().map(|ip| SocketAddr::new(ip, target.port));
-        let connecting = egress::first(addresses, |address| {
+        let connecting = egress::connect_first(addresses, |address| {
             let connecting = tokio::time::timeout(CONNECT_TIMEOUT, connect(address));
             async move { Ok::<_, DialError>(connecting.await??) }
         });
         connecting.await.unwrap_or(Err(DialError::Address))
     }
 
-    async fn handshake(&self, address: SocketAddr, name: &ServerName<'static>) -> io::Result<TlsStream<Line>> {
+    async fn handshake(
+        &self,
+        address: SocketAddr,
+        name: &ServerName<'static>,
+    ) -> io::Result<TlsStream<OutboundStream>> {
         self.tls.connect(name.clone(), connect(address).await?).await
     }
 }
 
-/// An address of a private network, where no proxy leads: one that is lost is given up without asking it.
-fn is_near(host: &str) -> bool {
+/// Whether `host` is a private address. The proxy is never tried for these.
+fn is_private_address(host: &str) -> bool {
     match host.parse() {
         Ok(IpAddr::V4(address)) => address.is_private() || address.is_link_local(),
         Ok(IpAddr::V6(address)) => address.is_unique_local() || address.is_unicast_link_local(),
@@ -215,13 +227,13 @@ fn is_near(host: &str) -> bool {
     }
 }
 
-async fn connect(address: SocketAddr) -> io::Result<Line> {
+async fn connect(address: SocketAddr) -> io::Result<OutboundStream> {
     let tcp = TcpStream::connect(address).await?;
     tcp.set_nodelay(true)?;
-    Ok(Line::Plain(tcp))
+    Ok(OutboundStream::Plain(tcp))
 }
 
-/// One server's address, taken apart.
+/// The host and port of a server URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     host: String,
@@ -248,13 +260,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_of_private_networks_are_never_called_by_a_proxy() {
-        assert!(["10.0.0.1", "192.168.1.2", "fd00::1", "fe80::1"].into_iter().all(is_near));
-        assert!(!["203.0.113.7", "2001:db8::1", "api.lab.example"].into_iter().any(is_near));
+    fn private_addresses_never_use_the_proxy() {
+        assert!(["10.0.0.1", "192.168.1.2", "fd00::1", "fe80::1"].into_iter().all(is_private_address));
+        assert!(!["203.0.113.7", "2001:db8::1", "api.lab.example"].into_iter().any(is_private_address));
     }
 
     #[test]
-    fn addresses_are_taken_apart() {
+    fn parses_server_urls() {
         let target = |host: &str, port| Some(Target { host: host.into(), port });
         assert_eq!(Target::parse("https://10.0.0.1:6443"), target("10.0.0.1", 6443));
         assert_eq!(Target::parse("https://[fd00::1]:6443"), target("fd00::1", 6443));

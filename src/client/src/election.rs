@@ -1,14 +1,14 @@
-//! One of several candidates works, the others wait: by a Lease object, as upstream's leader election has it.
+//! Lease-based leader election, as in client-go.
 //!
 //! Invariants:
-//! - Clocks are not compared. A candidate takes over when it has not seen the Lease change for as long as the Lease says,
-//!   by its own monotonic clock; the times in the Lease are for people.
-//! - A holder stops before anybody else may begin: it counts from when it asked for its last renewal, not from when it
-//!   was granted.
-//! - Whoever has no rivals begins at once, takes the Lease meanwhile, whatever it says, and does not renew it: nothing
-//!   wakes up until there is somebody who could look.
+//! - Clocks are never compared. A candidate takes over when it has not seen the Lease change for the lease duration,
+//!   measured on its own monotonic clock. The timestamps in the Lease are informational.
+//! - The leader stops before another candidate may start: it counts from when it sent its last renewal, not from when
+//!   the renewal succeeded.
+//! - A sole candidate starts immediately, takes the Lease regardless of its holder, and does not renew it until another
+//!   candidate can exist.
 //!
-//! Called by the executable, for the controllers and for the scheduler.
+//! The executable uses this for the controllers and the scheduler.
 
 use std::future::Future;
 use std::pin::pin;
@@ -29,30 +29,30 @@ use crate::informer::{Endpoint, Informer, Subscription};
 use crate::informers::Scope;
 use crate::retry::{is_already_exists, is_conflict};
 
-/// Longest wait for one try: a server that lost its leader may hold it for longer than another try takes.
-const ONE_TRY: Duration = Duration::from_secs(6);
-/// Longest wait for the Lease to be given up at a stop.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// Timeout of one attempt. A server that lost its Raft leader may block a request for longer than a retry takes.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
+/// Timeout for releasing the Lease at shutdown.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How patient candidates are with each other.
+/// Leader election timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// How long a Lease that nobody renews keeps others out.
+    /// How long an unrenewed Lease blocks other candidates.
     pub lease: Duration,
-    /// How long a renewal is tried before the work is given up; less than `lease`.
+    /// How long the leader retries a renewal before it steps down. Less than `lease`.
     pub renew: Duration,
-    /// Pause between renewals, and between tries.
+    /// The interval between renewals and between attempts to acquire the Lease.
     pub retry: Duration,
 }
 
 impl Default for Timing {
-    /// Upstream's.
+    /// Returns upstream's defaults.
     fn default() -> Self {
         Self { lease: Duration::from_secs(15), renew: Duration::from_secs(10), retry: Duration::from_secs(2) }
     }
 }
 
-/// One candidate.
+/// A candidate in a leader election.
 #[derive(Clone)]
 pub struct Election {
     client: kube::Client,
@@ -63,45 +63,45 @@ pub struct Election {
     timing: Timing,
 }
 
-/// The Lease as this candidate wrote it last.
-struct Held {
+/// The Lease as this candidate last wrote it.
+struct HeldLease {
     lease: Lease,
-    /// When that write was begun.
+    /// When that write was sent.
     since: Instant,
 }
 
-/// The Lease as this candidate saw it last.
+/// The Lease as this candidate last observed it.
 #[derive(Default)]
-struct Seen {
-    /// With the time when it was first seen so.
+struct ObservedLease {
+    /// The spec, and when it was first observed.
     spec: Option<(LeaseSpec, Instant)>,
 }
 
 /// A watch on the Lease.
-struct Watching {
+struct LeaseWatch {
     changes: Subscription<Lease>,
     _stop: DropGuard,
 }
 
 #[derive(Debug, thiserror::Error)]
 enum RenewError {
-    #[error("the lease is {0:?}'s now")]
+    #[error("the lease is now held by {0:?}")]
     Lost(String),
     #[error(transparent)]
     Api(#[from] kube::Error),
 }
 
-impl Seen {
-    /// Takes note of the Lease; the time counts from its last change.
-    fn note(&mut self, lease: &Lease, now: Instant) {
+impl ObservedLease {
+    /// Records the Lease. Expiry counts from its last observed change.
+    fn observe(&mut self, lease: &Lease, now: Instant) {
         let spec = lease.spec.clone().unwrap_or_default();
         if self.spec.as_ref().is_none_or(|(known, _)| *known != spec) {
             self.spec = Some((spec, now));
         }
     }
 
-    /// From when on others may take the Lease; nothing when nobody holds it.
-    fn ends(&self) -> Option<Instant> {
+    /// When the Lease expires. `None` if it has no holder.
+    fn expires_at(&self) -> Option<Instant> {
         let (spec, at) = self.spec.as_ref()?;
         holder(spec)?;
         let seconds = spec.lease_duration_seconds.and_then(|seconds| u64::try_from(seconds).ok()).unwrap_or(0);
@@ -114,8 +114,8 @@ fn holder(spec: &LeaseSpec) -> Option<&str> {
 }
 
 impl Election {
-    /// A candidate for the Lease `namespace/name`. `identity` must be no other candidate's, and should be the same after
-    /// a restart. `alone` is true while nobody else could stand.
+    /// Creates a candidate for the Lease `namespace/name`. `identity` must be unique and should be stable across
+    /// restarts. `alone` is true while no other candidate can exist.
     pub fn new(
         client: kube::Client,
         namespace: impl Into<String>,
@@ -133,9 +133,9 @@ impl Election {
         self
     }
 
-    /// Stands for election until `stop`. Whenever it is won, runs what `work` makes; its token is cancelled when the Lease
-    /// is lost, or on `stop`, and the next round begins when the work has ended. At `stop` the Lease is given up after
-    /// the work.
+    /// Campaigns until `stop`, and runs `work` after each win. The token passed to `work` is cancelled when the Lease
+    /// is lost or on `stop`. The next campaign starts when the work has returned. On `stop`, the Lease is released
+    /// after the work has returned.
     pub async fn run<W, F>(mut self, stop: CancellationToken, mut work: W)
     where
         W: FnMut(CancellationToken) -> F,
@@ -156,19 +156,19 @@ impl Election {
                 () = self.hold(&mut held) => false,
             };
             if !ended {
-                tracing::warn!(lease = %self.name, "the lease could not be renewed in time; stopping what it is for");
+                tracing::warn!(lease = %self.name, "cannot renew the leader lease in time; stepping down as leader");
                 leading.cancel();
                 working.await;
             } else if let Some(held) = held {
                 self.release(held).await;
             }
-            // Work that ends by itself is not begun again at once.
+            // Do not restart work immediately if it returned by itself.
             stop.run_until_cancelled(sleep(self.timing.retry)).await;
         }
     }
 
-    /// Keeps the Lease; takes it first where the work could begin without it. Returns when it is lost.
-    async fn hold(&mut self, held: &mut Option<Held>) {
+    /// Renews the Lease, acquiring it first if the work started without it. Returns when the Lease is lost.
+    async fn hold(&mut self, held: &mut Option<HeldLease>) {
         if held.is_none() {
             let mut alone = self.alone.clone();
             tokio::select! {
@@ -178,7 +178,7 @@ impl Election {
             }
         }
         if let Some(held) = held {
-            self.keep(held).await;
+            self.renew_loop(held).await;
         }
     }
 
@@ -191,21 +191,21 @@ impl Election {
     }
 
     /// Returns once this candidate holds the Lease.
-    async fn acquire(&mut self) -> Held {
-        let mut seen = Seen::default();
+    async fn acquire(&mut self) -> HeldLease {
+        let mut seen = ObservedLease::default();
         let mut watching = None;
         loop {
-            let failed = match timeout(ONE_TRY, self.attempt(&mut seen)).await {
+            let failed = match timeout(ATTEMPT_TIMEOUT, self.attempt(&mut seen)).await {
                 Ok(Ok(Some(held))) => {
                     tracing::info!(lease = %self.name, identity = %self.identity, "elected");
                     return held;
                 }
                 Ok(Ok(None)) => false,
                 Ok(Err(error)) => {
-                    tracing::debug!(lease = %self.name, %error, "cannot ask for the lease");
+                    tracing::debug!(lease = %self.name, %error, "cannot acquire the lease");
                     true
                 }
-                // If it was written all the same, the next try finds it to be this candidate's.
+                // If the write succeeded anyway, the next attempt finds this candidate as the holder.
                 Err(_) => true,
             };
             let watching = watching.get_or_insert_with(|| self.watch());
@@ -217,31 +217,31 @@ impl Election {
         }
     }
 
-    fn watch(&self) -> Watching {
+    fn watch(&self) -> LeaseWatch {
         let stop = CancellationToken::new();
         let scope = Scope::fields(format!("metadata.name={}", self.name));
         let endpoint = Endpoint::new(Lease::url_path(&(), Some(&self.namespace))).scoped(&scope);
         let informer = Informer::start(&self.client, endpoint, &TaskTracker::new(), stop.clone());
-        Watching { changes: informer.subscribe(), _stop: stop.drop_guard() }
+        LeaseWatch { changes: informer.subscribe(), _stop: stop.drop_guard() }
     }
 
-    /// Waits until the Lease may be had.
-    async fn wait(&mut self, seen: &mut Seen, watching: &mut Watching) {
-        // Read afresh when somebody else was quicker to take it.
-        let mut ends = seen.ends().unwrap_or_else(|| Instant::now() + self.timing.retry);
+    /// Waits until the Lease can be acquired.
+    async fn wait(&mut self, seen: &mut ObservedLease, watching: &mut LeaseWatch) {
+        // If another candidate won the race, read the Lease again after the retry period.
+        let mut ends = seen.expires_at().unwrap_or_else(|| Instant::now() + self.timing.retry);
         loop {
             tokio::select! {
                 () = sleep_until(ends) => return,
                 change = watching.changes.next() => match change {
                     Some(crate::Change::Deleted(_)) => return,
                     Some(change) => {
-                        seen.note(change.object(), Instant::now());
-                        match seen.ends() {
+                        seen.observe(change.object(), Instant::now());
+                        match seen.expires_at() {
                             Some(later) => ends = later,
                             None => return,
                         }
                     }
-                    // Stopped with the process.
+                    // The watch only stops when the process shuts down.
                     None => std::future::pending().await,
                 },
                 changed = self.alone.changed() => match changed {
@@ -253,8 +253,8 @@ impl Election {
         }
     }
 
-    /// Takes the Lease if it is free. Nothing when it is somebody else's.
-    async fn attempt(&self, seen: &mut Seen) -> kube::Result<Option<Held>> {
+    /// Acquires the Lease if it is free. Returns `None` if another candidate holds it.
+    async fn attempt(&self, seen: &mut ObservedLease) -> kube::Result<Option<HeldLease>> {
         let api = self.api();
         let since = Instant::now();
         let written = match api.get_opt(&self.name).await? {
@@ -264,25 +264,25 @@ impl Election {
                     namespace: Some(self.namespace.clone()),
                     ..ObjectMeta::default()
                 };
-                let lease = Lease { metadata, spec: Some(self.taken(None)) };
+                let lease = Lease { metadata, spec: Some(self.acquired_spec(None)) };
                 api.create(&PostParams::default(), &lease).await
             }
             Some(mut lease) => {
-                seen.note(&lease, Instant::now());
+                seen.observe(&lease, Instant::now());
                 let mine = lease.spec.as_ref().and_then(holder) == Some(self.identity.as_str());
-                if !mine && !self.is_alone() && seen.ends().is_some_and(|ends| ends > Instant::now()) {
+                if !mine && !self.is_alone() && seen.expires_at().is_some_and(|ends| ends > Instant::now()) {
                     return Ok(None);
                 }
-                lease.spec = Some(self.taken(lease.spec.as_ref()));
+                lease.spec = Some(self.acquired_spec(lease.spec.as_ref()));
                 api.replace(&self.name, &PostParams::default(), &lease).await
             }
         };
         match written {
-            Ok(lease) => Ok(Some(Held { lease, since })),
+            Ok(lease) => Ok(Some(HeldLease { lease, since })),
             Err(error) if is_conflict(&error) || is_already_exists(&error) => {
-                // Whoever was quicker has the time that it asks for.
+                // The winner of the race gets its full lease duration.
                 if let Some(lease) = api.get_opt(&self.name).await? {
-                    seen.note(&lease, Instant::now());
+                    seen.observe(&lease, Instant::now());
                 }
                 Ok(None)
             }
@@ -290,8 +290,8 @@ impl Election {
         }
     }
 
-    /// What to write in order to take the Lease from how it is.
-    fn taken(&self, before: Option<&LeaseSpec>) -> LeaseSpec {
+    /// The spec to write to acquire or renew the Lease.
+    fn acquired_spec(&self, before: Option<&LeaseSpec>) -> LeaseSpec {
         let now = Some(MicroTime(Timestamp::now()));
         let same = before.filter(|before| holder(before) == Some(self.identity.as_str()));
         let transitions = before.map_or(0, |before| before.lease_transitions.unwrap_or(0));
@@ -305,11 +305,11 @@ impl Election {
         }
     }
 
-    /// Renews for as long as that works and is of any use. Returns when the Lease is lost.
-    async fn keep(&mut self, held: &mut Held) {
+    /// Renews the Lease while other candidates can exist. Returns when it is lost.
+    async fn renew_loop(&mut self, held: &mut HeldLease) {
         loop {
             if self.is_alone() {
-                // A rival begins to count after it has come, so there is time.
+                // A new candidate starts its expiry timer only after it appears, so there is time to renew.
                 if self.alone.wait_for(|alone| !alone).await.is_err() {
                     return std::future::pending().await;
                 }
@@ -331,11 +331,11 @@ impl Election {
         }
     }
 
-    /// Tries until the Lease is renewed; false when it is somebody else's.
-    async fn renew_until_done(&self, held: &mut Held) -> bool {
+    /// Retries until the Lease is renewed. Returns false if another candidate holds it.
+    async fn renew_until_done(&self, held: &mut HeldLease) -> bool {
         loop {
             let since = Instant::now();
-            match timeout(ONE_TRY, self.renew(&mut held.lease)).await {
+            match timeout(ATTEMPT_TIMEOUT, self.renew(&mut held.lease)).await {
                 Ok(Ok(())) => {
                     held.since = since;
                     return true;
@@ -344,8 +344,8 @@ impl Election {
                     tracing::warn!(lease = %self.name, %error, "lost");
                     return false;
                 }
-                Ok(Err(error)) => tracing::debug!(lease = %self.name, %error, "not renewed"),
-                Err(_) => tracing::debug!(lease = %self.name, "not renewed in time"),
+                Ok(Err(error)) => tracing::debug!(lease = %self.name, %error, "cannot renew the lease"),
+                Err(_) => tracing::debug!(lease = %self.name, "lease renewal timed out"),
             }
             sleep((self.timing.retry / 4).mul_f64(rand::random_range(0.8..1.2))).await;
         }
@@ -354,10 +354,10 @@ impl Election {
     async fn renew(&self, lease: &mut Lease) -> Result<(), RenewError> {
         let api = self.api();
         let mut wanted = lease.clone();
-        wanted.spec = Some(self.taken(lease.spec.as_ref()));
+        wanted.spec = Some(self.acquired_spec(lease.spec.as_ref()));
         match api.replace(&self.name, &PostParams::default(), &wanted).await {
             Ok(written) => *lease = written,
-            // Perhaps by an earlier try of this very candidate.
+            // The conflict may come from this candidate's own earlier attempt.
             Err(error) if is_conflict(&error) => {
                 let found = api.get(&self.name).await?;
                 let holder = found.spec.as_ref().and_then(holder).unwrap_or_default();
@@ -365,7 +365,7 @@ impl Election {
                     return Err(RenewError::Lost(holder.to_owned()));
                 }
                 wanted = found.clone();
-                wanted.spec = Some(self.taken(found.spec.as_ref()));
+                wanted.spec = Some(self.acquired_spec(found.spec.as_ref()));
                 *lease = api.replace(&self.name, &PostParams::default(), &wanted).await?;
             }
             Err(error) => return Err(error.into()),
@@ -373,8 +373,8 @@ impl Election {
         Ok(())
     }
 
-    /// Gives the Lease up, so that the next one need not wait.
-    async fn release(&self, mut held: Held) {
+    /// Releases the Lease so that the next leader does not have to wait.
+    async fn release(&self, mut held: HeldLease) {
         let now = Some(MicroTime(Timestamp::now()));
         let release = |lease: &mut Lease| {
             let spec = lease.spec.get_or_insert_default();
@@ -386,7 +386,7 @@ impl Election {
         let give_up = async {
             release(&mut held.lease);
             match api.replace(&self.name, &PostParams::default(), &held.lease).await {
-                // A renewal was under way.
+                // A renewal was in flight.
                 Err(error) if is_conflict(&error) => {
                     let mut found = api.get(&self.name).await?;
                     if found.spec.as_ref().and_then(holder) == Some(self.identity.as_str()) {
@@ -398,15 +398,237 @@ impl Election {
                 outcome => outcome.map(drop),
             }
         };
-        match timeout(FAREWELL, give_up).await {
+        match timeout(RELEASE_TIMEOUT, give_up).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::debug!(lease = %self.name, %error, "the lease was not given up; it ends by itself")
+                tracing::debug!(lease = %self.name, %error, "cannot release the lease; it will expire")
             }
-            Err(_) => tracing::debug!(lease = %self.name, "the lease was not given up in time; it ends by itself"),
+            Err(_) => tracing::debug!(lease = %self.name, "releasing the lease timed out; it will expire"),
         }
     }
 }
 
+/// Leader election tests against the fake API server, with paused time.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::{Arc, Mutex};
+
+    use jiff::SignedDuration;
+    use tokio::task::JoinHandle;
+
+    use super::*;
+    use crate::testing::FakeApi;
+
+    const NAME: &str = "kube-scheduler";
+
+    /// When each candidate started and stopped leading.
+    #[derive(Clone, Default)]
+    struct Record(Arc<Mutex<Vec<(String, bool, Instant)>>>);
+
+    impl Record {
+        fn note(&self, who: &str, begins: bool) {
+            self.0.lock().unwrap().push((who.to_owned(), begins, Instant::now()));
+        }
+
+        fn all(&self) -> Vec<(String, bool, Instant)> {
+            self.0.lock().unwrap().clone()
+        }
+
+        async fn until(&self, who: &str, begins: bool) -> Instant {
+            let deadline = Instant::now() + Duration::from_secs(120);
+            loop {
+                if let Some((.., at)) = self.all().iter().rfind(|(name, kind, _)| name == who && *kind == begins) {
+                    return *at;
+                }
+                assert!(Instant::now() < deadline, "{who} never did: {:?}", self.all());
+                sleep(Duration::from_millis(10)).await;
+            }
+        }
+    }
+
+    struct Candidate {
+        stop: CancellationToken,
+        /// While set, this candidate's requests get no response.
+        cut: Arc<AtomicBool>,
+        alone: watch::Sender<bool>,
+        task: JoinHandle<()>,
+    }
+
+    fn start_candidate(fake: &FakeApi, who: &'static str, record: &Record, alone: bool) -> Candidate {
+        let cut = Arc::new(AtomicBool::new(false));
+        let (server, is_cut) = (fake.client(), cut.clone());
+        let client = crate::in_process(tower::service_fn(move |request| {
+            let (server, is_cut) = (server.clone(), is_cut.clone());
+            async move {
+                if is_cut.load(Ordering::SeqCst) {
+                    std::future::pending::<()>().await;
+                }
+                server.send(request).await
+            }
+        }));
+        let (alone, is_alone) = watch::channel(alone);
+        let (stop, record) = (CancellationToken::new(), record.clone());
+        let election = Election::new(client, "kube-system", NAME, who, is_alone);
+        let running = election.run(stop.clone(), move |leading| {
+            let record = record.clone();
+            async move {
+                record.note(who, true);
+                leading.cancelled().await;
+                record.note(who, false);
+            }
+        });
+        Candidate { stop, cut, alone, task: tokio::spawn(running) }
+    }
+
+    fn spec(fake: &FakeApi) -> LeaseSpec {
+        fake.get::<Lease>("kube-system", NAME).and_then(|lease| lease.spec).unwrap()
+    }
+
+    fn puts(fake: &FakeApi) -> usize {
+        fake.writes().len()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn graceful_stop_transfers_leadership_within_a_second() {
+        let (fake, record) = (FakeApi::new(), Record::default());
+        let first = start_candidate(&fake, "a", &record, false);
+        record.until("a", true).await;
+        let taken = spec(&fake);
+        assert_eq!((taken.holder_identity.as_deref(), taken.lease_transitions), (Some("a"), Some(0)));
+        assert_eq!(taken.lease_duration_seconds, Some(15));
+        let second = start_candidate(&fake, "b", &record, false);
+        sleep(Duration::from_secs(60)).await;
+        assert_eq!(record.all().len(), 1, "the second waits while the first renews");
+        assert!(spec(&fake).renew_time > taken.renew_time && spec(&fake).acquire_time == taken.acquire_time);
+        let stopped = Instant::now();
+        first.stop.cancel();
+        first.task.await.unwrap();
+        let begun = record.until("b", true).await;
+        assert!(begun - stopped < Duration::from_secs(1), "{:?}", begun - stopped);
+        assert!(record.until("a", false).await <= begun);
+        assert_eq!((spec(&fake).holder_identity.as_deref(), spec(&fake).lease_transitions), (Some("b"), Some(1)));
+        second.stop.cancel();
+        second.task.await.unwrap();
+        assert_eq!(spec(&fake).holder_identity.as_deref(), Some(""));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn takes_over_after_the_lease_of_a_dead_leader_expires() {
+        let (fake, record) = (FakeApi::new(), Record::default());
+        let first = start_candidate(&fake, "a", &record, false);
+        record.until("a", true).await;
+        let _second = start_candidate(&fake, "b", &record, false);
+        sleep(Duration::from_secs(20)).await;
+        first.task.abort();
+        let killed = Instant::now();
+        let waited = record.until("b", true).await - killed;
+        assert!(waited > Duration::from_secs(12) && waited < Duration::from_secs(18), "{waited:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn partitioned_leader_stops_before_the_next_starts() {
+        let (fake, record) = (FakeApi::new(), Record::default());
+        let first = start_candidate(&fake, "a", &record, false);
+        record.until("a", true).await;
+        let second = start_candidate(&fake, "b", &record, false);
+        sleep(Duration::from_secs(30)).await;
+        first.cut.store(true, Ordering::SeqCst);
+        let begun = record.until("b", true).await;
+        let ended = record.until("a", false).await;
+        assert!(ended < begun, "{:?}", record.all());
+        // After the partition heals, it waits as a candidate.
+        first.cut.store(false, Ordering::SeqCst);
+        sleep(Duration::from_secs(60)).await;
+        assert_eq!(record.all().len(), 3, "{:?}", record.all());
+        second.stop.cancel();
+        second.task.await.unwrap();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while record.all().len() < 5 {
+            assert!(Instant::now() < deadline, "{:?}", record.all());
+            sleep(Duration::from_millis(10)).await;
+        }
+        let last = record.all().pop().unwrap();
+        assert_eq!((last.0.as_str(), last.1), ("a", true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tolerates_clock_skew() {
+        for hours in [-48, 48] {
+            let (fake, record) = (FakeApi::new(), Record::default());
+            let write = || {
+                let time = Timestamp::now() + SignedDuration::from_hours(hours);
+                let spec = LeaseSpec {
+                    holder_identity: Some("other".into()),
+                    lease_duration_seconds: Some(15),
+                    renew_time: Some(MicroTime(time)),
+                    ..LeaseSpec::default()
+                };
+                let metadata = ObjectMeta {
+                    name: Some(NAME.into()),
+                    namespace: Some("kube-system".into()),
+                    ..ObjectMeta::default()
+                };
+                fake.put(&Lease { metadata, spec: Some(spec) }).unwrap();
+            };
+            write();
+            let candidate = start_candidate(&fake, "b", &record, false);
+            for _ in 0..10 {
+                sleep(Duration::from_secs(8)).await;
+                assert!(record.all().is_empty(), "the other renews");
+                write();
+            }
+            let waited = record.until("b", true).await;
+            candidate.stop.cancel();
+            candidate.task.await.unwrap();
+            assert!(waited.elapsed() < Duration::from_secs(5), "taken over 15 s after the last renewal");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn restarted_leader_resumes_immediately() {
+        let (fake, record) = (FakeApi::new(), Record::default());
+        let first = start_candidate(&fake, "a", &record, false);
+        record.until("a", true).await;
+        first.task.abort();
+        let again = Record::default();
+        let started = Instant::now();
+        let _back = start_candidate(&fake, "a", &again, false);
+        assert!(again.until("a", true).await - started < Duration::from_secs(1));
+        assert_eq!(spec(&fake).lease_transitions, Some(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sole_candidate_takes_the_lease_and_does_not_renew() {
+        let (fake, record) = (FakeApi::new(), Record::default());
+        let dead = start_candidate(&fake, "dead", &record, false);
+        record.until("dead", true).await;
+        dead.task.abort();
+        let started = Instant::now();
+        let first = start_candidate(&fake, "a", &record, true);
+        assert!(record.until("a", true).await - started < Duration::from_secs(1));
+        let written = puts(&fake);
+        sleep(Duration::from_secs(3600)).await;
+        assert_eq!(puts(&fake), written);
+        first.alone.send(false).unwrap();
+        let _rival = start_candidate(&fake, "b", &record, false);
+        sleep(Duration::from_secs(600)).await;
+        assert!(puts(&fake) > written + 100, "renewals");
+        assert_eq!(record.all().len(), 2, "{:?}", record.all());
+        assert!(!first.task.is_finished());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sole_candidate_stops_if_a_rival_appears_before_it_acquires() {
+        let (fake, record) = (FakeApi::new(), Record::default());
+        let candidate = start_candidate(&fake, "a", &record, true);
+        candidate.cut.store(true, Ordering::SeqCst);
+        record.until("a", true).await;
+        candidate.alone.send(false).unwrap();
+        record.until("a", false).await;
+        candidate.cut.store(false, Ordering::SeqCst);
+        sleep(Duration::from_secs(30)).await;
+        assert!(record.all().last().unwrap().1, "stands again: {:?}", record.all());
+        assert_eq!(spec(&fake).holder_identity.as_deref(), Some("a"));
+    }
+}

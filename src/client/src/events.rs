@@ -1,5 +1,5 @@
-//! Kubernetes Events, recorded without waiting: callers hand over an event and go on. One task writes them, merging
-//! repeats into one object's count and capping what one object can emit (`correlate`).
+//! A non-blocking Event recorder. One background task writes the events, merges repeats into a count and rate-limits
+//! events per object (`correlate`).
 
 mod correlate;
 mod write;
@@ -36,10 +36,10 @@ pub(crate) struct Occurrence {
     pub(crate) at: Timestamp,
 }
 
-/// Events waiting to be written. Beyond this, new ones are dropped: events are advice, never state.
+/// The maximum number of queued events. Further events are dropped, because events are best-effort.
 const BACKLOG: usize = 1_000;
-/// Bytes of a message. Some list names, of which there may be any number.
-const LONGEST: usize = 4 << 10;
+/// Limits messages that list an unbounded number of names.
+const MAX_MESSAGE_BYTES: usize = 4 << 10;
 
 /// Records events as one component (such as `deployment-controller`) of one host. Cheap to clone.
 #[derive(Clone)]
@@ -48,8 +48,8 @@ pub struct EventRecorder {
 }
 
 impl EventRecorder {
-    /// Starts the writing task, which ends when the last clone is dropped. `host` is empty for components that are
-    /// not of one node. Must be called within a tokio runtime.
+    /// Starts the writer task, which ends when the last clone is dropped. `host` is empty for components that do not
+    /// belong to a node. Must be called within a tokio runtime.
     pub fn new(client: kube::Client, component: &str, host: &str) -> Self {
         let (sender, receiver) = mpsc::channel(BACKLOG);
         tokio::spawn(write::run(client, component.to_owned(), host.to_owned(), receiver));
@@ -85,8 +85,8 @@ impl EventRecorder {
 }
 
 fn shortened(mut message: String) -> String {
-    if message.len() > LONGEST {
-        message.truncate(message.floor_char_boundary(LONGEST));
+    if message.len() > MAX_MESSAGE_BYTES {
+        message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
         message.push_str("...");
     }
     message
@@ -97,9 +97,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_ends_where_nobody_would_read_on() {
+    fn truncates_long_messages() {
         assert_eq!(shortened("waiting for pod a".to_owned()), "waiting for pod a");
-        let long = shortened("é".repeat(LONGEST));
-        assert!(long.ends_with("é...") && long.len() <= LONGEST + 3);
+        let long = shortened("é".repeat(MAX_MESSAGE_BYTES));
+        assert!(long.ends_with("é...") && long.len() <= MAX_MESSAGE_BYTES + 3);
     }
 }

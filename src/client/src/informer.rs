@@ -1,16 +1,17 @@
 //! One kind's informer: a reflector task (`reflect`) that is the only writer of a store (`store`), and any
 //! number of readers and subscribers (`subscription`).
 
+mod batching;
 mod endpoint;
 mod event;
 mod feed;
-mod kept;
 mod object;
-mod pace;
+mod offline_cache;
 mod reflect;
 mod store;
 mod subscription;
 
+pub use crate::compat::in_informer::*;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -26,13 +27,13 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 pub use self::endpoint::{Endpoint, escape};
 pub use self::feed::Feed;
-pub use self::kept::{Keeper, Kept};
+pub use self::offline_cache::{ObjectCacheBackend, OfflineCache};
 pub use self::store::Index;
 use self::store::Store;
 pub use self::subscription::{Change, Subscription};
 use crate::key::ObjectKey;
 
-/// What an informer can hold.
+/// The object types that an informer can cache.
 pub trait Observed: Resource + Clone + DeserializeOwned + Send + Sync + 'static {}
 impl<K: Resource + Clone + DeserializeOwned + Send + Sync + 'static> Observed for K {}
 
@@ -48,7 +49,7 @@ pub struct Informer<K: Observed> {
 
 impl<K: Observed> Clone for Informer<K> {
     fn clone(&self) -> Self {
-        Self::of(self.store.clone())
+        Self::from_store(self.store.clone())
     }
 }
 
@@ -59,27 +60,27 @@ impl<K: Observed> fmt::Debug for Informer<K> {
 }
 
 impl<K: Observed> Informer<K> {
-    fn of(store: Arc<Store>) -> Self {
+    fn from_store(store: Arc<Store>) -> Self {
         Self { store, kind: PhantomData }
     }
 
     /// Starts watching `endpoint` on a task of `tasks`, until `stop` is cancelled.
     pub fn start(client: &kube::Client, endpoint: Endpoint, tasks: &TaskTracker, stop: CancellationToken) -> Self {
-        Self::start_kept(client, endpoint, tasks, stop, None)
+        Self::start_with_cache(client, endpoint, tasks, stop, None)
     }
 
-    /// The same; where no server answers, the objects are at first those that were kept.
-    pub fn start_kept(
+    /// Like `start`, but begins with the objects in the offline cache if no server responds.
+    pub fn start_with_cache(
         client: &kube::Client,
         endpoint: Endpoint,
         tasks: &TaskTracker,
         stop: CancellationToken,
-        kept: Option<Kept>,
+        kept: Option<OfflineCache>,
     ) -> Self {
         let store = Arc::new(Store::new());
         let reflector = reflect::Reflector::new::<K>(client.clone(), endpoint, store.clone(), kept);
         tasks.spawn(reflector.run_until(stop));
-        Self::of(store)
+        Self::from_store(store)
     }
 
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
@@ -116,12 +117,12 @@ impl<K: Observed> Informer<K> {
         self.store.by_owner(uid)
     }
 
-    /// Whether there are such objects, however many.
+    /// Whether any object has `uid` in its owner references.
     pub fn has_owner(&self, uid: &str) -> bool {
         self.store.has_owner(uid)
     }
 
-    /// Objects that `index` files under `value`. The index is built by its first use and kept up from then on.
+    /// Returns the objects that `index` maps to `value`. The index is built on first use and maintained from then on.
     pub fn by_index(&self, index: &Index<K>, value: &str) -> Vec<Arc<K>> {
         self.store.by_index(index, value)
     }
@@ -142,7 +143,7 @@ impl<K: Observed> Informer<K> {
         }))
     }
 
-    /// Waits until an object is there of which `holds` is true; false when the informer was stopped before.
+    /// Waits until the object exists and satisfies `holds`. Returns false if the informer stops first.
     pub async fn until(&self, namespace: &str, name: &str, holds: impl Fn(&K) -> bool) -> bool {
         let mut changes = self.subscribe();
         loop {
@@ -155,19 +156,19 @@ impl<K: Observed> Informer<K> {
         }
     }
 
-    /// Waits until the first list is in the store, or the one that was kept.
+    /// Waits for the initial list, from a server or from the offline cache.
     pub async fn synced(&self) {
         self.store.synced().await;
     }
 
-    /// Waits until the first list of a server is in the store.
-    pub async fn told(&self) {
-        self.store.told().await;
+    /// Waits until the store contains the first list from an API server.
+    pub async fn synced_from_server(&self) {
+        self.store.synced_from_server().await;
     }
 
-    /// Whether the objects are a server's, and not those that were kept.
-    pub fn is_told(&self) -> bool {
-        self.store.is_told()
+    /// Whether the objects come from a server and not from the offline cache.
+    pub fn is_synced_from_server(&self) -> bool {
+        self.store.is_synced_from_server()
     }
 
     pub fn is_synced(&self) -> bool {

@@ -1,5 +1,5 @@
-//! The registry of a process's informers: one per kind and scope, started by the first who asks, and kept for good or for
-//! as long as those need it who ask.
+//! The shared informer factory: one informer per kind and scope. An informer starts on first use and runs either
+//! permanently or as long as it is borrowed.
 
 use std::any::{Any, TypeId};
 use std::collections::{HashMap, HashSet};
@@ -13,7 +13,7 @@ use tokio::runtime::{EnterGuard, Handle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::informer::{Endpoint, Informer, Kept, Observed};
+use crate::informer::{Endpoint, Informer, Observed, OfflineCache};
 
 /// Which objects of a kind an informer sees.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -37,19 +37,19 @@ impl Scope {
         Self { namespace: Some(namespace.into()), ..Self::default() }
     }
 
-    /// A namespace's Secrets, but for Helm's releases, which are large. For whoever follows Secrets that other objects name: an object
-    /// can name a hundred thousand, and each watch takes memory.
+    /// A namespace's Secrets, except Helm releases, which are large. Use this to follow Secrets that other objects
+    /// reference: an object can reference a very large number of them, and each separate watch costs memory.
     pub fn secrets(namespace: impl Into<String>) -> Self {
         Self { fields: Some("type!=helm.sh/release.v1".to_owned()), ..Self::namespace(namespace) }
     }
 }
 
-/// Who holds an informer: the registry itself, or a [`borrowed`](Informers::borrowed) view of it.
+/// The owner of a reference to an informer: the registry itself, or a [`borrowed`](Informers::borrowed) view of it.
 type Holder = u64;
 const OWN: Holder = 0;
 
 struct Entry {
-    /// Of the kind that the key says.
+    /// An `Informer<K>` of the type in the key.
     informer: Box<dyn Any + Send + Sync>,
     stop: CancellationToken,
     holders: HashSet<Holder>,
@@ -66,8 +66,8 @@ pub struct Informers {
 
 struct Shared {
     client: kube::Client,
-    kept: Option<Kept>,
-    /// Where the informers run; `None`: where whoever asks first does.
+    cache: Option<OfflineCache>,
+    /// The runtime for the informers. `None` means the first caller's runtime.
     threads: Option<Handle>,
     registry: Mutex<Registry>,
     views: AtomicU64,
@@ -80,7 +80,7 @@ impl Shared {
         self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What begins while the guard lives runs where the informers do.
+    /// Tasks spawned while the guard lives run on the informers' runtime.
     fn enter(&self) -> Option<EnterGuard<'_>> {
         self.threads.as_ref().map(Handle::enter)
     }
@@ -92,7 +92,7 @@ impl Drop for Shared {
     }
 }
 
-/// What a borrower holds, until the last of its clones is gone.
+/// A borrower's references, released when its last clone is dropped.
 struct View {
     shared: Arc<Shared>,
     holder: Holder,
@@ -115,20 +115,20 @@ impl Informers {
         Self::build(client, None, None)
     }
 
-    /// Informers that all run on the threads of one runtime, whoever asks for them.
+    /// Creates a factory whose informers all run on the given runtime.
     pub fn on(threads: Handle, client: kube::Client) -> Self {
         Self::build(client, None, Some(threads))
     }
 
-    /// Informers that keep their objects, and begin with those where no server answers.
-    pub fn keeping(client: kube::Client, kept: Option<Kept>) -> Self {
+    /// Creates a factory whose informers persist their objects and fall back to them when no server responds.
+    pub fn with_offline_cache(client: kube::Client, kept: Option<OfflineCache>) -> Self {
         Self::build(client, kept, None)
     }
 
-    fn build(client: kube::Client, kept: Option<Kept>, threads: Option<Handle>) -> Self {
+    fn build(client: kube::Client, cache: Option<OfflineCache>, threads: Option<Handle>) -> Self {
         let shared = Shared {
             client,
-            kept,
+            cache,
             threads,
             registry: Mutex::default(),
             views: AtomicU64::new(OWN),
@@ -138,8 +138,8 @@ impl Informers {
         Self { shared: Arc::new(shared), view: None }
     }
 
-    /// For work that comes and goes: the same informers, but those that nobody else has asked for stop, and their objects
-    /// go, when the last clone of what is returned is dropped.
+    /// Returns a view for temporary work. Informers that only this view uses are stopped and freed when its last clone
+    /// is dropped.
     #[must_use]
     pub fn borrowed(&self) -> Self {
         let holder = self.shared.views.fetch_add(1, Ordering::Relaxed) + 1;
@@ -151,18 +151,18 @@ impl Informers {
         &self.shared.client
     }
 
-    /// What the informers' objects are kept by.
-    pub fn kept(&self) -> Option<&Kept> {
-        self.shared.kept.as_ref()
+    /// The offline cache, if any.
+    pub fn offline_cache(&self) -> Option<&OfflineCache> {
+        self.shared.cache.as_ref()
     }
 
-    /// What is begun while the guard lives runs where the informers do: for those who look at every change, and seldom have anything to
-    /// do about it. Nobody else is woken for that.
+    /// Tasks spawned while the guard lives run on the informers' runtime. Use this for handlers that see every change
+    /// but rarely act, to avoid waking other threads.
     pub fn enter(&self) -> Option<EnterGuard<'_>> {
         self.shared.enter()
     }
 
-    /// How many informers there are.
+    /// Returns the number of informers.
     pub fn count(&self) -> usize {
         self.shared.registry().len()
     }
@@ -187,9 +187,10 @@ impl Informers {
         }
         let endpoint = Endpoint::new(K::url_path(&(), key.1.namespace.as_deref())).scoped(&key.1);
         let stop = self.shared.stop.child_token();
-        let kept = self.shared.kept.clone();
+        let kept = self.shared.cache.clone();
         let _inside = self.shared.enter();
-        let informer = Informer::start_kept(&self.shared.client, endpoint, &self.shared.tasks, stop.clone(), kept);
+        let informer =
+            Informer::start_with_cache(&self.shared.client, endpoint, &self.shared.tasks, stop.clone(), kept);
         let entry = Entry { informer: Box::new(informer.clone()), stop, holders: HashSet::from([holder]) };
         registry.insert(key, entry);
         informer
@@ -207,8 +208,7 @@ impl Informers {
         Informer::start(&self.shared.client, endpoint, &self.shared.tasks, stop)
     }
 
-    /// Stops all shared informers and waits for their tasks. Metadata informers are to be stopped by their owners
-    /// first.
+    /// Stops all shared informers and waits for their tasks. The owners of metadata informers must stop those first.
     pub async fn shutdown(&self) {
         self.shared.stop.cancel();
         self.shared.tasks.close();

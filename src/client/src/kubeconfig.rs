@@ -1,5 +1,4 @@
-//! A kubeconfig of one cluster and one user with a client certificate: the kind that `rk server` writes, and that rk's
-//! own commands and benches read.
+//! Reads and writes the kubeconfig that `rk server` generates: one cluster and one user with a client certificate.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,12 +10,12 @@ use crate::https::{Credentials, HttpsConfig};
 use crate::servers::ServerList;
 use crate::tls::Identity;
 
-/// What the cluster, the user and the context are called, and where another cluster's are called so.
-const OWN: &str = "default";
-const BESIDE: &str = "rk";
+/// The name of the cluster, user and context, and the fallback if another cluster already uses it.
+const DEFAULT_NAME: &str = "default";
+const FALLBACK_NAME: &str = "rk";
 const LISTS: [&str; 3] = ["clusters", "users", "contexts"];
 
-/// Where the API server is, and who one is to it. `Debug` would show the key.
+/// An API server address and client credentials. Not `Debug`, which would print the key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Kubeconfig {
     /// `https://HOST:PORT`
@@ -28,11 +27,11 @@ pub struct Kubeconfig {
 
 #[derive(Debug, thiserror::Error)]
 pub enum KubeconfigError {
-    #[error("not a kubeconfig with certificates in it")]
+    #[error("not a kubeconfig with embedded certificates")]
     Yaml(#[from] serde_yaml_ng::Error),
-    #[error("its certificates are no base64")]
+    #[error("the certificate data is not valid base64")]
     Base64(#[from] base64::DecodeError),
-    #[error("it names no cluster or no user")]
+    #[error("the kubeconfig has no cluster or no user")]
     Empty,
 }
 
@@ -59,7 +58,7 @@ impl Kubeconfig {
 
     /// The text of a kubeconfig with one cluster, user and context, all named `default`.
     pub fn render(&self) -> String {
-        self.render_as(OWN)
+        self.render_as(DEFAULT_NAME)
     }
 
     fn render_as(&self, name: &str) -> String {
@@ -88,18 +87,18 @@ current-context: {name}
         )
     }
 
-    /// The text of a kubeconfig that is `there` already, with this one's cluster and user in front, in the place of former ones of their
-    /// names. What others have in it stays, comments too.
+    /// Merges this cluster and user into the existing kubeconfig `there`, as the first entries. Entries of the same
+    /// name are replaced. Other entries and comments are preserved.
     ///
     /// # Errors
-    /// When it is no kubeconfig: then it may be anything.
+    /// Fails if `there` is not a kubeconfig.
     pub fn render_into(&self, there: &str) -> Result<String, KubeconfigError> {
         let before: Value = serde_yaml_ng::from_str(there)?;
         if before.is_null() {
             return Ok(self.render());
         }
         let mut all: Mapping = serde_yaml_ng::from_value(before)?;
-        let name = if self.is_free(&all)? { OWN } else { BESIDE };
+        let name = if self.can_use_default_name(&all)? { DEFAULT_NAME } else { FALLBACK_NAME };
         let own = self.render_as(name);
         let fresh: Mapping = serde_yaml_ng::from_str(&own)?;
         for list in LISTS {
@@ -108,7 +107,7 @@ current-context: {name}
                 if name_of(&entry) != Some(name) {
                     wanted.push(entry);
                 } else if list == "contexts" {
-                    // It may name a namespace.
+                    // Keep the existing context, which may set a namespace.
                     wanted[0] = entry;
                 }
             }
@@ -125,16 +124,16 @@ current-context: {name}
         if !has_current {
             text.push_str(&format!("current-context: {name}\n"));
         }
-        // Files that are not written line by line, as kubectl writes them, lose their form, and nothing else.
+        // If the line-based edit gave a different result, re-serialize. That loses only the formatting.
         let is_same = serde_yaml_ng::from_str::<Mapping>(&text).is_ok_and(|read| read == all);
         Ok(if is_same { text } else { serde_yaml_ng::to_string(&all)? })
     }
 
-    /// Whether [`Self::render_into`] would take the place of a cluster that has neither this one's address nor its authority: it may be
-    /// a former one of rk's, or somebody else's.
+    /// Whether [`Self::render_into`] would replace a cluster with a different address and CA. That may be an earlier rk
+    /// cluster or an unrelated one.
     pub fn displaces(&self, there: &str) -> bool {
         let Ok(all) = serde_yaml_ng::from_str::<Mapping>(there) else { return false };
-        let name = if self.is_free(&all).unwrap_or(false) { OWN } else { BESIDE };
+        let name = if self.can_use_default_name(&all).unwrap_or(false) { DEFAULT_NAME } else { FALLBACK_NAME };
         let authority = STANDARD.encode(&self.ca_pem);
         entries(&all, "clusters").unwrap_or_default().iter().filter(|entry| name_of(entry) == Some(name)).any(|entry| {
             let of = |part: &str| entry.get("cluster")?.get(part)?.as_str();
@@ -142,20 +141,19 @@ current-context: {name}
         })
     }
 
-    /// Whether the text of a kubeconfig has the credentials of more than one user.
-    pub fn is_of_several(text: &str) -> bool {
+    /// Whether the kubeconfig has credentials for more than one user.
+    pub fn has_multiple_users(text: &str) -> bool {
         let users = serde_yaml_ng::from_str(text).and_then(|all: Mapping| entries(&all, "users"));
         users.is_ok_and(|users| users.len() > 1)
     }
 
-    /// Whether nobody else's cluster, user or context is called `default`, as those of other clusters of this kind are. Its own has the same
-    /// authority, or is on the same machine.
-    fn is_free(&self, all: &Mapping) -> Result<bool, KubeconfigError> {
+    /// Whether the name `default` is unused or belongs to this cluster, meaning the same CA or the same host.
+    fn can_use_default_name(&self, all: &Mapping) -> Result<bool, KubeconfigError> {
         let mut is_free = true;
         for list in LISTS {
-            for entry in entries(all, list)?.iter().filter(|entry| name_of(entry) == Some(OWN)) {
+            for entry in entries(all, list)?.iter().filter(|entry| name_of(entry) == Some(DEFAULT_NAME)) {
                 let of = |part: &str| entry.get("cluster")?.get(part)?.as_str();
-                if of("server").is_some_and(|server| machine(server) == machine(&self.server))
+                if of("server").is_some_and(|server| without_port(server) == without_port(&self.server))
                     || of("certificate-authority-data").is_some_and(|data| data == STANDARD.encode(&self.ca_pem))
                 {
                     return Ok(true);
@@ -170,7 +168,7 @@ current-context: {name}
         Identity { cert_pem: &self.cert_pem, key_pem: &self.key_pem }
     }
 
-    /// What [`https`](crate::https()) takes.
+    /// Converts this kubeconfig to the configuration for [`https`](crate::https()).
     pub fn into_https(self) -> HttpsConfig {
         HttpsConfig {
             servers: ServerList::new(vec![self.server]),
@@ -181,12 +179,12 @@ current-context: {name}
     }
 }
 
-/// A server's address without its port.
-fn machine(server: &str) -> &str {
+/// Returns a server's address without its port.
+fn without_port(server: &str) -> &str {
     server.rsplit_once(':').map_or(server, |(machine, _)| machine)
 }
 
-/// Of a list that may be missing or null.
+/// The entries of a list that may be missing or null.
 fn entries(all: &Mapping, list: &str) -> Result<Vec<Value>, serde_yaml_ng::Error> {
     let found: Option<Vec<Value>> = serde_yaml_ng::from_value(all.get(list).cloned().unwrap_or_default())?;
     Ok(found.unwrap_or_default())
@@ -196,7 +194,7 @@ fn name_of(entry: &Value) -> Option<&str> {
     entry.get("name").and_then(Value::as_str)
 }
 
-/// The text with the first entries of the lists of `wanted` in the place of those called `name`, and all others as they are written.
+/// Replaces the entries called `name` with the first entries of `wanted`, and leaves all other lines unchanged.
 fn edited(there: &str, wanted: &Mapping, name: &str) -> Result<String, serde_yaml_ng::Error> {
     let mut text = String::new();
     let mut lines = there.split_inclusive('\n').peekable();
@@ -235,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_have_in_the_file_stays() {
+    fn merge_preserves_other_entries() {
         let own = |server: &str| Kubeconfig {
             server: server.to_owned(),
             ca_pem: b"ca".to_vec(),
@@ -263,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn others_lines_stay_as_they_are_and_another_cluster_may_be_called_default() {
+    fn merge_preserves_formatting_and_a_foreign_default_cluster() {
         let own = |server: &str| Kubeconfig {
             server: server.to_owned(),
             ca_pem: b"ca".to_vec(),
@@ -285,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_rendered_reads_back() {
+    fn render_and_parse_round_trip() {
         let config = Kubeconfig {
             server: "https://127.0.0.1:6443".into(),
             ca_pem: b"ca".to_vec(),
@@ -296,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_such_kubeconfig_is_refused() {
+    fn rejects_unsupported_kubeconfigs() {
         let error = |text: &str| Kubeconfig::parse(text).err().unwrap();
         assert!(matches!(error("clusters: []\nusers: []\n"), KubeconfigError::Empty));
         assert!(matches!(error("users: []\n"), KubeconfigError::Yaml(_)));

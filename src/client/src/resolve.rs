@@ -1,3 +1,3 @@
-//! Why a host's name has no address: [`egress`] looks names up.
+//! Re-exports the DNS resolution error of [`egress`].
 
 pub use egress::ResolveError;

@@ -1,13 +1,13 @@
-//! Optimistic concurrency: try a read-modify-write again when somebody else wrote first.
+//! Retries read-modify-write operations on conflict, and classifies API errors.
 
 use std::time::Duration;
 
-/// Attempts in all, as client-go's default retry has it.
+/// The total number of attempts, as in client-go's `DefaultRetry`.
 const ATTEMPTS: u32 = 5;
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Runs `attempt` until it ends in anything but a conflict (409 Conflict), at most five times. `attempt` must read
-/// the object afresh each time.
+/// Runs `attempt` until it returns anything other than 409 Conflict, at most five times. `attempt` must read the object
+/// again each time.
 pub async fn retry_on_conflict<T, F, Fut>(mut attempt: F) -> kube::Result<T>
 where
     F: FnMut() -> Fut,
@@ -37,12 +37,12 @@ pub fn is_not_found(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 404)
 }
 
-/// Whether the server refused a request that it understood. To nodes it says so of objects that are gone, too.
+/// Whether the server responded with 403. Nodes also get 403 for objects that no longer exist.
 pub fn is_forbidden(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 403)
 }
 
-/// Whether the server said 403 with the cause that the namespace is going away: creating there cannot succeed.
+/// Whether the server responded with 403 because the namespace is terminating.
 pub fn is_namespace_terminating(error: &kube::Error) -> bool {
     let kube::Error::Api(status) = error else { return false };
     status.code == 403
@@ -50,7 +50,7 @@ pub fn is_namespace_terminating(error: &kube::Error) -> bool {
             || status.details.as_ref().is_some_and(|d| d.causes.iter().any(|c| c.reason == "NamespaceTerminating")))
 }
 
-/// `Ok(None)` instead of an error when the object is not there.
+/// Converts a NotFound error to `Ok(None)`.
 pub fn optional<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_conflict_is_tried_again() {
+    async fn retries_on_conflict() {
         let calls = Cell::new(0);
         let result = retry_on_conflict(|| async {
             calls.set(calls.get() + 1);
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn conflicts_without_end_are_given_up_after_five_attempts() {
+    async fn gives_up_after_five_conflicts() {
         let calls = Cell::new(0);
         let result: kube::Result<()> = retry_on_conflict(|| async {
             calls.set(calls.get() + 1);

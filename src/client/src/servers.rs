@@ -1,12 +1,11 @@
-//! Which API servers there are, and in what order to try them. Shared by all who call a server: the HTTPS transport,
-//! joining, and the node's tunnels.
+//! The list of API servers and the order in which to try them. Shared by the HTTPS transport, joining and the node's
+//! tunnels.
 //!
-//! - What the cluster says of its servers (*learnt*) comes first, each client in an order of its own, so that the
-//!   clients of a cluster spread over its servers. Then what the client was started with (*given*), then what was learnt
-//!   once and is no longer (*former*): last resorts of a machine that was off while all servers changed.
-//! - The server that answers is stuck to, until [`ServerList::settle`] says that it is time to go where this client
-//!   belongs: a cluster that grew, or whose server came back, has its clients elsewhere. One that failed is tried after all others for a while, the longer the oftener.
-//! - An empty list is never learnt: a cluster that says it has no server is one that cannot say.
+//! - Servers discovered from the cluster come first, in a per-client order that spreads the load. Configured servers
+//!   follow. Former servers come last, for a node that was off while all servers were replaced.
+//! - A client stays with a working server until [`ServerList::rebalance`] moves it to its preferred one, for example
+//!   after a server was added or recovered. A failed server is tried last for a period that grows with each failure.
+//! - An empty discovered list is ignored, because a running cluster always has a server.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -16,13 +15,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a server that failed comes after the others: doubled with each failure on end.
+/// How long a failed server is tried last. Doubles with each consecutive failure.
 const FIRST_PENALTY: Duration = Duration::from_secs(5);
 const LONGEST_PENALTY: Duration = Duration::from_secs(60);
-/// So many former servers are remembered.
-const FORMER: usize = 8;
+const MAX_FORMER_SERVERS: usize = 8;
 
-/// API servers as `https://HOST:PORT`. Cheap to clone; all clones are one list.
+/// A list of API servers as `https://HOST:PORT`. Cheap to clone; clones share the list.
 #[derive(Clone, Debug)]
 pub struct ServerList {
     shared: Arc<Shared>,
@@ -31,20 +29,20 @@ pub struct ServerList {
 #[derive(Debug)]
 struct Shared {
     state: Mutex<State>,
-    /// Those worth a standing connection each: the learnt ones, or what was given while nothing is learnt.
-    standing: watch::Sender<Vec<String>>,
+    /// The servers to keep a connection to: the discovered ones, or the configured ones until discovery.
+    active: watch::Sender<Vec<String>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    given: Vec<String>,
-    learnt: Vec<String>,
+    configured: Vec<String>,
+    discovered: Vec<String>,
     former: Vec<String>,
-    /// Makes this client's order differ from others'.
+    /// A per-client seed, so that clients order the servers differently.
     seed: String,
     current: Option<String>,
-    /// Where to move to although the current server works.
-    wish: Option<String>,
+    /// The server to move to although the current one works.
+    move_to: Option<String>,
     failures: HashMap<String, Failure>,
 }
 
@@ -54,26 +52,26 @@ struct Failure {
     count: u32,
 }
 
-/// What outlives the process.
+/// The part of the list that is persisted across restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct KnownServers {
     #[serde(default)]
     pub servers: Vec<String>,
-    /// Servers once, now not.
+    /// Servers that have left the cluster.
     #[serde(default)]
     pub former: Vec<String>,
 }
 
 impl ServerList {
-    /// `given` are tried in that order while nothing else is known.
+    /// Creates a list that tries the `given` servers in order until others are discovered.
     pub fn new(given: Vec<String>) -> Self {
-        let shared = Shared { standing: watch::Sender::new(given.clone()), state: Mutex::default() };
-        shared.lock().given = given;
+        let shared = Shared { active: watch::Sender::new(given.clone()), state: Mutex::default() };
+        shared.lock().configured = given;
         Self { shared: Arc::new(shared) }
     }
 
-    /// A list that orders what it learns by `seed`, such as the node's name, and begins with what an earlier process
-    /// knew.
+    /// Creates a list that orders discovered servers by `seed`, such as the node name, and starts with the persisted
+    /// servers.
     pub fn spread(given: Vec<String>, seed: &str, known: KnownServers) -> Self {
         let list = Self::new(given);
         list.shared.lock().seed = seed.to_owned();
@@ -82,42 +80,42 @@ impl ServerList {
         list
     }
 
-    /// Takes what the cluster says of its servers now. Whether that was news.
+    /// Updates the discovered servers. Returns whether they changed.
     pub fn learn(&self, mut servers: Vec<String>) -> bool {
         servers.sort();
         servers.dedup();
         let mut state = self.shared.lock();
-        if servers.is_empty() || servers == state.learnt {
+        if servers.is_empty() || servers == state.discovered {
             return false;
         }
-        let gone: Vec<_> = state.learnt.iter().filter(|server| !servers.contains(server)).cloned().collect();
+        let gone: Vec<_> = state.discovered.iter().filter(|server| !servers.contains(server)).cloned().collect();
         let older = std::mem::take(&mut state.former);
         state.former = gone.into_iter().chain(older).filter(|server| !servers.contains(server)).collect();
-        state.former.truncate(FORMER);
-        state.learnt = servers;
-        let standing = state.learnt.clone();
+        state.former.truncate(MAX_FORMER_SERVERS);
+        state.discovered = servers;
+        let standing = state.discovered.clone();
         drop(state);
-        self.shared.standing.send_if_modified(|current| std::mem::replace(current, standing.clone()) != standing);
+        self.shared.active.send_if_modified(|current| std::mem::replace(current, standing.clone()) != standing);
         true
     }
 
     pub fn known(&self) -> KnownServers {
         let state = self.shared.lock();
-        KnownServers { servers: state.learnt.clone(), former: state.former.clone() }
+        KnownServers { servers: state.discovered.clone(), former: state.former.clone() }
     }
 
-    /// The servers to keep a connection to each, now and whenever they change.
-    pub fn standing(&self) -> watch::Receiver<Vec<String>> {
-        self.shared.standing.subscribe()
+    /// Returns a watch of the servers to which a connection should be kept open.
+    pub fn watch_active(&self) -> watch::Receiver<Vec<String>> {
+        self.shared.active.subscribe()
     }
 
-    /// All servers, in the order to try them now.
+    /// Returns all servers in the order in which they should be tried now.
     pub fn candidates(&self) -> Vec<String> {
         self.shared.lock().candidates(Instant::now())
     }
 
-    /// The server answers: it comes first from now on.
-    pub fn works(&self, server: &str) {
+    /// Records that the server works. It is tried first from now on.
+    pub fn mark_healthy(&self, server: &str) {
         let mut state = self.shared.lock();
         if state.current.as_deref() != Some(server) {
             state.current = Some(server.to_owned());
@@ -125,31 +123,31 @@ impl ServerList {
         state.failures.remove(server);
     }
 
-    /// The server does not answer, or cannot do its work.
-    pub fn failed(&self, server: &str) {
+    /// Records that the server is unreachable or unhealthy.
+    pub fn mark_failed(&self, server: &str) {
         let mut state = self.shared.lock();
         let count = state.failures.get(server).map_or(0, |failure| failure.count).saturating_add(1);
         state.failures.insert(server.to_owned(), Failure { at: Instant::now(), count });
     }
 
-    /// Has the client move to its own first choice among the learnt servers, if it is at another. Whether it will.
-    pub fn settle(&self) -> bool {
+    /// Requests a move to the client's preferred discovered server. Returns whether a move is needed.
+    pub fn rebalance(&self) -> bool {
         let now = Instant::now();
         let mut state = self.shared.lock();
-        let first = state.learnt.iter().min_by_key(|server| state.rank(server)).cloned();
-        let works = |server: &String| !state.failures.get(server).is_some_and(|failure| failure.holds(now));
-        state.wish =
+        let first = state.discovered.iter().min_by_key(|server| state.rank(server)).cloned();
+        let works = |server: &String| !state.failures.get(server).is_some_and(|failure| failure.is_penalized(now));
+        state.move_to =
             first.filter(|server| state.current.is_some() && state.current.as_ref() != Some(server) && works(server));
-        state.wish.is_some()
+        state.move_to.is_some()
     }
 
-    pub(crate) fn take_wish(&self) -> Option<String> {
-        self.shared.lock().wish.take()
+    pub(crate) fn take_move_target(&self) -> Option<String> {
+        self.shared.lock().move_to.take()
     }
 
     pub fn is_empty(&self) -> bool {
         let state = self.shared.lock();
-        state.given.is_empty() && state.learnt.is_empty() && state.former.is_empty()
+        state.configured.is_empty() && state.discovered.is_empty() && state.former.is_empty()
     }
 }
 
@@ -167,22 +165,23 @@ impl Shared {
 
 impl State {
     fn candidates(&self, now: Instant) -> Vec<String> {
-        let mut learnt: Vec<_> = self.learnt.iter().collect();
+        let mut learnt: Vec<_> = self.discovered.iter().collect();
         learnt.sort_by_cached_key(|server| self.rank(server));
-        // Only while it is one of the cluster's is it stuck to; a given one may be a name for any of them.
-        let known = |server: &&String| self.learnt.is_empty() || self.learnt.contains(server);
+        // Stay with the current server only if it is a discovered one. A configured address may be an alias for any
+        // server.
+        let known = |server: &&String| self.discovered.is_empty() || self.discovered.contains(server);
         let mut all: Vec<&String> = Vec::new();
-        for server in self.current.iter().filter(known).chain(learnt).chain(&self.given).chain(&self.former) {
+        for server in self.current.iter().filter(known).chain(learnt).chain(&self.configured).chain(&self.former) {
             if !all.contains(&server) {
                 all.push(server);
             }
         }
-        // Stable: the order above holds among the good, the time of failure among the bad.
-        all.sort_by_key(|server| self.failures.get(*server).filter(|f| f.holds(now)).map(|failure| failure.at));
+        // The sort is stable: healthy servers keep the order above, and failed ones sort by time of failure.
+        all.sort_by_key(|server| self.failures.get(*server).filter(|f| f.is_penalized(now)).map(|failure| failure.at));
         all.into_iter().cloned().collect()
     }
 
-    /// Different for each pair of client and server, so that each client has its own first, second, third.
+    /// A rendezvous hash of client and server, which gives each client its own order.
     fn rank(&self, server: &str) -> u64 {
         let mut hasher = DefaultHasher::new();
         (&self.seed, server).hash(&mut hasher);
@@ -191,7 +190,7 @@ impl State {
 }
 
 impl Failure {
-    fn holds(&self, now: Instant) -> bool {
+    fn is_penalized(&self, now: Instant) -> bool {
         let penalty = FIRST_PENALTY.saturating_mul(1 << self.count.saturating_sub(1).min(8)).min(LONGEST_PENALTY);
         now.saturating_duration_since(self.at) < penalty
     }
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_learnt_goes_before_what_was_given_and_former_servers_come_last() {
+    fn orders_discovered_then_configured_then_former_servers() {
         let list = ServerList::new(urls(&["lb"]));
         assert_eq!(list.candidates(), urls(&["lb"]));
         assert!(list.learn(urls(&["a"])));
@@ -219,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_spread_and_each_keeps_its_order() {
+    fn clients_get_different_but_stable_orders() {
         let servers = ["a", "b", "c"];
         let first = |client: usize| {
             let list = ServerList::spread(Vec::new(), &format!("node-{client}"), KnownServers::default());
@@ -233,26 +232,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_server_that_works_is_stuck_to_and_one_that_failed_waits_its_turn() {
+    async fn prefers_the_working_server_and_penalizes_failed_ones() {
         let list = ServerList::new(urls(&["a", "b", "c"]));
-        list.works(&urls(&["b"])[0]);
+        list.mark_healthy(&urls(&["b"])[0]);
         assert_eq!(list.candidates(), urls(&["b", "a", "c"]));
-        list.failed(&urls(&["b"])[0]);
+        list.mark_failed(&urls(&["b"])[0]);
         assert_eq!(list.candidates(), urls(&["a", "c", "b"]));
         tokio::time::advance(Duration::from_secs(1)).await;
-        list.failed(&urls(&["a"])[0]);
+        list.mark_failed(&urls(&["a"])[0]);
         assert_eq!(list.candidates(), urls(&["c", "b", "a"]), "who failed first is tried first");
         tokio::time::advance(FIRST_PENALTY).await;
         assert_eq!(list.candidates(), urls(&["b", "a", "c"]));
-        list.failed(&urls(&["b"])[0]);
+        list.mark_failed(&urls(&["b"])[0]);
         tokio::time::advance(FIRST_PENALTY).await;
         assert_eq!(list.candidates(), urls(&["a", "c", "b"]), "a second failure on end counts for longer");
     }
 
     #[test]
-    fn standing_connections_are_to_the_learnt_servers_or_else_to_the_given() {
+    fn active_servers_are_discovered_or_else_configured() {
         let list = ServerList::new(urls(&["lb"]));
-        let mut standing = list.standing();
+        let mut standing = list.watch_active();
         assert_eq!(*standing.borrow_and_update(), urls(&["lb"]));
         list.learn(urls(&["b", "a"]));
         assert!(standing.has_changed().unwrap());
@@ -262,12 +261,12 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_not_stuck_to_once_it_is_gone() {
+    fn leaves_a_server_that_was_removed() {
         let list = ServerList::new(urls(&["lb"]));
-        list.works(&urls(&["lb"])[0]);
+        list.mark_healthy(&urls(&["lb"])[0]);
         list.learn(urls(&["a"]));
         assert_eq!(list.candidates(), urls(&["a", "lb"]));
-        list.works(&urls(&["a"])[0]);
+        list.mark_healthy(&urls(&["a"])[0]);
         list.learn(urls(&["b"]));
         assert_eq!(list.candidates(), urls(&["b", "lb", "a"]));
     }

@@ -1,5 +1,5 @@
-//! TLS for all who call a server: rustls with ring, TLS 1.3 among our own. Whoever speaks a protocol that is
-//! negotiated (HTTP/2) sets `alpn_protocols` on what it gets here.
+//! Client TLS configurations (rustls with ring). Connections within the cluster use TLS 1.3. Callers that need HTTP/2
+//! set `alpn_protocols` on the result.
 
 use egress::tls::Verifier;
 use rustls::client::WantsClientCert;
@@ -16,24 +16,23 @@ pub struct Identity<'a> {
 
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("CA certificate cannot be read")]
+    #[error("cannot parse the CA certificate")]
     Ca(#[source] PemError),
     #[error("no usable CA certificate")]
     NoCa,
-    #[error("no use can be made of the CA certificate")]
+    #[error("cannot build a verifier from the CA certificate")]
     Verifier(#[from] rustls::client::VerifierBuilderError),
-    #[error("client certificate or key cannot be read")]
+    #[error("cannot parse the client certificate or key")]
     Identity(#[source] PemError),
-    #[error("TLS configuration")]
+    #[error("invalid TLS configuration")]
     Rustls(#[from] rustls::Error),
 }
 
-/// Trusts the certificates in `ca_pem` and nobody else; shows `identity` when there is one. This machine's clock may be
-/// behind.
+/// Trusts only the certificates in `ca_pem` and presents `identity`, if given. Tolerates a local clock that is behind.
 pub fn trusting(ca_pem: &[u8], identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
     let builder = verifier(ca_pem)?.into_builder(&[&rustls::version::TLS13])?;
     match identity {
-        Some(identity) => show(builder, identity),
+        Some(identity) => with_client_certificate(builder, identity),
         None => Ok(builder.with_no_client_auth()),
     }
 }
@@ -49,7 +48,7 @@ fn verifier(ca_pem: &[u8]) -> Result<Verifier, TlsError> {
     Ok(Verifier::new(roots).allow_not_yet_valid())
 }
 
-fn show(
+fn with_client_certificate(
     builder: ConfigBuilder<ClientConfig, WantsClientCert>,
     Identity { cert_pem, key_pem }: Identity<'_>,
 ) -> Result<ClientConfig, TlsError> {
@@ -58,9 +57,9 @@ fn show(
     Ok(builder.with_client_auth_cert(chain.map_err(TlsError::Identity)?, key)?)
 }
 
-/// For services that are not ours: trusts the machine's authorities, and those in `own`.
+/// For external services: trusts the system CAs and those in `own`.
 pub fn public(own: Option<&[u8]>) -> Result<ClientConfig, TlsError> {
-    let mut roots = egress::authorities();
+    let mut roots = egress::system_roots();
     for certificate in own.into_iter().flat_map(CertificateDer::pem_slice_iter) {
         roots.add(certificate.map_err(TlsError::Ca)?)?;
     }
@@ -72,8 +71,7 @@ pub fn public(own: Option<&[u8]>) -> Result<ClientConfig, TlsError> {
     Ok(tls)
 }
 
-/// Takes any server for whom it says it is: for those who check the answer by other means, and for probes, which ask
-/// whether a server lives and not who it is.
+/// Skips certificate verification. For callers that authenticate the response by other means, and for probes.
 pub fn unverified() -> Result<ClientConfig, rustls::Error> {
     Verifier::any_certificate().into_config()
 }

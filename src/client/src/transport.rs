@@ -1,5 +1,5 @@
-//! The in-process transport: requests go to a tower service of this process instead of a socket. The service is
-//! the API server's own front door, so authentication, authorization and admission are the same as over HTTPS.
+//! The in-process transport: requests go to a tower service instead of a socket. The service is the API server's full
+//! handler chain, so authentication, authorization and admission are the same as over HTTPS.
 
 use std::task::{Context, Poll};
 
@@ -10,9 +10,9 @@ use http::{Request, Response};
 use kube::client::Body;
 use tower::{BoxError, Service};
 
-use crate::requests::Asked;
+use crate::request_metrics::RequestTimer;
 
-/// Counts what it passes on.
+/// Records request metrics.
 struct Counted<S>(S);
 
 impl<S, B> Service<Request<Body>> for Counted<S>
@@ -29,12 +29,12 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let asked = Asked::by(request.method());
-        self.0.call(request).inspect(move |answer| asked.ended(answer)).boxed()
+        let timer = RequestTimer::start(request.method());
+        self.0.call(request).inspect(move |answer| timer.record(answer)).boxed()
     }
 }
 
-/// A client whose requests `service` answers. Must be called within a tokio runtime.
+/// Creates a client whose requests are handled by `service`. Must be called within a tokio runtime.
 pub fn in_process<S, B>(service: S) -> kube::Client
 where
     S: Service<Request<Body>, Response = Response<B>> + Send + 'static,

@@ -1,11 +1,11 @@
-//! Whether a node is one that a pod's node selector and required node affinity ask for. Pure.
+//! Matches a node against a pod's node selector and required node affinity. No I/O.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorTerm, PodSpec};
 use objects::selector::node_requirement_holds as holds;
 
-/// Preferences aside: only what is required.
+/// Ignores preferred node affinity.
 pub(crate) fn selects(spec: &PodSpec, node: &Node) -> bool {
     let none = BTreeMap::new();
     let labels = node.metadata.labels.as_ref().unwrap_or(&none);
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn operators_mean_what_they_say() {
+    fn evaluates_node_selector_operators() {
         assert!(holds_for("In", &["hdd", "ssd"]) && !holds_for("In", &["hdd"]));
         assert!(holds_for("NotIn", &["hdd"]) && !holds_for("NotIn", &["ssd"]));
         assert!(holds_for("Exists", &[]) && !holds_for("DoesNotExist", &[]));

@@ -1,13 +1,13 @@
-//! Attaches volumes of storage drivers to the nodes whose pods use them, and detaches them after the last one. A driver's own
-//! attacher does the work; it is told by `VolumeAttachment` objects, which this controller makes and deletes.
+//! The attach/detach controller. It creates and deletes `VolumeAttachment` objects for the CSI volumes of each node's
+//! pods; the driver's external-attacher does the work.
 //!
-//! A node mounts nothing before its status says in `volumesAttached` that the volume is there, and says itself in `volumesInUse` what it
-//! has mounted, or is about to. So nothing is detached that is in use, except from a node that has fallen silent, or was deleted, for six
-//! minutes, or of which somebody says that it is out of service.
+//! A node mounts a volume only after it appears in `status.volumesAttached`, and lists what it has mounted or is about
+//! to mount in `volumesInUse`. A volume in use is detached only if the node has been unreachable or deleted for six
+//! minutes, or is marked out of service.
 //!
-//! One key for each node. Inline volumes, and drivers without `attachRequired`, need none of this.
+//! The queue key is the node name. Inline volumes and drivers without `attachRequired` are skipped.
 
-mod begun;
+mod in_flight;
 mod plan;
 
 use std::collections::{BTreeMap, HashMap};
@@ -23,14 +23,14 @@ use kube::api::{DeleteParams, ObjectMeta, Patch, PatchParams, PostParams};
 use serde_json::json;
 use tokio::time::Instant;
 
-use self::begun::Begun;
-use self::plan::{Need, Plan, View};
-use crate::claim_protection::{BY_CLAIM, claims_of};
+use self::in_flight::InFlightAttachments;
+use self::plan::{AttachPlan, DesiredAttachment, NodeSnapshot};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
+use crate::expectations::RECHECK_DELAY;
 use crate::pods;
+use crate::pvc_protection::{BY_CLAIM, claims_of};
 use crate::runner::{Next, Reconcile};
-use crate::writes::LOOK_AGAIN;
 
 const BY_NODE: Index<VolumeAttachment> =
     Index { name: "attachments of nodes", values: |attachment| vec![attachment.spec.node_name.clone()] };
@@ -39,11 +39,11 @@ const BY_VOLUME: Index<VolumeAttachment> = Index {
     values: |attachment| attachment.spec.source.persistent_volume_name.iter().cloned().collect(),
 };
 
-/// What this process remembers of a node's attachments, by name. It may forget: then a wait begins anew, or an event comes twice.
+/// In-memory state of a node's attachments, by name. Losing it only restarts a timeout or repeats an event.
 #[derive(Default)]
-struct Memory {
+struct NodeState {
     unneeded: HashMap<String, Instant>,
-    told: HashMap<String, String>,
+    last_events: HashMap<String, String>,
     /// The node as it was last seen.
     node: Option<Arc<Node>>,
 }
@@ -58,8 +58,8 @@ struct Controller {
     attachments: Informer<VolumeAttachment>,
     drivers: Informer<CSIDriver>,
     /// By node.
-    memory: Mutex<HashMap<String, Memory>>,
-    begun: Begun,
+    node_states: Mutex<HashMap<String, NodeState>>,
+    in_flight: InFlightAttachments,
 }
 
 pub(crate) fn start(context: &Context) {
@@ -69,7 +69,7 @@ pub(crate) fn start(context: &Context) {
     let (attachments, drivers) = (informers.of::<VolumeAttachment>(), informers.of::<CSIDriver>());
     let queue = context.queue("attach-detach");
     context.feed_own(&nodes, &queue);
-    // A node's turn takes a look at all of its pods: it comes only by what a driver may have to attach.
+    // Reconciling a node scans all its pods, so enqueue it only for pods that may need an attachment.
     context.feed(&pods, &queue, |change| {
         let pod = change.object();
         let node = pods::node_name(pod).filter(|_| !claims_of(pod).is_empty());
@@ -78,21 +78,21 @@ pub(crate) fn start(context: &Context) {
     let (all, bound) = (pods.clone(), volumes.clone());
     context.feed(&claims, &queue, move |change| {
         let claim = change.object();
-        // A volume that is not known yet tells of itself.
+        // A PV that is not cached yet triggers its own event later.
         let volume = claim.spec.as_ref().and_then(|spec| bound.get("", spec.volume_name.as_deref()?));
-        let is_attached = volume.is_some_and(|volume| Need::of(&volume).is_some());
+        let is_attached = volume.is_some_and(|volume| DesiredAttachment::from_volume(&volume).is_some());
         if is_attached { users(&all, &ObjectKey::of(&**claim)) } else { Vec::new() }
     });
     let all = pods.clone();
     context.feed(&volumes, &queue, move |change| {
         let volume = change.object();
-        Need::of(volume).map(|_| users_of_volume(&all, volume)).unwrap_or_default()
+        DesiredAttachment::from_volume(volume).map(|_| users_of_volume(&all, volume)).unwrap_or_default()
     });
     let (all, bound) = (pods.clone(), volumes.clone());
     context.feed(&attachments, &queue, move |change| {
         let spec = &change.object().spec;
         let mut keys = vec![ObjectKey::cluster(&spec.node_name)];
-        // Another node may have waited for this one.
+        // Another node may be waiting for this volume.
         if matches!(change, Change::Deleted(_))
             && let Some(volume) = spec.source.persistent_volume_name.as_ref().and_then(|name| bound.get("", name))
         {
@@ -105,9 +105,9 @@ pub(crate) fn start(context: &Context) {
     let ready =
         vec![synced(&nodes), synced(&pods), synced(&claims), synced(&volumes), synced(&attachments), synced(&drivers)];
     let events = context.recorder("attachdetach-controller");
-    let (own, memory, begun) = (context.clone(), Mutex::default(), Begun::default());
+    let (own, node_states, in_flight) = (context.clone(), Mutex::default(), InFlightAttachments::default());
     let controller =
-        Controller { context: own, events, nodes, pods, claims, volumes, attachments, drivers, memory, begun };
+        Controller { context: own, events, nodes, pods, claims, volumes, attachments, drivers, node_states, in_flight };
     context.run(queue, controller, ready);
 }
 
@@ -128,15 +128,18 @@ fn users_of_volume(pods: &Informer<Pod>, volume: &PersistentVolume) -> Vec<Objec
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let node = self.nodes.get_key(&key);
-        let needs = self.needs(&key.name);
+        let needs = self.desired_attachments(&key.name);
         let attachments = self.attachments.by_index(&BY_NODE, &key.name);
-        if needs.is_empty() && attachments.is_empty() && node.as_deref().is_none_or(|node| !plan::says_attached(node)) {
-            self.memory().remove(&key.name);
+        if needs.is_empty()
+            && attachments.is_empty()
+            && node.as_deref().is_none_or(|node| !plan::has_attached_volumes(node))
+        {
+            self.node_states().remove(&key.name);
             return Ok(Next::Done);
         }
-        let waited = self.waited(&key.name, &needs, &attachments);
-        let last = self.last(&key.name, node.as_ref());
-        let view = View {
+        let waited = self.unneeded_durations(&key.name, &needs, &attachments);
+        let last = self.last_known_node(&key.name, node.as_ref());
+        let view = NodeSnapshot {
             node: node.as_deref(),
             last: last.as_deref(),
             name: &key.name,
@@ -146,22 +149,22 @@ impl Reconcile for Controller {
             now: Timestamp::now(),
         };
         let plan = plan::decide(&view);
-        self.tell(&key.name, &needs, &plan);
+        self.record_events(&key.name, &needs, &plan);
         if let (Some(node), Some(attached)) = (&node, &plan.attached) {
-            self.report(node, attached).await?;
+            self.update_volumes_attached(node, attached).await?;
         }
-        let (mut again, mut refused) = (plan.again, None);
+        let (mut again, mut refused) = (plan.requeue_after, None);
         for name in &plan.detach {
             tracing::info!(node = %key.name, attachment = %name, "detaching a volume");
             let gone = self.context.cluster_api::<VolumeAttachment>().delete(name, &DeleteParams::default()).await;
-            // The node's other volumes come and go all the same.
+            // Continue with the node's other volumes.
             refused = optional(gone).err().map(ReconcileError::from).or(refused);
         }
         for name in &plan.attach {
             let Some(need) = needs.get(name) else { continue };
             match self.attach(&key.name, name, need).await {
                 Ok(true) => {}
-                Ok(false) => again = again.into_iter().chain([LOOK_AGAIN]).min(),
+                Ok(false) => again = again.into_iter().chain([RECHECK_DELAY]).min(),
                 Err(error) => refused = Some(error),
             }
         }
@@ -170,13 +173,13 @@ impl Reconcile for Controller {
 }
 
 impl Controller {
-    fn memory(&self) -> MutexGuard<'_, HashMap<String, Memory>> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    fn node_states(&self) -> MutexGuard<'_, HashMap<String, NodeState>> {
+        self.node_states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The node as it is, or was before it was deleted.
-    fn last(&self, name: &str, node: Option<&Arc<Node>>) -> Option<Arc<Node>> {
-        let mut nodes = self.memory();
+    fn last_known_node(&self, name: &str, node: Option<&Arc<Node>>) -> Option<Arc<Node>> {
+        let mut nodes = self.node_states();
         let memory = nodes.entry(name.to_owned()).or_default();
         if node.is_some() {
             memory.node = node.cloned();
@@ -184,17 +187,17 @@ impl Controller {
         memory.node.clone()
     }
 
-    /// For how long nobody has needed which attachments.
-    fn waited(
+    /// How long each attachment has been unneeded.
+    fn unneeded_durations(
         &self,
         node: &str,
-        needs: &BTreeMap<String, Need>,
+        needs: &BTreeMap<String, DesiredAttachment>,
         attachments: &[Arc<VolumeAttachment>],
     ) -> HashMap<String, Duration> {
         let now = Instant::now();
-        let mut nodes = self.memory();
+        let mut nodes = self.node_states();
         let memory = nodes.entry(node.to_owned()).or_default();
-        memory.told.retain(|name, _| needs.contains_key(name));
+        memory.last_events.retain(|name, _| needs.contains_key(name));
         let names = attachments.iter().map(|attachment| plan::name_of(attachment).to_owned());
         let unneeded: HashMap<String, Instant> = names
             .filter(|name| !needs.contains_key(name))
@@ -208,12 +211,12 @@ impl Controller {
     }
 
     /// What the node's pods need, by the attachment's name.
-    fn needs(&self, node: &str) -> BTreeMap<String, Need> {
-        let mut needs: BTreeMap<String, Need> = BTreeMap::new();
+    fn desired_attachments(&self, node: &str) -> BTreeMap<String, DesiredAttachment> {
+        let mut needs: BTreeMap<String, DesiredAttachment> = BTreeMap::new();
         for pod in self.pods.on_node(node).into_iter().filter(|pod| !pods::is_terminal(pod)) {
             let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
             for volume in claims_of(&pod).iter().filter_map(|claim| self.volume(namespace, claim)) {
-                let Some(need) = Need::of(&volume) else { continue };
+                let Some(need) = DesiredAttachment::from_volume(&volume) else { continue };
                 let rules = self.drivers.get("", &need.driver);
                 if rules.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
                     continue;
@@ -237,20 +240,20 @@ impl Controller {
         (owner.uid.is_some() && owner.uid == claim.metadata.uid).then_some(volume)
     }
 
-    /// Whether another node is, just now, given a volume that only one may have.
-    fn is_late(&self, node: &str, need: &Need) -> bool {
+    /// Whether an exclusive volume is being attached to another node right now.
+    fn loses_attach_race(&self, node: &str, need: &DesiredAttachment) -> bool {
         let look = || {
-            // Read before the attachments: what it has seen, they show.
+            // Read the revision first, so that the attachments are at least that recent.
             let observed = self.attachments.observed();
             let all = self.attachments.by_index(&BY_VOLUME, &need.volume);
             (observed, all.iter().any(|other| other.spec.node_name != node))
         };
-        need.exclusive && !self.begun.begin(&need.volume, node, look)
+        need.exclusive && !self.in_flight.begin(&need.volume, node, look)
     }
 
-    /// False when another node was quicker.
-    async fn attach(&self, node: &str, name: &str, need: &Need) -> Result<bool, ReconcileError> {
-        if self.is_late(node, need) {
+    /// Returns false if another node won the race.
+    async fn attach(&self, node: &str, name: &str, need: &DesiredAttachment) -> Result<bool, ReconcileError> {
+        if self.loses_attach_race(node, need) {
             return Ok(false);
         }
         let source = VolumeAttachmentSource {
@@ -264,15 +267,16 @@ impl Controller {
         };
         let made = self.context.cluster_api::<VolumeAttachment>().create(&PostParams::default(), &attachment).await;
         let revision = made.as_ref().ok().and_then(|made| made.metadata.resource_version.as_deref()?.parse().ok());
-        self.begun.end(&need.volume, revision);
+        self.in_flight.end(&need.volume, revision);
         match made {
             Err(error) if !is_already_exists(&error) => Err(error.into()),
             _ => Ok(true),
         }
     }
 
-    /// Tells the node what it may mount. Refused if the node has said something since: it may have begun to use a volume.
-    async fn report(&self, node: &Node, attached: &[String]) -> Result<(), ReconcileError> {
+    /// Updates `status.volumesAttached`. Fails with a conflict if the Node has changed, because it may have started to
+    /// use a volume.
+    async fn update_volumes_attached(&self, node: &Node, attached: &[String]) -> Result<(), ReconcileError> {
         let attached: Vec<_> = attached.iter().map(|name| json!({"name": name, "devicePath": ""})).collect();
         let patch = json!({"metadata": {"resourceVersion": node.metadata.resource_version},
                            "status": {"volumesAttached": attached}});
@@ -282,13 +286,14 @@ impl Controller {
         Ok(())
     }
 
-    /// Tells the pods' owners what is new.
-    fn tell(&self, node: &str, needs: &BTreeMap<String, Need>, plan: &Plan) {
-        for (name, news) in &plan.news {
+    /// Records an event on the pods when an attachment's state changes.
+    fn record_events(&self, node: &str, needs: &BTreeMap<String, DesiredAttachment>, plan: &AttachPlan) {
+        for (name, news) in &plan.outcomes {
             let Some(need) = needs.get(name) else { continue };
             let users = self.pods_of(need);
             let (kind, reason, text) = news.event(need, &users);
-            let known = self.memory().entry(node.to_owned()).or_default().told.insert(name.clone(), text.clone());
+            let known =
+                self.node_states().entry(node.to_owned()).or_default().last_events.insert(name.clone(), text.clone());
             if known.as_ref() == Some(&text) {
                 continue;
             }
@@ -299,7 +304,7 @@ impl Controller {
     }
 
     /// Pods on other nodes that have the volume.
-    fn pods_of(&self, need: &Need) -> Vec<Arc<Pod>> {
+    fn pods_of(&self, need: &DesiredAttachment) -> Vec<Arc<Pod>> {
         let claim = self.volumes.get("", &need.volume).and_then(|volume| volume.spec.as_ref()?.claim_ref.clone());
         let Some(claim) = claim.filter(|_| !need.elsewhere.is_empty()) else { return Vec::new() };
         let key = ObjectKey::new(claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default());
@@ -309,5 +314,111 @@ impl Controller {
     }
 }
 
+/// Attach and detach against the fake API server, with the test acting as external-attacher.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::testing::{Failure, FakeApi};
+    use client::{Api, Informers};
+    use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+    use k8s_openapi::api::storage::v1::{VolumeAttachment, VolumeAttachmentStatus};
+    use kube::api::DeleteParams;
+    use serde_json::{Value, from_value, json};
+    use tokio_util::sync::CancellationToken;
+
+    use crate::Config;
+    use crate::context::Context;
+
+    /// A claim, its volume, and the driver's handle of that.
+    fn bound(fake: &FakeApi, name: &str, volume: &str, handle: &str) {
+        let claim = json!({"metadata": {"name": name, "namespace": "ns"}, "spec": {"volumeName": volume},
+                       "status": {"phase": "Bound"}});
+        fake.put(&from_value::<PersistentVolumeClaim>(claim).unwrap()).unwrap();
+        let uid = fake.get::<PersistentVolumeClaim>("ns", name).unwrap().metadata.uid;
+        let volume = json!({"metadata": {"name": volume}, "spec": {"accessModes": ["ReadWriteOnce"],
+        "claimRef": {"namespace": "ns", "name": name, "uid": uid}, "csi": {"driver": "d", "volumeHandle": handle}}});
+        fake.put(&from_value::<PersistentVolume>(volume).unwrap()).unwrap();
+    }
+
+    fn pod(fake: &FakeApi, name: &str, node: &str, claim: &str) {
+        let pod = json!({"metadata": {"name": name, "namespace": "ns"}, "status": {"phase": "Pending"},
+        "spec": {"nodeName": node, "containers": [], "volumes": [
+            {"name": "v", "persistentVolumeClaim": {"claimName": claim}}]}});
+        fake.put(&from_value::<Pod>(pod).unwrap()).unwrap();
+    }
+
+    fn node(fake: &FakeApi, name: &str) {
+        let ready = json!([{"type": "Ready", "status": "True"}]);
+        let node = json!({"metadata": {"name": name}, "status": {"conditions": ready}});
+        fake.put(&from_value::<Node>(node).unwrap()).unwrap();
+    }
+
+    /// The driver's attacher does its work on the node.
+    async fn attach(fake: &FakeApi, node: &str) {
+        let made =
+            |fake: &FakeApi| fake.list::<VolumeAttachment>().into_iter().find(|object| object.spec.node_name == node);
+        let mut object = fake.wait_for(made).await.expect("an attachment");
+        object.status = Some(VolumeAttachmentStatus { attached: true, ..VolumeAttachmentStatus::default() });
+        fake.put(&object).unwrap();
+    }
+
+    fn attached(fake: &FakeApi, node: &str) -> Vec<String> {
+        let status = fake.get::<Node>("", node).and_then(|node| node.status).unwrap_or_default();
+        status.volumes_attached.into_iter().flatten().map(|volume| volume.name).collect()
+    }
+
+    fn start(fake: &FakeApi) {
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        super::start(&Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new()));
+    }
+
+    #[tokio::test]
+    async fn failed_attachment_does_not_block_others() {
+        let fake = FakeApi::new();
+        node(&fake, "a");
+        for name in ["one", "two"] {
+            bound(&fake, name, name, name);
+            pod(&fake, name, "a", name);
+        }
+        fake.fail_once("POST", "/volumeattachments", Failure::new(500, "InternalError", "a webhook does not answer"));
+        start(&fake);
+        let both = |fake: &FakeApi| Some(fake.list::<VolumeAttachment>()).filter(|all| all.len() == 2);
+        let mut both = fake.wait_for(both).await.expect("both in the end");
+        both.sort_by_key(|object| object.metadata.resource_version.as_ref().and_then(|text| text.parse::<u64>().ok()));
+        // They are attached in the order of their names, of which the first was refused.
+        assert!(both[0].metadata.name > both[1].metadata.name, "the other waited for the next try");
+    }
+
+    #[tokio::test]
+    async fn volume_moves_after_old_node_unmounts() {
+        let fake = FakeApi::new();
+        start(&fake);
+        bound(&fake, "data", "pv", "h");
+        node(&fake, "a");
+        node(&fake, "b");
+        pod(&fake, "one", "a", "data");
+        attach(&fake, "a").await;
+        fake.wait_for(|fake| (attached(fake, "a") == ["kubernetes.io/csi/d^h"]).then_some(())).await.expect("told");
+
+        let use_it = |names: Value| {
+            let mut node = fake.get::<Node>("", "a").unwrap();
+            node.status.as_mut().unwrap().volumes_in_use = from_value(names).unwrap();
+            fake.put(&node).unwrap();
+        };
+        use_it(json!(["kubernetes.io/csi/d^h"]));
+        pod(&fake, "two", "b", "data");
+        let pods: Api<Pod> = Api::namespaced(fake.client(), "ns");
+        pods.delete("one", &DeleteParams::default().grace_period(0)).await.unwrap();
+        let warned = |fake: &FakeApi| {
+            let events = fake.list::<k8s_openapi::api::core::v1::Event>();
+            events.into_iter().find(|event| event.reason.as_deref() == Some("FailedAttachVolume"))
+        };
+        let event = fake.wait_for(warned).await.expect("an event");
+        assert!(event.message.unwrap().starts_with("Multi-Attach error for volume \"pv\" "));
+        assert_eq!(fake.list::<VolumeAttachment>().len(), 1);
+
+        use_it(Value::Null);
+        attach(&fake, "b").await;
+        fake.wait_for(|fake| (attached(fake, "b").len() == 1).then_some(())).await.expect("moved");
+        assert!(attached(&fake, "a").is_empty());
+    }
+}

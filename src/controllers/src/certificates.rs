@@ -1,5 +1,6 @@
-//! Certificate signing requests: nodes' own are approved, approved ones are signed by the cluster's CA for the signers
-//! that it speaks for, and old ones are deleted; so are those for certificates of pods, which signers outside the cluster answer.
+//! CertificateSigningRequest controllers: approve nodes' requests, sign approved requests with the cluster CA for the
+//! built-in signers, and delete old requests. Old PodCertificateRequests, which external signers handle, are deleted
+//! too.
 
 mod approve;
 mod clean;
@@ -36,7 +37,12 @@ fn is_issued(csr: &CertificateSigningRequest) -> bool {
 }
 
 /// A condition that holds from `now` on.
-fn holds(kind: &str, reason: &str, message: String, now: jiff::Timestamp) -> CertificateSigningRequestCondition {
+fn true_condition(
+    kind: &str,
+    reason: &str,
+    message: String,
+    now: jiff::Timestamp,
+) -> CertificateSigningRequestCondition {
     CertificateSigningRequestCondition {
         type_: kind.to_owned(),
         status: "True".to_owned(),
@@ -53,7 +59,7 @@ fn usages(csr: &CertificateSigningRequest) -> Vec<&str> {
     usages
 }
 
-/// Why a request is not one that a node makes to be known as a client; upstream's words.
+/// Why the request is not a valid kubelet client request, in upstream's wording.
 fn not_kubelet_client(request: &Request, usages: &[&str]) -> Option<&'static str> {
     if request.subject.groups != ["system:nodes"] {
         Some("subject organization is not system:nodes")
@@ -71,7 +77,7 @@ fn not_kubelet_client(request: &Request, usages: &[&str]) -> Option<&'static str
     }
 }
 
-/// Why a request is not one that a node makes to be known as a server.
+/// Why the request is not a valid kubelet serving request.
 fn not_kubelet_serving(request: &Request, usages: &[&str]) -> Option<&'static str> {
     if request.subject.groups != ["system:nodes"] {
         Some("subject organization is not system:nodes")

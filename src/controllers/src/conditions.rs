@@ -1,4 +1,4 @@
-//! Conditions of any kind of object: set one, keeping its transition time while its status stays.
+//! Status condition helpers for all kinds. The transition time changes only with the status.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DeploymentCondition, ReplicaSetCondition};
@@ -87,8 +87,7 @@ pub(crate) fn is_true<C: Conditional>(conditions: &[C], type_: &str) -> bool {
     find(conditions, type_).is_some_and(|condition| condition.status() == "True")
 }
 
-/// Puts `condition` in, unless one of its type says the same with the same status, reason and message. Returns
-/// whether anything changed.
+/// Adds or replaces the condition of the same type. Returns whether its status, reason or message changed.
 pub(crate) fn set<C: Conditional>(conditions: &mut Vec<C>, mut condition: C, now: Timestamp) -> bool {
     condition.set_transition(now);
     let Some(old) = conditions.iter_mut().find(|old| old.type_() == condition.type_()) else {

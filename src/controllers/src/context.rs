@@ -1,4 +1,4 @@
-//! What every controller is given: client, informers, configuration, and a place to run.
+//! The context shared by all controllers: client, informers, configuration and task tracking.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use client::{Change, EventRecorder, Informer, Informers, ObjectKey};
 use futures::future::BoxFuture;
 use k8s_openapi::NamespaceResourceScope;
 use kube::Resource;
-use objects::definitions::Definition;
+use objects::crd_summary::Definition;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -57,9 +57,9 @@ impl Context {
     }
 
     /// Waits until the cluster serves a kind that is defined by a custom resource definition.
-    pub(crate) async fn defined<K: Observed<DynamicType = ()>>(&self) {
+    pub(crate) async fn wait_for_crd<K: Observed<DynamicType = ()>>(&self) {
         let name = format!("{}.{}", K::plural(&()), K::group(&()));
-        // The garbage collector has them all in any case.
+        // The garbage collector already runs this informer.
         let definitions = self.informers.of::<Definition>();
         definitions.until("", &name, is_established).await;
     }
@@ -70,7 +70,7 @@ impl Context {
         self.tasks.wait().await;
     }
 
-    /// Adds to `queue` the keys that `map` makes of each change of `informer`, where that runs.
+    /// Enqueues the keys that `map` returns for each change. Runs on the informer's runtime.
     pub(crate) fn feed<K: Observed>(
         &self,
         informer: &Informer<K>,
@@ -82,7 +82,7 @@ impl Context {
         self.spawn(async move {
             while let Some(change) = changes.next().await {
                 map(&change).into_iter().for_each(|key| queue.add(key));
-                // There may be thousands, and nodes have their informers on these threads, too.
+                // Yield: there may be thousands of changes, and node informers share these threads.
                 tokio::task::consume_budget().await;
             }
         });
@@ -133,7 +133,7 @@ mod tests {
     const MANY: usize = 1000;
 
     #[tokio::test]
-    async fn who_looks_at_thousands_of_changes_lets_others_in_between() {
+    async fn feed_yields_between_changes() {
         let fake = FakeApi::new();
         for n in 0..MANY {
             let object = json!({"metadata": {"name": n.to_string(), "namespace": "ns"}});

@@ -1,8 +1,8 @@
-//! Cron jobs: start a job at each scheduled time, one timer for the next one. A job's name is made of its time, so
-//! that a time is never served twice, whatever was lost in between.
+//! The CronJob controller. It creates a Job at each scheduled time, with one timer for the next run. The Job's name
+//! encodes the time, so no run starts twice.
 
-mod edits;
 mod plan;
+mod schedule_changes;
 mod zone;
 
 use std::sync::Arc;
@@ -15,26 +15,26 @@ use jiff::tz::TimeZone;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kube::api::{DeleteParams, PostParams, Preconditions};
 
-use self::edits::Edits;
+use self::schedule_changes::ScheduleChanges;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
-use crate::job::view::finished;
+use crate::expectations::{Expectations, RECHECK_DELAY};
+use crate::job::accessors::finished;
 use crate::runner::{Next, Reconcile};
-use crate::writes::{LOOK_AGAIN, Writes};
-use crate::{claim, template};
+use crate::{controller_ref, template};
 
-/// Timers run on a clock that is never set; the schedule is by one that may be. So no wait is longer than this.
-const LONGEST_WAIT: Duration = Duration::from_secs(600);
+/// Timers use the monotonic clock, but schedules use the wall clock, which can be adjusted. This bounds the drift.
+const MAX_REQUEUE_DELAY: Duration = Duration::from_secs(600);
 
 struct Controller {
     context: Context,
     crons: Informer<CronJob>,
     jobs: Informer<Job>,
-    /// Jobs made and deleted.
-    writes: Writes,
-    /// Statuses written: one that is out of date would start a job anew.
-    statuses: Writes,
-    edits: Edits,
+    /// Expectations for created and deleted Jobs.
+    expectations: Expectations,
+    /// Expectations for status updates: a stale status would start a Job again.
+    statuses: Expectations,
+    edits: ScheduleChanges,
     events: EventRecorder,
 }
 
@@ -43,14 +43,19 @@ pub(crate) fn start(context: &Context) {
     let queue = context.queue("cronjob");
     context.feed_own(&crons, &queue);
     let owners = crons.clone();
-    context.feed(&jobs, &queue, move |change| claim::owner_keys(change, &owners, |_: &CronJob| None));
+    context.feed(&jobs, &queue, move |change| controller_ref::owner_keys(change, &owners, |_: &CronJob| None));
     let ready = vec![synced(&crons), synced(&jobs)];
     let events = context.recorder("cronjob-controller");
-    let (writes, statuses, edits) = (Writes::default(), Writes::default(), Edits::default());
-    context.run(queue, Controller { context: context.clone(), crons, jobs, writes, statuses, edits, events }, ready);
+    let (expectations, statuses, edits) =
+        (Expectations::default(), Expectations::default(), ScheduleChanges::default());
+    context.run(
+        queue,
+        Controller { context: context.clone(), crons, jobs, expectations, statuses, edits, events },
+        ready,
+    );
 }
 
-/// The zone that the schedule is meant in: the controllers' own is UTC.
+/// The schedule's time zone; UTC by default.
 fn zone_of(cron: &CronJob) -> Result<TimeZone, String> {
     let spec = &cron.spec;
     let prefixed = plan::prefixed_zone(&spec.schedule).map(|(zone, _)| zone);
@@ -74,7 +79,7 @@ impl Controller {
                 Err(error.into())
             }
             done => {
-                self.writes.deleted(key, job);
+                self.expectations.expect_deletion(key, job);
                 if matches!(done, Ok(Some(_))) {
                     self.events.event(cron, EventType::Normal, "SuccessfulDelete", format!("Deleted job {name}"));
                 }
@@ -88,14 +93,14 @@ impl Controller {
         let api = self.context.api::<Job>(&key.namespace);
         match api.create(&PostParams::default(), job).await {
             Ok(created) => {
-                self.writes.wrote(key, &created);
+                self.expectations.expect_write(key, &created);
                 let message = format!("Created job {}", plan::name(&created));
                 self.events.event(cron, EventType::Normal, "SuccessfulCreate", message);
                 Ok(Some(created))
             }
             Err(error) if is_already_exists(&error) => {
                 let found = api.get(plan::name(job)).await?;
-                if claim::is_controlled_by(&found.metadata, cron.metadata.uid.as_deref().unwrap_or_default()) {
+                if controller_ref::is_controlled_by(&found.metadata, cron.metadata.uid.as_deref().unwrap_or_default()) {
                     return Ok(Some(found));
                 }
                 let message = format!("Error creating job: {}", template::message(&error));
@@ -118,18 +123,18 @@ impl Controller {
         let written = CronJob { status: Some(status), ..cron.clone() };
         let api = self.context.api::<CronJob>(&key.namespace);
         if let Some(stored) = optional(api.replace_status(&key.name, &PostParams::default(), &written).await)? {
-            self.statuses.wrote(key, &stored);
+            self.statuses.expect_write(key, &stored);
         }
         Ok(())
     }
 
-    async fn carry_out(&self, key: &ObjectKey, cron: &CronJob, plan: plan::Plan) -> Result<(), ReconcileError> {
-        for plan::Note(kind, reason, message) in plan.notes {
+    async fn apply_plan(&self, key: &ObjectKey, cron: &CronJob, plan: plan::CronJobPlan) -> Result<(), ReconcileError> {
+        for plan::PlannedEvent(kind, reason, message) in plan.events {
             self.events.event(cron, kind, reason, message);
         }
         for job in &plan.delete {
             match self.delete(key, cron, job).await {
-                // One that has ended is in nobody's way, and goes another time.
+                // A finished Job blocks nothing and can be deleted later.
                 Err(_) if finished(job).is_some() => {}
                 other => other?,
             }
@@ -147,26 +152,114 @@ impl Controller {
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(cron) = self.crons.get_key(&key) else {
-            self.writes.forget(&key);
+            self.expectations.forget(&key);
             self.statuses.forget(&key);
             self.edits.forget(&key);
             return Ok(Next::Done);
         };
         let now = Timestamp::now();
-        let edited = self.edits.look(&key, &cron, now);
-        if !self.writes.settled(&key, &self.jobs) || !self.statuses.settled(&key, &self.crons) {
-            return Ok(Next::After(LOOK_AGAIN));
+        let edited = self.edits.observe(&key, &cron, now);
+        if !self.expectations.satisfied(&key, &self.jobs) || !self.statuses.satisfied(&key, &self.crons) {
+            return Ok(Next::After(RECHECK_DELAY));
         }
         let uid = cron.metadata.uid.as_deref().unwrap_or_default();
-        let mut jobs: Vec<Arc<Job>> = claim::owned(&self.jobs, &key.namespace, uid);
-        jobs.retain(|job| claim::is_controlled_by(&job.metadata, uid));
+        let mut jobs: Vec<Arc<Job>> = controller_ref::owned(&self.jobs, &key.namespace, uid);
+        jobs.retain(|job| controller_ref::is_controlled_by(&job.metadata, uid));
         let zone = zone_of(&cron);
         let plan = plan::plan(&cron, &jobs, zone.as_ref().map_err(Clone::clone), edited, now);
         let next = plan.next;
-        self.carry_out(&key, &cron, plan).await?;
-        Ok(Next::soonest([next.map(|wait| wait.min(LONGEST_WAIT))]))
+        self.apply_plan(&key, &cron, plan).await?;
+        Ok(Next::soonest([next.map(|wait| wait.min(MAX_REQUEUE_DELAY))]))
     }
 }
 
+/// The CronJob controller against the fake API server.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::Informers;
+    use client::testing::{Failure, FakeApi};
+    use k8s_openapi::api::batch::v1::{CronJobSpec, JobCondition};
+    use k8s_openapi::api::core::v1::Event;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::Config;
+
+    fn started(fake: &FakeApi) -> CancellationToken {
+        let stop = CancellationToken::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        start(&Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone()));
+        stop
+    }
+
+    /// Due for the first time long ago.
+    fn cron(schedule: &str) -> CronJob {
+        CronJob {
+            metadata: ObjectMeta {
+                name: Some("tick".into()),
+                namespace: Some("ns".into()),
+                creation_timestamp: Some(Time(Timestamp::from_second(1_700_000_000).unwrap())),
+                ..ObjectMeta::default()
+            },
+            spec: CronJobSpec { schedule: schedule.into(), ..CronJobSpec::default() },
+            status: None,
+        }
+    }
+
+    fn status(fake: &FakeApi) -> Option<CronJobStatus> {
+        fake.get::<CronJob>("ns", "tick")?.status
+    }
+
+    #[tokio::test]
+    async fn runs_missed_start_once_and_records_completion() {
+        let fake = FakeApi::new();
+        let _stop = started(&fake);
+        fake.put(&cron("0 0 1 1 *")).unwrap();
+        let active = fake.wait_for(|f| status(f)?.active).await.expect("a job is active");
+        let mut job = fake.get::<Job>("ns", active[0].name.as_deref().unwrap()).expect("the job exists");
+        let done = JobCondition { type_: "Complete".into(), status: "True".into(), ..JobCondition::default() };
+        let now = Some(Time(Timestamp::now()));
+        job.status = Some(k8s_openapi::api::batch::v1::JobStatus {
+            conditions: Some(vec![done]),
+            completion_time: now,
+            ..Default::default()
+        });
+        fake.put(&job).unwrap();
+        let ended = |s: &CronJobStatus| s.active.is_none() && s.last_successful_time.is_some();
+        fake.wait_for(|f| status(f).filter(ended)).await.expect("its end is noted");
+        assert_eq!(fake.list::<Job>().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn failed_history_cleanup_does_not_block_next_job() {
+        let fake = FakeApi::new();
+        let mut cron = cron("0 0 1 1 *");
+        cron.metadata.uid = Some("c".into());
+        cron.spec.successful_jobs_history_limit = Some(0);
+        fake.put(&cron).unwrap();
+        let old = serde_json::json!({
+        "metadata": {"name": "old", "namespace": "ns", "ownerReferences":
+            [{"apiVersion": "batch/v1", "kind": "CronJob", "name": "tick", "uid": "c", "controller": true}]},
+        "spec": {"template": {}}, "status": {"conditions": [{"type": "Complete", "status": "True"}]}});
+        fake.put(&serde_json::from_value::<Job>(old).unwrap()).unwrap();
+        for _ in 0..1000 {
+            fake.fail_once("DELETE", "/jobs/old", Failure::new(403, "Forbidden", "somebody wants to keep it"));
+        }
+        let _stop = started(&fake);
+        fake.wait_for(|f| (f.list::<Job>().len() == 2).then_some(())).await.expect("a new job");
+        assert!(fake.writes().iter().any(|write| write.starts_with("DELETE ")));
+    }
+
+    #[tokio::test]
+    async fn reports_unknown_time_zone() {
+        let fake = FakeApi::new();
+        let _stop = started(&fake);
+        let mut lost = cron("@hourly");
+        lost.spec.time_zone = Some("Mars/Olympus".into());
+        fake.put(&lost).unwrap();
+        let told = |f: &FakeApi| f.list::<Event>().into_iter().find(|e| e.reason.as_deref() == Some("UnknownTimeZone"));
+        fake.wait_for(told).await.expect("an event");
+        assert!(fake.list::<Job>().is_empty());
+    }
+}

@@ -1,7 +1,7 @@
-//! Daemon sets: one pod of a template on every node that fits, and its updates node by node.
+//! The DaemonSet controller: runs one pod on every eligible node and updates the pods node by node.
 
+mod daemon_pod;
 mod plan;
-mod target;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use kube::api::{DeleteParams, PostParams};
 
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
+use crate::expectations::{Expectations, RECHECK_DELAY};
+use crate::failure_backoff::FailureBackoff;
 use crate::runner::{Next, Reconcile};
-use crate::setbacks::Setbacks;
-use crate::writes::{LOOK_AGAIN, Writes};
-use crate::{claim, pods, revisions, template};
+use crate::{controller_ref, pods, revisions, template};
 
 struct Controller {
     context: Context,
@@ -28,9 +28,9 @@ struct Controller {
     pods: Informer<Pod>,
     nodes: Informer<Node>,
     revisions: Informer<ControllerRevision>,
-    writes: Writes,
-    history: Writes,
-    setbacks: Setbacks,
+    expectations: Expectations,
+    history: Expectations,
+    failure_backoff: FailureBackoff,
     events: EventRecorder,
 }
 
@@ -40,27 +40,38 @@ pub(crate) fn start(context: &Context) {
     let queue = context.queue("daemonset");
     context.feed_own(&sets, &queue);
     let adopters = sets.clone();
-    context
-        .feed(&pods, &queue, move |change| claim::owner_keys(change, &adopters, |set| Some(set.spec.selector.clone())));
+    context.feed(&pods, &queue, move |change| {
+        controller_ref::owner_keys(change, &adopters, |set| Some(set.spec.selector.clone()))
+    });
     let adopters = sets.clone();
-    context.feed(&revisions, &queue, move |change| claim::owner_keys(change, &adopters, |_| None));
+    context.feed(&revisions, &queue, move |change| controller_ref::owner_keys(change, &adopters, |_| None));
     let all = sets.clone();
     context.feed(&nodes, &queue, move |change| sets_concerned(change, &all));
     let ready = vec![synced(&sets), synced(&pods), synced(&nodes), synced(&revisions)];
     let events = context.recorder("daemonset-controller");
-    let (writes, history, setbacks) = (Writes::default(), Writes::default(), Setbacks::default());
-    let controller =
-        Controller { context: context.clone(), sets, pods, nodes, revisions, writes, history, setbacks, events };
+    let (expectations, history, failure_backoff) =
+        (Expectations::default(), Expectations::default(), FailureBackoff::default());
+    let controller = Controller {
+        context: context.clone(),
+        sets,
+        pods,
+        nodes,
+        revisions,
+        expectations,
+        history,
+        failure_backoff,
+        events,
+    };
     context.run(queue, controller, ready);
 }
 
-/// The sets whose answer for a node changed with it.
+/// The DaemonSets whose eligibility for the node changed.
 fn sets_concerned(change: &Change<Node>, sets: &Informer<DaemonSet>) -> Vec<ObjectKey> {
     let differs = |set: &DaemonSet| {
-        let wish = plan::Wish::of(set);
+        let placement = plan::PodPlacement::from_set(set);
         match change {
-            Change::Added(node) => plan::fits(&wish, node).0,
-            Change::Modified { old, new } => plan::fits(&wish, old) != plan::fits(&wish, new),
+            Change::Added(node) => plan::fits(&placement, node).0,
+            Change::Modified { old, new } => plan::fits(&placement, old) != plan::fits(&placement, new),
             Change::Deleted(_) => true,
         }
     };
@@ -75,7 +86,7 @@ fn sets_concerned(change: &Change<Node>, sets: &Informer<DaemonSet>) -> Vec<Obje
 }
 
 impl Controller {
-    /// What it owns of a kind, with what an earlier set has left behind: pods, and the history they belong to.
+    /// Adopts and returns the DaemonSet's pods or ControllerRevisions, including orphans of an earlier DaemonSet.
     async fn claimed<K>(&self, set: &DaemonSet, informer: &Informer<K>) -> Result<Vec<Arc<K>>, ReconcileError>
     where
         K: Observed<DynamicType = (), Scope = NamespaceResourceScope> + std::fmt::Debug,
@@ -83,14 +94,14 @@ impl Controller {
         let meta = &set.metadata;
         let namespace = meta.namespace.as_deref().unwrap_or_default();
         let uid = meta.uid.as_deref().unwrap_or_default();
-        let selector = claim::selector(&set.spec.selector)?;
-        let candidates = claim::candidates(informer, namespace, uid);
-        let claims = claim::sort(candidates, &selector, uid, meta.deletion_timestamp.is_some());
-        claim::settle(&self.context.api(namespace), &self.context.api(namespace), set, claims).await
+        let selector = controller_ref::selector(&set.spec.selector)?;
+        let candidates = controller_ref::candidates(informer, namespace, uid);
+        let claims = controller_ref::classify(candidates, &selector, uid, meta.deletion_timestamp.is_some());
+        controller_ref::adopt_and_release(&self.context.api(namespace), &self.context.api(namespace), set, claims).await
     }
 
-    /// The hash of the present template, whose revision is stored if it was not.
-    async fn present_hash(
+    /// The hash of the current template. Creates its ControllerRevision if needed.
+    async fn current_hash(
         &self,
         key: &ObjectKey,
         set: &DaemonSet,
@@ -99,7 +110,7 @@ impl Controller {
         let collision = set.status.as_ref().and_then(|s| s.collision_count);
         let history = revisions::current(set, &set.spec.template, collision, existing)?;
         if let Some(written) = revisions::store(&self.context, set, &history).await? {
-            self.history.wrote(key, &written);
+            self.history.expect_write(key, &written);
         }
         Ok(revisions::hash(&history.current).to_owned())
     }
@@ -132,7 +143,7 @@ impl Controller {
         Ok(())
     }
 
-    async fn carry_out(
+    async fn apply_plan(
         &self,
         key: &ObjectKey,
         set: &DaemonSet,
@@ -153,17 +164,17 @@ impl Controller {
         }
         let mut refused = None;
         for pod in &plan.delete {
-            if let Err(error) = template::delete_own_pod(&api, (key, &self.writes), pod).await {
-                // Other nodes get what they need all the same.
+            if let Err(error) = template::delete_own_pod(&api, (key, &self.expectations), pod).await {
+                // Continue with the other nodes.
                 refused = Some(error);
                 continue;
             }
             let text = format!("Deleted pod: {}", pods::name(pod));
             self.events.event(set, EventType::Normal, "SuccessfulDelete", text);
         }
-        let pod = |at: usize| target::pod_for(set, &plan.create[at], hash);
-        let told = (&self.writes, &self.events);
-        let error = template::create_slowly(&api, set, told, plan.create.len(), &pod).await.or(refused);
+        let pod = |at: usize| daemon_pod::pod_for(set, &plan.create[at], hash);
+        let told = (&self.expectations, &self.events);
+        let error = template::slow_start_create(&api, set, told, plan.create.len(), &pod).await.or(refused);
         error.map_or(Ok(()), |error| Err(error.into()))
     }
 }
@@ -171,31 +182,140 @@ impl Controller {
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(set) = self.sets.get_key(&key) else {
-            self.writes.forget(&key);
+            self.expectations.forget(&key);
             self.history.forget(&key);
-            self.setbacks.forget(&key);
+            self.failure_backoff.forget(&key);
             return Ok(Next::Done);
         };
         if set.metadata.deletion_timestamp.is_some() {
             return Ok(Next::Done);
         }
-        if !self.history.settled(&key, &self.revisions) || !self.writes.settled(&key, &self.pods) {
-            return Ok(Next::After(LOOK_AGAIN));
+        if !self.history.satisfied(&key, &self.revisions) || !self.expectations.satisfied(&key, &self.pods) {
+            return Ok(Next::After(RECHECK_DELAY));
         }
         let owned = self.claimed(&set, &self.pods).await?;
         let history = self.claimed(&set, &self.revisions).await?;
-        let hash = self.present_hash(&key, &set, &history).await?;
+        let hash = self.current_hash(&key, &set, &history).await?;
         let nodes = self.nodes.list();
         let (pods, now) = (&owned, Timestamp::now());
-        let pause = |pod: &Pod| self.setbacks.pause(&key, target::node_of(pod).unwrap_or_default(), pod, now);
-        let plan = plan::plan(&plan::State { set: &set, nodes: &nodes, pods, hash: &hash, pause: &pause, now });
-        let done = self.carry_out(&key, &set, &hash, &plan).await;
+        let pause =
+            |pod: &Pod| self.failure_backoff.delay(&key, daemon_pod::node_of(pod).unwrap_or_default(), pod, now);
+        let plan =
+            plan::plan(&plan::DaemonSetState { set: &set, nodes: &nodes, pods, hash: &hash, backoff: &pause, now });
+        let done = self.apply_plan(&key, &set, &hash, &plan).await;
         self.write_status(&set, plan.status).await?;
         done?;
         self.trim_history(&set, &owned, &hash, &history).await?;
-        Ok(Next::soonest([plan.again]))
+        Ok(Next::soonest([plan.requeue_after]))
     }
 }
 
+/// The DaemonSet controller against the fake API server.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::Api;
+    use client::Informers;
+    use client::testing::{Failure, FakeApi};
+    use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
+    use k8s_openapi::api::core::v1::{Node, Pod};
+    use kube::api::{Patch, PatchParams};
+    use serde_json::json;
+    use tokio_util::sync::CancellationToken;
+
+    use super::daemon_pod::node_of;
+    use crate::context::Context;
+    use crate::controller_ref::is_controlled_by;
+    use crate::{Config, pods, revisions};
+
+    fn put_node(fake: &FakeApi, name: &str) {
+        let node: Node = serde_json::from_value(json!({"metadata": {"name": name}})).unwrap();
+        fake.put(&node).unwrap();
+    }
+
+    fn started(fake: &FakeApi) {
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        super::start(&Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new()));
+    }
+
+    fn agent() -> DaemonSet {
+        let set = json!({"metadata": {"name": "agent", "namespace": "ns"}, "spec": {"selector": {"matchLabels": {"d": "a"}},
+        "template": {"metadata": {"labels": {"d": "a"}}, "spec": {"containers": [{"name": "c", "image": "v1"}]}}}});
+        serde_json::from_value(set).unwrap()
+    }
+
+    #[tokio::test]
+    async fn pods_follow_nodes_and_template() {
+        let fake = FakeApi::new();
+        started(&fake);
+        put_node(&fake, "a");
+        fake.put(&agent()).unwrap();
+        fake.wait_for(|f| (f.list::<Pod>().len() == 1).then_some(())).await.expect("first node");
+        put_node(&fake, "b");
+        let pods = fake.wait_for(|f| Some(f.list::<Pod>()).filter(|p| p.len() == 2)).await.expect("second node");
+        let mut nodes: Vec<_> = pods.iter().filter_map(node_of).collect();
+        nodes.sort_unstable();
+        assert_eq!(nodes, ["a", "b"]);
+        let api: Api<DaemonSet> = Api::namespaced(fake.client(), "ns");
+        let image = json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "v2"}]}}}});
+        api.patch("agent", &PatchParams::default(), &Patch::Merge(&image)).await.unwrap();
+        // No pod ever became ready, so none has to be kept: all are replaced.
+        let renewed = |f: &FakeApi| {
+            let newest = f
+                .list::<ControllerRevision>()
+                .into_iter()
+                .max_by_key(|r| r.revision)
+                .filter(|r| r.revision == Some(2))?;
+            let pods = f.list::<Pod>();
+            let new = |p: &Pod| pods::label(p, revisions::HASH) == Some(revisions::hash(&newest));
+            (pods.len() == 2 && pods.iter().all(new)).then_some(())
+        };
+        fake.wait_for(renewed).await.expect("new template everywhere");
+        let status = fake
+            .wait_for(|f| f.get::<DaemonSet>("ns", "agent")?.status.filter(|s| s.updated_number_scheduled == Some(2)));
+        assert_eq!(status.await.expect("status").desired_number_scheduled, 2);
+    }
+
+    #[tokio::test]
+    async fn failed_pod_deletion_does_not_block_other_nodes() {
+        let fake = FakeApi::new();
+        let taints = json!([{"key": "ill", "effect": "NoExecute"}]);
+        let ill = json!({"metadata": {"name": "a"}, "spec": {"taints": taints}});
+        fake.put(&serde_json::from_value::<Node>(ill).unwrap()).unwrap();
+        put_node(&fake, "b");
+        let old = json!({"metadata": {"name": "old", "namespace": "ns", "labels": {"d": "a"}},
+        "spec": {"nodeName": "a", "containers": [{"name": "c"}]}});
+        fake.put(&serde_json::from_value::<Pod>(old).unwrap()).unwrap();
+        fake.put(&agent()).unwrap();
+        fake.fail_once("DELETE", "/pods/old", Failure::new(403, "Forbidden", "somebody wants to keep it"));
+        started(&fake);
+        let made = |f: &FakeApi| f.list::<Pod>().iter().any(|pod| node_of(pod) == Some("b")).then_some(());
+        fake.wait_for(made).await.expect("a pod for the other node");
+        let writes = fake.writes();
+        let before = writes.iter().take_while(|write| *write != "POST /api/v1/namespaces/ns/pods");
+        assert_eq!(before.filter(|write| write.starts_with("DELETE ")).count(), 1, "{writes:?}");
+    }
+
+    #[tokio::test]
+    async fn recreated_set_adopts_orphaned_pods_and_revisions() {
+        let fake = FakeApi::new();
+        started(&fake);
+        put_node(&fake, "a");
+        fake.put(&agent()).unwrap();
+        let mut pod = fake.wait_for(|f| f.list::<Pod>().pop()).await.expect("a pod");
+        // What `kubectl delete --cascade=orphan` leaves.
+        fake.delete::<DaemonSet>("ns", "agent").unwrap();
+        let mut revision = fake.list::<ControllerRevision>().pop().unwrap();
+        (pod.metadata.owner_references, revision.metadata.owner_references) = (None, None);
+        fake.put(&pod).unwrap();
+        fake.put(&revision).unwrap();
+        fake.put(&agent()).unwrap();
+        let owned = |f: &FakeApi| {
+            let uid = f.get::<DaemonSet>("ns", "agent")?.metadata.uid?;
+            let (pods, revisions) = (f.list::<Pod>(), f.list::<ControllerRevision>());
+            let mut all =
+                pods.iter().map(|pod| &pod.metadata).chain(revisions.iter().map(|revision| &revision.metadata));
+            all.all(|meta| is_controlled_by(meta, &uid)).then_some((pods.len(), revisions.len()))
+        };
+        assert_eq!(fake.wait_for(owned).await, Some((1, 1)));
+    }
+}

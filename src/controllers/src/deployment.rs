@@ -1,11 +1,11 @@
-//! Deployments: roll a set of pods from one template to the next by way of replica sets. The plan (`plan`) decides
-//! sizes, creations and status; this shell claims replica sets and carries the plan out.
+//! The Deployment controller: rolls out pod templates through ReplicaSets. `plan` computes sizes, creations and status;
+//! this module adopts ReplicaSets and applies the plan.
 
+mod accessors;
 mod plan;
 mod revision;
 mod rollout;
 mod status;
-mod view;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,20 +18,20 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use serde_json::json;
 
-use crate::claim;
 use crate::context::{Context, synced};
+use crate::controller_ref;
 use crate::error::ReconcileError;
+use crate::expectations::Expectations;
 use crate::pods;
 use crate::runner::{Next, Reconcile};
 use crate::template::message;
-use crate::writes::Writes;
 
 struct Controller {
     context: Context,
     deployments: Informer<Deployment>,
     sets: Informer<ReplicaSet>,
     pods: Informer<Pod>,
-    writes: Writes,
+    expectations: Expectations,
     events: EventRecorder,
 }
 
@@ -42,26 +42,26 @@ pub(crate) fn start(context: &Context) {
     context.feed_own(&deployments, &queue);
     let adopters = deployments.clone();
     context.feed(&sets, &queue, move |change| {
-        claim::owner_keys(change, &adopters, |deployment| Some(deployment.spec.selector.clone()))
+        controller_ref::owner_keys(change, &adopters, |deployment| Some(deployment.spec.selector.clone()))
     });
     let owners = sets.clone();
     context.feed(&pods, &queue, move |change| recreating(change, &owners));
     let ready = vec![synced(&deployments), synced(&sets), synced(&pods)];
     let events = context.recorder("deployment-controller");
     let controller =
-        Controller { context: context.clone(), deployments, sets, pods, writes: Writes::default(), events };
+        Controller { context: context.clone(), deployments, sets, pods, expectations: Expectations::default(), events };
     context.run(queue, controller, ready);
 }
 
-/// A pod that ended may be the last that a deployment with the recreate strategy waits for.
+/// Enqueues a terminated pod's Deployment, because the Recreate strategy waits for old pods.
 fn recreating(change: &Change<Pod>, sets: &Informer<ReplicaSet>) -> Vec<ObjectKey> {
     let pod = change.object();
     if !matches!(change, Change::Deleted(_)) && !pods::is_terminal(pod) {
         return Vec::new();
     }
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let set = claim::controller_of(&pod.metadata).and_then(|reference| sets.get(namespace, &reference.name));
-    let deployment = set.as_ref().and_then(|set| claim::controller_of(&set.metadata));
+    let set = controller_ref::controller_of(&pod.metadata).and_then(|reference| sets.get(namespace, &reference.name));
+    let deployment = set.as_ref().and_then(|set| controller_ref::controller_of(&set.metadata));
     deployment.map(|reference| ObjectKey::new(namespace, reference.name.clone())).into_iter().collect()
 }
 
@@ -70,22 +70,28 @@ impl Controller {
         let meta = &deployment.metadata;
         let namespace = meta.namespace.as_deref().unwrap_or_default();
         let uid = meta.uid.as_deref().unwrap_or_default();
-        let selector = claim::selector(&deployment.spec.selector)?;
-        let candidates = claim::candidates(&self.sets, namespace, uid);
-        let claims = claim::sort(candidates, &selector, uid, meta.deletion_timestamp.is_some());
-        claim::settle(&self.context.api(namespace), &self.context.api(namespace), deployment, claims).await
+        let selector = controller_ref::selector(&deployment.spec.selector)?;
+        let candidates = controller_ref::candidates(&self.sets, namespace, uid);
+        let claims = controller_ref::classify(candidates, &selector, uid, meta.deletion_timestamp.is_some());
+        controller_ref::adopt_and_release(
+            &self.context.api(namespace),
+            &self.context.api(namespace),
+            deployment,
+            claims,
+        )
+        .await
     }
 
     fn old_pods_running(&self, deployment: &Deployment, sets: &[ReplicaSet]) -> bool {
         let new = revision::find_new(deployment, sets);
         sets.iter().enumerate().filter(|(position, _)| Some(*position) != new).any(|(_, set)| {
             let namespace = deployment.metadata.namespace.as_deref().unwrap_or_default();
-            let pods = claim::owned(&self.pods, namespace, set.metadata.uid.as_deref().unwrap_or_default());
+            let pods = controller_ref::owned(&self.pods, namespace, set.metadata.uid.as_deref().unwrap_or_default());
             pods.iter().any(|pod| !pods::is_terminal(pod))
         })
     }
 
-    async fn carry_out(
+    async fn apply_plan(
         &self,
         key: &ObjectKey,
         deployment: &Deployment,
@@ -104,13 +110,18 @@ impl Controller {
     }
 
     /// Deletes replica sets of old revisions.
-    async fn tidy(&self, key: &ObjectKey, sets: &[Arc<ReplicaSet>], old: &[String]) -> Result<(), ReconcileError> {
+    async fn delete_old_sets(
+        &self,
+        key: &ObjectKey,
+        sets: &[Arc<ReplicaSet>],
+        old: &[String],
+    ) -> Result<(), ReconcileError> {
         let api = self.context.api::<ReplicaSet>(&key.namespace);
-        for set in sets.iter().filter(|set| old.iter().any(|name| name == view::name(set))) {
+        for set in sets.iter().filter(|set| old.iter().any(|name| name == accessors::name(set))) {
             let uid = set.metadata.uid.clone();
             let preconditions = Some(Preconditions { uid, resource_version: None });
             let params = DeleteParams { preconditions, ..DeleteParams::background() };
-            client::retry::optional(api.delete(view::name(set), &params).await)?;
+            client::retry::optional(api.delete(accessors::name(set), &params).await)?;
         }
         Ok(())
     }
@@ -119,27 +130,28 @@ impl Controller {
         let api = self.context.api::<ReplicaSet>(&key.namespace);
         match api.create(&PostParams::default(), set).await {
             Ok(created) => {
-                self.writes.wrote(key, &created);
-                self.report_scaled(deployment, view::name(set), 0, view::set_replicas(set));
+                self.expectations.expect_write(key, &created);
+                self.report_scaled(deployment, accessors::name(set), 0, accessors::set_replicas(set));
                 Ok(())
             }
             Err(error) if is_already_exists(&error) => self.resolve_collision(deployment, set).await,
             Err(error) => {
                 if !is_namespace_terminating(&error) {
-                    let text = format!("Failed to create new replica set \"{}\": {}", view::name(set), message(&error));
+                    let text =
+                        format!("Failed to create new replica set \"{}\": {}", accessors::name(set), message(&error));
                     self.events.event(deployment, EventType::Warning, "ReplicaSetCreateError", text.clone());
-                    self.note_refusal(deployment, text).await?;
+                    self.report_create_error(deployment, text).await?;
                 }
                 Err(error.into())
             }
         }
     }
 
-    /// Whoever waits for the rollout looks at the status.
-    async fn note_refusal(&self, deployment: &Deployment, message: String) -> Result<(), ReconcileError> {
+    /// Records the error in the status, where `kubectl rollout status` looks.
+    async fn report_create_error(&self, deployment: &Deployment, message: String) -> Result<(), ReconcileError> {
         let mut new = deployment.status.clone().unwrap_or_default();
-        status::note_refusal(new.conditions.get_or_insert_default(), message, Timestamp::now());
-        if view::deadline(deployment).is_none() || deployment.status.as_ref() == Some(&new) {
+        status::set_create_error(new.conditions.get_or_insert_default(), message, Timestamp::now());
+        if accessors::deadline(deployment).is_none() || deployment.status.as_ref() == Some(&new) {
             return Ok(());
         }
         let object = Deployment { status: Some(new), ..deployment.clone() };
@@ -149,13 +161,13 @@ impl Controller {
         Ok(())
     }
 
-    /// The name is taken: by the very replica set that was wanted, or by another template with the same hash. Then
-    /// the next attempt hashes with another count.
+    /// Handles a name conflict. The existing ReplicaSet is either the desired one or has another template with the same
+    /// hash; in that case the collision count is incremented.
     async fn resolve_collision(&self, deployment: &Deployment, set: &ReplicaSet) -> Result<(), ReconcileError> {
         let namespace = deployment.metadata.namespace.as_deref().unwrap_or_default();
-        let live = self.context.api::<ReplicaSet>(namespace).get(view::name(set)).await?;
+        let live = self.context.api::<ReplicaSet>(namespace).get(accessors::name(set)).await?;
         let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
-        if claim::is_controlled_by(&live.metadata, uid) && revision::find_new(deployment, &[live]).is_some() {
+        if controller_ref::is_controlled_by(&live.metadata, uid) && revision::find_new(deployment, &[live]).is_some() {
             return Err(ReconcileError::Blocked("replica set is not in the informer yet".to_owned()));
         }
         let count = deployment.status.as_ref().and_then(|s| s.collision_count).unwrap_or(0).saturating_add(1);
@@ -185,9 +197,14 @@ impl Controller {
             "spec": {"replicas": after.spec.replicas, "minReadySeconds": after.spec.min_ready_seconds},
         });
         let api = self.context.api::<ReplicaSet>(&key.namespace);
-        let written = api.patch(view::name(before), &PatchParams::default(), &Patch::Merge(&patch)).await?;
-        self.writes.wrote(key, &written);
-        self.report_scaled(deployment, view::name(before), view::set_replicas(before), view::set_replicas(after));
+        let written = api.patch(accessors::name(before), &PatchParams::default(), &Patch::Merge(&patch)).await?;
+        self.expectations.expect_write(key, &written);
+        self.report_scaled(
+            deployment,
+            accessors::name(before),
+            accessors::set_replicas(before),
+            accessors::set_replicas(after),
+        );
         Ok(())
     }
 
@@ -199,13 +216,14 @@ impl Controller {
         }
     }
 
-    /// Writes revision and status if they differ. Both by the status: a deployment's generation counts its owner's changes alone.
-    async fn record(&self, deployment: &Deployment, plan: plan::Plan) -> Result<(), ReconcileError> {
+    /// Writes the revision annotation and the status if they changed. Both go through the status subresource, so that
+    /// the generation is not incremented.
+    async fn update_status(&self, deployment: &Deployment, plan: plan::Plan) -> Result<(), ReconcileError> {
         let namespace = deployment.metadata.namespace.as_deref().unwrap_or_default();
         let name = deployment.metadata.name.as_deref().unwrap_or_default();
         let mut metadata = deployment.metadata.clone();
         if let Some(revision) = plan.revision {
-            metadata.annotations.get_or_insert_default().insert(view::REVISION.to_owned(), revision);
+            metadata.annotations.get_or_insert_default().insert(accessors::REVISION.to_owned(), revision);
         }
         if metadata != deployment.metadata || deployment.status.as_ref() != Some(&plan.status) {
             let object = Deployment { metadata, spec: deployment.spec.clone(), status: Some(plan.status) };
@@ -218,25 +236,145 @@ impl Controller {
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(deployment) = self.deployments.get_key(&key) else {
-            self.writes.forget(&key);
+            self.expectations.forget(&key);
             return Ok(Next::Done);
         };
-        if !self.writes.settled(&key, &self.sets) {
-            return Ok(Next::After(crate::writes::LOOK_AGAIN));
+        if !self.expectations.satisfied(&key, &self.sets) {
+            return Ok(Next::After(crate::expectations::RECHECK_DELAY));
         }
         let before = self.claimed(&deployment).await?;
         let sets: Vec<ReplicaSet> = before.iter().map(|set| (**set).clone()).collect();
         let old_pods_running = self.old_pods_running(&deployment, &sets);
-        let state = plan::State { deployment: &deployment, sets, old_pods_running, now: Timestamp::now() };
+        let state = plan::DeploymentState { deployment: &deployment, sets, old_pods_running, now: Timestamp::now() };
         let mut plan = plan::plan(state)?;
-        let (again, old) = (plan.again, std::mem::take(&mut plan.delete));
-        self.carry_out(&key, &deployment, &before, &plan).await?;
-        // First, for somebody may wait for the rollout, and a deletion may be refused.
-        self.record(&deployment, plan).await?;
-        self.tidy(&key, &before, &old).await?;
+        let (again, old) = (plan.requeue_after, std::mem::take(&mut plan.delete));
+        self.apply_plan(&key, &deployment, &before, &plan).await?;
+        // Write the status first: clients may be waiting for the rollout, and a deletion may fail.
+        self.update_status(&deployment, plan).await?;
+        self.delete_old_sets(&key, &before, &old).await?;
         Ok(Next::soonest([again]))
     }
 }
 
+/// The Deployment and ReplicaSet controllers against the fake API server, with simulated nodes.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::Api;
+    use client::Informers;
+    use client::testing::{Failure, FakeApi};
+    use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+    use k8s_openapi::api::core::v1::Pod;
+    use kube::api::{Patch, PatchParams};
+    use serde_json::json;
+    use tokio_util::sync::CancellationToken;
+
+    use crate::Config;
+    use crate::context::Context;
+
+    /// Makes every new pod ready.
+    fn run_pods(fake: &FakeApi, informers: &Informers) {
+        let (fake, mut changes) = (fake.clone(), informers.of::<Pod>().subscribe());
+        tokio::spawn(async move {
+            let api = |ns: &str| Api::<Pod>::namespaced(fake.client(), ns);
+            while let Some(change) = changes.next().await {
+                let pod = change.object();
+                if matches!(change, client::Change::Added(_)) && pod.status.is_none() {
+                    let status = json!({"status": {"phase": "Running",
+                    "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}});
+                    let name = pod.metadata.name.as_deref().unwrap();
+                    let patch = Patch::Merge(&status);
+                    api("ns").patch_status(name, &PatchParams::default(), &patch).await.ok();
+                }
+            }
+        });
+    }
+
+    #[tokio::test]
+    async fn a_deployment_comes_up_rolls_and_keeps_its_history() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        let informers = Informers::new(fake.client());
+        run_pods(&fake, &informers);
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), informers, config, stop);
+        super::start(&context);
+        crate::replicaset::start(&context);
+        let deployment: Deployment = serde_json::from_value(json!({
+            "metadata": {"name": "web", "namespace": "ns"},
+            "spec": {"replicas": 3, "selector": {"matchLabels": {"app": "web"}},
+                     "template": {"metadata": {"labels": {"app": "web"}},
+                                  "spec": {"containers": [{"name": "c", "image": "v1"}]}}}
+        }))
+        .unwrap();
+        fake.put(&deployment).unwrap();
+        let complete = |f: &FakeApi, revision: &str| {
+            let deployment = f.get::<Deployment>("ns", "web")?;
+            let status = deployment.status.clone()?;
+            (status.updated_replicas == Some(3)
+                && status.available_replicas == Some(3)
+                && status.replicas == Some(3)
+                && deployment.metadata.annotations?.get(super::accessors::REVISION)? == revision)
+                .then_some(status)
+        };
+        fake.wait_for(|f| complete(f, "1")).await.expect("first rollout");
+        let api: Api<Deployment> = Api::namespaced(fake.client(), "ns");
+        let image = json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "v2"}]}}}});
+        api.patch("web", &PatchParams::default(), &Patch::Merge(&image)).await.unwrap();
+        fake.wait_for(|f| complete(f, "2")).await.expect("second rollout");
+        let sets = fake.list::<ReplicaSet>();
+        let mut sizes: Vec<_> = sets.iter().map(super::accessors::set_replicas).collect();
+        sizes.sort_unstable();
+        assert_eq!(sizes, [0, 3]);
+    }
+
+    #[tokio::test]
+    async fn rollout_completes_even_if_cleanup_fails() {
+        let fake = FakeApi::new();
+        for _ in 0..1000 {
+            fake.fail_once("DELETE", "/replicasets/old", Failure::new(403, "Forbidden", "somebody wants to keep it"));
+        }
+        let template = json!({"metadata": {"labels": {"app": "web"}}});
+        let spec = json!({"replicas": 0, "revisionHistoryLimit": 0, "selector": {"matchLabels": {"app": "web"}},
+                      "progressDeadlineSeconds": 600, "template": template});
+        let deployment = json!({"metadata": {"name": "web", "namespace": "ns", "uid": "d"}, "spec": spec});
+        fake.put(&serde_json::from_value::<Deployment>(deployment).unwrap()).unwrap();
+        let owner =
+            json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web", "uid": "d", "controller": true});
+        let former = json!({"metadata": {"labels": {"app": "web", "v": "1"}}});
+        for (name, template) in [("old", former), ("new", template)] {
+            let meta = json!({"name": name, "namespace": "ns", "labels": {"app": "web"}, "ownerReferences": [owner]});
+            let spec = json!({"replicas": 0, "selector": {"matchLabels": {"app": "web"}}, "template": template});
+            fake.put(&serde_json::from_value::<ReplicaSet>(json!({"metadata": meta, "spec": spec})).unwrap()).unwrap();
+        }
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        super::start(&Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new()));
+        let is_over = |f: &FakeApi| {
+            let conditions = f.get::<Deployment>("ns", "web")?.status?.conditions?;
+            conditions.iter().any(|one| one.reason.as_deref() == Some("NewReplicaSetAvailable")).then_some(())
+        };
+        fake.wait_for(is_over).await.expect("its status says so");
+        let is_tried = |f: &FakeApi| f.writes().iter().any(|write| write.starts_with("DELETE ")).then_some(());
+        fake.wait_for(is_tried).await.expect("the old one is to go");
+    }
+
+    #[tokio::test]
+    async fn replica_set_create_error_shows_in_status() {
+        let fake = FakeApi::new();
+        // Retries back off, which leaves time to observe the condition.
+        for _ in 0..8 {
+            fake.fail_once("POST", "/replicasets", Failure::new(403, "Forbidden", "exceeded quota"));
+        }
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        super::start(&Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new()));
+        let deployment = json!({"metadata": {"name": "web", "namespace": "ns"},
+        "spec": {"selector": {"matchLabels": {"app": "web"}}, "template": {"metadata": {"labels": {"app": "web"}}}}});
+        fake.put(&serde_json::from_value::<Deployment>(deployment).unwrap()).unwrap();
+        let progressing = |f: &FakeApi, reason: &str| {
+            let conditions = f.get::<Deployment>("ns", "web")?.status?.conditions?;
+            conditions.into_iter().find(|condition| condition.reason.as_deref() == Some(reason))
+        };
+        let refused = fake.wait_for(|f| progressing(f, "ReplicaSetCreateError")).await.expect("it is told");
+        assert_eq!((refused.type_.as_deref(), refused.status.as_deref()), (Some("Progressing"), Some("False")));
+        assert!(refused.message.unwrap().ends_with(": exceeded quota"));
+        fake.wait_for(|f| progressing(f, "NewReplicaSetCreated")).await.expect("it goes on");
+    }
+}

@@ -1,6 +1,7 @@
-//! Ends pods whose devices are tainted with `NoExecute`, by their driver or by a rule, unless their claim tolerates that, or does for a while.
+//! The device taint eviction controller. It evicts pods whose devices have a `NoExecute` taint from the driver or a
+//! DeviceTaintRule, subject to the ResourceClaim's tolerations.
 //!
-//! When a taint says nothing of its time, it counts from when it was first seen here.
+//! A taint without `timeAdded` counts from when this controller first saw it.
 
 mod rules;
 
@@ -16,7 +17,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use objects::devices::{consumers, is_group, is_tainted_by, tolerates};
 
-use self::rules::Gone;
+use self::rules::EvictionCounts;
 use crate::context::{Context, synced};
 use crate::disruption_target::{self, Disruption};
 use crate::error::ReconcileError;
@@ -35,9 +36,9 @@ const OF_POOL: Index<ResourceSlice> =
     Index { name: "pool", values: |slice| vec![format!("{}/{}", slice.spec.driver, slice.spec.pool.name)] };
 
 /// A device of a claim: driver, pool, name, and what the claim tolerates there.
-type Used<'a> = (&'a str, &'a str, &'a str, &'a [DeviceToleration]);
+type AllocatedDevice<'a> = (&'a str, &'a str, &'a str, &'a [DeviceToleration]);
 
-fn used(claim: &ResourceClaim) -> Vec<Used<'_>> {
+fn allocated_devices(claim: &ResourceClaim) -> Vec<AllocatedDevice<'_>> {
     let allocation = claim.status.as_ref().and_then(|status| status.allocation.as_ref());
     let devices = allocation.and_then(|allocation| allocation.devices.as_ref());
     let results = devices.into_iter().flat_map(|devices| devices.results.iter().flatten());
@@ -49,14 +50,15 @@ fn used(claim: &ResourceClaim) -> Vec<Used<'_>> {
 }
 
 fn pools(claim: &ResourceClaim) -> Vec<String> {
-    let mut pools: Vec<String> = used(claim).iter().map(|(driver, pool, ..)| format!("{driver}/{pool}")).collect();
+    let mut pools: Vec<String> =
+        allocated_devices(claim).iter().map(|(driver, pool, ..)| format!("{driver}/{pool}")).collect();
     pools.sort();
     pools.dedup();
     pools
 }
 
 /// The node that the devices of a claim are bound to, if it is one.
-fn home(claim: &ResourceClaim) -> Option<&str> {
+fn allocated_node(claim: &ResourceClaim) -> Option<&str> {
     let selector = claim.status.as_ref()?.allocation.as_ref()?.node_selector.as_ref()?;
     let [term] = selector.node_selector_terms.as_slice() else { return None };
     let mut fields = term.match_fields.iter().flatten();
@@ -65,14 +67,14 @@ fn home(claim: &ResourceClaim) -> Option<&str> {
     Some(name)
 }
 
-/// Whether the slice may speak of devices of that node. Another node's pool can have the same name.
-fn may_be_of(slice: &ResourceSlice, home: Option<&str>) -> bool {
+/// Whether the slice may describe that node's devices. Pools of different nodes can share a name.
+fn may_describe_node(slice: &ResourceSlice, home: Option<&str>) -> bool {
     let only = slice.spec.node_name.as_deref().filter(|name| !name.is_empty());
     only.is_none() || home.is_none() || only == home
 }
 
-/// How long a taint is borne; `None`: for ever.
-fn patience(taint: &DeviceTaint, tolerations: &[DeviceToleration]) -> Option<SignedDuration> {
+/// How long the taint is tolerated; `None` means indefinitely.
+fn toleration_period(taint: &DeviceTaint, tolerations: &[DeviceToleration]) -> Option<SignedDuration> {
     if taint.effect != "NoExecute" {
         return None;
     }
@@ -80,7 +82,7 @@ fn patience(taint: &DeviceTaint, tolerations: &[DeviceToleration]) -> Option<Sig
     if bearing.peek().is_none() {
         return Some(SignedDuration::ZERO);
     }
-    // One without an end outlasts the others.
+    // A toleration without a time limit wins.
     let ends = bearing.map(|toleration| toleration.toleration_seconds.map(|seconds| seconds.max(0)));
     ends.collect::<Option<Vec<_>>>()?.into_iter().min().map(SignedDuration::from_secs)
 }
@@ -92,11 +94,11 @@ struct Controller {
     slices: Informer<ResourceSlice>,
     rules: Informer<DeviceTaintRule>,
     events: EventRecorder,
-    gone: Gone,
+    evictions: EvictionCounts,
     /// Since when taints without a time are known, by claim, device and key.
     seen: Mutex<HashMap<(ObjectKey, String), Timestamp>>,
-    /// Claims whose users have to go later.
-    awaited: Mutex<HashSet<ObjectKey>>,
+    /// ResourceClaims whose pods are scheduled for later eviction.
+    pending_evictions: Mutex<HashSet<ObjectKey>>,
 }
 
 pub(crate) fn start(context: &Context) {
@@ -113,19 +115,29 @@ pub(crate) fn start(context: &Context) {
     let known = claims.clone();
     context.feed(&rules, &queue, move |change| {
         let taints = |claim: &ResourceClaim| {
-            let mut used = used(claim).into_iter();
+            let mut used = allocated_devices(claim).into_iter();
             used.any(|(driver, pool, device, _)| is_tainted_by(change.object(), (driver, pool, device)))
         };
         known.list().iter().filter(|claim| taints(claim)).map(|claim| ObjectKey::of(&**claim)).collect()
     });
     let ready = vec![synced(&pods), synced(&claims), synced(&slices), synced(&rules)];
     let events = context.recorder("device-taint-eviction-controller");
-    let (gone, seen, awaited) = (rules::start(context), Mutex::default(), Mutex::default());
-    let controller = Controller { context: context.clone(), pods, claims, slices, rules, events, gone, seen, awaited };
+    let (evictions, seen, pending_evictions) = (rules::start(context), Mutex::default(), Mutex::default());
+    let controller = Controller {
+        context: context.clone(),
+        pods,
+        claims,
+        slices,
+        rules,
+        events,
+        evictions,
+        seen,
+        pending_evictions,
+    };
     context.run(queue, controller, ready);
 }
 
-/// The pods that a user of the claim stands for.
+/// The pods of one consumer: a pod or a PodGroup's members.
 fn pods_of(pods: &Informer<Pod>, key: &ObjectKey, user: &ResourceClaimConsumerReference) -> Vec<Arc<Pod>> {
     if is_group(user) {
         return resource_claims::members(pods, key, &user.name);
@@ -135,20 +147,20 @@ fn pods_of(pods: &Informer<Pod>, key: &ObjectKey, user: &ResourceClaimConsumerRe
 }
 
 impl Controller {
-    /// When the claim's users have to go, if ever.
-    fn end(&self, key: &ObjectKey, claim: &ResourceClaim, now: Timestamp) -> Option<Timestamp> {
+    /// When the claim's pods must be evicted, if ever.
+    fn eviction_time(&self, key: &ObjectKey, claim: &ResourceClaim, now: Timestamp) -> Option<Timestamp> {
         let (mut end, rules): (Option<Timestamp>, _) = (None, self.rules.list());
-        let (home, mut seen) = (home(claim), self.seen.lock().unwrap_or_else(PoisonError::into_inner));
-        for (driver, pool, device, tolerations) in used(claim) {
+        let (home, mut seen) = (allocated_node(claim), self.seen.lock().unwrap_or_else(PoisonError::into_inner));
+        for (driver, pool, device, tolerations) in allocated_devices(claim) {
             let mut slices = self.slices.by_index(&OF_POOL, &format!("{driver}/{pool}"));
-            slices.retain(|slice| may_be_of(slice, home));
+            slices.retain(|slice| may_describe_node(slice, home));
             let newest = slices.iter().map(|slice| slice.spec.pool.generation).max();
             let current = slices.iter().filter(|slice| Some(slice.spec.pool.generation) == newest);
             let devices = current.flat_map(|slice| slice.spec.devices.iter().flatten());
             let taints = devices.filter(|known| known.name == device).flat_map(|known| known.taints.iter().flatten());
             let by_rule = rules.iter().filter(|rule| is_tainted_by(rule, (driver, pool, device)));
             for taint in taints.chain(by_rule.map(|rule| &rule.spec.taint)) {
-                let Some(patience) = patience(taint, tolerations) else { continue };
+                let Some(patience) = toleration_period(taint, tolerations) else { continue };
                 let id = (key.clone(), format!("{driver}/{pool}/{device}/{}", taint.key));
                 let since = taint.time_added.as_ref().map(|time| time.0);
                 let since = since.unwrap_or_else(|| *seen.entry(id).or_insert(now));
@@ -162,13 +174,13 @@ impl Controller {
         end
     }
 
-    /// Notes whether the claim's users have to go later, and returns whether they had to.
-    fn note_awaited(&self, key: &ObjectKey, is_awaited: bool) -> bool {
-        let mut awaited = self.awaited.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Records whether an eviction is pending, and returns the previous value.
+    fn set_pending_eviction(&self, key: &ObjectKey, is_awaited: bool) -> bool {
+        let mut awaited = self.pending_evictions.lock().unwrap_or_else(PoisonError::into_inner);
         if is_awaited { !awaited.insert(key.clone()) } else { awaited.remove(key) }
     }
 
-    /// The pods that use the claim and are to go on.
+    /// The active pods that use the claim.
     fn users(&self, key: &ObjectKey, claim: &ResourceClaim) -> Vec<Arc<Pod>> {
         let users = consumers(claim).iter().flat_map(|user| pods_of(&self.pods, key, user));
         users.filter(|pod| pods::is_active(pod)).collect()
@@ -180,7 +192,7 @@ impl Controller {
             self.events.event(&*pod, EventType::Normal, "DeviceTaintManagerEviction", "Marking for deletion");
             if disruption_target::mark(&api, &pod, Some(TAINTED), false, now).await? {
                 template::delete_pod(&api, &pod).await?;
-                self.gone.add(&self.rules.list(), claim);
+                self.evictions.add(&self.rules.list(), claim);
             }
         }
         Ok(())
@@ -191,8 +203,8 @@ impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let claim = self.claims.get_key(&key).unwrap_or_default();
         let now = Timestamp::now();
-        let end = self.end(&key, &claim, now);
-        let was_awaited = self.note_awaited(&key, end.is_some_and(|end| end > now));
+        let end = self.eviction_time(&key, &claim, now);
+        let was_awaited = self.set_pending_eviction(&key, end.is_some_and(|end| end > now));
         let Some(end) = end else {
             let spared = if was_awaited { self.users(&key, &claim) } else { Vec::new() };
             for pod in spared {
@@ -221,7 +233,7 @@ mod tests {
     use crate::Config;
 
     #[tokio::test]
-    async fn a_pod_hears_that_its_device_is_well_again_in_time() {
+    async fn cancels_eviction_when_taint_is_removed() {
         let fake = FakeApi::new();
         let tolerations = json!([{"operator": "Exists", "tolerationSeconds": 3600}]);
         let result =
@@ -246,8 +258,10 @@ mod tests {
         let mut changes = rules.subscribe();
         assert!(matches!(changes.next().await, Some(Change::Added(_))));
         let (slices, events) = (informers.of(), context.recorder("device-taint-eviction-controller"));
-        let (gone, seen, awaited) = (Gone::new(context.queue("test")), Mutex::default(), Mutex::default());
-        let controller = Controller { context, pods, claims, slices, rules, events, gone, seen, awaited };
+        let (evictions, seen, pending_evictions) =
+            (EvictionCounts::new(context.queue("test")), Mutex::default(), Mutex::default());
+        let controller =
+            Controller { context, pods, claims, slices, rules, events, evictions, seen, pending_evictions };
         let key = ObjectKey::new("ns", "c");
         assert!(matches!(controller.reconcile(key.clone()).await.unwrap(), Next::After(_)));
         fake.delete::<DeviceTaintRule>("", "ill").unwrap();
@@ -258,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn no_node_taints_the_devices_of_another() {
+    fn ignores_taints_from_slices_of_other_nodes() {
         let slice = |node: serde_json::Value| -> ResourceSlice {
             let pool = json!({"name": "n1", "generation": 1, "resourceSliceCount": 1});
             serde_json::from_value(json!({"spec": {"driver": "v.com", "nodeName": node, "pool": pool}})).unwrap()
@@ -269,18 +283,22 @@ mod tests {
         };
         let field = json!({"key": "metadata.name", "operator": "In", "values": ["n1"]});
         let here = claim(json!({"nodeSelectorTerms": [{"matchFields": [field]}]}));
-        assert_eq!(home(&here), Some("n1"));
-        let of = |node: serde_json::Value| may_be_of(&slice(node), home(&here));
+        assert_eq!(allocated_node(&here), Some("n1"));
+        let of = |node: serde_json::Value| may_describe_node(&slice(node), allocated_node(&here));
         assert!(of(json!("n1")) && of(json!(null)) && !of(json!("n2")));
-        assert!(may_be_of(&slice(json!("n2")), home(&claim(json!(null)))), "its devices may be anywhere");
+        assert!(
+            may_describe_node(&slice(json!("n2")), allocated_node(&claim(json!(null)))),
+            "its devices may be anywhere"
+        );
     }
 
     #[test]
-    fn a_taint_is_borne_as_long_as_the_claim_says() {
+    fn honors_toleration_seconds() {
         let taint = |effect: &str| DeviceTaint { key: "ill".into(), effect: effect.into(), ..DeviceTaint::default() };
-        let bearing =
-            |tolerations| patience(&taint("NoExecute"), &serde_json::from_value::<Vec<_>>(tolerations).unwrap());
-        assert_eq!(patience(&taint("NoSchedule"), &[]), None);
+        let bearing = |tolerations| {
+            toleration_period(&taint("NoExecute"), &serde_json::from_value::<Vec<_>>(tolerations).unwrap())
+        };
+        assert_eq!(toleration_period(&taint("NoSchedule"), &[]), None);
         assert_eq!(bearing(json!([])), Some(SignedDuration::ZERO));
         assert_eq!(bearing(json!([{"operator": "Exists"}])), None);
         let while_long = json!([{"operator": "Exists", "tolerationSeconds": 60}, {"key": "ill", "operator": "Exists", "tolerationSeconds": 30}]);

@@ -1,4 +1,4 @@
-//! What the API serves, from its discovery documents. Used by the controllers that deal with every kind.
+//! API discovery for the controllers that handle every resource.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResource as Served;
 use kube::discovery::ApiResource;
@@ -6,46 +6,47 @@ use objects::status::Status;
 
 /// One kind, in its group's preferred version, or the next best that has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Kind {
+pub(crate) struct ServedResource {
     pub(crate) resource: ApiResource,
     pub(crate) namespaced: bool,
     verbs: Vec<String>,
 }
 
-impl Kind {
-    pub(crate) fn can(&self, verb: &str) -> bool {
+impl ServedResource {
+    pub(crate) fn supports(&self, verb: &str) -> bool {
         self.verbs.iter().any(|v| v == verb)
     }
 }
 
-/// What discovery told, and what it failed to.
+/// The discovered resources and the groups that failed.
 #[derive(Debug, Default)]
 pub(crate) struct Discovered {
-    pub(crate) kinds: Vec<Kind>,
-    /// Groups that could not be asked, as `group/version`.
+    pub(crate) kinds: Vec<ServedResource>,
+    /// Groups whose discovery failed, as `group/version`.
     pub(crate) failed: Vec<String>,
 }
 
 pub(crate) async fn discover(client: &kube::Client) -> kube::Result<Discovered> {
     let mut found = Discovered::default();
-    found.ask(client, "", vec!["v1".to_owned()]).await;
+    found.discover_group(client, "", vec!["v1".to_owned()]).await;
     for group in client.list_api_groups().await?.groups {
         let preferred = group.preferred_version.map(|preferred| preferred.version);
         let mut versions: Vec<String> = group.versions.into_iter().map(|version| version.version).collect();
         versions.sort_by_key(|version| Some(version) != preferred.as_ref());
-        found.ask(client, &group.name, versions).await;
+        found.discover_group(client, &group.name, versions).await;
     }
     Ok(found)
 }
 
-/// Whether a kind is not served, or no longer in this version: that says nothing of its objects, which may all be there.
+/// Whether the error means that the resource or version is not served. Its objects may still exist.
 pub(crate) fn is_unserved(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.message == Status::unknown_path().message())
 }
 
 impl Discovered {
-    /// Adds what a group has. Where a version cannot tell, those after it are not asked: their kinds may be the same.
-    async fn ask(&mut self, client: &kube::Client, group: &str, versions: Vec<String>) {
+    /// Adds a group's resources. If a version fails, later versions are skipped, because they may serve the same
+    /// resources.
+    async fn discover_group(&mut self, client: &kube::Client, group: &str, versions: Vec<String>) {
         let mut versions = versions.into_iter();
         while let Some(version) = versions.next() {
             let listed = if group.is_empty() {
@@ -55,8 +56,8 @@ impl Discovered {
             };
             match listed {
                 Ok(list) => list.resources.into_iter().for_each(|served| self.add(group, &version, served)),
-                // The group went away between the two requests: then so did its objects. Another's server that has yet to begin says
-                // the same in other words, and nothing of its objects.
+                // The group was removed between the two requests, and its objects with it. An aggregated API server
+                // that is still starting returns a different error, which implies nothing about its objects.
                 Err(error) if is_unserved(&error) => {}
                 Err(_) => {
                     let unknown = std::iter::once(version).chain(versions);
@@ -68,14 +69,14 @@ impl Discovered {
 
     /// Adds a kind, unless a version that is preferred has it, too.
     fn add(&mut self, group: &str, version: &str, served: Served) {
-        let is_known = |known: &Kind| known.resource.group == group && known.resource.plural == served.name;
+        let is_known = |known: &ServedResource| known.resource.group == group && known.resource.plural == served.name;
         if !self.kinds.iter().any(is_known) {
             self.kinds.extend(kind(group, version, served));
         }
     }
 }
 
-fn kind(group: &str, version: &str, served: Served) -> Option<Kind> {
+fn kind(group: &str, version: &str, served: Served) -> Option<ServedResource> {
     if served.name.contains('/') {
         return None;
     }
@@ -86,7 +87,7 @@ fn kind(group: &str, version: &str, served: Served) -> Option<Kind> {
         kind: served.kind,
         plural: served.name,
     };
-    Some(Kind { resource, namespaced: served.namespaced, verbs: served.verbs })
+    Some(ServedResource { resource, namespaced: served.namespaced, verbs: served.verbs })
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Pod disruption budgets: how many pods of a budget may be evicted now. The eviction call of the API server trusts
-//! the number written here and notes each pod it lets go in `disruptedPods`; this controller strikes them off when
-//! they are gone, or stay.
+//! The PodDisruptionBudget controller: computes how many pods may be evicted. The Eviction API relies on this number
+//! and records each admitted pod in `disruptedPods`; this controller removes the entry when the pod is deleted or the
+//! deletion times out.
 
 mod plan;
 mod scale;
@@ -19,10 +19,10 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::PostParams;
 use objects::pods::is_selectable;
 
-use self::plan::Expected;
-use self::scale::Scales;
-use crate::claim;
+use self::plan::ExpectedPods;
+use self::scale::ScaleFinder;
 use crate::context::{Context, synced};
+use crate::controller_ref;
 use crate::error::ReconcileError;
 use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
@@ -31,14 +31,14 @@ struct Controller {
     context: Context,
     budgets: Informer<PodDisruptionBudget>,
     pods: Informer<Pod>,
-    scales: Scales,
+    scales: ScaleFinder,
     events: EventRecorder,
 }
 
 pub(crate) fn start(context: &Context) {
     stale::start(context);
     let (budgets, pods) = (context.informers.of::<PodDisruptionBudget>(), context.informers.of::<Pod>());
-    let scales = Scales::new(context);
+    let scales = ScaleFinder::new(context);
     let queue = context.queue("disruption");
     context.feed_own(&budgets, &queue);
     let covering = budgets.clone();
@@ -59,7 +59,7 @@ pub(crate) fn start(context: &Context) {
     context.run(queue, Controller { context: context.clone(), budgets, pods, scales, events }, ready);
 }
 
-/// A change of the number of pods that an owner wants concerns the budgets of its namespace.
+/// Enqueues the namespace's PDBs when an owner's replica count changes.
 fn feed_owner<K: Observed>(
     context: &Context,
     owners: &Informer<K>,
@@ -80,11 +80,11 @@ fn feed_owner<K: Observed>(
 /// A budget without a selector covers nothing, one with an empty selector everything in its namespace.
 fn covers(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
     let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    is_selectable(pod) && selector.is_some_and(|selector| claim::selects(selector, &pod.metadata))
+    is_selectable(pod) && selector.is_some_and(|selector| controller_ref::selects(selector, &pod.metadata))
 }
 
 impl Controller {
-    async fn expected(&self, budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Result<Expected, ReconcileError> {
+    async fn expected(&self, budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Result<ExpectedPods, ReconcileError> {
         let spec = budget.spec.clone().unwrap_or_default();
         if !plan::needs_scale(&spec) {
             return Ok(plan::expected(&spec, pods.len(), 0));
@@ -92,16 +92,16 @@ impl Controller {
         let (mut replicas, mut unmanaged): (HashMap<String, i32>, bool) = (HashMap::new(), false);
         let mut seen = HashSet::new();
         for pod in pods {
-            let Some(owner) = claim::controller_of(&pod.metadata) else {
+            let Some(owner) = controller_ref::controller_of(&pod.metadata) else {
                 unmanaged = true;
                 continue;
             };
-            // Asked once for all its pods: for some kinds this is a request.
+            // Look up each owner once: for some kinds this is an API request.
             if !seen.insert(owner.uid.as_str()) {
                 continue;
             }
             let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-            let Some((uid, wanted)) = self.scales.of(namespace, owner).await? else {
+            let Some((uid, wanted)) = self.scales.find(namespace, owner).await? else {
                 let name = pod.metadata.name.as_deref().unwrap_or_default();
                 return Err(ReconcileError::Blocked(format!("found no controllers for pod \"{name}\"")));
             };
@@ -116,7 +116,8 @@ impl Controller {
 
     fn warn_unmanaged(&self, budget: &PodDisruptionBudget) {
         let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-        let selector = selector.and_then(|s| claim::selector(s).ok()).map(|s| s.to_string()).unwrap_or_default();
+        let selector =
+            selector.and_then(|s| controller_ref::selector(s).ok()).map(|s| s.to_string()).unwrap_or_default();
         let message = format!(
             "Pods selected by this PodDisruptionBudget (selector: {selector}) were found to be unmanaged. As a result, \
              the status of the PDB cannot be calculated correctly, which may result in undefined behavior. To account \
@@ -171,5 +172,88 @@ impl Reconcile for Controller {
     }
 }
 
+/// The PodDisruptionBudget controller against the fake API server.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::Informers;
+    use client::testing::FakeApi;
+    use k8s_openapi::api::apps::v1::ReplicaSetSpec;
+    use k8s_openapi::api::policy::v1::{PodDisruptionBudgetSpec, PodDisruptionBudgetStatus};
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
+    use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::Config;
+    use crate::pods::fixture::{labelled, ready};
+
+    fn replica_set(replicas: i32) -> ReplicaSet {
+        ReplicaSet {
+            metadata: ObjectMeta {
+                name: Some("web".into()),
+                namespace: Some("ns".into()),
+                uid: Some("set".into()),
+                ..ObjectMeta::default()
+            },
+            spec: ReplicaSetSpec { replicas: Some(replicas), ..ReplicaSetSpec::default() },
+            status: None,
+        }
+    }
+
+    fn owned(name: &str) -> Pod {
+        let mut pod = labelled(ready(name, "n", 0), &[("app", "a")]);
+        pod.metadata.owner_references = Some(vec![OwnerReference {
+            api_version: "apps/v1".into(),
+            kind: "ReplicaSet".into(),
+            name: "web".into(),
+            uid: "set".into(),
+            controller: Some(true),
+            ..OwnerReference::default()
+        }]);
+        pod
+    }
+
+    fn budget() -> PodDisruptionBudget {
+        let match_labels = Some([("app".to_owned(), "a".to_owned())].into());
+        PodDisruptionBudget {
+            metadata: ObjectMeta { name: Some("b".into()), namespace: Some("ns".into()), ..ObjectMeta::default() },
+            spec: Some(PodDisruptionBudgetSpec {
+                max_unavailable: Some(IntOrString::Int(1)),
+                selector: Some(LabelSelector { match_labels, ..LabelSelector::default() }),
+                ..PodDisruptionBudgetSpec::default()
+            }),
+            status: None,
+        }
+    }
+
+    fn status(fake: &FakeApi) -> Option<PodDisruptionBudgetStatus> {
+        fake.get::<PodDisruptionBudget>("ns", "b")?.status
+    }
+
+    #[tokio::test]
+    async fn status_follows_pods_and_owner_scale() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        start(&Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone()));
+        fake.put(&replica_set(3)).unwrap();
+        for name in ["a", "b", "c"] {
+            fake.put(&owned(name)).unwrap();
+        }
+        fake.put(&budget()).unwrap();
+        fake.wait_for(|f| status(f).filter(|s| s.disruptions_allowed == Some(1))).await.expect("one may go");
+        fake.put(&replica_set(4)).unwrap();
+        let strict =
+            fake.wait_for(|f| status(f).filter(|s| s.disruptions_allowed == Some(0))).await.expect("none may go");
+        assert_eq!((strict.expected_pods, strict.desired_healthy, strict.current_healthy), (Some(4), Some(3), Some(3)));
+        fake.put(&owned("d")).unwrap();
+        fake.wait_for(|f| status(f).filter(|s| s.disruptions_allowed == Some(1))).await.expect("one may go again");
+    }
+
+    #[test]
+    fn ignores_mirror_pods() {
+        let mut shown = owned("a");
+        assert!(covers(&budget(), &shown));
+        shown.metadata.annotations = Some([("kubernetes.io/config.mirror".to_owned(), "x".to_owned())].into());
+        assert!(!covers(&budget(), &shown));
+    }
+}

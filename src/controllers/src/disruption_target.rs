@@ -1,5 +1,5 @@
-//! Pods that a controller ends on its own account say so in a `DisruptionTarget` condition before they are deleted,
-//! so that jobs can tell a disruption from a failure. Used by taint eviction and pod garbage collection.
+//! Adds the `DisruptionTarget` condition before a controller deletes a pod, so that Jobs can distinguish disruptions
+//! from failures. Used by taint eviction and pod garbage collection.
 
 use client::Api;
 use client::retry::optional;
@@ -16,8 +16,8 @@ pub(crate) struct Disruption {
     pub(crate) message: &'static str,
 }
 
-/// `pod` with the condition, if it is not there yet, and with phase `Failed`, if it is to `fail`. One that has ended by itself was not
-/// disrupted by that. `None` if nothing changes.
+/// Returns `pod` with the condition and, if `fail` is set, phase `Failed`. A pod that terminated by itself is not
+/// marked. `None` if nothing changes.
 pub(crate) fn marked(pod: &Pod, disruption: Option<Disruption>, fail: bool, now: Timestamp) -> Option<Pod> {
     if fail && pods::is_terminal(pod) {
         return None;

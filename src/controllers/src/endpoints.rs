@@ -1,14 +1,13 @@
-//! Endpoint slices, and the older Endpoints objects, of services with a selector. One reconciliation per service
-//! brings both up to date.
+//! The EndpointSlice and Endpoints controller for Services with a selector. One reconciliation updates both kinds.
 
 mod backend;
+mod hint_events;
 mod hints;
 mod legacy;
 mod mirror;
-mod obstacles;
 mod slices;
 mod subsets;
-mod trigger;
+mod trigger_time;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,15 +20,15 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, PostParams};
 use objects::pods::is_selectable;
 
-use self::backend::{Backend, Targets};
-use self::hints::Places;
-use self::obstacles::Obstacles;
+use self::backend::{Backend, PortResolver};
+use self::hint_events::HintEvents;
+use self::hints::ZoneTopology;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
+use crate::expectations::Expectations;
 use crate::pods;
 use crate::runner::{Next, Reconcile};
 use crate::template;
-use crate::writes::Writes;
 
 /// Managed slices by `namespace/service`.
 const BY_SERVICE: Index<EndpointSlice> = Index {
@@ -53,8 +52,8 @@ struct Controller {
     slices: Informer<EndpointSlice>,
     endpoints: Informer<Endpoints>,
     events: EventRecorder,
-    writes: Writes,
-    obstacles: Obstacles,
+    expectations: Expectations,
+    hint_events: HintEvents,
 }
 
 pub(crate) fn start(context: &Context) {
@@ -67,7 +66,7 @@ pub(crate) fn start(context: &Context) {
     let selecting = services.clone();
     context.feed(&pods, &queue, move |change| services_of(change, &selecting));
     let (behind, running) = (services.clone(), pods.clone());
-    context.feed(&nodes, &queue, move |change| services_near(change, &behind, &running));
+    context.feed(&nodes, &queue, move |change| services_affected_by_node(change, &behind, &running));
     context.feed(&slices, &queue, |change| {
         let states = [Some(change.object()), change.old()].into_iter().flatten();
         states.filter_map(|slice| service_of(&slice.metadata)).collect()
@@ -79,9 +78,10 @@ pub(crate) fn start(context: &Context) {
     let ready = vec![synced(&services), synced(&pods), synced(&slices), synced(&endpoints), synced(&nodes)];
     let context = context.clone();
     let runner = context.clone();
-    let (events, writes) = (context.recorder("endpoint-slice-controller"), Writes::default());
-    let obstacles = Obstacles::default();
-    let controller = Controller { context, services, pods, nodes, slices, endpoints, events, writes, obstacles };
+    let (events, expectations) = (context.recorder("endpoint-slice-controller"), Expectations::default());
+    let hint_events = HintEvents::default();
+    let controller =
+        Controller { context, services, pods, nodes, slices, endpoints, events, expectations, hint_events };
     runner.run(queue, controller, ready);
 }
 
@@ -91,11 +91,11 @@ fn selects(service: &Service, pod: &Pod) -> bool {
         && selector.is_some_and(|selector| selector.iter().all(|(name, value)| pods::label(pod, name) == Some(value)))
 }
 
-/// The services that a changed pod is, or was, behind.
+/// The Services that select, or selected, a changed pod.
 fn services_of(change: &Change<Pod>, services: &Informer<Service>) -> Vec<ObjectKey> {
     let (pod, old) = (change.object(), change.old());
     if let Some(old) = old
-        && !matters(old, pod)
+        && !affects_endpoints(old, pod)
     {
         return Vec::new();
     }
@@ -104,8 +104,13 @@ fn services_of(change: &Change<Pod>, services: &Informer<Service>) -> Vec<Object
     services.in_namespace(namespace).iter().filter(|s| behind(s)).map(|s| ObjectKey::of(&**s)).collect()
 }
 
-/// The services of which a changed node has endpoints in another zone, and those whose endpoints zones share by what nodes have.
-fn services_near(change: &Change<Node>, services: &Informer<Service>, pods: &Informer<Pod>) -> Vec<ObjectKey> {
+/// The Services affected by a node change: those with endpoints on a node whose zone changed, and those with
+/// topology-aware routing if its capacity changed.
+fn services_affected_by_node(
+    change: &Change<Node>,
+    services: &Informer<Service>,
+    pods: &Informer<Pod>,
+) -> Vec<ObjectKey> {
     let (node, old) = (change.object(), change.old());
     let mut near = Vec::new();
     if old.and_then(|old| hints::zone_of(old)) != hints::zone_of(node) {
@@ -114,15 +119,17 @@ fn services_near(change: &Change<Node>, services: &Informer<Service>, pods: &Inf
             near.extend(all.iter().filter(|service| selects(service, &pod)).map(|service| ObjectKey::of(&**service)));
         }
     }
-    if old.is_none_or(|old| hints::room(old) != hints::room(node)) {
+    if old.is_none_or(|old| hints::zone_and_cpu(old) != hints::zone_and_cpu(node)) {
         let all = services.list();
-        near.extend(all.iter().filter(|service| hints::is_shared(service)).map(|service| ObjectKey::of(&**service)));
+        near.extend(
+            all.iter().filter(|service| hints::is_topology_aware(service)).map(|service| ObjectKey::of(&**service)),
+        );
     }
     near
 }
 
 /// Whether a change of a pod can change what services list of it.
-fn matters(old: &Pod, new: &Pod) -> bool {
+fn affects_endpoints(old: &Pod, new: &Pod) -> bool {
     let face = |pod: &Pod| (pods::is_ready(pod), pods::is_terminating(pod), pods::is_terminal(pod));
     face(old) != face(new)
         || pods::addresses(old) != pods::addresses(new)
@@ -134,7 +141,7 @@ fn matters(old: &Pod, new: &Pod) -> bool {
 /// Carries out a plan for the slices of `key`.
 async fn write_slices(
     context: &Context,
-    writes: &Writes,
+    writes: &Expectations,
     key: &ObjectKey,
     plan: slices::Plan,
 ) -> Result<(), ReconcileError> {
@@ -142,35 +149,35 @@ async fn write_slices(
     for slice in plan.update {
         let name = slice.metadata.name.as_deref().unwrap_or_default();
         let written = api.replace(name, &PostParams::default(), &slice).await?;
-        writes.wrote(key, &written);
+        writes.expect_write(key, &written);
     }
     for slice in plan.create {
         let written = api.create(&PostParams::default(), &slice).await?;
-        writes.wrote(key, &written);
+        writes.expect_write(key, &written);
     }
     for slice in plan.delete {
         let name = slice.metadata.name.as_deref().unwrap_or_default();
         optional(api.delete(name, &DeleteParams::default()).await)?;
-        writes.deleted(key, &*slice);
+        writes.expect_deletion(key, &*slice);
     }
     Ok(())
 }
 
 impl Controller {
-    fn places(&self, service: &Service, backends: &[(backend::Family, Backend)]) -> Places {
+    fn topology(&self, service: &Service, backends: &[(backend::Family, Backend)]) -> ZoneTopology {
         let zone = |name: &String| {
             let node = self.nodes.get("", name)?;
             Some((name.clone(), hints::zone_of(&node)?.to_owned()))
         };
         let zones: HashMap<String, String> =
             backends.iter().filter_map(|(_, backend)| zone(backend.node.as_ref()?)).collect();
-        match hints::is_shared(service) {
-            true => Places { zones, capacity: hints::capacity(&self.nodes.list()) },
-            false => Places { zones, ..Places::default() },
+        match hints::is_topology_aware(service) {
+            true => ZoneTopology { zones, capacity: hints::capacity(&self.nodes.list()) },
+            false => ZoneTopology { zones, ..ZoneTopology::default() },
         }
     }
 
-    /// Tells the service's owner why its endpoints are not as they should be.
+    /// Records a warning event on the Service for a failed update.
     fn report(&self, key: &ObjectKey, service: &Service, error: &ReconcileError) {
         if let ReconcileError::Api(cause) = error
             && !error.is_expected()
@@ -192,7 +199,7 @@ impl Controller {
         Ok(())
     }
 
-    /// The service is gone: what it owned follows by garbage collection, save Endpoints, which has no owner.
+    /// Deletes the Endpoints of a deleted Service. It has no owner reference, so garbage collection does not remove it.
     async fn clean(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
         let managed = self.endpoints.get_key(key).is_some_and(|endpoints| {
             let labels = endpoints.metadata.labels.as_ref();
@@ -205,8 +212,8 @@ impl Controller {
                 other => drop(other?),
             }
         }
-        self.writes.forget(key);
-        self.obstacles.news(key, &[]);
+        self.expectations.forget(key);
+        self.hint_events.unreported(key, &[]);
         Ok(Next::Done)
     }
 }
@@ -219,25 +226,25 @@ impl Reconcile for Controller {
         if external || spec.selector.is_none_or(|s| s.is_empty()) || service.metadata.deletion_timestamp.is_some() {
             return Ok(Next::Done);
         }
-        if !self.writes.settled(&key, &self.slices) {
-            return Ok(Next::After(crate::writes::LOOK_AGAIN));
+        if !self.expectations.satisfied(&key, &self.slices) {
+            return Ok(Next::After(crate::expectations::RECHECK_DELAY));
         }
         let families = backend::families(&service);
         let selected: Vec<Arc<Pod>> =
             self.pods.in_namespace(&key.namespace).into_iter().filter(|pod| selects(&service, pod)).collect();
-        let (mut targets, mut backends) = (Targets::of(&service), Vec::new());
+        let (mut targets, mut backends) = (PortResolver::new(&service), Vec::new());
         for family in &families {
             let on_pod = |pod: &Arc<Pod>| Some((*family, backend::backend(&mut targets, pod, *family)?));
             backends.extend(selected.iter().filter_map(on_pod));
         }
         drop(targets);
         let existing = self.slices.by_index(&BY_SERVICE, &key.to_string());
-        let mut plan = slices::plan(&service, &backends, &families, &existing, &self.places(&service, &backends));
-        trigger::date(&mut plan, &service, &selected, &existing);
-        for obstacle in self.obstacles.news(&key, &plan.obstacles) {
+        let mut plan = slices::plan(&service, &backends, &families, &existing, &self.topology(&service, &backends));
+        trigger_time::annotate(&mut plan, &service, &selected, &existing);
+        for obstacle in self.hint_events.unreported(&key, &plan.hint_errors) {
             self.events.event(&*service, EventType::Warning, "TopologyAwareHintsDisabled", obstacle);
         }
-        if let Err(error) = write_slices(&self.context, &self.writes, &key, plan).await {
+        if let Err(error) = write_slices(&self.context, &self.expectations, &key, plan).await {
             self.report(&key, &service, &error);
             return Err(error);
         }
@@ -249,5 +256,128 @@ impl Reconcile for Controller {
     }
 }
 
+/// The endpoints controller against the fake API server, and shared fixtures.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::testing::{Failure, FakeApi};
+    use client::{Informers, ObjectKey};
+    use k8s_openapi::api::core::v1::{Endpoints, Event, Node, Pod, Service};
+    use k8s_openapi::api::discovery::v1::EndpointSlice;
+    use serde_json::json;
+    use tokio_util::sync::CancellationToken;
+
+    use super::slices::Plan;
+    use crate::Config;
+    use crate::context::Context;
+    use crate::expectations::Expectations;
+    use crate::pods::fixture;
+
+    pub(super) fn service() -> Service {
+        serde_json::from_value(json!({
+            "metadata": {"name": "web", "namespace": "ns", "uid": "svc"},
+            "spec": {"selector": {"app": "web"}, "clusterIP": "10.43.0.7", "ipFamilies": ["IPv4"],
+                     "ports": [{"port": 80, "targetPort": "http", "protocol": "TCP"}]}
+        }))
+        .unwrap()
+    }
+
+    pub(super) fn pod(name: &str, address: &str, ready: bool) -> Pod {
+        let pod = if ready { fixture::ready(name, "n1", 0) } else { fixture::pod(name, "Running") };
+        let mut pod = fixture::labelled(pod, &[("app", "web")]);
+        pod.status.as_mut().unwrap().pod_ip = Some(address.into());
+        let ports = json!([{"name": "c", "ports": [{"name": "http", "containerPort": 8080}]}]);
+        pod.spec.as_mut().unwrap().containers = serde_json::from_value(ports).unwrap();
+        pod
+    }
+
+    #[tokio::test]
+    async fn both_objects_follow_the_pods_of_a_service() {
+        let fake = FakeApi::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        super::start(&context);
+        fake.put(&service()).unwrap();
+        fake.put(&pod("a", "10.0.0.1", true)).unwrap();
+        let slice_addresses = |f: &FakeApi| -> Vec<String> {
+            f.list::<EndpointSlice>()
+                .into_iter()
+                .flat_map(|s| s.endpoints)
+                .flatten()
+                .flat_map(|e| e.addresses)
+                .collect()
+        };
+        fake.wait_for(|f| (slice_addresses(f) == ["10.0.0.1"]).then_some(())).await.expect("first pod");
+        fake.put(&pod("b", "10.0.0.2", true)).unwrap();
+        fake.wait_for(|f| (slice_addresses(f).len() == 2).then_some(())).await.expect("second pod");
+        fake.delete::<Pod>("ns", "a").unwrap();
+        fake.put(&{
+            let mut gone = pod("a", "10.0.0.1", true);
+            gone.status.as_mut().unwrap().phase = Some("Succeeded".into());
+            gone
+        })
+        .unwrap();
+        fake.wait_for(|f| (slice_addresses(f) == ["10.0.0.2"]).then_some(())).await.expect("first pod ended");
+        let listed = |f: &FakeApi| f.get::<Endpoints>("ns", "web")?.subsets?.first()?.addresses.clone();
+        fake.wait_for(|f| listed(f).filter(|a| a.len() == 1 && a[0].ip == "10.0.0.2")).await.expect("endpoints");
+        fake.delete::<Service>("ns", "web").unwrap();
+        fake.wait_for(|f| f.get::<Endpoints>("ns", "web").is_none().then_some(())).await.expect("endpoints gone");
+    }
+
+    #[tokio::test]
+    async fn node_zone_change_updates_endpoints() {
+        let fake = FakeApi::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        super::start(&context);
+        let node = |labels: serde_json::Value| -> Node {
+            serde_json::from_value(json!({"metadata": {"name": "n1", "labels": labels}})).unwrap()
+        };
+        fake.put(&node(json!({}))).unwrap();
+        fake.put(&service()).unwrap();
+        fake.put(&pod("a", "10.0.0.1", true)).unwrap();
+        let zones = |f: &FakeApi| -> Vec<Option<String>> {
+            f.list::<EndpointSlice>().into_iter().flat_map(|s| s.endpoints).flatten().map(|e| e.zone).collect()
+        };
+        fake.wait_for(|f| (zones(f) == [None::<String>]).then_some(())).await.expect("an endpoint without a zone");
+        fake.put(&node(json!({"topology.kubernetes.io/zone": "east"}))).unwrap();
+        fake.wait_for(|f| (zones(f) == [Some("east".to_owned())]).then_some(())).await.expect("its zone");
+    }
+
+    #[tokio::test]
+    async fn failed_slice_update_records_event() {
+        let fake = FakeApi::new();
+        fake.fail_once("POST", "/endpointslices", Failure::new(403, "Forbidden", "exceeded quota"));
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        super::start(&Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new()));
+        fake.put(&service()).unwrap();
+        let is_it = |event: &Event| event.reason.as_deref() == Some("FailedToUpdateEndpointSlices");
+        let told = fake.wait_for(|f| f.list::<Event>().into_iter().find(is_it)).await.expect("an event");
+        assert_eq!(told.message.unwrap(), "Error updating Endpoint Slices for Service ns/web: exceeded quota");
+    }
+
+    #[tokio::test]
+    async fn failed_slice_deletion_does_not_block_updates() {
+        let fake = FakeApi::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        let old = json!({"metadata": {"name": "old", "namespace": "ns"}, "addressType": "IPv4", "endpoints": []});
+        fake.put(&serde_json::from_value::<EndpointSlice>(old).unwrap()).unwrap();
+        let known = context.informers.of::<EndpointSlice>();
+        assert!(known.until("ns", "old", |_| true).await);
+        fake.fail_once("DELETE", "/endpointslices", Failure::new(500, "InternalError", "a webhook does not answer"));
+        let (writes, key) = (Expectations::default(), ObjectKey::new("ns", "web"));
+        let plan = || Plan { delete: vec![known.get("ns", "old").unwrap()], ..Plan::default() };
+        assert!(super::write_slices(&context, &writes, &key, plan()).await.is_err());
+        assert!(writes.satisfied(&key, &known));
+        super::write_slices(&context, &writes, &key, plan()).await.unwrap();
+        assert!(fake.list::<EndpointSlice>().is_empty());
+    }
+
+    #[test]
+    fn ignores_mirror_pods() {
+        let mut shown = pod("a", "10.0.0.1", true);
+        assert!(super::selects(&service(), &shown));
+        shown.metadata.annotations = Some([("kubernetes.io/config.mirror".to_owned(), "x".to_owned())].into());
+        assert!(!super::selects(&service(), &shown));
+    }
+}

@@ -1,4 +1,4 @@
-//! What can go wrong in one reconciliation. Conflicts and the like are ordinary: the key is tried again.
+//! Reconciliation errors. Conflicts and similar errors are expected, and the key is retried.
 
 use client::retry;
 use kube::core::ParseExpressionError;
@@ -16,7 +16,7 @@ pub(crate) enum ReconcileError {
 }
 
 impl ReconcileError {
-    /// Whether the failure is part of normal life and not worth a warning.
+    /// Whether the error is routine and needs no warning.
     pub(crate) fn is_expected(&self) -> bool {
         match self {
             Self::Api(error) => {

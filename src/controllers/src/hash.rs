@@ -1,5 +1,5 @@
-//! Short names for templates: FNV-1a over their JSON, written in an alphabet without vowels and lookalikes, so that
-//! no word can come of it. The same as upstream's in form, not in value.
+//! Template hashes for object names: FNV-1a over the JSON, encoded without vowels or look-alike characters. The format
+//! matches upstream's; the values do not.
 
 use objects::names;
 use serde::Serialize;

@@ -13,7 +13,7 @@ pub(crate) fn resolve(value: &IntOrString, total: i32, round: Round) -> i32 {
     objects::intstr::scaled(value, total, round == Round::Up).unwrap_or(0)
 }
 
-/// How many pods a rolling update may have above and below the wanted number. Not both are zero: it would never end.
+/// Resolves `maxSurge` and `maxUnavailable`. They are never both zero, or the rollout could not progress.
 pub(crate) fn surge_and_unavailable(
     surge: Option<&IntOrString>,
     unavailable: Option<&IntOrString>,

@@ -1,13 +1,13 @@
-//! Jobs: run pods until enough of them have succeeded. Pods carry a finalizer until the job's status has counted
-//! them, so that none is lost or counted twice whoever deletes it.
+//! The Job controller: runs pods until enough have succeeded. Pods carry a tracking finalizer until the Job's status
+//! counts them, so that none is lost or counted twice.
 
+pub(crate) mod accessors;
 mod indexes;
 mod orphans;
 mod per_index;
 mod plan;
 mod policy;
 mod ttl;
-pub(crate) mod view;
 
 use std::sync::Arc;
 
@@ -22,15 +22,15 @@ use serde_json::json;
 
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
+use crate::expectations::{Expectations, RECHECK_DELAY};
 use crate::runner::{Next, Reconcile};
-use crate::writes::{LOOK_AGAIN, Writes};
-use crate::{claim, pods, template};
+use crate::{controller_ref, pods, template};
 
 struct Controller {
     context: Context,
     jobs: Informer<Job>,
     pods: Informer<Pod>,
-    writes: Writes,
+    expectations: Expectations,
     events: EventRecorder,
 }
 
@@ -42,11 +42,15 @@ pub(crate) fn start(context: &Context) {
     context.feed_own(&jobs, &queue);
     let adopters = jobs.clone();
     context.feed(&pods, &queue, move |change| {
-        claim::owner_keys(change, &adopters, |job| job.spec.as_ref()?.selector.clone())
+        controller_ref::owner_keys(change, &adopters, |job| job.spec.as_ref()?.selector.clone())
     });
     let ready = vec![synced(&jobs), synced(&pods)];
     let events = context.recorder("job-controller");
-    context.run(queue, Controller { context: context.clone(), jobs, pods, writes: Writes::default(), events }, ready);
+    context.run(
+        queue,
+        Controller { context: context.clone(), jobs, pods, expectations: Expectations::default(), events },
+        ready,
+    );
 }
 
 impl Controller {
@@ -55,17 +59,22 @@ impl Controller {
         let namespace = meta.namespace.as_deref().unwrap_or_default();
         let uid = meta.uid.as_deref().unwrap_or_default();
         let Some(selector) = job.spec.as_ref().and_then(|s| s.selector.clone()) else {
-            return Ok(claim::owned(&self.pods, namespace, uid));
+            return Ok(controller_ref::owned(&self.pods, namespace, uid));
         };
-        let candidates = claim::candidates(&self.pods, namespace, uid);
-        let claims = claim::sort(candidates, &claim::selector(&selector)?, uid, meta.deletion_timestamp.is_some());
-        claim::settle(&self.context.api(namespace), &self.context.api(namespace), job, claims).await
+        let candidates = controller_ref::candidates(&self.pods, namespace, uid);
+        let claims = controller_ref::classify(
+            candidates,
+            &controller_ref::selector(&selector)?,
+            uid,
+            meta.deletion_timestamp.is_some(),
+        );
+        controller_ref::adopt_and_release(&self.context.api(namespace), &self.context.api(namespace), job, claims).await
     }
 
-    /// Takes the tracking finalizer off a pod. One that is gone, or another by now, needs nothing.
-    async fn release(&self, api: &Api<Pod>, pod: &Pod) -> Result<(), ReconcileError> {
+    /// Does nothing if the pod was deleted or replaced.
+    async fn remove_tracking_finalizer(&self, api: &Api<Pod>, pod: &Pod) -> Result<(), ReconcileError> {
         let mut finalizers = pod.metadata.finalizers.clone().unwrap_or_default();
-        finalizers.retain(|finalizer| finalizer != view::FINALIZER);
+        finalizers.retain(|finalizer| finalizer != accessors::FINALIZER);
         let patch = json!({"metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version,
                                         "finalizers": finalizers}});
         optional(api.patch(pods::name(pod), &PatchParams::default(), &Patch::Merge(&patch)).await)?;
@@ -73,65 +82,66 @@ impl Controller {
     }
 
     async fn delete(&self, api: &Api<Pod>, key: &ObjectKey, job: &Job, pod: &Pod) -> Result<(), ReconcileError> {
-        self.release(api, pod).await?;
-        template::delete_own_pod(api, (key, &self.writes), pod).await?;
+        self.remove_tracking_finalizer(api, pod).await?;
+        template::delete_own_pod(api, (key, &self.expectations), pod).await?;
         self.events.event(job, EventType::Normal, "SuccessfulDelete", format!("Deleted pod: {}", pods::name(pod)));
         Ok(())
     }
 
-    /// The job is gone: nobody will count its pods.
-    async fn abandon(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
-        self.writes.forget(key);
+    /// Removes the finalizers from the pods of a deleted Job.
+    async fn release_pods_of_deleted_job(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
+        self.expectations.forget(key);
         let (api, mut refused) = (self.context.api::<Pod>(&key.namespace), None);
         for pod in self.pods.in_namespace(&key.namespace) {
-            let ours = claim::controller_of(&pod.metadata).is_some_and(|r| r.kind == "Job" && r.name == key.name);
-            if ours && view::has_finalizer(&pod) {
-                refused = self.release(&api, &pod).await.err().or(refused);
+            let ours =
+                controller_ref::controller_of(&pod.metadata).is_some_and(|r| r.kind == "Job" && r.name == key.name);
+            if ours && accessors::has_finalizer(&pod) {
+                refused = self.remove_tracking_finalizer(&api, &pod).await.err().or(refused);
             }
         }
         refused.map_or(Ok(Next::Done), Err)
     }
 
-    /// Finalizers come off only what the written status accounts for.
-    async fn carry_out(&self, key: &ObjectKey, job: &Job, plan: &plan::Plan) -> Result<(), ReconcileError> {
+    /// Removes finalizers only from pods that the stored status accounts for.
+    async fn apply_plan(&self, key: &ObjectKey, job: &Job, plan: &plan::Plan) -> Result<(), ReconcileError> {
         let api = self.context.api::<Pod>(&key.namespace);
         for pod in &plan.release {
-            match self.release(&api, pod).await {
-                // It has changed: its next event brings it back.
+            match self.remove_tracking_finalizer(&api, pod).await {
+                // The pod changed, and its update event enqueues the Job again.
                 Err(ReconcileError::Api(error)) if is_conflict(&error) => {}
                 other => other?,
             }
         }
         let mut refused = None;
         for pod in &plan.delete {
-            // The others go all the same.
+            // Continue with the other pods.
             refused = self.delete(&api, key, job, pod).await.err().or(refused);
         }
         if let Some(error) = refused {
             return Err(error);
         }
-        if plan.held {
-            template::report_held(&self.events, job);
+        if plan.throttled {
+            template::report_throttled(&self.events, job);
         }
-        let pod = |at: usize| view::pod(job, plan.create[at], plan.count_before(plan.create[at]));
-        let told = (&self.writes, &self.events);
-        let error = template::create_slowly(&api, job, told, plan.create.len(), &pod).await;
+        let pod = |at: usize| accessors::pod(job, plan.create[at], plan.count_before(plan.create[at]));
+        let told = (&self.expectations, &self.events);
+        let error = template::slow_start_create(&api, job, told, plan.create.len(), &pod).await;
         error.map_or(Ok(()), |error| Err(error.into()))
     }
 }
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
-        let Some(job) = self.jobs.get_key(&key) else { return self.abandon(&key).await };
+        let Some(job) = self.jobs.get_key(&key) else { return self.release_pods_of_deleted_job(&key).await };
         let foreign = job.spec.as_ref().and_then(|s| s.managed_by.as_deref());
         if foreign.is_some_and(|manager| manager != "kubernetes.io/job-controller") {
             return Ok(Next::Done);
         }
-        if !self.writes.settled(&key, &self.pods) {
-            return Ok(Next::After(LOOK_AGAIN));
+        if !self.expectations.satisfied(&key, &self.pods) {
+            return Ok(Next::After(RECHECK_DELAY));
         }
         let owned = self.claimed(&job).await?;
-        let plan = plan::plan(&plan::State { job: &job, pods: &owned, now: Timestamp::now() });
+        let plan = plan::plan(&plan::JobState { job: &job, pods: &owned, now: Timestamp::now() });
         if job.status.as_ref() != Some(&plan.status) && job.metadata.deletion_timestamp.is_none() {
             let object = Job { status: Some(plan.status.clone()), ..(*job).clone() };
             let api = self.context.api::<Job>(&key.namespace);
@@ -141,10 +151,114 @@ impl Reconcile for Controller {
             let kind = if *good { EventType::Normal } else { EventType::Warning };
             self.events.event(&*job, kind, reason, message.clone());
         }
-        self.carry_out(&key, &job, &plan).await?;
-        Ok(Next::soonest([plan.again]))
+        self.apply_plan(&key, &job, &plan).await?;
+        Ok(Next::soonest([plan.requeue_after]))
     }
 }
 
+/// The Job controller against the fake API server.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::Api;
+    use client::Informers;
+    use client::testing::{Failure, FakeApi};
+    use k8s_openapi::api::batch::v1::Job;
+    use k8s_openapi::api::core::v1::Pod;
+    use kube::api::{Patch, PatchParams};
+    use serde_json::json;
+    use tokio_util::sync::CancellationToken;
+
+    use super::accessors;
+    use crate::Config;
+    use crate::context::Context;
+
+    #[tokio::test]
+    async fn a_job_runs_to_completion_and_is_cleaned_up() {
+        let fake = FakeApi::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        super::start(&context);
+        let job = json!({"metadata": {"name": "j", "namespace": "ns"}, "spec": {
+        "completions": 2, "parallelism": 2, "ttlSecondsAfterFinished": 0,
+        "selector": {"matchLabels": {"job": "j"}},
+        "template": {"metadata": {"labels": {"job": "j"}},
+                     "spec": {"restartPolicy": "Never", "containers": [{"name": "c"}]}}}});
+        fake.put(&serde_json::from_value::<Job>(job).unwrap()).unwrap();
+        let pods = fake.wait_for(|f| Some(f.list::<Pod>()).filter(|p| p.len() == 2)).await.expect("pods");
+        assert!(pods.iter().all(accessors::has_finalizer));
+        let api: Api<Pod> = Api::namespaced(fake.client(), "ns");
+        for pod in &pods {
+            let done = Patch::Merge(json!({"status": {"phase": "Succeeded"}}));
+            api.patch_status(pod.metadata.name.as_deref().unwrap(), &PatchParams::default(), &done).await.unwrap();
+        }
+        fake.wait_for(|f| f.list::<Pod>().iter().all(|p| !accessors::has_finalizer(p)).then_some(()))
+            .await
+            .expect("released");
+        // The time to live of zero deletes it, in the foreground, once it is complete.
+        let ending = |f: &FakeApi| f.get::<Job>("ns", "j").filter(|j| j.metadata.deletion_timestamp.is_some());
+        let job = fake.wait_for(ending).await.expect("deleted after it finished");
+        assert_eq!(job.status.unwrap().succeeded, Some(2));
+        assert_eq!(fake.list::<Pod>().len(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_deletion_that_fails_is_tried_again_soon() {
+        let fake = FakeApi::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        super::start(&context);
+        let job = json!({"metadata": {"name": "j", "namespace": "ns"}, "spec": {
+        "selector": {"matchLabels": {"job": "j"}},
+        "template": {"metadata": {"labels": {"job": "j"}},
+                     "spec": {"restartPolicy": "Never", "containers": [{"name": "c"}]}}}});
+        fake.put(&serde_json::from_value::<Job>(job).unwrap()).unwrap();
+        fake.wait_for(|f| f.list::<Pod>().pop()).await.expect("a pod");
+        fake.fail_once("DELETE", "/pods/", Failure::new(500, "InternalError", "a webhook does not answer"));
+        let api: Api<Job> = Api::namespaced(fake.client(), "ns");
+        let suspended = Patch::Merge(json!({"spec": {"suspend": true}}));
+        api.patch("j", &PatchParams::default(), &suspended).await.unwrap();
+        fake.wait_for(|f| f.list::<Pod>().is_empty().then_some(())).await.expect("no pod of a suspended job");
+    }
+
+    #[tokio::test]
+    async fn failed_pod_deletion_does_not_block_others() {
+        let fake = FakeApi::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        super::start(&context);
+        let job = json!({"metadata": {"name": "j", "namespace": "ns"}, "spec": {
+        "selector": {"matchLabels": {"job": "j"}}, "parallelism": 3, "completions": 3,
+        "template": {"metadata": {"labels": {"job": "j"}},
+                     "spec": {"restartPolicy": "Never", "containers": [{"name": "c"}]}}}});
+        fake.put(&serde_json::from_value::<Job>(job).unwrap()).unwrap();
+        let three = |f: &FakeApi| Some(f.list::<Pod>()).filter(|pods| pods.len() == 3);
+        for pod in fake.wait_for(three).await.expect("three pods") {
+            let path = format!("/pods/{}", pod.metadata.name.unwrap());
+            fake.fail_once("DELETE", &path, Failure::new(403, "Forbidden", "not yet"));
+        }
+        let api: Api<Job> = Api::namespaced(fake.client(), "ns");
+        let suspended = Patch::Merge(json!({"spec": {"suspend": true}}));
+        api.patch("j", &PatchParams::default(), &suspended).await.unwrap();
+        fake.wait_for(|f| f.list::<Pod>().is_empty().then_some(())).await.expect("no pod of a suspended job");
+        let mut tried = fake.writes();
+        tried.retain(|write| write.starts_with("DELETE "));
+        tried.truncate(3);
+        tried.sort();
+        tried.dedup();
+        assert_eq!(tried.len(), 3, "each had its turn before the first had its second");
+    }
+
+    #[tokio::test]
+    async fn removes_finalizer_from_orphaned_pod() {
+        let fake = FakeApi::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        super::start(&context);
+        let pod = json!({"metadata": {"name": "left", "namespace": "ns", "labels": {"job": "gone"},
+        "finalizers": [accessors::FINALIZER, "example.com/kept"]}, "status": {"phase": "Succeeded"}});
+        fake.put(&serde_json::from_value::<Pod>(pod).unwrap()).unwrap();
+        let kept = |f: &FakeApi| f.get::<Pod>("ns", "left")?.metadata.finalizers.filter(|list| list.len() == 1);
+        let finalizers = fake.wait_for(kept).await.expect("the finalizer taken off");
+        assert_eq!(finalizers, ["example.com/kept"]);
+    }
+}

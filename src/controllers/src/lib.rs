@@ -1,18 +1,23 @@
-//! The controllers: what makes the cluster become what its objects say. Each is one file or folder with a pure plan
-//! (state and time in, commands out) and a thin shell that reads informers and writes through the API. They share
-//! one runner (`runner`), one kind of work queue (`queue`) and one way of knowing that their own writes have come
-//! back to them (`writes`), and of not repeating at once what failed at once (`setbacks`).
+//! The built-in controllers, rk's equivalent of kube-controller-manager.
 //!
-//! Called by the executable alone, on the server that is elected, perhaps again after a while without. Invariant: plans use no clock, task or file.
+//! Each controller has a pure plan (state and time in, actions out) and a thin shell that reads informers and writes
+//! through the API. They share the worker loop (`runner`), the work queue (`queue`), tracking of their own writes
+//! (`expectations`) and the back-off for pods that fail immediately (`failure_backoff`).
+//!
+//! The executable runs them on the elected leader, and may start them again after a re-election. Invariant: plans use
+//! no clock, task or file.
 #![forbid(unsafe_code)]
 
 mod affinity;
-mod claim;
+mod compat;
 mod conditions;
 mod context;
+mod controller_ref;
 mod discovery;
 mod disruption_target;
 mod error;
+mod expectations;
+mod failure_backoff;
 mod hash;
 mod intstr;
 mod metrics;
@@ -20,31 +25,29 @@ mod pods;
 mod queue;
 mod revisions;
 mod runner;
-mod setbacks;
 mod template;
-mod writes;
 
 mod attach_detach;
 mod autoscaler;
 mod certificates;
-mod claim_protection;
 mod cronjob;
 mod daemonset;
 mod deployment;
 mod device_taints;
 mod disruption;
 mod endpoints;
-mod garbage;
-mod group_protection;
+mod fair_queue;
+mod garbage_collector;
 mod helm_chart;
 mod job;
-mod lines;
 mod load_balancer;
 mod local_volumes;
 mod namespace;
 mod node_ipam;
 mod node_lifecycle;
 mod pod_gc;
+mod pod_group_protection;
+mod pvc_protection;
 mod replicaset;
 mod resource_claims;
 mod resource_quota;
@@ -56,50 +59,52 @@ mod storage_migration;
 mod token_cleaner;
 mod volumes;
 
+pub use compat::*;
 use std::time::Duration;
 
 use client::Informers;
 use tokio_util::sync::CancellationToken;
 
 pub use helm_chart::Settings as HelmCharts;
-pub use load_balancer::{ADDRESS_WISHES, AddressPool};
+pub use load_balancer::{AddressPool, REQUESTED_IP_ANNOTATIONS};
 pub use metrics::Metrics;
 
-/// What the controllers have to know of the cluster.
+/// Cluster configuration for the controllers.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The certificate that pods are to trust the API server by, PEM: published in every namespace.
+    /// The PEM CA bundle with which pods verify the API server. It is published in every namespace.
     pub root_ca_pem: String,
-    /// Pod addresses of all nodes.
+    /// The cluster's pod CIDR.
     pub cluster_cidr: ipnet::IpNet,
     /// The prefix length of one node's share of `cluster_cidr`.
     pub node_cidr_mask: u8,
-    /// Those of the cluster's second family, if it has one. Of IPv6 every node has a /64, of IPv4 a /24.
+    /// The secondary pod CIDR of a dual-stack cluster. Each node gets a /64 of IPv6 or a /24 of IPv4.
     pub second_cidr: Option<ipnet::IpNet>,
     /// How many finished pods are kept before the oldest are deleted.
     pub terminated_pod_threshold: usize,
-    /// How long nobody may hear of a node before it counts as lost.
+    /// The node monitor grace period: how long a node may be unresponsive before it is marked unreachable.
     pub node_grace: Duration,
-    /// Signs approved certificate requests; without it they wait for somebody else.
+    /// The CA that signs approved CSRs. `None` leaves them to an external signer.
     pub signer: Option<pki::Ca>,
-    /// Where API servers are found, beyond their endpoints: no node is certified for these.
+    /// API server addresses besides the endpoints. Nodes never get certificates for these.
     pub api_addresses: Vec<std::net::IpAddr>,
-    /// The nodes' folder for volumes of the built-in provisioner; without it there is none.
+    /// The directory on nodes for the built-in provisioner's volumes. `None` disables the provisioner.
     pub local_storage: Option<String>,
-    /// The addresses of load balancers, of which none means the nodes' own; without it somebody else serves them.
+    /// The load balancer address pool; an empty pool uses the nodes' addresses. `None` disables the built-in load
+    /// balancer.
     pub load_balancers: Option<AddressPool>,
-    /// How HelmCharts are installed; without it somebody else does, or nobody.
+    /// Settings of the Helm controller. `None` disables it.
     pub helm_charts: Option<HelmCharts>,
     pub metrics: Metrics,
 }
 
 impl Config {
-    /// The defaults: a /24 or, of IPv6, a /64 per node, 12,500 finished pods, 50 s of silence.
+    /// The defaults: a /24 (IPv6: /64) per node, 12,500 terminated pods and a 50 s node grace period.
     pub fn new(root_ca_pem: String, cluster_cidr: ipnet::IpNet) -> Self {
         Self {
             root_ca_pem,
             cluster_cidr,
-            node_cidr_mask: node_ipam::usual_mask(cluster_cidr),
+            node_cidr_mask: node_ipam::default_mask(cluster_cidr),
             second_cidr: None,
             terminated_pod_threshold: 12_500,
             node_grace: Duration::from_secs(50),
@@ -130,11 +135,11 @@ pub async fn run(client: kube::Client, informers: Informers, config: Config, sto
     node_ipam::start(&context);
     node_lifecycle::start(&context);
     pod_gc::start(&context);
-    garbage::start(&context);
+    garbage_collector::start(&context);
     disruption::start(&context);
     autoscaler::start(&context);
-    claim_protection::start(&context);
-    group_protection::start(&context);
+    pvc_protection::start(&context);
+    pod_group_protection::start(&context);
     resource_claims::start(&context);
     device_taints::start(&context);
     attach_detach::start(&context);
@@ -142,7 +147,7 @@ pub async fn run(client: kube::Client, informers: Informers, config: Config, sto
     certificates::start(&context);
     storage_migration::start(&context);
     token_cleaner::start(&context);
-    let relief = snapshots::relief::start(&context);
+    let relief = snapshots::external_controller::start(&context);
     local_volumes::start(&context, &relief);
     snapshots::start(&context, &relief);
     load_balancer::start(&context);
@@ -151,5 +156,84 @@ pub async fn run(client: kube::Client, informers: Informers, config: Config, sto
     context.drained().await;
 }
 
+/// All controllers together: started, stopped and restarted in one process, as leader election does.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::time::Duration;
+
+    use client::Informers;
+    use client::testing::FakeApi;
+    use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+    use k8s_openapi::api::core::v1::{Namespace, Node, Pod, ServiceAccount};
+    use serde_json::json;
+    use tokio::runtime::Handle;
+    use tokio::time::{Instant, sleep, timeout};
+    use tokio_util::sync::CancellationToken;
+
+    use crate::{Config, run};
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    fn deployment(name: &str) -> Deployment {
+        serde_json::from_value(json!({
+            "metadata": {"name": name, "namespace": "ns"},
+            "spec": {"replicas": 2, "selector": {"matchLabels": {"app": name}},
+                     "template": {"metadata": {"labels": {"app": name}},
+                                  "spec": {"containers": [{"name": "c", "image": "v1"}]}}}
+        }))
+        .unwrap()
+    }
+
+    fn pods_of(fake: &FakeApi, app: &str) -> Option<()> {
+        let of_app = |pod: &Pod| pod.metadata.labels.as_ref().is_some_and(|l| l.get("app").is_some_and(|a| a == app));
+        (fake.list::<Pod>().iter().filter(|pod| of_app(pod)).count() == 2).then_some(())
+    }
+
+    /// Tasks of the process, once their number no longer changes.
+    async fn tasks() -> usize {
+        let deadline = Instant::now() + TIMEOUT;
+        let (mut alive, mut same) = (0, 0);
+        while same < 25 {
+            let now = Handle::current().metrics().num_alive_tasks();
+            same = if now == alive { same + 1 } else { 0 };
+            alive = now;
+            assert!(Instant::now() < deadline, "the number of tasks goes on changing: {alive}");
+            sleep(Duration::from_millis(20)).await;
+        }
+        alive
+    }
+
+    #[tokio::test]
+    async fn controllers_stop_at_once_and_start_again_in_the_same_process() {
+        let fake = FakeApi::new();
+        fake.put(&serde_json::from_value::<Namespace>(json!({"metadata": {"name": "ns"}})).unwrap()).unwrap();
+        let informers = Informers::new(fake.client());
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let client = fake.client();
+        let mut left = None;
+        for round in ["one", "two", "three"] {
+            let stop = CancellationToken::new();
+            let running = tokio::spawn(run(client.clone(), informers.borrowed(), config.clone(), stop.clone()));
+            fake.put(&deployment(round)).unwrap();
+            let node = format!("node-{round}");
+            fake.put(&serde_json::from_value::<Node>(json!({"metadata": {"name": node}})).unwrap()).unwrap();
+            fake.wait_for(|f| pods_of(f, round)).await.unwrap_or_else(|| panic!("no pods of {round}"));
+            fake.wait_for(|f| f.get::<Node>("", &node)?.spec?.pod_cidr).await.expect("a range of addresses");
+            fake.wait_for(|f| f.get::<ServiceAccount>("ns", "default")).await.expect("an account");
+            stop.cancel();
+            timeout(TIMEOUT, running).await.expect("all has ended").unwrap();
+            // No tasks or informers remain.
+            let alive = tasks().await;
+            assert_eq!(informers.count(), 0, "informers that nobody needs");
+            assert!(alive <= *left.get_or_insert(alive), "{alive} tasks, {left:?} after the first round");
+            let idle = format!("idle-{round}");
+            fake.put(&deployment(&idle)).unwrap();
+            let made = |f: &FakeApi| {
+                f.list::<ReplicaSet>().iter().any(|set| set.metadata.name.iter().any(|n| n.starts_with(&idle)))
+            };
+            assert!(!made(&fake), "nobody works");
+        }
+        // Objects created between the two terms were reconciled.
+        assert!(pods_of(&fake, "idle-one").is_some() && pods_of(&fake, "idle-two").is_some());
+    }
+}

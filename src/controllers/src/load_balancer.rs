@@ -1,16 +1,12 @@
-//! Gives Services of type LoadBalancer their addresses: those of the nodes, or of a pool. Nothing else is needed for them: every
-//! node leads on what comes to an address in a Service's status, and the nodes see to it by themselves who answers for one of the
-//! pool (`objects::load_balancers` says how both agree).
+//! The service load balancer controller. It assigns node addresses or pool addresses to Services of type LoadBalancer.
+//! Every node forwards traffic for the addresses in a Service's status, and the nodes decide among themselves which one
+//! announces a pool address (see `objects::load_balancers`).
 //!
-//! ```text
-//! services, nodes, endpoint slices, pool ─► plan: pure ─► each Service's status
-//! ```
-//!
-//! Addresses are shared, so all Services are planned together, under one key. Where the cluster does without this load balancer,
-//! what it wrote is taken back, and nothing else touched.
+//! Addresses are shared, so `plan` computes the status of all Services together, under one queue key, from Services,
+//! nodes, EndpointSlices and the pool. If the load balancer is disabled, the controller removes only what it wrote.
 
 mod plan;
-mod wishes;
+mod requested_ips;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -23,15 +19,15 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{Patch, PatchParams};
 use objects::load_balancers as shared;
-pub use objects::load_balancers::{ADDRESS_WISHES, AddressPool};
+pub use objects::load_balancers::{AddressPool, REQUESTED_IP_ANNOTATIONS};
 use serde_json::{Value, json};
 
-use self::plan::{Share, View, Why, plan, remarks};
+use self::plan::{Assignment, AssignmentProblem, ClusterSnapshot, plan, warnings};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
 
-/// Of upstream's service controller and of k3s's load balancer: what they would clean up is not there.
+/// Finalizers of upstream's service controller and k3s's ServiceLB. There is nothing for them to clean up.
 const FINALIZERS: [&str; 2] = ["service.kubernetes.io/load-balancer-cleanup", "svccontroller.k3s.cattle.io/daemonset"];
 
 struct Controller {
@@ -40,8 +36,8 @@ struct Controller {
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
     events: EventRecorder,
-    /// Why a Service has no address, or nobody reaches it there, as it was told last.
-    told: Mutex<HashMap<ObjectKey, Why>>,
+    /// The last reported problem of each Service.
+    reported: Mutex<HashMap<ObjectKey, AssignmentProblem>>,
 }
 
 pub(crate) fn start(context: &Context) {
@@ -50,8 +46,8 @@ pub(crate) fn start(context: &Context) {
         (informers.of::<Service>(), informers.of::<Node>(), informers.of::<EndpointSlice>());
     let queue = context.queue("service-lb");
     let all = || vec![ObjectKey::cluster("services")];
-    context.feed(&services, &queue, move |change| if concerns(change) { all() } else { Vec::new() });
-    context.feed(&nodes, &queue, move |change| if matters(change) { all() } else { Vec::new() });
+    context.feed(&services, &queue, move |change| if affects_assignment(change) { all() } else { Vec::new() });
+    context.feed(&nodes, &queue, move |change| if is_relevant_node_change(change) { all() } else { Vec::new() });
     let known = services.clone();
     context.feed(&slices, &queue, move |change| {
         let meta = &change.object().metadata;
@@ -62,14 +58,14 @@ pub(crate) fn start(context: &Context) {
     });
     let ready = vec![synced(&services), synced(&nodes), synced(&slices)];
     let events = context.recorder("service-controller");
-    let told = Mutex::default();
-    context.run(queue, Controller { context: context.clone(), services, nodes, slices, events, told }, ready);
+    let reported = Mutex::default();
+    context.run(queue, Controller { context: context.clone(), services, nodes, slices, events, reported }, ready);
 }
 
-/// Whether a change of a Service may change who has which address.
-fn concerns(change: &Change<Service>) -> bool {
+/// Whether a Service change can affect address assignment.
+fn affects_assignment(change: &Change<Service>) -> bool {
     let is_of_interest = |service: &Service| {
-        // A node port may be what a load balancer wants.
+        // A node port may conflict with a load balancer's port.
         let has_node_port = || {
             let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
             ports.any(|port| port.node_port.is_some_and(|number| number > 0))
@@ -79,8 +75,8 @@ fn concerns(change: &Change<Service>) -> bool {
     is_of_interest(change.object()) || change.old().is_some_and(|old| is_of_interest(old))
 }
 
-/// Whether a change of a node is more than a sign of life.
-fn matters(change: &Change<Node>) -> bool {
+/// Whether a Node change is more than a heartbeat.
+fn is_relevant_node_change(change: &Change<Node>) -> bool {
     let Some(old) = change.old() else { return true };
     let new = change.object();
     let ready = |node: &Node| {
@@ -105,48 +101,48 @@ impl Reconcile for Controller {
         served.retain(|service| shared::served_by(service).is_some() && !(is_on && shared::is_ours(service)));
         let mut failed = None;
         if let Some(pool) = &self.context.config.load_balancers {
-            let view = View { services: &services, slices: &slices, nodes: &nodes, pool };
-            let shares = plan(&view);
-            let remarks = remarks(&view, &shares);
-            self.forget(&shares, &remarks);
+            let view = ClusterSnapshot { services: &services, slices: &slices, nodes: &nodes, pool };
+            let assignments = plan(&view);
+            let remarks = warnings(&view, &assignments);
+            self.forget(&assignments, &remarks);
             for (service, why) in remarks {
-                self.tell(service, why);
+                self.report(service, why);
             }
-            for (service, share) in shares {
-                failed = self.settle(service, share).await.err().or(failed);
+            for (service, assignment) in assignments {
+                failed = self.apply_assignment(service, assignment).await.err().or(failed);
             }
         }
         for service in &ours {
-            failed = self.let_go(service).await.err().or(failed);
+            failed = self.remove_legacy_finalizers(service).await.err().or(failed);
         }
         for service in &served {
-            failed = self.take_back(service).await.err().or(failed);
+            failed = self.clear_status(service).await.err().or(failed);
         }
         failed.map_or(Ok(Next::Done), Err)
     }
 }
 
 impl Controller {
-    fn told(&self) -> std::sync::MutexGuard<'_, HashMap<ObjectKey, Why>> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reported(&self) -> std::sync::MutexGuard<'_, HashMap<ObjectKey, AssignmentProblem>> {
+        self.reported.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Only those are remembered of whom there still is something to say.
-    fn forget(&self, shares: &[(&Arc<Service>, Share)], remarks: &[(&Arc<Service>, Why)]) {
-        let waiting = shares.iter().filter(|(_, share)| matches!(share, Share::Nothing(_)));
-        let waiting = waiting.map(|(service, _)| *service).chain(remarks.iter().map(|(service, _)| *service));
+    /// Forgets the Services that no longer have a problem.
+    fn forget(&self, assignments: &[(&Arc<Service>, Assignment)], warnings: &[(&Arc<Service>, AssignmentProblem)]) {
+        let waiting = assignments.iter().filter(|(_, assignment)| matches!(assignment, Assignment::Unassigned(_)));
+        let waiting = waiting.map(|(service, _)| *service).chain(warnings.iter().map(|(service, _)| *service));
         let waiting: std::collections::HashSet<_> = waiting.map(|service| ObjectKey::of(&**service)).collect();
-        self.told().retain(|key, _| waiting.contains(key));
+        self.reported().retain(|key, _| waiting.contains(key));
     }
 
-    fn tell(&self, service: &Service, why: Why) {
+    fn report(&self, service: &Service, why: AssignmentProblem) {
         let text = why.to_string();
         let reason = match &why {
-            Why::NoNode | Why::Apart(_) => Some("UnAvailableLoadBalancer"),
-            Why::Unheard(..) => Some("LoadBalancerIPIgnored"),
+            AssignmentProblem::NoNode | AssignmentProblem::NoCommonNode(_) => Some("UnAvailableLoadBalancer"),
+            AssignmentProblem::RequestIgnored(..) => Some("LoadBalancerIPIgnored"),
             _ => None,
         };
-        let known = self.told().insert(ObjectKey::of(service), why.clone());
+        let known = self.reported().insert(ObjectKey::of(service), why.clone());
         if known == Some(why) {
             return;
         }
@@ -156,10 +152,10 @@ impl Controller {
         }
     }
 
-    /// Writes what the Service is to have, if it does not have just that.
-    async fn settle(&self, service: &Service, share: Share) -> Result<(), ReconcileError> {
-        match share {
-            Share::Addresses(ips, reason) => {
+    /// Updates the Service's status if it differs from the assignment.
+    async fn apply_assignment(&self, service: &Service, assignment: Assignment) -> Result<(), ReconcileError> {
+        match assignment {
+            Assignment::Addresses(ips, reason) => {
                 if shared::all_published(service) == ips && shared::served_by(service) == Some(reason) {
                     return Ok(());
                 }
@@ -176,8 +172,8 @@ impl Controller {
                 self.events.event(service, EventType::Normal, event, text);
                 Ok(())
             }
-            Share::Nothing(why) => {
-                self.tell(service, why);
+            Assignment::Unassigned(why) => {
+                self.report(service, why);
                 // Another load balancer may have written it before.
                 let has_some = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
                 let has_some = has_some.is_some_and(|balancer| balancer.ingress.iter().flatten().next().is_some());
@@ -196,7 +192,7 @@ impl Controller {
     }
 
     /// Takes rk's addresses from a Service that it no longer serves.
-    async fn take_back(&self, service: &Service) -> Result<(), ReconcileError> {
+    async fn clear_status(&self, service: &Service) -> Result<(), ReconcileError> {
         self.write(service, &[], None).await?;
         self.events.event(service, EventType::Normal, "DeletedLoadBalancer", "Deleted load balancer");
         Ok(())
@@ -211,7 +207,7 @@ impl Controller {
         match client::retry::optional(api.patch_status(name, &PatchParams::default(), &Patch::Merge(&patch)).await) {
             Ok(_) => Ok(()),
             Err(error) => {
-                // The server knows whose an address is that nobody may take.
+                // The API server rejects reserved addresses, and its error names the owner.
                 if let kube::Error::Api(refusal) = &error
                     && refusal.code == 403
                 {
@@ -222,8 +218,8 @@ impl Controller {
         }
     }
 
-    /// Lets a Service go that is held for the sake of a load balancer of former days.
-    async fn let_go(&self, service: &Service) -> Result<(), ReconcileError> {
+    /// Removes a previous load balancer's finalizers from a terminating Service.
+    async fn remove_legacy_finalizers(&self, service: &Service) -> Result<(), ReconcileError> {
         let meta = &service.metadata;
         let held = meta.finalizers.as_deref().unwrap_or_default();
         let kept: Vec<&String> = held.iter().filter(|name| !FINALIZERS.contains(&name.as_str())).collect();
@@ -289,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_service_follows_the_nodes_and_is_left_when_rk_serves_it_no_more() {
+    async fn service_follows_nodes_and_is_cleared_when_disabled() {
         let fake = FakeApi::new();
         let stop = running(&fake, Some(AddressPool::default()));
         let node = |ready: &str| -> Node {
@@ -307,20 +303,20 @@ mod tests {
         fake.put(&node("True")).unwrap();
         addresses(&fake, &[[192, 0, 2, 1]]).await;
         stop.cancel();
-        // Switched off, it takes back what it gave.
+        // When disabled, the controller removes its addresses.
         let stop = running(&fake, None);
         addresses(&fake, &[]).await;
         stop.cancel();
     }
 
     #[test]
-    fn conditions_of_others_stay() {
+    fn keeps_other_conditions() {
         let mut service = service(json!({}));
         let other = json!([{"type": "Other", "status": "True", "reason": "R", "message": "",
             "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
         service.status = serde_json::from_value(json!({"conditions": other})).unwrap();
         let now = Timestamp::UNIX_EPOCH;
-        let written = status(&service, &[IpAddr::from([192, 0, 2, 1])], Some(shared::OF_NODES), now);
+        let written = status(&service, &[IpAddr::from([192, 0, 2, 1])], Some(shared::REASON_NODE_ADDRESSES), now);
         assert_eq!(written["conditions"].as_array().map(Vec::len), Some(2));
         assert_eq!(written["loadBalancer"], json!({"ingress": [{"ip": "192.0.2.1", "ipMode": "VIP"}]}));
         assert_eq!(status(&service, &[], None, now)["conditions"], other);

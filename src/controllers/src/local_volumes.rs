@@ -1,33 +1,31 @@
-//! The built-in provisioner of local volumes: a claim whose class names it gets a folder on the node that the scheduler chose.
+//! The built-in local volume provisioner: a PVC of its StorageClass gets a directory on the node that the scheduler
+//! selected.
 //!
-//! ```text
-//! claims:    claim + class + chosen node ─► PersistentVolume     (places, pattern, order, shared: pure)
-//! upkeep:    growth, release, volumes of k3s's provisioner
-//! snapshots: VolumeSnapshot ─► VolumeSnapshotContent
-//! ```
+//! `claims` creates the PV, using `node_paths`, `pattern`, `provision` and `shared`. `lifecycle` handles expansion,
+//! release and adoption of k3s's volumes. `snapshots` creates a VolumeSnapshotContent for each VolumeSnapshot.
 //!
-//! No file is touched here. The node that a volume or snapshot is labelled with makes the folder, and removes it before the
-//! object goes ([`objects::local_volumes`]).
+//! This module touches no files. The node in a volume's or snapshot's label creates the directory, and removes it
+//! before the object is deleted ([`objects::local_volumes`]).
 
 mod claims;
-mod order;
+mod lifecycle;
+mod node_paths;
 mod pattern;
-mod places;
+mod provision;
 mod shared;
 mod snapshots;
-mod upkeep;
 
 use objects::local_volumes::PROVISIONER;
 
-pub(crate) use self::claims::goes_ahead;
+pub(crate) use self::claims::provisions_early;
 use crate::context::Context;
-use crate::snapshots::relief::Relief;
+use crate::snapshots::external_controller::ExternalControllerActive;
 
-/// Starts all of it, unless the cluster does without.
-pub(crate) fn start(context: &Context, relief: &Relief) {
-    let Some(folder) = context.config.local_storage.clone() else { return };
+/// Starts the provisioner unless it is disabled.
+pub(crate) fn start(context: &Context, external: &ExternalControllerActive) {
+    let Some(dir) = context.config.local_storage.clone() else { return };
     let events = context.recorder(PROVISIONER);
-    claims::start(context, folder, &events);
-    upkeep::start(context, &events);
-    snapshots::start(context, relief, &events);
+    claims::start(context, dir, &events);
+    lifecycle::start(context, &events);
+    snapshots::start(context, external, &events);
 }

@@ -1,4 +1,4 @@
-//! Figures of the work queues, under the names that dashboards for Kubernetes expect.
+//! Work queue metrics, with the names that Kubernetes dashboards expect.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -12,8 +12,8 @@ pub(crate) struct QueueLabel {
     pub(crate) name: &'static str,
 }
 
-/// From what no user notices to what every user does, in seconds.
-const BORDERS: [f64; 8] = [0.0001, 0.001, 0.01, 0.1, 1.0, 10.0, 100.0, 1000.0];
+/// Histogram buckets in seconds.
+const BUCKETS: [f64; 8] = [0.0001, 0.001, 0.01, 0.1, 1.0, 10.0, 100.0, 1000.0];
 
 /// Cheap to clone; all clones count together.
 #[derive(Clone, Debug)]
@@ -22,20 +22,20 @@ pub struct Metrics {
     pub(crate) adds: Family<QueueLabel, Counter>,
     pub(crate) retries: Family<QueueLabel, Counter>,
     pub(crate) panics: Family<QueueLabel, Counter>,
-    pub(crate) waited: Family<QueueLabel, Histogram>,
-    pub(crate) worked: Family<QueueLabel, Histogram>,
+    pub(crate) queue_duration: Family<QueueLabel, Histogram>,
+    pub(crate) work_duration: Family<QueueLabel, Histogram>,
 }
 
 impl Default for Metrics {
     fn default() -> Self {
-        let times = || Family::new_with_constructor((|| Histogram::new(BORDERS)) as fn() -> Histogram);
+        let times = || Family::new_with_constructor((|| Histogram::new(BUCKETS)) as fn() -> Histogram);
         Self {
             depth: Family::default(),
             adds: Family::default(),
             retries: Family::default(),
             panics: Family::default(),
-            waited: times(),
-            worked: times(),
+            queue_duration: times(),
+            work_duration: times(),
         }
     }
 }
@@ -46,7 +46,7 @@ impl Metrics {
         registry.register("workqueue_adds", "Keys added to the queue", self.adds.clone());
         registry.register("workqueue_retries", "Reconciliations tried again after a failure", self.retries.clone());
         registry.register("workqueue_panics", "Reconciliations that panicked", self.panics.clone());
-        let (waited, worked) = (self.waited.clone(), self.worked.clone());
+        let (waited, worked) = (self.queue_duration.clone(), self.work_duration.clone());
         registry.register("workqueue_queue_duration_seconds", "How long keys wait to be reconciled", waited);
         registry.register("workqueue_work_duration_seconds", "How long reconciliations take", worked);
     }

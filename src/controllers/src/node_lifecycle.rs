@@ -1,9 +1,9 @@
-//! What becomes of nodes that fall silent, and of the pods on them: conditions turn Unknown when neither the node's
-//! Lease nor its status moves any more (`health`), conditions become taints (`taints`), taints that evict are handed
-//! out at a bounded rate and not at all when everything is down (`zones`), and pods that do not tolerate them are
-//! deleted (`eviction`).
+//! The node lifecycle controller. It sets conditions to Unknown when a node stops updating its Lease and status
+//! (`health`), turns conditions into taints (`taints`), rate-limits `NoExecute` taints and withholds them in a full
+//! outage (`zones`), and evicts pods that do not tolerate them (`eviction`).
 //!
-//! Invariant: a node's clock is never compared with ours. Only that its Lease changed counts, and when we saw it.
+//! Invariant: a node's clock is never compared with the server's. Only the local time at which a Lease change was
+//! observed counts.
 
 mod eviction;
 mod health;
@@ -24,8 +24,8 @@ use objects::nodes::is_ready;
 use serde_json::json;
 use tokio::time::Instant;
 
-use self::health::{Sightings, Transition, Verdict};
-use self::zones::{Admission, Zones};
+use self::health::{Liveness, NodeHealthMap, Transition};
+use self::zones::{Admission, ZoneRateLimiter};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::pods;
@@ -39,8 +39,8 @@ struct Controller {
     nodes: Informer<Node>,
     leases: Informer<Lease>,
     pods: Informer<Pod>,
-    sightings: Arc<Mutex<Sightings>>,
-    zones: Mutex<Zones>,
+    health: Arc<Mutex<NodeHealthMap>>,
+    zones: Mutex<ZoneRateLimiter>,
     events: EventRecorder,
 }
 
@@ -49,9 +49,9 @@ pub(crate) fn start(context: &Context) {
     let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
     let leases = context.informers.scoped::<Lease>(Scope::namespace(LEASE_NAMESPACE));
     let queue = context.queue("node-lifecycle");
-    let sightings = Arc::new(Mutex::new(Sightings::new(context.config.node_grace)));
+    let health = Arc::new(Mutex::new(NodeHealthMap::new(context.config.node_grace)));
     feed_nodes(context, &nodes, &queue);
-    let seen = sightings.clone();
+    let seen = health.clone();
     context.feed(&leases, &queue, move |change| {
         let lease = change.object();
         if !matches!(change, Change::Deleted(_)) {
@@ -66,11 +66,11 @@ pub(crate) fn start(context: &Context) {
     let ready = vec![synced(&nodes), synced(&leases), synced(&pods)];
     let events = context.recorder("node-controller");
     let zones = Mutex::default();
-    context.run(queue, Controller { context: context.clone(), nodes, leases, pods, sightings, zones, events }, ready);
+    context.run(queue, Controller { context: context.clone(), nodes, leases, pods, health, zones, events }, ready);
 }
 
-/// A node's own changes concern it; a node that becomes ready or ceases to be concerns all that are not, because how
-/// they are treated depends on how many there are.
+/// Enqueues a changed node. A readiness change also enqueues all NotReady nodes, because their handling depends on how
+/// many there are.
 fn feed_nodes(context: &Context, nodes: &Informer<Node>, queue: &Queue) {
     let all = nodes.clone();
     context.feed(nodes, queue, move |change| {
@@ -92,9 +92,9 @@ fn name_of(node: &Node) -> &str {
 }
 
 impl Controller {
-    fn look(&self, node: &Node, now: Instant) -> (Verdict, Transition) {
+    fn observe(&self, node: &Node, now: Instant) -> (Liveness, Transition) {
         let lease = self.leases.get(LEASE_NAMESPACE, name_of(node));
-        lock(&self.sightings).look(node, lease.as_deref().and_then(health::renewal), now)
+        lock(&self.health).observe(node, lease.as_deref().and_then(health::renewal), now)
     }
 
     fn record(&self, node: &Node, reason: &str, message: String) {
@@ -102,7 +102,7 @@ impl Controller {
     }
 
     fn forget(&self, name: &str) {
-        let Some(uid) = lock(&self.sightings).forget(name) else { return };
+        let Some(uid) = lock(&self.health).forget(name) else { return };
         let node = ObjectReference {
             api_version: Some("v1".into()),
             kind: Some("Node".into()),
@@ -161,14 +161,14 @@ impl Controller {
             match optional(api.replace_status(pods::name(&pod), &PostParams::default(), &marked).await) {
                 Ok(Some(_)) => self.events.event(&*pod, EventType::Warning, "NodeNotReady", "Node is not ready"),
                 Ok(None) => {}
-                // The node may have written it meanwhile. Services are to leave out the others all the same.
+                // The node may have updated the pod. Still mark the others, so that Services drop them.
                 Err(error) => refused = Some(error),
             }
         }
         if let Some(error) = refused {
             return Err(error.into());
         }
-        lock(&self.sightings).marked(node);
+        lock(&self.health).marked(node);
         Ok(())
     }
 }
@@ -180,12 +180,12 @@ impl Reconcile for Controller {
             return Ok(Next::Done);
         };
         let (now, wall) = (Instant::now(), Timestamp::now());
-        let (verdict, transition) = self.look(&node, now);
+        let (liveness, transition) = self.observe(&node, now);
         if transition == Transition::Registered {
             let message = format!("Node {0} event: Registered Node {0} in Controller", key.name);
             self.record(&node, "RegisteredNode", message);
         }
-        if verdict == Verdict::Silent
+        if liveness == Liveness::Unresponsive
             && let Some(conditions) = health::unknown(&node, wall)
         {
             self.write_conditions(&node, conditions).await?;
@@ -195,17 +195,144 @@ impl Reconcile for Controller {
             self.record(&node, "NodeNotReady", format!("Node {} status is now: NodeNotReady", key.name));
         }
         let tainted = self.write_taints(&node, now, wall).await;
-        let owes_marks = lock(&self.sightings).owes_marks(&key.name);
+        let owes_marks = lock(&self.health).has_unmarked_pods(&key.name);
         if owes_marks || health::is_unknown(&node) {
             self.mark_pods_not_ready(&key.name, wall).await?;
         }
-        let check = match verdict {
-            Verdict::Alive { check_in } => Some(check_in),
-            Verdict::Silent => None,
+        let check = match liveness {
+            Liveness::Alive { check_in } => Some(check_in),
+            Liveness::Unresponsive => None,
         };
         Ok(Next::soonest([tainted?, check]))
     }
 }
 
+/// The node lifecycle controllers against the fake API server, with a paused clock.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::Informers;
+    use client::testing::{Failure, FakeApi};
+    use k8s_openapi::api::coordination::v1::LeaseSpec;
+    use k8s_openapi::api::core::v1::{Event, NodeStatus, Toleration};
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::pods::fixture;
+    use crate::{Config, conditions};
+
+    fn node(name: &str, status: &str) -> Node {
+        let condition = NodeCondition { type_: "Ready".into(), status: status.into(), ..NodeCondition::default() };
+        Node {
+            metadata: ObjectMeta { name: Some(name.into()), ..ObjectMeta::default() },
+            spec: None,
+            status: Some(NodeStatus { conditions: Some(vec![condition]), ..NodeStatus::default() }),
+        }
+    }
+
+    fn lease(node: &str, second: i64) -> Lease {
+        let metadata =
+            ObjectMeta { name: Some(node.into()), namespace: Some(LEASE_NAMESPACE.into()), ..ObjectMeta::default() };
+        let renew_time = Some(MicroTime(fixture::at(second)));
+        Lease { metadata, spec: Some(LeaseSpec { renew_time, ..LeaseSpec::default() }) }
+    }
+
+    fn started(fake: &FakeApi) -> CancellationToken {
+        started_with(fake, Config::new(String::new(), "10.42.0.0/16".parse().unwrap()))
+    }
+
+    fn started_with(fake: &FakeApi, config: Config) -> CancellationToken {
+        let stop = CancellationToken::new();
+        start(&Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone()));
+        stop
+    }
+
+    fn taints(fake: &FakeApi, node: &str) -> Vec<String> {
+        let taints = fake.get::<Node>("", node).and_then(|n| n.spec?.taints).unwrap_or_default();
+        taints
+            .into_iter()
+            .map(|t| format!("{}:{}", t.key.trim_start_matches("node.kubernetes.io/"), t.effect))
+            .collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn evicts_pods_only_from_unreachable_node() {
+        let fake = FakeApi::new();
+        for name in ["dead", "alive"] {
+            fake.put(&node(name, "True")).unwrap();
+            fake.put(&lease(name, 100)).unwrap();
+        }
+        fake.put(&fixture::ready("victim", "dead", 0)).unwrap();
+        let mut patient = fixture::ready("patient", "dead", 0);
+        let toleration = Toleration { operator: Some("Exists".into()), ..Toleration::default() };
+        patient.spec.as_mut().unwrap().tolerations = Some(vec![toleration]);
+        fake.put(&patient).unwrap();
+        let stop = started(&fake);
+        let beating = fake.clone();
+        let beat = stop.clone();
+        tokio::spawn(beat.run_until_cancelled_owned(async move {
+            for second in 101.. {
+                tokio::time::sleep(Duration::from_secs(10)).await;
+                beating.put(&lease("alive", second)).unwrap();
+            }
+        }));
+        let deadline = Duration::from_secs(120);
+        let gone = async {
+            while !fake.get::<Pod>("ns", "victim").is_some_and(|pod| pods::is_terminating(&pod)) {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        };
+        tokio::time::timeout(deadline, gone).await.expect("the victim is deleted");
+        let dead = fake.get::<Node>("", "dead").unwrap();
+        assert!(health::is_unknown(&dead));
+        assert_eq!(taints(&fake, "dead"), ["unreachable:NoSchedule", "unreachable:NoExecute"]);
+        assert!(taints(&fake, "alive").is_empty());
+        let victim = fake.get::<Pod>("ns", "victim").unwrap();
+        let told = conditions::find(pods::conditions(&victim), "DisruptionTarget").unwrap();
+        assert_eq!(told.reason.as_deref(), Some("DeletionByTaintManager"));
+        let patient = fake.get::<Pod>("ns", "patient").unwrap();
+        assert!(!pods::is_terminating(&patient) && !pods::is_ready(&patient));
+        let reasons = |f: &FakeApi| f.list::<Event>().into_iter().filter_map(|e| e.reason).collect::<Vec<_>>();
+        for reason in ["RegisteredNode", "NodeNotReady", "TaintManagerEviction"] {
+            fake.wait_for(|f| reasons(f).iter().any(|r| r == reason).then_some(())).await.expect(reason);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn marks_all_pods_not_ready_despite_one_failure() {
+        let fake = FakeApi::new();
+        fake.put(&node("n", "True")).unwrap();
+        for name in ["a", "b", "c"] {
+            fake.put(&fixture::ready(name, "n", 0)).unwrap();
+        }
+        let _stop = started(&fake);
+        let known = |f: &FakeApi| f.list::<Event>().into_iter().find(|e| e.reason.as_deref() == Some("RegisteredNode"));
+        fake.wait_for(known).await.expect("the node is known");
+        fake.fail_once("PUT", "/pods/", Failure::new(409, "Conflict", "the node has written it"));
+        fake.put(&node("n", "False")).unwrap();
+        let marked = |f: &FakeApi| f.list::<Pod>().iter().all(|pod| !pods::is_ready(pod)).then_some(());
+        fake.wait_for(marked).await.expect("all of them");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn does_not_evict_from_only_node() {
+        let fake = FakeApi::new();
+        fake.put(&node("lone", "True")).unwrap();
+        fake.put(&fixture::ready("pod", "lone", 0)).unwrap();
+        let _stop = started(&fake);
+        tokio::time::sleep(Duration::from_secs(90)).await;
+        assert_eq!(taints(&fake, "lone"), ["unreachable:NoSchedule"]);
+        let pod = fake.get::<Pod>("ns", "pod").unwrap();
+        assert!(!pods::is_terminating(&pod) && !pods::is_ready(&pod));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn honors_configured_grace_period() {
+        let fake = FakeApi::new();
+        fake.put(&node("lone", "True")).unwrap();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let _stop = started_with(&fake, Config { node_grace: Duration::from_secs(20), ..config });
+        tokio::time::sleep(Duration::from_secs(30)).await;
+        assert!(health::is_unknown(&fake.get::<Node>("", "lone").unwrap()));
+    }
+}

@@ -1,8 +1,8 @@
-//! Deletes pods that nobody else will: those bound to a node that no longer exists, those deleted before they had a
-//! node, those on a node declared out of service, and the oldest ended ones when there are too many.
+//! The pod garbage collector. It deletes pods bound to a deleted node, unscheduled terminating pods, terminating pods
+//! on out-of-service nodes, and the oldest terminated pods above the threshold.
 //!
-//! Invariant: no pod is taken for orphaned on the word of a cache: its node has to be missing for a while, and is
-//! asked for at the server before anything is deleted.
+//! Invariant: the cache alone never makes a pod an orphan. Its node must be missing for the quarantine period, and is
+//! looked up in the API server before deletion.
 
 mod plan;
 
@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{DeleteParams, Preconditions};
 use tokio::time::Instant;
 
-use self::plan::Verdict;
+use self::plan::GcAction;
 pub(crate) use self::plan::is_out_of_service;
 use crate::context::{Context, synced};
 use crate::disruption_target::{self, Disruption};
@@ -50,7 +50,7 @@ fn lock(missing: &Missing) -> MutexGuard<'_, HashMap<ObjectKey, Instant>> {
     missing.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The key for the count of ended pods. No pod is without a namespace.
+/// The queue key for limiting terminated pods. It cannot collide, because pods always have a namespace.
 fn count_key() -> ObjectKey {
     ObjectKey::cluster("ended pods")
 }
@@ -136,7 +136,7 @@ impl Controller {
             Err(error) if is_conflict(&error) => return Ok(()),
             other => drop(other?),
         }
-        tracing::info!(pod = %key, reason = why.map_or("", |why| why.reason), "pod collected");
+        tracing::info!(pod = %key, reason = why.map_or("", |why| why.reason), "garbage-collected pod");
         Ok(())
     }
 
@@ -162,11 +162,11 @@ impl Reconcile for Controller {
         let name = pods::node_name(&pod);
         let node = name.and_then(|name| self.nodes.get("", name));
         let missing = name.and_then(|name| self.missing_for(&key, name, Instant::now()));
-        match plan::judge(&pod, node.as_deref(), missing, QUARANTINE) {
-            Verdict::Keep => {}
-            Verdict::Wait(left) => return Ok(Next::After(left)),
-            Verdict::Remove => self.remove(&pod, None).await?,
-            Verdict::Orphan(node) => {
+        match plan::decide(&pod, node.as_deref(), missing, QUARANTINE) {
+            GcAction::Keep => {}
+            GcAction::Wait(left) => return Ok(Next::After(left)),
+            GcAction::Remove => self.remove(&pod, None).await?,
+            GcAction::Orphan(node) => {
                 if self.node_exists(node).await? {
                     return Err(ReconcileError::Blocked(format!("node {node} exists but is not seen yet")));
                 }
@@ -177,5 +177,61 @@ impl Reconcile for Controller {
     }
 }
 
+/// The pod garbage collector against the fake API server, with a paused clock.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::Informers;
+    use client::testing::FakeApi;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::Config;
+    use crate::pods::fixture;
+
+    fn started(fake: &FakeApi, threshold: usize) -> CancellationToken {
+        let stop = CancellationToken::new();
+        let mut config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        config.terminated_pod_threshold = threshold;
+        start(&Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone()));
+        stop
+    }
+
+    fn node(name: &str) -> Node {
+        Node { metadata: ObjectMeta { name: Some(name.into()), ..ObjectMeta::default() }, ..Node::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pods_outlive_their_node_by_the_quarantine_only() {
+        let fake = FakeApi::new();
+        fake.put(&node("kept")).unwrap();
+        fake.put(&node("removed")).unwrap();
+        fake.put(&fixture::ready("stays", "kept", 0)).unwrap();
+        fake.put(&fixture::ready("goes", "removed", 0)).unwrap();
+        let _stop = started(&fake, 100);
+        tokio::time::sleep(Duration::from_secs(100)).await;
+        assert_eq!(fake.list::<Pod>().len(), 2);
+        fake.delete::<Node>("", "removed").unwrap();
+        tokio::time::sleep(QUARANTINE - Duration::from_secs(1)).await;
+        assert_eq!(fake.list::<Pod>().len(), 2);
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let left: Vec<String> = fake.list::<Pod>().iter().map(|pod| pods::name(pod).to_owned()).collect();
+        assert_eq!(left, ["stays"]);
+        let status = "PUT /api/v1/namespaces/ns/pods/goes/status";
+        assert!(fake.writes().iter().any(|write| write == status), "{:?}", fake.writes());
+    }
+
+    #[tokio::test]
+    async fn ended_pods_are_limited() {
+        let fake = FakeApi::new();
+        let _stop = started(&fake, 2);
+        for second in 0..4 {
+            let mut pod = fixture::pod(&format!("p{second}"), "Succeeded");
+            pod.metadata.creation_timestamp = Some(Time(fixture::at(second)));
+            fake.put(&pod).unwrap();
+        }
+        let names = |f: &FakeApi| f.list::<Pod>().iter().map(|pod| pods::name(pod).to_owned()).collect::<Vec<_>>();
+        let left = fake.wait_for(|f| Some(names(f)).filter(|names| names.len() == 2)).await;
+        assert_eq!(left, Some(vec!["p2".to_owned(), "p3".to_owned()]));
+    }
+}

@@ -1,4 +1,4 @@
-//! What a pod's state means to controllers.
+//! Pod state predicates and accessors shared by the controllers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,11 +9,11 @@ pub(crate) use objects::pods::{is_ready, is_terminal};
 
 use crate::conditions::{self, Conditional};
 
-/// Pods created or deleted for one owner at a time, so that a large one leaves the others their turn.
+/// Maximum pods created or deleted for one owner per sync, so that a large owner does not starve the others.
 pub(crate) const BURST: usize = 500;
-/// Pods of one owner that may wait for a node. More of them would bring it nothing and cost everybody: without this
-/// bound one number, `replicas: 2147483647`, fills the store and the memory of every component.
-const WAITING: usize = 1_000;
+/// Maximum unscheduled pods per owner. Without this limit, `replicas: 2147483647` would fill the store and the memory
+/// of every component.
+const MAX_UNSCHEDULED: usize = 1_000;
 
 pub(crate) fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or("Pending")
@@ -31,7 +31,7 @@ pub(crate) fn is_terminating(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
-/// Neither ended nor on its way out.
+/// Neither terminal nor terminating.
 pub(crate) fn is_active(pod: &Pod) -> bool {
     !is_terminal(pod) && !is_terminating(pod)
 }
@@ -40,8 +40,7 @@ pub(crate) fn conditions(pod: &Pod) -> &[k8s_openapi::api::core::v1::PodConditio
     pod.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default()
 }
 
-/// When the pod last became ready, or stopped to be.
-pub(crate) fn turned(pod: &Pod) -> Option<Timestamp> {
+pub(crate) fn ready_transition_time(pod: &Pod) -> Option<Timestamp> {
     conditions::find(conditions(pod), "Ready").and_then(Conditional::transition)
 }
 
@@ -65,10 +64,10 @@ pub(crate) fn available_in(pod: &Pod, min_ready: i32, now: Timestamp) -> Option<
     Duration::try_from(left).ok().filter(|left| !left.is_zero())
 }
 
-/// How many more pods the owner of these may be given now. As soon as some have a node, others may follow.
-pub(crate) fn room<'a>(owned: impl IntoIterator<Item = &'a Arc<Pod>>) -> usize {
+/// How many more pods the owner may create now. The budget recovers as pods are scheduled.
+pub(crate) fn creation_budget<'a>(owned: impl IntoIterator<Item = &'a Arc<Pod>>) -> usize {
     let waiting = owned.into_iter().filter(|pod| is_active(pod) && node_name(pod).is_none()).count();
-    WAITING.saturating_sub(waiting).min(BURST)
+    MAX_UNSCHEDULED.saturating_sub(waiting).min(BURST)
 }
 
 pub(crate) fn node_name(pod: &Pod) -> Option<&str> {
@@ -159,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_is_available_after_its_time_of_being_ready() {
+    fn pod_is_available_after_min_ready_seconds() {
         let pod = ready("a", "n", 10);
         assert!(is_available(&pod, 0, at(10)));
         assert!(!is_available(&pod, 5, at(12)));
@@ -177,10 +176,10 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_gets_pods_in_bursts_and_none_while_a_thousand_wait_for_a_node() {
+    fn creation_is_batched_and_stops_at_unscheduled_limit() {
         let of = |waiting: usize, running: usize| {
             let waiting = (0..waiting).map(|_| Arc::new(pod("a", "Pending")));
-            room(&waiting.chain((0..running).map(|_| Arc::new(ready("b", "n", 0)))).collect::<Vec<_>>())
+            creation_budget(&waiting.chain((0..running).map(|_| Arc::new(ready("b", "n", 0)))).collect::<Vec<_>>())
         };
         assert_eq!((of(0, 0), of(0, 3_000), of(500, 9)), (500, 500, 500));
         assert_eq!((of(990, 0), of(1_000, 5), of(1_200, 0)), (10, 0, 0));

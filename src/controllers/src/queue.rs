@@ -1,5 +1,5 @@
-//! A work queue of keys: a key waits at most once, is worked on by one worker at a time, comes back if it was added
-//! meanwhile, and is delayed more with each failure in a row.
+//! A rate-limited work queue, like client-go's. A key is queued at most once, is processed by one worker at a time, is
+//! requeued if it was added during processing, and backs off exponentially after failures.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -13,23 +13,24 @@ use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::lines::Lines;
+use crate::fair_queue::FairQueue;
 use crate::metrics::{Metrics, QueueLabel};
 
-const FIRST_DELAY: Duration = Duration::from_millis(5);
-const LONGEST_DELAY: Duration = Duration::from_secs(120);
-/// Who asks for more, in years or for ever, is looked at once a day: its object may be gone, and its key with it.
-const LONGEST_WAIT: Duration = Duration::from_secs(24 * 3600);
-/// Room for so many keys is kept for good.
-const ROOM: usize = 256;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(120);
+/// Caps requeue delays at one day, so that the keys of deleted objects are eventually dropped.
+const MAX_REQUEUE_DELAY: Duration = Duration::from_secs(24 * 3600);
+/// The capacity that is never released.
+const MIN_CAPACITY: usize = 256;
 
-/// The state of a queue. Knows no clock: `now` is a parameter.
+/// The queue's state. The time is a parameter.
 #[derive(Default)]
-struct State {
-    ready: Lines,
-    /// Keys that are waiting in `ready`, or are to go there when the worker that has them is done; and since when.
+struct QueueState {
+    ready: FairQueue,
+    /// Keys that need processing, with the time when they were added. They are in `ready`, or go there when their
+    /// worker finishes.
     dirty: HashMap<ObjectKey, Instant>,
-    /// Since when a worker has them.
+    /// Keys being processed, with the start time.
     in_flight: HashMap<ObjectKey, Instant>,
     /// When each delayed key is due; entries of the heap that say otherwise are out of date.
     due: HashMap<ObjectKey, Instant>,
@@ -37,7 +38,7 @@ struct State {
     failures: HashMap<ObjectKey, u32>,
 }
 
-impl State {
+impl QueueState {
     fn add(&mut self, key: ObjectKey, now: Instant) {
         if self.dirty.contains_key(&key) {
             return;
@@ -48,7 +49,7 @@ impl State {
         }
     }
 
-    /// A key waits for one time only: the earliest it was given.
+    /// A key has one due time: the earliest that was requested.
     fn add_at(&mut self, key: ObjectKey, at: Instant) {
         if self.due.get(&key).is_none_or(|due| at < *due) {
             self.due.insert(key.clone(), at);
@@ -58,7 +59,7 @@ impl State {
 
     fn fail(&mut self, key: ObjectKey, now: Instant) {
         let failures = self.failures.entry(key.clone()).or_default();
-        let delay = FIRST_DELAY.saturating_mul(1 << (*failures).min(20)).min(LONGEST_DELAY);
+        let delay = INITIAL_BACKOFF.saturating_mul(1 << (*failures).min(20)).min(MAX_BACKOFF);
         *failures += 1;
         self.add_at(key, now + delay);
     }
@@ -75,7 +76,7 @@ impl State {
             }
         }
         let Some(key) = self.ready.take() else {
-            self.give_back_room();
+            self.shrink();
             return None;
         };
         let since = self.dirty.remove(&key).unwrap_or(now);
@@ -83,21 +84,21 @@ impl State {
         Some((key, now.saturating_duration_since(since)))
     }
 
-    /// A burst may have taken hundreds of times as much room as is ever needed again.
-    fn give_back_room(&mut self) {
-        let is_wasted = |room: usize, used: usize| room > ROOM && used < room / 8;
+    /// Releases memory after a burst, which may have needed far more capacity than usual.
+    fn shrink(&mut self) {
+        let is_wasted = |room: usize, used: usize| room > MIN_CAPACITY && used < room / 8;
         if is_wasted(self.dirty.capacity(), self.dirty.len()) {
-            self.dirty.shrink_to(ROOM);
+            self.dirty.shrink_to(MIN_CAPACITY);
         }
         if is_wasted(self.due.capacity(), self.due.len()) {
-            self.due.shrink_to(ROOM);
+            self.due.shrink_to(MIN_CAPACITY);
         }
         if is_wasted(self.delayed.capacity(), self.delayed.len()) {
-            self.delayed.shrink_to(ROOM);
+            self.delayed.shrink_to(MIN_CAPACITY);
         }
     }
 
-    /// How long a worker had the key.
+    /// Marks the key as processed and returns the processing time.
     fn done(&mut self, key: &ObjectKey, now: Instant) -> Duration {
         let since = self.in_flight.remove(key);
         if since.is_some() {
@@ -121,15 +122,15 @@ pub(crate) struct Queue {
 }
 
 struct Shared {
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
     changed: Notify,
     name: &'static str,
     depth: Gauge,
     adds: Counter,
     retries: Counter,
     panics: Counter,
-    waited: Histogram,
-    worked: Histogram,
+    queue_duration: Histogram,
+    work_duration: Histogram,
 }
 
 impl Queue {
@@ -143,8 +144,8 @@ impl Queue {
             adds: metrics.adds.get_or_create_owned(&label),
             retries: metrics.retries.get_or_create_owned(&label),
             panics: metrics.panics.get_or_create_owned(&label),
-            waited: metrics.waited.get_or_create_owned(&label),
-            worked: metrics.worked.get_or_create_owned(&label),
+            queue_duration: metrics.queue_duration.get_or_create_owned(&label),
+            work_duration: metrics.work_duration.get_or_create_owned(&label),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -153,8 +154,8 @@ impl Queue {
         self.shared.name
     }
 
-    fn edit<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state: MutexGuard<'_, State> = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+    fn edit<T>(&self, change: impl FnOnce(&mut QueueState) -> T) -> T {
+        let mut state: MutexGuard<'_, QueueState> = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut state);
         self.shared.depth.set(i64::try_from(state.ready.len()).unwrap_or(i64::MAX));
         drop(state);
@@ -168,11 +169,11 @@ impl Queue {
     }
 
     pub(crate) fn add_after(&self, key: ObjectKey, delay: Duration) {
-        let delay = delay.min(LONGEST_WAIT);
+        let delay = delay.min(MAX_REQUEUE_DELAY);
         self.edit(|state| state.add_at(key, Instant::now() + delay));
     }
 
-    /// Ends the work on a key that failed: it comes back later, the later the more often it failed.
+    /// Marks the key as failed and requeues it with back-off.
     pub(crate) fn failed(&self, key: &ObjectKey) {
         self.shared.retries.inc();
         let now = Instant::now();
@@ -181,7 +182,7 @@ impl Queue {
             state.fail(key.clone(), now);
             worked
         });
-        self.shared.worked.observe(worked.as_secs_f64());
+        self.shared.work_duration.observe(worked.as_secs_f64());
     }
 
     pub(crate) fn panicked(&self, key: &ObjectKey) {
@@ -189,13 +190,13 @@ impl Queue {
         self.failed(key);
     }
 
-    /// Ends the work on a key that succeeded.
+    /// Marks the key as processed and resets its back-off.
     pub(crate) fn succeeded(&self, key: &ObjectKey) {
         let worked = self.edit(|state| {
             state.failures.remove(key);
             state.done(key, Instant::now())
         });
-        self.shared.worked.observe(worked.as_secs_f64());
+        self.shared.work_duration.observe(worked.as_secs_f64());
     }
 
     /// The next key to work on. Cancel-safe: a key is taken only by the call that returns it.
@@ -210,7 +211,7 @@ impl Queue {
             };
             match (key, due) {
                 (Some((key, waited)), _) => {
-                    self.shared.waited.observe(waited.as_secs_f64());
+                    self.shared.queue_duration.observe(waited.as_secs_f64());
                     return key;
                 }
                 (None, None) => changed.await,
@@ -233,13 +234,13 @@ mod tests {
         ObjectKey::cluster(name)
     }
 
-    fn taken(state: &mut State, now: Instant) -> Option<ObjectKey> {
+    fn taken(state: &mut QueueState, now: Instant) -> Option<ObjectKey> {
         state.take(now).map(|(key, _)| key)
     }
 
     #[test]
-    fn a_key_waits_once() {
-        let (mut state, now) = (State::default(), Instant::now());
+    fn deduplicates_keys() {
+        let (mut state, now) = (QueueState::default(), Instant::now());
         state.add(key("a"), now);
         state.add(key("a"), now);
         assert_eq!(taken(&mut state, now), Some(key("a")));
@@ -247,8 +248,8 @@ mod tests {
     }
 
     #[test]
-    fn a_key_dirtied_in_flight_comes_back_when_done_and_not_before() {
-        let (mut state, now) = (State::default(), Instant::now());
+    fn key_added_in_flight_is_requeued_after_done() {
+        let (mut state, now) = (QueueState::default(), Instant::now());
         state.add(key("a"), now);
         state.take(now);
         state.add(key("a"), now);
@@ -258,31 +259,31 @@ mod tests {
     }
 
     #[test]
-    fn what_a_burst_has_taken_is_given_back() {
-        let (mut state, now) = (State::default(), Instant::now());
+    fn releases_capacity_after_burst() {
+        let (mut state, now) = (QueueState::default(), Instant::now());
         (0..5000).for_each(|number| state.add_at(key(&number.to_string()), now));
         while let Some(key) = taken(&mut state, now) {
             state.done(&key, now);
         }
         let room = [state.dirty.capacity(), state.due.capacity(), state.delayed.capacity()];
-        assert!(room.iter().all(|room| *room <= 2 * ROOM), "{room:?}");
+        assert!(room.iter().all(|room| *room <= 2 * MIN_CAPACITY), "{room:?}");
     }
 
     #[test]
-    fn failures_in_a_row_wait_longer() {
-        let (mut state, now) = (State::default(), Instant::now());
+    fn backoff_grows_with_consecutive_failures() {
+        let (mut state, now) = (QueueState::default(), Instant::now());
         state.fail(key("a"), now);
         assert_eq!(taken(&mut state, now), None);
-        assert_eq!(taken(&mut state, now + FIRST_DELAY), Some(key("a")));
+        assert_eq!(taken(&mut state, now + INITIAL_BACKOFF), Some(key("a")));
         state.done(&key("a"), now);
         state.fail(key("a"), now);
-        assert_eq!(taken(&mut state, now + FIRST_DELAY), None);
-        assert_eq!(taken(&mut state, now + FIRST_DELAY * 2), Some(key("a")));
+        assert_eq!(taken(&mut state, now + INITIAL_BACKOFF), None);
+        assert_eq!(taken(&mut state, now + INITIAL_BACKOFF * 2), Some(key("a")));
     }
 
     #[test]
-    fn waiting_and_working_are_timed_from_the_first_word_on() {
-        let (mut state, now) = (State::default(), Instant::now());
+    fn queue_duration_counts_from_first_add() {
+        let (mut state, now) = (QueueState::default(), Instant::now());
         let later = |seconds| now + Duration::from_secs(seconds);
         state.add(key("a"), now);
         state.add(key("a"), later(1));
@@ -291,12 +292,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_that_asks_for_ever_is_not_kept_for_ever() {
+    async fn caps_requeue_delay() {
         let queue = Queue::new("test", &Metrics::default());
         queue.add_after(key("a"), Duration::MAX);
         let started = Instant::now();
         assert_eq!(queue.next().await, key("a"));
-        assert_eq!(started.elapsed().as_secs(), LONGEST_WAIT.as_secs());
+        assert_eq!(started.elapsed().as_secs(), MAX_REQUEUE_DELAY.as_secs());
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,12 +1,10 @@
-//! Claims for devices: makes those that pods, or groups of them, want of a template, keeps the list of users true, takes devices
-//! back that nobody uses, and lets claims go whose finalizer holds them for nothing.
+//! The ResourceClaim controller. It creates claims from templates for pods and PodGroups, keeps `reservedFor` up to
+//! date, deallocates unused claims and removes their finalizers.
 //!
-//! Devices are given by the scheduler; for pods that came to their node past it, the claim's users are written here.
+//! The scheduler allocates devices. This controller reserves claims only for pods that bypassed the scheduler.
 
 mod groups;
 mod plan;
-#[cfg(test)]
-mod tests;
 
 use std::sync::Arc;
 
@@ -20,15 +18,15 @@ use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use objects::devices::{consumers, group_name, is_allocated, is_group, is_shared, may_use, reference, user};
 use serde_json::json;
 
-use crate::claim;
 use crate::context::{Context, synced};
+use crate::controller_ref;
 use crate::error::ReconcileError;
+use crate::expectations::{Expectations, RECHECK_DELAY};
 use crate::pods;
 use crate::runner::{Next, Reconcile};
-use crate::writes::{LOOK_AGAIN, Writes};
 use plan::Step;
 
-/// Claims by the uids of their users.
+/// ResourceClaims by consumer UID.
 const BY_USER: Index<ResourceClaim> =
     Index { name: "users", values: |claim| consumers(claim).iter().map(|user| user.uid.clone()).collect() };
 /// Pods by the templates of their claims, as `namespace/template`.
@@ -57,7 +55,7 @@ fn wants_claims(pod: &Pod) -> bool {
 pub(crate) fn start(context: &Context) {
     let (pods, claims) = (context.informers.of::<Pod>(), context.informers.of::<ResourceClaim>());
     let (templates, groups) = (context.informers.of::<ResourceClaimTemplate>(), context.informers.of::<PodGroup>());
-    start_users(context, &pods, &claims, &groups);
+    start_consumer_controller(context, &pods, &claims, &groups);
     groups::start(context, &groups, &claims, &templates);
 
     let queue = context.queue("resource-claim");
@@ -65,7 +63,7 @@ pub(crate) fn start(context: &Context) {
         let pod = change.object();
         wants_claims(pod).then(|| ObjectKey::of(&**pod)).into_iter().collect()
     });
-    // Its claims are named in the group's status first.
+    // The group's status names its claims first.
     let members = pods.clone();
     context.feed(&groups, &queue, move |change| {
         let claims = |group: &PodGroup| group.status.as_ref().and_then(|status| status.resource_claim_statuses.clone());
@@ -75,7 +73,7 @@ pub(crate) fn start(context: &Context) {
         let group = ObjectKey::of(&**change.object()).to_string();
         members.by_index(&BY_GROUP, &group).iter().map(|pod| ObjectKey::of(&**pod)).collect()
     });
-    // Pods may have come before their template, and a claim may be deleted under its pod.
+    // A template may be created after its pods, and a claim may be deleted while its pod exists.
     let users = pods.clone();
     context.feed(&templates, &queue, move |change| {
         let template = ObjectKey::of(&**change.object()).to_string();
@@ -88,18 +86,23 @@ pub(crate) fn start(context: &Context) {
         owner.map(|name| ObjectKey::new(namespace, name)).into_iter().collect()
     });
     let ready = vec![synced(&pods), synced(&claims), synced(&templates), synced(&groups)];
-    let maker = Maker::new(context, claims, templates);
-    context.run(queue, OfPods { context: context.clone(), pods, groups, maker }, ready);
+    let creator = ClaimCreator::new(context, claims, templates);
+    context.run(queue, PodClaimController { context: context.clone(), pods, groups, creator }, ready);
 }
 
-fn start_users(context: &Context, pods: &Informer<Pod>, claims: &Informer<ResourceClaim>, groups: &Informer<PodGroup>) {
+fn start_consumer_controller(
+    context: &Context,
+    pods: &Informer<Pod>,
+    claims: &Informer<ResourceClaim>,
+    groups: &Informer<PodGroup>,
+) {
     let queue = context.queue("resource-claim-users");
     context.feed_own(claims, &queue);
     let used = claims.clone();
     context.feed(pods, &queue, move |change| {
         let pod = change.object();
         let mut keys = used_by(&used, pod.metadata.uid.as_deref().unwrap_or_default());
-        // A group's claim does not name the pods that use it.
+        // A group's claim does not list the pods that use it.
         if group_name(pod).is_some() {
             let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
             keys.extend(claim_names(pod).map(|name| ObjectKey::new(namespace, name)));
@@ -110,8 +113,12 @@ fn start_users(context: &Context, pods: &Informer<Pod>, claims: &Informer<Resour
     context.feed(groups, &queue, move |change| {
         used_by(&used, change.object().metadata.uid.as_deref().unwrap_or_default())
     });
-    let controller =
-        Users { context: context.clone(), pods: pods.clone(), claims: claims.clone(), groups: groups.clone() };
+    let controller = ConsumerController {
+        context: context.clone(),
+        pods: pods.clone(),
+        claims: claims.clone(),
+        groups: groups.clone(),
+    };
     context.run(queue, controller, vec![synced(pods), synced(claims), synced(groups)]);
 }
 
@@ -121,36 +128,36 @@ fn used_by(claims: &Informer<ResourceClaim>, uid: &str) -> Vec<ObjectKey> {
     concerned.map(|claim| ObjectKey::of(&*claim)).collect()
 }
 
-/// The objects behind a pod's claims, as far as they are made.
+/// The names of a pod's ResourceClaims that have been created.
 pub(crate) fn claim_names(pod: &Pod) -> impl Iterator<Item = String> {
     let claims = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
     claims.filter_map(move |claim| Some(reference(pod, claim).ok()??.name))
 }
 
-/// The pods of a group that use one of its claims: the claim names the group alone.
+/// The group's pods that use the claim. `reservedFor` lists only the group.
 pub(crate) fn members(pods: &Informer<Pod>, claim: &ObjectKey, group: &str) -> Vec<Arc<Pod>> {
     let mut found = pods.by_index(&BY_GROUP, &ObjectKey::new(claim.namespace.clone(), group).to_string());
     found.retain(|pod| claim_names(pod).any(|name| name == claim.name));
     found
 }
 
-/// Makes claims of templates, for pods as for groups.
-struct Maker {
+/// Creates ResourceClaims from templates for pods and PodGroups.
+struct ClaimCreator {
     context: Context,
     claims: Informer<ResourceClaim>,
     templates: Informer<ResourceClaimTemplate>,
     events: EventRecorder,
-    writes: Writes,
+    expectations: Expectations,
 }
 
-impl Maker {
+impl ClaimCreator {
     fn new(context: &Context, claims: Informer<ResourceClaim>, templates: Informer<ResourceClaimTemplate>) -> Self {
         let events = context.recorder("resource_claim");
-        Self { context: context.clone(), claims, templates, events, writes: Writes::default() }
+        Self { context: context.clone(), claims, templates, events, expectations: Expectations::default() }
     }
 
-    /// Carries out the step for one of an owner's claims: the name that its status lacks.
-    async fn carry_out<K: Resource<DynamicType = ()> + Sync>(
+    /// Applies the step for one of an owner's claims. Returns the name to add to the owner's status.
+    async fn apply_step<K: Resource<DynamicType = ()> + Sync>(
         &self,
         key: &ObjectKey,
         owner: &K,
@@ -159,63 +166,67 @@ impl Maker {
     ) -> Result<Option<String>, ReconcileError> {
         match step {
             Step::Nothing => Ok(None),
-            Step::Name(name) => Ok(Some(name)),
-            Step::Missing(template) => {
+            Step::RecordName(name) => Ok(Some(name)),
+            Step::TemplateMissing(template) => {
                 let why = format!("resourceclaimtemplate.resource.k8s.io {template:?} not found");
-                self.tell(owner, claim, &format!("resource claim template {template:?}: {why}"));
+                self.report_failure(owner, claim, &format!("resource claim template {template:?}: {why}"));
                 Ok(None)
             }
-            Step::Make(made) => {
+            Step::Create(made) => {
                 let api = self.context.api::<ResourceClaim>(&key.namespace);
                 let made = api.create(&PostParams::default(), &made).await;
-                let told = |error: &kube::Error| format!("create ResourceClaim : {}", client::chain(error));
-                let made = made.inspect_err(|error| self.tell(owner, claim, &told(error)))?;
-                self.writes.wrote(key, &made);
+                let told = |error: &kube::Error| format!("create ResourceClaim : {}", client::format_error(error));
+                let made = made.inspect_err(|error| self.report_failure(owner, claim, &told(error)))?;
+                self.expectations.expect_write(key, &made);
                 Ok(made.metadata.name)
             }
         }
     }
 
-    fn tell<K: Resource<DynamicType = ()>>(&self, owner: &K, claim: &str, why: &str) {
+    fn report_failure<K: Resource<DynamicType = ()>>(&self, owner: &K, claim: &str, why: &str) {
         let message = format!("{}ResourceClaim {claim}: {why}", K::kind(&()));
         self.events.event(owner, EventType::Warning, "FailedResourceClaimCreation", message);
     }
 }
 
-/// Sees to it that pods have their claims.
-struct OfPods {
+/// Creates the ResourceClaims of pods.
+struct PodClaimController {
     context: Context,
     pods: Informer<Pod>,
     groups: Informer<PodGroup>,
-    maker: Maker,
+    creator: ClaimCreator,
 }
 
-impl Reconcile for OfPods {
+impl Reconcile for PodClaimController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(pod) = self.pods.get_key(&key).filter(|pod| !pods::is_terminating(pod) && !pods::is_terminal(pod))
         else {
-            self.maker.writes.forget(&key);
+            self.creator.expectations.forget(&key);
             return Ok(Next::Done);
         };
-        // A claim that was just made must not be made again.
-        if !self.maker.writes.settled(&key, &self.maker.claims) {
-            return Ok(Next::After(LOOK_AGAIN));
+        // Wait for the informer, or a new claim would be created twice.
+        if !self.creator.expectations.satisfied(&key, &self.creator.claims) {
+            return Ok(Next::After(RECHECK_DELAY));
         }
         let in_group = group_name(&pod);
         let group = in_group.and_then(|name| self.groups.get(&key.namespace, name));
         if in_group.is_some() && group.is_none() {
-            // Which claims are the pod's own is known when its group is.
+            // The PodGroup determines which claims are the pod's own.
             return Ok(Next::Done);
         }
-        let own = claim::owned(&self.maker.claims, &key.namespace, pod.metadata.uid.as_deref().unwrap_or_default());
+        let own = controller_ref::owned(
+            &self.creator.claims,
+            &key.namespace,
+            pod.metadata.uid.as_deref().unwrap_or_default(),
+        );
         let mut statuses = pod.status.as_ref().and_then(|s| s.resource_claim_statuses.clone()).unwrap_or_default();
         let mut named = false;
         for claim in pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten()) {
             let step = match group.as_deref().filter(|group| is_shared(group, claim)) {
                 Some(group) => plan::shared_step(&pod, claim, group),
-                None => plan::step(&pod, claim, &own, |name| self.maker.templates.get(&key.namespace, name)),
+                None => plan::step(&pod, claim, &own, |name| self.creator.templates.get(&key.namespace, name)),
             };
-            let Some(name) = self.maker.carry_out(&key, &*pod, &claim.name, step).await? else { continue };
+            let Some(name) = self.creator.apply_step(&key, &*pod, &claim.name, step).await? else { continue };
             named = true;
             statuses.retain(|status| status.name != claim.name);
             statuses.push(PodResourceClaimStatus { name: claim.name.clone(), resource_claim_name: Some(name) });
@@ -232,14 +243,14 @@ impl Reconcile for OfPods {
     }
 }
 
-impl OfPods {
-    /// Puts a pod that the scheduler has not seen, or its group, down as a user.
+impl PodClaimController {
+    /// Adds a pod that bypassed the scheduler, or its group, to `reservedFor`.
     async fn reserve(&self, pod: &Pod, group: Option<&PodGroup>) -> Result<(), ReconcileError> {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         for claim in pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten()) {
             let Ok(Some(reference)) = reference(pod, claim) else { continue };
             let user = user(pod, group, &reference.name);
-            let Some(claim) = self.maker.claims.get(namespace, &reference.name) else { continue };
+            let Some(claim) = self.creator.claims.get(namespace, &reference.name) else { continue };
             let full = consumers(&claim).len() >= objects::devices::MAX_CONSUMERS;
             if !is_allocated(&claim) || may_use(pod, &claim) || full {
                 continue;
@@ -253,15 +264,15 @@ impl OfPods {
     }
 }
 
-/// Keeps the users of claims true.
-struct Users {
+/// Removes stale consumers from `reservedFor`.
+struct ConsumerController {
     context: Context,
     pods: Informer<Pod>,
     claims: Informer<ResourceClaim>,
     groups: Informer<PodGroup>,
 }
 
-impl Users {
+impl ConsumerController {
     /// Whether the user of the claim still runs, or is going to.
     async fn uses(&self, claim: &ObjectKey, user: &ResourceClaimConsumerReference) -> Result<bool, ReconcileError> {
         let namespace = &claim.namespace;
@@ -269,18 +280,18 @@ impl Users {
             return self.group_uses(claim, user).await;
         }
         if user.resource != "pods" || user.api_group.as_deref().is_some_and(|group| !group.is_empty()) {
-            // Whoever put it there takes it away.
+            // Unknown consumer kinds are left to the controller that added them.
             return Ok(true);
         }
         if let Some(pod) = self.pods.get(namespace, &user.name) {
             return Ok(pod.metadata.uid.as_ref() == Some(&user.uid) && !plan::is_done(&pod));
         }
-        // The scheduler may know it sooner than this informer.
+        // The scheduler's cache may be ahead of this informer.
         let pod = self.context.api::<Pod>(namespace).get_opt(&user.name).await?;
         Ok(pod.is_some_and(|pod| pod.metadata.uid.as_ref() == Some(&user.uid)))
     }
 
-    /// A group has its claims until it is gone, and so have pods that outlive it.
+    /// A group keeps its claims until it is deleted and its pods have finished.
     async fn group_uses(
         &self,
         claim: &ObjectKey,
@@ -292,13 +303,13 @@ impl Users {
         {
             return Ok(true);
         }
-        // The scheduler may know it sooner than this informer.
+        // The scheduler's cache may be ahead of this informer.
         let group = self.context.api::<PodGroup>(&claim.namespace).get_opt(&user.name).await?;
         Ok(group.is_some_and(|group| group.metadata.uid.as_ref() == uid))
     }
 }
 
-impl Reconcile for Users {
+impl Reconcile for ConsumerController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(claim) = self.claims.get_key(&key) else { return Ok(Next::Done) };
         let mut users = Vec::new();
@@ -313,7 +324,7 @@ impl Reconcile for Users {
         let mut freed = false;
         if let Some(status) = plan::status(&claim, users) {
             current.status = Some(status);
-            // It fails if anything has changed, and comes again.
+            // A conflict makes the key be retried.
             let Some(written) = optional(api.replace_status(&key.name, &PostParams::default(), &current).await)? else {
                 return Ok(Next::Done);
             };
@@ -328,15 +339,15 @@ impl Reconcile for Users {
             }
         }
         if unused && claim.metadata.deletion_timestamp.is_none() {
-            self.sweep(&api, &key, &claim).await?;
+            self.delete_if_unused(&api, &key, &claim).await?;
         }
         Ok(Next::Done)
     }
 }
 
-impl Users {
-    /// Deletes a claim that was made for a pod that needs it no longer. Of pods that are gone the garbage collector knows.
-    async fn sweep(
+impl ConsumerController {
+    /// Deletes a generated claim that its pod no longer needs. The garbage collector handles deleted pods.
+    async fn delete_if_unused(
         &self,
         api: &Api<ResourceClaim>,
         key: &ObjectKey,
@@ -353,5 +364,171 @@ impl Users {
             Err(error) if !is_not_found(&error) => Err(error.into()),
             _ => Ok(()),
         }
+    }
+}
+
+/// The plan, and the controller against an API server.
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use client::Informers;
+    use client::testing::FakeApi;
+    use k8s_openapi::api::core::v1::PodResourceClaim;
+    use objects::devices::{FINALIZER, POD_CLAIM, group_consumer};
+    use serde_json::{Value, json};
+    use tokio_util::sync::CancellationToken;
+
+    use super::plan::{Step, finalizers, is_done, status, step};
+    use super::*;
+    use crate::Config;
+
+    fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn pod(name: &str, more: Value) -> Pod {
+        let mut pod = json!({
+        "metadata": {"name": name, "namespace": "ns", "uid": name},
+        "spec": {"containers": [], "resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "t"}]}});
+        objects::patch::merge_patch(&mut pod, more);
+        read(pod)
+    }
+
+    fn template() -> ResourceClaimTemplate {
+        let exact = json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 1});
+        let spec = json!({"devices": {"requests": [{"name": "r", "exactly": exact}]}});
+        let spec = json!({"metadata": {"labels": {"a": "b"}}, "spec": spec});
+        read(json!({"metadata": {"name": "t", "namespace": "ns"}, "spec": spec}))
+    }
+
+    fn steps(pod: &Pod, own: &[Arc<ResourceClaim>]) -> Step {
+        let claim: PodResourceClaim = pod.spec.as_ref().unwrap().resource_claims.as_ref().unwrap()[0].clone();
+        step(pod, &claim, own, |_| Some(Arc::new(template())))
+    }
+
+    #[test]
+    fn a_claim_is_made_once_for_each_pod() {
+        let fresh = pod("p", json!({}));
+        let Step::Create(made) = steps(&fresh, &[]) else { panic!("nothing made") };
+        assert_eq!(made.metadata.generate_name.as_deref(), Some("p-gpu-"));
+        assert_eq!(made.metadata.annotations.as_ref().unwrap()[POD_CLAIM], "gpu");
+        assert_eq!(made.metadata.labels.as_ref().unwrap()["a"], "b");
+        let mut there = *made;
+        there.metadata.name = Some("p-gpu-x".into());
+        let there = [Arc::new(there)];
+        assert_eq!(steps(&fresh, &there), Step::RecordName("p-gpu-x".into()), "the status did not come to be written");
+        let named = json!({"status": {"resourceClaimStatuses": [{"name": "gpu", "resourceClaimName": "p-gpu-x"}]}});
+        let named = pod("p", named);
+        assert_eq!(steps(&named, &there), Step::Nothing);
+        assert!(matches!(steps(&named, &[]), Step::Create(_)), "somebody deleted it");
+        let long = pod(&"x".repeat(90), json!({}));
+        let Step::Create(made) = steps(&long, &[]) else { panic!("nothing made") };
+        assert!(made.metadata.generate_name.unwrap().len() <= 58);
+    }
+
+    fn claim(more: Value) -> ResourceClaim {
+        let mut claim = json!({"metadata": {"name": "c", "namespace": "ns", "uid": "c", "finalizers": [FINALIZER]}, "spec": {},
+        "status": {"allocation": {}, "reservedFor": [{"resource": "pods", "name": "a", "uid": "a"},
+                                                     {"resource": "pods", "name": "b", "uid": "b"}]}});
+        objects::patch::merge_patch(&mut claim, more);
+        read(claim)
+    }
+
+    #[test]
+    fn deallocates_with_last_consumer() {
+        let used = claim(json!({}));
+        let users = consumers(&used).to_vec();
+        assert_eq!(status(&used, users.clone()), None);
+        let left = status(&used, vec![users[0].clone()]).unwrap();
+        assert!(left.allocation.is_some() && left.reserved_for.unwrap().len() == 1);
+        let free = status(&used, vec![]).unwrap();
+        assert!(free.allocation.is_none() && free.reserved_for.is_none());
+        let idle = claim(json!({"status": {"reservedFor": null}}));
+        assert_eq!(status(&idle, vec![]), None, "it was allocated for somebody who is to come");
+        let going = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "status": {"reservedFor": null}});
+        assert!(status(&claim(going.clone()), vec![]).unwrap().allocation.is_none());
+        assert_eq!(finalizers(&claim(going), false), None, "its devices hold it");
+        let free = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "status": null});
+        assert_eq!(finalizers(&claim(free), false), Some(vec![]));
+        assert_eq!(finalizers(&claim(json!({"status": null})), false), None, "the scheduler is about to allocate it");
+    }
+
+    #[test]
+    fn a_pod_that_never_ran_is_done_when_it_is_deleted() {
+        let deleted = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
+        assert!(is_done(&pod("p", deleted.clone())));
+        let mut running = pod("p", deleted);
+        running.spec.as_mut().unwrap().node_name = Some("n".into());
+        assert!(!is_done(&running));
+        assert!(is_done(&pod("p", json!({"status": {"phase": "Failed"}}))));
+    }
+
+    #[tokio::test]
+    async fn group_claim_is_created_once_and_shared() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone());
+        for name in ["a", "b"] {
+            fake.put(&pod(name, json!({"spec": {"schedulingGroup": {"podGroupName": "g"}}}))).unwrap();
+        }
+        fake.put(&template()).unwrap();
+        start(&context);
+        let claims = json!([{"name": "gpu", "resourceClaimTemplateName": "t"}]);
+        let spec = json!({"schedulingPolicy": {"gang": {"minCount": 2}}, "resourceClaims": claims});
+        fake.put(&read::<PodGroup>(json!({"metadata": {"name": "g", "namespace": "ns", "uid": "g"}, "spec": spec})))
+            .unwrap();
+        let named = |pod: &'static str| {
+            move |fake: &FakeApi| {
+                let status = fake.get::<Pod>("ns", pod)?.status?;
+                status.resource_claim_statuses?.first()?.resource_claim_name.clone()
+            }
+        };
+        let name = fake.wait_for(named("a")).await.expect("the first pod's status names the claim");
+        assert_eq!(fake.wait_for(named("b")).await.as_ref(), Some(&name), "so does the other's");
+        let mut claim: ResourceClaim = fake.get("ns", &name).expect("the claim");
+        assert_eq!(fake.list::<ResourceClaim>().len(), 1);
+
+        // The group has it as long as one of its pods runs, even if the group itself is gone.
+        let group: PodGroup = fake.get("ns", "g").unwrap();
+        claim.status = read(json!({"allocation": {}, "reservedFor": [group_consumer(&group)]}));
+        claim.metadata.finalizers = Some(vec![FINALIZER.into()]);
+        fake.put(&claim).unwrap();
+        fake.delete::<PodGroup>("ns", "g").unwrap();
+        fake.delete::<ResourceClaim>("ns", &name).unwrap();
+        fake.delete::<Pod>("ns", "a").unwrap();
+        let gone = |fake: &FakeApi| fake.get::<Pod>("ns", "a").is_none().then_some(());
+        fake.wait_for(gone).await.expect("one pod goes");
+        assert!(fake.get::<ResourceClaim>("ns", &name).is_some_and(|claim| is_allocated(&claim)), "the other one runs");
+        fake.delete::<Pod>("ns", "b").unwrap();
+        let gone = |fake: &FakeApi| fake.get::<ResourceClaim>("ns", &name).is_none().then_some(());
+        fake.wait_for(gone).await.expect("the claim goes with the last pod");
+        stop.cancel();
+        context.drained().await;
+    }
+
+    #[tokio::test]
+    async fn pod_claim_follows_pod_lifecycle() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone());
+        fake.put(&pod("p", json!({}))).unwrap();
+        start(&context);
+        fake.put(&template()).unwrap();
+        let named = |fake: &FakeApi| {
+            let status = fake.get::<Pod>("ns", "p")?.status?;
+            status.resource_claim_statuses?.first()?.resource_claim_name.clone()
+        };
+        let name = fake.wait_for(named).await.expect("the pod's status names its claim");
+        let mut claim: ResourceClaim = fake.get("ns", &name).expect("the claim");
+        let user = json!([{"resource": "pods", "name": "p", "uid": "p"}]);
+        claim.status = read(json!({"allocation": {}, "reservedFor": user}));
+        claim.metadata.finalizers = Some(vec![FINALIZER.into()]);
+        fake.put(&claim).unwrap();
+        fake.put(&pod("p", json!({"status": {"phase": "Succeeded"}}))).unwrap();
+        let gone = |fake: &FakeApi| fake.get::<ResourceClaim>("ns", &name).is_none().then_some(());
+        fake.wait_for(gone).await.expect("the claim goes with the pod's end");
+        stop.cancel();
+        context.drained().await;
     }
 }

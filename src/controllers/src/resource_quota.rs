@@ -1,9 +1,7 @@
-//! The status of resource quotas: the limits in force and what the namespace's objects use of them, counted by the
-//! rules that admission counts by (`objects::quota`). Admission does not read this: it counts for itself.
+//! The ResourceQuota controller: writes the hard limits and the usage to the status, using the same evaluators as
+//! admission (`objects::quota`). Admission does not read the status; it computes usage itself.
 
-mod objects_of;
-#[cfg(test)]
-mod tests;
+mod object_counts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,14 +17,14 @@ use objects::quantity::Quantity;
 use objects::quota::{self, Scopes, Source};
 use objects::resources::{Amounts, add};
 
-use self::objects_of::Others;
+use self::object_counts::ObjectCounter;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
 
-/// Changes that come together are counted together.
-const GATHER: Duration = Duration::from_millis(50);
+/// Batches changes that arrive close together.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
 
 struct Controller {
     context: Context,
@@ -34,7 +32,7 @@ struct Controller {
     pods: Informer<Pod>,
     services: Informer<Service>,
     claims: Informer<PersistentVolumeClaim>,
-    others: Others,
+    object_counter: ObjectCounter,
 }
 
 pub(crate) fn start(context: &Context) {
@@ -48,7 +46,7 @@ pub(crate) fn start(context: &Context) {
         other => vec![ObjectKey::of(&**other.object())],
     });
     feed(context, &pods, &quotas, &queue, |old, new| {
-        // Also by what its status says: that it has ended, or what it has while it is resized.
+        // Usage also depends on the pod's status: its phase, and its actual resources during a resize.
         let used = |pod: &Pod| quota::of_pod(pod, Timestamp::UNIX_EPOCH);
         old.spec != new.spec
             || used(old) != used(new)
@@ -57,11 +55,11 @@ pub(crate) fn start(context: &Context) {
     feed(context, &services, &quotas, &queue, |old, new| old.spec != new.spec);
     feed(context, &claims, &quotas, &queue, |old, new| old.spec != new.spec || old.status != new.status);
     let ready = vec![synced(&quotas), synced(&pods), synced(&services), synced(&claims)];
-    let others = Others::new(context, &quotas, &queue);
-    context.run(queue, Controller { context: context.clone(), quotas, pods, services, claims, others }, ready);
+    let object_counter = ObjectCounter::new(context, &quotas, &queue);
+    context.run(queue, Controller { context: context.clone(), quotas, pods, services, claims, object_counter }, ready);
 }
 
-/// Counts a namespace's quotas anew when an object comes, goes, or `matters`.
+/// Enqueues a namespace's quotas when an object is added, deleted or changed in a way that `matters`.
 fn feed<K: Observed>(
     context: &Context,
     informer: &Informer<K>,
@@ -74,33 +72,33 @@ fn feed<K: Observed>(
         if change.old().is_none_or(|old| matters(old, change.object())) {
             let namespace = change.object().meta().namespace.as_deref().unwrap_or_default();
             for quota in quotas.in_namespace(namespace) {
-                later.add_after(ObjectKey::of(&*quota), GATHER);
+                later.add_after(ObjectKey::of(&*quota), BATCH_DELAY);
             }
         }
         Vec::new()
     });
 }
 
-/// What the objects that a quota counts use, and when that changes by time alone.
+/// The usage of a quota, and when it changes through time alone.
 #[derive(Debug, Default)]
-struct Count {
+struct QuotaUsage {
     used: Amounts,
-    again: Option<Timestamp>,
+    changes_at: Option<Timestamp>,
     /// What could not be counted, and why not.
     unknown: BTreeSet<Source>,
     failure: Option<ReconcileError>,
 }
 
 impl Controller {
-    async fn count(&self, namespace: &str, scopes: &Scopes, sources: BTreeSet<Source>, now: Timestamp) -> Count {
-        let mut count = Count::default();
+    async fn count(&self, namespace: &str, scopes: &Scopes, sources: BTreeSet<Source>, now: Timestamp) -> QuotaUsage {
+        let mut count = QuotaUsage::default();
         for source in sources {
             match source {
                 Source::Pods => {
                     for pod in self.pods.in_namespace(namespace).iter().filter(|pod| scopes.cover_pod(pod)) {
                         add(&mut count.used, &quota::of_pod(pod, now));
-                        count.again =
-                            [count.again, quota::overdue(pod).filter(|at| *at >= now)].into_iter().flatten().min();
+                        count.changes_at =
+                            [count.changes_at, quota::overdue(pod).filter(|at| *at >= now)].into_iter().flatten().min();
                     }
                 }
                 Source::Claims => {
@@ -114,7 +112,7 @@ impl Controller {
                         add(&mut count.used, &quota::of_service(&service));
                     }
                 }
-                other => match self.others.used(namespace, &other).await {
+                other => match self.object_counter.used(namespace, &other).await {
                     Ok(used) => add(&mut count.used, &used),
                     Err(error) => {
                         count.unknown.insert(other);
@@ -127,13 +125,17 @@ impl Controller {
     }
 }
 
-/// The status a quota is to have. Every amount that something counts is in it, also when nothing is used of it; one that cannot be
-/// counted now is as it was told `before`.
-fn status(hard: &BTreeMap<String, Wire>, count: &Count, before: Option<&ResourceQuotaStatus>) -> ResourceQuotaStatus {
-    let told = |name: &str| before?.used.as_ref()?.get(name).cloned();
+/// The quota's desired status. It lists every supported resource, even if unused. A resource that cannot be counted now
+/// keeps its value from `before`.
+fn status(
+    hard: &BTreeMap<String, Wire>,
+    count: &QuotaUsage,
+    before: Option<&ResourceQuotaStatus>,
+) -> ResourceQuotaStatus {
+    let previous = |name: &str| before?.used.as_ref()?.get(name).cloned();
     let used = hard.keys().filter_map(|name| {
         let amount = if count.unknown.contains(&Source::of(name)?) {
-            told(name)?
+            previous(name)?
         } else {
             count.used.get(name).copied().unwrap_or(Quantity::ZERO).to_wire()
         };
@@ -163,7 +165,117 @@ impl Reconcile for Controller {
         if let Some(failure) = count.failure {
             return Err(failure);
         }
-        let again = count.again.map(|at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
+        let again = count.changes_at.map(|at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
         Ok(Next::soonest([again.map(|wait| wait + Duration::from_secs(1))]))
+    }
+}
+
+/// ResourceQuota status against the fake API server.
+#[cfg(test)]
+mod tests {
+    use client::Api;
+    use client::Informers;
+    use client::testing::{Failure, FakeApi};
+    use k8s_openapi::api::core::v1::{ConfigMap, Pod, ResourceQuota};
+    use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+    use objects::crd_summary::Definition;
+    use objects::quota::Source;
+    use serde_json::{Value, json};
+    use tokio_util::sync::CancellationToken;
+
+    use super::ObjectCounter;
+    use crate::Config;
+    use crate::context::Context;
+
+    fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
+        serde_json::from_value(value).unwrap()
+    }
+
+    fn used(fake: &FakeApi, name: &str) -> Option<Vec<String>> {
+        let used = fake.get::<ResourceQuota>("team", "q")?.status?.used?;
+        Some(
+            used.into_iter()
+                .filter(|(n, _)| name.is_empty() || n == name)
+                .map(|(n, q)| format!("{n}={}", q.0))
+                .collect(),
+        )
+    }
+
+    async fn until(fake: &FakeApi, name: &str, wanted: &[&str]) {
+        let seen = fake.wait_for(|f| used(f, name).filter(|used| used == wanted)).await;
+        assert!(seen.is_some(), "wanted {wanted:?}, have {:?}", used(fake, name));
+    }
+
+    fn start(fake: &FakeApi) {
+        let config = Config::new("PEM".into(), "10.42.0.0/16".parse().unwrap());
+        super::start(&Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new()));
+    }
+
+    #[tokio::test]
+    async fn unlistable_resource_does_not_block_other_counts() {
+        let fake = FakeApi::new();
+        for _ in 0..1000 {
+            fake.fail_once("GET", "/configmaps", Failure::new(500, "InternalError", "no webhook converts them"));
+        }
+        start(&fake);
+        let quotas: Api<ResourceQuota> = Api::namespaced(fake.client(), "team");
+        let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "2", "configmaps": "5"}}});
+        quotas.create(&PostParams::default(), &read(quota)).await.unwrap();
+        until(&fake, "", &["pods=0"]).await;
+    }
+
+    #[tokio::test]
+    async fn caches_discovery_for_unknown_resources() {
+        let fake = FakeApi::new();
+        let config = Config::new("PEM".into(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        let quotas = context.informers.of::<ResourceQuota>();
+        let others = ObjectCounter::new(&context, &quotas, &context.queue("test"));
+        context.informers.of::<Definition>().synced().await;
+        let widgets = |name: &str| Source::of_resource("example.com", name);
+        assert!(others.used("team", &widgets("widgets")).await.unwrap().is_empty());
+        // A second discovery request would fail.
+        fake.silence(true);
+        for name in ["widgets", "gadgets"] {
+            assert!(others.used("team", &widgets(name)).await.unwrap().is_empty());
+        }
+    }
+
+    #[tokio::test]
+    async fn status_follows_usage() {
+        let fake = FakeApi::new();
+        start(&fake);
+        let quotas: Api<ResourceQuota> = Api::namespaced(fake.client(), "team");
+        let quota: ResourceQuota = read(json!({"metadata": {"name": "q"},
+        "spec": {"hard": {"pods": "2", "requests.cpu": "1", "configmaps": "5", "services": "1"}}}));
+        quotas.create(&PostParams::default(), &quota).await.unwrap();
+        until(&fake, "", &["configmaps=0", "pods=0", "requests.cpu=0", "services=0"]).await;
+        let hard = fake.get::<ResourceQuota>("team", "q").unwrap().status.unwrap().hard;
+        assert_eq!(hard, quota.spec.unwrap().hard);
+
+        let pods: Api<Pod> = Api::namespaced(fake.client(), "team");
+        let pod: Pod = read(json!({"metadata": {"name": "p"},
+        "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "300m"}}}]}}));
+        pods.create(&PostParams::default(), &pod).await.unwrap();
+        let maps: Api<ConfigMap> = Api::namespaced(fake.client(), "team");
+        maps.create(&PostParams::default(), &read(json!({"metadata": {"name": "m"}}))).await.unwrap();
+        until(&fake, "", &["configmaps=1", "pods=1", "requests.cpu=300m", "services=0"]).await;
+
+        // A pending resize has not shrunk the container yet.
+        let has = json!({"name": "c", "image": "i", "imageID": "", "ready": true, "restartCount": 0,
+        "resources": {"requests": {"cpu": "500m"}}});
+        let resized = Patch::Merge(json!({"status": {"containerStatuses": [has]}}));
+        pods.patch_status("p", &PatchParams::default(), &resized).await.unwrap();
+        until(&fake, "requests.cpu", &["requests.cpu=500m"]).await;
+
+        let done = Patch::Merge(json!({"status": {"phase": "Succeeded"}}));
+        pods.patch_status("p", &PatchParams::default(), &done).await.unwrap();
+        maps.delete("m", &DeleteParams::default()).await.unwrap();
+        until(&fake, "", &["configmaps=0", "pods=0", "requests.cpu=0", "services=0"]).await;
+
+        let fewer =
+            Patch::Merge(json!({"spec": {"hard": {"configmaps": null, "services": null, "requests.cpu": null}}}));
+        quotas.patch("q", &PatchParams::default(), &fewer).await.unwrap();
+        until(&fake, "", &["pods=0"]).await;
     }
 }

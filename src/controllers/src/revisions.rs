@@ -1,4 +1,4 @@
-//! The history of a template as ControllerRevision objects, for daemon sets and stateful sets. Pure, but for [`store`].
+//! ControllerRevision history for DaemonSets and StatefulSets. No I/O, except for [`store`].
 
 mod stored;
 
@@ -12,13 +12,13 @@ use kube::Resource;
 use serde_json::{Value, json};
 
 pub(crate) use self::stored::store;
-use crate::claim::{controller_of, controller_reference};
+use crate::controller_ref::{controller_of, controller_reference};
 use crate::hash::template_hash;
 
 /// The label by which pods and revisions say which template they are of.
 pub(crate) const HASH: &str = "controller-revision-hash";
 
-/// What the history needs.
+/// The current revision and the write that it needs.
 #[derive(Debug)]
 pub(crate) struct History {
     /// The present template's revision: an existing one, renumbered if it comes back, or a new one.
@@ -43,14 +43,14 @@ pub(crate) fn hash(revision: &ControllerRevision) -> &str {
     label.map_or_else(|| name(revision), String::as_str)
 }
 
-/// Whether what is stored under the name of `wanted` is that: the same template, of the owner with this UID or of nobody. What a former
-/// owner has left is about to be taken over: by another name, all pods that were left with it would be replaced.
+/// Whether the stored revision has the same template and is an orphan or controlled by `owner`. An orphan is about to
+/// be adopted; a new name would replace all its pods.
 fn is_same(stored: &ControllerRevision, wanted: &ControllerRevision, owner: &str) -> bool {
     let controller = controller_of(&stored.metadata);
     stored.data.0 == wanted.data.0 && controller.is_none_or(|controller| controller.uid == owner)
 }
 
-/// Its place in the history.
+/// The revision number.
 fn number(revision: &ControllerRevision) -> i64 {
     revision.revision.unwrap_or(0)
 }
@@ -99,7 +99,7 @@ pub(crate) fn current<O: Resource<DynamicType = ()>>(
     Ok(History { current, change: Change::Create })
 }
 
-/// The oldest revisions beyond `limit` that are neither present nor used by a pod.
+/// The oldest unused revisions beyond `limit`.
 pub(crate) fn surplus(
     existing: &[Arc<ControllerRevision>],
     used: impl Fn(&ControllerRevision) -> bool,
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_comes_back_is_renumbered_not_stored_twice() {
+    fn rollback_renumbers_existing_revision() {
         let owner = DaemonSet::default();
         let first = current(&owner, &template("1"), None, &[]).unwrap();
         assert_eq!((first.current.revision, first.change), (Some(1), Change::Create));

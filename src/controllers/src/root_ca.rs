@@ -1,4 +1,4 @@
-//! Publishes the certificate by which pods trust the API server, as `kube-root-ca.crt` in every namespace.
+//! Publishes the API server's CA bundle as the ConfigMap `kube-root-ca.crt` in every namespace.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ struct Controller {
 
 pub(crate) fn start(context: &Context) {
     let namespaces = context.informers.of::<Namespace>();
-    // Of the others, users write as many and as large ones as they like.
+    // Watch only this name: users may create many large ConfigMaps.
     let config_maps: Informer<ConfigMap> = context.informers.scoped(Scope::fields(format!("metadata.name={NAME}")));
     let queue = context.queue("root-ca-certificate-publisher");
     context.feed_own(&namespaces, &queue);
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_certificate_is_restored_when_changed_but_not_in_a_dying_namespace() {
+    fn restores_config_map_except_in_terminating_namespace() {
         let data = BTreeMap::from([(KEY.to_owned(), "pem".to_owned())]);
         let namespace = Namespace::default();
         let map = |data: &BTreeMap<_, _>| ConfigMap { data: Some(data.clone()), ..ConfigMap::default() };

@@ -1,5 +1,5 @@
-//! Runs one controller: takes keys off its queue, reconciles several at a time, and puts failed ones back with a
-//! delay. A panic is a failure of that key, counted and backed off, never of the process.
+//! Runs one controller: reconciles keys from its queue concurrently and requeues failed ones with back-off. A panic
+//! counts as a failure of that key and does not stop the process.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::error::ReconcileError;
 use crate::queue::Queue;
 
-/// What is to happen with a key after it was reconciled.
+/// Whether to requeue a key after a successful reconciliation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     /// Nothing until something changes.
@@ -30,17 +30,17 @@ impl Next {
     }
 }
 
-/// One controller. `reconcile` is given no more than a key: it reads what it needs, and does it again if asked.
+/// A controller. `reconcile` gets only a key, reads the state that it needs, and must be idempotent.
 pub(crate) trait Reconcile: Send + Sync + 'static {
     fn reconcile(&self, key: ObjectKey) -> impl Future<Output = Result<Next, ReconcileError>> + Send;
 }
 
 type Outcome = Result<Next, ReconcileError>;
 
-/// What is done with each key. One type for all controllers, or the loop would be there once for each.
+/// The type-erased reconciler, so that the worker loop is compiled once.
 type Work = Box<dyn Fn(ObjectKey) -> BoxFuture<'static, Outcome> + Send + Sync>;
 
-/// Works until `stop`, then lets what is in flight come to its end.
+/// Runs until `stop`, then waits for the reconciliations in flight.
 pub(crate) fn run<R: Reconcile>(
     reconciler: Arc<R>,
     queue: Queue,
@@ -51,10 +51,10 @@ pub(crate) fn run<R: Reconcile>(
         let reconciler = reconciler.clone();
         Box::pin(async move { reconciler.reconcile(key).await })
     });
-    work_off(work, queue, workers, stop)
+    run_workers(work, queue, workers, stop)
 }
 
-async fn work_off(work: Work, queue: Queue, workers: usize, stop: CancellationToken) {
+async fn run_workers(work: Work, queue: Queue, workers: usize, stop: CancellationToken) {
     let mut tasks: JoinSet<Outcome> = JoinSet::new();
     let mut keys: HashMap<Id, ObjectKey> = HashMap::new();
     loop {
@@ -64,15 +64,15 @@ async fn work_off(work: Work, queue: Queue, workers: usize, stop: CancellationTo
                 let task = tasks.spawn(work(key.clone()));
                 keys.insert(task.id(), key);
             }
-            Some(ended) = tasks.join_next_with_id() => settle(&queue, &mut keys, ended),
+            Some(ended) = tasks.join_next_with_id() => finish_task(&queue, &mut keys, ended),
         }
     }
     while let Some(ended) = tasks.join_next_with_id().await {
-        settle(&queue, &mut keys, ended);
+        finish_task(&queue, &mut keys, ended);
     }
 }
 
-fn settle(queue: &Queue, keys: &mut HashMap<Id, ObjectKey>, ended: Result<(Id, Outcome), JoinError>) {
+fn finish_task(queue: &Queue, keys: &mut HashMap<Id, ObjectKey>, ended: Result<(Id, Outcome), JoinError>) {
     let id = ended.as_ref().map_or_else(JoinError::id, |(id, _)| *id);
     let Some(key) = keys.remove(&id) else { return };
     match ended {
@@ -94,9 +94,9 @@ fn settle(queue: &Queue, keys: &mut HashMap<Id, ObjectKey>, ended: Result<(Id, O
 }
 
 fn report(controller: &str, key: &ObjectKey, error: &ReconcileError) {
-    let why = client::chain(error);
+    let why = client::format_error(error);
     if error.is_expected() {
-        tracing::debug!(controller, %key, error = why, "reconciliation is to be repeated");
+        tracing::debug!(controller, %key, error = why, "reconciliation will be retried");
     } else {
         tracing::warn!(controller, %key, error = why, "reconciliation failed");
     }
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_survives_panic_and_failure_and_returns_when_it_asked_to() {
+    async fn key_is_requeued_after_panic_error_and_delay() {
         let (metrics, calls, stop) = (Metrics::default(), Arc::new(AtomicU32::new(0)), CancellationToken::new());
         let queue = Queue::new("flaky", &metrics);
         queue.add(ObjectKey::cluster("a"));

@@ -1,5 +1,5 @@
-//! Stateful sets: pods with lasting names and volumes, made, scaled and updated in order. Names are fixed, so a pod
-//! cannot be made twice; but what was deleted has to show as deleted before more is.
+//! The StatefulSet controller: creates, scales and updates pods with stable names and volumes, in order. Fixed names
+//! prevent duplicate pods, but each deletion must be observed before the next one.
 
 #[cfg(test)]
 mod fixture;
@@ -20,13 +20,13 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodTemplateSpec};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::json;
 
-use self::plan::{Step, Version, View};
+use self::plan::{StatefulSetState, Step, TemplateRevision};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
+use crate::expectations::{Expectations, RECHECK_DELAY};
+use crate::failure_backoff::FailureBackoff;
 use crate::runner::{Next, Reconcile};
-use crate::setbacks::Setbacks;
-use crate::writes::{LOOK_AGAIN, Writes};
-use crate::{claim, pods, revisions, template};
+use crate::{controller_ref, pods, revisions, template};
 
 struct Controller {
     context: Context,
@@ -34,8 +34,8 @@ struct Controller {
     pods: Informer<Pod>,
     claims: Informer<PersistentVolumeClaim>,
     revisions: Informer<ControllerRevision>,
-    writes: Writes,
-    setbacks: Setbacks,
+    expectations: Expectations,
+    failure_backoff: FailureBackoff,
     events: EventRecorder,
 }
 
@@ -46,12 +46,13 @@ pub(crate) fn start(context: &Context) {
     context.feed_own(&sets, &queue);
     let owners = sets.clone();
     context.feed(&pods, &queue, move |change| {
-        claim::owner_keys(change, &owners, |set: &StatefulSet| Some(set.spec.selector.clone()))
+        controller_ref::owner_keys(change, &owners, |set: &StatefulSet| Some(set.spec.selector.clone()))
     });
     let ready = vec![synced(&sets), synced(&pods), synced(&claims), synced(&revisions)];
     let events = context.recorder("statefulset-controller");
-    let (writes, setbacks) = (Writes::default(), Setbacks::default());
-    let controller = Controller { context: context.clone(), sets, pods, claims, revisions, writes, setbacks, events };
+    let (expectations, failure_backoff) = (Expectations::default(), FailureBackoff::default());
+    let controller =
+        Controller { context: context.clone(), sets, pods, claims, revisions, expectations, failure_backoff, events };
     context.run(queue, controller, ready);
 }
 
@@ -70,11 +71,18 @@ fn uid(set: &StatefulSet) -> &str {
 
 impl Controller {
     async fn owned_pods(&self, key: &ObjectKey, set: &StatefulSet) -> Result<Vec<Arc<Pod>>, ReconcileError> {
-        let selector = claim::selector(&set.spec.selector)?;
-        let mut candidates = claim::candidates(&self.pods, &key.namespace, uid(set));
+        let selector = controller_ref::selector(&set.spec.selector)?;
+        let mut candidates = controller_ref::candidates(&self.pods, &key.namespace, uid(set));
         candidates.retain(|pod| identity::ordinal(set, pods::name(pod)).is_some());
-        let claims = claim::sort(candidates, &selector, uid(set), set.metadata.deletion_timestamp.is_some());
-        claim::settle(&self.context.api(&key.namespace), &self.context.api(&key.namespace), set, claims).await
+        let claims =
+            controller_ref::classify(candidates, &selector, uid(set), set.metadata.deletion_timestamp.is_some());
+        controller_ref::adopt_and_release(
+            &self.context.api(&key.namespace),
+            &self.context.api(&key.namespace),
+            set,
+            claims,
+        )
+        .await
     }
 
     async fn owned_revisions(
@@ -82,12 +90,19 @@ impl Controller {
         key: &ObjectKey,
         set: &StatefulSet,
     ) -> Result<Vec<Arc<ControllerRevision>>, ReconcileError> {
-        let selector = claim::selector(&set.spec.selector)?;
-        let mut candidates = claim::candidates(&self.revisions, &key.namespace, uid(set));
+        let selector = controller_ref::selector(&set.spec.selector)?;
+        let mut candidates = controller_ref::candidates(&self.revisions, &key.namespace, uid(set));
         let ours = |revision: &ControllerRevision| revisions::name(revision).strip_prefix(&key.name).is_some();
         candidates.retain(|revision| ours(revision));
-        let claims = claim::sort(candidates, &selector, uid(set), set.metadata.deletion_timestamp.is_some());
-        claim::settle(&self.context.api(&key.namespace), &self.context.api(&key.namespace), set, claims).await
+        let claims =
+            controller_ref::classify(candidates, &selector, uid(set), set.metadata.deletion_timestamp.is_some());
+        controller_ref::adopt_and_release(
+            &self.context.api(&key.namespace),
+            &self.context.api(&key.namespace),
+            set,
+            claims,
+        )
+        .await
     }
 
     /// The current and the new revision; the new one is stored if it was not.
@@ -95,15 +110,17 @@ impl Controller {
         &self,
         set: &StatefulSet,
         existing: &[Arc<ControllerRevision>],
-    ) -> Result<(Version, Version), ReconcileError> {
+    ) -> Result<(TemplateRevision, TemplateRevision), ReconcileError> {
         let collisions = set.status.as_ref().and_then(|s| s.collision_count).filter(|count| *count > 0);
         let history = revisions::current(set, &set.spec.template, collisions, existing)?;
         revisions::store(&self.context, set, &history).await?;
         let name = revisions::name(&history.current).to_owned();
-        let update = Version { name, template: set.spec.template.clone() };
+        let update = TemplateRevision { name, template: set.spec.template.clone() };
         let recorded = set.status.as_ref().and_then(|s| s.current_revision.as_deref());
         let current = match existing.iter().find(|r| Some(revisions::name(r)) == recorded) {
-            Some(revision) => Version { name: revisions::name(revision).to_owned(), template: template_of(revision)? },
+            Some(revision) => {
+                TemplateRevision { name: revisions::name(revision).to_owned(), template: template_of(revision)? }
+            }
             None => update.clone(),
         };
         Ok((current, update))
@@ -120,9 +137,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Sets the owners of the claims of all pods there are.
-    async fn settle_claims(&self, key: &ObjectKey, view: &View<'_>) -> Result<(), ReconcileError> {
-        let wanted = view.wanted.iter().map(|(ordinal, pod)| (*ordinal, pod, false));
+    /// Updates the owner references of the existing pods' PVCs.
+    async fn update_pvc_owners(&self, key: &ObjectKey, view: &StatefulSetState<'_>) -> Result<(), ReconcileError> {
+        let wanted = view.in_range.iter().map(|(ordinal, pod)| (*ordinal, pod, false));
         let condemned = view.condemned.iter().map(|(ordinal, pod)| (*ordinal, pod, true));
         let api = self.context.api::<PersistentVolumeClaim>(&key.namespace);
         for (ordinal, pod, condemned) in wanted.chain(condemned) {
@@ -139,14 +156,18 @@ impl Controller {
         Ok(())
     }
 
-    /// Takes the steps; returns when to look again at those that have to wait.
-    async fn carry_out(&self, key: &ObjectKey, view: &View<'_>) -> Result<Option<Duration>, ReconcileError> {
+    /// Applies the steps. Returns when to retry those in back-off.
+    async fn apply_steps(
+        &self,
+        key: &ObjectKey,
+        view: &StatefulSetState<'_>,
+    ) -> Result<Option<Duration>, ReconcileError> {
         let mut again: Option<Duration> = None;
         if view.set.metadata.deletion_timestamp.is_none() {
-            self.settle_claims(key, view).await?;
+            self.update_pvc_owners(key, view).await?;
         }
-        if view.is_held() {
-            template::report_held(&self.events, view.set);
+        if view.is_throttled() {
+            template::report_throttled(&self.events, view.set);
         }
         for step in view.steps() {
             match step {
@@ -158,8 +179,8 @@ impl Controller {
                 }
                 Step::Update(pod) => self.delete(key, view.set, &pod).await?,
                 Step::Replace(pod) => {
-                    // What is wrong with a template may be mended in the next.
-                    let pause = self.setbacks.pause(key, pods::name(&pod), &pod, view.now);
+                    // A newer template may fix the failure.
+                    let pause = self.failure_backoff.delay(key, pods::name(&pod), &pod, view.now);
                     if let Some(left) = pause.filter(|_| !view.is_outdated(&pod)) {
                         again = Some(again.map_or(left, |again| again.min(left)));
                         continue;
@@ -171,7 +192,7 @@ impl Controller {
                     identity::give_identity(view.set, ordinal, &mut repaired);
                     let api = self.context.api::<Pod>(&key.namespace);
                     let done = optional(api.replace(pods::name(&pod), &PostParams::default(), &repaired).await);
-                    self.tell(view.set, "Update", pods::name(&pod), done.as_ref().err());
+                    self.record_pod_event(view.set, "Update", pods::name(&pod), done.as_ref().err());
                     done?;
                 }
             }
@@ -184,20 +205,20 @@ impl Controller {
         key: &ObjectKey,
         set: &StatefulSet,
         ordinal: i32,
-        version: &Version,
+        version: &TemplateRevision,
     ) -> Result<(), ReconcileError> {
         let pod = identity::pod(set, &version.template, &version.name, ordinal);
         self.ensure_claims(key, set, ordinal, pods::name(&pod)).await?;
         let created = self.context.api::<Pod>(&key.namespace).create(&PostParams::default(), &pod).await;
         match created {
             Ok(pod) => {
-                self.writes.wrote(key, &pod);
-                self.tell(set, "Create", pods::name(&pod), None);
+                self.expectations.expect_write(key, &pod);
+                self.record_pod_event(set, "Create", pods::name(&pod), None);
                 Ok(())
             }
             Err(error) => {
                 if !is_already_exists(&error) {
-                    self.tell(set, "Create", pods::name(&pod), Some(&error));
+                    self.record_pod_event(set, "Create", pods::name(&pod), Some(&error));
                 }
                 Err(error.into())
             }
@@ -242,13 +263,13 @@ impl Controller {
 
     async fn delete(&self, key: &ObjectKey, set: &StatefulSet, pod: &Pod) -> Result<(), ReconcileError> {
         let api = self.context.api::<Pod>(&key.namespace);
-        let deleted = template::delete_own_pod(&api, (key, &self.writes), pod).await;
-        self.tell(set, "Delete", pods::name(pod), deleted.as_ref().err());
+        let deleted = template::delete_own_pod(&api, (key, &self.expectations), pod).await;
+        self.record_pod_event(set, "Delete", pods::name(pod), deleted.as_ref().err());
         deleted?;
         Ok(())
     }
 
-    fn tell(&self, set: &StatefulSet, verb: &str, pod: &str, error: Option<&kube::Error>) {
+    fn record_pod_event(&self, set: &StatefulSet, verb: &str, pod: &str, error: Option<&kube::Error>) {
         let name = identity::name(set);
         match error {
             None => {
@@ -265,7 +286,7 @@ impl Controller {
 
     async fn trim_history(
         &self,
-        view: &View<'_>,
+        view: &StatefulSetState<'_>,
         owned: &[Arc<Pod>],
         existing: &[Arc<ControllerRevision>],
     ) -> Result<(), ReconcileError> {
@@ -285,24 +306,124 @@ impl Controller {
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(set) = self.sets.get_key(&key) else {
-            self.writes.forget(&key);
-            self.setbacks.forget(&key);
+            self.expectations.forget(&key);
+            self.failure_backoff.forget(&key);
             return Ok(Next::Done);
         };
-        let settled = self.writes.settled(&key, &self.pods);
+        let settled = self.expectations.satisfied(&key, &self.pods);
         let owned = self.owned_pods(&key, &set).await?;
         let existing = self.owned_revisions(&key, &set).await?;
         let (current, update) = self.versions(&set, &existing).await?;
-        let view = View::new(&set, (&current, &update), &owned, Timestamp::now());
-        let carried = if settled { self.carry_out(&key, &view).await } else { Ok(None) };
+        let view = StatefulSetState::new(&set, (&current, &update), &owned, Timestamp::now());
+        let carried = if settled { self.apply_steps(&key, &view).await } else { Ok(None) };
         let collisions = set.status.as_ref().and_then(|s| s.collision_count);
         let (status, next) = status::status(&view, collisions);
         self.write_status(&set, status).await?;
         self.trim_history(&view, &owned, &existing).await?;
         let pause = carried?;
-        Ok(Next::soonest([next, pause, (!settled).then_some(LOOK_AGAIN)]))
+        Ok(Next::soonest([next, pause, (!settled).then_some(RECHECK_DELAY)]))
     }
 }
 
+/// The StatefulSet controller against the fake API server, with the tests acting as kubelet.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::Api;
+    use client::Informers;
+    use client::testing::FakeApi;
+    use kube::api::Patch;
+    use tokio_util::sync::CancellationToken;
+
+    use super::fixture::{claimed, set};
+    use super::*;
+    use crate::Config;
+    use crate::pods::fixture::ready;
+
+    fn started(fake: &FakeApi) -> CancellationToken {
+        let stop = CancellationToken::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        start(&Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone()));
+        stop
+    }
+
+    /// Waits for a pod that is not ready yet and makes it ready.
+    async fn run_pod(fake: &FakeApi, name: &str) -> Pod {
+        let fresh =
+            |f: &FakeApi| f.get::<Pod>("ns", name).filter(|pod| !pods::is_terminating(pod) && !pods::is_ready(pod));
+        let mut pod = fake.wait_for(fresh).await.unwrap_or_else(|| panic!("{name} is made"));
+        pod.status = ready(name, "n", 0).status;
+        fake.put(&pod).unwrap();
+        pod
+    }
+
+    fn names(fake: &FakeApi) -> Vec<String> {
+        fake.list::<Pod>().iter().map(|pod| pods::name(pod).to_owned()).collect()
+    }
+
+    fn status(fake: &FakeApi) -> Option<StatefulSetStatus> {
+        fake.get::<StatefulSet>("ns", "db")?.status
+    }
+
+    #[tokio::test]
+    async fn creates_in_order_and_updates_in_reverse() {
+        let fake = FakeApi::new();
+        let _stop = started(&fake);
+        fake.put(&claimed(set(2))).unwrap();
+        let first = run_pod(&fake, "db-0").await;
+        assert_eq!(names(&fake), ["db-0"]);
+        run_pod(&fake, "db-1").await;
+        let done = fake.wait_for(|f| status(f).filter(|s| s.ready_replicas == Some(2))).await.expect("both ready");
+        assert_eq!(done.current_revision, done.update_revision);
+        let claims: Vec<_> = fake.list::<PersistentVolumeClaim>().into_iter().filter_map(|c| c.metadata.name).collect();
+        assert_eq!(claims, ["data-db-0", "data-db-1"]);
+
+        let api: Api<StatefulSet> = Api::namespaced(fake.client(), "ns");
+        let patch = json!({"spec": {"template": {"metadata": {"annotations": {"v": "2"}}}}});
+        api.patch("db", &PatchParams::default(), &Patch::Merge(&patch)).await.unwrap();
+        let second = run_pod(&fake, "db-1").await;
+        assert_ne!(plan::revision_of(&second), plan::revision_of(&first));
+        let again = run_pod(&fake, "db-0").await;
+        assert_eq!(plan::revision_of(&again), plan::revision_of(&second));
+        let through = |s: &StatefulSetStatus| s.current_revision.as_deref() == Some(plan::revision_of(&second));
+        fake.wait_for(|f| status(f).filter(through)).await.expect("the new revision is the current one");
+        assert_eq!(fake.list::<ControllerRevision>().len(), 2);
+    }
+
+    #[tokio::test]
+    async fn scaling_down_keeps_the_claims() {
+        let fake = FakeApi::new();
+        let _stop = started(&fake);
+        fake.put(&claimed(set(2))).unwrap();
+        run_pod(&fake, "db-0").await;
+        run_pod(&fake, "db-1").await;
+        fake.wait_for(|f| status(f).filter(|s| s.ready_replicas == Some(2))).await.expect("both ready");
+        let api: Api<StatefulSet> = Api::namespaced(fake.client(), "ns");
+        api.patch("db", &PatchParams::default(), &Patch::Merge(json!({"spec": {"replicas": 1}}))).await.unwrap();
+        fake.wait_for(|f| (names(f) == ["db-0"]).then_some(())).await.expect("one is left");
+        assert_eq!(fake.list::<PersistentVolumeClaim>().len(), 2);
+    }
+
+    #[tokio::test]
+    async fn huge_replica_count_starts_normally() {
+        let fake = FakeApi::new();
+        let _stop = started(&fake);
+        fake.put(&set(i32::MAX)).unwrap();
+        run_pod(&fake, "db-0").await;
+        run_pod(&fake, "db-1").await;
+        fake.wait_for(|f| status(f).filter(|s| s.ready_replicas == Some(2))).await.expect("both are counted");
+    }
+
+    #[tokio::test]
+    async fn recreates_immediately_failing_pod_after_backoff() {
+        let fake = FakeApi::new();
+        let _stop = started(&fake);
+        fake.put(&set(1)).unwrap();
+        let mut pod = fake.wait_for(|f| f.get::<Pod>("ns", "db-0")).await.expect("the pod");
+        pod.status.get_or_insert_default().phase = Some("Failed".into());
+        let failed = std::time::Instant::now();
+        fake.put(&pod).unwrap();
+        let other = |f: &FakeApi| f.get::<Pod>("ns", "db-0").filter(|now| now.metadata.uid != pod.metadata.uid);
+        fake.wait_for(other).await.expect("another");
+        assert!(failed.elapsed().as_millis() >= 900, "{:?}", failed.elapsed());
+    }
+}

@@ -1,5 +1,5 @@
-//! Writes all objects of a resource anew when a StorageVersionMigration asks for it, so that they lie in the store in today's form:
-//! after it, nothing needs the versions of before. The API server writes an object that is not changed only where its form is.
+//! The storage version migrator. For each StorageVersionMigration it rewrites all objects of a resource, so that they
+//! are stored in the current version. The API server writes an unchanged object only if its stored form is outdated.
 
 use std::time::Duration;
 
@@ -16,17 +16,17 @@ use serde_json::json;
 
 use crate::conditions;
 use crate::context::{Context, synced};
-use crate::discovery::{self, Kind};
+use crate::discovery::{self, ServedResource};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
 use crate::template::message;
 
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 /// Objects written at the same time.
 const PARALLEL: usize = 4;
-/// Discovery follows the definition of a custom resource after a moment.
-const PATIENCE: SignedDuration = SignedDuration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(5);
+/// How long to wait for a resource to appear in discovery, which lags behind a new CRD.
+const DISCOVERY_TIMEOUT: SignedDuration = SignedDuration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 struct Controller {
     context: Context,
@@ -50,7 +50,7 @@ fn has_ended(migration: &StorageVersionMigration) -> bool {
 fn in_state(
     mut migration: StorageVersionMigration,
     state: &str,
-    told: String,
+    detail: String,
     now: Timestamp,
 ) -> StorageVersionMigration {
     let condition = |kind: &str, status: &str, reason: &str, message: String| Condition {
@@ -67,40 +67,40 @@ fn in_state(
     if state != "Running" {
         conditions::set(all, condition("Running", "False", &reason, String::new()), now);
     }
-    conditions::set(all, condition(state, "True", &reason, told), now);
+    conditions::set(all, condition(state, "True", &reason, detail), now);
     migration
 }
 
 impl Controller {
-    async fn tell(
+    async fn set_state(
         &self,
         migration: StorageVersionMigration,
         state: &str,
-        told: String,
+        detail: String,
     ) -> Result<StorageVersionMigration, ReconcileError> {
-        let migration = in_state(migration, state, told, Timestamp::now());
+        let migration = in_state(migration, state, detail, Timestamp::now());
         let name = migration.metadata.name.clone().unwrap_or_default();
         let api = self.context.cluster_api::<StorageVersionMigration>();
         Ok(api.replace_status(&name, &PostParams::default(), &migration).await?)
     }
 
     /// The kind that is meant, if it is served and can be written.
-    async fn kind(&self, migration: &StorageVersionMigration) -> Result<Option<Kind>, ReconcileError> {
+    async fn kind(&self, migration: &StorageVersionMigration) -> Result<Option<ServedResource>, ReconcileError> {
         let Some(wanted) = migration.spec.as_ref().map(|spec| &spec.resource) else { return Ok(None) };
         let discovery::Discovered { kinds, failed } = discovery::discover(&self.context.client).await?;
         let mut kinds = kinds.into_iter();
         let found = kinds.find(|kind| kind.resource.group == wanted.group && kind.resource.plural == wanted.resource);
         let silent = failed.iter().find(|version| version.split('/').next() == Some(wanted.group.as_str()));
         match (found, silent) {
-            (None, Some(version)) => Err(ReconcileError::Blocked(format!("{version} does not say what it serves"))),
-            (found, _) => Ok(found.filter(|kind| kind.can("list") && kind.can("patch"))),
+            (None, Some(version)) => Err(ReconcileError::Blocked(format!("API discovery failed for {version}"))),
+            (found, _) => Ok(found.filter(|kind| kind.supports("list") && kind.supports("patch"))),
         }
     }
 
     /// All objects there are, and the revision of the list.
-    async fn objects(&self, kind: &Kind) -> Result<(Vec<ObjectMeta>, Option<String>), ReconcileError> {
+    async fn objects(&self, kind: &ServedResource) -> Result<(Vec<ObjectMeta>, Option<String>), ReconcileError> {
         let api: Api<DynamicObject> = Api::all_with(self.context.client.clone(), &kind.resource);
-        let (mut objects, mut params) = (Vec::new(), ListParams::default().limit(PAGE));
+        let (mut objects, mut params) = (Vec::new(), ListParams::default().limit(PAGE_SIZE));
         loop {
             let page = api.list_metadata(&params).await?;
             objects.extend(page.items.into_iter().map(|object| ObjectMeta {
@@ -117,8 +117,12 @@ impl Controller {
         }
     }
 
-    /// Writes them all. What the API refuses for good ends the migration, and is returned; anything else is tried again.
-    async fn write_all(&self, kind: &Kind, objects: Vec<ObjectMeta>) -> Result<Option<String>, ReconcileError> {
+    /// Rewrites all objects. A permanent error ends the migration and is returned; other errors are retried.
+    async fn write_all(
+        &self,
+        kind: &ServedResource,
+        objects: Vec<ObjectMeta>,
+    ) -> Result<Option<String>, ReconcileError> {
         let writes =
             objects.into_iter().map(|object| write(self.context.client.clone(), kind.resource.clone(), object));
         let mut written = stream::iter(writes).buffer_unordered(PARALLEL);
@@ -132,7 +136,7 @@ impl Controller {
     }
 }
 
-/// Writes one object as it is, and says its name. Whoever changed, deleted or replaced it meanwhile has done that already.
+/// Rewrites one object unchanged and returns its name. A concurrent update or deletion counts as success.
 async fn write(client: kube::Client, resource: ApiResource, object: ObjectMeta) -> (String, kube::Result<()>) {
     let api: Api<DynamicObject> = match &object.namespace {
         Some(namespace) => Api::namespaced_with(client, namespace, &resource),
@@ -157,26 +161,26 @@ impl Reconcile for Controller {
         if self.migrations.get_key(&key).is_none_or(|known| has_ended(&known)) {
             return Ok(Next::Done);
         }
-        // The live object: the cache may not know yet that this controller has ended it.
+        // Re-read it: the cache may not show yet that the migration has finished.
         let api = self.context.cluster_api::<StorageVersionMigration>();
         let Some(migration) = api.get_opt(&key.name).await?.filter(|live| !has_ended(live)) else {
             return Ok(Next::Done);
         };
         let Some(kind) = self.kind(&migration).await? else {
             let made = migration.metadata.creation_timestamp.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
-            if Timestamp::now().duration_since(made) < PATIENCE {
-                return Ok(Next::After(PAUSE));
+            if Timestamp::now().duration_since(made) < DISCOVERY_TIMEOUT {
+                return Ok(Next::After(RETRY_DELAY));
             }
-            self.tell(migration, "Failed", "resource not found".to_owned()).await?;
+            self.set_state(migration, "Failed", "resource not found".to_owned()).await?;
             return Ok(Next::Done);
         };
         let (objects, revision) = self.objects(&kind).await?;
         let mut started = migration;
         started.status.get_or_insert_default().resource_version.get_or_insert(revision.unwrap_or_default());
-        let running = self.tell(started, "Running", String::new()).await?;
+        let running = self.set_state(started, "Running", String::new()).await?;
         match self.write_all(&kind, objects).await? {
-            None => self.tell(running, "Succeeded", String::new()).await?,
-            Some(refusal) => self.tell(running, "Failed", refusal).await?,
+            None => self.set_state(running, "Succeeded", String::new()).await?,
+            Some(refusal) => self.set_state(running, "Failed", refusal).await?,
         };
         Ok(Next::Done)
     }
@@ -226,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_refused_for_good_ends_a_migration_and_what_is_not_does_not() {
+    async fn only_permanent_errors_fail_a_migration() {
         let invalid = ("PATCH", "/configmaps/", Failure::new(422, "Invalid", "too old"));
         let refused = migrated("configmaps", Some(invalid)).await.0;
         assert!(refused.type_ == "Failed" && refused.message.ends_with(": too old"), "{refused:?}");

@@ -1,4 +1,4 @@
-//! Pods made from a template, several at a time.
+//! Creates pods from a template in slow-start batches, and deletes pods.
 
 use client::Api;
 use client::retry::is_namespace_terminating;
@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::Resource;
 use kube::api::{DeleteParams, PostParams, Preconditions};
 
-use crate::writes::Writes;
+use crate::expectations::Expectations;
 
 /// A pod of `template`, named by the server after `prefix`.
 pub(crate) fn pod(template: &PodTemplateSpec, prefix: &str, namespace: &str, owner: OwnerReference) -> Pod {
@@ -29,24 +29,24 @@ pub(crate) fn pod(template: &PodTemplateSpec, prefix: &str, namespace: &str, own
     }
 }
 
-/// Characters of what pods' names begin with: the server's five random letters have to fit a DNS label, too.
-pub(crate) const LONGEST_PREFIX: usize = 57;
+/// Maximum pod name prefix: the five random characters must still fit into a DNS label.
+pub(crate) const MAX_PREFIX_LENGTH: usize = 57;
 
 fn generate_name(prefix: &str) -> String {
-    let cut = prefix.char_indices().nth(LONGEST_PREFIX).map_or(prefix, |(end, _)| &prefix[..end]);
+    let cut = prefix.char_indices().nth(MAX_PREFIX_LENGTH).map_or(prefix, |(end, _)| &prefix[..end]);
     format!("{cut}-")
 }
 
-/// Pods whose creation is under way for one owner: templates may be large.
-const AT_ONCE: usize = 64;
+/// Concurrent pod creations per owner. Templates may be large.
+const MAX_BATCH_SIZE: usize = 64;
 
-/// Creates `count` pods for `owner` in batches of 1, 2, 4 and so on, so that a template which the server refuses costs one
-/// request, not hundreds. Each is made by `make` when its turn comes, and is noted in `writes` and the owner's events.
-/// Stops after a batch with an error, and returns the first.
-pub(crate) async fn create_slowly<K>(
+/// Creates `count` pods in batches of 1, 2, 4 and so on, so that a rejected template costs one request. `make` builds
+/// each pod, which is recorded in `expectations` and as an event. Stops after a batch with an error and returns the
+/// first error.
+pub(crate) async fn slow_start_create<K>(
     api: &Api<Pod>,
     owner: &K,
-    (writes, events): (&Writes, &EventRecorder),
+    (expectations, events): (&Expectations, &EventRecorder),
     count: usize,
     make: &(dyn Fn(usize) -> Pod + Sync),
 ) -> Option<kube::Error>
@@ -62,7 +62,7 @@ where
         for result in join_all(pods.iter().map(|pod| api.create(&params, pod))).await {
             match result {
                 Ok(pod) => {
-                    writes.wrote(&key, &pod);
+                    expectations.expect_write(&key, &pod);
                     let name = pod.metadata.name.as_deref().unwrap_or_default();
                     events.event(owner, EventType::Normal, "SuccessfulCreate", format!("Created pod: {name}"));
                 }
@@ -76,18 +76,18 @@ where
             }
             return Some(error);
         }
-        (done, batch) = (end, AT_ONCE.min(batch * 2));
+        (done, batch) = (end, MAX_BATCH_SIZE.min(batch * 2));
     }
     None
 }
 
-/// Says in the owner's events why it gets no more pods for now (see [`crate::pods::room`]).
-pub(crate) fn report_held<K: Resource<DynamicType = ()>>(events: &EventRecorder, owner: &K) {
-    let message = "Not creating more pods: too many of them wait for a node";
+/// Records an event that explains why the owner gets no more pods for now (see [`crate::pods::creation_budget`]).
+pub(crate) fn report_throttled<K: Resource<DynamicType = ()>>(events: &EventRecorder, owner: &K) {
+    let message = "Not creating more pods: too many of them are waiting to be scheduled";
     events.event(owner, EventType::Warning, "TooManyPendingPods", message);
 }
 
-/// The server's own words where it answered.
+/// The API server's status message, if there is one.
 pub(crate) fn message(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => status.message.clone(),
@@ -95,14 +95,14 @@ pub(crate) fn message(error: &kube::Error) -> String {
     }
 }
 
-/// Deletes a pod for `owner`, who is to wait until that shows in what he counts by. For what was refused he would wait in vain.
+/// Deletes a pod and, only on success, records the deletion in the owner's expectations.
 pub(crate) async fn delete_own_pod(
     api: &Api<Pod>,
-    (owner, writes): (&ObjectKey, &Writes),
+    (owner, expectations): (&ObjectKey, &Expectations),
     pod: &Pod,
 ) -> kube::Result<bool> {
     let found = delete_pod(api, pod).await?;
-    writes.deleted(owner, pod);
+    expectations.expect_deletion(owner, pod);
     Ok(found)
 }
 

@@ -1,5 +1,4 @@
-//! Removes join tokens whose time is long over: Secrets of type `bootstrap.kubernetes.io/token` in kube-system. They let
-//! nobody in any more, and each would stay for good.
+//! Deletes expired join tokens: Secrets of type `bootstrap.kubernetes.io/token` in kube-system.
 
 use std::time::Duration;
 
@@ -15,8 +14,8 @@ use crate::runner::{Next, Reconcile};
 
 const TYPE: &str = "bootstrap.kubernetes.io/token";
 const NAMESPACE: &str = "kube-system";
-/// So long after its end whoever comes with a token is told that it has expired, rather than that there is none.
-const KEPT: SignedDuration = SignedDuration::from_hours(24);
+/// How long an expired token is kept, so that clients get "expired" instead of "not found".
+const RETENTION: SignedDuration = SignedDuration::from_hours(24);
 
 struct Controller {
     context: Context,
@@ -32,11 +31,11 @@ pub(crate) fn start(context: &Context) {
     context.run(queue, Controller { context: context.clone(), tokens }, ready);
 }
 
-/// How long a token is to be kept; `None` if it has no end. One whose end cannot be read lets nobody in, and has ended.
+/// Time until deletion; `None` if the token never expires. A token with an invalid expiration counts as expired.
 fn time_left(secret: &Secret, now: Timestamp) -> Option<SignedDuration> {
     let end = secret.data.as_ref()?.get("expiration").filter(|end| !end.0.is_empty())?;
     let end = std::str::from_utf8(&end.0).ok().and_then(|end| end.parse::<Timestamp>().ok());
-    Some(end.map_or(SignedDuration::ZERO, |end| end.duration_since(now) + KEPT))
+    Some(end.map_or(SignedDuration::ZERO, |end| end.duration_since(now) + RETENTION))
 }
 
 impl Reconcile for Controller {
@@ -52,7 +51,7 @@ impl Reconcile for Controller {
         let params =
             DeleteParams { preconditions: Some(Preconditions { uid, resource_version }), ..DeleteParams::default() };
         optional(self.context.api::<Secret>(&key.namespace).delete(&key.name, &params).await)?;
-        tracing::info!(token = %key.name, "join token expired a day ago, and is removed");
+        tracing::info!(token = %key.name, "deleted expired join token");
         Ok(Next::Done)
     }
 }
@@ -76,15 +75,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn expired_tokens_go_and_nothing_else_does() {
+    async fn deletes_only_expired_tokens() {
         let (fake, stop) = (FakeApi::new(), CancellationToken::new());
         let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
         start(&Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone()));
         let now = Timestamp::now();
         fake.put(&secret("other", "Opaque", now)).unwrap();
         fake.put(&secret("later", TYPE, now - SignedDuration::from_hours(1))).unwrap();
-        fake.put(&secret("soon", TYPE, now - KEPT + SignedDuration::from_secs(1))).unwrap();
-        fake.put(&secret("over", TYPE, now - KEPT - SignedDuration::from_secs(1))).unwrap();
+        fake.put(&secret("soon", TYPE, now - RETENTION + SignedDuration::from_secs(1))).unwrap();
+        fake.put(&secret("over", TYPE, now - RETENTION - SignedDuration::from_secs(1))).unwrap();
         let names = |f: &FakeApi| f.list::<Secret>().into_iter().filter_map(|s| s.metadata.name).collect::<Vec<_>>();
         fake.wait_for(|f| (names(f) == ["later", "other"]).then_some(())).await.expect("two are left");
         stop.cancel();

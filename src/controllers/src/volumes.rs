@@ -1,9 +1,8 @@
-//! Persistent volumes and claims: which claim gets which volume (`binder`), what becomes of a volume whose claim is gone
-//! (`release`), the claims of pods' ephemeral volumes (`ephemeral`), and classes of attributes in use (`attributes`).
+//! PersistentVolume controllers: binding PVCs (`binder`), reclaiming released PVs (`release`), PVCs of generic
+//! ephemeral volumes (`ephemeral`) and VolumeAttributesClass protection (`attributes`).
 //!
-//! Volumes are made by provisioners, in this process or outside: the binder asks for one by annotations on the claim, as
-//! upstream does, and takes whatever volume names the claim. Nothing is looked for again and again: changes of claims,
-//! volumes and classes say who is concerned, by the indexes here.
+//! As upstream, the binder requests a volume from a provisioner through annotations on the PVC, and accepts any PV that
+//! references the PVC. There is no periodic resync: the indexes here map each change to the affected objects.
 
 mod attributes;
 mod binder;
@@ -16,18 +15,18 @@ use objects::volumes::{class_of, class_of_volume, is_bound, is_claimed, volume_o
 
 use crate::context::Context;
 
-/// Volumes by the claim they are bound to or kept for, as `namespace/claim`.
+/// PVs by the PVC that they are bound or pre-bound to, as `namespace/name`.
 pub(crate) const BY_CLAIM: Index<PersistentVolume> =
     Index { name: "volumes by claim", values: |volume| owner(volume).map(|key| key.to_string()).into_iter().collect() };
 
-/// Volumes that anybody may have, by class.
+/// Available PVs, by class.
 const FREE: Index<PersistentVolume> = Index {
     name: "free volumes",
     values: |volume| is_free(volume).then(|| class_of_volume(volume).to_owned()).into_iter().collect(),
 };
 
 /// Claims without a volume, by class.
-pub(crate) const SEEKING: Index<PersistentVolumeClaim> = Index {
+pub(crate) const UNBOUND: Index<PersistentVolumeClaim> = Index {
     name: "claims without a volume",
     values: |claim| (!is_bound(claim)).then(|| class_of(claim).to_owned()).into_iter().collect(),
 };
@@ -43,7 +42,7 @@ pub(crate) fn start(context: &Context) {
     attributes::start(context);
 }
 
-/// The claim that a volume is bound to or kept for.
+/// The PVC that a PV is bound or pre-bound to.
 pub(crate) fn owner(volume: &PersistentVolume) -> Option<ObjectKey> {
     let owner = volume.spec.as_ref()?.claim_ref.as_ref()?;
     Some(ObjectKey::new(owner.namespace.clone()?, owner.name.clone()?))

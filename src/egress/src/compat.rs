@@ -1,4 +1,4 @@
-//! Deprecated items of earlier releases.
+//! Deprecated names from earlier releases. The modules that had them re-export them. New code must not use them.
 #![allow(deprecated)]
 
 use std::sync::Arc;
@@ -54,3 +54,10 @@ impl ServerCertVerifier for AnyServer {
         self.verifier().supported_verify_schemes()
     }
 }
+
+#[deprecated(note = "use `egress::OutboundStream`")]
+pub use crate::OutboundStream as Line;
+#[deprecated(note = "use `egress::connect_first`")]
+pub use crate::connect_first as first;
+#[deprecated(note = "use `egress::system_roots`")]
+pub use crate::system_roots as authorities;

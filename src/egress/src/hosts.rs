@@ -1,4 +1,4 @@
-//! What hosts(5) says of a name. Pure.
+//! Looks up names in a hosts(5) file.
 
 use std::net::IpAddr;
 
@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_has_all_addresses_that_the_file_gives_it() {
+    fn returns_all_addresses_of_a_name() {
         let file = "\u{feff}127.0.0.1 localhost\r\n10.0.0.5\tRegistry.lab registry # 10.0.0.6 other\r\nfd00::5 registry.lab\n\
                     # 10.0.0.7 registry.lab\nrubbish registry.lab\n10.0.0.5 registry.lab";
         let both: [IpAddr; 2] = ["10.0.0.5".parse().unwrap(), "fd00::5".parse().unwrap()];

@@ -1,47 +1,48 @@
-//! Connections that leave the cluster: to registries, buckets, identity providers, webhooks, and to servers far away.
+//! The outbound dialer, for registries, S3 buckets, identity providers, webhooks and remote servers. Unrelated to
+//! NetworkPolicy egress.
 //!
-//! [`Proxies`] says whether a host is called by way of a proxy (`HTTPS_PROXY` and its siblings), [`Route`] opens the
-//! connection, [`resolve`] finds the addresses of a name without the C library, and [`first`] calls several of them at once.
-//! [`tls`] verifies server certificates, [`http1`] sends requests, and [`websocket`] exchanges messages after an upgrade.
-//! Every crate may use this one, and it depends on no other crate of the workspace.
+//! [`Proxies`] selects a proxy (`HTTPS_PROXY` and related variables), [`Route`] opens the connection, [`resolve`]
+//! resolves names without the C library, and [`connect_first`] tries several addresses in parallel. Callers set up TLS
+//! themselves, with [`system_roots()`] or [`InsecureVerifier`]. This crate depends on no other rk crate.
 //!
-//! What a proxy is shown to let us pass is in no message, and in nothing that can be printed.
+//! Proxy credentials never appear in errors or in printable types.
 #![forbid(unsafe_code)]
 
-mod authorities;
 mod compat;
-mod exempt;
-mod first;
+mod connection;
+mod happy_eyeballs;
 mod hosts;
 pub mod http1;
-mod line;
+mod no_proxy;
 mod proxy;
 mod resolve;
 mod route;
 mod special;
+mod system_roots;
 pub mod tls;
 mod tunnel;
 pub mod websocket;
 
-pub use authorities::authorities;
 #[allow(deprecated)]
 pub use compat::AnyServer;
-pub use exempt::exempt;
-pub use first::first;
-pub use line::Line;
+pub use compat::*;
+pub use connection::OutboundStream;
+pub use happy_eyeballs::connect_first;
+pub use no_proxy::exempt;
 pub use proxy::Proxies;
 pub use resolve::{ResolveError, resolve};
 pub use route::Route;
 pub use special::is_special;
+pub use system_roots::system_roots;
 
-/// Why there is no connection. Each message is whole: there is no further cause to ask for.
+/// A connection error. Each message includes its cause.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("{variable} {reason}")]
     Setting { variable: &'static str, reason: String },
     #[error("proxy {proxy}: {reason}")]
     Proxy { proxy: String, reason: String },
-    #[error("proxy {proxy} answered {status} when asked for {target}{}", hint(*status))]
+    #[error("proxy {proxy} responded with status {status} to CONNECT {target}{}", hint(*status))]
     Refused { proxy: String, target: String, status: u16 },
     #[error(transparent)]
     Io(#[from] std::io::Error),
@@ -49,8 +50,11 @@ pub enum Error {
 
 fn hint(status: u16) -> &'static str {
     match status {
-        407 => ": it wants a user and a password, or others; they stand before the host in the proxy's URL",
-        403 => ": it does not let this host be called",
+        407 => {
+            ": the proxy user and password are missing or wrong; set them in the proxy URL \
+             (http://USER:PASSWORD@HOST:PORT)"
+        }
+        403 => ": the proxy does not allow connections to this host",
         _ => "",
     }
 }

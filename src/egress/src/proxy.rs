@@ -1,6 +1,6 @@
-//! Which proxy a host is called by: `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`, in capitals or not.
+//! Proxy selection from `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`, in upper or lower case.
 
-use crate::exempt::{self, Pattern};
+use crate::no_proxy::{self, Pattern};
 use crate::{Error, Route};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -8,14 +8,14 @@ use percent_encoding::percent_decode_str;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
-/// What the environment of this process says.
+/// The proxy settings from the process environment.
 static ENVIRONMENT: LazyLock<Proxies> = LazyLock::new(|| Proxies::new(|name| std::env::var(name).ok()));
 
 /// A proxy server.
 pub(crate) struct Proxy {
-    /// It is itself spoken to by TLS.
+    /// Whether the connection to the proxy uses TLS.
     pub(crate) encrypted: bool,
-    /// Without the brackets of an IPv6 address.
+    /// The host, without the brackets of an IPv6 address.
     pub(crate) host: String,
     pub(crate) port: u16,
     /// The value of `Proxy-Authorization`.
@@ -23,16 +23,16 @@ pub(crate) struct Proxy {
 }
 
 impl fmt::Display for Proxy {
-    /// Without what it is shown.
+    /// Omits the credentials.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&crate::route::authority(&self.host, self.port))
     }
 }
 
-/// A variable's proxy, or what is wrong with it.
+/// The proxy from one variable, or the variable's name and parse error.
 type Setting = Option<Result<Arc<Proxy>, (&'static str, String)>>;
 
-/// Which hosts are called by which proxy. Cheap to clone; the default is what the environment says.
+/// The proxy settings. Cheap to clone. The default comes from the environment.
 #[derive(Clone)]
 pub struct Proxies(Arc<Settings>);
 
@@ -50,22 +50,22 @@ impl Default for Proxies {
 
 impl fmt::Debug for Proxies {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let told = |setting: &Setting| match setting {
+        let describe = |setting: &Setting| match setting {
             None => "none".to_owned(),
             Some(Ok(proxy)) => proxy.to_string(),
             Some(Err((variable, reason))) => format!("{variable} {reason}"),
         };
         let Settings { encrypted, plain, exempt } = &*self.0;
         f.debug_struct("Proxies")
-            .field("https", &told(encrypted))
-            .field("http", &told(plain))
+            .field("https", &describe(encrypted))
+            .field("http", &describe(plain))
             .field("exempt", exempt)
             .finish()
     }
 }
 
 impl Proxies {
-    /// `variable` gives the value of a variable, if it is set.
+    /// Reads the proxy settings. `variable` looks up an environment variable.
     pub fn new(variable: impl Fn(&str) -> Option<String>) -> Self {
         let value = |name: &str| {
             let set = |name: &str| variable(name).filter(|value| !value.trim().is_empty());
@@ -78,16 +78,16 @@ impl Proxies {
         Self(Arc::new(Settings {
             encrypted: first(["HTTPS_PROXY", "ALL_PROXY"]),
             plain: first(["HTTP_PROXY", "ALL_PROXY"]),
-            exempt: value("NO_PROXY").map(|list| exempt::parse(&list)).unwrap_or_default(),
+            exempt: value("NO_PROXY").map(|list| no_proxy::parse(&list)).unwrap_or_default(),
         }))
     }
 
-    /// The way to a host for `https` (`encrypted`) or `http`.
+    /// Selects the route to a host, for `https` (`encrypted`) or `http`.
     pub fn route(&self, encrypted: bool, host: &str, port: u16) -> Result<Route, Error> {
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let setting = if encrypted { &self.0.encrypted } else { &self.0.plain };
         let proxy = match setting {
-            Some(_) if exempt::is_exempt(&self.0.exempt, &host, port) => None,
+            Some(_) if no_proxy::is_exempt(&self.0.exempt, &host, port) => None,
             None => None,
             Some(Ok(proxy)) => Some(Arc::clone(proxy)),
             Some(Err((variable, reason))) => return Err(Error::Setting { variable, reason: reason.clone() }),
@@ -96,20 +96,18 @@ impl Proxies {
     }
 }
 
-/// Never quotes what it was given: there may be a password in it.
+/// Parses a proxy URL. Errors never quote the URL, which may contain a password.
 fn parse(url: &str) -> Result<Proxy, String> {
     let (scheme, rest) = url.trim().split_once("://").unwrap_or(("http", url.trim()));
     let encrypted = match scheme.to_ascii_lowercase().as_str() {
         "http" => false,
         "https" => true,
         "socks" | "socks4" | "socks4a" | "socks5" | "socks5h" => {
-            return Err(
-                "names a SOCKS proxy, which rk does not speak: give one that begins with http:// or https://".into()
-            );
+            return Err("is a SOCKS proxy, which is not supported; use an http:// or https:// proxy".into());
         }
         _ => return Err("must begin with http:// or https://".into()),
     };
-    // Passwords are often written as they are: the last @ is the one that ends them.
+    // Passwords often contain an unescaped @, so split at the last one.
     let (credentials, place) = rest.rsplit_once('@').map_or((None, rest), |(before, after)| (Some(before), after));
     let place = place.split(['/', '?', '#']).next().unwrap_or_default();
     let (host, port) = match place.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -122,9 +120,7 @@ fn parse(url: &str) -> Result<Proxy, String> {
     let usual = if encrypted { 443 } else { 80 };
     let port = match port {
         None | Some("") => usual,
-        Some(port) => {
-            port.parse().map_err(|_| "has no number for a port: it must look like http://proxy.example:3128")?
-        }
+        Some(port) => port.parse().map_err(|_| "has an invalid port: it must look like http://proxy.example:3128")?,
     };
     Ok(Proxy { encrypted, host: host.to_owned(), port, credentials: credentials.map(basic) })
 }
@@ -151,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn each_scheme_has_its_proxy_and_one_may_be_for_all() {
+    fn selects_proxy_by_scheme_with_all_proxy_fallback() {
         let both = proxies(&[("HTTPS_PROXY", "http://a:1"), ("http_proxy", "b:2"), ("NO_PROXY", "lab")]);
         assert_eq!(called(&both, true, "r.example"), "a");
         assert_eq!(called(&both, false, "r.example"), "b");
@@ -162,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_read_as_people_write_them() {
+    fn parses_proxy_urls_leniently() {
         for (url, encrypted, host, port, credentials) in [
             ("proxy.lab:3128", false, "proxy.lab", 3128, None),
             ("http://proxy.lab/", false, "proxy.lab", 80, None),
@@ -180,17 +176,17 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_told_without_the_password() {
+    fn errors_omit_the_password() {
         for (url, words) in [
-            ("socks5://me:hush@s:1080", "HTTPS_PROXY names a SOCKS proxy"),
+            ("socks5://me:hush@s:1080", "HTTPS_PROXY is a SOCKS proxy"),
             ("ftp://me:hush@s", "HTTPS_PROXY must begin with http://"),
             ("http://me:hush@", "HTTPS_PROXY has no host"),
-            ("http://me:hush@s:port", "HTTPS_PROXY has no number for a port"),
+            ("http://me:hush@s:port", "HTTPS_PROXY has an invalid port"),
         ] {
             let bad = proxies(&[("HTTPS_PROXY", url), ("HTTP_PROXY", "http://me:hush@good.lab")]);
-            let told = called(&bad, true, "r.example");
-            assert!(told.starts_with(words), "{told}");
-            assert!(!told.contains("hush") && !format!("{bad:?}").contains("hush"));
+            let describe = called(&bad, true, "r.example");
+            assert!(describe.starts_with(words), "{describe}");
+            assert!(!describe.contains("hush") && !format!("{bad:?}").contains("hush"));
             assert_eq!(called(&bad, false, "r.example"), "good.lab");
             assert_eq!(called(&bad, true, "localhost"), "localhost", "what is exempt needs no proxy");
         }

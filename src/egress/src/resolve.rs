@@ -1,7 +1,7 @@
-//! Host names to addresses without the C library.
+//! Resolves host names without the C library.
 //!
-//! Names are looked up as the C library does: in /etc/hosts first, then by the name servers of /etc/resolv.conf, both read
-//! anew each time, so that a box that changes networks needs no restart. Nothing is kept between two calls.
+//! The order is the same: /etc/hosts, then the name servers in /etc/resolv.conf. Both files are read on every call, so
+//! a host that changes networks needs no restart. Nothing is cached.
 
 use crate::hosts;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,20 +14,21 @@ use hickory_resolver::config::{LookupIpStrategy, NameServerConfig, ResolverConfi
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 
-/// Where addresses of one family are known, those of the other are waited for no longer than this (RFC 8305 has 50 ms for
-/// programs with a person before them).
-const OTHER_FAMILY: Duration = Duration::from_millis(300);
+/// How long to wait for the second IP family once the first has resolved. RFC 8305 suggests 50 ms for interactive
+/// programs.
+const RESOLUTION_DELAY: Duration = Duration::from_millis(300);
 const HOSTS: &str = "/etc/hosts";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
-    #[error("the host's resolver configuration cannot be used")]
+    #[error("cannot use the resolver configuration in /etc/resolv.conf")]
     Configuration(#[source] NetError),
-    #[error("{name:?} is not in /etc/hosts, and the name servers of /etc/resolv.conf do not know it")]
+    #[error("cannot resolve {name:?} with /etc/hosts or the name servers in /etc/resolv.conf")]
     Lookup { name: String, source: NetError },
 }
 
-/// All addresses of a host, of both families; at least one. An address is its own; brackets around it do no harm.
+/// Returns at least one address of `host`, of both families. An IP address, with or without brackets, resolves to
+/// itself.
 pub async fn resolve(host: &str) -> Result<Vec<IpAddr>, ResolveError> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     if let Ok(address) = host.parse() {
@@ -48,7 +49,7 @@ pub async fn resolve(host: &str) -> Result<Vec<IpAddr>, ResolveError> {
         let next = if found.is_empty() {
             looking.next().await
         } else {
-            tokio::time::timeout(OTHER_FAMILY, looking.next()).await.ok().flatten()
+            tokio::time::timeout(RESOLUTION_DELAY, looking.next()).await.ok().flatten()
         };
         match next {
             Some(Ok(addresses)) => found.extend(addresses),
@@ -70,8 +71,8 @@ async fn look_up(host: &str, family: LookupIpStrategy) -> Result<Vec<IpAddr>, Re
 
 fn resolver(family: LookupIpStrategy) -> Result<TokioResolver, NetError> {
     let mut builder = TokioResolver::builder_tokio().unwrap_or_else(|error| {
-        // As resolv.conf(5) has it: without a name server, there may be one on this machine.
-        tracing::debug!(%error, "no name server is configured; asking this machine's own");
+        // resolv.conf(5) defaults to a name server on localhost.
+        tracing::debug!(%error, "no name server is configured; using 127.0.0.1");
         let own = NameServerConfig::udp_and_tcp(Ipv4Addr::LOCALHOST.into());
         TokioResolver::builder_with_config(
             ResolverConfig::from_name_servers(vec![own]),
@@ -87,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn addresses_and_this_machine_need_no_name_server() {
+    async fn ip_addresses_and_localhost_need_no_name_server() {
         assert_eq!(resolve("10.0.0.1").await.unwrap(), [IpAddr::from([10, 0, 0, 1])]);
         assert_eq!(resolve("[::1]").await.unwrap(), [IpAddr::V6(Ipv6Addr::LOCALHOST)]);
         assert!(resolve("localhost").await.unwrap().iter().all(IpAddr::is_loopback));

@@ -1,8 +1,8 @@
-//! The way to one host, by a proxy or not.
+//! The route to one host: direct or through a proxy.
 
 use crate::proxy::Proxy;
 use crate::tls::Verifier;
-use crate::{Error, Line, authorities, first, tunnel};
+use crate::{Error, OutboundStream, connect_first, system_roots, tunnel};
 use http::header::{HeaderValue, PROXY_AUTHORIZATION};
 use http::{Request, Uri};
 use rustls::pki_types::ServerName;
@@ -12,16 +12,16 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// Made by [`crate::Proxies::route`].
+/// The route to a host, as returned by [`crate::Proxies::route`].
 pub struct Route {
     pub(crate) encrypted: bool,
-    /// Without the brackets of an IPv6 address.
+    /// The host, without the brackets of an IPv6 address.
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) proxy: Option<Arc<Proxy>>,
 }
 
-/// `host:port`, as URLs have it.
+/// Formats `host:port` as in a URL.
 pub(crate) fn authority(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
@@ -31,24 +31,24 @@ impl Route {
         self.proxy.is_some()
     }
 
-    /// Whose addresses [`Route::connect`] needs: the proxy's, or those of the host itself.
+    /// The host to resolve for [`Route::connect`]: the proxy, or the target if there is none.
     pub fn next(&self) -> &str {
         self.proxy.as_ref().map_or(&self.host, |proxy| &proxy.host)
     }
 
-    /// Calls all addresses, and asks the proxy on. What is said on the line is heard by the host; plain HTTP alone is
-    /// heard by the proxy first, and needs [`Route::adapt`].
-    pub async fn connect(&self, addresses: &[IpAddr]) -> Result<Line, Error> {
-        let Some(proxy) = &self.proxy else { return Ok(Line::Plain(reach(addresses, self.port).await?)) };
+    /// Connects to the first responding address and sets up the proxy tunnel. Plain HTTP is not tunnelled, so its
+    /// requests need [`Route::adapt`].
+    pub async fn connect(&self, addresses: &[IpAddr]) -> Result<OutboundStream, Error> {
+        let Some(proxy) = &self.proxy else { return Ok(OutboundStream::Plain(reach(addresses, self.port).await?)) };
         let failed = |reason: String| Error::Proxy { proxy: proxy.to_string(), reason };
         let stream = reach(addresses, proxy.port).await.map_err(|error| failed(error.to_string()))?;
         let mut line = if proxy.encrypted {
             let name = ServerName::try_from(proxy.host.clone()).map_err(|error| failed(error.to_string()))?;
             let connector = tls().map_err(|error| failed(error.to_string()))?;
             let stream = connector.connect(name, stream).await.map_err(|error| failed(format!("TLS: {error}")))?;
-            Line::Encrypted(Box::new(stream))
+            OutboundStream::Encrypted(Box::new(stream))
         } else {
-            Line::Plain(stream)
+            OutboundStream::Plain(stream)
         };
         if self.encrypted {
             tunnel::open(&mut line, proxy, &authority(&self.host, self.port)).await?;
@@ -56,7 +56,8 @@ impl Route {
         Ok(line)
     }
 
-    /// Makes a request for the host one that a proxy passes on, if it goes by one in plain HTTP.
+    /// Rewrites a plain HTTP request for the proxy: absolute URI and `Proxy-Authorization`. Does nothing on other
+    /// routes.
     pub fn adapt<B>(&self, request: &mut Request<B>) {
         let Some(proxy) = self.proxy.as_ref().filter(|_| !self.encrypted) else { return };
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
@@ -71,11 +72,11 @@ impl Route {
     }
 }
 
-/// The first address that answers. Of several errors, the last is told.
+/// Connects to the first address that responds, or returns the last error.
 async fn reach(addresses: &[IpAddr], port: u16) -> io::Result<TcpStream> {
     let all = addresses.iter().map(|ip| SocketAddr::new(*ip, port));
-    let none = || Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
-    first(all, tcp).await.unwrap_or_else(none)
+    let none = || Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolved to no addresses"));
+    connect_first(all, tcp).await.unwrap_or_else(none)
 }
 
 async fn tcp(address: SocketAddr) -> io::Result<TcpStream> {
@@ -85,9 +86,9 @@ async fn tcp(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// For a proxy that is spoken to by TLS: its certificate is one that this machine trusts.
+/// The connector for an HTTPS proxy. It trusts the system CAs.
 fn tls() -> Result<TlsConnector, rustls::Error> {
-    let mut config = Verifier::new(authorities()).into_config()?;
+    let mut config = Verifier::new(system_roots()).into_config()?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(TlsConnector::from(Arc::new(config)))
 }
@@ -98,7 +99,7 @@ mod tests {
     use http::Request;
 
     #[test]
-    fn plain_requests_tell_the_proxy_whom_they_are_for() {
+    fn plain_http_through_a_proxy_uses_an_absolute_uri() {
         let proxies = Proxies::new(|name| (name == "ALL_PROXY").then(|| "http://me:secret@proxy.lab".to_owned()));
         let adapted = |encrypted| {
             let mut request = Request::get("/a?b=c").body(()).unwrap();

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-/// Addresses that mean no machine, this one or any.
+/// Whether `ip` is a link-local, broadcast, multicast, loopback, unspecified or IPv4-mapped address.
 pub fn is_special(ip: impl Into<IpAddr>) -> bool {
     let ip = ip.into();
     let of_one_family = match ip {

@@ -1,14 +1,13 @@
-//! Asking a proxy for a connection to somebody else: HTTP's CONNECT.
+//! Opens a tunnel through an HTTP proxy with CONNECT.
 
 use crate::Error;
 use crate::proxy::Proxy;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Of the head of its answer.
-const LONGEST: usize = 16 << 10;
+const MAX_RESPONSE_HEAD_BYTES: usize = 16 << 10;
 
-/// After it, `stream` leads to `target`, `host:port`.
+/// On success, `stream` is connected to `target` (`host:port`).
 pub(crate) async fn open<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     proxy: &Proxy,
@@ -26,16 +25,16 @@ pub(crate) async fn open<S: AsyncRead + AsyncWrite + Unpin>(
     match status(&head) {
         Some(200..=299) => Ok(()),
         Some(status) => Err(Error::Refused { proxy: proxy.to_string(), target: target.to_owned(), status }),
-        None => Err(failed("it is no HTTP proxy: its answer is of another protocol".into())),
+        None => Err(failed("the response is not HTTP; check that this is an HTTP proxy".into())),
     }
 }
 
-/// Whoever is behind the proxy speaks after us, so that nothing follows the head of a good answer.
+/// Reads the response head. The client speaks first in the tunnel, so no data follows a successful response.
 async fn head(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut head = Vec::with_capacity(512);
-    while !head.windows(4).any(|end| end == b"\r\n\r\n") && head.len() < LONGEST {
+    while !head.windows(4).any(|end| end == b"\r\n\r\n") && head.len() < MAX_RESPONSE_HEAD_BYTES {
         if stream.read_buf(&mut head).await? == 0 {
-            let reason = if head.is_empty() { "it hung up without an answer" } else { "its answer broke off" };
+            let reason = if head.is_empty() { "connection closed without a response" } else { "truncated response" };
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
         }
     }
@@ -69,7 +68,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_proxy_is_asked_with_credentials_and_its_refusal_is_told_without() {
+    async fn sends_credentials_and_omits_them_from_errors() {
         let (outcome, asked) = ask("HTTP/1.1 200 Connection established\r\nVia: x\r\n\r\n").await;
         outcome.unwrap();
         assert!(asked.starts_with("CONNECT r.example:443 HTTP/1.1\r\nHost: r.example:443\r\n"), "{asked}");
@@ -80,12 +79,13 @@ mod tests {
         for (answer, words) in [
             (
                 "HTTP/1.0 407 x\r\n\r\n",
-                "proxy proxy.lab:3128 answered 407 when asked for r.example:443: it wants a user",
+                "proxy proxy.lab:3128 responded with status 407 to CONNECT r.example:443: the proxy user and \
+                 password",
             ),
-            ("HTTP/1.1 502 x\r\n\r\n", "proxy proxy.lab:3128 answered 502 when asked for r.example:443"),
-            ("\x05\x00\r\n\r\n", "proxy proxy.lab:3128: it is no HTTP proxy"),
-            ("", "proxy proxy.lab:3128: it hung up without an answer"),
-            ("HTTP/1.1 2", "proxy proxy.lab:3128: its answer broke off"),
+            ("HTTP/1.1 502 x\r\n\r\n", "proxy proxy.lab:3128 responded with status 502 to CONNECT r.example:443"),
+            ("\x05\x00\r\n\r\n", "proxy proxy.lab:3128: the response is not HTTP"),
+            ("", "proxy proxy.lab:3128: connection closed without a response"),
+            ("HTTP/1.1 2", "proxy proxy.lab:3128: truncated response"),
         ] {
             let told = ask(answer).await.0.unwrap_err().to_string();
             assert!(told.starts_with(words), "{told}");

@@ -1,5 +1,5 @@
-//! The type checker: from what was written to what will be done. All mistakes are collected; what is wrong has type
-//! `dyn`, so that one mistake isn't reported twice.
+//! The type checker, which turns the AST into an executable tree. It collects all errors. An invalid expression gets
+//! type `dyn`, so that one error is not reported twice.
 
 mod call;
 mod macros;
@@ -14,16 +14,16 @@ use crate::value::{Text, Value};
 
 pub(crate) struct Checker<'e> {
     environment: &'e Environment,
-    /// Variables of loops around this place.
+    /// The comprehension variables in scope.
     locals: Vec<(String, Type)>,
-    /// Within operands of `format`, whose list may have elements of all types.
+    /// True inside the arguments of `format`, whose list may mix element types.
     formatted: bool,
-    /// How many more patterns may be compiled, and whether the program keeps them.
+    /// How many more regular expressions may be compiled, and whether the program caches them.
     pub(crate) patterns: usize,
-    pub(crate) keeps: bool,
+    pub(crate) caches_patterns: bool,
     pub(crate) issues: Vec<(u32, String)>,
-    /// Variables from outside that the expression mentions.
-    pub(crate) mentioned: Vec<Arc<str>>,
+    /// The declared variables that the expression references.
+    pub(crate) referenced: Vec<Arc<str>>,
 }
 
 impl<'e> Checker<'e> {
@@ -32,10 +32,10 @@ impl<'e> Checker<'e> {
             environment,
             locals: Vec::new(),
             formatted: false,
-            patterns: call::PATTERNS,
-            keeps: true,
+            patterns: call::MAX_PATTERNS,
+            caches_patterns: true,
             issues: Vec::new(),
-            mentioned: Vec::new(),
+            referenced: Vec::new(),
         }
     }
 
@@ -55,13 +55,13 @@ impl<'e> Checker<'e> {
         }
     }
 
-    fn wrong(&mut self, at: u32, message: String) -> Node {
+    fn report_error(&mut self, at: u32, message: String) -> Node {
         self.issues.push((at, message));
         Node { at, of: Type::DYN, op: Op::Literal(Value::Null) }
     }
 
     fn undeclared(&mut self, at: u32, name: &str) -> Node {
-        self.wrong(at, format!("undeclared reference to '{name}' (in container '')"))
+        self.report_error(at, format!("undeclared reference to '{name}' (in container '')"))
     }
 
     fn name(&mut self, at: u32, name: &str) -> Node {
@@ -83,8 +83,8 @@ impl<'e> Checker<'e> {
 
     fn global(&mut self, at: u32, name: &str) -> Option<Node> {
         if let Some((name, of)) = self.environment.variable_named(name) {
-            if !self.mentioned.contains(name) {
-                self.mentioned.push(name.clone());
+            if !self.referenced.contains(name) {
+                self.referenced.push(name.clone());
             }
             return Some(Node { at, of: of.clone(), op: Op::Variable(name.clone()) });
         }
@@ -98,7 +98,7 @@ impl<'e> Checker<'e> {
                 Type::Object(_) => format!("undefined field '{field}'"),
                 other => format!("type '{other}' does not support field selection"),
             };
-            return self.wrong(at, message);
+            return self.report_error(at, message);
         };
         let result = match how {
             Access::Test => Type::Bool,
@@ -108,10 +108,10 @@ impl<'e> Checker<'e> {
         Node { at, of: result, op: Op::Select { of: Box::new(of), field: field.into(), how } }
     }
 
-    /// One type for all elements. Kubernetes wants literals whose elements are alike.
-    fn alike(&mut self, at: u32, so_far: Option<Type>, next: &Type) -> Type {
+    /// Returns the common type of the elements. Kubernetes requires homogeneous aggregate literals.
+    fn unify_element_type(&mut self, at: u32, so_far: Option<Type>, next: &Type) -> Type {
         let Some(so_far) = so_far else { return next.clone() };
-        if self.environment.wants_alike() && !self.formatted && !so_far.fits(next) {
+        if self.environment.requires_homogeneous_literals() && !self.formatted && !so_far.fits(next) {
             self.issues.push((at, format!("expected type '{so_far}' but found '{next}'")));
         }
         so_far.join(next)
@@ -137,7 +137,7 @@ impl<'e> Checker<'e> {
         let mut nodes = Vec::with_capacity(elements.len());
         for (optional, ast) in elements {
             let (node, of) = self.element(*optional, ast);
-            element = Some(self.alike(ast.at, element, &of));
+            element = Some(self.unify_element_type(ast.at, element, &of));
             nodes.push((*optional, node));
         }
         let element = element.unwrap_or(Type::DYN);
@@ -150,12 +150,13 @@ impl<'e> Checker<'e> {
         let mut nodes = Vec::with_capacity(entries.len());
         for (optional, key, value) in entries {
             let key_node = self.check(key);
-            key_type = Some(self.alike(key.at, key_type, &key_node.of));
+            key_type = Some(self.unify_element_type(key.at, key_type, &key_node.of));
             let (value_node, of) = self.element(*optional, value);
-            value_type = Some(self.alike(value.at, value_type, &of));
+            value_type = Some(self.unify_element_type(value.at, value_type, &of));
             nodes.push((*optional, key_node, value_node));
         }
-        // Other keys fail when evaluated. As a part of the type they would let it double with each level of nesting.
+        // Other key types fail at evaluation. Including them in the type would let its size double with each level of
+        // nesting.
         let scalar = |of: &Type| matches!(of, Type::Bool | Type::Int | Type::Uint | Type::String(_));
         let key = key_type.filter(scalar).unwrap_or(Type::DYN);
         let value = value_type.unwrap_or(Type::DYN);
@@ -163,10 +164,10 @@ impl<'e> Checker<'e> {
         Node { at, of: Type::Map(Arc::new(of)), op: Op::Map(nodes) }
     }
 
-    /// `Object{…}`, `Object.spec{…}` and `JSONPatch{…}`, where policies that change objects are written.
+    /// Checks `Object{…}`, `Object.spec{…}` and `JSONPatch{…}`, which mutating admission policies use.
     fn object(&mut self, at: u32, name: &str, fields: &[(bool, String, Ast)]) -> Node {
         let patch = name == "JSONPatch";
-        if !self.environment.makes_objects() || !(patch || name == "Object" || name.starts_with("Object.")) {
+        if !self.environment.allows_objects() || !(patch || name == "Object" || name.starts_with("Object.")) {
             return self.undeclared(at, name);
         }
         let mut nodes = Vec::with_capacity(fields.len());

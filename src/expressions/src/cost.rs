@@ -1,44 +1,44 @@
-//! What expressions cost: at most, by the sizes that types allow, and actually, by the values' sizes. The figures are
-//! upstream's, since whoever writes a rule for both must stay below the same limits. One unit is about 50 ns.
+//! The cost model: static worst-case estimates from the types' size bounds, and runtime cost from the values' sizes.
+//! The numbers match upstream, so that the same rules pass the same limits. One unit is about 50 ns.
 
 use crate::library::Function;
 use crate::tree::{Access, Loop, LoopKind, Node, Op};
 use crate::types::{Type, UNBOUNDED};
 use crate::value::Value;
 
-/// How a function's cost follows from its operands, the receiver being the first.
+/// How a function's cost depends on its operands. The receiver is the first operand.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Rule {
+pub(crate) enum CostRule {
     Fixed(u64),
-    /// One for each element.
+    /// One unit per element.
     Elements,
-    /// Reads a text once, or several times.
+    /// Traverses a string the given number of times.
     Read(u64),
-    /// Reads as much as the second operand has.
+    /// Proportional to the size of the second operand.
     Prefix,
     /// Reads its result twice.
     Result,
     Pattern,
     Within,
-    /// One for each element of the second operand.
+    /// One unit per element of the second operand.
     Among,
-    /// Reads as much as the smaller one has.
+    /// Proportional to the size of the smaller operand.
     Smaller,
     Both,
-    /// Each element with each.
+    /// Proportional to the product of the operands' sizes.
     Product,
-    /// Compares a network with an address, or with another network. What is given as a text is read before.
+    /// Compares a CIDR with an IP address or another CIDR. A string operand is parsed first.
     Address,
     Network,
-    /// Makes a list, each element of which costs as much as one of a literal's.
+    /// Creates a list, at the same cost per element as a list literal.
     Made,
-    /// Makes a list of what lists within a list hold, so many levels down.
+    /// Flattens nested lists to the given depth.
     Flat,
-    /// Makes a list for which each element is compared with each.
+    /// Creates a list by comparing every pair of elements.
     Compared,
-    /// Parses the second operand by a known pattern of this length.
+    /// Matches the second operand against a fixed regular expression of this length.
     Known(u64),
-    /// Parses the second operand, which has a requirement for every two characters.
+    /// Parses the second operand as a selector, assuming one requirement per two characters.
     Selector,
 }
 
@@ -55,68 +55,68 @@ fn pattern(size: u64) -> u64 {
     size.div_ceil(4)
 }
 
-/// The cost of a call that makes a list, beside that of its elements.
-const MADE: u64 = LIST + 1;
+/// The base cost of a call that creates a list, excluding its elements.
+const LIST_CALL_COST: u64 = LIST + 1;
 
-/// What it costs to compare each key with each, as upstream charges it for sorting.
+/// The cost of comparing every pair of keys, which upstream charges for sorting.
 pub(crate) fn compared(keys: u64, are_texts: bool) -> u64 {
-    tenths(keys.saturating_mul(keys), if are_texts { 21 } else { 20 }).saturating_add(MADE)
+    tenths(keys.saturating_mul(keys), if are_texts { 21 } else { 20 }).saturating_add(LIST_CALL_COST)
 }
 
-fn of_sizes(rule: Rule, first: u64, second: u64, result: u64) -> u64 {
+fn of_sizes(rule: CostRule, first: u64, second: u64, result: u64) -> u64 {
     match rule {
-        Rule::Fixed(cost) => cost,
-        Rule::Address => tenths(first, 2).saturating_add(tenths(second, 1)),
-        Rule::Network => tenths(first, 2).saturating_add(tenths(first, 1) + 1).saturating_add(tenths(second, 1)),
-        Rule::Made => result.saturating_add(MADE),
-        Rule::Flat => first.saturating_mul(second).saturating_add(MADE),
-        Rule::Compared => compared(first, false),
-        Rule::Elements => first,
-        Rule::Read(times) => tenths(first, times),
-        Rule::Prefix => tenths(second, 1),
-        Rule::Result => tenths(result, 2),
-        Rule::Pattern => tenths(first.saturating_add(1), 1).saturating_mul(pattern(second)),
-        Rule::Within => tenths(first, 1).saturating_mul(tenths(second, 1)),
-        Rule::Among => second,
-        Rule::Smaller => tenths(first.min(second), 1),
-        Rule::Both => tenths(first.saturating_add(second), 1),
-        Rule::Product => first.saturating_mul(second).saturating_add(1),
-        Rule::Known(length) => tenths(second.saturating_add(1), 1).saturating_mul(pattern(length)),
-        Rule::Selector => {
+        CostRule::Fixed(cost) => cost,
+        CostRule::Address => tenths(first, 2).saturating_add(tenths(second, 1)),
+        CostRule::Network => tenths(first, 2).saturating_add(tenths(first, 1) + 1).saturating_add(tenths(second, 1)),
+        CostRule::Made => result.saturating_add(LIST_CALL_COST),
+        CostRule::Flat => first.saturating_mul(second).saturating_add(LIST_CALL_COST),
+        CostRule::Compared => compared(first, false),
+        CostRule::Elements => first,
+        CostRule::Read(times) => tenths(first, times),
+        CostRule::Prefix => tenths(second, 1),
+        CostRule::Result => tenths(result, 2),
+        CostRule::Pattern => tenths(first.saturating_add(1), 1).saturating_mul(pattern(second)),
+        CostRule::Within => tenths(first, 1).saturating_mul(tenths(second, 1)),
+        CostRule::Among => second,
+        CostRule::Smaller => tenths(first.min(second), 1),
+        CostRule::Both => tenths(first.saturating_add(second), 1),
+        CostRule::Product => first.saturating_mul(second).saturating_add(1),
+        CostRule::Known(length) => tenths(second.saturating_add(1), 1).saturating_mul(pattern(length)),
+        CostRule::Selector => {
             let requirements = tenths(second, 5).saturating_mul(LIST + OBJECT);
             requirements.saturating_add(tenths(second, 1)).saturating_add(LIST)
         }
     }
 }
 
-/// The cost of a call that is about to be made, without what depends on its result.
-pub(crate) fn before(rule: Rule, args: &[Value]) -> u64 {
+/// The part of a call's cost that is known before the call runs.
+pub(crate) fn before(rule: CostRule, args: &[Value]) -> u64 {
     let size = |n: usize| args.get(n).map_or(1, Value::size);
     match rule {
-        Rule::Fixed(cost) => cost,
-        Rule::Result | Rule::Made => 0,
-        Rule::Address | Rule::Network => {
+        CostRule::Fixed(cost) => cost,
+        CostRule::Result | CostRule::Made => 0,
+        CostRule::Address | CostRule::Network => {
             let read = args.get(1).filter(|other| is_text(other)).map_or(0, Value::size);
             of_sizes(rule, size(0), read, 0)
         }
-        Rule::Flat => match args.get(1) {
+        CostRule::Flat => match args.get(1) {
             Some(Value::Int(depth)) => of_sizes(rule, size(0), u64::try_from(*depth).unwrap_or(0), 0),
             _ => of_sizes(rule, size(0), 1, 0),
         },
-        Rule::Compared => match &args[0] {
+        CostRule::Compared => match &args[0] {
             Value::List(list) => compared(size(0), list.get(0).as_ref().is_some_and(is_text)),
-            _ => MADE,
+            _ => LIST_CALL_COST,
         },
-        Rule::Elements | Rule::Read(_) => of_sizes(rule, size(0), 0, 0),
-        Rule::Prefix => of_sizes(Rule::Read(1), size(0), 0, 0),
-        Rule::Smaller => match args {
-            // Counting characters of the longer one would take longer than to compare them.
+        CostRule::Elements | CostRule::Read(_) => of_sizes(rule, size(0), 0, 0),
+        CostRule::Prefix => of_sizes(CostRule::Read(1), size(0), 0, 0),
+        CostRule::Smaller => match args {
+            // Counting the characters of the longer string would take longer than the comparison.
             [Value::String(a), Value::String(b)] => {
                 tenths(if a.len() < b.len() { a } else { b }.chars().count() as u64, 1)
             }
             _ => of_sizes(rule, size(0), size(1), 0),
         },
-        Rule::Both if !matches!(args, [Value::String(_) | Value::Bytes(_), ..]) => 1,
+        CostRule::Both if !matches!(args, [Value::String(_) | Value::Bytes(_), ..]) => 1,
         rule => of_sizes(rule, size(0), size(1), 0),
     }
 }
@@ -125,22 +125,22 @@ pub(crate) fn is_text(value: &Value) -> bool {
     matches!(value, Value::String(_) | Value::Bytes(_))
 }
 
-/// Runs of 64 bytes that a call may read, whatever its cost: upstream has calls that cost nothing and look at all of a text.
-pub(crate) fn reading(rule: Rule, args: &[Value]) -> u64 {
+/// The number of 64-byte blocks that a call may read. Upstream charges nothing for some calls that read a whole string.
+pub(crate) fn reading(rule: CostRule, args: &[Value]) -> u64 {
     let lengths = args.iter().map(Value::length);
     let read: usize = match (rule, args) {
-        (Rule::Smaller, [Value::String(_), Value::String(_)]) => lengths.min().unwrap_or_default(),
+        (CostRule::Smaller, [Value::String(_), Value::String(_)]) => lengths.min().unwrap_or_default(),
         _ => lengths.sum(),
     };
     read as u64 / 64
 }
 
-/// The rest of the cost, once the result is there.
-pub(crate) fn after(rule: Rule, result: &Value) -> u64 {
-    if matches!(rule, Rule::Result | Rule::Made) { of_sizes(rule, 0, 0, result.size()) } else { 0 }
+/// The part of a call's cost that depends on its result.
+pub(crate) fn after(rule: CostRule, result: &Value) -> u64 {
+    if matches!(rule, CostRule::Result | CostRule::Made) { of_sizes(rule, 0, 0, result.size()) } else { 0 }
 }
 
-/// What a loop costs beside its range, filter and step: at the start, for each element, at the end.
+/// A comprehension's overhead, excluding range, filter and step: at the start, per element and at the end.
 pub(crate) fn of_loop(kind: LoopKind) -> (u64, u64, u64) {
     match kind {
         LoopKind::All => (0, 3, 1),
@@ -148,33 +148,33 @@ pub(crate) fn of_loop(kind: LoopKind) -> (u64, u64, u64) {
         LoopKind::ExistsOne => (0, 2, 2),
         LoopKind::Filter => (LIST, LIST + 3, 1),
         LoopKind::Map => (LIST, LIST + 2, 1),
-        // The list is bound to a name, and mentioned twice: to make the keys, and to be sorted by them.
+        // The list is bound to a variable and referenced twice: to compute the keys and to sort.
         LoopKind::Sorted => (2 * LIST + 2, LIST + 2, 1),
         LoopKind::Values | LoopKind::Entries => (MAP, 3, 1),
     }
 }
 
-/// The most that an evaluation can cost.
+/// The worst-case cost of an evaluation.
 pub(crate) fn estimate(node: &Node) -> u64 {
-    Estimate { parts: Vec::new() }.of(node)
+    CostEstimator { parts: Vec::new() }.cost(node)
 }
 
-struct Estimate {
-    /// Of the variables of loops around a place, whether they are parts of a variable from outside.
+struct CostEstimator {
+    /// For each comprehension variable in scope, whether it is part of a declared variable.
     parts: Vec<bool>,
 }
 
-impl Estimate {
-    fn of(&mut self, node: &Node) -> u64 {
+impl CostEstimator {
+    fn cost(&mut self, node: &Node) -> u64 {
         match &node.op {
             Op::Literal(_) => 0,
             Op::Variable(_) | Op::Local(_) => 1,
             Op::Select { of, how, .. } => {
                 let has_fields = matches!(of.of, Type::Map(_) | Type::Object(_) | Type::Optional(_));
-                self.of(of).saturating_add(u64::from(*how != Access::Test && has_fields))
+                self.cost(of).saturating_add(u64::from(*how != Access::Test && has_fields))
             }
             Op::And(operands) | Op::Or(operands) => self.sum(operands),
-            Op::If(parts) => self.of(&parts[0]).saturating_add(self.of(&parts[1]).max(self.of(&parts[2]))),
+            Op::If(parts) => self.cost(&parts[0]).saturating_add(self.cost(&parts[1]).max(self.cost(&parts[2]))),
             Op::Call { functions, args, .. } => {
                 let own = functions.iter().map(|function| self.of_call(function, args, &node.of)).max().unwrap_or(1);
                 self.sum(args).saturating_add(own)
@@ -183,32 +183,32 @@ impl Estimate {
             Op::Map(entries) => self.sum(entries.iter().flat_map(|(_, key, value)| [key, value])).saturating_add(MAP),
             Op::Object { fields, .. } => self.sum(fields.iter().map(|(.., value)| value)).saturating_add(OBJECT),
             Op::Loop(one) => self.of_loop(one),
-            Op::Bind(parts) => self.knowing(parts).saturating_add(LIST),
-            Op::Within { parts, .. } => self.knowing(parts).saturating_add(1),
-            Op::Otherwise { parts, .. } => self.sum(parts.iter()).saturating_add(1),
+            Op::Bind(parts) => self.binding_cost(parts).saturating_add(LIST),
+            Op::OptMap { parts, .. } => self.binding_cost(parts).saturating_add(1),
+            Op::OptionalOr { parts, .. } => self.sum(parts.iter()).saturating_add(1),
         }
     }
 
     fn sum<'n>(&mut self, nodes: impl IntoIterator<Item = &'n Node>) -> u64 {
-        nodes.into_iter().fold(0, |sum: u64, node| sum.saturating_add(self.of(node)))
+        nodes.into_iter().fold(0, |sum: u64, node| sum.saturating_add(self.cost(node)))
     }
 
-    /// Of a value, and of what knows it by a name.
-    fn knowing(&mut self, [value, body]: &[Node; 2]) -> u64 {
-        let own = self.of(value);
+    /// The cost of a value plus the expression that binds it to a name.
+    fn binding_cost(&mut self, [value, body]: &[Node; 2]) -> u64 {
+        let own = self.cost(value);
         self.parts.push(self.is_part(value));
-        let cost = own.saturating_add(self.of(body));
+        let cost = own.saturating_add(self.cost(body));
         self.parts.pop();
         cost
     }
 
     fn of_loop(&mut self, of: &Loop) -> u64 {
         let (start, each, end) = of_loop(of.kind);
-        let (range, before) = (self.of(&of.range), self.parts.len());
+        let (range, before) = (self.cost(&of.range), self.parts.len());
         let is_part = self.is_part(&of.range);
-        self.parts.extend(of.two.then_some(false));
+        self.parts.extend(of.two_variables.then_some(false));
         self.parts.push(is_part);
-        let step = self.of(&of.step).saturating_add(of.filter.as_ref().map_or(0, |filter| self.of(filter)));
+        let step = self.cost(&of.step).saturating_add(of.filter.as_ref().map_or(0, |filter| self.cost(filter)));
         self.parts.truncate(before);
         let most = of.range.of.most();
         let all = range.saturating_add(start + end).saturating_add(most.saturating_mul(step.saturating_add(each)));
@@ -223,7 +223,7 @@ impl Estimate {
         of_call(function.cost, args, result)
     }
 
-    /// How much of a value there is to compare. By upstream's estimate that is nothing of what has no length and stands in a variable.
+    /// The size of a value in a comparison. Upstream estimates zero for unsized values inside a variable.
     fn length(&self, node: &Node) -> u64 {
         let has_length =
             !matches!(node.of, Type::Null | Type::Bool | Type::Int | Type::Uint | Type::Double | Type::Object(_));
@@ -248,7 +248,7 @@ fn may_be_text(of: &Type) -> bool {
     matches!(of, Type::String(_) | Type::Bytes(_) | Type::Dyn(_))
 }
 
-/// The number that an operand is, where that is written there.
+/// The operand's value, if it is an integer literal.
 fn literal(arg: Option<&Node>) -> Option<u64> {
     match arg.map(|arg| &arg.op) {
         Some(Op::Literal(Value::Int(value))) => Some(u64::try_from(*value).unwrap_or(0)),
@@ -256,10 +256,10 @@ fn literal(arg: Option<&Node>) -> Option<u64> {
     }
 }
 
-fn of_call(rule: Rule, args: &[Node], result: &Type) -> u64 {
+fn of_call(rule: CostRule, args: &[Node], result: &Type) -> u64 {
     let most = |n: usize| args.get(n).map_or(1, |arg| arg.of.most());
     match rule {
-        Rule::Elements => {
+        CostRule::Elements => {
             let each = match &args[0].of {
                 Type::List(list) if matches!(list.element, Type::String(_) | Type::Bytes(_)) => {
                     tenths(list.element.most(), 1).saturating_add(1)
@@ -268,24 +268,24 @@ fn of_call(rule: Rule, args: &[Node], result: &Type) -> u64 {
             };
             most(0).saturating_mul(each)
         }
-        Rule::Address | Rule::Network => {
+        CostRule::Address | CostRule::Network => {
             let read = if may_be_text(&args[1].of) { most(1) } else { 0 };
             of_sizes(rule, most(0).min(16), read, 0)
         }
-        Rule::Flat => {
+        CostRule::Flat => {
             let depth = if args.len() > 1 { literal(args.get(1)).unwrap_or(UNBOUNDED) } else { 1 };
             of_sizes(rule, most(0), depth, 0)
         }
-        Rule::Compared => {
+        CostRule::Compared => {
             let are_texts = !matches!(&args[0].of, Type::List(list) if !may_be_text(&list.element));
             compared(most(0), are_texts)
         }
-        Rule::Both if matches!(args[0].of, Type::List(_)) || args[0].of.most() == 1 => 1,
+        CostRule::Both if matches!(args[0].of, Type::List(_)) || args[0].of.most() == 1 => 1,
         rule => of_sizes(rule, most(0), most(1), result.most()),
     }
 }
 
-/// How long the texts and lists can be that a function returns, where that follows from its operands.
+/// The maximum size of the string or list that a function returns, if the operands determine it.
 pub(crate) fn bound(name: &str, args: &[Node]) -> Option<u64> {
     let most = |n: usize| args.get(n).map_or(0, |arg| arg.of.most());
     match name {
@@ -293,7 +293,7 @@ pub(crate) fn bound(name: &str, args: &[Node]) -> Option<u64> {
         "slice" => Some(literal(args.get(2)).unwrap_or(most(0)).saturating_sub(literal(args.get(1)).unwrap_or(0))),
         "lists.range" => Some(literal(args.first()).unwrap_or(UNBOUNDED)),
         "reverse" | "flatten" => Some(most(0)),
-        // There are no more than before, but upstream estimates what comes after by this.
+        // The list cannot grow, but upstream uses this bound for later estimates.
         "sort" | "distinct" => Some(most(0).saturating_mul(most(0))),
         "string" => Some(most(0).max(40)),
         "bytes" => Some(most(0).saturating_mul(4)),

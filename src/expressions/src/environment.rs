@@ -1,4 +1,4 @@
-//! What expressions may mention, and the programs that come out.
+//! Compilation environments and compiled programs.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::tree::Node;
 use crate::types::Type;
 use crate::value::Value;
 
-/// The variables that expressions may use. All functions are there always.
+/// The variables that expressions may use. All functions are always available.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     variables: Vec<(Arc<str>, Type)>,
@@ -23,7 +23,7 @@ impl Environment {
         Self::default()
     }
 
-    /// Declares a variable, in place of an older one of that name. Names may have dots, such as `variables.replicas`.
+    /// Declares a variable, replacing any with the same name. Names may contain dots, such as `variables.replicas`.
     #[must_use]
     pub fn variable(mut self, name: &str, of: Type) -> Self {
         self.variables.retain(|(known, _)| **known != *name);
@@ -38,7 +38,7 @@ impl Environment {
         self
     }
 
-    /// Allows lists and maps whose literal elements are of different types, as the language does and Kubernetes doesn't.
+    /// Allows heterogeneous list and map literals, which CEL permits but Kubernetes does not.
     #[must_use]
     pub fn mixed(mut self) -> Self {
         self.mixed = true;
@@ -49,11 +49,11 @@ impl Environment {
         self.variables.iter().find(|(known, _)| **known == *name)
     }
 
-    pub(crate) fn makes_objects(&self) -> bool {
+    pub(crate) fn allows_objects(&self) -> bool {
         self.objects
     }
 
-    pub(crate) fn wants_alike(&self) -> bool {
+    pub(crate) fn requires_homogeneous_literals(&self) -> bool {
         !self.mixed
     }
 
@@ -61,12 +61,12 @@ impl Environment {
         program(source, &mut Checker::new(self))
     }
 
-    /// As [`Environment::compile`], for expressions that anybody may write and of which many are kept. Of regular expressions
-    /// no more than `patterns` are looked at, and that many fewer are left; they are compiled when they are needed, each time
-    /// within the budget.
+    /// Like [`Environment::compile`], for untrusted expressions that are cached in large numbers. Validates at most
+    /// `patterns` regular expressions and decrements the counter for each. The program does not keep them: they are
+    /// compiled on demand and charged to the budget.
     pub fn compile_lean(&self, source: &str, patterns: &mut usize) -> Result<Program, CompileError> {
         let mut checker = Checker::new(self);
-        (checker.patterns, checker.keeps) = (*patterns, false);
+        (checker.patterns, checker.caches_patterns) = (*patterns, false);
         let compiled = program(source, &mut checker);
         *patterns = checker.patterns;
         compiled
@@ -81,28 +81,28 @@ fn program(source: &str, checker: &mut Checker<'_>) -> Result<Program, CompileEr
         issues.sort_by_key(|(at, _)| *at);
         return Err(CompileError::new(source, issues));
     }
-    Ok(Program { source: source.to_owned(), root, mentioned: std::mem::take(&mut checker.mentioned) })
+    Ok(Program { source: source.to_owned(), root, referenced: std::mem::take(&mut checker.referenced) })
 }
 
-/// Where an evaluation gets its variables from: asked at each mention, so that what isn't mentioned need not be there.
+/// Resolves variables during evaluation. It is called for each reference, so unused variables need no value.
 pub trait Inputs<'a> {
-    /// The value of a declared variable; what it takes to compute it is to be charged to the same budget.
+    /// Returns the value of a declared variable. The cost of computing it must be charged to `budget`.
     fn value(&self, name: &str, budget: &mut Budget) -> Result<Value<'a>, Error>;
 }
 
 impl<'a> Inputs<'a> for Vec<(&str, Value<'a>)> {
     fn value(&self, name: &str, _: &mut Budget) -> Result<Value<'a>, Error> {
-        among(self, name)
+        lookup(self, name)
     }
 }
 
 impl<'a, const N: usize> Inputs<'a> for [(&str, Value<'a>); N] {
     fn value(&self, name: &str, _: &mut Budget) -> Result<Value<'a>, Error> {
-        among(self, name)
+        lookup(self, name)
     }
 }
 
-fn among<'a>(values: &[(&str, Value<'a>)], name: &str) -> Result<Value<'a>, Error> {
+fn lookup<'a>(values: &[(&str, Value<'a>)], name: &str) -> Result<Value<'a>, Error> {
     let found = values.iter().find(|(known, _)| *known == name);
     found.map(|(_, value)| value.clone()).ok_or_else(|| Error::new(format!("no such attribute(s): {name}")))
 }
@@ -112,7 +112,7 @@ fn among<'a>(values: &[(&str, Value<'a>)], name: &str) -> Result<Value<'a>, Erro
 pub struct Program {
     source: String,
     root: Node,
-    mentioned: Vec<Arc<str>>,
+    referenced: Vec<Arc<str>>,
 }
 
 impl Program {
@@ -124,17 +124,17 @@ impl Program {
         &self.root.of
     }
 
-    /// The most that an evaluation can cost, by the sizes that the variables' types allow; see [`crate::limits`].
+    /// The worst-case cost of an evaluation, based on the size bounds of the variables' types. See [`crate::limits`].
     pub fn cost(&self) -> u64 {
         crate::cost::estimate(&self.root)
     }
 
-    /// Whether the expression mentions a variable, as rules with `oldSelf` are for changes alone.
+    /// Whether the expression references the variable. For example, a rule that uses `oldSelf` is a transition rule.
     pub fn mentions(&self, variable: &str) -> bool {
-        self.mentioned.iter().any(|name| **name == *variable)
+        self.referenced.iter().any(|name| **name == *variable)
     }
 
-    /// One evaluation, which costs no more than [`crate::limits::EVALUATION`] of the budget.
+    /// Evaluates the program, spending at most [`crate::limits::EVALUATION`] of the budget.
     pub fn evaluate<'a>(&self, inputs: &dyn Inputs<'a>, budget: &mut Budget) -> Result<Value<'a>, Error> {
         let spent = budget.spent();
         let outer = budget.begin(crate::limits::EVALUATION);

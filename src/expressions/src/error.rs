@@ -1,9 +1,9 @@
-//! What can be wrong: issues of an expression's text, found once, and errors of one evaluation.
+//! Compilation errors and evaluation errors.
 
 use std::borrow::Cow;
 use std::fmt;
 
-/// A place in an expression: the line and the character in it, both from 1.
+/// A position in an expression. Line and column start at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
     pub line: usize,
@@ -11,7 +11,7 @@ pub struct Position {
 }
 
 impl Position {
-    pub(crate) fn of(source: &str, at: u32) -> Self {
+    pub(crate) fn from_offset(source: &str, at: u32) -> Self {
         let before = source.get(..at as usize).unwrap_or(source);
         let start = before.rfind('\n').map_or(0, |newline| newline + 1);
         Self { line: before.matches('\n').count() + 1, column: before[start..].chars().count() + 1 }
@@ -24,25 +24,26 @@ pub struct Issue {
     pub message: String,
 }
 
-/// How many issues of an expression are kept: each is shown with its whole line, and a long one can have thousands.
-const SHOWN: usize = 5;
+/// The maximum number of issues reported. Each is shown with its whole line, and a long line can have thousands.
+const MAX_ISSUES: usize = 5;
 
-/// An expression that doesn't compile. `Display` is what clients of upstream know: each issue with its line and a caret below.
+/// An expression failed to compile. `Display` uses upstream's format: each issue with its line and a caret below.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompileError {
-    /// The first ones.
+    /// The first few issues.
     pub issues: Vec<Issue>,
-    /// How many more there are.
-    others: usize,
+    /// The number of issues omitted.
+    omitted: usize,
     source: String,
 }
 
 impl CompileError {
     pub(crate) fn new(source: &str, found: Vec<(u32, String)>) -> Self {
-        let others = found.len().saturating_sub(SHOWN);
-        let shown = found.into_iter().take(SHOWN);
-        let issues = shown.map(|(at, message)| Issue { position: Position::of(source, at), message }).collect();
-        Self { issues, others, source: source.to_owned() }
+        let omitted = found.len().saturating_sub(MAX_ISSUES);
+        let shown = found.into_iter().take(MAX_ISSUES);
+        let issues =
+            shown.map(|(at, message)| Issue { position: Position::from_offset(source, at), message }).collect();
+        Self { issues, omitted, source: source.to_owned() }
     }
 }
 
@@ -62,8 +63,8 @@ impl fmt::Display for CompileError {
                 f.write_str(if letters.next().is_none_or(|letter| letter.is_ascii()) { "^" } else { "＾" })?;
             }
         }
-        if self.others > 0 {
-            write!(f, "\n{} more errors were truncated", self.others)?;
+        if self.omitted > 0 {
+            write!(f, "\n{} more errors were truncated", self.omitted)?;
         }
         Ok(())
     }
@@ -74,24 +75,24 @@ impl std::error::Error for CompileError {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Failed,
-    /// A function has no form for these values; another function of the same name may have one.
+    /// No overload matches these values. Another function with the same name may match.
     NoOverload,
-    /// The budget is used up: nothing may catch this one.
+    /// The budget is exhausted. Expressions cannot absorb this error.
     Cancelled,
 }
 
-/// Why an evaluation has no result. `Display` is the message alone, as upstream words it.
+/// An evaluation error. `Display` prints only the message, in upstream's wording.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     message: Cow<'static, str>,
     kind: Kind,
     pub(crate) at: Option<u32>,
-    /// Where in the expression it happened; none when a value from outside is at fault.
+    /// The position in the expression, or `None` if an input value caused the error.
     pub position: Option<Position>,
 }
 
 impl Error {
-    /// An error of the host's own, such as a variable that cannot be had.
+    /// Creates an error for the host application, for example for an unavailable variable.
     pub fn new(message: impl Into<Cow<'static, str>>) -> Self {
         Self { message: message.into(), kind: Kind::Failed, at: None, position: None }
     }
@@ -109,7 +110,7 @@ impl Error {
     }
 
     pub(crate) fn located(mut self, source: &str) -> Self {
-        self.position = self.at.take().map(|at| Position::of(source, at));
+        self.position = self.at.take().map(|at| Position::from_offset(source, at));
         self
     }
 
@@ -117,7 +118,7 @@ impl Error {
         self.kind == Kind::NoOverload
     }
 
-    /// Whether the budget was used up. Upstream ends the whole request then, whatever the failure policy says.
+    /// Whether the budget is exhausted. Upstream then fails the whole request, regardless of the failure policy.
     pub fn is_exhausted(&self) -> bool {
         self.kind == Kind::Cancelled
     }
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_line_with_many_issues_is_not_shown_for_each() {
+    fn truncates_many_issues_on_one_line() {
         let source = "a,".repeat(5000);
         let error = CompileError::new(&source, (0..5000).map(|n| (2 * n, "undeclared".into())).collect()).to_string();
         assert!(error.len() < 100_000 && error.ends_with("\n4995 more errors were truncated"), "{}", error.len());

@@ -1,7 +1,7 @@
-//! Walks a checked expression. Depth is limited by the parser, time and memory by the budget.
+//! The tree-walking interpreter. The parser limits depth, and the budget limits time and memory.
 
-mod make;
-mod repeat;
+mod comprehensions;
+mod literals;
 
 use crate::budget::Budget;
 use crate::cost;
@@ -17,7 +17,7 @@ pub(crate) struct Evaluation<'e, 'a> {
     inputs: &'e dyn Inputs<'a>,
     budget: &'e mut Budget,
     locals: Vec<Value<'a>>,
-    /// Operands of the calls under way.
+    /// Operand stack of the calls in progress.
     operands: Vec<Value<'a>>,
 }
 
@@ -59,14 +59,14 @@ impl<'e, 'a> Evaluation<'e, 'a> {
             Op::List(elements) => self.list(elements),
             Op::Map(entries) => self.map(entries),
             Op::Object { name, fields } => self.object(name, fields),
-            Op::Loop(one) => self.repeat(one),
+            Op::Loop(one) => self.comprehension(one),
             Op::Bind(parts) => {
                 self.budget.spend(cost::LIST)?;
                 let value = self.run(&parts[0])?;
-                self.knowing(value, &parts[1])
+                self.with_local(value, &parts[1])
             }
-            Op::Within { parts, flat } => self.within(parts, *flat),
-            Op::Otherwise { parts, value } => self.otherwise(parts, *value),
+            Op::OptMap { parts, flat } => self.opt_map(parts, *flat),
+            Op::OptionalOr { parts, value } => self.optional_or(parts, *value),
         }
     }
 
@@ -74,14 +74,14 @@ impl<'e, 'a> Evaluation<'e, 'a> {
         self.run(node)?.as_bool().ok_or_else(Error::no_overload)
     }
 
-    fn knowing(&mut self, value: Value<'a>, node: &Node) -> Outcome<'a> {
+    fn with_local(&mut self, value: Value<'a>, node: &Node) -> Outcome<'a> {
         self.locals.push(value);
         let result = self.run(node);
         self.locals.pop();
         result
     }
 
-    /// `&&` and `||`: an operand that decides wins over one that fails, in whatever order they stand.
+    /// Evaluates `&&` or `||`. A decisive operand takes precedence over an error, regardless of order.
     fn logic(&mut self, operands: &[Node], decides: bool) -> Outcome<'a> {
         let mut failure = None;
         for operand in operands {
@@ -111,7 +111,7 @@ impl<'e, 'a> Evaluation<'e, 'a> {
         }
         let map = match (&of, how) {
             (Value::Map(map), _) => map,
-            // Null has no fields, and may be asked for them: that is what parameters are where there are none.
+            // `has()` on null is false, because `params` is null when a policy has no parameters.
             (Value::Null, Access::Test) => return Ok(Value::Bool(false)),
             (Value::Null, Access::Optional) => return Ok(Value::Optional(None)),
             (Value::Null, Access::Value) => return Err(Error::no_key(field)),
@@ -163,11 +163,11 @@ impl<'e, 'a> Evaluation<'e, 'a> {
         Err(Error::no_overload())
     }
 
-    fn within(&mut self, parts: &[Node; 2], flat: bool) -> Outcome<'a> {
+    fn opt_map(&mut self, parts: &[Node; 2], flat: bool) -> Outcome<'a> {
         self.budget.spend(1)?;
         match self.run(&parts[0])? {
             Value::Optional(Some(value)) => {
-                let made = self.knowing((*value).clone(), &parts[1])?;
+                let made = self.with_local((*value).clone(), &parts[1])?;
                 Ok(if flat { made } else { Value::Optional(Some(made.into())) })
             }
             Value::Optional(None) => Ok(Value::Optional(None)),
@@ -175,7 +175,7 @@ impl<'e, 'a> Evaluation<'e, 'a> {
         }
     }
 
-    fn otherwise(&mut self, parts: &[Node; 2], value: bool) -> Outcome<'a> {
+    fn optional_or(&mut self, parts: &[Node; 2], value: bool) -> Outcome<'a> {
         self.budget.spend(1)?;
         match self.run(&parts[0])? {
             Value::Optional(Some(held)) => Ok(if value { (*held).clone() } else { Value::Optional(Some(held)) }),

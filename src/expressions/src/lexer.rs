@@ -1,4 +1,4 @@
-//! Text to tokens.
+//! The lexer, which splits source text into tokens.
 
 use crate::value::Text;
 
@@ -14,8 +14,8 @@ pub(crate) enum Token {
     End,
 }
 
-/// Longer ones first.
-const MARKS: [&str; 27] = [
+/// Punctuation tokens, longest first.
+const PUNCTUATION: [&str; 27] = [
     "&&", "||", "==", "!=", "<=", ">=", ".?", "[", "]", "{", "}", "(", ")", ".", ",", "-", "!", "?", ":", "+", "*",
     "/", "%", "<", ">", "=", ";",
 ];
@@ -37,14 +37,14 @@ pub(crate) fn tokens(source: &str) -> Result<Vec<Spanned>, Failure> {
         let at = lexer.at;
         let token = lexer.next()?;
         let end = token == Token::End;
-        tokens.push(Spanned { at: place(at), end: place(lexer.at), token });
+        tokens.push(Spanned { at: offset(at), end: offset(lexer.at), token });
         if end {
             return Ok(tokens);
         }
     }
 }
 
-fn place(at: usize) -> u32 {
+fn offset(at: usize) -> u32 {
     u32::try_from(at).unwrap_or(u32::MAX)
 }
 
@@ -94,7 +94,7 @@ impl<'s> Lexer<'s> {
                 self.take_while(|letter| letter.is_ascii_alphanumeric() || letter == b'_').to_owned(),
             ));
         }
-        let mark = MARKS.iter().find(|mark| rest.starts_with(**mark)).filter(|mark| !matches!(**mark, "=" | ";"));
+        let mark = PUNCTUATION.iter().find(|mark| rest.starts_with(**mark)).filter(|mark| !matches!(**mark, "=" | ";"));
         match mark {
             Some(mark) => {
                 self.at += mark.len();
@@ -102,7 +102,7 @@ impl<'s> Lexer<'s> {
             }
             None => {
                 let letter: String = rest.chars().take(1).collect();
-                Err((place(self.at), format!("Syntax error: token recognition error at: '{letter}'")))
+                Err((offset(self.at), format!("Syntax error: token recognition error at: '{letter}'")))
             }
         }
     }
@@ -132,7 +132,7 @@ impl<'s> Lexer<'s> {
                 return text
                     .parse()
                     .map(Token::Double)
-                    .map_err(|_| (place(start), "invalid double literal".to_owned()));
+                    .map_err(|_| (offset(start), "invalid double literal".to_owned()));
             }
         }
         let text = self.source[start..self.at].to_owned();
@@ -143,7 +143,8 @@ impl<'s> Lexer<'s> {
         Ok(Token::Int(text))
     }
 
-    /// A string or bytes, if one begins here: prefixes `r` and `b` in any order, one or three quotes.
+    /// Lexes a string or bytes literal, if one starts here: prefixes `r` and `b` in any order, then one or three
+    /// quotes.
     fn quoted(&mut self) -> Result<Option<Token>, Failure> {
         let rest = self.rest();
         let prefix = rest.bytes().take(2).take_while(|letter| matches!(letter, b'r' | b'R' | b'b' | b'B')).count();
@@ -169,7 +170,7 @@ impl<'s> Lexer<'s> {
                 }
                 _ => {
                     let found: String = self.source[start..].chars().take(20).collect();
-                    return Err((place(start), format!("Syntax error: token recognition error at: '{found}'")));
+                    return Err((offset(start), format!("Syntax error: token recognition error at: '{found}'")));
                 }
             }
         }
@@ -178,13 +179,13 @@ impl<'s> Lexer<'s> {
         }
         match String::from_utf8(text) {
             Ok(text) => Ok(Some(Token::String(text))),
-            Err(_) => Err((place(start), "invalid UTF-8 in string literal".to_owned())),
+            Err(_) => Err((offset(start), "invalid UTF-8 in string literal".to_owned())),
         }
     }
 
     fn escape(&mut self, bytes: bool, text: &mut Vec<u8>) -> Result<(), Failure> {
         let start = self.at;
-        let invalid = || (place(start), "unable to unescape string".to_owned());
+        let invalid = || (offset(start), "unable to unescape string".to_owned());
         let letter = self.rest().as_bytes().get(1).copied().ok_or_else(invalid)?;
         let plain = match letter {
             b'a' => 7,
@@ -222,7 +223,7 @@ impl<'s> Lexer<'s> {
     }
 }
 
-/// Keeps a literal's text for all evaluations.
+/// Wraps a literal's text so that all evaluations share it.
 pub(crate) fn shared(text: &str) -> Text<'static> {
     Text::Shared(text.into())
 }

@@ -1,9 +1,9 @@
-//! CEL, the Common Expression Language, as Kubernetes has it: the language, its macros and optionals, Kubernetes'
-//! libraries, and limits on what an expression may cost.
+//! The Common Expression Language (CEL) as Kubernetes uses it: the language, macros, optionals, the Kubernetes
+//! libraries and cost limits.
 //!
-//! An [`Environment`] declares variables with their types ([`Type::from_schema`], [`Type::object`], [`Type::DYN`]) and
-//! compiles text to a [`Program`], or says what is wrong in upstream's words ([`CompileError`]). A program is kept and
-//! evaluated as often as needed, from any thread, over borrowed JSON, within a [`Budget`]:
+//! An [`Environment`] declares typed variables ([`Type::from_schema`], [`Type::object`], [`Type::DYN`]) and compiles
+//! source text to a [`Program`], or returns a [`CompileError`] in upstream's wording. A program can be evaluated
+//! repeatedly, from any thread, over borrowed JSON, within a [`Budget`]:
 //!
 //! ```
 //! use expressions::{Budget, Environment, Type, Value, limits};
@@ -19,13 +19,13 @@
 //! assert_eq!(rule.evaluate(&[("self", Value::json(&object))], &mut budget).unwrap().as_bool(), Some(true));
 //! ```
 //!
-//! Invariants: no I/O, no clock, no async, nothing of rk's other crates. No text and no input makes it panic, overflow the
-//! stack, or run on: nesting is limited when parsing, cost, work and memory when evaluating, and regular expressions are
-//! matched in linear time. A [`Program`] knows nothing of requests; what it needs of the host comes by [`Inputs`] and
-//! [`Authorizer`].
+//! Invariants: no I/O, no clock, no async and no dependency on other rk crates. No expression or input can cause a
+//! panic, a stack overflow or an endless evaluation. The parser limits nesting, the evaluator limits cost, work and
+//! memory, and regular expressions match in linear time. A [`Program`] is independent of requests: the host supplies
+//! data through [`Inputs`] and [`Authorizer`].
 //!
-//! From text to value: `lexer`, `parser`, `check` (types, macros, choice of functions), `tree`, `evaluate`. `library` has
-//! all functions in tables, `cost` their costs.
+//! The pipeline is `lexer`, `parser`, `check` (types, macros, overload resolution), `tree`, `evaluate`. `library` holds
+//! the function tables and `cost` the cost model.
 
 #![forbid(unsafe_code)]
 

@@ -1,12 +1,12 @@
-//! All functions, in tables: a name, its forms, its cost, and what runs. Several functions may share a name; the types,
-//! or the values where types are unknown, say which one is meant.
+//! The function library. Each table row has a name, overload signatures, a cost rule and an implementation. Functions
+//! may share a name: the argument types select one, or the runtime values if the types are unknown.
 
-mod access;
-pub(crate) mod arrangement;
+mod authz;
 mod conversion;
 mod format;
 mod list;
-mod named;
+pub(crate) mod list_extensions;
+mod named_formats;
 mod network;
 pub(crate) mod number;
 mod operator;
@@ -25,13 +25,13 @@ use std::sync::{Arc, LazyLock};
 
 use ipnet::IpNet;
 
-pub use access::{Access, Authorizer, Decision, Subject};
+pub use authz::{Access, Authorizer, Decision, Subject};
 pub use pattern::Pattern;
 pub use quantity::Quantity;
-pub(crate) use signature::Form;
+pub(crate) use signature::Signature;
 
 use crate::budget::Budget;
-use crate::cost::Rule;
+use crate::cost::CostRule;
 use crate::error::Error;
 use crate::value::{Text, Value};
 
@@ -41,7 +41,7 @@ pub(crate) struct Function {
     pub(crate) name: &'static str,
     /// Such as `string.(string):bool | (string):int`; see [`signature`].
     forms: &'static str,
-    pub(crate) cost: Rule,
+    pub(crate) cost: CostRule,
     pub(crate) run: Run,
 }
 
@@ -51,20 +51,20 @@ impl std::fmt::Debug for Function {
     }
 }
 
-const fn row(name: &'static str, forms: &'static str, cost: Rule, run: Run) -> Function {
+const fn row(name: &'static str, forms: &'static str, cost: CostRule, run: Run) -> Function {
     Function { name, forms, cost, run }
 }
 
-type Known = Vec<(&'static Function, Vec<Form>)>;
+type Overloads = Vec<(&'static Function, Vec<Signature>)>;
 
-static FUNCTIONS: LazyLock<HashMap<&'static str, Known>> = LazyLock::new(|| {
-    let mut known: HashMap<_, Known> = HashMap::new();
+static FUNCTIONS: LazyLock<HashMap<&'static str, Overloads>> = LazyLock::new(|| {
+    let mut known: HashMap<_, Overloads> = HashMap::new();
     let tables: [&'static [Function]; 14] = [
         operator::TABLE,
         conversion::TABLE,
         string::TABLE,
         list::TABLE,
-        arrangement::TABLE,
+        list_extensions::TABLE,
         optional::TABLE,
         time::TABLE,
         pattern::TABLE,
@@ -72,8 +72,8 @@ static FUNCTIONS: LazyLock<HashMap<&'static str, Known>> = LazyLock::new(|| {
         url::TABLE,
         quantity::TABLE,
         version::TABLE,
-        named::TABLE,
-        access::TABLE,
+        named_formats::TABLE,
+        authz::TABLE,
     ];
     for function in tables.into_iter().flatten() {
         known.entry(function.name).or_default().push((function, signature::forms(function.forms)));
@@ -81,12 +81,12 @@ static FUNCTIONS: LazyLock<HashMap<&'static str, Known>> = LazyLock::new(|| {
     known
 });
 
-/// The functions of a name with their forms; empty if there are none.
-pub(crate) fn functions(name: &str) -> &'static [(&'static Function, Vec<Form>)] {
+/// Returns the functions with this name and their signatures, or an empty slice.
+pub(crate) fn functions(name: &str) -> &'static [(&'static Function, Vec<Signature>)] {
     FUNCTIONS.get(name).map_or(&[], Vec::as_slice)
 }
 
-/// Values of types that the libraries bring.
+/// Values of the opaque types that the libraries define.
 #[derive(Clone, Debug)]
 pub enum Opaque<'a> {
     Ip(IpAddr),
@@ -94,7 +94,7 @@ pub enum Opaque<'a> {
     Url(Arc<url::Url>),
     Quantity(Quantity),
     Semver(Arc<semver::Version>),
-    Format(&'static named::Format),
+    Format(&'static named_formats::Format),
     Pattern(Arc<pattern::Pattern>),
     Access(Arc<Access<'a>>),
 }
@@ -113,7 +113,7 @@ impl Opaque<'_> {
         }
     }
 
-    /// How many bytes there are to read.
+    /// The size of the value in bytes.
     pub(crate) fn length(&self) -> usize {
         match self {
             Self::Url(url) => url.text.len(),
@@ -134,7 +134,7 @@ impl Opaque<'_> {
         }
     }
 
-    /// As `string()` and JSON have it.
+    /// The value as `string()` and JSON represent it.
     pub(crate) fn text(&self) -> Option<String> {
         match self {
             Self::Ip(ip) => Some(ip.to_string()),
@@ -172,7 +172,7 @@ pub(crate) fn type_named(name: &str) -> Option<&'static str> {
     NAMES.into_iter().find(|known| *known == name)
 }
 
-/// A text among the operands; patterns that the checker has compiled are texts, too.
+/// Returns a string operand. A precompiled regular expression also counts as a string.
 fn text<'v>(value: &'v Value<'_>) -> Result<&'v str, Error> {
     match value {
         Value::String(text) => Ok(text),
@@ -190,7 +190,7 @@ fn shared<'a>(text: &str, budget: &mut Budget) -> Result<Value<'a>, Error> {
     Ok(Value::String(Text::Shared(text.into())))
 }
 
-/// A part of a text that was given, without a copy where the text is borrowed.
+/// Returns a substring of an operand, without copying if the string is borrowed.
 fn part<'a>(whole: &Value<'a>, part: impl Fn(&str) -> &str, budget: &mut Budget) -> Result<Value<'a>, Error> {
     match whole {
         Value::String(Text::Borrowed(text)) => Ok(Value::from(part(text))),

@@ -1,4 +1,4 @@
-//! Names of JSON fields as expressions write them: `my-field` is `my__dash__field`, `namespace` is `__namespace__`.
+//! Escaping of JSON field names in expressions: `my-field` is `my__dash__field`, and `namespace` is `__namespace__`.
 
 const RESERVED: [&str; 21] = [
     "true",
@@ -30,7 +30,7 @@ pub(crate) fn is_reserved(name: &str) -> bool {
     RESERVED.contains(&name)
 }
 
-/// How an expression names a field, or `None` for a field that none can name.
+/// Escapes a field name. Returns `None` if expressions cannot access the field.
 pub fn escape(name: &str) -> Option<String> {
     if is_reserved(name) {
         return Some(format!("__{name}__"));
@@ -52,7 +52,7 @@ pub fn escape(name: &str) -> Option<String> {
     Some(escaped)
 }
 
-/// The field's name in JSON, or `None` if the name has no valid escapes.
+/// Returns the JSON field name, or `None` if an escape is invalid.
 pub fn unescape(name: &str) -> Option<String> {
     if let Some(word) = name.strip_prefix("__").and_then(|name| name.strip_suffix("__"))
         && is_reserved(word)
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_escaped_as_upstream_does_and_back() {
+    fn escapes_and_unescapes_like_upstream() {
         for (plain, escaped) in [
             ("a.a", "a__dot__a"),
             ("CamelCase", "CamelCase"),

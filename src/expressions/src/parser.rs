@@ -1,17 +1,17 @@
-//! Tokens to a tree. Macros are calls here; the checker knows them. Depth is limited, so that whoever walks the tree
-//! may use recursion.
+//! The parser, which builds the AST from tokens. Macros are parsed as calls and expanded by the checker. Depth is
+//! limited, so code that walks the tree may recurse.
 
 use crate::lexer::{Failure, Spanned, Token, shared, tokens};
 use crate::value::Value;
 
-/// How deeply expressions may be nested. Upstream has 250, on stacks that grow; ours must do with what is left of 2 MiB.
-const DEPTH: u16 = 100;
-/// The most characters of an expression, upstream's figure.
-const LENGTH: usize = 100_000;
+/// The nesting limit. Upstream allows 250 on growable stacks, but rk must fit in the remainder of a 2 MiB stack.
+const MAX_DEPTH: u16 = 100;
+/// The maximum number of characters in an expression, as upstream.
+const MAX_LENGTH: usize = 100_000;
 
 #[derive(Debug)]
 pub(crate) struct Ast {
-    /// Of its operator or name.
+    /// The byte offset of the operator or name.
     pub(crate) at: u32,
     depth: u16,
     pub(crate) kind: Kind,
@@ -26,13 +26,13 @@ pub(crate) enum Kind {
         field: String,
         optional: bool,
     },
-    /// Operators by their names in messages, such as `_==_`.
+    /// A call. Operators use their names from error messages, such as `_==_`.
     Call {
         target: Option<Box<Ast>>,
         name: String,
         args: Vec<Ast>,
     },
-    /// With `?` before elements that may be absent.
+    /// The flag marks optional elements, written with `?`.
     List(Vec<(bool, Ast)>),
     Map(Vec<(bool, Ast, Ast)>),
     Object {
@@ -43,8 +43,8 @@ pub(crate) enum Kind {
 
 pub(crate) fn parse(source: &str) -> Result<Ast, Failure> {
     let length = source.chars().count();
-    if length > LENGTH {
-        return Err((0, format!("expression code point size exceeds limit: size: {length}, limit {LENGTH}")));
+    if length > MAX_LENGTH {
+        return Err((0, format!("expression code point size exceeds limit: size: {length}, limit {MAX_LENGTH}")));
     }
     let mut parser = Parser { source, tokens: tokens(source)?, next: 0, depth: 0 };
     let ast = parser.expression()?;
@@ -61,7 +61,7 @@ struct Parser<'s> {
     depth: u16,
 }
 
-/// How strongly operators bind, their text and their name.
+/// Binary operators: precedence, token and function name.
 const BINARY: [(u8, &str, &str); 14] = [
     (1, "||", "_||_"),
     (2, "&&", "_&&_"),
@@ -113,7 +113,7 @@ impl Parser<'_> {
             Kind::Map(entries) => deepest(entries.iter().flat_map(|(_, key, value)| [key, value])),
             Kind::Object { fields, .. } => deepest(fields.iter().map(|(.., value)| value)),
         };
-        if depth > DEPTH { Err(too_deep(at)) } else { Ok(Ast { at, depth, kind }) }
+        if depth > MAX_DEPTH { Err(too_deep(at)) } else { Ok(Ast { at, depth, kind }) }
     }
 
     fn call(&self, at: u32, name: &str, args: Vec<Ast>) -> Result<Ast, Failure> {
@@ -122,7 +122,7 @@ impl Parser<'_> {
 
     fn expression(&mut self) -> Result<Ast, Failure> {
         self.depth += 1;
-        if self.depth > DEPTH {
+        if self.depth > MAX_DEPTH {
             return Err(too_deep(self.at()));
         }
         let condition = self.binary(1)?;
@@ -153,7 +153,7 @@ impl Parser<'_> {
             let at = self.at();
             self.next += 1;
             let right = self.binary(strength + 1)?;
-            // `a || b || c` is one call, so that long chains aren't deep.
+            // `a || b || c` is one call, so that long chains do not nest.
             match &mut left.kind {
                 Kind::Call { args, .. } if chain == *strength => {
                     left.depth = left.depth.max(right.depth + 1);
@@ -182,7 +182,7 @@ impl Parser<'_> {
             count -= 1;
         }
         let operand = self.member()?;
-        // Pairs undo each other, as upstream's parser has it.
+        // Pairs of operators cancel out, as in upstream's parser.
         if count % 2 == 1 { self.call(at, name, vec![operand]) } else { Ok(operand) }
     }
 
@@ -358,7 +358,7 @@ impl Parser<'_> {
 }
 
 fn too_deep(at: u32) -> Failure {
-    (at, format!("expression recursion limit exceeded: {DEPTH}"))
+    (at, format!("expression recursion limit exceeded: {MAX_DEPTH}"))
 }
 
 fn deepest<'a>(of: impl IntoIterator<Item = &'a Ast>) -> u16 {
@@ -375,7 +375,7 @@ fn integer(digits: &str, negative: bool) -> Option<i64> {
     i64::try_from(if negative { -value } else { value }).ok()
 }
 
-/// `a.b.c` if the tree is nothing but that.
+/// Returns `a.b.c` if the AST is only a dotted name.
 pub(crate) fn qualified(ast: &Ast) -> Option<String> {
     match &ast.kind {
         Kind::Name(name) => Some(name.clone()),
@@ -394,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nesting_has_an_end_whatever_is_nested() {
+    fn limits_nesting_of_every_construct() {
         for (open, middle, close) in
             [("(", "1", ")"), ("[", "", "]"), ("-(", "1", ")"), ("{1:", "2", "}"), ("f(", "", ")")]
         {
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_what_was_expected() {
+    fn syntax_errors_name_the_expected_token() {
         assert_eq!(parse("a == ").unwrap_err().0, 5);
         assert!(parse("a b").unwrap_err().1.starts_with("Syntax error: mismatched input 'b' expecting"));
         assert!(parse("f(a").unwrap_err().1.contains("'<EOF>' expecting ')'"));

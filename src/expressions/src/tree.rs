@@ -1,4 +1,4 @@
-//! A checked expression: names are resolved, macros are loops, functions are chosen.
+//! The checked expression tree: names are resolved, macros are expanded to loops and overloads are selected.
 
 use std::sync::Arc;
 
@@ -16,9 +16,9 @@ pub(crate) struct Node {
 #[derive(Debug)]
 pub(crate) enum Op {
     Literal(Value<'static>),
-    /// From outside.
+    /// A declared variable.
     Variable(Arc<str>),
-    /// Of an enclosing loop, by its place on the stack.
+    /// A comprehension variable, by stack index.
     Local(usize),
     Select {
         of: Box<Node>,
@@ -28,7 +28,7 @@ pub(crate) enum Op {
     And(Vec<Node>),
     Or(Vec<Node>),
     If(Box<[Node; 3]>),
-    /// Functions of one name, of which the first that knows the values is called.
+    /// Candidate overloads. The first that accepts the values is called.
     Call {
         functions: Vec<&'static Function>,
         args: Vec<Node>,
@@ -40,15 +40,15 @@ pub(crate) enum Op {
         fields: Vec<(bool, Arc<str>, Node)>,
     },
     Loop(Box<Loop>),
-    /// `cel.bind`: a value and the expression that knows it.
+    /// `cel.bind`: a value and the expression in which it is bound.
     Bind(Box<[Node; 2]>),
     /// `optMap` and, if `flat`, `optFlatMap`.
-    Within {
+    OptMap {
         parts: Box<[Node; 2]>,
         flat: bool,
     },
-    /// `or` and `orValue`, whose second operand is looked at if the first is empty.
-    Otherwise {
+    /// `or` and `orValue`. The second operand is evaluated only if the first is empty.
+    OptionalOr {
         parts: Box<[Node; 2]>,
         value: bool,
     },
@@ -66,10 +66,10 @@ pub(crate) enum Access {
 pub(crate) struct Loop {
     pub(crate) kind: LoopKind,
     pub(crate) range: Node,
-    /// Index or key, and value, instead of one variable.
-    pub(crate) two: bool,
+    /// Whether the loop has two variables: the index or key, and the value.
+    pub(crate) two_variables: bool,
     pub(crate) filter: Option<Node>,
-    /// What is tested or made.
+    /// The predicate or transformation.
     pub(crate) step: Node,
 }
 
@@ -80,12 +80,12 @@ pub(crate) enum LoopKind {
     ExistsOne,
     /// Keeps elements.
     Filter,
-    /// Makes a list.
+    /// Builds a list.
     Map,
-    /// Keeps all elements, in the order of what is made of each.
+    /// Sorts the elements by a computed key.
     Sorted,
-    /// Makes a map with the same keys.
+    /// Builds a map with the same keys.
     Values,
-    /// Makes a map of small maps.
+    /// Merges the maps computed for each element.
     Entries,
 }

@@ -1,22 +1,22 @@
-//! Types of expressions. Each carries how large its values may be, which is what costs are estimated from.
+//! CEL types. Each type carries a size bound for its values, which cost estimation uses.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// Nothing is known of the size.
+/// The size bound of a value whose size is unknown.
 pub const UNBOUNDED: u64 = u64::MAX;
 
 #[derive(Clone, Debug)]
 pub enum Type {
-    /// Checked when evaluated. With the most characters or elements that it may have.
+    /// Checked at runtime. Holds the maximum number of characters or elements.
     Dyn(u64),
     Null,
     Bool,
     Int,
     Uint,
     Double,
-    /// With the most characters.
+    /// Holds the maximum number of characters.
     String(u64),
     Bytes(u64),
     Timestamp,
@@ -27,9 +27,9 @@ pub enum Type {
     Optional(Arc<Type>),
     /// A type itself, as `type(x)` returns it.
     Type,
-    /// A type of a library, by its full name.
+    /// A library type, identified by its full name.
     Opaque(&'static str),
-    /// Stands for any type in the signatures of functions.
+    /// A type parameter in a function signature.
     Parameter(u8),
 }
 
@@ -40,7 +40,7 @@ pub struct ListType {
     pub kind: ListKind,
 }
 
-/// `x-kubernetes-list-type`: sets and maps are equal in any order, and `+` merges them.
+/// `x-kubernetes-list-type`. Equality of sets and maps ignores order, and `+` merges them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListKind {
     Atomic,
@@ -55,7 +55,7 @@ pub struct MapType {
     pub most: u64,
 }
 
-/// Fields by the names that expressions use ([`crate::escape`]).
+/// An object's fields, keyed by their escaped names ([`crate::escape`]).
 #[derive(Clone, Debug, Default)]
 pub struct ObjectType {
     pub fields: BTreeMap<String, Field>,
@@ -63,7 +63,7 @@ pub struct ObjectType {
 
 #[derive(Clone, Debug)]
 pub struct Field {
-    /// As in JSON.
+    /// The field's name in JSON.
     pub name: String,
     pub value: Type,
 }
@@ -72,7 +72,7 @@ impl Type {
     pub const DYN: Self = Self::Dyn(UNBOUNDED);
     pub const STRING: Self = Self::String(UNBOUNDED);
     pub const BYTES: Self = Self::Bytes(UNBOUNDED);
-    /// Of the variable `authorizer`.
+    /// The type of the `authorizer` variable.
     pub const AUTHORIZER: Self = Self::Opaque("kubernetes.authorization.Authorizer");
     pub const QUANTITY: Self = Self::Opaque("kubernetes.Quantity");
     pub const SEMVER: Self = Self::Opaque("kubernetes.Semver");
@@ -97,7 +97,7 @@ impl Type {
         Self::Object(Arc::new(ObjectType { fields: fields.collect() }))
     }
 
-    /// The most characters, bytes or elements of a value; 1 for what has no size.
+    /// The maximum number of characters, bytes or elements, or 1 for types without a size.
     pub fn most(&self) -> u64 {
         match self {
             Self::Dyn(most) | Self::String(most) | Self::Bytes(most) => *most,
@@ -111,7 +111,7 @@ impl Type {
         }
     }
 
-    /// Whether a value of one may be used as the other, as far as can be said before it is there.
+    /// Whether the types are compatible, as far as can be determined statically.
     pub(crate) fn fits(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Dyn(_) | Self::Parameter(_), _) | (_, Self::Dyn(_) | Self::Parameter(_)) => true,
@@ -127,7 +127,7 @@ impl Type {
         }
     }
 
-    /// One type for values of both, which fit each other.
+    /// The common type of two compatible types.
     pub(crate) fn join(&self, other: &Self) -> Self {
         match (self, other) {
             (Self::String(a), Self::String(b)) => Self::String(*a.max(b)),
@@ -150,7 +150,8 @@ impl Type {
     }
 }
 
-/// Of what two lists or maps hold, each with how much of it: `[]` says nothing of what the other one holds.
+/// The common element type of two lists or maps, each given with its size bound. An empty literal does not affect the
+/// result.
 fn join_within((a, most_a): (&Type, u64), (b, most_b): (&Type, u64)) -> Type {
     match (most_a, most_b) {
         (_, 0) => a.clone(),
@@ -188,19 +189,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn null_fits_objects_but_no_plain_number() {
+    fn null_is_compatible_with_objects_but_not_numbers() {
         assert!(Type::Null.fits(&Type::object([])));
         assert!(!Type::Null.fits(&Type::Int));
     }
 
     #[test]
-    fn the_larger_bound_holds_for_both() {
+    fn join_takes_the_larger_bound() {
         assert_eq!(Type::String(3).join(&Type::String(9)).most(), 9);
         assert!(matches!(Type::Int.join(&Type::String(9)), Type::Dyn(9)));
     }
 
     #[test]
-    fn an_empty_list_leaves_the_other_ones_elements_bounded() {
+    fn join_with_empty_list_keeps_element_bounds() {
         let list = |element, most| Type::List(Arc::new(ListType { element, most, kind: ListKind::Atomic }));
         let (names, empty) = (list(Type::String(9), 3), list(Type::DYN, 0));
         for joined in [names.join(&empty), empty.join(&names)] {

@@ -1,4 +1,4 @@
-//! Values of expressions. JSON from outside is borrowed and converted as it is looked at, never copied as a whole.
+//! CEL values. Input JSON is borrowed and converted lazily, never copied as a whole.
 
 mod collections;
 
@@ -19,10 +19,10 @@ use crate::types::{ListKind, ListType, Type};
 pub use collections::{Entries, List, Map};
 pub(crate) use collections::{Key, contains};
 
-/// How deeply results may be nested; JSON from outside has the same limit.
-const DEPTH: usize = 128;
-/// How much memory a result may take as JSON, about. What it mentions many times is there many times then.
-const WRITTEN: usize = 64 << 20;
+/// The nesting limit for results, which is the same as for input JSON.
+const MAX_DEPTH: usize = 128;
+/// The approximate memory limit for a result converted to JSON. A shared value counts once per reference.
+const MAX_JSON_BYTES: usize = 64 << 20;
 
 #[derive(Clone, Debug)]
 pub enum Value<'a> {
@@ -33,7 +33,7 @@ pub enum Value<'a> {
     Double(f64),
     String(Text<'a>),
     Bytes(Arc<[u8]>),
-    /// In UTC, from the year 1 to the last second of 9999.
+    /// In UTC, from year 1 to the end of year 9999.
     Timestamp(DateTime),
     /// In nanoseconds.
     Duration(i64),
@@ -42,7 +42,7 @@ pub enum Value<'a> {
     Optional(Option<Arc<Value<'a>>>),
     /// A type, by its name.
     Type(Text<'a>),
-    /// A value of a library: an address, a quantity, an authorizer.
+    /// A value of a library type, such as an IP address, a quantity or an authorizer.
     Opaque(Opaque<'a>),
 }
 
@@ -94,12 +94,13 @@ impl<'a> From<Vec<Value<'a>>> for Value<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// JSON of which nothing is known.
+    /// Wraps untyped JSON.
     pub fn json(value: &'a Json) -> Self {
         Self::typed(value, &Type::DYN)
     }
 
-    /// JSON that a schema has accepted. What isn't as its type says stays as it is, and finds no function later.
+    /// Wraps JSON that passed schema validation. A value that does not match its type is left unconverted and later
+    /// matches no overload.
     pub fn typed(value: &'a Json, of: &Type) -> Self {
         match (value, of) {
             (Json::Null, _) => Self::Null,
@@ -108,7 +109,7 @@ impl<'a> Value<'a> {
             (Json::Number(number), of) => match (number.as_i64(), number.as_u64(), number.as_f64()) {
                 (Some(value), ..) => Self::Int(value),
                 (_, Some(value), _) => Self::Uint(value),
-                (.., Some(value)) => match crate::library::number::whole(value) {
+                (.., Some(value)) => match crate::library::number::exact_integer(value) {
                     Some(whole) if matches!(of, Type::Int) => Self::Int(whole),
                     _ => Self::Double(value),
                 },
@@ -135,14 +136,14 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// The value of a variable whose type is declared, if the host has given its JSON without.
+    /// Applies a variable's declared type to JSON that the host supplied untyped.
     pub(crate) fn retyped(self, of: &Type) -> Self {
         match (self, of) {
             (Self::Map(Map::Json(fields, Type::Dyn(_))), Type::Object(_) | Type::Map(_)) => {
                 Self::Map(Map::Json(fields, of.clone()))
             }
             (Self::List(List::Json(values, _)), Type::List(list)) => Self::List(List::Json(values, list.clone())),
-            #[expect(clippy::cast_precision_loss, reason = "a number that JSON writes without a point")]
+            #[expect(clippy::cast_precision_loss, reason = "JSON may write a double as an integer")]
             (Self::Int(value), Type::Double) => Self::Double(value as f64),
             (Self::String(text), of) => Self::formatted(&text, of).unwrap_or(Self::String(text)),
             (value, _) => value,
@@ -154,7 +155,7 @@ impl<'a> Value<'a> {
         Self::entries(fields, None)
     }
 
-    /// A map that has a value for every key, such as a device's attributes.
+    /// A map with a default value for missing keys, such as a device's attributes.
     pub fn map_or<K: Into<String>>(fields: impl IntoIterator<Item = (K, Self)>, default: Self) -> Self {
         Self::entries(fields, Some(default))
     }
@@ -175,7 +176,7 @@ impl<'a> Value<'a> {
         if let Self::String(value) = self { Some(value) } else { None }
     }
 
-    /// As `size()` has it: characters, bytes, elements; 1 for what has no size.
+    /// The result of `size()`: characters, bytes or elements, or 1 for values without a size.
     pub(crate) fn size(&self) -> u64 {
         match self {
             Self::String(text) => text.chars().count() as u64,
@@ -195,7 +196,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// How many bytes it takes to read the value, without what a list or map holds.
+    /// The size of the value in bytes, excluding the elements of a list or map.
     pub(crate) fn length(&self) -> usize {
         match self {
             Self::String(text) => text.len(),
@@ -230,7 +231,7 @@ impl<'a> Value<'a> {
         Text::Borrowed(name)
     }
 
-    /// Equality of the language: numbers by value, other types never equal each other.
+    /// CEL equality: numbers compare by value, and values of other different types are unequal.
     pub(crate) fn equals(&self, other: &Self, budget: &mut Budget) -> Result<bool, Error> {
         budget.work(1 + self.length().min(other.length()) as u64 / 64)?;
         Ok(match (self, other) {
@@ -250,9 +251,9 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// That a result isn't nested without end, nor so large when written out that it would take all memory.
+    /// Checks that a result is neither nested too deeply nor too large to serialize.
     pub(crate) fn measure(&self, depth: usize, budget: &mut Budget) -> Result<(), Error> {
-        if depth > DEPTH {
+        if depth > MAX_DEPTH {
             return Err(Error::new("value is nested too deeply"));
         }
         match self {
@@ -269,14 +270,14 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// As JSON, for what is written into objects. An empty optional has none, nor has a type or an authorizer.
+    /// Converts the value to JSON. Fails for an empty optional, a type or an authorizer.
     pub fn to_json(&self) -> Result<Json, Error> {
-        let mut room = WRITTEN;
-        self.written(&mut room)
+        let mut remaining = MAX_JSON_BYTES;
+        self.to_json_within(&mut remaining)
     }
 
-    fn written(&self, room: &mut usize) -> Result<Json, Error> {
-        take(room, size_of::<Json>() + self.length())?;
+    fn to_json_within(&self, remaining: &mut usize) -> Result<Json, Error> {
+        take(remaining, size_of::<Json>() + self.length())?;
         Ok(match self {
             Self::Null => Json::Null,
             Self::Bool(value) => Json::Bool(*value),
@@ -284,61 +285,61 @@ impl<'a> Value<'a> {
             Self::Uint(value) => Json::from(*value),
             Self::Double(value) => serde_json::Number::from_f64(*value)
                 .map(Json::Number)
-                .ok_or_else(|| Error::new(format!("{value} has no form in JSON")))?,
+                .ok_or_else(|| Error::new(format!("{value} cannot be converted to JSON")))?,
             Self::String(text) => Json::String(text.to_string()),
             Self::Bytes(bytes) => Json::String(base64::engine::general_purpose::STANDARD.encode(bytes)),
             Self::Timestamp(at) => Json::String(time::timestamp_text(*at)),
             Self::Duration(nanoseconds) => Json::String(time::duration_text(*nanoseconds)),
             Self::List(List::Json(values, _)) => {
-                values.iter().try_for_each(|value| weigh(value, room))?;
+                values.iter().try_for_each(|value| charge_json(value, remaining))?;
                 Json::Array(values.to_vec())
             }
             Self::List(List::Shared(values)) => {
-                Json::Array(values.iter().map(|value| value.written(room)).collect::<Result<_, _>>()?)
+                Json::Array(values.iter().map(|value| value.to_json_within(remaining)).collect::<Result<_, _>>()?)
             }
             Self::Map(Map::Json(values, _)) => {
-                weigh_fields(values, room)?;
+                charge_fields(values, remaining)?;
                 Json::Object((*values).clone())
             }
             Self::Map(map) => {
                 let field = |(key, value): (Value, Value)| match key {
                     Value::String(name) => {
-                        take(room, name.len())?;
-                        Ok((name.to_string(), value.written(room)?))
+                        take(remaining, name.len())?;
+                        Ok((name.to_string(), value.to_json_within(remaining)?))
                     }
-                    _ => Err(Error::new("only maps with strings as keys have a form in JSON")),
+                    _ => Err(Error::new("only maps with string keys can be converted to JSON")),
                 };
                 Json::Object(map.iter().map(field).collect::<Result<_, _>>()?)
             }
-            Self::Optional(Some(value)) => value.written(room)?,
+            Self::Optional(Some(value)) => value.to_json_within(remaining)?,
             Self::Opaque(value) if value.text().is_some() => value.text().map_or(Json::Null, Json::String),
             Self::Optional(None) | Self::Type(_) | Self::Opaque(_) => {
-                return Err(Error::new(format!("{} has no form in JSON", &*self.type_name())));
+                return Err(Error::new(format!("{} cannot be converted to JSON", &*self.type_name())));
             }
         })
     }
 }
 
-fn take(room: &mut usize, bytes: usize) -> Result<(), Error> {
-    *room = room.checked_sub(bytes).ok_or_else(|| Error::new("value is too large"))?;
+fn take(remaining: &mut usize, bytes: usize) -> Result<(), Error> {
+    *remaining = remaining.checked_sub(bytes).ok_or_else(|| Error::new("value is too large"))?;
     Ok(())
 }
 
-/// Takes the room that a copy of some JSON needs.
-fn weigh(json: &Json, room: &mut usize) -> Result<(), Error> {
-    take(room, size_of::<Json>())?;
+/// Charges the memory that a copy of `json` needs.
+fn charge_json(json: &Json, remaining: &mut usize) -> Result<(), Error> {
+    take(remaining, size_of::<Json>())?;
     match json {
-        Json::String(text) => take(room, text.len()),
-        Json::Array(values) => values.iter().try_for_each(|value| weigh(value, room)),
-        Json::Object(fields) => weigh_fields(fields, room),
+        Json::String(text) => take(remaining, text.len()),
+        Json::Array(values) => values.iter().try_for_each(|value| charge_json(value, remaining)),
+        Json::Object(fields) => charge_fields(fields, remaining),
         _ => Ok(()),
     }
 }
 
-fn weigh_fields(fields: &JsonMap<String, Json>, room: &mut usize) -> Result<(), Error> {
+fn charge_fields(fields: &JsonMap<String, Json>, remaining: &mut usize) -> Result<(), Error> {
     fields.iter().try_for_each(|(name, value)| {
-        take(room, name.len())?;
-        weigh(value, room)
+        take(remaining, name.len())?;
+        charge_json(value, remaining)
     })
 }
 

@@ -6,22 +6,22 @@ pub mod machine_name;
 pub mod paths;
 pub mod preflight;
 pub mod registries;
-pub mod screen;
+pub mod terminal;
 
 /// The Kubernetes API version served.
 const KUBERNETES_VERSION: &str = "1.37.0";
 
-/// The version that servers and nodes tell, such as `v1.37.0+rk0.1.0`.
+/// The version that servers and nodes report, such as `v1.37.0+rk0.1.0`.
 pub fn version() -> String {
     format!("v{KUBERNETES_VERSION}+rk{}", env!("CARGO_PKG_VERSION"))
 }
 
-/// What to do when a command has come to its end.
+/// What the process does after a command returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Next {
-    End,
-    /// All is said, and it is not good.
-    Unwell,
-    /// Start anew, as the same process.
-    Again,
+pub enum ExitAction {
+    Success,
+    /// Exit with an error status. The command has already printed the reason.
+    Failure,
+    /// Re-execute rk in the same process.
+    Restart,
 }

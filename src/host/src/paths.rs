@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-/// The path as the kernel's mount table has it, whatever symbolic links lead there. It need not exist yet.
+/// Resolves symlinks so that the path matches the mount table. The path need not exist.
 pub fn real_path(path: &Path) -> std::io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     for ancestor in path.ancestors() {
         match ancestor.canonicalize() {
-            // Taken piece by piece, for an empty rest would leave a slash at the end.
+            // Join component by component, because joining an empty remainder adds a trailing slash.
             Ok(real) => {
                 return Ok(path.strip_prefix(ancestor).into_iter().flatten().fold(real, |at, name| at.join(name)));
             }
@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_are_named_as_the_mount_table_names_them() {
+    fn real_path_resolves_symlinks() {
         let folder = std::env::temp_dir().join(format!("rk-config-{}", std::process::id()));
         std::fs::create_dir_all(folder.join("disk")).unwrap();
         let real = folder.canonicalize().unwrap();

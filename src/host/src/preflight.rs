@@ -1,4 +1,5 @@
-//! What must hold before anything starts, each with an error that names the way out. Whether pods can run here: `admin::check`.
+//! Preconditions for starting: root, an exclusive data directory and a free API port. `check` covers whether pods can
+//! run.
 
 use anyhow::{Context, bail, ensure};
 use nix::errno::Errno;
@@ -9,7 +10,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// A node mounts, makes namespaces and links: that takes root.
+/// Root is needed to create mounts, namespaces and network interfaces.
 pub fn require_root(what: &str) -> anyhow::Result<()> {
     ensure!(
         nix::unistd::geteuid().is_root(),
@@ -18,17 +19,17 @@ pub fn require_root(what: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes a folder that only its owner can enter.
-pub fn private_folder(path: &Path) -> anyhow::Result<()> {
+/// Creates a directory with mode 0700.
+pub fn create_private_dir(path: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(path)
         .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o700)))
-        .with_context(|| format!("make the private folder {}", path.display()))
+        .with_context(|| format!("create the private directory {}", path.display()))
 }
 
-/// Makes sure that no other rk has this folder, for as long as what is returned is kept. The file has the number of the process.
-pub fn alone(data_dir: &Path) -> anyhow::Result<Flock<fs::File>> {
+/// Locks the data directory against other rk processes until the result is dropped. The lock file contains the PID.
+pub fn lock_data_dir(data_dir: &Path) -> anyhow::Result<Flock<fs::File>> {
     let folder = data_dir.join("agent");
-    private_folder(&folder)?;
+    create_private_dir(&folder)?;
     let path = folder.join("rk.pid");
     let place = || format!("lock {}", path.display());
     let file =
@@ -36,8 +37,8 @@ pub fn alone(data_dir: &Path) -> anyhow::Result<Flock<fs::File>> {
     let mut file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(locked) => locked,
         Err((_, Errno::EWOULDBLOCK)) => bail!(
-            "rk runs here already, as process {}, with the folder {}: stop that one, or start this one with another --data-dir, \
-             --state-dir and --cgroup-root",
+            "rk is already running as process {} with the data directory {}: stop it, or start this instance \
+             with a different --data-dir, --state-dir and --cgroup-root",
             fs::read_to_string(&path).unwrap_or_default().trim(),
             data_dir.display()
         ),
@@ -47,7 +48,7 @@ pub fn alone(data_dir: &Path) -> anyhow::Result<Flock<fs::File>> {
     Ok(file)
 }
 
-/// Binds the API port, or says who has it.
+/// Binds the API port, or reports which process uses it.
 pub fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
     match TcpListener::bind(address) {
         Ok(listener) => {
@@ -56,7 +57,7 @@ pub fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
         }
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
             let port = address.port();
-            let owner = owner(port, Protocol::Tcp).unwrap_or_else(|| "another process".to_owned());
+            let owner = port_owner(port, Protocol::Tcp).unwrap_or_else(|| "another process".to_owned());
             bail!("port {port} is in use by {owner}: stop it, or choose another port with --https-listen-port")
         }
         Err(error) => Err(error).with_context(|| format!("listen on {address}")),
@@ -69,9 +70,10 @@ pub enum Protocol {
     Udp,
 }
 
-/// Who has a port of this network namespace, such as `nginx (pid 1)`; `None`: nobody. Looks at every process.
-pub fn owner(port: u16, protocol: Protocol) -> Option<String> {
-    let link = format!("socket:[{}]", bound(port, protocol)?);
+/// The process that uses a port in this network namespace, such as `nginx (pid 1)`, or `None` if the port is free.
+/// Scans all processes.
+pub fn port_owner(port: u16, protocol: Protocol) -> Option<String> {
+    let link = format!("socket:[{}]", socket_inode(port, protocol)?);
     let found = fs::read_dir("/proc").into_iter().flatten().flatten().find_map(|entry| {
         let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
         let holds = fs::read_dir(entry.path().join("fd"))
@@ -84,9 +86,9 @@ pub fn owner(port: u16, protocol: Protocol) -> Option<String> {
     Some(found.unwrap_or_else(|| "another process".to_owned()))
 }
 
-/// The inode of the socket that has a port of this network namespace; 0 where it is the kernel's own.
-pub fn bound(port: u16, protocol: Protocol) -> Option<u64> {
-    // In state LISTEN, and in that of a UDP socket without a peer.
+/// The inode of the socket bound to a port in this network namespace. It is 0 for a kernel socket.
+pub fn socket_inode(port: u16, protocol: Protocol) -> Option<u64> {
+    // State 0A is TCP LISTEN, and 07 is an unconnected UDP socket.
     let (tables, state) = match protocol {
         Protocol::Tcp => (["/proc/net/tcp", "/proc/net/tcp6"], "0A"),
         Protocol::Udp => (["/proc/net/udp", "/proc/net/udp6"], "07"),
@@ -105,7 +107,7 @@ fn bound_inode(table: &str, port: u16, state: &str) -> Option<u64> {
     })
 }
 
-/// The address clients on this box use for a listener.
+/// The address at which local clients reach a listener.
 pub fn local_address(listen: SocketAddr) -> SocketAddr {
     match listen.ip() {
         ip if !ip.is_unspecified() => listen,
@@ -119,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_taken_port_names_the_process_and_the_way_out() {
+    fn port_conflict_names_the_process_and_a_fix() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let error = bind(taken.local_addr().unwrap()).unwrap_err().to_string();
         assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
@@ -127,13 +129,13 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_has_one_rk_at_a_time() {
+    fn data_directory_lock_is_exclusive() {
         let folder = std::env::temp_dir().join(format!("rk-preflight-{}", std::process::id()));
-        let first = alone(&folder).unwrap();
-        let error = alone(&folder).unwrap_err().to_string();
-        assert!(error.contains(&format!("process {}, ", std::process::id())), "{error}");
+        let first = lock_data_dir(&folder).unwrap();
+        let error = lock_data_dir(&folder).unwrap_err().to_string();
+        assert!(error.contains(&format!("process {} with", std::process::id())), "{error}");
         drop(first);
-        alone(&folder).unwrap();
+        lock_data_dir(&folder).unwrap();
         fs::remove_dir_all(folder).unwrap();
     }
 

@@ -1,5 +1,5 @@
-//! The registries file (YAML): `mirrors.<registry>.{endpoint,rewrite}` and `configs.<registry>.{auth,tls}`, as k3s users
-//! have it. Texts are taken exactly as they were written: a password may look like a number.
+//! Parses registries.yaml in the k3s format: `mirrors.<registry>.{endpoint,rewrite}` and
+//! `configs.<registry>.{auth,tls}`. Scalars are read as text, because a password may look like a number.
 
 use anyhow::{Context, anyhow, bail, ensure};
 use objects::yaml::{self, Node};
@@ -7,7 +7,7 @@ use runtime::Auth;
 use runtime::images::{Identity, RegistriesConfig, Rewrite};
 use std::path::Path;
 
-/// Reads the file; an absent one is an empty one.
+/// Reads the file. A missing file is treated as empty.
 pub fn load(path: &Path) -> anyhow::Result<RegistriesConfig> {
     let place = || format!("registries file {}", path.display());
     match std::fs::read(path) {
@@ -22,7 +22,7 @@ fn parse(text: &str) -> anyhow::Result<RegistriesConfig> {
     let Some(document) = yaml::single(text)? else { return Ok(config) };
     for (key, section) in members(&document)? {
         if key == "mirrors" {
-            // Named is enough for nodes to share its images: it need not have a mirror.
+            // Listing a registry enables image sharing for it, even without an endpoint.
             for host in section.members()?.into_keys() {
                 config.shared.insert(bare(host)?);
             }
@@ -39,17 +39,17 @@ fn parse(text: &str) -> anyhow::Result<RegistriesConfig> {
     Ok(config)
 }
 
-/// A registry as image names have it, of an address as other programs' files have it: `https://index.docker.io/v1/`.
+/// Reduces an address such as `https://index.docker.io/v1/` to the registry host.
 fn bare(registry: &str) -> anyhow::Result<String> {
     let address = registry.split_once("://").map_or(registry, |(_, rest)| rest).trim_end_matches('/');
     let host = address.strip_suffix("/v1").or_else(|| address.strip_suffix("/v2")).unwrap_or(address);
     if let Some((whole, _)) = host.split_once('/') {
-        bail!("{registry:?} is only a part of a registry, which has no settings of its own: give {whole:?}");
+        bail!("{registry:?} includes a path, but settings apply to a whole registry: use {whole:?}");
     }
     Ok(host.to_owned())
 }
 
-/// In the order of the file. A key without a value is as good as none.
+/// The members in file order, without null values.
 fn members<'n, 't>(node: &'n Node<'t>) -> anyhow::Result<Vec<(&'n str, &'n Node<'t>)>> {
     if node.is_null() {
         return Ok(Vec::new());
@@ -76,12 +76,13 @@ fn mirror(host: &str, entry: &Node<'_>, config: &mut RegistriesConfig) -> anyhow
                 let rewrites = config.rewrites.entry(host.to_owned()).or_default();
                 for (pattern, replacement) in members(value)? {
                     let rewrite = Rewrite::new(pattern, replacement.text()?);
-                    let place = || format!("line {}: {pattern:?} is no regular expression", replacement.line);
+                    let place = || format!("line {}: {pattern:?} is not a valid regular expression", replacement.line);
                     let rewrite = rewrite.with_context(place)?;
-                    if let Some(group) = rewrite.lost_group() {
+                    if let Some(group) = rewrite.undefined_group() {
                         let line = replacement.line;
                         bail!(
-                            "line {line}: {pattern:?} has no group for ${group}: put brackets around a part of it, as in \"^team/(.*)\""
+                            "line {line}: {pattern:?} has no capture group for ${group}: add parentheses, as \
+                             in \"^team/(.*)\""
                         );
                     }
                     rewrites.push(rewrite);
@@ -127,7 +128,7 @@ fn tls(host: &str, entry: &Node<'_>, config: &mut RegistriesConfig) -> anyhow::R
             config.identities.insert(host.to_owned(), Identity { certificate, key });
         }
         (None, None) => {}
-        _ => bail!("line {}: cert_file and key_file of {host} go together", entry.line),
+        _ => bail!("line {}: cert_file and key_file of {host} must be set together", entry.line),
     }
     Ok(())
 }
@@ -169,7 +170,7 @@ impl Credentials {
     }
 }
 
-/// `user:password`
+/// Parses `user:password`.
 pub fn parse_pair(text: &str) -> anyhow::Result<Auth> {
     let (username, password) = text.split_once(':').context("credentials must look like user:password")?;
     Ok(Auth::Basic { username: username.to_owned(), password: password.to_owned() })
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn all_that_k3s_documents_is_read() {
+    fn reads_every_documented_k3s_field() {
         let config = parse(
             "---\nmirrors:\n  docker.io:\n    endpoint:\n    - m.lab\n    -\n    rewrite:\n      \"^rancher/(.*)\": \"x/$1\"\n  quay.io:\n  \"*\": {endpoint: all.lab}\nconfigs:\n  \"*\":\n    auth: {username: 0123, password: 12e4}\n    tls: {cert_file: /c.pem, key_file: /k.pem, insecure_skip_verify: yes}\n  a.lab: {auth: , tls: }\n---\n",
         )
@@ -220,19 +221,19 @@ mod tests {
         assert_eq!(config.mirrors["index.docker.io"], ["m.lab"]);
         assert!(config.shared.contains("index.docker.io") && config.auth.contains_key("m.lab:5000"));
         let part = parse("mirrors:\n  docker.io/library: {endpoint: m.lab}\n").unwrap_err().to_string();
-        assert!(part.starts_with("\"docker.io/library\" ") && part.ends_with("give \"docker.io\""), "{part}");
+        assert!(part.starts_with("\"docker.io/library\" ") && part.ends_with("use \"docker.io\""), "{part}");
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_line() {
+    fn errors_include_the_line() {
         for (text, words) in [
             ("mirror: {}", "line 1: unknown key \"mirror\""),
             ("mirrors:\n  a:\n    endpoints: [b]", "line 3: unknown key \"endpoints\", expected endpoint"),
             ("mirrors:\n  a: [b]", "line 2: expected a mapping"),
-            ("mirrors:\n  a:\n    rewrite:\n      \"(\": b", "line 4: \"(\" is no regular expression"),
-            ("mirrors:\n  a:\n    rewrite:\n      team/x: b/$1", "line 4: \"team/x\" has no group for $1"),
+            ("mirrors:\n  a:\n    rewrite:\n      \"(\": b", "line 4: \"(\" is not a valid regular expression"),
+            ("mirrors:\n  a:\n    rewrite:\n      team/x: b/$1", "line 4: \"team/x\" has no capture group for $1"),
             ("configs:\n  a:\n    auth: {auth: 'u:p'}", "auth of a: it must be base64 of user:password"),
-            ("configs:\n  a:\n    tls: {cert_file: b}", "line 3: cert_file and key_file of a go together"),
+            ("configs:\n  a:\n    tls: {cert_file: b}", "line 3: cert_file and key_file of a must be set together"),
         ] {
             let error = format!("{:#}", parse(text).unwrap_err());
             assert!(error.contains(words), "{error}");

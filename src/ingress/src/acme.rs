@@ -1,18 +1,18 @@
-//! Certificates for Ingresses that ask for one: from an authority that speaks ACME, which looks at port 80 or 443 of any node. On the
-//! elected server only.
+//! The ACME certificate issuer for Ingresses. It runs only on the leader. The CA validates on port 80 or 443 of any
+//! node.
 //!
-//! What nodes are to answer stands in a ConfigMap, which all servers read; it is no secret. The account's key is in a Secret. A
-//! certificate goes into the Secret that the Ingress names, and is renewed there when two thirds of its life are over. One that
-//! somebody else has put there stays.
+//! Challenge responses are not secret and are published in a ConfigMap that all servers read. The account key is in a
+//! Secret. A certificate is stored in the Secret that the Ingress names and is renewed at two thirds of its lifetime.
+//! Certificates that rk did not issue are left alone.
 //!
-//! A few orders are under way at a time, of each namespace one, and namespaces take turns: hosts that an authority cannot reach hold
-//! up nobody else's.
+//! A few orders run concurrently, at most one per namespace and in round-robin order, so unreachable hosts in one
+//! namespace do not block the others.
 
 mod order;
 mod transport;
 
-use self::order::{Account, AccountKey, WAYS, Way, catch_panic};
-use crate::compile::{Authority, ISSUED, Wanted};
+use self::order::{Account, AccountKey, CHALLENGE_TYPES, ChallengeKind, catch_panic};
+use crate::compile::{AcmeCertificate, AcmeIssuer, ISSUED};
 use anyhow::{Context, ensure};
 use client::{Api, Dialer, EventRecorder, EventType, tls};
 use futures::future::BoxFuture;
@@ -31,128 +31,131 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub(crate) const NAMESPACE: &str = "kube-system";
-/// Tokens with what nodes answer.
+/// The ConfigMap that maps challenge tokens to responses.
 pub(crate) const CHALLENGES: &str = "rk-acme-challenges";
 const ACCOUNT: &str = "rk-acme-account";
 const KEY: &str = "key";
-/// For all nodes to know what to answer.
-const SPREADING: Duration = Duration::from_secs(5);
-/// Orders under way.
-const AT_ONCE: usize = 4;
-/// Between orders of one namespace, in the long run, and how many it may have before that counts. Authorities take some hundreds in a few
-/// hours, for all namespaces together.
-const PACE: Duration = Duration::from_secs(2 * 60);
-const AT_PLEASURE: u32 = 100;
-/// Between looks at the authority.
-const PAUSE: Duration = Duration::from_secs(2);
-/// After a failure; authorities count these.
-const RETRY: Duration = Duration::from_secs(10 * 60);
-const SLOWEST_RETRY: Duration = Duration::from_secs(24 * 3600);
-/// After a success.
-const SEEN: Duration = Duration::from_secs(60);
-/// Between two looks at what is due: nobody tells when the clock of a box that boots in 1970 is set.
-const LOOK: Duration = Duration::from_secs(60);
+/// Time for challenge responses to reach all nodes.
+const PROPAGATION_DELAY: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_ORDERS: usize = 4;
+/// The per-namespace rate limit: the sustained interval between orders, and the burst. CAs allow a few hundred orders
+/// in a few hours for the whole account.
+const ORDER_INTERVAL: Duration = Duration::from_secs(2 * 60);
+const ORDER_BURST: u32 = 100;
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Back-off after a failed order. CAs rate-limit failures.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(10 * 60);
+const MAX_BACKOFF: Duration = Duration::from_secs(24 * 3600);
+/// Time for the informer to see a new certificate before the Secret is checked again.
+const SUCCESS_COOLDOWN: Duration = Duration::from_secs(60);
+/// How often renewal times are checked. Polling is needed because nothing signals that the clock was set.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Where nodes have what a token stands for: a path of port 80, or a host of port 443, whose answers have it in front.
-pub(crate) fn place((token, answer): (String, String)) -> (String, String) {
+/// Maps a ConfigMap entry to what nodes serve: an HTTP path for `http-01`, or a host for `tls-alpn-01`, whose entries
+/// start with the host.
+pub(crate) fn challenge_entry((token, answer): (String, String)) -> (String, String) {
     match answer.split_once(' ') {
         Some((host, digest)) => (host.to_owned(), digest.to_owned()),
         None => (format!("/.well-known/acme-challenge/{token}"), answer),
     }
 }
 
-/// What has failed is tried again later and later, whatever the clock is set to meanwhile.
-struct Setback {
+/// The back-off of one Secret. It uses the monotonic clock.
+struct OrderBackoff {
     count: u32,
     until: Instant,
 }
 
-/// The last order of a namespace.
-struct Turn {
+/// The state of a namespace's latest order, for fair scheduling and rate limiting.
+struct NamespaceTurn {
     number: u64,
-    under_way: bool,
-    /// When it would be through with its orders so far, had it kept to the pace.
+    in_flight: bool,
+    /// When the namespace's orders so far would have finished at the sustained rate.
     paced: Instant,
 }
 
-/// How an order has ended.
-struct Done {
-    wanted: Wanted,
+struct OrderResult {
+    wanted: AcmeCertificate,
     ingress: Option<Arc<Ingress>>,
     outcome: anyhow::Result<()>,
 }
 
-/// Gets certificates.
-pub(crate) struct Keeper {
-    office: Arc<Office>,
+/// Issues and renews certificates.
+pub(crate) struct CertificateRenewer {
+    context: Arc<OrderContext>,
     events: EventRecorder,
-    setbacks: HashMap<(String, String), Setback>,
-    /// By namespace.
-    turns: HashMap<String, Turn>,
-    orders: FuturesUnordered<BoxFuture<'static, Done>>,
+    backoffs: HashMap<(String, String), OrderBackoff>,
+    /// The latest order of each namespace.
+    turns: HashMap<String, NamespaceTurn>,
+    orders: FuturesUnordered<BoxFuture<'static, OrderResult>>,
 }
 
-impl Keeper {
+impl CertificateRenewer {
     pub(crate) fn new(client: Client) -> Self {
         let events = EventRecorder::new(client.clone(), "ingress", "");
-        let office = Arc::new(Office { client, answers: Mutex::default() });
-        Self { office, events, setbacks: HashMap::new(), turns: HashMap::new(), orders: FuturesUnordered::new() }
+        let context = Arc::new(OrderContext { client, answers: Mutex::default() });
+        Self { context, events, backoffs: HashMap::new(), turns: HashMap::new(), orders: FuturesUnordered::new() }
     }
 
-    /// Begins to get what is missing or due, as far as there is room; `ingresses` are those that may ask.
-    pub(crate) fn begin(&mut self, wanted: &[Wanted], authority: &Authority, ingresses: &[Arc<Ingress>]) {
+    /// Starts orders for missing or expiring certificates, within the limits. `ingresses` are used for events.
+    pub(crate) fn start_orders(
+        &mut self,
+        wanted: &[AcmeCertificate],
+        authority: &AcmeIssuer,
+        ingresses: &[Arc<Ingress>],
+    ) {
         let (now, clock) = (Instant::now(), Timestamp::now());
-        forget(&mut self.setbacks, &mut self.turns, wanted, now);
+        prune(&mut self.backoffs, &mut self.turns, wanted, now);
         let mut due = merged(wanted);
         due.retain(|one| {
             let key = (one.namespace.clone(), one.secret.clone());
-            let waits = self.setbacks.get(&key).is_some_and(|setback| setback.until > now);
+            let waits = self.backoffs.get(&key).is_some_and(|backoff| backoff.until > now);
             !waits && one.chain.as_ref().is_none_or(|chain| is_due(chain, clock))
         });
-        while self.orders.len() < AT_ONCE
+        while self.orders.len() < MAX_CONCURRENT_ORDERS
             && let Some(one) = next_in_turn(&due, &self.turns, now)
         {
             let number = self.turns.values().map(|turn| turn.number).max().unwrap_or_default() + 1;
-            let paced = self.turns.get(&one.namespace).map_or(now, |turn| turn.paced.max(now)) + PACE;
-            self.turns.insert(one.namespace.clone(), Turn { number, under_way: true, paced });
+            let paced = self.turns.get(&one.namespace).map_or(now, |turn| turn.paced.max(now)) + ORDER_INTERVAL;
+            self.turns.insert(one.namespace.clone(), NamespaceTurn { number, in_flight: true, paced });
             let ingress = ingresses.iter().find(|ingress| {
                 let meta = &ingress.metadata;
                 meta.namespace.as_ref() == Some(&one.namespace) && meta.name.as_ref() == Some(&one.ingress)
             });
-            let (office, authority) = (Arc::clone(&self.office), authority.clone());
+            let (office, authority) = (Arc::clone(&self.context), authority.clone());
             let (wanted, ingress) = (one.clone(), ingress.cloned());
             self.orders.push(Box::pin(async move {
                 let outcome = catch_panic(Box::pin(office.get(&wanted, &authority))).await;
-                Done { wanted, ingress, outcome }
+                OrderResult { wanted, ingress, outcome }
             }));
         }
     }
 
-    /// Sees to the orders under way, until one has ended or it is time for another look.
-    pub(crate) async fn rest(&mut self) {
+    /// Drives the running orders until one finishes or the resync interval passes.
+    pub(crate) async fn wait(&mut self) {
         tokio::select! {
-            Some(done) = self.orders.next() => self.settle(done),
-            () = tokio::time::sleep(LOOK) => {}
+            Some(done) = self.orders.next() => self.finish_order(done),
+            () = tokio::time::sleep(RESYNC_INTERVAL) => {}
         }
     }
 
-    fn settle(&mut self, done: Done) {
-        let Done { wanted, ingress, outcome } = done;
+    fn finish_order(&mut self, done: OrderResult) {
+        let OrderResult { wanted, ingress, outcome } = done;
         if let Some(turn) = self.turns.get_mut(&wanted.namespace) {
-            turn.under_way = false;
+            turn.in_flight = false;
         }
         let key = (wanted.namespace, wanted.secret);
         let (kind, reason, message) = match outcome {
             Ok(()) => {
                 let message = format!("Secret {:?} has a new certificate", key.1);
-                // Until the new certificate is seen.
-                self.setbacks.insert(key, Setback { count: 0, until: Instant::now() + SEEN });
+                // Do not order again before the new certificate has been observed.
+                self.backoffs.insert(key, OrderBackoff { count: 0, until: Instant::now() + SUCCESS_COOLDOWN });
                 (EventType::Normal, "CertificateIssued", message)
             }
             Err(error) => {
-                let count = self.setbacks.get(&key).map_or(0, |setback| setback.count);
-                let pause = pause(count);
-                self.setbacks.insert(key, Setback { count: count + 1, until: Instant::now() + pause });
+                let count = self.backoffs.get(&key).map_or(0, |backoff| backoff.count);
+                let pause = backoff_delay(count);
+                self.backoffs.insert(key, OrderBackoff { count: count + 1, until: Instant::now() + pause });
                 let minutes = pause.as_secs() / 60;
                 (
                     EventType::Warning,
@@ -167,66 +170,75 @@ impl Keeper {
     }
 }
 
-/// Drops what is known of Secrets that nobody wants any more, and of namespaces without others. Not before the next attempt would have
-/// been: an Ingress that is deleted and made again does not get one sooner.
-fn forget(
-    setbacks: &mut HashMap<(String, String), Setback>,
-    turns: &mut HashMap<String, Turn>,
-    wanted: &[Wanted],
+/// Drops the state of Secrets and namespaces that no longer need a certificate, but only after their back-off.
+/// Recreating an Ingress therefore does not bypass it.
+fn prune(
+    backoffs: &mut HashMap<(String, String), OrderBackoff>,
+    turns: &mut HashMap<String, NamespaceTurn>,
+    wanted: &[AcmeCertificate],
     now: Instant,
 ) {
     let secrets: HashSet<_> = wanted.iter().map(|one| (one.namespace.as_str(), one.secret.as_str())).collect();
-    setbacks.retain(|(namespace, secret), setback| {
-        setback.until > now || secrets.contains(&(namespace.as_str(), secret.as_str()))
+    backoffs.retain(|(namespace, secret), backoff| {
+        backoff.until > now || secrets.contains(&(namespace.as_str(), secret.as_str()))
     });
-    let known = setbacks.keys().map(|(namespace, _)| namespace.as_str());
+    let known = backoffs.keys().map(|(namespace, _)| namespace.as_str());
     let namespaces: HashSet<_> = known.chain(wanted.iter().map(|one| one.namespace.as_str())).collect();
-    turns.retain(|namespace, turn| turn.under_way || turn.paced > now || namespaces.contains(namespace.as_str()));
+    turns.retain(|namespace, turn| turn.in_flight || turn.paced > now || namespaces.contains(namespace.as_str()));
 }
 
-/// Of the namespaces without an order under way, the one that has waited longest comes first.
-fn next_in_turn<'w>(due: &'w [Wanted], turns: &HashMap<String, Turn>, now: Instant) -> Option<&'w Wanted> {
-    let is_free = |turn: &Turn| !turn.under_way && turn.paced <= now + PACE * AT_PLEASURE;
+/// Picks the namespace that has waited longest and has no running order.
+fn next_in_turn<'w>(
+    due: &'w [AcmeCertificate],
+    turns: &HashMap<String, NamespaceTurn>,
+    now: Instant,
+) -> Option<&'w AcmeCertificate> {
+    let is_free = |turn: &NamespaceTurn| !turn.in_flight && turn.paced <= now + ORDER_INTERVAL * ORDER_BURST;
     let free = due.iter().filter(|one| turns.get(&one.namespace).is_none_or(is_free));
     free.min_by_key(|one| turns.get(&one.namespace).map_or(0, |turn| turn.number))
 }
 
-/// What orders have to do with the cluster.
-struct Office {
+/// The cluster access that orders share.
+struct OrderContext {
     client: Client,
-    /// What nodes are to answer, by the namespace whose order it is for.
+    /// Challenge responses, by the namespace of the order.
     answers: Mutex<HashMap<String, BTreeMap<String, String>>>,
 }
 
-impl Office {
+impl OrderContext {
     fn answers(&self) -> MutexGuard<'_, HashMap<String, BTreeMap<String, String>>> {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn get(&self, wanted: &Wanted, authority: &Authority) -> anyhow::Result<()> {
-        ensure!(!wanted.hosts.is_empty(), "tls names no hosts");
+    async fn get(&self, wanted: &AcmeCertificate, authority: &AcmeIssuer) -> anyhow::Result<()> {
+        ensure!(!wanted.hosts.is_empty(), "spec.tls of the Ingress lists no hosts");
         let is_wild = wanted.hosts.iter().any(|host| host.starts_with("*."));
-        ensure!(!is_wild, "authorities look at hosts by name: there is no certificate for *. by this way");
-        let key = self.account_key().await.context("the account's key")?;
+        ensure!(!is_wild, "wildcard hosts need a dns-01 challenge, which is not supported; list each host by name");
+        let key = self.account_key().await.context("load the ACME account key")?;
         let dialer = Dialer::new(tls::public(None)?).by_proxy();
         let email = authority.email.as_deref();
-        let mut account = Account::open(dialer, &authority.directory, key, email, PAUSE).await?;
+        let mut account = Account::open(dialer, &authority.directory, key, email, POLL_INTERVAL).await?;
         let namespace = wanted.namespace.as_str();
         let publish = move |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
             Box::pin(async move {
                 self.answers().insert(namespace.to_owned(), answers.into_iter().collect());
                 self.publish().await?;
-                tokio::time::sleep(SPREADING).await;
+                tokio::time::sleep(PROPAGATION_DELAY).await;
                 Ok(())
             })
         };
-        let ways = WAYS.into_iter().filter(|way| authority.challenge.as_ref().is_none_or(|only| only == way.name()));
-        let ways: Vec<Way> = ways.collect();
-        ensure!(!ways.is_empty(), "rk has the challenges http-01 and tls-alpn-01");
+        let ways = CHALLENGE_TYPES
+            .into_iter()
+            .filter(|way| authority.challenge.as_ref().is_none_or(|only| only == way.name()));
+        let ways: Vec<ChallengeKind> = ways.collect();
+        ensure!(!ways.is_empty(), "unsupported ACME challenge type; use http-01 or tls-alpn-01");
         let obtained = account.obtain(&wanted.hosts, &ways, &publish).await;
         let told = self.answers().remove(namespace).is_some();
         if told && let Err(error) = self.publish().await {
-            tracing::warn!(error = format!("{error:#}"), "what nodes answer to the authority is not taken back");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "cannot remove the ACME challenge responses from the ConfigMap"
+            );
         }
         let (chain, key) = obtained?;
         self.store(wanted, chain, key).await.with_context(|| format!("write Secret {}", wanted.secret))
@@ -236,7 +248,11 @@ impl Office {
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), NAMESPACE);
         loop {
             if let Some(kept) = secrets.get_opt(ACCOUNT).await? {
-                let bytes = kept.data.as_ref().and_then(|data| data.get(KEY)).context("the Secret has no key")?;
+                let bytes = kept
+                    .data
+                    .as_ref()
+                    .and_then(|data| data.get(KEY))
+                    .context("Secret kube-system/rk-acme-account has no \"key\" entry")?;
                 return AccountKey::read(&bytes.0);
             }
             let bytes = AccountKey::generate()?;
@@ -244,15 +260,15 @@ impl Office {
             let data = BTreeMap::from([(KEY.to_owned(), ByteString(bytes.clone()))]);
             let secret = Secret { metadata, data: Some(data), ..Secret::default() };
             match secrets.create(&PostParams::default(), &secret).await {
-                // Another order was first.
+                // Another order created it first.
                 Err(error) if client::retry::is_already_exists(&error) => {}
                 created => return created.map_err(Into::into).and_then(|_| AccountKey::read(&bytes)),
             }
         }
     }
 
-    /// Tells nodes what to answer from now on. Several orders do so at a time: what is written is looked up after the object's version,
-    /// so that none takes back what another has said.
+    /// Publishes the challenge responses of all orders. The responses are collected after the ConfigMap is read, so
+    /// concurrent orders cannot overwrite each other's.
     async fn publish(&self) -> anyhow::Result<()> {
         let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), NAMESPACE);
         loop {
@@ -274,7 +290,7 @@ impl Office {
         }
     }
 
-    async fn store(&self, wanted: &Wanted, chain: String, key: String) -> anyhow::Result<()> {
+    async fn store(&self, wanted: &AcmeCertificate, chain: String, key: String) -> anyhow::Result<()> {
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), &wanted.namespace);
         let text = |text: String| ByteString(text.into_bytes());
         let data = BTreeMap::from([("tls.crt".to_owned(), text(chain)), ("tls.key".to_owned(), text(key))]);
@@ -291,15 +307,16 @@ impl Office {
     }
 }
 
-/// An authority's clock is right: where its certificate has not begun, this machine's is behind, and nothing can be said.
+/// Whether the certificate needs renewal. If it is not yet valid, the local clock is behind and cannot be used to
+/// decide.
 fn is_due(chain: &str, now: Timestamp) -> bool {
     let has_begun = pki::leaf::validity(chain).is_none_or(|(start, _)| start <= now);
     has_begun && pki::leaf::due_for_renewal(chain, now)
 }
 
-/// One certificate for each Secret, for the hosts of all who name it: of several, each would take the place of the other.
-fn merged(wanted: &[Wanted]) -> Vec<Wanted> {
-    let (mut merged, mut places) = (Vec::<Wanted>::new(), HashMap::new());
+/// Merges the requests for each Secret into one with all their hosts. Separate certificates would overwrite each other.
+fn merged(wanted: &[AcmeCertificate]) -> Vec<AcmeCertificate> {
+    let (mut merged, mut places) = (Vec::<AcmeCertificate>::new(), HashMap::new());
     for one in wanted {
         let place = *places.entry((&one.namespace, &one.secret)).or_insert(merged.len());
         let Some(known) = merged.get_mut(place) else {
@@ -311,7 +328,7 @@ fn merged(wanted: &[Wanted]) -> Vec<Wanted> {
                 known.hosts.push(host.clone());
             }
         }
-        // It is for other hosts.
+        // The existing certificate does not cover these hosts.
         if one.chain.as_deref() == Some("") {
             known.chain.clone_from(&one.chain);
         }
@@ -319,9 +336,9 @@ fn merged(wanted: &[Wanted]) -> Vec<Wanted> {
     merged
 }
 
-/// After so many failures and one more.
-fn pause(count: u32) -> Duration {
-    RETRY.saturating_mul(1 << count.min(8)).min(SLOWEST_RETRY)
+/// The back-off after `count` earlier failures.
+fn backoff_delay(count: u32) -> Duration {
+    INITIAL_BACKOFF.saturating_mul(1 << count.min(8)).min(MAX_BACKOFF)
 }
 
 #[cfg(test)]
@@ -329,14 +346,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_authority_that_refuses_is_asked_less_and_less() {
-        assert_eq!([0, 1, 2].map(pause), [10, 20, 40].map(|minutes| Duration::from_secs(60 * minutes)));
-        assert_eq!(pause(100), SLOWEST_RETRY);
+    fn backs_off_after_failed_orders() {
+        assert_eq!([0, 1, 2].map(backoff_delay), [10, 20, 40].map(|minutes| Duration::from_secs(60 * minutes)));
+        assert_eq!(backoff_delay(100), MAX_BACKOFF);
     }
 
     #[test]
-    fn namespaces_take_turns_and_have_one_order_each() {
-        let wanted = |namespace: &str| Wanted {
+    fn orders_round_robin_with_one_per_namespace() {
+        let wanted = |namespace: &str| AcmeCertificate {
             namespace: namespace.into(),
             ingress: "web".into(),
             secret: "web".into(),
@@ -345,7 +362,7 @@ mod tests {
         };
         let (due, now) = (["many", "many", "many", "few"].map(wanted), Instant::now());
         let turns = |many: bool, few: u64| {
-            let turn = |number, under_way| Turn { number, under_way, paced: now };
+            let turn = |number, in_flight| NamespaceTurn { number, in_flight, paced: now };
             HashMap::from([("many".to_owned(), turn(2, many)), ("few".to_owned(), turn(few, false))])
         };
         let next = |turns| next_in_turn(&due, &turns, now).map(|one| one.namespace.as_str());
@@ -353,37 +370,42 @@ mod tests {
         assert_eq!(next(turns(true, 3)), Some("few"), "one has its order under way");
         assert_eq!(next_in_turn(&due[..3], &turns(true, 3), now), None);
         let mut greedy = turns(false, 3);
-        greedy.insert("many".to_owned(), Turn { number: 2, under_way: false, paced: now + PACE * (AT_PLEASURE + 1) });
+        greedy.insert(
+            "many".to_owned(),
+            NamespaceTurn { number: 2, in_flight: false, paced: now + ORDER_INTERVAL * (ORDER_BURST + 1) },
+        );
         assert_eq!(next_in_turn(&due[..3], &greedy, now), None, "it leaves some to others");
-        assert!(next_in_turn(&due[..3], &greedy, now + PACE).is_some());
+        assert!(next_in_turn(&due[..3], &greedy, now + ORDER_INTERVAL).is_some());
     }
 
     #[test]
-    fn what_is_gone_is_forgotten_when_it_could_be_tried_again() {
-        let now = Instant::now() + RETRY;
+    fn prunes_state_only_after_the_backoff() {
+        let now = Instant::now() + INITIAL_BACKOFF;
         let key = |namespace: &str| (namespace.to_owned(), "web".to_owned());
-        let setback = |(namespace, until)| (key(namespace), Setback { count: 1, until });
-        let mut setbacks =
-            HashMap::from([("gone", now - SEEN), ("kept", now - SEEN), ("soon", now + RETRY)].map(setback));
+        let backoff = |(namespace, until)| (key(namespace), OrderBackoff { count: 1, until });
+        let mut backoffs = HashMap::from(
+            [("gone", now - SUCCESS_COOLDOWN), ("kept", now - SUCCESS_COOLDOWN), ("soon", now + INITIAL_BACKOFF)]
+                .map(backoff),
+        );
         let turn = |namespace: &str| {
-            let paced = if namespace == "greedy" { now + PACE } else { now };
-            (namespace.to_owned(), Turn { number: 1, under_way: namespace == "busy", paced })
+            let paced = if namespace == "greedy" { now + ORDER_INTERVAL } else { now };
+            (namespace.to_owned(), NamespaceTurn { number: 1, in_flight: namespace == "busy", paced })
         };
         let mut turns = HashMap::from(["gone", "kept", "soon", "busy", "greedy"].map(turn));
-        let kept = Wanted {
+        let kept = AcmeCertificate {
             namespace: "kept".into(),
             ingress: "web".into(),
             secret: "web".into(),
             hosts: Vec::new(),
             chain: None,
         };
-        forget(&mut setbacks, &mut turns, &[kept], now);
-        assert!(setbacks.len() == 2 && !setbacks.contains_key(&key("gone")));
+        prune(&mut backoffs, &mut turns, &[kept], now);
+        assert!(backoffs.len() == 2 && !backoffs.contains_key(&key("gone")));
         assert!(turns.len() == 4 && !turns.contains_key("gone"));
     }
 
     #[test]
-    fn a_clock_that_begins_in_1970_orders_no_certificates_anew() {
+    fn clock_in_1970_does_not_trigger_renewal() {
         let now: Timestamp = "2026-06-01T00:00:00Z".parse().unwrap();
         let ca = pki::Ca::from_pem(&pki::Ca::generate("authority", now).unwrap()).unwrap();
         let chain = ca.issue(&pki::Leaf::Client(pki::Identity::new("web", &[])), now).unwrap().cert_pem;
@@ -393,8 +415,8 @@ mod tests {
     }
 
     #[test]
-    fn who_shares_a_secret_shares_the_certificate() {
-        let wanted = |secret: &str, host: &str, chain: &str| Wanted {
+    fn ingresses_sharing_a_secret_share_one_certificate() {
+        let wanted = |secret: &str, host: &str, chain: &str| AcmeCertificate {
             namespace: "shop".into(),
             ingress: host.into(),
             secret: secret.into(),

@@ -1,34 +1,38 @@
-//! The annotations of ingress-nginx that people have in their charts, as options of the proxy. Pure.
+//! Translates the common ingress-nginx annotations into proxy options.
 //!
-//! One that keeps people out and cannot be followed closes the door: what was protected must not be open here.
+//! If an annotation restricts access and cannot be honored, all requests are denied, so that a protected backend is
+//! never exposed.
 
 mod aliases;
-mod inquiry;
-mod limits;
-mod pages;
+mod custom_responses;
+mod external_auth;
+mod rate_limit;
 mod snippet;
 
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use proxy::{Affinity, Canary, Cors, Demand, NOBODY, Options, Protocol, Redirect, SignIn, has_known_variables};
+use proxy::{
+    Affinity, BasicAuthConfig, Canary, ClientAuthMode, Cors, NO_CLIENTS, Options, Protocol, Redirect,
+    has_known_variables,
+};
 
-pub(super) use self::aliases::{aliases, counterpart, hosts_beside};
-pub(super) use self::inquiry::Asked;
-pub(super) use self::pages::ErrorPages;
-use self::pages::Pages;
-use super::budgets::Budget;
+pub(super) use self::aliases::{additional_hosts, aliases, counterpart};
+use self::custom_responses::CustomResponses;
+pub(super) use self::custom_responses::ErrorPages;
+pub(super) use self::external_auth::ExternalAuthService;
+use super::namespace_budgets::Budget;
 
 pub(super) const PREFIX: &str = "nginx.ingress.kubernetes.io/";
 const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
-/// Names of Middlewares.
+/// Lists Traefik Middlewares.
 pub(super) const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
-/// The name of a TLSOption.
+/// Names a Traefik TLSOption.
 pub(super) const TLS_OPTIONS: &str = "traefik.ingress.kubernetes.io/router.tls.options";
 const ENTRY_POINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
-const BY_TLS: &str = "traefik.ingress.kubernetes.io/router.tls";
-/// They keep people out, or say who they are: where one cannot be followed, nobody gets in.
-const GUARDS: [&str; 8] = [
+const ROUTER_TLS: &str = "traefik.ingress.kubernetes.io/router.tls";
+/// Annotations for access control or authentication. If one cannot be honored, all requests are denied.
+const ACCESS_CONTROL: [&str; 8] = [
     "configuration-snippet",
     "server-snippet",
     "auth-url",
@@ -38,9 +42,9 @@ const GUARDS: [&str; 8] = [
     "whitelist-source-range",
     "allowlist-source-range",
 ];
-/// They say how nginx does something, and nothing that clients notice; or what is so in any case, as that a redirect keeps the
-/// path's last slash.
-const NEEDLESS: [&str; 9] = [
+/// Annotations that are ignored silently. They tune nginx without an effect on clients, or request the default
+/// behavior, such as keeping a trailing slash in redirects.
+const IGNORED: [&str; 9] = [
     "preserve-trailing-slash",
     "proxy-buffering",
     "proxy-buffer-size",
@@ -52,74 +56,74 @@ const NEEDLESS: [&str; 9] = [
     "service-upstream",
 ];
 
-/// What the annotations of an Ingress ask for.
+/// The parsed annotations of an Ingress.
 #[derive(Debug)]
-pub(super) struct Wishes {
+pub(super) struct ParsedAnnotations {
     pub(super) options: Options,
     pub(super) use_regex: bool,
-    /// To TLS, where a host has it.
+    /// Redirect to HTTPS if the host has TLS.
     pub(super) redirect: bool,
     pub(super) force_redirect: bool,
-    /// Whether requests have to come by TLS, or must not; none: either way.
+    /// Whether requests must use TLS or must not. `None` allows both.
     pub(super) secure: Option<bool>,
     pub(super) protocol: Option<Protocol>,
     pub(super) canary: Option<Canary>,
-    /// The Secret with names and passwords.
-    pub(super) passwords: Option<String>,
-    /// The namespace of that Secret, where it is not the Ingress' own.
-    pub(super) home: Option<String>,
-    pub(super) clients: Option<ShownByClients>,
-    /// Who decides on each request.
-    pub(super) asked: Option<Asked>,
-    pub(super) pages: Pages,
-    /// What stands in for backends without pods, in the proxy's table.
+    /// The Secret with the basic authentication credentials.
+    pub(super) auth_secret: Option<String>,
+    /// The namespace of that Secret, if it differs from the Ingress's.
+    pub(super) auth_secret_namespace: Option<String>,
+    pub(super) client_cert_auth: Option<ClientCertAuth>,
+    /// The external authentication service.
+    pub(super) external_auth: Option<ExternalAuthService>,
+    pub(super) pages: CustomResponses,
+    /// The backend in the proxy's table that is used when a Service has no endpoints.
     pub(super) fallback: Option<(String, Protocol)>,
-    /// Pods end the TLS.
+    /// The pods terminate TLS.
     pub(super) passthrough: bool,
-    /// Names of annotations that mean nothing here.
+    /// The names of unsupported annotations.
     pub(super) unknown: Vec<String>,
-    /// What is wrong with others.
-    pub(super) wrong: Vec<String>,
+    /// Errors for annotations with invalid values.
+    pub(super) invalid: Vec<String>,
 }
 
-/// Certificates that clients are asked for.
+/// Client certificate authentication.
 #[derive(Debug)]
-pub(super) struct ShownByClients {
-    /// With the authorities' certificates.
+pub(super) struct ClientCertAuth {
+    /// The Secret with the CA certificates.
     pub(super) secret: String,
-    pub(super) demand: Demand,
+    pub(super) demand: ClientAuthMode,
     pub(super) depth: usize,
     pub(super) passed: bool,
-    /// An expression for the subjects of certificates.
+    /// A regular expression for the certificate's subject.
     pub(super) subject: Option<String>,
 }
 
-/// What only counts together with another annotation.
-struct Parts {
+/// Settings that take effect only together with another annotation.
+struct PendingSettings {
     cors: Cors,
     with_cors: bool,
     affinity: Affinity,
     with_affinity: bool,
     canary: Canary,
     is_canary: bool,
-    sign_in: SignIn,
-    with_sign_in: bool,
-    authorities: Option<String>,
-    /// None: clients are not asked.
-    demand: Option<Demand>,
-    is_demanded: bool,
+    basic_auth: BasicAuthConfig,
+    with_basic_auth: bool,
+    ca_secret: Option<String>,
+    /// `None` if client certificates are not requested.
+    demand: Option<ClientAuthMode>,
+    client_cert_requested: bool,
     depth: usize,
     passed: bool,
     subject: Option<String>,
     permanent: u16,
     temporal: u16,
     moved: Option<String>,
-    inquiry: inquiry::Parts,
-    limits: limits::Parts,
-    pages: Pages,
+    auth: external_auth::AuthAnnotations,
+    limits: rate_limit::RateLimitAnnotations,
+    pages: CustomResponses,
 }
 
-impl Default for Parts {
+impl Default for PendingSettings {
     fn default() -> Self {
         let cors = Cors {
             origins: vec!["*".to_owned()],
@@ -138,44 +142,44 @@ impl Default for Parts {
             with_affinity: false,
             canary: Canary { total: 100, ..Canary::default() },
             is_canary: false,
-            sign_in: SignIn { realm: "Authentication Required".to_owned(), users: Vec::new(), told: None },
-            with_sign_in: false,
-            authorities: None,
-            demand: Some(Demand::Answer),
-            is_demanded: false,
+            basic_auth: BasicAuthConfig { realm: "Authentication Required".to_owned(), users: Vec::new(), told: None },
+            with_basic_auth: false,
+            ca_secret: None,
+            demand: Some(ClientAuthMode::Answer),
+            client_cert_requested: false,
             depth: 1,
             passed: false,
             subject: None,
             permanent: 301,
             temporal: 302,
             moved: None,
-            inquiry: inquiry::Parts::default(),
-            limits: limits::Parts::default(),
-            pages: Pages::default(),
+            auth: external_auth::AuthAnnotations::default(),
+            limits: rate_limit::RateLimitAnnotations::default(),
+            pages: CustomResponses::default(),
         }
     }
 }
 
 enum Outcome {
-    Taken,
-    Wrong,
+    Accepted,
+    Invalid,
     Unknown,
 }
 
-/// Puts a value where it belongs, if there is one.
-fn put<T>(place: &mut T, value: Option<T>) -> Outcome {
+/// Stores a parsed value, or reports that it is invalid.
+fn put<T>(field: &mut T, value: Option<T>) -> Outcome {
     match value {
         Some(value) => {
-            *place = value;
-            Outcome::Taken
+            *field = value;
+            Outcome::Accepted
         }
-        None => Outcome::Wrong,
+        None => Outcome::Invalid,
     }
 }
 
-impl Wishes {
+impl ParsedAnnotations {
     pub(super) fn read(annotations: Option<&BTreeMap<String, String>>, budget: Budget<'_>) -> Self {
-        let mut wishes = Self {
+        let mut parsed = Self {
             options: Options::default(),
             use_regex: false,
             redirect: true,
@@ -183,75 +187,77 @@ impl Wishes {
             secure: None,
             protocol: None,
             canary: None,
-            passwords: None,
-            home: None,
-            clients: None,
-            asked: None,
-            pages: Pages::default(),
+            auth_secret: None,
+            auth_secret_namespace: None,
+            client_cert_auth: None,
+            external_auth: None,
+            pages: CustomResponses::default(),
             fallback: None,
             passthrough: false,
             unknown: Vec::new(),
-            wrong: Vec::new(),
+            invalid: Vec::new(),
         };
-        let (mut parts, mut is_shut) = (Parts::default(), false);
+        let (mut parts, mut is_shut) = (PendingSettings::default(), false);
         for (key, value) in annotations.into_iter().flatten() {
             let Some(name) = key.strip_prefix(PREFIX) else {
-                wishes.enter(key, value.trim());
+                parsed.parse_traefik(key, value.trim());
                 continue;
             };
-            let outcome = match wishes.take(&mut parts, name, value.trim(), budget) {
+            let outcome = match parsed.take(&mut parts, name, value.trim(), budget) {
                 Outcome::Unknown => parts.take(name, value.trim(), budget),
                 known => known,
             };
             match outcome {
-                Outcome::Taken => {}
-                Outcome::Wrong | Outcome::Unknown if GUARDS.contains(&name) => {
+                Outcome::Accepted => {}
+                Outcome::Invalid | Outcome::Unknown if ACCESS_CONTROL.contains(&name) => {
                     is_shut = true;
-                    wishes.wrong.push(format!("{key}: {value:.99} cannot be followed, so nobody is let in"));
+                    parsed
+                        .invalid
+                        .push(format!("{key}: {value:.99} is invalid or not supported; all requests are denied"));
                 }
-                Outcome::Wrong => wishes.wrong.push(format!("{key}: {value:?}")),
-                Outcome::Unknown => wishes.unknown.push(key.clone()),
+                Outcome::Invalid => parsed.invalid.push(format!("{key}: invalid value {value:?}")),
+                Outcome::Unknown => parsed.unknown.push(key.clone()),
             }
         }
-        wishes.join(parts);
+        parsed.join(parts);
         if is_shut {
-            // After all others: a list of addresses does not open it again.
-            wishes.shut();
+            // Do this last, so that an allowlist cannot reopen access.
+            parsed.deny_all();
         }
-        wishes
+        parsed
     }
 
-    /// Whether somebody may be kept out.
-    pub(super) fn is_guarding(&self) -> bool {
+    /// Whether any setting restricts access.
+    pub(super) fn restricts_access(&self) -> bool {
         self.options.is_guarding()
     }
 
-    /// Nobody is let in.
-    pub(super) fn shut(&mut self) {
-        self.options.allow = vec![NOBODY];
+    /// Denies all requests.
+    pub(super) fn deny_all(&mut self) {
+        self.options.allow = vec![NO_CLIENTS];
     }
 
-    /// Traefik's annotations. What it serves by TLS alone must not go in the clear here.
-    fn enter(&mut self, key: &str, value: &str) {
+    /// Parses a Traefik annotation. A route that Traefik serves only over TLS must not be served in plain text.
+    fn parse_traefik(&mut self, key: &str, value: &str) {
         match (key, value) {
-            // Whoever knows these kinds reads them.
+            // These are handled together with the Traefik resources.
             (MIDDLEWARES | TLS_OPTIONS, _) => {}
-            (ENTRY_POINTS, "websecure") | (BY_TLS, "true") => self.force_redirect = true,
-            // Another Ingress may have the same path by TLS, and a password for it.
+            (ENTRY_POINTS, "websecure") | (ROUTER_TLS, "true") => self.force_redirect = true,
+            // Another Ingress may serve the same path over TLS, with a password.
             (ENTRY_POINTS, "web") => (self.secure, self.redirect) = (Some(false), false),
-            // So it is in any case.
-            (ENTRY_POINTS, "web,websecure") | (BY_TLS, "false") => {}
+            // This is the default.
+            (ENTRY_POINTS, "web,websecure") | (ROUTER_TLS, "false") => {}
             _ => self.unknown.extend(key.starts_with(TRAEFIK).then(|| key.to_owned())),
         }
     }
 
-    fn take(&mut self, parts: &mut Parts, name: &str, value: &str, budget: Budget<'_>) -> Outcome {
+    fn take(&mut self, parts: &mut PendingSettings, name: &str, value: &str, budget: Budget<'_>) -> Outcome {
         let options = &mut self.options;
         match name {
             "rewrite-target" => put(&mut options.rewrite, Some(Some(value.to_owned()))),
-            "use-regex" => put(&mut self.use_regex, yes_or_no(value)),
-            "ssl-redirect" => put(&mut self.redirect, yes_or_no(value)),
-            "force-ssl-redirect" => put(&mut self.force_redirect, yes_or_no(value)),
+            "use-regex" => put(&mut self.use_regex, parse_bool(value)),
+            "ssl-redirect" => put(&mut self.redirect, parse_bool(value)),
+            "force-ssl-redirect" => put(&mut self.force_redirect, parse_bool(value)),
             "app-root" => put(&mut options.app_root, value.starts_with('/').then(|| Some(value.to_owned()))),
             "permanent-redirect" => put(&mut parts.moved, Some(Some(value.to_owned()))),
             "permanent-redirect-code" => put(&mut parts.permanent, value.parse().ok().filter(|code| *code / 100 == 3)),
@@ -262,116 +268,117 @@ impl Wishes {
             "proxy-body-size" => put(&mut options.max_body, size(value)),
             "proxy-connect-timeout" => put(&mut options.connect_timeout, seconds(value)),
             "proxy-read-timeout" => put(&mut options.read_timeout, seconds(value)),
-            // What is sent shows as signs of life of the reading side.
+            // Only validated, because progress in sending already resets the read timeout.
             "proxy-send-timeout" => put(&mut 0, seconds(value)),
             "backend-protocol" => put(&mut self.protocol, protocol(value).map(Some)),
-            "auth-secret" => put(&mut self.passwords, Some(Some(value.to_owned()))),
+            "auth-secret" => put(&mut self.auth_secret, Some(Some(value.to_owned()))),
             "whitelist-source-range" | "allowlist-source-range" => put(&mut options.allow, ranges(value)),
             "denylist-source-range" => put(&mut options.deny, ranges(value)),
             "upstream-vhost" => put(&mut options.host, is_host(value).then(|| Some(value.to_owned()))),
             "x-forwarded-prefix" => {
                 options.request_headers.set.push(("X-Forwarded-Prefix".to_owned(), value.to_owned()));
-                Outcome::Taken
+                Outcome::Accepted
             }
-            "ssl-passthrough" => put(&mut self.passthrough, yes_or_no(value)),
+            "ssl-passthrough" => put(&mut self.passthrough, parse_bool(value)),
             "configuration-snippet" | "server-snippet" => {
-                let left = snippet::follow(options, value, budget);
+                let left = snippet::apply(options, value, budget);
                 let named = left.iter().flatten().map(|directive| format!("{directive:.99} in {PREFIX}{name}"));
                 self.unknown.extend(named);
                 put(&mut (), left.is_some().then_some(()))
             }
-            // What they say is read by whoever looks for hosts.
+            // The `aliases` module reads these.
             "server-alias" => put(&mut (), aliases::are_served(value).then_some(())),
-            "from-to-www-redirect" => put(&mut false, yes_or_no(value)),
-            // And this by what counts for all Ingresses.
-            "enable-global-auth" => put(&mut false, yes_or_no(value)),
-            _ if NEEDLESS.contains(&name) => Outcome::Taken,
+            "from-to-www-redirect" => put(&mut false, parse_bool(value)),
+            // The class-wide settings read this one.
+            "enable-global-auth" => put(&mut false, parse_bool(value)),
+            _ if IGNORED.contains(&name) => Outcome::Accepted,
             _ => Outcome::Unknown,
         }
     }
 
-    fn join(&mut self, parts: Parts) {
+    fn join(&mut self, parts: PendingSettings) {
         let options = &mut self.options;
         options.cors = parts.with_cors.then_some(parts.cors);
         options.affinity = parts.with_affinity.then_some(parts.affinity);
-        options.sign_in = parts.with_sign_in.then_some(parts.sign_in);
+        options.sign_in = parts.with_basic_auth.then_some(parts.basic_auth);
         if options.sign_in.is_some() {
-            // The password was for this door.
+            // The credentials are for the proxy, so do not forward them to the backend.
             options.request_headers.remove.push("Authorization".to_owned());
         }
         let moved = parts.moved.map(|to| Redirect { to, status: parts.permanent });
         options.redirect = moved.or(options.redirect.take().map(|one| Redirect { status: parts.temporal, ..one }));
         if let Some(Redirect { to, .. }) = options.redirect.as_ref().filter(|one| !has_known_variables(&one.to)) {
-            let message = "has a variable that rk does not know, or too many: clients are sent there as it stands";
-            self.wrong.push(format!("the redirect to {to:.99} {message}"));
+            let message = "has an unknown variable or too many variables; the URL is used without substitution";
+            self.invalid.push(format!("the redirect to {to:.99} {message}"));
         }
-        // An answer that is read piece by piece may take its time, unless somebody has said how long.
+        // A streamed response has no time limit, unless a timeout is set explicitly.
         if options.read_timeout != Options::default().read_timeout {
             options.idle_timeout = options.read_timeout;
         }
         self.canary = parts.is_canary.then_some(parts.canary);
         parts.limits.join(options);
-        (self.asked, self.pages) = (parts.inquiry.join(), parts.pages);
+        (self.external_auth, self.pages) = (parts.auth.join(), parts.pages);
         let (depth, passed, subject) = (parts.depth, parts.passed, parts.subject);
-        match (parts.authorities, parts.demand) {
+        match (parts.ca_secret, parts.demand) {
             (Some(secret), Some(demand)) => {
-                self.clients = Some(ShownByClients { secret, demand, depth, passed, subject });
+                self.client_cert_auth = Some(ClientCertAuth { secret, demand, depth, passed, subject });
             }
-            (None, Some(_)) if parts.is_demanded => {
-                let message = "auth-tls-verify-client and auth-tls-match-cn take auth-tls-secret, so nobody is let in";
-                self.wrong.push(format!("{PREFIX}{message}"));
-                self.shut();
+            (None, Some(_)) if parts.client_cert_requested => {
+                let message =
+                    "auth-tls-verify-client and auth-tls-match-cn require auth-tls-secret; all requests are denied";
+                self.invalid.push(format!("{PREFIX}{message}"));
+                self.deny_all();
             }
             _ => {}
         }
     }
 }
 
-impl Parts {
+impl PendingSettings {
     fn take(&mut self, name: &str, value: &str, budget: Budget<'_>) -> Outcome {
         let text = || Some(value.to_owned());
         match name {
-            "enable-cors" => put(&mut self.with_cors, yes_or_no(value)),
+            "enable-cors" => put(&mut self.with_cors, parse_bool(value)),
             "cors-allow-origin" => put(&mut self.cors.origins, Some(list(value).map(str::to_owned).collect())),
             "cors-allow-methods" => put(&mut self.cors.methods, text()),
             "cors-allow-headers" => put(&mut self.cors.headers, text()),
             "cors-expose-headers" => put(&mut self.cors.expose, Some(text())),
-            "cors-allow-credentials" => put(&mut self.cors.credentials, yes_or_no(value)),
+            "cors-allow-credentials" => put(&mut self.cors.credentials, parse_bool(value)),
             "cors-max-age" => put(&mut self.cors.max_age, value.parse().ok()),
             "affinity" => put(&mut self.with_affinity, (value == "cookie").then_some(true)),
-            "affinity-mode" => Outcome::Taken,
+            "affinity-mode" => Outcome::Accepted,
             "session-cookie-name" => put(&mut self.affinity.cookie, text().filter(|name| is_token(name))),
             "session-cookie-path" => put(&mut self.affinity.path, text().filter(|path| !path.contains(';'))),
             "session-cookie-max-age" | "session-cookie-expires" => {
                 put(&mut self.affinity.max_age, value.parse().ok().map(Some))
             }
-            "canary" => put(&mut self.is_canary, yes_or_no(value)),
+            "canary" => put(&mut self.is_canary, parse_bool(value)),
             "canary-by-header" => put(&mut self.canary.header, text().filter(|name| is_token(name)).map(Some)),
             "canary-by-header-value" => put(&mut self.canary.value, Some(text())),
             "canary-by-cookie" => put(&mut self.canary.cookie, Some(text())),
             "canary-weight" => put(&mut self.canary.weight, value.parse().ok()),
             "canary-weight-total" => put(&mut self.canary.total, value.parse().ok().filter(|total| *total > 0)),
             "auth-type" => {
-                // Without names and passwords nobody gets in: right for a kind that is not known, too.
-                self.with_sign_in = true;
+                // Without credentials all requests are denied, which is also correct for an unknown auth type.
+                self.with_basic_auth = true;
                 put(&mut (), (value == "basic").then_some(()))
             }
             "auth-secret-type" => put(&mut (), (value == "auth-file").then_some(())),
-            "auth-realm" => put(&mut self.sign_in.realm, text()),
-            "auth-tls-secret" => put(&mut self.authorities, Some(text())),
+            "auth-realm" => put(&mut self.basic_auth.realm, text()),
+            "auth-tls-secret" => put(&mut self.ca_secret, Some(text())),
             "auth-tls-verify-client" => {
-                // What cannot be understood asks for a valid one.
-                self.is_demanded = true;
+                // An invalid value requires a valid client certificate.
+                self.client_cert_requested = true;
                 put(&mut self.demand, demand(value))
             }
             "auth-tls-verify-depth" => put(&mut self.depth, value.parse().ok().filter(|depth| *depth > 0)),
-            "auth-tls-pass-certificate-to-upstream" => put(&mut self.passed, yes_or_no(value)),
+            "auth-tls-pass-certificate-to-upstream" => put(&mut self.passed, parse_bool(value)),
             "auth-tls-match-cn" => {
-                self.is_demanded = true;
+                self.client_cert_requested = true;
                 let is_usable = value.starts_with("CN=") && budget.check(value).is_ok();
                 put(&mut self.subject, is_usable.then(text))
             }
-            _ => match self.inquiry.take(name, value) {
+            _ => match self.auth.take(name, value) {
                 Outcome::Unknown => match self.limits.take(name, value) {
                     Outcome::Unknown => self.pages.take(name, value),
                     known => known,
@@ -382,7 +389,7 @@ impl Parts {
     }
 }
 
-fn yes_or_no(value: &str) -> Option<bool> {
+fn parse_bool(value: &str) -> Option<bool> {
     value.to_ascii_lowercase().parse().ok()
 }
 
@@ -390,22 +397,22 @@ fn list(value: &str) -> impl Iterator<Item = &str> {
     value.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-/// Of headers and cookies.
+/// Whether the name is valid for a header or cookie.
 pub(super) fn is_token(name: &str) -> bool {
     !name.is_empty() && name.chars().all(|char| char.is_ascii_alphanumeric() || "-_.".contains(char))
 }
 
-/// With a port, or without.
+/// Whether the text is a host, with an optional port.
 fn is_host(text: &str) -> bool {
     !text.is_empty() && text.chars().all(|char| char.is_ascii_alphanumeric() || "-_.:[]".contains(char))
 }
 
-/// `60`, and `60s` as nginx has it.
+/// Parses `60`, or `60s` as nginx allows.
 fn seconds(value: &str) -> Option<u32> {
     value.strip_suffix('s').unwrap_or(value).parse().ok().filter(|count| *count > 0)
 }
 
-/// `8m` and the like; 0 is no limit.
+/// Parses a size such as `8m`. Zero means unlimited.
 fn size(value: &str) -> Option<Option<u64>> {
     let digits = value.trim_end_matches(|char: char| char.is_ascii_alphabetic());
     let unit = match value[digits.len()..].to_ascii_lowercase().as_str() {
@@ -429,13 +436,13 @@ fn protocol(value: &str) -> Option<Protocol> {
     }
 }
 
-/// Whose certificates are wanted; none: nobody's.
-fn demand(value: &str) -> Option<Option<Demand>> {
+/// Parses `auth-tls-verify-client`. The inner `None` means that no certificate is requested.
+fn demand(value: &str) -> Option<Option<ClientAuthMode>> {
     match value {
-        "on" => Some(Some(Demand::Answer)),
+        "on" => Some(Some(ClientAuthMode::Answer)),
         "off" => Some(None),
-        "optional" => Some(Some(Demand::Optional)),
-        "optional_no_ca" => Some(Some(Demand::AnyAuthority)),
+        "optional" => Some(Some(ClientAuthMode::Optional)),
+        "optional_no_ca" => Some(Some(ClientAuthMode::AnyAuthority)),
         _ => None,
     }
 }
@@ -452,6 +459,149 @@ pub(super) fn addresses(annotations: Option<&BTreeMap<String, String>>, name: &s
     annotations.and_then(|all| all.get(name)).and_then(|value| ranges(value)).unwrap_or_default()
 }
 
+/// Tests of the ingress-nginx annotations that Helm charts use.
 #[cfg(test)]
-#[path = "annotations_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::namespace_budgets::Budgets;
+    use proxy::{Limit, NO_CLIENTS};
+
+    fn read(pairs: &[(&str, &str)]) -> ParsedAnnotations {
+        let pairs = pairs.iter().map(|(name, value)| (format!("{PREFIX}{name}"), (*value).to_owned()));
+        ParsedAnnotations::read(Some(&pairs.collect()), Budgets::default().for_namespace("shop"))
+    }
+
+    #[test]
+    fn parses_common_nginx_annotations() {
+        let wishes = read(&[
+            ("rewrite-target", "/$2"),
+            ("ssl-redirect", "false"),
+            ("proxy-body-size", "8m"),
+            ("proxy-read-timeout", "3600"),
+            ("backend-protocol", "GRPC"),
+            ("whitelist-source-range", "10.0.0.0/8, 192.0.2.1"),
+            ("affinity", "cookie"),
+            ("session-cookie-name", "route"),
+            ("permanent-redirect", "https://new.example"),
+            ("permanent-redirect-code", "308"),
+            ("canary", "true"),
+            ("canary-weight", "30"),
+            ("proxy-buffering", "off"),
+            ("preserve-trailing-slash", "true"),
+            ("denylist-source-range", "10.1.0.0/16"),
+            ("upstream-vhost", "web.internal"),
+            ("x-forwarded-prefix", "/shop"),
+            ("limit-rpm", "30"),
+            ("limit-connections", "9"),
+            ("custom-http-errors", "404,503"),
+            ("default-backend", "pages"),
+            ("limit-whitelist", "10.0.0.0/8"),
+        ]);
+        let options = &wishes.options;
+        assert_eq!(options.rewrite.as_deref(), Some("/$2"));
+        assert_eq!((options.max_body, options.read_timeout, options.idle_timeout), (Some(8 << 20), 3600, 3600));
+        assert_eq!((options.allow.len(), options.deny.len()), (2, 1));
+        assert_eq!(options.host.as_deref(), Some("web.internal"));
+        assert_eq!(options.limits, [Limit { requests: 30, seconds: 60, burst: 150, status: 503 }]);
+        assert_eq!(options.request_headers.set, [("X-Forwarded-Prefix".to_owned(), "/shop".to_owned())]);
+        assert_eq!(options.affinity.as_ref().unwrap().cookie, "route");
+        assert_eq!(options.redirect, Some(Redirect { to: "https://new.example".to_owned(), status: 308 }));
+        assert_eq!((wishes.redirect, wishes.protocol), (false, Some(Protocol::H2c)));
+        assert_eq!(wishes.canary.as_ref().unwrap().weight, 30);
+        assert!(options.cors.is_none() && options.sign_in.is_none());
+        let pages = &wishes.pages;
+        assert_eq!(
+            (options.at_once, &pages.codes[..], pages.fallback.as_deref()),
+            (Some(9), &[404, 503][..], Some("pages"))
+        );
+        assert!(wishes.unknown.is_empty() && wishes.invalid.is_empty(), "{wishes:?}");
+    }
+
+    #[test]
+    fn redirect_keeps_its_code_and_reports_unknown_variables() {
+        let to = "https://new.example$request_uri";
+        let wishes = read(&[("temporal-redirect", to), ("temporal-redirect-code", "307")]);
+        assert_eq!(
+            (wishes.options.redirect, wishes.invalid),
+            (Some(Redirect { to: to.to_owned(), status: 307 }), vec![])
+        );
+        let wishes = read(&[("temporal-redirect", to), ("temporal-redirect-code", "200")]);
+        assert_eq!((wishes.options.redirect.unwrap().status, wishes.invalid.len()), (302, 1));
+        let wishes = read(&[("permanent-redirect", "https://new.example/$cookie_a")]);
+        assert!(
+            wishes.options.redirect.is_some() && wishes.invalid[0].contains("$cookie_a has an unknown variable"),
+            "{wishes:?}"
+        );
+    }
+
+    #[test]
+    fn reports_unknown_annotations_and_fails_closed() {
+        let wishes = read(&[("server-snippet", "x"), ("stream-snippet", "x"), ("proxy-body-size", "many")]);
+        assert_eq!(wishes.unknown, [format!("x in {PREFIX}server-snippet"), format!("{PREFIX}stream-snippet")]);
+        assert_eq!((wishes.invalid.len(), wishes.options.allow.len()), (1, 0));
+        for (name, value) in [
+            ("auth-url", "oauth"),
+            ("auth-response-headers", "X User"),
+            ("whitelist-source-range", "10.0.0.0/33"),
+            ("denylist-source-range", "all"),
+            ("configuration-snippet", "deny all;"),
+        ] {
+            let wishes = read(&[(name, value)]);
+            assert_eq!((&wishes.options.allow[..], wishes.invalid.len()), (&[NO_CLIENTS][..], 1), "{name}");
+        }
+        let wishes = read(&[("auth-url", "oauth"), ("whitelist-source-range", "0.0.0.0/0")]);
+        assert_eq!(wishes.options.allow, [NO_CLIENTS], "who is on the list has not signed in");
+        let wishes = read(&[("auth-url", "https://$host/auth"), ("auth-response-headers", "X-User, X-Email")]);
+        assert!(wishes.invalid.is_empty() && wishes.options.allow.is_empty());
+        assert_eq!(wishes.external_auth.unwrap().external_auth.told, ["X-User", "X-Email"]);
+        let wishes = read(&[("auth-type", "digest")]);
+        assert!(wishes.options.sign_in.unwrap().users.is_empty());
+    }
+
+    #[test]
+    fn traefik_tls_only_route_is_not_served_over_http() {
+        let read = |name: &str, value: &str| {
+            let annotations = BTreeMap::from([(format!("{TRAEFIK}router.{name}"), value.to_owned())]);
+            let wishes = ParsedAnnotations::read(Some(&annotations), Budgets::default().for_namespace("shop"));
+            (wishes.force_redirect, wishes.secure, wishes.unknown.len())
+        };
+        assert_eq!([read("entrypoints", "websecure"), read("tls", "true")], [(true, None, 0); 2]);
+        assert_eq!([read("entrypoints", "web,websecure"), read("tls", "false")], [(false, None, 0); 2]);
+        assert_eq!([read("entrypoints", "web"), read("priority", "9")], [(false, Some(false), 0), (false, None, 1)]);
+    }
+
+    #[test]
+    fn client_certificate_annotations_match_nginx() {
+        let asked = |more: &[(&str, &str)]| {
+            let wishes = read(&[&[("auth-tls-secret", "shop/ca")][..], more].concat());
+            let clients = wishes.client_cert_auth.as_ref().map(|one| (one.demand, one.depth, one.passed));
+            (clients, wishes.invalid.len(), wishes.options.allow.len())
+        };
+        assert_eq!(asked(&[]), (Some((ClientAuthMode::Answer, 1, false)), 0, 0));
+        let all = [("auth-tls-verify-depth", "3"), ("auth-tls-pass-certificate-to-upstream", "true")];
+        let with = |mode| [&all[..], &[("auth-tls-verify-client", mode)]].concat();
+        assert_eq!(asked(&with("optional_no_ca")), (Some((ClientAuthMode::AnyAuthority, 3, true)), 0, 0));
+        assert_eq!(asked(&with("sometimes")), (Some((ClientAuthMode::Answer, 3, true)), 1, 0));
+        assert_eq!(asked(&with("off")), (None, 0, 0));
+        for (pattern, shut) in [("CN=anna", 0), ("anna", 1), ("CN=(", 1)] {
+            let wishes = read(&[("auth-tls-secret", "shop/ca"), ("auth-tls-match-cn", pattern)]);
+            assert_eq!((wishes.options.allow.len(), wishes.invalid.len()), (shut, shut), "{pattern}");
+            let subject = wishes.client_cert_auth.unwrap().subject;
+            assert_eq!(subject.as_deref(), (shut == 0).then_some(pattern));
+        }
+        for alone in [("auth-tls-verify-client", "on"), ("auth-tls-match-cn", "CN=anna")] {
+            let wishes = read(&[alone]);
+            assert_eq!((wishes.invalid.len(), wishes.options.allow.len()), (1, 1), "by whom is not said");
+        }
+    }
+
+    #[test]
+    fn parses_nginx_sizes_and_durations() {
+        assert_eq!(
+            ["0", "1", "2k", "3M", "1g"].map(size),
+            [0, 1, 2048, 3 << 20, 1 << 30].map(|n| Some((n > 0).then_some(n)))
+        );
+        assert_eq!([size(""), size("1x"), size("-1")], [None; 3]);
+        assert_eq!([seconds("60"), seconds("5s"), seconds("0"), seconds("soon")], [Some(60), Some(5), None, None]);
+    }
+}

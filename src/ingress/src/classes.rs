@@ -1,9 +1,9 @@
-//! Which Ingresses are rk's to serve. Pure.
+//! Decides which Ingresses rk serves.
 //!
-//! 1. The class that an Ingress names exists: those whose class has the controller `rk.io/ingress`.
-//! 2. No such class exists: those that name `rk`, `traefik` or `nginx`, as charts do. Once another controller is installed and
-//!    brings its class, they are its.
-//! 3. An Ingress names no class: all, unless the default class is another controller's.
+//! 1. If the named class exists, rk serves the Ingress if the class has the controller `rk.io/ingress`.
+//! 2. If it does not exist, rk serves the names `rk`, `traefik` and `nginx`, which Helm charts use. Once another
+//!    controller installs such a class, its Ingresses belong to that controller.
+//! 3. If no class is named, rk serves the Ingress unless the default class belongs to another controller.
 
 use std::sync::Arc;
 
@@ -13,11 +13,11 @@ use objects::traefik::IngressRouteSpec;
 
 const CONTROLLER: &str = "rk.io/ingress";
 const ADOPTED: [&str; 3] = ["rk", "traefik", "nginx"];
-/// What Ingresses had before `ingressClassName`.
-const FORMER: &str = "kubernetes.io/ingress.class";
+/// The annotation that preceded `ingressClassName`.
+const LEGACY_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 
-/// Whether the class is rk's.
+/// Whether rk is the class's controller.
 pub(super) fn is_own(class: &IngressClass) -> bool {
     class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER)
 }
@@ -26,14 +26,14 @@ fn is_default(class: &IngressClass) -> bool {
     class.metadata.annotations.as_ref().and_then(|all| all.get(DEFAULT)).is_some_and(|value| value == "true")
 }
 
-/// Whether the Ingress is rk's to serve.
+/// Whether rk serves the Ingress.
 pub fn is_served(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
     let name = ingress.spec.as_ref().and_then(|spec| spec.ingress_class_name.as_ref());
     let of_none = || !classes.iter().any(|class| is_default(class) && !is_own(class));
     is_named_own(name, &ingress.metadata, classes).unwrap_or_else(of_none)
 }
 
-/// The same for an IngressRoute. Those that name no class are Traefik's, once that is installed.
+/// Whether rk serves an IngressRoute. One without a class belongs to Traefik, if Traefik is installed.
 pub(super) fn is_route_served(spec: &IngressRouteSpec, meta: &ObjectMeta, classes: &[Arc<IngressClass>]) -> bool {
     let is_traefik = |class: &Arc<IngressClass>| {
         class.spec.as_ref().and_then(|spec| spec.controller.as_deref()) == Some("traefik.io/ingress-controller")
@@ -42,16 +42,17 @@ pub(super) fn is_route_served(spec: &IngressRouteSpec, meta: &ObjectMeta, classe
     meta.deletion_timestamp.is_none() && is_served.unwrap_or_else(|| !classes.iter().any(is_traefik))
 }
 
-/// `None`: no class is named.
+/// Whether the named class is rk's, or `None` if no class is named.
 fn is_named_own(name: Option<&String>, meta: &ObjectMeta, classes: &[Arc<IngressClass>]) -> Option<bool> {
-    let name = name.or_else(|| meta.annotations.as_ref()?.get(FORMER)).filter(|name| !name.is_empty())?;
+    let name =
+        name.or_else(|| meta.annotations.as_ref()?.get(LEGACY_CLASS_ANNOTATION)).filter(|name| !name.is_empty())?;
     Some(match classes.iter().find(|class| class.metadata.name.as_ref() == Some(name)) {
         Some(class) => is_own(class),
         None => ADOPTED.contains(&name.as_str()),
     })
 }
 
-/// The class that an Ingress waits for: there is none of that name, and rk does not stand in for it.
+/// The class that an Ingress names, if it does not exist and rk does not adopt it.
 pub fn missing<'a>(ingress: &'a Ingress, classes: &[Arc<IngressClass>]) -> Option<&'a str> {
     let name = ingress.spec.as_ref()?.ingress_class_name.as_deref()?;
     let is_there = classes.iter().any(|class| class.metadata.name.as_deref() == Some(name));
@@ -64,7 +65,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn classes_of_charts_are_served_until_their_controllers_come() {
+    fn serves_common_classes_until_their_controller_is_installed() {
         let class = |name: &str, controller: &str, default: &str| -> Arc<IngressClass> {
             let metadata = json!({"name": name, "annotations": {DEFAULT: default}});
             Arc::new(serde_json::from_value(json!({"metadata": metadata, "spec": {"controller": controller}})).unwrap())
@@ -90,7 +91,8 @@ mod tests {
             let waits_for = name.filter(|name| *name == "haproxy");
             assert_eq!(missing(&spec(name), &classes), waits_for, "{name:?} of {classes:?}");
         }
-        let old: Ingress = serde_json::from_value(json!({"metadata": {"annotations": {FORMER: "nginx"}}})).unwrap();
+        let old: Ingress =
+            serde_json::from_value(json!({"metadata": {"annotations": {LEGACY_CLASS_ANNOTATION: "nginx"}}})).unwrap();
         assert!(is_served(&old, &[own()]) && !is_served(&old, &[nginx("false")]));
         let is_served = |classes: &[_]| is_route_served(&IngressRouteSpec::default(), &ObjectMeta::default(), classes);
         assert!(is_served(&[own(), nginx("true")]));

@@ -1,15 +1,16 @@
-//! Makes the proxy's table of what the API says, and says what is missing for it. Pure.
+//! Compiles API objects into the proxy's routing table, and reports problems with them. It does no I/O.
 
+mod conflicts;
 mod credentials;
-mod handshakes;
+mod custom_responses;
 mod ingress_routes;
-mod pages;
 mod passthrough;
 mod priorities;
-mod rivals;
 mod settings;
 mod streams;
+mod tls_options;
 
+pub use crate::compat::in_compile::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -21,42 +22,44 @@ use k8s_openapi::api::networking::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::gateway::ReferenceGrant;
-use proxy::{Conditions, ELEMENT_END, Elsewhere, Options, PathRule, Protocol, Proxies, Route, is_for_proofs};
+use proxy::{
+    Conditions, ELEMENT_END, Options, PathRule, Protocol, Proxies, Route, UrlRedirect, is_acme_challenge_path,
+};
 use serde::Serialize;
 
+use self::conflicts::PathOwners;
 use self::priorities::Priorities;
-use self::rivals::Taken;
 use self::settings::Settings;
-use super::annotations::{MIDDLEWARES, TLS_OPTIONS, Wishes, aliases, counterpart};
-use super::budgets::{self, Budget, Budgets, TOO_LARGE};
+use super::annotations::{MIDDLEWARES, ParsedAnnotations, TLS_OPTIONS, aliases, counterpart};
 use super::classes;
 use super::hosts::Hosts;
-use super::pieces::{Piece, Pieces};
-use super::traefik::{Traefik, for_earlier};
-use objects::endpoints::{Slices, address, is_ready, is_serving_and_terminating};
+use super::namespace_budgets::{self, Budget, Budgets, TOO_LARGE};
+use super::table_delta::{TableEntries, TableEntry};
+use super::traefik::{Traefik, with_legacy_rewrite};
+use objects::endpoints::{SlicesByService, address, is_ready, is_serving_and_terminating};
 
 pub use credentials::secrets;
-pub use pages::config_maps;
+pub use custom_responses::config_maps;
 pub use settings::class_config_maps;
 
-/// Of an IngressClass: the directory of an authority that speaks ACME, and whom it writes to.
-const DIRECTORY: &str = "rk.io/acme-directory";
+/// IngressClass annotations with the ACME directory URL and the account's email address.
+const ACME_DIRECTORY: &str = "rk.io/acme-directory";
 const EMAIL: &str = "rk.io/acme-email";
-/// How it looks whose a host is: `http-01` or `tls-alpn-01`. Without it the second is tried where the first fails.
+/// The ACME challenge type: `http-01` or `tls-alpn-01`. By default the second is tried if the first fails.
 const CHALLENGE: &str = "rk.io/acme-challenge";
-/// Of an Ingress that wants its certificates from there.
-const BY_ACME: &str = "kubernetes.io/tls-acme";
-/// Of a Secret whose certificate came from there.
+/// The Ingress annotation that requests ACME certificates.
+const TLS_ACME: &str = "kubernetes.io/tls-acme";
+/// The annotation of a Secret whose certificate was issued through ACME.
 pub const ISSUED: &str = "rk.io/acme-issued";
 
-/// Ports of a Service that each path to another one is told of.
-const MOST_TOLD: usize = 10;
+/// The maximum number of Service ports listed in the event about a missing port.
+const MAX_LISTED_PORTS: usize = 10;
 
-/// What Ingresses refer to.
-pub struct Around<'a> {
+/// The objects that Ingresses refer to.
+pub struct CompileInputs<'a> {
     pub classes: &'a [Arc<IngressClass>],
     pub service: &'a dyn Fn(&str, &str) -> Option<Arc<Service>>,
-    pub slices: Slices<'a>,
+    pub slices: SlicesByService<'a>,
     pub secret: &'a dyn Fn(&str, &str) -> Option<Arc<Secret>>,
     pub config_map: &'a dyn Fn(&str, &str) -> Option<Arc<ConfigMap>>,
     pub grants: &'a [Arc<ReferenceGrant>],
@@ -65,10 +68,10 @@ pub struct Around<'a> {
     pub budgets: Budgets,
 }
 
-/// Something that keeps an Ingress, or a part of it, from being served as its owner wants.
+/// A reason why an Ingress, or part of it, is not served as specified.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
-    /// `Ingress`, `IngressRoute` or the like, or `IngressClass`.
+    /// The object's kind, such as `Ingress`, `IngressRoute` or `IngressClass`.
     pub kind: &'static str,
     pub namespace: String,
     pub name: String,
@@ -76,20 +79,20 @@ pub struct Problem {
     pub message: String,
 }
 
-/// A certificate that an Ingress wants from an authority.
+/// A certificate that an Ingress requests through ACME.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct AcmeCertificate {
     pub namespace: String,
     pub ingress: String,
     pub secret: String,
     pub hosts: Vec<String>,
-    /// The one that it has from there; empty where that is for other hosts.
+    /// The certificate issued earlier. It is empty if it was issued for other hosts.
     pub chain: Option<String>,
 }
 
-/// Who issues certificates.
+/// The ACME issuer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Authority {
+pub struct AcmeIssuer {
     pub directory: String,
     pub email: Option<String>,
     pub challenge: Option<String>,
@@ -97,49 +100,50 @@ pub struct Authority {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Compiled {
-    pub pieces: Pieces,
+    pub pieces: TableEntries,
     pub problems: BTreeSet<Problem>,
-    pub wanted: Vec<Wanted>,
-    pub authority: Option<Authority>,
+    pub wanted: Vec<AcmeCertificate>,
+    pub authority: Option<AcmeIssuer>,
 }
 
-/// The one that a class of rk's names.
-fn authority(classes: &[Arc<IngressClass>]) -> Option<Authority> {
+/// The ACME issuer configured on an rk IngressClass.
+fn acme_issuer(classes: &[Arc<IngressClass>]) -> Option<AcmeIssuer> {
     classes.iter().filter(|class| classes::is_own(class)).find_map(|class| {
         let annotations = class.metadata.annotations.as_ref()?;
         let (email, challenge) = (annotations.get(EMAIL).cloned(), annotations.get(CHALLENGE).cloned());
-        Some(Authority { directory: annotations.get(DIRECTORY)?.clone(), email, challenge })
+        Some(AcmeIssuer { directory: annotations.get(ACME_DIRECTORY)?.clone(), email, challenge })
     })
 }
 
-/// `ingresses` are those that are rk's to serve.
-pub fn compile(ingresses: &[Arc<Ingress>], around: &Around<'_>) -> Compiled {
+/// `ingresses` must contain only the Ingresses that rk serves.
+pub fn compile(ingresses: &[Arc<Ingress>], inputs: &CompileInputs<'_>) -> Compiled {
     let mut ages: Vec<(String, &Ingress)> =
         ingresses.iter().map(|ingress| (age(&ingress.metadata), &**ingress)).collect();
     ages.sort_by(|(one, _), (other, _)| one.cmp(other));
-    let (authority, pieces) = (authority(around.classes), around.hosts.pieces(&around.budgets));
-    let mut made = Compiled { authority, pieces, ..Compiled::default() };
-    let settings = Settings::new(around, &mut made.problems);
+    let (authority, pieces) = (acme_issuer(inputs.classes), inputs.hosts.table_entries(&inputs.budgets));
+    let mut output = Compiled { authority, pieces, ..Compiled::default() };
+    let settings = Settings::new(inputs, &mut output.problems);
     if settings.proxies != Proxies::default() {
-        made.pieces.insert("proxies".to_owned(), Piece::Proxies(settings.proxies.clone()));
+        output.pieces.insert("proxies".to_owned(), TableEntry::Proxies(settings.proxies.clone()));
     }
-    let (taken, led, guards, priorities) = (Taken::new(), BTreeMap::new(), BTreeMap::new(), Priorities::new());
-    let mut compiler = Compiler { around, settings, made, taken, led, guards, priorities };
+    let (path_owners, passthrough_owners, client_auth, priorities) =
+        (PathOwners::new(), BTreeMap::new(), BTreeMap::new(), Priorities::new());
+    let mut compiler = Compiler { inputs, settings, output, path_owners, passthrough_owners, client_auth, priorities };
     for (age, ingress) in ages {
         compiler.add(&age, ingress);
     }
-    for route in &around.traefik.routes {
+    for route in &inputs.traefik.routes {
         compiler.add_route(route);
     }
-    compiler.heed_priorities();
+    compiler.apply_priorities();
     compiler.add_streams();
-    compiler.keep_guards();
+    compiler.drop_unsafe_passthrough();
     compiler.read_stores();
-    compiler.guard();
-    compiler.made
+    compiler.apply_client_auth();
+    compiler.output
 }
 
-/// Older objects come first in the order of text.
+/// A key that sorts older objects first.
 pub(super) fn age(meta: &ObjectMeta) -> String {
     let made = meta.creation_timestamp.as_ref().map(|time| time.0.to_string()).unwrap_or_default();
     let (namespace, name) = (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default());
@@ -147,100 +151,100 @@ pub(super) fn age(meta: &ObjectMeta) -> String {
 }
 
 struct Compiler<'a> {
-    around: &'a Around<'a>,
+    inputs: &'a CompileInputs<'a>,
     settings: Settings,
-    made: Compiled,
-    taken: Taken,
-    /// Whose connections are led on as they are, by the keys of their pieces.
-    led: BTreeMap<String, Problem>,
-    /// What clients have to show for a host of a namespace, by its name in the proxy's table.
-    guards: BTreeMap<(String, Option<String>), String>,
+    output: Compiled,
+    path_owners: PathOwners,
+    /// The objects with passthrough routes, by the keys of their table entries.
+    passthrough_owners: BTreeMap<String, Problem>,
+    /// The table key of the client certificate settings for each namespace and host.
+    client_auth: BTreeMap<(String, Option<String>), String>,
     priorities: Priorities,
 }
 
-/// The Ingress that is being looked at, or an IngressRoute.
-struct Subject<'a> {
+/// The Ingress or IngressRoute being compiled.
+struct SourceObject<'a> {
     kind: &'static str,
     namespace: &'a str,
     name: &'a str,
     age: &'a str,
-    wishes: Wishes,
-    /// It wants certificates from an authority.
+    parsed: ParsedAnnotations,
+    /// Whether it requests ACME certificates.
     by_acme: bool,
 }
 
 impl Compiler<'_> {
-    fn tell(&mut self, subject: &Subject<'_>, reason: &'static str, message: String) {
+    fn report(&mut self, subject: &SourceObject<'_>, reason: &'static str, message: String) {
         let (namespace, name) = (subject.namespace.to_owned(), subject.name.to_owned());
-        self.made.problems.insert(Problem { kind: subject.kind, namespace, name, reason, message });
+        self.output.problems.insert(Problem { kind: subject.kind, namespace, name, reason, message });
     }
 
     fn add(&mut self, age: &str, ingress: &Ingress) {
         let meta = &ingress.metadata;
-        let annotations = self.settings.beneath(meta.annotations.as_ref());
-        let budget = self.around.budgets.of(meta.namespace.as_deref().unwrap_or_default());
-        let mut wishes = Wishes::read(Some(&annotations), budget);
-        self.settings.adorn(&mut wishes.options);
-        settings::vouch(&mut wishes, ingress);
+        let annotations = self.settings.with_defaults(meta.annotations.as_ref());
+        let budget = self.inputs.budgets.for_namespace(meta.namespace.as_deref().unwrap_or_default());
+        let mut parsed = ParsedAnnotations::read(Some(&annotations), budget);
+        self.settings.add_global_headers(&mut parsed.options);
+        settings::adjust_global_auth(&mut parsed, ingress);
         if let Some(list) = meta.annotations.as_ref().and_then(|all| all.get(MIDDLEWARES)) {
             let home = meta.namespace.as_deref().unwrap_or_default();
-            self.around.traefik.apply_listed(&mut wishes, home, list, self.around.grants, budget);
+            self.inputs.traefik.apply_listed(&mut parsed, home, list, self.inputs.grants, budget);
         }
-        let mut subject = Subject {
+        let mut subject = SourceObject {
             kind: "Ingress",
             namespace: meta.namespace.as_deref().unwrap_or_default(),
             name: meta.name.as_deref().unwrap_or_default(),
             age,
-            wishes,
-            by_acme: meta.annotations.as_ref().and_then(|all| all.get(BY_ACME)).is_some_and(|value| value == "true"),
+            parsed,
+            by_acme: meta.annotations.as_ref().and_then(|all| all.get(TLS_ACME)).is_some_and(|value| value == "true"),
         };
-        self.admit(&mut subject);
-        let clients = self.read_clients(&mut subject);
+        self.resolve_annotations(&mut subject);
+        let clients = self.read_client_auth(&mut subject);
         let none = IngressSpec::default();
         let spec = ingress.spec.as_ref().unwrap_or(&none);
-        subject.wishes.passthrough = self.is_for_pods(&subject, spec);
+        subject.parsed.passthrough = self.uses_passthrough(&subject, spec);
         let option = meta.annotations.as_ref().and_then(|all| all.get(TLS_OPTIONS));
-        let ends_tls = spec.tls.iter().flatten().next().is_some() && !subject.wishes.passthrough;
-        let clients = clients.or_else(|| self.ingress_handshake(&mut subject, option, ends_tls));
+        let ends_tls = spec.tls.iter().flatten().next().is_some() && !subject.parsed.passthrough;
+        let clients = clients.or_else(|| self.ingress_tls_options(&mut subject, option, ends_tls));
         self.read_certificates(&subject, spec);
-        if subject.wishes.passthrough {
-            self.pass(&subject, spec, clients.is_some());
+        if subject.parsed.passthrough {
+            self.add_passthrough(&subject, spec, clients.is_some());
         }
         let (mut routes, mut left) = (Vec::new(), BTreeSet::new());
         for (at, rule) in spec.rules.iter().flatten().enumerate() {
             let host = rule.host.as_deref().filter(|host| !host.is_empty()).map(str::to_ascii_lowercase);
             let mut aliases = if at == 0 { aliases(meta.annotations.as_ref()) } else { Vec::new() };
-            aliases.retain(|alias| self.around.hosts.is_beside(alias));
+            aliases.retain(|alias| self.inputs.hosts.is_alias(alias));
             let paths = self.paths(&subject, rule);
             for host in std::iter::once(host.clone()).chain(aliases.into_iter().map(Some)) {
-                routes.extend(self.serve(&subject, spec, &paths, host, clients.as_ref()));
+                routes.extend(self.host_routes(&subject, spec, &paths, host, clients.as_ref()));
             }
             let other = host.as_deref().and_then(|host| counterpart(meta.annotations.as_ref(), host));
-            let other = other.filter(|other| self.around.hosts.is_beside(other));
+            let other = other.filter(|other| self.inputs.hosts.is_alias(other));
             if let Some((host, other)) = host.zip(other).filter(|(_, other)| left.insert(other.clone())) {
-                routes.extend(self.leave(&subject, other, host));
+                routes.extend(self.redirect_route(&subject, other, host));
             }
         }
         if let Some(backend) = &spec.default_backend {
-            self.ask(&subject, None, clients.as_ref());
+            self.set_client_auth(&subject, None, clients.as_ref());
             routes.extend(self.route(&subject, spec, None, PathRule::Rest, backend));
         }
-        self.made.pieces.insert(format!("route/{age}"), Piece::Routes(routes));
+        self.output.pieces.insert(format!("route/{age}"), TableEntry::Routes(routes));
     }
 
-    /// What a rule says, for one host.
-    fn serve(
+    /// The routes of a rule for one host.
+    fn host_routes(
         &mut self,
-        subject: &Subject<'_>,
+        subject: &SourceObject<'_>,
         spec: &IngressSpec,
         paths: &[(&HTTPIngressPath, PathRule)],
         host: Option<String>,
         clients: Option<&String>,
     ) -> Vec<Route> {
-        if host.as_deref().is_some_and(|host| !self.may_have(subject, host)) {
+        if host.as_deref().is_some_and(|host| !self.may_use_host(subject, host)) {
             return Vec::new();
         }
-        self.ask(subject, host.as_ref(), clients);
+        self.set_client_auth(subject, host.as_ref(), clients);
         let mut routes = Vec::new();
         for (path, place) in paths {
             let found = self.route(subject, spec, host.clone(), place.clone(), &path.backend);
@@ -251,25 +255,25 @@ impl Compiler<'_> {
         routes
     }
 
-    /// The paths of a rule, however many hosts it is for.
-    fn paths<'r>(&mut self, subject: &Subject<'_>, rule: &'r IngressRule) -> Vec<(&'r HTTPIngressPath, PathRule)> {
+    /// Parses the paths of a rule once, for all of its hosts.
+    fn paths<'r>(&mut self, subject: &SourceObject<'_>, rule: &'r IngressRule) -> Vec<(&'r HTTPIngressPath, PathRule)> {
         let mut found = Vec::new();
         for path in rule.http.iter().flat_map(|http| &http.paths) {
-            match path_rule(path, &subject.wishes, self.around.budgets.of(subject.namespace)) {
+            match path_rule(path, &subject.parsed, self.inputs.budgets.for_namespace(subject.namespace)) {
                 Ok(place) => found.push((path, place)),
-                Err(message) => self.tell(subject, "PathInvalid", message),
+                Err(message) => self.report(subject, "PathInvalid", message),
             }
         }
         found
     }
 
-    /// Sends the clients of a host to another one.
-    fn leave(&mut self, subject: &Subject<'_>, host: String, to: String) -> Option<Route> {
+    /// A route that redirects one host to another.
+    fn redirect_route(&mut self, subject: &SourceObject<'_>, host: String, to: String) -> Option<Route> {
         let (owner, path) = (format!("{}/{}", subject.namespace, subject.name), PathRule::Prefix("/".to_owned()));
-        if !self.may_have(subject, &host) || !self.takes(subject, &owner, Some(&host), &path) {
+        if !self.may_use_host(subject, &host) || !self.claim_path(subject, &owner, Some(&host), &path) {
             return None;
         }
-        let elsewhere = Some(Elsewhere { scheme: None, host: Some(to), port: None, status: 308 });
+        let elsewhere = Some(UrlRedirect { scheme: None, host: Some(to), port: None, status: 308 });
         Some(Route {
             owner,
             host: Some(host),
@@ -283,48 +287,48 @@ impl Compiler<'_> {
         })
     }
 
-    /// Finds out who may come in, and tells the owner what of his wishes comes to nothing.
-    fn admit(&mut self, subject: &mut Subject<'_>) {
-        let (unknown, wrong) = (subject.wishes.unknown.join(", "), std::mem::take(&mut subject.wishes.wrong));
+    /// Resolves the access control settings, and reports annotations that have no effect.
+    fn resolve_annotations(&mut self, subject: &mut SourceObject<'_>) {
+        let (unknown, wrong) = (subject.parsed.unknown.join(", "), std::mem::take(&mut subject.parsed.invalid));
         if !unknown.is_empty() {
-            self.tell(subject, "AnnotationUnknown", format!("this means nothing to rk: {unknown}"));
+            self.report(subject, "AnnotationUnknown", format!("ignoring unsupported settings: {unknown}"));
         }
         for one in wrong {
-            self.tell(subject, "AnnotationInvalid", one);
+            self.report(subject, "AnnotationInvalid", one);
         }
         self.read_passwords(subject);
-        self.read_inquiry(subject);
+        self.read_external_auth(subject);
         self.read_pages(subject);
     }
 
-    /// All paths of a host want to see the same, as by nginx, whichever Ingress has said so.
-    fn guard(&mut self) {
-        if self.guards.is_empty() {
+    /// As in nginx, client certificate settings apply to all paths of a host, whichever Ingress sets them.
+    fn apply_client_auth(&mut self) {
+        if self.client_auth.is_empty() {
             return;
         }
-        for piece in self.made.pieces.values_mut() {
-            let Piece::Routes(routes) = piece else { continue };
+        for piece in self.output.pieces.values_mut() {
+            let TableEntry::Routes(routes) = piece else { continue };
             for route in routes {
                 let namespace = route.owner.split('/').next().unwrap_or_default();
-                route.conditions.clients = self.guards.get(&(namespace.to_owned(), route.host.clone())).cloned();
+                route.conditions.clients = self.client_auth.get(&(namespace.to_owned(), route.host.clone())).cloned();
             }
         }
     }
 
     fn route(
         &mut self,
-        subject: &Subject<'_>,
+        subject: &SourceObject<'_>,
         spec: &IngressSpec,
         host: Option<String>,
         path: PathRule,
         backend: &IngressBackend,
     ) -> Option<Route> {
-        if !self.may_read(subject, backend) {
+        if !self.charge_read(subject, backend) {
             return None;
         }
         let owner = format!("{}/{}", subject.namespace, subject.name);
-        let wishes = &subject.wishes;
-        if wishes.canary.is_none() && !self.takes(subject, &owner, host.as_deref(), &path) {
+        let wishes = &subject.parsed;
+        if wishes.canary.is_none() && !self.claim_path(subject, &owner, host.as_deref(), &path) {
             return None;
         }
         let service = backend.service.as_ref().map(|service| ("X-Service-Name".to_owned(), service.name.clone()));
@@ -335,11 +339,11 @@ impl Compiler<'_> {
             pages.told.extend(service);
         }
         options.secure = wishes.force_redirect || (wishes.redirect && has_tls(spec, host.as_deref()));
-        if is_for_proofs(&path) {
-            // cert-manager may add it to the Ingress that a certificate is for.
+        if is_acme_challenge_path(&path) {
+            // cert-manager may add its challenge path to the Ingress that needs the certificate.
             (options.sign_in, options.inquiry, options.secure) = (None, None, false);
         }
-        let route = for_earlier(Route {
+        let route = with_legacy_rewrite(Route {
             owner,
             host,
             path,
@@ -350,59 +354,62 @@ impl Compiler<'_> {
             conditions: Conditions { secure: wishes.secure, ..Conditions::default() },
             part: None,
         });
-        self.has_room_for(subject, &route).then_some(route)
+        self.reserve_route(subject, &route).then_some(route)
     }
 
-    /// Whether nodes hold one more part for the Ingress' namespace; the owner is told if not.
-    fn has_room(&mut self, subject: &Subject<'_>, part: &impl Serialize, patterns: usize) -> bool {
-        let fits = self.around.budgets.take(subject.namespace, part, patterns);
+    /// Reserves table space in the namespace's quota, and reports an event if it is exhausted.
+    fn reserve(&mut self, subject: &SourceObject<'_>, part: &impl Serialize, patterns: usize) -> bool {
+        let fits = self.inputs.budgets.try_reserve(subject.namespace, part, patterns);
         if !fits {
-            self.tell(subject, TOO_LARGE, budgets::explain(subject.namespace));
+            self.report(subject, TOO_LARGE, namespace_budgets::explain(subject.namespace));
         }
         fits
     }
 
-    fn has_room_for(&mut self, subject: &Subject<'_>, route: &Route) -> bool {
-        let patterns = self.around.budgets.patterns(route);
-        self.has_room(subject, route, patterns)
+    fn reserve_route(&mut self, subject: &SourceObject<'_>, route: &Route) -> bool {
+        let patterns = self.inputs.budgets.patterns(route);
+        self.reserve(subject, route, patterns)
     }
 
-    /// The name of a backend, and how its Service wants to be spoken to. What is missing has no endpoints.
-    fn backend(&mut self, subject: &Subject<'_>, backend: &IngressBackend) -> (String, Protocol) {
-        let found = find(self.around, subject.namespace, backend);
+    /// Returns a backend's table key and protocol. A missing backend has no endpoints.
+    fn backend(&mut self, subject: &SourceObject<'_>, backend: &IngressBackend) -> (String, Protocol) {
+        let found = find(self.inputs, subject.namespace, backend);
         let (name, endpoints, protocol) = match found {
             Ok((name, port, service)) => {
                 let protocol = app_protocol(port.app_protocol.as_deref());
-                if self.made.pieces.contains_key(&name) {
-                    // Thousands of paths may lead to one Service.
+                if self.output.pieces.contains_key(&name) {
+                    // Thousands of paths may share one Service.
                     return (name, protocol);
                 }
-                (name, endpoints(&self.around.slices, &service, &port), protocol)
+                (name, endpoints(&self.inputs.slices, &service, &port), protocol)
             }
             Err((reason, message)) => {
-                self.tell(subject, reason, message);
+                self.report(subject, reason, message);
                 ("backend/none".to_owned(), Vec::new(), Protocol::default())
             }
         };
-        self.made.pieces.insert(name.clone(), Piece::Backend(endpoints));
+        self.output.pieces.insert(name.clone(), TableEntry::Backend(endpoints));
         (name, protocol)
     }
 }
 
-/// A port of a Service, with the key of its piece; else why there is none.
+/// Resolves a backend to its table key, port and Service, or to an event reason and message.
 pub(super) fn find(
-    around: &Around<'_>,
+    inputs: &CompileInputs<'_>,
     namespace: &str,
     backend: &IngressBackend,
 ) -> Result<(String, ServicePort, Arc<Service>), (&'static str, String)> {
-    let unsupported = || ("BackendUnsupported", "only Services of the same namespace can be backends".to_owned());
+    let unsupported = || ("BackendUnsupported", "a backend must be a Service in the same namespace".to_owned());
     let wanted = backend.service.as_ref().ok_or_else(unsupported)?;
     let missing = || ("ServiceNotFound", format!("Service {:?} does not exist", wanted.name));
-    let service = (around.service)(namespace, &wanted.name).ok_or_else(missing)?;
+    let service = (inputs.service)(namespace, &wanted.name).ok_or_else(missing)?;
     let spec = service.spec.as_ref();
     if spec.is_some_and(|spec| spec.type_.as_deref() == Some("ExternalName")) {
-        let instead = "one without a selector, and an EndpointSlice with the address, can be a backend";
-        return Err(("BackendUnsupported", format!("Service {:?} is of type ExternalName: {instead}", wanted.name)));
+        let instead = "use a Service without a selector and an EndpointSlice with the address instead";
+        return Err((
+            "BackendUnsupported",
+            format!("Service {:?} is of type ExternalName, which is not supported: {instead}", wanted.name),
+        ));
     }
     let port = wanted.port.clone().unwrap_or_default();
     let is_wanted = |one: &&ServicePort| match &port.name {
@@ -412,9 +419,10 @@ pub(super) fn find(
     let ports = spec.and_then(|spec| spec.ports.as_deref()).unwrap_or_default();
     let Some(found) = ports.iter().find(is_wanted) else {
         let wanted_port = port.name.or(port.number.map(|number| number.to_string())).unwrap_or_default();
-        let there: Vec<String> = ports.iter().take(MOST_TOLD).map(|one| one.port.to_string()).collect();
-        let more = if ports.len() > MOST_TOLD { " and others" } else { "" };
-        let message = format!("Service {:?} has no port {wanted_port:?}, but {}{more}", wanted.name, there.join(", "));
+        let there: Vec<String> = ports.iter().take(MAX_LISTED_PORTS).map(|one| one.port.to_string()).collect();
+        let more = if ports.len() > MAX_LISTED_PORTS { " and others" } else { "" };
+        let message =
+            format!("Service {:?} has no port {wanted_port:?}; its ports are {}{more}", wanted.name, there.join(", "));
         return Err(("ServicePortNotFound", message));
     };
     let found = found.clone();
@@ -426,7 +434,7 @@ pub(super) fn text(secret: &Secret, key: &str) -> String {
     bytes.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned()).unwrap_or_default()
 }
 
-/// Whether the Ingress says that a host has TLS.
+/// Whether the Ingress configures TLS for the host.
 fn has_tls(spec: &IngressSpec, host: Option<&str>) -> bool {
     let is_for = |listed: &String| {
         let wild = listed.strip_prefix("*.").zip(host.and_then(|host| host.split_once('.')));
@@ -439,14 +447,14 @@ fn has_tls(spec: &IngressSpec, host: Option<&str>) -> bool {
     })
 }
 
-fn path_rule(path: &HTTPIngressPath, wishes: &Wishes, budget: Budget<'_>) -> Result<PathRule, String> {
+fn path_rule(path: &HTTPIngressPath, wishes: &ParsedAnnotations, budget: Budget<'_>) -> Result<PathRule, String> {
     let text = path.path.clone().filter(|path| !path.is_empty()).unwrap_or_else(|| "/".to_owned());
     let is_exact = path.path_type == "Exact";
     if is_exact || !(wishes.use_regex || wishes.options.rewrite.is_some()) {
         return Ok(if is_exact { PathRule::Exact(text) } else { PathRule::Prefix(text) });
     }
     if wishes.options.rewrite.is_some() && !wishes.options.steps.is_empty() {
-        return Err("middlewares cannot change a path that rewrite-target changes".to_owned());
+        return Err("rewrite-target cannot be combined with Middlewares that change the path".to_owned());
     }
     let plain = path.path_type == "Prefix" && !text.contains('(');
     let pattern = if plain { format!("{}{ELEMENT_END}", text.trim_end_matches('/')) } else { text };
@@ -462,17 +470,17 @@ pub(super) fn app_protocol(name: Option<&str>) -> Protocol {
     }
 }
 
-/// Where pods have a port of a Service: those that are ready, else those that end and still answer. A pod that has an address of
-/// each family is one place, by IPv4.
-pub(super) fn endpoints(slices: &Slices<'_>, service: &Service, port: &ServicePort) -> Vec<SocketAddr> {
+/// The endpoints of a Service port: the ready ones, or else those that are terminating but still serving. A dual-stack
+/// pod counts once, with its IPv4 address.
+pub(super) fn endpoints(slices: &SlicesByService<'_>, service: &Service, port: &ServicePort) -> Vec<SocketAddr> {
     let name = port.name.as_deref().unwrap_or_default();
     let those = |fits: fn(&Endpoint) -> bool| {
         let mut places = BTreeSet::new();
-        for slice in slices.of(service) {
+        for slice in slices.for_service(service) {
             let ports = slice.ports.iter().flatten().filter(|one| one.name.as_deref().unwrap_or_default() == name);
             for number in ports.filter_map(|one| u16::try_from(one.port?).ok()) {
                 let found = slice.endpoints.iter().flatten().filter(|endpoint| fits(endpoint)).filter_map(address);
-                // The node would ask from within: what listens for it alone, or for its link.
+                // Exclude loopback and link-local addresses, which the proxy would reach from the node itself.
                 let found = found.filter(|ip: &IpAddr| !egress::is_special(*ip));
                 places.extend(found.map(|ip| SocketAddr::new(ip, number)));
             }
@@ -486,6 +494,388 @@ pub(super) fn endpoints(slices: &Slices<'_>, service: &Service, port: &ServicePo
     if ready.is_empty() { those(is_serving_and_terminating) } else { ready }
 }
 
+/// Tests of Ingress compilation in a namespace with one Service.
 #[cfg(test)]
-#[path = "compile_tests.rs"]
-mod tests;
+mod tests {
+    pub(super) use super::*;
+    pub(super) use crate::gateways::Gateways;
+    pub(super) use crate::hosts::SHARED;
+    pub(super) use k8s_openapi::ByteString;
+    pub(super) use k8s_openapi::api::discovery::v1::EndpointSlice;
+    pub(super) use proxy::{ClientAuthMode, L4Protocol};
+    pub(super) use serde_json::{Value, json};
+
+    pub(super) fn ingress(name: &str, day: u8, annotations: Value, spec: Value) -> Arc<Ingress> {
+        let made = format!("2026-01-{day:02}T00:00:00Z");
+        let metadata =
+            json!({"namespace": "shop", "name": name, "creationTimestamp": made, "annotations": annotations});
+        Arc::new(serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
+    }
+
+    pub(super) fn rule(host: &str, path: &str, service: &str, port: Value) -> Value {
+        let backend = json!({"service": {"name": service, "port": port}});
+        json!({"host": host, "http": {"paths": [{"path": path, "pathType": "Prefix", "backend": backend}]}})
+    }
+
+    pub(super) fn authority() -> String {
+        pki::Ca::from_pem(&pki::Ca::generate("test", jiff::Timestamp::now()).unwrap()).unwrap().cert_pem().to_owned()
+    }
+
+    /// Compiles in a namespace that has the Service `web`, with one of two pods ready, and Secrets with a password and a
+    /// CA.
+    pub(super) fn compiled(ingresses: &[Arc<Ingress>]) -> Compiled {
+        compiled_with(ingresses, &[])
+    }
+
+    pub(super) fn compiled_with(ingresses: &[Arc<Ingress>], classes: &[Arc<IngressClass>]) -> Compiled {
+        compiled_beside(ingresses, classes, &Traefik::default())
+    }
+
+    pub(super) fn compiled_beside(
+        ingresses: &[Arc<Ingress>],
+        classes: &[Arc<IngressClass>],
+        traefik: &Traefik,
+    ) -> Compiled {
+        let ports = json!([{"name": "http", "port": 80, "appProtocol": "kubernetes.io/h2c"}]);
+        let service = json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": {"ports": ports}});
+        let service: Arc<Service> = Arc::new(serde_json::from_value(service).unwrap());
+        let outside = json!({"metadata": {"namespace": "shop", "name": "nas"}, "spec": {"type": "ExternalName"}});
+        let outside: Arc<Service> = Arc::new(serde_json::from_value(outside).unwrap());
+        let slice = json!({
+            "metadata": {"namespace": "shop", "name": "web-1", "labels": {"kubernetes.io/service-name": "web"}},
+            "addressType": "IPv4",
+            "ports": [{"name": "http", "port": 8080}, {"name": "other", "port": 1}],
+            "endpoints": [
+                {"addresses": ["10.42.0.5"], "conditions": {"ready": true}},
+                {"addresses": ["10.42.1.6"], "conditions": {"ready": false}},
+            ],
+        });
+        let slices: Vec<Arc<EndpointSlice>> = vec![Arc::new(serde_json::from_value(slice).unwrap())];
+        let secret = json!({"metadata": {"name": "users"}, "data": {"auth": "YW5uYTp7UExBSU59eA=="}});
+        let secret: Arc<Secret> = Arc::new(serde_json::from_value(secret).unwrap());
+        let ca = Secret {
+            data: Some([("ca.crt".to_owned(), ByteString(authority().into_bytes()))].into()),
+            ..Secret::default()
+        };
+        let ca = Arc::new(ca);
+        let around = CompileInputs {
+            classes,
+            service: &|namespace, name| {
+                let known = [("web", &service), ("nas", &outside)].into_iter().find(|known| known.0 == name);
+                known.filter(|_| namespace == "shop").map(|(_, service)| Arc::clone(service))
+            },
+            slices: SlicesByService::new(&slices),
+            secret: &|namespace, name| match (namespace, name) {
+                ("shop", "users") => Some(Arc::clone(&secret)),
+                ("shop", "ca") => Some(Arc::clone(&ca)),
+                ("shop", "crowd") => {
+                    let users: Vec<_> = (0..4096).map(|at| format!("{at:0>240}:{{PLAIN}}x")).collect();
+                    let data = Some([("users".to_owned(), ByteString(users.join("\n").into_bytes()))].into());
+                    Some(Arc::new(Secret { data, ..Secret::default() }))
+                }
+                _ => None,
+            },
+            config_map: &|_, _| None,
+            grants: &[],
+            traefik,
+            hosts: &Hosts::new(ingresses, classes, &Gateways::default()).with_traefik(traefik),
+            budgets: Budgets::default(),
+        };
+        compile(ingresses, &around)
+    }
+
+    pub(super) fn reasons(compiled: &Compiled) -> Vec<(&str, &'static str)> {
+        compiled.problems.iter().map(|problem| (problem.name.as_str(), problem.reason)).collect()
+    }
+
+    #[test]
+    fn routes_to_ready_pods() {
+        let spec = json!({"rules": [rule("Shop.example", "/", "web", json!({"number": 80}))]});
+        let made = compiled(&[ingress("web", 1, json!({}), spec)]);
+        assert!(made.problems.is_empty(), "{made:?}");
+        let Some(TableEntry::Backend(endpoints)) = made.pieces.get("backend/shop/web/80") else { panic!("{made:?}") };
+        assert_eq!(endpoints, &["10.42.0.5:8080".parse::<SocketAddr>().unwrap()]);
+        let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+            panic!("{made:?}")
+        };
+        assert_eq!((routes[0].host.as_deref(), routes[0].protocol), (Some("shop.example"), Protocol::H2c));
+        assert!(!routes[0].options.secure);
+    }
+
+    #[test]
+    fn external_name_event_suggests_an_alternative() {
+        let spec = json!({"rules": [rule("nas.example", "/", "nas", json!({"number": 80}))]});
+        let made = compiled(&[ingress("nas", 1, json!({}), spec)]);
+        assert_eq!(reasons(&made), [("nas", "BackendUnsupported")]);
+        assert!(made.problems.iter().all(|problem| problem.message.contains("EndpointSlice")), "{made:?}");
+    }
+
+    #[test]
+    fn reports_missing_references() {
+        let tls = json!([{"hosts": ["shop.example"], "secretName": "cert"}]);
+        let by = |name: &str| json!({"name": name});
+        let rules = json!([
+            rule("shop.example", "/", "web", by("http")),
+            rule("shop.example", "/a", "web", by("https")),
+            rule("shop.example", "/b", "gone", by("http")),
+        ]);
+        let made = compiled(&[
+            ingress("younger", 2, json!({}), json!({"rules": [rule("shop.example", "/", "web", by("http"))]})),
+            ingress("older", 1, json!({}), json!({"rules": rules, "tls": tls})),
+        ]);
+        let wanted = [
+            ("older", "SecretNotFound"),
+            ("older", "ServiceNotFound"),
+            ("older", "ServicePortNotFound"),
+            ("younger", "PathTaken"),
+        ];
+        assert_eq!(reasons(&made), wanted);
+        let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/older") else {
+            panic!("{made:?}")
+        };
+        assert!(routes.len() == 3 && routes[0].options.secure, "what has TLS is not served without");
+    }
+
+    #[test]
+    fn reads_passwords_from_the_named_secret() {
+        let annotations = |secret: &str| json!({"nginx.ingress.kubernetes.io/auth-type": "basic", "nginx.ingress.kubernetes.io/auth-secret": secret});
+        let spec = || json!({"rules": [rule("a", "/", "web", json!({"number": 80}))]});
+        for (secret, users, problems) in [("users", 1, 0), ("shop/users", 1, 0), ("other/users", 0, 1), ("none", 0, 1)]
+        {
+            let all = [ingress("web", 1, annotations(secret), spec())];
+            let made = compiled(&all);
+            let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+                panic!("{made:?}")
+            };
+            let sign_in = routes[0].options.sign_in.as_ref().unwrap();
+            assert_eq!((sign_in.users.len(), made.problems.len()), (users, problems), "{secret}");
+            assert_eq!(secrets(&all).is_empty(), secret == "other/users");
+        }
+    }
+
+    #[test]
+    fn oldest_client_auth_applies_to_all_paths_of_a_host() {
+        let annotation = |secret: &str| json!({"nginx.ingress.kubernetes.io/auth-tls-secret": secret});
+        let spec = |host: &str, path: &str| json!({"rules": [rule(host, path, "web", json!({"number": 80}))]});
+        let all = [
+            ingress("open", 1, json!({}), spec("a", "/open")),
+            ingress("asks", 2, annotation("shop/ca"), spec("a", "/")),
+            ingress("other", 3, json!({}), spec("b", "/")),
+            ingress("lost", 4, annotation("other/ca"), spec("c", "/")),
+        ];
+        assert!(secrets(&all).contains(&("shop".to_owned(), "ca".to_owned())));
+        let made = compiled(&all);
+        let route =
+            |day: u8, name: &str| match made.pieces.get(&format!("route/2026-01-{day:02}T00:00:00Z/shop/{name}")) {
+                Some(TableEntry::Routes(routes)) => routes[0].clone(),
+                _ => panic!("{name} in {made:?}"),
+            };
+        let guard = route(2, "asks").conditions.clients.unwrap();
+        let Some(TableEntry::Clients(clients)) = made.pieces.get(&guard) else { panic!("{made:?}") };
+        assert_eq!((clients.demand, clients.depth, clients.revoked.as_deref()), (ClientAuthMode::Answer, 1, None));
+        assert_eq!(route(1, "open").conditions.clients, Some(guard));
+        assert_eq!(route(3, "other").conditions.clients, None);
+        assert_eq!(reasons(&made), [("lost", "SecretNotFound")]);
+        assert_eq!(route(4, "lost").options.allow.len(), 1, "nobody is let in");
+    }
+
+    #[test]
+    fn rewrite_target_turns_paths_into_patterns() {
+        let path = |kind: &str, text: &str, rewrite: bool| {
+            let (budgets, path) = (Budgets::default(), json!({"path": text, "pathType": kind, "backend": {}}));
+            let mut wishes = ParsedAnnotations::read(None, budgets.for_namespace("shop"));
+            wishes.options.rewrite = rewrite.then(|| "/".to_owned());
+            path_rule(&serde_json::from_value(path).unwrap(), &wishes, budgets.for_namespace("shop")).ok()
+        };
+        assert_eq!(path("Prefix", "/a", false), Some(PathRule::Prefix("/a".to_owned())));
+        assert_eq!(path("Prefix", "/a/", true), Some(PathRule::Pattern("/a(?:/|$)".to_owned())));
+        assert_eq!(path("ImplementationSpecific", "/a(.*)", true), Some(PathRule::Pattern("/a(.*)".to_owned())));
+        assert_eq!(path("Exact", "/a", true), Some(PathRule::Exact("/a".to_owned())));
+        assert_eq!(path("ImplementationSpecific", "/a(", true), None);
+    }
+
+    #[test]
+    fn requests_acme_certificates_from_configured_issuer() {
+        let spec = json!({"tls": [{"hosts": ["shop.example"], "secretName": "cert"}]});
+        let all = [ingress("web", 1, json!({TLS_ACME: "true"}), spec)];
+        assert_eq!(reasons(&compiled(&all)), [("web", "AcmeNotConfigured")]);
+        let annotations = json!({ACME_DIRECTORY: "https://ca.example/directory"});
+        let class =
+            json!({"metadata": {"name": "rk", "annotations": annotations}, "spec": {"controller": "rk.io/ingress"}});
+        let around = CompileInputs {
+            classes: &[Arc::new(serde_json::from_value(class).unwrap())],
+            service: &|_, _| None,
+            slices: SlicesByService::default(),
+            secret: &|_, _| None,
+            config_map: &|_, _| None,
+            grants: &[],
+            traefik: &Traefik::default(),
+            hosts: &Hosts::default(),
+            budgets: Budgets::default(),
+        };
+        let made = compile(&all, &around);
+        assert_eq!((made.problems.len(), made.wanted.len()), (0, 1));
+        assert_eq!((made.wanted[0].secret.as_str(), &made.wanted[0].chain), ("cert", &None));
+        assert_eq!(made.authority.unwrap().directory, "https://ca.example/directory");
+    }
+
+    #[test]
+    fn host_belongs_to_the_first_namespace() {
+        let directory = (ACME_DIRECTORY, "https://ca.example/directory");
+        let class = |more: &[(&str, &str)]| -> Arc<IngressClass> {
+            let annotations: BTreeMap<_, _> = more.iter().copied().chain([directory]).collect();
+            let metadata = json!({"name": "rk", "annotations": annotations});
+            Arc::new(
+                serde_json::from_value(json!({"metadata": metadata, "spec": {"controller": "rk.io/ingress"}})).unwrap(),
+            )
+        };
+        let of = |namespace: &str, day: u8, host: &str, path: &str| {
+            let tls = json!([{"hosts": [host], "secretName": "cert"}]);
+            let spec = json!({"rules": [rule(host, path, "web", json!({"number": 80}))], "tls": tls});
+            let mut ingress = Ingress::clone(&ingress("web", day, json!({TLS_ACME: "true"}), spec));
+            ingress.metadata.namespace = Some(namespace.to_owned());
+            Arc::new(ingress)
+        };
+        let all = [of("thief", 2, "Shop.example", "/.well-known/acme-challenge"), of("shop", 1, "shop.example", "/")];
+        let served = |made: &Compiled| -> Vec<String> {
+            let routes = made.pieces.values().filter_map(|piece| match piece {
+                TableEntry::Routes(routes) => Some(routes),
+                _ => None,
+            });
+            routes.flatten().map(|route| route.owner.clone()).collect()
+        };
+        let made = compiled_with(&all, &[class(&[])]);
+        assert_eq!(served(&made), ["shop/web"]);
+        let wanted: Vec<&str> = made.wanted.iter().map(|wanted| wanted.namespace.as_str()).collect();
+        assert_eq!(wanted, ["shop"], "nobody else gets a certificate");
+        let told = made.problems.iter().find(|problem| problem.namespace == "thief").unwrap();
+        assert!(told.reason == "HostTaken" && told.message.contains("belongs to namespace shop"), "{told:?}");
+
+        let made = compiled_with(&all, &[class(&[(SHARED, "other.example, shop.example")])]);
+        assert_eq!((served(&made).len(), made.wanted.len()), (2, 2), "administrators may share it");
+    }
+
+    #[test]
+    fn hostless_rules_apply_per_namespace() {
+        let of = |namespace: &str, day: u8, name: &str| {
+            let spec = json!({"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}});
+            let mut ingress = Ingress::clone(&ingress(name, day, json!({}), spec));
+            ingress.metadata.namespace = Some(namespace.to_owned());
+            Arc::new(ingress)
+        };
+        let made = compiled(&[of("other", 1, "first"), of("shop", 2, "web"), of("shop", 3, "late")]);
+        let routes = |key: &str| match made.pieces.get(key) {
+            Some(TableEntry::Routes(routes)) => routes.len(),
+            _ => panic!("{key} in {made:?}"),
+        };
+        assert_eq!(routes("route/2026-01-02T00:00:00Z/shop/web"), 1);
+        assert_eq!(routes("route/2026-01-03T00:00:00Z/shop/late"), 0);
+        let told = |name: &str| made.problems.iter().find(|one| one.name == name && one.reason == "PathTaken").unwrap();
+        assert!(told("web").message.ends_with("only for the hosts of its own namespace"), "{made:?}");
+        assert!(told("late").message.ends_with("shop/web"), "{made:?}");
+    }
+
+    #[test]
+    fn missing_external_auth_service_denies_all() {
+        let spec = || json!({"rules": [rule("a", "/", "web", json!({"number": 80}))]});
+        for (url, wanted) in [
+            ("http://web.shop.svc.cluster.local/auth", Ok(Some("backend/shop/web/80"))),
+            ("https://$host/auth", Ok(None)),
+            ("https://A/auth", Ok(None)),
+            ("http://gone.shop.svc/auth", Err("ServiceNotFound")),
+            ("http://web.shop.svc:81/auth", Err("ServicePortNotFound")),
+            ("https://elsewhere.example/auth", Err("ServiceNotFound")),
+        ] {
+            let made = compiled(&[ingress("web", 1, json!({"nginx.ingress.kubernetes.io/auth-url": url}), spec())]);
+            let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+                panic!("{made:?}")
+            };
+            let (options, told) = (&routes[0].options, reasons(&made).first().map(|(_, reason)| *reason));
+            let found = options.inquiry.as_ref().map(|inquiry| inquiry.backend.as_deref());
+            assert_eq!(found.ok_or(told.unwrap_or_default()), wanted, "{url}");
+            assert_eq!(options.allow, [proxy::NO_CLIENTS], "{url}: also where a node knows of no questions");
+        }
+    }
+
+    #[test]
+    fn supports_aliases_and_tls_passthrough() {
+        let key = |name: &str| format!("nginx.ingress.kubernetes.io/{name}");
+        let spec = || json!({"rules": [rule("a.example", "/", "web", json!({"number": 80}))]});
+        let served = |annotations: Value| compiled(&[ingress("web", 1, annotations, spec())]);
+        let made = served(json!({key("server-alias"): "b.example", key("from-to-www-redirect"): "true"}));
+        let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+            panic!("{made:?}")
+        };
+        let hosts: Vec<_> = routes.iter().filter_map(|route| route.host.as_deref()).collect();
+        assert_eq!(hosts, ["a.example", "b.example", "www.a.example"]);
+        assert_eq!(routes[2].options.elsewhere.as_ref().unwrap().host.as_deref(), Some("a.example"));
+
+        let tunnels = "route/2026-01-01T00:00:00Z/shop/web/tunnels";
+        let made = served(json!({key("ssl-passthrough"): "true"}));
+        let Some(TableEntry::Tunnels(all)) = made.pieces.get(tunnels) else { panic!("{made:?}") };
+        assert_eq!((all[0].host.as_deref(), all[0].ends_tls), (Some("a.example"), false));
+        assert_eq!(all[0].backends, [("backend/shop/web/80".to_owned(), 1)]);
+        let made = served(json!({key("ssl-passthrough"): "true", key("whitelist-source-range"): "10.0.0.0/8"}));
+        assert!(!made.pieces.contains_key(tunnels), "who is kept out would come in by TLS");
+        assert_eq!(reasons(&made), [("web", "AnnotationInvalid")]);
+    }
+
+    #[test]
+    fn external_auth_reference_must_be_permitted() {
+        let asking = |url: &str| {
+            let annotations = json!({"nginx.ingress.kubernetes.io/auth-url": url});
+            let spec = json!({"rules": [rule("a", "/", "web", json!({"number": 80}))]});
+            let made = compiled(&[ingress("web", 1, annotations, spec)]);
+            let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+                panic!("{made:?}")
+            };
+            let inquiry = routes[0].options.inquiry.as_ref().map(|inquiry| inquiry.backend.clone());
+            let reason = reasons(&made).first().map(|(_, reason)| *reason);
+            assert_eq!(routes[0].options.allow, [proxy::NO_CLIENTS], "so that earlier nodes let nobody in");
+            (inquiry, reason)
+        };
+        let own = Some(Some("backend/shop/web/80".to_owned()));
+        assert_eq!(asking("http://web.shop.svc/auth"), (own, None));
+        assert_eq!(asking("https://$host/auth"), (Some(None), None));
+        for (url, reason) in [
+            ("http://vault.bank.svc.cluster.local:8200/v1/secret", "RefNotPermitted"),
+            ("http://gone.shop.svc/", "ServiceNotFound"),
+            ("http://169.254.1.1/latest/meta-data", "ServiceNotFound"),
+            ("http://localhost:10248/", "ServiceNotFound"),
+        ] {
+            assert_eq!(asking(url), (None, Some(reason)), "{url}");
+        }
+    }
+
+    #[test]
+    fn excludes_node_local_endpoints() {
+        let service: Service =
+            serde_json::from_value(json!({"metadata": {"namespace": "shop", "name": "web"}})).unwrap();
+        let told = ["127.0.0.1", "169.254.1.1", "0.0.0.0", "10.42.0.5"].map(|ip| json!({"addresses": [ip]}));
+        let slice = json!({
+            "metadata": {"namespace": "shop", "name": "web-1", "labels": {"kubernetes.io/service-name": "web"}},
+            "addressType": "IPv4",
+            "ports": [{"port": 80}],
+            "endpoints": told,
+        });
+        let slices = [Arc::new(serde_json::from_value::<EndpointSlice>(slice).unwrap())];
+        let found = endpoints(&SlicesByService::new(&slices), &service, &ServicePort::default());
+        assert_eq!(found, ["10.42.0.5:80".parse().unwrap()]);
+    }
+
+    #[test]
+    fn fallback_serves_errors_and_empty_backends() {
+        let key = |name: &str| format!("nginx.ingress.kubernetes.io/{name}");
+        let spec = json!({"rules": [rule("a", "/", "gone", json!({"number": 80})), rule("b", "/", "web", json!({"number": 80}))]});
+        let annotations = json!({key("default-backend"): "web", key("custom-http-errors"): "404"});
+        let made = compiled(&[ingress("web", 1, annotations, spec)]);
+        let Some(TableEntry::Routes(routes)) = made.pieces.get("route/2026-01-01T00:00:00Z/shop/web") else {
+            panic!("{made:?}")
+        };
+        for route in routes {
+            assert_eq!(route.backend, "backend/shop/web/80");
+            let pages = route.options.pages.as_ref().unwrap();
+            assert_eq!((&pages.codes[..], pages.backend.as_str()), (&[404][..], "backend/shop/web/80"));
+        }
+    }
+}

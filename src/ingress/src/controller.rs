@@ -1,19 +1,19 @@
-//! Works out what Ingresses mean, tells nodes of it ([`crate::pieces`]), and, on the server that is elected, tells the
-//! owners: where an Ingress is reached, and what it lacks.
+//! The server side of the Ingress controller. Every server compiles Ingresses and Gateways into routing tables and
+//! streams them to nodes. The leader also writes their status and Events.
 //!
-//! Each server watches Services, EndpointSlices and the Secrets that Ingresses name only while there is an Ingress of rk's.
+//! Services, EndpointSlices and referenced Secrets are watched only while rk has an Ingress to serve.
 
-mod entrances;
+mod gateway_services;
 mod report;
 mod sources;
 
-use self::report::Reporter;
-use self::sources::{GatewayApi, PATIENCE, Sources};
-use crate::acme::Keeper;
+use self::report::StatusReporter;
+use self::sources::{GatewayApi, SYNC_TIMEOUT, Sources};
+use crate::acme::CertificateRenewer;
 use crate::classes::{is_served, missing};
 use crate::compile::{Compiled, Problem, class_config_maps, config_maps, secrets};
-use crate::gateways::{Finding, Gateways, OwnPorts};
-use crate::pieces::{Line, Pieces, difference};
+use crate::gateways::{Gateways, ReservedPorts, StatusUpdate};
+use crate::table_delta::{Line, TableEntries, difference};
 use crate::traefik::Traefik;
 use bytes::Bytes;
 use client::{Informer, Informers};
@@ -29,81 +29,89 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Changes that come together are worked off together.
-const GATHER: Duration = Duration::from_millis(50);
+/// Changes within this time are handled together.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 
-/// What there is to serve, and for whom.
+/// The compiled routing state and the objects it came from.
 #[derive(Default)]
-struct World {
+struct RoutingState {
     ingresses: Vec<Arc<Ingress>>,
     classes: Vec<Arc<IngressClass>>,
     traefik: Traefik,
-    /// Nobody's, for want of their class.
-    strays: Vec<Arc<Ingress>>,
+    /// Ingresses whose IngressClass does not exist.
+    unknown_class: Vec<Arc<Ingress>>,
     compiled: Compiled,
-    /// Of Gateways, their classes and routes.
-    findings: Vec<Finding>,
-    /// Those that are rk's.
+    /// The status of Gateways, GatewayClasses and routes.
+    findings: Vec<StatusUpdate>,
+    /// The Gateways of rk's class.
     gateways: Vec<Arc<Gateway>>,
-    /// The Services that give them addresses.
-    entrances: entrances::Names,
-    /// Nodes that serve nothing of it.
-    left_out: BTreeSet<String>,
+    /// The LoadBalancer Services that give them addresses.
+    gateway_services: gateway_services::ServiceNames,
+    /// Nodes that are excluded from serving ingress traffic.
+    excluded_nodes: BTreeSet<String>,
 }
 
-impl World {
-    /// What a node is to be told.
-    fn pieces_for(&self, node: &str) -> &Pieces {
-        static NOTHING: Pieces = Pieces::new();
-        if self.left_out.contains(node) { &NOTHING } else { &self.compiled.pieces }
+impl RoutingState {
+    /// The routing table for a node.
+    fn entries_for(&self, node: &str) -> &TableEntries {
+        static NOTHING: TableEntries = TableEntries::new();
+        if self.excluded_nodes.contains(node) { &NOTHING } else { &self.compiled.pieces }
     }
 
-    /// With a word for the owners of Ingresses whose class does not exist.
-    fn with_strays(mut self, ingresses: &[Arc<Ingress>], classes: &[Arc<IngressClass>]) -> Self {
+    /// Adds a problem for each Ingress whose class does not exist.
+    fn with_unknown_class_problems(mut self, ingresses: &[Arc<Ingress>], classes: &[Arc<IngressClass>]) -> Self {
         for ingress in ingresses {
             let Some(class) = missing(ingress, classes) else { continue };
-            let message =
-                format!("there is no IngressClass {class:?}: rk serves Ingresses of class \"rk\", or of none");
+            let message = format!(
+                "IngressClass {class:?} does not exist: rk serves Ingresses with class \"rk\" or without a \
+                     class"
+            );
             let (namespace, name) = (ingress.metadata.namespace.clone(), ingress.metadata.name.clone());
             let (namespace, name) = (namespace.unwrap_or_default(), name.unwrap_or_default());
             let (kind, reason) = ("Ingress", "ClassNotFound");
             self.compiled.problems.insert(Problem { kind, namespace, name, reason, message });
-            self.strays.push(Arc::clone(ingress));
+            self.unknown_class.push(Arc::clone(ingress));
         }
         self
     }
 }
 
-type Told = watch::Receiver<Option<Arc<World>>>;
+type StateReceiver = watch::Receiver<Option<Arc<RoutingState>>>;
 
 #[derive(Clone)]
-pub struct Ingresses {
+pub struct IngressServer {
     informers: Informers,
-    /// Where the work is done, whoever asks for it: large tables take long.
+    /// The runtime that compiles tables, which can take long.
     threads: Handle,
-    /// Whether Ingresses are rk's to serve.
+    /// Whether the built-in Ingress controller is enabled.
     enabled: bool,
-    /// What no Gateway gets.
-    own_ports: OwnPorts,
-    /// Addresses that each Gateway gets one of, if there are any.
+    /// Ports that Gateways may not use.
+    own_ports: ReservedPorts,
+    /// The pool from which each Gateway gets an address, if not empty.
     pool: AddressPool,
-    /// Whether the API has the kinds of the Gateway API.
+    /// Whether the Gateway API CRDs exist.
     defined: Arc<watch::Sender<bool>>,
-    told: Arc<OnceLock<Told>>,
+    state: Arc<OnceLock<StateReceiver>>,
 }
 
-/// How far one node's answer is.
-struct Feed {
+/// The state of one node's stream.
+struct NodeStream {
     node: String,
-    told: Told,
-    /// Shared with all feeds: a copy for each would be a table for each connection that a node opens.
-    sent: Arc<World>,
+    state: StateReceiver,
+    /// The last state sent. It is shared, so that connections do not each copy the table.
+    sent: Arc<RoutingState>,
     enabled: bool,
     begun: bool,
 }
 
-impl Ingresses {
-    pub fn new(informers: Informers, threads: Handle, enabled: bool, own_ports: OwnPorts, pool: AddressPool) -> Self {
+impl IngressServer {
+    pub fn new(
+        informers: Informers,
+        threads: Handle,
+        enabled: bool,
+        own_ports: ReservedPorts,
+        pool: AddressPool,
+    ) -> Self {
         Self {
             informers,
             threads,
@@ -111,29 +119,29 @@ impl Ingresses {
             own_ports,
             pool,
             defined: Arc::new(watch::Sender::new(false)),
-            told: Arc::default(),
+            state: Arc::default(),
         }
     }
 
-    /// From now on there may be Gateways.
+    /// Signals that the Gateway API CRDs exist.
     pub fn gateways_are_defined(&self) {
         self.defined.send_replace(true);
     }
 
-    /// What there is, as it changes; it ends with the informers. The first who asks begins the work.
-    fn told(&self) -> Told {
+    /// Subscribes to the routing state. The first call starts the compiler task, which ends with the informers.
+    fn subscribe(&self) -> StateReceiver {
         let begin = || {
             let (sender, receiver) = watch::channel(None);
             let reserved = (self.own_ports.clone(), !self.pool.is_empty());
             self.threads.spawn(run(self.informers.clone(), self.enabled, reserved, self.defined.subscribe(), sender));
             receiver
         };
-        self.told.get_or_init(begin).clone()
+        self.state.get_or_init(begin).clone()
     }
 
-    /// An answer for a node, which ends with the connection.
-    pub fn answer(&self, node: &str) -> impl Stream<Item = Bytes> + Send + use<> {
-        let feed = Feed::new(node, self.told(), self.enabled);
+    /// A streaming response for a node that lasts as long as the connection.
+    pub fn stream(&self, node: &str) -> impl Stream<Item = Bytes> + Send + use<> {
+        let feed = NodeStream::new(node, self.subscribe(), self.enabled);
         stream::unfold(feed, |mut feed| async move {
             let lines = feed.next().await?;
             Some((Bytes::from(lines), feed))
@@ -143,17 +151,18 @@ impl Ingresses {
     /// Writes status and events until `stop`.
     pub async fn report(self, client: Client, stop: CancellationToken) {
         if self.enabled {
-            let reporter = Reporter::new(client.clone(), self.informers.of(), self.pool.clone());
-            let keeper = Keeper::new(client);
-            let work = async { tokio::join!(reporter.run(self.told()), certify(keeper, self.told())) };
+            let reporter = StatusReporter::new(client.clone(), self.informers.of(), self.pool.clone());
+            let issuer = CertificateRenewer::new(client);
+            let work =
+                async { tokio::join!(reporter.run(self.subscribe()), issue_certificates(issuer, self.subscribe())) };
             stop.run_until_cancelled(Box::pin(work)).await;
         }
     }
 }
 
-impl Feed {
-    fn new(node: &str, told: Told, enabled: bool) -> Self {
-        Self { node: node.to_owned(), told, sent: Arc::default(), enabled, begun: false }
+impl NodeStream {
+    fn new(node: &str, state: StateReceiver, enabled: bool) -> Self {
+        Self { node: node.to_owned(), state, sent: Arc::default(), enabled, begun: false }
     }
 
     async fn next(&mut self) -> Option<String> {
@@ -161,14 +170,14 @@ impl Feed {
             return Some(text(&Line::Off));
         }
         loop {
-            let world = self.told.wait_for(Option::is_some).await.ok()?.clone().unwrap_or_default();
-            let lines = difference(self.sent.pieces_for(&self.node), world.pieces_for(&self.node));
+            let world = self.state.wait_for(Option::is_some).await.ok()?.clone().unwrap_or_default();
+            let lines = difference(self.sent.entries_for(&self.node), world.entries_for(&self.node));
             self.sent = world;
             if self.enabled && (!lines.is_empty() || !self.begun) {
                 self.begun = true;
                 return Some(lines.iter().chain([&Line::Complete]).map(text).collect());
             }
-            self.told.changed().await.ok()?;
+            self.state.changed().await.ok()?;
         }
     }
 }
@@ -178,16 +187,16 @@ fn text(line: &Line) -> String {
     serde_json::to_string(line).map(|text| text + "\n").unwrap_or_default()
 }
 
-/// Gets certificates for the Ingresses that ask for some.
-async fn certify(mut keeper: Keeper, mut told: Told) {
+/// Issues ACME certificates for the Ingresses that request them.
+async fn issue_certificates(mut issuer: CertificateRenewer, mut state_channel: StateReceiver) {
     loop {
-        let world = told.borrow_and_update().clone().unwrap_or_default();
+        let world = state_channel.borrow_and_update().clone().unwrap_or_default();
         if let Some(authority) = &world.compiled.authority {
-            keeper.begin(&world.compiled.wanted, authority, &world.ingresses);
+            issuer.start_orders(&world.compiled.wanted, authority, &world.ingresses);
         }
         tokio::select! {
-            changed = told.changed() => if changed.is_err() { return },
-            () = keeper.rest() => {}
+            changed = state_channel.changed() => if changed.is_err() { return },
+            () = issuer.wait() => {}
         }
     }
 }
@@ -195,14 +204,14 @@ async fn certify(mut keeper: Keeper, mut told: Told) {
 async fn run(
     informers: Informers,
     enabled: bool,
-    (own_ports, pool): (OwnPorts, bool),
+    (own_ports, pool): (ReservedPorts, bool),
     mut defined: watch::Receiver<bool>,
-    told: watch::Sender<Option<Arc<World>>>,
+    state_channel: watch::Sender<Option<Arc<RoutingState>>>,
 ) {
     let ingresses: Informer<Ingress> = informers.of();
     let mut changes = ingresses.subscribe();
     if !enabled {
-        told.send_replace(Some(Arc::default()));
+        state_channel.send_replace(Some(Arc::default()));
         while changes.next().await.is_some() {}
         return;
     }
@@ -210,8 +219,9 @@ async fn run(
     let wake = Arc::new(Notify::new());
     let _classes = classes.notify_on_change(&wake);
     tokio::join!(ingresses.synced(), classes.synced());
-    // After a start of this server, nodes go on with what they have. Told of Ingresses alone, they would stop serving Gateways.
-    tokio::time::timeout(PATIENCE, defined.wait_for(|defined| *defined)).await.ok();
+    // Wait for the Gateway API after a restart. A first table with only Ingresses would make nodes stop serving
+    // Gateways.
+    tokio::time::timeout(SYNC_TIMEOUT, defined.wait_for(|defined| *defined)).await.ok();
     let (mut sources, mut api): (Option<Sources>, Option<GatewayApi>) = (None, None);
     loop {
         while changes.try_next().is_some() {}
@@ -225,18 +235,18 @@ async fn run(
         let traefik = api.as_ref().map(|api| api.traefik(&classes)).unwrap_or_default();
         let named = class_config_maps(&classes);
         let world = if served.is_empty() && traefik.is_idle() && gateways.is_idle() && named.is_empty() {
-            let entrances = sources.take().map(|sources| sources.entrances()).unwrap_or_default();
-            World { findings: gateways.accepted(), entrances, ..World::default() }
+            let gateway_services = sources.take().map(|sources| sources.gateway_services()).unwrap_or_default();
+            RoutingState { findings: gateways.accepted(), gateway_services, ..RoutingState::default() }
         } else {
             let sources = sources.get_or_insert_with(|| Sources::open(&informers, &wake));
             let secrets = secrets(&served).into_iter().chain(traefik.secrets()).chain(gateways.secrets()).collect();
             let maps = config_maps(&served).into_iter().chain(named).chain(gateways.config_maps()).collect();
-            sources.name(secrets, maps).await;
+            sources.set_references(secrets, maps).await;
             let (namespaces, own_ports) = (sources.namespaces(), own_ports.clone());
             let gateways = Gateways { namespaces, own_ports, pool, ..gateways };
             sources.compile(&served, &classes, &gateways, &traefik)
         };
-        told.send_replace(Some(Arc::new(world.with_strays(&ingresses.list(), &classes))));
+        state_channel.send_replace(Some(Arc::new(world.with_unknown_class_problems(&ingresses.list(), &classes))));
         let alive = tokio::select! {
             change = changes.next() => change.is_some(),
             () = wake.notified() => true,
@@ -245,7 +255,7 @@ async fn run(
         if !alive {
             return;
         }
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(DEBOUNCE_DELAY).await;
     }
 }
 
@@ -253,37 +263,41 @@ async fn run(
 mod tests {
     use super::*;
     use crate::gateways::CONTROLLER;
-    use crate::pieces::Piece;
+    use crate::table_delta::TableEntry;
     use client::testing::FakeApi;
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
     use objects::gateway::{GatewayClass, GatewayClassSpec};
 
     #[tokio::test]
-    async fn a_node_that_is_left_out_is_told_nothing() {
-        let pieces = Pieces::from([("answers".to_owned(), Piece::Answers([("/a".to_owned(), "b".to_owned())].into()))]);
+    async fn excluded_node_gets_an_empty_table() {
+        let pieces = TableEntries::from([(
+            "answers".to_owned(),
+            TableEntry::Answers([("/a".to_owned(), "b".to_owned())].into()),
+        )]);
         let compiled = Compiled { pieces, ..Compiled::default() };
-        let world = World { compiled, left_out: BTreeSet::from(["edge".to_owned()]), ..World::default() };
+        let world =
+            RoutingState { compiled, excluded_nodes: BTreeSet::from(["edge".to_owned()]), ..RoutingState::default() };
         let world = Arc::new(world);
         let (_told, receiver) = watch::channel(Some(world.clone()));
         let complete = text(&Line::Complete);
-        assert_eq!(Feed::new("edge", receiver.clone(), true).next().await, Some(complete.clone()));
-        let mut front = Feed::new("front", receiver, true);
+        assert_eq!(NodeStream::new("edge", receiver.clone(), true).next().await, Some(complete.clone()));
+        let mut front = NodeStream::new("front", receiver, true);
         let lines = front.next().await.unwrap();
         assert!(lines.ends_with(&complete) && lines.contains("/a"), "{lines}");
         assert!(Arc::ptr_eq(&front.sent, &world), "what was sent is not copied");
     }
 
     #[tokio::test]
-    async fn what_nodes_are_told_first_has_the_gateways_in_it() {
+    async fn first_table_includes_gateways() {
         let fake = FakeApi::new();
         let metadata = ObjectMeta { name: Some("rk".to_owned()), ..ObjectMeta::default() };
         let spec = GatewayClassSpec { controller_name: CONTROLLER.to_owned() };
         fake.put(&GatewayClass { metadata, spec, ..GatewayClass::default() }).unwrap();
-        let (defined, (sender, mut told)) = (watch::Sender::new(true), watch::channel(None));
+        let (defined, (sender, mut state_channel)) = (watch::Sender::new(true), watch::channel(None));
         let informers = Informers::new(fake.client());
         tokio::select! {
-            () = run(informers, true, (OwnPorts::default(), false), defined.subscribe(), sender) => panic!("it has ended"),
-            world = told.wait_for(Option::is_some) => assert_eq!(world.unwrap().clone().unwrap().findings.len(), 1),
+            () = run(informers, true, (ReservedPorts::default(), false), defined.subscribe(), sender) => panic!("it has ended"),
+            world = state_channel.wait_for(Option::is_some) => assert_eq!(world.unwrap().clone().unwrap().findings.len(), 1),
         }
     }
 }

@@ -1,22 +1,24 @@
-//! Makes the proxy's table of Gateways and their routes, and says in their status how they fare. Pure.
+//! Compiles Gateways and their routes into the proxy's table, and computes their status. It does no I/O.
 //!
-//! Nodes have each port for all Gateways together: 80 for HTTP, 443 for HTTPS and TLS, others as the oldest listener has them.
+//! All Gateways share the nodes' ports: 80 is for HTTP, 443 for HTTPS and TLS, and any other port uses the protocol of
+//! its oldest listener.
 
+mod addresses;
 mod attach;
-mod authorities;
+mod backend_tls;
+mod ca_certificates;
 mod certificates;
-mod clients;
 mod conflicts;
-mod demands;
-mod entrances;
 mod filters;
+mod frontend_validation;
+mod gateway_spec;
 mod grpc;
-mod guests;
-mod policies;
+mod listener_ports;
+mod listener_sets;
+mod route_view;
 mod rules;
-mod seats;
-mod sets;
 
+pub use crate::compat::in_gateways::*;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -29,33 +31,33 @@ use objects::gateway::{
 use proxy::Certificate;
 use serde_json::{Value, json};
 
-use self::attach::Entered;
+use self::addresses::GatewayBinding;
+pub use self::addresses::{gateway_service_name, requested_addresses};
+use self::attach::Attachments;
+use self::backend_tls::Policies;
 use self::certificates::certificates;
-use self::clients::Asked;
-use self::conflicts::Claims;
-use self::demands::Refusal;
-use self::entrances::Entrances;
-pub use self::entrances::OwnPorts;
-use self::policies::Policies;
+use self::conflicts::AcceptedListeners;
+use self::frontend_validation::ClientValidation;
+use self::gateway_spec::Refusal;
+use self::listener_ports::ListenerPorts;
+pub use self::listener_ports::ReservedPorts;
+pub(super) use self::listener_sets::ListenerSetView;
 use self::rules::Problem;
 pub(super) use self::rules::{Share, split};
-use self::seats::Seat;
-pub use self::seats::{entrance, wishes};
-pub(super) use self::sets::Set;
-use super::budgets::TOO_LARGE;
-use super::compile::{Around, age};
+use super::compile::{CompileInputs, age};
 use super::grants::permit;
-use super::pieces::{Piece, Pieces};
+use super::namespace_budgets::TOO_LARGE;
+use super::table_delta::{TableEntries, TableEntry};
 
 pub const CONTROLLER: &str = "rk.io/gateway";
 
 const UNAVAILABLE: &str = "PortUnavailable";
 const NOT_VALID: &str = "ListenersNotValid";
 const HOST_TAKEN: &str = "HostTaken";
-const WHOSE: &str = "another namespace has named the host, or all of its domain, first: an administrator may share it by the \
-                     annotation rk.io/shared-hosts of the IngressClass";
+const HOST_TAKEN_MESSAGE: &str = "another namespace used this host or its domain first; an administrator can share it with the IngressClass \
+     annotation rk.io/shared-hosts";
 
-/// The objects of the Gateway API, and what they refer to beside Services and Secrets.
+/// The Gateway API objects, and the objects that they refer to other than Services and Secrets.
 #[derive(Default)]
 pub struct Gateways {
     pub classes: Vec<Arc<GatewayClass>>,
@@ -69,61 +71,61 @@ pub struct Gateways {
     pub policies: Vec<Arc<BackendTLSPolicy>>,
     pub grants: Vec<Arc<ReferenceGrant>>,
     pub namespaces: Vec<Arc<Namespace>>,
-    pub own_ports: OwnPorts,
-    /// Whether each Gateway gets an address of its own.
+    pub own_ports: ReservedPorts,
+    /// Whether each Gateway gets its own address from the load balancer pool.
     pub pool: bool,
 }
 
-/// What the status of an object is to be; times and addresses are for whoever writes it.
+/// The desired status of an object. The status writer adds timestamps and addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Finding {
-    /// `GatewayClass`, `Gateway`, `BackendTLSPolicy` or that of a route.
+pub struct StatusUpdate {
+    /// `GatewayClass`, `Gateway`, `BackendTLSPolicy` or a route kind.
     pub kind: &'static str,
     pub namespace: String,
     pub name: String,
-    /// One that was made anew under the same name has no status yet.
+    /// Distinguishes a recreated object with the same name, which has no status yet.
     pub uid: Option<String>,
     pub status: Value,
-    /// Of a Gateway's listeners, as the status has them.
+    /// The ports of a Gateway's listeners, in the order of the status.
     pub ports: Vec<i32>,
-    /// Those that a Gateway asks for; any, where there is none.
+    /// The addresses that a Gateway requests. Empty means any.
     pub addresses: Vec<String>,
-    /// Those that a Gateway has for itself, where it gets such.
+    /// The Gateway's dedicated addresses, if Gateways get them.
     pub own: Option<Vec<String>>,
 }
 
-/// Makes a condition that holds one that does not.
-fn deny(conditions: &mut Value, kind: &str, reason: &str, message: &str) {
+/// Changes a condition from `True` to `False`.
+fn set_condition_false(conditions: &mut Value, kind: &str, reason: &str, message: &str) {
     let all = conditions.as_array_mut().into_iter().flatten();
     for one in all.filter(|one| one["type"] == kind && one["status"] == "True") {
         (one["status"], one["reason"], one["message"]) = (json!("False"), json!(reason), json!(message));
     }
 }
 
-fn holds(conditions: &Value, kind: &str) -> bool {
+fn is_condition_true(conditions: &Value, kind: &str) -> bool {
     conditions.as_array().into_iter().flatten().any(|one| one["type"] == kind && one["status"] == "True")
 }
 
-impl Finding {
+impl StatusUpdate {
     fn new(kind: &'static str, meta: &ObjectMeta, status: Value) -> Self {
         let (namespace, name) = names(meta);
         Self { kind, namespace, name, uid: meta.uid.clone(), status, ..Self::default() }
     }
 
-    /// The same where no node can open these ports.
-    pub fn without(&self, closed: &BTreeSet<i32>) -> Self {
+    /// The status if no node can open the ports in `closed`.
+    pub fn with_unavailable_ports(&self, closed: &BTreeSet<i32>) -> Self {
         let mut finding = self.clone();
         if self.ports.iter().all(|port| !closed.contains(port)) {
             return finding;
         }
         let listeners = finding.status["listeners"].as_array_mut().into_iter().flatten();
         for (listener, _) in listeners.zip(&self.ports).filter(|(_, port)| closed.contains(*port)) {
-            let message = "something else has the port on all nodes: their events say what";
-            deny(&mut listener["conditions"], "Accepted", UNAVAILABLE, message);
-            deny(&mut listener["conditions"], "Programmed", "Invalid", "");
+            let message = "the port is in use on every node; see the nodes' events for what is using it";
+            set_condition_false(&mut listener["conditions"], "Accepted", UNAVAILABLE, message);
+            set_condition_false(&mut listener["conditions"], "Programmed", "Invalid", "");
         }
         let mut listeners = finding.status["listeners"].as_array().into_iter().flatten();
-        let is_open = listeners.any(|listener| holds(&listener["conditions"], "Accepted"));
+        let is_open = listeners.any(|listener| is_condition_true(&listener["conditions"], "Accepted"));
         let conditions = &mut finding.status["conditions"];
         for one in conditions.as_array_mut().into_iter().flatten() {
             if one["type"] == "Accepted" && one["status"] == "True" {
@@ -131,14 +133,15 @@ impl Finding {
             }
         }
         if !is_open {
-            deny(conditions, "Accepted", NOT_VALID, "");
-            deny(conditions, "Programmed", "Invalid", "");
+            set_condition_false(conditions, "Accepted", NOT_VALID, "");
+            set_condition_false(conditions, "Programmed", "Invalid", "");
         }
         finding
     }
 
-    /// The status of a Gateway: it is reached at the addresses that it asks for, else at its own, else at those of the nodes.
-    pub fn reached_at(&self, nodes: &[&str]) -> Value {
+    /// A Gateway's status with its addresses: the requested ones, or else its dedicated ones, or else those of the
+    /// nodes.
+    pub fn status_with_addresses(&self, nodes: &[&str]) -> Value {
         let mut status = self.status.clone();
         let own: Vec<&str> = self.own.iter().flatten().map(String::as_str).collect();
         let (found, strange) = if self.addresses.is_empty() {
@@ -150,19 +153,21 @@ impl Finding {
         };
         if let Some(strange) = strange {
             let message = format!(
-                "{strange} is no address of the nodes that serve Gateways, and none that --load-balancer-pool has to give"
+                "{strange} is neither an address of a node that serves Gateways nor available from \
+                 --load-balancer-pool"
             );
-            deny(&mut status["conditions"], "Programmed", "AddressNotUsable", &message);
+            set_condition_false(&mut status["conditions"], "Programmed", "AddressNotUsable", &message);
         } else if found.is_empty() && self.own.is_some() {
-            let message = "it has no address of --load-balancer-pool yet: events of its Service say why";
-            deny(&mut status["conditions"], "Programmed", "AddressNotAssigned", message);
+            let message =
+                "no address from --load-balancer-pool is assigned yet; see the events of the Gateway's Service";
+            set_condition_false(&mut status["conditions"], "Programmed", "AddressNotAssigned", message);
         }
         status["addresses"] = found.into_iter().map(|ip| json!({"type": "IPAddress", "value": ip})).collect();
         status
     }
 }
 
-/// `status` is `True` or `False`.
+/// Builds a status condition.
 fn condition(kind: &str, holds: bool, reason: &str, message: &str, meta: &ObjectMeta) -> Value {
     let status = if holds { "True" } else { "False" };
     let generation = meta.generation.unwrap_or_default();
@@ -183,12 +188,12 @@ impl Gateways {
         self.own().is_empty()
     }
 
-    /// What the status of rk's classes says.
-    pub fn accepted(&self) -> Vec<Finding> {
+    /// The status of rk's GatewayClasses.
+    pub fn accepted(&self) -> Vec<StatusUpdate> {
         self.own_classes().map(|class| accepted(class)).collect()
     }
 
-    /// Those that are rk's, the oldest first.
+    /// The Gateways that rk serves, oldest first.
     pub fn own(&self) -> Vec<&Arc<Gateway>> {
         let classes: BTreeSet<_> = self.own_classes().filter_map(|class| class.metadata.name.as_deref()).collect();
         let is_own = |gateway: &&Arc<Gateway>| {
@@ -204,7 +209,7 @@ impl Gateways {
         let mut names = BTreeSet::new();
         for gateway in self.own() {
             let home = gateway.metadata.namespace.as_deref().unwrap_or_default();
-            let all = certificates(gateway).chain(demands::client_certificate(gateway));
+            let all = certificates(gateway).chain(gateway_spec::client_certificate(gateway));
             let allowed = all.filter(|to| self.permits("Gateway", home, "Secret", to));
             names.extend(allowed.map(|to| (to.namespace.unwrap_or_else(|| home.to_owned()), to.name)));
         }
@@ -216,87 +221,105 @@ impl Gateways {
         names
     }
 
-    /// Whether an object of a kind and namespace may refer to another: in its own namespace, or where a grant allows it.
+    /// Whether an object may refer to another: in its own namespace, or where a ReferenceGrant permits it.
     fn permits(&self, kind: &str, home: &str, target: &str, to: &Reference) -> bool {
         let namespace = to.namespace.as_deref().unwrap_or(home);
         permit(&self.grants, (GROUP, kind, home), ("", target, namespace, &to.name))
     }
 
-    /// What is rk's of them, in pieces for nodes, and what their status says.
-    pub fn compile(&self, around: &Around<'_>) -> (Pieces, Vec<Finding>) {
-        let mut pieces = Pieces::new();
+    /// Returns the table entries and status updates of rk's Gateways.
+    pub fn compile(&self, inputs: &CompileInputs<'_>) -> (TableEntries, Vec<StatusUpdate>) {
+        let mut pieces = TableEntries::new();
         let mut findings = self.accepted();
-        let (gateways, mut doors) = (self.own(), Vec::new());
-        let (mut entrances, mut claims) = (Entrances::default(), Claims::default());
-        let (seats, sets) = (self.seats(&gateways, around), self.sets(&gateways));
-        for (at, (gateway, seat)) in gateways.iter().copied().zip(&seats).enumerate() {
-            // So that the ports are open, whether or not something leads further.
-            pieces.insert(format!("route/{}/gateway", age(&gateway.metadata)), Piece::Routes(Vec::new()));
+        let (gateways, mut listeners) = (self.own(), Vec::new());
+        let (mut entrances, mut claims) = (ListenerPorts::default(), AcceptedListeners::default());
+        let (seats, sets) = (self.bindings(&gateways, inputs), self.sets(&gateways));
+        for (at, (gateway, binding)) in gateways.iter().copied().zip(&seats).enumerate() {
+            // An empty entry opens the ports even if there are no routes.
+            pieces.insert(format!("route/{}/gateway", age(&gateway.metadata)), TableEntry::Routes(Vec::new()));
             for listener in &gateway.spec.listeners {
-                let whose = Whose { kind: "Gateway", gateway, root: gateway, at, seat };
-                doors.push(self.door(whose, listener, around, &mut pieces, (&mut entrances, &mut claims)));
+                let whose = ListenerOwner { kind: "Gateway", gateway, root: gateway, at, binding };
+                listeners.push(self.resolve_listener(
+                    whose,
+                    listener,
+                    inputs,
+                    &mut pieces,
+                    (&mut entrances, &mut claims),
+                ));
             }
         }
-        for Set { gateway, root, at, .. } in sets.iter().filter(|set| set.is_allowed) {
+        for ListenerSetView { gateway, root, at, .. } in sets.iter().filter(|set| set.is_allowed) {
             for listener in &gateway.spec.listeners {
-                let whose = Whose { kind: "ListenerSet", gateway, root, at: *at, seat: &seats[*at] };
-                doors.push(self.door(whose, listener, around, &mut pieces, (&mut entrances, &mut claims)));
+                let whose = ListenerOwner { kind: "ListenerSet", gateway, root, at: *at, binding: &seats[*at] };
+                listeners.push(self.resolve_listener(
+                    whose,
+                    listener,
+                    inputs,
+                    &mut pieces,
+                    (&mut entrances, &mut claims),
+                ));
             }
         }
-        if !entrances.doors.is_empty() {
-            pieces.insert("doors".to_owned(), Piece::Doors(entrances.doors));
+        if !entrances.http_ports.is_empty() {
+            pieces.insert("doors".to_owned(), TableEntry::Doors(entrances.http_ports));
         }
-        pieces.extend(seats::led(&doors));
-        pieces.extend(seats::received(&doors, around));
-        let identities = seats.iter().filter_map(|seat| seat.identity.clone()).collect();
-        let mut places: HashMap<_, Vec<usize>> = HashMap::new();
-        for (at, door) in doors.iter().enumerate() {
-            places.entry(names(&door.gateway.metadata)).or_default().push(at);
+        pieces.extend(addresses::redirected_addresses(&listeners));
+        pieces.extend(addresses::listener_placeholders(&listeners, inputs));
+        let identities = seats.iter().filter_map(|binding| binding.identity.clone()).collect();
+        let mut by_owner: HashMap<_, Vec<usize>> = HashMap::new();
+        for (at, door) in listeners.iter().enumerate() {
+            by_owner.entry(names(&door.gateway.metadata)).or_default().push(at);
         }
-        let scene = Scene { doors, places, policies: Policies::new(&self.policies), identities };
-        let mut guests: Vec<_> = self.guests().collect();
+        let scene = ListenerIndex { listeners, by_owner, policies: Policies::new(&self.policies), identities };
+        let mut guests: Vec<_> = self.route_views().collect();
         guests.sort_by_key(|guest| age(guest.meta));
-        let mut entered = Entered::default();
+        let mut entered = Attachments::default();
         for guest in &guests {
-            findings.extend(self.attach(guest, &scene, around, &mut pieces, &mut entered));
+            findings.extend(self.attach(guest, &scene, inputs, &mut pieces, &mut entered));
         }
-        let of_sets: Vec<Finding> = sets.iter().map(|set| sets::told(set, &seats[set.at], &scene, &entered)).collect();
+        let of_sets: Vec<StatusUpdate> =
+            sets.iter().map(|set| listener_sets::listener_set_status(set, &seats[set.at], &scene, &entered)).collect();
         let mut counts = vec![0; gateways.len()];
-        let attached = sets.iter().zip(&of_sets).filter(|(_, told)| holds(&told.status["conditions"], "Accepted"));
+        let attached =
+            sets.iter().zip(&of_sets).filter(|(_, told)| is_condition_true(&told.status["conditions"], "Accepted"));
         attached.for_each(|(set, _)| counts[set.at] += 1);
-        for ((gateway, seat), count) in gateways.iter().copied().zip(&seats).zip(counts) {
-            let own = self.pool.then(|| seat.own.iter().map(ToString::to_string).collect());
-            let mut finding = Finding { own, ..gateway_status(("Gateway", gateway), seat, &scene, &entered) };
+        for ((gateway, binding), count) in gateways.iter().copied().zip(&seats).zip(counts) {
+            let own = self.pool.then(|| binding.own.iter().map(ToString::to_string).collect());
+            let mut finding = StatusUpdate { own, ..gateway_status(("Gateway", gateway), binding, &scene, &entered) };
             if count > 0 {
                 finding.status["attachedListenerSets"] = json!(count);
             }
             findings.push(finding);
         }
         findings.extend(of_sets);
-        findings.extend(self.judge(&scene.policies, &entered.reached, around));
+        findings.extend(self.policy_statuses(&scene.policies, &entered.reached, inputs));
         (pieces, findings)
     }
 
-    /// A listener, with its certificates.
-    fn door<'a>(
+    /// Resolves a listener and its certificates.
+    fn resolve_listener<'a>(
         &self,
-        whose: Whose<'a>,
+        whose: ListenerOwner<'a>,
         listener: &'a Listener,
-        around: &Around<'_>,
-        pieces: &mut Pieces,
-        (entrances, claims): (&mut Entrances, &mut Claims),
-    ) -> Door<'a> {
-        let Whose { kind, gateway, root, at, seat } = whose;
+        inputs: &CompileInputs<'_>,
+        pieces: &mut TableEntries,
+        (entrances, claims): (&mut ListenerPorts, &mut AcceptedListeners),
+    ) -> ResolvedListener<'a> {
+        let ListenerOwner { kind, gateway, root, at, binding } = whose;
         let mode = listener.tls.as_ref().and_then(|tls| tls.mode.as_deref());
         let passes = listener.protocol == "TLS" && mode == Some("Passthrough");
-        let ends_tls = matches!(listener.protocol.as_str(), "HTTPS" | "TLS") && !passes;
-        let refused = self.refuse(gateway, listener, ends_tls, around);
+        let terminates_tls = matches!(listener.protocol.as_str(), "HTTPS" | "TLS") && !passes;
+        let refused = self.validate_listener(gateway, listener, terminates_tls, inputs);
         let refused = refused.or_else(|| claims.refusal(at, listener));
-        let is_asking = ends_tls && refused.is_none();
-        let asked = if is_asking { self.ask((root, gateway), listener, around, pieces) } else { Asked::default() };
-        let refused = refused.or(asked.refused).or_else(|| self.open(gateway, seat, listener, entrances));
+        let is_asking = terminates_tls && refused.is_none();
+        let asked = if is_asking {
+            self.client_validation((root, gateway), listener, inputs, pieces)
+        } else {
+            ClientValidation::default()
+        };
+        let refused = refused.or(asked.refused).or_else(|| self.open(gateway, binding, listener, entrances));
         if refused.is_none() {
-            claims.note(at, listener);
+            claims.record(at, listener);
         }
         let served = kinds(&listener.protocol);
         let wanted = listener.allowed_routes.as_ref().map(|allowed| allowed.kinds.as_slice()).unwrap_or_default();
@@ -307,90 +330,114 @@ impl Gateways {
         let own = served.iter().copied().filter(|kind| is_wanted(kind)).collect();
         let mut unresolved = None;
         if !served.is_empty() && !wanted.iter().all(is_served) {
-            unresolved = Some(("InvalidRouteKinds", format!("this listener is for {}", served.join(" and "))));
+            unresolved = Some(("InvalidRouteKinds", format!("this listener supports only {}", served.join(" and "))));
         }
         unresolved = unresolved.or(asked.unresolved);
-        if ends_tls && refused.is_none() {
-            let bad = self.certificates((kind, gateway), listener, around, pieces);
+        if terminates_tls && refused.is_none() {
+            let bad = self.certificates((kind, gateway), listener, inputs, pieces);
             unresolved = unresolved.or(bad);
         }
         let (clients, is_insecure) = (asked.name, asked.is_open && refused.is_none());
-        Door { kind, gateway, root, seat, listener, ends_tls, clients, is_insecure, refused, unresolved, kinds: own }
+        ResolvedListener {
+            kind,
+            gateway,
+            root,
+            binding,
+            listener,
+            terminates_tls,
+            clients,
+            is_insecure,
+            refused,
+            unresolved,
+            kinds: own,
+        }
     }
 
-    /// Why the listener is not served, wherever it is.
-    fn refuse(&self, gateway: &Gateway, listener: &Listener, ends_tls: bool, around: &Around<'_>) -> Option<Refusal> {
+    /// Why the listener is rejected, regardless of its port.
+    fn validate_listener(
+        &self,
+        gateway: &Gateway,
+        listener: &Listener,
+        terminates_tls: bool,
+        inputs: &CompileInputs<'_>,
+    ) -> Option<Refusal> {
         let home = gateway.metadata.namespace.as_deref().unwrap_or_default();
         let host = listener.hostname.as_deref().map(str::to_ascii_lowercase);
-        if host.is_some_and(|host| around.hosts.holder(&host, &[home]).is_some()) {
-            return Some((HOST_TAKEN, WHOSE));
+        if host.is_some_and(|host| inputs.hosts.conflicting_owner(&host, &[home]).is_some()) {
+            return Some((HOST_TAKEN, HOST_TAKEN_MESSAGE));
         }
         if kinds(&listener.protocol).is_empty() {
-            return Some(("UnsupportedProtocol", "HTTP, HTTPS, TLS, TCP and UDP are served"));
+            return Some(("UnsupportedProtocol", "the supported protocols are HTTP, HTTPS, TLS, TCP and UDP"));
         }
-        let of_tls = || demands::refusal_of_tls(gateway, listener).filter(|_| ends_tls);
-        demands::refusal(gateway).or_else(of_tls)
+        let of_tls = || gateway_spec::tls_refusal(gateway, listener).filter(|_| terminates_tls);
+        gateway_spec::refusal(gateway).or_else(of_tls)
     }
 
-    /// Opens the listener's port, or says why not.
-    fn open(&self, gateway: &Gateway, seat: &Seat, listener: &Listener, doors: &mut Entrances) -> Option<Refusal> {
+    /// Reserves the listener's port, or returns why it is unavailable.
+    fn open(
+        &self,
+        gateway: &Gateway,
+        seat: &GatewayBinding,
+        listener: &Listener,
+        doors: &mut ListenerPorts,
+    ) -> Option<Refusal> {
         let name = Some(&gateway.spec.gateway_class_name);
         let class = self.own_classes().find(|class| class.metadata.name.as_ref() == name);
-        let allowed = class.map_or("", |class| entrances::allowed(class));
+        let allowed = class.map_or("", |class| listener_ports::allowed(class));
         let wanted = (listener.port, listener.protocol.as_str());
         let opened = doors.open(&self.own_ports, allowed, wanted, seat.addresses.as_ref());
         opened.err().map(|why| (UNAVAILABLE, why))
     }
 }
 
-/// What routes come upon.
-struct Scene<'a> {
-    doors: Vec<Door<'a>>,
-    /// Those of each namespace and name.
-    places: HashMap<(String, String), Vec<usize>>,
+/// The listeners, policies and client certificates that routes attach to.
+struct ListenerIndex<'a> {
+    listeners: Vec<ResolvedListener<'a>>,
+    /// The indexes of the listeners of each namespace and name.
+    by_owner: HashMap<(String, String), Vec<usize>>,
     policies: Policies<'a>,
-    /// Certificates that Gateways show backends, by the Gateways.
+    /// The client certificates that Gateways present to backends, by Gateway.
     identities: BTreeMap<String, Certificate>,
 }
 
-impl<'a> Scene<'a> {
-    /// The listeners of a Gateway or set, with their places.
-    fn of(&self, kind: &str, owner: &(String, String)) -> Vec<(usize, &Door<'a>)> {
-        let all = self.places.get(owner).into_iter().flatten().map(|at| (*at, &self.doors[*at]));
+impl<'a> ListenerIndex<'a> {
+    /// The listeners of a Gateway or ListenerSet, with their indexes.
+    fn listeners_of(&self, kind: &str, owner: &(String, String)) -> Vec<(usize, &ResolvedListener<'a>)> {
+        let all = self.by_owner.get(owner).into_iter().flatten().map(|at| (*at, &self.listeners[*at]));
         all.filter(|(_, door)| door.kind == kind).collect()
     }
 }
 
-/// What has a listener: a Gateway, or a set that stands for one and belongs to `root`.
-struct Whose<'a> {
+/// The owner of a listener: a Gateway, or a ListenerSet that belongs to the Gateway `root`.
+struct ListenerOwner<'a> {
     kind: &'static str,
     gateway: &'a Gateway,
     root: &'a Gateway,
-    /// The root's place among those that are rk's.
+    /// The index of `root` among rk's Gateways.
     at: usize,
-    seat: &'a Seat,
+    binding: &'a GatewayBinding,
 }
 
-/// A listener of a Gateway, as it can be served.
-struct Door<'a> {
+/// A listener with its references resolved.
+struct ResolvedListener<'a> {
     kind: &'static str,
     gateway: &'a Gateway,
     root: &'a Gateway,
-    seat: &'a Seat,
+    binding: &'a GatewayBinding,
     listener: &'a Listener,
-    /// Clients come with TLS, which the proxy ends.
-    ends_tls: bool,
-    /// What they have to show, in the proxy's table.
+    /// Whether the proxy terminates TLS.
+    terminates_tls: bool,
+    /// The table key of the client certificate settings.
     clients: Option<String>,
-    /// They are asked for a certificate, and let in without a valid one.
+    /// Whether clients are asked for a certificate, but accepted without a valid one.
     is_insecure: bool,
     refused: Option<Refusal>,
     unresolved: Option<Problem>,
-    /// Of routes that it lets in.
+    /// The route kinds that may attach.
     kinds: Vec<&'static str>,
 }
 
-/// Routes that can be served by a protocol.
+/// The route kinds that a protocol supports.
 fn kinds(protocol: &str) -> &'static [&'static str] {
     match protocol {
         "HTTP" | "HTTPS" => &["HTTPRoute", "GRPCRoute"],
@@ -401,15 +448,20 @@ fn kinds(protocol: &str) -> &'static [&'static str] {
     }
 }
 
-fn accepted(class: &GatewayClass) -> Finding {
+fn accepted(class: &GatewayClass) -> StatusUpdate {
     let conditions = [condition("Accepted", true, "Accepted", "served by every node", &class.metadata)];
-    Finding::new("GatewayClass", &class.metadata, json!({"conditions": conditions}))
+    StatusUpdate::new("GatewayClass", &class.metadata, json!({"conditions": conditions}))
 }
 
-fn gateway_status((kind, gateway): (&str, &Gateway), seat: &Seat, scene: &Scene<'_>, entered: &Entered) -> Finding {
+fn gateway_status(
+    (kind, gateway): (&str, &Gateway),
+    seat: &GatewayBinding,
+    scene: &ListenerIndex<'_>,
+    entered: &Attachments,
+) -> StatusUpdate {
     let meta = &gateway.metadata;
-    let own = scene.of(kind, &names(meta)).into_iter();
-    // Only what a set adds in full counts as added.
+    let own = scene.listeners_of(kind, &names(meta)).into_iter();
+    // A ListenerSet counts as attached only if it is fully accepted.
     let is_set = kind == "ListenerSet";
     let (mut all_well, mut is_open) = (true, false);
     let (mut is_resolved, mut is_insecure) = (true, false);
@@ -448,7 +500,8 @@ fn gateway_status((kind, gateway): (&str, &Gateway), seat: &Seat, scene: &Scene<
             })
         })
         .collect();
-    let (reason, message) = demands::refusal(gateway).unwrap_or((if all_well { "Accepted" } else { NOT_VALID }, ""));
+    let (reason, message) =
+        gateway_spec::refusal(gateway).unwrap_or((if all_well { "Accepted" } else { NOT_VALID }, ""));
     let programmed = match is_open {
         true => "Programmed",
         false if is_set => NOT_VALID,
@@ -463,15 +516,417 @@ fn gateway_status((kind, gateway): (&str, &Gateway), seat: &Seat, scene: &Scene<
         condition("ResolvedRefs", unresolved.is_none(), resolved, why, meta),
     ];
     if is_insecure {
-        let message = "clients are let in without a valid certificate";
+        let message = "clients are accepted without a valid certificate";
         conditions.push(condition("InsecureFrontendValidationMode", true, "ConfigurationChanged", message, meta));
     }
     let ports = gateway.spec.listeners.iter().map(|listener| listener.port).collect();
     let status = json!({"conditions": conditions, "listeners": listeners});
-    let addresses = demands::addresses(gateway);
-    Finding { ports, addresses, ..Finding::new("Gateway", meta, status) }
+    let addresses = gateway_spec::addresses(gateway);
+    StatusUpdate { ports, addresses, ..StatusUpdate::new("Gateway", meta, status) }
 }
 
+/// Tests with a Gateway in namespace `infra` and routes in `shop`, which has the Services `old` and `new`.
 #[cfg(test)]
-#[path = "gateways_tests.rs"]
-mod tests;
+mod tests {
+    pub(super) use super::*;
+    pub(super) use crate::hosts::Hosts;
+    pub(super) use crate::namespace_budgets::Budgets;
+    pub(super) use k8s_openapi::api::core::v1::{ConfigMap, Service};
+    pub(super) use k8s_openapi::api::networking::v1::Ingress;
+    pub(super) use objects::endpoints::SlicesByService;
+    pub(super) use objects::load_balancers::{CONDITION, REASON_POOL_ADDRESS};
+    pub(super) use proxy::{L4Protocol, PathRule, Protocol, Route, Tunnel};
+    pub(super) use serde::de::DeserializeOwned;
+
+    pub(super) fn object<T: DeserializeOwned>(value: Value) -> Arc<T> {
+        Arc::new(serde_json::from_value(value).unwrap())
+    }
+
+    pub(super) fn world(listener: Value, route: Value) -> Gateways {
+        let refs = json!([{"name": "main", "namespace": "infra"}]);
+        let mut spec = json!({"parentRefs": refs});
+        spec.as_object_mut().unwrap().extend(route.as_object().unwrap().clone());
+        let class = json!({"metadata": {"name": "rk", "annotations": {"rk.io/ports": "8080"}}, "spec": {"controllerName": CONTROLLER}});
+        let gateway = json!({"gatewayClassName": "rk", "listeners": [listener]});
+        Gateways {
+            classes: vec![object(class)],
+            gateways: vec![object(json!({"metadata": {"namespace": "infra", "name": "main"}, "spec": gateway}))],
+            routes: vec![object(json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": spec}))],
+            ..Gateways::default()
+        }
+    }
+
+    pub(super) fn compiled(gateways: &Gateways) -> (Vec<Route>, Vec<StatusUpdate>) {
+        compiled_beside(gateways, &[])
+    }
+
+    pub(super) fn compiled_beside(gateways: &Gateways, ingresses: &[Arc<Ingress>]) -> (Vec<Route>, Vec<StatusUpdate>) {
+        let (pieces, findings) = compile_all(gateways, ingresses);
+        let routes = pieces.into_values().flat_map(|piece| match piece {
+            TableEntry::Routes(routes) => routes,
+            _ => Vec::new(),
+        });
+        (routes.collect(), findings)
+    }
+
+    /// The addresses of the Gateways' Services, by Gateway UID.
+    pub(super) const OWN: [(&str, &str); 2] = [("one", "192.0.2.240"), ("two", "192.0.2.241")];
+
+    pub(super) fn compile_all(gateways: &Gateways, ingresses: &[Arc<Ingress>]) -> (TableEntries, Vec<StatusUpdate>) {
+        compile_with_budgets(Budgets::default(), gateways, ingresses)
+    }
+
+    pub(super) fn compile_with_budgets(
+        budgets: Budgets,
+        gateways: &Gateways,
+        ingresses: &[Arc<Ingress>],
+    ) -> (TableEntries, Vec<StatusUpdate>) {
+        let service: Arc<Service> = object(json!({"spec": {"ports": [{"name": "web", "port": 80}]}}));
+        let entrance = |name: &str| {
+            let (_, ip) = OWN.into_iter().find(|(id, _)| name.strip_prefix("gateway-") == Some(*id))?;
+            let condition = json!({"type": CONDITION, "status": "True", "reason": REASON_POOL_ADDRESS, "message": "",
+            "lastTransitionTime": "2026-01-01T00:00:00Z"});
+            let status = json!({"loadBalancer": {"ingress": [{"ip": ip}]}, "conditions": [condition]});
+            Some(object(json!({ "status": status })))
+        };
+        let pem = authority();
+        let map = |name: &str| -> Option<Arc<ConfigMap>> {
+            let text = if name == "ca" { pem.as_str() } else { "rubbish" };
+            (name != "gone").then(|| object(json!({"data": {"ca.crt": text}})))
+        };
+        let around = CompileInputs {
+            classes: &[],
+            service: &|_, name| match name {
+                "old" | "new" => Some(Arc::clone(&service)),
+                _ => entrance(name),
+            },
+            slices: SlicesByService::new(&[]),
+            secret: &|_, _| None,
+            config_map: &|_, name| map(name),
+            grants: &gateways.grants,
+            hosts: &Hosts::new(ingresses, &[], gateways),
+            traefik: &crate::traefik::Traefik::default(),
+            budgets,
+        };
+        gateways.compile(&around)
+    }
+
+    pub(super) fn authority() -> String {
+        pki::Ca::from_pem(&pki::Ca::generate("test", jiff::Timestamp::now()).unwrap()).unwrap().cert_pem().to_owned()
+    }
+
+    pub(super) fn http(from: &str) -> Value {
+        json!({"name": "http", "port": 80, "protocol": "HTTP", "allowedRoutes": {"namespaces": {"from": from}}})
+    }
+
+    /// The reasons in the status of the route.
+    pub(super) fn reasons(findings: &[StatusUpdate]) -> Vec<&str> {
+        reasons_of("HTTPRoute", findings)
+    }
+
+    pub(super) fn reasons_of<'f>(kind: &str, findings: &'f [StatusUpdate]) -> Vec<&'f str> {
+        let route = findings.iter().find(|finding| finding.kind == kind).unwrap();
+        let conditions = route.status["parents"][0]["conditions"].as_array().unwrap();
+        conditions.iter().map(|condition| condition["reason"].as_str().unwrap()).collect()
+    }
+
+    #[test]
+    fn distributes_requests_by_weight() {
+        let backends = json!([{"name": "old", "port": 80, "weight": 9}, {"name": "new", "port": 80}]);
+        let path = json!({"type": "PathPrefix", "value": "/a"});
+        let rules = json!([{"matches": [{"path": path}], "backendRefs": backends}]);
+        let (routes, findings) = compiled(&world(http("All"), json!({"hostnames": ["shop.example"], "rules": rules})));
+        assert_eq!(reasons(&findings), ["Accepted", "ResolvedRefs"]);
+        let main = routes.iter().find(|route| route.canary.is_none()).unwrap();
+        let other = routes.iter().find(|route| route.canary.is_some()).unwrap();
+        assert_eq!((main.backend.as_str(), &main.path), ("backend/shop/new/80", &PathRule::Prefix("/a".to_owned())));
+        let canary = other.canary.as_ref().unwrap();
+        assert_eq!((other.backend.as_str(), canary.weight, canary.total), ("backend/shop/old/80", 9, 10));
+        let gateway = findings.iter().find(|finding| finding.kind == "Gateway").unwrap();
+        assert_eq!(gateway.status["listeners"][0]["attachedRoutes"], 1);
+    }
+
+    #[test]
+    fn route_status_explains_why_it_is_not_served() {
+        let rules = |name: &str| json!({"rules": [{"backendRefs": [{"name": name, "port": 80}]}]});
+        let tcp = json!({"name": "sctp", "port": 9000, "protocol": "SCTP"});
+        for (listener, route, wanted) in [
+            (http("Same"), rules("old"), ["NotAllowedByListeners", "ResolvedRefs"]),
+            (tcp, rules("old"), ["NoMatchingParent", "ResolvedRefs"]),
+            (http("All"), rules("gone"), ["Accepted", "BackendNotFound"]),
+        ] {
+            assert_eq!(reasons(&compiled(&world(listener, route)).1), wanted);
+        }
+    }
+
+    #[test]
+    fn cross_namespace_references_need_a_grant() {
+        let backends = json!([{"name": "old", "namespace": "other", "port": 80}]);
+        let mut world = world(http("All"), json!({"rules": [{"backendRefs": backends}]}));
+        assert_eq!(reasons(&compiled(&world).1), ["Accepted", "RefNotPermitted"]);
+        let from = json!([{"group": GROUP, "kind": "HTTPRoute", "namespace": "shop"}]);
+        let spec = json!({"from": from, "to": [{"group": "", "kind": "Service"}]});
+        world.grants.push(object(json!({"metadata": {"namespace": "other", "name": "g"}, "spec": spec})));
+        assert_eq!(reasons(&compiled(&world).1), ["Accepted", "ResolvedRefs"]);
+    }
+
+    #[test]
+    fn reports_every_dropped_rule() {
+        let rules = json!([
+            {"backendRefs": [{"name": "old", "port": 80}]},
+            {"filters": [{"type": "ExternalAuth"}]},
+            {"sessionPersistence": {"type": "Header"}},
+        ]);
+        let (_, findings) = compiled(&world(http("All"), json!({"rules": rules})));
+        let route = findings.iter().find(|finding| finding.kind == "HTTPRoute").unwrap();
+        let message = route.status["parents"][0]["conditions"][1]["message"].as_str().unwrap();
+        let parts: Vec<_> = message.split("; ").map(|part| part.split(':').next().unwrap()).collect();
+        assert_eq!(parts, ["Dropped Rule 1", "Dropped Rule 2"], "{message}");
+    }
+
+    #[test]
+    fn retry_attempts_are_capped() {
+        let retry = |wanted: Value| {
+            let rule = json!({"retry": wanted, "backendRefs": [{"name": "old", "port": 80}]});
+            let (routes, _) = compiled(&world(http("All"), json!({"rules": [rule]})));
+            let retry = routes[0].options.retry.clone().unwrap();
+            (retry.codes, retry.attempts, retry.pause)
+        };
+        assert_eq!(retry(json!({"codes": [500], "attempts": 3, "backoff": "1s"})), (vec![500], 3, 1000));
+        assert_eq!(retry(json!({"attempts": 1_000_000})), (Vec::new(), 10, 25));
+    }
+
+    #[test]
+    fn session_persistence_uses_a_cookie() {
+        let session =
+            json!({"sessionName": "mine", "absoluteTimeout": "1h", "cookieConfig": {"lifetimeType": "Permanent"}});
+        let one = json!({"name": "old", "port": 80});
+        let compile = |backends: Value| {
+            let rule = json!({"sessionPersistence": session, "backendRefs": backends});
+            let (routes, findings) = compiled(&world(http("All"), json!({"rules": [rule]})));
+            (routes[0].options.affinity.clone(), reasons(&findings)[0].to_owned())
+        };
+        let (affinity, reason) = compile(json!([one]));
+        let affinity = affinity.unwrap();
+        assert_eq!((affinity.cookie.as_str(), affinity.max_age, reason.as_str()), ("mine", Some(3600), "Accepted"));
+        assert_eq!(compile(json!([one, one])), (None, "UnsupportedValue".to_owned()));
+    }
+
+    #[test]
+    fn reports_invalid_patterns() {
+        for (pattern, wanted) in
+            [("a+", "Accepted"), ("(", "UnsupportedValue"), ("(?:a{999}){999}", "UnsupportedValue")]
+        {
+            let headers = json!([{"type": "RegularExpression", "name": "version", "value": pattern}]);
+            let rule = json!({"matches": [{"headers": headers}], "backendRefs": [{"name": "old", "port": 80}]});
+            let (_, findings) = compiled(&world(http("All"), json!({"rules": [rule]})));
+            assert_eq!(reasons(&findings), [wanted, "ResolvedRefs"], "{pattern}");
+        }
+    }
+
+    /// The spec of a route in namespace `shop`.
+    pub(super) fn within(mut spec: Value) -> Value {
+        spec["parentRefs"] = json!([{"name": "main", "namespace": "infra"}]);
+        json!({"metadata": {"namespace": "shop", "name": "other"}, "spec": spec})
+    }
+
+    #[test]
+    fn grpc_routes_use_http2_backends() {
+        let rules = json!([
+            {"matches": [{"method": {"service": "Cart", "method": "Add"}}], "backendRefs": [{"name": "old", "port": 80}]},
+            {"backendRefs": [{"name": "gone", "port": 80}]},
+        ]);
+        let mut world = world(http("All"), json!({"hostnames": ["shop.example"], "rules": [{}]}));
+        world.grpc_routes.push(object(within(json!({"hostnames": ["grpc.example"], "rules": rules}))));
+        let (routes, findings) = compiled(&world);
+        assert_eq!(reasons_of("GRPCRoute", &findings), ["Accepted", "BackendNotFound"]);
+        assert_eq!((&routes[0].path, routes[0].protocol), (&PathRule::Exact("/Cart/Add".to_owned()), Protocol::H2c));
+        assert_eq!(routes[1].backend, "backend/none", "clients are told that nobody is there");
+        assert_eq!(reasons(&findings)[0], "Accepted");
+        world.grpc_routes = vec![object(within(json!({"hostnames": ["shop.example"]})))];
+        assert_eq!(reasons(&compiled(&world).1)[0], "HostnameConflict", "one kind of routes has a host");
+    }
+
+    #[test]
+    fn tls_routes_split_connections_among_backends() {
+        let allowed = json!({"namespaces": {"from": "All"}});
+        let listener = json!({"name": "tls", "port": 443, "protocol": "TLS", "tls": {"mode": "Passthrough"}, "allowedRoutes": allowed});
+        let mut world = world(listener, json!({"rules": [{}]}));
+        let backends = json!([{"name": "old", "port": 80, "weight": 3}, {"name": "gone", "port": 80}]);
+        let route = json!({"hostnames": ["*.db.example"], "rules": [{"backendRefs": backends}]});
+        world.tls_routes.push(object(within(route)));
+        let (pieces, findings) = compile_all(&world, &[]);
+        assert_eq!(reasons_of("TLSRoute", &findings), ["Accepted", "BackendNotFound"]);
+        assert_eq!(reasons(&findings)[0], "NotAllowedByListeners");
+        let backends = vec![("backend/shop/old/80".to_owned(), 3), (String::new(), 1)];
+        let namespaces = vec!["shop".to_owned(), "infra".to_owned()];
+        let host = Some("**.db.example".to_owned());
+        let tunnel =
+            Tunnel { port: None, addresses: None, host, namespaces, ends_tls: false, bare: None, backends, gate: None };
+        assert!(pieces.values().any(|piece| *piece == TableEntry::Tunnels(vec![tunnel.clone()])), "{pieces:?}");
+        let gateway = findings.iter().find(|finding| finding.kind == "Gateway").unwrap();
+        assert_eq!(gateway.status["listeners"][0]["supportedKinds"], json!([{"group": GROUP, "kind": "TLSRoute"}]));
+    }
+
+    #[test]
+    fn listeners_open_dedicated_ports() {
+        let mut listener = http("All");
+        listener["port"] = json!(8080);
+        let gateways = world(listener, json!({"rules": [{"backendRefs": [{"name": "old", "port": 80}]}]}));
+        let (pieces, findings) = compile_all(&gateways, &[]);
+        assert!(pieces.values().any(|piece| *piece == TableEntry::Doors([(8080, false)].into())));
+        let port = |piece: &TableEntry| {
+            if let TableEntry::Routes(routes) = piece { routes.first()?.conditions.port } else { None }
+        };
+        assert_eq!(pieces.values().find_map(port), Some(8080));
+        let gateway = findings.iter().find(|finding| finding.kind == "Gateway").unwrap();
+        let accepted = |finding: &StatusUpdate| {
+            let condition = &finding.status["listeners"][0]["conditions"][0];
+            (condition["status"].clone(), condition["reason"].clone())
+        };
+        assert_eq!(accepted(&gateway.with_unavailable_ports(&[80].into())), (json!("True"), json!("Accepted")));
+        assert_eq!(accepted(&gateway.with_unavailable_ports(&[8080].into())), (json!("False"), json!(UNAVAILABLE)));
+    }
+
+    #[test]
+    fn route_cannot_take_host_of_another_namespace() {
+        let mut world = world(http("All"), json!({"hostnames": ["shop.example"], "rules": [{}]}));
+        let made = |namespace: &str, year: u16| json!({"namespace": namespace, "name": "web", "creationTimestamp": format!("{year}-01-01T00:00:00Z")});
+        let route = Arc::make_mut(&mut world.routes[0]);
+        route.metadata = serde_json::from_value(made("shop", 2026)).unwrap();
+        let spec = json!({"rules": [{"host": "shop.example"}]});
+        for (namespace, year, wanted) in [
+            ("other", 2025, "HostTaken"),
+            ("other", 2027, "Accepted"),
+            ("shop", 2025, "Accepted"),
+            ("infra", 2025, "Accepted"),
+        ] {
+            let ingress = object(json!({"metadata": made(namespace, year), "spec": spec}));
+            let (routes, findings) = compiled_beside(&world, &[ingress]);
+            assert_eq!(
+                (reasons(&findings)[0], routes.is_empty()),
+                (wanted, wanted == "HostTaken"),
+                "{namespace} {year}"
+            );
+        }
+    }
+
+    #[test]
+    fn rejects_route_that_exceeds_the_budget() {
+        let hosts: Vec<String> = (0..16).map(|at| format!("{at}.example")).collect();
+        let matches: Vec<Value> = (0..64).map(|at| json!({"path": {"value": format!("/{at}")}})).collect();
+        let backends: Vec<Value> = (0..16).map(|_| json!({"name": "old", "port": 80})).collect();
+        let rules = vec![json!({"matches": matches, "backendRefs": backends}); 16];
+        let (routes, findings) = compiled(&world(http("All"), json!({"hostnames": hosts, "rules": rules})));
+        assert_eq!((routes.len(), reasons(&findings)), (0, vec!["Accepted", TOO_LARGE]));
+    }
+
+    #[test]
+    fn a_gateway_is_accepted_if_one_of_its_listeners_is() {
+        let odd = json!({"name": "odd", "port": 1111, "protocol": "ODD"});
+        let of = |listeners: Value, more: Value| {
+            let mut world = world(http("All"), json!({"rules": [{}]}));
+            let mut spec = json!({"gatewayClassName": "rk", "listeners": listeners});
+            spec.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+            world.gateways = vec![object(json!({"metadata": {"namespace": "infra", "name": "main"}, "spec": spec}))];
+            compiled(&world).1.into_iter().find(|finding| finding.kind == "Gateway").unwrap()
+        };
+        let told = |status: &Value| {
+            let text = |at: usize, key: &str| status["conditions"][at][key].as_str().unwrap().to_owned();
+            [text(0, "status"), text(0, "reason"), text(1, "status"), text(1, "reason")]
+        };
+        assert_eq!(told(&of(json!([odd]), json!({})).status), ["False", "ListenersNotValid", "False", "Invalid"]);
+        let both = of(json!([http("All"), odd]), json!({"addresses": [{"value": "10.0.0.1"}]}));
+        assert_eq!(told(&both.status), ["True", "ListenersNotValid", "True", "Programmed"]);
+        assert_eq!(
+            told(&both.with_unavailable_ports(&[80].into()).status),
+            ["False", "ListenersNotValid", "False", "Invalid"]
+        );
+        assert_eq!(
+            both.status_with_addresses(&["10.0.0.1", "10.0.0.2"])["addresses"],
+            json!([{"type": "IPAddress", "value": "10.0.0.1"}])
+        );
+        assert_eq!(told(&both.status_with_addresses(&["10.0.0.2"]))[2..], ["False", "AddressNotUsable"]);
+        let parameters = json!({"infrastructure": {"parametersRef": {"group": "a.b", "kind": "C", "name": "d"}}});
+        assert_eq!(
+            told(&of(json!([http("All")]), parameters).status),
+            ["False", "InvalidParameters", "False", "Invalid"]
+        );
+    }
+
+    #[test]
+    fn most_specific_listener_gets_the_request() {
+        let mut gateways = world(http("All"), json!({"rules": [{"backendRefs": [{"name": "old", "port": 80}]}]}));
+        let hosts = [("any", ""), ("wide", "*.Shop.example"), ("near", "a.shop.example"), ("tls", "b.shop.example")];
+        let listener = |(name, host): (&str, &str)| {
+            let (port, protocol) = if name == "tls" { (443, "HTTPS") } else { (80, "HTTP") };
+            json!({"name": name, "hostname": host, "port": port, "protocol": protocol, "allowedRoutes": {"namespaces": {"from": "All"}}})
+        };
+        let spec = json!({"gatewayClassName": "rk", "listeners": hosts.map(listener)});
+        gateways.gateways = vec![object(json!({"metadata": {"namespace": "infra", "name": "main"}, "spec": spec}))];
+        let (routes, _) = compiled(&gateways);
+        let except = |host: Option<&str>| -> &[String] {
+            &routes.iter().find(|route| route.host.as_deref() == host).unwrap().conditions.except
+        };
+        assert_eq!(except(None), ["**.shop.example", "a.shop.example"]);
+        assert_eq!(except(Some("**.shop.example")), ["a.shop.example"]);
+        assert!(except(Some("a.shop.example")).is_empty());
+    }
+
+    #[test]
+    fn invalid_selector_matches_nothing_and_keeps_gateway() {
+        for (value, wanted) in [(json!("web"), "Accepted"), (json!(5), "NotAllowedByListeners")] {
+            let mut listener = http("Selector");
+            listener["allowedRoutes"]["namespaces"]["selector"] = json!({"matchLabels": {"tier": value}});
+            let mut world = world(listener, json!({"rules": [{}]}));
+            world.namespaces.push(object(json!({"metadata": {"name": "shop", "labels": {"tier": "web"}}})));
+            assert_eq!(reasons(&compiled(&world).1)[0], wanted);
+        }
+    }
+
+    #[test]
+    fn a_route_that_names_a_listener_twice_counts_once() {
+        let mut world = world(http("All"), json!({"rules": [{}]}));
+        let own = json!({"name": "main", "namespace": "infra"});
+        let section = json!({"name": "main", "namespace": "infra", "sectionName": "http"});
+        let spec = json!({"parentRefs": [own, section], "rules": [{}]});
+        world.routes = vec![object(json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": spec}))];
+        let (_, findings) = compiled(&world);
+        let gateway = findings.iter().find(|finding| finding.kind == "Gateway").unwrap();
+        assert_eq!(gateway.status["listeners"][0]["attachedRoutes"], 1);
+    }
+
+    #[test]
+    fn tcp_and_udp_routes_reach_their_backends() {
+        let allowed = json!({"namespaces": {"from": "All"}});
+        let listener =
+            |protocol: &str| json!({"name": protocol, "port": 8080, "protocol": protocol, "allowedRoutes": allowed});
+        let mut world = world(listener("TCP"), json!({"rules": [{}]}));
+        let mut gateway = Gateway::clone(&world.gateways[0]);
+        gateway.spec.listeners.push(serde_json::from_value(listener("UDP")).unwrap());
+        world.gateways = vec![Arc::new(gateway)];
+        let rules = || json!({"rules": [{"backendRefs": [{"name": "old", "port": 80}]}]});
+        world.tcp_routes.push(object(within(rules())));
+        world.udp_routes.push(object(within(rules())));
+        let (pieces, findings) = compile_all(&world, &[]);
+        assert_eq!(reasons_of("TCPRoute", &findings), ["Accepted", "ResolvedRefs"]);
+        assert_eq!(reasons_of("UDPRoute", &findings), ["Accepted", "ResolvedRefs"]);
+        let tunnels =
+            pieces.values().filter_map(|piece| if let TableEntry::Tunnels(all) = piece { all.first() } else { None });
+        let found: Vec<_> = tunnels.map(|tunnel| (tunnel.port, tunnel.bare, tunnel.backends[0].0.as_str())).collect();
+        let to = |kind| (Some(8080), Some(kind), "backend/shop/old/80");
+        assert_eq!(found, [to(L4Protocol::Tcp), to(L4Protocol::Udp)]);
+        assert!(pieces.values().any(|piece| *piece == TableEntry::Doors([(8080, false)].into())));
+    }
+
+    #[test]
+    fn recreated_object_gets_a_new_status() {
+        let told = |uid: &str| {
+            let mut world = world(http("All"), json!({"rules": [{}]}));
+            Arc::make_mut(&mut world.routes[0]).metadata.uid = Some(uid.to_owned());
+            compiled(&world).1
+        };
+        assert_eq!(told("a"), told("a"));
+        assert_ne!(told("a"), told("b"));
+    }
+}

@@ -1,16 +1,16 @@
-//! Which objects may refer to those of another namespace: that one says so, by ReferenceGrants. Pure.
+//! Checks cross-namespace references against the ReferenceGrants of the target namespace.
 
 use std::sync::Arc;
 
 use objects::gateway::ReferenceGrant;
 
-/// Who refers to something: group, kind and namespace.
+/// The referring object's group, kind and namespace.
 pub(super) type Referrer<'a> = (&'a str, &'a str, &'a str);
 
 pub(super) const INGRESSES: &str = "networking.k8s.io";
 pub(super) const TRAEFIK: &str = "traefik.io";
 
-/// `to`: group, kind, namespace and name.
+/// Whether the reference is permitted. `to` is the target's group, kind, namespace and name.
 pub(super) fn permit(grants: &[Arc<ReferenceGrant>], from: Referrer<'_>, to: (&str, &str, &str, &str)) -> bool {
     let (group, kind, home) = from;
     let (to_group, to_kind, namespace, name) = to;
@@ -36,7 +36,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_namespace_says_who_may_use_what_it_has() {
+    fn grant_permits_cross_namespace_references() {
         let from = json!([{"group": "networking.k8s.io", "kind": "Ingress", "namespace": "shop"}]);
         let to = json!([{"group": "", "kind": "Service", "name": "proxy"}]);
         let grant = json!({"metadata": {"namespace": "auth"}, "spec": {"from": from, "to": to}});

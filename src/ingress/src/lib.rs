@@ -1,23 +1,24 @@
-//! The Ingress and Gateway controller. It translates Ingresses, Gateway API routes and Traefik resources into routes for the
-//! `proxy` crate, writes their status, and gets their certificates through ACME.
+//! The Ingress and Gateway controller. It translates Ingresses, Gateway API routes and Traefik resources into routes
+//! for the `proxy` crate, writes their status, and gets their certificates through ACME.
 //!
 //! ```text
 //! on servers:  controller (watches the API) ─► compile, gateways, traefik ─► pieces ─┐ GET /rk/v1/ingress
 //! on nodes:                                            proxy::Proxy ◄─ pieces::table ◄┘
 //! ```
 //!
-//! Servers do the translation, so a node receives only the certificates that it serves and no other Secret. Nodes use only
-//! [`pieces`], the wire format. Only [`controller`] and `acme` do I/O.
+//! Servers do the translation, so a node receives only the certificates that it serves and no other Secret. Nodes use
+//! only [`table_delta`], the wire format. Only [`controller`] and `acme` do I/O.
 #![forbid(unsafe_code)]
 
 mod acme;
 mod annotations;
-pub mod budgets;
 pub mod classes;
+mod compat;
 pub mod compile;
 pub mod controller;
 pub mod gateways;
 mod grants;
 pub mod hosts;
-pub mod pieces;
+pub mod namespace_budgets;
+pub mod table_delta;
 pub mod traefik;

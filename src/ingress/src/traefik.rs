@@ -1,15 +1,15 @@
-//! IngressRoutes and Middlewares of Traefik, which people who come from k3s have beside their Ingresses. Pure.
+//! Traefik's IngressRoutes and Middlewares, for users who migrate from k3s.
 //!
-//! As there, a route is served to nobody while one of its middlewares is missing or cannot be followed.
+//! As in Traefik, a route denies all requests while one of its Middlewares is missing or cannot be applied.
 
-mod connections;
-mod errors;
+mod error_pages;
 mod headers;
 mod matches;
 mod middlewares;
 mod paths;
-mod security;
-mod traffic;
+mod rate_limit;
+mod tcp_middlewares;
+mod tls_options;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,40 +23,45 @@ use proxy::Conditions;
 
 use self::matches::named_hosts;
 pub(super) use self::matches::{Match, parse};
-pub(super) use self::paths::for_earlier;
-pub(super) use self::security::read as handshake;
-use super::budgets::Budget;
+pub(super) use self::paths::with_legacy_rewrite;
+pub(super) use self::tls_options::read as handshake;
 use super::classes::is_route_served;
+use super::namespace_budgets::Budget;
 
-/// What Ingresses write behind the name of a Middleware, which follows that of its namespace.
+/// The suffix of a Middleware reference in an Ingress annotation: `NAMESPACE-NAME@kubernetescrd`.
 const PROVIDER: &str = "@kubernetescrd";
 
-/// Characters before that: two names.
-const LONGEST: usize = 63 + 1 + 253;
+/// The maximum length of the namespace and name before the suffix.
+const MAX_REFERENCE_LENGTH: usize = 63 + 1 + 253;
 
-/// The namespace whose TLSOption and TLSStore called `default` count for all.
-const ADMINISTRATORS: &str = "kube-system";
-/// Many have the store here, as Traefik's manual does. It keeps nobody out.
-const USUAL: &str = "default";
+/// The namespace whose `default` TLSOption and TLSStore apply to all namespaces.
+const ADMIN_NAMESPACE: &str = "kube-system";
+/// The name of default objects. It is also the namespace where Traefik's manual puts the TLSStore, which is accepted
+/// because a store restricts nothing.
+const DEFAULT_NAME: &str = "default";
 
-/// As `namespace/name`.
+/// Objects by `namespace/name`.
 type ByName<T> = BTreeMap<String, Arc<T>>;
 
 fn key(meta: &ObjectMeta) -> String {
     format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
 }
 
-/// What an Ingress names, such as `shop-strip@kubernetescrd`, if it may. Where a `-` is part of a name, this stands for several: what may
-/// not be used takes nobody's place.
-fn listed<'a, T>(all: &'a ByName<T>, wanted: &str, permits: impl Fn(&str, &str) -> bool) -> Option<&'a Arc<T>> {
-    let wanted = wanted.strip_suffix(PROVIDER).filter(|wanted| wanted.len() <= LONGEST)?;
+/// Resolves a reference such as `shop-strip@kubernetescrd`. It is ambiguous if a name contains `-`, so an object that
+/// is not permitted never hides one that is.
+fn resolve_reference<'a, T>(
+    all: &'a ByName<T>,
+    wanted: &str,
+    permits: impl Fn(&str, &str) -> bool,
+) -> Option<&'a Arc<T>> {
+    let wanted = wanted.strip_suffix(PROVIDER).filter(|wanted| wanted.len() <= MAX_REFERENCE_LENGTH)?;
     let mut places = wanted.match_indices('-').map(|(at, _)| (&wanted[..at], &wanted[at + 1..]));
     places.find_map(|(home, name)| all.get(&format!("{home}/{name}")).filter(|_| permits(home, name)))
 }
 
 #[derive(Clone, Default)]
 pub struct Traefik {
-    /// Those that are rk's to serve.
+    /// The IngressRoutes that rk serves.
     pub routes: Vec<Arc<IngressRoute>>,
     pub tcp_routes: Vec<Arc<IngressRouteTCP>>,
     pub udp_routes: Vec<Arc<IngressRouteUDP>>,
@@ -77,7 +82,7 @@ impl Traefik {
         Self { routes, middlewares, ..Self::default() }
     }
 
-    /// With routes for what is no HTTP.
+    /// Adds the TCP and UDP routes.
     pub fn with_streams(
         mut self,
         tcp: Vec<Arc<IngressRouteTCP>>,
@@ -94,7 +99,7 @@ impl Traefik {
         Self { tcp_middlewares: all.into_iter().map(|one| (key(&one.metadata), one)).collect(), ..self }
     }
 
-    /// With what handshakes are to be like.
+    /// Adds the TLSOptions and TLSStores.
     pub fn with_tls(self, tls_options: Vec<Arc<TLSOption>>, tls_stores: Vec<Arc<TLSStore>>) -> Self {
         let tls_options = tls_options.into_iter().map(|one| (key(&one.metadata), one)).collect();
         Self { tls_options, tls_stores, ..self }
@@ -109,28 +114,29 @@ impl Traefik {
         self.tls_options.get(&format!("{namespace}/{name}")).map(|option| &**option)
     }
 
-    /// The one for routes of a namespace that name none.
-    pub(super) fn usual_tls_option(&self, namespace: &str) -> Option<&TLSOption> {
-        [namespace, ADMINISTRATORS].into_iter().find_map(|home| self.tls_option(home, USUAL))
+    /// The TLSOption for a namespace's routes that name none.
+    pub(super) fn default_tls_option(&self, namespace: &str) -> Option<&TLSOption> {
+        [namespace, ADMIN_NAMESPACE].into_iter().find_map(|home| self.tls_option(home, DEFAULT_NAME))
     }
 
-    /// As Ingresses name it.
+    /// Resolves a TLSOption reference from an Ingress annotation.
     pub(super) fn listed_tls_option(&self, wanted: &str, permits: impl Fn(&str, &str) -> bool) -> Option<&TLSOption> {
-        listed(&self.tls_options, wanted, permits).map(|option| &**option)
+        resolve_reference(&self.tls_options, wanted, permits).map(|option| &**option)
     }
 
-    /// The Secrets with certificates for whoever asks for a host without one, by namespace and name.
+    /// The Secrets with default certificates, by namespace and name.
     pub(super) fn default_certificates(&self) -> impl Iterator<Item = (&str, &str)> {
-        [ADMINISTRATORS, USUAL].into_iter().filter_map(move |home| {
+        [ADMIN_NAMESPACE, DEFAULT_NAME].into_iter().filter_map(move |home| {
             let is_usual = |store: &&Arc<TLSStore>| {
-                (store.metadata.namespace.as_deref(), store.metadata.name.as_deref()) == (Some(home), Some(USUAL))
+                (store.metadata.namespace.as_deref(), store.metadata.name.as_deref())
+                    == (Some(home), Some(DEFAULT_NAME))
             };
             let store = self.tls_stores.iter().find(is_usual)?;
             Some((home, store.spec["defaultCertificate"]["secretName"].as_str()?))
         })
     }
 
-    /// The Secrets that they name, by namespace and name.
+    /// The Secrets that the objects refer to, by namespace and name.
     pub fn secrets(&self) -> BTreeSet<(String, String)> {
         let http = self.routes.iter().map(|route| (&route.metadata, &route.spec));
         let tcp = self.tcp_routes.iter().map(|route| (&route.metadata, &route.spec));
@@ -151,16 +157,16 @@ impl Traefik {
     }
 }
 
-/// The hosts that a rule for connections names; none: any.
+/// The hosts that a TCP rule matches. `None` matches any host.
 pub(super) fn sni_hosts(rule: &str, budget: Budget<'_>) -> Result<Vec<Option<String>>, String> {
     let found = parse(&rule.replace("HostSNI(", "Host("), budget)?;
     if found.iter().any(|one| one.path.is_some() || one.conditions != Conditions::default()) {
-        return Err(format!("{rule}: of a connection nothing is known but HostSNI"));
+        return Err(format!("{rule}: TCP routes can match only on HostSNI"));
     }
     Ok(found.into_iter().map(|one| one.host).collect())
 }
 
-/// The hosts that an IngressRoute names, or an IngressRouteTCP.
+/// The hosts that an IngressRoute or IngressRouteTCP names.
 pub(super) fn hosts(spec: &IngressRouteSpec) -> BTreeSet<String> {
     spec.routes.iter().flat_map(|rule| named_hosts(&rule.matches)).collect()
 }
@@ -170,10 +176,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_takes_the_place_of_what_an_ingress_may_use() {
+    fn forbidden_object_does_not_hide_permitted_one() {
         let all: ByName<&str> = ["a/b-c", "a-b/c"].map(|key| (key.to_owned(), Arc::new(key))).into();
-        let found = |own: &str| listed(&all, "a-b-c@kubernetescrd", |home, _| home == own).map(|one| **one);
+        let found = |own: &str| resolve_reference(&all, "a-b-c@kubernetescrd", |home, _| home == own).map(|one| **one);
         assert_eq!([found("a"), found("a-b"), found("b")], [Some("a/b-c"), Some("a-b/c"), None]);
-        assert!(listed(&all, "a-b-c", |_, _| true).is_none());
+        assert!(resolve_reference(&all, "a-b-c", |_, _| true).is_none());
     }
 }

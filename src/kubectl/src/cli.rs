@@ -1,7 +1,7 @@
 //! The command line: the table of commands, flag parsing, flags that many commands share, and plugins.
 
-pub(crate) mod conflicts;
-pub(crate) mod dry;
+pub(crate) mod dry_run;
+pub(crate) mod flag_conflicts;
 pub(crate) mod flags;
 pub(crate) mod plugins;
 pub(crate) mod record;

@@ -3,7 +3,6 @@
 pub(crate) mod apply;
 pub(crate) mod auth;
 pub(crate) mod certificates;
-pub(crate) mod change;
 pub(crate) mod cluster;
 pub(crate) mod completion;
 pub(crate) mod config;
@@ -21,7 +20,8 @@ pub(crate) mod exec;
 pub(crate) mod explain;
 pub(crate) mod get;
 pub(crate) mod logs;
-pub(crate) mod on_node;
+pub(crate) mod node_exec;
+pub(crate) mod patching;
 pub(crate) mod port_forward;
 pub(crate) mod proxy;
 pub(crate) mod reconcile;

@@ -2,7 +2,7 @@
 
 pub(crate) mod manifests;
 pub(crate) mod pods;
+pub(crate) mod rbac_rules;
 pub(crate) mod resources;
-pub(crate) mod rules;
 pub(crate) mod session;
 pub(crate) mod watch;

@@ -1,17 +1,16 @@
-//! How a machine becomes a node: the agent shows the token, the server certifies the agent's keys.
+//! The agent join protocol: the agent presents a token, and the server signs the agent's keys.
 //!
-//! `GET /rk/v1/ca` gives the cluster's CA certificate to anyone; the agent checks it against the hash in its token
-//! before it sends anything. `POST /rk/v1/join` takes the token's user and secret (Basic authorization) and a
-//! [`JoinRequest`]; only public keys travel. A node renews its certificates by the same request, shown the one that it has
-//! instead of the token ([`renewal`]).
+//! `GET /rk/v1/ca` returns the cluster CA without authentication. The agent checks it against the hash in its token
+//! before it sends any secret. `POST /rk/v1/join` takes the token as Basic authorization and a [`JoinRequest`]. Private
+//! keys never leave the agent. Renewal uses the same request, authenticated with the current certificate ([`renewal`]).
 
 mod bootstrap;
 pub mod certificates;
 pub mod client;
 pub mod exclusion;
-pub mod former;
-pub mod going_over;
 pub mod identity;
+pub mod network_switch;
+pub mod previous_cas;
 pub mod renewal;
 pub mod server;
 
@@ -21,13 +20,13 @@ use std::net::IpAddr;
 
 pub const CA_PATH: &str = "/rk/v1/ca";
 pub const JOIN_PATH: &str = "/rk/v1/join";
-/// GET: those that are shut out. DELETE of one: shuts it out. POST to one: lets it in again. For administrators.
+/// The admin API for excluded nodes: GET lists them, DELETE excludes a node, and POST admits it again.
 pub const NODES_PATH: &str = "/rk/v1/nodes";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct JoinRequest {
     pub(crate) node: String,
-    /// A secret this machine made at its first join; ties the node's name to the machine.
+    /// A secret generated at the first join. It binds the node name to this machine.
     pub(crate) machine_secret: String,
     pub(crate) addresses: Vec<IpAddr>,
     /// PEM signing requests for the client and the serving certificate.
@@ -40,10 +39,10 @@ pub struct JoinResponse {
     pub(crate) client_cert: String,
     pub(crate) serving_cert: String,
     pub(crate) network: ClusterNetwork,
-    /// URLs of the cluster's servers, as far as the one that answers knows them.
+    /// The server URLs known to the responding server.
     #[serde(default)]
     pub(crate) servers: Vec<String>,
-    /// What the cluster trusts, PEM: it may go over to another authority.
+    /// The CA bundle as PEM. It changes during CA rotation.
     #[serde(default)]
     pub(crate) ca: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! The administrator's kubeconfig.
+//! Reads and writes the admin kubeconfig.
 
 use anyhow::{Context, anyhow, bail};
 use client::Kubeconfig;
@@ -8,120 +8,128 @@ use std::io::Read;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-/// A file that is there already and longer is no kubeconfig.
-const MOST: u64 = 1 << 20;
+/// A larger existing file is not treated as a kubeconfig.
+const MAX_KUBECONFIG_BYTES: u64 = 1 << 20;
 
-/// Reads the one that rk's own commands use.
+/// Reads the kubeconfig for rk's own commands.
 pub fn read(path: &Path) -> anyhow::Result<Kubeconfig> {
     Kubeconfig::parse(&pki::files::read(path)?).with_context(|| format!("read {}", path.display()))
 }
 
-/// Writes it with the wanted mode and group; it is born 0600, so a wider mode never precedes the owner's wish. What else is in the
-/// file stays, and so does its owner: it may be somebody's `~/.kube/config`.
+/// Writes the kubeconfig with the given mode and group. The file is created with mode 0600 and widened afterwards.
+/// Other entries and the owner are preserved, because it may be a user's `~/.kube/config`.
 pub fn write(path: &Path, config: &Kubeconfig, mut mode: u32, mut group: Option<u32>) -> anyhow::Result<()> {
     let (mut text, mut owner) = (config.render(), None);
-    if let Some((file, about)) = open(path) {
-        owner = owner_of(path, &about);
-        let both =
-            if is_trusted(path, &about) { merged(path, file, config) } else { Err(anyhow!("it is another user's")) };
+    if let Some((file, metadata)) = open(path) {
+        owner = owner_of(path, &metadata);
+        let both = if is_trusted(path, &metadata) {
+            merged(path, file, config)
+        } else {
+            Err(anyhow!("the file belongs to another user"))
+        };
         match both {
             Ok(both) => text = both,
             Err(error) => set_aside(path, &error)?,
         }
-        if Kubeconfig::is_of_several(&text) {
-            (mode, group) = no_wider(path, &about, mode, group);
+        if Kubeconfig::has_multiple_users(&text) {
+            (mode, group) = restrict_permissions(path, &metadata, mode, group);
         }
     }
-    tell_of_losses(path, owner);
+    warn_before_replacing(path, owner);
     pki::files::write_private(path, text.as_bytes())?;
-    // By the open file: in somebody's own folder the name could lead elsewhere by now.
-    let (file, born) = open(path).with_context(|| format!("{} was replaced meanwhile", path.display()))?;
+    // Use the open file, because the directory's owner could have replaced the path.
+    let (file, born) =
+        open(path).with_context(|| format!("{} was replaced while it was being written", path.display()))?;
     let owner = owner.filter(|owner| *owner != born.uid());
     if owner.is_some() || group.is_some() {
-        fchown(&file, owner, group).with_context(|| format!("give {} to its owner and group", path.display()))?;
+        fchown(&file, owner, group).with_context(|| format!("set the owner and group of {}", path.display()))?;
     }
     file.set_permissions(Permissions::from_mode(mode))
         .with_context(|| format!("set mode {mode:o} on {}", path.display()))
 }
 
-/// The mode and group of a file that has other clusters' keys: nobody reads it who could not before.
-fn no_wider(path: &Path, before: &Metadata, mode: u32, group: Option<u32>) -> (u32, Option<u32>) {
+/// Limits mode and group so that no additional user can read other clusters' credentials.
+fn restrict_permissions(path: &Path, before: &Metadata, mode: u32, group: Option<u32>) -> (u32, Option<u32>) {
     let is_for_others = mode & 0o070 != 0 && group.is_some_and(|group| group != before.gid());
     if mode & !before.mode() & 0o077 == 0 && !is_for_others {
         return (mode, group);
     }
-    tracing::warn!(file = %path.display(), "the kubeconfig has the keys of other clusters: it is not opened to more users than before");
+    tracing::warn!(file = %path.display(), "the kubeconfig contains credentials of other clusters; not widening its permissions");
     (mode & (before.mode() | 0o700), Some(before.gid()))
 }
 
-/// Of a file that is about to be replaced by one of `owner`'s, or else of this process's.
-fn tell_of_losses(path: &Path, owner: Option<u32>) {
-    let Ok(about) = path.symlink_metadata() else { return };
-    if about.is_symlink() {
-        tracing::warn!(file = %path.display(), "the kubeconfig replaces a link: name what that led to, to have rk's cluster added there");
-    } else if about.uid() != owner.unwrap_or_else(|| nix::unistd::geteuid().as_raw()) {
-        tracing::warn!(file = %path.display(), user = about.uid(), "the kubeconfig is no longer its owner's, as it lies in another's folder");
+/// Warns if the write will replace a symlink or change the file's owner.
+fn warn_before_replacing(path: &Path, owner: Option<u32>) {
+    let Ok(metadata) = path.symlink_metadata() else { return };
+    if metadata.is_symlink() {
+        tracing::warn!(file = %path.display(), "replacing a symlink with the kubeconfig; to merge into the link's target, pass the target to \
+             --write-kubeconfig");
+    } else if metadata.uid() != owner.unwrap_or_else(|| nix::unistd::geteuid().as_raw()) {
+        tracing::warn!(file = %path.display(), user = metadata.uid(), "the kubeconfig's owner changes because that user does not own its directory");
     }
 }
 
-/// What is there, if it is a file. In somebody's own folder, a link could lead to what he may not read, and a pipe never end.
+/// Opens the path if it is a regular file. A user could plant a symlink to a file they cannot read, or a FIFO that
+/// blocks.
 fn open(path: &Path) -> Option<(File, Metadata)> {
     let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK;
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path).ok()?;
-    let about = file.metadata().ok().filter(Metadata::is_file)?;
-    Some((file, about))
+    let metadata = file.metadata().ok().filter(Metadata::is_file)?;
+    Some((file, metadata))
 }
 
-/// Whose file it is and stays. Only in his own folder: in one for all, anybody could have laid it there to get the key.
-fn owner_of(path: &Path, about: &Metadata) -> Option<u32> {
-    folder_of(path).map(|folder| folder.uid()).filter(|owner| *owner == about.uid())
+/// The owner to preserve, only if that user also owns the directory. In a shared directory, anyone could plant the file
+/// to get the key.
+fn owner_of(path: &Path, metadata: &Metadata) -> Option<u32> {
+    parent_metadata(path).map(|folder| folder.uid()).filter(|owner| *owner == metadata.uid())
 }
 
-/// Whether what is there may stay. In a folder for all, anybody could have laid it there, and kubectl runs the programs that it names.
-fn is_trusted(path: &Path, about: &Metadata) -> bool {
-    let is_for_all = folder_of(path).is_none_or(|folder| folder.mode() & 0o022 != 0);
-    !is_for_all || owner_of(path, about).is_some() || about.uid() == nix::unistd::geteuid().as_raw()
+/// Whether the existing content may be kept. In a shared directory anyone could plant it, and kubectl runs its exec
+/// plugins.
+fn is_trusted(path: &Path, metadata: &Metadata) -> bool {
+    let is_for_all = parent_metadata(path).is_none_or(|folder| folder.mode() & 0o022 != 0);
+    !is_for_all || owner_of(path, metadata).is_some() || metadata.uid() == nix::unistd::geteuid().as_raw()
 }
 
-fn folder_of(path: &Path) -> Option<Metadata> {
+fn parent_metadata(path: &Path) -> Option<Metadata> {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new(".")).metadata().ok()
 }
 
 fn merged(path: &Path, file: File, config: &Kubeconfig) -> anyhow::Result<String> {
     let mut there = String::new();
-    file.take(MOST + 1).read_to_string(&mut there)?;
-    if there.len() as u64 > MOST {
-        bail!("it is too long");
+    file.take(MAX_KUBECONFIG_BYTES + 1).read_to_string(&mut there)?;
+    if there.len() as u64 > MAX_KUBECONFIG_BYTES {
+        bail!("the file is too large");
     }
     let both = config.render_into(&there)?;
     if config.displaces(&there) {
-        let copy = beside(path, "before");
+        let copy = backup_path(path, "before");
         pki::files::write_private(&copy, there.as_bytes())?;
-        tracing::warn!(file = %path.display(), copy = %copy.display(), "another cluster of the same name is replaced");
+        tracing::warn!(file = %path.display(), copy = %copy.display(), "replacing another cluster of the same name in the kubeconfig; saved a copy of the old file");
     }
     Ok(both)
 }
 
-fn beside(path: &Path, word: &str) -> PathBuf {
+fn backup_path(path: &Path, word: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{word}-{}", Timestamp::now().as_second()));
     name.into()
 }
 
-/// What cannot be read is not lost, and keeps no server from starting.
+/// Renames an unusable file, so that it is preserved and does not block startup.
 fn set_aside(path: &Path, error: &anyhow::Error) -> anyhow::Result<()> {
-    let aside = beside(path, "broken");
-    // Its causes may show what stands there.
-    tracing::warn!(file = %path.display(), aside = %aside.display(), %error, "set aside");
+    let aside = backup_path(path, "broken");
+    // Omit the error's sources, which may quote the file.
+    tracing::warn!(file = %path.display(), aside = %aside.display(), %error, "cannot merge into the existing kubeconfig; renaming it and writing a new one");
     std::fs::rename(path, aside).with_context(|| format!("move {} aside", path.display()))
 }
 
-/// The number of a group of this machine's, by its name or number.
+/// Resolves a group name or number to a GID.
 pub fn group(named: &str) -> anyhow::Result<u32> {
-    // Some names may be in another encoding.
+    // Read as bytes, because group names may not be UTF-8.
     let known = std::fs::read("/etc/group").unwrap_or_default();
     number(named, &String::from_utf8_lossy(&known))
-        .with_context(|| format!("--write-kubeconfig-group {named:?} is no group of /etc/group"))
+        .with_context(|| format!("--write-kubeconfig-group {named:?}: no such group in /etc/group"))
 }
 
 fn number(named: &str, known: &str) -> Option<u32> {
@@ -135,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_with_other_clusters_keeps_them_and_links_are_not_followed() {
+    fn preserves_other_clusters_and_does_not_follow_symlinks() {
         let folder = std::env::temp_dir().join(format!("rk-kubeconfig-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let (path, link) = (folder.join("config"), folder.join("link"));
@@ -153,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_folder_for_all_nothing_of_other_users_is_taken_over() {
+    fn ignores_other_users_files_in_shared_directories() {
         if !nix::unistd::geteuid().is_root() {
             println!("SKIPPED: giving files away takes root");
             return;
@@ -175,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_kubeconfig_is_set_aside() {
+    fn renames_an_invalid_kubeconfig() {
         let folder = std::env::temp_dir().join(format!("rk-kubeconfig-broken-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let path = folder.join("config");
@@ -193,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_keys_of_other_clusters_are_neither_lost_nor_opened_to_all() {
+    fn other_clusters_credentials_are_kept_private() {
         let folder = std::env::temp_dir().join(format!("rk-kubeconfig-others-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let path = folder.join("config");

@@ -1,8 +1,8 @@
 //! Cluster membership: how servers ([`members`]) and agents ([`join`]) join a cluster, and how they stay connected.
 //!
 //! This crate implements both sides of the join protocols, join tokens, certificate and key rotation, the Raft
-//! transport between servers ([`peers`]) and the tunnel from nodes to servers ([`tunnel`]). The executable passes its
-//! configuration in through [`options`], mounts the routes and starts the background tasks.
+//! transport between servers ([`raft_transport`]) and the tunnel from nodes to servers ([`tunnel`]). The executable
+//! passes its configuration in through [`options`], mounts the routes and starts the background tasks.
 #![forbid(unsafe_code)]
 
 pub mod https;
@@ -11,6 +11,6 @@ pub mod kubeconfig;
 pub mod members;
 pub mod network;
 pub mod options;
-pub mod peers;
+pub mod raft_transport;
 pub mod server_list;
 pub mod tunnel;

@@ -1,58 +1,57 @@
-//! Several servers, one cluster: how a server is let in, what it is given, and how it keeps its place.
+//! High availability: how a server joins the cluster and maintains its membership.
 //!
-//! ```text
-//! new server                                       any living server
-//!   GET  /rk/v1/ca         the CA, checked against the token's hash
-//!   POST /rk/v1/servers    the token (or a server's certificate) ─► keys, tokens, settings, cluster id
-//!   … opens its store as one that joins, and serves …
-//!   POST /rk/v1/members    its own server certificate, its id and address ─► a learner
-//!   … catches up, and makes itself a voter ([`presence`])
-//! ```
-//! Everything up to the last step may be cut at any moment and begun again. What is given out in the second step is the
-//! whole cluster: it goes to private files ([`kept`]) and never to a log.
+//! A new server talks to any running server:
+//! 1. `GET /rk/v1/ca` returns the CA, which is checked against the token's hash.
+//! 2. `POST /rk/v1/servers`, with the token or a server certificate, returns keys, tokens, settings and the cluster ID.
+//! 3. The new server opens an empty datastore and starts serving.
+//! 4. `POST /rk/v1/members`, with its server certificate, adds it as a Raft learner.
+//! 5. It catches up and promotes itself to a voter ([`self_registration`]).
+//!
+//! Every step before the last can be interrupted and repeated. Step 2 returns all of the cluster's secrets. They are
+//! written to private files ([`local_state`]) and never logged.
 
-pub mod authority;
+pub mod bootstrap;
 pub mod certificates;
+pub mod cluster_ca;
 pub mod credentials;
+pub mod custom_ca;
+pub mod dual_stack;
 pub mod encryption;
-pub mod enter;
-pub mod gate;
-pub mod given;
-pub mod kept;
-mod others;
-pub mod presence;
-pub mod record;
-mod sealed;
-pub mod second;
+pub mod join_api;
+pub mod local_state;
+mod peer_requests;
+mod seal;
+pub mod sealed_record;
+pub mod self_registration;
 pub mod tokens;
 
-use kept::Settings;
+use local_state::ClusterSettings;
 use serde::{Deserialize, Serialize};
 use storage::{ClusterId, Member, MemberId};
 
 pub const RAFT_PATH: &str = "/rk/v1/raft";
-pub const ENTER_PATH: &str = "/rk/v1/servers";
+pub const SERVER_JOIN_PATH: &str = "/rk/v1/servers";
 pub const TOKENS_PATH: &str = "/rk/v1/tokens";
 pub const MEMBERS_PATH: &str = "/rk/v1/members";
 pub const CERTIFICATES_PATH: &str = "/rk/v1/certificates";
 pub const ENCRYPTION_PATH: &str = "/rk/v1/encryption";
 
-/// What a machine says that wants to become a server of the cluster.
+/// The request to join the cluster as a server.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct EnterRequest {
+pub(crate) struct ServerJoinRequest {
     pub(crate) name: String,
     pub(crate) version: String,
-    /// The cluster must be of this generation at least: a server that is left behind itself lets nobody in.
+    /// The minimum cluster generation. A server from before a recovery must not admit others.
     #[serde(default)]
     pub(crate) generation: u64,
-    /// Whether its version reads what is stored encrypted.
+    /// Whether the joining version supports encryption at rest.
     #[serde(default)]
     pub(crate) decrypts: bool,
 }
 
-/// The cluster, for one who is let in. No `Debug`: these are its secrets.
+/// The bootstrap data for a joining server. Not `Debug`, because it holds the cluster's secrets.
 #[derive(Serialize, Deserialize)]
-pub struct Entered {
+pub struct ServerJoinResponse {
     pub(crate) cluster: u64,
     pub(crate) generation: u64,
     pub(crate) ca_cert: String,
@@ -60,26 +59,26 @@ pub struct Entered {
     pub(crate) service_account_key: String,
     pub(crate) server_token: String,
     pub(crate) node_token: String,
-    pub(crate) settings: Settings,
+    pub(crate) settings: ClusterSettings,
     /// `HOST:PORT` of each server.
     pub(crate) servers: Vec<String>,
 }
 
-impl Entered {
+impl ServerJoinResponse {
     pub(crate) fn cluster(&self) -> ClusterId {
         ClusterId { id: self.cluster, generation: self.generation }
     }
 }
 
-/// A server's place in the membership, as it tells it itself.
+/// The Raft ID, name and addresses that a server reports for itself.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct MemberRegistration {
     pub(crate) id: MemberId,
     pub(crate) name: String,
     pub(crate) addresses: Vec<String>,
 }
 
-impl Place {
+impl MemberRegistration {
     pub(crate) fn member(self) -> Member {
         Member { name: self.name, addresses: self.addresses }
     }

@@ -1,82 +1,82 @@
-//! Addresses and names of the whole cluster, and who connects its pods.
+//! The cluster's network settings: CIDRs, DNS and the pod network backend.
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Addresses and names that hold for the whole cluster; agents get them from the server when they join.
+/// The cluster-wide network settings. Agents get them from the server when they join.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ClusterNetwork {
-    /// Of the first address family, which pods, Services and nodes have in any case.
+    /// The pod CIDR of the primary IP family.
     pub cluster_cidr: IpNet,
     pub service_cidr: IpNet,
     pub dns: IpAddr,
     pub domain: String,
-    /// Left out where there is none: servers and agents of before know nothing of it.
+    /// The CIDRs of the secondary family. Omitted if unset, because older versions do not know the field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub second: Option<Second>,
-    /// Who connects pods.
+    pub second: Option<SecondaryCidrs>,
+    /// The pod network backend.
     #[serde(default, skip_serializing_if = "PodNetwork::is_default")]
     pub pods: PodNetwork,
-    /// Whether nodes leave Services to another program.
+    /// Whether another program replaces the built-in Service proxy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_kube_proxy: bool,
 }
 
 impl ClusterNetwork {
-    /// Pods' and Services' addresses, with what each range is for.
+    /// All pod and Service CIDRs, each with its purpose.
     pub fn ranges(&self) -> Vec<(&'static str, IpNet)> {
         self.families().flat_map(|(pods, services)| [("pods", pods), ("services", services)]).collect()
     }
 
-    /// The same of each address family, the first one first.
+    /// The pod and Service CIDRs of each IP family, primary first.
     pub fn families(&self) -> impl Iterator<Item = (IpNet, IpNet)> {
         let second = self.second.map(|second| (second.cluster_cidr, second.service_cidr));
         [(self.cluster_cidr, self.service_cidr)].into_iter().chain(second)
     }
 
-    /// Those of IPv4; `None`: it is a cluster of IPv6 alone.
-    pub fn four(&self) -> Option<(Ipv4Net, Ipv4Net)> {
+    /// The IPv4 CIDRs. `None` in an IPv6-only cluster.
+    pub fn ipv4_cidrs(&self) -> Option<(Ipv4Net, Ipv4Net)> {
         self.families().find_map(|both| match both {
             (IpNet::V4(pods), IpNet::V4(services)) => Some((pods, services)),
             _ => None,
         })
     }
 
-    /// Those of IPv6.
-    pub fn six(&self) -> Option<(Ipv6Net, Ipv6Net)> {
+    /// The IPv6 CIDRs.
+    pub fn ipv6_cidrs(&self) -> Option<(Ipv6Net, Ipv6Net)> {
         self.families().find_map(|both| match both {
             (IpNet::V6(pods), IpNet::V6(services)) => Some((pods, services)),
             _ => None,
         })
     }
 
-    pub fn is_ipv6_alone(&self) -> bool {
-        self.four().is_none()
+    pub fn is_ipv6_only(&self) -> bool {
+        self.ipv4_cidrs().is_none()
     }
 
-    pub fn begins_with_ipv6(&self) -> bool {
+    pub fn is_ipv6_primary(&self) -> bool {
         matches!(self.cluster_cidr, IpNet::V6(_))
     }
 
-    /// Whatever the environment says of proxies, none is asked for what is within the cluster.
+    /// Makes in-cluster addresses bypass any HTTP proxy.
     pub fn exempt_from_proxies(&self) {
         egress::exempt(self.ranges().into_iter().map(|(_, range)| range.to_string()));
         egress::exempt([self.domain.as_str(), ".svc"]);
     }
 }
 
-/// Who connects pods with each other.
+/// The pod network backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PodNetwork {
     #[default]
     Rk,
-    /// rk, without a tunnel to nodes that are in the same network.
+    /// Built-in, with direct routes to nodes in the same subnet.
     #[serde(rename = "host-gw")]
     HostGw,
-    /// rk, by WireGuard between nodes.
+    /// Built-in, encrypted with WireGuard between nodes.
     Wireguard,
-    /// The CNI plugins that each node has.
+    /// The CNI plugins installed on each node.
     Cni,
 }
 
@@ -85,8 +85,8 @@ impl PodNetwork {
         *self == Self::Rk
     }
 
-    /// Whether rk connects pods.
-    pub fn is_own(self) -> bool {
+    /// Whether this is one of rk's built-in backends.
+    pub fn is_built_in(self) -> bool {
         self != Self::Cni
     }
 }
@@ -102,9 +102,9 @@ impl std::fmt::Display for PodNetwork {
     }
 }
 
-/// The second address family of a cluster.
+/// The CIDRs of a dual-stack cluster's secondary IP family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Second {
+pub struct SecondaryCidrs {
     pub cluster_cidr: IpNet,
     pub service_cidr: IpNet,
 }

@@ -1,6 +1,6 @@
 //! The parts of the server and agent configuration that are needed to join a cluster.
 
-use crate::members::kept::Settings;
+use crate::members::local_state::ClusterSettings;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -21,7 +21,7 @@ pub struct ServerOptions {
 /// The configuration of a starting server. Joining a cluster updates it with the cluster-wide settings.
 pub trait LocalServer {
     /// Applies the cluster-wide `settings`. A flag that contradicts them is an error, unless `change` is true.
-    fn adopt(&mut self, settings: &Settings, change: bool) -> anyhow::Result<()>;
+    fn adopt(&mut self, settings: &ClusterSettings, change: bool) -> anyhow::Result<()>;
 
     /// The `HOST:PORT` at which other servers reach this one. It depends on the adopted settings.
     fn own_address(&self) -> String;

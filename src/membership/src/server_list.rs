@@ -1,32 +1,32 @@
-//! The list of the cluster's servers as this machine has it: learnt from the endpoints of the Service `kubernetes`,
-//! and kept on disk, so that an agent finds its cluster again when the server that it joined by is gone for good.
+//! Discovers the cluster's servers from the endpoints of the `kubernetes` Service and saves them, so that an agent
+//! still finds the cluster after the server it joined through is gone.
 
 use anyhow::Context;
 use client::backoff::{scatter, until};
 use client::{Informers, KnownServers, ServerList};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pki::files;
-use runtime::apart;
+use runtime::block_in_place;
 use std::borrow::Borrow;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Where the endpoints of all servers are.
+/// The Service whose endpoints are the servers.
 pub(crate) const NAMESPACE: &str = "default";
 pub(crate) const SERVICE: &str = "kubernetes";
 pub(crate) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
-/// Clients go to the servers of their choice when the list was the same for so long, and for so long again at most: a
-/// server that just came is busy enough.
-const CALM: Duration = Duration::from_secs(30);
+/// Clients rebalance after the list has been stable for this long, plus jitter of up to the same duration. A server
+/// that just started is busy.
+const REBALANCE_DELAY: Duration = Duration::from_secs(30);
 
 pub fn path(data_dir: &Path) -> PathBuf {
     data_dir.join("agent/servers.json")
 }
 
-/// What an earlier life of this machine knew. A file that cannot be read costs the list and nothing else.
+/// Loads the saved list. An unreadable file gives an empty list.
 pub fn load(path: &Path) -> KnownServers {
     let kept = files::read_if_present(path).map_err(anyhow::Error::from);
     let parsed = kept.and_then(|text| match text {
@@ -34,7 +34,7 @@ pub fn load(path: &Path) -> KnownServers {
         None => Ok(KnownServers::default()),
     });
     let mut known = parsed.unwrap_or_else(|error| {
-        tracing::warn!(error = format!("{error:#}"), "the kept list of servers is of no use; going by --server");
+        tracing::warn!(error = format!("{error:#}"), "cannot read the saved server list; using --server");
         KnownServers::default()
     });
     known.servers.retain(|server| is_url(server));
@@ -50,12 +50,12 @@ pub fn url(ip: IpAddr, port: u16) -> String {
     format!("https://{}", SocketAddr::new(ip, port))
 }
 
-/// The servers that the endpoints of the Service `kubernetes` name, of all the slices given.
-pub(crate) fn of_slices<S: Borrow<EndpointSlice>>(slices: impl IntoIterator<Item = S>) -> Vec<String> {
+/// The server URLs in the EndpointSlices of the `kubernetes` Service.
+pub(crate) fn from_endpoint_slices<S: Borrow<EndpointSlice>>(slices: impl IntoIterator<Item = S>) -> Vec<String> {
     let mut servers: Vec<String> = Vec::new();
     for slice in slices {
         let slice: &EndpointSlice = slice.borrow();
-        if !is_of_servers(slice) {
+        if !is_kubernetes_slice(slice) {
             continue;
         }
         let Some(port) = slice.ports.iter().flatten().find_map(|port| u16::try_from(port.port?).ok()) else { continue };
@@ -71,17 +71,16 @@ pub(crate) fn of_slices<S: Borrow<EndpointSlice>>(slices: impl IntoIterator<Item
     servers
 }
 
-fn is_of_servers(slice: &EndpointSlice) -> bool {
+fn is_kubernetes_slice(slice: &EndpointSlice) -> bool {
     let label = slice.metadata.labels.as_ref().and_then(|labels| labels.get(SERVICE_LABEL));
     slice.metadata.namespace.as_deref() == Some(NAMESPACE) && label.is_some_and(|service| service == SERVICE)
 }
 
-/// Keeps `list` up with the cluster, and the file at `path` up with the list, until the informers stop. The informer is
-/// the one that the node's services have anyway.
-pub async fn follow(list: ServerList, informers: Informers, path: Option<PathBuf>) {
+/// Updates `list` and the file at `path` until the informers stop. It shares the node's EndpointSlice informer.
+pub async fn watch(list: ServerList, informers: Informers, path: Option<PathBuf>) {
     let slices = informers.of::<EndpointSlice>();
     let mut changes = slices.subscribe();
-    keep(&list, path.as_deref());
+    save(&list, path.as_deref());
     slices.synced().await;
     let mut settle_at = None;
     loop {
@@ -89,31 +88,31 @@ pub async fn follow(list: ServerList, informers: Informers, path: Option<PathBuf
             change = changes.next() => change,
             () = until(settle_at) => {
                 settle_at = None;
-                list.settle();
+                list.rebalance();
                 continue;
             }
         };
         let Some(change) = change else { return };
-        if !is_of_servers(change.object()) {
+        if !is_kubernetes_slice(change.object()) {
             continue;
         }
-        if list.learn(of_slices(slices.in_namespace(NAMESPACE).iter().map(AsRef::as_ref))) {
-            tracing::info!(servers = %list.known().servers.join(" "), "the cluster's servers");
-            keep(&list, path.as_deref());
-            settle_at = Some(Instant::now() + CALM + scatter(CALM));
+        if list.learn(from_endpoint_slices(slices.in_namespace(NAMESPACE).iter().map(AsRef::as_ref))) {
+            tracing::info!(servers = %list.known().servers.join(" "), "updated the list of servers");
+            save(&list, path.as_deref());
+            settle_at = Some(Instant::now() + REBALANCE_DELAY + scatter(REBALANCE_DELAY));
         }
     }
 }
 
-/// Writes the list, if it differs from what is there.
-fn keep(list: &ServerList, path: Option<&Path>) {
+/// Writes the list if it changed.
+fn save(list: &ServerList, path: Option<&Path>) {
     let known = list.known();
     let Some(path) = path.filter(|path| !known.servers.is_empty() && load(path) != known) else { return };
     let written = serde_json::to_vec(&known)
         .map_err(anyhow::Error::from)
-        .and_then(|content| Ok(apart::run(|| files::write_private(path, &content))?));
+        .and_then(|content| Ok(block_in_place::run(|| files::write_private(path, &content))?));
     if let Err(error) = written {
-        tracing::warn!(error = format!("{error:#}"), "the list of servers is not kept on disk");
+        tracing::warn!(error = format!("{error:#}"), "cannot save the server list");
     }
 }
 
@@ -143,26 +142,29 @@ mod tests {
     }
 
     #[test]
-    fn servers_are_the_ready_endpoints_of_the_service_kubernetes() {
+    fn servers_are_ready_endpoints_of_kubernetes_service() {
         let slices = [
             slice(SERVICE, &[("10.0.0.2", true), ("10.0.0.1", true), ("10.0.0.3", false)]),
             slice("web", &[("10.42.0.9", true)]),
             slice(SERVICE, &[("fd00::1", true), ("not an address", true), ("10.0.0.1", true)]),
         ];
-        assert_eq!(of_slices(&slices), ["https://10.0.0.1:6443", "https://10.0.0.2:6443", "https://[fd00::1]:6443"]);
+        assert_eq!(
+            from_endpoint_slices(&slices),
+            ["https://10.0.0.1:6443", "https://10.0.0.2:6443", "https://[fd00::1]:6443"]
+        );
     }
 
     #[test]
-    fn the_list_survives_on_disk_and_a_damaged_file_does_no_harm() {
+    fn list_is_saved_and_a_damaged_file_is_ignored() {
         let folder = std::env::temp_dir().join(format!("rk-servers-{}", std::process::id()));
         let path = path(&folder);
         assert_eq!(load(&path), KnownServers::default());
         let list = ServerList::new(vec!["https://first:6443".into()]);
-        keep(&list, Some(&path));
+        save(&list, Some(&path));
         assert!(!path.exists(), "nothing is known yet");
         list.learn(vec!["https://10.0.0.1:6443".into(), "https://10.0.0.2:6443".into()]);
         list.learn(vec!["https://10.0.0.2:6443".into(), "https://10.0.0.3:6443".into()]);
-        keep(&list, Some(&path));
+        save(&list, Some(&path));
         assert_eq!(load(&path), list.known());
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         let again = ServerList::spread(vec!["https://first:6443".into()], "edge", load(&path));

@@ -1,4 +1,4 @@
-//! What a node is told at its start.
+//! The node agent's configuration.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,7 +13,7 @@ use runtime::spec::LogLimits;
 use rustls::SupportedCipherSuite;
 
 use crate::devices::topology::TopologyPolicy;
-use crate::network::trial::Mark;
+use crate::network::self_test::SelfTestMarker;
 
 /// Static settings of one node. `Default` gives rk's own names and paths; `name` and `ip` must be filled in.
 #[derive(Clone, Debug)]
@@ -22,24 +22,25 @@ pub struct NodeConfig {
     /// The address other nodes and the API server know this node by.
     pub ip: IpAddr,
     pub external_ip: Option<IpAddr>,
-    /// Of the other address family.
+    /// The external IP of the secondary address family.
     pub second_external_ip: Option<IpAddr>,
     /// `None`: the kernel's host name.
     pub hostname: Option<String>,
     pub labels: BTreeMap<String, String>,
-    /// Put on the node when it registers for the first time.
+    /// Applied when the node registers for the first time.
     pub taints: Vec<Taint>,
     pub cluster_domain: String,
-    /// Of the cluster's first address family.
+    /// The cluster DNS addresses in the primary address family.
     pub cluster_dns: Vec<IpAddr>,
-    /// By this address pods reach the DNS servers of other nodes when this node's does not answer. No Service has it.
+    /// The address at which pods reach the DNS servers of other nodes when this node's server does not respond. It is
+    /// never assigned to a Service.
     pub dns_elsewhere: Option<IpAddr>,
-    /// IPv6 is the cluster's first address family, and perhaps its only one.
+    /// IPv6 is the cluster's primary or only address family.
     pub ipv6_first: bool,
-    /// Which pods the node's informer sees. A server that watches all pods anyway shares that informer with
-    /// [`Scope::all`]; `None`: this node's only.
+    /// The scope of the node's pod informer. A server already watches all pods and shares that informer with
+    /// [`Scope::all`]. `None` means only this node's pods.
     pub pods: Option<Scope>,
-    /// A folder whose files are pods of this node, or one such file.
+    /// A directory of static pod manifests, or a single manifest file.
     pub static_pods: Option<PathBuf>,
     /// Volumes and other state of pods (`/var/lib/rk/agent`).
     pub root: PathBuf,
@@ -49,80 +50,84 @@ pub struct NodeConfig {
     pub log_limits: LogLimits,
     /// Absolute path in the cgroup hierarchies; must be the runtime's.
     pub cgroup_parent: String,
-    /// Where plugins look for the kubelet's sockets, `device-plugins` and `pod-resources`, and leave their own, in
-    /// `plugins_registry`; storage drivers mount volumes below it.
+    /// The kubelet's root directory. Plugins find the kubelet's sockets in `device-plugins` and `pod-resources`, and
+    /// create their own in `plugins_registry`. CSI drivers mount volumes below it.
     pub kubelet_root: PathBuf,
-    /// Where vendors describe devices (CDI); of two descriptions the later folder's counts.
+    /// Directories of CDI spec files. Later directories take precedence.
     pub cdi_folders: Vec<PathBuf>,
-    /// Where NVIDIA's GPUs are looked for, and how they are shared.
+    /// Discovery and sharing settings for NVIDIA GPUs.
     pub gpus: gpu::Settings,
-    /// Whether the devices of a container have to be near to each other.
+    /// The topology manager policy: whether a container's devices must be NUMA-aligned.
     pub topology: TopologyPolicy,
-    /// Seccomp profiles of type Localhost are below this.
+    /// The directory of seccomp profiles of type Localhost.
     pub seccomp_root: PathBuf,
     pub max_pods: u32,
-    /// Held back from pods: `cpu`, `ephemeral-storage`, `memory` (an eighth unless given, 512 MiB at most) and `pid` (a tenth
-    /// unless given).
+    /// Resources reserved for the system: `cpu`, `ephemeral-storage`, `memory` (default: an eighth, at most 512 MiB)
+    /// and `pid` (default: a tenth).
     pub reserved: BTreeMap<String, Quantity>,
     /// Sysctls pods may set beyond the safe ones; `*` at the end matches a prefix.
     pub allowed_sysctls: Vec<String>,
     pub parallel_pulls: usize,
     pub image_verification: ImageVerification,
-    /// Processes and threads that a pod may have at a time; 0: as many as there are for all pods.
+    /// The maximum number of processes and threads per pod. With 0, only the limit for all pods applies.
     pub pod_pids_limit: u32,
     /// The host's resolver configuration.
     pub resolv_conf: PathBuf,
-    /// The port told in `status.daemonEndpoints`; the API is reached through the agent's tunnel whatever it says.
+    /// The port reported in `status.daemonEndpoints`. Servers reach the kubelet API through the agent's tunnel
+    /// regardless.
     pub kubelet_port: u16,
-    /// What callers of that port may choose from; without one of a TLS version, that is off.
+    /// The cipher suites of the kubelet port. A TLS version without any suite is disabled.
     pub cipher_suites: Vec<SupportedCipherSuite>,
     /// `v1.37.0+rk1` and the like, as `kubectl get nodes` shows it.
     pub version: String,
     /// `node.kubernetes.io/instance-type`.
     pub instance_type: String,
     pub provider_id: Option<String>,
-    /// A cloud's own controller looks after the node: pods wait for it, and the addresses that it writes stay.
+    /// An external cloud controller manager initializes the node: pods wait for it, and the addresses that it writes
+    /// are preserved.
     pub cloud: bool,
-    /// The certificate by which the node calls servers, PEM; `None`: it needs none.
+    /// The node's client certificate file in PEM format, if it needs one.
     pub client_certificate: Option<PathBuf>,
     pub timing: Timing,
     pub eviction: Eviction,
     pub image_gc: ImageGc,
-    /// Whether the node remembers what it and its pods used.
+    /// Whether the node records the resource usage history of itself and its pods.
     pub history: bool,
-    /// Makes what pods get of networks that are not rk's own; `None`: they get nothing of these.
+    /// Runs CNI plugins to attach pods to networks that rk does not provide. `None` disables such networks.
     pub cni: Option<Cni>,
-    /// Others make the cluster's network, and its configuration lies in this folder; `None`: rk makes it.
+    /// The configuration directory of an external CNI plugin that provides the cluster network. `None`: rk provides the
+    /// network.
     pub network_folder: Option<PathBuf>,
-    /// Why this machine cannot run containers, if the node starts in spite of that: it is never ready then.
+    /// Why this host cannot run containers, if the node is started anyway. The node then never becomes ready.
     pub unfit: Option<String>,
-    /// Where it is kept that pods can run here; `None`: every start tries that.
-    pub mark: Option<Mark>,
-    /// Names the program of this machine that listens on a TCP port.
+    /// Where a successful runtime self-test is recorded. `None`: the self-test runs at every start.
+    pub mark: Option<SelfTestMarker>,
+    /// Returns the name of the host process that listens on a TCP port.
     pub port_owner: fn(u16) -> Option<String>,
 }
 
-/// Of which images that are here a pod has to show that it could pull them; upstream's
+/// For which locally present images a pod must prove that it could pull them. This is upstream's
 /// `imagePullCredentialsVerificationPolicy`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ImageVerification {
     Never,
-    /// Of those that a pod's pull has brought.
+    /// Verify images that were pulled for a pod.
     #[default]
     NotPreloaded,
-    /// The same, and of preloaded ones whose repositories are not listed; `/*` at the end stands for all below.
+    /// Also verify preloaded images whose repository is not listed. A trailing `/*` matches all repositories below the
+    /// prefix.
     NotListed(Vec<String>),
     Always,
 }
 
-/// How often things happen that do not follow from an event.
+/// The intervals of periodic tasks.
 #[derive(Clone, Debug)]
 pub struct Timing {
     pub lease_duration: Duration,
     pub lease_renewal: Duration,
-    /// The status is written on change, and after this long without one.
+    /// The status is written when it changes, and at this interval otherwise.
     pub status_refresh: Duration,
-    /// Pressure and disk usage are looked at this often.
+    /// The interval between checks of node pressure and disk usage.
     pub pressure_check: Duration,
 }
 
@@ -137,16 +142,16 @@ impl Default for Timing {
     }
 }
 
-/// When pods are evicted to save the machine.
+/// Thresholds for node-pressure eviction.
 #[derive(Clone, Debug)]
 pub struct Eviction {
     /// Bytes that must stay available.
     pub memory_available: u64,
-    /// Parts in a hundred of the file system, for pods' data and for images.
+    /// Percentages of the file systems for pod data and for images that must stay available.
     pub nodefs_available_percent: u8,
     pub imagefs_available_percent: u8,
     pub inodes_free_percent: u8,
-    /// Pressure is told for this long after it was last seen.
+    /// How long a pressure condition stays true after the pressure was last observed.
     pub settle: Duration,
 }
 
@@ -154,7 +159,7 @@ impl Default for Eviction {
     fn default() -> Self {
         Self {
             memory_available: 100 << 20,
-            // As k3s has them: small disks are often fuller than what upstream's 10 and 15 allow for.
+            // The defaults of k3s: small disks are often fuller than upstream's 10 % and 15 % allow.
             nodefs_available_percent: 5,
             imagefs_available_percent: 5,
             inodes_free_percent: 5,
@@ -163,14 +168,14 @@ impl Default for Eviction {
     }
 }
 
-/// When unused images are removed.
+/// Thresholds for image garbage collection.
 #[derive(Clone, Debug)]
 pub struct ImageGc {
-    /// Parts in a hundred of the file system in use that start it.
+    /// The disk usage in percent at which garbage collection starts.
     pub high_percent: u8,
-    /// Parts in a hundred that are in use when it ends.
+    /// The disk usage in percent at which garbage collection stops.
     pub low_percent: u8,
-    /// An image that came later stays.
+    /// Images newer than this are not removed.
     pub minimum_age: Duration,
 }
 
@@ -211,7 +216,7 @@ impl Default for NodeConfig {
             allowed_sysctls: Vec::new(),
             parallel_pulls: 3,
             image_verification: ImageVerification::default(),
-            // As OpenShift has it: more than programs need, less than what a fork bomb takes a machine down with.
+            // OpenShift's default: enough for real workloads, too few for a fork bomb to take down the host.
             pod_pids_limit: 4096,
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             kubelet_port: 10250,

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-use client::{EventRecorder, EventType, Informer, Informers, Keeper};
+use client::{EventRecorder, EventType, Informer, Informers, ObjectCacheBackend};
 use ipnet::Ipv6Net;
 use k8s_openapi::api::core::v1::{Node as NodeObject, ObjectReference, Pod};
 use tokio_util::sync::CancellationToken;
@@ -28,24 +28,24 @@ macro_rules! deref_to_base {
 }
 pub(crate) use deref_to_base;
 
-/// Where this node and its pods are now. Nowhere in a cluster of IPv4 alone.
+/// The IPv6 addresses of this node and its pods. Both are `None` in an IPv4-only cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Second {
+pub(crate) struct Ipv6State {
     pub(crate) ip: Option<Ipv6Addr>,
-    /// The pods' addresses, once the network has taken the range up.
-    pub(crate) range: Option<Ipv6Net>,
+    /// The IPv6 pod CIDR, once the network has applied it.
+    pub(crate) pod_cidr: Option<Ipv6Net>,
 }
 
-/// Shared by reference; nothing in it is replaced after the start, but for what a channel holds.
+/// Shared by reference. After the start, only the values inside channels change.
 pub(crate) struct Context {
     pub(crate) config: NodeConfig,
-    /// Where the node is reached now; the configuration has what it was at the start.
+    /// The node's current IP address. The configuration has the address at startup.
     pub(crate) ip: tokio::sync::watch::Sender<IpAddr>,
-    pub(crate) second: tokio::sync::watch::Sender<Second>,
+    pub(crate) dual_stack: tokio::sync::watch::Sender<Ipv6State>,
     pub(crate) client: kube::Client,
     pub(crate) informers: Informers,
     pub(crate) events: EventRecorder,
-    /// Those of this node: the API's, and those of files.
+    /// This node's pods, from the API and from static pod manifests.
     pub(crate) pods: Informer<Pod>,
     pub(crate) node: Informer<NodeObject>,
     pub(crate) tasks: TaskTracker,
@@ -53,35 +53,35 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Whether the pods are those that were kept, for want of a server since the start.
+    /// Whether the pods come from the offline cache because no server has responded since startup.
     pub(crate) fn is_offline(&self) -> bool {
-        self.pods.is_synced() && !self.pods.is_told()
+        self.pods.is_synced() && !self.pods.is_synced_from_server()
     }
 
-    pub(crate) fn keeper(&self) -> Option<&Arc<dyn Keeper>> {
-        self.informers.kept().map(client::Kept::keeper)
+    pub(crate) fn offline_cache(&self) -> Option<&Arc<dyn ObjectCacheBackend>> {
+        self.informers.offline_cache().map(client::OfflineCache::keeper)
     }
 
-    /// All addresses by which the node is reached, the first family's first.
+    /// All of the node's IP addresses, primary family first.
     pub(crate) fn ips(&self) -> Vec<IpAddr> {
         let own = *self.ip.borrow();
-        let second = self.second.borrow().ip.map(IpAddr::V6).filter(|_| own.is_ipv4());
-        self.in_order(Some(own), second)
+        let second = self.dual_stack.borrow().ip.map(IpAddr::V6).filter(|_| own.is_ipv4());
+        self.in_family_order(Some(own), second)
     }
 
-    /// Something of each address family, or of the one that there is; that of the cluster's first family first.
-    pub(crate) fn in_order<T>(&self, four: Option<T>, six: Option<T>) -> Vec<T> {
-        let both = if self.config.ipv6_first { [six, four] } else { [four, six] };
+    /// Lists the values that are present, the cluster's primary address family first.
+    pub(crate) fn in_family_order<T>(&self, ipv4: Option<T>, ipv6: Option<T>) -> Vec<T> {
+        let both = if self.config.ipv6_first { [ipv6, ipv4] } else { [ipv4, ipv6] };
         both.into_iter().flatten().collect()
     }
 
-    /// This node's own object, once the informer has it.
+    /// Returns this node's Node object, once the informer has it.
     pub(crate) fn own_node(&self) -> Option<Arc<NodeObject>> {
         self.node.get("", &self.config.name)
     }
 
-    /// Whether the pod is this node's to run.
-    pub(crate) fn is_mine(&self, pod: &Pod) -> bool {
+    /// Whether the pod is bound to this node.
+    pub(crate) fn is_bound_here(&self, pod: &Pod) -> bool {
         pod.spec.as_ref().and_then(|s| s.node_name.as_deref()) == Some(self.config.name.as_str())
     }
 
@@ -100,9 +100,9 @@ impl Context {
         message: impl Into<String>,
     ) {
         let list = match crate::spec::find(pod, container).map(|(role, _)| role) {
-            Some(crate::spec::Role::Init | crate::spec::Role::Sidecar) => "initContainers",
-            Some(crate::spec::Role::Ephemeral) => "ephemeralContainers",
-            Some(crate::spec::Role::Main) | None => "containers",
+            Some(crate::spec::ContainerRole::Init | crate::spec::ContainerRole::Sidecar) => "initContainers",
+            Some(crate::spec::ContainerRole::Ephemeral) => "ephemeralContainers",
+            Some(crate::spec::ContainerRole::Main) | None => "containers",
         };
         let reference = ObjectReference {
             api_version: Some("v1".to_owned()),
@@ -121,7 +121,7 @@ impl Context {
         self.events.event_for(self.node_reference(), kind, reason, message);
     }
 
-    /// The node, as events name it.
+    /// The reference to this node that events use.
     pub(crate) fn node_reference(&self) -> ObjectReference {
         let name = self.config.name.clone();
         ObjectReference {

@@ -1,24 +1,22 @@
-//! Devices of this node: units of named resources, offered by several sources (vendors' device plugins, rk's own), given
-//! to containers when their pod is admitted, and taken back when it ends.
+//! The device manager. Providers (vendors' device plugins and rk's built-in GPU support) offer units of named
+//! resources. Units are allocated to containers when their pod is admitted, and released when it terminates.
 //!
-//! [`ledger`] decides and remembers; this file acts: it asks sources, keeps the ledger on disk (rk may come and go, the
-//! pods keep what they have), and says what a container gets. A node without devices costs a listening socket.
-//! Called by the pods' workers and the node's status.
+//! [`allocations`] holds the state and makes the decisions. This file calls the providers, checkpoints the allocations
+//! (pods keep their devices across restarts of rk) and applies the container edits. A node without devices costs only a
+//! listening socket. The pod workers and the node status call this module.
 
-pub(crate) mod assigned;
+pub(crate) mod allocations;
 pub(crate) mod cdi;
-pub(crate) mod claims;
-pub(crate) mod edits;
+pub(crate) mod container_edits;
+pub(crate) mod device_plugins;
+pub(crate) mod dra;
+pub(crate) mod gpu_sharing_config;
+pub(crate) mod gpu_usage;
 mod health;
-pub(crate) mod ledger;
-pub(crate) mod lister;
 pub(crate) mod nvidia;
-pub(crate) mod plugins;
-#[cfg(test)]
-mod tests;
+pub(crate) mod pod_resources_api;
+mod proto;
 pub(crate) mod topology;
-pub(crate) mod usage;
-mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write as _};
@@ -26,57 +24,58 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use async_trait::async_trait;
-use client::chain;
+use client::format_error;
 use gpu::Gpus;
 use k8s_openapi::api::core::v1::{Node as NodeObject, NodeStatus, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use runtime::{ContainerSpec, apart};
+use runtime::{ContainerSpec, block_in_place};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use self::claims::Claims;
+use self::dra::DraManager;
 use crate::config::NodeConfig;
 use crate::context::{Context, deref_to_base};
-use crate::node_status::machine::Machine;
-use crate::plan::Verdict;
-use crate::spec::{self, Role};
-use edits::Edits;
-use ledger::{Ledger, Shortage, Unit};
-use topology::{TopologyPolicy, Unaligned};
+use crate::node_status::machine::MachineInfo;
+use crate::plan::PodFailure;
+use crate::spec::{self, ContainerRole};
+use allocations::{Allocations, DeviceUnit, InsufficientDevices};
+use container_edits::DeviceEdits;
+use topology::{TopologyAffinityError, TopologyPolicy};
 
-/// Before the UIDs of claims, where those of pods stand.
-const CLAIM: &str = "claim:";
+/// Prefixes the UID of a ResourceClaim to distinguish it from a pod UID.
+const CLAIM_PREFIX: &str = "claim:";
 
-/// Whoever has the units of a resource.
+/// Provides the units of a resource.
 #[async_trait]
-pub(crate) trait Source: Send + Sync {
-    /// Whether it is a part of rk: no plugin may take its place.
-    fn is_own(&self) -> bool {
+pub(crate) trait DeviceProvider: Send + Sync {
+    /// Whether the provider is built into rk. A plugin cannot replace a built-in provider.
+    fn is_builtin(&self) -> bool {
         false
     }
 
-    /// Which units go best together, of `free` ones and with all of `must`. Nothing: no opinion.
-    async fn prefer(&self, free: &[String], must: &[String], count: usize) -> Vec<String>;
+    /// Returns the preferred allocation: `count` of the `free` units, including all of `must`. An empty result means no
+    /// preference.
+    async fn preferred_allocation(&self, free: &[String], must: &[String], count: usize) -> Vec<String>;
 
-    /// What a container gets with these units. Asked once for each container of a pod, and remembered.
-    async fn allocate(&self, units: &[String]) -> Result<Edits, SourceError>;
+    /// Returns the container edits for these units. Called once per container, and the result is checkpointed.
+    async fn allocate(&self, units: &[String]) -> Result<DeviceEdits, ProviderError>;
 
-    /// Makes the units ready, before each start of the container; what it gets beyond the former. `env` is what the image
-    /// and the pod say, the later variable of a name counts.
-    async fn prepare(&self, units: &[String], env: &[String]) -> Result<Edits, SourceError>;
+    /// Prepares the units before each start of the container, and returns additional edits. `env` has the variables of
+    /// the image and the pod; later entries override earlier ones.
+    async fn prepare(&self, units: &[String], env: &[String]) -> Result<DeviceEdits, ProviderError>;
 }
 
-/// Why a source does not give what it has.
-pub(crate) type SourceError = Box<dyn std::error::Error + Send + Sync>;
+/// Why a provider failed.
+pub(crate) type ProviderError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The handles that the device manager needs.
 pub(crate) struct DeviceContext {
     pub(crate) base: Arc<Context>,
-    pub(crate) devices: Arc<Devices>,
-    pub(crate) claims: Arc<Claims>,
+    pub(crate) devices: Arc<DeviceManager>,
+    pub(crate) claims: Arc<DraManager>,
     pub(crate) gpus: Gpus,
-    pub(crate) machine: Arc<Machine>,
+    pub(crate) machine: Arc<MachineInfo>,
 }
 
 deref_to_base!(DeviceContext);
@@ -84,177 +83,179 @@ deref_to_base!(DeviceContext);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DeviceError {
     #[error(transparent)]
-    Shortage(#[from] Shortage),
+    Shortage(#[from] InsufficientDevices),
     #[error("{0}")]
-    Source(SourceError),
-    #[error("the devices of {0} are not there yet")]
-    Away(String),
+    Provider(ProviderError),
+    #[error("the devices of {0} are not available yet")]
+    Unavailable(String),
     #[error("cannot write {}", path.display())]
-    Record { path: PathBuf, source: io::Error },
+    Checkpoint { path: PathBuf, source: io::Error },
     #[error(transparent)]
-    Unaligned(#[from] Unaligned),
+    Unaligned(#[from] TopologyAffinityError),
     #[error(transparent)]
     Cdi(#[from] cdi::CdiError),
 }
 
 #[derive(Default)]
-struct State {
-    ledger: Ledger,
-    sources: BTreeMap<String, Arc<dyn Source>>,
-    /// What the file has.
-    kept: Vec<u8>,
+struct DeviceState {
+    allocations: Allocations,
+    providers: BTreeMap<String, Arc<dyn DeviceProvider>>,
+    /// The current contents of the checkpoint file.
+    checkpointed: Vec<u8>,
 }
 
-impl State {
-    fn is_own(&self, resource: &str) -> bool {
-        self.sources.get(resource).is_some_and(|source| source.is_own())
+impl DeviceState {
+    fn is_builtin(&self, resource: &str) -> bool {
+        self.providers.get(resource).is_some_and(|source| source.is_builtin())
     }
 
-    fn is_from(&self, resource: &str, source: &Arc<dyn Source>) -> bool {
-        self.sources.get(resource).is_some_and(|known| Arc::ptr_eq(known, source))
+    fn is_from(&self, resource: &str, source: &Arc<dyn DeviceProvider>) -> bool {
+        self.providers.get(resource).is_some_and(|known| Arc::ptr_eq(known, source))
     }
 }
 
 /// All devices of the node.
-pub(crate) struct Devices {
-    state: Mutex<State>,
-    /// What the ledger is kept in.
+pub(crate) struct DeviceManager {
+    state: Mutex<DeviceState>,
+    /// The checkpoint file.
     file: PathBuf,
-    cdi_folders: Vec<PathBuf>,
+    cdi_dirs: Vec<PathBuf>,
     topology: TopologyPolicy,
     changes: watch::Sender<()>,
-    /// Tells that pods have given something back.
-    returns: watch::Sender<()>,
-    /// For monitors, which ask for all devices at once.
-    claims: OnceLock<Weak<claims::Claims>>,
+    /// Notifies waiters that devices were released.
+    releases: watch::Sender<()>,
+    /// For the PodResources API, which also lists the devices of ResourceClaims.
+    claims: OnceLock<Weak<dra::DraManager>>,
 }
 
-impl Devices {
-    /// Finds again what pods were given in an earlier life.
-    pub(crate) fn open(config: &NodeConfig) -> Devices {
+impl DeviceManager {
+    /// Restores the allocations from the checkpoint.
+    pub(crate) fn open(config: &NodeConfig) -> DeviceManager {
         let file = config.root.join("devices.json");
-        let ledger = read(&file).unwrap_or_else(|error| {
-            tracing::error!(file = %file.display(), %error, "cannot tell which devices pods have; they may be given twice");
-            Ledger::default()
+        let allocations = read_json(&file).unwrap_or_else(|error| {
+            tracing::error!(file = %file.display(), %error, "cannot read the device checkpoint; devices may be allocated twice");
+            Allocations::default()
         });
-        Devices {
-            state: Mutex::new(State { ledger, ..State::default() }),
+        DeviceManager {
+            state: Mutex::new(DeviceState { allocations, ..DeviceState::default() }),
             file,
-            cdi_folders: config.cdi_folders.clone(),
+            cdi_dirs: config.cdi_folders.clone(),
             topology: config.topology,
             changes: watch::channel(()).0,
-            returns: watch::channel(()).0,
+            releases: watch::channel(()).0,
             claims: OnceLock::new(),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, DeviceState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells when there are other units or resources.
+    /// Notifies the receiver when units or resources change.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
-    /// A source is there, or another one in its place.
-    pub(crate) fn connect(&self, resource: &str, source: &Arc<dyn Source>) {
+    /// Registers or replaces the provider of a resource.
+    pub(crate) fn connect(&self, resource: &str, source: &Arc<dyn DeviceProvider>) {
         let mut state = self.lock();
-        if source.is_own() || !state.is_own(resource) {
-            state.sources.insert(resource.to_owned(), source.clone());
+        if source.is_builtin() || !state.is_builtin(resource) {
+            state.providers.insert(resource.to_owned(), source.clone());
         }
     }
 
-    /// Whether the resource is rk's own to offer.
-    pub(crate) fn is_own(&self, resource: &str) -> bool {
-        self.lock().is_own(resource)
+    /// Whether a built-in provider offers the resource.
+    pub(crate) fn is_builtin(&self, resource: &str) -> bool {
+        self.lock().is_builtin(resource)
     }
 
-    /// The source says which units it has.
-    pub(crate) fn announce(&self, resource: &str, source: &Arc<dyn Source>, units: Vec<Unit>) {
-        self.change(|state| state.is_from(resource, source) && state.ledger.announce(resource, units));
+    /// Updates the units that the provider offers.
+    pub(crate) fn update_units(&self, resource: &str, source: &Arc<dyn DeviceProvider>, units: Vec<DeviceUnit>) {
+        self.change(|state| state.is_from(resource, source) && state.allocations.set_units(resource, units));
     }
 
-    /// The source is gone. What containers have of it stays theirs; the rest can't be had.
-    pub(crate) fn disconnect(&self, resource: &str, source: &Arc<dyn Source>) {
+    /// Removes the provider. Containers keep their units, and the other units become unavailable.
+    pub(crate) fn disconnect(&self, resource: &str, source: &Arc<dyn DeviceProvider>) {
         self.change(|state| {
-            state.is_from(resource, source) && state.sources.remove(resource).is_some() && state.ledger.lose(resource)
+            state.is_from(resource, source)
+                && state.providers.remove(resource).is_some()
+                && state.allocations.mark_unhealthy(resource)
         });
     }
 
-    /// The source has not named its units yet: those of its former self can't be had.
-    pub(crate) fn doubt(&self, resource: &str, source: &Arc<dyn Source>) {
-        self.change(|state| state.is_from(resource, source) && state.ledger.lose(resource));
+    /// Marks the units of the previous instance unavailable until the new provider lists its own.
+    pub(crate) fn mark_unavailable(&self, resource: &str, source: &Arc<dyn DeviceProvider>) {
+        self.change(|state| state.is_from(resource, source) && state.allocations.mark_unhealthy(resource));
     }
 
-    /// Whoever wanted to be the resource's source does not serve, and its former self has made way.
+    /// Handles a failed registration after the previous provider has already been stopped.
     pub(crate) fn abandon(&self, resource: &str) {
         self.change(|state| {
-            !state.is_own(resource) && {
-                state.sources.remove(resource);
-                state.ledger.lose(resource)
+            !state.is_builtin(resource) && {
+                state.providers.remove(resource);
+                state.allocations.mark_unhealthy(resource)
             }
         });
     }
 
-    /// The source does not come back.
+    /// Forgets a resource whose provider has not come back.
     pub(crate) fn forget(&self, resource: &str) {
-        self.change(|state| !state.sources.contains_key(resource) && state.ledger.forget(resource));
+        self.change(|state| !state.providers.contains_key(resource) && state.allocations.forget(resource));
     }
 
-    /// The labels by which rk has described the devices.
+    /// The node labels that rk has set to describe the devices.
     pub(crate) fn labels(&self) -> BTreeSet<String> {
-        self.lock().ledger.labels.clone()
+        self.lock().allocations.labels.clone()
     }
 
-    pub(crate) fn keep_labels(&self, labels: BTreeSet<String>) {
-        self.change(|state| std::mem::replace(&mut state.ledger.labels, labels.clone()) != labels);
+    pub(crate) fn save_labels(&self, labels: BTreeSet<String>) {
+        self.change(|state| std::mem::replace(&mut state.allocations.labels, labels.clone()) != labels);
     }
 
-    /// Pod and container of all that have the device, or a part of it.
+    /// The pod and container of every user of the device or of a part of it.
     pub(crate) fn owners(&self, device: &str) -> Vec<(String, String)> {
-        self.lock().ledger.owners(device)
+        self.lock().allocations.owners(device)
     }
 
-    fn change(&self, act: impl FnOnce(&mut State) -> bool) {
+    fn change(&self, act: impl FnOnce(&mut DeviceState) -> bool) {
         let mut state = self.lock();
         if act(&mut state) {
-            if let Err(error) = self.keep(&mut state) {
-                tracing::warn!(error = %chain(&error), "the devices' record is out of date");
+            if let Err(error) = self.write_checkpoint(&mut state) {
+                tracing::warn!(error = %format_error(&error), "cannot update the device checkpoint");
             }
             drop(state);
             self.changes.send_replace(());
         }
     }
 
-    /// Units are not in the file: a plugin that changes its mind all the time keeps no disk busy.
-    fn keep(&self, state: &mut State) -> Result<(), DeviceError> {
-        let failed = |source| DeviceError::Record { path: self.file.clone(), source };
-        let content = serde_json::to_vec(&state.ledger).map_err(|error| failed(error.into()))?;
-        if content != state.kept {
-            replace(&self.file, &content).map_err(failed)?;
-            state.kept = content;
+    /// Writes the checkpoint if it changed. It omits the offered units, so a flapping plugin causes no disk writes.
+    fn write_checkpoint(&self, state: &mut DeviceState) -> Result<(), DeviceError> {
+        let failed = |source| DeviceError::Checkpoint { path: self.file.clone(), source };
+        let content = serde_json::to_vec(&state.allocations).map_err(|error| failed(error.into()))?;
+        if content != state.checkpointed {
+            write_atomically(&self.file, &content).map_err(failed)?;
+            state.checkpointed = content;
         }
         Ok(())
     }
 
-    /// Puts the resources' amounts into a status.
-    pub(crate) fn tell(&self, status: &mut NodeStatus) {
-        for (name, amount) in self.lock().ledger.amounts() {
+    /// Adds the resources' capacity and allocatable amounts to the node status.
+    pub(crate) fn add_to_status(&self, status: &mut NodeStatus) {
+        for (name, amount) in self.lock().allocations.amounts() {
             status.capacity.get_or_insert_default().insert(name.clone(), Quantity(amount.all.to_string()));
             status.allocatable.get_or_insert_default().insert(name, Quantity(amount.healthy.to_string()));
         }
     }
 
-    /// Whether the resource's amount is for this node to say.
-    pub(crate) fn has(&self, resource: &str) -> bool {
-        self.lock().ledger.knows(resource)
+    /// Whether the device manager reports this resource's amount.
+    pub(crate) fn manages(&self, resource: &str) -> bool {
+        self.lock().allocations.has_resource(resource)
     }
 
-    /// The node object without what is counted here: a pod may have its units while their source is away.
-    pub(crate) fn without(&self, node: Arc<NodeObject>) -> Arc<NodeObject> {
+    /// Returns the node without the device resources, because a pod may keep its units while their provider is down.
+    pub(crate) fn strip_device_resources(&self, node: Arc<NodeObject>) -> Arc<NodeObject> {
         let state = self.lock();
-        let counted = |name: &String| state.ledger.knows(name);
+        let counted = |name: &String| state.allocations.has_resource(name);
         let allocatable = node.status.as_ref().and_then(|status| status.allocatable.as_ref());
         if !allocatable.is_some_and(|all| all.keys().any(counted)) {
             return node;
@@ -265,215 +266,229 @@ impl Devices {
         Arc::new(rest)
     }
 
-    /// Gives the pod's containers the units that they ask for, or says why not, as upstream does. Of pods without an object
-    /// (`lives`) the scheduler knows no more: what they still have is waited for.
-    pub(crate) async fn admit(&self, pod: &Pod, lives: &(dyn Fn(&str) -> bool + Sync)) -> Result<(), Verdict> {
+    /// Allocates the requested units to the pod's containers, or rejects the pod as upstream does. If the units belong
+    /// to pods whose object is already deleted (see `lives`), it waits for their release, because the scheduler no
+    /// longer counts them.
+    pub(crate) async fn admit(&self, pod: &Pod, lives: &(dyn Fn(&str) -> bool + Sync)) -> Result<(), PodFailure> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        let mut returns = self.returns.subscribe();
+        let mut returns = self.releases.subscribe();
         loop {
-            let Err(error) = self.give(uid, pod).await else { return Ok(()) };
-            self.keep_those(|known| known != uid);
+            let Err(error) = self.allocate_pod(uid, pod).await else { return Ok(()) };
+            self.retain_owners(|known| known != uid);
             let comes_back = match &error {
                 DeviceError::Shortage(short) => {
-                    let stays = |owner: &str| owner.starts_with(CLAIM) || lives(owner);
-                    self.lock().ledger.comes_back(short, &stays)
+                    let stays = |owner: &str| owner.starts_with(CLAIM_PREFIX) || lives(owner);
+                    self.lock().allocations.is_release_pending(short, &stays)
                 }
                 _ => false,
             };
             if !comes_back || returns.changed().await.is_err() {
-                return Err(refusal(&error));
+                return Err(admission_failure(&error));
             }
         }
     }
 
-    async fn give(&self, uid: &str, pod: &Pod) -> Result<(), DeviceError> {
-        // What init containers leave is for those that come after them.
-        let mut left: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for (role, container) in spec::containers(pod).into_iter().filter(|(role, _)| *role != Role::Ephemeral) {
-            let mut wanted = ledger::wanted(&container);
-            let is_claimed = |resource: &String| claims::needs::is_claimed(pod, &container.name, resource);
-            wanted.retain(|resource, _| self.has(resource) && !is_claimed(resource));
-            let near = self.align(uid, &container.name, &wanted, &left)?;
-            for (resource, count) in wanted {
-                let left = left.entry(resource.clone()).or_default();
-                let units = self.give_one(uid, &container.name, (resource.as_str(), count), left, near).await?;
+    async fn allocate_pod(&self, uid: &str, pod: &Pod) -> Result<(), DeviceError> {
+        // Later containers reuse the devices of init containers.
+        let mut reusable: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for (role, container) in spec::containers(pod).into_iter().filter(|(role, _)| *role != ContainerRole::Ephemeral)
+        {
+            let mut requested = allocations::requested_devices(&container);
+            let is_claimed = |resource: &String| dra::pod_claims::is_claimed(pod, &container.name, resource);
+            requested.retain(|resource, _| self.manages(resource) && !is_claimed(resource));
+            let numa_affinity = self.align(uid, &container.name, &requested, &reusable)?;
+            for (resource, count) in requested {
+                let reusable = reusable.entry(resource.clone()).or_default();
+                let units = self
+                    .allocate_resource(uid, &container.name, (resource.as_str(), count), reusable, numa_affinity)
+                    .await?;
                 match role {
-                    Role::Init => left.extend(units),
-                    _ => left.retain(|unit| !units.contains(unit)),
+                    ContainerRole::Init => reusable.extend(units),
+                    _ => reusable.retain(|unit| !units.contains(unit)),
                 }
             }
         }
         Ok(())
     }
 
-    /// The NUMA nodes that the container's devices should be of, as far as it matters. One that has some from an earlier life
-    /// was admitted then.
+    /// The NUMA nodes that the container's devices should come from, if it matters. A container with checkpointed
+    /// devices was already admitted before the restart.
     fn align(
         &self,
         uid: &str,
         container: &str,
-        wanted: &BTreeMap<String, usize>,
-        left: &BTreeMap<String, BTreeSet<String>>,
-    ) -> Result<Option<u64>, Unaligned> {
+        requested: &BTreeMap<String, usize>,
+        reusable: &BTreeMap<String, BTreeSet<String>>,
+    ) -> Result<Option<u64>, TopologyAffinityError> {
         let state = self.lock();
-        let has = |resource: &String| state.ledger.has_given(uid, container, resource).is_some();
-        if self.topology == TopologyPolicy::None || wanted.keys().any(has) {
+        let has = |resource: &String| state.allocations.existing_units(uid, container, resource).is_some();
+        if self.topology == TopologyPolicy::None || requested.keys().any(has) {
             return Ok(None);
         }
-        let demand = |(resource, count): (&String, &usize)| state.ledger.demand(resource, *count, left.get(resource));
-        topology::align(self.topology, &wanted.iter().map(demand).collect::<Vec<_>>())
+        let demand = |(resource, count): (&String, &usize)| {
+            state.allocations.topology_request(resource, *count, reusable.get(resource))
+        };
+        topology::align(self.topology, &requested.iter().map(demand).collect::<Vec<_>>())
     }
 
-    async fn give_one(
+    async fn allocate_resource(
         &self,
         uid: &str,
         container: &str,
         (resource, count): (&str, usize),
-        left: &BTreeSet<String>,
-        near: Option<u64>,
+        reusable: &BTreeSet<String>,
+        numa_affinity: Option<u64>,
     ) -> Result<Vec<String>, DeviceError> {
-        let (source, free, close) = {
+        let (source, free, aligned) = {
             let state = self.lock();
-            if let Some(units) = state.ledger.has_given(uid, container, resource) {
+            if let Some(units) = state.allocations.existing_units(uid, container, resource) {
                 return Ok(units);
             }
-            let close = near.map(|nodes| state.ledger.free_near(resource, nodes)).unwrap_or_default();
-            (state.sources.get(resource).cloned(), state.ledger.free(resource), close)
+            let aligned =
+                numa_affinity.map(|nodes| state.allocations.free_on_numa_nodes(resource, nodes)).unwrap_or_default();
+            (state.providers.get(resource).cloned(), state.allocations.free(resource), aligned)
         };
-        // The source chooses among the near ones, if there are enough.
-        let is_enough = !close.is_empty() && left.len() + close.len() >= count;
-        let offered = if is_enough { &close } else { &free };
+        // The provider chooses among the NUMA-aligned units, if there are enough.
+        let is_enough = !aligned.is_empty() && reusable.len() + aligned.len() >= count;
+        let offered = if is_enough { &aligned } else { &free };
         let said = match &source {
-            Some(source) if left.len() < count && left.len() + offered.len() > count => {
-                let must: Vec<_> = left.iter().cloned().collect();
-                source.prefer(&[&must[..], offered].concat(), &must, count).await
+            Some(source) if reusable.len() < count && reusable.len() + offered.len() > count => {
+                let must: Vec<_> = reusable.iter().cloned().collect();
+                source.preferred_allocation(&[&must[..], offered].concat(), &must, count).await
             }
             _ => Vec::new(),
         };
-        let preferred = if is_enough { [said, close].concat() } else { [close, said].concat() };
-        let units = self.lock().ledger.take(uid, container, resource, count, left, &preferred)?;
+        let preferred = if is_enough { [said, aligned].concat() } else { [aligned, said].concat() };
+        let units = self.lock().allocations.allocate(uid, container, resource, count, reusable, &preferred)?;
         let edits = match source {
-            Some(source) => source.allocate(&units).await.map_err(DeviceError::Source)?,
-            None => Edits::default(),
+            Some(source) => source.allocate(&units).await.map_err(DeviceError::Provider)?,
+            None => DeviceEdits::default(),
         };
         let mut state = self.lock();
-        state.ledger.settle(uid, container, resource, edits);
-        self.keep(&mut state)?;
+        state.allocations.set_edits(uid, container, resource, edits);
+        self.write_checkpoint(&mut state)?;
         drop(state);
         self.changes.send_replace(());
         Ok(units)
     }
 
-    /// Gives a claim this very unit, or says who has it.
-    pub(crate) fn hold(&self, claim: &str, resource: &str, unit: &str) -> Result<(), String> {
+    /// Allocates this specific unit to a ResourceClaim, or names its current owner.
+    pub(crate) fn allocate_to_claim(&self, claim: &str, resource: &str, unit: &str) -> Result<(), String> {
         let mut state = self.lock();
-        if let Some(owner) = state.ledger.hold(&format!("{CLAIM}{claim}"), resource, unit) {
-            let owner = owner.strip_prefix(CLAIM).map_or_else(|| format!("pod {owner}"), |uid| format!("claim {uid}"));
+        if let Some(owner) = state.allocations.allocate_exact(&format!("{CLAIM_PREFIX}{claim}"), resource, unit) {
+            let owner =
+                owner.strip_prefix(CLAIM_PREFIX).map_or_else(|| format!("pod {owner}"), |uid| format!("claim {uid}"));
             return Err(format!("{unit} is still in use by {owner}"));
         }
-        self.keep(&mut state).map_err(|error| chain(&error))
+        self.write_checkpoint(&mut state).map_err(|error| format_error(&error))
     }
 
-    /// The claims that have units.
+    /// The ResourceClaims that have units.
     fn claimed(&self) -> BTreeSet<String> {
-        self.lock().ledger.holders().filter_map(|owner| owner.strip_prefix(CLAIM)).map(str::to_owned).collect()
+        self.lock()
+            .allocations
+            .holders()
+            .filter_map(|owner| owner.strip_prefix(CLAIM_PREFIX))
+            .map(str::to_owned)
+            .collect()
     }
 
-    /// Takes the units of a claim back.
-    pub(crate) fn let_go(&self, claim: &str) {
-        self.let_go_of(|known| known == claim);
+    /// Releases the units of a ResourceClaim.
+    pub(crate) fn release_claim(&self, claim: &str) {
+        self.release_claims(|known| known == claim);
     }
 
-    /// The same for all claims that are gone. The question may look at the record of claims, as others do under this lock.
-    fn let_go_of(&self, is_gone: impl Fn(&str) -> bool) {
-        if self.keep_those(|known| !known.strip_prefix(CLAIM).is_some_and(&is_gone)) {
-            self.returns.send_replace(());
+    /// Releases the units of all claims for which `is_gone` is true. The predicate may lock the claim checkpoint, as
+    /// other callers do under this lock.
+    fn release_claims(&self, is_gone: impl Fn(&str) -> bool) {
+        if self.retain_owners(|known| !known.strip_prefix(CLAIM_PREFIX).is_some_and(&is_gone)) {
+            self.releases.send_replace(());
         }
     }
 
-    /// Units that pods have without a claim.
+    /// The units that are allocated to pods without a ResourceClaim.
     pub(crate) fn in_use(&self) -> BTreeSet<String> {
-        self.lock().ledger.in_use(|owner| !owner.starts_with(CLAIM))
+        self.lock().allocations.in_use(|owner| !owner.starts_with(CLAIM_PREFIX))
     }
 
-    /// Takes the pod's units back.
+    /// Releases the pod's units.
     pub(crate) fn release(&self, uid: &str) {
         self.retain(|known| known != uid);
     }
 
-    /// Takes back the units of all other pods.
+    /// Releases the units of all pods for which `stays` is false.
     pub(crate) fn retain(&self, stays: impl Fn(&str) -> bool) {
-        if self.keep_those(|known| known.starts_with(CLAIM) || stays(known)) {
-            self.returns.send_replace(());
+        if self.retain_owners(|known| known.starts_with(CLAIM_PREFIX) || stays(known)) {
+            self.releases.send_replace(());
         }
     }
 
-    /// Whether anybody had to give something back.
-    fn keep_those(&self, stays: impl Fn(&str) -> bool) -> bool {
+    /// Returns whether any unit was released.
+    fn retain_owners(&self, stays: impl Fn(&str) -> bool) -> bool {
         let mut is_changed = false;
         self.change(|state| {
-            is_changed = state.ledger.retain(stays);
+            is_changed = state.allocations.retain(stays);
             is_changed
         });
         is_changed
     }
 
-    /// Adds to the container what belongs to its units.
+    /// Applies the edits of the container's units to its spec.
     #[cfg(test)]
-    pub(crate) async fn equip(
+    pub(crate) async fn apply_edits(
         &self,
         uid: &str,
         container: &mut ContainerSpec,
         image: &[String],
     ) -> Result<(), DeviceError> {
-        self.equip_with(uid, container, image, Edits::default()).await
+        self.apply_edits_with_claims(uid, container, image, DeviceEdits::default()).await
     }
 
-    /// Adds to the container what belongs to its units, which are made ready for it, and what it gets by claims. `image` has the
-    /// image's variables.
-    pub(crate) async fn equip_with(
+    /// Prepares the container's units and applies their edits, and those of its claims, to its spec. `image` has the
+    /// image's environment variables.
+    pub(crate) async fn apply_edits_with_claims(
         &self,
         uid: &str,
         container: &mut ContainerSpec,
         image: &[String],
-        claimed: Edits,
+        claimed: DeviceEdits,
     ) -> Result<(), DeviceError> {
-        let given = self.lock().ledger.given(uid, &container.name);
+        let allocated = self.lock().allocations.container_allocations(uid, &container.name);
         let env = [image, &container.env].concat();
         let mut all = claimed;
-        for (resource, grant) in given {
-            let source = self.lock().sources.get(&resource).cloned();
+        for (resource, grant) in allocated {
+            let source = self.lock().providers.get(&resource).cloned();
             let edits = grant.edits.unwrap_or_default();
             match source {
-                Some(source) => all.extend(source.prepare(&grant.units, &env).await.map_err(DeviceError::Source)?),
-                None if edits.incomplete => return Err(DeviceError::Away(resource)),
+                Some(source) => all.extend(source.prepare(&grant.units, &env).await.map_err(DeviceError::Provider)?),
+                None if edits.incomplete => return Err(DeviceError::Unavailable(resource)),
                 None => {}
             }
             all.extend(edits);
         }
         let names = all.cdi_devices();
         if !names.is_empty() {
-            all.extend(cdi::resolve(&self.cdi_folders, &names)?);
+            all.extend(cdi::resolve(&self.cdi_dirs, &names)?);
         }
         all.apply(container);
         Ok(())
     }
 }
 
-/// Why the pod does not start, in upstream's words.
-fn refusal(error: &DeviceError) -> Verdict {
+/// The pod's admission failure, in upstream's words.
+fn admission_failure(error: &DeviceError) -> PodFailure {
     match error {
         DeviceError::Unaligned(unaligned) => {
-            Verdict { reason: "TopologyAffinityError".to_owned(), message: unaligned.to_string() }
+            PodFailure { reason: "TopologyAffinityError".to_owned(), message: unaligned.to_string() }
         }
-        _ => Verdict {
+        _ => PodFailure {
             reason: "UnexpectedAdmissionError".to_owned(),
-            message: format!("Allocate failed due to {}, which is unexpected", chain(error)),
+            message: format!("Allocate failed due to {}, which is unexpected", format_error(error)),
         },
     }
 }
 
-fn read<T: DeserializeOwned + Default>(file: &Path) -> io::Result<T> {
+fn read_json<T: DeserializeOwned + Default>(file: &Path) -> io::Result<T> {
     match std::fs::read(file) {
         Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
@@ -481,17 +496,379 @@ fn read<T: DeserializeOwned + Default>(file: &Path) -> io::Result<T> {
     }
 }
 
-fn write(file: &Path, record: &impl Serialize) -> io::Result<()> {
-    replace(file, &serde_json::to_vec(record)?)
+fn write_json(file: &Path, record: &impl Serialize) -> io::Result<()> {
+    write_atomically(file, &serde_json::to_vec(record)?)
 }
 
-/// Readers see the old or the new record, also after a power cut.
-fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
+/// Replaces the file atomically and durably.
+fn write_atomically(file: &Path, content: &[u8]) -> io::Result<()> {
     let new = file.with_extension("new");
-    apart::run(|| {
+    block_in_place::run(|| {
         let mut out = std::fs::File::create(&new)?;
         out.write_all(content)?;
         out.sync_data()?;
         std::fs::rename(&new, file)
     })
+}
+
+#[cfg(test)]
+#[path = "../tests/pods/plugin.rs"]
+mod fake_plugin;
+
+/// Tests of the device manager against a fake plugin that implements the device plugin API.
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+    use std::path::PathBuf;
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use k8s_openapi::api::core::v1::{NodeStatus, Pod};
+    use runtime::ContainerSpec;
+    use serde_json::json;
+    use tokio::task::JoinHandle;
+
+    use super::allocations::DeviceUnit;
+    use super::container_edits::DeviceEdits;
+    use super::proto::{
+        AllocatableResourcesResponse, EmptyMessage, GetPodResourcesRequest, GetPodResourcesResponse,
+        ListPodResourcesResponse, RegisterRequest,
+    };
+    use super::topology::TopologyPolicy;
+    use super::{DeviceManager, DeviceProvider, ProviderError, device_plugins, pod_resources_api};
+    use crate::config::NodeConfig;
+    use crate::plan::PodFailure;
+    use crate::plugin_watcher::grpc::client::Connection;
+
+    use super::fake_plugin::{Allocated, Node, Plugin};
+
+    const RESOURCE: &str = "example.com/gpu";
+
+    /// A device manager and its plugin directory.
+    struct TestNode {
+        devices: Arc<DeviceManager>,
+        plugin_dir: PathBuf,
+        running: JoinHandle<()>,
+    }
+
+    impl Drop for TestNode {
+        fn drop(&mut self) {
+            self.running.abort();
+        }
+    }
+
+    impl TestNode {
+        async fn start(root: &tempfile::TempDir) -> TestNode {
+            let config = NodeConfig { root: root.path().to_owned(), ..NodeConfig::default() };
+            let (devices, plugin_dir) = (Arc::new(DeviceManager::open(&config)), root.path().join("device-plugins"));
+            let running = tokio::spawn(device_plugins::run(devices.clone(), plugin_dir.clone()));
+            let rk = TestNode { devices, plugin_dir, running };
+            rk.until("its socket", || {
+                std::os::unix::net::UnixStream::connect(rk.plugin_dir.join("kubelet.sock")).is_ok()
+            })
+            .await;
+            rk
+        }
+
+        async fn stop(mut self) {
+            self.running.abort();
+            assert!((&mut self.running).await.is_err());
+        }
+
+        async fn until(&self, what: &str, condition: impl Fn() -> bool) {
+            let came = async {
+                while !condition() {
+                    tokio::task::yield_now().await;
+                }
+            };
+            let came = tokio::time::timeout(Duration::from_secs(20), came).await;
+            assert!(came.is_ok(), "{what} did not come; the node has {:?}", self.amounts());
+        }
+
+        /// The capacity and allocatable amount in the node status.
+        fn amounts(&self) -> Option<(String, String)> {
+            let mut status = NodeStatus::default();
+            self.devices.add_to_status(&mut status);
+            let amount = |all: Option<std::collections::BTreeMap<_, _>>| {
+                Some(all?.remove(RESOURCE)?).map(|q: k8s_openapi::apimachinery::pkg::api::resource::Quantity| q.0)
+            };
+            Some((amount(status.capacity)?, amount(status.allocatable)?))
+        }
+
+        async fn has(&self, capacity: &str, allocatable: &str) {
+            let wanted = Some((capacity.to_owned(), allocatable.to_owned()));
+            self.until(&format!("{allocatable} of {capacity}"), || self.amounts() == wanted).await;
+        }
+
+        async fn admit(&self, pod: &Pod) -> Result<(), PodFailure> {
+            self.devices.admit(pod, &|_| true).await
+        }
+
+        /// The units that a container sees.
+        async fn units(&self, pod: &str, container: &str) -> String {
+            let mut spec = ContainerSpec { name: container.to_owned(), ..ContainerSpec::default() };
+            self.devices.apply_edits(pod, &mut spec, &[]).await.unwrap();
+            let told = spec.env.iter().find_map(|variable| variable.strip_prefix("UNITS="));
+            assert_eq!(spec.devices.len(), usize::from(told.is_some()));
+            told.unwrap_or_default().to_owned()
+        }
+    }
+
+    fn allocate_response() -> Allocated {
+        let node = Node { container_path: "/dev/gpu".into(), host_path: "/dev/null".into(), permissions: "rw".into() };
+        Allocated { devices: vec![node], ..Allocated::default() }
+    }
+
+    fn container(name: &str, count: u32) -> serde_json::Value {
+        json!({"name": name, "resources": {"limits": {RESOURCE: count.to_string()}}})
+    }
+
+    fn pod(uid: &str, spec: serde_json::Value) -> Pod {
+        serde_json::from_value(json!({"metadata": {"name": uid, "namespace": "default", "uid": uid}, "spec": spec}))
+            .unwrap()
+    }
+
+    #[tokio::test]
+    async fn capacity_follows_plugin_registration_and_exit() {
+        let root = tempfile::tempdir().unwrap();
+        let rk = TestNode::start(&root).await;
+        assert_eq!(rk.amounts(), None);
+        let plugin =
+            Plugin::serve(&rk.plugin_dir, RESOURCE, &[("a", true), ("b", true), ("c", false)], allocate_response());
+        assert_eq!(plugin.register().await, ("0".into(), String::new()));
+        rk.has("3", "2").await;
+        plugin.tell(&[("a", true), ("b", false), ("c", false), ("d", true), ("e", true)]);
+        rk.has("5", "3").await;
+        // The plugin exits: its units still count as capacity, but are not allocatable.
+        drop(plugin);
+        rk.has("5", "0").await;
+        let again = Plugin::serve(&rk.plugin_dir, RESOURCE, &[("a", true)], allocate_response());
+        again.register().await;
+        rk.has("1", "1").await;
+        // A plugin that does not come back is forgotten.
+        drop(again);
+        rk.has("1", "0").await;
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(301)).await;
+        rk.has("0", "0").await;
+    }
+
+    #[tokio::test]
+    async fn unresponsive_reregistered_plugin_has_no_allocatable_units() {
+        let root = tempfile::tempdir().unwrap();
+        let rk = TestNode::start(&root).await;
+        let plugin = Plugin::serve(&rk.plugin_dir, RESOURCE, &[("a", true), ("b", true)], allocate_response());
+        plugin.register().await;
+        rk.has("2", "2").await;
+        let _silent = std::os::unix::net::UnixListener::bind(rk.plugin_dir.join("silent.sock")).unwrap();
+        let request = RegisterRequest {
+            version: "v1beta1".into(),
+            endpoint: "silent.sock".into(),
+            resource_name: RESOURCE.into(),
+            options: None,
+        };
+        let kubelet = Connection::open(&rk.plugin_dir.join("kubelet.sock")).await.unwrap();
+        kubelet.call::<EmptyMessage>("v1beta1.Registration/Register", &request).await.unwrap();
+        tokio::time::pause();
+        let (begun, lost) = (std::time::Instant::now(), Some(("2".to_owned(), "0".to_owned())));
+        while rk.amounts() != lost && begun.elapsed() < Duration::from_secs(20) {
+            tokio::time::advance(Duration::from_millis(100)).await;
+        }
+        assert_eq!(rk.amounts(), lost);
+    }
+
+    /// Two resources on a host with two NUMA nodes. The provider has no preference.
+    #[tokio::test]
+    async fn topology_policy_aligns_devices_on_one_numa_node() {
+        let root = tempfile::tempdir().unwrap();
+        let config = NodeConfig {
+            root: root.path().to_owned(),
+            topology: TopologyPolicy::SingleNumaNode,
+            ..NodeConfig::default()
+        };
+        let devices = DeviceManager::open(&config);
+        let own: Arc<dyn DeviceProvider> = Arc::new(BuiltinProvider);
+        for (resource, units) in [(RESOURCE, vec![("a", 0), ("b", 0), ("c", 1)]), ("example.com/card", vec![("x", 1)])]
+        {
+            let unit = |(id, node): (&str, i64)| DeviceUnit { id: id.into(), healthy: true, numa: vec![node] };
+            devices.connect(resource, &own);
+            devices.update_units(resource, &own, units.into_iter().map(unit).collect());
+        }
+        let both = json!({"name": "both", "resources": {"limits": {RESOURCE: "1", "example.com/card": "1"}}});
+        devices.admit(&pod("first", json!({"containers": [both]})), &|_| true).await.unwrap();
+        assert_eq!(devices.owners("c"), [("first".to_owned(), "both".to_owned())]);
+        devices.release("first");
+        devices.admit(&pod("second", json!({"containers": [container("main", 1)]})), &|_| true).await.unwrap();
+        let third = pod("third", json!({"containers": [container("main", 2)]}));
+        let refused = devices.admit(&third, &|_| true).await.unwrap_err();
+        assert_eq!(refused.reason, "TopologyAffinityError");
+        assert_eq!(refused.message, "Resources cannot be allocated with Topology locality");
+    }
+
+    /// A built-in provider that supplies edits at each container start.
+    struct BuiltinProvider;
+
+    #[async_trait::async_trait]
+    impl DeviceProvider for BuiltinProvider {
+        fn is_builtin(&self) -> bool {
+            true
+        }
+
+        async fn preferred_allocation(&self, _: &[String], _: &[String], _: usize) -> Vec<String> {
+            Vec::new()
+        }
+
+        async fn allocate(&self, _: &[String]) -> Result<DeviceEdits, ProviderError> {
+            Ok(DeviceEdits { incomplete: true, ..DeviceEdits::default() })
+        }
+
+        async fn prepare(&self, units: &[String], env: &[String]) -> Result<DeviceEdits, ProviderError> {
+            let env = std::collections::BTreeMap::from([(
+                "UNITS".to_owned(),
+                format!("{} {}", units.join(","), env.join(",")),
+            )]);
+            Ok(DeviceEdits { env, ..DeviceEdits::default() })
+        }
+    }
+
+    #[test]
+    fn flapping_plugin_causes_no_checkpoint_writes() {
+        let root = tempfile::tempdir().unwrap();
+        let devices = DeviceManager::open(&NodeConfig { root: root.path().to_owned(), ..NodeConfig::default() });
+        let own: Arc<dyn DeviceProvider> = Arc::new(BuiltinProvider);
+        devices.connect(RESOURCE, &own);
+        // The checkpoint is replaced by renaming a new file.
+        let record = |healthy: bool| {
+            devices.update_units(RESOURCE, &own, vec![DeviceUnit { id: "a".into(), healthy, numa: Vec::new() }]);
+            std::fs::metadata(root.path().join("devices.json")).unwrap().ino()
+        };
+        assert_eq!(record(true), record(false));
+    }
+
+    #[tokio::test]
+    async fn plugin_cannot_replace_builtin_provider() {
+        let root = tempfile::tempdir().unwrap();
+        let rk = TestNode::start(&root).await;
+        let own: Arc<dyn DeviceProvider> = Arc::new(BuiltinProvider);
+        rk.devices.connect(RESOURCE, &own);
+        rk.devices.update_units(RESOURCE, &own, vec![DeviceUnit { id: "own".into(), healthy: true, numa: Vec::new() }]);
+        let plugin = Plugin::serve(&rk.plugin_dir, RESOURCE, &[("a", true)], allocate_response());
+        let (code, message) = plugin.register().await;
+        assert_eq!((code.as_str(), message.contains("needs no device plugin")), ("6", true), "{message}");
+        rk.admit(&pod("first", json!({"containers": [container("main", 1)]}))).await.unwrap();
+        let equip = async |rk: &TestNode| {
+            let env = vec!["POD=1".to_owned()];
+            let mut spec = ContainerSpec { name: "main".into(), env, ..ContainerSpec::default() };
+            rk.devices.apply_edits("first", &mut spec, &["IMAGE=1".to_owned()]).await.map(|()| spec.env)
+        };
+        assert_eq!(equip(&rk).await.unwrap(), ["POD=1", "UNITS=own IMAGE=1,POD=1"]);
+        // After a restart, the container waits for its provider.
+        rk.stop().await;
+        let rk = TestNode::start(&root).await;
+        assert_eq!(equip(&rk).await.unwrap_err().to_string(), "the devices of example.com/gpu are not available yet");
+    }
+
+    #[tokio::test]
+    async fn pods_get_exclusive_units_and_release_them() {
+        let root = tempfile::tempdir().unwrap();
+        let rk = TestNode::start(&root).await;
+        let plugin =
+            Plugin::serve(&rk.plugin_dir, RESOURCE, &[("a", true), ("b", true), ("c", true)], allocate_response());
+        plugin.register().await;
+        rk.has("3", "3").await;
+        let first = pod(
+            "first",
+            json!({"initContainers": [container("prepares", 1)], "containers": [container("one", 1), container("two", 1)]}),
+        );
+        rk.admit(&first).await.unwrap();
+        // The plugin prefers its last units. The init container's units are reused.
+        assert_eq!(rk.units("first", "prepares").await, "c");
+        assert_eq!(rk.units("first", "one").await, "c");
+        assert_eq!(rk.units("first", "two").await, "b");
+        assert_eq!(rk.units("first", "other").await, "");
+        let second = pod("second", json!({"containers": [container("main", 2)]}));
+        let refused = rk.admit(&second).await.unwrap_err();
+        assert_eq!(refused.reason, "UnexpectedAdmissionError");
+        let text = "Allocate failed due to requested number of devices unavailable for example.com/gpu. \
+                Requested: 2, Available: 1, which is unexpected";
+        assert_eq!(refused.message, text);
+        rk.devices.release("first");
+        rk.admit(&second).await.unwrap();
+        assert_eq!(rk.units("second", "main").await, "c,b");
+    }
+
+    #[tokio::test]
+    async fn admission_waits_for_units_of_deleted_pod() {
+        let root = tempfile::tempdir().unwrap();
+        let rk = TestNode::start(&root).await;
+        let plugin = Plugin::serve(&rk.plugin_dir, RESOURCE, &[("a", true)], allocate_response());
+        plugin.register().await;
+        rk.has("1", "1").await;
+        let wants = |uid: &str| pod(uid, json!({"containers": [container("main", 1)]}));
+        rk.admit(&wants("deleted")).await.unwrap();
+        assert_eq!(rk.admit(&wants("early")).await.unwrap_err().reason, "UnexpectedAdmissionError");
+        let (next, lives) = (wants("next"), |uid: &str| uid != "deleted");
+        let mut admitted = Box::pin(rk.devices.admit(&next, &lives));
+        assert!(futures::poll!(admitted.as_mut()).is_pending());
+        rk.devices.release("deleted");
+        tokio::time::timeout(Duration::from_secs(20), admitted).await.unwrap().unwrap();
+        assert_eq!(rk.units("next", "main").await, "a");
+    }
+
+    #[tokio::test]
+    async fn allocations_survive_restart() {
+        let root = tempfile::tempdir().unwrap();
+        let rk = TestNode::start(&root).await;
+        let all = [("a", true), ("b", true)];
+        let plugin = Plugin::serve(&rk.plugin_dir, RESOURCE, &all, allocate_response());
+        plugin.register().await;
+        rk.has("2", "2").await;
+        rk.admit(&pod("first", json!({"containers": [container("main", 1)]}))).await.unwrap();
+        rk.stop().await;
+        let rk = TestNode::start(&root).await;
+        // Plugins register again when their socket is deleted. Until then, nothing is allocatable.
+        assert!(!rk.plugin_dir.join("vendor.sock").exists());
+        assert_eq!(rk.amounts(), Some(("0".into(), "0".into())));
+        assert_eq!(rk.units("first", "main").await, "b");
+        drop(plugin);
+        let plugin = Plugin::serve(&rk.plugin_dir, RESOURCE, &all, allocate_response());
+        plugin.register().await;
+        rk.has("2", "2").await;
+        rk.admit(&pod("second", json!({"containers": [container("main", 1)]}))).await.unwrap();
+        assert_eq!(rk.units("second", "main").await, "a");
+    }
+
+    #[tokio::test]
+    async fn pod_resources_api_lists_container_devices() {
+        let root = tempfile::tempdir().unwrap();
+        let rk = TestNode::start(&root).await;
+        let plugin = Plugin::serve(&rk.plugin_dir, RESOURCE, &[("a", true), ("b", true)], allocate_response());
+        plugin.register().await;
+        rk.has("2", "2").await;
+        let owner = pod("owner", json!({"containers": [container("main", 1), {"name": "beside"}]}));
+        rk.admit(&owner).await.unwrap();
+        let socket = root.path().join("pod-resources/kubelet.sock");
+        let pods = vec![Arc::new(owner)];
+        let serving =
+            tokio::spawn(pod_resources_api::run(rk.devices.clone(), socket.clone(), Arc::new(move || pods.clone())));
+        rk.until("the socket", || std::os::unix::net::UnixStream::connect(&socket).is_ok()).await;
+        let connection = Connection::open(&socket).await.unwrap();
+        let all: ListPodResourcesResponse =
+            connection.call("v1.PodResourcesLister/List", &EmptyMessage {}).await.unwrap();
+        let [pod] = &all.pods[..] else { panic!("{all:?}") };
+        assert_eq!((pod.name.as_str(), pod.containers.len()), ("owner", 2));
+        assert_eq!(pod.containers[0].devices[0].resource_name, RESOURCE);
+        assert_eq!(pod.containers[0].devices[0].device_ids, ["b"]);
+        assert!(pod.containers[1].devices.is_empty());
+        let free: AllocatableResourcesResponse =
+            connection.call("v1.PodResourcesLister/GetAllocatableResources", &EmptyMessage {}).await.unwrap();
+        assert_eq!(free.devices.len(), 2);
+        let name = |name: &str| GetPodResourcesRequest { pod_name: name.into(), pod_namespace: "default".into() };
+        let one: GetPodResourcesResponse = connection.call("v1.PodResourcesLister/Get", &name("owner")).await.unwrap();
+        assert_eq!(one.pod.as_ref(), Some(pod));
+        let none =
+            connection.call::<GetPodResourcesResponse>("v1.PodResourcesLister/Get", &name("other")).await.unwrap_err();
+        assert!(none.to_string().ends_with("pod other in namespace default not found"), "{none}");
+        serving.abort();
+    }
 }

@@ -1,5 +1,5 @@
 //! Protects the node from its pods: node-pressure eviction, ephemeral storage limits, and reserved memory.
 
-pub(crate) mod disk;
-pub(crate) mod pressure;
-pub(crate) mod reserve;
+pub(crate) mod ephemeral_storage;
+pub(crate) mod node_pressure;
+pub(crate) mod reserved_memory;

@@ -1,10 +1,12 @@
-//! Makes sure a container's image is here: pull policy, pull secrets, back-off, events.
+//! Ensures that a container's image is present: pull policy, pull secrets, back-off and events.
 //!
-//! An image that is here is given to a pod only if that could have pulled it ([`access`]); else its registry decides. While no
-//! server has answered since the start, pods run as they did, and no registry is asked for what is here, whatever the policy says.
+//! A pod may use a present image only if it could have pulled it ([`access`]); otherwise the registry decides. While no
+//! server has responded since startup, pods run as before, and present images are not pulled again whatever the pull
+//! policy.
 //!
-//! Called by a pod's worker before each container start. Concurrent pulls are limited, though nobody's slow registry keeps
-//! other namespaces waiting ([`Puller::turn`]); the same name is downloaded once (the runtime sees to that).
+//! The pod worker calls this before each container start. Concurrent pulls are limited, but one slow registry cannot
+//! block other namespaces ([`ImagePuller::acquire_permit`]). The runtime deduplicates concurrent pulls of the same
+//! image.
 
 pub(crate) mod access;
 mod secrets;
@@ -14,82 +16,82 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use client::{EventType, chain};
+use client::{EventType, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use runtime::{Auth, ImageError, ImageRecord, ImageRef, Runtime};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
 use crate::context::{Context, deref_to_base};
-use crate::metrics::deeds::Deeds;
-use crate::plan::Waiting;
+use crate::metrics::kubelet_metrics::KubeletMetrics;
+use crate::plan::WaitingState;
 use crate::plan::backoff::Backoff;
 
-/// Images of this domain are made on the machine; no registry has it, whatever the pull policy says.
-const OWN_DOMAIN: &str = "rk.local";
+/// Images in this domain are built on the node and are never pulled, whatever the pull policy.
+const LOCAL_IMAGE_DOMAIN: &str = "rk.local";
 
-/// How long a namespace that pulls nothing waits for others.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// How long a namespace with no pull in progress waits for a slot.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The handles that image pulls need.
 pub(crate) struct ImageContext {
     pub(crate) base: Arc<Context>,
     pub(crate) runtime: Runtime,
-    pub(crate) puller: Arc<Puller>,
-    pub(crate) deeds: Arc<Deeds>,
+    pub(crate) puller: Arc<ImagePuller>,
+    pub(crate) metrics: Arc<KubeletMetrics>,
 }
 
 deref_to_base!(ImageContext);
 
-/// Why there is no image, as the container's waiting state says it.
+/// Why the image is unavailable, as the container's waiting state.
 #[derive(Debug)]
-pub(crate) struct NoImage {
-    pub(crate) waiting: Waiting,
-    /// When another try makes sense.
+pub(crate) struct ImageUnavailable {
+    pub(crate) waiting: WaitingState,
+    /// When to try again.
     pub(crate) retry_at: Timestamp,
 }
 
-/// Limits pulls and remembers those that fail.
-pub(crate) struct Puller {
+/// Limits concurrent pulls and tracks the back-off of failed ones.
+pub(crate) struct ImagePuller {
     slots: Semaphore,
-    /// Pulls under way, by namespace.
+    /// The number of pulls in progress, by namespace.
     pulling: Mutex<HashMap<String, usize>>,
     /// By image and pod.
-    failing: Mutex<HashMap<(String, String), Failing>>,
+    failing: Mutex<HashMap<(String, String), PullFailure>>,
     changed: watch::Sender<()>,
 }
 
 #[derive(Clone)]
-struct Failing {
+struct PullFailure {
     backoff: Backoff,
-    /// When the registry wants to be asked again.
+    /// The earliest retry time that the registry asked for (`Retry-After`).
     not_before: Option<Timestamp>,
     error: String,
 }
 
-/// What a registry may ask for; a wrong answer is not to keep an image away for days.
-const LONGEST_WAIT: Duration = Duration::from_secs(3600);
+/// The cap on `Retry-After`, so that a wrong value cannot block an image for days.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(3600);
 
-impl Failing {
-    fn new(known: Option<&Failing>, error: &ImageError, now: Timestamp) -> Failing {
-        let wait = error.retry_after().map(|wait| wait.min(LONGEST_WAIT));
-        Failing {
+impl PullFailure {
+    fn new(known: Option<&PullFailure>, error: &ImageError, now: Timestamp) -> PullFailure {
+        let wait = error.retry_after().map(|wait| wait.min(MAX_RETRY_AFTER));
+        PullFailure {
             backoff: Backoff::next(known.map(|known| &known.backoff), now, now),
             not_before: wait.and_then(|wait| now.checked_add(wait).ok()),
-            error: chain(error),
+            error: format_error(error),
         }
     }
 
-    /// When another try makes sense; `None`: now.
+    /// When to try again. `None` means now.
     fn until(&self, now: Timestamp) -> Option<Timestamp> {
-        let asked = self.not_before.filter(|moment| *moment > now);
-        Backoff::until(Some(&self.backoff), self.backoff.updated, now).max(asked)
+        let retry_after = self.not_before.filter(|moment| *moment > now);
+        Backoff::until(Some(&self.backoff), self.backoff.updated, now).max(retry_after)
     }
 }
 
-impl Puller {
-    pub(crate) fn new(parallel: usize) -> Puller {
-        Puller {
+impl ImagePuller {
+    pub(crate) fn new(parallel: usize) -> ImagePuller {
+        ImagePuller {
             slots: Semaphore::new(parallel.max(1)),
             pulling: Mutex::default(),
             failing: Mutex::default(),
@@ -97,23 +99,23 @@ impl Puller {
         }
     }
 
-    /// Waits for a slot. Whoever chooses an image chooses its registry, which may take as long as it likes: so a namespace that
-    /// has no pull under way goes on without one after a while. `None`: the node stops.
-    async fn turn(&self, namespace: &str) -> Option<Turn<'_>> {
+    /// Waits for a pull slot. A user can choose an arbitrarily slow registry, so a namespace with no pull in progress
+    /// proceeds without a slot after a timeout. Returns `None` if the node is stopping.
+    async fn acquire_permit(&self, namespace: &str) -> Option<PullPermit<'_>> {
         let mut slot = pin!(self.slots.acquire());
         loop {
-            let slot = match tokio::time::timeout(PATIENCE, slot.as_mut()).await {
+            let slot = match tokio::time::timeout(SLOT_TIMEOUT, slot.as_mut()).await {
                 Ok(slot) => Some(slot.ok()?),
                 Err(_) => None,
             };
-            if let Some(turn) = self.begin(namespace, slot) {
-                return Some(turn);
+            if let Some(permit) = self.begin(namespace, slot) {
+                return Some(permit);
             }
         }
     }
 
-    /// Without a slot only the first pull of a namespace may begin.
-    fn begin<'p>(&'p self, namespace: &str, slot: Option<SemaphorePermit<'p>>) -> Option<Turn<'p>> {
+    /// Without a slot, only a namespace's first pull may start.
+    fn begin<'p>(&'p self, namespace: &str, slot: Option<SemaphorePermit<'p>>) -> Option<PullPermit<'p>> {
         let mut pulling = self.pulling();
         let own = pulling.entry(namespace.to_owned()).or_default();
         if slot.is_none() && *own > 0 {
@@ -121,40 +123,40 @@ impl Puller {
         }
         *own += 1;
         drop(pulling);
-        Some(Turn { puller: self, namespace: namespace.to_owned(), _slot: slot })
+        Some(PullPermit { puller: self, namespace: namespace.to_owned(), _slot: slot })
     }
 
     fn pulling(&self) -> MutexGuard<'_, HashMap<String, usize>> {
         self.pulling.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes when images come or go.
+    /// Notifies the receiver when images are added or removed.
     pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    pub(crate) fn note_change(&self) {
+    pub(crate) fn notify_changed(&self) {
         self.changed.send_replace(());
     }
 
-    fn failing(&self) -> MutexGuard<'_, HashMap<(String, String), Failing>> {
+    fn failing(&self) -> MutexGuard<'_, HashMap<(String, String), PullFailure>> {
         self.failing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Forgets the failures of a pod that is gone.
+    /// Forgets the failures of a deleted pod.
     pub(crate) fn forget(&self, uid: &str) {
         self.failing().retain(|(_, of), _| of != uid);
     }
 }
 
-/// A pull under way, until it is dropped.
-struct Turn<'p> {
-    puller: &'p Puller,
+/// Counts as a pull in progress until it is dropped.
+struct PullPermit<'p> {
+    puller: &'p ImagePuller,
     namespace: String,
     _slot: Option<SemaphorePermit<'p>>,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for PullPermit<'_> {
     fn drop(&mut self) {
         let mut pulling = self.puller.pulling();
         if let Some(own) = pulling.get_mut(&self.namespace) {
@@ -166,8 +168,8 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// Whether the policy wants a pull, the image being present or not.
-fn wants_pull(container: &Container, reference: &ImageRef, present: bool) -> bool {
+/// Whether the pull policy requires a pull.
+fn should_pull(container: &Container, reference: &ImageRef, present: bool) -> bool {
     let latest = reference.to_string().ends_with(":latest");
     let default = if latest { "Always" } else { "IfNotPresent" };
     match container.image_pull_policy.as_deref().unwrap_or(default) {
@@ -177,13 +179,13 @@ fn wants_pull(container: &Container, reference: &ImageRef, present: bool) -> boo
     }
 }
 
-/// The image of `container`, pulled if its policy wants that.
+/// Returns the image of `container`, pulling it if the policy requires that.
 pub(crate) async fn ensure(
     context: &ImageContext,
     pod: &Pod,
     container: &Container,
     pull_secrets: &[std::sync::Arc<Secret>],
-) -> Result<ImageRecord, NoImage> {
+) -> Result<ImageRecord, ImageUnavailable> {
     let image = container.image.as_deref().unwrap_or_default();
     let event =
         |kind, reason: &str, message: String| context.container_event(pod, &container.name, kind, reason, message);
@@ -195,20 +197,20 @@ pub(crate) async fn ensure(
         event(EventType::Warning, "Failed", "Error: InvalidImageName".to_owned());
         return Err(no_image("InvalidImageName", message, 60));
     };
-    let own = reference.domain() == OWN_DOMAIN;
+    let own = reference.domain() == LOCAL_IMAGE_DOMAIN;
     let present = context.runtime.images().get(&reference.to_string());
     let credentials = credentials(&reference, pull_secrets);
-    let marks: Vec<String> = credentials.iter().flat_map(|(_, marks)| marks.iter().cloned()).collect();
+    let grants: Vec<String> = credentials.iter().flat_map(|(_, grants)| grants.iter().cloned()).collect();
     let verification = &context.config.image_verification;
-    let accessible = present.filter(|record| own || access::may_use(verification, record, &reference, &marks));
-    let suffices = own || context.is_offline() || !wants_pull(container, &reference, true);
+    let accessible = present.filter(|record| own || access::may_use(verification, record, &reference, &grants));
+    let suffices = own || context.is_offline() || !should_pull(container, &reference, true);
     if let Some(record) = accessible.filter(|_| suffices) {
         let message = format!("Container image \"{image}\" already present on machine and can be accessed by the pod");
         event(EventType::Normal, "Pulled", message);
         return Ok(record);
     }
-    // One that is here but not for this pod is, in upstream's words, not here.
-    if !wants_pull(container, &reference, false) {
+    // As upstream does, report an image that this pod may not use as not present.
+    if !should_pull(container, &reference, false) {
         let message = format!("Container image \"{image}\" is not present with pull policy of Never");
         event(EventType::Warning, "ErrImageNeverPull", message.clone());
         event(EventType::Warning, "Failed", "Error: ErrImageNeverPull".to_owned());
@@ -217,19 +219,19 @@ pub(crate) async fn ensure(
     pull(context, pod, container, &reference, &credentials).await
 }
 
-/// Credentials with their marks.
+/// A credential and the grants that a pull with it records.
 type Credential = (Auth, Vec<String>);
 
-/// All that fit the registry; where none does, a pull without any.
+/// All credentials that match the registry, or anonymous access if none does.
 fn credentials(reference: &ImageRef, pull_secrets: &[std::sync::Arc<Secret>]) -> Vec<Credential> {
     let marked = |(auth, secret): (Auth, &Secret)| {
-        let marks = access::marks(&auth, Some(secret));
-        (auth, marks)
+        let grants = access::grants_for(&auth, Some(secret));
+        (auth, grants)
     };
     let mut found: Vec<Credential> =
         secrets::matching(&reference.to_string(), pull_secrets).into_iter().map(marked).collect();
     if found.is_empty() {
-        found.push((Auth::Anonymous, access::marks(&Auth::Anonymous, None)));
+        found.push((Auth::Anonymous, access::grants_for(&Auth::Anonymous, None)));
     }
     found
 }
@@ -240,7 +242,7 @@ async fn pull(
     container: &Container,
     reference: &ImageRef,
     credentials: &[Credential],
-) -> Result<ImageRecord, NoImage> {
+) -> Result<ImageRecord, ImageUnavailable> {
     let image = container.image.as_deref().unwrap_or_default();
     let event =
         |kind, reason: &str, message: String| context.container_event(pod, &container.name, kind, reason, message);
@@ -253,22 +255,22 @@ async fn pull(
         let message = format!("Back-off pulling image \"{image}\": ErrImagePull: {}", failing.error);
         event(EventType::Normal, "BackOff", format!("Back-off pulling image \"{image}\""));
         event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
-        return Err(NoImage { waiting: Waiting::new("ImagePullBackOff", message), retry_at: until });
+        return Err(ImageUnavailable { waiting: WaitingState::new("ImagePullBackOff", message), retry_at: until });
     }
     event(EventType::Normal, "Pulling", format!("Pulling image \"{image}\""));
-    let asked = Instant::now();
-    let Some(_turn) = puller.turn(pod.metadata.namespace.as_deref().unwrap_or_default()).await else {
+    let retry_after = Instant::now();
+    let Some(_permit) = puller.acquire_permit(pod.metadata.namespace.as_deref().unwrap_or_default()).await else {
         return Err(no_image("ErrImagePull", "stopping".to_owned(), 1));
     };
     let began = Instant::now();
     match try_credentials(context, reference, credentials).await {
         Ok(record) => {
             puller.failing().remove(&key);
-            puller.note_change();
+            puller.notify_changed();
             let message = format!(
                 "Successfully pulled image \"{image}\" in {} ({} including waiting). Image size: {} bytes.",
                 seconds(began),
-                seconds(asked),
+                seconds(retry_after),
                 record.size
             );
             event(EventType::Normal, "Pulled", message);
@@ -276,29 +278,29 @@ async fn pull(
         }
         Err(error) => {
             let now = Timestamp::now();
-            let failing = Failing::new(known.as_ref(), &error, now);
+            let failing = PullFailure::new(known.as_ref(), &error, now);
             let (until, error) = (failing.until(now).unwrap_or(now), failing.error.clone());
             puller.failing().insert(key, failing);
             let message = format!("failed to pull image \"{image}\": {error}");
             event(EventType::Warning, "Failed", format!("Failed to pull image \"{image}\": {error}"));
             event(EventType::Warning, "Failed", "Error: ErrImagePull".to_owned());
-            // The first word is the error; the back-off that follows is told when the worker asks again.
+            // Report ErrImagePull first. The worker's next attempt reports the back-off.
             let soon = now.checked_add(jiff::SignedDuration::from_secs(1)).unwrap_or(until).min(until);
-            Err(NoImage { waiting: Waiting::new("ErrImagePull", message), retry_at: soon })
+            Err(ImageUnavailable { waiting: WaitingState::new("ErrImagePull", message), retry_at: soon })
         }
     }
 }
 
-/// Tries every credential; the image keeps the marks of the one that was good.
+/// Tries each credential. The image records the grants of the one that succeeded.
 async fn try_credentials(
     context: &ImageContext,
     reference: &ImageRef,
     credentials: &[Credential],
 ) -> Result<ImageRecord, ImageError> {
     let mut last = None;
-    for (auth, marks) in credentials {
-        let pull = context.runtime.images().pull_for(marks, reference, auth, |_| {});
-        match context.deeds.asked("pull_image", pull).await {
+    for (auth, grants) in credentials {
+        let pull = context.runtime.images().pull_for(grants, reference, auth, |_| {});
+        match context.metrics.runtime_operation("pull_image", pull).await {
             Ok(record) => return Ok(record),
             Err(error) => last = Some(error),
         }
@@ -306,10 +308,10 @@ async fn try_credentials(
     Err(last.unwrap_or_else(|| ImageError::NotFound(reference.to_string())))
 }
 
-fn no_image(reason: &str, message: String, seconds: i64) -> NoImage {
+fn no_image(reason: &str, message: String, seconds: i64) -> ImageUnavailable {
     let now = Timestamp::now();
     let retry_at = now.checked_add(jiff::SignedDuration::from_secs(seconds)).unwrap_or(now);
-    NoImage { waiting: Waiting::new(reason, message), retry_at }
+    ImageUnavailable { waiting: WaitingState::new(reason, message), retry_at }
 }
 
 fn seconds(since: Instant) -> String {
@@ -322,26 +324,29 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_registry_that_never_ends_keeps_other_namespaces_waiting_for_a_while_only() {
-        let puller = Puller::new(2);
-        let slow = [puller.turn("a").await.unwrap(), puller.turn("a").await.unwrap()];
+    async fn stalled_registry_delays_other_namespaces_only_briefly() {
+        let puller = ImagePuller::new(2);
+        let slow = [puller.acquire_permit("a").await.unwrap(), puller.acquire_permit("a").await.unwrap()];
         let begun = tokio::time::Instant::now();
-        let other = puller.turn("b").await.unwrap();
-        assert_eq!(begun.elapsed(), PATIENCE);
+        let other = puller.acquire_permit("b").await.unwrap();
+        assert_eq!(begun.elapsed(), SLOT_TIMEOUT);
         for namespace in ["a", "b"] {
-            assert!(tokio::time::timeout(PATIENCE * 5, puller.turn(namespace)).await.is_err(), "{namespace} has one");
+            assert!(
+                tokio::time::timeout(SLOT_TIMEOUT * 5, puller.acquire_permit(namespace)).await.is_err(),
+                "{namespace} has one"
+            );
         }
         drop((slow, other));
         assert!(puller.pulling().is_empty());
-        assert!(puller.turn("a").await.is_some());
+        assert!(puller.acquire_permit("a").await.is_some());
     }
 
     #[test]
-    fn a_registry_that_wants_to_be_left_alone_is() {
+    fn retry_after_is_respected() {
         let now = Timestamp::from_second(1000).unwrap();
         let until = |retry_after| {
             let error = ImageError::TooManyRequests { registry: "r.lab".into(), retry_after };
-            Failing::new(None, &error, now).until(now).unwrap().as_second()
+            PullFailure::new(None, &error, now).until(now).unwrap().as_second()
         };
         assert_eq!((until(None), until(Some(3)), until(Some(600)), until(Some(1 << 40))), (1010, 1010, 1600, 4600));
     }
@@ -350,7 +355,7 @@ mod tests {
     fn pull_policies() {
         let wants = |policy: Option<&str>, image: &str, present| {
             let container = Container { image_pull_policy: policy.map(str::to_owned), ..Container::default() };
-            wants_pull(&container, &image.parse().unwrap(), present)
+            should_pull(&container, &image.parse().unwrap(), present)
         };
         assert!(wants(None, "busybox", true), ":latest is pulled always by default");
         assert!(!wants(None, "busybox:1", true));

@@ -5,7 +5,7 @@
 //! | [`spec`], [`plan`], [`status`] | Pure functions: a pod's runtime configuration, its next actions, and its status. They use no tokio, files or clock. |
 //! | `pods` | One event-driven worker task per pod UID; admission, probes and static pods |
 //! | `volumes`, `images`, `devices` | The volume manager, image pulls and the device manager |
-//! | `plugins` | Registration of CSI, DRA and device plugins over gRPC |
+//! | `plugin_watcher` | Registration of CSI, DRA and device plugins over gRPC |
 //! | [`network`] | The pod network, CNI plugins, Services, DNS, NetworkPolicies and the Ingress proxy |
 //! | `node_status` | Node registration, status and Lease |
 //! | `eviction` | Node-pressure eviction, ephemeral storage limits and reserved memory |
@@ -14,8 +14,8 @@
 //! | `node`, `context` | Start-up and wiring; the handles that all subsystems share |
 //!
 //! Invariants: the API is seen through `client` alone; containers outlive the process and are re-adopted by the
-//! runtime's records; a pod is its UID, never its name; nothing polls, but `pressure` and `history`
-//! look at the machine now and then.
+//! runtime's records; a pod is its UID, never its name; nothing polls, but `pressure` and `history` look at the machine
+//! now and then.
 #![forbid(unsafe_code)]
 
 mod compat;
@@ -31,7 +31,7 @@ mod node;
 mod node_status;
 pub mod offline;
 pub mod plan;
-mod plugins;
+mod plugin_watcher;
 mod pods;
 pub mod spec;
 pub mod status;
@@ -39,15 +39,15 @@ mod volumes;
 
 pub use compat::root::*;
 pub use config::{Eviction, ImageGc, ImageVerification, NodeConfig, Timing};
-pub use devices::assigned::FILE as GPU_CONFIG;
+pub use devices::gpu_sharing_config::FILE as GPU_CONFIG;
+pub use devices::gpu_usage::{GpuHolder, GpuProcess, GpuUse};
 pub use devices::topology::TopologyPolicy;
-pub use devices::usage::{GpuHolder, GpuProcess, GpuUse};
 pub use images::access::proof as image_proof;
-pub use metrics::history::{Figures, HistoryWish, NodeHistory, PodHistory};
-pub use network::second::lasting as lasting_ipv6;
-pub use network::trial::Mark;
+pub use metrics::history::{HistoryQuery, NodeHistory, PodHistory, UsageSeries};
+pub use network::dual_stack::lasting as lasting_ipv6;
+pub use network::self_test::SelfTestMarker;
 pub use node::{ContainerHandle, LookupError, Node, StartError};
 pub use node_status::machine::meminfo;
 pub use node_status::registration::RegistrationError;
 pub use volumes::csi::storage_folders;
-pub use volumes::local::leftovers::Kept as KeptFolder;
+pub use volumes::local::inventory::VolumeDirectory as KeptFolder;

@@ -3,56 +3,56 @@
 //! Feeds the node network what the API says of nodes, as far as it can be believed ([`ranges`]): its own pod range and the
 //! other nodes as peers.
 
-pub(crate) mod balancers;
+pub(crate) mod cni_networks;
 pub mod dns;
-pub(crate) mod endless;
-pub mod family;
+pub(crate) mod dual_stack;
 pub(crate) mod firewall;
 pub(crate) mod ingress;
-mod key;
-pub(crate) mod pace;
+pub mod ip_family;
+pub(crate) mod load_balancers;
+mod pod_cidrs;
 pub mod policies;
-mod ranges;
-pub(crate) mod second;
+pub(crate) mod self_test;
+pub(crate) mod server_stream;
 pub mod services;
-pub(crate) mod trial;
-pub(crate) mod wires;
+pub(crate) mod throttle;
+mod wireguard_key;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::chain;
+use client::format_error;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use net::{Net, NetConfig, Peer};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use tokio::sync::watch;
 
-use self::policies::Covered;
-use self::policies::facts::PodFacts;
-use self::ranges::{Ranges, Unfit};
-use self::trial::Trial;
-use self::wires::Wires;
+use self::cni_networks::CniNetworks;
+use self::pod_cidrs::{CidrRejection, ValidatedCidrs};
+use self::policies::PolicyCoverage;
+use self::policies::peer_info::PodPeerInfo;
+use self::self_test::RuntimeReadiness;
 use crate::context::{Context, deref_to_base};
-use crate::node_status::health::Health;
-use crate::pods::workers::Workers;
+use crate::node_status::health::NodeHealth;
+use crate::pods::workers::PodWorkers;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The handles that the pod network and CNI plugins need.
 pub(crate) struct NetworkContext {
     pub(crate) base: Arc<Context>,
     pub(crate) net: Net,
-    pub(crate) health: watch::Sender<Health>,
-    pub(crate) trial: Trial,
-    pub(crate) wires: Arc<Wires>,
-    pub(crate) policies: Arc<Covered>,
-    pub(crate) workers: Arc<Workers>,
+    pub(crate) health: watch::Sender<NodeHealth>,
+    pub(crate) runtime_readiness: RuntimeReadiness,
+    pub(crate) cni_networks: Arc<CniNetworks>,
+    pub(crate) policies: Arc<PolicyCoverage>,
+    pub(crate) workers: Arc<PodWorkers>,
 }
 
 deref_to_base!(NetworkContext);
 
-/// Follows the Node objects for ever.
+/// Watches the Node objects. Never returns.
 pub(crate) fn task(context: &Arc<NetworkContext>) -> futures::future::BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(run(context))
@@ -60,58 +60,58 @@ pub(crate) fn task(context: &Arc<NetworkContext>) -> futures::future::BoxFuture<
 
 async fn run(context: Arc<NetworkContext>) {
     let mut changes = context.node.subscribe();
-    let mut known = Known::default();
-    let mut pause = FIRST_PAUSE;
-    let mut settled = true;
-    let mut key_rests = key::LIFE;
+    let mut applied = AppliedNetwork::default();
+    let mut delay = INITIAL_RETRY_DELAY;
+    let mut in_sync = true;
+    let mut key_valid_for = wireguard_key::KEY_LIFETIME;
     loop {
-        // A change, or another try at what the kernel refused.
+        // Wake up on a change, or to retry what the kernel rejected.
         tokio::select! {
             change = changes.next() => if change.is_none() { return },
-            () = tokio::time::sleep(pause), if !settled => pause = (pause * 2).min(Duration::from_secs(30)),
-            () = tokio::time::sleep(key_rests), if settled => {}
-            () = context.policies.known(), if !settled && !context.policies.is_known() => {}
+            () = tokio::time::sleep(delay), if !in_sync => delay = (delay * 2).min(Duration::from_secs(30)),
+            () = tokio::time::sleep(key_valid_for), if in_sync => {}
+            () = context.policies.synced(), if !in_sync && !context.policies.is_synced() => {}
         }
-        settled = known.take(&context, ranges(&context)).await;
-        match key::follow(&context).await {
-            Some(rest) => key_rests = rest,
-            None => settled = false,
+        in_sync = applied.apply(&context, validated_cidrs(&context)).await;
+        match wireguard_key::sync_key(&context).await {
+            Some(rest) => key_valid_for = rest,
+            None => in_sync = false,
         }
-        if settled {
-            pause = FIRST_PAUSE;
+        if in_sync {
+            delay = INITIAL_RETRY_DELAY;
         }
     }
 }
 
-/// Takes up what the API knows of this node's network, before anything else is done or told: pods that run are found with
-/// their addresses, and the node is as ready as it was.
+/// Restores the pod network from the API before anything else happens, so that running pods are found with their
+/// addresses and the node's readiness does not change.
 pub(crate) async fn resume(context: &NetworkContext) {
     context.node.synced().await;
-    let Ranges { own, own6, peers, .. } = ranges(context);
-    let mut known = Known::default();
+    let ValidatedCidrs { own, own6, peers, .. } = validated_cidrs(context);
+    let mut applied = AppliedNetwork::default();
     if own6.is_some() {
         context.pods.synced().await;
     }
-    known.ranges(context, own, own6).await;
-    if known.range == own && known.peers(context, peers).await {
-        crate::network::dns::announce(context, &context.net).await;
+    applied.apply_pod_cidrs(context, own, own6).await;
+    if applied.pod_cidr == own && applied.apply_peers(context, peers).await {
+        crate::network::dns::reject_queries_until_started(context, &context.net).await;
     }
 }
 
-fn ranges(context: &NetworkContext) -> Ranges {
+fn validated_cidrs(context: &NetworkContext) -> ValidatedCidrs {
     let config = context.net.config();
     let first = Some(IpNet::V4(config.cluster_cidr)).filter(|_| !config.ipv6_alone);
     let second = config.second.as_ref().map(|second| IpNet::V6(second.cluster_cidr));
     let cluster: Vec<IpNet> = first.into_iter().chain(second).collect();
-    let mut ranges = ranges::sort_out(&context.node.list(), &context.config.name, &cluster, &networks(config));
+    let mut ranges = pod_cidrs::validate(&context.node.list(), &context.config.name, &cluster, &host_networks(config));
     if config.ipv6_alone {
-        ranges.own = ranges.own6.map(|_| net::places());
+        ranges.own = ranges.own6.map(|_| net::placeholder_cidr());
     }
     ranges
 }
 
-/// The networks of this host, but for those that rk makes itself.
-fn networks(config: &NetConfig) -> Vec<IpNet> {
+/// The host's networks, except those that rk creates.
+fn host_networks(config: &NetConfig) -> Vec<IpNet> {
     let interfaces = getifaddrs().inspect_err(|error| tracing::warn!(%error, "cannot list this host's networks"));
     let others = interfaces.into_iter().flatten();
     let others =
@@ -128,86 +128,90 @@ fn network(interface: &InterfaceAddress) -> Option<IpNet> {
     IpNet::with_netmask(address.into(), mask.into()).ok()
 }
 
-/// What the network has been told.
+/// The configuration that has been applied to the network.
 #[derive(Default)]
-struct Known {
-    range: Option<Ipv4Net>,
+struct AppliedNetwork {
+    pod_cidr: Option<Ipv4Net>,
     peers: Option<Vec<Peer>>,
-    ignored: BTreeMap<(String, IpNet), Unfit>,
-    /// Whether the network refuses the IPv6 range, as it does on a machine without IPv6.
-    is_refused: bool,
+    ignored: BTreeMap<(String, IpNet), CidrRejection>,
+    /// Whether setting the IPv6 pod CIDR failed, as it does on a host without IPv6.
+    ipv6_failed: bool,
 }
 
-impl Known {
-    /// Tells what is new; false: some of it was refused.
-    async fn take(&mut self, context: &NetworkContext, ranges: Ranges) -> bool {
+impl AppliedNetwork {
+    /// Applies the changes. Returns false if any of them failed.
+    async fn apply(&mut self, context: &NetworkContext, ranges: ValidatedCidrs) -> bool {
         for ((node, range), why) in ranges.ignored.iter().filter(|(which, why)| self.ignored.get(*which) != Some(*why))
         {
-            tracing::warn!(%node, %range, %why, "a node's range of pod addresses is ignored");
+            tracing::warn!(%node, %range, %why, "ignoring a node's pod CIDR");
         }
         self.ignored = ranges.ignored;
-        self.ranges(context, ranges.own, ranges.own6).await & self.peers(context, ranges.peers).await
+        self.apply_pod_cidrs(context, ranges.own, ranges.own6).await & self.apply_peers(context, ranges.peers).await
     }
 
-    /// Tells the node's own ranges; false: one was refused. Without its IPv6 addresses the node goes on as it did before there were
-    /// any.
-    async fn ranges(&mut self, context: &NetworkContext, first: Option<Ipv4Net>, second: Option<Ipv6Net>) -> bool {
-        if context.wires.are_of_others() {
+    /// Applies this node's pod CIDRs. Returns false if one failed. If only IPv6 fails, the node continues with IPv4.
+    async fn apply_pod_cidrs(
+        &mut self,
+        context: &NetworkContext,
+        first: Option<Ipv4Net>,
+        second: Option<Ipv6Net>,
+    ) -> bool {
+        if context.cni_networks.has_external_primary() {
             return true;
         }
-        let wanted = first.filter(|wanted| self.range != Some(*wanted));
+        let wanted = first.filter(|wanted| self.pod_cidr != Some(*wanted));
         if let Some(wanted) = wanted
             && let Err(error) = context.net.set_pod_cidr(wanted).await
         {
-            tracing::error!(%wanted, error = %chain(&error), "cannot use the pod range");
+            tracing::error!(%wanted, error = %format_error(&error), "cannot configure the node's pod CIDR; retrying");
             return false;
         }
-        // Pods that begin now have both addresses at once.
-        let both = first.is_none() || self.second(context, second).await;
+        // Pods that start from now on get both addresses at once.
+        let both = first.is_none() || self.apply_ipv6_cidr(context, second).await;
         let Some(wanted) = wanted else { return both };
         if !both && context.net.config().ipv6_alone {
-            // There is nothing else to go on with.
+            // An IPv6-only node has no other family to continue with.
             return false;
         }
-        if !crate::network::trial::network_works(context).await {
+        if !crate::network::self_test::network_works(context).await {
             return false;
         }
-        self.range = Some(wanted);
-        // Pods that were waiting for the network can go on.
+        self.pod_cidr = Some(wanted);
+        // Wake the pods that are waiting for the network.
         context.workers.wake_all();
-        context.health.send_modify(|health| health.network = true);
+        context.health.send_modify(|health| health.network_ready = true);
         both
     }
 
-    /// Gives the node's pods their IPv6 addresses, or takes them away; false: not yet.
-    async fn second(&mut self, context: &NetworkContext, wanted: Option<Ipv6Net>) -> bool {
-        if context.second.borrow().range == wanted {
+    /// Adds or removes the IPv6 addresses of the node's pods. Returns false if that must be retried.
+    async fn apply_ipv6_cidr(&mut self, context: &NetworkContext, wanted: Option<Ipv6Net>) -> bool {
+        if context.dual_stack.borrow().pod_cidr == wanted {
             return true;
         }
-        // Those that run get theirs at once: by then it has to be known whom they may talk to.
-        if wanted.is_some() && !context.policies.is_known() && some_have_one_address(context) {
+        // Running pods get their addresses at once, so the network policies must be known first.
+        if wanted.is_some() && !context.policies.is_synced() && any_pod_lacks_ipv6(context) {
             return false;
         }
         if let Err(error) = context.net.set_pod_cidr6(wanted).await {
-            if !std::mem::replace(&mut self.is_refused, true) {
-                tracing::error!(?wanted, error = %chain(&error), "pods of this node have no IPv6 addresses; trying again");
+            if !std::mem::replace(&mut self.ipv6_failed, true) {
+                tracing::error!(?wanted, error = %format_error(&error), "cannot configure the node's IPv6 pod CIDR; pods have no IPv6 addresses; retrying");
             }
             return false;
         }
-        self.is_refused = false;
-        context.second.send_modify(|here| here.range = wanted);
-        // It is in the status of pods that run, too.
+        self.ipv6_failed = false;
+        context.dual_stack.send_modify(|here| here.pod_cidr = wanted);
+        // The statuses of running pods contain the addresses.
         context.workers.wake_all();
         true
     }
 
-    /// Tells the other nodes; false: they were refused.
-    async fn peers(&mut self, context: &NetworkContext, wanted: Vec<Peer>) -> bool {
+    /// Applies the list of peer nodes. Returns false if that failed.
+    async fn apply_peers(&mut self, context: &NetworkContext, wanted: Vec<Peer>) -> bool {
         if self.peers.as_ref() == Some(&wanted) {
             return true;
         }
         if let Err(error) = context.net.set_peers(wanted.clone()).await {
-            tracing::error!(error = %chain(&error), "cannot set the peers of the overlay");
+            tracing::error!(error = %format_error(&error), "cannot set the peers of the overlay");
             return false;
         }
         self.peers = Some(wanted);
@@ -215,17 +219,17 @@ impl Known {
     }
 }
 
-/// Whether a pod of this node runs without an IPv6 address.
-fn some_have_one_address(context: &NetworkContext) -> bool {
+/// Whether any pod of this node runs without an IPv6 address.
+fn any_pod_lacks_ipv6(context: &NetworkContext) -> bool {
     let pods = context.pods.list();
-    let mut own = pods.iter().filter(|pod| context.is_mine(pod)).filter_map(|pod| PodFacts::of(pod));
+    let mut own = pods.iter().filter(|pod| context.is_bound_here(pod)).filter_map(|pod| PodPeerInfo::from_pod(pod));
     own.any(|pod| pod.ip.is_some() && pod.ip6.is_none())
 }
 
-/// Until it is time to try again; for ever where nothing has to be.
-pub(crate) async fn sleep(pause: Option<Duration>) {
-    match pause {
-        Some(pause) => tokio::time::sleep(pause).await,
+/// Sleeps until the next retry, or forever if there is nothing to retry.
+pub(crate) async fn sleep(delay: Option<Duration>) {
+    match delay {
+        Some(delay) => tokio::time::sleep(delay).await,
         None => std::future::pending().await,
     }
 }

@@ -1,8 +1,8 @@
-//! The node's life: start, the way in for its HTTP API, and the end.
+//! The node's lifecycle: startup, lookups for the kubelet API, and shutdown.
 //!
 //! ```text
-//! start: Node object + Lease ─► adopt the runtime's pods ─► dispatcher, heartbeat, status, pressure tasks
-//! stop (token): tasks end in any order; pods go on running for the next start to adopt
+//! start: Node + Lease ─► adopt the runtime's pods ─► dispatcher, heartbeat, status and pressure tasks
+//! stop (token): tasks end in any order; pods keep running, and the next start adopts them
 //! ```
 
 mod wiring;
@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use client::persist::persist;
-use client::{Informers, chain};
+use client::restart_on_panic::run_with_restart;
+use client::{Informers, format_error};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use net::{Net, NetError};
@@ -26,43 +26,43 @@ use tokio_util::sync::CancellationToken;
 use self::wiring::Subsystems;
 use crate::config::NodeConfig;
 use crate::context::Context;
-use crate::eviction::reserve::{self, ALL_PODS};
+use crate::eviction::reserved_memory::{self, KUBEPODS_CGROUP};
 use crate::http::Api;
-use crate::http::port::Authority;
-use crate::node_status::machine::Machine;
+use crate::http::kubelet_port::ServingCertIssuer;
+use crate::node_status::machine::MachineInfo;
 use crate::node_status::registration::{self, RegistrationError};
 use crate::pods::PodContext;
 use crate::spec::container::log_path;
-use crate::spec::{amounts, resources};
+use crate::spec::{quantities, resources};
 
 type Task = fn(&Subsystems) -> BoxFuture<'static, ()>;
 
-/// The kubelet's.
-const OOM_SCORE: &str = "-999";
+/// The kubelet's `oom_score_adj`.
+const OOM_SCORE_ADJ: &str = "-999";
 
-/// What goes on for as long as the node runs.
+/// The background tasks, which run until the node stops.
 const TASKS: &[(&str, Task)] = &[
     ("heartbeat", |all| crate::node_status::heartbeat::task(&all.heartbeat)),
     ("node status", |all| crate::node_status::task(&all.node_status)),
     ("network", |all| crate::network::task(&all.network)),
-    ("network plugins", |all| crate::network::wires::plugins::task(&all.network)),
-    ("IPv6 address", |all| crate::network::second::task(&all.network)),
+    ("network plugins", |all| crate::network::cni_networks::primary_network::task(&all.network)),
+    ("IPv6 address", |all| crate::network::dual_stack::task(&all.network)),
     ("pods", |all| crate::pods::task(&all.pods)),
-    ("classes of pods", |all| crate::pods::classes::task(&all.pods)),
-    ("pressure", |all| crate::eviction::pressure::task(&all.eviction)),
-    ("disk limits", |all| crate::eviction::disk::task(&all.eviction)),
+    ("QoS cgroups", |all| crate::pods::qos_cgroups::task(&all.pods)),
+    ("pressure", |all| crate::eviction::node_pressure::task(&all.eviction)),
+    ("ephemeral storage limits", |all| crate::eviction::ephemeral_storage::task(&all.eviction)),
     ("local volumes", |all| crate::volumes::local::task(&all.volumes)),
-    ("growing volumes", |all| crate::volumes::growth::task(&all.volumes)),
-    ("snapshots of volumes", |all| crate::volumes::local::snapshots::task(&all.volumes)),
-    ("device plugins", |all| crate::devices::plugins::task(&all.devices)),
+    ("volume expansion", |all| crate::volumes::local_expansion::task(&all.volumes)),
+    ("volume snapshots", |all| crate::volumes::local::snapshots::task(&all.volumes)),
+    ("device plugins", |all| crate::devices::device_plugins::task(&all.devices)),
     ("GPUs", |all| crate::devices::nvidia::task(&all.devices)),
-    ("configuration of GPUs", |all| crate::devices::assigned::task(&all.devices)),
-    ("slices of GPUs", |all| crate::devices::claims::publish::task(&all.devices)),
-    ("claims", |all| crate::devices::claims::upkeep::task(&all.devices)),
-    ("pod resources", |all| crate::devices::lister::task(&all.devices)),
-    ("kept objects", |all| crate::offline::task(&all.base)),
-    ("plugins", |all| crate::plugins::task(&all.plugins)),
-    ("storage drivers", |all| crate::volumes::csi::upkeep::task(&all.volumes)),
+    ("GPU configuration", |all| crate::devices::gpu_sharing_config::task(&all.devices)),
+    ("GPU ResourceSlices", |all| crate::devices::dra::resource_slices::task(&all.devices)),
+    ("claims", |all| crate::devices::dra::unprepare_retry::task(&all.devices)),
+    ("pod resources", |all| crate::devices::pod_resources_api::task(&all.devices)),
+    ("offline cache", |all| crate::offline::task(&all.base)),
+    ("plugins", |all| crate::plugin_watcher::task(&all.plugins)),
+    ("CSI drivers", |all| crate::volumes::csi::resync::task(&all.volumes)),
 ];
 
 /// A running node. Cheap to clone.
@@ -76,13 +76,13 @@ pub struct Node {
 pub enum StartError {
     #[error(transparent)]
     Registration(#[from] RegistrationError),
-    #[error("cannot make {}", path.display())]
+    #[error("cannot create directory {}", path.display())]
     Folder { path: PathBuf, source: std::io::Error },
-    #[error("all of this machine's memory is reserved: nothing is left for pods")]
+    #[error("the reserved memory leaves nothing for pods on this node")]
     NoMemory,
 }
 
-/// Why a container that somebody asked for can't be given. The wording is what kubectl users know.
+/// Why a requested container was not found. The messages are those that kubectl users know.
 #[derive(Debug, thiserror::Error)]
 pub enum LookupError {
     #[error("pod \"{0}\" not found")]
@@ -103,14 +103,15 @@ pub struct ContainerHandle {
     pub running: bool,
     pub tty: bool,
     pub stdin: bool,
-    /// Its input ends with that of the first who attaches to it.
+    /// Its stdin is closed when the first attached client closes it.
     pub stdin_once: bool,
     pub attempt: u32,
 }
 
 impl Node {
-    /// Registers the node and begins to run its pods. Returns when the node object exists; retries while the API
-    /// server does not answer, unless the informers have kept what the pods need: then it begins with that. Everything ends when `stop` is cancelled, and the pods live on.
+    /// Registers the node and starts running its pods. Returns once the Node object exists. While the API server does
+    /// not respond, it retries, or starts from the offline cache if that has what the pods need. All tasks end when
+    /// `stop` is cancelled; the pods keep running.
     pub async fn start(
         config: NodeConfig,
         client: kube::Client,
@@ -122,32 +123,32 @@ impl Node {
         for path in [config.pods_root(), config.pod_logs.clone(), config.container_logs.clone()] {
             std::fs::create_dir_all(&path).map_err(|source| StartError::Folder { path, source })?;
         }
-        // Volumes with secrets, whose files are for all users of a container, not of the machine.
+        // Secret volumes are readable by all users in a container, but must not be readable by other users of the host.
         let (path, closed) = (config.pods_root(), Permissions::from_mode(0o700));
         std::fs::set_permissions(&path, closed).map_err(|source| StartError::Folder { path, source })?;
-        // Who reads them gets into no folder by that.
+        // Reading logs must not give access to other directories.
         let (path, private) = (config.pod_logs.clone(), Permissions::from_mode(0o750));
         std::fs::set_permissions(&path, private).map_err(|source| StartError::Folder { path, source })?;
         let subsystems = Arc::new(Subsystems::new(config, client, informers, runtime, net, stop));
         let context = subsystems.base.clone();
-        if reserve::memory_of_pods(&context.config, &subsystems.pods.machine) == 0 {
+        if reserved_memory::pods_memory_limit(&context.config, &subsystems.pods.machine) == 0 {
             return Err(StartError::NoMemory);
         }
         registration::register(&subsystems.node_status).await?;
         let begin = |what: &'static str, task: Task| {
             let (stop, own) = (context.stop.clone(), subsystems.clone());
-            context.tasks.spawn(async move { stop.run_until_cancelled(persist(what, || task(&own))).await });
+            context.tasks.spawn(async move { stop.run_until_cancelled(run_with_restart(what, || task(&own))).await });
         };
-        // All others wait for the pods that it brings.
-        begin("static pods", |all| crate::pods::statics::task(&all.static_pods));
+        // All other tasks wait for the pod list that this one provides.
+        begin("static pods", |all| crate::pods::static_pods::task(&all.static_pods));
         context.stop.run_until_cancelled(Box::pin(crate::network::resume(&subsystems.network))).await;
-        outlive_pods();
-        weigh_classes(&subsystems.pods);
+        set_oom_score();
+        create_qos_cgroups(&subsystems.pods);
         for (what, task) in TASKS {
             begin(what, *task);
         }
         crate::network::services::spawn(&subsystems.services);
-        crate::network::balancers::start(&subsystems.load_balancers);
+        crate::network::load_balancers::start(&subsystems.load_balancers);
         crate::network::policies::start(&subsystems.policies);
         crate::network::ingress::start(&subsystems.ingress);
         crate::network::dns::spawn(&subsystems.dns);
@@ -177,36 +178,36 @@ impl Node {
         &self.context.informers
     }
 
-    /// Where the node is reached now.
+    /// The node's current IP address.
     pub fn ip(&self) -> IpAddr {
         *self.context.ip.borrow()
     }
 
-    /// The node is reached at another address from now on: status, pods on the host's network, overlay and services follow. To be
-    /// called again after an error, which is the network's.
+    /// Changes the node's IP address and updates the node status, host-network pods, the overlay and Services. Call it
+    /// again after an error, which can only come from the network setup.
     pub async fn set_ip(&self, ip: IpAddr) -> Result<(), NetError> {
         let context = &self.subsystems.network;
-        // The others send packets there as soon as they are told.
+        // Other nodes send packets to the new address as soon as it is published.
         let outcome = context.net.set_node_ip(ip).await;
         context.ip.send_if_modified(|current| std::mem::replace(current, ip) != ip);
-        // Their status has the address, and some may have waited for the network.
+        // Pod statuses contain the address, and some pods may be waiting for the network.
         context.workers.wake_all();
         outcome
     }
 
-    /// The node did not get the new certificate that it asked servers for.
+    /// Counts a failed renewal of the node's client certificate.
     pub fn certificate_refused(&self) {
-        self.subsystems.pods.deeds.unrenewed.fetch_add(1, Relaxed);
+        self.subsystems.pods.metrics.client_renew_errors.fetch_add(1, Relaxed);
     }
 
     /// Serves the kubelet port until the node stops. If the port is in use, the node runs without it.
-    pub fn serve_kubelet_port(&self, authority: Authority) {
-        crate::http::port::spawn(&self.subsystems.kubelet_port, Api::of(self), authority);
+    pub fn serve_kubelet_port(&self, authority: ServingCertIssuer) {
+        crate::http::kubelet_port::spawn(&self.subsystems.kubelet_port, Api::for_node(self), authority);
     }
 
-    /// Who has each GPU of this node, and how busy it is.
+    /// The users and the utilization of each GPU on this node.
     pub async fn gpu_uses(&self) -> Vec<crate::GpuUse> {
-        crate::devices::usage::now(&self.subsystems.devices).await
+        crate::devices::gpu_usage::current_usage(&self.subsystems.devices).await
     }
 
     /// Cancelled when the node stops.
@@ -214,9 +215,10 @@ impl Node {
         &self.context.stop
     }
 
-    /// Waits until another machine turns out to be this node, and to have been so before: this one has a copy of its disk.
-    pub async fn copied(&self) {
-        self.subsystems.heartbeat.copied.cancelled().await;
+    /// Waits until another machine turns out to have run as this node first, which means that this host's disk is a
+    /// clone.
+    pub async fn duplicate_detected(&self) {
+        self.subsystems.heartbeat.duplicate_detected.cancelled().await;
     }
 
     /// The tasks that [`Node::stopped`] waits for.
@@ -224,14 +226,14 @@ impl Node {
         &self.context.tasks
     }
 
-    /// Why pods cannot run here, in the kubelet's words.
+    /// Returns the reason why this node cannot run pods, in the kubelet's wording.
     pub fn problem(&self) -> Option<String> {
-        crate::network::wires::problem(&self.subsystems.network)
+        crate::network::cni_networks::problem(&self.subsystems.network)
     }
 
-    /// Ends the containers of all pods, for the machine goes down. They begin anew with it.
-    pub async fn rest(&self) {
-        crate::pods::rest::all(&self.subsystems.pods).await;
+    /// Stops the containers of all pods for a host shutdown. They start again after the reboot.
+    pub async fn stop_pods_for_shutdown(&self) {
+        crate::pods::graceful_node_shutdown::stop_all_pods(&self.subsystems.pods).await;
     }
 
     /// Waits until all tasks have ended after the stop.
@@ -241,16 +243,16 @@ impl Node {
         self.context.tasks.wait().await;
     }
 
-    /// The pods this node runs, as the API has them.
+    /// The Pod objects of this node.
     pub fn pods(&self) -> Vec<Arc<Pod>> {
         let mut pods = self.context.pods.list();
-        pods.retain(|p| self.context.is_mine(p));
+        pods.retain(|p| self.context.is_bound_here(p));
         pods
     }
 
-    /// A pod of this node; with `uid`, only that very one.
+    /// A pod of this node. If `uid` is given, it must match.
     pub fn pod(&self, namespace: &str, name: &str, uid: Option<&str>) -> Result<Arc<Pod>, LookupError> {
-        let pod = self.context.pods.get(namespace, name).filter(|p| self.context.is_mine(p));
+        let pod = self.context.pods.get(namespace, name).filter(|p| self.context.is_bound_here(p));
         pod.filter(|p| uid.is_none_or(|uid| p.metadata.uid.as_deref() == Some(uid)))
             .ok_or_else(|| LookupError::NoPod(name.to_owned()))
     }
@@ -287,7 +289,8 @@ impl Node {
             None => newest,
             Some(Some(former)) => former,
             Some(None) => {
-                let log = former_log(&self.context.config.pod_logs, &pod, container, newest.spec.attempt);
+                let log =
+                    previous_instance_from_log(&self.context.config.pod_logs, &pod, container, newest.spec.attempt);
                 return log.ok_or_else(none);
             }
         };
@@ -303,8 +306,8 @@ impl Node {
     }
 }
 
-/// What is left of the instance before one when the machine has restarted, or the pod's shim has died: its log.
-fn former_log(logs: &Path, pod: &Pod, container: &str, attempt: u32) -> Option<ContainerHandle> {
+/// The previous instance of a container after a reboot or a shim crash, when only its log remains.
+fn previous_instance_from_log(logs: &Path, pod: &Pod, container: &str, attempt: u32) -> Option<ContainerHandle> {
     let attempt = attempt.checked_sub(1)?;
     let log_path = log_path(logs, pod, container, attempt);
     log_path.exists().then(|| ContainerHandle {
@@ -318,43 +321,44 @@ fn former_log(logs: &Path, pod: &Pod, container: &str, attempt: u32) -> Option<C
     })
 }
 
-/// The kernel is to end anybody before rk, which looks after all others.
-fn outlive_pods() {
-    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE) {
-        tracing::debug!(%error, "the out-of-memory score stays as it is");
+/// Makes the OOM killer prefer any other process to rk.
+fn set_oom_score() {
+    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
+        tracing::debug!(%error, "cannot set oom_score_adj");
     }
 }
 
-/// The cgroups of the pod classes: those that asked for nothing yield to all others. What burstable pods get follows what they
-/// ask for ([`crate::pods::classes`]).
-fn weigh_classes(context: &PodContext) {
+/// Creates the QoS class cgroups. BestEffort pods yield to all others, and the weight of Burstable pods follows their
+/// requests ([`crate::pods::qos_cgroups`]).
+fn create_qos_cgroups(context: &PodContext) {
     let parent = &context.config.cgroup_parent;
     if !context.runtime.limits_processes() {
-        tracing::warn!("this machine has no pids cgroup controller: nothing keeps a pod from taking all processes");
+        tracing::warn!("this host has no pids cgroup controller; pods' process counts are not limited");
     }
-    // What is left is rk's and the machine's own, to log in and look with.
+    // The rest is reserved for rk and the host, so that an administrator can still log in.
     let whole = Resources {
-        pids_limit: Some(pids_of_pods(&context.config, &context.machine)),
-        cpu_shares: Some(resources::shares(cpu_of_pods(&context.config, &context.machine))),
+        pids_limit: Some(allocatable_pids(&context.config, &context.machine)),
+        cpu_shares: Some(resources::shares(allocatable_millicores(&context.config, &context.machine))),
         ..Resources::default()
     };
     let least = Resources { cpu_shares: Some(2), ..Resources::default() };
-    let table = [(ALL_PODS, whole), ("kubepods/besteffort", least), ("kubepods/burstable", Resources::default())];
+    let table =
+        [(KUBEPODS_CGROUP, whole), ("kubepods/besteffort", least), ("kubepods/burstable", Resources::default())];
     for (name, resources) in table {
         if let Err(error) = context.runtime.ensure_cgroup(&format!("{parent}/{name}"), &resources) {
-            tracing::warn!(cgroup = name, error = %chain(&error), "cannot make a class of pods");
+            tracing::warn!(cgroup = name, error = %format_error(&error), "cannot create QoS class cgroup");
         }
     }
 }
 
-/// Thousandths of a processor.
-fn cpu_of_pods(config: &NodeConfig, machine: &Machine) -> i64 {
-    let reserved = config.reserved.get("cpu").and_then(amounts::millis).and_then(|cpu| i64::try_from(cpu).ok());
+/// The allocatable CPU in millicores.
+fn allocatable_millicores(config: &NodeConfig, machine: &MachineInfo) -> i64 {
+    let reserved = config.reserved.get("cpu").and_then(quantities::millis).and_then(|cpu| i64::try_from(cpu).ok());
     i64::from(machine.cpus) * 1000 - reserved.unwrap_or(0)
 }
 
-fn pids_of_pods(config: &NodeConfig, machine: &Machine) -> i64 {
-    let reserved = config.reserved.get("pid").and_then(amounts::whole).and_then(|pids| u64::try_from(pids).ok());
+fn allocatable_pids(config: &NodeConfig, machine: &MachineInfo) -> i64 {
+    let reserved = config.reserved.get("pid").and_then(quantities::whole).and_then(|pids| u64::try_from(pids).ok());
     let left = machine.max_pids.saturating_sub(reserved.unwrap_or(machine.max_pids / 10));
     i64::try_from(left.max(1)).unwrap_or(i64::MAX)
 }
@@ -379,13 +383,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_from_before_a_restart_of_the_machine_is_found() {
+    fn finds_previous_log_after_reboot() {
         let logs = tempfile::tempdir().unwrap();
         let meta = serde_json::json!({"namespace": "n", "name": "p", "uid": "u"});
         let pod: Pod = serde_json::from_value(serde_json::json!({"metadata": meta})).unwrap();
         std::fs::create_dir_all(logs.path().join("n_p_u/c")).unwrap();
         std::fs::write(logs.path().join("n_p_u/c/1.log"), "").unwrap();
-        let found = |attempt| former_log(logs.path(), &pod, "c", attempt).map(|log| log.log_path);
+        let found = |attempt| previous_instance_from_log(logs.path(), &pod, "c", attempt).map(|log| log.log_path);
         assert_eq!(found(2), Some(logs.path().join("n_p_u/c/1.log")));
         assert_eq!((found(1), found(0)), (None, None));
     }

@@ -1,7 +1,7 @@
-//! The node's status: written when it changes, and now and then so that its age says the node is well.
+//! Writes the node's status when it changes, and periodically so that its heartbeat times stay fresh.
 
 pub(crate) mod address;
-pub(crate) mod extended;
+pub(crate) mod extended_resources;
 pub(crate) mod health;
 pub(crate) mod heartbeat;
 pub(crate) mod machine;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Api, EventType, Subscription, chain};
+use client::{Api, EventType, Subscription, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     ContainerImage, Node as NodeObject, NodeCondition, NodeFeatures, NodeRuntimeHandler, NodeRuntimeHandlerFeatures,
@@ -26,42 +26,44 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::health::Health;
-use self::machine::Machine;
+use self::health::NodeHealth;
+use self::machine::MachineInfo;
 use crate::context::{Context, deref_to_base};
-use crate::devices::Devices;
-use crate::images::Puller;
+use crate::devices::DeviceManager;
+use crate::images::ImagePuller;
 use crate::network::{NetworkContext, firewall};
-use crate::volumes::csi::Csi;
+use crate::volumes::csi::CsiManager;
 
-/// As many images as upstream tells.
+/// The same number of images as upstream reports.
 const MAX_IMAGES: usize = 50;
 const MAX_IMAGE_NAMES: usize = 5;
-/// What upstream's schedulers and API servers look for before they give a node pods that need it, in order.
-const DECLARED: [&str; 3] = [
+/// The node's `declaredFeatures`, sorted. Upstream's scheduler and API server check them before they assign pods that
+/// need a feature.
+const DECLARED_FEATURES: [&str; 3] = [
     "InPlacePodLevelResourcesVerticalScaling",
     "InPlacePodVerticalScalingInitContainers",
     "RestartAllContainersOnContainerExits",
 ];
-/// Between what devices have to tell: a plugin may change its mind all the time, and each time the whole cluster hears of it.
-const SPACING: Duration = Duration::from_millis(500);
+/// The minimum interval between updates caused by devices. A plugin may flap, and every update is sent to the whole
+/// cluster.
+const MIN_DEVICE_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The handles that node registration and status updates need.
 pub(crate) struct NodeStatusContext {
     pub(crate) base: Arc<Context>,
     pub(crate) runtime: Runtime,
     pub(crate) net: Net,
-    pub(crate) machine: Arc<Machine>,
-    pub(crate) health: watch::Sender<Health>,
-    pub(crate) puller: Arc<Puller>,
-    pub(crate) devices: Arc<Devices>,
-    pub(crate) csi: Arc<Csi>,
+    pub(crate) machine: Arc<MachineInfo>,
+    pub(crate) health: watch::Sender<NodeHealth>,
+    pub(crate) puller: Arc<ImagePuller>,
+    pub(crate) devices: Arc<DeviceManager>,
+    pub(crate) csi: Arc<CsiManager>,
     pub(crate) network_context: Arc<NetworkContext>,
 }
 
 deref_to_base!(NodeStatusContext);
 
-/// Writes the status for ever.
+/// Keeps the status up to date. Never returns.
 pub(crate) fn task(context: &Arc<NodeStatusContext>) -> futures::future::BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(run(context))
@@ -74,12 +76,12 @@ async fn run(context: Arc<NodeStatusContext>) {
     let mut nodes = context.node.subscribe();
     let mut devices = context.devices.changes();
     let mut in_use = context.csi.in_use_changes();
-    let (mut ip, mut second) = (context.ip.subscribe(), context.second.subscribe());
+    let (mut ip, mut second) = (context.ip.subscribe(), context.dual_stack.subscribe());
     let mut written: Option<NodeStatus> = None;
     let mut deleted = false;
-    // What was kept of the node for a start without a server may be older than what stands in the API, and so would be since when
-    // conditions hold.
-    context.node.told().await;
+    // The Node in the offline cache may be older than the one in the API, and so would its conditions' transition
+    // times.
+    context.node.synced_from_server().await;
     context.node_event(EventType::Normal, "Starting", "Starting kubelet.");
     loop {
         let now = Timestamp::now();
@@ -91,17 +93,17 @@ async fn run(context: Arc<NodeStatusContext>) {
         second.mark_unchanged();
         let status = compute(&context, current, written.as_ref(), now);
         let refresh = context.config.timing.status_refresh;
-        // What held before rk started again is no news.
+        // Conditions that were the same before the restart cause no events.
         let stored = context.own_node().filter(|_| written.is_none());
         let wait = match write(&context, &api, &status).await {
             Ok(()) => {
                 let former = written.as_ref().or_else(|| stored.as_ref()?.status.as_ref());
-                announce(&context, former, &status);
+                record_condition_events(&context, former, &status);
                 written = Some(status);
                 refresh
             }
             Err(error) => {
-                tell_refused(&context.config.name, &error, &mut deleted);
+                log_write_error(&context.config.name, &error, &mut deleted);
                 Duration::from_secs(2)
             }
         };
@@ -109,15 +111,15 @@ async fn run(context: Arc<NodeStatusContext>) {
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             Ok(()) = health.changed() => {}
-            () = either(&mut images, &mut in_use) => {}
-            () = spaced(&mut devices, last) => {}
-            () = either(&mut ip, &mut second) => {}
-            () = contradicted(&context, &mut nodes, written.as_ref()) => {}
+            () = either_changed(&mut images, &mut in_use) => {}
+            () = rate_limited_change(&mut devices, last) => {}
+            () = either_changed(&mut ip, &mut second) => {}
+            () = stored_status_diverges(&context, &mut nodes, written.as_ref()) => {}
         }
     }
 }
 
-async fn either<A, B>(one: &mut watch::Receiver<A>, other: &mut watch::Receiver<B>) {
+async fn either_changed<A, B>(one: &mut watch::Receiver<A>, other: &mut watch::Receiver<B>) {
     tokio::select! {
         Ok(()) = one.changed() => {}
         Ok(()) = other.changed() => {}
@@ -125,32 +127,37 @@ async fn either<A, B>(one: &mut watch::Receiver<A>, other: &mut watch::Receiver<
     }
 }
 
-/// Ends when something has changed, and it is not too soon after `last`.
-async fn spaced(changes: &mut watch::Receiver<()>, last: Instant) {
+/// Resolves after a change, but no earlier than the minimum interval after `last`.
+async fn rate_limited_change(changes: &mut watch::Receiver<()>, last: Instant) {
     match changes.changed().await {
-        Ok(()) => tokio::time::sleep_until(last + SPACING).await,
+        Ok(()) => tokio::time::sleep_until(last + MIN_DEVICE_UPDATE_INTERVAL).await,
         Err(_) => std::future::pending().await,
     }
 }
 
-/// That somebody deleted the node is told once: like upstream's kubelet, it is back at the next start.
-fn tell_refused(node: &str, error: &kube::Error, deleted: &mut bool) {
+/// Logs a failed write. Deletion of the Node is logged once; as with upstream's kubelet, the node registers again at
+/// the next start.
+fn log_write_error(node: &str, error: &kube::Error, deleted: &mut bool) {
     let gone = matches!(error, kube::Error::Api(status) if status.is_not_found());
     if gone && !std::mem::replace(deleted, true) {
-        tracing::warn!(%node, "this node was deleted from the cluster; it is back once rk is started again here");
+        tracing::warn!(%node, "this node was deleted from the cluster; restart rk on it to register it again");
     }
-    tracing::debug!(error = %chain(error), "cannot write the node's status");
+    tracing::debug!(error = %format_error(error), "cannot write the node's status");
 }
 
-/// Ends when the API holds other conditions than this node wrote (the control plane gave the node up for a while), or
-/// resources that somebody announced and that are not allocatable yet.
-async fn contradicted(context: &NodeStatusContext, nodes: &mut Subscription<NodeObject>, written: Option<&NodeStatus>) {
+/// Resolves when the stored conditions differ from the written ones (the control plane marked the node unreachable), or
+/// when advertised extended resources are not allocatable yet.
+async fn stored_status_diverges(
+    context: &NodeStatusContext,
+    nodes: &mut Subscription<NodeObject>,
+    written: Option<&NodeStatus>,
+) {
     while nodes.next().await.is_some() {
         let stored = context.own_node().and_then(|node| node.status.clone());
         if let (Some(stored), Some(written)) = (stored, written)
             && (differ(written, &stored)
-                || !announced(&context.devices, &stored).is_empty()
-                || address::is_news(context, written))
+                || !extended_resource_changes(&context.devices, &stored).is_empty()
+                || address::is_condition_stale(context, written))
         {
             return;
         }
@@ -165,18 +172,18 @@ fn differ(written: &NodeStatus, stored: &NodeStatus) -> bool {
     !written.conditions.iter().flatten().all(holds)
 }
 
-/// Writes with the heartbeat times of this moment; they alone are no reason to write.
+/// Writes the status with the current heartbeat times. A change of those alone does not cause a write.
 async fn write(context: &NodeStatusContext, api: &Api<NodeObject>, status: &NodeStatus) -> Result<(), kube::Error> {
     let mut patch = json!({"status": status});
-    // They are merged by their types, of which two may have the same.
+    // Replace the list, because it is merged by type and two addresses may have the same type.
     if let Some(addresses) = patch.pointer_mut("/status/addresses").and_then(Value::as_array_mut) {
         addresses.insert(0, json!({"$patch": "replace"}));
     }
     let stored = context.own_node().and_then(|node| node.status.clone()).unwrap_or_default();
-    for (name, amount) in announced(&context.devices, &stored) {
+    for (name, amount) in extended_resource_changes(&context.devices, &stored) {
         patch["status"]["allocatable"][name] = json!(amount);
     }
-    // Nothing at all takes away what was there before.
+    // A null value removes the previous list.
     patch["status"]["volumesInUse"] =
         Some(context.csi.in_use()).filter(|all| !all.is_empty()).map_or(Value::Null, Value::from);
     let patch = Patch::Strategic(patch);
@@ -184,21 +191,21 @@ async fn write(context: &NodeStatusContext, api: &Api<NodeObject>, status: &Node
     Ok(())
 }
 
-/// What others announced, and the node does not offer yet.
-fn announced(devices: &Devices, stored: &NodeStatus) -> BTreeMap<String, Option<Quantity>> {
-    let mut missing = extended::missing(stored);
-    missing.retain(|name, _| !devices.has(name));
+/// The extended resources that others advertised and that are not allocatable yet.
+fn extended_resource_changes(devices: &DeviceManager, stored: &NodeStatus) -> BTreeMap<String, Option<Quantity>> {
+    let mut missing = extended_resources::allocatable_changes(stored);
+    missing.retain(|name, _| !devices.manages(name));
     missing
 }
 
-fn compute(context: &NodeStatusContext, health: Health, old: Option<&NodeStatus>, now: Timestamp) -> NodeStatus {
+fn compute(context: &NodeStatusContext, health: NodeHealth, old: Option<&NodeStatus>, now: Timestamp) -> NodeStatus {
     let mut resources = registration::resources(&context.config, &context.machine);
-    context.devices.tell(&mut resources);
+    context.devices.add_to_status(&mut resources);
     let (ips, stored) = (context.ips(), context.own_node());
     let stored = stored.as_ref().and_then(|node| node.status.as_ref());
-    let is_the_clouds = context.config.cloud && registration::are_told(&ips, stored);
+    let addresses_from_cloud = context.config.cloud && registration::has_addresses(&ips, stored);
     NodeStatus {
-        addresses: (!is_the_clouds).then(|| registration::addresses(&context.config, &ips, &context.machine)),
+        addresses: (!addresses_from_cloud).then(|| registration::addresses(&context.config, &ips, &context.machine)),
         node_info: Some(registration::node_info(&context.config, &context.machine)),
         images: Some(images(context)),
         conditions: Some(conditions(context, health, old, now)),
@@ -207,10 +214,10 @@ fn compute(context: &NodeStatusContext, health: Health, old: Option<&NodeStatus>
             name: Some(String::new()),
             features: Some(NodeRuntimeHandlerFeatures {
                 recursive_read_only_mounts: Some(true),
-                user_namespaces: Some(runtime::own_users().is_ok()),
+                user_namespaces: Some(runtime::check_user_namespaces().is_ok()),
             }),
         }]),
-        declared_features: Some(DECLARED.map(str::to_owned).to_vec()),
+        declared_features: Some(DECLARED_FEATURES.map(str::to_owned).to_vec()),
         ..resources
     }
 }
@@ -227,14 +234,14 @@ fn images(context: &NodeStatusContext) -> Vec<ContainerImage> {
 
 fn conditions(
     context: &NodeStatusContext,
-    health: Health,
+    health: NodeHealth,
     old: Option<&NodeStatus>,
     now: Timestamp,
 ) -> Vec<NodeCondition> {
     let table = [
         (
             "MemoryPressure",
-            health.memory,
+            health.memory_pressure,
             "KubeletHasInsufficientMemory",
             "KubeletHasSufficientMemory",
             "kubelet has insufficient memory available",
@@ -242,7 +249,7 @@ fn conditions(
         ),
         (
             "DiskPressure",
-            health.disk,
+            health.disk_pressure,
             "KubeletHasDiskPressure",
             "KubeletHasNoDiskPressure",
             "kubelet has disk pressure",
@@ -250,7 +257,7 @@ fn conditions(
         ),
         (
             "PIDPressure",
-            health.pids,
+            health.pid_pressure,
             "KubeletHasInsufficientPID",
             "KubeletHasSufficientPID",
             "kubelet has insufficient PID available",
@@ -280,14 +287,14 @@ fn conditions(
             make(kind, holds, if holds { bad } else { good }, if holds { bad_text } else { good_text })
         })
         .collect();
-    let leaves = health.leaving.then(|| "node is shutting down".to_owned());
-    all.push(match leaves.or_else(|| crate::network::wires::problem(&context.network_context)) {
+    let shutting_down = health.shutting_down.then(|| "node is shutting down".to_owned());
+    all.push(match shutting_down.or_else(|| crate::network::cni_networks::problem(&context.network_context)) {
         None => make("Ready", true, "KubeletReady", "kubelet is posting ready status"),
         Some(problem) => make("Ready", false, "KubeletNotReady", &problem),
     });
     let refused = firewall::condition(&context.net, known(firewall::CONDITION).is_some());
     all.extend(refused.map(|(holds, reason, message)| make(firewall::CONDITION, holds, reason, &message)));
-    // Said where there is, or was, something to say.
+    // The condition is present only if there is or was a conflict.
     match address::conflict(context) {
         Some(message) => all.push(make(address::CONFLICT, true, "AddressInUse", &message)),
         None if known(address::CONFLICT).is_some() => {
@@ -298,9 +305,9 @@ fn conditions(
     all
 }
 
-/// Events for conditions that changed, as `kubectl describe node` shows them.
-fn announce(context: &NodeStatusContext, old: Option<&NodeStatus>, new: &NodeStatus) {
-    address::announce(context, old, new);
+/// Records events for changed conditions, which `kubectl describe node` shows.
+fn record_condition_events(context: &NodeStatusContext, old: Option<&NodeStatus>, new: &NodeStatus) {
+    address::report_conflict(context, old, new);
     let state = |status: &NodeStatus, kind: &str| {
         let found = status.conditions.iter().flatten().find(|c| c.type_ == kind);
         found.map(|c| c.status.clone())
@@ -325,30 +332,30 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn devices_that_change_all_the_time_are_told_of_now_and_then() {
+    async fn device_updates_are_rate_limited() {
         let (devices, mut changes) = watch::channel(());
         let begun = Instant::now();
         let mut last = begun;
         for _ in 0..4 {
             devices.send_replace(());
-            spaced(&mut changes, last).await;
+            rate_limited_change(&mut changes, last).await;
             last = Instant::now();
         }
-        assert!(begun.elapsed() >= SPACING * 4);
-        tokio::time::advance(SPACING).await;
+        assert!(begun.elapsed() >= MIN_DEVICE_UPDATE_INTERVAL * 4);
+        tokio::time::advance(MIN_DEVICE_UPDATE_INTERVAL).await;
         devices.send_replace(());
         let begun = Instant::now();
-        spaced(&mut changes, last).await;
-        assert!(begun.elapsed() < SPACING, "the first news after a while is told at once");
+        rate_limited_change(&mut changes, last).await;
+        assert!(begun.elapsed() < MIN_DEVICE_UPDATE_INTERVAL, "the first news after a while is told at once");
     }
 
     #[test]
-    fn features_are_declared_in_order_and_once() {
-        assert!(DECLARED.is_sorted_by(|one, next| one < next));
+    fn declared_features_are_sorted_and_unique() {
+        assert!(DECLARED_FEATURES.is_sorted_by(|one, next| one < next));
     }
 
     #[test]
-    fn a_condition_that_the_control_plane_overwrote_is_noticed() {
+    fn detects_condition_overwritten_by_control_plane() {
         let status = |ready: &str| NodeStatus {
             conditions: Some(vec![NodeCondition {
                 type_: "Ready".to_owned(),

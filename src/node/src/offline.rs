@@ -1,17 +1,19 @@
-//! What the node's pods need is kept on the node: a machine that comes up while no server can be reached runs the pods that it had.
+//! The offline cache: the objects that the node's pods need are stored locally, so that a host that boots while no
+//! server is reachable runs its previous pods.
 //!
-//! [`Store`] has the objects; informers fill it, and begin with it while servers are silent (`client::informer`). What pods need
-//! beside informers goes through here: claims and volumes, and how far a pod had come when nobody could be told. Nothing else
-//! changes in how pods are run: with the first true list those that were deleted end, and statuses go out that had to wait.
+//! [`Store`] holds the objects. Informers fill it, and start from it while no server responds (`client::informer`).
+//! This module adds what pods need apart from informers: PersistentVolumeClaims, PersistentVolumes, and pod statuses
+//! that could not be reported. Pods otherwise run as usual: after the first list from a server, deleted pods are
+//! stopped and pending statuses are sent.
 
-mod seal;
+mod encryption;
 mod store;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Api, Change, Keeper, ObjectKey, Observed};
+use client::{Api, Change, ObjectCacheBackend, ObjectKey, Observed};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde::Serialize;
@@ -19,31 +21,37 @@ use serde::Serialize;
 pub use self::store::{OpenError, Store};
 use crate::context::Context;
 use crate::status::phase;
-use crate::volumes::references;
+use crate::volumes::referenced_objects;
 
-/// A node that registers anew is away for less.
-const AWAY: Duration = Duration::from_secs(30);
-/// Under this name a pod's own collection has what no server could be told of it.
-const STATUS: &str = "status";
+/// A node that registers again is absent for less than this.
+const REREGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The key, in a pod's own collection, of the status that could not be reported.
+const STATUS_KEY: &str = "status";
 
-/// Keeps no more than the pods need, and nothing for a node that was deleted.
+/// Prunes the cache to what the pods need, and wipes it when the node is deleted.
 pub(crate) fn task(context: &Arc<Context>) -> BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(async move {
-        if let Some(keeper) = context.keeper() {
-            tokio::join!(follow_pods(&context, keeper.as_ref()), follow_node(&context, keeper.as_ref()));
+        if let Some(cache) = context.offline_cache() {
+            tokio::join!(prune_for_pods(&context, cache.as_ref()), wipe_on_node_deletion(&context, cache.as_ref()));
         }
     })
 }
 
-async fn follow_pods(context: &Context, keeper: &dyn Keeper) {
-    context.pods.told().await;
+async fn prune_for_pods(context: &Context, cache: &dyn ObjectCacheBackend) {
+    context.pods.synced_from_server().await;
     let mut changes = context.pods.subscribe();
     let mut due = true;
     loop {
         if due {
             let pods = context.pods.list();
-            keeper.retain(&pods.iter().flat_map(|pod| needs(pod)).chain([crate::network::dns::collection()]).collect());
+            cache.retain(
+                &pods
+                    .iter()
+                    .flat_map(|pod| needed_collections(pod))
+                    .chain([crate::network::dns::collection()])
+                    .collect(),
+            );
         }
         match changes.next().await {
             Some(change) => due = matches!(change, Change::Deleted(_)),
@@ -52,81 +60,82 @@ async fn follow_pods(context: &Context, keeper: &dyn Keeper) {
     }
 }
 
-async fn follow_node(context: &Context, keeper: &dyn Keeper) {
+async fn wipe_on_node_deletion(context: &Context, cache: &dyn ObjectCacheBackend) {
     let name = &context.config.name;
     let mut changes = context.node.subscribe();
     while let Some(change) = changes.next().await {
         let is_own = change.object().metadata.name.as_ref() == Some(name);
         if is_own
             && matches!(change, Change::Deleted(_))
-            && tokio::time::timeout(AWAY, context.node.until("", name, |_| true)).await.is_err()
+            && tokio::time::timeout(REREGISTRATION_TIMEOUT, context.node.until("", name, |_| true)).await.is_err()
         {
-            tracing::info!(node = %name, "this node was deleted: what was kept for a start without a server is removed");
-            keeper.wipe();
+            tracing::info!(node = %name, "this node was deleted; removing its offline cache");
+            cache.wipe();
             return;
         }
     }
 }
 
-/// The collections that a pod needs beside those of the whole node.
-fn needs(pod: &Pod) -> BTreeSet<String> {
+/// The collections that a pod needs in addition to the node-wide ones.
+fn needed_collections(pod: &Pod) -> BTreeSet<String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let mut names = references::collections(pod);
-    names.insert(own(namespace, pod.metadata.uid.as_deref().unwrap_or_default()));
+    let mut names = referenced_objects::collections(pod);
+    names.insert(pod_collection(namespace, pod.metadata.uid.as_deref().unwrap_or_default()));
     names
 }
 
-/// What is of one pod alone.
-fn own(namespace: &str, uid: &str) -> String {
+/// The name of the collection that belongs to one pod.
+fn pod_collection(namespace: &str, uid: &str) -> String {
     format!("/api/v1/namespaces/{namespace}/pods/{uid}")
 }
 
-/// An object that the pod needs, as the API has it; while no server answers, as it was.
+/// Gets an object that the pod needs from the API, or from the cache while the node is offline.
 pub(crate) async fn get<K>(context: &Context, pod: &Pod, api: &Api<K>, name: &str) -> kube::Result<Option<K>>
 where
     K: Observed<DynamicType = ()> + Serialize,
 {
-    let Some(keeper) = context.keeper() else { return api.get_opt(name).await };
+    let Some(cache) = context.offline_cache() else { return api.get_opt(name).await };
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let collection = own(namespace, pod.metadata.uid.as_deref().unwrap_or_default());
+    let collection = pod_collection(namespace, pod.metadata.uid.as_deref().unwrap_or_default());
     let key = ObjectKey::new(K::plural(&()), name);
     if context.is_offline() {
-        let kept = keeper.recall_one(&collection, &key);
-        return kept.map(|kept| serde_json::from_slice(&kept)).transpose().map_err(kube::Error::SerdeError);
+        let cached = cache.recall_one(&collection, &key);
+        return cached.map(|cached| serde_json::from_slice(&cached)).transpose().map_err(kube::Error::SerdeError);
     }
     let found = api.get_opt(name).await?;
     match found.as_ref().map(serde_json::to_vec) {
-        Some(object) => keeper.keep(&collection, &key, &object.map_err(kube::Error::SerdeError)?),
-        None => keeper.forget(&collection, &key),
+        Some(object) => cache.keep(&collection, &key, &object.map_err(kube::Error::SerdeError)?),
+        None => cache.forget(&collection, &key),
     }
     Ok(found)
 }
 
-/// Keeps a status that no server could be told: a pod that has done its work does not do it again after a power cut.
-pub(crate) fn note_status(context: &Context, namespace: &str, name: &str, uid: &str, status: &PodStatus) {
-    let Some(keeper) = context.keeper() else { return };
+/// Caches a status that could not be reported, so that a completed pod does not run again after a power failure.
+pub(crate) fn cache_status(context: &Context, namespace: &str, name: &str, uid: &str, status: &PodStatus) {
+    let Some(cache) = context.offline_cache() else { return };
     let pod = context.pods.get(namespace, name).filter(|pod| pod.metadata.uid.as_deref() == Some(uid));
     let Some(metadata) = pod.map(|pod| pod.metadata.clone()) else { return };
-    if let Ok(noted) = serde_json::to_vec(&Pod { metadata, spec: None, status: Some(status.clone()) }) {
-        keeper.keep(&own(namespace, uid), &ObjectKey::cluster(STATUS), &noted);
+    if let Ok(cached) = serde_json::to_vec(&Pod { metadata, spec: None, status: Some(status.clone()) }) {
+        cache.keep(&pod_collection(namespace, uid), &ObjectKey::cluster(STATUS_KEY), &cached);
     }
 }
 
-/// How far the pod has come: as the API says, or farther, if it could not be told.
+/// The pod's latest status: from the API, or from the cache if that is further along.
 pub(crate) fn last_status(context: &Context, pod: &Pod) -> PodStatus {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let collection = own(namespace, pod.metadata.uid.as_deref().unwrap_or_default());
-    let noted = context.keeper().and_then(|keeper| keeper.recall_one(&collection, &ObjectKey::cluster(STATUS)));
-    farther(pod, noted.and_then(|noted| serde_json::from_slice(&noted).ok()))
+    let collection = pod_collection(namespace, pod.metadata.uid.as_deref().unwrap_or_default());
+    let cached =
+        context.offline_cache().and_then(|cache| cache.recall_one(&collection, &ObjectKey::cluster(STATUS_KEY)));
+    latest_status(pod, cached.and_then(|cached| serde_json::from_slice(&cached).ok()))
 }
 
-/// What was noted counts if nobody wrote to the pod since. An end is one, whatever was written.
-fn farther(pod: &Pod, noted: Option<Pod>) -> PodStatus {
-    let told = pod.status.clone().unwrap_or_default();
+/// The cached status wins if the pod has not been updated since. A terminal phase always wins.
+fn latest_status(pod: &Pod, cached: Option<Pod>) -> PodStatus {
+    let reported = pod.status.clone().unwrap_or_default();
     let is_over = |status: &PodStatus| status.phase.as_deref().is_some_and(phase::is_final);
-    let Some(Pod { metadata, status: Some(noted), .. }) = noted else { return told };
+    let Some(Pod { metadata, status: Some(cached), .. }) = cached else { return reported };
     let is_newest = metadata.resource_version == pod.metadata.resource_version;
-    if !is_over(&told) && (is_newest || is_over(&noted)) { noted } else { told }
+    if !is_over(&reported) && (is_newest || is_over(&cached)) { cached } else { reported }
 }
 
 #[cfg(test)]
@@ -143,10 +152,10 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_ended_unheard_has_ended() {
-        let phase = |told: (&str, &str), noted: Option<(&str, &str)>| {
-            let noted = noted.map(|(revision, phase)| pod(revision, phase));
-            farther(&pod(told.0, told.1), noted).phase.unwrap()
+    fn unreported_terminal_status_is_preserved() {
+        let phase = |reported: (&str, &str), cached: Option<(&str, &str)>| {
+            let cached = cached.map(|(revision, phase)| pod(revision, phase));
+            latest_status(&pod(reported.0, reported.1), cached).phase.unwrap()
         };
         assert_eq!(phase(("7", "Running"), None), "Running");
         assert_eq!(phase(("7", "Running"), Some(("7", "Succeeded"))), "Succeeded");
@@ -157,8 +166,8 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_needs_what_it_names_and_what_is_its_own() {
-        let needed: Vec<_> = needs(&pod("1", "Running")).into_iter().collect();
+    fn pod_needs_its_references_and_own_collection() {
+        let needed: Vec<_> = needed_collections(&pod("1", "Running")).into_iter().collect();
         let config_map = "/api/v1/namespaces/n/configmaps&fieldSelector=metadata.name%3Dsettings";
         assert_eq!(needed, [config_map, "/api/v1/namespaces/n/pods/u"]);
     }

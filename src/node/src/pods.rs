@@ -1,36 +1,37 @@
-//! The pods of this node: every change of a pod and every event of the runtime goes to the worker of that pod.
+//! The pod dispatcher: routes every pod update and every runtime event to that pod's worker.
 //!
-//! One worker task per pod UID does everything for it in order (`worker`, `start`, `stop`); a pod that comes back
-//! under the same name is another pod. What the runtime holds of pods the API does not know is cleared at the start.
+//! One worker task per pod UID performs all of the pod's steps in order (`worker`, `start`, `stop`). A pod that is
+//! recreated under the same name is a different pod. At startup, pods that exist in the runtime but not in the API are
+//! removed.
 
-pub(crate) mod admit;
-mod arrival;
-mod claims;
-pub(crate) mod classes;
+pub(crate) mod admission;
+mod admission_step;
 pub(crate) mod cleanup;
-mod closed;
-pub(crate) mod ended;
-mod handler;
+mod condition_admission;
+mod critical_pod_preemption;
+mod deferred_resize;
+pub(crate) mod graceful_node_shutdown;
 mod hooks;
 mod observe;
 pub(crate) mod probes;
-mod report;
+pub(crate) mod qos_cgroups;
 mod resize;
-pub(crate) mod rest;
-mod room;
+mod resource_claims;
+mod runtime_class;
 mod sandbox;
 mod start;
-pub(crate) mod statics;
+pub(crate) mod static_pods;
+mod status_reporter;
 mod stop;
+pub(crate) mod termination_metrics;
 mod users;
-mod wishes;
 mod worker;
 pub(crate) mod workers;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::persist::persist;
+use client::restart_on_panic::run_with_restart;
 use client::{Change, EventType, Informer};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Node as NodeObject, Pod, Service};
@@ -40,27 +41,27 @@ use runtime::{Event, Runtime};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
-use self::admit::Admission;
-use self::ended::Ended;
+use self::admission::PodAdmission;
 use self::probes::ProbeContext;
-use self::statics::{Statics, is_static};
-use self::workers::Workers;
+use self::static_pods::{PodSources, is_static};
+use self::termination_metrics::TerminationCounter;
+use self::workers::PodWorkers;
 use crate::context::{Context, deref_to_base};
-use crate::devices::Devices;
-use crate::devices::claims::Claims;
-use crate::images::{ImageContext, Puller};
-use crate::metrics::deeds::Deeds;
+use crate::devices::DeviceManager;
+use crate::devices::dra::DraManager;
+use crate::images::{ImageContext, ImagePuller};
+use crate::metrics::kubelet_metrics::KubeletMetrics;
 use crate::network::NetworkContext;
-use crate::network::policies::Covered;
-use crate::network::wires::Wires;
-use crate::node_status::health::Health;
-use crate::node_status::machine::Machine;
+use crate::network::cni_networks::CniNetworks;
+use crate::network::policies::PolicyCoverage;
+use crate::node_status::health::NodeHealth;
+use crate::node_status::machine::MachineInfo;
 use crate::volumes::VolumeContext;
-use crate::volumes::csi::Csi;
+use crate::volumes::csi::CsiManager;
 
-/// Between what devices have to tell: a plugin may change its mind all the time, and each time the statuses of all pods with devices are
-/// written. Upstream's kubelet has this period for all statuses.
-const SPACING: Duration = Duration::from_secs(10);
+/// The minimum interval between status updates caused by device health. A plugin may flap, and each change rewrites the
+/// statuses of all pods with devices. Upstream's kubelet uses this period for all statuses.
+const MIN_DEVICE_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The handles that pod workers need. A worker drives most other subsystems, so it also holds their contexts.
 pub(crate) struct PodContext {
@@ -68,19 +69,19 @@ pub(crate) struct PodContext {
     pub(crate) runtime: Runtime,
     pub(crate) net: Net,
     pub(crate) services: Informer<Service>,
-    pub(crate) machine: Arc<Machine>,
-    pub(crate) health: watch::Sender<Health>,
-    pub(crate) deeds: Arc<Deeds>,
-    pub(crate) statics: Arc<Statics>,
-    pub(crate) admission: Admission,
-    pub(crate) workers: Arc<Workers>,
-    pub(crate) ended: Ended,
-    pub(crate) devices: Arc<Devices>,
-    pub(crate) claims: Arc<Claims>,
-    pub(crate) csi: Arc<Csi>,
-    pub(crate) puller: Arc<Puller>,
-    pub(crate) wires: Arc<Wires>,
-    pub(crate) policies: Arc<Covered>,
+    pub(crate) machine: Arc<MachineInfo>,
+    pub(crate) health: watch::Sender<NodeHealth>,
+    pub(crate) metrics: Arc<KubeletMetrics>,
+    pub(crate) static_pods: Arc<PodSources>,
+    pub(crate) admission: PodAdmission,
+    pub(crate) workers: Arc<PodWorkers>,
+    pub(crate) terminations: TerminationCounter,
+    pub(crate) devices: Arc<DeviceManager>,
+    pub(crate) claims: Arc<DraManager>,
+    pub(crate) csi: Arc<CsiManager>,
+    pub(crate) puller: Arc<ImagePuller>,
+    pub(crate) cni_networks: Arc<CniNetworks>,
+    pub(crate) policies: Arc<PolicyCoverage>,
     pub(crate) image_context: Arc<ImageContext>,
     pub(crate) volume_context: Arc<VolumeContext>,
     pub(crate) probe_context: Arc<ProbeContext>,
@@ -91,12 +92,12 @@ deref_to_base!(PodContext);
 
 impl PodContext {
     /// This node's Node object without devices, which are not counted by requests.
-    pub(crate) fn node_to_fit(&self) -> Option<Arc<NodeObject>> {
-        self.own_node().map(|node| self.devices.without(node))
+    pub(crate) fn node_for_admission(&self) -> Option<Arc<NodeObject>> {
+        self.own_node().map(|node| self.devices.strip_device_resources(node))
     }
 }
 
-/// Dispatches for ever.
+/// Dispatches events. Never returns.
 pub(crate) fn task(context: &Arc<PodContext>) -> BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(run(context))
@@ -107,51 +108,51 @@ async fn run(context: Arc<PodContext>) {
     context.pods.synced().await;
     context.node.synced().await;
     context.services.synced().await;
-    // Before the first look: what is deleted after that is told.
+    // Subscribe before the first list, so that no deletion is missed.
     let mut changes = context.pods.subscribe();
-    let mut cleared = context.pods.is_told();
+    let mut cleared = context.pods.is_synced_from_server();
     if cleared {
-        cleanup::orphans(&context).await;
+        cleanup::remove_orphans(&context).await;
     }
     let devices = context.devices.changes();
     let mut health =
-        Box::pin(spaced(devices, || context.devices.holders().iter().for_each(|uid| context.workers.wake(uid))));
+        Box::pin(rate_limited(devices, || context.devices.holders().iter().for_each(|uid| context.workers.wake(uid))));
     loop {
         tokio::select! {
-            // While no server answers, a pod that nobody knows here may well be one that is to run.
-            () = context.pods.told(), if !cleared => {
+            // While no server responds, a pod that is unknown here may still be meant to run.
+            () = context.pods.synced_from_server(), if !cleared => {
                 cleared = true;
-                cleanup::orphans(&context).await;
+                cleanup::remove_orphans(&context).await;
             }
             change = changes.next() => match change {
                 Some(change) => {
                     let more = std::iter::from_fn(|| changes.try_next());
-                    let known = ends_first(std::iter::once(change).chain(more).collect());
+                    let known = deletions_first(std::iter::once(change).chain(more).collect());
                     known.iter().for_each(|change| dispatch(&context, change));
                 }
                 None => return,
             },
-            event = events.recv() => if !pass_on(&context, event) { return },
+            event = events.recv() => if !dispatch_runtime_event(&context, event) { return },
             () = &mut health => return,
         }
     }
 }
 
-/// Has pods tell how their devices are: at once what is new after a while, and always what came last.
-async fn spaced(mut changes: watch::Receiver<()>, tell: impl Fn()) {
+/// Calls `notify` on changes, rate-limited: the first change at once, and always after the last one.
+async fn rate_limited(mut changes: watch::Receiver<()>, notify: impl Fn()) {
     while changes.changed().await.is_ok() {
-        tell();
-        tokio::time::sleep(SPACING).await;
+        notify();
+        tokio::time::sleep(MIN_DEVICE_UPDATE_INTERVAL).await;
     }
 }
 
-/// Wakes whom an event of the runtime concerns. False: there will be none any more.
-fn pass_on(context: &PodContext, event: Result<Event, RecvError>) -> bool {
+/// Wakes the workers that a runtime event concerns. Returns false when the event stream has closed.
+fn dispatch_runtime_event(context: &PodContext, event: Result<Event, RecvError>) -> bool {
     match event {
         Ok(Event::ContainerStarted { pod, .. }) => context.workers.wake(pod.as_str()),
         Ok(Event::ContainerExited { pod, .. }) => context.workers.wake(pod.as_str()),
         Ok(Event::PodGone { pod, reason }) => {
-            tell_of_loss(context, pod.as_str(), &reason);
+            report_sandbox_loss(context, pod.as_str(), &reason);
             context.workers.wake(pod.as_str());
         }
         Ok(Event::Resync) | Err(RecvError::Lagged(_)) => context.workers.wake_all(),
@@ -160,20 +161,20 @@ fn pass_on(context: &PodContext, event: Result<Event, RecvError>) -> bool {
     true
 }
 
-/// What is known by now, deletions first: a pod may have been put here only because another one has gone.
-fn ends_first(mut changes: Vec<Change<Pod>>) -> Vec<Change<Pod>> {
+/// Sorts deletions first, because a pod may have been scheduled here only because another one was deleted.
+fn deletions_first(mut changes: Vec<Change<Pod>>) -> Vec<Change<Pod>> {
     changes.sort_by_key(|change| !matches!(change, Change::Deleted(_)));
     changes
 }
 
 fn dispatch(context: &Arc<PodContext>, change: &Change<Pod>) {
     let pod = change.object();
-    if !context.is_mine(pod) {
+    if !context.is_bound_here(pod) {
         return;
     }
     let Some(uid) = pod.metadata.uid.as_deref() else { return };
     let gone = matches!(change, Change::Deleted(_));
-    // The scheduler has given its room away already, even while its containers still end.
+    // The scheduler has already reassigned the pod's resources, even while its containers are still stopping.
     if gone && context.admission.release(uid) {
         context.workers.wake_all();
     }
@@ -184,24 +185,24 @@ fn dispatch(context: &Arc<PodContext>, change: &Change<Pod>) {
         let (stop, context, uid) = (context.stop.clone(), context.clone(), uid.to_owned());
         let tasks = context.tasks.clone();
         let run = move || -> BoxFuture<'static, ()> {
-            Box::pin(worker::Worker::new(context.clone(), desired.clone(), wake.clone()).run())
+            Box::pin(worker::PodWorker::new(context.clone(), desired.clone(), wake.clone()).run())
         };
-        tasks.spawn(Box::pin(async move { stop.run_until_cancelled(persist(&uid, run)).await }));
+        tasks.spawn(Box::pin(async move { stop.run_until_cancelled(run_with_restart(&uid, run)).await }));
     }
 }
 
-/// Nobody asked for the end of these containers: what the restart policy does next would look like a riddle.
-fn tell_of_loss(context: &PodContext, uid: &str, reason: &str) {
+/// Reports a lost sandbox. Without an event, the following restarts would be unexplained.
+fn report_sandbox_loss(context: &PodContext, uid: &str, reason: &str) {
     let Some(pod) = context.workers.pod(uid) else { return };
     tracing::warn!(namespace = pod.metadata.namespace, name = pod.metadata.name, reason, "pod lost its sandbox");
-    let message = format!("Pod sandbox was lost and its containers were ended: {reason}");
+    let message = format!("Pod sandbox was lost and its containers were killed: {reason}");
     context.pod_event(&pod, EventType::Warning, "SandboxLost", message);
 }
 
-/// A pod that has finished, or that the API has forgotten, needs somebody only while anything of it `is_left` here, or its object
-/// waits for its end.
+/// A finished or deleted pod needs a worker only while something of it remains on the node (`is_left`) or its object is
+/// waiting for termination.
 fn needs_worker(pod: &Pod, gone: bool, is_left: impl Fn() -> bool) -> bool {
-    // The mirror of a static pod comes back whenever it is deleted.
+    // A static pod's mirror pod is recreated whenever it is deleted.
     let is_awaited = !gone && (!is_terminal(pod) || pod.metadata.deletion_timestamp.is_some() || is_static(pod));
     is_awaited || is_left()
 }
@@ -213,7 +214,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn devices_that_change_all_the_time_are_told_of_now_and_then_and_in_the_end() {
+    async fn device_health_updates_are_rate_limited_and_keep_the_last() {
         let (health, changes) = watch::channel(());
         let (now, told) = (Cell::new(0), RefCell::new(Vec::new()));
         let flap = async {
@@ -222,16 +223,16 @@ mod tests {
                 health.send_replace(());
                 tokio::time::advance(Duration::from_millis(100)).await;
             }
-            tokio::time::advance(SPACING).await;
+            tokio::time::advance(MIN_DEVICE_UPDATE_INTERVAL).await;
             drop(health);
         };
-        tokio::join!(spaced(changes, || told.borrow_mut().push(now.get())), flap);
+        tokio::join!(rate_limited(changes, || told.borrow_mut().push(now.get())), flap);
         let told = told.into_inner();
         assert!(told.len() <= 5 && told.first() <= Some(&2) && told.last() == Some(&250), "{told:?}");
     }
 
     #[test]
-    fn a_pod_that_went_while_nobody_looked_after_it_leaves_nothing_behind() {
+    fn pod_deleted_without_a_worker_is_cleaned_up() {
         let pod = |deleted: Option<&str>, phase: &str| -> Pod {
             let metadata = serde_json::json!({"deletionTimestamp": deleted});
             serde_json::from_value(serde_json::json!({"metadata": metadata, "status": {"phase": phase}})).unwrap()
@@ -248,13 +249,13 @@ mod tests {
     }
 
     #[test]
-    fn room_is_given_back_before_it_is_given_away() {
+    fn deletions_are_dispatched_before_additions() {
         let pod = |uid: &str| {
             let metadata = serde_json::json!({"metadata": {"uid": uid}});
             Arc::new(serde_json::from_value::<Pod>(metadata).unwrap())
         };
         let bound = Change::Modified { old: pod("new"), new: pod("new") };
-        let changes = ends_first(vec![bound, Change::Deleted(pod("old")), Change::Added(pod("same-name"))]);
+        let changes = deletions_first(vec![bound, Change::Deleted(pod("old")), Change::Added(pod("same-name"))]);
         let order: Vec<_> = changes.iter().map(|change| change.object().metadata.uid.as_deref().unwrap()).collect();
         assert_eq!(order, ["old", "new", "same-name"]);
     }

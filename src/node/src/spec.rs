@@ -1,18 +1,20 @@
-//! Pod → what the runtime and the network are told. Pure: no tokio, files or clock.
+//! Translates a Pod into the specs for the container runtime and the network. Pure: no tokio, files or clock.
 //!
-//! Called by `pods` while a pod is started; everything that must be fetched (objects, images, addresses) is an input.
+//! The pod worker calls this while it starts a pod. Everything that must be fetched (objects, images, addresses) is an
+//! input.
 
-pub mod amounts;
 pub mod container;
+pub mod downward_api;
 pub mod env;
 pub mod env_file;
 pub mod expand;
-pub mod fields;
-pub mod files;
+pub mod hosts_and_dns;
 pub mod pod;
+pub mod quantities;
 pub mod resources;
 pub mod security;
 
+pub use crate::compat::in_spec::*;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod};
 
 /// `name_namespace(uid)`, as upstream's messages name a pod.
@@ -22,42 +24,42 @@ pub fn describe(pod: &Pod) -> String {
     format!("{}_{}({})", text(&meta.name), text(&meta.namespace), text(&meta.uid))
 }
 
-/// What part a container plays in its pod.
+/// The type of a container within its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Role {
+pub enum ContainerRole {
     /// Runs to completion before the next one starts.
     Init,
     /// An init container that is kept running (`restartPolicy: Always`).
     Sidecar,
     Main,
-    /// Added by a debugger; never restarted.
+    /// Added for debugging, and never restarted.
     Ephemeral,
 }
 
-/// The pod's containers with their parts, in the order they start.
-pub fn containers(pod: &Pod) -> Vec<(Role, std::borrow::Cow<'_, Container>)> {
+/// The pod's containers with their roles, in start order.
+pub fn containers(pod: &Pod) -> Vec<(ContainerRole, std::borrow::Cow<'_, Container>)> {
     use std::borrow::Cow;
     let Some(spec) = &pod.spec else { return Vec::new() };
     let init = spec.init_containers.iter().flatten().map(|c| {
         let sidecar = c.restart_policy.as_deref() == Some("Always");
-        (if sidecar { Role::Sidecar } else { Role::Init }, Cow::Borrowed(c))
+        (if sidecar { ContainerRole::Sidecar } else { ContainerRole::Init }, Cow::Borrowed(c))
     });
     let ephemeral = spec.ephemeral_containers.iter().flatten();
-    init.chain(spec.containers.iter().map(|c| (Role::Main, Cow::Borrowed(c))))
-        .chain(ephemeral.map(|c| (Role::Ephemeral, Cow::Owned(from_ephemeral(c)))))
+    init.chain(spec.containers.iter().map(|c| (ContainerRole::Main, Cow::Borrowed(c))))
+        .chain(ephemeral.map(|c| (ContainerRole::Ephemeral, Cow::Owned(from_ephemeral(c)))))
         .collect()
 }
 
 /// The container called `name`.
-pub fn find<'a>(pod: &'a Pod, name: &str) -> Option<(Role, std::borrow::Cow<'a, Container>)> {
+pub fn find<'a>(pod: &'a Pod, name: &str) -> Option<(ContainerRole, std::borrow::Cow<'a, Container>)> {
     containers(pod).into_iter().find(|(_, c)| c.name == name)
 }
 
-/// The container that the debugger called `name` was made for.
+/// The `targetContainerName` of the ephemeral container `name`.
 pub fn debug_target<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
-    let mut debuggers = pod.spec.as_ref()?.ephemeral_containers.iter().flatten();
-    let debugger = debuggers.find(|c| c.name == name)?;
-    debugger.target_container_name.as_deref().filter(|target| !target.is_empty())
+    let mut ephemeral_containers = pod.spec.as_ref()?.ephemeral_containers.iter().flatten();
+    let ephemeral_container = ephemeral_containers.find(|c| c.name == name)?;
+    ephemeral_container.target_container_name.as_deref().filter(|target| !target.is_empty())
 }
 
 fn from_ephemeral(from: &EphemeralContainer) -> Container {
@@ -89,7 +91,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_debugger_has_all_that_it_asks_for() {
+    fn ephemeral_container_keeps_all_its_fields() {
         let asked = json!({
             "name": "debug", "image": "busybox", "imagePullPolicy": "Never", "command": ["sh"], "args": ["-c", "ls"],
             "workingDir": "/w", "env": [{"name": "A", "value": "b"}], "envFrom": [{"configMapRef": {"name": "c"}}],
@@ -97,7 +99,7 @@ mod tests {
             "securityContext": {"runAsUser": 7}, "terminationMessagePath": "/m", "terminationMessagePolicy": "File",
             "resources": {}, "stdin": true, "stdinOnce": true, "tty": true,
         });
-        let debugger: EphemeralContainer = serde_json::from_value(asked.clone()).unwrap();
-        assert_eq!(serde_json::to_value(from_ephemeral(&debugger)).unwrap(), asked);
+        let ephemeral_container: EphemeralContainer = serde_json::from_value(asked.clone()).unwrap();
+        assert_eq!(serde_json::to_value(from_ephemeral(&ephemeral_container)).unwrap(), asked);
     }
 }

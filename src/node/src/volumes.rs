@@ -1,34 +1,35 @@
-//! A pod's volumes on this node: made before its containers, kept up to date, taken away after them.
+//! The volume manager: sets up a pod's volumes before its containers start, keeps them up to date, and tears them down
+//! afterwards.
 //!
-//! Layout: `<root>/pods/<uid>/volumes/kubernetes.io~<kind>/<name>`. Everything is idempotent, so a restarted node
-//! goes through the same steps for a pod it adopts. What follows from API objects is written here (`payload`); all other
-//! kinds have a module each (`kinds`). `tear_down` takes all of them away.
+//! The layout is `<root>/pods/<uid>/volumes/kubernetes.io~<kind>/<name>`. Every step is idempotent, so a restarted node
+//! repeats them for the pods that it adopts. Volumes with data from API objects are written here (`payload`). Every
+//! other volume type has its own module (`volume_plugins`). `tear_down` removes all of them.
 
-mod aside;
-mod atomic;
+mod atomic_writer;
 mod block;
-mod certificates;
-mod claims;
 pub(crate) mod csi;
 mod empty_dir;
-pub(crate) mod growth;
+mod fs_group;
 mod host_path;
+mod hung_io;
 pub(crate) mod image;
 mod iscsi;
-mod kinds;
 pub(crate) mod local;
+pub(crate) mod local_expansion;
+mod mount_options;
+pub(crate) mod mountinfo;
 pub(crate) mod mounts;
 mod nfs;
-mod options;
-mod ownership;
 pub(crate) mod payload;
-pub(crate) mod references;
-pub(crate) mod standing;
+mod pod_certificates;
+mod pvc;
+pub(crate) mod referenced_objects;
 pub(crate) mod subpath;
-pub(crate) mod table;
 pub(crate) mod tear_down;
 mod tokens;
-mod trust;
+mod trust_bundles;
+mod volume_plugins;
+pub(crate) mod volume_stats;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;
@@ -36,42 +37,42 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use client::chain;
+use client::format_error;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
-use runtime::{Runtime, apart};
+use runtime::{Runtime, block_in_place};
 use tokio::sync::Notify;
 
-use self::csi::Csi;
-use self::local::Local;
-use self::references::References;
-use self::standing::Standing;
+use self::csi::CsiManager;
+use self::local::LocalVolumes;
+use self::referenced_objects::ReferenceCache;
+use self::volume_stats::MountedVolumes;
 use crate::context::{Context, deref_to_base};
 use crate::images::ImageContext;
-use crate::metrics::deeds::Deeds;
-use crate::plan::Verdict;
+use crate::metrics::kubelet_metrics::KubeletMetrics;
+use crate::plan::PodFailure;
 use crate::spec::containers;
-use crate::spec::fields::{Addresses, Allocatable};
+use crate::spec::downward_api::{Allocatable, PodAddresses};
 use payload::{PayloadError, PayloadInput};
 
-/// The kind by whose folder claimed volumes of all kinds are found by their own names.
-pub(crate) const SHOWN: &str = "claim";
+/// The plugin directory in which PersistentVolumes of every type can be found by name.
+pub(crate) const PV_LINK_KIND: &str = "claim";
 
 /// The handles that the volume manager needs.
 pub(crate) struct VolumeContext {
     pub(crate) base: Arc<Context>,
     pub(crate) runtime: Runtime,
-    pub(crate) references: References,
-    pub(crate) volumes: Arc<Standing>,
-    pub(crate) local: Local,
-    pub(crate) csi: Arc<Csi>,
-    pub(crate) deeds: Arc<Deeds>,
+    pub(crate) references: ReferenceCache,
+    pub(crate) volumes: Arc<MountedVolumes>,
+    pub(crate) local: LocalVolumes,
+    pub(crate) csi: Arc<CsiManager>,
+    pub(crate) metrics: Arc<KubeletMetrics>,
     pub(crate) image_context: Arc<ImageContext>,
 }
 
 deref_to_base!(VolumeContext);
 
-/// Why a volume can't be had; told as `FailedMount`.
+/// Why a volume could not be set up. It is reported as a `FailedMount` event.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeError {
     #[error(transparent)]
@@ -79,9 +80,9 @@ pub(crate) enum VolumeError {
     #[error(transparent)]
     HostPath(#[from] host_path::HostPathError),
     #[error(transparent)]
-    Claim(#[from] claims::ClaimError),
+    Claim(#[from] pvc::PvcError),
     #[error(transparent)]
-    Local(#[from] local::LocalError),
+    Local(#[from] local::LocalVolumeError),
     #[error(transparent)]
     EmptyDir(#[from] empty_dir::EmptyDirError),
     #[error(transparent)]
@@ -91,144 +92,145 @@ pub(crate) enum VolumeError {
     #[error(transparent)]
     Iscsi(#[from] iscsi::IscsiError),
     #[error(transparent)]
-    Csi(#[from] Box<csi::Failure>),
+    Csi(#[from] Box<csi::MountFailure>),
     #[error(transparent)]
-    Certificate(#[from] certificates::CertificateError),
+    Certificate(#[from] pod_certificates::CertificateError),
     #[error("failed to fetch token")]
     Token(#[source] Box<kube::Error>),
     #[error("{0}")]
     Unsupported(String),
     #[error("volume {volume} has volumeMode {mode}, but is specified in {list}")]
     Mode { volume: String, mode: &'static str, list: &'static str },
-    #[error("volume {0:?} is not in the pod's specification")]
-    Unknown(String),
+    #[error("volume {0:?} is not in the pod spec")]
+    NotInSpec(String),
     #[error("{}", path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error("subPath {sub:?} of volume {volume:?}")]
     SubPath { volume: String, sub: String, source: io::Error },
-    #[error("the image of volume {volume:?} has no {sub:?}")]
+    #[error("the image of volume {volume:?} does not contain {sub:?}")]
     NotInImage { volume: String, sub: String },
     #[error("variable {0} in subPathExpr is not set")]
     SubPathExpr(String),
 }
 
 impl VolumeError {
-    /// The message of the event `FailedMount`.
-    pub(crate) fn told(&self, volume: &str) -> String {
+    /// Returns the message of the `FailedMount` event.
+    pub(crate) fn event_message(&self, volume: &str) -> String {
         match self {
-            VolumeError::Csi(failure) => failure.told(),
+            VolumeError::Csi(failure) => failure.event_message(),
             VolumeError::Mode { .. } => format!(
                 "Unable to attach or mount volumes: unmounted volumes=[{volume}], unattached volumes=[], \
                  failed to process volumes=[{volume}]: {self}"
             ),
-            other => format!("MountVolume.SetUp failed for volume \"{volume}\" : {}", chain(other)),
+            other => format!("MountVolume.SetUp failed for volume \"{volume}\" : {}", format_error(other)),
         }
     }
 
-    /// Why the pod cannot run on this node, if trying again will not help.
-    pub(crate) fn verdict(&self) -> Option<Verdict> {
-        if let VolumeError::Csi(failure) = self { failure.verdict() } else { None }
+    /// The pod's failure, if retrying cannot help.
+    pub(crate) fn pod_failure(&self) -> Option<PodFailure> {
+        if let VolumeError::Csi(failure) = self { failure.pod_failure() } else { None }
     }
 }
 
-/// A volume that is there.
+/// A volume that has been set up.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Mounted {
+pub(crate) struct MountedVolume {
     pub(crate) path: PathBuf,
-    /// Whatever the container asks for.
+    /// Read-only regardless of the container's mount.
     pub(crate) read_only: bool,
-    /// A device, and no folder.
+    /// The volume is a block device and not a directory.
     pub(crate) block: bool,
-    /// Its owner may enlarge it, which this node then sees to.
-    pub(crate) grows: bool,
-    pub(crate) size: Size,
-    /// Namespace and name of the claim that it is behind.
+    /// The volume can be expanded, and this node performs the expansion.
+    pub(crate) expandable: bool,
+    pub(crate) usage_source: UsageSource,
+    /// The namespace and name of its PersistentVolumeClaim.
     pub(crate) claim: Option<(String, String)>,
-    /// The image that it shows.
+    /// The image of an image volume.
     pub(crate) image: Option<String>,
-    /// A group that all of the pod's containers are in for its sake.
+    /// A supplemental group that all of the pod's containers get for this volume.
     pub(crate) group: Option<u32>,
 }
 
-impl Mounted {
-    fn at(path: PathBuf) -> Mounted {
-        Mounted { path, ..Mounted::default() }
+impl MountedVolume {
+    fn at(path: PathBuf) -> MountedVolume {
+        MountedVolume { path, ..MountedVolume::default() }
     }
 }
 
-/// How a volume's use is found out.
+/// How a volume's usage is measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Size {
-    /// Nobody asks.
+pub(crate) enum UsageSource {
+    /// Not measured.
     #[default]
-    Unknown,
-    /// The file system tells.
-    Told,
-    /// By its files.
-    Counted,
+    Unmeasured,
+    /// From the file system's statistics.
+    FileSystem,
+    /// By walking its files.
+    FileWalk,
 }
 
 /// The volumes of one pod.
 pub(crate) struct PodVolumes {
-    pub(crate) held: references::Held,
-    tokens: tokens::Tokens,
-    certificates: certificates::Certificates,
-    pub(crate) mounted: BTreeMap<String, Mounted>,
-    memory: payload::InMemory,
+    pub(crate) referenced: referenced_objects::PodReferences,
+    tokens: tokens::PodTokens,
+    certificates: pod_certificates::PodCertificates,
+    pub(crate) mounted: BTreeMap<String, MountedVolume>,
+    tmpfs_volumes: payload::TmpfsUsage,
     wake: Arc<Notify>,
-    /// The pod was found running, so that its volumes have been set up before.
+    /// The pod was already running, so its volumes have been set up before.
     pub(crate) adopted: bool,
 }
 
-/// Values the downward API needs beside the pod.
-pub(crate) struct Surroundings {
-    pub(crate) addresses: Addresses,
+/// The values that the downward API needs in addition to the pod.
+pub(crate) struct DownwardApiInputs {
+    pub(crate) addresses: PodAddresses,
     pub(crate) allocatable: Allocatable,
 }
 
 impl PodVolumes {
     pub(crate) fn new(wake: Arc<Notify>) -> PodVolumes {
         PodVolumes {
-            held: references::Held::default(),
-            tokens: tokens::Tokens::default(),
-            certificates: certificates::Certificates::default(),
+            referenced: referenced_objects::PodReferences::default(),
+            tokens: tokens::PodTokens::default(),
+            certificates: pod_certificates::PodCertificates::default(),
             mounted: BTreeMap::new(),
-            memory: payload::InMemory::default(),
+            tmpfs_volumes: payload::TmpfsUsage::default(),
             wake,
             adopted: false,
         }
     }
 
-    /// Holds the objects the pod names and waits until it is known whether they exist.
-    pub(crate) async fn hold(&mut self, context: &VolumeContext, pod: &Pod) {
-        self.held.update(&context.references, pod, &self.wake);
-        self.held.synced().await;
+    /// Watches the objects that the pod refers to, and waits until it is known whether they exist.
+    pub(crate) async fn watch_references(&mut self, context: &VolumeContext, pod: &Pod) {
+        self.referenced.update(&context.references, pod, &self.wake);
+        self.referenced.synced().await;
     }
 
-    /// As [`Self::hold`], without waiting; true when all is known. The worker is woken when it becomes so.
-    pub(crate) fn hold_now(&mut self, context: &VolumeContext, pod: &Pod) -> bool {
-        self.held.update(&context.references, pod, &self.wake);
-        self.held.is_synced()
+    /// Like [`Self::watch_references`], without waiting. Returns true if all are known; otherwise the worker is woken
+    /// when they are.
+    pub(crate) fn try_watch_references(&mut self, context: &VolumeContext, pod: &Pod) -> bool {
+        self.referenced.update(&context.references, pod, &self.wake);
+        self.referenced.is_synced()
     }
 
-    /// Has tokens replaced at the next [`Self::refresh`], however new they seem.
+    /// Forces the tokens to be replaced at the next [`Self::refresh`].
     pub(crate) fn renew_tokens(&mut self) {
         self.tokens.renew();
     }
 
-    /// Differs when something has changed that the volumes show.
+    /// A value that changes whenever the volumes' contents should change.
     pub(crate) fn fingerprint(&self) -> Vec<(String, String)> {
-        let mut all = self.held.fingerprint();
+        let mut all = self.referenced.fingerprint();
         all.extend(self.certificates.fingerprint());
         all
     }
 
-    /// As [`Self::hold`], for a pod whose volumes stand; gives up waiting soon.
-    pub(crate) async fn hold_briefly(&mut self, context: &VolumeContext, pod: &Pod) {
-        self.held.update_for(&context.references, pod, &self.wake).await;
+    /// Like [`Self::watch_references`], with a short timeout, for a pod whose volumes are already set up.
+    pub(crate) async fn watch_references_briefly(&mut self, context: &VolumeContext, pod: &Pod) {
+        self.referenced.update_and_wait(&context.references, pod, &self.wake).await;
     }
 
-    /// The files that the container takes variables from, as far as they are there.
+    /// Reads the container's env files, as far as they exist.
     pub(crate) fn env_files(&self, container: &Container) -> BTreeMap<(String, String), Result<String, String>> {
         let sources = container.env.iter().flatten().filter_map(|variable| variable.value_from.as_ref());
         let mut files = BTreeMap::new();
@@ -243,26 +245,26 @@ impl PodVolumes {
         files
     }
 
-    /// Whether all is there that the pod's containers want, images aside.
+    /// Whether all volumes that the containers use are set up, except image volumes.
     pub(crate) fn are_complete(&self, pod: &Pod) -> bool {
-        wanted(pod).all(|volume| self.mounted.contains_key(&volume.name))
+        used_volumes(pod).all(|volume| self.mounted.contains_key(&volume.name))
     }
 
-    /// Makes the volumes that containers want and that are not there, but images, which come with the containers that mount them. The
-    /// name of the one that failed comes with its error.
+    /// Sets up the missing volumes that containers use. Image volumes are set up with the containers that mount them.
+    /// An error includes the volume's name.
     pub(crate) async fn set_up(
         &mut self,
         context: &VolumeContext,
         pod: &Pod,
-        around: &Surroundings,
+        inputs: &DownwardApiInputs,
     ) -> Result<(), (String, VolumeError)> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let root = context.config.pod_root(uid);
-        for volume in wanted(pod) {
+        for volume in used_volumes(pod) {
             if self.mounted.contains_key(&volume.name) {
                 continue;
             }
-            let mounted = self.set_up_one(context, pod, volume, &root, around).await;
+            let mounted = self.set_up_one(context, pod, volume, &root, inputs).await;
             let mounted = mounted.map_err(|error| (volume.name.clone(), error))?;
             self.mounted.insert(volume.name.clone(), mounted);
         }
@@ -270,8 +272,8 @@ impl PodVolumes {
         if self.adopted { Ok(()) } else { mounts::check(pod, &self.mounted) }
     }
 
-    /// Makes a container's process one of the groups that the volumes are for.
-    pub(crate) fn let_in(&self, groups: &mut Vec<u32>) {
+    /// Adds the volumes' groups to a container's supplemental groups.
+    pub(crate) fn add_supplemental_groups(&self, groups: &mut Vec<u32>) {
         for group in self.mounted.values().filter_map(|volume| volume.group) {
             if !groups.contains(&group) {
                 groups.push(group);
@@ -279,8 +281,13 @@ impl PodVolumes {
         }
     }
 
-    /// Adds the images that a container mounts.
-    pub(crate) fn add(&mut self, context: &VolumeContext, uid: &str, images: BTreeMap<String, Mounted>) {
+    /// Adds the image volumes that a container mounts.
+    pub(crate) fn add_image_volumes(
+        &mut self,
+        context: &VolumeContext,
+        uid: &str,
+        images: BTreeMap<String, MountedVolume>,
+    ) {
         if !images.is_empty() {
             self.mounted.extend(images);
             context.volumes.put(uid, &self.mounted);
@@ -293,37 +300,37 @@ impl PodVolumes {
         pod: &Pod,
         volume: &Volume,
         root: &Path,
-        around: &Surroundings,
-    ) -> Result<Mounted, VolumeError> {
+        inputs: &DownwardApiInputs,
+    ) -> Result<MountedVolume, VolumeError> {
         if payload::is_data(volume) {
-            let writing = self.write_data(context, pod, volume, root, around);
-            context.deeds.mounted(data_kind(volume), writing).await?;
-            return Ok(Mounted { read_only: true, ..Mounted::at(data_path(root, volume)) });
+            let writing = self.write_data(context, pod, volume, root, inputs);
+            context.metrics.volume_mount(data_kind(volume), writing).await?;
+            return Ok(MountedVolume { read_only: true, ..MountedVolume::at(data_path(root, volume)) });
         }
-        let place = kinds::Place::of(pod, volume, root, self.adopted);
+        let target = volume_plugins::VolumeTarget::new(pod, volume, root, self.adopted);
         if let Some(source) = &volume.csi {
-            let wanted = csi::Wanted::inline(pod, volume, source);
-            return context.deeds.mounted("csi", of_driver(context, pod, wanted)).await;
+            let wanted = csi::CsiVolumeSpec::inline(pod, volume, source);
+            return context.metrics.volume_mount("csi", set_up_csi(context, pod, wanted)).await;
         }
-        let Some(named) = claims::named(pod, volume) else {
-            let mounting = kinds::of_pod(context, pod, volume, &place, around);
-            return context.deeds.mounted(kinds::name(volume), mounting).await;
+        let Some(named) = pvc::pvc_reference(pod, volume) else {
+            let mounting = volume_plugins::set_up_inline(context, pod, volume, &target, inputs);
+            return context.metrics.volume_mount(volume_plugins::plugin_name(volume), mounting).await;
         };
-        let (claim, found) = claims::resolve(context, pod, &named).await?;
+        let (claim, found) = pvc::resolve(context, pod, &named).await?;
         if !self.adopted {
-            claims::check(context, pod, &named, &found)?;
+            pvc::check(context, pod, &named, &found)?;
         }
-        let group = claims::group(&found);
-        if let Some(wanted) = csi::Wanted::persistent(&volume.name, named.read_only, &claim, &found) {
-            let mounted = context.deeds.mounted("csi", of_driver(context, pod, wanted)).await?;
-            kinds::show(&found, &mounted, &place).await;
-            return Ok(Mounted { group, ..mounted });
+        let group = pvc::group(&found);
+        if let Some(wanted) = csi::CsiVolumeSpec::persistent(&volume.name, named.read_only, &claim, &found) {
+            let mounted = context.metrics.volume_mount("csi", set_up_csi(context, pod, wanted)).await?;
+            volume_plugins::expose_for_backup(&found, &mounted, &target).await;
+            return Ok(MountedVolume { group, ..mounted });
         }
-        let place = place.claimed(&found, named.read_only);
-        let mounting = kinds::of_claim(context, &found, &place);
-        let mounted = context.deeds.mounted(kinds::name_claimed(&found), mounting).await?;
+        let target = target.for_persistent_volume(&found, named.read_only);
+        let mounting = volume_plugins::set_up_persistent(context, &found, &target);
+        let mounted = context.metrics.volume_mount(volume_plugins::pv_plugin_name(&found), mounting).await?;
         let claim = Some((claim.metadata.namespace.unwrap_or_default(), named.claim));
-        Ok(Mounted { read_only: mounted.read_only || named.read_only, claim, group, ..mounted })
+        Ok(MountedVolume { read_only: mounted.read_only || named.read_only, claim, group, ..mounted })
     }
 
     async fn write_data(
@@ -332,7 +339,7 @@ impl PodVolumes {
         pod: &Pod,
         volume: &Volume,
         root: &Path,
-        around: &Surroundings,
+        inputs: &DownwardApiInputs,
     ) -> Result<bool, VolumeError> {
         let path = data_path(root, volume);
         self.tokens.fetch(context, pod, volume, &path).await.map_err(|error| VolumeError::Token(Box::new(error)))?;
@@ -340,49 +347,49 @@ impl PodVolumes {
         let files = payload::payload(
             &PayloadInput {
                 pod,
-                config_map: &|name| self.held.config_map(name),
-                secret: &|name| self.held.secret(name),
-                trust_bundles: &|| self.held.trust_bundles(),
+                config_map: &|name| self.referenced.config_map(name),
+                secret: &|name| self.referenced.secret(name),
+                trust_bundles: &|| self.referenced.trust_bundles(),
                 token: &|path| self.tokens.get(&volume.name, path),
                 certificate: &|wanted| self.certificates.get(&volume.name, wanted),
-                addresses: &around.addresses,
-                allocatable: &around.allocatable,
+                addresses: &inputs.addresses,
+                allocatable: &inputs.allocatable,
             },
             volume,
         )?;
-        // Secrets touch no disk but sealed.
+        // Secrets are never written to disk unencrypted.
         let in_memory = volume.config_map.is_none();
         if in_memory {
-            self.memory.take(&volume.name, &files)?;
+            self.tmpfs_volumes.reserve(&volume.name, &files)?;
         }
         let write = || {
-            make_folder(&path, 0o755)?;
+            create_dir(&path, 0o755)?;
             if in_memory {
-                table::tmpfs(&path, None)?;
+                mountinfo::mount_tmpfs(&path, None)?;
             }
             let stamp = format!("{}_{:08x}", Timestamp::now().strftime("%Y_%m_%d_%H_%M_%S"), rand::random::<u32>());
-            atomic::write(&path, &files, payload::fs_group(pod), &stamp)
+            atomic_writer::write(&path, &files, payload::fs_group(pod), &stamp)
         };
-        apart::run(write).map_err(at(&path))
+        block_in_place::run(write).map_err(io_error(&path))
     }
 
-    /// Writes anew the data volumes whose sources have changed; says when tokens and certificates are due next.
+    /// Rewrites the projected volumes whose sources have changed. Returns when tokens and certificates are next due.
     pub(crate) async fn refresh(
         &mut self,
         context: &VolumeContext,
         pod: &Pod,
-        around: &Surroundings,
+        inputs: &DownwardApiInputs,
     ) -> (Option<Timestamp>, Result<(), (String, VolumeError)>) {
-        self.held.update(&context.references, pod, &self.wake);
+        self.referenced.update(&context.references, pod, &self.wake);
         let mut result = Ok(());
-        // Before the first answer an object looks as if it did not exist.
-        if self.held.is_synced() {
+        // Before the first sync, an object would look as if it did not exist.
+        if self.referenced.is_synced() {
             let root = context.config.pod_root(pod.metadata.uid.as_deref().unwrap_or_default());
             for volume in pod.spec.iter().flat_map(|s| s.volumes.iter().flatten()).filter(|v| payload::is_data(v)) {
                 if !self.mounted.contains_key(&volume.name) {
                     continue;
                 }
-                match self.write_data(context, pod, volume, &root, around).await {
+                match self.write_data(context, pod, volume, &root, inputs).await {
                     Ok(true) => tracing::debug!(volume = %volume.name, "volume updated"),
                     Ok(false) => {}
                     Err(error) => result = Err((volume.name.clone(), error)),
@@ -394,8 +401,9 @@ impl PodVolumes {
     }
 }
 
-/// The pod's volumes that a container mounts or reads, images aside. Nobody would see the others, and what they name need not exist.
-fn wanted(pod: &Pod) -> impl Iterator<Item = &Volume> {
+/// The volumes that a container mounts or reads, except image volumes. Unused volumes are skipped, and their sources
+/// need not exist.
+fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     let mut used = BTreeSet::new();
     for (_, container) in containers(pod) {
         used.extend(container.volume_mounts.iter().flatten().map(|mount| mount.name.clone()));
@@ -423,7 +431,7 @@ fn data_kind(volume: &Volume) -> &'static str {
     }
 }
 
-fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
+fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
     let fresh = !path.exists();
     fs::create_dir_all(path)?;
     if fresh {
@@ -432,15 +440,19 @@ fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
     Ok(())
 }
 
-fn at(path: &Path) -> impl FnOnce(io::Error) -> VolumeError + '_ {
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> VolumeError + '_ {
     move |source| VolumeError::Io { path: path.to_owned(), source }
 }
 
-/// A storage driver's volume. How full it is, the driver says.
-async fn of_driver(context: &VolumeContext, pod: &Pod, wanted: csi::Wanted) -> Result<Mounted, VolumeError> {
+/// Sets up a CSI volume. The driver reports its usage.
+async fn set_up_csi(
+    context: &VolumeContext,
+    pod: &Pod,
+    wanted: csi::CsiVolumeSpec,
+) -> Result<MountedVolume, VolumeError> {
     let (read_only, block) = (wanted.read_only, wanted.block);
     let path = Box::pin(context.csi.set_up(pod, wanted)).await.map_err(Box::new)?;
-    Ok(Mounted { read_only, block, ..Mounted::at(path) })
+    Ok(MountedVolume { read_only, block, ..MountedVolume::at(path) })
 }
 
 #[cfg(test)]
@@ -449,7 +461,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_volume_that_no_container_wants_is_not_made() {
+    fn unused_volume_is_not_set_up() {
         let volumes: Vec<_> =
             ["mounted", "device", "read", "debugged", "unused"].map(|name| json!({"name": name})).into();
         let pod: Pod = serde_json::from_value(json!({"spec": {
@@ -462,21 +474,22 @@ mod tests {
             "ephemeralContainers": [{"name": "e", "volumeMounts": [{"name": "debugged", "mountPath": "/a"}]}],
         }}))
         .unwrap();
-        let names: Vec<_> = wanted(&pod).map(|volume| volume.name.as_str()).collect();
+        let names: Vec<_> = used_volumes(&pod).map(|volume| volume.name.as_str()).collect();
         assert_eq!(names, ["mounted", "device", "read", "debugged"]);
         let mut volumes = PodVolumes::new(Arc::default());
         assert!(!volumes.are_complete(&pod));
-        volumes.mounted = names.iter().map(|name| ((*name).to_owned(), Mounted::default())).collect();
+        volumes.mounted = names.iter().map(|name| ((*name).to_owned(), MountedVolume::default())).collect();
         assert!(volumes.are_complete(&pod));
     }
 
     #[test]
-    fn containers_are_in_the_groups_of_their_volumes_once() {
+    fn volume_groups_are_added_once() {
         let mut volumes = PodVolumes::new(Arc::default());
         let groups = [("a", None), ("b", Some(777)), ("c", Some(5)), ("d", Some(777))];
-        volumes.mounted = groups.map(|(name, group)| (name.to_owned(), Mounted { group, ..Mounted::default() })).into();
+        volumes.mounted =
+            groups.map(|(name, group)| (name.to_owned(), MountedVolume { group, ..MountedVolume::default() })).into();
         let mut of_process = vec![5];
-        volumes.let_in(&mut of_process);
+        volumes.add_supplemental_groups(&mut of_process);
         assert_eq!(of_process, [5, 777]);
     }
 }

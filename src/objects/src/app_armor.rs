@@ -1,21 +1,20 @@
-//! AppArmor profiles of containers: by the field, and by the annotations that were there before it. Pure.
+//! AppArmor profiles of containers, from the `appArmorProfile` field or the deprecated annotations.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod, PodSpec};
 
 use crate::field::Path;
-use crate::warnings::MOST;
+use crate::warnings::MAX_WARNINGS;
 
-/// What the key begins with; a container's name follows.
+/// Prefix of the annotation key. The container name follows.
 pub const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
-const OUTDATED: &str = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
-/// The longest path of a file.
-const LONGEST: usize = 4095;
+const DEPRECATION_WARNING: &str = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
+const MAX_PATH_LEN: usize = 4095;
 
 type Annotations = BTreeMap<String, String>;
 
-/// The field for an annotation's value; `None`: it means nothing.
+/// Converts an annotation value to a profile. Returns `None` if the value is invalid.
 fn field(annotation: &str) -> Option<AppArmorProfile> {
     let profile = |kind: &str, name: Option<&str>| AppArmorProfile {
         type_: kind.to_owned(),
@@ -26,66 +25,67 @@ fn field(annotation: &str) -> Option<AppArmorProfile> {
         "runtime/default" => Some(profile("RuntimeDefault", None)),
         _ => {
             let name = annotation.strip_prefix("localhost/")?;
-            let is_name = !name.is_empty() && name.trim() == name && name.len() <= LONGEST;
+            let is_name = !name.is_empty() && name.trim() == name && name.len() <= MAX_PATH_LEN;
             is_name.then(|| profile("Localhost", Some(name)))
         }
     }
 }
 
-fn own(container: &Container) -> Option<&AppArmorProfile> {
+fn container_profile(container: &Container) -> Option<&AppArmorProfile> {
     container.security_context.as_ref()?.app_armor_profile.as_ref()
 }
 
-fn of_all(spec: &PodSpec) -> Option<&AppArmorProfile> {
+fn pod_profile(spec: &PodSpec) -> Option<&AppArmorProfile> {
     spec.security_context.as_ref()?.app_armor_profile.as_ref()
 }
 
-/// The profile that is asked for. Pods of older versions may have nothing but the annotation.
+/// The container's effective profile. Pods created by older releases may have only the annotation.
 pub fn profile(pod: &Pod, container: &Container) -> Option<AppArmorProfile> {
     let annotated = || field(pod.metadata.annotations.as_ref()?.get(&format!("{ANNOTATION}{}", container.name))?);
-    own(container).cloned().or_else(annotated).or_else(|| of_all(pod.spec.as_ref()?).cloned())
+    container_profile(container).cloned().or_else(annotated).or_else(|| pod_profile(pod.spec.as_ref()?).cloned())
 }
 
-/// The key of an annotation that says more than the fields do, and the field for it if there is one.
-fn unsaid(
+/// If the container's annotation is not reflected in the fields, returns its key and the equivalent profile.
+fn unsynced_annotation(
     container: &Container,
-    of_all: Option<&AppArmorProfile>,
+    pod_level: Option<&AppArmorProfile>,
     annotations: &Annotations,
 ) -> Option<(String, Option<AppArmorProfile>)> {
-    if own(container).is_some() {
+    if container_profile(container).is_some() {
         return None;
     }
     let key = format!("{ANNOTATION}{}", container.name);
     let field = field(annotations.get(&key)?);
-    let is_said = field.is_some() && field.as_ref() == of_all;
+    let is_said = field.is_some() && field.as_ref() == pod_level;
     (!is_said).then_some((key, field))
 }
 
-/// Gives a new pod the fields for its annotations. The result is what to tell its maker.
+/// Copies a new pod's annotations into the fields. Returns the warnings for the client.
 pub(crate) fn synchronise(pod: &mut Pod) -> Vec<String> {
     let (Some(annotations), Some(spec)) = (&pod.metadata.annotations, &mut pod.spec) else { return Vec::new() };
     if spec.os.as_ref().is_some_and(|os| os.name == "windows") {
         return Vec::new();
     }
-    let (whole, mut told) = (of_all(spec).cloned(), Vec::new());
+    let (whole, mut warnings) = (pod_profile(spec).cloned(), Vec::new());
     for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
-        let Some((key, field)) = unsaid(container, whole.as_ref(), annotations) else { continue };
+        let Some((key, field)) = unsynced_annotation(container, whole.as_ref(), annotations) else { continue };
         if field.is_some() {
             container.security_context.get_or_insert_default().app_armor_profile = field;
         }
-        if told.len() < MOST {
-            told.push(format!("{}: {OUTDATED}", Path::root("metadata.annotations").key(&key)));
+        if warnings.len() < MAX_WARNINGS {
+            warnings.push(format!("{}: {DEPRECATION_WARNING}", Path::root("metadata.annotations").key(&key)));
         }
     }
-    told
+    warnings
 }
 
-/// What is told of a template, whose fields stay as they are.
-pub(crate) fn outdated(path: &Path<'_>, spec: &PodSpec, annotations: &Annotations) -> Vec<String> {
+/// Deprecation warnings for a pod template, which is not modified.
+pub(crate) fn deprecation_warnings(path: &Path<'_>, spec: &PodSpec, annotations: &Annotations) -> Vec<String> {
     let place = path.child("metadata.annotations");
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
-    let keys = containers.filter_map(|container| unsaid(container, of_all(spec), annotations).map(|(key, _)| key));
-    keys.take(MOST).map(|key| format!("{}: {OUTDATED}", place.key(&key))).collect()
+    let keys = containers
+        .filter_map(|container| unsynced_annotation(container, pod_profile(spec), annotations).map(|(key, _)| key));
+    keys.take(MAX_WARNINGS).map(|key| format!("{}: {DEPRECATION_WARNING}", place.key(&key))).collect()
 }
 
 #[cfg(test)]
@@ -93,14 +93,14 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    /// A pod whose container `c` is annotated so, with a profile for all and one of its own.
-    fn pod(annotation: &str, of_all: Value, own: Value) -> Pod {
+    /// A pod with this annotation for container `c`, a pod-level profile and a container profile.
+    fn pod(annotation: &str, pod_level: Value, own: Value) -> Pod {
         let mut annotations = json!({"other": "x"});
         if !annotation.is_empty() {
             annotations[format!("{ANNOTATION}c")] = annotation.into();
         }
         serde_json::from_value(json!({"metadata": {"annotations": annotations}, "spec": {
-            "securityContext": {"appArmorProfile": of_all},
+            "securityContext": {"appArmorProfile": pod_level},
             "containers": [{"name": "c", "securityContext": {"appArmorProfile": own}}]}}))
         .unwrap()
     }
@@ -114,8 +114,8 @@ mod tests {
     }
 
     #[test]
-    fn the_containers_field_wins_over_its_annotation_and_that_over_the_pods_field() {
-        let asked = |annotation, of_all, own| asked(&pod(annotation, of_all, own));
+    fn container_field_overrides_annotation_overrides_pod_field() {
+        let asked = |annotation, pod_level, own| asked(&pod(annotation, pod_level, own));
         assert_eq!(asked("", Value::Null, Value::Null), None);
         assert_eq!(asked("unconfined", kind("RuntimeDefault"), Value::Null).unwrap(), "Unconfined");
         assert_eq!(asked("unconfined", Value::Null, kind("RuntimeDefault")).unwrap(), "RuntimeDefault");
@@ -125,25 +125,25 @@ mod tests {
     }
 
     #[test]
-    fn a_new_pod_gets_the_field_for_its_annotation_and_its_maker_is_told() {
-        let made = |annotation, of_all| {
-            let mut pod = pod(annotation, of_all, Value::Null);
-            let told = synchronise(&mut pod);
-            (told, own(&pod.spec.unwrap().containers[0]).cloned())
+    fn new_pod_gets_field_from_annotation_with_warning() {
+        let made = |annotation, pod_level| {
+            let mut pod = pod(annotation, pod_level, Value::Null);
+            let warnings = synchronise(&mut pod);
+            (warnings, container_profile(&pod.spec.unwrap().containers[0]).cloned())
         };
-        let (told, profile) = made("localhost/web", kind("RuntimeDefault"));
-        assert_eq!(told, [format!("metadata.annotations[{ANNOTATION}c]: {OUTDATED}")]);
+        let (warnings, profile) = made("localhost/web", kind("RuntimeDefault"));
+        assert_eq!(warnings, [format!("metadata.annotations[{ANNOTATION}c]: {DEPRECATION_WARNING}")]);
         assert_eq!(profile.unwrap().localhost_profile.unwrap(), "web");
         assert_eq!(made("runtime/default", kind("RuntimeDefault")), (Vec::new(), None), "the pod's field says it");
-        let (told, profile) = made("nonsense", Value::Null);
-        assert_eq!((told.len(), profile), (1, None));
+        let (warnings, profile) = made("nonsense", Value::Null);
+        assert_eq!((warnings.len(), profile), (1, None));
     }
 
     #[test]
-    fn a_template_is_told_of_and_left_as_it_is() {
+    fn template_gets_warning_and_is_unchanged() {
         let pod = pod("unconfined", Value::Null, Value::Null);
         let (spec, annotations) = (pod.spec.unwrap(), pod.metadata.annotations.unwrap());
-        let told = outdated(&Path::root("spec.template"), &spec, &annotations);
-        assert_eq!(told, [format!("spec.template.metadata.annotations[{ANNOTATION}c]: {OUTDATED}")]);
+        let warnings = deprecation_warnings(&Path::root("spec.template"), &spec, &annotations);
+        assert_eq!(warnings, [format!("spec.template.metadata.annotations[{ANNOTATION}c]: {DEPRECATION_WARNING}")]);
     }
 }

@@ -1,6 +1,6 @@
-//! Whether something is so, in the words that Go's `strconv.ParseBool` knows: annotations, flags and queries are read by it.
+//! Go's `strconv.ParseBool`, for annotations, flags and query parameters.
 
-/// What a text says; nothing for any other word.
+/// Returns `None` if the text is not a boolean.
 pub fn parse(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
@@ -14,7 +14,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_words_say_nothing() {
+    fn rejects_other_words() {
         assert_eq!(["T", "False", "yes", "", "tRUE"].map(parse), [Some(true), Some(false), None, None, None]);
     }
 }

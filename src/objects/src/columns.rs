@@ -72,7 +72,7 @@ pub(crate) fn name(meta: &ObjectMeta) -> Value {
     meta.name.clone().unwrap_or_default().into()
 }
 
-/// The name of a class, and whether one of these annotations makes it the usual one.
+/// The name of a class, with "(default)" if one of these annotations is true.
 pub(crate) fn name_of_class(meta: &ObjectMeta, marks: &[&str]) -> Value {
     let plain = meta.name.as_deref().unwrap_or_default();
     let notes = meta.annotations.as_ref();
@@ -80,14 +80,16 @@ pub(crate) fn name_of_class(meta: &ObjectMeta, marks: &[&str]) -> Value {
     if is_default { format!("{plain} (default)").into() } else { plain.into() }
 }
 
-/// How many items a cell shows before it only counts.
-const SHOWN: usize = 3;
+/// The number of items that a cell lists before it shows only a count of the rest.
+const MAX_LISTED_ITEMS: usize = 3;
 
 /// The first few of a list, and how many more there are.
-pub(crate) fn some(list: &[String], empty: &str) -> String {
+pub(crate) fn truncated_list(list: &[String], empty: &str) -> String {
     match list.len() {
         0 => empty.to_owned(),
-        count if count > SHOWN => format!("{} + {} more...", list[..SHOWN].join(","), count - SHOWN),
+        count if count > MAX_LISTED_ITEMS => {
+            format!("{} + {} more...", list[..MAX_LISTED_ITEMS].join(","), count - MAX_LISTED_ITEMS)
+        }
         _ => list.join(","),
     }
 }

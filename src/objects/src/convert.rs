@@ -1,8 +1,7 @@
-//! Views: kinds that are served in a second form of the objects that are stored.
+//! Conversion of kinds that are served in a different API version than they are stored in ("views").
 //!
-//! `autoscaling/v1` autoscalers are stored as `autoscaling/v2`, `events.k8s.io/v1` events as core events. The API
-//! server converts at its edge, request bodies to the stored form and answers back, with [`to_stored`] and
-//! [`from_stored`].
+//! `autoscaling/v1` HPAs are stored as `autoscaling/v2`, and `events.k8s.io/v1` events as core events. The API server
+//! converts requests with [`to_stored`] and responses with [`from_stored`].
 
 mod event;
 mod hpa;
@@ -48,7 +47,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn autoscalers_go_there_and_back() {
+    fn hpa_round_trips() {
         let v1 = json!({"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "h"},
             "spec": {"maxReplicas": 3, "minReplicas": 1, "scaleTargetRef": {"kind": "Deployment", "name": "d"},
             "targetCPUUtilizationPercentage": 50}, "status": {"currentReplicas": 1, "desiredReplicas": 2}});
@@ -59,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_that_v1_cannot_say_survive_in_annotations() {
+    fn v2_only_metrics_survive_in_annotations() {
         let v2 = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "h"},
             "spec": {"maxReplicas": 3, "scaleTargetRef": {"kind": "Deployment", "name": "d"}, "metrics": [
                 {"type": "Resource", "resource": {"name": "memory", "target": {"type": "AverageValue", "averageValue": "1Gi"}}}]},
@@ -72,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn events_change_their_names() {
+    fn event_fields_are_renamed_between_versions() {
         let new = json!({"apiVersion": "events.k8s.io/v1", "kind": "Event", "metadata": {"name": "e", "namespace": "n"},
             "eventTime": "2026-01-01T00:00:00.000001Z", "note": "hello", "regarding": {"kind": "Pod", "name": "p"},
             "reportingController": "c", "reportingInstance": "i", "action": "a", "reason": "r", "type": "Normal",

@@ -1,7 +1,7 @@
-//! Cron expressions: five fields, names, `@daily` and its kin, `@every`.
+//! Cron expressions: five fields, month and weekday names, descriptors such as `@daily`, and `@every`.
 //!
-//! The dialect and the error texts are those of robfig/cron's standard parser, which upstream uses. Times are computed
-//! in a zone that the caller looks up; nothing here reads the clock or the zone database.
+//! The syntax and the error messages are those of robfig/cron's standard parser, which upstream uses. The caller
+//! supplies the time zone; this module reads neither the clock nor the time zone database.
 
 use jiff::civil::Weekday;
 use jiff::tz::TimeZone;
@@ -33,8 +33,8 @@ pub struct Fields {
     weekday: Field,
 }
 
-/// Allowed values as bits; and whether the field leaves all open (then, of the two kinds of day, only the other one
-/// decides).
+/// A bit set of allowed values. `open` marks a wildcard: if one of the two day fields is a wildcard, only the other one
+/// applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Field {
     bits: u64,
@@ -65,7 +65,7 @@ const WEEKDAYS: Bounds = Bounds { min: 0, max: 6, names: &["sun", "mon", "tue", 
 
 impl Schedule {
     /// # Errors
-    /// When the text is no standard expression.
+    /// If the text is not a standard cron expression.
     pub fn parse(text: &str) -> Result<Self, CronError> {
         if text.is_empty() {
             return Err(CronError("empty spec string".to_owned()));
@@ -179,14 +179,14 @@ fn number(text: &str) -> Result<u32, CronError> {
 }
 
 impl Fields {
-    fn day_fits(&self, at: &Zoned) -> bool {
+    fn day_matches(&self, at: &Zoned) -> bool {
         let day = self.day.has(at.day());
         let weekday = self.weekday.has(at.weekday().since(Weekday::Sunday));
         if self.day.open || self.weekday.open { day && weekday } else { day || weekday }
     }
 
-    /// Goes forward in real time by the largest step that cannot miss a fit. So a time that a change of clocks leaves
-    /// out is left out, and one that it repeats is repeated. Upstream gives up after five years, too.
+    /// Advances in real time by the largest step that cannot miss a match. A time skipped by a daylight saving change
+    /// does not match, and a repeated time matches twice. Gives up after five years, like upstream.
     fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         let whole = after.as_second().div_euclid(60) * 60 + 60;
         let mut at = Timestamp::from_second(whole).ok()?.to_zoned(zone.clone());
@@ -194,7 +194,7 @@ impl Fields {
         while at.year() <= end {
             if !self.month.has(at.month()) {
                 at = at.first_of_month().ok()?.checked_add(1.month()).ok()?.start_of_day().ok()?;
-            } else if !self.day_fits(&at) {
+            } else if !self.day_matches(&at) {
                 at = at.tomorrow().ok()?.start_of_day().ok()?;
             } else if !self.hour.has(at.hour()) {
                 at = at.checked_add((60 - i64::from(at.minute())).minutes()).ok()?;
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn zones_shift_the_clock() {
+    fn schedules_respect_time_zones() {
         let zone = TimeZone::fixed(jiff::tz::offset(2));
         let schedule = Schedule::parse("0 0 * * *").unwrap();
         let after = "2026-01-01T00:00:00Z".parse().unwrap();
@@ -240,18 +240,18 @@ mod tests {
     }
 
     #[test]
-    fn a_day_of_month_and_a_weekday_that_are_both_given_fit_either() {
+    fn day_of_month_or_weekday_matches() {
         // The 13th is a Tuesday; the Friday before is the 9th.
         assert_eq!(next("0 0 13 * 5", "2026-01-08T00:00:00Z"), "2026-01-09T00:00:00Z");
         assert_eq!(next("0 0 13 * 5", "2026-01-09T00:00:00Z"), "2026-01-13T00:00:00Z");
         assert_eq!(next("0 0 13 * *", "2026-01-08T00:00:00Z"), "2026-01-13T00:00:00Z");
-        // A stepped star leaves nothing open: every second day of the month, and every Friday.
+        // `*/2` is not an unrestricted field, so this matches every second day of the month and also every Friday.
         assert_eq!(next("0 0 */2 * 5", "2026-01-08T00:00:00Z"), "2026-01-09T00:00:00Z");
         assert_eq!(next("0 0 */2 * 5", "2026-01-15T00:00:00Z"), "2026-01-16T00:00:00Z");
     }
 
     #[test]
-    fn a_time_that_the_clocks_leave_out_is_left_out() {
+    fn skips_times_in_dst_gap() {
         let zone = TimeZone::posix("EST5EDT,M3.2.0,M11.1.0").unwrap();
         let next =
             |text: &str, after: &str| Schedule::parse(text).unwrap().next(after.parse().unwrap(), &zone).unwrap();

@@ -1,6 +1,6 @@
-//! What structs with `metadata` need so that clients and informers know them as custom resources.
+//! A macro that implements the k8s-openapi traits for custom resource structs, for use with clients and informers.
 
-/// `custom_resources! { "GROUP": NAME, "VERSION", "PLURAL", SCOPE; … }`: the kind is called as the struct is.
+/// `custom_resources! { "GROUP": NAME, "VERSION", "PLURAL", SCOPE; … }`. The kind has the name of the struct.
 macro_rules! custom_resources {
     ($group:literal: $($name:ident, $version:literal, $plural:literal, $scope:ident;)+) => {$(
         impl k8s_openapi::Resource for $name {

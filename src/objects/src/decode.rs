@@ -1,13 +1,12 @@
-//! Typed decoding of a JSON value as upstream's decoder does it.
+//! Typed decoding of a JSON value, compatible with upstream's decoder.
 //!
-//! A serde `Deserializer` over `serde_json::Value` that knows Go's habits: `null` is the zero value everywhere, an
-//! empty list or map in an optional field is no value, a time that must be there and is not is Go's zero time,
-//! quantities come out canonical, and errors carry Go's wording
-//! and the dotted path (`json: cannot unmarshal string into Go struct field DeploymentSpec.spec.replicas of type
-//! int32`). Unknown fields are dropped by the types. Used by the typed strategies.
+//! This is a serde `Deserializer` over `serde_json::Value` with Go's semantics: `null` is the zero value, an empty list
+//! or map in an optional field is absent, a missing required time is Go's zero time, quantities are canonicalized, and
+//! errors have Go's wording and the dotted path (`json: cannot unmarshal string into Go struct field
+//! DeploymentSpec.spec.replicas of type int32`). The types drop unknown fields. Used by the typed strategies.
 //!
-//! It borrows the value: an object is read several times on its way into the store, and a copy of its tree costs as much
-//! as reading it.
+//! The decoder borrows the value, because an object is decoded several times before it is stored, and copying its tree
+//! costs as much as decoding it.
 
 mod go_types;
 
@@ -22,23 +21,23 @@ use crate::quantity::Quantity;
 
 /// Why a value does not fit its type. Displays as upstream's decoder words it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DecodeError(Box<Mistake>);
+pub struct DecodeError(Box<ErrorDetail>);
 
-/// Boxed: what can fail returns this or a value, field by field, and is to be no larger than the value.
+/// Boxed to keep the `Result` of every field small.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Mistake {
+struct ErrorDetail {
     kind: Kind,
-    /// Field names from the outermost in, in reverse.
+    /// The field names of the path, innermost first.
     path: Vec<String>,
-    /// Innermost struct that the error passed.
+    /// The innermost struct that contains the failing field.
     structure: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Kind {
-    /// A JSON value of one type where another belongs.
-    Mismatch { found: String, wanted: String },
-    /// Worded by the type itself.
+    /// A JSON value of the wrong type.
+    Mismatch { found: String, expected: String },
+    /// An error message from the type itself.
     Text(String),
 }
 
@@ -52,7 +51,7 @@ impl DecodeError {
             Value::Array(_) => "array",
             Value::Object(_) => "object",
         };
-        Self::new(Kind::Mismatch { found: found.to_owned(), wanted: wanted.into() })
+        Self::new(Kind::Mismatch { found: found.to_owned(), expected: wanted.into() })
     }
 
     fn text(message: impl Into<String>) -> Self {
@@ -60,7 +59,7 @@ impl DecodeError {
     }
 
     fn new(kind: Kind) -> Self {
-        Self(Box::new(Mistake { kind, path: Vec::new(), structure: None }))
+        Self(Box::new(ErrorDetail { kind, path: Vec::new(), structure: None }))
     }
 
     fn below(mut self, field: &str) -> Self {
@@ -78,13 +77,13 @@ impl DecodeError {
 
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Mistake { kind, path, structure } = &*self.0;
-        let (found, wanted) = match kind {
-            Kind::Mismatch { found, wanted } => (found, wanted),
+        let ErrorDetail { kind, path, structure } = &*self.0;
+        let (found, expected) = match kind {
+            Kind::Mismatch { found, expected } => (found, expected),
             Kind::Text(text) => return f.write_str(text),
         };
         if path.is_empty() {
-            return write!(f, "json: cannot unmarshal {found} into Go value of type {wanted}");
+            return write!(f, "json: cannot unmarshal {found} into Go value of type {expected}");
         }
         write!(f, "json: cannot unmarshal {found} into Go struct field ")?;
         if let Some(structure) = structure {
@@ -93,7 +92,7 @@ impl fmt::Display for DecodeError {
         for (n, field) in path.iter().rev().enumerate() {
             write!(f, "{}{field}", if n == 0 { "" } else { "." })?;
         }
-        write!(f, " of type {wanted}")
+        write!(f, " of type {expected}")
     }
 }
 
@@ -105,11 +104,11 @@ impl de::Error for DecodeError {
     }
 }
 
-/// Go's zero time. Go itself writes it as `null`, which the types here have no room for.
+/// Go's zero time. Go serializes it as `null`, which these types cannot represent.
 const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
-/// Fields that some types here insist on and Go does not: all of them are times.
-const INSISTED: [&str; 2] = ["lastObservedTime", "lastTransitionTime"];
+/// Time fields that are required in the Rust types but optional in Go.
+const REQUIRED_TIME_FIELDS: [&str; 2] = ["lastObservedTime", "lastTransitionTime"];
 
 static NULL: Value = Value::Null;
 
@@ -126,13 +125,13 @@ pub fn decode<T: DeserializeOwned>(value: Value) -> Result<T, DecodeError> {
 /// # Errors
 /// The first value that does not fit its type.
 pub fn decode_ref<T: DeserializeOwned>(value: &Value) -> Result<T, DecodeError> {
-    T::deserialize(Typed(value))
+    T::deserialize(GoDeserializer(value))
 }
 
-struct Typed<'v>(&'v Value);
+struct GoDeserializer<'v>(&'v Value);
 
-impl Typed<'_> {
-    /// Whether this is no value for an optional field, whose type has this name.
+impl GoDeserializer<'_> {
+    /// Whether the value counts as absent for an optional field of this Rust type.
     fn is_absent(&self, rust: &str) -> bool {
         match self.0 {
             Value::Null => true,
@@ -148,15 +147,15 @@ impl Typed<'_> {
             Value::Number(number) => number,
             other => return Err(DecodeError::mismatch(other, go)),
         };
-        let error = || DecodeError::new(Kind::Mismatch { found: format!("number {number}"), wanted: go.to_owned() });
+        let error = || DecodeError::new(Kind::Mismatch { found: format!("number {number}"), expected: go.to_owned() });
         let integer = number.as_i64().ok_or_else(error)?;
         visitor.visit_i64::<DecodeError>(integer).map_err(|_| error())
     }
 
-    /// `Time` and `MicroTime` parse themselves, but word their errors in their own way.
+    /// `Time` and `MicroTime` have their own parsers, whose error messages differ from Go's.
     fn time<'de, V: Visitor<'de>>(self, visitor: V, layout: &str) -> Result<V::Value, DecodeError> {
         if self.0.is_null() {
-            return Typed(&ZERO_TIME.into()).time(visitor, layout);
+            return GoDeserializer(&ZERO_TIME.into()).time(visitor, layout);
         }
         let shown = self.0.as_str();
         visitor.visit_newtype_struct(self).map_err(|error| match shown {
@@ -183,7 +182,7 @@ fn quantity(value: &Value) -> Result<Value, DecodeError> {
     }
 }
 
-impl<'de> de::Deserializer<'de> for Typed<'_> {
+impl<'de> de::Deserializer<'de> for GoDeserializer<'_> {
     type Error = DecodeError;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
@@ -251,7 +250,7 @@ impl<'de> de::Deserializer<'de> for Typed<'_> {
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
         match name {
-            "Quantity" => visitor.visit_newtype_struct(Typed(&quantity(self.0)?)),
+            "Quantity" => visitor.visit_newtype_struct(GoDeserializer(&quantity(self.0)?)),
             "Time" => self.time(visitor, "2006-01-02T15:04:05Z07:00"),
             "MicroTime" => self.time(visitor, "2006-01-02T15:04:05.000000Z07:00"),
             _ => visitor.visit_newtype_struct(self),
@@ -304,7 +303,7 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
     type Error = DecodeError;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, DecodeError> {
-        self.0.next().map(|item| seed.deserialize(Typed(item))).transpose()
+        self.0.next().map(|item| seed.deserialize(GoDeserializer(item))).transpose()
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -314,10 +313,10 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
 
 struct Entries<'v> {
     rest: serde_json::map::Iter<'v>,
-    /// Fields that come after those, as null.
+    /// Missing fields, which are yielded as null after the present ones.
     absent: Vec<&'static str>,
     value: Option<(&'v str, &'v Value)>,
-    /// Whether keys are field names, which errors show, or those of a map, which they do not.
+    /// Whether the keys are struct field names, which appear in error paths. Map keys do not.
     fields: bool,
 }
 
@@ -327,12 +326,12 @@ impl<'v> Entries<'v> {
     }
 
     fn of_struct(map: &'v Map<String, Value>, known: &[&str]) -> Self {
-        let insisted = INSISTED.into_iter().filter(|name| known.contains(name) && !map.contains_key(*name));
+        let insisted = REQUIRED_TIME_FIELDS.into_iter().filter(|name| known.contains(name) && !map.contains_key(*name));
         Self { fields: true, absent: insisted.collect(), ..Self::of_map(map) }
     }
 }
 
-// What does not depend on the type that is read stays out of the functions below, of which there is a copy for each.
+// Type-independent code stays out of the generic functions below to limit monomorphization.
 impl<'v> Entries<'v> {
     #[inline(never)]
     fn next_key(&mut self) -> Option<StrDeserializer<'v, DecodeError>> {
@@ -359,9 +358,9 @@ impl<'de> de::MapAccess<'de> for Entries<'_> {
 
     fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value, DecodeError> {
         let Some((key, value)) = self.value.take() else {
-            return Err(DecodeError::text("value asked for before its key"));
+            return Err(DecodeError::text("value requested before its key"));
         };
-        seed.deserialize(Typed(value)).map_err(|error| self.failed(key, error))
+        seed.deserialize(GoDeserializer(value)).map_err(|error| self.failed(key, error))
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -381,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn mismatches_are_worded_as_go_does() {
+    fn type_mismatches_use_go_wording() {
         assert_eq!(
             deployment(json!({"replicas": "three"})).unwrap_err(),
             "json: cannot unmarshal string into Go struct field DeploymentSpec.spec.replicas of type int32"
@@ -438,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_is_not_given_is_the_zero_time() {
+    fn missing_time_is_the_zero_time() {
         let status = json!({"conditions": [{"type": "A", "status": "True"},
             {"type": "B", "status": "True", "lastTransitionTime": null}]});
         let service: k8s_openapi::api::core::v1::Service =
@@ -453,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_base64_and_times_are_named() {
+    fn reports_invalid_base64_and_times() {
         let secret = decode::<Secret>(json!({"apiVersion": "v1", "kind": "Secret", "data": {"a": "a*b="}}));
         assert_eq!(secret.unwrap_err().to_string(), "illegal base64 data at input byte 1");
         let pod = decode::<Pod>(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"creationTimestamp": "now"}}));

@@ -5,7 +5,7 @@
 pub mod pod;
 pub mod volumes;
 
-/// Sets an absent or empty text.
+/// Sets a string that is absent or empty.
 pub(crate) fn fill(field: &mut Option<String>, value: &str) {
     if field.as_deref().is_none_or(str::is_empty) {
         *field = Some(value.to_owned());

@@ -1,10 +1,10 @@
-//! Dynamic resource allocation (`resource.k8s.io`): which claims a pod uses, whose they are, what tolerates which taint.
+//! Dynamic Resource Allocation (`resource.k8s.io`): a pod's ResourceClaims, their ownership, and device taints.
 //!
-//! The scheduler, the claims' controller and the node ask here, so that all three mean the same. [`selector`] decides
-//! whether an expression selects a device.
+//! Shared by the scheduler, the ResourceClaim controller and the node. [`selector`] evaluates CEL device selectors.
 
 pub mod selector;
 
+pub use crate::compat::in_devices::*;
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{
     Device, DeviceAttribute, DeviceClaim, DeviceClass, DeviceTaint, DeviceTaintRule, DeviceToleration, ResourceClaim,
@@ -13,28 +13,28 @@ use k8s_openapi::api::resource::v1::{
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-/// Keeps an allocated claim until its devices are given back.
+/// Protects an allocated ResourceClaim from deletion until its devices are deallocated.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
-/// On claims made of a template: which of the claims of its pod or group it is.
+/// Annotation on a claim created from a template: the claim's name in the pod or PodGroup spec.
 pub const POD_CLAIM: &str = "resource.kubernetes.io/pod-claim-name";
-/// On the claim that the scheduler makes for a pod's extended resources; always `true`.
+/// Marks the ResourceClaim that the scheduler creates for a pod's extended resources. The value is always `true`.
 pub const EXTENDED_CLAIM: &str = "resource.kubernetes.io/extended-resource-claim";
-/// On a ResourceSlice: the resources of the node's `allocatable`, separated by commas, whose units its devices are. Who asks for
-/// them gets devices, by way of the class that has the name, and nobody counts twice.
-pub const UNITS_OF: &str = "rk.io/extended-resources";
-/// Where groups of pods are defined.
+/// On a ResourceSlice: the comma-separated resources in the node's `allocatable` that its devices back. Requests for
+/// them are allocated through the DeviceClass with that extended resource name, and are not counted twice.
+pub const EXTENDED_RESOURCES_ANNOTATION: &str = "rk.io/extended-resources";
+/// The API group of PodGroups.
 const SCHEDULING: &str = "scheduling.k8s.io";
-/// Before a class's name: the resource that every class stands for.
+/// Prefix of the implicit extended resource name of a DeviceClass.
 const CLASS_RESOURCE: &str = "deviceclass.resource.kubernetes.io/";
-/// The most that a claim can hold, and the most pods that can use one.
+/// The maximum number of allocated devices, and of consumers, per ResourceClaim.
 pub const MAX_RESULTS: usize = 32;
 pub const MAX_CONSUMERS: usize = 256;
 
-/// The object behind one of a pod's claims.
+/// The ResourceClaim that an entry of a pod's `resourceClaims` refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reference {
     pub name: String,
-    /// Made of a template: it must be the pod's own, or its group's.
+    /// Whether the claim was generated from a template. If so, the pod or its PodGroup must own it.
     pub made: bool,
 }
 
@@ -54,10 +54,10 @@ fn full_name(meta: &k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta) 
     format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
 }
 
-/// The object behind a pod's claim; `None` where none is needed.
+/// The ResourceClaim for a pod's claim, or `None` if none is needed.
 ///
 /// # Errors
-/// When it is not made yet, or nobody knows how to.
+/// If the ResourceClaim is not created yet, or no supported field is set.
 pub fn reference(pod: &Pod, claim: &PodResourceClaim) -> Result<Option<Reference>, ClaimError> {
     if let Some(name) = &claim.resource_claim_name {
         return Ok(Some(Reference { name: name.clone(), made: false }));
@@ -71,16 +71,16 @@ pub fn reference(pod: &Pod, claim: &PodResourceClaim) -> Result<Option<Reference
     Ok(made.resource_claim_name.clone().map(|name| Reference { name, made: true }))
 }
 
-/// Whether claims have still to be made of the pod's templates.
+/// Whether ResourceClaims still have to be generated from the pod's templates.
 pub fn awaits_claims(pod: &Pod) -> bool {
     let mut claims = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
     claims.any(|claim| matches!(reference(pod, claim), Err(ClaimError::NotCreated(_))))
 }
 
-/// Whether a claim that was made of a template is this pod's, or its group's. Of that the pod knows the name alone.
+/// Checks that a claim created from a template is owned by this pod or its PodGroup, which is matched by name only.
 ///
 /// # Errors
-/// When it is not.
+/// If neither is the owner.
 pub fn check_owner(pod: &Pod, claim: &ResourceClaim) -> Result<(), ClaimError> {
     let owned = owner(claim).is_some_and(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref());
     let group = group_name(pod);
@@ -95,12 +95,12 @@ pub fn check_owner(pod: &Pod, claim: &ResourceClaim) -> Result<(), ClaimError> {
     })
 }
 
-/// The group (PodGroup) that a pod is of.
+/// The name of the pod's PodGroup.
 pub fn group_name(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.scheduling_group.as_ref()?.pod_group_name.as_deref()
 }
 
-/// Whether a pod's claim is that of its group: both have to say the same.
+/// Whether a pod's claim is shared with its PodGroup: both must declare it identically.
 pub fn is_shared(group: &PodGroup, claim: &PodResourceClaim) -> bool {
     group.spec.resource_claims.iter().flatten().any(|shared| {
         shared.name == claim.name
@@ -109,13 +109,13 @@ pub fn is_shared(group: &PodGroup, claim: &PodResourceClaim) -> bool {
     })
 }
 
-/// The pod that a claim was made for.
+/// The pod that owns the ResourceClaim.
 pub fn owner(claim: &ResourceClaim) -> Option<&OwnerReference> {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     owners.find(|owner| owner.controller == Some(true) && owner.kind == "Pod" && owner.api_version == "v1")
 }
 
-/// The group that a claim was made for.
+/// The PodGroup that owns the ResourceClaim.
 pub fn group_owner(claim: &ResourceClaim) -> Option<&OwnerReference> {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     let is_ours = |api: &str| api.split_once('/').is_some_and(|(group, _)| group == SCHEDULING);
@@ -126,7 +126,7 @@ pub fn is_allocated(claim: &ResourceClaim) -> bool {
     claim.status.as_ref().is_some_and(|status| status.allocation.is_some())
 }
 
-/// Who uses the claim.
+/// The claim's consumers.
 pub fn consumers(claim: &ResourceClaim) -> &[ResourceClaimConsumerReference] {
     claim.status.as_ref().and_then(|status| status.reserved_for.as_deref()).unwrap_or_default()
 }
@@ -142,12 +142,12 @@ pub fn may_use(pod: &Pod, claim: &ResourceClaim) -> bool {
     consumers(claim).iter().any(|user| Some(user.uid.as_str()) == uid || is_its_group(user))
 }
 
-/// Whether a claim's user is a group, and stands for all of its pods.
+/// Whether the consumer is a PodGroup, which reserves the claim for all of its pods.
 pub fn is_group(user: &ResourceClaimConsumerReference) -> bool {
     user.api_group.as_deref() == Some(SCHEDULING) && user.resource == "podgroups"
 }
 
-/// The entry of a group whose pods use a claim.
+/// The `reservedFor` entry for a PodGroup.
 pub fn group_consumer(group: &PodGroup) -> ResourceClaimConsumerReference {
     ResourceClaimConsumerReference {
         api_group: Some(SCHEDULING.to_owned()),
@@ -157,7 +157,8 @@ pub fn group_consumer(group: &PodGroup) -> ResourceClaimConsumerReference {
     }
 }
 
-/// The entry for a pod that uses the claim with this name: its own, or, where it shares the claim, that of its group.
+/// The `reservedFor` entry for a pod that uses the named claim: the PodGroup's entry if the claim is shared, else the
+/// pod's own.
 pub fn user(pod: &Pod, group: Option<&PodGroup>, claim: &str) -> ResourceClaimConsumerReference {
     let names = |one: &PodResourceClaim| reference(pod, one).ok().flatten().is_some_and(|found| found.name == claim);
     let shares = |group: &&PodGroup| {
@@ -167,7 +168,7 @@ pub fn user(pod: &Pod, group: Option<&PodGroup>, claim: &str) -> ResourceClaimCo
     group.filter(shares).map_or_else(|| consumer(pod), group_consumer)
 }
 
-/// The entry of a pod that uses a claim.
+/// The `reservedFor` entry for a pod.
 pub fn consumer(pod: &Pod) -> ResourceClaimConsumerReference {
     ResourceClaimConsumerReference {
         api_group: None,
@@ -177,29 +178,29 @@ pub fn consumer(pod: &Pod) -> ResourceClaimConsumerReference {
     }
 }
 
-/// What the claim asks for.
-pub fn wanted(claim: &ResourceClaim) -> Option<&DeviceClaim> {
+/// The claim's `spec.devices`.
+pub fn device_requests(claim: &ResourceClaim) -> Option<&DeviceClaim> {
     claim.spec.as_ref()?.devices.as_ref()
 }
 
-/// Whether the scheduler made the claim for a pod's extended resources.
+/// Whether the scheduler created the claim for a pod's extended resources.
 pub fn is_extended_claim(claim: &ResourceClaim) -> bool {
     let annotations = claim.metadata.annotations.as_ref();
     annotations.and_then(|all| all.get(EXTENDED_CLAIM)).is_some_and(|value| value == "true")
 }
 
-/// Whether asking for the extended resource means a device of this class.
+/// Whether the extended resource maps to this DeviceClass.
 pub fn is_resource_of(class: &DeviceClass, resource: &str) -> bool {
     class.spec.as_ref().is_some_and(|spec| spec.extended_resource_name.as_deref() == Some(resource))
         || resource.strip_prefix(CLASS_RESOURCE).is_some_and(|name| class.metadata.name.as_deref() == Some(name))
 }
 
-/// Whether containers can ask for such a resource, and a class can stand behind it.
+/// Whether `name` is an extended resource that containers can request and a DeviceClass can back.
 pub fn is_extended_resource(name: &str) -> bool {
     name.starts_with(CLASS_RESOURCE) || crate::validation::resources::is_extended(name)
 }
 
-/// An attribute by its full name. What a driver publishes without a domain is in its own.
+/// Looks up an attribute by its qualified name. An attribute without a domain is in the driver's domain.
 pub fn attribute<'a>(device: &'a Device, driver: &str, name: &str) -> Option<&'a DeviceAttribute> {
     let attributes = device.attributes.as_ref()?;
     let short = || name.strip_prefix(driver).and_then(|rest| rest.strip_prefix('/'));
@@ -219,8 +220,8 @@ pub fn is_tainted_by(rule: &DeviceTaintRule, (driver, pool, device): (&str, &str
     })
 }
 
-/// Whether a taint keeps a device from being given to those who don't tolerate it.
-pub fn repels(taint: &DeviceTaint, tolerations: &[DeviceToleration]) -> bool {
+/// Whether the taint prevents allocation to requests that do not tolerate it.
+pub fn blocks_allocation(taint: &DeviceTaint, tolerations: &[DeviceToleration]) -> bool {
     matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute")
         && !tolerations.iter().any(|toleration| tolerates(toleration, taint))
 }
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_of_a_template_has_the_name_that_the_status_says() {
+    fn template_claim_name_comes_from_status() {
         let made = json!([{"name": "gpu", "resourceClaimTemplateName": "t"}]);
         let error = referred(&pod(&made, &json!([]))).unwrap_err();
         assert_eq!(error.to_string(), "pod \"ns/p\": ResourceClaim not created yet");
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_pod_that_it_was_made_for_owns_a_claim() {
+    fn only_the_owning_pod_may_use_a_generated_claim() {
         let claim = |uid: &str| -> ResourceClaim {
             let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid, "controller": true});
             let meta = json!({"name": "c", "namespace": "ns", "ownerReferences": [owner]});
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_groups_claim_is_for_its_pods() {
+    fn pod_group_claim_is_usable_by_its_pods() {
         let shared = json!([{"name": "gpu", "resourceClaimTemplateName": "t"}]);
         let spec = json!({"schedulingPolicy": {"basic": {}}, "resourceClaims": shared});
         let group: PodGroup =
@@ -316,17 +317,17 @@ mod tests {
             time_added: None,
         };
         let toleration = |value: Value| -> DeviceToleration { serde_json::from_value(value).unwrap() };
-        assert!(repels(&taint("NoSchedule"), &[]) && repels(&taint("NoExecute"), &[]));
-        assert!(!repels(&taint("None"), &[]), "it is there to be seen");
-        assert!(!repels(&taint("NoSchedule"), &[toleration(json!({"operator": "Exists"}))]));
-        assert!(!repels(&taint("NoSchedule"), &[toleration(json!({"key": "health", "value": "bad"}))]));
-        assert!(repels(&taint("NoSchedule"), &[toleration(json!({"key": "health", "value": "good"}))]));
+        assert!(blocks_allocation(&taint("NoSchedule"), &[]) && blocks_allocation(&taint("NoExecute"), &[]));
+        assert!(!blocks_allocation(&taint("None"), &[]), "it is there to be seen");
+        assert!(!blocks_allocation(&taint("NoSchedule"), &[toleration(json!({"operator": "Exists"}))]));
+        assert!(!blocks_allocation(&taint("NoSchedule"), &[toleration(json!({"key": "health", "value": "bad"}))]));
+        assert!(blocks_allocation(&taint("NoSchedule"), &[toleration(json!({"key": "health", "value": "good"}))]));
         let other = toleration(json!({"operator": "Exists", "effect": "NoExecute"}));
-        assert!(repels(&taint("NoSchedule"), &[other]));
+        assert!(blocks_allocation(&taint("NoSchedule"), &[other]));
     }
 
     #[test]
-    fn a_class_stands_behind_its_resource_and_its_own_name() {
+    fn class_matches_explicit_and_implicit_extended_resource() {
         let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "v.com/gpu"}});
         let class: DeviceClass = serde_json::from_value(class).unwrap();
         assert!(

@@ -2,7 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 
-/// Why a text is no duration; displays as Go's `time.ParseDuration` words it.
+/// An invalid duration, with the message of Go's `time.ParseDuration`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     #[error("time: invalid duration {0:?}")]
@@ -107,7 +107,7 @@ pub fn age(since: Timestamp, now: Timestamp) -> String {
     human(now.duration_since(since))
 }
 
-/// A span of time in at most two units. Clocks that differ by less than two seconds are forgiven.
+/// Formats a duration with at most two units. A clock skew of less than two seconds is tolerated.
 pub fn human(duration: SignedDuration) -> String {
     let seconds = duration.as_secs();
     let pair = |big: i64, big_unit: &str, small: i64, small_unit: &str| match small {

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::status::{Cause, quote};
 
-/// Why a field was refused (`field.ErrorType`).
+/// Why a field is invalid (`field.ErrorType`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
     NotFound,
@@ -22,7 +22,7 @@ pub enum ErrorKind {
     Forbidden,
     TooLong,
     TooMany,
-    /// So many, more than a bound that is younger than objects may be.
+    /// Too many items, by a limit that was added after existing objects may have been stored.
     Outgrown(usize),
     Internal,
 }
@@ -59,7 +59,7 @@ impl ErrorKind {
     }
 }
 
-/// One refused field.
+/// One invalid field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldError {
     pub kind: ErrorKind,
@@ -67,7 +67,7 @@ pub struct FieldError {
     pub field: String,
     /// Everything after the path: `Invalid value: -1: must be …`.
     pub body: String,
-    /// See [`Errors::recently`].
+    /// See [`Errors::with_new_rule`].
     is_recent: bool,
 }
 
@@ -87,10 +87,10 @@ impl FieldError {
         Self { kind, field, body, is_recent: false }
     }
 
-    /// The same fault, found in a part of the object that stands at `path`.
-    pub(crate) fn below(self, path: &Path<'_>) -> Self {
+    /// Prefixes the error's field with `path`.
+    pub(crate) fn prefixed(self, path: &Path<'_>) -> Self {
         let field = match self.field.as_str() {
-            // Of the part as a whole.
+            // The error is about the part's root.
             "" | "<nil>" => path.to_string(),
             item if item.starts_with('[') => format!("{path}{item}"),
             field => path.child(field).to_string(),
@@ -110,7 +110,7 @@ impl FieldError {
     }
 }
 
-/// Several errors as one text: alone as it is, more as `[a, b]`, repeated ones once.
+/// Joins errors into one message without duplicates. Several errors are formatted as `[a, b]`.
 pub(crate) fn aggregate(errors: &[FieldError]) -> String {
     let mut seen = HashSet::with_capacity(errors.len());
     let mut unique: Vec<String> = errors.iter().map(FieldError::to_string).collect();
@@ -124,7 +124,7 @@ enum Segment<'a> {
     Key(&'a str),
 }
 
-/// Where in an object a value lies. Built downwards, each step borrowing the one above.
+/// The path of a field in an object. Each segment borrows its parent.
 pub struct Path<'a> {
     parent: Option<&'a Path<'a>>,
     segment: Segment<'a>,
@@ -135,7 +135,7 @@ impl<'a> Path<'a> {
         Path { parent: None, segment: Segment::Name(name) }
     }
 
-    /// A field below; `name` may hold dots for several steps at once. An empty parent name is left out.
+    /// A child field. `name` may contain dots to add several segments. An empty parent name is omitted.
     pub fn child(&'a self, name: &'a str) -> Path<'a> {
         Path { parent: Some(self), segment: Segment::Name(name) }
     }
@@ -148,8 +148,8 @@ impl<'a> Path<'a> {
         Path { parent: Some(self), segment: Segment::Key(key) }
     }
 
-    /// Whether this is the place of a whole object.
-    pub(crate) fn is_of_whole(&self) -> bool {
+    /// Whether this is the root path.
+    pub(crate) fn is_root(&self) -> bool {
         self.parent.is_none() && matches!(self.segment, Segment::Name(""))
     }
 }
@@ -177,7 +177,7 @@ impl fmt::Display for Path<'_> {
     }
 }
 
-/// A refused value as messages show it: strings quoted, scalars bare, the rest as JSON.
+/// An invalid value as messages show it: strings quoted, scalars bare, the rest as JSON.
 pub struct BadValue(String);
 
 impl From<&str> for BadValue {
@@ -215,17 +215,17 @@ impl BadValue {
     }
 }
 
-/// How many errors are told at most: an object can have a fault for every few of its bytes.
-pub(crate) const MOST: usize = 1000;
+/// Limit on reported errors: an object can have an error every few bytes.
+pub(crate) const MAX_ERRORS: usize = 1000;
 
 /// The errors found so far, in order; no more than the first thousand.
 #[derive(Debug, Default)]
 pub struct Errors(Vec<FieldError>);
 
 impl Errors {
-    /// One of a kind that is chosen at run time; without a value where that would be long to read.
+    /// Adds an error whose kind is chosen at run time. Pass no `value` if it is too long to show.
     pub(crate) fn add(&mut self, kind: ErrorKind, path: &Path<'_>, value: Option<BadValue>, detail: &str) {
-        if self.0.len() >= MOST {
+        if self.0.len() >= MAX_ERRORS {
             return;
         }
         let value = value.map(|v| v.0);
@@ -256,8 +256,14 @@ impl Errors {
         self.add(ErrorKind::NotFound, path, Some(value.into()), "");
     }
 
-    /// For kinds of which little is said otherwise.
-    pub(crate) fn explained(&mut self, kind: ErrorKind, path: &Path<'_>, value: impl Into<BadValue>, detail: &str) {
+    /// Adds an error with a detail message, for error kinds that normally have none.
+    pub(crate) fn add_with_detail(
+        &mut self,
+        kind: ErrorKind,
+        path: &Path<'_>,
+        value: impl Into<BadValue>,
+        detail: &str,
+    ) {
         self.add(kind, path, Some(value.into()), detail);
     }
 
@@ -280,8 +286,8 @@ impl Errors {
         self.more_than(ErrorKind::TooMany, path, actual, max);
     }
 
-    /// As [`Errors::too_many`], for a bound that objects of older versions may be beyond: these can be updated all the same. Whoever
-    /// calls it goes on to check the items.
+    /// Like [`Errors::too_many`], for a limit that objects stored by older releases may exceed. Those can still be
+    /// updated. The caller must go on to validate the items.
     pub fn outgrown(&mut self, path: &Path<'_>, actual: usize, max: usize) {
         self.more_than(ErrorKind::Outgrown(actual), path, actual, max);
     }
@@ -291,11 +297,12 @@ impl Errors {
         self.add(kind, path, Some(actual.into()), &format!("must have at most {max} {unit}"));
     }
 
-    /// Takes back what was as wrong, or as much outgrown, before an update too: earlier versions took more, and what they stored can
-    /// still be changed otherwise. `check` finds the errors of the object as it was, whose lists may have had another order.
-    pub(crate) fn forgive(&mut self, check: impl FnOnce(&mut Errors)) {
-        // Of a full list nobody knows what it leaves out.
-        if self.0.is_empty() || self.0.len() >= MOST {
+    /// Validation ratcheting: drops errors that the old object already had to the same degree, so that objects accepted
+    /// by older releases can still be updated. `check` validates the old object, whose lists may be in a different
+    /// order.
+    pub(crate) fn ratchet(&mut self, check: impl FnOnce(&mut Errors)) {
+        // A truncated list may hide other errors.
+        if self.0.is_empty() || self.0.len() >= MAX_ERRORS {
             return;
         }
         let place = |error: &FieldError| error.field.replace(|letter: char| letter.is_ascii_digit(), "");
@@ -310,24 +317,25 @@ impl Errors {
         self.0.retain(|now| take(now).is_none());
     }
 
-    /// Tells what `check` finds by a rule that is younger than templates may be: see [`Errors::pass_recent`]. Not for rules that
-    /// keep a node safe.
-    pub(crate) fn recently(&mut self, check: impl FnOnce(&mut Errors)) {
+    /// Records errors of a rule that is newer than stored templates may be; see [`Errors::drop_new_rule_errors`]. Do
+    /// not use it for rules that protect the node.
+    pub(crate) fn with_new_rule(&mut self, check: impl FnOnce(&mut Errors)) {
         let from = self.0.len();
         check(self);
         self.0.iter_mut().skip(from).for_each(|error| error.is_recent = true);
     }
 
-    /// Takes back what younger rules found. Controllers make pods and jobs of templates that earlier versions took, and did run.
-    pub(crate) fn pass_recent(&mut self) {
-        // Of a full list nobody knows what it leaves out.
-        if self.0.len() < MOST {
+    /// Drops the errors of newer rules, because controllers create pods and Jobs from templates that older releases
+    /// accepted.
+    pub(crate) fn drop_new_rule_errors(&mut self) {
+        // A truncated list may hide other errors.
+        if self.0.len() < MAX_ERRORS {
             self.0.retain(|error| !error.is_recent);
         }
     }
 
-    /// Whether younger rules alone have found something since there were so many errors.
-    pub(crate) fn are_recent_from(&self, at: usize) -> bool {
+    /// Whether only newer rules have added errors since the given index.
+    pub(crate) fn only_new_rule_errors_since(&self, at: usize) -> bool {
         self.0.iter().skip(at).all(|error| error.is_recent)
     }
 
@@ -348,16 +356,16 @@ impl Errors {
     }
 
     pub fn extend(&mut self, other: Errors) {
-        let room = MOST.saturating_sub(self.0.len());
+        let room = MAX_ERRORS.saturating_sub(self.0.len());
         self.0.extend(other.0.into_iter().take(room));
     }
 
-    /// Takes over what was found in a part of the object that stands at `path`.
+    /// Adds the errors of a nested object, prefixed with `path`.
     pub(crate) fn extend_below(&mut self, path: &Path<'_>, part: Errors) {
-        self.extend(Errors(part.0.into_iter().map(|error| error.below(path)).collect()));
+        self.extend(Errors(part.0.into_iter().map(|error| error.prefixed(path)).collect()));
     }
 
-    /// Takes out all errors from the place `at` on.
+    /// Removes and returns the errors from index `at` on.
     pub(crate) fn split_off(&mut self, at: usize) -> Vec<FieldError> {
         self.0.split_off(at)
     }
@@ -404,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_is_forgiven_what_it_leaves_as_it_was() {
+    fn ratcheting_ignores_unchanged_errors() {
         let told = |new: &[&str], old: &[&str]| {
             let check = |list: &[&str], errors: &mut Errors| {
                 for (n, item) in list.iter().enumerate() {
@@ -413,7 +421,7 @@ mod tests {
             };
             let mut errors = Errors::default();
             check(new, &mut errors);
-            errors.forgive(|before| check(old, before));
+            errors.ratchet(|before| check(old, before));
             errors.len()
         };
         assert_eq!((told(&["a"], &["a"]), told(&["b"], &["a", "b"])), (0, 0));
@@ -421,22 +429,22 @@ mod tests {
     }
 
     #[test]
-    fn younger_rules_can_be_left_out() {
+    fn errors_of_new_rules_can_be_dropped() {
         let (mut errors, path) = (Errors::default(), Path::root("f"));
-        errors.recently(|errors| errors.required(&path, "by now"));
-        assert!(errors.are_recent_from(0));
+        errors.with_new_rule(|errors| errors.required(&path, "by now"));
+        assert!(errors.only_new_rule_errors_since(0));
         errors.required(&path, "ever");
-        errors.pass_recent();
+        errors.drop_new_rule_errors();
         assert_eq!(only(errors), "f: Required value: ever");
     }
 
     #[test]
-    fn errors_without_end_are_not_kept() {
+    fn error_count_is_bounded() {
         let (mut errors, path) = (Errors::default(), Path::root("f"));
-        (0..2 * MOST).for_each(|index| errors.required(&path.index(index), ""));
+        (0..2 * MAX_ERRORS).for_each(|index| errors.required(&path.index(index), ""));
         let mut all = Errors::default();
         all.required(&path, "");
         all.extend(errors);
-        assert_eq!(all.len(), MOST);
+        assert_eq!(all.len(), MAX_ERRORS);
     }
 }

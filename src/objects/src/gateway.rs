@@ -1,8 +1,8 @@
-//! The objects of the Gateway API (`gateway.networking.k8s.io`), which are custom resources: of their fields those that rk
-//! reads. Status is written as JSON.
+//! Gateway API types (`gateway.networking.k8s.io`), limited to the fields that rk reads. Status is written as JSON.
 
 mod streams;
 
+pub use crate::compat::in_gateway::*;
 use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -13,10 +13,10 @@ pub use self::streams::{ListenerSet, ListenerSetSpec, StreamRouteSpec, TCPRoute,
 use crate::custom_resources::custom_resources;
 
 pub const GROUP: &str = "gateway.networking.k8s.io";
-/// Annotation by a node: ports that listeners want, and that something else has there (`80 8443`).
-pub const CLOSED: &str = "rk.io/closed-ports";
-/// A label of nodes that serve no Ingresses and Gateways, and so get no keys. Nodes cannot take it off themselves.
-pub const LEFT_OUT: (&str, &str) = ("node-restriction.kubernetes.io/ingress", "false");
+/// Node annotation: listener ports that another process has bound on that node (`80 8443`).
+pub const CLOSED_PORTS_ANNOTATION: &str = "rk.io/closed-ports";
+/// Label of nodes that serve no Ingresses or Gateways and so get no TLS keys. A node cannot remove it.
+pub const INGRESS_DISABLED_LABEL: (&str, &str) = ("node-restriction.kubernetes.io/ingress", "false");
 
 custom_resources! {
     "gateway.networking.k8s.io":
@@ -56,9 +56,9 @@ pub struct Gateway {
 pub struct GatewaySpec {
     pub gateway_class_name: String,
     pub listeners: Vec<Listener>,
-    /// Whose ListenerSets are let in; nobody's, where it says nothing.
+    /// The namespaces whose ListenerSets may attach. Default: none.
     pub allowed_listeners: AllowedRoutes,
-    /// These as they were written.
+    /// The raw value.
     pub addresses: Value,
     pub infrastructure: Value,
     pub tls: Value,
@@ -80,16 +80,16 @@ pub struct Listener {
 pub struct ListenerTls {
     pub mode: Option<String>,
     pub certificate_refs: Vec<Reference>,
-    /// A [`FrontendValidation`], where definitions from before 1.4 have it; as it was written.
+    /// A [`FrontendValidation`] as raw JSON, at its location in CRDs older than 1.4.
     pub frontend_validation: Value,
 }
 
-/// What clients show.
+/// Client certificate validation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct FrontendValidation {
     pub ca_certificate_refs: Vec<Reference>,
-    /// `AllowValidOnly` without it.
+    /// Default: `AllowValidOnly`.
     pub mode: Option<String>,
 }
 
@@ -103,9 +103,9 @@ pub struct AllowedRoutes {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteNamespaces {
-    /// `Same` without it.
+    /// Default: `Same`.
     pub from: Option<String>,
-    /// As it was written: one that cannot be read selects nothing.
+    /// Unparsed. An invalid selector matches nothing.
     pub selector: Value,
 }
 
@@ -116,7 +116,7 @@ pub struct RouteKind {
     pub kind: String,
 }
 
-/// Another object; what is left out depends on where it stands.
+/// An object reference. The defaults depend on the field that contains it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Reference {
@@ -157,13 +157,13 @@ pub struct HTTPRouteRule {
     pub filters: Vec<HTTPRouteFilter>,
     pub backend_refs: Vec<BackendRef>,
     pub timeouts: BTreeMap<String, Value>,
-    /// A [`Retry`], as it was written.
+    /// A [`Retry`] as raw JSON.
     pub retry: Value,
-    /// A [`SessionPersistence`], as it was written.
+    /// A [`SessionPersistence`] as raw JSON.
     pub session_persistence: Value,
 }
 
-/// Clients come back to the pod that they had.
+/// Session affinity.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SessionPersistence {
@@ -171,12 +171,12 @@ pub struct SessionPersistence {
     /// Durations.
     pub absolute_timeout: Option<String>,
     pub idle_timeout: Option<String>,
-    /// `Cookie` without it.
+    /// Default: `Cookie`.
     #[serde(rename = "type")]
     pub type_: Option<String>,
 }
 
-/// Which answers are asked for again.
+/// Which responses are retried.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Retry {
@@ -223,12 +223,12 @@ pub struct HTTPRouteFilter {
     pub url_rewrite: Option<Change>,
     pub request_mirror: Option<RequestMirror>,
     pub cors: Option<CorsFilter>,
-    /// Why nothing but the type could be read.
+    /// The decoding error, if only the type could be read.
     #[serde(skip)]
     pub flaw: Option<String>,
 }
 
-/// A filter that cannot be read does not hide its route, whose owner is told of it.
+/// An invalid filter must not fail the whole route; it is reported to the route's owner.
 fn filters<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<HTTPRouteFilter>, D::Error> {
     let read = |one: Value| {
         let type_ = one["type"].as_str().unwrap_or_default().to_owned();
@@ -242,7 +242,7 @@ fn filters<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<HTTPRouteFilter>, D
     Ok(Vec::<Value>::deserialize(from)?.into_iter().map(read).collect())
 }
 
-/// Which pages of other origins browsers let read the answers.
+/// CORS settings.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CorsFilter {
@@ -251,16 +251,16 @@ pub struct CorsFilter {
     pub allow_methods: Vec<String>,
     pub allow_headers: Vec<String>,
     pub expose_headers: Vec<String>,
-    /// Seconds; 5 without it.
+    /// In seconds. The default is 5.
     pub max_age: Option<u64>,
 }
 
-/// Copies of requests go there, too.
+/// Mirrors requests to another backend.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RequestMirror {
     pub backend_ref: Reference,
-    /// All requests without either.
+    /// If neither is set, all requests are mirrored.
     pub percent: Option<u32>,
     pub fraction: Option<Fraction>,
 }
@@ -269,7 +269,7 @@ pub struct RequestMirror {
 #[serde(default)]
 pub struct Fraction {
     pub numerator: u32,
-    /// 100 without it.
+    /// Default: 100.
     pub denominator: Option<u32>,
 }
 
@@ -281,7 +281,7 @@ pub struct HeaderModifier {
     pub remove: Vec<String>,
 }
 
-/// Of a request's address.
+/// A URL redirect or rewrite.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Change {
@@ -304,7 +304,7 @@ pub struct PathChange {
 pub struct BackendRef {
     #[serde(flatten)]
     pub to: Reference,
-    /// 1 without it.
+    /// Default: 1.
     pub weight: Option<u32>,
     #[serde(deserialize_with = "filters")]
     pub filters: Vec<HTTPRouteFilter>,
@@ -330,11 +330,11 @@ pub struct GRPCRouteSpec {
 #[serde(rename_all = "camelCase", default)]
 pub struct GRPCRouteRule {
     pub matches: Vec<GRPCRouteMatch>,
-    /// Of HTTPRoutes' those that change no address.
+    /// The HTTPRoute filters that do not change the URL.
     #[serde(deserialize_with = "filters")]
     pub filters: Vec<HTTPRouteFilter>,
     pub backend_refs: Vec<BackendRef>,
-    /// As HTTPRoutes have it.
+    /// The same as in an HTTPRoute.
     pub session_persistence: Value,
 }
 
@@ -376,7 +376,7 @@ pub struct TLSRouteRule {
     pub backend_refs: Vec<BackendRef>,
 }
 
-/// Backends of its namespace are spoken to by TLS, and prove who they are.
+/// Configures TLS and certificate verification for backends in its namespace.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackendTLSPolicy {
@@ -412,7 +412,7 @@ pub struct SubjectAltName {
     pub uri: String,
 }
 
-/// The namespace that it stands in lets others refer to its objects.
+/// Allows references from other namespaces to objects in its namespace.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReferenceGrant {
@@ -432,7 +432,7 @@ pub struct ReferenceGrantSpec {
 pub struct GrantedObject {
     pub group: String,
     pub kind: String,
-    /// All of the kind without it.
+    /// Default: all objects of the kind.
     pub name: Option<String>,
 }
 
@@ -442,7 +442,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_route_is_read_as_people_write_it() {
+    fn decodes_typical_route() {
         let filter = json!({"type": "URLRewrite", "urlRewrite": {"path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": "/"}}});
         let rule = json!({
             "matches": [{"path": {"type": "PathPrefix", "value": "/a"}, "queryParams": [{"name": "q", "value": "1"}]}],
@@ -461,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_is_read_as_people_write_it() {
+    fn decodes_typical_policy() {
         let validation = json!({
             "wellKnownCACertificates": "System",
             "caCertificateRefs": [{"group": "", "kind": "ConfigMap", "name": "ca"}],
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_that_cannot_be_read_does_not_hide_its_route() {
+    fn invalid_filter_does_not_fail_route() {
         let filters = json!([
             {"type": "RequestHeaderModifier", "requestHeaderModifier": {"set": {"a": "1"}}},
             {"type": "CORS", "cors": {"maxAge": 5}},

@@ -18,7 +18,7 @@ custom_resources! {
     HelmChartConfig, "v1", "helmchartconfigs", NamespaceResourceScope;
 }
 
-/// A release of Helm's that the cluster keeps.
+/// A Helm release that the cluster manages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HelmChart {
@@ -128,7 +128,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn fields_have_upstreams_names() {
+    fn field_names_match_upstream() {
         let spec = json!({"repoCA": "pem", "repoCAConfigMap": {"name": "cas"}, "insecureSkipTLSVerify": true,
             "plainHTTP": true, "backOffLimit": 3, "set": {"replicas": 2, "name": "a"}, "values": {"a": [1]},
             "valuesSecrets": [{"name": "s", "keys": ["k"], "ignoreUpdates": true}]});

@@ -2,7 +2,7 @@
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-/// The number before `%`, if `value` is a percentage; the largest for all that are larger.
+/// The number before `%`, if `value` is a percentage. Saturates on overflow.
 pub fn percent(value: &IntOrString) -> Option<i32> {
     match value {
         IntOrString::Int(_) => None,
@@ -14,7 +14,7 @@ pub fn percent(value: &IntOrString) -> Option<i32> {
     }
 }
 
-/// The count that `value` stands for out of `total`, as far as a count goes; `None` for a text that is no percentage.
+/// Scales `value` to a count out of `total`, saturating. `None` for a string that is not a percentage.
 pub fn scaled(value: &IntOrString, total: i32, round_up: bool) -> Option<i32> {
     if let IntOrString::Int(count) = value {
         return Some(*count);
@@ -24,7 +24,7 @@ pub fn scaled(value: &IntOrString, total: i32, round_up: bool) -> Option<i32> {
     Some(i32::try_from(rounded).unwrap_or(i32::MAX))
 }
 
-/// As messages and columns show it.
+/// Formats the value for messages and table columns.
 pub fn display(value: &IntOrString) -> String {
     match value {
         IntOrString::Int(count) => count.to_string(),
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentages_scale_with_the_asked_rounding() {
+    fn percentages_scale_with_the_requested_rounding() {
         let quarter = IntOrString::String("25%".to_owned());
         assert_eq!(scaled(&quarter, 10, true), Some(3));
         assert_eq!(scaled(&quarter, 10, false), Some(2));

@@ -1,17 +1,18 @@
-//! Pure Kubernetes knowledge: kinds, schemas, selectors, quantities, patches, codecs.
+//! Kubernetes API logic without I/O: kinds, schemas, selectors, quantities, patches and codecs.
 #![forbid(unsafe_code)]
 
+pub mod admission_cel;
 pub mod app_armor;
 pub mod apply;
 pub mod boolean;
 pub mod columns;
 mod compat;
 pub mod convert;
+pub mod crd_summary;
 pub mod cron;
 mod custom_resources;
 pub mod decode;
 pub mod defaults;
-pub mod definitions;
 pub mod devices;
 pub mod discovery;
 pub mod duration;
@@ -32,7 +33,6 @@ pub mod nodes;
 pub mod openapi;
 pub mod patch;
 pub mod pods;
-pub mod policies;
 pub mod protobuf;
 pub mod quantity;
 pub mod quota;
@@ -49,3 +49,4 @@ pub mod validation;
 pub mod volumes;
 mod warnings;
 pub mod yaml;
+pub use compat::*;

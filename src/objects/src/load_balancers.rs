@@ -1,11 +1,12 @@
-//! Services of type LoadBalancer that rk itself serves: the names by which the control plane and the nodes agree on them, and
-//! which nodes are for which. The control plane writes the addresses into a Service's status; a condition there, which only who
-//! may write the status can make, says that they are rk's. The nodes lead on what comes, and answer for addresses of the pool.
+//! Shared definitions for rk's built-in load balancer: labels, annotations, and which nodes serve which Service. The
+//! control plane writes the addresses to the Service status and marks them as rk's with a condition, which only status
+//! writers can set. Nodes forward the traffic and announce pool addresses.
 //!
 //! Used by `controllers` and `node`.
 
 mod pool;
 
+pub use crate::compat::in_load_balancers::*;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,76 +16,77 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 pub use self::pool::AddressPool;
-use crate::gateway::{CLOSED, GROUP, LEFT_OUT};
+use crate::gateway::{CLOSED_PORTS_ANNOTATION, GROUP, INGRESS_DISABLED_LABEL};
 use crate::nodes::is_ready;
 
-/// What a Service may call rk's load balancer by in `loadBalancerClass`; without a class it is meant, too.
+/// rk's `loadBalancerClass`. rk also serves Services without a class.
 pub const CLASS: &str = "rk.io/load-balancer";
-/// Annotations by which people ask for an address; `spec.loadBalancerIP` is the old way.
-pub const ADDRESS_WISHES: [&str; 2] = ["metallb.io/loadBalancerIPs", "metallb.universe.tf/loadBalancerIPs"];
-/// The condition of a Service that has its addresses from rk; its reason is one of the two below.
+/// Annotations that request addresses. `spec.loadBalancerIP` is the deprecated alternative.
+pub const REQUESTED_IP_ANNOTATIONS: [&str; 2] = ["metallb.io/loadBalancerIPs", "metallb.universe.tf/loadBalancerIPs"];
+/// The condition of a Service whose addresses rk assigns. Its reason is one of the two constants below.
 pub const CONDITION: &str = "rk.io/LoadBalancer";
-pub const OF_NODES: &str = "NodeAddresses";
-pub const OF_POOL: &str = "PoolAddress";
-/// Annotation by a node: ports that Services want on its own address, and that something else has there (`80/TCP 53/UDP`).
-pub const TAKEN: &str = "rk.io/taken-ports";
-/// Labels of k3s's load balancer. Where any node has the first, only those do that have it.
+pub const REASON_NODE_ADDRESSES: &str = "NodeAddresses";
+pub const REASON_POOL_ADDRESS: &str = "PoolAddress";
+/// Node annotation: Service ports that another process has bound on the node's address (`80/TCP 53/UDP`).
+pub const TAKEN_PORTS_ANNOTATION: &str = "rk.io/taken-ports";
+/// k3s ServiceLB label. If any node has it, only labelled nodes serve load balancers.
 const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
-/// Of Services and nodes: these are for each other.
+/// Assigns Services to the nodes that have the same label value.
 const POOL: &str = "svccontroller.k3s.cattle.io/lbpool";
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
-/// Whether rk is to serve it, unless it is switched off.
+/// Whether the Service belongs to rk's load balancer, if that is enabled.
 pub fn is_ours(service: &Service) -> bool {
     let Some(spec) = &service.spec else { return false };
     spec.type_.as_deref() == Some("LoadBalancer")
         && spec.load_balancer_class.as_deref().is_none_or(|name| name == CLASS)
 }
 
-/// Whether it gives a Gateway an address: nodes lead to their own proxy what comes there. It is called by the Gateway's id.
-pub fn is_entrance(service: &Service) -> bool {
+/// Whether the Service provides a Gateway's address. Nodes forward its traffic to their own proxy. It is named after
+/// the Gateway's ID.
+pub fn is_gateway_service(service: &Service) -> bool {
     let owners = service.metadata.owner_references.as_deref().unwrap_or_default();
     let id = service.metadata.name.as_deref().and_then(|name| name.strip_prefix("gateway-"));
     let is_its = |uid: &String| id == Some(uid.as_str());
     owners.iter().any(|owner| owner.kind == "Gateway" && owner.api_version.starts_with(GROUP) && is_its(&owner.uid))
 }
 
-/// Whether a program has one of the Service's ports on a node, where the proxy was to listen.
-fn is_shut(service: &Service, node: &Node) -> bool {
-    let closed = node.metadata.annotations.as_ref().and_then(|all| all.get(CLOSED));
+/// Whether another process on the node has bound a port that the proxy needs for this Service.
+fn has_port_conflict(service: &Service, node: &Node) -> bool {
+    let closed = node.metadata.annotations.as_ref().and_then(|all| all.get(CLOSED_PORTS_ANNOTATION));
     let mut closed = closed.into_iter().flat_map(|text| text.split_whitespace()).filter_map(|port| port.parse().ok());
     closed.any(|closed: u16| ports(service).any(|(_, port)| port == closed))
 }
 
-/// By whose addresses rk serves it: [`OF_NODES`] or [`OF_POOL`].
+/// The source of the Service's addresses: [`REASON_NODE_ADDRESSES`] or [`REASON_POOL_ADDRESS`].
 pub fn served_by(service: &Service) -> Option<&str> {
     let conditions = service.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|one| one.type_ == CONDITION && one.status == "True").map(|one| one.reason.as_str())
 }
 
-/// The addresses of both families that the status has.
+/// The IPv4 and IPv6 addresses in the Service's status.
 pub fn all_published(service: &Service) -> Vec<IpAddr> {
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();
     ingress.iter().filter_map(|one| one.ip.as_deref()?.parse().ok()).collect()
 }
 
-/// Whether it is reached by addresses of that family, IPv4 or IPv6.
+/// Whether the Service has the IP family of `ip`.
 pub fn has_family_of(service: &Service, ip: IpAddr) -> bool {
     let families = service.spec.as_ref().and_then(|spec| spec.ip_families.as_deref()).unwrap_or_default();
     let name = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
-    // One that says nothing is of the first family.
+    // A Service without IP families has the primary family.
     if families.is_empty() { ip.is_ipv4() } else { families.iter().any(|family| family == name) }
 }
 
-/// Its ports with their protocols.
+/// The Service's ports with their protocols.
 pub fn ports(service: &Service) -> impl Iterator<Item = (&str, u16)> {
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     ports.filter_map(|port| Some((port.protocol.as_deref().unwrap_or("TCP"), u16::try_from(port.port).ok()?)))
 }
 
-/// Whether clients' addresses are to be kept, and so only nodes with endpoints serve it.
+/// Whether client source IPs are preserved, so that only nodes with local endpoints serve the Service.
 pub fn is_local(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| spec.external_traffic_policy.as_deref() == Some("Local"))
 }
@@ -93,28 +95,29 @@ fn key(meta: &ObjectMeta) -> (&str, &str) {
     (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
 }
 
-/// On which nodes the ready endpoints of Services are that keep their clients' addresses.
+/// The nodes with ready endpoints, for each Service with `externalTrafficPolicy: Local`.
 #[derive(Debug, Default)]
-pub struct Homes<'a>(HashMap<(&'a str, &'a str), BTreeSet<&'a str>>);
+pub struct EndpointNodes<'a>(HashMap<(&'a str, &'a str), BTreeSet<&'a str>>);
 
-impl<'a> Homes<'a> {
+impl<'a> EndpointNodes<'a> {
     pub fn new(services: &'a [Arc<Service>], slices: &'a [Arc<EndpointSlice>]) -> Self {
         let local = services.iter().filter(|service| is_ours(service) && is_local(service));
-        let mut homes: HashMap<_, BTreeSet<&str>> = local.map(|one| (key(&one.metadata), BTreeSet::new())).collect();
-        if homes.is_empty() {
+        let mut endpoint_nodes: HashMap<_, BTreeSet<&str>> =
+            local.map(|one| (key(&one.metadata), BTreeSet::new())).collect();
+        if endpoint_nodes.is_empty() {
             return Self::default();
         }
         for slice in slices {
             let Some(name) = slice.metadata.labels.as_ref().and_then(|labels| labels.get(SERVICE_NAME)) else {
                 continue;
             };
-            let Some(nodes) = homes.get_mut(&(key(&slice.metadata).0, name.as_str())) else { continue };
+            let Some(nodes) = endpoint_nodes.get_mut(&(key(&slice.metadata).0, name.as_str())) else { continue };
             let ready = slice.endpoints.iter().flatten().filter(|endpoint| {
                 endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
             });
             nodes.extend(ready.filter_map(|endpoint| endpoint.node_name.as_deref()));
         }
-        Self(homes)
+        Self(endpoint_nodes)
     }
 
     fn has(&self, service: &Service, node: &Node) -> bool {
@@ -126,8 +129,8 @@ fn label<'m>(meta: &'m ObjectMeta, name: &str) -> Option<&'m str> {
     meta.labels.as_ref()?.get(name).map(String::as_str)
 }
 
-/// The nodes that serve a Service to the outside. Where none is ready, all are as good as before.
-pub fn nodes_of<'n>(service: &Service, nodes: &'n [Arc<Node>], homes: &Homes<'_>) -> Vec<&'n Node> {
+/// The nodes that serve a Service externally. If none is ready, readiness is ignored.
+pub fn nodes_of<'n>(service: &Service, nodes: &'n [Arc<Node>], endpoint_nodes: &EndpointNodes<'_>) -> Vec<&'n Node> {
     let is_enabled = |node: &Node| label(&node.metadata, ENABLED) == Some("true");
     let some_are = nodes.iter().any(|node| is_enabled(node));
     let pool = label(&service.metadata, POOL).filter(|pool| !pool.is_empty());
@@ -138,38 +141,38 @@ pub fn nodes_of<'n>(service: &Service, nodes: &'n [Arc<Node>], homes: &Homes<'_>
             && label(meta, EXCLUDED).is_none()
             && (!some_are || is_enabled(node))
             && (pool.is_none() || label(meta, POOL) == pool)
-            && homes.has(service, node)
+            && endpoint_nodes.has(service, node)
     });
     if fit.iter().any(|node| is_ready(node)) {
         fit.retain(|node| is_ready(node));
     }
-    if is_entrance(service) {
-        fit.retain(|node| label(&node.metadata, LEFT_OUT.0) != Some(LEFT_OUT.1));
-        if fit.iter().any(|node| !is_shut(service, node)) {
-            fit.retain(|node| !is_shut(service, node));
+    if is_gateway_service(service) {
+        fit.retain(|node| label(&node.metadata, INGRESS_DISABLED_LABEL.0) != Some(INGRESS_DISABLED_LABEL.1));
+        if fit.iter().any(|node| !has_port_conflict(service, node)) {
+            fit.retain(|node| !has_port_conflict(service, node));
         }
     }
     fit
 }
 
-/// Who may answer for the addresses of the pool.
+/// The nodes that may announce each pool address.
 #[derive(Debug, Default)]
-pub struct Doors<'a> {
-    /// The nodes for each address. Services that share one go together, as far as any node serves them all.
+pub struct AnnouncerCandidates<'a> {
+    /// Nodes by address. Services that share an address use the nodes that serve all of them, if there are any.
     pub nodes: BTreeMap<IpAddr, Vec<&'a Node>>,
-    /// Services that no such node serves: all pods are elsewhere, and clients' addresses are to be kept.
+    /// Services with `externalTrafficPolicy: Local` that have no endpoint on any of those nodes.
     pub apart: Vec<(&'a Arc<Service>, IpAddr)>,
 }
 
-impl<'a> Doors<'a> {
-    pub fn new(services: &'a [Arc<Service>], nodes: &'a [Arc<Node>], homes: &Homes<'_>) -> Self {
+impl<'a> AnnouncerCandidates<'a> {
+    pub fn new(services: &'a [Arc<Service>], nodes: &'a [Arc<Node>], endpoint_nodes: &EndpointNodes<'_>) -> Self {
         let mut doors = Self::default();
-        for service in services.iter().filter(|service| served_by(service) == Some(OF_POOL)) {
-            let able = nodes_of(service, nodes, homes);
+        for service in services.iter().filter(|service| served_by(service) == Some(REASON_POOL_ADDRESS)) {
+            let able = nodes_of(service, nodes, endpoint_nodes);
             for ip in all_published(service) {
                 let fit = doors.nodes.entry(ip).or_default();
                 if fit.is_empty() {
-                    // Who had the address before has no pod that is ready, and does not keep others from theirs.
+                    // An earlier Service on this address has no ready pod and must not block the others.
                     fit.clone_from(&able);
                     continue;
                 }
@@ -186,8 +189,8 @@ impl<'a> Doors<'a> {
     }
 }
 
-/// The names of nodes in the order in which they are to answer for an address: the same wherever it is worked out, another one
-/// for the next address, and hardly changed by a node that comes or goes.
+/// Orders nodes for announcing an address by rendezvous hashing: deterministic, different per address, and stable when
+/// nodes join or leave.
 pub fn ranked<'n>(nodes: &[&'n Node], ip: impl Into<IpAddr>) -> Vec<&'n str> {
     let ip = ip.into();
     let mut names: Vec<&str> = nodes.iter().map(|node| key(&node.metadata).1).collect();
@@ -195,7 +198,7 @@ pub fn ranked<'n>(nodes: &[&'n Node], ip: impl Into<IpAddr>) -> Vec<&'n str> {
     names
 }
 
-/// FNV-1a, whose last bytes are then spread over all bits.
+/// FNV-1a, followed by a mixing step so that the last bytes affect all bits.
 fn weight(name: &str, ip: IpAddr) -> u64 {
     let octets = match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
@@ -227,12 +230,12 @@ mod tests {
 
     fn names(service: &Arc<Service>, nodes: &[Arc<Node>], slices: &[Arc<EndpointSlice>]) -> Vec<String> {
         let services = [service.clone()];
-        let found = nodes_of(service, nodes, &Homes::new(&services, slices));
+        let found = nodes_of(service, nodes, &EndpointNodes::new(&services, slices));
         found.into_iter().filter_map(|node| node.metadata.name.clone()).collect()
     }
 
     #[test]
-    fn labels_say_which_nodes_serve_and_unready_ones_do_while_no_other_is_there() {
+    fn selects_nodes_by_label_and_falls_back_to_unready() {
         let plain = service(json!({}), json!({"type": "LoadBalancer"}));
         let nodes =
             [node("a", json!({}), "True"), node("b", json!({}), "False"), node("c", json!({EXCLUDED: ""}), "True")];
@@ -249,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn who_keeps_clients_addresses_is_served_where_its_endpoints_are_ready() {
+    fn local_traffic_policy_uses_nodes_with_ready_endpoints() {
         let local = service(json!({}), json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local"}));
         let nodes = [node("a", json!({}), "True"), node("b", json!({}), "True")];
         let slice = json!({"metadata": {"namespace": "n", "name": "web-1", "labels": {SERVICE_NAME: "web"}},
@@ -262,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn gateways_are_reached_at_nodes_whose_proxy_has_their_ports() {
+    fn gateways_use_nodes_without_port_conflicts() {
         let owner =
             json!({"apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway", "name": "main", "uid": "1-2"});
         let service = |name: &str| -> Arc<Service> {
@@ -271,15 +274,19 @@ mod tests {
             Arc::new(serde_json::from_value(json!({"metadata": meta, "spec": spec})).unwrap())
         };
         let mut taken = Node::clone(&node("b", json!({}), "True"));
-        taken.metadata.annotations = Some([(CLOSED.to_owned(), "8080 80".to_owned())].into());
-        let nodes = [node("a", json!({}), "True"), Arc::new(taken), node("c", json!({LEFT_OUT.0: LEFT_OUT.1}), "True")];
+        taken.metadata.annotations = Some([(CLOSED_PORTS_ANNOTATION.to_owned(), "8080 80".to_owned())].into());
+        let nodes = [
+            node("a", json!({}), "True"),
+            Arc::new(taken),
+            node("c", json!({INGRESS_DISABLED_LABEL.0: INGRESS_DISABLED_LABEL.1}), "True"),
+        ];
         assert_eq!(names(&service("gateway-1-2"), &nodes, &[]), ["a"]);
         assert_eq!(names(&service("gateway-1-2"), &nodes[1..], &[]), ["b"], "its other ports may answer there");
         assert_eq!(names(&service("web"), &nodes, &[]), ["a", "b", "c"], "another controller's");
     }
 
     #[test]
-    fn classes_of_others_are_left_alone() {
+    fn ignores_other_load_balancer_classes() {
         let of =
             |class: Value| is_ours(&service(json!({}), json!({"type": "LoadBalancer", "loadBalancerClass": class})));
         assert!(of(Value::Null) && of(json!(CLASS)) && !of(json!("metallb.io/metallb")));
@@ -287,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_spread_over_the_nodes_and_stay_when_another_goes() {
+    fn address_assignment_is_balanced_and_stable() {
         let all: Vec<Arc<Node>> = ["a", "b", "c"].into_iter().map(|name| node(name, json!({}), "True")).collect();
         let nodes: Vec<&Node> = all.iter().map(|node| &**node).collect();
         let mut first = BTreeSet::new();

@@ -1,14 +1,13 @@
-//! The grammars that names, labels and keys follow, and name generation.
+//! Validation of names, labels and keys, and name generation.
 //!
-//! Each check returns upstream's messages (`apimachinery/pkg/util/validation`), empty when the text is fine.
-//! `prefix` asks about a `generateName`: a trailing dash is then fine. Used by metadata validation, by the typed
-//! validations and by selectors.
+//! Each check returns upstream's messages (`apimachinery/pkg/util/validation`), or none if the text is valid. `prefix`
+//! validates a `generateName`, which may end with a dash.
 
 use std::net::IpAddr;
 
 pub use crate::compat::in_names::*;
 
-/// Messages about one refused text.
+/// The validation messages for one invalid string.
 pub type Messages = Vec<String>;
 
 /// How a kind's names are checked.
@@ -40,8 +39,8 @@ fn lower_alnum(c: u8) -> bool {
     c.is_ascii_lowercase() || c.is_ascii_digit()
 }
 
-/// Non-empty, first and last byte by `ends`, the rest by `middle`.
-fn shaped(text: &str, ends: fn(u8) -> bool, middle: fn(u8) -> bool) -> bool {
+/// Whether `text` is non-empty, its first and last bytes satisfy `ends`, and the rest satisfy `middle`.
+fn matches_char_classes(text: &str, ends: fn(u8) -> bool, middle: fn(u8) -> bool) -> bool {
     match text.as_bytes() {
         [] => false,
         [one] => ends(*one),
@@ -50,7 +49,7 @@ fn shaped(text: &str, ends: fn(u8) -> bool, middle: fn(u8) -> bool) -> bool {
 }
 
 fn is_label(text: &str) -> bool {
-    shaped(text, lower_alnum, |c| lower_alnum(c) || c == b'-')
+    matches_char_classes(text, lower_alnum, |c| lower_alnum(c) || c == b'-')
 }
 
 fn is_subdomain(text: &str) -> bool {
@@ -58,10 +57,14 @@ fn is_subdomain(text: &str) -> bool {
 }
 
 fn is_qualified_part(text: &str) -> bool {
-    shaped(text, |c| c.is_ascii_alphanumeric(), |c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_' | b'.'))
+    matches_char_classes(
+        text,
+        |c| c.is_ascii_alphanumeric(),
+        |c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_' | b'.'),
+    )
 }
 
-/// A generated name ends in random letters, so that the dash before them is no dash at the end.
+/// A generated name ends in random characters, so a trailing dash in its prefix is valid.
 pub(crate) fn without_dash(name: &str, prefix: bool) -> std::borrow::Cow<'_, str> {
     match name.strip_suffix('-') {
         Some(base) if prefix && name.len() > 1 => format!("{base}a").into(),
@@ -90,10 +93,12 @@ pub fn dns1123_subdomain(text: &str) -> Messages {
     limited(text, 253, is_subdomain(text), || regex_message(SUBDOMAIN_TEXT, SUBDOMAIN_FORMAT, &["example.com"]))
 }
 
-/// As [`dns1123_subdomain`], whose labels may begin with an underscore and have more of them: search paths.
+/// Like [`dns1123_subdomain`], but labels may contain underscores, as DNS search paths do.
 pub fn dns1123_subdomain_with_underscore(text: &str) -> Messages {
     let middle = |c: u8| lower_alnum(c) || matches!(c, b'-' | b'_');
-    let fits = text.split('.').all(|label| shaped(label.strip_prefix('_').unwrap_or(label), lower_alnum, middle));
+    let fits = text
+        .split('.')
+        .all(|label| matches_char_classes(label.strip_prefix('_').unwrap_or(label), lower_alnum, middle));
     limited(text, 253, fits, || {
         let text = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '_', '-' or '.', and must start and end with an alphanumeric character";
         regex_message(text, SUBDOMAIN_FORMAT, &["example.com"])
@@ -118,17 +123,17 @@ pub fn wildcard_subdomain(text: &str) -> Messages {
     })
 }
 
-/// Rule of most kinds.
+/// The name rule of most kinds.
 pub fn subdomain(name: &str, prefix: bool) -> Messages {
     dns1123_subdomain(&without_dash(name, prefix))
 }
 
-/// Rule of namespaces and the like.
+/// The name rule of namespaces and similar kinds.
 pub fn label(name: &str, prefix: bool) -> Messages {
     dns1123_label(&without_dash(name, prefix))
 }
 
-/// Rule of RBAC kinds: whatever can stand in a URL path.
+/// The name rule of RBAC kinds: any valid URL path segment.
 pub fn path_segment(name: &str, prefix: bool) -> Messages {
     let mut out = Messages::new();
     if !prefix && (name == "." || name == "..") {
@@ -203,7 +208,7 @@ pub fn env_var_name(text: &str) -> Messages {
     vec!["a valid environment variable name must consist only of printable ASCII characters other than '='".to_owned()]
 }
 
-/// IANA service names, as container ports are called.
+/// IANA service names, which container port names must be.
 pub fn port_name(text: &str) -> Messages {
     let mut out = Messages::new();
     if text.len() > 15 {
@@ -252,7 +257,7 @@ pub fn percent(text: &str) -> Messages {
     vec![regex_message(message, "[0-9]+%", &["1%", "93%"])]
 }
 
-/// IPv4 or IPv6 literal. What programs read in different ways is none.
+/// An IPv4 or IPv6 literal. Ambiguous forms are rejected.
 pub fn ip(text: &str) -> Messages {
     let fault = match text.parse::<IpAddr>() {
         Ok(IpAddr::V6(ip)) if ip.to_ipv4_mapped().is_some() => "must not be an IPv4-mapped IPv6 address",
@@ -263,7 +268,7 @@ pub fn ip(text: &str) -> Messages {
     vec![fault.to_owned()]
 }
 
-/// CIDR notation of a range, not of an address in one.
+/// A CIDR without host bits.
 pub fn cidr(text: &str) -> Messages {
     let plain = match text.rsplit_once('/') {
         Some((ip, length)) if ip.contains(':') => format!("{ip}/{}", without_zeros(length)),
@@ -281,7 +286,7 @@ pub fn cidr(text: &str) -> Messages {
     vec![fault.to_owned()]
 }
 
-/// The text without the zeros before its numbers.
+/// Strips the leading zeros from each number in `text`.
 fn without_zeros(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let (mut letters, mut begins) = (text.chars().peekable(), true);
@@ -295,7 +300,7 @@ fn without_zeros(text: &str) -> String {
     out
 }
 
-/// Characters of generated suffixes: no vowels and nothing that looks like another, so that no words come out.
+/// The characters of generated suffixes. Vowels and look-alike characters are excluded, so that no words are formed.
 const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// Random characters in a generated name.
@@ -309,7 +314,7 @@ pub fn suffix(random: [u8; SUFFIX_LENGTH]) -> String {
     spell(&random)
 }
 
-/// One safe character for each byte, whose value does not come through whole: for hashes and random names.
+/// Maps each byte, lossily, to a safe character, for hashes and random names.
 pub fn spell(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| char::from(ALPHABET[usize::from(*byte) % ALPHABET.len()])).collect()
 }
@@ -376,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_written_so_that_all_programs_read_them_alike() {
+    fn rejects_ambiguous_addresses() {
         for fine in ["10.0.0.1", "0.0.0.0", "2001:db8::1", "2001:DB8:0::1"] {
             assert_eq!(ip(fine), Messages::new(), "{fine}");
         }

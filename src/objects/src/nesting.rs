@@ -1,17 +1,17 @@
-//! How deep objects may nest. JSON readers take 127 levels of lists and objects, and lists, watches and tables put some
-//! of their own around an object: one that needed them all could be stored, and would then make whole lists unreadable.
-//! So what is stored stays well below. Asked by the API server before each write, and by patches while they are made.
+//! The nesting limit for objects. The JSON parser accepts 127 levels, and lists, watches and tables add levels around
+//! an object, so an object near that limit would make whole lists unreadable. The API server checks the lower limit
+//! before each write, and patches check it while they are applied.
 
+pub use crate::compat::in_nesting::*;
 use serde_json::Value;
 
-/// The most levels that a stored object may have, its own among them. Schemas and what servers note about their fields
-/// come to half of that in real definitions.
+/// Maximum depth of a stored object, including the root. Real CRDs with their `managedFields` reach about half of it.
 pub const MAX_LEVELS: usize = 100;
 
-/// Steps of a path that say where something is; what follows is of no help to anybody.
-const SHOWN: usize = 4;
+/// Number of path segments shown in an error.
+const MAX_REPORTED_SEGMENTS: usize = 4;
 
-/// Whether `value` has more levels than `levels`. Looks no deeper.
+/// Whether `value` is nested deeper than `levels`. Stops descending at that depth.
 pub fn exceeds(value: &Value, levels: usize) -> bool {
     let Some(below) = levels.checked_sub(1) else { return value.is_object() || value.is_array() };
     match value {
@@ -21,10 +21,10 @@ pub fn exceeds(value: &Value, levels: usize) -> bool {
     }
 }
 
-/// The beginning of the path to what makes `value` exceed `levels`: `metadata.managedFields[0].fieldsV1`.
-pub fn place(value: &Value, levels: usize) -> String {
+/// The start of the path at which `value` exceeds `levels`, such as `metadata.managedFields[0].fieldsV1`.
+pub fn too_deep_path(value: &Value, levels: usize) -> String {
     let (mut path, mut at) = (String::new(), value);
-    for below in (0..levels).rev().take(SHOWN) {
+    for below in (0..levels).rev().take(MAX_REPORTED_SEGMENTS) {
         let next = match at {
             Value::Object(members) => {
                 members.iter().find(|(_, member)| exceeds(member, below)).map(|(name, member)| {
@@ -50,13 +50,12 @@ pub fn place(value: &Value, levels: usize) -> String {
 /// The extent of a JSON text's first list or object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
-    /// Bytes up to its end.
+    /// The offset of its end, in bytes.
     pub size: usize,
     pub levels: usize,
 }
 
-/// Measures the list or object that `json` begins with, however deep it is. `None` when it is cut short. What is no JSON
-/// is measured all the same.
+/// Measures the leading array or object of `json` at any depth, without validating it. `None` if it is truncated.
 pub fn measure(json: &[u8]) -> Option<Extent> {
     let (mut at, mut open, mut levels) = (0, 0_usize, 0);
     loop {
@@ -78,7 +77,7 @@ pub fn measure(json: &[u8]) -> Option<Extent> {
     }
 }
 
-/// Where the quote is that ends the string.
+/// The offset of the string's closing quote.
 pub(crate) fn end_of_string(json: &[u8], mut at: usize) -> Option<usize> {
     loop {
         at += json.get(at..)?.iter().position(|byte| matches!(byte, b'"' | b'\\'))?;
@@ -95,7 +94,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn levels_are_those_of_lists_and_objects() {
+    fn depth_counts_lists_and_objects() {
         for (value, levels) in [
             (json!("a"), 0),
             (json!({}), 1),
@@ -112,10 +111,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_deep_is_found() {
+    fn finds_path_that_is_too_deep() {
         let object =
             json!({"data": {"x": {}}, "metadata": {"managedFields": [{}, {"fieldsV1": {"f:a": {"f:b": {}}}}]}});
-        assert_eq!(place(&object, 6), "metadata.managedFields[1].fieldsV1");
-        assert_eq!(place(&object, 2), "data.x");
+        assert_eq!(too_deep_path(&object, 6), "metadata.managedFields[1].fieldsV1");
+        assert_eq!(too_deep_path(&object, 2), "data.x");
     }
 }

@@ -1,4 +1,4 @@
-//! NetworkAttachmentDefinitions (`k8s.cni.cncf.io/v1`), custom resources that describe further networks for pods.
+//! NetworkAttachmentDefinitions (`k8s.cni.cncf.io/v1`), which describe secondary networks for pods.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ pub struct NetworkAttachmentDefinition {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkAttachmentSpec {
-    /// A network configuration of CNI's, as text.
+    /// A CNI network configuration, as a string.
     pub config: String,
 }
 

@@ -1,6 +1,5 @@
-//! The objects of the Network Policy API (`policy.networking.k8s.io`), by which administrators rule all namespaces. They are
-//! custom resources of three kinds, the older two with other words for ports and for letting through: one [`PolicySpec`] reads
-//! them all.
+//! Cluster-wide Network Policy API types (`policy.networking.k8s.io`). One [`PolicySpec`] decodes all three kinds; the
+//! two older ones use different names for ports and for the allow action.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use serde::{Deserialize, Serialize};
@@ -43,7 +42,7 @@ custom_resources! {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PolicySpec {
-    /// `None`: the kind says it.
+    /// `None` if the kind implies it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tier: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -60,22 +59,22 @@ pub struct PolicySpec {
 pub struct PolicyRule {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// `Accept`, or `Allow` as it was called; `Deny` or `Pass`.
+    /// `Accept` (formerly `Allow`), `Deny` or `Pass`.
     pub action: String,
-    /// Of ingress.
+    /// Ingress rules only.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub from: Vec<PolicyPeer>,
-    /// Of egress.
+    /// Egress rules only.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub to: Vec<PolicyPeer>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub protocols: Vec<ProtocolMatch>,
-    /// The older kinds' word for protocols.
+    /// The name of `protocols` in the older kinds.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<OlderPort>,
 }
 
-/// One of the fields is set; none is where the definition knows more than this does.
+/// Exactly one field is set, or none if the CRD is newer than this type.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PolicyPeer {
@@ -106,7 +105,7 @@ pub struct ProtocolMatch {
     pub udp: Option<OfProtocol>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sctp: Option<OfProtocol>,
-    /// Whatever its protocol.
+    /// Matches any protocol.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub destination_named_port: Option<String>,
 }
@@ -132,7 +131,7 @@ pub struct DestinationPort {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PortRange {
-    /// The older kinds say it here.
+    /// The older kinds specify the protocol here.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
     pub start: u16,
@@ -147,7 +146,7 @@ pub struct OlderPort {
     pub port_number: Option<PortNumber>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port_range: Option<PortRange>,
-    /// Whatever its protocol.
+    /// Matches any protocol.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub named_port: Option<String>,
 }

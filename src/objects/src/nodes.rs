@@ -1,16 +1,16 @@
-//! What servers and nodes have to mean alike of Node objects: annotations, which are ready, and who tolerates which taint.
+//! Shared definitions for Node objects: annotations, readiness and taint toleration.
 //!
 //! Used by `apiserver`, `controllers`, `node`, `rk` and `scheduler`.
 
 use k8s_openapi::api::core::v1::{Node, Taint, Toleration};
 
-/// By a node, of itself: its public key for WireGuard and the UDP port where it listens, `KEY:PORT`. Whoever wrote another key there
-/// would get the packets of the node's pods, so nobody but the node may.
+/// The node's WireGuard public key and UDP port, as `KEY:PORT`. Only the node itself may set it, because another key
+/// would divert its pods' traffic.
 pub const WIREGUARD: &str = "rk.io/wireguard";
-/// By administrators: from when on the node's certificates and keys are to be. What is older is made anew.
+/// Set by administrators: the node rotates certificates and keys that are older than this time.
 pub const KEYS_FROM: &str = "rk.io/certificates-from";
 
-/// Whether the node says that it is ready, and nobody has given it up since.
+/// Whether the Ready condition is true.
 pub fn is_ready(node: &Node) -> bool {
     let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_ready_by_that_condition_alone() {
+    fn readiness_depends_only_on_the_ready_condition() {
         let is_ready = |conditions: serde_json::Value| {
             is_ready(&serde_json::from_value(json!({"metadata": {}, "status": {"conditions": conditions}})).unwrap())
         };

@@ -20,7 +20,7 @@ pub enum PatchError {
     /// The patch does not fit the object: 422.
     #[error("{0}")]
     Unprocessable(String),
-    /// A `test` of the patch does not hold: 422.
+    /// A `test` operation failed: 422.
     #[error("testing value {0} failed: test failed")]
     TestFailed(String),
     /// More than [`MAX_OPERATIONS`] operations: 413.

@@ -1,24 +1,25 @@
-//! What a pod's status means, to servers and nodes alike. Pure.
+//! Pod status and mirror pod predicates, shared by servers and nodes.
 
+pub use crate::compat::in_pods::*;
 use k8s_openapi::api::core::v1::Pod;
 
-/// On the objects by which nodes show the pods that they run of themselves; it says which version of such a pod that is.
+/// Annotation on mirror pods. The value identifies the version of the static pod.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
 
-/// Letters of a UID that a node gives to the pod of a file, all of them hexadecimal. Those that servers give are longer, and have dashes.
-pub const FILE_UID_LENGTH: usize = 32;
+/// Length of a static pod's hexadecimal UID. UIDs from the API server are longer and contain dashes.
+pub const STATIC_POD_UID_LENGTH: usize = 32;
 
-/// Whether a pod with this UID is one that a node has of a file. The API knows its mirror, by another UID.
-pub fn is_of_file(uid: &str) -> bool {
-    uid.len() == FILE_UID_LENGTH && uid.bytes().all(|letter| letter.is_ascii_hexdigit())
+/// Whether the UID is that of a static pod. Its mirror pod has a different UID.
+pub fn is_static_pod_uid(uid: &str) -> bool {
+    uid.len() == STATIC_POD_UID_LENGTH && uid.bytes().all(|letter| letter.is_ascii_hexdigit())
 }
 
-/// Whether this is no pod to be run, but shows one that a node has of a file.
+/// Whether this is a mirror pod.
 pub fn is_mirror(pod: &Pod) -> bool {
     pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR))
 }
 
-/// Whether all containers have ended for good.
+/// Whether the pod is in a terminal phase.
 pub fn is_terminal(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
@@ -29,17 +30,16 @@ pub fn is_ready(pod: &Pod) -> bool {
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-/// Whether selectors choose the pod where that gives it something: traffic of Services, room in budgets, ways through network policies.
-/// A node may show pods of its own in any namespace and with any labels, and one that was broken into would get what is a stranger's. So
-/// these count in the cluster's own namespace alone.
+/// Whether selectors of Services, PodDisruptionBudgets and NetworkPolicies may match the pod. A compromised node could
+/// create mirror pods with any namespace and labels to capture traffic, so mirror pods match only in the system
+/// namespace.
 pub fn is_selectable(pod: &Pod) -> bool {
-    let is_of_node = is_mirror(pod) || pod.metadata.uid.as_deref().is_some_and(is_of_file);
+    let is_of_node = is_mirror(pod) || pod.metadata.uid.as_deref().is_some_and(is_static_pod_uid);
     !is_of_node || pod.metadata.namespace.as_deref() == Some("kube-system")
 }
 
-/// What an annotation is called, in upstream's words, that a pod has from its beginning or never: by another one it would get out of what
-/// holds it.
-pub fn lasting_annotation(key: &str) -> Option<&'static str> {
+/// Upstream's name for an annotation that is immutable on pods, because changing it would escape a restriction.
+pub fn immutable_annotation(key: &str) -> Option<&'static str> {
     match key {
         MIRROR => Some("mirror pod annotation"),
         _ => key.starts_with(crate::app_armor::ANNOTATION).then_some("AppArmor annotations"),
@@ -57,20 +57,23 @@ mod tests {
     }
 
     #[test]
-    fn no_uid_of_a_server_is_that_of_a_file() {
-        assert!(is_of_file("0123456789abcdef0123456789abcdef"));
-        assert!(!is_of_file("0b1c6cbb-1c5c-4f4e-9d8e-0123456789ab") && !is_of_file("0b1c6cbb-1c5c-4f4e-9d8e-01234567"));
+    fn server_uid_is_never_static_pod_uid() {
+        assert!(is_static_pod_uid("0123456789abcdef0123456789abcdef"));
+        assert!(
+            !is_static_pod_uid("0b1c6cbb-1c5c-4f4e-9d8e-0123456789ab")
+                && !is_static_pod_uid("0b1c6cbb-1c5c-4f4e-9d8e-01234567")
+        );
     }
 
     #[test]
-    fn two_phases_are_the_end() {
+    fn succeeded_and_failed_are_terminal() {
         let is_over = |phase: &str| is_terminal(&pod(json!({"phase": phase})));
         assert!(is_over("Succeeded") && is_over("Failed"));
         assert!(!is_over("Pending") && !is_over("Running") && !is_over("Unknown") && !is_terminal(&Pod::default()));
     }
 
     #[test]
-    fn a_pod_is_ready_by_that_condition_alone() {
+    fn readiness_depends_only_on_the_ready_condition() {
         let is_ready =
             |kind: &str, status: &str| is_ready(&pod(json!({"conditions": [{"type": kind, "status": status}]})));
         assert!(is_ready("Ready", "True"));
@@ -78,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_shows_is_chosen_in_the_clusters_own_namespace_alone() {
+    fn mirror_pods_are_selectable_only_in_system_namespace() {
         let chosen = |namespace: &str, metadata: Value| {
             let mut pod: Pod = serde_json::from_value(json!({"metadata": metadata})).unwrap();
             pod.metadata.namespace = Some(namespace.to_owned());

@@ -1,8 +1,9 @@
 //! Resource quantities: `500m`, `1.5Gi`, `2e3`.
 //!
-//! The one parser in rk. Values are exact: an integer count of 10⁻⁹, which holds all that the API allows (up to
-//! 2⁶³-1 in magnitude, finer parts rounded up) and the sum of billions of such: what was added can be taken away again.
-//! A quantity remembers the family of its suffix and prints itself in canonical form, no larger than one may be. The rules are those of `k8s.io/apimachinery/pkg/api/resource`.
+//! This is rk's only quantity parser. Values are exact integer counts of 10⁻⁹. That covers everything the API allows
+//! (up to 2⁶³-1 in magnitude, finer fractions rounded up) and sums of billions of such values, so an addition can
+//! always be undone. A quantity keeps its suffix format and prints in canonical form, capped at the maximum. The rules
+//! are those of `k8s.io/apimachinery/pkg/api/resource`.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -27,7 +28,7 @@ pub enum Format {
     DecimalExponent,
 }
 
-/// Why a text is no quantity; displays as upstream words it.
+/// An invalid quantity, with upstream's message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
@@ -66,7 +67,7 @@ impl Quantity {
         scaled(self.nanos, NANO / 1000)
     }
 
-    /// The same, with anything finer than a thousandth rounded up, as resource lists are stored.
+    /// Rounds up to a whole thousandth, the precision at which resource lists are stored.
     #[must_use]
     pub fn round_up_to_millis(self) -> Self {
         let milli = NANO / 1000;
@@ -95,7 +96,7 @@ impl Quantity {
         step.nanos != 0 && self.nanos % step.nanos == 0
     }
 
-    /// The least multiple of a positive `step` that is no smaller.
+    /// Rounds up to a multiple of a positive `step`.
     #[must_use]
     pub fn round_up_to(self, step: Self) -> Self {
         let rest = if step.nanos > 0 { self.nanos.rem_euclid(step.nanos) } else { 0 };
@@ -112,7 +113,7 @@ impl Quantity {
         self.nanos as f64 / NANO as f64
     }
 
-    /// Reads an API quantity; one that does not parse counts as zero, which validation keeps from being stored.
+    /// Parses an API quantity. An invalid one counts as zero; validation prevents it from being stored.
     pub fn of(wire: &Wire) -> Self {
         wire.0.parse().unwrap_or_default()
     }
@@ -303,7 +304,7 @@ impl fmt::Display for Quantity {
             return f.write_str("0");
         }
         let shown = Self { nanos: self.nanos.clamp(-MAX, MAX), ..*self };
-        // Binary units have no fractions: what is small, or no whole number, is written in decimal ones.
+        // Binary suffixes allow no fractions, so small or fractional values use decimal suffixes.
         let binary = shown.nanos.abs() >= 1024 * NANO && shown.nanos % NANO == 0;
         match self.format {
             Format::BinarySi if binary => shown.write_binary(f),
@@ -387,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_quantities_are_told_apart() {
+    fn distinguishes_parse_errors() {
         assert_eq!("".parse::<Quantity>(), Err(ParseError::Format));
         assert_eq!("abc".parse::<Quantity>(), Err(ParseError::Format));
         assert_eq!("1.2.3".parse::<Quantity>(), Err(ParseError::Format));
@@ -410,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_beyond_the_largest_value_gives_back_what_was_added() {
+    fn sums_above_the_maximum_subtract_exactly() {
         let (most, some) = ("1e999999999".parse::<Quantity>().unwrap(), Quantity::new(5, Format::DecimalSi));
         assert_eq!((most + most + some - most - most).to_string(), "5");
         assert_eq!((most + some).to_string(), "9223372036854775807");
@@ -418,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn thousands_of_digits_are_but_a_number() {
+    fn parses_thousands_of_digits() {
         let nines = "9".repeat(100_000);
         assert_eq!(canonical(&nines), "9223372036854775807");
         assert_eq!(canonical(&format!("0.{nines}")), "1");

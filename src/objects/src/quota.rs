@@ -1,5 +1,5 @@
-//! What objects use of their namespace's resource quotas, and which quota counts which object. Pure: the API server's
-//! admission decides by it, and the quota controller writes the status by it, so that both count alike.
+//! ResourceQuota usage of objects, and which quota counts which object. Shared by quota admission and the quota
+//! controller so that both count alike.
 
 mod scopes;
 
@@ -10,28 +10,29 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
-use self::scopes::Face;
+use self::scopes::PodScopeAttributes;
 use crate::pods::is_terminal;
 use crate::quantity::{Format, Quantity};
-use crate::resources::{Amounts, pod_limits, pod_requests, taken};
+use crate::resources::{Amounts, effective_spec, pod_limits, pod_requests};
 
 pub use scopes::Scopes;
 
 const STORAGE_CLASS: &str = ".storageclass.storage.k8s.io/";
 const DEVICE_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
-/// What a request for all matching devices is charged with: no allocation can have more.
-const MOST_DEVICES: i64 = 32;
-/// A quota of one of these obliges every container to say how much it wants.
-const OBLIGING: [&str; 6] = ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
+/// The usage charged for `allocationMode: All`, which is the most that an allocation can have.
+const MAX_DEVICES_PER_CLAIM: i64 = 32;
+/// A quota on one of these requires every container to specify it.
+const REQUIRED_CONTAINER_RESOURCES: [&str; 6] =
+    ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 
-/// The kind whose objects an amount of a quota counts.
+/// The kind of object that a quota resource counts.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     Pods,
     Services,
     Claims,
     DeviceClaims,
-    /// Mere objects of a resource.
+    /// Object count of a resource.
     Objects {
         group: String,
         plural: String,
@@ -39,7 +40,7 @@ pub enum Source {
 }
 
 impl Source {
-    /// What the amount `name` of a quota counts; `None` when nothing does.
+    /// The source that the quota resource `name` counts, or `None` if there is none.
     pub fn of(name: &str) -> Option<Source> {
         let objects = |text: &str| {
             let (plural, group) = text.split_once('.').unwrap_or((text, ""));
@@ -82,7 +83,7 @@ fn is_compute(name: &str) -> bool {
     }
 }
 
-/// A resource of somebody else's making, such as a GPU.
+/// An extended resource, such as a GPU.
 fn is_extended(name: &str) -> bool {
     name.split_once('/').is_some_and(|(domain, _)| domain != "kubernetes.io" && !domain.ends_with(".kubernetes.io"))
 }
@@ -91,19 +92,19 @@ fn number(count: i64) -> Quantity {
     Quantity::new(count, Format::DecimalSi)
 }
 
-/// What a pod uses at `now`. Finished ones, and those overdue in their deletion, are but objects.
+/// A pod's usage at `now`. Terminal pods and pods past their deletion grace period count only as objects.
 pub fn of_pod(pod: &Pod, now: Timestamp) -> Amounts {
-    if is_terminal(pod) || overdue(pod).is_some_and(|end| end < now) { object() } else { of_living(pod) }
+    if is_terminal(pod) || overdue(pod).is_some_and(|end| end < now) { object() } else { active_pod_usage(pod) }
 }
 
-/// What a pod uses that is but an object.
+/// The usage of a pod that counts only as an object.
 fn object() -> Amounts {
     Amounts::from([("count/pods".to_owned(), number(1))])
 }
 
-fn of_living(pod: &Pod) -> Amounts {
+fn active_pod_usage(pod: &Pod) -> Amounts {
     let mut used = object();
-    let Some(spec) = taken(pod) else { return used };
+    let Some(spec) = effective_spec(pod) else { return used };
     used.insert("pods".into(), number(1));
     for (name, amount) in pod_requests(&spec) {
         if matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage") || name.starts_with("hugepages-") {
@@ -117,18 +118,19 @@ fn of_living(pod: &Pod) -> Amounts {
     used
 }
 
-/// All that quotas look at in a pod: little enough to be kept for each, so that not all of a namespace are read for each new one.
+/// The quota-relevant part of a pod. It is small enough to cache, which avoids reading all pods of a namespace for each
+/// new one.
 #[derive(Debug, Clone)]
 pub struct Extract {
-    face: Face,
+    face: PodScopeAttributes,
     used: Amounts,
     overdue: Option<Timestamp>,
 }
 
 impl Extract {
     pub fn of(pod: &Pod) -> Extract {
-        let used = if is_terminal(pod) { object() } else { of_living(pod) };
-        Extract { face: Face::of(pod), used, overdue: overdue(pod) }
+        let used = if is_terminal(pod) { object() } else { active_pod_usage(pod) };
+        Extract { face: PodScopeAttributes::of(pod), used, overdue: overdue(pod) }
     }
 
     /// [`of_pod`].
@@ -137,15 +139,14 @@ impl Extract {
     }
 }
 
-/// When a pod whose deletion has begun stops being counted, if it is still there then: its grace period after the
-/// time by which it should have gone.
+/// When a terminating pod stops being counted: its deletion timestamp plus its grace period.
 pub fn overdue(pod: &Pod) -> Option<Timestamp> {
     let marked = pod.metadata.deletion_timestamp.as_ref()?.0;
     let grace = pod.metadata.deletion_grace_period_seconds?;
     marked.checked_add(jiff::SignedDuration::from_secs(grace)).ok()
 }
 
-/// What a service uses.
+/// The quota usage of a Service.
 pub fn of_service(service: &Service) -> Amounts {
     let mut used = Amounts::from([("services".to_owned(), number(1)), ("count/services".to_owned(), number(1))]);
     let Some(spec) = &service.spec else { return used };
@@ -156,7 +157,7 @@ pub fn of_service(service: &Service) -> Amounts {
             used.insert("services.nodeports".into(), counted(ports().count()));
         }
         Some("LoadBalancer") => {
-            // Without allocation, only the ports that name one themselves have one.
+            // With `allocateLoadBalancerNodePorts: false`, only ports with an explicit `nodePort` use one.
             let all = spec.allocate_load_balancer_node_ports != Some(false);
             let node_ports = ports().filter(|port| all || port.node_port.is_some_and(|port| port != 0)).count();
             used.insert("services.nodeports".into(), counted(node_ports));
@@ -167,7 +168,7 @@ pub fn of_service(service: &Service) -> Amounts {
     used
 }
 
-/// What a claim of a volume uses.
+/// The quota usage of a PVC.
 pub fn of_claim(claim: &PersistentVolumeClaim) -> Amounts {
     let mut used = Amounts::from([
         ("persistentvolumeclaims".to_owned(), number(1)),
@@ -179,7 +180,7 @@ pub fn of_claim(claim: &PersistentVolumeClaim) -> Amounts {
     }
     let requested = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()?.get("storage"));
     let Some(requested) = requested.map(Quantity::of) else { return used };
-    // A failed expansion still holds what was given.
+    // After a failed expansion, the allocated size still counts.
     let given = claim.status.as_ref().and_then(|status| status.allocated_resources.as_ref()?.get("storage"));
     let storage = given.map_or(requested, |given| requested.max(Quantity::of(given)));
     let storage = if storage.is_integer() { storage } else { Quantity::new(storage.value(), storage.format()) };
@@ -196,13 +197,15 @@ fn storage_class(claim: &PersistentVolumeClaim) -> Option<&str> {
     annotated.or(named).map(String::as_str).filter(|class| !class.is_empty())
 }
 
-/// What a claim of devices uses.
+/// The quota usage of a ResourceClaim.
 pub fn of_device_claim(claim: &ResourceClaim) -> Amounts {
     let mut used = Amounts::from([("count/resourceclaims.resource.k8s.io".to_owned(), number(1))]);
     let amount = |mode: Option<&str>, count: Option<i64>| {
-        number(if mode == Some("All") { MOST_DEVICES } else { count.unwrap_or(1) })
+        number(if mode == Some("All") { MAX_DEVICES_PER_CLAIM } else { count.unwrap_or(1) })
     };
-    for request in crate::devices::wanted(claim).into_iter().flat_map(|devices| devices.requests.iter().flatten()) {
+    for request in
+        crate::devices::device_requests(claim).into_iter().flat_map(|devices| devices.requests.iter().flatten())
+    {
         if let Some(exact) = &request.exactly {
             let name = format!("{}{DEVICE_CLASS}", exact.device_class_name);
             *used.entry(name).or_default() += amount(exact.allocation_mode.as_deref(), exact.count);
@@ -218,7 +221,7 @@ pub fn of_device_claim(claim: &ResourceClaim) -> Amounts {
     used
 }
 
-/// What any other object uses: itself.
+/// The quota usage of any other object: an object count of one.
 pub fn of_object(group: &str, plural: &str) -> Amounts {
     let qualified = if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") };
     let mut used = Amounts::from([(format!("count/{qualified}"), number(1))]);
@@ -228,7 +231,7 @@ pub fn of_object(group: &str, plural: &str) -> Amounts {
     used
 }
 
-/// Upstream's complaint about a pod that leaves open what a quota with the amounts `hard` counts.
+/// Upstream's error for a pod that omits a resource that the quota's `hard` limits track.
 pub fn unspecified<'n>(hard: impl IntoIterator<Item = &'n str>, pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let pod_level = spec.resources.as_ref().filter(|own| own.requests.is_some() || own.limits.is_some());
@@ -236,9 +239,9 @@ pub fn unspecified<'n>(hard: impl IntoIterator<Item = &'n str>, pod: &Pod) -> Op
         return None;
     }
     let mut missing: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for name in hard.into_iter().filter(|name| OBLIGING.contains(name)) {
+    for name in hard.into_iter().filter(|name| REQUIRED_CONTAINER_RESOURCES.contains(name)) {
         for container in spec.containers.iter().chain(spec.init_containers.iter().flatten()) {
-            if !states(container, name) {
+            if !specifies_resource(container, name) {
                 missing.entry(name).or_default().insert(&container.name);
             }
         }
@@ -251,7 +254,7 @@ pub fn unspecified<'n>(hard: impl IntoIterator<Item = &'n str>, pod: &Pod) -> Op
     (!list.is_empty()).then(|| format!("must specify {}", list.join("; ")))
 }
 
-fn states(container: &Container, name: &str) -> bool {
+fn specifies_resource(container: &Container, name: &str) -> bool {
     let Some(resources) = &container.resources else { return false };
     let amounts = match name.split_once('.') {
         Some(("limits", _)) => &resources.limits,
@@ -297,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_is_resized_uses_the_most_of_what_it_wants_and_has() {
+    fn resizing_pod_uses_max_of_desired_and_actual() {
         let used = |wanted: &str, has: &str, conditions: serde_json::Value| {
             let amounts = |cpu: &str| json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
             let status = json!({"name": "c", "image": "", "imageID": "", "ready": true, "restartCount": 0,
@@ -316,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn services_count_the_ports_they_will_get() {
+    fn service_usage_counts_node_ports_to_be_allocated() {
         let service = |kind: &str, allocate: bool| -> Service {
             serde_json::from_value(json!({"spec": {"type": kind, "allocateLoadBalancerNodePorts": allocate,
                 "ports": [{"port": 1, "nodePort": 30001}, {"port": 2}]}}))
@@ -331,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_count_for_their_class() {
+    fn pvc_usage_counts_per_storage_class() {
         let claim: PersistentVolumeClaim = serde_json::from_value(json!({"spec": {"storageClassName": "fast",
             "resources": {"requests": {"storage": "1Gi"}}}}))
         .unwrap();
@@ -342,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn device_claims_count_for_their_class() {
+    fn resource_claim_usage_counts_per_device_class() {
         let claim: ResourceClaim = serde_json::from_value(json!({"spec": {"devices": {"requests": [
             {"name": "a", "exactly": {"deviceClassName": "gpu", "count": 2}},
             {"name": "b", "firstAvailable": [{"name": "x", "deviceClassName": "gpu", "count": 3},
@@ -354,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_has_its_source() {
+    fn maps_quota_resource_names_to_sources() {
         let objects = |group: &str, plural: &str| Source::Objects { group: group.into(), plural: plural.into() };
         for (name, source) in [
             ("pods", Some(Source::Pods)),
@@ -376,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn scopes_choose_pods() {
+    fn scopes_select_pods() {
         let spec = |value: serde_json::Value| -> Scopes {
             Scopes::of(&serde_json::from_value::<ResourceQuotaSpec>(value).unwrap())
         };
@@ -405,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_without_counted_amounts_are_named() {
+    fn reports_containers_missing_quota_resources() {
         let silent = pod(json!({"spec": {"containers": [{"name": "b"}, {"name": "a"}],
             "initContainers": [{"name": "i", "resources": {"limits": {"memory": "1"}}}]}}));
         let why = unspecified(["limits.memory", "cpu", "pods"], &silent);

@@ -1,11 +1,13 @@
-//! What pods refer to, by name. Pure; for servers, which let a node read that, and for nodes, whose own pods have to do without.
+//! The API objects that a pod references. Used for node authorization, and to reject static pods that reference API
+//! objects.
 
+pub use crate::compat::in_references::*;
 use std::collections::HashSet;
 
 use k8s_openapi::api::core::v1::{EnvFromSource, EnvVarSource, Pod, PodSpec, Volume, VolumeProjection};
 
-/// What a pod that a node runs of itself would need of the API, in upstream's words; nothing of it may be asked for by one.
-pub fn of_api(pod: &Pod) -> Option<&'static str> {
+/// The API objects that a pod references, in upstream's wording. A static pod may reference none.
+pub fn api_object_reference(pod: &Pod) -> Option<&'static str> {
     let spec = pod.spec.as_ref()?;
     let (mut whole, mut single) = environments(spec);
     let in_environment =
@@ -45,7 +47,7 @@ fn source_of_api(source: &VolumeProjection) -> Option<&'static str> {
     kinds.into_iter().find(|(is_it, _)| *is_it).map(|(_, name)| name)
 }
 
-/// The service account that a pod asks to run as, by either name of the field.
+/// The pod's service account, from `serviceAccountName` or the deprecated `serviceAccount`.
 pub fn account(spec: &PodSpec) -> Option<&str> {
     let fields = [&spec.service_account_name, &spec.service_account].into_iter().flatten();
     fields.map(String::as_str).find(|name| !name.is_empty())
@@ -72,7 +74,7 @@ fn projections(spec: &PodSpec) -> impl Iterator<Item = &VolumeProjection> {
     volumes(spec).filter_map(|volume| volume.projected.as_ref()).flat_map(|p| p.sources.iter().flatten())
 }
 
-/// What containers of any sort take their environment from: whole objects, and single keys.
+/// The `envFrom` and `valueFrom` sources of all containers of any type.
 fn environments(spec: &PodSpec) -> (impl Iterator<Item = &EnvFromSource>, impl Iterator<Item = &EnvVarSource>) {
     let containers = || spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let passing = || spec.ephemeral_containers.iter().flatten();
@@ -119,7 +121,7 @@ fn config_maps(spec: &PodSpec) -> impl Iterator<Item = &str> {
     in_environment.chain(projected).chain(mounted).map(String::as_str)
 }
 
-/// Ephemeral volumes have claims of their own, named after pod and volume.
+/// The pod's PVCs. The PVC of an ephemeral volume is named after the pod and the volume.
 fn claims<'p>(pod: &'p Pod, spec: &'p PodSpec) -> impl Iterator<Item = String> + 'p {
     let own = pod.metadata.name.as_deref().unwrap_or_default();
     volumes(spec).filter_map(move |volume| match &volume.persistent_volume_claim {
@@ -128,7 +130,7 @@ fn claims<'p>(pod: &'p Pod, spec: &'p PodSpec) -> impl Iterator<Item = String> +
     })
 }
 
-/// Claims of devices, by name, or made for this pod: from a template, or for its extended resources.
+/// The pod's ResourceClaims: referenced by name, generated from a template, or created for its extended resources.
 fn device_claims<'p>(pod: &'p Pod, spec: &'p PodSpec) -> impl Iterator<Item = String> + 'p {
     let claims = move || spec.resource_claims.iter().flatten();
     let named = claims().filter_map(|claim| claim.resource_claim_name.clone());
@@ -149,13 +151,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_node_runs_by_itself_needs_nothing_of_the_api() {
+    fn static_pods_may_not_reference_api_objects() {
         let needs = |spec: Value| {
             let mut spec = spec;
             if spec["containers"].is_null() {
                 spec["containers"] = json!([{"name": "c"}]);
             }
-            of_api(&serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap())
+            api_object_reference(&serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap())
         };
         let volume = |source: Value| {
             let mut volume = source;
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn of_the_claims_in_a_status_those_of_templates_count() {
+    fn status_claims_count_only_if_generated_from_templates() {
         let claims =
             json!([{"name": "a", "resourceClaimTemplateName": "t"}, {"name": "b", "resourceClaimName": "own"}]);
         let made = json!([{"name": "a", "resourceClaimName": "p-a"}, {"name": "b", "resourceClaimName": "other"}]);

@@ -3,8 +3,9 @@
 //! The rule of upstream's `component-helpers/resource`: containers and sidecars run together; an init container runs
 //! with the sidecars started before it; the pod needs the larger of both, plus its overhead.
 
-mod taken;
+mod effective_requests;
 
+pub use crate::compat::in_resources::*;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
@@ -14,7 +15,7 @@ use serde_json::Value;
 use crate::decode::decode_ref;
 use crate::quantity::Quantity;
 
-pub use taken::taken;
+pub use effective_requests::effective_spec;
 
 /// Amounts by resource name.
 pub type Amounts = BTreeMap<String, Quantity>;
@@ -41,7 +42,7 @@ pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
-/// Containers that say nothing of a resource count with what is `missing` then.
+/// `missing` supplies the amounts for containers that omit a resource.
 fn effective(
     spec: &PodSpec,
     of: impl Fn(&ResourceRequirements) -> Option<&BTreeMap<String, Wire>>,
@@ -89,7 +90,7 @@ pub fn pod_requests(spec: &PodSpec) -> Amounts {
     pod_requests_or(spec, &Amounts::new())
 }
 
-/// The same, where containers that do not ask for a resource are taken to ask for what is `missing`.
+/// Like [`pod_requests`], but a container that does not request a resource gets the amount in `missing`.
 pub fn pod_requests_or(spec: &PodSpec, missing: &Amounts) -> Amounts {
     let mut sum = effective(spec, |r| r.requests.as_ref(), missing);
     sum.extend(amounts(spec.resources.as_ref().and_then(|r| r.requests.as_ref())));
@@ -110,10 +111,10 @@ pub fn pod_limits(spec: &PodSpec) -> Amounts {
     sum
 }
 
-/// Requests and limits of a pod as servers show it, those that its containers still have included; `None` when it is no pod.
+/// The requests and limits of a JSON pod, including those still in effect during a resize. `None` if it is not a pod.
 pub fn of_object(pod: &Value) -> Option<[Amounts; 2]> {
     let pod: Pod = decode_ref(pod).ok()?;
-    let spec = taken(&pod)?;
+    let spec = effective_spec(&pod)?;
     Some([pod_requests(&spec), pod_limits(&spec)])
 }
 
@@ -134,8 +135,8 @@ impl QosClass {
         }
     }
 
-    /// Guaranteed when every container limits cpu and memory and requests just that; best effort when none asks
-    /// for either.
+    /// Guaranteed if every container has CPU and memory limits and equal requests. BestEffort if no container sets
+    /// either resource.
     pub fn of(spec: &PodSpec) -> Self {
         let pod_level = spec.resources.as_ref().filter(|r| r.requests.is_some() || r.limits.is_some());
         let all: Vec<Option<&ResourceRequirements>> = match pod_level {

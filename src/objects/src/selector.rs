@@ -103,7 +103,7 @@ impl Requirement {
 
     /// Whether a label with this value (or its absence) satisfies the condition.
     pub fn matches(&self, value: Option<&str>) -> bool {
-        // A selector may name thousands, and is asked about every object.
+        // A selector may list thousands of values and is matched against every object.
         let listed = |value: &str| self.values.binary_search_by(|one| one.as_str().cmp(value)).is_ok();
         let number = |text: &str| text.parse::<i64>().ok();
         match self.operator {
@@ -304,14 +304,14 @@ mod tests {
     }
 
     #[test]
-    fn white_space_of_other_kinds_is_no_white_space() {
+    fn non_ascii_whitespace_is_not_a_separator() {
         for text in ["\u{c}", "a=b,\u{c}", "a\u{c}", "a in (\u{c})", "\u{a0}"] {
             assert!(Selector::parse(text).is_err(), "{text:?}");
         }
     }
 
     #[test]
-    fn broken_strings_are_explained() {
+    fn reports_parse_errors() {
         for (text, expected) in [
             ("x=a||y=b", "key: Invalid value"),
             ("a in b", "found 'b', expected: '('"),

@@ -1,5 +1,4 @@
-//! The objects of the volume snapshot API (`snapshot.storage.k8s.io/v1`), which are custom resources: of their fields those
-//! that rk reads or writes.
+//! Volume snapshot API types (`snapshot.storage.k8s.io/v1`), limited to the fields that rk uses.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +10,10 @@ use crate::custom_resources::custom_resources;
 
 pub const GROUP: &str = "snapshot.storage.k8s.io";
 pub const API_VERSION: &str = "snapshot.storage.k8s.io/v1";
-/// Finalizer of a content: its snapshot is there, or a driver's sidecar has not seen to the data yet.
+/// Finalizer on a VolumeSnapshotContent while its VolumeSnapshot exists or the CSI sidecar has not cleaned up the data.
 pub const HOLDS_CONTENT: &str = "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";
 
-/// What a user asks for.
+/// A user's request for a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct VolumeSnapshot {
@@ -37,7 +36,7 @@ pub struct SnapshotSpec {
 pub struct SnapshotSource {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub persistent_volume_claim_name: Option<String>,
-    /// A snapshot that was there before.
+    /// A pre-provisioned snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_snapshot_content_name: Option<String>,
 }
@@ -54,7 +53,7 @@ pub struct SnapshotStatus {
     /// A quantity: text or a number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore_size: Option<Value>,
-    /// The group that it was taken with.
+    /// The group snapshot that this snapshot is part of.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volume_group_snapshot_name: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -70,7 +69,7 @@ pub struct SnapshotError {
     pub time: Option<String>,
 }
 
-/// What there is of it in storage.
+/// The snapshot in the storage system.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct VolumeSnapshotContent {
@@ -125,7 +124,7 @@ pub struct ContentStatus {
     pub creation_time: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready_to_use: Option<bool>,
-    /// Bytes that a volume made of it has at least.
+    /// Minimum size in bytes of a restored volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore_size: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -134,7 +133,7 @@ pub struct ContentStatus {
     pub error: Option<SnapshotError>,
 }
 
-/// How snapshots are made.
+/// The driver and parameters with which snapshots are taken.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct VolumeSnapshotClass {
@@ -146,7 +145,7 @@ pub struct VolumeSnapshotClass {
 }
 
 impl VolumeSnapshotContent {
-    /// Whether it is this snapshot's. Snapshots name contents, and so could name those of others.
+    /// Whether the content is bound to this snapshot. A snapshot alone could name another user's content.
     pub fn is_of(&self, snapshot: &VolumeSnapshot) -> bool {
         let (owner, meta) = (&self.spec.volume_snapshot_ref, &snapshot.metadata);
         let uid = owner.uid.as_deref().filter(|uid| !uid.is_empty());
@@ -170,7 +169,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_content_belongs_to_the_snapshot_that_it_names() {
+    fn content_belongs_to_the_referenced_snapshot() {
         let content = |uid: Option<&str>| -> VolumeSnapshotContent {
             let owner = json!({"namespace": "a", "name": "s", "uid": uid});
             serde_json::from_value(json!({"spec": {"volumeSnapshotRef": owner}})).unwrap()
@@ -183,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn contents_are_written_as_the_definition_has_them() {
+    fn content_serializes_as_the_crd_specifies() {
         let content = VolumeSnapshotContent {
             api_version: API_VERSION.into(),
             kind: VolumeSnapshotContent::KIND.into(),

@@ -105,21 +105,21 @@ struct Body {
     status: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     message: String,
-    /// A [`Reason`], or words of an admission webhook's own.
+    /// A [`Reason`], or a custom reason from an admission webhook.
     #[serde(skip_serializing_if = "String::is_empty")]
     reason: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     details: Option<Details>,
     code: u16,
-    /// Goes out as `metadata.continue`.
+    /// Serialized as `metadata.continue`.
     #[serde(skip)]
     continue_token: String,
-    /// Goes out as `metadata.resourceVersion`.
+    /// Serialized as `metadata.resourceVersion`.
     #[serde(skip)]
     resource_version: String,
 }
 
-/// A failed (or, rarely, successful) answer of the API. Cheap to move: one pointer.
+/// A failure (or, rarely, success) response of the API. It is one pointer, so it is cheap to move.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(transparent)]
 pub struct Status(Box<Body>);
@@ -165,20 +165,20 @@ impl Status {
         Self::failure(code, reason, message, Some(details(resource, name)))
     }
 
-    /// The answer to a delete that removed the object at once.
+    /// The response to a delete that removed the object immediately.
     pub fn deleted(resource: Qualified<'_>, name: &str, uid: &str) -> Self {
         let details = Details { uid: uid.to_owned(), ..details(resource, name) };
         Self(Box::new(Body { status: "Success".to_owned(), details: Some(details), code: 200, ..Body::default() }))
     }
 
-    /// With the revision of what was done.
+    /// Sets the resource version of the completed operation.
     #[must_use]
     pub fn with_resource_version(mut self, version: &str) -> Self {
         version.clone_into(&mut self.0.resource_version);
         self
     }
 
-    /// A bare success, as `deletecollection` and binding answer.
+    /// A plain success response, as returned by `deletecollection` and binding.
     pub fn success(code: u16) -> Self {
         Self(Box::new(Body { status: "Success".to_owned(), code, ..Body::default() }))
     }
@@ -187,7 +187,7 @@ impl Status {
         Self::on(404, Reason::NotFound, resource, name, format!("{resource} {} not found", quote(name)))
     }
 
-    /// The answer for a path that names no resource at all.
+    /// The response for a path that matches no resource.
     pub fn unknown_path() -> Self {
         let message = "the server could not find the requested resource".to_owned();
         Self::failure(404, Reason::NotFound, message, Some(Details::default()))
@@ -240,7 +240,7 @@ impl Status {
         Self::failure(401, Reason::Unauthorized, "Unauthorized".to_owned(), None)
     }
 
-    /// Admission, or a rule of the kind, refuses. `name` may be empty.
+    /// The request was denied by admission or by a rule of the kind. `name` may be empty.
     pub fn forbidden(resource: Qualified<'_>, name: &str, why: &str) -> Self {
         let message = match (resource.name, name) {
             ("", _) => format!("forbidden: {why}"),
@@ -261,13 +261,14 @@ impl Status {
         Self::failure(410, Reason::Expired, message.into(), None)
     }
 
-    /// [`Status::expired`] with the wording watchers know: the revision asked for and the oldest one kept.
+    /// [`Status::expired`] with the message that watch clients expect: the requested revision and the oldest retained
+    /// one.
     pub fn too_old(requested: u64, oldest: u64) -> Self {
         Self::expired(format!("too old resource version: {requested} ({oldest})"))
     }
 
-    /// A list's continue token points at a compacted revision. `token` goes on from the same place in whatever state
-    /// is the newest then.
+    /// A list's continue token refers to a compacted revision. `token` continues from the same key at the latest
+    /// revision.
     pub fn continue_expired(token: String) -> Self {
         let mut status = Self::expired(
             "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.",
@@ -276,7 +277,7 @@ impl Status {
         status
     }
 
-    /// A revision from the future was asked for.
+    /// The requested revision is newer than the current one.
     pub fn too_large_revision(requested: u64, current: u64) -> Self {
         let message = format!("Too large resource version: {requested}, current: {current}");
         let cause = Cause {
@@ -299,7 +300,7 @@ impl Status {
         Self::failure(504, Reason::Timeout, format!("Timeout: {message}"), Some(details))
     }
 
-    /// The HTTP method means nothing on this path.
+    /// The HTTP method is not allowed on this path.
     pub fn method_not_on_path() -> Self {
         let message = "the server does not allow this method on the requested resource".to_owned();
         Self::failure(405, Reason::MethodNotAllowed, message, Some(Details::default()))
@@ -333,12 +334,12 @@ impl Status {
         Self::failure(500, Reason::InternalError, format!("Internal error occurred: {error}"), Some(details))
     }
 
-    /// A failure whose parts were made elsewhere (an admission webhook's answer, another server's).
+    /// A failure with a code, reason and message from elsewhere, such as an admission webhook or another server.
     pub fn custom(code: u16, reason: Reason, message: impl Into<String>) -> Self {
         Self::failure(code, reason, message.into(), None)
     }
 
-    /// The same failure for another reason.
+    /// Replaces the reason.
     #[must_use]
     pub fn with_reason(mut self, code: u16, reason: Reason) -> Self {
         self.0.code = code;
@@ -376,7 +377,7 @@ impl Status {
         self.0.details.as_ref()
     }
 
-    /// Seconds for the `Retry-After` header, when the client should come again.
+    /// Seconds for the `Retry-After` header.
     pub fn retry_after(&self) -> Option<u32> {
         self.0.details.as_ref().map(|d| d.retry_after_seconds).filter(|s| *s > 0)
     }
@@ -389,9 +390,9 @@ impl Status {
         self.reason() == Reason::Conflict
     }
 
-    /// The bytes to answer with.
+    /// The JSON response body.
     pub fn to_json(&self) -> Vec<u8> {
-        // A struct of strings and numbers always serializes; an empty body is still a valid HTTP answer.
+        // A struct of strings and numbers always serializes. An empty body would still be a valid HTTP response.
         serde_json::to_vec(self).unwrap_or_default()
     }
 }

@@ -1,11 +1,12 @@
-//! What a kind does with its objects: decoding, defaults, preparation, validation, columns, scale, deletion.
+//! Per-kind behaviour, like upstream's REST strategies: decoding, defaulting, preparation, validation, columns, scale
+//! and deletion.
 //!
-//! The API server's generic verbs call a [`Strategy`] and nothing else about a kind. At this seam objects are
-//! `serde_json::Value`; inside, built-in kinds are typed ([`typed`]). No clock, no randomness, no I/O: time, the
-//! new object's UID and the random name suffix come in a [`Context`].
+//! The API server's generic handlers use only [`Strategy`], which passes objects as `serde_json::Value`; built-in kinds
+//! are typed internally ([`typed`]). Strategies do no I/O: the time, the UID and the random name suffix come from
+//! [`Context`].
 //!
-//! Order of calls for a create: [`Strategy::draft`] → mutating admission → [`Strategy::finish`] → validating
-//! admission → store. For an update: the same with [`Strategy::revise`] for `finish`. For a delete: [`deletion::before_delete`].
+//! A create calls [`Strategy::draft`] → mutating admission → [`Strategy::finish`] → validating admission → store. An
+//! update calls [`Strategy::revise`] instead of `finish`. A delete calls [`deletion::before_delete`].
 
 pub mod admission;
 pub mod apps;
@@ -28,6 +29,7 @@ pub mod scheduling;
 pub mod storage;
 pub mod typed;
 
+pub use crate::compat::in_strategy::*;
 use std::sync::{Mutex, PoisonError};
 
 pub use jiff::Timestamp;
@@ -40,7 +42,7 @@ pub use registry::{check_view, fields_of, for_kind, strategy_for};
 use crate::columns::{Column, definitions};
 use crate::status::{Qualified, Status};
 
-/// What a strategy has to know about the request.
+/// The request context for a strategy.
 #[derive(Debug, Clone, Copy)]
 pub struct Context<'a> {
     /// Namespace of the request path; `None` for a cluster-scoped kind.
@@ -53,7 +55,7 @@ pub struct Context<'a> {
     /// Five random characters for `generateName` (see [`crate::names::suffix`]).
     pub name_suffix: &'a str,
     pub user: Option<&'a User>,
-    /// Takes what is to be told of an object that passes all the same.
+    /// Collects warnings for the client.
     pub warnings: Option<&'a Mutex<Vec<String>>>,
 }
 
@@ -74,7 +76,7 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Who makes the request; certificate signing requests record it.
+/// The requesting user, which CSRs record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct User {
     pub name: String,
@@ -100,9 +102,9 @@ pub enum Part {
     Finalize,
 }
 
-/// Facts of a kind that generic code asks for.
+/// Static properties of a kind that generic code needs.
 #[derive(Debug, Clone, Copy)]
-pub struct Facts {
+pub struct KindProperties {
     pub group: &'static str,
     pub version: &'static str,
     pub kind: &'static str,
@@ -113,11 +115,11 @@ pub struct Facts {
     pub allow_create_on_update: bool,
     /// Whether PUT without a resourceVersion overwrites.
     pub allow_unconditional_update: bool,
-    /// Whether an update of the status leaves all metadata as they are.
+    /// Whether a status update leaves all metadata unchanged.
     pub status_is_apart: bool,
 }
 
-impl Facts {
+impl KindProperties {
     pub fn qualified_resource(&self) -> Qualified<'static> {
         Qualified::new(self.group, self.resource)
     }
@@ -133,22 +135,22 @@ pub struct SelectableField {
     pub label: &'static str,
     /// Steps from the root of the object as it is stored.
     pub path: &'static [&'static str],
-    /// What to take when the field is absent.
+    /// The value to use when the field is absent.
     pub absent: Absent,
 }
 
-/// What stands for a field that is not there.
+/// The fallback for an absent field.
 #[derive(Debug, Clone, Copy)]
 pub enum Absent {
     Text(&'static str),
-    /// The field at this path, if that is there.
+    /// The field at this path, if present.
     Field(&'static [&'static str]),
 }
 
-/// How a kind wants to be deleted.
+/// Whether and how a kind is deleted gracefully.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Grace {
-    /// The kind knows no graceful deletion: it goes at once (finalizers aside).
+    /// The kind has no graceful deletion. The object is removed immediately unless it has finalizers.
     Immediate,
     /// Wait so many seconds; 0 removes the object now.
     Seconds(i64),
@@ -157,7 +159,7 @@ pub enum Grace {
 /// All that generic API code needs of a kind. Implemented by [`typed::Typed`] for built-in kinds and by the API
 /// server for custom resources.
 pub trait Strategy: Send + Sync {
-    fn facts(&self) -> &Facts;
+    fn facts(&self) -> &KindProperties;
 
     /// Checks types, drops unknown fields, brings quantities into canonical form, applies defaults.
     ///
@@ -172,7 +174,7 @@ pub trait Strategy: Send + Sync {
     /// `Invalid` with every refused field, or `BadRequest`.
     fn create(&self, object: Value, context: &Context<'_>) -> Result<Value, Status>;
 
-    /// [`Strategy::decode`], where the draft keeps what the object was read as.
+    /// [`Strategy::decode`] into a draft that retains the typed object.
     ///
     /// # Errors
     /// Those of [`Strategy::decode`].
@@ -180,7 +182,7 @@ pub trait Strategy: Send + Sync {
         self.decode(object).map(Draft::from)
     }
 
-    /// [`Strategy::create`] of a draft, which is what to store then.
+    /// [`Strategy::create`] for a draft. The result is the draft to store.
     ///
     /// # Errors
     /// Those of [`Strategy::create`].
@@ -206,7 +208,7 @@ pub trait Strategy: Send + Sync {
     /// Fields that a field selector may name, `metadata.name` and `metadata.namespace` included.
     fn selectable_fields(&self) -> &[SelectableField];
 
-    /// The Table's columns, Name first; of custom kinds that one alone.
+    /// The Table's columns, Name first. For custom kinds this is only Name.
     fn columns(&self) -> &[Column];
 
     /// All columns, as the Table describes them.
@@ -222,13 +224,13 @@ pub trait Strategy: Send + Sync {
         serde_json::from_slice(json).map(|object| self.cells(&object, now)).unwrap_or_default()
     }
 
-    /// The grace a delete of `object` gets when the client asked for `requested` seconds.
+    /// The grace period for deleting `object` when the client requested `requested` seconds.
     fn grace(&self, object: &Value, requested: Option<i64>) -> Grace {
         let (_, _) = (object, requested);
         Grace::Immediate
     }
 
-    /// What becomes of dependents when a delete does not say.
+    /// The propagation policy of a delete that does not specify one.
     fn default_propagation(&self) -> Propagation {
         Propagation::Background
     }

@@ -1,5 +1,4 @@
-//! The objects of Traefik (`traefik.io`) that people have beside their Ingresses, which are custom resources: of their fields those
-//! that rk reads.
+//! Traefik's custom resource types (`traefik.io`), limited to the fields that rk reads.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +26,7 @@ pub struct IngressRoute {
     pub spec: IngressRouteSpec,
 }
 
-/// Of connections. What it says is a part of what an [`IngressRoute`] can say.
+/// A TCP route. Its spec is a subset of an [`IngressRoute`]'s.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct IngressRouteTCP {
@@ -35,7 +34,7 @@ pub struct IngressRouteTCP {
     pub spec: IngressRouteSpec,
 }
 
-/// The same, of datagrams.
+/// A UDP route.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct IngressRouteUDP {
@@ -43,7 +42,7 @@ pub struct IngressRouteUDP {
     pub spec: IngressRouteSpec,
 }
 
-/// Which TLS clients come by, as it was written.
+/// TLS settings for clients, unparsed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TLSOption {
@@ -51,7 +50,7 @@ pub struct TLSOption {
     pub spec: Value,
 }
 
-/// Certificates for whoever asks for a host without one, as it was written.
+/// The default certificates for hosts without their own, unparsed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TLSStore {
@@ -66,7 +65,7 @@ pub struct IngressRouteSpec {
     pub entry_points: Vec<String>,
     pub routes: Vec<Rule>,
     pub tls: Option<Tls>,
-    /// As it was written, like all that is a [`Value`] here.
+    /// Unparsed, like every [`Value`] here.
     pub parent_refs: Value,
 }
 
@@ -81,18 +80,18 @@ pub struct Rule {
     pub middlewares: Vec<Named>,
 }
 
-/// Where requests go.
+/// A backend.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Target {
     pub name: String,
-    /// `Service` without it.
+    /// Default: `Service`.
     pub kind: Option<String>,
     pub namespace: Option<String>,
     /// A number or a name.
     pub port: Value,
     pub scheme: Option<String>,
-    /// 1 without it.
+    /// Default: 1.
     pub weight: Option<u32>,
     pub pass_host_header: Option<bool>,
     pub sticky: Value,
@@ -110,7 +109,7 @@ pub struct Named {
 pub struct Tls {
     pub secret_name: Option<String>,
     pub cert_resolver: Option<String>,
-    /// Of connections: pods have the certificate.
+    /// TCP only: the backend terminates TLS.
     pub passthrough: bool,
     pub options: Value,
 }
@@ -119,11 +118,11 @@ pub struct Tls {
 #[serde(default)]
 pub struct Middleware {
     pub metadata: ObjectMeta,
-    /// By kind, such as `stripPrefix`, what it is to do.
+    /// The configuration by middleware type, such as `stripPrefix`.
     pub spec: BTreeMap<String, Value>,
 }
 
-/// The same, of connections.
+/// A TCP middleware.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MiddlewareTCP {

@@ -2,7 +2,6 @@
 //!
 //! Every function writes to [`Errors`] in upstream's order and wording. Kinds' strategies call these.
 
-pub mod callout;
 pub mod conditions;
 pub mod devices;
 pub mod labels;
@@ -10,10 +9,12 @@ pub mod metadata;
 pub mod pod;
 pub mod resources;
 pub mod service;
-pub(crate) mod sources;
 pub mod storage;
+pub(crate) mod volume_sources;
+pub mod webhook_client_config;
 pub mod workloads;
 
+pub use crate::compat::in_validation::*;
 use crate::field::{BadValue, Errors, Path};
 use crate::names::Messages;
 
@@ -47,7 +48,7 @@ pub fn immutable<T: PartialEq + serde::Serialize>(errors: &mut Errors, path: &Pa
     }
 }
 
-/// A value as it stands in a message: strings quoted, scalars bare, the rest JSON.
+/// Formats a value for a message: strings quoted, scalars bare, the rest as JSON.
 pub fn shown<T: serde::Serialize>(value: &T) -> BadValue {
     match serde_json::to_value(value) {
         Ok(serde_json::Value::String(text)) => BadValue::from(&text),
@@ -56,7 +57,7 @@ pub fn shown<T: serde::Serialize>(value: &T) -> BadValue {
     }
 }
 
-/// A closed set of texts.
+/// Checks that `value` is one of the supported values.
 pub fn one_of(errors: &mut Errors, path: &Path<'_>, value: &str, supported: &[&str]) {
     if !supported.contains(&value) {
         errors.not_supported(path, value, supported);
@@ -96,7 +97,7 @@ mod tests {
 
     use super::*;
 
-    /// What is wrong with objects whose lists are so long.
+    /// The validation errors of objects with lists of this length.
     fn faults(length: usize) -> Vec<String> {
         let names: Vec<String> = (0..length).map(|n| format!("v{n}")).collect();
         let each = |make: fn(&String) -> Value| Value::from_iter(names.iter().map(make));
@@ -110,17 +111,17 @@ mod tests {
         let pod: Pod = serde_json::from_value(pod).unwrap();
         let mut errors = Errors::default();
         pod::update::update(&mut errors, &pod, &pod);
-        callout::review_versions(&mut errors, &Path::root("versions"), &names, "");
+        webhook_client_config::review_versions(&mut errors, &Path::root("versions"), &names, "");
         let meta = ObjectMeta { finalizers: Some(names), ..ObjectMeta::default() };
         metadata::no_new_finalizers(&mut errors, &Path::root("finalizers"), &meta, &meta);
         errors.as_slice().iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn the_longest_lists_are_looked_through_once() {
+    fn long_lists_are_validated_in_linear_time() {
         let begun = Instant::now();
         assert_eq!(faults(30_000), faults(2));
-        // Two seconds, or more than a minute when each item is compared with each.
+        // Takes two seconds. A quadratic algorithm would take over a minute.
         assert!(begun.elapsed().as_secs() < 30, "{:?}", begun.elapsed());
     }
 }

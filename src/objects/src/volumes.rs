@@ -1,8 +1,9 @@
-//! What binds persistent volumes and claims to each other: the annotations that binder, scheduler and provisioners talk by,
-//! and which volume suits which claim. And how nodes and attachments call the volumes of storage drivers.
+//! PersistentVolume binding: the annotations shared by the binder, the scheduler and provisioners, volume matching, and
+//! the names of CSI volumes and attachments.
 //!
-//! Pure. The binder (`controllers::volumes`) and the scheduler decide by the same rules, or they would undo each other's work.
+//! The binder (`controllers::volumes`) and the scheduler must use the same rules, or they would undo each other's work.
 
+pub use crate::compat::in_volumes::*;
 use std::cmp::Reverse;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -16,44 +17,44 @@ use crate::quantity::Quantity;
 use crate::selector::Selector;
 use crate::snapshots;
 
-/// On a claim: it has been bound once, and is never bound anew.
+/// On a PVC: it has been bound and is never rebound.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// On a volume or claim: the binder chose its partner, not the user.
+/// On a PV or PVC: the controller, not the user, chose the binding.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// On a volume: who made it.
+/// On a PV: the provisioner that created it.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// On a volume: the CSI driver that has taken it over.
+/// On a PV: the CSI driver that it was migrated to.
 pub const MIGRATED_TO: &str = "pv.kubernetes.io/migrated-to";
 /// On a claim: the node its first pod is to run on. The provisioner removes it when it cannot serve that node.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// On a claim: who is to make a volume for it. Provisioners look at either name.
+/// On a PVC: the provisioner that should create its volume. Provisioners read either annotation.
 pub const PROVISIONERS: [&str; 2] =
     ["volume.beta.kubernetes.io/storage-provisioner", "volume.kubernetes.io/storage-provisioner"];
-/// On a volume that was made larger: the size that its file system still has.
+/// On an expanded PV: the size of its file system before the resize.
 pub const SIZE_BEFORE: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
-/// The provisioner of classes whose volumes people make.
+/// The provisioner of classes with manually created volumes.
 pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 const DEFAULT_CLASS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 
-/// Before a storage driver's name, in that of a volume.
-const OF_DRIVER: &str = "kubernetes.io/csi/";
+/// Precedes the driver name in a unique volume name.
+const CSI_VOLUME_PREFIX: &str = "kubernetes.io/csi/";
 
-/// What a node's status calls a storage driver's volume.
+/// The name of a CSI volume in a Node's status.
 pub fn unique_name(driver: &str, handle: &str) -> String {
-    format!("{OF_DRIVER}{driver}^{handle}")
+    format!("{CSI_VOLUME_PREFIX}{driver}^{handle}")
 }
 
-/// The name of the object that attaches a storage driver's volume to a node.
+/// The name of the VolumeAttachment for a CSI volume on a node.
 pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     format!("csi-{:x}", Sha256::digest(format!("{handle}{driver}{node}")))
 }
 
-/// The same of a volume by its [`unique_name`]. `None`: it is of another kind.
+/// The VolumeAttachment name for a [`unique_name`], or `None` if it is not a CSI volume.
 pub fn attachment_of(unique: &str, node: &str) -> Option<String> {
-    let (driver, handle) = unique.strip_prefix(OF_DRIVER)?.split_once('^')?;
+    let (driver, handle) = unique.strip_prefix(CSI_VOLUME_PREFIX)?.split_once('^')?;
     Some(attachment_name(driver, handle, node))
 }
 
@@ -61,15 +62,16 @@ pub fn annotation<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     meta.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
-/// The class a claim asks for: none at all, or expressly the empty one, which no default replaces.
-pub fn asked_class(claim: &PersistentVolumeClaim) -> Option<&str> {
+/// The storage class that a PVC requests. An explicit empty class differs from `None`: the default class does not
+/// replace it.
+pub fn requested_class(claim: &PersistentVolumeClaim) -> Option<&str> {
     let named = || claim.spec.as_ref()?.storage_class_name.as_deref();
     annotation(&claim.metadata, CLASS).or_else(named)
 }
 
 /// The class of a claim, empty where it has none.
 pub fn class_of(claim: &PersistentVolumeClaim) -> &str {
-    asked_class(claim).unwrap_or_default()
+    requested_class(claim).unwrap_or_default()
 }
 
 /// The class of a volume, empty where it has none.
@@ -78,40 +80,41 @@ pub fn class_of_volume(volume: &PersistentVolume) -> &str {
     annotation(&volume.metadata, CLASS).or_else(named).unwrap_or_default()
 }
 
-/// The volume that a claim names, by its user's wish or because it is bound.
+/// The PVC's `spec.volumeName`, set by the user or by binding.
 pub fn volume_of(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
 }
 
-/// Whether a claim is bound for good.
+/// Whether the PVC's binding is complete.
 pub fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     volume_of(claim).is_some() && annotation(&claim.metadata, BIND_COMPLETED).is_some()
 }
 
-/// Whether pods can use a claim: it is bound, and its status says so. Nodes go by the status, which is written last.
+/// Whether the PVC is bound and its status reports that. Nodes rely on the status, which is written last.
 pub fn is_ready(claim: &PersistentVolumeClaim) -> bool {
     is_bound(claim) && claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound")
 }
 
-/// Whether the class leaves binding to the scheduler, which knows the claim's first pod.
+/// Whether the class has `volumeBindingMode: WaitForFirstConsumer`.
 pub fn waits_for_consumer(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
 }
 
-/// Whether a claim begins with the data of another one, or of a snapshot. What other sources mean, their populators know.
+/// Whether the PVC is cloned from another PVC or restored from a snapshot. Volume populators handle other data sources.
 pub fn is_copy(claim: &PersistentVolumeClaim) -> bool {
     let source = claim.spec.as_ref().and_then(|spec| spec.data_source_ref.as_ref());
     let kind = source.map(|source| (source.api_group.as_deref().unwrap_or_default(), source.kind.as_str()));
     matches!(kind, Some(("", "PersistentVolumeClaim") | (snapshots::GROUP, "VolumeSnapshot")))
 }
 
-/// Whether a claim gets its volume only when its first pod has a node. A copy by the built-in provisioner is where its source is, and comes
-/// before: else the pod's other claims could get their volumes on another node, and it would never run.
+/// Whether a PVC is bound only after its first pod is scheduled. A clone by the built-in provisioner is bound
+/// immediately, on its source's node; otherwise the pod's other PVCs could be bound on another node and the pod would
+/// never run.
 pub fn awaits_consumer(claim: &PersistentVolumeClaim, class: &StorageClass) -> bool {
     waits_for_consumer(class) && !(class.provisioner == PROVISIONER && is_copy(claim))
 }
 
-/// Of the classes marked as default the newest; of equals the first by name.
+/// The newest default class. Ties are broken by name.
 pub fn default_class<'a>(classes: impl IntoIterator<Item = &'a StorageClass>) -> Option<&'a str> {
     let marked = |class: &&StorageClass| {
         DEFAULT_CLASS.iter().any(|key| annotation(&class.metadata, key).is_some_and(|value| value == "true"))
@@ -123,7 +126,7 @@ pub fn default_class<'a>(classes: impl IntoIterator<Item = &'a StorageClass>) ->
     classes.into_iter().filter(marked).max_by_key(rank)?.metadata.name.as_deref()
 }
 
-/// What a claim asks for.
+/// The storage size that the PVC requests.
 pub fn requested(claim: &PersistentVolumeClaim) -> Quantity {
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     requests.and_then(|requests| requests.get("storage")).map(Quantity::of).unwrap_or_default()
@@ -134,7 +137,7 @@ pub fn capacity(volume: &PersistentVolume) -> Quantity {
     capacity.and_then(|capacity| capacity.get("storage")).map(Quantity::of).unwrap_or_default()
 }
 
-/// Whether a volume is bound to, or kept for, this very claim. One kept by name alone is for any claim of that name.
+/// Whether the PV is bound or pre-bound to this PVC. A `claimRef` without a UID matches any PVC of that name.
 pub fn belongs_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let Some(owner) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return false };
     let uid = owner.uid.as_deref().filter(|uid| !uid.is_empty());
@@ -143,7 +146,7 @@ pub fn belongs_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> b
         && uid.is_none_or(|uid| claim.metadata.uid.as_deref() == Some(uid))
 }
 
-/// Whether claim and volume are bound to each other. What a claim names is its user's wish, and may be anybody's volume.
+/// Whether the PVC and PV are bound to each other. `spec.volumeName` alone could name another user's volume.
 pub fn are_bound(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let uid = owner.and_then(|owner| owner.uid.as_deref()).filter(|uid| !uid.is_empty());
@@ -154,14 +157,14 @@ pub fn is_claimed(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_some())
 }
 
-/// Whether one is a file system and the other a device.
+/// Whether the volume modes (Filesystem or Block) of the PV and the PVC differ.
 pub fn modes_differ(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let mode = |mode: Option<&String>| mode.map_or("Filesystem", String::as_str).to_owned();
     let of_volume = mode(volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_ref()));
     of_volume != mode(claim.spec.as_ref().and_then(|spec| spec.volume_mode.as_ref()))
 }
 
-/// Why a volume that the claim names cannot be its volume, in upstream's words.
+/// Why the PV that the PVC names cannot be bound to it, in upstream's words.
 pub fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<String> {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let fixed = |text: &str| Some(text.to_owned());
@@ -196,20 +199,20 @@ fn extra_modes(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Opti
     wants.iter().all(|mode| has.contains(mode)).then(|| has.iter().filter(|mode| !wants.contains(mode)).count())
 }
 
-/// A claim that looks for a volume, with what it asks for read once.
+/// Matches PVs against a PVC whose requirements are parsed once.
 #[derive(Debug)]
-pub struct Seeker<'a> {
+pub struct VolumeMatcher<'a> {
     claim: &'a PersistentVolumeClaim,
     size: Quantity,
     class: &'a str,
     selector: Selector,
 }
 
-/// Less is better: fewer access modes to spare, then less space, then the name.
+/// Lower is better: fewer extra access modes, then smaller capacity, then the name.
 pub type Fit = (usize, Quantity, String);
 
-impl<'a> Seeker<'a> {
-    /// A selector that cannot be read finds nothing.
+impl<'a> VolumeMatcher<'a> {
+    /// An invalid selector matches nothing.
     pub fn new(claim: &'a PersistentVolumeClaim) -> Self {
         let selector = match claim.spec.as_ref().and_then(|spec| spec.selector.as_ref()) {
             Some(selector) => Selector::from_label_selector(Some(selector)).unwrap_or_else(|_| Selector::nothing()),
@@ -225,7 +228,7 @@ impl<'a> Seeker<'a> {
             && capacity(volume) >= self.size
     }
 
-    /// Whether the volume was made for the claim or kept for it, and can be its volume.
+    /// Whether the PV was provisioned for or pre-bound to the PVC, and satisfies it.
     pub fn owns(&self, volume: &PersistentVolume) -> bool {
         belongs_to(volume, self.claim) && self.could_hold(volume)
     }
@@ -243,8 +246,8 @@ impl<'a> Seeker<'a> {
     }
 }
 
-/// The merge patch that gives a volume to a claim; `None` if it has it. A volume that its user kept for the claim stays
-/// marked as such: it lacks the binder's annotation.
+/// The merge patch that binds a PV to a PVC, or `None` if it is bound already. A PV that the user pre-bound does not
+/// get the bound-by-controller annotation.
 pub fn binding(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<Value> {
     let (owner, meta) = (volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()), &claim.metadata);
     let kept = belongs_to(volume, claim);
@@ -291,7 +294,7 @@ mod tests {
     #[test]
     fn the_smallest_volume_that_suffices_is_the_best() {
         let claim = claim(&json!({}));
-        let seeker = Seeker::new(&claim);
+        let seeker = VolumeMatcher::new(&claim);
         let sized = |name: &str, size: &str| volume(name, &json!({"capacity": {"storage": size}}));
         let volumes = [sized("small", "4Gi"), sized("large", "100Gi"), sized("right", "6Gi"), sized("more", "7Gi")];
         let best = volumes.iter().filter_map(|volume| seeker.fit(volume)).min().unwrap();
@@ -301,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn every_wish_of_a_claim_counts() {
+    fn matches_every_claim_requirement() {
         let plain = volume("v", &json!({}));
         for (wish, fits) in [
             (json!({}), true),
@@ -315,20 +318,20 @@ mod tests {
             (json!({"selector": {"matchLabels": {"disk": "w"}}}), false),
             (json!({"resources": {"requests": {"storage": "6Gi"}}}), false),
         ] {
-            assert_eq!(Seeker::new(&claim(&wish)).fit(&plain).is_some(), fits, "{wish}");
+            assert_eq!(VolumeMatcher::new(&claim(&wish)).fit(&plain).is_some(), fits, "{wish}");
         }
         let mut pending = plain.clone();
         pending.status.as_mut().unwrap().phase = Some("Released".into());
-        assert!(Seeker::new(&claim(&json!({}))).fit(&pending).is_none());
+        assert!(VolumeMatcher::new(&claim(&json!({}))).fit(&pending).is_none());
     }
 
     #[test]
-    fn a_volume_is_kept_for_its_claim_alone() {
+    fn prebound_volume_matches_only_its_claim() {
         let claim = claim(&json!({}));
         let kept = |uid: Option<&str>, name: &str| {
             volume("v", &json!({"claimRef": {"namespace": "ns", "name": name, "uid": uid}}))
         };
-        let seeker = Seeker::new(&claim);
+        let seeker = VolumeMatcher::new(&claim);
         assert!(seeker.owns(&kept(None, "data")) && seeker.owns(&kept(Some("c1"), "data")));
         assert!(!seeker.owns(&kept(Some("earlier"), "data")) && !seeker.owns(&kept(None, "other")));
         assert!(seeker.fit(&kept(None, "data")).is_none(), "it is not free");
@@ -342,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn who_names_anothers_volume_does_not_have_it() {
+    fn naming_another_claims_volume_does_not_bind() {
         let claim = claim(&json!({"volumeName": "v"}));
         let owned = |uid: Value| volume("v", &json!({"claimRef": {"namespace": "ns", "name": "data", "uid": uid}}));
         assert!(are_bound(&owned(json!("c1")), &claim));

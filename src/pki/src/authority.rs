@@ -1,8 +1,8 @@
-//! The certificate authority: kept in two files, signs every leaf.
+//! The cluster CA, which signs every leaf certificate.
 //!
-//! `ca.crt` has the certificates that the cluster trusts: one, or several while it goes over to a new authority
-//! ([`crate::succession`]). `ca.key` has the key of the one that signs, and behind it what is shown with each leaf to those
-//! who know only a former one. The first certificate is the one by which the cluster is known: tokens have its hash.
+//! `ca.crt` holds the trusted certificates: one, or several during CA rotation ([`crate::ca_rotation`]). The first
+//! identifies the cluster, and join tokens contain its hash. `ca.key` holds the signing key, followed by the
+//! cross-signed certificates that are appended to each leaf for peers that trust only a previous CA.
 
 use crate::files::{self, FileError};
 use crate::leaf::{self, CLOCK_SKEW, Identity, KeyCert, Leaf};
@@ -20,63 +20,62 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use time::OffsetDateTime;
 
-/// The CA outlives the boxes it certifies, so that nobody has to replace it; leaves are renewed by themselves at two thirds of
-/// their life.
+/// Long enough to outlive the hosts. Leaf certificates are renewed automatically at two thirds of their lifetime.
 const CA_LIFE: SignedDuration = SignedDuration::from_hours(24 * 365 * 30);
-/// Nothing was ever certified before: a clock that says so is one that begins in 1970 at each boot.
+/// An earlier time can only come from a clock that resets to 1970 at boot.
 const EARLIEST: Timestamp = Timestamp::constant(1_767_225_600, 0);
 const LEAF_LIFE: SignedDuration = SignedDuration::from_hours(24 * 365);
-/// As upstream's signers have it: so much in the past begins what they grant, unlike what this cluster's own machines get.
+/// Backdating of certificates for CSRs, as in upstream's signers. The cluster's own certificates use `CLOCK_SKEW`.
 const GRANT_SKEW: SignedDuration = SignedDuration::from_mins(5);
 const SHORT_LIFE: SignedDuration = SignedDuration::from_hours(8);
 /// The object identifier of an organization's name.
 const ORGANIZATION: [u64; 4] = [2, 5, 4, 10];
 
-/// What can go wrong with the CA or what it signs.
+/// An error from loading the CA or signing with it.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
     #[error(transparent)]
     File(#[from] FileError),
     #[error("certificate generation failed")]
     Generate(#[from] rcgen::Error),
-    #[error("a pod's key could not be made")]
+    #[error("cannot generate the pod's private key")]
     Key(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("{0} is not a PEM certificate")]
     Pem(&'static str),
-    #[error("the CA's key belongs to none of its certificates: restore ca.crt and ca.key from the same backup")]
+    #[error("the CA key matches none of the CA certificates: restore ca.crt and ca.key from the same backup")]
     ForeignKey,
     #[error("{present} exists without {missing}: restore it from a backup, or remove both to make a new cluster CA")]
     HalfPair { present: String, missing: String },
     #[error("a name in the certificate is not ASCII: {0:?}")]
     Name(String),
-    #[error("{0} is in more than two groups: a certificate carries two organizations here")]
+    #[error("{0} is in more than two groups; this certificate supports at most two organizations")]
     Groups(String),
-    #[error("the time {0} does not fit a certificate")]
+    #[error("the time {0} is out of range for a certificate")]
     Time(Timestamp),
 }
 
-/// The cluster's certificate authority. Cheap to clone; all clones go over to a new one together.
+/// The cluster CA. Cheap to clone. A rotation applies to all clones.
 #[derive(Clone)]
 pub struct Ca {
     first: Arc<Inner>,
 }
 
 pub(crate) struct Inner {
-    /// What is trusted.
+    /// The trust bundle.
     pub(crate) cert_pem: String,
-    /// The first of these.
+    /// The first certificate of the bundle.
     cert_der: CertificateDer<'static>,
     pub(crate) key_pem: String,
-    /// Shown behind each leaf, PEM.
+    /// The cross-signed certificates appended to each leaf, as PEM.
     pub(crate) chain_pem: String,
     pub(crate) issuer: Issuer<'static, KeyPair>,
-    /// The certificate of the key.
+    /// The certificate of the signing key.
     pub(crate) signer: CertificateDer<'static>,
-    /// Not before this.
-    made: Timestamp,
-    /// Leaves from before are due, whatever they say.
+    /// A lower bound for the current time: when the CA was created.
+    created: Timestamp,
+    /// Leaf certificates issued before this time are due for renewal.
     pub(crate) renewed: Timestamp,
-    /// What came after it. Nothing is ever taken away here, so that what was lent stays good.
+    /// The next generation. Generations are never removed, so that borrowed references stay valid.
     pub(crate) next: OnceLock<Box<Inner>>,
 }
 
@@ -90,7 +89,7 @@ impl Inner {
         let signer = signer.ok_or(CaError::ForeignKey)?;
         let issuer = Issuer::from_ca_cert_der(&signer, key)?;
         let (start, end) = leaf::validity(&leaf::pem(&signer)).ok_or_else(malformed)?;
-        let made = end.saturating_sub(CA_LIFE).map_err(|_| CaError::Time(end))?.max(start);
+        let created = end.saturating_sub(CA_LIFE).map_err(|_| CaError::Time(end))?.max(start);
         let shown = CertificateDer::pem_slice_iter(pair.key_pem.as_bytes()).flatten();
         Ok(Self {
             cert_pem: pair.cert_pem.clone(),
@@ -99,7 +98,7 @@ impl Inner {
             chain_pem: shown.map(|der| leaf::pem(&der)).collect(),
             issuer,
             signer,
-            made,
+            created,
             renewed,
             next: OnceLock::new(),
         })
@@ -120,14 +119,14 @@ impl Ca {
         Ok(KeyCert { key_pem: key.serialize_pem(), cert_pem: certificate.pem() })
     }
 
-    /// What an authority's certificate says.
+    /// The parameters of a CA certificate.
     pub(crate) fn describe(common_name: &str, now: Timestamp) -> Result<CertificateParams, CaError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = name_of(common_name, &[])?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages =
             vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
-        // Whatever clocks say later, they are not before this.
+        // Valid from the epoch, so that no clock can be earlier.
         set_validity(&mut params, Timestamp::UNIX_EPOCH, now.max(EARLIEST), CA_LIFE)?;
         Ok(params)
     }
@@ -136,8 +135,8 @@ impl Ca {
         Ok(Self { first: Arc::new(Inner::new(pair, Timestamp::MIN)?) })
     }
 
-    /// The newest.
-    pub(crate) fn present(&self) -> &Inner {
+    /// The current generation.
+    pub(crate) fn current(&self) -> &Inner {
         let mut present = &*self.first;
         while let Some(next) = present.next.get() {
             present = next;
@@ -145,16 +144,17 @@ impl Ca {
         present
     }
 
-    /// The CA kept as `<name>.crt` and `<name>.key` in `folder`; made there when neither exists.
-    pub fn load_or_create(folder: &Path, name: &str, common_name: &str, now: Timestamp) -> Result<Self, CaError> {
-        let (key_path, cert_path) = (folder.join(format!("{name}.key")), folder.join(format!("{name}.crt")));
+    /// Loads `<name>.crt` and `<name>.key` from `dir`, or creates them if neither exists.
+    pub fn load_or_create(dir: &Path, name: &str, common_name: &str, now: Timestamp) -> Result<Self, CaError> {
+        let (key_path, cert_path) = (dir.join(format!("{name}.key")), dir.join(format!("{name}.crt")));
         let half = |present: &Path, missing: &Path| CaError::HalfPair {
             present: present.display().to_string(),
             missing: missing.display().to_string(),
         };
         match (files::read_if_present(&key_path)?, files::read_if_present(&cert_path)?) {
             (Some(key_pem), Some(cert_pem)) => Self::from_pem(&KeyCert { key_pem, cert_pem }),
-            // The key is written first: a key alone is a creation that power cut short, nothing was signed yet.
+            // The key is written first. A key without a certificate means that creation was interrupted and nothing was
+            // signed.
             (_, None) => {
                 let pair = Self::generate(common_name, now)?;
                 files::write_private(&key_path, pair.key_pem.as_bytes())?;
@@ -167,21 +167,22 @@ impl Ca {
 
     /// The certificates that are trusted.
     pub fn cert_pem(&self) -> &str {
-        &self.present().cert_pem
+        &self.current().cert_pem
     }
 
-    /// The certificate by which the cluster is known.
+    /// The certificate that identifies the cluster.
     pub fn cert_der(&self) -> &[u8] {
-        &self.present().cert_der
+        &self.current().cert_der
     }
 
     /// The content of `ca.key`.
     pub fn key_pem(&self) -> &str {
-        &self.present().key_pem
+        &self.current().key_pem
     }
 
-    /// A leaf begins a little in the past. By a clock that is certainly wrong, it holds until its time after the CA was made:
-    /// others, whose clocks are right, may take it, and it is due as soon as the clock is right.
+    /// Backdates the certificate by `skew`. If the clock is earlier than the CA's creation, the lifetime counts from
+    /// that creation instead. Peers with a correct clock can then accept the certificate, and it is renewed once the
+    /// local clock is corrected.
     fn set_validity(
         &self,
         params: &mut CertificateParams,
@@ -190,22 +191,22 @@ impl Ca {
         lifetime: SignedDuration,
     ) -> Result<(), CaError> {
         let start = now.saturating_sub(skew).map_err(|_| CaError::Time(now))?;
-        set_validity(params, start, now.max(self.present().made), lifetime)
+        set_validity(params, start, now.max(self.current().created), lifetime)
     }
 
-    /// Makes a key and certifies it.
+    /// Generates a key and issues a certificate for it.
     pub fn issue(&self, leaf: &Leaf, now: Timestamp) -> Result<KeyCert, CaError> {
         let key = KeyPair::generate()?;
         let mut params = CertificateParams::default();
         describe(&mut params, leaf)?;
         self.set_validity(&mut params, now, CLOCK_SKEW, LEAF_LIFE)?;
-        let present = self.present();
+        let present = self.current();
         let certificate = params.signed_by(&key, &present.issuer)?;
         Ok(KeyCert { key_pem: key.serialize_pem(), cert_pem: certificate.pem() + &present.chain_pem })
     }
 
-    /// Certifies the key of a signing request for `life`. Only the key is taken from the request: subject and names are
-    /// `leaf`'s.
+    /// Issues a certificate for a CSR's key, valid for `life`. Only the key is taken from the CSR; the subject and
+    /// names come from `leaf`.
     pub fn sign_request(
         &self,
         request_pem: &str,
@@ -218,11 +219,11 @@ impl Ca {
         describe(&mut params, leaf)?;
         self.set_validity(&mut params, now, CLOCK_SKEW, life)?;
         request.params = params;
-        let present = self.present();
+        let present = self.current();
         Ok(request.signed_by(&present.issuer)?.pem() + &present.chain_pem)
     }
 
-    /// Certifies a request as it is: its subject, its names and its key, for what `grant` says.
+    /// Signs a request with its own subject, SANs and key, and the usages and lifetime of `grant`.
     pub fn grant_request(&self, request_pem: &str, grant: &Grant, now: Timestamp) -> Result<String, CaError> {
         let mut request = CertificateSigningRequestParams::from_pem(request_pem)?;
         let mut params = CertificateParams::default();
@@ -231,18 +232,18 @@ impl Ca {
         params.subject_alt_names = std::mem::take(&mut request.params.subject_alt_names);
         params.key_usages = grant.usages.keys.clone();
         params.extended_key_usages = grant.usages.extended.clone();
-        // What was asked for is how long it holds in all; only a short life is not cut shorter.
+        // Backdating counts towards the requested duration, except for short-lived certificates.
         let lost = if grant.lifetime < SHORT_LIFE { SignedDuration::ZERO } else { GRANT_SKEW };
         self.set_validity(&mut params, now, GRANT_SKEW, grant.lifetime - lost)?;
         request.params = params;
-        let present = self.present();
+        let present = self.current();
         let certificate = request.signed_by(&present.issuer)?;
         let certificate = subject::of_request(request_pem, certificate.der(), present.issuer.key())?;
         Ok(leaf::pem(&certificate) + &present.chain_pem)
     }
 }
 
-/// A key and a signing request for it; the signer decides subject and names (see [`Ca::sign_request`]).
+/// Generates a key and a CSR for it. The signer decides the subject and names (see [`Ca::sign_request`]).
 pub fn signing_request() -> Result<(String, String), CaError> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();
@@ -251,7 +252,7 @@ pub fn signing_request() -> Result<(String, String), CaError> {
     Ok((key.serialize_pem(), request.pem()?))
 }
 
-/// A key (PEM), and a request (DER) by which a public authority is to sign it for hosts.
+/// Generates a key (PEM) and a CSR (DER) for `hosts`, to be signed by a public CA.
 pub fn host_request(hosts: &[String]) -> Result<(String, Vec<u8>), CaError> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::new(hosts)?;
@@ -260,8 +261,8 @@ pub fn host_request(hosts: &[String]) -> Result<(String, Vec<u8>), CaError> {
     Ok((key.serialize_pem(), request.der().to_vec()))
 }
 
-/// A key, and a request by which it is to be that node's at those addresses, with the subject that the signer of
-/// `kubernetes.io/kubelet-serving` wants.
+/// Generates a key and a CSR for a node's serving certificate, with the subject that the
+/// `kubernetes.io/kubelet-serving` signer requires.
 pub fn serving_request(node: &Identity, addresses: &[IpAddr]) -> Result<(String, String), CaError> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();
@@ -271,7 +272,7 @@ pub fn serving_request(node: &Identity, addresses: &[IpAddr]) -> Result<(String,
     Ok((key.serialize_pem(), request.pem()?))
 }
 
-/// A PKCS#8 P-256 key for signing service-account tokens, kept in `path`; made there when absent.
+/// Loads the PKCS#8 P-256 key for signing service account tokens from `path`, and creates it if it is missing.
 pub fn load_or_create_signing_key(path: &Path) -> Result<String, CaError> {
     if let Some(pem) = files::read_if_present(path)? {
         return Ok(pem);
@@ -312,7 +313,7 @@ fn serve(params: &mut CertificateParams, dns_names: &[String], addresses: &[IpAd
     Ok(())
 }
 
-/// A second organization goes by its object identifier, because a name of rcgen's has each type once.
+/// The second organization is set by OID, because rcgen allows each attribute type only once.
 fn name_of(common_name: &str, organizations: &[String]) -> Result<DistinguishedName, CaError> {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, common_name);
@@ -326,7 +327,7 @@ fn name_of(common_name: &str, organizations: &[String]) -> Result<DistinguishedN
     Ok(name)
 }
 
-/// From `start`, for `lifetime` from `now` on.
+/// Valid from `start` until `now + lifetime`.
 fn set_validity(
     params: &mut CertificateParams,
     start: Timestamp,
@@ -372,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_servers_certificate_says_which_server_it_is_and_is_of_no_use_to_a_client() {
+    fn peer_certificate_names_the_server_and_has_no_client_auth() {
         let identity = Identity::server("one");
         let leaf =
             Leaf::Peer { identity: identity.clone(), dns_names: vec!["localhost".into()], addresses: Vec::new() };
@@ -388,14 +389,14 @@ mod tests {
     }
 
     #[test]
-    fn a_signed_request_gets_the_signers_subject_not_its_own() {
+    fn sign_request_ignores_csr_subject() {
         let (_key, request) = signing_request().unwrap();
         let pem = ca().sign_request(&request, &Leaf::Client(Identity::node("edge-2")), now(), LEAF_LIFE).unwrap();
         assert_eq!(Identity::of_certificate(&der(&pem)), Some(Identity::node("edge-2")));
     }
 
     #[test]
-    fn a_granted_request_keeps_its_subject_and_gets_the_usages_and_time_it_was_given() {
+    fn grant_request_keeps_subject_and_applies_usages_and_lifetime() {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec!["web.example.com".to_owned()]).unwrap();
         params.distinguished_name = name_of("jane", &["dev".to_owned(), "ops".to_owned()]).unwrap();
@@ -423,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_granted_request_keeps_all_its_groups() {
+    fn grant_request_keeps_all_groups() {
         let groups = ["dev", "ops", "on-call", "release"];
         let request = subject::tests::request("jane", &groups);
         assert_eq!(Request::parse(&request).unwrap().subject, Identity::new("jane", &groups));
@@ -437,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_is_due_after_two_thirds_of_the_life() {
+    fn renewal_is_due_after_two_thirds_of_lifetime() {
         let leaf = ca().issue(&Leaf::Client(Identity::new("admin", &["system:masters"])), now()).unwrap();
         assert!(!due_for_renewal(&leaf.cert_pem, now() + SignedDuration::from_hours(24 * 240)));
         assert!(due_for_renewal(&leaf.cert_pem, now() + SignedDuration::from_hours(24 * 245)));
@@ -445,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_hold_for_clocks_that_are_an_hour_off() {
+    fn certificates_tolerate_one_hour_of_clock_skew() {
         let (ca, hour) = (ca(), SignedDuration::from_hours(1));
         let leaf = ca.issue(&Leaf::Client(Identity::node("edge")), now()).unwrap();
         for pem in [ca.cert_pem(), leaf.cert_pem.as_str()] {
@@ -457,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_begins_in_1970_goes_on_when_the_clock_is_right() {
+    fn ca_created_in_1970_works_after_the_clock_is_set() {
         let first = Timestamp::UNIX_EPOCH + SignedDuration::from_secs(20);
         let ca = Ca::from_pem(&Ca::generate("rk-test", first).unwrap()).unwrap();
         assert!(!expired(ca.cert_pem(), now() + SignedDuration::from_hours(24 * 365 * 20)));
@@ -468,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_falls_back_to_1970_makes_certificates_due_once() {
+    fn clock_reset_to_1970_triggers_one_renewal() {
         let ca = ca();
         let leaf = Leaf::Client(Identity::node("edge"));
         let before = ca.issue(&leaf, now() + SignedDuration::from_hours(24 * 30)).unwrap().cert_pem;
@@ -481,14 +482,14 @@ mod tests {
     }
 
     #[test]
-    fn the_ca_survives_a_restart_and_half_a_pair_is_refused() {
-        let folder = std::env::temp_dir().join(format!("rk-pki-ca-{}", std::process::id()));
-        let made = Ca::load_or_create(&folder, "ca", "rk", now()).unwrap();
-        let read = Ca::load_or_create(&folder, "ca", "rk", now()).unwrap();
+    fn ca_persists_and_incomplete_key_pair_is_rejected() {
+        let dir = std::env::temp_dir().join(format!("rk-pki-ca-{}", std::process::id()));
+        let made = Ca::load_or_create(&dir, "ca", "rk", now()).unwrap();
+        let read = Ca::load_or_create(&dir, "ca", "rk", now()).unwrap();
         assert_eq!(made.cert_der(), read.cert_der());
-        std::fs::remove_file(folder.join("ca.key")).unwrap();
-        let error = Ca::load_or_create(&folder, "ca", "rk", now()).unwrap_err();
+        std::fs::remove_file(dir.join("ca.key")).unwrap();
+        let error = Ca::load_or_create(&dir, "ca", "rk", now()).unwrap_err();
         assert!(error.to_string().contains("ca.crt exists without"), "{error}");
-        std::fs::remove_dir_all(&folder).unwrap();
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! What a leaf certificate says: an identity (client) or a set of names (server), with its key.
+//! The contents of leaf certificates: client identities, server names and validity.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -8,14 +8,14 @@ use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::x509::X509Name;
 
-/// Certificates start this much in the past: the clocks of joining machines differ.
+/// Certificates are backdated by this much, to tolerate clock skew on joining nodes.
 pub(crate) const CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(2);
-/// What the user of a server's certificate begins with; the server's name follows.
+/// The user name prefix of server certificates. The server name follows.
 pub const SERVER_USER: &str = "system:rk:server:";
-/// Group of a cluster's servers. Only they themselves give it out, never a certificate signing request.
+/// The group of the cluster's servers. It is never granted through a CertificateSigningRequest.
 pub const SERVERS: &str = "system:rk:servers";
 
-/// What the user of a node's certificate begins with, and its group.
+/// The user name prefix and group of node certificates.
 const NODE_USER: &str = "system:node:";
 const NODES: &str = "system:nodes";
 
@@ -31,29 +31,30 @@ impl Identity {
         Self { user: user.to_owned(), groups: groups.iter().map(|&group| group.to_owned()).collect() }
     }
 
-    /// The identity the Node authorizer knows for a node's agent.
+    /// Returns the identity that the Node authorizer expects of a node.
     pub fn node(name: &str) -> Self {
         Self::new(&format!("{NODE_USER}{name}"), &[NODES])
     }
 
-    /// The identity by which a cluster's servers know each other.
+    /// The identity with which servers authenticate to each other.
     pub fn server(name: &str) -> Self {
         Self::new(&format!("{SERVER_USER}{name}"), &[SERVERS])
     }
 
-    /// The name of the node that this is, if it is one.
+    /// The node name, if this is a node identity.
     pub fn node_name(&self) -> Option<&str> {
         let node = self.groups.iter().any(|group| group == NODES);
         self.user.strip_prefix(NODE_USER).filter(|name| node && !name.is_empty())
     }
 
-    /// The name of the server that this is, if it is one.
+    /// The server name, if this is a server identity.
     pub fn server_name(&self) -> Option<&str> {
         let member = self.groups.iter().any(|group| group == SERVERS);
         self.user.strip_prefix(SERVER_USER).filter(|name| member && !name.is_empty())
     }
 
-    /// Reads the identity out of a client certificate (DER). `None` when it is no certificate or names nobody.
+    /// Reads the identity from a client certificate (DER). Returns `None` if the certificate is invalid or has no user
+    /// name.
     pub fn of_certificate(der: &[u8]) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
         Self::of_subject(certificate.subject())
@@ -73,7 +74,7 @@ impl Identity {
     }
 }
 
-/// What to certify.
+/// The kind of certificate to issue.
 #[derive(Debug, Clone)]
 pub enum Leaf {
     Client(Identity),
@@ -82,7 +83,7 @@ pub enum Leaf {
         dns_names: Vec<String>,
         addresses: Vec<IpAddr>,
     },
-    /// A server that its peers know by an identity, beyond its names.
+    /// A serving certificate that also carries a server identity.
     Peer {
         identity: Identity,
         dns_names: Vec<String>,
@@ -103,19 +104,20 @@ impl std::fmt::Debug for KeyCert {
     }
 }
 
-/// When a certificate (DER) of the cluster's CA was issued, by the clock of the server that did. `None` when it cannot be read.
+/// Returns when the cluster CA issued a certificate (DER), by the issuing server's clock. Returns `None` if the
+/// certificate cannot be parsed.
 pub fn issued(der: &[u8]) -> Option<Timestamp> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     let start = Timestamp::from_second(certificate.validity().not_before.timestamp()).ok()?;
     start.checked_add(CLOCK_SKEW).ok()
 }
 
-/// A certificate as text.
+/// Encodes a DER certificate as PEM.
 pub fn pem(der: &[u8]) -> String {
     armor("CERTIFICATE", der)
 }
 
-/// Whatever it is, as PEM.
+/// Encodes DER as a PEM block with the given label.
 pub(crate) fn armor(label: &str, der: &[u8]) -> String {
     let encoded = STANDARD.encode(der);
     let mut text = format!("-----BEGIN {label}-----\n");
@@ -131,14 +133,15 @@ pub(crate) fn is_of_key(der: &[u8], key: &[u8]) -> bool {
     X509Certificate::from_der(der).is_ok_and(|(_, found)| *found.public_key().subject_public_key.data == *key)
 }
 
-/// Whether a certificate (PEM) names that authority (DER) as the one that signed it.
+/// Whether the issuer of the certificate (PEM) is the subject of the CA certificate (DER). The signature is not
+/// verified.
 pub(crate) fn is_signed_by(cert_pem: &str, authority: &[u8]) -> bool {
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(cert_pem.as_bytes()) else { return false };
     let (Ok(leaf), Ok((_, authority))) = (pem.parse_x509(), X509Certificate::from_der(authority)) else { return false };
     leaf.issuer().as_raw() == authority.subject().as_raw()
 }
 
-/// From when until when a certificate holds. `None` when it cannot be read.
+/// A certificate's notBefore and notAfter. `None` if it cannot be parsed.
 pub fn validity(cert_pem: &str) -> Option<(Timestamp, Timestamp)> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(cert_pem.as_bytes()).ok()?;
     let certificate = pem.parse_x509().ok()?;
@@ -147,8 +150,7 @@ pub fn validity(cert_pem: &str) -> Option<(Timestamp, Timestamp)> {
     Some((at(validity.not_before.timestamp())?, at(validity.not_after.timestamp())?))
 }
 
-/// Whether two thirds of a certificate's life are over at `now`, or it has not begun because the clock has gone back, or it
-/// cannot be read: time for a new one.
+/// Whether a certificate is past two thirds of its lifetime, not yet valid because the clock went back, or unparsable.
 pub fn due_for_renewal(cert_pem: &str, now: Timestamp) -> bool {
     validity(cert_pem).is_none_or(|(start, end)| {
         let (start, end) = (start.as_second(), end.as_second());
@@ -157,7 +159,7 @@ pub fn due_for_renewal(cert_pem: &str, now: Timestamp) -> bool {
     })
 }
 
-/// Whether a certificate holds no more at `now`, or cannot be read.
+/// Whether a certificate has expired or cannot be parsed.
 pub fn expired(cert_pem: &str, now: Timestamp) -> bool {
     validity(cert_pem).is_none_or(|(_, end)| now >= end)
 }

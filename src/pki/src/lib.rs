@@ -7,14 +7,16 @@
 #![forbid(unsafe_code)]
 
 pub mod authority;
+pub mod ca_rotation;
+mod compat;
 pub mod files;
 pub mod leaf;
 pub mod pod_key;
 pub mod request;
 mod subject;
-pub mod succession;
 pub mod token;
 
 pub use authority::{Ca, CaError};
+pub use compat::*;
 pub use leaf::{Identity, KeyCert, Leaf};
 pub use token::{JoinToken, TokenError};

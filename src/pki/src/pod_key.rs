@@ -1,7 +1,8 @@
-//! Keys of pods, and the empty requests (PKCS#10) by which nodes prove that they have them. Signers certify the key, and say by
-//! themselves whose it is. Nodes make both, and the API server checks the requests.
+//! Keys for pod certificates, and the empty PKCS#10 requests that prove possession of them. Nodes generate both, the
+//! API server verifies the request, and the signer chooses the subject.
 //!
-//! ring makes no RSA keys and has no P-521: the crates `rsa` and `p521` do. ring signs with all others, RSA's too.
+//! ring cannot generate RSA keys and lacks P-521, so the `rsa` and `p521` crates fill in. ring does all other signing,
+//! including RSA.
 
 mod p521;
 
@@ -20,8 +21,8 @@ use x509_parser::public_key::PublicKey;
 use crate::CaError;
 use crate::leaf::armor;
 
-/// Why there is no key. Causes are of as many types as there are steps.
-type Unmade = Box<dyn std::error::Error + Send + Sync>;
+/// A key generation error. Each step has its own error type.
+type KeyGenError = Box<dyn std::error::Error + Send + Sync>;
 
 /// `keyType` of a pod's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +50,7 @@ impl std::fmt::Debug for PodKey {
 }
 
 impl KeyType {
-    /// Reads the API's name of it.
+    /// Parses a `keyType` value.
     pub fn named(name: &str) -> Option<Self> {
         Some(match name {
             "RSA3072" => Self::Rsa3072,
@@ -62,13 +63,13 @@ impl KeyType {
         })
     }
 
-    /// Makes a key. One for RSA takes seconds.
+    /// Generates a key. RSA keys take seconds.
     pub fn generate(self) -> Result<PodKey, CaError> {
         let (key, algorithm) = match self {
             Self::Rsa3072 => (rsa(3072), &PKCS_RSA_SHA256),
             Self::Rsa4096 => (rsa(4096), &PKCS_RSA_SHA256),
-            Self::EcdsaP256 => (of_ring(&PKCS_ECDSA_P256_SHA256), &PKCS_ECDSA_P256_SHA256),
-            Self::EcdsaP384 => (of_ring(&PKCS_ECDSA_P384_SHA384), &PKCS_ECDSA_P384_SHA384),
+            Self::EcdsaP256 => (generate_with_ring(&PKCS_ECDSA_P256_SHA256), &PKCS_ECDSA_P256_SHA256),
+            Self::EcdsaP384 => (generate_with_ring(&PKCS_ECDSA_P384_SHA384), &PKCS_ECDSA_P384_SHA384),
             Self::Ed25519 => (ed25519(), &PKCS_ED25519),
             Self::EcdsaP521 => return p521::generate().map_err(CaError::Key),
         };
@@ -81,22 +82,22 @@ impl KeyType {
     }
 }
 
-fn rsa(bits: usize) -> Result<Vec<u8>, Unmade> {
+fn rsa(bits: usize) -> Result<Vec<u8>, KeyGenError> {
     Ok(rsa::PrivateKey::new(&mut SysRng, bits)?.to_pkcs8_der()?.as_bytes().to_vec())
 }
 
-fn of_ring(algorithm: &'static SignatureAlgorithm) -> Result<Vec<u8>, Unmade> {
+fn generate_with_ring(algorithm: &'static SignatureAlgorithm) -> Result<Vec<u8>, KeyGenError> {
     Ok(KeyPair::generate_for(algorithm)?.serialize_der())
 }
 
 /// ring adds the public key, and OpenSSL before 3 cannot read that.
-fn ed25519() -> Result<Vec<u8>, Unmade> {
-    let key = of_ring(&PKCS_ED25519)?;
+fn ed25519() -> Result<Vec<u8>, KeyGenError> {
+    let key = generate_with_ring(&PKCS_ED25519)?;
     let key = PrivateKeyInfoRef { public_key: None, ..PrivateKeyInfoRef::try_from(key.as_slice())? };
     Ok(key.to_pkcs8_der()?.as_bytes().to_vec())
 }
 
-/// What is wrong with a pod's request, in upstream's words.
+/// Validation errors of a pod's CSR, in upstream's wording.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum RequestError {
     #[error("must be a valid PKCS#10 CSR")]
@@ -111,7 +112,7 @@ pub enum RequestError {
     Signature,
 }
 
-/// The public key (`SubjectPublicKeyInfo`) that a pod's request is for, if whoever made the request has the private one.
+/// Verifies the CSR's signature and returns its public key (`SubjectPublicKeyInfo`).
 pub fn requested(request: &[u8]) -> Result<Vec<u8>, RequestError> {
     let (rest, request) = X509CertificationRequest::from_der(request).map_err(|_| RequestError::Malformed)?;
     if !rest.is_empty() {
@@ -138,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_prove_that_the_node_has_the_key() {
+    fn csr_proves_possession_of_key() {
         for name in ["RSA3072", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"] {
             let made = KeyType::named(name).unwrap().generate().unwrap();
             assert!(made.key_pem.starts_with("-----BEGIN PRIVATE KEY-----\n"), "{name}");

@@ -1,7 +1,7 @@
-//! Certificates for other people's requests: what a request asks for, and the certificate that grants it. Used by the
-//! signers of `CertificateSigningRequest` objects, which decide what is granted, and by the API server, which takes no forged ones.
+//! Parses and validates CSRs. Used by the `CertificateSigningRequest` signers and by API validation.
 
 use crate::authority::CaError;
+pub use crate::compat::in_request::*;
 use crate::leaf::Identity;
 use jiff::SignedDuration;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyUsagePurpose, SanType};
@@ -12,27 +12,27 @@ use x509_parser::pem::parse_x509_pem;
 use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
 
-/// Bits of the shortest RSA key whose signatures ring checks.
+/// The smallest RSA key size that ring can verify.
 const RSA_BITS: usize = 2048;
 
-/// Names and identity in a request whose signature is right.
+/// The subject and SANs of a verified CSR.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     pub subject: Identity,
     pub dns_names: Vec<String>,
     pub addresses: Vec<IpAddr>,
-    /// E-mail addresses, URIs and whatever else.
+    /// The number of other SANs, such as email addresses and URIs.
     pub other_names: usize,
 }
 
-/// What a certificate may be used for, by the names `CertificateSigningRequest` has.
+/// A certificate's key usages, as named in a `CertificateSigningRequest`.
 #[derive(Debug, Clone, Default)]
 pub struct Usages {
     pub(crate) keys: Vec<KeyUsagePurpose>,
     pub(crate) extended: Vec<ExtendedKeyUsagePurpose>,
 }
 
-/// How a request is granted.
+/// The usages and lifetime of the certificate to issue.
 #[derive(Debug, Clone)]
 pub struct Grant {
     pub usages: Usages,
@@ -40,7 +40,7 @@ pub struct Grant {
 }
 
 impl Usages {
-    /// Reads the names. `Err` is one that is not known.
+    /// Parses usage names. Fails with the first unknown name.
     pub fn named<'n>(names: impl IntoIterator<Item = &'n str>) -> Result<Self, String> {
         let mut usages = Self::default();
         for name in names {
@@ -88,9 +88,9 @@ fn extended(name: &str) -> Option<ExtendedKeyUsagePurpose> {
     })
 }
 
-/// Why a text is no request for a certificate by whoever has the key. Where ring does not know the kind of key or signature, nobody
-/// can tell.
-pub fn fault(pem: &[u8]) -> Option<&'static str> {
+/// Returns why `pem` is not a validly signed CSR. Key and signature types that ring does not support cannot be verified
+/// and are accepted.
+pub fn validation_error(pem: &[u8]) -> Option<&'static str> {
     let block = parse_x509_pem(pem).ok().map(|(_, block)| block).filter(|block| block.label == "CERTIFICATE REQUEST");
     let Some(block) = block else { return Some("PEM block type must be CERTIFICATE REQUEST") };
     let Ok((rest, request)) = X509CertificationRequest::from_der(&block.contents) else {
@@ -110,10 +110,10 @@ pub fn fault(pem: &[u8]) -> Option<&'static str> {
 impl Request {
     /// Reads a request in PEM.
     pub fn parse(pem: &str) -> Result<Self, CaError> {
-        Self::of(pem, &rcgen::CertificateSigningRequestParams::from_pem(pem)?.params)
+        Self::from_params(pem, &rcgen::CertificateSigningRequestParams::from_pem(pem)?.params)
     }
 
-    pub(crate) fn of(pem: &str, params: &CertificateParams) -> Result<Self, CaError> {
+    pub(crate) fn from_params(pem: &str, params: &CertificateParams) -> Result<Self, CaError> {
         let subject = Identity::of_request(pem).ok_or(CaError::Pem("the request"))?;
         let mut request = Self { subject, dns_names: Vec::new(), addresses: Vec::new(), other_names: 0 };
         for name in &params.subject_alt_names {
@@ -132,15 +132,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_signed_by_the_key_that_it_is_for() {
+    fn csr_must_be_signed_by_its_own_key() {
         let (_, pem) = crate::authority::signing_request().unwrap();
-        assert_eq!(fault(pem.as_bytes()), None);
+        assert_eq!(validation_error(pem.as_bytes()), None);
         let (_, mut block) = parse_x509_pem(pem.as_bytes()).unwrap();
         *block.contents.last_mut().unwrap() ^= 1;
         let forged = crate::leaf::armor("CERTIFICATE REQUEST", &block.contents);
-        assert_eq!(fault(forged.as_bytes()), Some("x509: signature verification failure"));
+        assert_eq!(validation_error(forged.as_bytes()), Some("x509: signature verification failure"));
         let other = pem.replace("CERTIFICATE REQUEST", "NEW CERTIFICATE REQUEST");
-        assert_eq!(fault(other.as_bytes()), Some("PEM block type must be CERTIFICATE REQUEST"));
-        assert!(fault(b"").is_some());
+        assert_eq!(validation_error(other.as_bytes()), Some("PEM block type must be CERTIFICATE REQUEST"));
+        assert!(validation_error(b"").is_some());
     }
 }

@@ -1,5 +1,7 @@
-//! Certificates with the subject of a request, byte for byte. rcgen writes each type of a name once, but a user may be in many
-//! groups, each an organization: so the subject is put into the finished certificate, which is signed anew.
+//! Copies a CSR's subject into a certificate byte for byte.
+//!
+//! rcgen writes each attribute type only once, but a user can have many groups, each an organization. So the subject is
+//! spliced into the finished certificate, which is then signed again.
 
 use rcgen::SigningKey;
 use x509_parser::certification_request::X509CertificationRequest;
@@ -9,26 +11,26 @@ use crate::authority::CaError;
 
 const SEQUENCE: u8 = 0x30;
 const BIT_STRING: u8 = 0x03;
-/// What stands before a certificate's subject: version, serial number, algorithm, issuer, validity.
-const BEFORE: usize = 5;
+/// The number of fields before the subject: version, serial number, algorithm, issuer and validity.
+const FIELDS_BEFORE_SUBJECT: usize = 5;
 
-/// The certificate (DER), for whom the request (PEM) is of.
+/// Returns the certificate (DER), re-signed with the subject of the request (PEM).
 pub(crate) fn of_request(request: &str, certificate: &[u8], key: &impl SigningKey) -> Result<Vec<u8>, CaError> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(request.as_bytes()).map_err(|_| CaError::Pem("the request"))?;
     let parsed = X509CertificationRequest::from_der(&pem.contents).map_err(|_| CaError::Pem("the request"))?;
     let subject = parsed.1.certification_request_info.subject.as_raw();
-    let (to_sign, algorithm) = replaced(certificate, subject).ok_or(CaError::Pem("what was made"))?;
+    let (to_sign, algorithm) = replaced(certificate, subject).ok_or(CaError::Pem("the generated certificate"))?;
     let signature = key.sign(&to_sign)?;
     Ok(element(SEQUENCE, &[&to_sign, algorithm, &element(BIT_STRING, &[&[0], &signature])]))
 }
 
-/// The part of a certificate that is signed, with another subject; and by which algorithm.
+/// Returns the TBSCertificate with the subject replaced, and the signature algorithm.
 fn replaced<'c>(certificate: &'c [u8], subject: &[u8]) -> Option<(Vec<u8>, &'c [u8])> {
     let (_, parts, _) = split(certificate)?;
     let (_, fields, after) = split(parts)?;
     let (algorithm, ..) = split(after)?;
     let mut rest = fields;
-    for _ in 0..BEFORE {
+    for _ in 0..FIELDS_BEFORE_SUBJECT {
         (_, _, rest) = split(rest)?;
     }
     let before = &fields[..fields.len() - rest.len()];
@@ -36,7 +38,7 @@ fn replaced<'c>(certificate: &'c [u8], subject: &[u8]) -> Option<(Vec<u8>, &'c [
     Some((element(SEQUENCE, &[before, subject, behind]), algorithm))
 }
 
-/// The first element of some DER: all of it, what is in it, and what comes behind.
+/// Splits off the first DER element. Returns the element, its contents and the remainder.
 fn split(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let first = usize::from(*der.get(1)?);
     let long = if first < 0x80 { 0 } else { first & 0x7f };
@@ -55,7 +57,7 @@ fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let digits = &digits[digits.iter().position(|digit| *digit != 0).unwrap_or(digits.len() - 1)..];
     let mut out = vec![tag];
     if content.len() >= 0x80 {
-        // At most eight.
+        // The length has at most eight bytes.
         out.push(0x80 | digits.len().to_le_bytes()[0]);
     }
     out.extend_from_slice(digits);
@@ -97,7 +99,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn elements_are_read_as_they_are_written() {
+    fn der_elements_round_trip() {
         for length in [0, 1, 127, 128, 255, 256, 70_000] {
             let content = vec![7; length];
             let mut der = element(SEQUENCE, &[&content]);

@@ -19,7 +19,7 @@ pub struct JoinToken {
     secret: String,
 }
 
-/// Why a text is no join token.
+/// Why a join token cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     #[error("the token is empty; use the content of /var/lib/rk/server/node-token of the server")]
@@ -51,7 +51,7 @@ impl JoinToken {
         &self.secret
     }
 
-    /// Of the CA certificate whose cluster it is for, in lower-case hex.
+    /// The hash of the cluster's CA certificate, in lower-case hex.
     pub fn ca_hash(&self) -> &str {
         &self.ca_hash
     }
@@ -61,19 +61,19 @@ impl JoinToken {
         self.ca_hash == ca_hash(ca_der)
     }
 
-    /// Whether `secret` is this token's, in time that does not depend on where they differ.
+    /// Compares `secret` with the token's in constant time.
     pub fn has_secret(&self, secret: &str) -> bool {
         Sha256::digest(&self.secret) == Sha256::digest(secret)
     }
 
-    /// Whether `user` and `secret` are this token's, in time that does not depend on where they differ.
+    /// Compares `user` and `secret` with the token's in constant time.
     pub fn accepts(&self, user: &str, secret: &str) -> bool {
         let digest = |user: &str, secret: &str| Sha256::digest(format!("{user}:{secret}"));
         digest(&self.user, &self.secret) == digest(user, secret)
     }
 }
 
-/// The hex SHA-256 of a CA certificate (DER), as it stands in tokens.
+/// Returns the hex SHA-256 of a CA certificate (DER), as used in tokens.
 pub fn ca_hash(ca_der: &[u8]) -> String {
     hex(&Sha256::digest(ca_der))
 }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_reads_back_and_names_its_cluster() {
+    fn token_round_trips_and_identifies_cluster() {
         let token = JoinToken::new(b"ca one", "node", &JoinToken::random_secret());
         let read: JoinToken = format!(" {token}\n").parse().unwrap();
         assert_eq!(read, token);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_tokens_say_what_is_wrong() {
+    fn malformed_tokens_have_specific_errors() {
         let hash = "0".repeat(64);
         for (text, error) in [
             (String::new(), TokenError::Empty),

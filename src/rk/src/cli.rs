@@ -1,7 +1,8 @@
-//! The command line: what each subcommand takes. Values are raw here; `config` resolves them.
+//! The command line: subcommands and their flags. Values are raw here; `config` validates and resolves them.
 
 pub(crate) mod agent;
 pub(crate) mod audit;
+pub(crate) mod authentication;
 pub(crate) mod certificates;
 pub(crate) mod check;
 pub(crate) mod crictl;
@@ -21,19 +22,18 @@ pub(crate) mod node_flags;
 pub(crate) mod nodes;
 mod options;
 pub(crate) mod server;
-pub(crate) mod sign_in;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod tokens;
 pub(crate) mod top;
 pub(crate) mod volumes;
 
-use crate::addons::hello;
+use crate::addons::demo_app;
 use crate::config::{self, AgentConfig, ServerConfig};
 use crate::process::logging;
 use crate::supervisor;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
-use host::Next;
+use host::ExitAction;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -48,58 +48,58 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a server: API, store, controllers, scheduler, and a node on this box
+    /// Run a server: the control plane and, by default, a node
     Server(Box<server::ServerArgs>),
-    /// Join this box to a cluster as a node
+    /// Run an agent: join this host to a cluster as a worker node
     Agent(Box<agent::AgentArgs>),
-    /// Whether all is well with the cluster, and what to do where it is not
+    /// Check the cluster's health and suggest fixes
     Status(status::StatusArgs),
-    /// What nodes and pods used in the last days, as charts
+    /// Chart the resource usage of nodes and pods over the last days
     Top(top::TopArgs),
-    /// kubectl, for machines that have no other; a link named kubectl does the same
+    /// Run the built-in kubectl (a symlink named kubectl does the same)
     #[command(disable_help_flag = true)]
     Kubectl {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<OsString>,
     },
-    /// Whether this machine can run rk, and what to do where it cannot
+    /// Check that this host meets rk's requirements
     Check(check::CheckArgs),
-    /// Where the dashboard is, and a token that signs the administrator in there for a while
+    /// Print the dashboard's URL and a temporary administrator token
     Dashboard(dashboard::DashboardArgs),
-    /// Container images on this node
+    /// Manage container images on this node
     Images(images::ImagesArgs),
-    /// Pods, containers and their logs on this node, without asking the API server
+    /// Inspect pods, containers and logs on this node, without the API server
     Crictl(Box<crictl::CrictlArgs>),
-    /// Snapshots of the cluster's state: take, list, restore, remove
+    /// Save, list, restore and delete snapshots of the cluster state
     Snapshot(Box<snapshot::SnapshotArgs>),
-    /// Show the token with which agents join, or servers; replace them
+    /// Print, create and rotate join tokens
     Token(tokens::TokenArgs),
-    /// The cluster's servers: list, remove, promote; recover from a lost majority
+    /// Manage the cluster's servers, or recover from a loss of quorum
     Member(members::MemberArgs),
-    /// When the cluster's certificates end; new ones; a new certificate authority
+    /// Check and rotate certificates and the cluster CA
     Certificate(certificates::CertificateArgs),
-    /// How Secrets are encrypted in the store; new keys for them
+    /// Manage the encryption of Secrets at rest
     SecretsEncrypt(encryption::SecretsEncryptArgs),
-    /// Bring what another distribution's cluster holds into this one
+    /// Import objects and local volumes from another distribution
     Migrate(migrate::MigrateArgs),
-    /// Shut nodes out of the cluster for good; let them in again
+    /// Revoke a node's access to the cluster, or allow it to join again
     Node(nodes::NodeCommandArgs),
-    /// Local volumes of all nodes: what they take, whose they are, and folders that nobody owns any more
+    /// List local volumes and delete orphaned volume directories
     Volume(volumes::VolumeArgs),
-    /// Why a connection between pods passes or does not, by the network policies
+    /// Debug NetworkPolicies
     Net(net_why::NetArgs),
-    /// This machine's NVIDIA GPUs: list them, describe them to other container engines
+    /// List and monitor NVIDIA GPUs, or generate a CDI specification
     Gpu(gpu::GpuArgs),
-    /// End every container of this machine and remove its mounts, links, nftables table and cgroups; data stays
+    /// Kill all containers on this host and remove rk's mounts, interfaces, nftables table and cgroups; data is kept
     KillAll(kill_all::KillAllArgs),
-    /// Serve a page with pod name, node and address (what the demo runs)
+    /// Serve a page that shows the pod's name, node and IP address (used by --demo)
     #[command(hide = true)]
     Hello(HelloArgs),
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct MemberApi {
-    /// The administrator's kubeconfig
+pub(crate) struct KubeconfigArgs {
+    /// Path to the administrator's kubeconfig
     #[arg(long, env = "KUBECONFIG", default_value = "/etc/rk/rk.yaml")]
     pub(crate) kubeconfig: PathBuf,
 }
@@ -111,14 +111,14 @@ pub(crate) struct HelloArgs {
     pub(crate) listen: SocketAddr,
 }
 
-/// Parses the arguments, with the configuration file's entries put in below flags and environment.
+/// Parses the arguments. Flags and environment variables take precedence over the configuration file.
 pub(crate) fn parse(args: Vec<OsString>) -> anyhow::Result<Command> {
     let command = Cli::command();
     let args = config::file::merge(&command, args)?;
     let matches = match command.try_get_matches_from(args) {
         Ok(matches) => matches,
-        Err(error) => match config::k3s::refused(&error) {
-            Some(told) => anyhow::bail!(told),
+        Err(error) => match config::k3s::usage_error_hint(&error) {
+            Some(explanation) => anyhow::bail!(explanation),
             None => error.exit(),
         },
     };
@@ -126,27 +126,27 @@ pub(crate) fn parse(args: Vec<OsString>) -> anyhow::Result<Command> {
 }
 
 impl Command {
-    pub(crate) async fn run(self) -> anyhow::Result<Next> {
+    pub(crate) async fn run(self) -> anyhow::Result<ExitAction> {
         if !matches!(self, Self::Server(_) | Self::Agent(_)) {
-            host::screen::end_without_reader();
+            host::terminal::exit_on_broken_pipe();
         }
         match self {
             Self::Server(args) => {
                 logging::start(args.node.verbose, args.node.log_format)?;
-                config::k3s::warn_of_variables();
+                config::k3s::warn_about_k3s_variables();
                 return Box::pin(supervisor::server::run(ServerConfig::resolve(*args)?)).await;
             }
             Self::Agent(args) => {
                 logging::start(args.node.verbose, args.node.log_format)?;
-                config::k3s::warn_of_variables();
+                config::k3s::warn_about_k3s_variables();
                 return Box::pin(supervisor::agent::run(AgentConfig::resolve(*args)?)).await;
             }
             Self::Status(args) => return Box::pin(admin::status::run(args.into())).await,
             Self::Top(args) => Box::pin(admin::top::run(args.into())).await?,
-            // `main` takes it before all others, unless something stands between.
+            // `main` handles `rk kubectl` before parsing, unless another argument comes first.
             Self::Kubectl { args } => {
                 let typed = args.join(std::ffi::OsStr::new(" "));
-                anyhow::bail!("kubectl must be the first word: rk kubectl {}", typed.display())
+                anyhow::bail!("kubectl must be the first argument; run: rk kubectl {}", typed.display())
             }
             Self::Check(args) => dispatch::check(args)?,
             Self::Dashboard(args) => Box::pin(crate::web::dashboard::token::run(args)).await?,
@@ -166,9 +166,9 @@ impl Command {
             Self::Net(args) => Box::pin(dispatch::net(args.command)).await?,
             Self::Gpu(args) => Box::pin(dispatch::gpu(args)).await?,
             Self::KillAll(args) => Box::pin(admin::kill_all::run(args.into())).await?,
-            Self::Hello(args) => hello::serve(args.listen).await?,
+            Self::Hello(args) => demo_app::serve(args.listen).await?,
         }
-        Ok(Next::End)
+        Ok(ExitAction::Success)
     }
 }
 
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_of_snapshots_hold_before_and_after_what_is_to_be_done() {
+    fn snapshot_flags_work_before_and_after_the_subcommand() {
         let bucket = |arguments: &str| {
             let parsed = Cli::try_parse_from(arguments.split(' ')).unwrap_or_else(|error| panic!("{error}"));
             let Command::Snapshot(args) = parsed.command else { panic!("another command") };
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_definition_is_consistent() {
+    fn clap_definition_is_consistent() {
         Cli::command().debug_assert();
     }
 }

@@ -4,15 +4,15 @@
 
 mod agent;
 mod audit;
+pub(crate) mod auth_config;
 pub(crate) mod cluster;
 mod encryption;
-pub(crate) mod families;
 pub(crate) mod file;
+pub(crate) mod ip_families;
 pub(crate) mod k3s;
 pub(crate) mod kubelet;
 mod node;
 mod server;
-pub(crate) mod sign_in;
 mod tls;
 
 pub(crate) use self::agent::AgentConfig;
@@ -26,12 +26,12 @@ use std::path::Path;
 pub(crate) const DEFAULT_CONFIG_FILE: &str = "/etc/rk/config.yaml";
 pub(crate) const DEFAULT_DATA_DIR: &str = "/var/lib/rk";
 
-/// What a configuration file holds, in whatever encoding an editor saved it.
+/// Reads a configuration file, in any encoding that YAML allows.
 pub(crate) fn text(path: &Path) -> anyhow::Result<String> {
     Ok(yaml::text(&std::fs::read(path)?)?.into_owned())
 }
 
-/// A server's URL, its port put in where it is left out.
+/// Normalizes a server URL and adds the default port.
 fn server_url(url: &str) -> anyhow::Result<String> {
     let server = url.trim().trim_end_matches('/');
     let authority = server.strip_prefix("https://").filter(|rest| !rest.is_empty() && !rest.contains('/'));
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_of_servers_get_the_usual_port() {
+    fn server_url_gets_the_default_port() {
         let url = |text| server_url(text).unwrap();
         assert_eq!(url("https://10.0.0.1:6443"), "https://10.0.0.1:6443");
         assert_eq!(url(" https://10.0.0.1/ "), "https://10.0.0.1:6443");

@@ -14,13 +14,13 @@ mod supervisor;
 mod web;
 
 use anyhow::Context;
-use host::{Next, screen};
+use host::{ExitAction, terminal};
 use process::threads;
 use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
-/// Exit status of a server that its cluster has shut out for good.
-const REMOVED: u8 = 78;
+/// Exit status of a server that was removed from its cluster.
+const EXIT_REMOVED: u8 = 78;
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
@@ -31,25 +31,26 @@ fn main() -> ExitCode {
         return kubectl::main(args.into_iter().skip(begin));
     }
     runtime::bound_heap();
-    match run(by_name(args)) {
-        Ok(Next::End) => ExitCode::SUCCESS,
-        Ok(Next::Unwell) => ExitCode::FAILURE,
-        Ok(Next::Again) => {
-            eprintln!("rk: cannot start itself again: {}", again());
+    match run(expand_crictl_alias(args)) {
+        Ok(ExitAction::Success) => ExitCode::SUCCESS,
+        Ok(ExitAction::Failure) => ExitCode::FAILURE,
+        Ok(ExitAction::Restart) => {
+            eprintln!("rk: cannot restart itself: {}", reexec());
             ExitCode::FAILURE
         }
         Err(error) => {
-            eprintln!("rk: {}", screen::lines(&client::chain(&*error)));
-            // The service's unit knows this one, and does not start rk again.
-            let excluded = error.is::<membership::members::enter::Removed>()
+            eprintln!("rk: {}", terminal::sanitize_lines(&client::format_error(&*error)));
+            // The systemd unit does not restart rk after this exit status.
+            let excluded = error.is::<membership::members::bootstrap::ServerRemoved>()
                 || error.is::<storage::Exclusion>()
-                || error.is::<supervisor::agent::Copied>();
-            if excluded { ExitCode::from(REMOVED) } else { ExitCode::FAILURE }
+                || error.is::<supervisor::agent::DuplicateNode>();
+            if excluded { ExitCode::from(EXIT_REMOVED) } else { ExitCode::FAILURE }
         }
     }
 }
 
-/// Where kubectl's arguments begin: by a link of that name, rk is kubectl. It needs no threads, and is to be quick.
+/// The index of kubectl's first argument, if rk was invoked as kubectl or `rk kubectl`. kubectl runs without the async
+/// runtime, to start quickly.
 fn kubectl_arguments(args: &[std::ffi::OsString]) -> Option<usize> {
     let named = args.first().and_then(|name| std::path::Path::new(name).file_name());
     match args.get(1) {
@@ -59,8 +60,8 @@ fn kubectl_arguments(args: &[std::ffi::OsString]) -> Option<usize> {
     }
 }
 
-/// By a link that is called crictl, rk is `rk crictl`.
-fn by_name(mut args: Vec<std::ffi::OsString>) -> Vec<std::ffi::OsString> {
+/// When invoked through a link named crictl, rk acts as `rk crictl`.
+fn expand_crictl_alias(mut args: Vec<std::ffi::OsString>) -> Vec<std::ffi::OsString> {
     let name = args.first().and_then(|name| std::path::Path::new(name).file_name());
     if name.is_some_and(|name| name == "crictl") {
         args.insert(1, "crictl".into());
@@ -68,19 +69,19 @@ fn by_name(mut args: Vec<std::ffi::OsString>) -> Vec<std::ffi::OsString> {
     args
 }
 
-fn run(args: Vec<std::ffi::OsString>) -> anyhow::Result<Next> {
+fn run(args: Vec<std::ffi::OsString>) -> anyhow::Result<ExitAction> {
     let command = cli::parse(args)?;
     let runtime = threads::runtime("rk").context("start the async runtime")?;
     let outcome = runtime.block_on(command.run());
-    runtime.shutdown_timeout(threads::LAST_CALLS);
+    runtime.shutdown_timeout(threads::SHUTDOWN_TIMEOUT);
     outcome
 }
 
-/// Replaces this process by a new one of the same arguments; returns only when that fails.
-fn again() -> std::io::Error {
+/// Re-executes rk with the same arguments. Returns only on failure.
+fn reexec() -> std::io::Error {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_else(|| "rk".into());
-    // By this name the executable is found even if another has taken its place on disk.
+    // This path works even if the executable was replaced on disk.
     std::process::Command::new("/proc/self/exe").arg0(name).args(args).exec()
 }
 
@@ -89,14 +90,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rk_is_crictl_by_name() {
+    fn runs_crictl_when_invoked_as_crictl() {
         let words = |line: &str| line.split(' ').map(Into::into).collect::<Vec<std::ffi::OsString>>();
-        assert_eq!(by_name(words("/usr/local/bin/crictl ps")), words("/usr/local/bin/crictl crictl ps"));
-        assert_eq!(by_name(words("rk crictl ps")), words("rk crictl ps"));
+        assert_eq!(expand_crictl_alias(words("/usr/local/bin/crictl ps")), words("/usr/local/bin/crictl crictl ps"));
+        assert_eq!(expand_crictl_alias(words("rk crictl ps")), words("rk crictl ps"));
     }
 
     #[test]
-    fn rk_is_kubectl_by_name_and_by_command() {
+    fn runs_kubectl_by_program_name_or_subcommand() {
         let begin =
             |line: &str| kubectl_arguments(&line.split(' ').map(Into::into).collect::<Vec<std::ffi::OsString>>());
         assert_eq!(begin("/usr/local/bin/kubectl get pods"), Some(1));

@@ -1,37 +1,36 @@
-//! The only place that wires components: what starts after what, and the reverse on the way out.
+//! Wires the components together and defines their startup and shutdown order.
 //!
-//! ```text
-//! server:  (join) ─► files ─► store ─► API server ─► listener ─► controllers, scheduler ─► node ─► manifests, demo
-//! agent:   join ─► client ─► node ─► tunnels
-//! ```
-//! Stopping goes the other way. Containers are not part of it: they go on running, and are found again, unless the machine
-//! itself goes down.
+//! - Server: join, files, datastore, API server, listener, controllers and scheduler, node, manifests and demo.
+//! - Agent: join, API client, node, tunnels.
+//!
+//! Shutdown runs in reverse. Containers keep running and are adopted at the next start, unless the host itself shuts
+//! down.
 
+mod address_change;
+mod admin_policy_server;
 pub(crate) mod agent;
 mod api_config;
+mod certificate_files;
+mod data_dir_check;
 pub(crate) mod dialer;
-mod directory;
-mod down;
-mod elected;
 mod etcd;
-mod files;
 mod heap;
-mod images_folder;
-mod moves;
-mod network_policies;
+mod image_preload;
+mod leader_election;
+pub(crate) mod node_startup;
 mod node_tunnels;
-mod orphans;
-mod place;
+mod pod_index_server;
+mod reaper;
+mod registry_mirror;
 pub(crate) mod routes;
 pub(crate) mod server;
-mod serving;
-mod sharing;
-pub(crate) mod worker;
+mod serving_certificate;
+mod shutdown_kind;
 
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Waits for Ctrl-C or SIGTERM.
-async fn asked_to_stop() -> anyhow::Result<()> {
+async fn shutdown_signal() -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     tokio::select! {

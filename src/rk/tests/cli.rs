@@ -1,11 +1,11 @@
-//! The executable itself. That this test exists also makes `cargo test --workspace` build the executable, which the
-//! black-box suite in `tests/` runs.
+//! Tests of the executable. Their presence also makes `cargo test --workspace` build it for the black-box suite in
+//! `tests/`.
 #![forbid(unsafe_code)]
 
 use std::process::Command;
 
 #[test]
-fn the_executable_says_its_version_and_commands() {
+fn prints_its_version_and_commands() {
     let run = |argument: &str| {
         let output = Command::new(env!("CARGO_BIN_EXE_rk")).arg(argument).output().expect("run rk");
         assert!(output.status.success());
@@ -19,7 +19,7 @@ fn the_executable_says_its_version_and_commands() {
 }
 
 #[test]
-fn a_command_ends_quietly_when_nobody_reads_on() {
+fn exits_quietly_on_a_broken_pipe() {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let output = Command::new(env!("CARGO_BIN_EXE_rk")).args(["gpu", "ls"]).stdout(writer).output().expect("run rk");

@@ -1,4 +1,4 @@
-//! Matching: node selectors, taints, and the terms of pod affinity.
+//! Matching of node selectors, taints and inter-pod affinity terms.
 
 use crate::state::{Cluster, NodeInfo, PodInfo};
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorTerm, Pod, PodAffinityTerm, PodSpec, Taint};
@@ -45,7 +45,7 @@ pub(crate) fn untolerated<'a>(
 
 /// A term of pod (anti-)affinity, ready to match.
 #[derive(Debug)]
-pub(crate) struct Term {
+pub(crate) struct AffinityTerm {
     selector: Selector,
     namespaces: BTreeSet<String>,
     /// Matches labels of further namespaces; `None` where the term names none.
@@ -53,7 +53,7 @@ pub(crate) struct Term {
     pub(crate) topology_key: String,
 }
 
-impl Term {
+impl AffinityTerm {
     /// `owner` is the pod that carries the term. A selector that cannot be read matches nothing.
     fn new(term: &PodAffinityTerm, owner: &Pod) -> Self {
         let read = |selector| Selector::from_label_selector(selector).unwrap_or_else(|_| Selector::nothing());
@@ -87,33 +87,37 @@ impl Term {
     }
 }
 
-/// A pod's terms of affinity and anti-affinity to other pods. Read once: each is held against every pod that has a node.
+/// A pod's parsed affinity and anti-affinity terms. They are parsed once, because each is matched against every
+/// scheduled pod.
 #[derive(Debug, Default)]
-pub(crate) struct Terms {
-    /// Required affinity.
-    pub(crate) near: Vec<Term>,
-    /// Required anti-affinity.
-    pub(crate) apart: Vec<Term>,
+pub(crate) struct AffinityTerms {
+    pub(crate) required_affinity: Vec<AffinityTerm>,
+    pub(crate) required_anti_affinity: Vec<AffinityTerm>,
     /// Preferences with their weights; those of anti-affinity count negative.
-    pub(crate) preferred: Vec<(Term, i64)>,
+    pub(crate) preferred: Vec<(AffinityTerm, i64)>,
 }
 
-impl Terms {
-    pub(crate) fn of(pod: &Pod) -> Self {
+impl AffinityTerms {
+    pub(crate) fn from_pod(pod: &Pod) -> Self {
         let Some(affinity) = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()) else { return Self::default() };
         let (near, apart) = (affinity.pod_affinity.as_ref(), affinity.pod_anti_affinity.as_ref());
-        let read =
-            |terms: Option<&Vec<PodAffinityTerm>>| terms.into_iter().flatten().map(|t| Term::new(t, pod)).collect();
+        let read = |terms: Option<&Vec<PodAffinityTerm>>| {
+            terms.into_iter().flatten().map(|t| AffinityTerm::new(t, pod)).collect()
+        };
         let near_preferred = near.and_then(|near| near.preferred_during_scheduling_ignored_during_execution.as_ref());
         let apart_preferred = apart.and_then(|far| far.preferred_during_scheduling_ignored_during_execution.as_ref());
         let near_preferred = near_preferred.into_iter().flatten().map(|term| (term, 1));
         let apart_preferred = apart_preferred.into_iter().flatten().map(|term| (term, -1));
         let preferred = near_preferred.chain(apart_preferred);
         Self {
-            near: read(near.and_then(|near| near.required_during_scheduling_ignored_during_execution.as_ref())),
-            apart: read(apart.and_then(|apart| apart.required_during_scheduling_ignored_during_execution.as_ref())),
+            required_affinity: read(
+                near.and_then(|near| near.required_during_scheduling_ignored_during_execution.as_ref()),
+            ),
+            required_anti_affinity: read(
+                apart.and_then(|apart| apart.required_during_scheduling_ignored_during_execution.as_ref()),
+            ),
             preferred: preferred
-                .map(|(term, sign)| (Term::new(&term.pod_affinity_term, pod), i64::from(term.weight) * sign))
+                .map(|(term, sign)| (AffinityTerm::new(&term.pod_affinity_term, pod), i64::from(term.weight) * sign))
                 .collect(),
         }
     }

@@ -1,7 +1,7 @@
-//! Devices as the API has them, and what was promised to pods whose claims do not say so yet.
+//! The scheduler's DRA cache: devices from the API, plus assumed allocations that ResourceClaims do not show yet.
 //!
-//! A promise is made when the pod gets its node, and holds until the claim itself shows who has the devices, or the pod
-//! has to look for another node. [`crate::plugins::grants`] decides, `run::devices` writes.
+//! An allocation is assumed when the pod's node is selected, and lasts until the claim shows it or the pod is
+//! rescheduled. [`crate::plugins::reservations`] computes it, and `run::claim_prebind` writes it.
 
 use crate::state::PodInfo;
 use k8s_openapi::api::core::v1::ContainerExtendedResourceRequest;
@@ -12,29 +12,29 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Compiled expressions that are kept.
-const MOST_SELECTORS: usize = 200;
+/// Size of the compiled selector cache.
+const MAX_CACHED_SELECTORS: usize = 200;
 
-/// What a pod is given of one claim before it is bound.
+/// What is written to one ResourceClaim before a pod is bound.
 #[derive(Debug, Clone)]
-pub(crate) struct Grant {
+pub(crate) struct ClaimReservation {
     pub(crate) claim: Arc<ResourceClaim>,
-    /// `None` if the claim has its devices already, and gets one more user.
+    /// `None` if the claim is already allocated and only gets another consumer.
     pub(crate) allocation: Option<AllocationResult>,
-    /// Which container gets which request, for the claim that stands for a pod's extended resources. It is not there yet.
+    /// The container-to-request mappings, if this is the extended resource claim that is yet to be created.
     pub(crate) extended: Option<Vec<ContainerExtendedResourceRequest>>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Devices {
+pub(crate) struct DeviceCache {
     pub(crate) slices: HashMap<String, Arc<ResourceSlice>>,
     pub(crate) classes: BTreeMap<String, Arc<DeviceClass>>,
     pub(crate) taint_rules: BTreeMap<String, Arc<DeviceTaintRule>>,
     pub(crate) claims: HashMap<(String, String), Arc<ResourceClaim>>,
     /// By the pod's uid.
-    promised: HashMap<String, Vec<Grant>>,
-    /// Uids of pods that are thought away: what only they have is free.
-    pub(crate) leaving: HashSet<String>,
+    assumed: HashMap<String, Vec<ClaimReservation>>,
+    /// UIDs of simulated preemption victims. Devices that only they use count as free.
+    pub(crate) simulated_victims: HashSet<String>,
     selectors: Mutex<HashMap<String, Result<Arc<Selector>, String>>>,
 }
 
@@ -42,8 +42,8 @@ fn is_same(a: &ResourceClaim, b: &ResourceClaim) -> bool {
     a.metadata.uid == b.metadata.uid
 }
 
-/// Whether an earlier attempt to bind the pod has left the claim, which stood for its extended resources. One that others use, or of
-/// another namespace, was written by somebody else: what it has is not free.
+/// Whether this is an extended resource claim left by an earlier attempt to bind the pod. A claim with other consumers
+/// or in another namespace was created by someone else, and its devices are not free.
 pub(crate) fn is_left_by(pod: &PodInfo, claim: &ResourceClaim) -> bool {
     is_extended_claim(claim)
         && claim.metadata.namespace.as_deref() == Some(pod.namespace())
@@ -51,12 +51,12 @@ pub(crate) fn is_left_by(pod: &PodInfo, claim: &ResourceClaim) -> bool {
         && consumers(claim).iter().all(|user| user.uid == pod.uid())
 }
 
-impl Devices {
+impl DeviceCache {
     pub(crate) fn claim(&self, namespace: &str, name: &str) -> Option<&Arc<ResourceClaim>> {
         self.claims.get(&(namespace.to_owned(), name.to_owned()))
     }
 
-    /// The class behind an extended resource; of several the youngest.
+    /// The DeviceClass for an extended resource; the newest if there are several.
     pub(crate) fn class_of(&self, resource: &str) -> Option<&Arc<DeviceClass>> {
         let behind = self.classes.values().filter(|class| is_resource_of(class, resource));
         behind.min_by_key(|class| {
@@ -65,90 +65,92 @@ impl Devices {
         })
     }
 
-    /// Every claim that has devices, or is about to have some; once, however many pods it is promised to.
+    /// Every written or assumed allocation, once per claim.
     pub(crate) fn allocations(&self) -> impl Iterator<Item = (&ResourceClaim, &AllocationResult)> {
         let written = self
             .claims
             .values()
             .filter_map(|claim| Some((claim.as_ref(), claim.status.as_ref()?.allocation.as_ref()?)));
-        let promised = self.promised.values().flatten();
-        let promised = promised.filter_map(|grant| Some((grant.claim.as_ref(), grant.allocation.as_ref()?)));
+        let promised = self.assumed.values().flatten();
+        let promised =
+            promised.filter_map(|reservation| Some((reservation.claim.as_ref(), reservation.allocation.as_ref()?)));
         let mut seen = HashSet::new();
         written
             .chain(promised)
             .filter(move |(claim, _)| claim.metadata.uid.as_deref().is_none_or(|uid| seen.insert(uid)))
     }
 
-    /// The devices that the claim is just being given: the same for each pod that they are promised to.
+    /// The claim's assumed allocation, repeated for each pod that shares it.
     pub(crate) fn pending(&self, claim: &ResourceClaim) -> impl Iterator<Item = &AllocationResult> {
-        let grants = self.promised.values().flatten();
-        let own = grants.filter(move |grant| grant.extended.is_none() && is_same(&grant.claim, claim));
-        own.filter_map(|grant| grant.allocation.as_ref())
+        let reservations = self.assumed.values().flatten();
+        let own = reservations
+            .filter(move |reservation| reservation.extended.is_none() && is_same(&reservation.claim, claim));
+        own.filter_map(|reservation| reservation.allocation.as_ref())
     }
 
-    pub(crate) fn promise(&mut self, pod: &str, grants: Vec<Grant>) {
-        if !grants.is_empty() {
-            self.promised.insert(pod.to_owned(), grants);
+    pub(crate) fn assume(&mut self, pod: &str, reservations: Vec<ClaimReservation>) {
+        if !reservations.is_empty() {
+            self.assumed.insert(pod.to_owned(), reservations);
         }
     }
 
-    /// What the pod was promised. From now on only devices that were free are kept for it.
-    pub(crate) fn deliver(&mut self, pod: &str) -> Vec<Grant> {
-        let Some(grants) = self.promised.get_mut(pod) else { return Vec::new() };
-        let all = grants.clone();
-        grants.retain(|grant| grant.allocation.is_some());
-        if grants.is_empty() {
-            self.promised.remove(pod);
+    /// Returns the pod's reservations for writing. Only those with a new allocation stay assumed.
+    pub(crate) fn take_for_binding(&mut self, pod: &str) -> Vec<ClaimReservation> {
+        let Some(reservations) = self.assumed.get_mut(pod) else { return Vec::new() };
+        let all = reservations.clone();
+        reservations.retain(|reservation| reservation.allocation.is_some());
+        if reservations.is_empty() {
+            self.assumed.remove(pod);
         }
         all
     }
 
-    /// The pod does not go where it was promised devices. True if it was promised some.
-    pub(crate) fn withdraw(&mut self, pod: &str) -> bool {
-        self.promised.remove(pod).is_some()
+    /// Reverts the pod's assumed reservations. Returns whether it had any.
+    pub(crate) fn revert(&mut self, pod: &str) -> bool {
+        self.assumed.remove(pod).is_some()
     }
 
-    /// A claim shows what it has: from now on that counts. To pods that `wait` to be written into it, the devices stay promised:
-    /// those before them may leave, and the claim be without devices again.
-    pub(crate) fn shown(&mut self, claim: &ResourceClaim, waits: impl Fn(&str) -> bool) {
-        if !is_allocated(claim) || self.promised.is_empty() {
+    /// Drops assumptions that the claim now shows. They are kept for pods that are not in `reservedFor` yet (`waits`),
+    /// because earlier consumers may leave and the claim be deallocated.
+    pub(crate) fn observe_claim(&mut self, claim: &ResourceClaim, waits: impl Fn(&str) -> bool) {
+        if !is_allocated(claim) || self.assumed.is_empty() {
             return;
         }
         let pod = owner(claim).filter(|_| is_extended_claim(claim)).map(|owner| owner.uid.as_str());
-        self.promised.retain(|uid, grants| {
-            grants.retain(|grant| match grant.extended {
+        self.assumed.retain(|uid, reservations| {
+            reservations.retain(|reservation| match reservation.extended {
                 Some(_) => pod != Some(uid.as_str()),
                 None => {
                     let is_on_its_way = !is_reserved_for(claim, uid) && waits(uid);
-                    grant.allocation.is_none() || !is_same(&grant.claim, claim) || is_on_its_way
+                    reservation.allocation.is_none() || !is_same(&reservation.claim, claim) || is_on_its_way
                 }
             });
-            !grants.is_empty()
+            !reservations.is_empty()
         });
     }
 
-    /// The pod is bound, or gone: for claims that show what they have, nothing is kept for it any more.
-    pub(crate) fn arrived(&mut self, pod: &str) {
-        let Some(grants) = self.promised.get_mut(pod) else { return };
+    /// After the pod is bound or deleted, drops its assumptions for claims that show their allocation.
+    pub(crate) fn finish_pod(&mut self, pod: &str) {
+        let Some(reservations) = self.assumed.get_mut(pod) else { return };
         let claims = &self.claims;
-        grants.retain(|grant| {
-            let meta = &grant.claim.metadata;
+        reservations.retain(|reservation| {
+            let meta = &reservation.claim.metadata;
             let key = (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());
-            let shows = |claim: &Arc<ResourceClaim>| is_same(claim, &grant.claim) && is_allocated(claim);
-            grant.extended.is_some() || !claims.get(&key).is_some_and(shows)
+            let shows = |claim: &Arc<ResourceClaim>| is_same(claim, &reservation.claim) && is_allocated(claim);
+            reservation.extended.is_some() || !claims.get(&key).is_some_and(shows)
         });
-        if grants.is_empty() {
-            self.promised.remove(pod);
+        if reservations.is_empty() {
+            self.assumed.remove(pod);
         }
     }
 
-    /// The compiled expression, or what is wrong with it.
+    /// The compiled expression or its compile error.
     pub(crate) fn selector(&self, expression: &str) -> Result<Arc<Selector>, String> {
         let mut known = self.selectors.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = known.get(expression) {
             return known.clone();
         }
-        if known.len() >= MOST_SELECTORS {
+        if known.len() >= MAX_CACHED_SELECTORS {
             known.clear();
         }
         let selector = Selector::compile(expression).map(Arc::new);

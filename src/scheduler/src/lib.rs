@@ -1,27 +1,29 @@
-//! The scheduler: gives each pod a node.
+//! The scheduler, rk's equivalent of kube-scheduler.
 //!
-//! A pure cycle (`cycle`, `plugins`, `preempt`) decides over a [`state::Cluster`] and knows no clock, task or
-//! network; `run` is the shell that feeds it from informers, binds, and reports. Pods that fit nowhere wait in
-//! `queue` until something in the cluster changes: nothing is retried on a timer alone. Pods that have a node and wait for
-//! their volumes (`binding`) keep nobody else waiting.
+//! The scheduling cycle (`cycle`, `plugins`, `preempt`) is pure: it works on a [`state::Cluster`] and uses no clock,
+//! task or network. `run` feeds it from informers, binds pods and reports the results. Unschedulable pods wait in
+//! `queue` for a cluster change, never for a timer alone. Pods that wait for volume binding (`binding`) do not block
+//! other pods.
 #![forbid(unsafe_code)]
 
 mod affinity;
 mod binding;
-pub mod closed;
+mod compat;
 mod cycle;
 mod devices;
+mod fair_order;
 mod groups;
 mod metrics;
+pub mod node_rejection;
 mod plugins;
+mod pod_requests;
 mod preempt;
 mod queue;
 mod run;
-mod sizes;
 mod state;
-mod turns;
 mod volumes;
 
+pub use compat::*;
 pub use metrics::Metrics;
 pub use run::run;
 

@@ -1,6 +1,6 @@
-//! The plugins: filters say why a node cannot take a pod, scores which of the others is better.
+//! The filter and score plugins.
 //!
-//! A filter's reason is upstream's, word for word: clients and people read it in FailedScheduling events.
+//! Filter reasons match upstream word for word, because clients and users read them in FailedScheduling events.
 
 mod devices;
 mod groups;
@@ -13,8 +13,8 @@ use crate::state::{Cluster, NodeInfo, PodInfo};
 use std::collections::HashSet;
 use std::sync::Arc;
 
-pub(crate) use devices::{Binding, ELSEWHERE, SHARE, binding, grants};
-pub(crate) use volumes::wishes;
+pub(crate) use devices::{BindingStatus, CLAIM_UNAVAILABLE, SHARE_ID_PLACEHOLDER, binding, reservations};
+pub(crate) use volumes::required_bindings;
 
 /// Why a node cannot take a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,81 +22,80 @@ pub(crate) struct Rejection {
     pub(crate) reasons: Vec<String>,
     /// Whether removing pods from the node could help.
     pub(crate) preemptable: bool,
-    /// Whether something is wrong with the pod's own wishes: it goes to no other node either, for that would hide it.
+    /// Whether the pod's own spec is at fault. It is then not tried on other nodes, which would hide the error.
     pub(crate) is_final: bool,
 }
 
 impl Rejection {
-    fn fixed(reason: &str) -> Self {
+    fn unresolvable(reason: &str) -> Self {
         Self { reasons: vec![reason.to_owned()], preemptable: false, is_final: false }
     }
 
-    fn by_pods(reasons: Vec<String>) -> Self {
+    fn resolvable(reasons: Vec<String>) -> Self {
         Self { reasons, preemptable: true, is_final: false }
     }
 
-    fn broken(reason: &str) -> Self {
-        Self { is_final: true, ..Self::fixed(reason) }
+    fn fatal(reason: &str) -> Self {
+        Self { is_final: true, ..Self::unresolvable(reason) }
     }
 }
 
-/// What is computed once per pod, for all nodes.
-pub(crate) struct Prepared<'a> {
+/// Plugin state computed once per pod, like upstream's PreFilter and PreScore.
+pub(crate) struct CycleState<'a> {
     pub(crate) pod: &'a PodInfo,
     pub(crate) cluster: &'a Cluster,
-    interpod: Arc<interpod::Prepared>,
-    spread: Arc<spread::Prepared>,
-    volumes: volumes::Prepared<'a>,
-    devices: devices::Prepared<'a>,
-    group: groups::Prepared<'a>,
+    interpod: Arc<interpod::InterPodState>,
+    spread: Arc<spread::SpreadState>,
+    volumes: volumes::VolumeState<'a>,
+    devices: devices::DeviceState<'a>,
+    group: groups::GroupState<'a>,
 }
 
-impl<'a> Prepared<'a> {
+impl<'a> CycleState<'a> {
     /// `Err` says why no node at all can take the pod.
     pub(crate) fn new(pod: &'a PodInfo, cluster: &'a Cluster) -> Result<Self, String> {
         let nobody = HashSet::new();
         Ok(Self {
             pod,
             cluster,
-            interpod: Arc::new(interpod::Prepared::new(pod, cluster, &nobody)),
-            spread: Arc::new(spread::Prepared::new(pod, cluster, &nobody)),
-            volumes: volumes::Prepared::new(pod, cluster)?,
-            devices: devices::Prepared::new(pod, cluster)?,
-            group: groups::Prepared::new(pod, cluster),
+            interpod: Arc::new(interpod::InterPodState::new(pod, cluster, &nobody)),
+            spread: Arc::new(spread::SpreadState::new(pod, cluster, &nobody)),
+            volumes: volumes::VolumeState::new(pod, cluster)?,
+            devices: devices::DeviceState::new(pod, cluster)?,
+            group: groups::GroupState::new(pod, cluster),
         })
     }
 
-    /// The same, as if the pods with these uids were gone. What refuses no node while they are there refuses none then:
-    /// it is not counted anew, for that takes a look at every pod.
+    /// The state as if the pods with these UIDs were removed. A plugin that rejects no node is not recomputed, because
+    /// that scans every pod.
     pub(crate) fn without(&self, gone: &HashSet<String>) -> Self {
         let interpod = match self.interpod.restricts() {
-            true => Arc::new(interpod::Prepared::new(self.pod, self.cluster, gone)),
+            true => Arc::new(interpod::InterPodState::new(self.pod, self.cluster, gone)),
             false => self.interpod.clone(),
         };
         let spread = match self.spread.restricts() {
-            true => Arc::new(spread::Prepared::new(self.pod, self.cluster, gone)),
+            true => Arc::new(spread::SpreadState::new(self.pod, self.cluster, gone)),
             false => self.spread.clone(),
         };
         let (volumes, devices) = (self.volumes.without(gone), self.devices.without(self.pod, gone));
         Self { pod: self.pod, cluster: self.cluster, interpod, spread, volumes, devices, group: self.group }
     }
 
-    /// Whether the node can take the pod, also once those are there that preemption makes room for; pods of less
-    /// importance do not count.
+    /// Filters the node, both with and without the pods of equal or higher priority that are nominated to it.
     pub(crate) fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
-        let guests = self.cluster.nominated_on(node.name(), self.pod.uid());
-        let mut guests = guests.filter(|guest| guest.priority() >= self.pod.priority()).peekable();
-        if guests.peek().is_some() {
+        let nominated = self.cluster.nominated_on(node.name(), self.pod.uid());
+        let mut nominated = nominated.filter(|nominee| nominee.priority() >= self.pod.priority()).peekable();
+        if nominated.peek().is_some() {
             let mut crowded = node.clone();
-            guests.for_each(|guest| crowded.add(guest.clone()));
-            self.filter_as_is(&crowded)?;
+            nominated.for_each(|nominee| crowded.add(nominee.clone()));
+            self.run_filters(&crowded)?;
         }
-        self.filter_as_is(node)
+        self.run_filters(node)
     }
 
-    /// Runs the filters in upstream's order; the first that rejects says why. The domain of the pod's group comes before them: of
-    /// other nodes upstream does not hear.
-    fn filter_as_is(&self, node: &NodeInfo) -> Result<(), Rejection> {
+    /// Runs the filters in upstream's order and returns the first rejection. The PodGroup's topology comes first,
+    /// because upstream never considers nodes outside it.
+    fn run_filters(&self, node: &NodeInfo) -> Result<(), Rejection> {
         self.group.filter(node)?;
         nodes::unschedulable(self.pod, node)?;
         nodes::name(self.pod, node)?;
@@ -119,7 +118,7 @@ impl<'a> Prepared<'a> {
             (nodes::image_locality(self.pod, nodes), 1),
             (normalized(per_node(&|node| nodes::preferred_affinity(self.pod, node)), false), 2),
             (normalized(per_node(&|node| nodes::intolerable_preferences(self.pod, node)), true), 3),
-            (stretched(per_node(&|node| self.interpod.score(self.pod, node, self.cluster))), 2),
+            (min_max_normalized(per_node(&|node| self.interpod.score(self.pod, node, self.cluster))), 2),
             (normalized(per_node(&|node| self.spread.score(self.pod, node)), true), 2),
         ];
         let mut totals = vec![0; nodes.len()];
@@ -138,7 +137,7 @@ fn normalized(scores: Vec<i64>, reverse: bool) -> Vec<i64> {
 }
 
 /// Scales so that the smallest becomes 0 and the largest 100.
-fn stretched(scores: Vec<i64>) -> Vec<i64> {
+fn min_max_normalized(scores: Vec<i64>) -> Vec<i64> {
     let (Some(least), Some(most)) = (scores.iter().copied().min(), scores.iter().copied().max()) else { return scores };
     let range = most - least;
     scores.into_iter().map(|score| if range == 0 { 0 } else { (score - least) * 100 / range }).collect()
@@ -149,11 +148,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scores_are_brought_to_one_scale() {
+    fn normalizes_scores() {
         assert_eq!(normalized(vec![0, 5, 10], false), [0, 50, 100]);
         assert_eq!(normalized(vec![0, 5, 10], true), [100, 50, 0]);
         assert_eq!(normalized(vec![0, 0], true), [100, 100]);
-        assert_eq!(stretched(vec![-10, 0, 10]), [0, 50, 100]);
-        assert_eq!(stretched(vec![3, 3]), [0, 0]);
+        assert_eq!(min_max_normalized(vec![-10, 0, 10]), [0, 50, 100]);
+        assert_eq!(min_max_normalized(vec![3, 3]), [0, 0]);
     }
 }

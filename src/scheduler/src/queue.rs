@@ -1,65 +1,64 @@
-//! Pods that wait for a node: those to try now, by priority; those backing off; and those that fit nowhere until
-//! something changes. Pure: the time is a parameter.
+//! The scheduling queue: active pods by priority, pods in back-off, and unschedulable pods that wait for a cluster
+//! change. No I/O: the time is a parameter.
 
-use crate::groups::{Key, Members};
+use crate::fair_order::{FairOrder, Rank};
+use crate::groups::{GroupKey, GroupMembers};
 use crate::metrics::Pending;
 use crate::state::PodInfo;
-use crate::turns::{Rank, Turns};
 use jiff::{SignedDuration, Timestamp};
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-const FIRST_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
-const LAST_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
+const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
+const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 
 #[derive(Debug)]
-struct Waiting {
+struct QueuedPod {
     pod: Arc<PodInfo>,
     rank: Rank,
     attempts: u32,
-    state: State,
+    state: QueueState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum QueueState {
     Active,
-    /// Its turn comes at this time.
+    /// Becomes active at this time.
     Backoff(Timestamp),
-    /// Waits for a change; the time is when its back-off ends.
-    Unfit(Timestamp),
-    /// Waits for its claims, and nothing else can help it.
+    /// Waits for a cluster change. The time is the end of its back-off.
+    Unschedulable(Timestamp),
+    /// Waits for its claims or its PodGroup; no other change can help.
     Held,
 }
 
-/// Each waiting pod is also in the one of the three collections that its state says, so that no change and no tick of
-/// the clock has to look at all of them.
+/// Each pod is also indexed in the collection for its state, so that no event or timer has to scan all pods.
 #[derive(Debug, Default)]
-pub(crate) struct Queue {
+pub(crate) struct SchedulingQueue {
     /// By uid.
-    waiting: HashMap<String, Waiting>,
-    /// Without the one that is being tried.
-    active: Turns,
+    waiting: HashMap<String, QueuedPod>,
+    /// Excludes the pod that is being scheduled.
+    active: FairOrder,
     /// Those that back off, by when their turn comes.
     due: BTreeSet<(Timestamp, String)>,
-    unfit: BTreeSet<String>,
+    unschedulable: BTreeSet<String>,
     held: BTreeSet<String>,
-    members: Members,
+    members: GroupMembers,
     sequence: u64,
 }
 
-impl Queue {
-    fn insert(&mut self, uid: String, waiting: Waiting) {
+impl SchedulingQueue {
+    fn insert(&mut self, uid: String, waiting: QueuedPod) {
         match waiting.state {
-            State::Active => self.active.insert(waiting.pod.namespace(), waiting.rank, uid.clone()),
-            State::Backoff(until) => {
+            QueueState::Active => self.active.insert(waiting.pod.namespace(), waiting.rank, uid.clone()),
+            QueueState::Backoff(until) => {
                 self.due.insert((until, uid.clone()));
             }
-            State::Unfit(_) => {
-                self.unfit.insert(uid.clone());
+            QueueState::Unschedulable(_) => {
+                self.unschedulable.insert(uid.clone());
             }
-            State::Held => {
+            QueueState::Held => {
                 self.held.insert(uid.clone());
             }
         }
@@ -67,33 +66,33 @@ impl Queue {
         self.waiting.insert(uid, waiting);
     }
 
-    fn take(&mut self, uid: &str) -> Option<Waiting> {
+    fn take(&mut self, uid: &str) -> Option<QueuedPod> {
         let waiting = self.waiting.remove(uid)?;
         self.members.remove(uid);
         match waiting.state {
-            State::Active => self.active.remove(waiting.pod.namespace(), waiting.rank),
-            State::Backoff(until) => {
+            QueueState::Active => self.active.remove(waiting.pod.namespace(), waiting.rank),
+            QueueState::Backoff(until) => {
                 self.due.remove(&(until, uid.to_owned()));
             }
-            State::Unfit(_) => {
-                self.unfit.remove(uid);
+            QueueState::Unschedulable(_) => {
+                self.unschedulable.remove(uid);
             }
-            State::Held => {
+            QueueState::Held => {
                 self.held.remove(uid);
             }
         }
         Some(waiting)
     }
 
-    fn change(&mut self, uid: &str, state: impl FnOnce(&Waiting) -> State) {
+    fn change(&mut self, uid: &str, state: impl FnOnce(&QueuedPod) -> QueueState) {
         if let Some(mut waiting) = self.take(uid) {
             waiting.state = state(&waiting);
             self.insert(uid.to_owned(), waiting);
         }
     }
 
-    /// Adds a pod, or takes over its new state; a changed spec or label makes a pod that fitted nowhere worth another
-    /// try, a changed status does not.
+    /// Adds or updates a pod. A spec or label change makes an unschedulable pod eligible again; a status change does
+    /// not.
     pub(crate) fn put(&mut self, pod: Arc<PodInfo>) {
         let uid = pod.uid().to_owned();
         if let Some(known) = self.waiting.get_mut(&uid)
@@ -109,18 +108,21 @@ impl Queue {
         let order = known.as_ref().map_or(self.sequence, |known| known.rank.1);
         let rank = (Reverse(pod.priority()), order);
         let (attempts, state) = match known {
-            Some(Waiting { attempts, state: State::Backoff(until), .. }) => (attempts, State::Backoff(until)),
-            Some(Waiting { attempts, .. }) => (attempts, State::Active),
-            None => (0, State::Active),
+            Some(QueuedPod { attempts, state: QueueState::Backoff(until), .. }) => {
+                (attempts, QueueState::Backoff(until))
+            }
+            Some(QueuedPod { attempts, .. }) => (attempts, QueueState::Active),
+            None => (0, QueueState::Active),
         };
-        self.insert(uid, Waiting { pod, rank, attempts, state });
+        self.insert(uid, QueuedPod { pod, rank, attempts, state });
     }
 
     pub(crate) fn remove(&mut self, uid: &str) {
         self.take(uid);
     }
 
-    /// Takes the next pod to try. It stays known until [`Queue::remove`], [`Queue::unfit`] or [`Queue::retry`].
+    /// Takes the next pod to schedule. It stays tracked until [`SchedulingQueue::remove`],
+    /// [`SchedulingQueue::mark_unschedulable`] or [`SchedulingQueue::retry`].
     pub(crate) fn pop(&mut self) -> Option<Arc<PodInfo>> {
         let uid = self.active.pop()?;
         let waiting = self.waiting.get_mut(&uid)?;
@@ -128,108 +130,107 @@ impl Queue {
         Some(waiting.pod.clone())
     }
 
-    /// So long has an attempt for a pod of the namespace taken.
+    /// Charges an attempt's duration to the namespace.
     pub(crate) fn charge(&mut self, namespace: &str, time: Duration) {
         self.active.charge(namespace, time);
     }
 
-    /// As [`Queue::pop`], but only a pod of more importance than that.
+    /// Like [`SchedulingQueue::pop`], but only for a pod above this priority.
     pub(crate) fn pop_above(&mut self, priority: i32) -> Option<Arc<PodInfo>> {
         if self.active.highest()? > priority { self.pop() } else { None }
     }
 
-    /// Whether the pod still waits for a node, or to be seen on the one that was chosen.
-    pub(crate) fn knows(&self, uid: &str) -> bool {
+    /// Whether the pod is pending, or assumed but not yet observed as bound.
+    pub(crate) fn contains(&self, uid: &str) -> bool {
         self.waiting.contains_key(uid)
     }
 
-    /// All pods of a group, whatever they wait for, in the order of their turns.
-    pub(crate) fn members(&self, group: &Key) -> Vec<Arc<PodInfo>> {
-        let mut found: Vec<&Waiting> =
-            self.members.of(group).filter_map(|member| self.waiting.get(member.uid())).collect();
+    /// All queued pods of a group, in scheduling order.
+    pub(crate) fn members(&self, group: &GroupKey) -> Vec<Arc<PodInfo>> {
+        let mut found: Vec<&QueuedPod> =
+            self.members.in_group(group).filter_map(|member| self.waiting.get(member.uid())).collect();
         found.sort_by_key(|waiting| waiting.rank);
         found.into_iter().map(|waiting| waiting.pod.clone()).collect()
     }
 
-    /// How many there are of them.
-    pub(crate) fn count_members(&self, group: &Key) -> usize {
+    pub(crate) fn count_members(&self, group: &GroupKey) -> usize {
         self.members.count(group)
     }
 
-    /// Takes a pod that is tried together with the one whose turn it is, as [`Queue::pop`] would.
+    /// Takes a specific pod for gang scheduling, as [`SchedulingQueue::pop`] would.
     pub(crate) fn pull(&mut self, uid: &str) {
         if let Some(waiting) = self.take(uid) {
             let attempts = waiting.attempts.saturating_add(1);
             self.members.add(&waiting.pod);
-            self.waiting.insert(uid.to_owned(), Waiting { attempts, state: State::Active, ..waiting });
+            self.waiting.insert(uid.to_owned(), QueuedPod { attempts, state: QueueState::Active, ..waiting });
         }
     }
 
-    /// A pod that was pulled, as it is by now; `None` if it waits no longer. A change in the meantime gives it no turn of its own.
+    /// The latest state of a pulled pod; `None` if it is no longer pending. An update since the pull does not requeue
+    /// it.
     pub(crate) fn current(&mut self, uid: &str) -> Option<Arc<PodInfo>> {
         let waiting = self.waiting.get(uid)?;
         self.active.remove(waiting.pod.namespace(), waiting.rank);
         Some(waiting.pod.clone())
     }
 
-    /// The pod's turn has come too soon: it comes again.
+    /// Returns the pod to the active queue without back-off.
     pub(crate) fn put_back(&mut self, uid: &str) {
-        self.change(uid, |_| State::Active);
+        self.change(uid, |_| QueueState::Active);
     }
 
-    /// The pod fits nowhere: it waits for a change.
-    pub(crate) fn unfit(&mut self, uid: &str, now: Timestamp) {
-        self.change(uid, |waiting| State::Unfit(now + backoff(waiting.attempts)));
+    /// The pod waits for a cluster change.
+    pub(crate) fn mark_unschedulable(&mut self, uid: &str, now: Timestamp) {
+        self.change(uid, |waiting| QueueState::Unschedulable(now + backoff(waiting.attempts)));
     }
 
-    /// The pod's claims are not ready: it is tried again as soon as [`Queue::release`] says that they changed.
+    /// Parks the pod until [`SchedulingQueue::release`] reports a change of its claims.
     pub(crate) fn hold(&mut self, uid: &str) {
-        self.change(uid, |_| State::Held);
+        self.change(uid, |_| QueueState::Held);
     }
 
-    /// The claims changed of the held pods for which `concerns` holds: it is their turn at once.
+    /// Activates the held pods for which `concerns` is true.
     pub(crate) fn release(&mut self, concerns: impl Fn(&PodInfo) -> bool) {
         let concerned = |uid: &&String| self.waiting.get(*uid).is_some_and(|waiting| concerns(&waiting.pod));
         let concerned: Vec<String> = self.held.iter().filter(concerned).cloned().collect();
         for uid in concerned {
-            self.change(&uid, |_| State::Active);
+            self.change(&uid, |_| QueueState::Active);
         }
     }
 
     /// The same for the held pods of a group.
-    pub(crate) fn release_members(&mut self, group: &Key) {
-        let held = self.members.of(group).filter(|member| self.held.contains(member.uid()));
+    pub(crate) fn release_members(&mut self, group: &GroupKey) {
+        let held = self.members.in_group(group).filter(|member| self.held.contains(member.uid()));
         let held: Vec<String> = held.map(|member| member.uid().to_owned()).collect();
         for uid in held {
-            self.change(&uid, |_| State::Active);
+            self.change(&uid, |_| QueueState::Active);
         }
     }
 
-    /// The attempt failed for a reason that time heals (an API error): it is tried again after a back-off.
+    /// Retries the pod after a back-off, for a transient failure such as an API error.
     pub(crate) fn retry(&mut self, uid: &str, now: Timestamp) {
-        self.change(uid, |waiting| State::Backoff(now + backoff(waiting.attempts)));
+        self.change(uid, |waiting| QueueState::Backoff(now + backoff(waiting.attempts)));
     }
 
-    /// Something changed that may let the pods fit for which `concerns` holds.
-    pub(crate) fn changed(&mut self, now: Timestamp, concerns: impl Fn(&PodInfo) -> bool) {
+    /// Requeues the unschedulable pods for which `concerns` is true, after their back-off.
+    pub(crate) fn requeue_unschedulable(&mut self, now: Timestamp, concerns: impl Fn(&PodInfo) -> bool) {
         let concerned = |uid: &&String| self.waiting.get(*uid).is_some_and(|waiting| concerns(&waiting.pod));
-        let concerned: Vec<String> = self.unfit.iter().filter(concerned).cloned().collect();
+        let concerned: Vec<String> = self.unschedulable.iter().filter(concerned).cloned().collect();
         for uid in concerned {
             self.change(&uid, |waiting| match waiting.state {
-                State::Unfit(until) => State::Backoff(until),
+                QueueState::Unschedulable(until) => QueueState::Backoff(until),
                 other => other,
             });
         }
         self.wake(now);
     }
 
-    /// A node has opened, for which pods may have waited since before it was ready: it is the turn of all that have no place, whether or
-    /// not their back-off is over.
-    pub(crate) fn opened(&mut self) {
+    /// Activates all unschedulable and backing-off pods at once, because a new node has become ready.
+    pub(crate) fn activate_all(&mut self) {
         let backing_off = self.due.iter().map(|(_, uid)| uid);
-        let waiting: Vec<String> = self.unfit.iter().chain(backing_off).cloned().collect();
+        let waiting: Vec<String> = self.unschedulable.iter().chain(backing_off).cloned().collect();
         for uid in waiting {
-            self.change(&uid, |_| State::Active);
+            self.change(&uid, |_| QueueState::Active);
         }
     }
 
@@ -238,22 +239,22 @@ impl Queue {
         while self.due.first().is_some_and(|(until, _)| *until <= now)
             && let Some((_, uid)) = self.due.pop_first()
         {
-            self.change(&uid, |_| State::Active);
+            self.change(&uid, |_| QueueState::Active);
         }
-        // No back-off is that long: the clock was ahead, and has been put back.
-        while self.due.last().is_some_and(|(until, _)| *until > now + LAST_BACKOFF)
+        // No back-off is this long, so the clock was set back.
+        while self.due.last().is_some_and(|(until, _)| *until > now + MAX_BACKOFF)
             && let Some((_, uid)) = self.due.pop_last()
         {
-            self.change(&uid, |_| State::Active);
+            self.change(&uid, |_| QueueState::Active);
         }
     }
 
     pub(crate) fn pending(&self) -> Pending {
-        let unschedulable = self.unfit.len() + self.held.len();
+        let unschedulable = self.unschedulable.len() + self.held.len();
         Pending { active: self.active.len(), backoff: self.due.len(), unschedulable }
     }
 
-    /// When [`Queue::wake`] next has something to do; `None`: not before a change.
+    /// When [`SchedulingQueue::wake`] must next be called; `None` if no pod is in back-off.
     pub(crate) fn next_wake(&self) -> Option<Timestamp> {
         self.due.first().map(|(until, _)| *until)
     }
@@ -261,7 +262,7 @@ impl Queue {
 
 fn backoff(attempts: u32) -> SignedDuration {
     let doublings = attempts.saturating_sub(1).min(10);
-    FIRST_BACKOFF.saturating_mul(1 << doublings).min(LAST_BACKOFF)
+    INITIAL_BACKOFF.saturating_mul(1 << doublings).min(MAX_BACKOFF)
 }
 
 #[cfg(test)]
@@ -280,8 +281,8 @@ mod tests {
     }
 
     #[test]
-    fn the_more_important_then_the_older_comes_first() {
-        let mut queue = Queue::default();
+    fn orders_by_priority_then_age() {
+        let mut queue = SchedulingQueue::default();
         for (uid, priority) in [("a", 0), ("b", 0), ("c", 9)] {
             queue.put(pod(uid, priority));
         }
@@ -290,25 +291,25 @@ mod tests {
     }
 
     #[test]
-    fn an_unfit_pod_waits_for_a_change_and_its_backoff() {
-        let mut queue = Queue::default();
+    fn unschedulable_pod_waits_for_change_and_backoff() {
+        let mut queue = SchedulingQueue::default();
         queue.put(pod("a", 0));
         queue.pop().unwrap();
-        queue.unfit("a", at(100));
+        queue.mark_unschedulable("a", at(100));
         assert_eq!(queue.next_wake(), None, "no timer while nothing changes");
-        queue.changed(at(100), |_| true);
+        queue.requeue_unschedulable(at(100), |_| true);
         assert!(queue.pop().is_none());
         assert_eq!(queue.next_wake(), Some(at(101)));
         queue.wake(at(101));
         assert!(queue.pop().is_some());
-        queue.unfit("a", at(101));
-        queue.changed(at(110), |_| true);
+        queue.mark_unschedulable("a", at(101));
+        queue.requeue_unschedulable(at(110), |_| true);
         assert!(queue.pop().is_some(), "a change after the back-off acts at once");
     }
 
     #[test]
-    fn nobody_waits_for_hours_when_the_clock_is_put_back() {
-        let mut queue = Queue::default();
+    fn backoff_survives_clock_being_set_back() {
+        let mut queue = SchedulingQueue::default();
         queue.put(pod("a", 0));
         queue.pop().unwrap();
         queue.retry("a", at(7200));
@@ -319,8 +320,8 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_whose_binding_is_refused_waits_longer_each_time() {
-        let mut queue = Queue::default();
+    fn failed_binding_increases_backoff() {
+        let mut queue = SchedulingQueue::default();
         queue.put(pod("a", 0));
         let mut now = at(100);
         for wait in [1, 2, 4, 8, 10, 10] {
@@ -336,28 +337,28 @@ mod tests {
     }
 
     #[test]
-    fn nobody_backs_off_from_a_node_that_opens() {
-        let mut queue = Queue::default();
+    fn new_ready_node_skips_backoff() {
+        let mut queue = SchedulingQueue::default();
         for uid in ["a", "b", "c"] {
             queue.put(pod(uid, 0));
             queue.pop().unwrap();
-            queue.unfit(uid, at(100));
+            queue.mark_unschedulable(uid, at(100));
         }
-        queue.changed(at(100), |pod| pod.uid() == "b");
+        queue.requeue_unschedulable(at(100), |pod| pod.uid() == "b");
         queue.hold("c");
         assert!(queue.pop().is_none());
-        queue.opened();
+        queue.activate_all();
         let order: Vec<_> = std::iter::from_fn(|| queue.pop().map(|pod| pod.uid().to_owned())).collect();
         assert_eq!((order, queue.next_wake()), (vec!["a".to_owned(), "b".to_owned()], None), "c waits for its claims");
     }
 
     #[test]
-    fn a_pod_held_by_its_claims_comes_at_once_and_for_nothing_else() {
-        let mut queue = Queue::default();
+    fn held_pod_wakes_only_on_release() {
+        let mut queue = SchedulingQueue::default();
         queue.put(pod("a", 0));
         queue.pop().unwrap();
         queue.hold("a");
-        queue.changed(at(100), |_| true);
+        queue.requeue_unschedulable(at(100), |_| true);
         assert!(queue.pop().is_none() && queue.next_wake().is_none());
         queue.release(|_| false);
         assert!(queue.pop().is_none());
@@ -366,15 +367,15 @@ mod tests {
     }
 
     #[test]
-    fn members_of_a_group_are_known_whatever_they_wait_for() {
-        let mut queue = Queue::default();
+    fn tracks_group_members_in_every_state() {
+        let mut queue = SchedulingQueue::default();
         for (uid, group) in [("a", "one"), ("b", "one"), ("c", "two"), ("d", "one")] {
             queue.put(member(uid, group));
         }
         queue.pull("a");
         queue.hold("b");
         queue.hold("c");
-        let uids = |queue: &Queue, group: &str| {
+        let uids = |queue: &SchedulingQueue, group: &str| {
             queue.members(&key(group)).iter().map(|pod| pod.uid().to_owned()).collect::<Vec<_>>()
         };
         assert_eq!(
@@ -388,8 +389,8 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_is_tried_with_another_has_had_its_turn() {
-        let mut queue = Queue::default();
+    fn pulled_pod_is_not_popped_again() {
+        let mut queue = SchedulingQueue::default();
         for (uid, priority) in [("a", 0), ("b", 9), ("c", 0)] {
             queue.put(pod(uid, priority));
         }
@@ -397,14 +398,14 @@ mod tests {
         queue.pull("a");
         assert_eq!(queue.pop().unwrap().uid(), "c");
         assert!(queue.pop().is_none());
-        queue.unfit("a", at(100));
-        queue.changed(at(101), |_| true);
+        queue.mark_unschedulable("a", at(100));
+        queue.requeue_unschedulable(at(101), |_| true);
         assert!(queue.pop().is_some());
     }
 
     #[test]
-    fn only_more_important_pods_go_before() {
-        let mut queue = Queue::default();
+    fn pop_above_returns_only_higher_priority() {
+        let mut queue = SchedulingQueue::default();
         for (uid, priority) in [("a", 5), ("b", 5)] {
             queue.put(pod(uid, priority));
         }
@@ -413,7 +414,7 @@ mod tests {
         queue.put(pod("c", 6));
         assert_eq!(queue.pop_above(5).unwrap().uid(), "c");
         queue.put_back("c");
-        // What is new about it is seen at its turn, and is no second turn.
+        // The update is seen by the current attempt and does not cause a second one.
         queue.put(pod("a", 9));
         assert_eq!(queue.current("a").unwrap().priority(), 9);
         assert_eq!(queue.pop().unwrap().uid(), "c");
@@ -423,7 +424,7 @@ mod tests {
 
     #[test]
     fn a_removed_pod_is_not_tried() {
-        let mut queue = Queue::default();
+        let mut queue = SchedulingQueue::default();
         queue.put(pod("a", 0));
         queue.remove("a");
         assert!(queue.pop().is_none());

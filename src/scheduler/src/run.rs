@@ -1,23 +1,24 @@
-//! The shell: one task owns cluster and queue, takes changes from informers, runs cycles, and hands the writes to
-//! tasks of their own. A pod is counted on its node from the moment of the decision; a failed binding takes it back.
+//! The scheduler's main loop. One task owns the cluster state and the queue, applies informer events, runs scheduling
+//! cycles and spawns the API writes. A pod is assumed on its node as soon as the node is selected; a failed binding
+//! reverts that.
 
+mod claim_prebind;
 mod devices;
 mod gangs;
-mod grants;
 mod volumes;
 mod writes;
 
 use crate::Config;
-use crate::binding::{Bindings, Wish};
-use crate::cycle::{Unfit, schedule};
-use crate::plugins::wishes;
-use crate::preempt::{self, Budgets, Extent};
-use crate::queue::Queue;
-use crate::sizes;
+use crate::binding::{PendingBindings, VolumeBinding};
+use crate::cycle::{FitError, schedule};
+use crate::plugins::required_bindings;
+use crate::pod_requests;
+use crate::preempt::{self, Budgets, SearchLimits};
+use crate::queue::SchedulingQueue;
 use crate::state::{Cluster, PodInfo};
 use client::{Change, EventRecorder, Informer, Informers, ObjectKey, Subscription};
 use devices::DeviceChanges;
-use gangs::Searches;
+use gangs::DomainSearches;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -31,14 +32,15 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use volumes::StorageChanges;
-use writes::{Outcome, Writer};
+use writes::{ApiWriter, WriteOutcome};
 
-/// How long is looked for pods that have to leave for another.
-const PREEMPTION: Duration = Duration::from_secs(1);
-/// For so long pods do not back off from a node that opens. One that comes and goes, or says so, would have all be tried again and again.
-const NEW: SignedDuration = SignedDuration::from_secs(600);
+/// Time limit of the search for preemption victims.
+const PREEMPTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Only nodes younger than this skip pods' back-off when they become ready. Otherwise a flapping node would cause
+/// constant retries.
+const NEW_NODE_AGE: SignedDuration = SignedDuration::from_secs(600);
 
-/// Runs until `stop`. Waits for the caches first, so that no pod is placed over ones not yet seen.
+/// Runs until `stop`. Waits for the informers first, so that existing pods are accounted for.
 pub async fn run(client: Client, informers: Informers, config: Config, stop: CancellationToken) {
     let (scheduler, outcomes) = Scheduler::new(client, &informers, config);
     stop.run_until_cancelled(Box::pin(scheduler.run(informers, outcomes))).await;
@@ -47,27 +49,27 @@ pub async fn run(client: Client, informers: Informers, config: Config, stop: Can
 struct Scheduler {
     config: Config,
     cluster: Cluster,
-    queue: Queue,
+    queue: SchedulingQueue,
     /// Pods that have a node and wait for their volumes.
-    bindings: Bindings,
+    bindings: PendingBindings,
     pods: Informer<Pod>,
     budgets: Informer<PodDisruptionBudget>,
     device_claims: Informer<ResourceClaim>,
-    writer: Writer,
-    searches: Searches,
-    /// Settles ties: each pod starts elsewhere.
+    writer: ApiWriter,
+    searches: DomainSearches,
+    /// Incremented for each pod, to break ties between nodes.
     round: usize,
 }
 
-/// A pod that counts on its node, and is not bound yet.
-struct Placed {
+/// A pod that is assumed on a node but not bound yet.
+struct AssumedPod {
     pod: Arc<PodInfo>,
     node: String,
-    wishes: Vec<Wish>,
+    volume_bindings: Vec<VolumeBinding>,
 }
 
-/// Subscriptions to all that the cycle looks at, and what became of its decisions.
-struct Sources {
+/// The informer subscriptions and the results of API writes.
+struct EventSources {
     pods: Subscription<Pod>,
     nodes: Subscription<Node>,
     namespaces: Subscription<Namespace>,
@@ -75,11 +77,11 @@ struct Sources {
     groups: Subscription<PodGroup>,
     storage: StorageChanges,
     devices: DeviceChanges,
-    outcomes: mpsc::UnboundedReceiver<Outcome>,
+    outcomes: mpsc::UnboundedReceiver<WriteOutcome>,
 }
 
-impl Sources {
-    async fn synced(informers: &Informers, outcomes: mpsc::UnboundedReceiver<Outcome>) -> Self {
+impl EventSources {
+    async fn synced(informers: &Informers, outcomes: mpsc::UnboundedReceiver<WriteOutcome>) -> Self {
         let (pods, nodes, namespaces) = (informers.of(), informers.of(), informers.of());
         let (groups, services) = (informers.of(), informers.of());
         tokio::join!(pods.synced(), nodes.synced(), namespaces.synced(), groups.synced(), services.synced());
@@ -91,38 +93,38 @@ impl Sources {
 }
 
 impl Scheduler {
-    fn new(client: Client, informers: &Informers, config: Config) -> (Self, mpsc::UnboundedReceiver<Outcome>) {
+    fn new(client: Client, informers: &Informers, config: Config) -> (Self, mpsc::UnboundedReceiver<WriteOutcome>) {
         let (outcomes, results) = mpsc::unbounded_channel();
         let recorder = EventRecorder::new(client.clone(), &config.name, "");
         let scheduler = Self {
             pods: informers.of(),
             budgets: informers.of(),
             device_claims: informers.of(),
-            writer: Writer::new(client, recorder, outcomes, &config.name),
+            writer: ApiWriter::new(client, recorder, outcomes, &config.name),
             config,
             cluster: Cluster::default(),
-            queue: Queue::default(),
-            bindings: Bindings::default(),
-            searches: Searches::default(),
+            queue: SchedulingQueue::default(),
+            bindings: PendingBindings::default(),
+            searches: DomainSearches::default(),
             round: 0,
         };
         (scheduler, results)
     }
 
-    async fn run(mut self, informers: Informers, outcomes: mpsc::UnboundedReceiver<Outcome>) {
-        let mut sources = Sources::synced(&informers, outcomes).await;
+    async fn run(mut self, informers: Informers, outcomes: mpsc::UnboundedReceiver<WriteOutcome>) {
+        let mut sources = EventSources::synced(&informers, outcomes).await;
         loop {
             self.catch_up(&mut sources);
             if let Some(pod) = self.queue.pop() {
                 let begun = Instant::now();
-                self.place(&pod, &mut sources).await;
+                self.schedule_one(&pod, &mut sources).await;
                 self.queue.charge(pod.namespace(), begun.elapsed());
-                // The API server may share this process: leave it its turn.
+                // Yield, because the API server may share this process.
                 tokio::task::yield_now().await;
                 continue;
             }
             self.config.metrics.pending(self.queue.pending());
-            let wake = [self.queue.next_wake(), self.bindings.next_end()];
+            let wake = [self.queue.next_wake(), self.bindings.next_deadline()];
             let wake = wake
                 .into_iter()
                 .flatten()
@@ -150,17 +152,17 @@ impl Scheduler {
         }
     }
 
-    /// All that is known counts before the next decision, though many pods may wait.
-    fn catch_up(&mut self, sources: &mut Sources) {
+    /// Applies all pending events before the next scheduling decision.
+    fn catch_up(&mut self, sources: &mut EventSources) {
         self.drain(sources);
         while let Ok(outcome) = sources.outcomes.try_recv() {
             self.finished(outcome);
         }
         self.queue.wake(Timestamp::now());
-        self.end_overdue(Timestamp::now());
+        self.fail_overdue_bindings(Timestamp::now());
     }
 
-    fn drain(&mut self, sources: &mut Sources) {
+    fn drain(&mut self, sources: &mut EventSources) {
         while let Some(change) = sources.nodes.try_next() {
             self.node_changed(change);
         }
@@ -195,25 +197,25 @@ impl Scheduler {
             let freed = self.abandon(&uid) || self.cluster.is_placed(&uid);
             self.cluster.forget(&uid);
             self.queue.remove(&uid);
-            self.cluster.devices.arrived(&uid);
-            // What was kept for it is free as well.
-            if self.cluster.withdraw(&uid) || freed {
-                self.queue.changed(now, |_| true);
+            self.cluster.devices.finish_pod(&uid);
+            // Its nominated capacity is freed too.
+            if self.cluster.clear_nomination(&uid) || freed {
+                self.queue.requeue_unschedulable(now, |_| true);
             }
             return;
         }
         if let Some(node) = node {
             let relabelled = change.old().is_none_or(|old| old.metadata.labels != pod.metadata.labels);
-            let before = change.old().map(|old| sizes::requests(old));
+            let before = change.old().map(|old| pod_requests::requests(old));
             self.abandon(&uid);
             let info = Arc::new(PodInfo::new(pod.clone()));
-            let has_shrunk = before.is_some_and(|before| sizes::is_less(&before, &info.requests));
+            let has_shrunk = before.is_some_and(|before| pod_requests::is_less(&before, &info.requests));
             self.member_placed(&info);
             self.cluster.place(info, node);
             self.queue.remove(&uid);
-            self.cluster.devices.arrived(&uid);
+            self.cluster.devices.finish_pod(&uid);
             if has_shrunk || relabelled {
-                self.queue.changed(now, |waiting| has_shrunk || has_pod_affinity(waiting));
+                self.queue.requeue_unschedulable(now, |waiting| has_shrunk || has_pod_affinity(waiting));
             }
             return;
         }
@@ -224,8 +226,8 @@ impl Scheduler {
         if !ours || gated || terminating {
             self.queue.remove(&uid);
             let freed = self.abandon(&uid);
-            if self.cluster.withdraw(&uid) || freed {
-                self.queue.changed(now, |_| true);
+            if self.cluster.clear_nomination(&uid) || freed {
+                self.queue.requeue_unschedulable(now, |_| true);
             }
         } else if !self.cluster.is_placed(&uid) {
             let info = Arc::new(PodInfo::new(pod.clone()));
@@ -235,13 +237,12 @@ impl Scheduler {
         }
     }
 
-    /// Follows what the API says of the node that preemption chose for a pod. One decided here and not yet written
-    /// stays.
+    /// Syncs the pod's `nominatedNodeName`. A nomination that is not written yet is kept.
     fn take_nomination(&mut self, change: &Change<Pod>, pod: &Arc<PodInfo>) {
         let before = change.old().and_then(|old| old.status.as_ref()?.nominated_node_name.as_deref());
         match pod.nominated_node() {
             Some(node) => self.cluster.nominate(pod.clone(), node),
-            None if before.is_some_and(|node| !node.is_empty()) => drop(self.cluster.withdraw(pod.uid())),
+            None if before.is_some_and(|node| !node.is_empty()) => drop(self.cluster.clear_nomination(pod.uid())),
             None => {}
         }
     }
@@ -254,15 +255,15 @@ impl Scheduler {
         };
         let node = change.object();
         let has_opened =
-            change.old().is_some_and(|old| is_closed(old) && !is_closed(node)) && is_new(node, Timestamp::now());
+            change.old().is_some_and(|old| is_not_ready(old) && !is_not_ready(node)) && is_new(node, Timestamp::now());
         match change {
             Change::Deleted(node) => self.cluster.remove_node(&node.name_any()),
             Change::Added(node) | Change::Modified { new: node, .. } => self.cluster.set_node(node),
         }
         if has_opened {
-            self.queue.opened();
+            self.queue.activate_all();
         } else if worth_a_try {
-            self.queue.changed(Timestamp::now(), |_| true);
+            self.queue.requeue_unschedulable(Timestamp::now(), |_| true);
         }
     }
 
@@ -272,10 +273,10 @@ impl Scheduler {
             Change::Deleted(_) => drop(self.cluster.namespaces.remove(&name)),
             Change::Added(new) | Change::Modified { new, .. } => drop(self.cluster.namespaces.insert(name, new)),
         }
-        self.queue.changed(Timestamp::now(), has_pod_affinity);
+        self.queue.requeue_unschedulable(Timestamp::now(), has_pod_affinity);
     }
 
-    /// Services only say which nodes are better: no pod that waits has a chance by them.
+    /// Services affect only scoring, so no pod is requeued.
     fn service_changed(&mut self, change: Change<Service>) {
         match change {
             Change::Deleted(service) => self.cluster.remove_service(&service),
@@ -283,86 +284,86 @@ impl Scheduler {
         }
     }
 
-    async fn place(&mut self, pod: &Arc<PodInfo>, sources: &mut Sources) {
-        if self.place_gang(pod, sources).await {
+    async fn schedule_one(&mut self, pod: &Arc<PodInfo>, sources: &mut EventSources) {
+        if self.schedule_gang(pod, sources).await {
             return;
         }
-        match self.take_place(pod) {
-            Ok(placed) => self.settle(placed),
-            Err(unfit) => self.no_place(pod, &unfit),
+        match self.select_and_assume(pod) {
+            Ok(placed) => self.start_binding(placed),
+            Err(fit_error) => self.handle_unschedulable(pod, &fit_error),
         }
     }
 
-    /// Chooses a node for the pod, and counts it there.
-    fn take_place(&mut self, pod: &Arc<PodInfo>) -> Result<Placed, Unfit> {
+    /// Selects a node and assumes the pod on it.
+    fn select_and_assume(&mut self, pod: &Arc<PodInfo>) -> Result<AssumedPod, FitError> {
         self.round = self.round.wrapping_add(1);
         let begun = Instant::now();
         let found = schedule(pod, &self.cluster, self.round);
         self.config.metrics.attempted(found.is_ok(), begun.elapsed());
-        Ok(self.count_on(pod, found?))
+        Ok(self.assume(pod, found?))
     }
 
-    /// Counts the pod on the node, with the volumes and devices that it is to get there.
-    fn count_on(&mut self, pod: &Arc<PodInfo>, node: String) -> Placed {
-        let wishes = wishes(pod, &self.cluster, &node);
-        self.promise_devices(pod, &node);
-        // The queue knows it until it is seen bound: a refused binding is not its first attempt.
+    /// Assumes the pod on the node, with its volumes and devices.
+    fn assume(&mut self, pod: &Arc<PodInfo>, node: String) -> AssumedPod {
+        let volume_bindings = required_bindings(pod, &self.cluster, &node);
+        self.assume_devices(pod, &node);
+        // The pod stays in the queue until it is observed as bound, so that a failed binding keeps its back-off.
         self.cluster.place(pod.clone(), &node);
-        Placed { pod: pod.clone(), node, wishes }
+        AssumedPod { pod: pod.clone(), node, volume_bindings }
     }
 
-    /// Binds the pod to the node that it counts on.
-    fn settle(&mut self, Placed { pod, node, wishes }: Placed) {
+    /// Starts binding an assumed pod.
+    fn start_binding(&mut self, AssumedPod { pod, node, volume_bindings }: AssumedPod) {
         let since = pod.pod.metadata.creation_timestamp.as_ref().map(|time| Timestamp::now().duration_since(time.0));
         self.config.metrics.placed(since.and_then(|since| since.try_into().ok()).unwrap_or_default());
-        match wishes.is_empty() {
+        match volume_bindings.is_empty() {
             true => self.bind(pod, node),
-            false => self.bind_volumes(pod, node, wishes),
+            false => self.bind_volumes(pod, node, volume_bindings),
         }
     }
 
-    fn no_place(&mut self, pod: &Arc<PodInfo>, unfit: &Unfit) {
-        // Who makes its claims tells what keeps them; until then nobody else writes to the pod.
+    fn handle_unschedulable(&mut self, pod: &Arc<PodInfo>, fit_error: &FitError) {
+        // The claim controller reports why the claims are missing. Do not write to the pod until they exist.
         if awaits_claims(&pod.pod) {
             return self.queue.hold(pod.uid());
         }
-        match unfit.for_all {
+        match fit_error.for_all {
             Some(_) => self.queue.hold(pod.uid()),
-            None => self.queue.unfit(pod.uid(), Timestamp::now()),
+            None => self.queue.mark_unschedulable(pod.uid(), Timestamp::now()),
         }
-        self.free_devices(pod, unfit);
-        if self.makes_room(pod) {
+        self.deallocate_pinning_claim(pod, fit_error);
+        if self.awaits_victims(pod) {
             return;
         }
         let begun = Instant::now();
-        let extent = Extent { from: self.round, is_late: &|| begun.elapsed() > PREEMPTION };
-        let plan = preempt::plan(pod, &self.cluster, unfit, &Budgets::new(self.budgets.list()), &extent);
-        // What holds for every node at once, no preemption can help.
-        let looked_at_nodes = unfit.for_all.is_none();
+        let extent = SearchLimits { from: self.round, timed_out: &|| begun.elapsed() > PREEMPTION_TIMEOUT };
+        let plan = preempt::plan(pod, &self.cluster, fit_error, &Budgets::new(self.budgets.list()), &extent);
+        // Preemption cannot fix a reason that applies to all nodes.
+        let looked_at_nodes = fit_error.for_all.is_none();
         let (message, plan) = match plan {
-            Ok(plan) => (unfit.message(None), Some(plan)),
-            Err(why) => (unfit.message(Some(&why).filter(|_| looked_at_nodes).map(String::as_str)), None),
+            Ok(plan) => (fit_error.message(None), Some(plan)),
+            Err(why) => (fit_error.message(Some(&why).filter(|_| looked_at_nodes).map(String::as_str)), None),
         };
         match &plan {
-            Some(plan) => self.keep_room(pod, &plan.node),
-            None => drop(self.cluster.withdraw(pod.uid())),
+            Some(plan) => self.nominate(pod, &plan.node),
+            None => drop(self.cluster.clear_nomination(pod.uid())),
         }
-        self.writer.report_unfit(pod.clone(), message, plan);
+        self.writer.report_unschedulable(pod.clone(), message, plan);
     }
 
-    /// From now on the node's room is this pod's; less important ones for which it was kept look elsewhere.
-    fn keep_room(&mut self, pod: &Arc<PodInfo>, node: &str) {
+    /// Nominates the pod for the node and clears lower-priority nominations there.
+    fn nominate(&mut self, pod: &Arc<PodInfo>, node: &str) {
         let others = self.cluster.nominated_on(node, pod.uid());
         let lesser: Vec<_> = others.filter(|other| other.priority() < pod.priority()).cloned().collect();
         for other in lesser {
-            self.cluster.withdraw(other.uid());
+            self.cluster.clear_nomination(other.uid());
             self.writer.clear_nomination(other);
         }
         self.cluster.nominate(pod.clone(), node);
     }
 
-    /// Whether pods are still leaving the node that preemption chose for this one.
-    fn makes_room(&self, pod: &PodInfo) -> bool {
+    /// Whether victims are still terminating on the pod's nominated node.
+    fn awaits_victims(&self, pod: &PodInfo) -> bool {
         let nominated = self.cluster.nomination(pod.uid());
         let node = nominated.and_then(|name| self.cluster.node(name));
         node.is_some_and(|node| {
@@ -370,10 +371,10 @@ impl Scheduler {
         })
     }
 
-    fn finished(&mut self, outcome: Outcome) {
+    fn finished(&mut self, outcome: WriteOutcome) {
         match outcome {
-            Outcome::NotBound { uid, key } => self.not_bound(&uid, &key),
-            Outcome::VolumesWritten { uid, written } => self.volumes_written(&uid, written),
+            WriteOutcome::NotBound { uid, key } => self.not_bound(&uid, &key),
+            WriteOutcome::VolumesWritten { uid, written } => self.volumes_written(&uid, written),
         }
     }
 
@@ -384,7 +385,7 @@ impl Scheduler {
             return;
         }
         self.cluster.forget(uid);
-        self.withdraw_devices(uid);
+        self.revert_devices(uid);
         match current.filter(|pod| pod.metadata.deletion_timestamp.is_none()) {
             Some(pod) => {
                 self.queue.put(Arc::new(PodInfo::new(pod)));
@@ -408,15 +409,236 @@ fn differs(old: &Node, new: &Node) -> bool {
     old.spec != new.spec || old.metadata.labels != new.metadata.labels || allocatable(old) != allocatable(new)
 }
 
-/// Whether pods are kept away because the node is not ready, as each new one is at first.
-fn is_closed(node: &Node) -> bool {
+/// Whether the node has the not-ready taint, as every new node does.
+fn is_not_ready(node: &Node) -> bool {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     taints.any(|taint| taint.key == "node.kubernetes.io/not-ready")
 }
 
 fn is_new(node: &Node, now: Timestamp) -> bool {
-    node.metadata.creation_timestamp.as_ref().is_none_or(|made| now.duration_since(made.0) < NEW)
+    node.metadata.creation_timestamp.as_ref().is_none_or(|made| now.duration_since(made.0) < NEW_NODE_AGE)
 }
 
+/// The scheduler against the fake API server, with the test acting as binder and provisioner.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use client::testing::FakeApi;
+    use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+    use k8s_openapi::api::storage::v1::StorageClass;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+    use k8s_openapi::serde::{Serialize, de::DeserializeOwned};
+    use objects::volumes::{SELECTED_NODE, annotation};
+    use serde_json::{Value, json};
+
+    pub(super) fn put<K>(fake: &FakeApi, object: Value)
+    where
+        K: kube::Resource<DynamicType = ()> + Serialize + DeserializeOwned,
+    {
+        fake.put(&serde_json::from_value::<K>(object).unwrap()).unwrap();
+    }
+
+    pub(super) fn pod(name: &str, volumes: Value) -> Value {
+        json!({"metadata": {"name": name, "namespace": "ns", "uid": name},
+           "spec": {"containers": [{"name": "c"}], "volumes": volumes}})
+    }
+
+    pub(super) fn node_of(fake: &FakeApi, pod: &str) -> Option<String> {
+        fake.get::<Pod>("ns", pod)?.spec?.node_name
+    }
+
+    #[tokio::test]
+    async fn pod_waiting_for_volume_does_not_block_others() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        let running = run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
+        let running = tokio::spawn(running);
+        put::<Node>(
+            &fake,
+            json!({"metadata": {"name": "n1"}, "status": {"allocatable": {"cpu": "2", "memory": "4Gi", "pods": "9"}}}),
+        );
+        let class =
+            json!({"metadata": {"name": "local"}, "provisioner": "p", "volumeBindingMode": "WaitForFirstConsumer"});
+        put::<StorageClass>(&fake, class);
+        let mut claim = json!({"metadata": {"name": "data", "namespace": "ns", "uid": "c1"},
+                           "spec": {"storageClassName": "local", "accessModes": ["ReadWriteOnce"],
+                                    "resources": {"requests": {"storage": "1Gi"}}}});
+        put::<PersistentVolumeClaim>(&fake, claim.clone());
+        put::<Pod>(&fake, pod("web", json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}])));
+        let selected = |f: &FakeApi| {
+            let claim = f.get::<PersistentVolumeClaim>("ns", "data")?;
+            annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned)
+        };
+        assert_eq!(fake.wait_for(selected).await.expect("a node for the claim"), "n1");
+
+        put::<Pod>(&fake, pod("other", json!([])));
+        assert_eq!(fake.wait_for(|f| node_of(f, "other")).await.expect("a node for the other pod"), "n1");
+        assert_eq!(node_of(&fake, "web"), None, "its volume is not there yet");
+
+        // A provisioner removes the selected node if it cannot provision there.
+        put::<PersistentVolumeClaim>(&fake, claim.clone());
+        let broken = |f: &FakeApi| {
+            let conditions = f.get::<Pod>("ns", "web")?.status?.conditions?;
+            conditions.into_iter().find(|condition| condition.reason.as_deref() == Some("SchedulerError"))
+        };
+        let told = fake.wait_for(broken).await.expect("the pod says why it has no node").message.unwrap();
+        assert!(told.ends_with("provisioning failed for PVC \"data\""), "{told}");
+
+        let owner = json!({"namespace": "ns", "name": "data", "uid": "c1"});
+        put::<PersistentVolume>(&fake, json!({"metadata": {"name": "v"}, "spec": {"claimRef": owner}}));
+        claim["metadata"]["annotations"] = json!({SELECTED_NODE: "n1", "pv.kubernetes.io/bind-completed": "yes"});
+        claim["spec"]["volumeName"] = "v".into();
+        claim["status"] = json!({"phase": "Bound"});
+        put::<PersistentVolumeClaim>(&fake, claim);
+        assert_eq!(fake.wait_for(|f| node_of(f, "web")).await.expect("a node for the pod"), "n1");
+        stop.cancel();
+        running.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn gang_is_scheduled_all_or_nothing() {
+        const MEMBERS: [&str; 3] = ["a", "b", "c"];
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        let running = run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
+        let running = tokio::spawn(running);
+        let node = |name: &str| {
+            let room = json!({"cpu": "2", "memory": "4Gi", "pods": "2"});
+            json!({"metadata": {"name": name}, "status": {"allocatable": room}})
+        };
+        put::<Node>(&fake, node("n1"));
+        let spec = json!({"schedulingPolicy": {"gang": {"minCount": 3}}});
+        put::<PodGroup>(&fake, json!({"metadata": {"name": "train", "namespace": "ns"}, "spec": spec}));
+        for name in MEMBERS {
+            let mut member = pod(name, json!([]));
+            member["spec"]["schedulingGroup"] = json!({"podGroupName": "train"});
+            put::<Pod>(&fake, member);
+        }
+        let said = |fake: &FakeApi, status: &str| -> Option<Condition> {
+            let conditions = fake.get::<PodGroup>("ns", "train")?.status?.conditions?;
+            conditions.into_iter().find(|condition| condition.status == status)
+        };
+        let lacks = "only 2 of 3 pods fit that PodGroup \"train\" needs";
+        let told = |f: &FakeApi| said(f, "False").filter(|condition| condition.message.starts_with(lacks));
+        fake.wait_for(told).await.expect("the group is told that it does not fit");
+        assert!(MEMBERS.iter().all(|name| node_of(&fake, name).is_none()));
+
+        put::<Node>(&fake, node("n2"));
+        let all = |f: &FakeApi| MEMBERS.iter().map(|name| node_of(f, name)).collect::<Option<Vec<_>>>();
+        fake.wait_for(all).await.expect("nodes for all");
+        fake.wait_for(|f| said(f, "True")).await.expect("the group is told so");
+        stop.cancel();
+        running.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn higher_priority_pods_do_not_wait_for_gang() {
+        let fake = FakeApi::new();
+        let room = json!({"cpu": "2", "memory": "4Gi", "pods": "3"});
+        put::<Node>(&fake, json!({"metadata": {"name": "n1"}, "status": {"allocatable": room}}));
+        let spec = json!({"schedulingPolicy": {"gang": {"minCount": 3}}});
+        put::<PodGroup>(&fake, json!({"metadata": {"name": "train", "namespace": "ns"}, "spec": spec}));
+        for name in ["a", "b", "c"] {
+            let mut member = pod(name, json!([]));
+            member["spec"]["schedulingGroup"] = json!({"podGroupName": "train"});
+            put::<Pod>(&fake, member);
+        }
+        let informers = Informers::new(fake.client());
+        let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
+        let mut sources = EventSources::synced(&informers, outcomes).await;
+        scheduler.catch_up(&mut sources);
+        let member = scheduler.queue.pop().expect("the first of the group");
+        let mut urgent = pod("urgent", json!([]));
+        urgent["spec"]["priority"] = 9.into();
+        put::<Pod>(&fake, urgent);
+        assert!(scheduler.pods.until("ns", "urgent", |_| true).await);
+        scheduler.schedule_one(&member, &mut sources).await;
+        assert!(scheduler.cluster.is_placed("urgent"));
+        assert!(["a", "b", "c"].iter().all(|name| !scheduler.cluster.is_placed(name)), "there is room for two of them");
+    }
+
+    #[test]
+    fn flapping_node_does_not_skip_backoff() {
+        let now = Timestamp::now();
+        let made = |seconds: i64| -> Node {
+            let time = (now - SignedDuration::from_secs(seconds)).to_string();
+            serde_json::from_value(json!({"metadata": {"creationTimestamp": time}})).unwrap()
+        };
+        assert!(is_new(&made(60), now) && !is_new(&made(3600), now));
+    }
+
+    #[tokio::test]
+    async fn schedules_as_soon_as_new_node_is_ready() {
+        let fake = FakeApi::new();
+        let mut node = json!({"metadata": {"name": "n1"}, "spec": {},
+        "status": {"allocatable": {"cpu": "2", "memory": "4Gi", "pods": "3"}}});
+        node["spec"]["taints"] = json!([{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]);
+        put::<Node>(&fake, node.clone());
+        put::<Pod>(&fake, pod("web", json!([])));
+        let informers = Informers::new(fake.client());
+        let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
+        let mut sources = EventSources::synced(&informers, outcomes).await;
+        scheduler.catch_up(&mut sources);
+        let early = scheduler.queue.pop().expect("its turn");
+        scheduler.schedule_one(&early, &mut sources).await;
+        assert!(!scheduler.cluster.is_placed("web"));
+        node["spec"] = json!({});
+        put::<Node>(&fake, node);
+        assert!(informers.of::<Node>().until("", "n1", |node| !is_not_ready(node)).await);
+        scheduler.catch_up(&mut sources);
+        assert!(scheduler.queue.pop().is_some(), "it does not back off");
+    }
+
+    #[tokio::test]
+    async fn a_gang_counts_pods_that_others_have_placed() {
+        let fake = FakeApi::new();
+        let room = json!({"cpu": "2", "memory": "4Gi", "pods": "3"});
+        put::<Node>(&fake, json!({"metadata": {"name": "n1"}, "status": {"allocatable": room}}));
+        let spec = json!({"schedulingPolicy": {"gang": {"minCount": 2}}});
+        put::<PodGroup>(&fake, json!({"metadata": {"name": "train", "namespace": "ns"}, "spec": spec}));
+        let member = |name: &str| {
+            let mut member = pod(name, json!([]));
+            member["spec"]["schedulingGroup"] = json!({"podGroupName": "train"});
+            member
+        };
+        put::<Pod>(&fake, member("a"));
+        let informers = Informers::new(fake.client());
+        let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
+        let mut sources = EventSources::synced(&informers, outcomes).await;
+        scheduler.catch_up(&mut sources);
+        let first = scheduler.queue.pop().expect("the first of the group");
+        scheduler.schedule_one(&first, &mut sources).await;
+        assert!(scheduler.queue.pop().is_none(), "it waits for another");
+        let mut placed = member("b");
+        placed["spec"]["nodeName"] = "n1".into();
+        put::<Pod>(&fake, placed);
+        assert!(scheduler.pods.until("ns", "b", |_| true).await);
+        scheduler.catch_up(&mut sources);
+        let again = scheduler.queue.pop().expect("its turn has come");
+        scheduler.schedule_one(&again, &mut sources).await;
+        assert!(scheduler.cluster.is_placed("a"));
+    }
+
+    #[tokio::test]
+    async fn resized_pod_frees_capacity() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        let running = tokio::spawn(run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone()));
+        let room = json!({"cpu": "2", "memory": "4Gi", "pods": "9"});
+        put::<Node>(&fake, json!({"metadata": {"name": "n1"}, "status": {"allocatable": room}}));
+        let asking = |name: &str, cpu: &str| {
+            let mut pod = pod(name, json!([]));
+            pod["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": cpu}});
+            pod
+        };
+        let mut large = asking("large", "2");
+        large["spec"]["nodeName"] = "n1".into();
+        put::<Pod>(&fake, large.clone());
+        put::<Pod>(&fake, asking("small", "1"));
+        fake.wait_for(|f| f.get::<Pod>("ns", "small")?.status?.conditions)
+            .await
+            .expect("it is told that it does not fit");
+        large["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "1"}});
+        put::<Pod>(&fake, large);
+        assert_eq!(fake.wait_for(|f| node_of(f, "small")).await.expect("a node"), "n1");
+        stop.cancel();
+        running.await.unwrap();
+    }
+}

@@ -1,11 +1,11 @@
-//! What the cycle decides over: nodes, the pods on each, and the objects that volumes and affinity refer to.
+//! The scheduler's cache: nodes, their pods, and the objects that volumes and affinity refer to.
 
-use crate::affinity::Terms;
-use crate::binding::Promises;
-use crate::devices::Devices;
-use crate::groups::{Domain, Key, Members, group_of, topology};
-use crate::sizes;
-use crate::volumes::Volumes;
+use crate::affinity::AffinityTerms;
+use crate::binding::AssumedVolumes;
+use crate::devices::DeviceCache;
+use crate::groups::{GroupKey, GroupMembers, TopologyDomain, group_of, topology};
+use crate::pod_requests;
+use crate::volumes::VolumeCache;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, Pod, PodSpec, Service, Volume};
 use k8s_openapi::api::scheduling::v1beta1::PodGroup;
@@ -15,14 +15,14 @@ use objects::resources::{self, Amounts};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-/// A pod as the scheduler sees it, with what it needs computed once.
+/// A pod with precomputed scheduling data.
 #[derive(Debug, Clone)]
 pub(crate) struct PodInfo {
     pub(crate) pod: Arc<Pod>,
     pub(crate) requests: Amounts,
-    /// With upstream's stand-ins (100m, 200Mi) for containers that ask for nothing: what scores count.
+    /// Requests for scoring, with upstream's defaults (100m, 200Mi) for containers that have none.
     pub(crate) scored: Amounts,
-    pub(crate) terms: Arc<Terms>,
+    pub(crate) terms: Arc<AffinityTerms>,
     pub(crate) claims: Vec<ClaimName>,
 }
 
@@ -51,8 +51,8 @@ fn claims_of(pod: &Pod) -> Vec<ClaimName> {
 
 impl PodInfo {
     pub(crate) fn new(pod: Arc<Pod>) -> Self {
-        let (requests, scored) = sizes::requests_and_scored(&pod);
-        let terms = Arc::new(Terms::of(&pod));
+        let (requests, scored) = pod_requests::requests_and_scored(&pod);
+        let terms = Arc::new(AffinityTerms::from_pod(&pod));
         let claims = claims_of(&pod);
         Self { pod, requests, scored, terms, claims }
     }
@@ -99,7 +99,7 @@ impl PodInfo {
         self.pod.status.as_ref()?.nominated_node_name.as_deref().filter(|node| !node.is_empty())
     }
 
-    /// Since when it runs; of two equals the older one is the more important.
+    /// The start time. Of two pods with equal priority, preemption spares the older one.
     pub(crate) fn started(&self) -> Option<Timestamp> {
         let started = self.pod.status.as_ref().and_then(|status| status.start_time.as_ref());
         started.map(|time| time.0).or_else(|| self.created())
@@ -118,7 +118,7 @@ impl PodInfo {
     }
 }
 
-/// A node and the pods that are, or are about to be, on it.
+/// A node with its bound and assumed pods.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeInfo {
     pub(crate) node: Arc<Node>,
@@ -169,27 +169,27 @@ impl NodeInfo {
     }
 }
 
-/// The whole state. Nodes are ordered by name, so that equal scores are settled the same way everywhere.
+/// The whole state. Nodes are ordered by name, so that ties are broken deterministically.
 #[derive(Debug, Default)]
 pub(crate) struct Cluster {
     nodes: BTreeMap<String, NodeInfo>,
     /// Node of each pod that has one, by uid.
     placed: HashMap<String, String>,
     /// The placed pods of each group.
-    members: Members,
-    /// Pods on nodes that are not known (yet).
-    homeless: HashMap<String, Vec<Arc<PodInfo>>>,
-    pub(crate) groups: HashMap<Key, Arc<PodGroup>>,
-    /// The domain that is just being tried for all pods of a group.
-    pub(crate) confined: Option<(Key, Arc<Domain>)>,
-    /// The nodes where preemption makes room for pods, by uid: nobody of less importance may take that room.
+    members: GroupMembers,
+    /// Pods on nodes that are not cached yet.
+    on_unknown_nodes: HashMap<String, Vec<Arc<PodInfo>>>,
+    pub(crate) groups: HashMap<GroupKey, Arc<PodGroup>>,
+    /// The topology domain that a gang is currently being tried in.
+    pub(crate) trial_domain: Option<(GroupKey, Arc<TopologyDomain>)>,
+    /// Nominated nodes by pod UID. Lower-priority pods may not use that capacity.
     nominated: HashMap<String, String>,
-    /// The same pods by node.
-    guests: HashMap<String, Vec<Arc<PodInfo>>>,
+    /// Nominated pods by node.
+    nominated_by_node: HashMap<String, Vec<Arc<PodInfo>>>,
     pub(crate) namespaces: HashMap<String, Arc<Namespace>>,
     /// By namespace and name.
     pub(crate) services: HashMap<String, HashMap<String, Arc<Service>>>,
-    pub(crate) volumes: Volumes,
+    pub(crate) volumes: VolumeCache,
     pub(crate) claims: HashMap<(String, String), Arc<PersistentVolumeClaim>>,
     pub(crate) classes: HashMap<String, Arc<StorageClass>>,
     /// What CSI drivers say of nodes, by the node's name.
@@ -198,8 +198,8 @@ pub(crate) struct Cluster {
     pub(crate) capacities: HashMap<(String, String), Arc<CSIStorageCapacity>>,
     /// By node and name.
     pub(crate) attachments: HashMap<String, HashMap<String, Arc<VolumeAttachment>>>,
-    pub(crate) promises: Promises,
-    pub(crate) devices: Devices,
+    pub(crate) assumed_volumes: AssumedVolumes,
+    pub(crate) devices: DeviceCache,
 }
 
 impl Cluster {
@@ -226,7 +226,7 @@ impl Cluster {
             Some(info) => info.node = node,
             None => {
                 let mut info = NodeInfo::new(node);
-                self.homeless.remove(&name).into_iter().flatten().for_each(|pod| info.add(pod));
+                self.on_unknown_nodes.remove(&name).into_iter().flatten().for_each(|pod| info.add(pod));
                 self.nodes.insert(name, info);
             }
         }
@@ -251,63 +251,63 @@ impl Cluster {
         if let Some(info) = self.nodes.remove(name)
             && !info.pods.is_empty()
         {
-            self.homeless.insert(name.to_owned(), info.pods);
+            self.on_unknown_nodes.insert(name.to_owned(), info.pods);
         }
     }
 
-    /// Counts a pod on a node; a pod counted before is counted anew.
+    /// Adds a bound or assumed pod to a node, replacing any earlier entry.
     pub(crate) fn place(&mut self, pod: Arc<PodInfo>, node: &str) {
         self.forget(pod.uid());
-        self.withdraw(pod.uid());
+        self.clear_nomination(pod.uid());
         self.placed.insert(pod.uid().to_owned(), node.to_owned());
         self.members.add(&pod);
         match self.nodes.get_mut(node) {
             Some(info) => info.add(pod),
-            None => self.homeless.entry(node.to_owned()).or_default().push(pod),
+            None => self.on_unknown_nodes.entry(node.to_owned()).or_default().push(pod),
         }
     }
 
-    /// Counts a pod no longer.
+    /// Removes a bound or assumed pod.
     pub(crate) fn forget(&mut self, uid: &str) {
         let Some(node) = self.placed.remove(uid) else { return };
         self.members.remove(uid);
         if let Some(info) = self.nodes.get_mut(&node) {
             info.remove(uid);
-        } else if let Some(pods) = self.homeless.get_mut(&node) {
+        } else if let Some(pods) = self.on_unknown_nodes.get_mut(&node) {
             pods.retain(|pod| pod.uid() != uid);
             if pods.is_empty() {
-                self.homeless.remove(&node);
+                self.on_unknown_nodes.remove(&node);
             }
         }
     }
 
-    /// Keeps room on a node for a pod that waits until others have left.
+    /// Reserves capacity on a node for a pod that waits for its victims.
     pub(crate) fn nominate(&mut self, pod: Arc<PodInfo>, node: &str) {
-        self.withdraw(pod.uid());
+        self.clear_nomination(pod.uid());
         self.nominated.insert(pod.uid().to_owned(), node.to_owned());
-        self.guests.entry(node.to_owned()).or_default().push(pod);
+        self.nominated_by_node.entry(node.to_owned()).or_default().push(pod);
     }
 
-    /// Keeps room for a pod no longer.
-    pub(crate) fn withdraw(&mut self, uid: &str) -> bool {
+    /// Clears a pod's nomination. Returns whether it had one.
+    pub(crate) fn clear_nomination(&mut self, uid: &str) -> bool {
         let Some(node) = self.nominated.remove(uid) else { return false };
-        if let Some(guests) = self.guests.get_mut(&node) {
-            guests.retain(|pod| pod.uid() != uid);
-            if guests.is_empty() {
-                self.guests.remove(&node);
+        if let Some(nominees) = self.nominated_by_node.get_mut(&node) {
+            nominees.retain(|pod| pod.uid() != uid);
+            if nominees.is_empty() {
+                self.nominated_by_node.remove(&node);
             }
         }
         true
     }
 
-    /// The node on which room is kept for a pod.
+    /// The pod's nominated node.
     pub(crate) fn nomination(&self, uid: &str) -> Option<&str> {
         self.nominated.get(uid).map(String::as_str)
     }
 
-    /// Pods other than this one that room is kept for on a node.
+    /// The pods nominated to a node, except `but`.
     pub(crate) fn nominated_on<'a>(&'a self, node: &'a str, but: &'a str) -> impl Iterator<Item = &'a Arc<PodInfo>> {
-        self.guests.get(node).into_iter().flatten().filter(move |pod| pod.uid() != but)
+        self.nominated_by_node.get(node).into_iter().flatten().filter(move |pod| pod.uid() != but)
     }
 
     pub(crate) fn is_placed(&self, uid: &str) -> bool {
@@ -315,18 +315,18 @@ impl Cluster {
     }
 
     /// The name of the node that a pod is counted on.
-    pub(crate) fn place_of(&self, pod: &PodInfo) -> Option<&str> {
+    pub(crate) fn node_name_of(&self, pod: &PodInfo) -> Option<&str> {
         self.placed.get(pod.uid()).map(String::as_str)
     }
 
     /// That node, if it is known.
     fn node_of(&self, pod: &PodInfo) -> Option<&NodeInfo> {
-        self.node(self.place_of(pod)?)
+        self.node(self.node_name_of(pod)?)
     }
 
-    /// The nodes that the pod is tried on: of a group that is just being tried in one domain, no others are looked at.
+    /// The candidate nodes for a pod. While its gang is tried in one domain, only that domain's nodes.
     pub(crate) fn nodes_for(&self, pod: &PodInfo) -> Vec<&NodeInfo> {
-        let tried = self.confined.as_ref().filter(|(tried, _)| group_of(pod).as_ref() == Some(tried));
+        let tried = self.trial_domain.as_ref().filter(|(tried, _)| group_of(pod).as_ref() == Some(tried));
         match tried {
             Some((_, domain)) => domain.nodes.iter().filter_map(|name| self.nodes.get(name)).collect(),
             None => self.nodes.values().collect(),
@@ -334,13 +334,13 @@ impl Cluster {
     }
 
     /// How many pods of a group have a node, and are not about to leave it.
-    pub(crate) fn running(&self, group: &Key) -> usize {
-        self.members.of(group).filter(|pod| !pod.is_terminating() && self.node_of(pod).is_some()).count()
+    pub(crate) fn running(&self, group: &GroupKey) -> usize {
+        self.members.in_group(group).filter(|pod| !pod.is_terminating() && self.node_of(pod).is_some()).count()
     }
 
     /// All pods of a group that are counted on a node.
-    pub(crate) fn placed_of(&self, group: &Key) -> impl Iterator<Item = &Arc<PodInfo>> {
-        self.members.of(group)
+    pub(crate) fn placed_of(&self, group: &GroupKey) -> impl Iterator<Item = &Arc<PodInfo>> {
+        self.members.in_group(group)
     }
 
     /// The group of a pod.
@@ -348,19 +348,20 @@ impl Cluster {
         self.groups.get(&group_of(pod)?)
     }
 
-    /// The group without which a pod must not be ended.
-    pub(crate) fn leaves_with(&self, pod: &PodInfo) -> Option<Key> {
+    /// The pod's group, if it can be disrupted only as a whole.
+    pub(crate) fn atomic_group_of(&self, pod: &PodInfo) -> Option<GroupKey> {
         let key = group_of(pod)?;
         let mode = self.groups.get(&key)?.spec.disruption_mode.as_ref()?;
         mode.all.is_some().then_some(key)
     }
 
-    /// The label of nodes of which all pods of a group need the same value, and that value, once it is known.
-    pub(crate) fn domain(&self, group: &Key) -> Option<(&str, Option<&str>)> {
+    /// A group's topology key and, once it is determined, the value.
+    pub(crate) fn domain(&self, group: &GroupKey) -> Option<(&str, Option<&str>)> {
         let key = topology(self.groups.get(group)?)?;
-        let tried = self.confined.as_ref().filter(|(tried, _)| tried == group).map(|(_, domain)| domain.value.as_str());
+        let tried =
+            self.trial_domain.as_ref().filter(|(tried, _)| tried == group).map(|(_, domain)| domain.value.as_str());
         let settled = || {
-            let mut staying = self.members.of(group).filter(|pod| !pod.is_terminating());
+            let mut staying = self.members.in_group(group).filter(|pod| !pod.is_terminating());
             staying.find_map(|pod| self.node_of(pod)?.label(key))
         };
         Some((key, tried.or_else(settled)))

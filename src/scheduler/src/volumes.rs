@@ -1,17 +1,16 @@
-//! The persistent volumes of the cluster, by name and by the claims they are for: who looks for a volume is not to look at all those that
-//! others have.
+//! A PV cache indexed by name and by `claimRef`, so that matching a PVC does not scan the bound PVs.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// Namespace and name of a claim. Volumes that are nobody's have empty ones.
+/// Namespace and name of a PVC; empty for unclaimed PVs.
 type Owner = (String, String);
 
 #[derive(Debug, Default)]
-pub(crate) struct Volumes {
+pub(crate) struct VolumeCache {
     all: HashMap<String, Arc<PersistentVolume>>,
-    /// Names of volumes. None is empty.
+    /// PV names. No set is empty.
     by_owner: HashMap<Owner, HashSet<String>>,
 }
 
@@ -24,7 +23,7 @@ fn key(namespace: Option<&String>, name: Option<&String>) -> Owner {
     (namespace.cloned().unwrap_or_default(), name.cloned().unwrap_or_default())
 }
 
-impl Volumes {
+impl VolumeCache {
     pub(crate) fn get(&self, name: &str) -> Option<&Arc<PersistentVolume>> {
         self.all.get(name)
     }
@@ -46,8 +45,8 @@ impl Volumes {
         }
     }
 
-    /// Those that are for a claim of this name, and those that are nobody's.
-    pub(crate) fn open_to(&self, claim: &PersistentVolumeClaim) -> Vec<&Arc<PersistentVolume>> {
+    /// The PVs pre-bound to this PVC's name, and the unclaimed ones.
+    pub(crate) fn candidates_for(&self, claim: &PersistentVolumeClaim) -> Vec<&Arc<PersistentVolume>> {
         let own = self.by_owner.get(&key(claim.metadata.namespace.as_ref(), claim.metadata.name.as_ref()));
         let free = self.by_owner.get(&Owner::default());
         own.into_iter().chain(free).flatten().filter_map(|name| self.all.get(name)).collect()
@@ -60,8 +59,8 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_claim_is_shown_no_volume_of_another_one() {
-        let mut volumes = Volumes::default();
+    fn candidates_exclude_pvs_of_other_pvcs() {
+        let mut volumes = VolumeCache::default();
         let mut put = |name: &str, claim: Option<&str>| {
             let owner = claim.map(|claim| json!({"namespace": "ns", "name": claim}));
             let volume = json!({"metadata": {"name": name}, "spec": {"claimRef": owner}});
@@ -74,8 +73,8 @@ mod tests {
         put("taken", Some("other"));
         let claim = json!({"metadata": {"namespace": "ns", "name": "data"}});
         let claim: PersistentVolumeClaim = serde_json::from_value(claim).unwrap();
-        let names = |volumes: &Volumes| {
-            let open = volumes.open_to(&claim);
+        let names = |volumes: &VolumeCache| {
+            let open = volumes.candidates_for(&claim);
             let mut names: Vec<_> = open.iter().filter_map(|volume| volume.metadata.name.clone()).collect();
             names.sort();
             names

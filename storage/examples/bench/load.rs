@@ -1,4 +1,4 @@
-//! Load through the endpoint: so many clients, each with one request under way.
+//! Load generator for the etcd endpoint: N clients, each with one request in flight.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,38 +8,38 @@ use prost::Message;
 use storage::etcd::wire;
 
 use crate::server::{Server, connect};
-use crate::{Outcome, lean, process};
+use crate::{Outcome, grpc_client, process};
 
-/// More clients share these.
+/// The maximum number of connections. Additional clients share them.
 const CONNECTIONS: usize = 16;
 pub(crate) const VALUE: usize = 1024;
 /// Keys that gets choose from.
 const KEYS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct LoadResult {
     pub(crate) per_second: f64,
     pub(crate) p50_ms: f64,
     pub(crate) p99_ms: f64,
-    /// Processor time per request, in microseconds: the server's, and this process's.
+    /// CPU time per request in microseconds, of the server and of this process.
     pub(crate) cpu_us: (f64, f64),
 }
 
-impl Figures {
+impl LoadResult {
     pub(crate) fn better(self, other: Self) -> Self {
         if other.per_second > self.per_second { other } else { self }
     }
 }
 
-/// One request: where it goes, what it says, and how long its answer is at least.
-struct Work {
+/// A request's path, its body and the minimum size of its response.
+struct Workload {
     path: &'static str,
     least: usize,
     message: fn(u64) -> Vec<u8>,
 }
 
-/// Calls `work` from each client over and over, with another number each time.
-async fn run(server: &Server, clients: usize, time: Duration, work: &'static Work) -> Outcome<Figures> {
+/// Calls `work` repeatedly from each client, with a different number each time.
+async fn run(server: &Server, clients: usize, time: Duration, work: &'static Workload) -> Outcome<LoadResult> {
     let busy = || (process::cpu(server.pid()).unwrap_or(0.0), process::cpu(std::process::id()).unwrap_or(0.0));
     let before = busy();
     let began = Instant::now();
@@ -50,7 +50,7 @@ async fn run(server: &Server, clients: usize, time: Duration, work: &'static Wor
             let streams = clients / connections + usize::from(connection < clients % connections);
             let number = number.clone();
             let message = move || (work.message)(number.fetch_add(1, Ordering::Relaxed));
-            tokio::spawn(lean::drive(address, work.path, streams, began + time, work.least, message))
+            tokio::spawn(grpc_client::drive(address, work.path, streams, began + time, work.least, message))
         })
         .collect();
     let mut times = Vec::new();
@@ -64,10 +64,10 @@ async fn run(server: &Server, clients: usize, time: Duration, work: &'static Wor
         |percent: usize| times.get(times.len() * percent / 100).map_or(0.0, |time| time.as_secs_f64() * 1e3);
     let count = f64::from(u32::try_from(times.len())?);
     let cpu_us = ((after.0 - before.0) / count * 1e6, (after.1 - before.1) / count * 1e6);
-    Ok(Figures { per_second: count / seconds, p50_ms: percentile(50), p99_ms: percentile(99), cpu_us })
+    Ok(LoadResult { per_second: count / seconds, p50_ms: percentile(50), p99_ms: percentile(99), cpu_us })
 }
 
-static PUT: Work = Work {
+static PUT: Workload = Workload {
     path: "/etcdserverpb.KV/Put",
     least: 1,
     message: |number| {
@@ -76,7 +76,7 @@ static PUT: Work = Work {
     },
 };
 
-static GET: Work = Work {
+static GET: Workload = Workload {
     path: "/etcdserverpb.KV/Range",
     least: VALUE,
     message: |number| {
@@ -86,11 +86,11 @@ static GET: Work = Work {
     },
 };
 
-pub(crate) async fn puts(server: &Server, clients: usize, time: Duration) -> Outcome<Figures> {
+pub(crate) async fn puts(server: &Server, clients: usize, time: Duration) -> Outcome<LoadResult> {
     run(server, clients, time, &PUT).await
 }
 
-pub(crate) async fn gets(server: &Server, clients: usize, time: Duration) -> Outcome<Figures> {
+pub(crate) async fn gets(server: &Server, clients: usize, time: Duration) -> Outcome<LoadResult> {
     let client = connect(server.address).await?;
     for first in (0..KEYS).step_by(100) {
         let put = |number: u64| {
@@ -104,7 +104,7 @@ pub(crate) async fn gets(server: &Server, clients: usize, time: Duration) -> Out
     run(server, clients, time, &GET).await
 }
 
-/// What watchers on keys of their own cost the server, in MB.
+/// The server memory used by `count` watchers on distinct keys, in MB.
 pub(crate) async fn watchers(server: &Server, count: usize) -> Outcome<f64> {
     let client = connect(server.address).await?;
     let create = |number: usize| {

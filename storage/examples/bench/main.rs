@@ -1,13 +1,13 @@
-//! The store measured, and side by side with an `etcd` if one is installed: `cargo xtask bench --steps store`, or
+//! Benchmarks the store, and compares it with `etcd` if that is installed. Run `cargo xtask bench --steps store`, or
 //! `cargo build --release -p storage --examples && target/*/release/examples/bench --dir DIR`.
 //!
-//! Both servers are processes of their own on the same disk, loaded in turn by the same client through the same
-//! interface, without TLS. Client and server share the machine's cores, so ratios count. `--only STEP`, which may be
-//! repeated, leaves out all other steps; an unknown one lists them.
+//! Both servers run as separate processes on the same disk. The same client loads them alternately through the same
+//! API, without TLS. Client and server share the machine's cores, so only ratios are meaningful. `--only STEP`, which
+//! may be repeated, selects steps; an unknown step lists them all.
 #![forbid(unsafe_code)]
 
-mod inside;
-mod lean;
+mod grpc_client;
+mod in_process;
 mod load;
 mod members;
 mod process;
@@ -19,29 +19,29 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use load::Figures;
+use load::LoadResult;
 use server::{Server, etcd, rk};
 use storage::{Config, Store, StoreThread};
 use table::Table;
 
 pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// Clients of the durable puts, how many times etcd's rate is the goal, and the step's name.
+/// For each durable put step: the number of clients, the target as a multiple of etcd's rate, and the step's name.
 const PUTS: [(usize, f64, &str); 3] = [(1, 1.5, "puts-1"), (16, 3.0, "puts-16"), (256, 5.0, "puts-256")];
 const GET_CLIENTS: usize = 16;
 const WATCHERS: usize = 10_000;
 const STEPS: [&str; 10] =
     ["resting", "plain", "amplification", "stalls", "members", "puts-1", "puts-16", "puts-256", "gets", "watchers"];
 
-/// What is measured alone takes so many times as long as a turn.
+/// Standalone measurements run this many times longer than a comparison round.
 const LONGER: u32 = 4;
 
 struct Args {
     dir: PathBuf,
-    /// How long a turn beside something else takes.
+    /// The duration of a comparison round.
     time: Duration,
-    /// Each measurement beside etcd is made so often, in turns, and the best counts: what else the machine does only
-    /// ever slows. Short turns, and many, since a busy machine has its full speed for moments only.
+    /// The number of alternating rounds against etcd. The best round counts, because background load only slows things
+    /// down. Rounds are short and many, because a busy machine reaches full speed only briefly.
     rounds: u32,
     only: Vec<String>,
 }
@@ -70,7 +70,7 @@ fn args() -> Outcome<Option<Args>> {
             }
             "--reopen" => {
                 let dir = PathBuf::from(value()?);
-                inside::reopen(&dir)?;
+                in_process::reopen(&dir)?;
                 return Ok(None);
             }
             _ => return Err(format!("unknown argument {arg}").into()),
@@ -79,7 +79,7 @@ fn args() -> Outcome<Option<Args>> {
     Ok(Some(found))
 }
 
-/// A store on a thread of its own, as the executable has it.
+/// Opens a store on a dedicated thread, as rk does.
 pub(crate) async fn open(config: Config) -> Outcome<(Store, StoreThread)> {
     let thread = StoreThread::start()?;
     let store = thread.handle().spawn(Store::open(config)).await??;
@@ -91,15 +91,15 @@ fn main() -> Outcome<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut table = Table::default();
     let time = args.time * LONGER;
-    // First, before the process has memory of its own to spare.
+    // Run this first, before the process has freed memory that it could reuse.
     if args.wants("resting") {
-        inside::resting(&runtime, &args.dir, &mut table)?;
+        in_process::measure_idle_store(&runtime, &args.dir, &mut table)?;
     }
     if args.wants("plain") {
-        inside::beside_a_file(&runtime, &args.dir, args.time, &mut table)?;
+        in_process::compare_with_plain_file(&runtime, &args.dir, args.time, &mut table)?;
     }
     if args.wants("amplification") {
-        inside::amplification(&runtime, &args.dir, &mut table)?;
+        in_process::amplification(&runtime, &args.dir, &mut table)?;
     }
     if args.wants("stalls") {
         runtime.block_on(stalls::measure(&args.dir, time, &mut table))?;
@@ -108,7 +108,7 @@ fn main() -> Outcome<()> {
         runtime.block_on(members::measure(&args.dir, time, &mut table))?;
     }
     if ["puts-1", "puts-16", "puts-256", "gets", "watchers"].iter().any(|step| args.wants(step)) {
-        // All clients on one thread: to wake others takes processor time that the servers would miss.
+        // Run all clients on one thread, to leave more CPU to the servers.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(side_by_side(&args, &mut table))?;
     }
@@ -146,20 +146,20 @@ async fn watchers((ours, theirs): (&Server, Option<&Server>), table: &mut Table)
     if let Some(theirs) = theirs {
         beside = format!("etcd {:.1} MB", load::watchers(theirs, WATCHERS).await?);
     }
-    table.most(&format!("{WATCHERS} watchers through the endpoint"), watched, "MB", 20.0, &beside);
+    table.at_most(&format!("{WATCHERS} watchers through the endpoint"), watched, "MB", 20.0, &beside);
     let memory = |server: &Server| process::pss(server.pid()).map(|bytes| bytes / 1e6);
     let beside = theirs.and_then(memory).map_or_else(String::new, |memory| format!("etcd {memory:.0} MB"));
     table.plain("resident after all of that, PSS", memory(ours).unwrap_or_default(), "MB", &beside);
     Ok(())
 }
 
-/// Measures one, then the other, and keeps each one's best; and the ratio of the two in the median turn.
+/// Measures the two servers alternately. Returns the best result of each, and their ratio in the median round.
 async fn in_turns(
     (ours, theirs): (&Server, Option<&Server>),
     rounds: u32,
-    measure: impl AsyncFn(&Server) -> Outcome<Figures>,
-) -> Outcome<(Figures, Option<(Figures, f64)>)> {
-    let (mut own, mut other, mut ratios) = (Figures::default(), Figures::default(), Vec::new());
+    measure: impl AsyncFn(&Server) -> Outcome<LoadResult>,
+) -> Outcome<(LoadResult, Option<(LoadResult, f64)>)> {
+    let (mut own, mut other, mut ratios) = (LoadResult::default(), LoadResult::default(), Vec::new());
     for _ in 0..rounds {
         let measured = measure(ours).await?;
         own = own.better(measured);

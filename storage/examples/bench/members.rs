@@ -1,5 +1,5 @@
-//! Three members in this process, handed each other's requests directly: what replication itself costs, and how soon
-//! a write succeeds after the leader is gone.
+//! Benchmarks three in-process members without a network: replication overhead, and failover time after the leader
+//! stops.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,15 +10,15 @@ use storage::{
     Answer, Bytes, Config, Durability, Member, MemberId, PeerIdentity, Store, StoreThread, Transport, TransportError,
 };
 
-use crate::inside::{float, put};
+use crate::in_process::{float, put};
 use crate::table::Table;
 use crate::{Outcome, open};
 
 const MEMBERS: u64 = 3;
-/// Longest wait for anything that must happen.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for any expected event.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who can be reached.
+/// The reachable members.
 #[derive(Debug, Default)]
 struct Net(Mutex<BTreeMap<MemberId, Store>>);
 
@@ -33,12 +33,12 @@ impl Net {
 }
 
 #[derive(Debug)]
-struct Wire {
+struct DirectTransport {
     net: Arc<Net>,
     from: Member,
 }
 
-impl Transport for Wire {
+impl Transport for DirectTransport {
     fn call<'a>(&'a self, id: MemberId, _to: &'a Member, request: Bytes, _limit: Duration) -> Answer<'a> {
         Box::pin(async move {
             let store = self.net.find(id).ok_or(TransportError::Unreachable)?;
@@ -53,7 +53,7 @@ fn member(id: MemberId) -> Member {
 }
 
 async fn wait<T>(what: &str, mut get: impl FnMut() -> Option<T>) -> Outcome<T> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(got) = get() {
             return Ok(got);
@@ -72,7 +72,7 @@ async fn start(net: &Arc<Net>, dir: &Path) -> Outcome<Vec<StoreThread>> {
         let config = Config {
             member: member(id),
             join: first.as_ref().map(Store::cluster),
-            transport: Some(Arc::new(Wire { net: net.clone(), from: member(id) })),
+            transport: Some(Arc::new(DirectTransport { net: net.clone(), from: member(id) })),
             ..Config::new(dir.join(format!("m{id}")), id)
         };
         let (store, thread) = open(config).await?;
@@ -107,11 +107,11 @@ pub(crate) async fn measure(dir: &Path, time: Duration, table: &mut Table) -> Ou
     drop(leader);
     let began = Instant::now();
     while put(&follower, "after".to_owned(), Durability::Synced).await.is_err() {
-        if began.elapsed() > PATIENCE {
+        if began.elapsed() > WAIT_TIMEOUT {
             return Err("no write succeeds without the old leader".into());
         }
     }
-    table.most("3 members, leader gone until the next write", began.elapsed().as_secs_f64(), "s", 3.0, "");
+    table.at_most("3 members, leader gone until the next write", began.elapsed().as_secs_f64(), "s", 3.0, "");
     for store in net.stores() {
         store.shutdown().await;
     }

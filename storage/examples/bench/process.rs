@@ -1,4 +1,4 @@
-//! What the kernel says of a process.
+//! Reads a process's memory, I/O and CPU usage from `/proc`.
 
 use std::fs;
 
@@ -15,14 +15,14 @@ pub(crate) fn written(pid: u32) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.parse().ok()
 }
 
-/// Seconds of processor time that a process has taken, its threads together.
+/// A process's CPU time in seconds, over all threads.
 pub(crate) fn cpu(pid: u32) -> Option<f64> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name before may hold anything but a closing parenthesis at its end; the times are fields 14 and 15.
+    // The process name may contain any character, so split at its closing parenthesis. The times are fields 14 and 15.
     let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
     let ticks = fields.get(11)?.parse::<f64>().ok()? + fields.get(12)?.parse::<f64>().ok()?;
     Some(ticks / TICKS_PER_SECOND)
 }
 
-/// What Linux has told programs on every architecture that we build for.
+/// `USER_HZ` on every supported architecture.
 const TICKS_PER_SECOND: f64 = 100.0;

@@ -1,4 +1,4 @@
-//! Servers under test: processes with a folder each, gone when dropped.
+//! The servers under test. Each is a child process with a temporary directory, and is killed on drop.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -22,7 +22,7 @@ pub(crate) struct Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended already; there is nothing to save.
+        // The process may have exited already, and its data is not needed.
         let _ended = self.child.kill().and_then(|()| self.child.wait());
     }
 }
@@ -37,7 +37,7 @@ fn free_port() -> Outcome<u16> {
     Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
 }
 
-/// The store with its endpoint: the example `etcd`, beside this executable.
+/// Starts the store with its etcd endpoint: the `etcd` example next to this executable.
 pub(crate) async fn rk(dir: &Path) -> Outcome<Server> {
     let folder = tempfile::tempdir_in(dir)?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
@@ -47,7 +47,7 @@ pub(crate) async fn rk(dir: &Path) -> Outcome<Server> {
     start(command, address, folder).await
 }
 
-/// Debian's etcd, as it comes. Nothing when it is not installed.
+/// Starts Debian's etcd with default settings. Returns `None` if it is not installed.
 pub(crate) async fn etcd(dir: &Path) -> Outcome<Option<Server>> {
     let found = std::env::var_os("PATH")
         .and_then(|path| std::env::split_paths(&path).map(|folder| folder.join("etcd")).find(|file| file.is_file()));

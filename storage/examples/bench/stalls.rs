@@ -1,17 +1,17 @@
-//! Whether compaction and snapshots stall writes: the slowest puts while both go on all the time.
+//! Measures whether compaction and snapshots stall writes, from the tail latency of puts while both run continuously.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use storage::{Config, Durability};
 
-use crate::inside::put;
+use crate::in_process::put;
 use crate::table::Table;
 use crate::{Outcome, open};
 
 const CLIENTS: u64 = 16;
 const KEYS: u64 = 20_000;
-/// Log bytes after which a snapshot is made, unless the live data is larger: here it is always the live data.
+/// The log size that triggers a snapshot, unless the live data is larger, which it always is here.
 const SNAPSHOT_AFTER: u64 = 1 << 20;
 /// Puts between two compactions.
 const COMPACT_EVERY: u64 = 5_000;
@@ -59,6 +59,6 @@ pub(crate) async fn measure(dir: &Path, time: Duration, table: &mut Table) -> Ou
         (after.written_bytes - before.written_bytes) / 1_000_000,
         after.compacted
     );
-    table.most("p99.9 of puts during snapshots and compactions", slowest.as_secs_f64() * 1e3, "ms", 100.0, &beside);
+    table.at_most("p99.9 of puts during snapshots and compactions", slowest.as_secs_f64() * 1e3, "ms", 100.0, &beside);
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! What was measured, against its goals, as a Markdown table.
+//! Prints the results and their targets as a Markdown table.
 
 use std::fmt;
 
-use crate::load::Figures;
+use crate::load::LoadResult;
 
 #[derive(Default)]
 pub(crate) struct Table {
@@ -14,10 +14,10 @@ fn verdict(met: bool) -> String {
 }
 
 impl Table {
-    /// A rate beside etcd's, with the ratio in the median turn; the goal is a multiple of it.
-    pub(crate) fn compare(&mut self, what: &str, ours: &Figures, theirs: Option<(Figures, f64)>, goal: f64) {
-        let show = |figures: &Figures| {
-            let Figures { per_second, p50_ms, p99_ms, cpu_us: (server, _) } = figures;
+    /// Adds a rate compared with etcd's, and the median ratio. The goal is a multiple of etcd's rate.
+    pub(crate) fn compare(&mut self, what: &str, ours: &LoadResult, theirs: Option<(LoadResult, f64)>, goal: f64) {
+        let show = |figures: &LoadResult| {
+            let LoadResult { per_second, p50_ms, p99_ms, cpu_us: (server, _) } = figures;
             format!("{per_second:.0}/s (p50 {p50_ms:.2} ms, p99 {p99_ms:.2} ms, CPU {server:.0} µs)")
         };
         let (beside, met) = match theirs {
@@ -30,12 +30,12 @@ impl Table {
         self.rows.push([what.to_owned(), show(ours), beside, format!("≥ {goal} × etcd"), met]);
     }
 
-    pub(crate) fn least(&mut self, what: &str, value: f64, unit: &str, goal: f64, beside: &str) {
+    pub(crate) fn at_least(&mut self, what: &str, value: f64, unit: &str, goal: f64, beside: &str) {
         let (shown, wanted) = (format!("{value:.2} {unit}"), format!("≥ {goal} {unit}"));
         self.rows.push([what.to_owned(), shown, beside.to_owned(), wanted, verdict(value >= goal)]);
     }
 
-    pub(crate) fn most(&mut self, what: &str, value: f64, unit: &str, goal: f64, beside: &str) {
+    pub(crate) fn at_most(&mut self, what: &str, value: f64, unit: &str, goal: f64, beside: &str) {
         let (shown, wanted) = (format!("{value:.2} {unit}"), format!("≤ {goal} {unit}"));
         self.rows.push([what.to_owned(), shown, beside.to_owned(), wanted, verdict(value <= goal)]);
     }

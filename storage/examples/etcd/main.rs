@@ -1,8 +1,9 @@
-//! A store with the etcd endpoint on a plain TCP port, for measurements and for trying clients by hand:
-//! `cargo run -p storage --example etcd -- 127.0.0.1:2379 DIR`. No TLS: whoever reaches the port may do anything.
+//! A store with the etcd endpoint on a plain TCP port, for benchmarks and manual tests: `cargo run -p storage --example
+//! etcd -- 127.0.0.1:2379 DIR`. There is no TLS, so anyone who can reach the port has full access.
 //!
-//! A cluster takes a name and a port for the other members, and for all but the first the port of one that is there:
-//! `etcd 127.0.0.1:2379 A a 127.0.0.1:2380`, then `etcd 127.0.0.1:2479 B b 127.0.0.1:2480 127.0.0.1:2380`.
+//! In a cluster, each member also takes a name and a peer address, and all but the first take the peer address of an
+//! existing member: `etcd 127.0.0.1:2379 A a 127.0.0.1:2380`, then `etcd 127.0.0.1:2479 B b 127.0.0.1:2480
+//! 127.0.0.1:2380`.
 #![forbid(unsafe_code)]
 
 mod peers;
@@ -17,7 +18,7 @@ use tokio::net::TcpListener;
 
 pub(crate) type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// Opens a member of a cluster, and has it join unless it has before.
+/// Opens a cluster member, and joins the cluster unless it has already joined.
 async fn member(dir: &str, name: &str, address: &str, there: Option<&str>) -> Outcome<Store> {
     let listener = TcpListener::bind(address).await?;
     let member = Member { name: name.to_owned(), addresses: vec![address.to_owned()] };

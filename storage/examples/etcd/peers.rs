@@ -1,5 +1,5 @@
-//! How the members of the example reach each other: frames over plain TCP, one question at a time on a connection, and
-//! connections are kept for the next one. The first byte of a frame says what is asked.
+//! The example's peer transport: frames over plain TCP, with one request in flight per pooled connection. The first
+//! byte of a frame is the request type.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,11 +14,11 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::Outcome;
 
-/// For the store.
+/// A peer request for the store.
 const REQUEST: u8 = 0;
-/// Which cluster is this?
+/// A request for the cluster ID.
 const CLUSTER: u8 = 1;
-/// Take this member in.
+/// A request to add a member.
 const JOIN: u8 = 2;
 
 async fn send(stream: &mut TcpStream, frame: &[u8]) -> io::Result<()> {
@@ -44,28 +44,28 @@ async fn dial(address: &str) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-async fn ask(address: &str, frame: &[u8]) -> io::Result<Vec<u8>> {
+async fn round_trip(address: &str, frame: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = dial(address).await?;
     send(&mut stream, frame).await?;
     receive(&mut stream).await
 }
 
-/// Asks a member for its cluster.
+/// Queries a member's cluster ID.
 pub(crate) async fn cluster_of(address: &str) -> Outcome<ClusterId> {
-    let answer = ask(address, &[CLUSTER]).await?;
+    let answer = round_trip(address, &[CLUSTER]).await?;
     let (id, generation) = serde_json::from_slice(&answer)?;
     Ok(ClusterId { id, generation })
 }
 
-/// Has a member take this one in as a voter.
+/// Asks the member at `address` to add this member as a voter.
 pub(crate) async fn join(address: &str, id: MemberId, member: &Member) -> Outcome<()> {
     let mut frame = vec![JOIN];
     frame.extend(serde_json::to_vec(&(id, member))?);
-    let answer = ask(address, &frame).await?;
+    let answer = round_trip(address, &frame).await?;
     if answer.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&answer).into_owned().into()) }
 }
 
-/// Answers the other members.
+/// Serves peer requests.
 pub(crate) async fn serve(listener: TcpListener, store: Store) {
     while let Ok((mut stream, _)) = listener.accept().await {
         let store = store.clone();
@@ -90,7 +90,7 @@ async fn answer(store: &Store, frame: Vec<u8>) -> Bytes {
             let ClusterId { id, generation } = store.cluster();
             serde_json::to_vec(&(id, generation)).unwrap_or_default().into()
         }
-        Some(JOIN) => match take_in(store, &frame[1..]).await {
+        Some(JOIN) => match add_voter(store, &frame[1..]).await {
             Ok(()) => Bytes::new(),
             Err(error) => error.to_string().into(),
         },
@@ -98,14 +98,14 @@ async fn answer(store: &Store, frame: Vec<u8>) -> Bytes {
     }
 }
 
-async fn take_in(store: &Store, asked: &[u8]) -> Outcome<()> {
+async fn add_voter(store: &Store, asked: &[u8]) -> Outcome<()> {
     let (id, member): (MemberId, Member) = serde_json::from_slice(asked)?;
     store.add_member(id, member).await?;
     store.promote(id).await?;
     Ok(())
 }
 
-/// Connections that wait for the next question.
+/// A pool of idle connections.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     idle: Mutex<HashMap<MemberId, Vec<TcpStream>>>,
@@ -131,7 +131,7 @@ impl Peers {
             Err(error) => Err(error),
         };
         let Ok(answer) = exchanged else {
-            // Most likely the others are dead as well, and a new connection tells whether the member is there.
+            // The other pooled connections are probably dead too.
             self.idle.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
             return Err(TransportError::Lost);
         };

@@ -1,6 +1,6 @@
-//! What a run counts of what it has tried: a structure of numbers, to which those of another run can be added.
+//! A macro that defines a struct of counters which can be summed across simulation runs.
 
-/// Makes such a structure.
+/// Defines a struct of counters.
 macro_rules! counts {
     ($(#[$outer:meta])* pub struct $name:ident { $($(#[$inner:meta])* pub $field:ident,)* }) => {
         $(#[$outer])*

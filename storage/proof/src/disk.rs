@@ -1,10 +1,10 @@
-//! A disk in memory that behaves as badly as a real one may.
+//! An in-memory disk with fault injection.
 //!
-//! Only what was flushed is sure to survive a power cut: of each file's other sectors any mixture of their versions comes
-//! through, lengths and names go their own ways. Any operation can be the last before a cut, or can fail. Nothing waits
-//! and nothing is random but by the seed, so a run on it can be repeated exactly.
+//! Only flushed data is guaranteed to survive a power failure. Any mix of versions of the unflushed sectors may
+//! survive, and file lengths and directory entries persist independently. Any operation can fail or be the last one
+//! before a power failure. Nothing blocks and all randomness comes from the seed, so runs are deterministic.
 
-mod held;
+mod handles;
 mod inode;
 
 use std::any::Any;
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use held::{Handle, Held};
+use handles::{Handle, LockGuard};
 use inode::Inode;
 use storage::disk::{Disk, DiskFile, Mode};
 
@@ -24,9 +24,9 @@ use crate::seeded::Seeded;
 
 type Id = u64;
 
-/// A change of names. Each takes effect as a whole or not at all.
+/// An atomic change to a directory.
 #[derive(Clone, Debug)]
-enum Naming {
+enum DirectoryChange {
     Link(PathBuf, Entry),
     Unlink(PathBuf),
     Rename(PathBuf, PathBuf, Entry),
@@ -38,14 +38,14 @@ enum Entry {
     Directory,
 }
 
-/// What an armed operation does instead of its work.
+/// A fault to inject into an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The power goes while it runs.
+    /// The power fails during the operation.
     PowerCut,
-    /// The disk reports an error; an unlucky flush loses data for good.
+    /// An I/O error. A failed flush may lose data permanently.
     Broken,
-    /// There is no space; only for operations that take some.
+    /// The disk is full. This affects only operations that allocate space.
     Full,
 }
 
@@ -54,12 +54,12 @@ struct State {
     random: Seeded,
     names: BTreeMap<PathBuf, Entry>,
     durable_names: BTreeMap<PathBuf, Entry>,
-    /// Changes of names in each directory since it was flushed.
-    unflushed_names: BTreeMap<PathBuf, Vec<Naming>>,
+    /// The changes to each directory's entries since its last flush.
+    unflushed_names: BTreeMap<PathBuf, Vec<DirectoryChange>>,
     files: BTreeMap<Id, Inode>,
     next: Id,
     locks: BTreeSet<PathBuf>,
-    /// Handles of an earlier process are dead.
+    /// The current process number. Handles opened by an earlier process are invalid.
     process: u64,
     boot: u64,
     operations: u64,
@@ -69,32 +69,32 @@ struct State {
     failures: u64,
     written: usize,
     flushes: u64,
-    /// What a flush pretends to take.
+    /// The simulated flush latency.
     slow: Duration,
 }
 
-/// The disk; clones are the same disk.
+/// An in-memory disk. Clones share its state.
 #[derive(Clone, Debug)]
 pub struct MemoryDisk {
     state: Arc<Mutex<State>>,
 }
 
-/// What an operation may go on with.
-enum Go {
+/// Whether an operation completes.
+enum Completion {
     On,
-    /// It happens, but nobody hears of it.
+    /// The operation takes effect, but the power fails before it returns.
     Cut,
 }
 
 impl State {
     /// Counts an operation that changes something.
-    fn operation(&mut self, takes_space: bool) -> io::Result<Go> {
+    fn operation(&mut self, takes_space: bool) -> io::Result<Completion> {
         self.powered()?;
         self.operations += 1;
         match self.armed.remove(&self.operations) {
             Some(Fault::PowerCut) => {
                 self.off = true;
-                Ok(Go::Cut)
+                Ok(Completion::Cut)
             }
             Some(Fault::Broken) => {
                 self.failures += 1;
@@ -105,7 +105,7 @@ impl State {
                 Err(io::ErrorKind::StorageFull.into())
             }
             _ if takes_space && self.full => Err(io::ErrorKind::StorageFull.into()),
-            _ => Ok(Go::On),
+            _ => Ok(Completion::On),
         }
     }
 
@@ -120,9 +120,11 @@ impl State {
         self.files.get_mut(&id).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn name(&mut self, change: Naming) {
+    fn name(&mut self, change: DirectoryChange) {
         let path = match &change {
-            Naming::Link(path, _) | Naming::Unlink(path) | Naming::Rename(_, path, _) => path,
+            DirectoryChange::Link(path, _) | DirectoryChange::Unlink(path) | DirectoryChange::Rename(_, path, _) => {
+                path
+            }
         };
         let dir = path.parent().unwrap_or(Path::new("/")).to_owned();
         apply(&mut self.names, &change);
@@ -135,10 +137,10 @@ impl State {
         }
     }
 
-    /// Lets the power cut decide.
-    fn settle(&mut self) {
+    /// Randomly decides which unflushed changes survive a power failure.
+    fn apply_power_loss(&mut self) {
         for (_, changes) in std::mem::take(&mut self.unflushed_names) {
-            // A journal keeps the changes up to some point; nothing promises that there is one.
+            // A journaling file system keeps a prefix of the changes, but not every file system has a journal.
             let journal = self.random.chance(50);
             let until = self.random.index(changes.len() + 1);
             for (position, change) in changes.iter().enumerate() {
@@ -156,7 +158,7 @@ impl State {
         let used: BTreeSet<Id> = self.names.values().filter_map(Entry::id).collect();
         self.files.retain(|id, _| used.contains(id));
         for file in self.files.values_mut() {
-            file.settle(&mut self.random);
+            file.apply_power_loss(&mut self.random);
         }
     }
 }
@@ -170,15 +172,15 @@ impl Entry {
     }
 }
 
-fn apply(names: &mut BTreeMap<PathBuf, Entry>, change: &Naming) {
+fn apply(names: &mut BTreeMap<PathBuf, Entry>, change: &DirectoryChange) {
     match change {
-        Naming::Link(path, entry) => {
+        DirectoryChange::Link(path, entry) => {
             names.insert(path.clone(), *entry);
         }
-        Naming::Unlink(path) => {
+        DirectoryChange::Unlink(path) => {
             names.remove(path);
         }
-        Naming::Rename(from, to, entry) => {
+        DirectoryChange::Rename(from, to, entry) => {
             if names.get(from) == Some(entry) {
                 names.remove(from);
             }
@@ -192,7 +194,7 @@ fn no_power() -> io::Error {
 }
 
 impl MemoryDisk {
-    /// An empty disk. The seed decides what comes through its power cuts.
+    /// Creates an empty disk. The seed decides which data survives power failures.
     pub fn new(seed: u64) -> Self {
         let state = State {
             random: Seeded::new(seed),
@@ -220,19 +222,19 @@ impl MemoryDisk {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets the operation that comes after so many others fail.
+    /// Injects `fault` into the next operation after `after` operations.
     pub fn arm(&self, after: u64, fault: Fault) {
         let mut state = self.state();
         let at = state.operations + 1 + after;
         state.armed.insert(at, fault);
     }
 
-    /// Nothing takes space any more, or again.
+    /// Sets whether operations that need space fail with ENOSPC.
     pub fn set_full(&self, full: bool) {
         self.state().full = full;
     }
 
-    /// Flushes take so long from now on, by tokio's clock.
+    /// Sets the duration of each flush, on tokio's clock.
     pub fn set_slow(&self, flush: Duration) {
         self.state().slow = flush;
     }
@@ -246,30 +248,30 @@ impl MemoryDisk {
         self.state().operations
     }
 
-    /// Faults other than power cuts that have struck.
+    /// The number of faults triggered so far, excluding power failures.
     pub fn failures(&self) -> u64 {
         self.state().failures
     }
 
-    /// Bytes that a real disk would have been given: whole pages, but for what is written past the kernel's cache.
+    /// The bytes that a real disk would have written: whole pages, except for direct I/O.
     pub fn written(&self) -> usize {
         self.state().written
     }
 
-    /// Flushes so far, of files and of folders.
+    /// The number of file and directory flushes.
     pub fn flushes(&self) -> u64 {
         self.state().flushes
     }
 
-    /// Pulls the plug now.
+    /// Simulates a power failure now.
     pub fn cut_power(&self) {
         self.state().off = true;
     }
 
-    /// The machine starts again with what came through.
+    /// Reboots with the data that survived.
     pub fn restart_machine(&self) {
         let mut state = self.state();
-        state.settle();
+        state.apply_power_loss();
         state.boot += 1;
         state.process += 1;
         state.locks.clear();
@@ -277,7 +279,7 @@ impl MemoryDisk {
         state.off = false;
     }
 
-    /// The process was killed; the machine went on.
+    /// Simulates a process restart without a reboot.
     pub fn restart_process(&self) {
         let mut state = self.state();
         state.process += 1;
@@ -285,7 +287,7 @@ impl MemoryDisk {
         state.armed.clear();
     }
 
-    /// What was armed does not happen.
+    /// Cancels all pending faults.
     pub fn disarm(&self) {
         self.state().armed.clear();
     }
@@ -297,7 +299,7 @@ impl MemoryDisk {
         state.names.iter().filter_map(|(path, entry)| Some((path.clone(), length(entry)?))).collect()
     }
 
-    /// Turns one bit of a file over.
+    /// Flips one bit of a file.
     pub fn flip(&self, path: &Path, offset: usize, bit: u32) {
         let mut state = self.state();
         let id = state.names.get(path).and_then(Entry::id);
@@ -325,8 +327,8 @@ impl Disk for MemoryDisk {
         for dir in missing.into_iter().rev() {
             let mut state = self.state();
             let go = state.operation(true)?;
-            state.name(Naming::Link(dir, Entry::Directory));
-            heard(&go)?;
+            state.name(DirectoryChange::Link(dir, Entry::Directory));
+            completion_result(&go)?;
         }
         Ok(())
     }
@@ -357,7 +359,7 @@ impl Disk for MemoryDisk {
                 let go = state.operation(false)?;
                 let process = state.process;
                 state.file(process, id)?.clear();
-                heard(&go)?;
+                completion_result(&go)?;
                 id
             }
             (None, Mode::Fresh) => {
@@ -369,8 +371,8 @@ impl Disk for MemoryDisk {
                 state.next += 1;
                 let id = state.next;
                 state.files.insert(id, Inode::default());
-                state.name(Naming::Link(path.to_owned(), Entry::File(id)));
-                heard(&go)?;
+                state.name(DirectoryChange::Link(path.to_owned(), Entry::File(id)));
+                completion_result(&go)?;
                 id
             }
         };
@@ -382,8 +384,8 @@ impl Disk for MemoryDisk {
         state.powered()?;
         let entry = state.names.get(from).copied().ok_or(io::ErrorKind::NotFound)?;
         let go = state.operation(false)?;
-        state.name(Naming::Rename(from.to_owned(), to.to_owned(), entry));
-        heard(&go)
+        state.name(DirectoryChange::Rename(from.to_owned(), to.to_owned(), entry));
+        completion_result(&go)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -393,18 +395,18 @@ impl Disk for MemoryDisk {
             return Err(io::ErrorKind::NotFound.into());
         }
         let go = state.operation(false)?;
-        state.name(Naming::Unlink(path.to_owned()));
-        heard(&go)
+        state.name(DirectoryChange::Unlink(path.to_owned()));
+        completion_result(&go)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state();
         state.flushes += 1;
         let go = state.operation(false)?;
-        if matches!(go, Go::On) || state.random.chance(50) {
+        if matches!(go, Completion::On) || state.random.chance(50) {
             state.flush_names(dir);
         }
-        heard(&go)
+        completion_result(&go)
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn Any + Send + Sync>, TryLockError> {
@@ -413,7 +415,7 @@ impl Disk for MemoryDisk {
         if !state.locks.insert(path.to_owned()) {
             return Err(TryLockError::WouldBlock);
         }
-        Ok(Box::new(Held { disk: self.clone(), path: path.to_owned(), process: state.process }))
+        Ok(Box::new(LockGuard { disk: self.clone(), path: path.to_owned(), process: state.process }))
     }
 
     fn random(&self) -> u64 {
@@ -433,9 +435,9 @@ impl Disk for MemoryDisk {
     }
 }
 
-fn heard(go: &Go) -> io::Result<()> {
+fn completion_result(go: &Completion) -> io::Result<()> {
     match go {
-        Go::On => Ok(()),
-        Go::Cut => Err(no_power()),
+        Completion::On => Ok(()),
+        Completion::Cut => Err(no_power()),
     }
 }

@@ -1,5 +1,5 @@
-//! How bytes are framed in the store's files, with the checksums right: for inputs that are to get past these, to the
-//! decoders behind them. Written down anew, not taken from the store: what both get wrong would not be seen.
+//! Builds the store's on-disk framing with valid checksums, so that test inputs reach the decoders. This is an
+//! independent implementation: code shared with the store would hide shared bugs.
 
 /// Bytes of a log segment before its first record.
 pub const SEGMENT_HEADER: usize = 40;
@@ -9,7 +9,7 @@ const STAMP: usize = 8;
 const STAMP_IN_HEADER: usize = 24;
 /// The file's length.
 const LENGTH_IN_HEADER: usize = 32;
-/// Begins a record of the log.
+/// The magic number that starts a log record.
 pub const RECORD: u32 = 0x6b72_01e9;
 /// Bytes of a record before and after its body.
 pub const RECORD_HEADER: usize = 24;
@@ -23,14 +23,14 @@ pub fn length(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).unwrap_or(0).to_le_bytes()
 }
 
-/// The bytes of the segment that a file of the log has.
+/// Extracts the segment's bytes from a log file.
 pub fn segment(file: &[u8]) -> Vec<u8> {
     let Some(stamp) = file.get(STAMP + STAMP_IN_HEADER..).and_then(|rest| rest.get(..STAMP)) else { return Vec::new() };
     let ours = |sector: &&[u8]| sector.starts_with(stamp);
     file.chunks_exact(SECTOR).take_while(ours).flat_map(|sector| &sector[STAMP..]).copied().collect()
 }
 
-/// The file of a segment with these bytes.
+/// Builds the log file for a segment's bytes.
 pub fn segment_file(bytes: &[u8]) -> Vec<u8> {
     let stamp = &bytes[STAMP_IN_HEADER..STAMP_IN_HEADER + STAMP];
     let mut file = Vec::new();
@@ -45,7 +45,7 @@ pub fn segment_file(bytes: &[u8]) -> Vec<u8> {
     file
 }
 
-/// A log record; it follows nothing but the segment's header.
+/// Builds a log record that is the first in its segment.
 pub fn record(body: &[u8]) -> Vec<u8> {
     let behind = (SEGMENT_HEADER as u64).to_le_bytes();
     let mut out = [&RECORD.to_le_bytes()[..], &length(body), &sum(body), &behind].concat();
@@ -56,12 +56,12 @@ pub fn record(body: &[u8]) -> Vec<u8> {
     out
 }
 
-/// What is framed by its length and checksum alone: a description of a snapshot, the hard state.
+/// Frames data with a length and a checksum, as used for snapshot metadata and the hard state.
 pub fn framed(body: &[u8]) -> Vec<u8> {
     [&length(body)[..], &sum(body), body].concat()
 }
 
-/// A block of a snapshot, compressed from so many bytes.
+/// Builds a snapshot block. `raw` is its uncompressed length.
 pub fn block(raw: &[u8; 4], stored: &[u8]) -> Vec<u8> {
     [&raw[..], &framed(stored)].concat()
 }

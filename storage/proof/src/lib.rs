@@ -1,7 +1,8 @@
-//! What shows that the store keeps its promises: disks that lose power, clusters in one thread, and checks of histories.
+//! Correctness tests for the store: power failure simulation, deterministic cluster simulation and linearizability
+//! checks.
 //!
-//! Invariants: everything random follows from a seed, everything but [`processes`] in memory; nothing here is part of the product. Called
-//! by the store's tests and by `cargo xtask chaos`.
+//! All randomness comes from a seed, and everything except [`processes`] runs in memory. This crate is not part of the
+//! product; the store's tests and `cargo xtask chaos` use it.
 #![forbid(unsafe_code)]
 
 mod counts;

@@ -1,11 +1,11 @@
-//! Inputs that are nearly valid: what came in once, changed a little. They reach further than random bytes do.
+//! Mutates valid inputs slightly. Such inputs reach deeper into a decoder than random bytes do.
 
 use crate::seeded::Seeded;
 
-/// Numbers at the edges of what decoders expect.
+/// Boundary values for decoders.
 const EDGES: [u64; 10] = [0, 1, 0x7f, 0xff, 0xffff, 0x7fff_ffff, 0xffff_ffff, 1 << 40, u64::MAX >> 1, u64::MAX];
 
-/// One to four changes of a valid input; some take parts of another one.
+/// Applies one to four mutations to `valid`. Some splice in parts of `other`.
 pub fn mutate(random: &mut Seeded, valid: &[u8], other: &[u8]) -> Vec<u8> {
     let mut bytes = valid.to_vec();
     for _ in 0..random.between(1, 5) {

@@ -1,9 +1,10 @@
-//! The power-cut model: a store lives several lives on a disk that forgets, each ended by a cut, a kill or a shutdown at
-//! any operation, some with errors of the disk or without space. After each it must open and agree with what clients were
-//! told: every synced write is there, coalesced ones as documented, and no revision ever changes its meaning.
+//! Power failure simulation. A store is started several times on an in-memory disk. Each run ends with a power failure,
+//! a kill or a shutdown at a random operation, and some runs have I/O errors or a full disk. After each run the store
+//! must open and match what it acknowledged: every synced write is present, coalesced writes behave as documented, and
+//! no revision is reused.
 
 mod ledger;
-mod life;
+mod store_run;
 
 use std::fmt;
 
@@ -11,9 +12,9 @@ use crate::counts::counts;
 use crate::disk::{Fault, MemoryDisk};
 use crate::seeded::Seeded;
 use ledger::Ledger;
-use life::Life;
+use store_run::StoreRun;
 
-/// What went wrong, with all that led to it.
+/// A failed check, with the trace that led to it.
 #[derive(Clone, Debug, thiserror::Error)]
 pub struct Violation {
     pub seed: u64,
@@ -28,7 +29,7 @@ impl fmt::Display for Violation {
 }
 
 counts! {
-    /// How much a run has tried.
+    /// Counters of what a simulation exercised.
     pub struct Tried {
         pub acknowledged,
         pub power_cuts,
@@ -40,13 +41,13 @@ counts! {
     }
 }
 
-/// How a life is to end.
+/// How one run of the store ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
-    /// At an operation of the disk.
+    /// A power failure during a disk operation.
     PowerCut,
     Kill,
-    /// The plug is pulled between two operations.
+    /// The power fails between two disk operations.
     Unplugged,
     Shutdown,
 }
@@ -61,10 +62,10 @@ struct Run {
     next_token: u64,
     segment_bytes: u64,
     snapshot_after_bytes: u64,
-    /// A power cut came after the last successful opening.
+    /// Whether a power failure occurred since the store last opened successfully.
     cut_since_open: bool,
     leases: Vec<i64>,
-    /// Flushes take a while, and many clients come meanwhile.
+    /// Whether flushes are slow and many clients write concurrently.
     busy: bool,
 }
 
@@ -73,7 +74,7 @@ pub fn run(seed: u64) -> Result<Tried, Violation> {
     run_as(seed, false)
 }
 
-/// Runs one seed on a disk that takes time to flush, with more clients, who come at different times.
+/// Runs one seed with slow flushes and more clients that arrive at different times.
 pub fn run_busy(seed: u64) -> Result<Tried, Violation> {
     run_as(seed, true)
 }
@@ -114,21 +115,21 @@ impl Run {
             };
             self.live(number, ending)?;
         }
-        // Whatever happened, a healthy disk opens with everything.
-        self.trace.push("the last opening".to_owned());
+        // After any sequence of faults, the store must open on a healthy disk with all its data.
+        self.trace.push("final open".to_owned());
         self.live(lives, Ending::Shutdown)?;
         self.flip_bits()
     }
 
-    /// One life of the store, and how its machine goes on.
+    /// Runs the store once, then restarts the process or the machine.
     fn live(&mut self, number: u64, ending: Ending) -> Result<(), String> {
         let last = ending == Ending::Shutdown;
         if ending == Ending::PowerCut {
             let after = if self.random.chance(30) { self.random.below(12) } else { self.random.below(150) };
             self.disk.arm(after, Fault::PowerCut);
-            self.trace.push(format!("life {number}: the power goes after {after} operations"));
+            self.trace.push(format!("run {number}: power failure after {after} operations"));
         } else {
-            self.trace.push(format!("life {number}: ends by {ending:?}"));
+            self.trace.push(format!("run {number}: ends with {ending:?}"));
         }
         if self.busy {
             let flush = self.random.below(50);
@@ -141,7 +142,7 @@ impl Run {
             self.trace.push(format!("{fault:?} after {after} operations"));
         }
         let steps = if ending == Ending::PowerCut { 200 } else { self.random.below(40) };
-        let life = Life { shutdown: ending == Ending::Shutdown, steps };
+        let life = StoreRun { shutdown: ending == Ending::Shutdown, steps };
         life.run(self)?;
         let failed = self.disk.failures() > 0;
         self.tried.disk_failures += u64::from(failed);
@@ -159,7 +160,8 @@ impl Run {
         Ok(())
     }
 
-    /// Single flipped bits in files at rest: noticed, or without effect; never a panic, never another answer.
+    /// Flips single bits in closed files. The store must detect the corruption or be unaffected; it must never panic or
+    /// return different data.
     fn flip_bits(&mut self) -> Result<(), String> {
         for _ in 0..3 {
             let files = self.disk.files();
@@ -170,14 +172,14 @@ impl Run {
             let written = self.disk.content(path).unwrap_or_default();
             let end = written.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1);
             let (offset, bit) = (self.random.index(end), u32::try_from(self.random.below(8)).unwrap_or(0));
-            self.trace.push(format!("bit {bit} of byte {offset} of {} is turned over", path.display()));
+            self.trace.push(format!("flipped bit {bit} of byte {offset} of {}", path.display()));
             self.disk.flip(path, offset, bit);
-            let opened = Life::open_only(self)?;
+            let opened = StoreRun::open_only(self)?;
             self.disk.restart_process();
             self.tried.flips_harmless += u64::from(opened);
             self.tried.flips_refused += u64::from(!opened);
             if opened {
-                // It may have written in the meantime, to the very file.
+                // The store may have written to that same file in the meantime.
                 return Ok(());
             }
             self.disk.flip(path, offset, bit);

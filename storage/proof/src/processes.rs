@@ -1,7 +1,7 @@
-//! Real processes, one for each member, on real files: killed, stopped, cut off from each other in both directions or in
-//! one, without space on their disks, replaced, while clients read, write and watch. Afterwards all is mended, without a
-//! restart where none was needed, the members must agree, and the histories must be ones that a single store could have
-//! produced. The seed decides what happens, but not when exactly: a run cannot be repeated.
+//! Chaos test with one real process per member, on real files. Members are killed, paused, partitioned (in one or both
+//! directions), run out of disk space and are replaced while clients read, write and watch. Then all faults are
+//! removed, without restarting running members. The members must converge and the histories must be linearizable. The
+//! seed selects the faults but not their exact timing, so runs are not reproducible.
 
 mod clients;
 mod links;
@@ -28,18 +28,18 @@ pub use machine::Program;
 use member::Identity;
 pub use member::{MEMBER, main};
 
-/// Kinds of trouble, by the number that is drawn; those between this one and the next are the same.
+/// Fault kinds by random number. Each constant is the start of a range.
 const KILL: u64 = 0;
 const STOP: u64 = 3;
-const PART: u64 = 5;
+const PARTITION: u64 = 5;
 const FULL: u64 = 10;
-/// For what a run must have done at least, however busy the machine is.
-const LONGEST: Duration = Duration::from_secs(180);
-/// For anything that must happen once all is mended.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// Time limit for reaching the minimum amount of work, even on a busy machine.
+const MAX_RUN_TIME: Duration = Duration::from_secs(180);
+/// Timeout for anything that must happen after all faults are removed.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 
 counts! {
-    /// How much a run has tried.
+    /// Counters of what a run exercised.
     pub struct Tried {
         pub operations,
         pub acknowledged,
@@ -56,17 +56,17 @@ counts! {
     }
 }
 
-/// How long trouble goes on: for some time, and then until clients have seen enough.
+/// How long faults are injected: for at least `time`, and until clients have completed enough work.
 #[derive(Clone, Copy, Debug)]
 pub struct Trouble {
     pub time: Duration,
-    /// Operations that were acknowledged, at least.
+    /// A lower bound on the number of acknowledged operations.
     pub acknowledged: usize,
-    /// Revisions that watchers were told of, at least.
+    /// The minimum number of revisions delivered to watchers.
     pub watched: usize,
 }
 
-/// Runs a cluster of so many members in trouble, below an empty directory.
+/// Runs a cluster of `members` members with fault injection, in the empty directory `root`.
 pub fn run(program: &Program, root: &Path, seed: u64, members: u64, trouble: Trouble) -> Result<Tried, Violation> {
     let mut trace = Vec::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -88,15 +88,15 @@ struct Run {
     root: PathBuf,
     began: Instant,
     machines: BTreeMap<MemberId, Machine>,
-    /// By the two members that a link joins.
-    laid: BTreeMap<(MemberId, MemberId), Link>,
+    /// The links, keyed by the two members that each connects.
+    open_links: BTreeMap<(MemberId, MemberId), Link>,
     links: Links,
     shared: Shared,
     cluster: Option<ClusterId>,
     tried: Tried,
     trace: Vec<String>,
     next: MemberId,
-    /// Kinds of trouble that each run begins with, last first, so that even a short one on a busy machine has them.
+    /// The faults with which every run starts, in reverse order, so that even a short run covers them.
     first: Vec<u64>,
 }
 
@@ -110,14 +110,14 @@ impl Run {
             root: root.to_owned(),
             began: Instant::now(),
             machines: BTreeMap::new(),
-            laid: BTreeMap::new(),
+            open_links: BTreeMap::new(),
             links,
             shared: Shared::new(root),
             cluster: None,
             tried: Tried::default(),
             trace: Vec::new(),
             next: 1,
-            first: vec![FULL, STOP, PART, KILL],
+            first: vec![FULL, STOP, PARTITION, KILL],
         }
     }
 
@@ -138,21 +138,21 @@ impl Run {
         }
         let begun = Instant::now();
         while begun.elapsed() < trouble.time || !(self.first.is_empty() && self.shared.has(&trouble)) {
-            if begun.elapsed() > LONGEST.max(2 * trouble.time) {
-                return Err(format!("clients get too little done for {trouble:?}"));
+            if begun.elapsed() > MAX_RUN_TIME.max(2 * trouble.time) {
+                return Err(format!("clients made too little progress for {trouble:?}"));
             }
-            self.trouble().await?;
+            self.inject_fault().await?;
             let pause = self.random.between(100, 1500);
-            self.pass(Duration::from_millis(pause)).await;
+            self.run_for(Duration::from_millis(pause)).await;
         }
-        self.mend().await?;
-        self.pass(Duration::from_secs(2)).await;
+        self.clear_faults().await?;
+        self.run_for(Duration::from_secs(2)).await;
         drop(tasks);
-        self.conclude().await
+        self.verify().await
     }
 
-    async fn say(&self, member: MemberId, line: &str) -> String {
-        let answer = clients::ask(&self.root, member, line, Duration::from_secs(10)).await;
+    async fn send_command(&self, member: MemberId, line: &str) -> String {
+        let answer = clients::send_request(&self.root, member, line, Duration::from_secs(10)).await;
         answer.ok().flatten().unwrap_or_else(|| "unknown".to_owned())
     }
 
@@ -166,25 +166,25 @@ impl Run {
         machine.start(&program).map_err(|error| format!("member {id} does not start: {error}"))
     }
 
-    /// A new machine, and its way into the cluster.
+    /// Creates a machine and joins it to the cluster.
     async fn join(&mut self) -> Result<(), String> {
         let id = self.next;
         self.next += 1;
         let identity = Identity { id, dir: PathBuf::new(), run: self.root.clone(), join: self.cluster };
         let machine = Machine::new(&self.root, identity).map_err(|error| format!("no machine: {error}"))?;
-        // Only root can make them one.
+        // Only root can mount a dedicated disk for the machine.
         self.tried.own_disks += u64::from(machine.can_be_filled());
         let others: Vec<_> = self.machines.keys().copied().collect();
         for (from, to) in others.iter().flat_map(|other| [(id, *other), (*other, id)]) {
-            let link = self.links.lay(from, to).map_err(|error| format!("no link: {error}"))?;
-            self.laid.insert((from, to), link);
+            let link = self.links.connect(from, to).map_err(|error| format!("no link: {error}"))?;
+            self.open_links.insert((from, to), link);
         }
         self.machines.insert(id, machine);
         self.start(id)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         if others.is_empty() {
             loop {
-                let status = self.say(id, "status").await;
+                let status = self.send_command(id, "status").await;
                 let words: Vec<&str> = status.split(' ').collect();
                 if let ["status", _, cluster, generation, ..] = words.as_slice()
                     && let (Ok(id), Ok(generation)) = (cluster.parse(), generation.parse())
@@ -198,7 +198,7 @@ impl Run {
         for step in [format!("add {id}"), format!("promote {id}")].iter().filter(|_| !others.is_empty()) {
             let mut other = others[0];
             loop {
-                let answer = self.say(other, step).await;
+                let answer = self.send_command(other, step).await;
                 if answer.starts_with("ok") {
                     break;
                 }
@@ -206,7 +206,7 @@ impl Run {
                 other = others[self.random.index(others.len())];
             }
         }
-        self.shared.tell_members(self.machines.keys().copied().collect());
+        self.shared.set_members(self.machines.keys().copied().collect());
         self.note(format!("{id} has joined"));
         Ok(())
     }
@@ -219,19 +219,19 @@ impl Run {
         Ok(())
     }
 
-    /// Lets time go by; those who were stopped go on when their time has come.
-    async fn pass(&mut self, time: Duration) {
+    /// Waits for `time`, and resumes paused members when they are due.
+    async fn run_for(&mut self, time: Duration) {
         let until = Instant::now() + time;
         while Instant::now() < until {
             sleep(Duration::from_millis(10)).await;
             let due = |machine: &&mut Machine| machine.stopped_until.is_some_and(|at| at <= Instant::now());
-            self.machines.values_mut().filter(due).for_each(Machine::go_on);
+            self.machines.values_mut().filter(due).for_each(Machine::resume);
         }
     }
 
     async fn leader(&mut self) -> Option<MemberId> {
         for id in self.running() {
-            let answer = clients::ask(&self.root, id, "status", Duration::from_millis(300)).await;
+            let answer = clients::send_request(&self.root, id, "status", Duration::from_millis(300)).await;
             let leader = answer.ok().flatten().and_then(|status| status.split(' ').nth(1)?.parse().ok());
             if let Some(leader) = leader.filter(|leader| *leader != 0) {
                 return Some(leader);
@@ -240,7 +240,7 @@ impl Run {
         None
     }
 
-    async fn trouble(&mut self) -> Result<(), String> {
+    async fn inject_fault(&mut self) -> Result<(), String> {
         let running = self.running();
         let all: Vec<_> = self.machines.keys().copied().collect();
         let down: Vec<_> = all.iter().copied().filter(|id| !running.contains(id)).collect();
@@ -255,20 +255,20 @@ impl Run {
                 self.note(format!("{victim} is killed"));
                 self.machine(victim)?.kill();
             }
-            STOP..PART => {
+            STOP..PARTITION => {
                 self.tried.stops += 1;
                 let time = Duration::from_millis(self.random.between(200, 4000));
                 self.note(format!("{victim} is stopped for {time:?}"));
                 self.machine(victim)?.stop_until(Instant::now() + time);
             }
-            PART..8 => self.part(&all, victim),
+            PARTITION..8 => self.partition(&all, victim),
             8 => {
                 let delay = self.random.between(10, 150);
                 self.note(format!("messages take up to {delay} ms"));
                 self.links.slow_down(delay);
             }
             9 => {
-                self.note("the links are mended".to_owned());
+                self.note("the links are restored".to_owned());
                 self.links.heal();
             }
             FULL if self.machine(victim)?.can_be_filled() => {
@@ -279,7 +279,7 @@ impl Run {
             }
             11 => {
                 let heir = running[self.random.index(running.len())];
-                let answer = self.say(victim, &format!("lead {heir}")).await;
+                let answer = self.send_command(victim, &format!("lead {heir}")).await;
                 self.tried.hand_overs += u64::from(answer.starts_with("ok"));
                 self.note(format!("{victim} is asked to have {heir} lead: {answer}"));
             }
@@ -293,7 +293,7 @@ impl Run {
         self.machines.get_mut(&id).ok_or_else(|| format!("there is no machine {id}"))
     }
 
-    /// Starts those that are down, on disks with space: a member without any says so and ends.
+    /// Frees disk space and restarts the members that are down. A member exits if it starts on a full disk.
     fn restart(&mut self, down: &[MemberId]) -> Result<(), String> {
         for id in down {
             self.note(format!("{id} starts"));
@@ -303,7 +303,7 @@ impl Run {
         Ok(())
     }
 
-    fn part(&mut self, all: &[MemberId], victim: MemberId) {
+    fn partition(&mut self, all: &[MemberId], victim: MemberId) {
         let one_way = self.random.chance(40);
         let random = &mut self.random;
         let side: Vec<_> = all.iter().copied().filter(|id| *id == victim || random.chance(25)).collect();
@@ -321,42 +321,42 @@ impl Run {
         }
     }
 
-    /// Takes a member out and has a new one join.
+    /// Removes a member and adds a new one.
     async fn replace(&mut self, victim: MemberId) -> Result<(), String> {
-        self.mend().await?;
+        self.clear_faults().await?;
         let others: Vec<_> = self.running().into_iter().filter(|id| *id != victim).collect();
         let Some(other) = others.get(self.random.index(others.len())).copied() else { return Ok(()) };
-        let removed = self.say(other, &format!("remove {victim}")).await;
+        let removed = self.send_command(other, &format!("remove {victim}")).await;
         self.note(format!("{victim} is taken out: {removed}"));
         if !removed.starts_with("ok") {
             return Ok(());
         }
         self.tried.membership_changes += 1;
-        self.laid.retain(|(from, to), _| *from != victim && *to != victim);
+        self.open_links.retain(|(from, to), _| *from != victim && *to != victim);
         self.machines.remove(&victim);
         self.join().await
     }
 
-    /// Everything works again. Those who run need no restart for it.
-    async fn mend(&mut self) -> Result<(), String> {
-        self.note("all is mended".to_owned());
+    /// Removes all faults, without restarting running members.
+    async fn clear_faults(&mut self) -> Result<(), String> {
+        self.note("all faults are removed".to_owned());
         self.links.heal();
         for machine in self.machines.values_mut() {
             machine.free().map_err(|error| format!("cannot free a disk: {error}"))?;
-            machine.go_on();
+            machine.resume();
         }
         let running = self.running();
         let down: Vec<_> = self.machines.keys().copied().filter(|id| !running.contains(id)).collect();
         self.restart(&down)
     }
 
-    /// Waits until all serve and have the same revision.
-    async fn agree(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + PATIENCE;
+    /// Waits until all members serve requests and have the same revision.
+    async fn wait_for_convergence(&mut self) -> Result<(), String> {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             let mut told = BTreeMap::new();
             for id in self.machines.keys() {
-                told.insert(*id, self.say(*id, "barrier").await);
+                told.insert(*id, self.send_command(*id, "barrier").await);
             }
             let first = told.values().next().cloned().unwrap_or_default();
             if first.starts_with("ok") && told.values().all(|answer| *answer == first) {
@@ -365,17 +365,19 @@ impl Run {
             if Instant::now() > deadline {
                 let mut statuses = Vec::new();
                 for id in self.machines.keys() {
-                    statuses.push(format!("{id}: {}", self.say(*id, "status").await));
+                    statuses.push(format!("{id}: {}", self.send_command(*id, "status").await));
                 }
-                return Err(format!("the members do not agree after all is mended: {told:?} {statuses:#?}"));
+                return Err(format!(
+                    "the members did not converge after all faults were removed: {told:?} {statuses:#?}"
+                ));
             }
             sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Everyone agrees, and what was told is true.
-    async fn conclude(&mut self) -> Result<(), String> {
-        self.agree().await?;
+    /// Checks that the members converge and that all responses match the history.
+    async fn verify(&mut self) -> Result<(), String> {
+        self.wait_for_convergence().await?;
         let mut truth: Option<Truth> = None;
         for id in self.machines.keys() {
             let found = clients::everything(&self.root, *id).await?;

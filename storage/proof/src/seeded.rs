@@ -1,4 +1,5 @@
-//! Numbers that follow from a seed alone, today and with every later version: a seed that found a bug stays a test.
+//! A seeded random number generator whose output never changes between versions, so a seed that found a bug remains a
+//! regression test.
 
 /// A splitmix64 generator.
 #[derive(Clone, Debug)]
@@ -17,7 +18,7 @@ impl Seeded {
         mixed ^ (mixed >> 31)
     }
 
-    /// In `0..bound`; 0 if the bound is.
+    /// A number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.number().checked_rem(bound).unwrap_or(0)
     }
@@ -36,7 +37,7 @@ impl Seeded {
         self.below(100) < percent
     }
 
-    /// Another generator, whose numbers do not shift those of this one.
+    /// Creates an independent generator. Using it does not affect this one's sequence.
     #[must_use]
     pub fn fork(&mut self) -> Self {
         Self(self.number())

@@ -1,8 +1,8 @@
-//! Which seeds a test runs: a range of its own, or one from the environment to repeat a failure.
+//! Selects the seeds that a test runs: its own range, or one seed from the environment to reproduce a failure.
 
 use std::ops::Range;
 
-/// Set to a seed, it alone is run.
+/// The environment variable that selects a single seed.
 pub const SEED: &str = "PROOF_SEED";
 
 /// The range, or the seed that the environment names.

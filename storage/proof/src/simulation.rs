@@ -1,14 +1,13 @@
-//! Whole clusters in one thread, on a clock that jumps: members on disks that lose power, a network that loses, delays,
-//! reorders and parts, crashes, stops, clocks of different pace, members that come and go; clients and watchers all the
-//! while, some of whom hold leases, watch one key only, or have the store forget what is old; disks that are full or slow.
-//! Afterwards everything is healed, the members must agree, and the histories must be ones that a single store
-//! could have produced. The same seed gives the same run.
+//! Deterministic simulation of whole clusters on one thread with a virtual clock. It injects power failures, full and
+//! slow disks, message loss, delay and reordering, partitions, crashes, pauses, clock skew and membership changes.
+//! Meanwhile clients read, write, watch, renew leases and compact. Then all faults are removed; the members must
+//! converge and the histories must be linearizable. The same seed gives the same run.
 
 mod clients;
 mod cluster;
-mod growing;
 mod leases;
 mod network;
+mod scaling;
 mod trace;
 
 use std::collections::BTreeSet;
@@ -26,14 +25,14 @@ use crate::seeded::Seeded;
 use clients::Records;
 use cluster::{Members, member};
 use leases::Leases;
-use network::Weather;
+use network::NetworkConditions;
 use trace::Trace;
 
-/// For anything that must happen once all is healed, by the simulated clock.
-const PATIENCE: Duration = Duration::from_secs(180);
+/// Timeout, in virtual time, for anything that must happen after all faults are removed.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
 counts! {
-    /// How much a run has tried.
+    /// Counters of what a run exercised.
     pub struct Tried {
         pub operations,
         pub acknowledged,
@@ -49,7 +48,7 @@ counts! {
         pub slow_disks,
         pub renewals,
         pub compacted,
-        /// A number that stands for everything that happened.
+        /// A hash of the whole trace.
         pub digest,
     }
 }
@@ -59,13 +58,14 @@ pub fn run(seed: u64) -> Result<Tried, Violation> {
     traced(seed).map(|(tried, _)| tried)
 }
 
-/// The same, with every message and answer.
+/// Like [`run`], and also returns the trace.
 pub fn traced(seed: u64) -> Result<(Tried, Vec<String>), Violation> {
     simulate(seed, async |run| run.all(if seed.is_multiple_of(2) { 3 } else { 5 }).await)
 }
 
-/// Runs one seed with a single member, which others join as learners or voters and leave again. A member that is alone
-/// acknowledges coalesced writes from memory, and a power cut takes them: there is the one if the seed is even, else the other.
+/// Runs one seed with a single member that others join, as learners or voters, and leave again. A single member
+/// acknowledges coalesced writes from memory, so a power failure loses them. Even seeds therefore use coalesced writes,
+/// and odd seeds use power failures.
 pub fn run_growing(seed: u64) -> Result<Tried, Violation> {
     simulate(seed, async |run| run.grow(seed.is_multiple_of(2)).await).map(|(tried, _)| tried)
 }
@@ -108,7 +108,7 @@ struct Run {
     tried: Tried,
     /// The id of the next member.
     next: MemberId,
-    /// Members that were to be taken out, when nobody could tell whether they were.
+    /// Members whose removal had an unknown outcome.
     doubtful: BTreeSet<MemberId>,
 }
 
@@ -117,14 +117,14 @@ impl Run {
         self.begin(count).await?;
         let tasks = self.clients(true);
         for _ in 0..self.random.between(5, 14) {
-            self.trouble().await?;
+            self.inject_fault().await?;
             let pause = self.random.between(50, 6000);
-            self.pass(Duration::from_millis(pause)).await?;
+            self.run_for(Duration::from_millis(pause)).await?;
         }
         self.heal().await?;
-        self.pass(Duration::from_secs(8)).await?;
+        self.run_for(Duration::from_secs(8)).await?;
         drop(tasks);
-        self.conclude().await
+        self.verify().await
     }
 
     fn clients(&mut self, coalescing: bool) -> JoinSet<()> {
@@ -170,7 +170,7 @@ impl Run {
             self.members.cluster = self.store(1)?.cluster();
             return Ok(());
         }
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             let Some(other) = self.members.running.stores().into_iter().find(|store| store.node_id() != id) else {
                 return Err("nobody is left to join".to_owned());
@@ -183,8 +183,8 @@ impl Run {
                 Ok(()) => return Ok(()),
                 Err(error) if Instant::now() > deadline => return Err(format!("member {id} does not join: {error}")),
                 Err(_) => {
-                    // Of two voters neither may be missing: one whose power has gone meanwhile comes back.
-                    self.pass(Duration::from_millis(100)).await?;
+                    // With two voters both are needed for a quorum, so restart any that lost power in the meantime.
+                    self.run_for(Duration::from_millis(100)).await?;
                     let down = self.members.down();
                     self.restart(&down).await?;
                 }
@@ -200,8 +200,8 @@ impl Run {
         self.members.running.store(id).ok_or_else(|| format!("member {id} does not run"))
     }
 
-    /// Lets time go by; a member whose power goes meanwhile is down.
-    async fn pass(&mut self, time: Duration) -> Result<(), String> {
+    /// Advances time, and marks members that lose power as down.
+    async fn run_for(&mut self, time: Duration) -> Result<(), String> {
         let until = Instant::now() + time;
         while Instant::now() < until {
             sleep(Duration::from_millis(10)).await;
@@ -215,8 +215,8 @@ impl Run {
         Ok(())
     }
 
-    /// Something goes wrong, or a little better.
-    async fn trouble(&mut self) -> Result<(), String> {
+    /// Injects or clears a random fault.
+    async fn inject_fault(&mut self) -> Result<(), String> {
         let running = self.members.running.ids();
         let all = self.members.ids();
         let most_down = all.len() / 2;
@@ -237,7 +237,7 @@ impl Run {
                     disk.arm(after, Fault::PowerCut);
                 }
             }
-            4 | 5 => self.part(&all, victim),
+            4 | 5 => self.partition(&all, victim),
             6 => {
                 self.tried.stops += 1;
                 let until = Instant::now() + Duration::from_millis(self.random.between(100, 8000));
@@ -245,9 +245,10 @@ impl Run {
                 self.members.network.stop(victim, until);
             }
             7 => {
-                let weather = Weather { loss: self.random.below(25), delay: self.random.between(2_000, 600_000) };
+                let weather =
+                    NetworkConditions { loss: self.random.below(25), delay: self.random.between(2_000, 600_000) };
                 self.members.running.trace.note(|| format!("{weather:?}"));
-                self.members.network.set_weather(weather);
+                self.members.network.set_conditions(weather);
             }
             8 => {
                 self.members.running.trace.note(|| "the network is healed".to_owned());
@@ -273,7 +274,7 @@ impl Run {
                 self.members.running.trace.note(|| format!("the disk of {victim} takes {flush:?}"));
                 self.disk(victim)?.set_slow(flush);
             }
-            14 => self.members.mend_disks(),
+            14 => self.members.clear_disk_faults(),
             _ => return self.restart(&down).await,
         }
         Ok(())
@@ -281,15 +282,15 @@ impl Run {
 
     async fn restart(&mut self, down: &[MemberId]) -> Result<(), String> {
         for id in down {
-            // Without space it would say so and end.
+            // A member exits if it starts on a full disk.
             self.disk(*id)?.set_full(false);
             self.members.start(*id).await.map_err(|error| format!("member {id} does not start again: {error}"))?;
         }
         Ok(())
     }
 
-    /// Parts the members in two, or cuts one way only.
-    fn part(&mut self, all: &[MemberId], victim: MemberId) {
+    /// Partitions the members into two groups, or cuts one direction only.
+    fn partition(&mut self, all: &[MemberId], victim: MemberId) {
         self.tried.partitions += 1;
         let one_way = self.random.chance(30);
         let random = &mut self.random;
@@ -305,17 +306,17 @@ impl Run {
         }
     }
 
-    /// Takes a member out and has a new one join.
+    /// Removes a member and adds a new one.
     async fn replace(&mut self, victim: MemberId) -> Result<(), String> {
         self.members.network.heal();
-        self.members.mend_disks();
+        self.members.clear_disk_faults();
         let others: Vec<_> = self.members.running.ids().into_iter().filter(|id| *id != victim).collect();
         let other = others[self.random.index(others.len())];
-        if self.take_out(victim, other, Duration::from_secs(60)).await? { self.join().await } else { Ok(()) }
+        if self.remove_member(victim, other, Duration::from_secs(60)).await? { self.join().await } else { Ok(()) }
     }
 
-    /// Has `by` take a member out; whether it is known to be.
-    async fn take_out(&mut self, victim: MemberId, by: MemberId, limit: Duration) -> Result<bool, String> {
+    /// Removes `victim` through the member `by`. Returns whether the removal is confirmed.
+    async fn remove_member(&mut self, victim: MemberId, by: MemberId, limit: Duration) -> Result<bool, String> {
         let removed = timeout(limit, self.store(by)?.remove_member(victim)).await;
         self.members.running.trace.note(|| format!("{victim} is taken out: {removed:?}"));
         if matches!(removed, Err(_) | Ok(Err(MemberError::Unknown | MemberError::Closed))) {
@@ -332,8 +333,8 @@ impl Run {
     async fn heal(&mut self) -> Result<(), String> {
         self.members.running.trace.note(|| "all is healed".to_owned());
         self.members.network.heal();
-        self.members.mend_disks();
-        // Cuts that are still to come do not.
+        self.members.clear_disk_faults();
+        // Cancel pending power failures.
         for id in self.members.running.ids() {
             if self.members.disk(id).is_some_and(crate::disk::MemoryDisk::is_off) {
                 self.members.crash(id, true);
@@ -346,9 +347,9 @@ impl Run {
         self.restart(&down).await
     }
 
-    /// Everyone agrees, and what was told is true.
-    async fn conclude(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + PATIENCE;
+    /// Checks that the members converge and that all responses match the history.
+    async fn verify(&mut self) -> Result<(), String> {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         let mut stores = self.members.running.stores();
         loop {
             stores.retain(|store| !(self.doubtful.contains(&store.node_id()) && store.status().excluded.is_some()));
@@ -359,7 +360,7 @@ impl Run {
             }
             if Instant::now() > deadline {
                 let statuses: Vec<_> = stores.iter().map(Store::status).collect();
-                return Err(format!("the members do not agree after all is healed: {statuses:#?}"));
+                return Err(format!("the members did not converge after all faults were removed: {statuses:#?}"));
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -387,7 +388,7 @@ impl Run {
         self.tried.operations = operations.len() as u64;
         self.tried.acknowledged = operations.iter().filter(|operation| operation.returned.is_some()).count() as u64;
         self.tried.revisions = truth.len() as u64;
-        // Leases end by themselves, without anybody asking.
+        // Leases expire without a client request.
         let mut asked = truth.clone();
         asked.values_mut().for_each(|changes| changes.retain(|(key, _)| !key.starts_with(leases::PREFIX)));
         revisions::check(&operations, &asked).map_err(|error| error.to_string())?;
@@ -403,7 +404,7 @@ impl Run {
         }
         while stores.iter().any(|store| !store.leases().is_empty()) {
             if Instant::now() > deadline {
-                return Err("there are leases that nobody renews and that do not end".to_owned());
+                return Err("some leases did not expire although they were not renewed".to_owned());
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -420,14 +421,14 @@ async fn futures(stores: &[Store]) -> bool {
     true
 }
 
-/// Everything that a member says has happened since.
+/// Reads a member's history from a revision on.
 async fn all_changes(store: &Store, from: u64) -> Result<Truth, String> {
     let request = WatchRequest { from, end: Some("".into()), ..WatchRequest::default() };
     let mut watcher = store.watch(request).map_err(|error| format!("no history: {error}"))?;
     watcher.progress_handle().request();
     let mut truth = history::Truth::new();
     loop {
-        let batch = timeout(PATIENCE, watcher.next()).await.map_err(|_| "a watch hangs".to_owned())?;
+        let batch = timeout(RECOVERY_TIMEOUT, watcher.next()).await.map_err(|_| "a watch hangs".to_owned())?;
         let batch = batch.map_err(|error| format!("the history ends: {error}"))?;
         if batch.events.is_empty() {
             return Ok(truth);

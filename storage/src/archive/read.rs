@@ -1,4 +1,4 @@
-//! Reading an archive, which may be anything: nothing in it is believed before it is checked.
+//! Reads an archive. The file is untrusted input, so everything in it is validated.
 
 use std::io::{self, BufReader, Read};
 use std::path::Path;
@@ -13,19 +13,19 @@ use crate::mvcc::Versions;
 use crate::snapshot::Reader;
 use crate::store::MAX_LEASE_SECS;
 
-/// Bytes of the checksum at the end.
+/// The size of the trailing checksum.
 const CHECKSUM: usize = 32;
 
-/// No counter of a store gets there.
-const MOST: u64 = 1 << 60;
+/// No counter of a real store reaches this value.
+const MAX_COUNTER: u64 = 1 << 60;
 
-/// The part of a head that every format has.
+/// The header fields that all format versions share.
 #[derive(Deserialize)]
 struct Writer {
     written_by: String,
 }
 
-/// An archive whose head has been read.
+/// An archive whose header has been read.
 pub(super) struct Archive<R> {
     pub(super) head: Head,
     reader: Reader<Hashing<R>>,
@@ -60,7 +60,7 @@ impl<R: Read> Archive<R> {
         }
     }
 
-    /// Compares the rest with the checksum at the end, without looking into it.
+    /// Verifies the trailing checksum without decoding the blocks.
     pub(super) fn check(mut self) -> Result<(), ArchiveError> {
         let Hashing { input, hash } = &mut self.reader.input;
         let mut offset = self.reader.offset;
@@ -86,7 +86,8 @@ impl<R: Read> Archive<R> {
         Err(self.reader.damaged("it fails the checksum at its end: it was cut short or changed").into())
     }
 
-    /// Reads and verifies all of it. `each` gets the keys in order, a block at a time; nothing is sure before the end.
+    /// Reads and verifies the whole archive. `each` receives the keys in order, one block at a time; they are valid
+    /// only if this returns `Ok`.
     pub(super) fn verify(
         mut self,
         mut each: impl FnMut(&[(Bytes, Versions)]) -> io::Result<()>,
@@ -126,16 +127,16 @@ impl<R: Read> Archive<R> {
     }
 }
 
-/// Whether numbers are such that a store can have come to them, and can go on from them.
+/// Whether the counters are plausible and leave room for the store to continue.
 fn is_possible(head: &Head) -> bool {
     let state = &head.state;
     let last = state.last.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let counters = [state.revision, state.compacted, head.generation, last.0, last.1];
     let leases = state.leases.iter().all(|(_, ttl_secs)| *ttl_secs <= MAX_LEASE_SECS);
-    leases && counters.iter().all(|counter| *counter < MOST) && state.compacted <= state.revision
+    leases && counters.iter().all(|counter| *counter < MAX_COUNTER) && state.compacted <= state.revision
 }
 
-/// Computes the checksum on the way.
+/// A reader that computes the checksum of the data that it reads.
 struct Hashing<R> {
     input: R,
     hash: Sha256,

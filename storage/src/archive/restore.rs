@@ -1,9 +1,9 @@
-//! Putting an archive in the place of what a data directory holds.
+//! Restores an archive into a data directory.
 //!
-//! What comes out is a cluster of one voter. Keys and values are those of the archive; the revision goes far ahead, and
-//! everything below counts as compacted: whoever saw a revision of the state that is gone, older or newer than the
-//! archive, is told to list again. Members of the old cluster are refused, since the generation of the directory's
-//! cluster grows; an empty directory becomes a cluster with a new id. Leases begin anew. The old state is moved aside.
+//! The result is a cluster with one voter and the archive's keys and values. The revision jumps far ahead and all older
+//! revisions count as compacted, so every client of the old state must list again. The cluster generation is
+//! incremented, so the old members are rejected; an empty directory gets a new cluster ID. Lease TTLs restart. The old
+//! state is moved to a backup directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter};
@@ -13,7 +13,7 @@ use openraft::{CommittedLeaderId, LogId, StoredMembership, Vote};
 
 use super::read::Archive;
 use super::{ArchiveError, Manifest};
-use crate::data_dir::Vacating;
+use crate::data_dir::RestoreTarget;
 use crate::disk::{Disk, Mode, Sequential};
 use crate::error::OpenError;
 use crate::hard_state::HardStateFile;
@@ -22,30 +22,31 @@ use crate::snapshot::{self, Blocks, Meta};
 use crate::store::Config;
 use crate::types::Revision;
 
-/// More revisions than a cluster can have made between an archive and its end.
+/// More revisions than a cluster can have created since the archive was saved.
 const SKIPPED_REVISIONS: u64 = 1_000_000_000;
 
-/// What has been restored.
+/// The result of a restore.
 #[derive(Clone, Debug)]
 pub struct Restored {
     pub manifest: Manifest,
     /// The cluster that the directory holds now.
     pub cluster: ClusterId,
-    /// Where it begins.
+    /// The revision at which the restored store starts.
     pub revision: Revision,
-    /// What was there before.
+    /// Where the previous state was moved.
     pub aside: Option<PathBuf>,
 }
 
-/// Replaces the state in a data directory that no process uses. The archive is verified as a whole first. Blocking.
+/// Replaces the state in a data directory that is not in use. The whole archive is verified first. Blocking.
 ///
-/// The one member is what [`Config::member`] says; its id is that of the directory, or [`Config::node_id`] if it is new.
+/// The only member is [`Config::member`]. It keeps the directory's ID, or gets [`Config::node_id`] if the directory is
+/// new.
 pub fn restore(config: &Config, archive: &Path) -> Result<Restored, ArchiveError> {
     let disk = &*config.disk;
     let io = |source| ArchiveError::Io { path: config.dir.clone(), source };
-    // Before the directory is so much as looked at.
+    // Verify the archive before touching the directory.
     Archive::open(disk, archive)?.verify(|_| Ok(()))?;
-    let vacating = Vacating::open(disk, &config.dir)?;
+    let vacating = RestoreTarget::open(disk, &config.dir)?;
     let archive = Archive::open(disk, archive)?;
     let manifest = archive.head.manifest();
     let random = || disk.random().max(1);
@@ -59,7 +60,7 @@ pub fn restore(config: &Config, archive: &Path) -> Result<Restored, ArchiveError
             (ClusterId { id: random(), generation: 0 }, me)
         }
     };
-    let meta = continued(config, &archive.head.state, cluster, me);
+    let meta = restored_meta(config, &archive.head.state, cluster, me);
     let incoming = vacating.incoming();
     write_snapshot(disk, &incoming.join("snapshots"), &meta, archive)?;
     let mut hard_state = HardStateFile::open(disk, incoming.join("state")).map_err(OpenError::from)?;
@@ -75,8 +76,8 @@ pub fn restore(config: &Config, archive: &Path) -> Result<Restored, ArchiveError
     Ok(Restored { manifest, cluster, revision: meta.revision, aside })
 }
 
-/// How the state of an archive goes on.
-fn continued(config: &Config, state: &Meta, cluster: ClusterId, me: u64) -> Meta {
+/// Builds the snapshot metadata with which the restored store starts.
+fn restored_meta(config: &Config, state: &Meta, cluster: ClusterId, me: u64) -> Meta {
     let (term, index) = state.last.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let last = Some(LogId::new(CommittedLeaderId::new(term + 1, me), index.max(1)));
     let members = BTreeMap::from([(me, config.member.clone())]);
@@ -98,7 +99,7 @@ fn write_snapshot(
     let mut blocks = Blocks::new(&mut out);
     archive.verify(|keys| {
         for (key, versions) in keys {
-            // Older versions and deletions are below what is compacted.
+            // Older versions and deletions count as compacted.
             if let Some(newest) = versions.all().split_last().map(|(newest, _)| newest).filter(|v| v.value.is_some()) {
                 blocks.add(key, std::slice::from_ref(newest))?;
             }

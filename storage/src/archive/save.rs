@@ -1,4 +1,4 @@
-//! Writing an archive, of an open store or of a data directory at rest.
+//! Writes an archive from an open store or from a stopped store's data directory.
 
 use std::ffi::OsString;
 use std::io::{self, BufWriter, Write};
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 
 use super::{ArchiveError, FORMAT, Head, Label, MAGIC, Manifest};
-use crate::data_dir::{DataDir, Wanted};
+use crate::data_dir::{DataDir, ExpectedIdentity};
 use crate::disk::{Disk, DiskFile, Mode, Sequential};
 use crate::error::OpenError;
 use crate::hard_state::HardStateFile;
@@ -18,7 +18,7 @@ use crate::snapshot;
 use crate::state::{Pinned, Shared};
 use crate::store::Config;
 
-/// Written bytes after which they are put on disk, so that the log's own flushes never wait for a whole archive.
+/// Sync after this many bytes, so that log flushes never wait for a whole archive.
 const FLUSH_EVERY: u64 = 1 << 20;
 
 /// Writes the present state to `target`, which must not exist. Blocking.
@@ -39,7 +39,7 @@ pub(crate) fn save(
         state.mvcc.pin();
         let (keys, bytes) = state.mvcc.live();
         let (generation, changed) = (cluster.generation, shared.changed());
-        let state = snapshot::Meta::of(cluster.id, &state);
+        let state = snapshot::Meta::from_state(cluster.id, &state);
         Head { written_by, created, generation, changed, keys, bytes, about, state }
     };
     let _pinned = Pinned(shared);
@@ -51,7 +51,7 @@ pub(crate) fn save(
     Ok(head.manifest())
 }
 
-/// Where an archive lies before it gets its name.
+/// The temporary path of an archive that is being written.
 fn partial(target: &Path) -> PathBuf {
     let mut name = OsString::from(".");
     name.push(target.file_name().unwrap_or_default());
@@ -61,27 +61,27 @@ fn partial(target: &Path) -> PathBuf {
 
 fn write(disk: &dyn Disk, shared: &Shared, head: &Head, path: &Path) -> io::Result<()> {
     if disk.exists(path) {
-        // Not written into: it may be somebody else's, or a link.
+        // Do not reuse the file: it may belong to another user or be a symlink.
         disk.remove(path)?;
     }
     let file = disk.open(path, Mode::Fresh)?;
-    let flushed = Flushed { file: file.clone(), out: Sequential::new(file), since: 0 };
-    let mut out = Hashed { out: BufWriter::with_capacity(256 << 10, flushed), hash: Sha256::new() };
+    let flushed = SyncingWriter { file: file.clone(), out: Sequential::new(file), since: 0 };
+    let mut out = HashingWriter { out: BufWriter::with_capacity(256 << 10, flushed), hash: Sha256::new() };
     let [a, b, c, d, e, f, g] = MAGIC;
     snapshot::write_head(&mut out, [a, b, c, d, e, f, g, FORMAT], head)?;
     snapshot::write_state(&mut out, shared, head.state.revision)?;
-    let Hashed { mut out, hash } = out;
+    let HashingWriter { mut out, hash } = out;
     out.write_all(&hash.finalize())?;
     out.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_all()
 }
 
-/// Computes the checksum on the way.
-struct Hashed<W> {
+/// A writer that computes the checksum of the data that it writes.
+struct HashingWriter<W> {
     out: W,
     hash: Sha256,
 }
 
-impl<W: Write> Write for Hashed<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
         self.hash.update(&bytes[..written]);
@@ -93,14 +93,14 @@ impl<W: Write> Write for Hashed<W> {
     }
 }
 
-/// Puts on disk what was written, again and again.
-struct Flushed {
+/// A writer that syncs every [`FLUSH_EVERY`] bytes.
+struct SyncingWriter {
     file: std::sync::Arc<dyn DiskFile>,
     out: Sequential,
     since: u64,
 }
 
-impl Write for Flushed {
+impl Write for SyncingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
         self.since += written as u64;
@@ -116,14 +116,14 @@ impl Write for Flushed {
     }
 }
 
-/// Writes an archive of a data directory that no process uses. A member of several may hold entries of which it does not
-/// know whether they count; they are taken to. Blocking; the store in the directory stays as it is.
+/// Writes an archive of a data directory that is not in use. In a multi-member cluster the log may hold entries that
+/// are not known to be committed; they are included. Blocking; the data directory is not changed.
 pub fn save_offline(config: &Config, target: &Path, label: Label) -> Result<Manifest, ArchiveError> {
     let disk = &*config.disk;
     if !disk.exists(&config.dir.join("FORMAT")) {
         return Err(ArchiveError::NoStore { dir: config.dir.clone() });
     }
-    let dir = DataDir::open(disk, &config.dir, &Wanted { node_id: config.node_id, join: None })?;
+    let dir = DataDir::open(disk, &config.dir, &ExpectedIdentity { node_id: config.node_id, join: None })?;
     let mut hard_state = HardStateFile::open(disk, dir.hard_state()).map_err(OpenError::from)?;
     let (mut state, log) = open::read(config, &dir, &mut hard_state)?;
     let changed = replay(&mut state, &log)?;

@@ -1,8 +1,8 @@
-//! Elections and signs of life: the timers of a member that has peers.
+//! Election and heartbeat timers for a member that has peers.
 //!
-//! A voter that hears no leader for a while first asks the others whether they would vote for it. They would not while
-//! they hear a leader themselves, so a member that was cut off, or was removed, does not disturb the others when it is
-//! back. Only then does it stand for election, which begins a new term. Time is monotonic.
+//! When the election timeout expires, a voter first runs a pre-vote. Members that still hear from a leader refuse it,
+//! so a partitioned or removed member does not disrupt the cluster when it returns. Only a successful pre-vote starts
+//! an election and a new term. All timers use the monotonic clock.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -20,110 +20,110 @@ use crate::members::{Member, MemberId};
 use crate::rpc::{Request, Response};
 use crate::writer::is_full;
 
-/// What there is to do.
+/// What the timer loop must do in the current role.
 #[derive(Debug, PartialEq, Eq)]
-enum Duty {
-    /// Nothing before something changes.
-    Rest,
-    /// The only voter needs nobody's vote.
+enum TimerAction {
+    /// Wait for a state change.
+    Idle,
+    /// The only voter elects itself.
     ElectMyself,
-    SendSigns,
-    Listen,
-    /// One that is no voter, or that must not stand, asks whether it is still a member when it hears nobody.
-    Wonder,
+    SendHeartbeats,
+    AwaitHeartbeat,
+    /// A member that may not campaign checks whether it was removed when it hears from no leader.
+    CheckMembership,
 }
 
 impl Cluster {
-    fn duty(&self) -> Duty {
+    fn duty(&self) -> TimerAction {
         let metrics = self.metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
         let others = membership.nodes().any(|(id, _)| *id != self.me());
         if metrics.state == ServerState::Leader {
-            return if others { Duty::SendSigns } else { Duty::Rest };
+            return if others { TimerAction::SendHeartbeats } else { TimerAction::Idle };
         }
         let voter = membership.voter_ids().any(|id| id == self.me());
         if self.link.excluded.borrow().is_some() || metrics.state == ServerState::Shutdown {
-            return Duty::Rest;
+            return TimerAction::Idle;
         }
         if !voter || self.files.recovering() {
-            return if others { Duty::Wonder } else { Duty::Rest };
+            return if others { TimerAction::CheckMembership } else { TimerAction::Idle };
         }
-        if membership.voter_ids().count() == 1 { Duty::ElectMyself } else { Duty::Listen }
+        if membership.voter_ids().count() == 1 { TimerAction::ElectMyself } else { TimerAction::AwaitHeartbeat }
     }
 
-    /// In 0..1.
-    fn chance(&self) -> f64 {
+    /// A random number in 0..1.
+    fn random_fraction(&self) -> f64 {
         f64::from(u32::try_from(self.files.disk.random() >> 32).unwrap_or(0)) / 4_294_967_296.0
     }
 
-    fn patience(&self) -> Duration {
+    fn random_election_timeout(&self) -> Duration {
         let (least, most) = self.timing.election;
-        least + most.saturating_sub(least).mul_f64(self.chance())
+        least + most.saturating_sub(least).mul_f64(self.random_fraction())
     }
 
     /// Runs until the Raft core ends.
-    pub(crate) async fn watch_over_elections(self: Arc<Self>) {
+    pub(crate) async fn run_election_timers(self: Arc<Self>) {
         let mut metrics = self.metrics();
         let mut excluded = self.link.excluded.subscribe();
-        let mut patience = self.patience();
+        let mut election_timeout = self.random_election_timeout();
         let mut leading = None;
         let mut lost = 0;
         let mut asked = None;
         let mut settling = JoinSet::new();
         loop {
-            self.news.notify_waiters();
+            self.state_changed.notify_waiters();
             self.forget_others();
             metrics.borrow_and_update();
             let now_leading = self.leading_term();
             if now_leading != leading {
-                // Between two terms of this member another one may have led, and renewed leases.
+                // Another member may have been leader between this member's terms, and renewed leases.
                 if leading.is_some() {
                     self.shared.lead(false);
                 }
                 leading = now_leading;
                 self.shared.lead(leading.is_some());
-                self.hear_leader();
+                self.mark_leader_alive();
                 settling.abort_all();
                 if leading.is_some() {
-                    settling.spawn(self.clone().settle());
+                    settling.spawn(self.clone().finish_joint_consensus());
                 }
             }
             let until = match self.duty() {
-                Duty::Rest => None,
-                Duty::ElectMyself => {
+                TimerAction::Idle => None,
+                TimerAction::ElectMyself => {
                     if metrics.borrow().state != ServerState::Candidate {
-                        self.stand().await;
+                        self.trigger_election().await;
                     }
                     Some(Instant::now() + self.timing.heartbeat)
                 }
-                Duty::SendSigns => {
+                TimerAction::SendHeartbeats => {
                     if self.raft.trigger().heartbeat().await.is_err() {
                         return;
                     }
-                    self.show_life();
+                    self.send_keepalives();
                     Some(Instant::now() + self.timing.heartbeat)
                 }
-                Duty::Wonder => {
-                    let due = *self.heard_leader() + patience;
+                TimerAction::CheckMembership => {
+                    let due = *self.heard_leader() + election_timeout;
                     if Instant::now() < due {
                         Some(due)
                     } else {
                         self.ask_whether_still_a_member();
-                        patience = self.patience();
-                        Some(Instant::now() + patience)
+                        election_timeout = self.random_election_timeout();
+                        Some(Instant::now() + election_timeout)
                     }
                 }
-                Duty::Listen => {
-                    let due = *self.heard_leader() + patience;
+                TimerAction::AwaitHeartbeat => {
+                    let due = *self.heard_leader() + election_timeout;
                     if Instant::now() < due {
                         Some(due)
                     } else {
                         lost = if self.campaign(lost).await { 0 } else { lost + 1 };
-                        patience = self.patience();
-                        // Not won yet: try again soon, but not in step with others.
+                        election_timeout = self.random_election_timeout();
+                        // Not elected yet: retry soon, with jitter.
                         let soon = self.timing.heartbeat.max(self.election_time(lost) / 2);
-                        Some(Instant::now() + soon.mul_f64(0.5 + self.chance()))
+                        Some(Instant::now() + soon.mul_f64(0.5 + self.random_fraction()))
                     }
                 }
             };
@@ -145,14 +145,17 @@ impl Cluster {
         }
     }
 
-    /// Ends the recovery from damage: an entry that was proposed after the start has come back through a leader's log.
-    pub(crate) async fn make_up_for_damage(self: Arc<Self>) {
+    /// Completes recovery from log corruption, once an entry proposed after startup has been replicated back from a
+    /// leader.
+    pub(crate) async fn finish_corruption_recovery(self: Arc<Self>) {
         while self.files.recovering() {
             let proposed = self.requests.submit(Command::Skip(0)).await.is_ok();
             if proposed && self.barrier().await.is_ok() {
                 match self.files.recovered() {
-                    Ok(()) => tracing::info!("what was damaged has been made up for"),
-                    Err(error) => tracing::warn!(%error, "cannot remember that the damage is made up for"),
+                    Ok(()) => tracing::info!("recovered from log corruption"),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot record that the recovery from log corruption is complete")
+                    }
                 }
             }
             if self.link.excluded.borrow().is_some() {
@@ -162,37 +165,37 @@ impl Cluster {
         }
     }
 
-    async fn stand(&self) {
+    async fn trigger_election(&self) {
         if let Err(error) = self.raft.trigger().elect().await {
-            tracing::debug!(%error, "the raft core is gone");
+            tracing::debug!(%error, "the raft core has stopped");
         }
     }
 
-    /// Stands for election if a quorum would vote for this member. False if nobody was elected.
+    /// Starts an election if the pre-vote succeeds. Returns false if no leader was elected.
     async fn campaign(&self, lost: u32) -> bool {
-        // While its own vote is not on disk yet, it has stood already.
+        // A vote is still being flushed, so this member has already campaigned.
         if self.files.recovering() || self.files.flushing_for().is_some() {
             return true;
         }
-        // A leader must write at once; without space for that the Raft core would end.
+        // A new leader must append at once, and a full disk would stop the Raft core.
         if self.files.log().reserve(0).is_err_and(|error| is_full(&error)) {
             return true;
         }
         if !self.would_win().await || *self.heard_leader() + self.timing.election.0 > Instant::now() {
             return true;
         }
-        tracing::info!(member = self.me(), "no leader is heard; standing for election");
+        tracing::info!(member = self.me(), "no heartbeat from the leader; starting an election");
         let before = self.raft.metrics().borrow().current_term;
-        self.standing.store(true, Ordering::Relaxed);
-        self.stand().await;
-        // Until its vote is on disk, this member is what it was before.
+        self.campaigning.store(true, Ordering::Relaxed);
+        self.trigger_election().await;
+        // The role does not change until the vote is flushed.
         let elected = |metrics: &openraft::RaftMetrics<u64, Member>| {
             let decided = metrics.state != ServerState::Candidate && metrics.current_leader.is_some();
             decided && metrics.current_term > before
         };
         let began = Instant::now();
         let won = loop {
-            // It grows while this member's own vote is on its way to the disk.
+            // The limit grows while this member's own vote is being flushed.
             let left = self.election_time(lost).saturating_sub(began.elapsed());
             if left.is_zero() {
                 break false;
@@ -203,27 +206,27 @@ impl Cluster {
                 Err(WaitError::ShuttingDown) => break false,
             }
         };
-        self.standing.store(false, Ordering::Relaxed);
+        self.campaigning.store(false, Ordering::Relaxed);
         won
     }
 
-    /// How long an election may take. Votes are on disk before they count, here and there; perhaps there it takes longer
-    /// than is known here, so it is more after each one that was lost.
+    /// The time limit of an election. Every voter must flush its vote, and other disks may be slower than the local
+    /// one, so the limit grows after each lost election.
     fn election_time(&self, lost: u32) -> Duration {
         let usual = (self.timing.heartbeat * 2).max(self.files.slowest_flush() * 3);
         usual.saturating_mul(2_u32.saturating_pow(lost.saturating_sub(1).min(8))).min(self.timing.answer)
     }
 
-    /// Says to those that a leader lives whom its heartbeats do not reach, because a flush keeps it or them from speaking;
-    /// and asks those who had no space whether they have some. A leader whose disk hangs for good is not one.
-    fn show_life(&self) {
+    /// Sends keep-alives to members that get no heartbeats because a flush blocks them or the leader, and probes
+    /// members whose disk was full. A leader whose disk hangs sends none, so that it is replaced.
+    fn send_keepalives(&self) {
         let flushing = self.files.flushing_for();
         if flushing.is_some_and(|since| since > self.timing.answer) {
             return;
         }
         let vote = self.metrics().borrow().vote;
         for (id, member) in self.others() {
-            let silent = self.link.heard(id).is_none_or(|since| since > self.timing.heartbeat * 2);
+            let silent = self.link.time_since_response(id).is_none_or(|since| since > self.timing.heartbeat * 2);
             if silent || flushing.is_some() || self.link.is_full(id) {
                 let (link, limit) = (self.link.clone(), self.timing.heartbeat * 2);
                 tokio::spawn(async move { link.call(id, &member, &Request::Alive { vote }, limit).await });
@@ -231,8 +234,8 @@ impl Cluster {
         }
     }
 
-    /// Nobody replicates to one who was removed, so it would never know. Whoever is asked for a vote that is not to be
-    /// cast says so; the link takes it from there.
+    /// A removed member gets no more log entries, so it would never learn of its removal. Peers report the removal in
+    /// response to a pre-vote, and the link records it.
     fn ask_whether_still_a_member(&self) {
         let (last, limit) = (self.last_log_id(), self.timing.heartbeat * 2);
         for (id, member) in self.others() {
@@ -241,8 +244,8 @@ impl Cluster {
         }
     }
 
-    /// One that is being taken out gets the first half of the change, and nothing after it: what is under way here waits
-    /// for entries that never come, so it asks soon whether it is out. Says when to ask again.
+    /// A voter that is being removed receives only the joint configuration, so its pending requests would wait for
+    /// entries that never arrive. It therefore checks soon whether it was removed. Returns the time of the next check.
     fn ask_if_leaving(&self, asked: &mut Option<Instant>) -> Option<Instant> {
         let leaving = {
             let metrics = self.metrics();
@@ -275,7 +278,7 @@ impl Cluster {
         others.map(|(id, member)| (*id, member.clone())).collect()
     }
 
-    /// What is remembered of members goes with them.
+    /// Drops the state kept for former members.
     fn forget_others(&self) {
         let members: BTreeSet<MemberId> = {
             let metrics = self.metrics();
@@ -318,16 +321,16 @@ impl Cluster {
         won(&granted)
     }
 
-    /// Whether this member would vote for one whose log ends with `last`. While it stands itself it would not: of two who
-    /// stand at a time neither may win, and where disks are slow they would do so again and again.
+    /// Whether to grant a pre-vote to a member whose log ends with `last`. A campaigning member refuses, because with
+    /// slow disks two candidates could split the vote repeatedly.
     pub(super) fn would_vote(&self, last: Option<openraft::LogId<u64>>) -> bool {
         let silent = self.leading_term().is_none() && self.heard_leader().elapsed() >= self.timing.election.0 * 9 / 10;
-        silent && !self.standing.load(Ordering::Relaxed) && !self.files.recovering() && last >= self.last_log_id()
+        silent && !self.campaigning.load(Ordering::Relaxed) && !self.files.recovering() && last >= self.last_log_id()
     }
 
-    /// The leader has asked this member to lead. The first try makes it step down, and among three its vote for one of the
-    /// next is enough. The others refuse theirs for two heartbeats after the last they heard of it, which is a little later than
-    /// that. Then a vote counts as soon as it is on disk, here and there, and a further try would only undo it.
+    /// Takes over leadership at the leader's request. The first attempt makes the leader step down, and with three
+    /// members its vote in a later attempt is enough. The other members refuse to vote for two heartbeats after their
+    /// last contact with it. After that, wait for the votes to be flushed, because another attempt would void them.
     async fn take_over(&self) {
         let (began, term) = (Instant::now(), self.raft.metrics().borrow().current_term);
         let mut lost = 0;
@@ -335,9 +338,9 @@ impl Cluster {
             if self.files.recovering() || self.leading_term().is_some() || self.another_leads_since(term) {
                 return;
             }
-            self.stand().await;
+            self.trigger_election().await;
             let least = (self.timing.heartbeat / 5).max(self.files.slowest_flush() * 3);
-            let patience = match (self.timing.heartbeat * 5 / 2).checked_sub(began.elapsed()) {
+            let election_timeout = match (self.timing.heartbeat * 5 / 2).checked_sub(began.elapsed()) {
                 Some(_) if began.elapsed() < self.timing.heartbeat => least,
                 Some(loyal) if !loyal.is_zero() => loyal.max(least),
                 _ => {
@@ -345,7 +348,7 @@ impl Cluster {
                     self.election_time(lost)
                 }
             };
-            match self.raft.wait(Some(patience)).state(ServerState::Leader, "").await {
+            match self.raft.wait(Some(election_timeout)).state(ServerState::Leader, "").await {
                 Err(WaitError::Timeout(..)) => {}
                 Ok(_) | Err(WaitError::ShuttingDown) => return,
             }
@@ -358,8 +361,8 @@ impl Cluster {
         metrics.current_term > term && metrics.current_leader.is_some_and(|leader| leader != self.me())
     }
 
-    /// A leader has spoken.
-    pub(super) fn hear_leader(&self) {
+    /// Records contact with a leader.
+    pub(super) fn mark_leader_alive(&self) {
         *self.heard_leader() = Instant::now();
     }
 }

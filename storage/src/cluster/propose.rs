@@ -1,7 +1,7 @@
-//! Carrying requests to whoever leads: into the own log, or to the leader.
+//! Proposes requests to the local log, or forwards them to the leader.
 //!
-//! Invariant: a batch goes to a second place only when it is certain that the first did not take it. When that is not
-//! certain its outcome is [`StoreError::Unknown`], and the caller must look before it asks again.
+//! Invariant: a batch is retried only if it is certain that the previous attempt had no effect. Otherwise the outcome
+//! is [`StoreError::Unknown`], and the caller must read before it retries.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -13,42 +13,42 @@ use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Cluster, Lead};
+use super::{Cluster, LeaderLocation};
 use crate::command::{Batch, Reply};
 use crate::error::StoreError;
-use crate::link::CallError;
 use crate::log::Log;
 use crate::members::{Member, MemberId};
-use crate::proposal::{Lane, Pending, Proposal, answer};
+use crate::peer_client::CallError;
+use crate::proposal::{Pending, Proposal, RequestQueue, answer};
 use crate::raft;
 use crate::rpc::{Forward, Request, Response};
 use crate::writer::is_full;
 
-/// Least time between two attempts of a leader without space to have another one lead.
-const BETWEEN_HAND_OVERS: Duration = Duration::from_secs(5);
+/// The minimum interval between leadership transfers caused by a full disk.
+const MIN_TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Tells what the Raft core made of a proposal.
+/// Receives the Raft core's result for a proposal.
 pub(crate) type Written = oneshot::Receiver<raft::Outcome>;
 type Outcomes = Vec<Result<Reply, StoreError>>;
 
-/// What came of one attempt.
+/// The result of one attempt.
 enum Attempt {
     Done(Outcomes),
-    /// The others may fare better elsewhere: nothing has happened.
+    /// The attempt had no effect and can be retried.
     NotTaken,
     Failed(StoreError),
 }
 
 impl Cluster {
-    /// Gets a batch into the log of the cluster and answers its requests.
-    pub(crate) async fn carry_out(&self, pending: Vec<Pending>) {
+    /// Commits a batch and replies to its requests.
+    pub(crate) async fn commit_batch(&self, pending: Vec<Pending>) {
         let size: usize = pending.iter().map(|pending| pending.size).sum();
-        let here_only = pending.iter().any(|pending| pending.here_only);
+        let here_only = pending.iter().any(|pending| pending.local_only);
         let arrived = pending.iter().map(|pending| pending.arrived).min().unwrap_or_else(Instant::now);
         let (commands, replies): (Vec<_>, Vec<_>) =
             pending.into_iter().map(|pending| (pending.command, pending.reply)).unzip();
         let synced = commands.iter().any(crate::command::Command::synced);
-        let proposal = Proposal::of(Batch { synced, commands });
+        let proposal = Proposal::from_batch(Batch { synced, commands });
         match self.attempt_until_taken(&proposal, size, arrived, here_only).await {
             Ok(outcomes) if outcomes.len() == replies.len() => {
                 replies.into_iter().zip(outcomes).for_each(|(reply, outcome)| answer(reply, outcome));
@@ -65,7 +65,7 @@ impl Cluster {
         arrived: Instant,
         here_only: bool,
     ) -> Result<Outcomes, StoreError> {
-        // What is coalesced may have been held back here, and may be where it is forwarded to.
+        // A coalesced write may have been delayed here, and may be delayed again on the leader.
         let held = if proposal.batch().synced { Duration::ZERO } else { self.timing.hold };
         let arrived = arrived + held;
         let deadline = arrived + self.timing.request;
@@ -74,17 +74,21 @@ impl Cluster {
                 return Err(StoreError::Excluded(exclusion));
             }
             let attempt = match self.lead() {
-                Lead::Here => self.propose(proposal, size, deadline).await,
-                Lead::There { .. } | Lead::Nobody if here_only => return Err(StoreError::NoLeader),
-                Lead::There { id, member, term } => self.forward(id, &member, term, proposal.batch(), deadline).await,
-                Lead::Nobody => Attempt::NotTaken,
+                LeaderLocation::Local => self.propose(proposal, size, deadline).await,
+                LeaderLocation::Remote { .. } | LeaderLocation::Unknown if here_only => {
+                    return Err(StoreError::NoLeader);
+                }
+                LeaderLocation::Remote { id, member, term } => {
+                    self.forward(id, &member, term, proposal.batch(), deadline).await
+                }
+                LeaderLocation::Unknown => Attempt::NotTaken,
             };
             match attempt {
                 Attempt::Done(outcomes) => return Ok(outcomes),
                 Attempt::Failed(error) => return Err(error),
                 Attempt::NotTaken if self.raft_has_ended() => return Err(StoreError::Failed),
                 Attempt::NotTaken => {
-                    if !self.leader_may_have_changed(self.hopes_until(arrived)).await {
+                    if !self.leader_may_have_changed(self.leader_wait_deadline(arrived)).await {
                         return Err(StoreError::NoLeader);
                     }
                 }
@@ -92,9 +96,9 @@ impl Cluster {
         }
     }
 
-    /// Proposes a batch that is open until it is written, for a member that leads alone; `first` comes first in it. What
-    /// comes back tells what became of the proposal, for those who wait that was not told by then.
-    pub(crate) async fn propose_open(&self, first: Pending, lane: &Arc<Lane>) -> Option<(Proposal, Written)> {
+    /// On a single-voter leader, proposes a batch that starts with `first` and accepts more requests until it is
+    /// written. The returned receiver gives the result for requests that have no reply by then.
+    pub(crate) async fn propose_open(&self, first: Pending, lane: &Arc<RequestQueue>) -> Option<(Proposal, Written)> {
         if let Err(error) = self.reserve(first.size) {
             answer(first.reply, Err(error));
             return None;
@@ -114,7 +118,7 @@ impl Cluster {
         }
     }
 
-    /// Whether this member leads alone, and takes requests.
+    /// Whether this member is the leader of a single-voter cluster and accepts requests.
     pub(crate) fn leads_alone(&self) -> bool {
         self.alone() && self.leading_term().is_some() && self.link.excluded.borrow().is_none() && !self.raft_has_ended()
     }
@@ -157,21 +161,21 @@ impl Cluster {
         }
     }
 
-    /// A leader that cannot write has another member lead, if there is one that can.
+    /// Transfers leadership, if possible, when the leader's disk is full.
     async fn without_space(&self, error: StoreError) -> Attempt {
         if self.alone() || !matches!(error, StoreError::DiskFull { .. }) {
             return Attempt::Failed(error);
         }
         let first = {
-            let mut gave_up = self.gave_up.lock().unwrap_or_else(PoisonError::into_inner);
-            let first = gave_up.is_none_or(|at| at.elapsed() > BETWEEN_HAND_OVERS);
+            let mut gave_up = self.last_full_disk_transfer.lock().unwrap_or_else(PoisonError::into_inner);
+            let first = gave_up.is_none_or(|at| at.elapsed() > MIN_TRANSFER_INTERVAL);
             if first {
                 *gave_up = Some(Instant::now());
             }
             first
         };
         if first {
-            tracing::warn!(%error, "having another member lead");
+            tracing::warn!(%error, "the leader's disk is full; transferring leadership");
             self.hand_over().await;
         } else {
             drop(tokio::time::timeout(self.timing.election.0, self.proposing.read()).await);
@@ -179,7 +183,7 @@ impl Cluster {
         if self.leading_term().is_none() { Attempt::NotTaken } else { Attempt::Failed(error) }
     }
 
-    /// Whose full disks keep a quorum from writing.
+    /// Describes the members whose full disks prevent a quorum.
     fn others_without_space(&self) -> Option<PathBuf> {
         let metrics = self.metrics();
         let metrics = metrics.borrow();
@@ -196,10 +200,10 @@ impl Cluster {
     async fn write(&self, proposal: &Proposal) -> Attempt {
         match self.raft.client_write(proposal.clone()).await {
             Ok(written) => Attempt::Done(written.data.outcomes),
-            // Refused at once, or cut from the log by a new leader: it has not happened.
+            // The entry was rejected, or truncated by a new leader, so it had no effect.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Attempt::NotTaken,
             Err(RaftError::APIError(error)) => {
-                tracing::error!(%error, "a proposal was refused");
+                tracing::error!(%error, "the raft core rejected a proposal");
                 Attempt::Failed(StoreError::Failed)
             }
             Err(RaftError::Fatal(error)) => {
@@ -209,17 +213,18 @@ impl Cluster {
         }
     }
 
-    /// Passes a batch on. The answer comes when this member has applied it as well, so that it can read what it wrote.
+    /// Forwards a batch to the leader. Returns after this member has also applied it, so that it can read its own
+    /// writes.
     async fn forward(&self, leader: MemberId, member: &Member, term: u64, batch: &Batch, deadline: Instant) -> Attempt {
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
         let commands = batch.commands.clone();
         let request = Request::Forward(Forward { term, session: self.session, sequence, commands });
-        // The leader knows best what came of it, and has as much time: it is given a little more to say so.
+        // The leader has the same timeout and knows the outcome, so wait slightly longer for its response.
         let deadline = deadline + self.timing.heartbeat;
         let limit = deadline.saturating_duration_since(Instant::now());
         match self.link.call(leader, member, &request, limit).await {
             Ok(Response::Outcomes { index, outcomes }) => {
-                // It is written, whether or not this member learns of it in time.
+                // The batch is committed even if this member does not apply it in time.
                 self.has_applied(index, deadline).await;
                 Attempt::Done(outcomes)
             }

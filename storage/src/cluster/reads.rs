@@ -1,7 +1,7 @@
-//! Reads that are never stale: the leader makes sure that it still leads, and says up to where the log was committed then.
+//! Linearizable reads (Raft's ReadIndex): the leader confirms its leadership and returns its commit index.
 //!
-//! One round serves all who wait when it begins; those who come later wait for the next. On a follower the round is one
-//! question to the leader, which joins a round there.
+//! One round serves all readers that are waiting when it starts; later readers wait for the next round. On a follower,
+//! a round is one request to the leader, which joins a round there.
 
 use std::sync::Arc;
 
@@ -10,15 +10,15 @@ use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Cluster, Lead, ReadRequest};
+use super::{Cluster, LeaderLocation, ReadRequest};
 use crate::error::StoreError;
 use crate::rpc::{Request, Response};
 
-/// Readers that may wait for a round; more wait in their callers.
+/// The capacity of the queue of pending reads. Callers wait when it is full.
 pub(super) const QUEUE: usize = 4096;
 
 impl Cluster {
-    /// Index of a log entry by which everything acknowledged before the call is applied.
+    /// Returns a log index that covers every write acknowledged before the call.
     pub(crate) async fn read_index(&self) -> Result<u64, StoreError> {
         let (reply, answered) = oneshot::channel();
         self.reads.send(reply).await.map_err(|_| StoreError::Closed)?;
@@ -36,7 +36,7 @@ impl Cluster {
         Err(excluded.map_or(StoreError::NoLeader, StoreError::Excluded))
     }
 
-    /// Waits until this member has applied an entry; false when it has not in time, or is shut out and never will.
+    /// Waits until this member has applied an entry. Returns false on timeout or if the member was removed.
     pub(super) async fn has_applied(&self, index: u64, deadline: Instant) -> bool {
         let mut excluded = self.link.excluded.subscribe();
         tokio::select! {
@@ -68,23 +68,23 @@ impl Cluster {
                 return Err(StoreError::Excluded(exclusion));
             }
             let index = match self.lead() {
-                Lead::Here => match self.raft.get_read_log_id().await {
+                LeaderLocation::Local => match self.raft.get_read_log_id().await {
                     Ok((index, _)) => Some(index.map_or(0, |id| id.index)),
                     Err(RaftError::APIError(_)) => None,
                     Err(RaftError::Fatal(_)) => return Err(StoreError::Failed),
                 },
-                Lead::There { id, member, .. } => {
+                LeaderLocation::Remote { id, member, .. } => {
                     match self.link.call(id, &member, &Request::ReadIndex, self.timing.heartbeat * 4).await {
                         Ok(Response::Index(index)) => Some(index),
                         Ok(_) | Err(_) => None,
                     }
                 }
-                Lead::Nobody => None,
+                LeaderLocation::Unknown => None,
             };
             if let Some(index) = index {
                 return Ok(index);
             }
-            if !self.leader_may_have_changed(self.hopes_until(begun)).await {
+            if !self.leader_may_have_changed(self.leader_wait_deadline(begun)).await {
                 return Err(StoreError::NoLeader);
             }
         }

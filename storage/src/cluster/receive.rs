@@ -1,7 +1,7 @@
-//! Taking in a snapshot: chunk by chunk into a file beside the others, each on disk before it is acknowledged.
+//! Receives a snapshot from the leader. Each chunk is synced to a temporary file before it is acknowledged.
 //!
-//! A transfer that was cut is taken up where it ended, also after a restart: the file is named for the snapshot's
-//! checksum and size. It is verified as a whole before the Raft core hears of it; until then the state stays as it is.
+//! An interrupted transfer resumes, even after a restart, because the file is named after the snapshot's checksum and
+//! size. The whole file is verified before the Raft core sees it; until then the state is unchanged.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,17 +18,16 @@ use crate::rpc::{Offer, Refusal, Response};
 use crate::snapshot::{self, Meta, SnapshotError};
 use crate::state::Applied;
 
-/// A snapshot that is coming in.
 #[derive(Debug)]
-pub(super) struct Receiving {
+pub(super) struct IncomingSnapshot {
     offer: Offer,
     file: Arc<dyn DiskFile>,
     path: PathBuf,
-    /// Bytes that are there, and on disk.
+    /// Bytes received and synced.
     length: u64,
 }
 
-fn begin(disk: &dyn Disk, dir: &Path, offer: Offer) -> io::Result<Receiving> {
+fn begin(disk: &dyn Disk, dir: &Path, offer: Offer) -> io::Result<IncomingSnapshot> {
     disk.create_dir_all(dir)?;
     let name = format!("{:08x}-{:x}.part", offer.crc, offer.size);
     for other in disk.list(dir)? {
@@ -43,7 +42,7 @@ fn begin(disk: &dyn Disk, dir: &Path, offer: Offer) -> io::Result<Receiving> {
         file = disk.open(&path, Mode::Fresh)?;
         length = 0;
     }
-    Ok(Receiving { offer, file, path, length })
+    Ok(IncomingSnapshot { offer, file, path, length })
 }
 
 fn write(file: &dyn DiskFile, offset: u64, data: &[u8]) -> io::Result<()> {
@@ -51,31 +50,31 @@ fn write(file: &dyn DiskFile, offset: u64, data: &[u8]) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Why a snapshot that came in is not used.
+/// Why a received snapshot is rejected.
 #[derive(Debug, thiserror::Error)]
-enum Unusable {
+enum InvalidSnapshot {
     #[error("it cannot be read")]
     Io(#[from] io::Error),
     #[error("its checksum is wrong")]
     Checksum,
     #[error("it is damaged")]
     Damaged(#[from] SnapshotError),
-    #[error("it is of cluster {0:016x}")]
+    #[error("it belongs to cluster {0:016x}")]
     Foreign(u64),
-    #[error("it is another one than was offered")]
+    #[error("it does not match the snapshot that the leader offered")]
     Another,
 }
 
-/// What is in a received file, if it is the snapshot that was offered, whole, and of this cluster.
-fn verify(disk: &dyn Disk, path: &Path, offer: &Offer, cluster: ClusterId) -> Result<(Meta, Applied), Unusable> {
+/// Reads a received file, and checks that it is complete, is the offered snapshot and belongs to this cluster.
+fn verify(disk: &dyn Disk, path: &Path, offer: &Offer, cluster: ClusterId) -> Result<(Meta, Applied), InvalidSnapshot> {
     if network::measure(&*disk.open(path, Mode::Existing)?)? != (offer.size, offer.crc) {
-        return Err(Unusable::Checksum);
+        return Err(InvalidSnapshot::Checksum);
     }
     let (meta, state) = snapshot::read(disk, path)?;
     if meta.cluster_id != cluster.id {
-        return Err(Unusable::Foreign(meta.cluster_id));
+        return Err(InvalidSnapshot::Foreign(meta.cluster_id));
     }
-    if meta.raft() == offer.meta { Ok((meta, state)) } else { Err(Unusable::Another) }
+    if meta.raft() == offer.meta { Ok((meta, state)) } else { Err(InvalidSnapshot::Another) }
 }
 
 async fn blocking<T: Send + 'static>(
@@ -91,14 +90,14 @@ impl Cluster {
         if vote > offer.vote {
             return Response::Have { vote, offset: 0 };
         }
-        self.hear_leader();
+        self.mark_leader_alive();
         let mut receiving = self.receiving.lock().await;
-        let same = |known: &&mut Receiving| known.offer.crc == offer.crc && known.offer.size == offer.size;
+        let same = |known: &&mut IncomingSnapshot| known.offer.crc == offer.crc && known.offer.size == offer.size;
         if let Some(known) = receiving.as_mut().filter(same) {
             known.offer = offer;
             return Response::Have { vote, offset: known.length };
         }
-        tracing::info!(bytes = offer.size, snapshot = %offer.meta.snapshot_id, "a snapshot is coming in");
+        tracing::info!(bytes = offer.size, snapshot = %offer.meta.snapshot_id, "receiving a snapshot from the leader");
         let (disk, dir) = (self.files.disk.clone(), self.snapshots.clone());
         match blocking(&*self.files.disk, move || begin(&*disk, &dir, offer)).await {
             Ok(begun) => {
@@ -106,14 +105,14 @@ impl Cluster {
                 *receiving = Some(begun);
                 Response::Have { vote, offset }
             }
-            Err(error) => self.refuse(&error, "cannot make a file for a snapshot that is coming in"),
+            Err(error) => self.refuse(&error, "cannot create a file for the incoming snapshot"),
         }
     }
 
     pub(super) async fn chunk(&self, crc: u32, offset: u64, data: Bytes) -> Response {
         let mut receiving = self.receiving.lock().await;
         let Some(known) = receiving.as_mut().filter(|known| known.offer.crc == crc) else { return Response::Restart };
-        self.hear_leader();
+        self.mark_leader_alive();
         let vote = known.offer.vote;
         let end = offset.checked_add(data.len() as u64).filter(|end| *end <= known.offer.size);
         let (Some(end), true) = (end, offset == known.length) else {
@@ -125,22 +124,22 @@ impl Cluster {
                 known.length = end;
                 Response::Have { vote, offset: end }
             }
-            Err(error) => self.refuse(&error, "cannot keep a part of a snapshot that is coming in"),
+            Err(error) => self.refuse(&error, "cannot write a chunk of the incoming snapshot"),
         }
     }
 
     pub(super) async fn install(&self, crc: u32) -> Response {
         let mut receiving = self.receiving.lock().await;
         let Some(known) = receiving.take_if(|known| known.offer.crc == crc) else { return Response::Restart };
-        let Receiving { offer, path, .. } = known;
+        let IncomingSnapshot { offer, path, .. } = known;
         let disk = &self.files.disk;
         let (cluster, reading, checked, expected) = (self.link.cluster, disk.clone(), path.clone(), offer.clone());
         let verified = disk::blocking(&**disk, move || verify(&*reading, &checked, &expected, cluster)).await;
-        self.hear_leader();
+        self.mark_leader_alive();
         let (meta, state) = match verified {
             Ok(Ok(verified)) => verified,
             Ok(Err(error)) => {
-                tracing::warn!(%error, file = %path.display(), "a snapshot that came in is not used");
+                tracing::warn!(%error, file = %path.display(), "rejected the snapshot received from the leader");
                 drop(disk.remove(&path));
                 return Response::Restart;
             }
@@ -150,23 +149,23 @@ impl Cluster {
         if vote > offer.vote {
             return Response::Installed(vote);
         }
-        // It is in its place before the Raft core hears of it, which first drops the log that contradicts it, and that it
-        // makes superfluous.
+        // Move the file into place before notifying the Raft core, which first deletes conflicting and superseded log
+        // entries.
         let (dir, placing) = (self.snapshots.clone(), disk.clone());
         let place = move || {
-            let placed = snapshot::place(&*placing, &path, &dir, &meta)?;
+            let placed = snapshot::move_into_place(&*placing, &path, &dir, &meta)?;
             placing.open(&placed, Mode::Existing)
         };
         let file = match blocking(&**disk, place).await {
             Ok(file) => file,
             Err(error) => {
-                return self.refuse(&error, "cannot place a snapshot that came in");
+                return self.refuse(&error, "cannot move the received snapshot into place");
             }
         };
         self.shared.prepare(offer.meta.last_log_id, state);
         let snapshot = Snapshot { meta: offer.meta, snapshot: Box::new(SnapshotFile(file)) };
         let installed = self.raft.install_full_snapshot(offer.vote, snapshot).await;
-        // A snapshot that is older than the state is passed over.
+        // The Raft core ignores a snapshot that is older than the state.
         self.shared.prepared();
         match installed {
             Ok(response) => Response::Installed(response.vote),

@@ -1,7 +1,7 @@
-//! Answering other members.
+//! The peer RPC server.
 //!
-//! Whatever arrives is checked before it is looked at: frame, cluster, generation, receiver, sender. A sender that has no
-//! part in the cluster any more is told why.
+//! The frame, cluster ID, generation, recipient and sender of a request are validated before it is decoded. A sender
+//! that is no longer a member gets the reason in the response.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,28 +16,28 @@ use super::Cluster;
 use crate::codec::Decoder;
 use crate::error::StoreError;
 use crate::members::Exclusion;
-use crate::raft::{self, Types, honest};
+use crate::raft::{self, Types, message_validation};
 use crate::rpc::frame::{self, Envelope};
 use crate::rpc::{Forward, Refusal, Request, Response};
 use crate::transport::PeerIdentity;
 use crate::writer::is_full;
 
-/// Forwarded requests of one member that are remembered, so that a copy made on the way does not run again.
-const REMEMBERED: u64 = 1 << 16;
-/// Room in the log that a member must have to count as one with space.
-const PROBED: u64 = 64 << 10;
+/// The number of forwarded requests remembered per member, so that duplicates are not executed twice.
+const DEDUP_WINDOW: u64 = 1 << 16;
+/// The free log space that a member needs in order to report that its disk is not full.
+const SPACE_PROBE_BYTES: u64 = 64 << 10;
 
 /// The requests that one member has forwarded to this one.
 #[derive(Debug, Default)]
 pub(super) struct Window {
     session: u64,
-    /// All below have been seen, or count as such.
+    /// All lower sequence numbers count as seen.
     floor: u64,
     seen: BTreeSet<u64>,
 }
 
 impl Window {
-    /// Whether a request is here for the first time.
+    /// Whether the request is new, rather than a duplicate.
     fn admit(&mut self, session: u64, sequence: u64) -> bool {
         if session < self.session {
             return false;
@@ -51,10 +51,10 @@ impl Window {
         while self.seen.remove(&self.floor) {
             self.floor += 1;
         }
-        // Requests that went to another leader leave gaps for ever.
+        // Requests that went to another leader leave permanent gaps.
         let newest = self.seen.last().copied().unwrap_or(self.floor);
-        if newest - self.floor > REMEMBERED {
-            self.floor = newest - REMEMBERED / 2;
+        if newest - self.floor > DEDUP_WINDOW {
+            self.floor = newest - DEDUP_WINDOW / 2;
             self.seen = self.seen.split_off(&self.floor);
         }
         true
@@ -62,20 +62,20 @@ impl Window {
 }
 
 impl Cluster {
-    /// Answers what another member asks. Never fails: what is wrong is the answer.
+    /// Handles a peer request. Errors are encoded in the response.
     pub(crate) async fn handle(&self, bytes: &[u8], peer: &PeerIdentity) -> Bytes {
         let response = match frame::open_request(bytes) {
             Ok((envelope, body)) => match self.admit(&envelope, peer) {
                 Ok(()) => match Request::decode(&mut Decoder::new(body)) {
-                    Ok(request) if honest::speaks_for_itself(envelope.from, self.me(), &request) => {
+                    Ok(request) if message_validation::matches_sender(envelope.from, self.me(), &request) => {
                         self.respond(&envelope, request).await
                     }
                     Ok(_) => {
-                        tracing::warn!(from = envelope.from, "a member says what only another could say");
+                        tracing::warn!(from = envelope.from, "rejected Raft message: sender ID does not match");
                         Response::Refused(Refusal::Malformed)
                     }
                     Err(error) => {
-                        tracing::warn!(from = envelope.from, %error, "a member sent what cannot be read");
+                        tracing::warn!(from = envelope.from, %error, "rejected Raft message: cannot decode it");
                         Response::Refused(Refusal::Malformed)
                     }
                 },
@@ -117,14 +117,14 @@ impl Cluster {
             return Ok(());
         }
         if envelope.session <= known.0 {
-            tracing::warn!(member = envelope.from, "two processes speak as one member; the older one is refused");
+            tracing::warn!(member = envelope.from, "two processes use the same member ID; rejecting the older one");
             return Err(Refusal::Twin);
         }
         *known = (envelope.session, envelope.process);
         Ok(())
     }
 
-    /// Refuses one who is no member, as the one who leads knows it.
+    /// Rejects a sender that is not in the leader's membership.
     fn check_member(&self, envelope: &Envelope) -> Result<(), Response> {
         let metrics = self.metrics();
         let metrics = metrics.borrow();
@@ -132,7 +132,8 @@ impl Cluster {
         let index = config.log_id().map_or(0, |id| id.index);
         match config.membership().get_node(&envelope.from) {
             Some(_) => Ok(()),
-            // The Raft core tells of a membership after it has written it, and has told the new member: this may be that one.
+            // The Raft core publishes a membership only after it has written it and contacted the new member, which may
+            // be this sender.
             None if index < self.files.membership() => Err(Response::NotLeader),
             None => Err(Response::Refused(Refusal::NotAMember(index))),
         }
@@ -146,7 +147,7 @@ impl Cluster {
             Request::Offer(offer) => self.offered(*offer).await,
             Request::Chunk { crc, offset, data } => self.chunk(crc, offset, data).await,
             Request::Install { crc } => self.install(crc).await,
-            Request::Alive { vote } => self.alive(&vote),
+            Request::Alive { vote } => self.handle_heartbeat(&vote),
             Request::TakeOver => {
                 self.taking_over.notify_one();
                 Response::Done
@@ -159,15 +160,15 @@ impl Cluster {
             | Request::Change(_) => {
                 let Some(term) = self.leading_term() else { return Response::NotLeader };
                 match self.check_member(envelope) {
-                    Ok(()) => self.lead_for(envelope, term, request).await,
+                    Ok(()) => self.handle_as_leader(envelope, term, request).await,
                     Err(refused) => refused,
                 }
             }
         }
     }
 
-    /// What only the leader does for others.
-    async fn lead_for(&self, envelope: &Envelope, term: u64, request: Request) -> Response {
+    /// Handles the requests that only the leader serves.
+    async fn handle_as_leader(&self, envelope: &Envelope, term: u64, request: Request) -> Response {
         match request {
             Request::Forward(forward) => self.forwarded(envelope, term, forward).await,
             Request::ReadIndex => match self.read_index().await {
@@ -176,33 +177,33 @@ impl Cluster {
             },
             Request::KeepAlive { lease } => Response::Lease(self.keep_alive_here(lease).await),
             Request::TimeLeft { lease } => Response::Lease(self.time_left_here(lease).await),
-            Request::Change(change) => Response::Change(self.change_here(change).await),
+            Request::Change(change) => Response::Change(self.change_as_leader(change).await),
             _ => Response::Refused(Refusal::Malformed),
         }
     }
 
-    /// Hears the leader, before the Raft core does: a flush may keep that busy for seconds.
-    fn hear(&self, vote: &Vote<u64>) -> bool {
+    /// Records contact with the leader before the Raft core does, because a flush may block the core for seconds.
+    fn record_leader_contact(&self, vote: &Vote<u64>) -> bool {
         let follows = vote.committed && *vote >= self.metrics().borrow().vote;
         if follows {
-            self.hear_leader();
+            self.mark_leader_alive();
         }
         follows
     }
 
-    /// A sign of life, and the question whether there is space.
-    fn alive(&self, vote: &Vote<u64>) -> Response {
-        if !self.hear(vote) {
+    /// Handles a keep-alive, which also probes for free disk space.
+    fn handle_heartbeat(&self, vote: &Vote<u64>) -> Response {
+        if !self.record_leader_contact(vote) {
             return Response::NotLeader;
         }
-        match self.files.log().reserve(PROBED) {
+        match self.files.log().reserve(SPACE_PROBE_BYTES) {
             Err(error) if is_full(&error) => Response::Refused(Refusal::DiskFull),
             Ok(()) | Err(_) => Response::Done,
         }
     }
 
-    /// Whether entries, or what is before them, contradict what this member has applied. No leader of this cluster sends
-    /// such.
+    /// Whether the entries or their predecessor conflict with applied entries. A valid leader never sends such a
+    /// request.
     fn contradicts(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let applied = self.shared.applied();
         if let Some(prev) = request.prev_log_id.filter(|prev| prev.index <= applied) {
@@ -218,24 +219,24 @@ impl Cluster {
 
     async fn append(&self, request: AppendEntriesRequest<Types>) -> Response {
         if self.contradicts(&request) {
-            tracing::error!(leader = %request.vote, "a member sends other entries than those that are applied here");
+            tracing::error!(leader = %request.vote, "rejected Raft entries: they conflict with entries that this member has already applied");
             return Response::Refused(Refusal::Malformed);
         }
-        self.hear(&request.vote);
-        // Space is taken first: the Raft core must never see an append fail for lack of it.
+        self.record_leader_contact(&request.vote);
+        // Reserve space first: the Raft core must never see an append fail with ENOSPC.
         let size: usize = request.entries.iter().map(raft::size).sum();
         if size > 0
             && let Err(error) = self.files.log().reserve(size as u64)
         {
-            return self.refuse(&error, "no space for what the leader sends");
+            return self.refuse(&error, "cannot reserve log space for entries from the leader");
         }
         match self.raft.append_entries(request).await {
             Ok(response) => {
                 if size > 0 && self.full.swap(false, Ordering::Relaxed) {
-                    tracing::info!("there is space again");
+                    tracing::info!("disk space is available again; resuming replication");
                 }
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    self.hear_leader();
+                    self.mark_leader_alive();
                 }
                 Response::Append(response)
             }
@@ -243,14 +244,14 @@ impl Cluster {
         }
     }
 
-    /// Nothing could be kept. A leader asks again and again; it is said once.
+    /// Rejects a request after a write error. The leader keeps retrying, so a full disk is logged only once.
     pub(super) fn refuse(&self, error: &io::Error, what: &'static str) -> Response {
         if !is_full(error) {
             tracing::error!(%error, "{what}");
             return Response::Refused(Refusal::Stopped);
         }
         if !self.full.swap(true, Ordering::Relaxed) {
-            tracing::error!(%error, dir = %self.dir.display(), "{what}; it is asked for again until there is space");
+            tracing::error!(%error, dir = %self.dir.display(), "{what}: the disk is full; replication resumes when space is freed");
         }
         Response::Refused(Refusal::DiskFull)
     }
@@ -263,8 +264,8 @@ impl Cluster {
         match self.raft.vote(request).await {
             Ok(response) => {
                 if response.vote_granted {
-                    // The winner is given time to say so.
-                    self.hear_leader();
+                    // Give the winner time to send its first heartbeat.
+                    self.mark_leader_alive();
                 }
                 Response::Vote(response)
             }
@@ -273,7 +274,7 @@ impl Cluster {
     }
 
     fn pre_vote(&self, envelope: &Envelope, last: Option<openraft::LogId<u64>>) -> Response {
-        // A removal counts once it is committed: before, it may still be undone.
+        // A removal takes effect only when it is committed. Until then it may be rolled back.
         let in_effect = self.check_member(envelope).is_ok();
         let removed = {
             let state = self.shared.read();
@@ -296,7 +297,7 @@ impl Cluster {
             windows.entry(envelope.from).or_default().admit(session, sequence)
         };
         if !first {
-            // The first copy is answered with what came of it; which of the two answers is seen is not known here.
+            // This is a duplicate. The original gets the real outcome, but the sender may see either response.
             let outcomes = commands.iter().map(|_| Err(StoreError::Unknown)).collect();
             return Response::Outcomes { index: 0, outcomes };
         }
@@ -314,7 +315,7 @@ impl Cluster {
         Response::Outcomes { index: self.shared.applied(), outcomes }
     }
 
-    /// Whole seconds that a lease has yet, by the clock of the one who leads.
+    /// A lease's remaining TTL in seconds, by the leader's clock.
     pub(crate) async fn time_left_here(&self, lease: i64) -> Result<u64, StoreError> {
         if !self.alone() {
             self.barrier().await?;
@@ -323,7 +324,7 @@ impl Cluster {
         left.map(|left| left.as_secs()).ok_or(StoreError::LeaseNotFound(lease))
     }
 
-    /// Renews a lease once it is certain that this member still leads.
+    /// Renews a lease after confirming that this member is still the leader.
     pub(crate) async fn keep_alive_here(&self, lease: i64) -> Result<u64, StoreError> {
         if !self.alone() {
             self.barrier().await?;
@@ -338,14 +339,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_forwarded_request_is_admitted_once() {
+    fn deduplicates_forwarded_requests() {
         let mut window = Window::default();
         assert!(window.admit(5, 0) && window.admit(5, 1) && window.admit(5, 3));
         assert!(!window.admit(5, 1) && !window.admit(5, 0) && !window.admit(5, 3));
         assert!(window.admit(5, 2) && !window.admit(5, 2));
         assert!(window.admit(6, 0), "a new session begins anew");
         assert!(!window.admit(5, 9), "a session that is over stays over");
-        assert!(window.admit(6, 3 * REMEMBERED) && !window.admit(6, 7), "too old to be told from a copy");
+        assert!(window.admit(6, 3 * DEDUP_WINDOW) && !window.admit(6, 7), "too old to be told from a copy");
         assert!(window.seen.len() < 3);
     }
 }

@@ -1,4 +1,4 @@
-//! The machine's file system.
+//! The [`Disk`] implementation for the real file system.
 
 use std::any::Any;
 use std::ffi::OsString;
@@ -19,7 +19,7 @@ use super::{Disk, DiskFile, Mode, SECTOR, write_zeros};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Files;
 
-/// Closing alone would not end the lock while a program that is just being started has a copy of the file.
+/// Unlocks explicitly on drop. Closing is not enough while a forked child still has a copy of the descriptor.
 struct Locked(File);
 
 impl Drop for Locked {
@@ -43,13 +43,13 @@ impl Disk for Files {
 
     fn open(&self, path: &Path, mode: Mode) -> io::Result<Arc<dyn DiskFile>> {
         let fresh = mode == Mode::Fresh;
-        // What a store holds is nobody else's business, wherever its directory lies.
+        // The store's files are private, wherever the directory is.
         let file = File::options().read(true).write(true).create(fresh).truncate(fresh).mode(0o600).open(path)?;
-        Ok(Arc::new(Opened::new(file)))
+        Ok(Arc::new(OpenFile::new(file)))
     }
 
     fn open_to_read(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(Opened::new(File::open(path)?)))
+        Ok(Arc::new(OpenFile::new(File::open(path)?)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -79,26 +79,27 @@ impl Disk for Files {
 }
 
 #[derive(Debug)]
-struct Opened {
+struct OpenFile {
     file: File,
-    /// The same file past the kernel's cache, once somebody has asked for it, and if its file system knows that.
+    /// The same file with `O_DIRECT`, opened on first use if the file system supports it.
     direct: OnceLock<Option<File>>,
-    /// The disk has larger sectors.
+    /// Direct I/O was rejected because the disk has larger sectors.
     refused: AtomicBool,
-    /// Sectors that the next sync writes, since only that may wait for the disk. Nobody else writes meanwhile, but all can read.
-    held: RwLock<Option<Held>>,
+    /// Sectors that the next sync writes, because only a sync may block. Meanwhile there are readers but no other
+    /// writers.
+    pending: RwLock<Option<PendingSectors>>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct PendingSectors {
     sectors: Vec<u8>,
     offset: u64,
     written: AtomicBool,
 }
 
-impl Held {
-    /// Puts over what was read at `offset` what the file will have there.
-    fn put_over(&self, buffer: &mut [u8], offset: u64) {
+impl PendingSectors {
+    /// Overlays the pending sectors on data read at `offset`.
+    fn overlay(&self, buffer: &mut [u8], offset: u64) {
         let skip = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX)..;
         let read = buffer.get_mut(skip(self.offset.saturating_sub(offset))).unwrap_or_default();
         let held = self.sectors.get(skip(offset.saturating_sub(self.offset))).unwrap_or_default();
@@ -106,9 +107,9 @@ impl Held {
     }
 }
 
-impl Opened {
+impl OpenFile {
     fn new(file: File) -> Self {
-        Self { file, direct: OnceLock::new(), refused: AtomicBool::new(false), held: RwLock::default() }
+        Self { file, direct: OnceLock::new(), refused: AtomicBool::new(false), pending: RwLock::default() }
     }
 
     fn direct(&self) -> Option<&File> {
@@ -119,10 +120,10 @@ impl Opened {
         self.direct.get_or_init(open).as_ref().filter(|_| !self.refused.load(Ordering::Relaxed))
     }
 
-    /// Leaves to the kernel what is held, if no sync has written it, and holds nothing any more.
-    fn let_go(&self) -> io::Result<RwLockWriteGuard<'_, Option<Held>>> {
-        let mut held = self.held.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(Held { sectors, offset, written }) = &mut *held
+    /// Writes unsynced pending sectors to the page cache, and clears them.
+    fn release_pending(&self) -> io::Result<RwLockWriteGuard<'_, Option<PendingSectors>>> {
+        let mut held = self.pending.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(PendingSectors { sectors, offset, written }) = &mut *held
             && !*written.get_mut()
         {
             FileExt::write_all_at(&self.file, sectors, *offset)?;
@@ -131,10 +132,10 @@ impl Opened {
         Ok(held)
     }
 
-    /// Writes what is held past the kernel's cache, which waits for the disk.
-    fn write_held(&self) -> io::Result<()> {
-        let held = self.held.read().unwrap_or_else(PoisonError::into_inner);
-        let Some(Held { sectors, offset, written }) = &*held else { return Ok(()) };
+    /// Writes the pending sectors with direct I/O, which blocks.
+    fn write_pending(&self) -> io::Result<()> {
+        let held = self.pending.read().unwrap_or_else(PoisonError::into_inner);
+        let Some(PendingSectors { sectors, offset, written }) = &*held else { return Ok(()) };
         if !written.load(Ordering::Acquire) {
             if !self.write_direct(sectors, *offset)? {
                 FileExt::write_all_at(&self.file, sectors, *offset)?;
@@ -142,14 +143,14 @@ impl Opened {
             written.store(true, Ordering::Release);
         }
         drop(held);
-        let mut held = self.held.write().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.pending.write().unwrap_or_else(PoisonError::into_inner);
         drop(held.take_if(|held| held.written.load(Ordering::Acquire)));
         Ok(())
     }
 
     fn write_direct(&self, sectors: &[u8], offset: u64) -> io::Result<bool> {
         let Some(direct) = self.direct() else { return Ok(false) };
-        // They must begin at a multiple of their size in memory, too.
+        // Direct I/O also needs a sector-aligned buffer.
         let mut room = vec![0; sectors.len() + SECTOR];
         let from = room.as_ptr().align_offset(SECTOR);
         let Some(aligned) = room.get_mut(from..from.saturating_add(sectors.len())) else { return Ok(false) };
@@ -164,22 +165,22 @@ impl Opened {
     }
 }
 
-impl DiskFile for Opened {
+impl DiskFile for OpenFile {
     fn len(&self) -> io::Result<u64> {
         self.file.metadata().map(|metadata| metadata.len())
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let held = self.held.read().unwrap_or_else(PoisonError::into_inner);
+        let held = self.pending.read().unwrap_or_else(PoisonError::into_inner);
         FileExt::read_exact_at(&self.file, buffer, offset)?;
         if let Some(held) = &*held {
-            held.put_over(buffer, offset);
+            held.overlay(buffer, offset);
         }
         Ok(())
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        drop(self.let_go()?);
+        drop(self.release_pending()?);
         FileExt::write_all_at(&self.file, bytes, offset)
     }
 
@@ -187,8 +188,8 @@ impl DiskFile for Opened {
         if self.direct().is_none() {
             return Ok(false);
         }
-        let held = Held { sectors: sectors.to_vec(), offset, written: AtomicBool::new(false) };
-        *self.let_go()? = Some(held);
+        let held = PendingSectors { sectors: sectors.to_vec(), offset, written: AtomicBool::new(false) };
+        *self.release_pending()? = Some(held);
         Ok(true)
     }
 
@@ -199,19 +200,19 @@ impl DiskFile for Opened {
         }
         match fallocate(self.file.as_raw_fd(), FallocateFlags::empty(), offset, length) {
             Ok(()) => Ok(()),
-            // The slow way, for file systems that know no other.
+            // Fall back to writing zeros on file systems without `fallocate`.
             Err(Errno::EOPNOTSUPP | Errno::ENOSYS) => write_zeros(self, from, to),
             Err(errno) => Err(errno.into()),
         }
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.write_held()?;
+        self.write_pending()?;
         self.file.sync_data()
     }
 
     fn sync_all(&self) -> io::Result<()> {
-        self.write_held()?;
+        self.write_pending()?;
         self.file.sync_all()
     }
 }
@@ -230,7 +231,7 @@ mod tests {
         (named, file)
     }
 
-    /// Writes sectors of one byte, and the same into `expected`.
+    /// Fills sectors with `byte`, in both the file and `expected`.
     fn write(file: &dyn DiskFile, expected: &mut [u8], byte: u8, sectors: std::ops::Range<usize>) {
         let (from, upto) = (sectors.start * SECTOR, sectors.end * SECTOR);
         expected[from..upto].fill(byte);
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn sectors_are_read_before_they_are_written_and_give_way_to_later_ones() {
+    fn pending_sectors_are_readable_and_can_be_overwritten() {
         let (_named, file) = file();
         let mut expected = vec![0; 64 << 10];
         for (byte, first) in (1..).zip([0, 2, 3, 9, 9, 40]) {
@@ -259,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_writes_the_sectors_for_all_to_see() {
+    fn sync_writes_pending_sectors() {
         let (named, file) = file();
         let mut expected = vec![0; 64 << 10];
         for (byte, sync) in [(1, DiskFile::sync_data as fn(&dyn DiskFile) -> _), (2, DiskFile::sync_all)] {

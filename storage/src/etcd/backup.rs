@@ -1,8 +1,7 @@
-//! A backup in etcd's own format: what `etcdctl snapshot save` asks for, `snapshot status` verifies and `snapshot restore`
-//! turns into the data directory of an etcd.
+//! Snapshots in etcd's format, as used by `etcdctl snapshot save`, `snapshot status` and `snapshot restore`.
 //!
-//! It is a bbolt file with the buckets that etcd expects, followed by a SHA-256 of it. Written to an unnamed file in the
-//! data directory from pinned versions, so that writers do not wait, and streamed from there.
+//! A snapshot is a bbolt file with etcd's buckets, followed by its SHA-256. It is built from pinned versions, so
+//! writers do not wait, in an unlinked file in the data directory, and streamed from there.
 
 mod bolt;
 
@@ -24,16 +23,16 @@ use crate::types::{LeaseId, Revision};
 use super::wire;
 use bolt::{Bucket, Writer};
 
-/// Bytes of one message.
+/// The size of one response message, in bytes.
 const CHUNK: usize = 256 << 10;
-/// Versions that are collected while the state's lock is held.
+/// The number of versions collected per acquisition of the state lock.
 const STEP: usize = 4096;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("cannot write a backup")]
     Io(#[from] io::Error),
-    #[error("the task that writes a backup failed")]
+    #[error("the backup task failed")]
     Task(#[from] tokio::task::JoinError),
 }
 
@@ -42,12 +41,12 @@ pub(super) struct Backup {
     pub(super) revision: Revision,
     file: tokio::fs::File,
     left: u64,
-    /// Until it has been handed out.
+    /// `None` once the hash has been returned.
     hash: Option<Sha256>,
 }
 
 impl Backup {
-    /// The next bytes, and how many of the database follow them.
+    /// The next chunk, and the number of database bytes that remain after it.
     pub(super) async fn read(&mut self) -> Result<Option<(Bytes, u64)>, BackupError> {
         if self.left == 0 {
             return Ok(self.hash.take().map(|hash| (Bytes::copy_from_slice(&hash.finalize()), 0)));
@@ -109,7 +108,7 @@ fn collect(shared: &Shared) -> Content {
 }
 
 impl Content {
-    /// Takes versions of the keys that follow `after`. Returns the last key, or nothing at the end.
+    /// Collects the versions of the keys after `after`. Returns the last key, or `None` at the end.
     fn take(&mut self, mvcc: &Mvcc, after: Option<&Bytes>) -> Option<Bytes> {
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(after.as_ref()));
         let full = self.versions.len() + STEP;
@@ -128,7 +127,7 @@ fn write_file(shared: &Shared, dir: &Path, members: &[wire::Member]) -> io::Resu
     let content = collect(shared);
     let path = dir.join(format!("backup-{:016x}.tmp", rand::random::<u64>()));
     let file = File::options().read(true).write(true).create_new(true).open(&path)?;
-    // The file lives for as long as it is open.
+    // Unlink the file. It remains accessible while it is open.
     std::fs::remove_file(&path)?;
     let mut writer = Writer::new(file)?;
     let roots = vec![
@@ -147,12 +146,12 @@ fn write_file(shared: &Shared, dir: &Path, members: &[wire::Member]) -> io::Resu
     Ok((content.revision, file, size))
 }
 
-/// etcd's key of a change: its revision, and its place among those of that revision.
-fn revision_key(revision: Revision, place: u64, tombstone: bool) -> Vec<u8> {
+/// etcd's key for a change: its main revision and sub-revision.
+fn revision_key(revision: Revision, sub_revision: u64, tombstone: bool) -> Vec<u8> {
     let mut key = Vec::with_capacity(18);
     key.extend(revision.to_be_bytes());
     key.push(b'_');
-    key.extend(place.to_be_bytes());
+    key.extend(sub_revision.to_be_bytes());
     if tombstone {
         key.push(b't');
     }
@@ -161,9 +160,9 @@ fn revision_key(revision: Revision, place: u64, tombstone: bool) -> Vec<u8> {
 
 fn write_versions(writer: &mut Writer, content: &Content) -> io::Result<u64> {
     let mut bucket = Bucket::new();
-    let (mut revision, mut place) = (0, 0);
+    let (mut revision, mut sub_revision) = (0, 0);
     for (key, version) in &content.versions {
-        place = if version.mod_revision == revision { place + 1 } else { 0 };
+        sub_revision = if version.mod_revision == revision { sub_revision + 1 } else { 0 };
         revision = version.mod_revision;
         let mut kv = wire::KeyValue { key: key.clone(), ..Default::default() };
         if let Some(value) = &version.value {
@@ -173,13 +172,13 @@ fn write_versions(writer: &mut Writer, content: &Content) -> io::Result<u64> {
             kv.value = value.clone();
             kv.lease = version.lease;
         }
-        let name = revision_key(revision, place, version.value.is_none());
+        let name = revision_key(revision, sub_revision, version.value.is_none());
         bucket.add(writer, name, &kv.encode_to_vec())?;
     }
     bucket.finish(writer)
 }
 
-/// As etcd keeps a lease.
+/// A lease in etcd's storage format.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct StoredLease {
     #[prost(int64, tag = "1")]

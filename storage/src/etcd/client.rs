@@ -1,6 +1,6 @@
-//! A client of etcd's interface, over any byte stream: what tests and measurements speak to this endpoint and to an etcd
-//! alike.
+//! A minimal etcd client over any byte stream. Tests and benchmarks use it with both this endpoint and a real etcd.
 
+pub use crate::compat::in_etcd_client::*;
 use bytes::{Bytes, BytesMut};
 use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
@@ -17,7 +17,7 @@ pub enum CallError {
     Http(#[from] h2::Error),
     #[error("{message} (code {code})")]
     Status { code: u16, message: String },
-    #[error("the answer is malformed: {0}")]
+    #[error("malformed response: {0}")]
     Malformed(&'static str),
 }
 
@@ -30,19 +30,19 @@ pub struct Client {
 
 /// The sending half of a stream of messages.
 #[derive(Debug)]
-pub struct Asking {
+pub struct RequestStream {
     stream: SendStream<Bytes>,
 }
 
 /// The receiving half of a stream of messages.
 #[derive(Debug)]
-pub struct Answers {
+pub struct ResponseStream {
     body: RecvStream,
     buffer: BytesMut,
 }
 
 impl Client {
-    /// Shakes hands and drives the connection in a task of its own until the last clone is gone.
+    /// Performs the HTTP/2 handshake and drives the connection in a task until the last clone is dropped.
     pub async fn connect<T>(io: T) -> Result<Self, CallError>
     where
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -63,7 +63,7 @@ impl Client {
         Self { needs_leader: true, ..self.clone() }
     }
 
-    /// One message out, one in. `method` is like `KV/Range`.
+    /// Makes a unary call. `method` is like `KV/Range`.
     pub async fn call<A: Message + Default>(&self, method: &str, request: &impl Message) -> Result<A, CallError> {
         let (mut asking, answers) = self.begin(method).await?;
         asking.send(request, true)?;
@@ -73,8 +73,12 @@ impl Client {
         Ok(answer)
     }
 
-    /// Messages both ways; the first one is sent along.
-    pub async fn stream(&self, method: &str, first: &impl Message) -> Result<(Asking, Answers), CallError> {
+    /// Opens a bidirectional stream and sends its first message.
+    pub async fn stream(
+        &self,
+        method: &str,
+        first: &impl Message,
+    ) -> Result<(RequestStream, ResponseStream), CallError> {
         let (mut asking, answers) = self.begin(method).await?;
         asking.send(first, false)?;
         Ok((asking, answers.await?))
@@ -83,7 +87,7 @@ impl Client {
     async fn begin(
         &self,
         method: &str,
-    ) -> Result<(Asking, impl Future<Output = Result<Answers, CallError>> + use<>), CallError> {
+    ) -> Result<(RequestStream, impl Future<Output = Result<ResponseStream, CallError>> + use<>), CallError> {
         let mut request = Request::post(format!("http://etcd/etcdserverpb.{method}"))
             .header("content-type", "application/grpc")
             .header("te", "trailers");
@@ -96,13 +100,13 @@ impl Client {
         let answers = async move {
             let (head, body) = response.await?.into_parts();
             check(&head.headers)?;
-            Ok(Answers { body, buffer: BytesMut::new() })
+            Ok(ResponseStream { body, buffer: BytesMut::new() })
         };
-        Ok((Asking { stream }, answers))
+        Ok((RequestStream { stream }, answers))
     }
 }
 
-impl Asking {
+impl RequestStream {
     /// Sends a message, the last one if `end`.
     pub fn send(&mut self, message: &impl Message, end: bool) -> Result<(), CallError> {
         let framed = grpc::frame(message).map_err(|_| CallError::Malformed("request"))?;
@@ -110,8 +114,8 @@ impl Asking {
     }
 }
 
-impl Answers {
-    /// The next message; nothing at a good end.
+impl ResponseStream {
+    /// The next message, or `None` when the stream ends successfully.
     pub async fn next<A: Message + Default>(&mut self) -> Result<Option<A>, CallError> {
         loop {
             if let Some(message) =

@@ -1,7 +1,7 @@
-//! The Cluster and Auth services.
+//! etcd's Cluster and Auth services.
 //!
-//! A member comes by the executable's own command, which knows what etcd's message cannot say: the token, and the new
-//! member's identity. There are no users: certificates decide who may connect at all.
+//! MemberAdd is not supported: a server joins with `rk server`, which has the token and the new member's identity.
+//! There are no users; client certificates control access.
 
 use std::collections::HashMap;
 use std::sync::PoisonError;
@@ -14,7 +14,7 @@ use super::serve::Call;
 use super::status::{Code, Status};
 use super::{Endpoint, wire};
 
-/// The `HOST:PORT` of a URL, as a member's transport has it.
+/// The `HOST:PORT` of a URL, in the form that the peer transport uses.
 fn address(url: &str) -> Option<&str> {
     let (scheme, address) = url.split_once("://")?;
     let (host, port) = address.rsplit_once(':')?;
@@ -81,7 +81,7 @@ impl Endpoint {
         Ok(self.all_members().await)
     }
 
-    /// Where clients reach the others. They are asked, all at once; of those that do not answer it is what they said last.
+    /// Queries the other members' client URLs concurrently. Uses the last known URLs for members that do not respond.
     async fn client_urls(&self, members: &[MemberStatus]) -> HashMap<MemberId, Vec<String>> {
         let mut asked = JoinSet::new();
         for id in members.iter().map(|member| member.id).filter(|id| *id != self.store().node_id()) {
@@ -128,7 +128,9 @@ impl Endpoint {
             "Authenticate" | "AuthDisable" => {
                 call.refuse(&Status::new(Code::FailedPrecondition, "etcdserver: authentication is not enabled"));
             }
-            _ => call.refuse(&Status::unimplemented("there are no users and roles: client certificates decide")),
+            _ => call.refuse(&Status::unimplemented(
+                "users and roles are not supported: access is controlled by client certificates",
+            )),
         }
     }
 }
@@ -138,7 +140,7 @@ mod tests {
     use super::address;
 
     #[test]
-    fn a_member_is_reached_at_a_host_and_a_port() {
+    fn parses_host_and_port_of_peer_url() {
         assert_eq!(address("https://10.0.0.1:6443"), Some("10.0.0.1:6443"));
         assert_eq!(address("http://[fd00::1]:2380"), Some("[fd00::1]:2380"));
         for bad in

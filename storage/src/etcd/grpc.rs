@@ -1,8 +1,8 @@
-//! gRPC over HTTP/2 streams: framed messages in, framed messages and a status in the trailers out.
+//! gRPC message framing over HTTP/2 streams.
 //!
-//! Invariants: no message above [`MAX_MESSAGE`] is buffered, and large ones only as far as [`Limits`] has room; answers
-//! are sent as fast as the client takes them and no faster; what cannot be decoded is answered with a status, never with
-//! a broken connection.
+//! Invariants: no message larger than [`MAX_MESSAGE`] is buffered, and large messages are buffered only within
+//! [`Limits`]. Responses respect the client's flow control. An undecodable request gets an error status and does not
+//! close the connection.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -16,63 +16,65 @@ use super::http2::streams::{Body, Respond};
 use super::limits::{Limits, SMALL};
 use super::status::{Code, Status};
 
-/// Longest message that is taken from a client: the store's largest transaction, and room for what frames it.
+/// The maximum request size: the store's largest transaction plus encoding overhead.
 pub const MAX_MESSAGE: usize = crate::request::MAX_TXN_BYTES + (512 << 10);
-/// Longest message on a stream of messages, which has two keys at the most.
+/// The maximum size of a streamed request, which holds at most two keys.
 const MAX_STREAMED: usize = 64 << 10;
-/// Answers above this size take a millisecond or so to be written.
+/// Encoding a response above this size takes about a millisecond.
 const LONG: usize = 1 << 20;
 /// The flag and the length before each message.
 pub(super) const PREFIX: usize = 5;
-/// The client has gone away; there is nobody left to answer.
+/// The client has disconnected or cancelled the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Gone;
+pub(super) struct Disconnected;
 
-/// Messages of the client.
+/// The stream of messages from the client.
 pub(super) struct Inbound {
     body: Body,
     buffer: BytesMut,
     max: usize,
     limits: Arc<Limits>,
-    /// Of the message that is coming in.
-    room: Option<OwnedSemaphorePermit>,
+    /// The memory reserved for the message that is being received.
+    memory_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Inbound {
     pub(super) fn new(body: Body, limits: Arc<Limits>) -> Self {
-        Self { body, buffer: BytesMut::new(), max: MAX_MESSAGE, limits, room: None }
+        Self { body, buffer: BytesMut::new(), max: MAX_MESSAGE, limits, memory_permit: None }
     }
 
-    /// Messages are short from now on.
+    /// Applies the smaller size limit for streamed requests.
     pub(super) fn streamed(&mut self) {
         self.max = MAX_STREAMED;
     }
 
-    /// The next message, or nothing at the end of the stream. Cancel-safe.
+    /// The next message, or `None` at the end of the stream. Cancel-safe.
     pub(super) async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         loop {
             if let Some(message) = take(&mut self.buffer, self.max)? {
                 let decoded = decode(&message);
-                self.room = None;
+                self.memory_permit = None;
                 return decoded.map(Some);
             }
-            if self.room.is_none()
+            if self.memory_permit.is_none()
                 && let Some(length) = announced(&self.buffer)
             {
-                self.room = self.limits.incoming(length).await;
+                self.memory_permit = self.limits.incoming(length).await;
                 self.buffer.reserve(PREFIX + length - self.buffer.len());
             }
             match poll_fn(|cx| self.body.poll(cx)).await {
                 Some(Ok(piece)) if self.buffer.is_empty() => self.buffer = piece,
                 Some(Ok(piece)) => self.buffer.extend_from_slice(&piece),
-                Some(Err(Gone)) => return Err(Status::new(Code::Unavailable, "the client has given up")),
+                Some(Err(Disconnected)) => {
+                    return Err(Status::new(Code::Unavailable, "the client cancelled the request"));
+                }
                 None if self.buffer.is_empty() => return Ok(None),
                 None => return Err(Status::new(Code::Internal, "the stream ends within a message")),
             }
         }
     }
 
-    /// The only message of a call that has one.
+    /// Reads the single message of a unary call.
     pub(super) async fn only<M: Message + Default>(&mut self) -> Result<M, Status> {
         let missing = || Status::new(Code::Internal, "the request has no message");
         let message = self.next().await?.ok_or_else(missing)?;
@@ -83,7 +85,7 @@ impl Inbound {
     }
 }
 
-/// The only message of a call, if this is all that the client has to say, the message is short, and `wanted`.
+/// Decodes a unary request if `framed` is exactly one small message and `wanted` accepts it.
 pub(super) fn whole<M: Message + Default>(framed: &[u8], wanted: impl FnOnce(&M) -> bool) -> Option<Result<M, Status>> {
     let Ok(Some((message, []))) = split(framed, SMALL) else { return None };
     match decode(message) {
@@ -94,7 +96,7 @@ pub(super) fn whole<M: Message + Default>(framed: &[u8], wanted: impl FnOnce(&M)
 
 type Cut<'a> = (&'a [u8], &'a [u8]);
 
-/// Length of the message whose prefix is there.
+/// The length of the next message, if its prefix has arrived.
 fn announced(buffer: &BytesMut) -> Option<usize> {
     let (prefix, _) = buffer.split_first_chunk::<PREFIX>()?;
     let [_, length @ ..] = *prefix;
@@ -106,7 +108,7 @@ fn decode<M: Message + Default>(message: &[u8]) -> Result<M, Status> {
         .map_err(|error| Status::new(Code::Internal, format!("grpc: error unmarshalling request: {error}")))
 }
 
-/// The message at the front, if it is there, and what follows it.
+/// Splits off the first message, if it is complete.
 fn split(buffer: &[u8], max: usize) -> Result<Option<Cut<'_>>, Status> {
     let Some((prefix, rest)) = buffer.split_first_chunk::<PREFIX>() else { return Ok(None) };
     let [flag, length @ ..] = *prefix;
@@ -121,7 +123,7 @@ fn split(buffer: &[u8], max: usize) -> Result<Option<Cut<'_>>, Status> {
     Ok(rest.split_at_checked(length))
 }
 
-/// Cuts one message off the front, if it is there. A client takes any length: it has asked for what it gets.
+/// Removes the first message from `buffer`, if it is complete. Clients pass no real limit.
 pub(super) fn take(buffer: &mut BytesMut, max: usize) -> Result<Option<Bytes>, Status> {
     let Some(length) = split(buffer, max)?.map(|(message, _)| message.len()) else { return Ok(None) };
     let mut message = buffer.split_to(PREFIX + length);
@@ -135,33 +137,33 @@ pub(super) fn frame(message: &impl Message) -> Result<Bytes, Status> {
     Ok(framed.freeze())
 }
 
-/// Puts a message with its prefix behind others.
+/// Appends a message with its prefix.
 pub(super) fn write(framed: &mut BytesMut, message: &impl Message) -> Result<(), Status> {
     let length = message.encoded_len();
     if u32::try_from(length).is_err() {
-        return Err(Status::new(Code::ResourceExhausted, "the answer is too large"));
+        return Err(Status::new(Code::ResourceExhausted, "the response is too large"));
     }
     framed.reserve(PREFIX + length);
     put(framed, message, length);
     Ok(())
 }
 
-/// The same for a message whose length is known and fits.
+/// Like [`write()`], for a message whose length is known and within the limit.
 pub(super) fn put(framed: &mut BytesMut, message: &impl Message, length: usize) {
     framed.put_u8(0);
     framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     message.encode_raw(framed);
 }
 
-/// Does what may take long where nobody else waits for it: not on the store's thread.
-pub(super) async fn apart<T: Send + 'static>(
+/// Runs slow work on the blocking pool, off the store's thread.
+pub(super) async fn offload<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|_| Err(Status::new(Code::Internal, "a panic while the request was served")))
+    done.unwrap_or_else(|_| Err(Status::new(Code::Internal, "the request handler panicked")))
 }
 
-/// Answers with one message, or with what went wrong. Waits for as long as the client does not take a large one.
+/// Sends a unary response or an error status. A large response waits for the client's flow control.
 pub(super) async fn answer<M: Message + 'static>(respond: Respond, outcome: Result<M, Status>, limits: &Limits) {
     let message = match outcome {
         Ok(message) => message,
@@ -172,7 +174,7 @@ pub(super) async fn answer<M: Message + 'static>(respond: Respond, outcome: Resu
         return respond.answer(&message);
     }
     let _room = limits.outgoing(size).await;
-    let framed = if size <= LONG { frame(&message) } else { apart(move || frame(&message)).await };
+    let framed = if size <= LONG { frame(&message) } else { offload(move || frame(&message)).await };
     let framed = match framed {
         Ok(framed) => framed,
         Err(status) => return respond.refuse(&status),
@@ -183,29 +185,29 @@ pub(super) async fn answer<M: Message + 'static>(respond: Respond, outcome: Resu
     }
 }
 
-/// A stream of answers.
+/// A response stream.
 pub(super) struct Outbound {
     respond: Respond,
 }
 
 impl Outbound {
-    pub(super) fn open(respond: Respond) -> Result<Self, Gone> {
+    pub(super) fn open(respond: Respond) -> Result<Self, Disconnected> {
         respond.begin()?;
         Ok(Self { respond })
     }
 
-    /// Sends one message; waits for as long as the client does not take it.
-    pub(super) async fn send(&mut self, message: &impl Message) -> Result<(), Gone> {
-        self.push(frame(message).map_err(|_| Gone)?).await
+    /// Sends one message, waiting for flow control if the client is not reading.
+    pub(super) async fn send(&mut self, message: &impl Message) -> Result<(), Disconnected> {
+        self.push(frame(message).map_err(|_| Disconnected)?).await
     }
 
-    /// Sends messages with their prefixes.
-    pub(super) async fn push(&mut self, mut framed: Bytes) -> Result<(), Gone> {
+    /// Sends messages that are already framed.
+    pub(super) async fn push(&mut self, mut framed: Bytes) -> Result<(), Disconnected> {
         poll_fn(|cx| self.respond.poll_send(cx, &mut framed)).await
     }
 
-    /// Waits until the client gives the call up.
-    pub(super) async fn gone(&mut self) -> Gone {
+    /// Waits until the client cancels the call.
+    pub(super) async fn gone(&mut self) -> Disconnected {
         poll_fn(|cx| self.respond.poll_gone(cx)).await
     }
 
@@ -214,7 +216,7 @@ impl Outbound {
     }
 }
 
-/// The time a client gives a call: at most eight digits and a unit.
+/// Parses a `grpc-timeout` header: at most eight digits and a unit.
 pub(super) fn timeout(value: &[u8]) -> Result<Option<Duration>, Status> {
     let malformed = || Status::new(Code::Internal, "malformed grpc-timeout");
     let text = std::str::from_utf8(value).map_err(|_| malformed())?;
@@ -239,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_taken_once_it_is_whole() {
+    fn takes_message_once_complete() {
         let message = super::super::wire::PutRequest { key: b"k".to_vec(), ..Default::default() };
         let framed = frame(&message).unwrap();
         let mut buffer = BytesMut::new();
@@ -254,14 +256,14 @@ mod tests {
     }
 
     #[test]
-    fn compression_and_size_are_refused_by_the_prefix_alone() {
+    fn rejects_compressed_and_oversized_messages_by_prefix() {
         let refused = |bytes: &[u8]| take(&mut BytesMut::from(bytes), MAX_MESSAGE).unwrap_err().code;
         assert_eq!(refused(&[1, 0, 0, 0, 1]), Code::Unimplemented);
         assert_eq!(refused(&[0, 0xff, 0, 0, 0]), Code::ResourceExhausted);
     }
 
     #[test]
-    fn timeouts_have_units() {
+    fn parses_timeout_units() {
         let of = |text: &str| timeout(text.as_bytes());
         assert_eq!(of("5S"), Ok(Some(Duration::from_secs(5))));
         assert_eq!(of("99999999H"), Ok(Some(Duration::from_secs(99_999_999 * 3600))));

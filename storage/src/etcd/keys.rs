@@ -6,12 +6,12 @@ use super::serve::Call;
 use super::status::{Code, Status};
 use super::{Endpoint, grpc, range, txn, wire};
 
-/// Whether the answer may have more than a value.
+/// Whether the response may hold more than one value.
 pub(super) fn may_be_large(request: &wire::DeleteRangeRequest) -> bool {
     request.prev_kv && !request.range_end.is_empty()
 }
 
-/// What a transaction of one operation came to.
+/// The result of a single-operation transaction.
 fn only(response: TxnResponse) -> Result<OpResult, Status> {
     response.results.into_iter().next().ok_or_else(|| Status::new(Code::Internal, "an operation without a result"))
 }
@@ -29,7 +29,7 @@ pub(super) fn delete_answer(response: TxnResponse, endpoint: &Endpoint) -> Resul
     Ok(txn::delete_response(deleted, prev, header))
 }
 
-pub(super) fn txn_answer(response: TxnResponse, forms: &txn::Forms, endpoint: &Endpoint) -> wire::TxnResponse {
+pub(super) fn txn_answer(response: TxnResponse, forms: &txn::TxnFormat, endpoint: &Endpoint) -> wire::TxnResponse {
     let header = endpoint.header(response.revision);
     forms.write(response, header)
 }
@@ -37,10 +37,10 @@ pub(super) fn txn_answer(response: TxnResponse, forms: &txn::Forms, endpoint: &E
 impl Endpoint {
     pub(super) async fn keys(&self, method: &str, call: Call) {
         match method {
-            "Range" => call.in_turn(range::may_be_large, async |request| self.range(request).await).await,
+            "Range" => call.unary_limited(range::may_be_large, async |request| self.range(request).await).await,
             "Put" => call.unary(async |request| self.put(request).await).await,
-            "DeleteRange" => call.in_turn(may_be_large, async |request| self.delete_range(request).await).await,
-            "Txn" => call.in_turn(txn::may_be_large, async |request| self.txn(request).await).await,
+            "DeleteRange" => call.unary_limited(may_be_large, async |request| self.delete_range(request).await).await,
+            "Txn" => call.unary_limited(txn::may_be_large, async |request| self.txn(request).await).await,
             "Compact" => call.unary(async |request| self.compact(request).await).await,
             _ => call.unknown(method),
         }
@@ -58,31 +58,31 @@ impl Endpoint {
             let header = endpoint.header(response.revision);
             Ok(wire::RangeResponse { header: Some(header), ..shape.apply(response) })
         };
-        // Even of a few keys of a range all others are counted.
-        if single { work() } else { grpc::apart(work).await }
+        // A range with a limit still counts all its keys.
+        if single { work() } else { grpc::offload(work).await }
     }
 
-    /// One operation as a transaction of its own.
-    async fn one(&self, op: Op) -> Result<TxnResponse, Status> {
-        self.wrote(self.store().txn(Txn { success: vec![op], ..Txn::default() }).await)
+    /// Runs one operation as a transaction.
+    async fn run_single_op(&self, op: Op) -> Result<TxnResponse, Status> {
+        self.record_write_result(self.store().txn(Txn { success: vec![op], ..Txn::default() }).await)
     }
 
     async fn put(&self, request: wire::PutRequest) -> Result<wire::PutResponse, Status> {
-        put_answer(self.one(txn::put(request)?).await?, self)
+        put_answer(self.run_single_op(txn::put(request)?).await?, self)
     }
 
     async fn delete_range(&self, request: wire::DeleteRangeRequest) -> Result<wire::DeleteRangeResponse, Status> {
-        delete_answer(self.one(txn::delete(request)?).await?, self)
+        delete_answer(self.run_single_op(txn::delete(request)?).await?, self)
     }
 
     async fn txn(&self, request: wire::TxnRequest) -> Result<wire::TxnResponse, Status> {
         let (txn, forms) = txn::split(request)?;
-        Ok(txn_answer(self.wrote(self.store().txn(txn).await)?, &forms, self))
+        Ok(txn_answer(self.record_write_result(self.store().txn(txn).await)?, &forms, self))
     }
 
     async fn compact(&self, request: wire::CompactionRequest) -> Result<wire::HeaderOnly, Status> {
         let revision = u64::try_from(request.revision).unwrap_or(0);
-        // To the store a second compaction at the same revision is done already; etcd refuses it.
+        // The store treats a repeated compaction as a no-op, but etcd rejects it.
         if revision <= self.store().compacted() {
             return Err(Status::compacted());
         }

@@ -1,6 +1,6 @@
-//! Clients that ask for a leader (`hasleader` in a call's metadata, which kube-apiserver sends with every watch): their
-//! calls are refused while this member is in touch with none, and their streams are ended when that lasts, so that they
-//! go on at another member.
+//! Support for the `hasleader` request metadata, which kube-apiserver sends with every watch. Such calls are rejected
+//! while no leader is reachable, and such streams are closed if that persists, so that the client moves to another
+//! member.
 
 use std::sync::Weak;
 
@@ -17,7 +17,7 @@ pub(super) fn no_leader() -> Status {
 }
 
 impl Endpoint {
-    /// Returns once no leader has been heard of for a while.
+    /// Returns once no leader has been reachable for some time.
     pub(super) async fn leaderless(&self) -> Status {
         let mut leaderless = self.inner.leaderless.subscribe();
         loop {
@@ -27,7 +27,7 @@ impl Endpoint {
             if self.store().reachable_leader().is_none() {
                 return no_leader();
             }
-            // There is one again, which is yet to be told.
+            // There is a leader again, but the flag has not been updated yet.
             if leaderless.changed().await.is_err() {
                 return Status::stopped();
             }
@@ -35,9 +35,9 @@ impl Endpoint {
     }
 }
 
-/// Keeps [`Inner::leaderless`] true to the facts. Sleeps without a timer while there are no other members, and ends with
-/// the endpoint or its store.
-pub(super) async fn watch_over(inner: Weak<Inner>, mut metrics: watch::Receiver<RaftServerMetrics<u64, Member>>) {
+/// Keeps [`Inner::leaderless`] up to date. Uses no timer while there are no other members, and ends with the endpoint
+/// or its store.
+pub(super) async fn track_leader(inner: Weak<Inner>, mut metrics: watch::Receiver<RaftServerMetrics<u64, Member>>) {
     let mut lost: Option<Instant> = None;
     loop {
         metrics.borrow_and_update();

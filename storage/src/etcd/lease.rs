@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::error::StoreError;
 
-use super::grpc::{Gone, Inbound, Outbound};
+use super::grpc::{Disconnected, Inbound, Outbound};
 use super::serve::Call;
 use super::status::{Code, Status};
 use super::{Endpoint, wire};
@@ -31,7 +31,7 @@ impl Endpoint {
             return Err(Status::new(Code::OutOfRange, "etcdserver: too large lease TTL"));
         }
         let ttl = Duration::from_secs(u64::try_from(request.ttl).unwrap_or(0));
-        let granted = self.wrote(self.store().lease_grant(request.id, ttl).await)?;
+        let granted = self.record_write_result(self.store().lease_grant(request.id, ttl).await)?;
         let ttl = seconds(granted.ttl);
         Ok(wire::LeaseGrantResponse { header: Some(self.header_now()), id: granted.id, ttl, error: String::new() })
     }
@@ -41,8 +41,8 @@ impl Endpoint {
         Ok(wire::HeaderOnly { header: Some(self.header_now()) })
     }
 
-    /// A lease that is gone is renewed to 0 seconds, which is how etcd says so.
-    async fn keep_alive(&self, inbound: &mut Inbound, outbound: &mut Outbound) -> Result<Status, Gone> {
+    /// As in etcd, renewing an unknown lease returns a TTL of 0.
+    async fn keep_alive(&self, inbound: &mut Inbound, outbound: &mut Outbound) -> Result<Status, Disconnected> {
         loop {
             let request: wire::LeaseIdRequest = match inbound.next().await {
                 Ok(Some(request)) => request,

@@ -1,8 +1,7 @@
-//! What one connection may have in memory here: a client that sends half of its messages, or reads none of its answers,
-//! stalls itself and nobody else.
+//! Per-connection memory limits. A client that sends incomplete messages or reads no responses blocks only itself.
 //!
-//! HTTP/2's windows bound what has arrived and is not taken yet ([`STREAM_WINDOW`] a call). Large messages and answers
-//! are counted here, and reads that may be large take turns.
+//! HTTP/2 flow control bounds unread input ([`STREAM_WINDOW`] per call). This module bounds large requests and
+//! responses, and the number of concurrent large reads.
 
 use std::sync::Arc;
 
@@ -12,15 +11,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub const MAX_CALLS: u32 = 2048;
 /// Watches of one connection, over all its streams.
 pub const MAX_WATCHES: usize = 131_072;
-/// Reads of more than one key that one connection may have under way; more wait.
+/// The maximum number of concurrent multi-key reads per connection. Further reads wait.
 pub const MAX_READERS: usize = 32;
-/// What a client may send on one call before it is taken. As small as it may be: it is a client's to fill, on every call.
+/// The receive window per call. It is small because a client can fill it on every call.
 pub(super) const STREAM_WINDOW: u32 = 64 << 10;
-/// Calls that wait for their turn must not keep others from being read.
+/// Large enough that waiting calls never block the others.
 pub(super) const CONNECTION_WINDOW: u32 = MAX_CALLS * STREAM_WINDOW;
-/// Messages and answers up to this size are not counted.
+/// Requests and responses up to this size are not counted.
 pub(super) const SMALL: usize = 16 << 10;
-/// Bytes of large messages that are coming in, and of large answers that are going out.
+/// The budget for large requests, and separately for large responses.
 const BYTES: usize = 64 << 20;
 const UNIT: usize = 1 << 10;
 
@@ -44,30 +43,30 @@ impl Default for Limits {
     }
 }
 
-/// Room for so many bytes; for more than there can ever be, all of it.
-async fn room(of: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
+/// Reserves `bytes` of the budget, or the whole budget if `bytes` exceeds it.
+async fn reserve(of: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
     if bytes <= SMALL {
         return None;
     }
     let units = u32::try_from((bytes / UNIT).min(BYTES / UNIT)).unwrap_or(u32::MAX);
-    // Never closed.
+    // The semaphore is never closed.
     of.clone().acquire_many_owned(units).await.ok()
 }
 
 impl Limits {
     pub(super) async fn incoming(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        room(&self.incoming, bytes).await
+        reserve(&self.incoming, bytes).await
     }
 
     pub(super) async fn outgoing(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        room(&self.outgoing, bytes).await
+        reserve(&self.outgoing, bytes).await
     }
 
     pub(super) async fn reading(&self) -> Option<OwnedSemaphorePermit> {
         self.readers.clone().acquire_owned().await.ok()
     }
 
-    /// Nothing when there are too many.
+    /// Returns `None` if the connection has too many watches.
     pub(super) fn watch(&self) -> Option<OwnedSemaphorePermit> {
         self.watches.clone().try_acquire_owned().ok()
     }
@@ -78,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watches_of_a_connection_are_counted_and_given_back() {
+    fn watch_permits_are_limited_and_released() {
         let limits = Limits::default();
         let mut held: Vec<_> = (0..MAX_WATCHES).map(|_| limits.watch().expect("there is room")).collect();
         assert!(limits.watch().is_none());
@@ -87,7 +86,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_larger_than_all_the_room_takes_all_of_it() {
+    async fn oversized_message_takes_the_whole_budget() {
         let limits = Limits::default();
         assert!(limits.outgoing(SMALL).await.is_none());
         let all = limits.outgoing(10 * BYTES).await.expect("room");

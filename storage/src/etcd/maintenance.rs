@@ -2,7 +2,7 @@
 
 use crate::members::{MemberError, MemberStatus, Role};
 
-use super::grpc::{Gone, Inbound, Outbound};
+use super::grpc::{Disconnected, Inbound, Outbound};
 use super::serve::Call;
 use super::status::{Code, Status};
 use super::{Endpoint, VERSION, backup, wire};
@@ -18,7 +18,7 @@ impl Endpoint {
             }
             "Alarm" => call.unary(async |request| self.alarm(request).await).await,
             "MoveLeader" => call.unary(async |request| self.move_leader(request).await).await,
-            // Memory of superseded versions is freed as it becomes free, and files are rewritten by snapshots.
+            // There is nothing to defragment: memory is freed after compaction, and snapshots rewrite the files.
             "Defragment" => {
                 call.unary(async |_: wire::Empty| {
                     self.store().purge().await;
@@ -26,7 +26,9 @@ impl Endpoint {
                 })
                 .await;
             }
-            "Downgrade" => call.refuse(&Status::unimplemented("this is not etcd: there is nothing to downgrade")),
+            "Downgrade" => {
+                call.refuse(&Status::unimplemented("downgrade is not supported: this endpoint is rk's store, not etcd"))
+            }
             _ => call.unknown(method),
         }
     }
@@ -81,7 +83,7 @@ impl Endpoint {
         Ok(wire::HeaderOnly { header: Some(self.header_now()) })
     }
 
-    async fn snapshot(&self, inbound: &mut Inbound, outbound: &mut Outbound) -> Result<Status, Gone> {
+    async fn snapshot(&self, inbound: &mut Inbound, outbound: &mut Outbound) -> Result<Status, Disconnected> {
         if let Err(status) = inbound.only::<wire::Empty>().await {
             return Ok(status);
         }

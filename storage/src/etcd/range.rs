@@ -1,4 +1,4 @@
-//! Ranges as etcd has them: what the store reads, and the filters and orders that only etcd knows, applied to its answer.
+//! etcd range requests: the store reads the range, and etcd's filters and sort orders are applied to the result.
 
 use std::cmp::Ordering;
 
@@ -7,7 +7,7 @@ use crate::types::{self, Bytes, KeyValue};
 use super::status::Status;
 use super::wire::{self, SortOrder, SortTarget};
 
-/// The end of a range in the store's terms: none for a single key, empty for no bound.
+/// Converts `range_end` for the store: `None` for a single key, empty for no upper bound.
 pub(super) fn end(range_end: Vec<u8>) -> Option<Bytes> {
     match range_end.as_slice() {
         [] => None,
@@ -16,18 +16,18 @@ pub(super) fn end(range_end: Vec<u8>) -> Option<Bytes> {
     }
 }
 
-/// Whether an answer may have more than one key's value.
+/// Whether the response may hold more than one value.
 pub(super) fn may_be_large(request: &wire::RangeRequest) -> bool {
     !request.range_end.is_empty() && !request.count_only
 }
 
-/// What is done to the store's answer.
+/// Filtering, sorting and truncation to apply to the store's result.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Shape {
+pub(super) struct RangeOptions {
     mod_revisions: (u64, u64),
     create_revisions: (u64, u64),
     sort: Option<(SortTarget, SortOrder)>,
-    /// When the store must not apply it, since something else comes before it.
+    /// The limit, if it must be applied after filtering or sorting.
     limit: usize,
     keys_only: bool,
 }
@@ -38,7 +38,7 @@ fn bounds(min: i64, max: i64) -> (u64, u64) {
 }
 
 /// Splits a request into the store's part and the rest.
-pub(super) fn split(request: wire::RangeRequest) -> Result<(types::RangeRequest, Shape), Status> {
+pub(super) fn split(request: wire::RangeRequest) -> Result<(types::RangeRequest, RangeOptions), Status> {
     if request.key.is_empty() {
         return Err(Status::empty_key());
     }
@@ -65,7 +65,7 @@ pub(super) fn split(request: wire::RangeRequest) -> Result<(types::RangeRequest,
         keys_only: request.keys_only && !shaped,
     };
     let limit = if shaped { limit } else { 0 };
-    Ok((read, Shape { mod_revisions, create_revisions, sort, limit, keys_only: request.keys_only }))
+    Ok((read, RangeOptions { mod_revisions, create_revisions, sort, limit, keys_only: request.keys_only }))
 }
 
 fn order(target: SortTarget, one: &KeyValue, other: &KeyValue) -> Ordering {
@@ -78,19 +78,19 @@ fn order(target: SortTarget, one: &KeyValue, other: &KeyValue) -> Ordering {
     }
 }
 
-impl Shape {
-    /// Leaves the store's answer as it is.
+impl RangeOptions {
+    /// Leaves the store's result unchanged.
     pub(super) const PLAIN: Self =
         Self { mod_revisions: (0, u64::MAX), create_revisions: (0, u64::MAX), sort: None, limit: 0, keys_only: false };
 
-    /// Filters, sorts and cuts; the count stays that of the whole range, as etcd has it.
+    /// Filters, sorts and truncates. As in etcd, `count` still covers the whole range.
     pub(super) fn apply(&self, mut response: types::RangeResponse) -> wire::RangeResponse {
         let within = |(min, max): (u64, u64), revision: u64| (min..=max).contains(&revision);
         response.kvs.retain(|kv| {
             within(self.mod_revisions, kv.mod_revision) && within(self.create_revisions, kv.create_revision)
         });
         if let Some((target, direction)) = self.sort {
-            // Both ways stable: equal ones stay in the order of their keys.
+            // The sort is stable in both directions: equal items stay in key order.
             match direction {
                 SortOrder::Descend => response.kvs.sort_by(|one, other| order(target, other, one)),
                 SortOrder::None | SortOrder::Ascend => response.kvs.sort_by(|one, other| order(target, one, other)),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn every_order_is_known_both_ways() {
+    fn sorts_by_every_target_in_both_directions() {
         let sorted = |target: SortTarget, order: SortOrder| {
             let found = shaped(|request| (request.sort_target, request.sort_order) = (target as i32, order as i32));
             found.0.concat()
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_come_before_the_limit_and_leave_the_count() {
+    fn filters_apply_before_the_limit_and_do_not_change_the_count() {
         let found = shaped(|request| {
             request.min_mod_revision = 5;
             request.max_create_revision = 5;
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_store_limits_what_needs_no_shaping() {
+    fn store_applies_limit_when_there_is_no_filter_or_sort() {
         let request = wire::RangeRequest { key: vec![1], limit: 7, keys_only: true, ..Default::default() };
         let (read, _) = split(request.clone()).unwrap();
         assert_eq!((read.limit, read.keys_only), (7, true));

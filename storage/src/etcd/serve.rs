@@ -1,4 +1,4 @@
-//! One client's connection: reads and writes the socket, answers writes, and hands all other calls to tasks of their own.
+//! The connection task: does the socket I/O, handles simple writes itself, and spawns a task for every other call.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,25 +12,25 @@ use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::grpc::{self, Gone, Inbound, Outbound};
+use super::fast_path::{FastPathResult, Writes};
+use super::grpc::{self, Disconnected, Inbound, Outbound};
+use super::http_endpoints::{self, Page};
 use super::http2::Violation;
-use super::http2::receive::{self, Begun, Head, Method, Receiver};
+use super::http2::receive::{self, Head, Method, NewRequest, Receiver};
 use super::http2::streams::{Respond, Shared};
 use super::limits::Limits;
-use super::pages::{self, Page};
-use super::short::{Taken, Writes};
 use super::status::{Code, Status};
 use super::{Endpoint, leader};
 
-const HANDSHAKE: Duration = Duration::from_secs(10);
-/// For a client that has broken the protocol to hear of it.
-const FAREWELL: Duration = Duration::from_secs(1);
-/// Bytes that are read at a time.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for sending GOAWAY after a protocol error.
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The read buffer size.
 const READ: usize = 32 << 10;
-/// For the one message of a call to come in.
-const REQUEST: Duration = Duration::from_secs(60);
+/// The timeout for receiving the message of a unary call.
+const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why a connection ended other than by the client's wish.
+/// Why a connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("the client did not speak HTTP/2 in time")]
@@ -47,36 +47,38 @@ pub(super) struct Call {
     pub(super) limits: Arc<Limits>,
     respond: Respond,
     pub(super) deadline: Option<Instant>,
-    /// For an endpoint whose calls of this kind end with the leader.
+    /// Set if the call must end when there is no leader.
     leaderless: Option<Endpoint>,
 }
 
-/// What a call is answered whose headers are enough.
-enum Early {
+/// A response that is determined by the request headers alone.
+enum EarlyResponse {
     Page(Page),
     Http(u16),
     Grpc(Status),
 }
 
-/// A client's connection, and what belongs to it.
+/// The state of a client connection.
 struct Connection<'a, T> {
     endpoint: &'a Endpoint,
     io: T,
     receiver: Receiver,
     streams: Shared,
-    /// What has come in of a frame that is not whole.
+    /// The bytes of an incomplete frame.
     input: BytesMut,
     writes: Writes,
     limits: Arc<Limits>,
 }
 
 impl Endpoint {
-    /// Serves one client until it goes.
+    /// Serves one connection until the client closes it.
     pub async fn serve<T>(&self, io: T) -> Result<(), ServeError>
     where
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let begun = timeout(HANDSHAKE, pages::Begun::of(io)).await.map_err(|_| ServeError::Slow)??;
+        let begun = timeout(HANDSHAKE_TIMEOUT, http_endpoints::PeekedStream::peek(io))
+            .await
+            .map_err(|_| ServeError::Slow)??;
         if !begun.is_http2() {
             return Ok(self.serve_http1(begun).await?);
         }
@@ -92,8 +94,8 @@ impl Endpoint {
         let served = connection.run().await;
         if let Err(ServeError::Http(violation)) = &served {
             connection.streams.lock().end_with(violation.reason);
-            // It may not listen.
-            drop(timeout(FAREWELL, poll_fn(|cx| connection.send(cx))).await);
+            // The client may not be reading.
+            drop(timeout(GOAWAY_TIMEOUT, poll_fn(|cx| connection.send(cx))).await);
         }
         served
     }
@@ -102,21 +104,21 @@ impl Endpoint {
 impl<T: AsyncRead + AsyncWrite + Unpin> Connection<'_, T> {
     async fn run(&mut self) -> Result<(), ServeError> {
         receive::greet(&mut self.streams.lock());
-        let deadline = Instant::now() + HANDSHAKE;
+        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
         while !self.receiver.is_greeted() {
-            let news = timeout_at(deadline, poll_fn(|cx| self.news(cx))).await;
+            let news = timeout_at(deadline, poll_fn(|cx| self.poll_events(cx))).await;
             if !news.map_err(|_| ServeError::Slow)?? {
                 return Ok(());
             }
         }
-        while poll_fn(|cx| self.news(cx)).await? {
-            // With several calls open, what else is ready to be answered goes out together.
-            if self.streams.lock().several() {
+        while poll_fn(|cx| self.poll_events(cx)).await? {
+            // With several calls open, batch the responses that are ready.
+            if self.streams.lock().has_multiple_streams() {
                 tokio::task::yield_now().await;
             }
             poll_fn(|cx| {
                 self.answer_writes(cx);
-                // Who waits for the socket is woken for `news`.
+                // If the socket is not writable, `poll_events` is woken when it is.
                 match self.send(cx) {
                     Poll::Ready(sent) => Poll::Ready(sent),
                     Poll::Pending => Poll::Ready(Ok(())),
@@ -127,21 +129,21 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection<'_, T> {
         Ok(())
     }
 
-    /// Waits until the client, the store or a call's task has something to say, and sends what there is meanwhile. False when
-    /// the client has gone.
-    fn news(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ServeError>> {
+    /// Waits for input, a completed write or handler output, and sends pending output meanwhile. Returns false when the
+    /// client has closed the connection.
+    fn poll_events(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ServeError>> {
         let answered = self.answer_writes(cx);
         let full = self.streams.lock().is_full();
         if !full && let Poll::Ready(more) = self.read(cx)? {
             return Poll::Ready(Ok(more));
         }
-        if self.streams.lock().take_told(cx) || answered {
+        if self.streams.lock().take_new_output(cx) || answered {
             return Poll::Ready(Ok(true));
         }
         if let Poll::Ready(sent) = self.send(cx) {
             sent?;
         }
-        // With room again, it is to read again.
+        // The output buffer has drained, so resume reading.
         if full && !self.streams.lock().is_full() { Poll::Ready(Ok(true)) } else { Poll::Pending }
     }
 
@@ -164,7 +166,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection<'_, T> {
         Pin::new(&mut self.io).poll_flush(cx).map_err(ServeError::from)
     }
 
-    /// Reads what is there, and takes the calls in it. False at the end.
+    /// Reads the available input and starts the calls in it. Returns false at EOF.
     fn read(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ServeError>> {
         let mut space = [std::mem::MaybeUninit::uninit(); READ];
         let mut read = ReadBuf::uninit(&mut space);
@@ -181,13 +183,13 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection<'_, T> {
             let mut input = std::mem::take(&mut self.input);
             let taken = self.take(&input)?;
             input.advance(taken);
-            // Nothing is kept for a connection that rests.
+            // An idle connection keeps no buffer.
             self.input = if input.is_empty() { BytesMut::new() } else { input };
         }
         Poll::Ready(Ok(true))
     }
 
-    /// Takes all whole frames; says how many bytes they were.
+    /// Consumes all complete frames and returns their size.
     fn take(&mut self, input: &[u8]) -> Result<usize, Violation> {
         let mut at = 0;
         loop {
@@ -198,31 +200,33 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Connection<'_, T> {
         }
     }
 
-    fn call(&mut self, begun: Begun<'_>) -> Result<(), Violation> {
-        let Begun { id, head, whole } = begun;
+    fn call(&mut self, begun: NewRequest<'_>) -> Result<(), Violation> {
+        let NewRequest { id, head, whole } = begun;
         let (deadline, leaderless) = match self.endpoint.begin(&head) {
             Ok(begun) => begun,
             Err(early) => {
                 let mut streams = self.streams.lock();
                 match early {
-                    Early::Page(Page { content_type, body }) => streams.answer_http(id, 200, content_type, body),
-                    Early::Http(code) => streams.answer_http(id, code, "", String::new()),
-                    Early::Grpc(status) => streams.refuse(id, &status),
+                    EarlyResponse::Page(Page { content_type, body }) => {
+                        streams.answer_http(id, 200, content_type, body)
+                    }
+                    EarlyResponse::Http(code) => streams.answer_http(id, code, "", String::new()),
+                    EarlyResponse::Grpc(status) => streams.refuse(id, &status),
                 }
                 return Ok(());
             }
         };
         if let Some(framed) = whole {
-            match self.endpoint.take_at_once(id, &head.path, deadline, framed) {
-                Taken::Write(write) => {
+            match self.endpoint.try_fast_path(id, &head.path, deadline, framed) {
+                FastPathResult::Write(write) => {
                     self.writes.push(write);
                     return Ok(());
                 }
-                Taken::Refused(status) => {
+                FastPathResult::Refused(status) => {
                     self.streams.lock().refuse(id, &status);
                     return Ok(());
                 }
-                Taken::Not => self.streams.lock().keep(id, framed),
+                FastPathResult::NotEligible => self.streams.lock().store_body(id, framed),
             }
         }
         let ((body, respond), limits) = (self.streams.call(id), self.limits.clone());
@@ -241,20 +245,20 @@ impl<T> Drop for Connection<'_, T> {
 }
 
 impl Endpoint {
-    /// Looks at the headers of a call: how long it may take, and for whom it ends with the leader.
-    fn begin(&self, head: &Head) -> Result<(Option<Instant>, Option<Self>), Early> {
+    /// Validates the request headers. Returns the deadline, and the endpoint if the call requires a leader.
+    fn begin(&self, head: &Head) -> Result<(Option<Instant>, Option<Self>), EarlyResponse> {
         match head.method {
-            _ if head.too_long => return Err(Early::Http(431)),
-            Method::Get => return Err(self.page(&head.path).map_or(Early::Http(404), Early::Page)),
-            Method::Other => return Err(Early::Http(405)),
-            Method::Post if !head.grpc => return Err(Early::Http(415)),
+            _ if head.too_long => return Err(EarlyResponse::Http(431)),
+            Method::Get => return Err(self.page(&head.path).map_or(EarlyResponse::Http(404), EarlyResponse::Page)),
+            Method::Other => return Err(EarlyResponse::Http(405)),
+            Method::Post if !head.grpc => return Err(EarlyResponse::Http(415)),
             Method::Post => {}
         }
-        let timeout = head.timeout.clone().map_err(Early::Grpc)?;
+        let timeout = head.timeout.clone().map_err(EarlyResponse::Grpc)?;
         if head.wants_leader && self.store().reachable_leader().is_none() {
-            return Err(Early::Grpc(leader::no_leader()));
+            return Err(EarlyResponse::Grpc(leader::no_leader()));
         }
-        // None is as good as one that the clock does not reach.
+        // A deadline that overflows the clock is treated as none.
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         Ok((deadline, head.wants_leader.then(|| self.clone())))
     }
@@ -278,26 +282,27 @@ impl Endpoint {
     }
 }
 
-fn slow() -> Status {
-    Status::new(Code::DeadlineExceeded, "the request did not come in in time")
+fn request_read_timeout() -> Status {
+    Status::new(Code::DeadlineExceeded, "timed out reading the request")
 }
 
-pub(super) fn late() -> Status {
+pub(super) fn deadline_exceeded() -> Status {
     Status::new(Code::DeadlineExceeded, "context deadline exceeded")
 }
 
 impl Call {
-    /// One message in, one out.
+    /// Handles a unary call.
     pub(super) async fn unary<Q, A>(self, handle: impl AsyncFnOnce(Q) -> Result<A, Status>)
     where
         Q: Message + Default,
         A: Message + 'static,
     {
-        self.in_turn(|_| false, handle).await;
+        self.unary_limited(|_| false, handle).await;
     }
 
-    /// The same; requests whose answers may be large take turns, until the client has taken what it got.
-    pub(super) async fn in_turn<Q, A>(
+    /// Like [`Call::unary`], but a request whose response may be large holds a reader permit until the client has
+    /// received the response.
+    pub(super) async fn unary_limited<Q, A>(
         mut self,
         large: impl Fn(&Q) -> bool,
         handle: impl AsyncFnOnce(Q) -> Result<A, Status>,
@@ -309,7 +314,9 @@ impl Call {
         let mut _turn = None;
         let turn = &mut _turn;
         let work = async move {
-            let request = tokio::time::timeout(REQUEST, inbound.only()).await.unwrap_or_else(|_| Err(slow()))?;
+            let request = tokio::time::timeout(REQUEST_READ_TIMEOUT, inbound.only())
+                .await
+                .unwrap_or_else(|_| Err(request_read_timeout()))?;
             if large(&request) {
                 *turn = limits.reading().await;
             }
@@ -317,7 +324,7 @@ impl Call {
         };
         let outcome = match self.deadline {
             None => work.await,
-            Some(deadline) => timeout_at(deadline, work).await.unwrap_or_else(|_| Err(late())),
+            Some(deadline) => timeout_at(deadline, work).await.unwrap_or_else(|_| Err(deadline_exceeded())),
         };
         self.answer(outcome).await;
     }
@@ -326,8 +333,11 @@ impl Call {
         grpc::answer(self.respond, outcome, &self.limits).await;
     }
 
-    /// Any number of messages both ways; ends with the status that `handle` returns.
-    pub(super) async fn stream(self, handle: impl AsyncFnOnce(&mut Inbound, &mut Outbound) -> Result<Status, Gone>) {
+    /// Handles a bidirectional stream, which ends with the status that `handle` returns.
+    pub(super) async fn stream(
+        self,
+        handle: impl AsyncFnOnce(&mut Inbound, &mut Outbound) -> Result<Status, Disconnected>,
+    ) {
         let Self { mut inbound, respond, deadline, leaderless, .. } = self;
         inbound.streamed();
         let Ok(mut outbound) = Outbound::open(respond) else { return };
@@ -342,7 +352,7 @@ impl Call {
                     }
                 }
             }
-            late()
+            deadline_exceeded()
         };
         let outcome = tokio::select! {
             outcome = handle(&mut inbound, &mut outbound) => outcome,

@@ -1,14 +1,14 @@
-//! gRPC's outcome of a call, with etcd's codes and words for what the store refuses: clients compare both.
+//! gRPC statuses. Store errors map to etcd's exact codes and messages, because clients compare both.
 
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::error::{RangeError, StoreError};
 use crate::members::MemberError;
 
-/// What may not stand in `grpc-message` as it is.
+/// The characters that must be percent-encoded in `grpc-message`.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
-/// Bytes of a message that are sent.
-const LONGEST: usize = 8 << 10;
+/// The maximum length of a status message, in bytes.
+const MAX_MESSAGE_BYTES: usize = 8 << 10;
 
 /// gRPC status codes that occur here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,10 +38,10 @@ impl Status {
         Self { code, message: message.into() }
     }
 
-    /// The message as a header has it, and no longer than one may be.
+    /// The percent-encoded, truncated value for `grpc-message`.
     pub(super) fn escaped(&self) -> String {
         let mut escaped = utf8_percent_encode(&self.message, ESCAPED).to_string();
-        escaped.truncate(LONGEST);
+        escaped.truncate(MAX_MESSAGE_BYTES);
         escaped
     }
 

@@ -1,31 +1,31 @@
-//! Transactions as etcd has them, turned into the store's, and the store's answers turned back.
+//! Converts etcd transactions to the store's, and the store's results to etcd responses.
 
 use crate::types::{self, Bytes, Op, OpResult};
 
 use super::keys;
-use super::range::{self, Shape};
+use super::range::{self, RangeOptions};
 use super::status::Status;
 use super::wire::{self, CompareResult, CompareTarget, Compared, Request, Response};
 
-/// Operations per branch, those of transactions inside included; etcd's own default.
+/// The maximum number of operations per branch, including nested transactions. This is etcd's default.
 pub(super) const MAX_OPS: usize = 128;
 
-/// How the answers of one branch are to be written.
+/// How to build the response to one operation.
 #[derive(Debug)]
-enum Form {
-    Range(Shape),
-    Txn(Forms),
+enum OpFormat {
+    Range(RangeOptions),
+    Txn(TxnFormat),
     Plain,
 }
 
-/// How the answers of a transaction are to be written.
+/// How to build the response to a transaction.
 #[derive(Debug)]
-pub(super) struct Forms {
-    success: Vec<Form>,
-    failure: Vec<Form>,
+pub(super) struct TxnFormat {
+    success: Vec<OpFormat>,
+    failure: Vec<OpFormat>,
 }
 
-/// Whether an answer may have more than a value for each operation.
+/// Whether the response may hold more than one value per operation.
 pub(super) fn may_be_large(request: &wire::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(Request::Range(range)) => range::may_be_large(range),
@@ -35,45 +35,45 @@ pub(super) fn may_be_large(request: &wire::TxnRequest) -> bool {
     })
 }
 
-/// Whether it can change anything, as far as can be told without a look into transactions inside.
+/// Whether the transaction has a top-level write. Nested transactions are not inspected.
 pub(super) fn writes(request: &wire::TxnRequest) -> bool {
     let mut ops = request.success.iter().chain(&request.failure);
     ops.any(|op| matches!(&op.request, Some(Request::Put(_) | Request::DeleteRange(_))))
 }
 
-/// The store's transaction, and how to write its answer.
-pub(super) fn split(request: wire::TxnRequest) -> Result<(types::Txn, Forms), Status> {
+/// Converts a request to the store's transaction and its response format.
+pub(super) fn split(request: wire::TxnRequest) -> Result<(types::Txn, TxnFormat), Status> {
     nested(request, MAX_OPS)
 }
 
-fn nested(request: wire::TxnRequest, allowed: usize) -> Result<(types::Txn, Forms), Status> {
+fn nested(request: wire::TxnRequest, allowed: usize) -> Result<(types::Txn, TxnFormat), Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let left = allowed.checked_sub(longest).ok_or_else(Status::too_many_ops)?;
     let compares = request.compare.into_iter().map(compare).collect::<Result<_, _>>()?;
     let (success, success_forms) = branch(request.success, left)?;
     let (failure, failure_forms) = branch(request.failure, left)?;
     let txn = types::Txn { compares, success, failure, ..types::Txn::default() };
-    Ok((txn, Forms { success: success_forms, failure: failure_forms }))
+    Ok((txn, TxnFormat { success: success_forms, failure: failure_forms }))
 }
 
-fn branch(requests: Vec<wire::RequestOp>, left: usize) -> Result<(Vec<Op>, Vec<Form>), Status> {
+fn branch(requests: Vec<wire::RequestOp>, left: usize) -> Result<(Vec<Op>, Vec<OpFormat>), Status> {
     let ops: Vec<_> = requests.into_iter().map(|op| step(op, left)).collect::<Result<_, _>>()?;
     Ok(ops.into_iter().unzip())
 }
 
-fn step(op: wire::RequestOp, left: usize) -> Result<(Op, Form), Status> {
-    // What etcd answers to an operation that says nothing.
+fn step(op: wire::RequestOp, left: usize) -> Result<(Op, OpFormat), Status> {
+    // etcd returns this error for an empty operation.
     let request = op.request.ok_or_else(|| Status::invalid("etcdserver: key not found"))?;
     Ok(match request {
         Request::Range(request) => {
             let (read, shape) = range::split(request)?;
-            (Op::Range(read), Form::Range(shape))
+            (Op::Range(read), OpFormat::Range(shape))
         }
-        Request::Put(request) => (put(request)?, Form::Plain),
-        Request::DeleteRange(request) => (delete(request)?, Form::Plain),
+        Request::Put(request) => (put(request)?, OpFormat::Plain),
+        Request::DeleteRange(request) => (delete(request)?, OpFormat::Plain),
         Request::Txn(request) => {
             let (txn, forms) = nested(request, left)?;
-            (Op::Txn(txn), Form::Txn(forms))
+            (Op::Txn(txn), OpFormat::Txn(forms))
         }
     })
 }
@@ -117,7 +117,7 @@ fn compare(compare: wire::Compare) -> Result<types::Compare, Status> {
         CompareResult::NotEqual => types::Ordering::NotEqual,
     };
     let key = Bytes::from(compare.key);
-    // A value of another kind than the target counts as 0, as with etcd.
+    // As in etcd, a value whose type does not match the target counts as 0.
     let number = match compare.compared {
         Some(Compared::Version(number) | Compared::CreateRevision(number) | Compared::ModRevision(number)) => number,
         Some(Compared::Value(_) | Compared::Lease(_)) | None => 0,
@@ -142,7 +142,7 @@ fn compare(compare: wire::Compare) -> Result<types::Compare, Status> {
     })
 }
 
-/// The store counts from 0: every number it has is above a negative one.
+/// The store's numbers are unsigned, so all of them are greater than a negative number.
 fn unsigned(order: types::Ordering, number: i64) -> (types::Ordering, u64) {
     use types::Ordering::{Equal, Greater, Less, NotEqual};
     match (u64::try_from(number), order) {
@@ -152,8 +152,8 @@ fn unsigned(order: types::Ordering, number: i64) -> (types::Ordering, u64) {
     }
 }
 
-impl Forms {
-    /// The answer, with `header` on each part but empty inside, as etcd writes it.
+impl TxnFormat {
+    /// Builds the response. As in etcd, nested headers hold only the revision.
     pub(super) fn write(&self, response: types::TxnResponse, header: wire::ResponseHeader) -> wire::TxnResponse {
         let header = wire::ResponseHeader { revision: response.revision.cast_signed(), ..header };
         let inner = wire::ResponseHeader { revision: header.revision, ..wire::ResponseHeader::default() };
@@ -168,15 +168,15 @@ impl Forms {
     }
 }
 
-fn part(result: OpResult, form: &Form, header: wire::ResponseHeader) -> Response {
+fn part(result: OpResult, form: &OpFormat, header: wire::ResponseHeader) -> Response {
     match (result, form) {
         (OpResult::Put { prev }, _) => Response::Put(put_response(prev, header)),
         (OpResult::Delete { deleted, prev }, _) => Response::DeleteRange(delete_response(deleted, prev, header)),
         (OpResult::Range(range), form) => {
-            let shape = if let Form::Range(shape) = form { *shape } else { Shape::PLAIN };
+            let shape = if let OpFormat::Range(shape) = form { *shape } else { RangeOptions::PLAIN };
             Response::Range(wire::RangeResponse { header: Some(header), ..shape.apply(range) })
         }
-        (OpResult::Txn(txn), Form::Txn(forms)) => Response::Txn(forms.body(txn, header)),
+        (OpResult::Txn(txn), OpFormat::Txn(forms)) => Response::Txn(forms.body(txn, header)),
         (OpResult::Txn(txn), _) => {
             let succeeded = txn.succeeded;
             Response::Txn(wire::TxnResponse { header: Some(header), succeeded, responses: Vec::new() })
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_inside_count() {
+    fn nested_operations_count_towards_the_limit() {
         let inner = wire::TxnRequest { success: vec![put_of("k"); 100], ..Default::default() };
         let op = wire::RequestOp { request: Some(Request::Txn(inner)) };
         let outer = |beside| {
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_ignored_may_not_be_given() {
+    fn rejects_value_or_lease_that_is_also_ignored() {
         let request = wire::PutRequest { key: b"k".to_vec(), value: b"v".to_vec(), ..Default::default() };
         let given = put(wire::PutRequest { ignore_value: true, ..request.clone() }).unwrap_err();
         assert_eq!(given.message, "etcdserver: value is provided");

@@ -1,12 +1,12 @@
-//! The Watch service: many watches on one stream.
+//! etcd's Watch service: many watches on one stream.
 //!
-//! The stream's own task reads all its watches: a change wakes it once, however many of them it concerns, and what they
-//! have to say goes out together. A client that reads slowly keeps the task waiting; then the store's buffers of the
-//! watches fill up, and each goes on from the history at the client's pace: it misses nothing unless the history it needs is
-//! compacted, which it is told. Memory per stream is bounded all the while.
+//! One task reads all watches of a stream. A change wakes it once, however many watches match, and their responses are
+//! batched. If the client reads slowly, the watch buffers overflow and each watch continues from the history at the
+//! client's pace. Events are lost only if that history is compacted, which is reported to the client. Memory per stream
+//! stays bounded.
 //!
-//! Many watches of one key are many responses for each change, which cost the client more than us. A stream that has just
-//! had so many to send rests for a moment, and what happens meanwhile goes into one response for each watch.
+//! Many watches on one key cause many responses per change, which is expensive for the client. After such a burst the
+//! stream pauses briefly, so that the following changes are batched into one response per watch.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
@@ -21,40 +21,39 @@ use tokio::time::Instant;
 use crate::error::WatchError;
 use crate::store::Store;
 use crate::types::{EventKind, WatchBatch, WatchRequest};
-use crate::watch::{Ready, Taken, Watcher};
+use crate::watch::{Ready, WatchPoll, Watcher};
 
-use super::grpc::{self, Gone, Inbound, Outbound};
+use super::grpc::{self, Disconnected, Inbound, Outbound};
 use super::limits::Limits;
 use super::status::Status;
 use super::{Endpoint, range, wire};
 
-/// A response takes in further revisions until it has this many bytes, or this many changes.
+/// A response batches revisions until it reaches this size or this number of events.
 const RESPONSE_BYTES: usize = 256 << 10;
 const RESPONSE_EVENTS: usize = 1024;
-/// Responses go out together until they have this many bytes.
-const TOGETHER: usize = 64 << 10;
-/// Watches that are looked at before the client is listened to again.
-const AT_A_TIME: usize = 1024;
-/// Watches that have something to say at a time from which on the stream rests; how long for each, and at the most.
-const MANY: u32 = 32;
-const REST: Duration = Duration::from_micros(50);
-const LONGEST_REST: Duration = Duration::from_millis(10);
-/// Between two reports of progress, whatever is configured.
-const LEAST_PAUSE: Duration = Duration::from_millis(1);
-/// Largest message to a client that asked for fragments: etcd's default bound of requests.
+/// Responses are batched up to this many bytes.
+const BATCH_BYTES: usize = 64 << 10;
+/// The number of watches polled before client requests are read again.
+const WATCHES_PER_POLL: usize = 1024;
+/// The number of ready watches from which the stream pauses, the pause per watch, and the maximum pause.
+const PAUSE_THRESHOLD: u32 = 32;
+const PAUSE_PER_WATCH: Duration = Duration::from_micros(50);
+const MAX_PAUSE: Duration = Duration::from_millis(10);
+/// The minimum interval between progress notifications.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(1);
+/// The maximum message size for a client that requested fragments. This is etcd's default request limit.
 const FRAGMENT: usize = 3 << 19;
-/// Stands for all watches of a stream, or for none.
+/// The watch ID that means all watches of the stream, or none.
 const NO_WATCH: i64 = -1;
 
-/// One watch.
-struct Running {
+struct ActiveWatch {
     serial: u64,
-    /// For opening it anew.
+    /// Kept in order to reopen the watch.
     request: WatchRequest,
     watcher: Watcher,
-    /// Progress is due, whatever becomes of the watcher.
-    asked: bool,
-    /// When it last had something to say.
+    /// A progress notification is owed, even if the watcher is reopened.
+    progress_requested: bool,
+    /// When the watch last sent a response.
     active: Instant,
     notify: bool,
     fragment: bool,
@@ -63,76 +62,76 @@ struct Running {
     _counted: OwnedSemaphorePermit,
 }
 
-/// What a watch has to say.
-struct Told {
+/// The events collected from a watch.
+struct CollectedEvents {
     revision: u64,
     events: Vec<wire::Event>,
-    then: Then,
+    then: NextStep,
 }
 
-enum Then {
-    /// It says when there is more.
+enum NextStep {
+    /// Wait until the watch is woken.
     Wait,
-    /// There may be more at once.
+    /// More events may be ready now.
     Further,
     Progress(u64),
     End(WatchError),
 }
 
-impl Running {
-    /// Asks for a report without changes, which comes after all changes up to now.
-    fn ask(&mut self) {
-        self.asked = true;
+impl ActiveWatch {
+    /// Requests a progress notification, which follows all current events.
+    fn request_progress(&mut self) {
+        self.progress_requested = true;
         self.watcher.progress_handle().request();
     }
 
-    /// Takes what is there, up to the size of a response. `reopen` makes another watcher for one that was too slow.
-    fn collect(&mut self, reopen: impl Fn(WatchRequest) -> Result<Watcher, WatchError>) -> Told {
-        self.watcher.taken_out();
-        let mut told = Told { revision: 0, events: Vec::new(), then: Then::Further };
+    /// Collects the available events, up to the size of one response. `reopen` replaces a watcher that fell behind.
+    fn collect(&mut self, reopen: impl Fn(WatchRequest) -> Result<Watcher, WatchError>) -> CollectedEvents {
+        self.watcher.mark_dequeued();
+        let mut collected = CollectedEvents { revision: 0, events: Vec::new(), then: NextStep::Further };
         let mut size = 0;
-        while size < RESPONSE_BYTES && told.events.len() < RESPONSE_EVENTS {
+        while size < RESPONSE_BYTES && collected.events.len() < RESPONSE_EVENTS {
             match self.watcher.take() {
-                Taken::This(Ok(batch)) if batch.events.is_empty() => {
-                    self.asked = false;
-                    told.then = Then::Progress(batch.revision);
-                    return told;
+                WatchPoll::Item(Ok(batch)) if batch.events.is_empty() => {
+                    self.progress_requested = false;
+                    collected.then = NextStep::Progress(batch.revision);
+                    return collected;
                 }
-                Taken::This(Ok(batch)) => size += self.add(batch, &mut told),
-                // Its changes are in the history.
-                Taken::This(Err(WatchError::TooSlow { resume_from })) => {
+                WatchPoll::Item(Ok(batch)) => size += self.add(batch, &mut collected),
+                // The missed changes can be replayed from the history.
+                WatchPoll::Item(Err(WatchError::TooSlow { resume_from })) => {
                     self.request.from = resume_from;
                     match reopen(self.request.clone()) {
                         Ok(watcher) => self.watcher = watcher,
-                        Err(error) => told.then = Then::End(error),
+                        Err(error) => collected.then = NextStep::End(error),
                     }
-                    if self.asked {
+                    if self.progress_requested {
                         self.watcher.progress_handle().request();
                     }
-                    return told;
+                    return collected;
                 }
-                Taken::This(Err(error)) => {
-                    told.then = Then::End(error);
-                    return told;
+                WatchPoll::Item(Err(error)) => {
+                    collected.then = NextStep::End(error);
+                    return collected;
                 }
-                Taken::Further => return told,
-                Taken::Nothing => {
-                    told.then = Then::Wait;
-                    return told;
+                WatchPoll::Further => return collected,
+                WatchPoll::Nothing => {
+                    collected.then = NextStep::Wait;
+                    return collected;
                 }
             }
         }
-        told
+        collected
     }
 
-    /// Adds the changes of one revision; says how large they are.
-    fn add(&self, batch: WatchBatch, told: &mut Told) -> usize {
-        told.revision = batch.revision;
+    /// Adds the events of one revision and returns their size.
+    fn add(&self, batch: WatchBatch, collected: &mut CollectedEvents) -> usize {
+        collected.revision = batch.revision;
         let mut size = 0;
         for event in batch.events {
             if if event.kind == EventKind::Put { self.puts } else { self.deletions } {
                 size += event.kv.value.len() + event.prev.as_ref().map_or(0, |prev| prev.value.len());
-                told.events.push(wire::Event {
+                collected.events.push(wire::Event {
                     kind: i32::from(event.kind == EventKind::Delete),
                     kv: Some(event.kv.into()),
                     prev_kv: event.prev.map(Into::into),
@@ -143,11 +142,11 @@ impl Running {
     }
 }
 
-/// Watches that have yet to say how far they are, for one progress report on all.
-struct Gathering {
+/// A stream-wide progress request that waits for each watch to report its revision.
+struct PendingProgress {
     left: HashSet<i64>,
     revision: u64,
-    /// Asked for once more meanwhile.
+    /// Another progress request arrived meanwhile.
     again: bool,
 }
 
@@ -155,21 +154,21 @@ struct Stream<'a> {
     endpoint: &'a Endpoint,
     outbound: &'a mut Outbound,
     limits: &'a Limits,
-    /// Messages that are yet to go out.
+    /// Encoded messages that are not yet sent.
     written: BytesMut,
-    watches: HashMap<i64, Running>,
-    /// Ids of watches that have something to say; perhaps of one that is no more.
+    watches: HashMap<i64, ActiveWatch>,
+    /// The IDs of watches that have events. Some may have been cancelled.
     ready: Arc<Ready>,
-    /// When watches are next looked at that want to hear of progress from time to time.
+    /// When to check the watches that requested periodic progress notifications.
     due: BinaryHeap<Reverse<(Instant, i64, u64)>>,
     next_id: i64,
-    /// Tells watches apart that had one id after another.
+    /// Distinguishes watches that reuse an ID.
     serial: u64,
-    /// Before that nothing more is taken from the watches.
-    rests_until: Option<Instant>,
+    /// No events are collected before this time.
+    paused_until: Option<Instant>,
     /// The store is closed.
     stopped: bool,
-    gathering: Option<Gathering>,
+    gathering: Option<PendingProgress>,
 }
 
 impl Endpoint {
@@ -178,7 +177,7 @@ impl Endpoint {
         inbound: &mut Inbound,
         outbound: &mut Outbound,
         limits: &Limits,
-    ) -> Result<Status, Gone> {
+    ) -> Result<Status, Disconnected> {
         let mut stream = Stream {
             endpoint: self,
             outbound,
@@ -189,7 +188,7 @@ impl Endpoint {
             due: BinaryHeap::new(),
             next_id: 0,
             serial: 0,
-            rests_until: None,
+            paused_until: None,
             stopped: false,
             gathering: None,
         };
@@ -197,18 +196,18 @@ impl Endpoint {
         let mut end = None;
         while end.is_none() && (listening || !stream.watches.is_empty()) {
             let (ready, due) = (stream.ready.clone(), stream.due.peek().map(|Reverse((due, ..))| *due));
-            let rest = stream.rests_until;
+            let rest = stream.paused_until;
             tokio::select! {
                 asked = inbound.next::<wire::WatchRequest>(), if listening => match asked {
-                    Ok(Some(request)) => stream.ask(request).await?,
+                    Ok(Some(request)) => stream.handle_request(request).await?,
                     Ok(None) => listening = false,
                     Err(status) => end = Some(status),
                 },
                 () = ready.wait(), if rest.is_none() => end = stream.advance().await?,
                 () = tokio::time::sleep_until(rest.unwrap_or_else(Instant::now)), if rest.is_some() => {
-                    stream.rests_until = None;
+                    stream.paused_until = None;
                 }
-                () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => stream.remind(),
+                () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => stream.request_due_progress(),
                 gone = stream.outbound.gone(), if !listening => return Err(gone),
             }
             stream.flush().await?;
@@ -230,7 +229,7 @@ fn open(store: &Store, request: WatchRequest, ready: &Arc<Ready>, watch_id: i64)
 }
 
 impl Stream<'_> {
-    async fn ask(&mut self, request: wire::WatchRequest) -> Result<(), Gone> {
+    async fn handle_request(&mut self, request: wire::WatchRequest) -> Result<(), Disconnected> {
         match request.ask {
             Some(wire::WatchAsk::Create(create)) => self.create(create).await,
             Some(wire::WatchAsk::Cancel(cancel)) => self.cancel(cancel.watch_id).await,
@@ -239,21 +238,21 @@ impl Stream<'_> {
         }
     }
 
-    async fn send(&mut self, revision: u64, response: wire::WatchResponse) -> Result<(), Gone> {
+    async fn send(&mut self, revision: u64, response: wire::WatchResponse) -> Result<(), Disconnected> {
         let header = Some(self.endpoint.header(revision));
-        grpc::write(&mut self.written, &wire::WatchResponse { header, ..response }).map_err(|_| Gone)?;
-        if self.written.len() >= TOGETHER { self.flush().await } else { Ok(()) }
+        grpc::write(&mut self.written, &wire::WatchResponse { header, ..response }).map_err(|_| Disconnected)?;
+        if self.written.len() >= BATCH_BYTES { self.flush().await } else { Ok(()) }
     }
 
-    /// Sends what has been written; waits for as long as the client does not take it.
-    async fn flush(&mut self) -> Result<(), Gone> {
+    /// Sends the buffered responses, subject to flow control.
+    async fn flush(&mut self) -> Result<(), Disconnected> {
         if self.written.is_empty() { Ok(()) } else { self.outbound.push(self.written.split().freeze()).await }
     }
 
-    async fn create(&mut self, create: wire::WatchCreateRequest) -> Result<(), Gone> {
+    async fn create(&mut self, create: wire::WatchCreateRequest) -> Result<(), Disconnected> {
         let now = self.endpoint.store().revision();
         let end = range::end(create.range_end);
-        // The smallest key there can be.
+        // The smallest possible key.
         let key = if create.key.is_empty() { vec![0] } else { create.key };
         let counted = self.limits.watch();
         let refusal = if end.as_ref().is_some_and(|end| !end.is_empty() && key.as_slice() >= end.as_ref()) {
@@ -281,7 +280,7 @@ impl Stream<'_> {
         };
         let watch_id = if create.watch_id == 0 { self.free_id() } else { create.watch_id };
         let from = u64::try_from(create.start_revision).unwrap_or(0);
-        // From a fixed revision on, so that nothing which happens from now is missed however often the watch reopens.
+        // Use a fixed start revision, so that no event is missed when the watch is reopened.
         let from = if from == 0 { now + 1 } else { from };
         let request = WatchRequest { key: key.into(), end, from, prev_kv: create.prev_kv };
         self.send(now, wire::WatchResponse { watch_id, created: true, ..Default::default() }).await?;
@@ -295,11 +294,11 @@ impl Stream<'_> {
         };
         self.serial += 1;
         let filtered = |filter: wire::WatchFilter| create.filters.contains(&(filter as i32));
-        let running = Running {
+        let running = ActiveWatch {
             serial: self.serial,
             request,
             watcher,
-            asked: false,
+            progress_requested: false,
             active: Instant::now(),
             notify: create.progress_notify,
             fragment: create.fragment,
@@ -309,13 +308,13 @@ impl Stream<'_> {
         };
         self.watches.insert(watch_id, running);
         if create.progress_notify {
-            self.remind_at(Instant::now() + self.endpoint.inner.config.progress_every, watch_id, self.serial);
+            self.schedule_progress(Instant::now() + self.endpoint.inner.config.progress_every, watch_id, self.serial);
         }
         Ok(())
     }
 
-    fn remind_at(&mut self, due: Instant, watch: i64, serial: u64) {
-        // Those of watches that are no more would be kept until they are due.
+    fn schedule_progress(&mut self, due: Instant, watch: i64, serial: u64) {
+        // Otherwise the timers of cancelled watches would stay until they are due.
         if self.due.len() > 2 * self.watches.len() + 64 {
             let watches = &self.watches;
             let alive = |watch: &i64, serial: &u64| watches.get(watch).is_some_and(|running| running.serial == *serial);
@@ -332,7 +331,7 @@ impl Stream<'_> {
         self.next_id - 1
     }
 
-    async fn cancel(&mut self, watch_id: i64) -> Result<(), Gone> {
+    async fn cancel(&mut self, watch_id: i64) -> Result<(), Disconnected> {
         if self.watches.remove(&watch_id).is_none() {
             return Ok(());
         }
@@ -341,7 +340,7 @@ impl Stream<'_> {
         self.gathered(watch_id, u64::MAX).await
     }
 
-    async fn progress(&mut self) -> Result<(), Gone> {
+    async fn progress(&mut self) -> Result<(), Disconnected> {
         if let Some(gathering) = &mut self.gathering {
             gathering.again = true;
             return Ok(());
@@ -355,13 +354,13 @@ impl Stream<'_> {
     }
 
     fn gather(&mut self) {
-        self.watches.values_mut().for_each(Running::ask);
+        self.watches.values_mut().for_each(ActiveWatch::request_progress);
         let left = self.watches.keys().copied().collect();
-        self.gathering = Some(Gathering { left, revision: u64::MAX, again: false });
+        self.gathering = Some(PendingProgress { left, revision: u64::MAX, again: false });
     }
 
-    /// One more watch is as far as `revision`; tells the client once all are.
-    async fn gathered(&mut self, watch: i64, revision: u64) -> Result<(), Gone> {
+    /// Records that a watch has reached `revision`, and notifies the client once all watches have reported.
+    async fn gathered(&mut self, watch: i64, revision: u64) -> Result<(), Disconnected> {
         let Some(gathering) = &mut self.gathering else { return Ok(()) };
         if gathering.left.remove(&watch) {
             gathering.revision = gathering.revision.min(revision);
@@ -369,9 +368,9 @@ impl Stream<'_> {
         if !gathering.left.is_empty() {
             return Ok(());
         }
-        let Gathering { revision, again, .. } = *gathering;
+        let PendingProgress { revision, again, .. } = *gathering;
         self.gathering = None;
-        // Without a watch left there is nothing older to come than what comes next.
+        // With no watch left, no older event can follow.
         let revision = if revision == u64::MAX { self.endpoint.store().revision() } else { revision };
         self.send(revision, wire::WatchResponse { watch_id: NO_WATCH, ..Default::default() }).await?;
         if again && !self.watches.is_empty() {
@@ -380,9 +379,9 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Asks watches for progress that have had nothing to say for long.
-    fn remind(&mut self) {
-        let (now, every) = (Instant::now(), self.endpoint.inner.config.progress_every.max(LEAST_PAUSE));
+    /// Requests progress from watches that have been idle for the progress interval.
+    fn request_due_progress(&mut self) {
+        let (now, every) = (Instant::now(), self.endpoint.inner.config.progress_every.max(MIN_PROGRESS_INTERVAL));
         while self.due.peek().is_some_and(|Reverse((due, ..))| *due <= now) {
             let Some(Reverse((_, watch, serial))) = self.due.pop() else { return };
             let Some(running) = self.watches.get_mut(&watch).filter(|running| running.serial == serial) else {
@@ -390,48 +389,48 @@ impl Stream<'_> {
             };
             let silent_until = running.active + every;
             if silent_until <= now {
-                running.ask();
+                running.request_progress();
             }
-            self.remind_at(if silent_until <= now { now + every } else { silent_until }, watch, serial);
+            self.schedule_progress(if silent_until <= now { now + every } else { silent_until }, watch, serial);
         }
     }
 
-    /// Passes on what watches have to say. Returns the status with which the whole stream ends, if it does.
-    async fn advance(&mut self) -> Result<Option<Status>, Gone> {
-        let mut told = 0;
-        for _ in 0..AT_A_TIME {
+    /// Sends the events of ready watches. Returns a status if the whole stream must end.
+    async fn advance(&mut self) -> Result<Option<Status>, Disconnected> {
+        let mut collected = 0;
+        for _ in 0..WATCHES_PER_POLL {
             let Some(token) = self.ready.pop() else { break };
-            told += 1;
-            // A long history must not keep the other tasks of this thread waiting.
+            collected += 1;
+            // Yield, so that replaying a long history does not starve other tasks on this thread.
             tokio::task::consume_budget().await;
-            if let Some(status) = self.tell(token.cast_signed()).await? {
+            if let Some(status) = self.send_events(token.cast_signed()).await? {
                 return Ok(Some(status));
             }
         }
-        if told >= MANY {
-            self.rests_until = Some(Instant::now() + (REST * told).min(LONGEST_REST));
+        if collected >= PAUSE_THRESHOLD {
+            self.paused_until = Some(Instant::now() + (PAUSE_PER_WATCH * collected).min(MAX_PAUSE));
         }
         Ok(None)
     }
 
-    async fn tell(&mut self, watch: i64) -> Result<Option<Status>, Gone> {
+    async fn send_events(&mut self, watch: i64) -> Result<Option<Status>, Disconnected> {
         let Some(running) = self.watches.get_mut(&watch) else { return Ok(None) };
         let (store, ready) = (self.endpoint.store(), &self.ready);
-        let Told { revision, events, then } = running.collect(|request| open(store, request, ready, watch));
+        let CollectedEvents { revision, events, then } = running.collect(|request| open(store, request, ready, watch));
         let (fragment, notify) = (running.fragment, running.notify);
         if notify {
             running.active = Instant::now();
         }
-        if matches!(then, Then::Further) {
+        if matches!(then, NextStep::Further) {
             running.watcher.wake();
         }
-        // Without changes there is nothing to say: to a client that would be progress.
+        // Do not send an empty response: the client would take it for a progress notification.
         if !events.is_empty() {
             self.events(watch, revision, events, fragment).await?;
         }
         match then {
-            Then::Wait | Then::Further => {}
-            Then::Progress(revision) => {
+            NextStep::Wait | NextStep::Further => {}
+            NextStep::Progress(revision) => {
                 let asked = self.gathering.as_ref().is_some_and(|gathering| gathering.left.contains(&watch));
                 if asked {
                     self.gathered(watch, revision).await?;
@@ -439,17 +438,17 @@ impl Stream<'_> {
                     self.send(revision, wire::WatchResponse { watch_id: watch, ..Default::default() }).await?;
                 }
             }
-            Then::End(WatchError::Compacted { oldest, .. }) => {
+            NextStep::End(WatchError::Compacted { oldest, .. }) => {
                 self.watches.remove(&watch);
                 self.compacted(watch, oldest).await?;
             }
-            Then::End(_) => return Ok(Some(Status::stopped())),
+            NextStep::End(_) => return Ok(Some(Status::stopped())),
         }
         Ok(None)
     }
 
-    /// Ends a watch whose history is gone.
-    async fn compacted(&mut self, watch_id: i64, oldest: u64) -> Result<(), Gone> {
+    /// Cancels a watch whose history was compacted.
+    async fn compacted(&mut self, watch_id: i64, oldest: u64) -> Result<(), Disconnected> {
         let cancelled = wire::WatchResponse {
             watch_id,
             canceled: true,
@@ -468,7 +467,7 @@ impl Stream<'_> {
         revision: u64,
         events: Vec<wire::Event>,
         split: bool,
-    ) -> Result<(), Gone> {
+    ) -> Result<(), Disconnected> {
         let response = |events, fragment| wire::WatchResponse { watch_id, events, fragment, ..Default::default() };
         if !split {
             return self.send(revision, response(events, false)).await;

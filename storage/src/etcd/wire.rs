@@ -1,7 +1,7 @@
-//! etcd's v3 messages for keys, transactions and watches, with etcd's field numbers.
+//! etcd v3 protobuf messages for keys, transactions and watches.
 //!
-//! Bytes that a client sends are decoded into allocations of their own, since the store keeps them; what the store holds
-//! is encoded from where it lies. Fields that nobody reads here are left out, which protobuf allows.
+//! Request bytes are decoded into their own allocations, because the store keeps them. Responses are encoded directly
+//! from the store's buffers. Unused fields are omitted.
 
 mod admin;
 
@@ -337,7 +337,7 @@ pub struct WatchResponse {
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Empty {}
 
-/// An answer that is a header and nothing else.
+/// A response that has only a header.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct HeaderOnly {
     #[prost(message, optional, tag = "1")]

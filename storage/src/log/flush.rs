@@ -1,4 +1,4 @@
-//! Flushes of the log's files, of which none counts after one that failed.
+//! Log flushes. After one flush has failed, all later ones fail.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,39 +8,39 @@ use tokio::sync::Notify;
 
 use crate::disk::DiskFile;
 
-/// Syncs the files of a log, one at a time, and none after one that failed.
+/// Serializes the log's `fdatasync` calls and makes a failure permanent.
 ///
-/// The kernel says once that it could not write something, and to one of those who sync the same open file at that time.
-/// The others would be told that all is well; and what it could not write it may have dropped.
+/// The kernel reports a write-back error only once, to one caller. Other callers would see success, although the kernel
+/// may have dropped the data.
 #[derive(Debug, Default)]
-pub(crate) struct Syncs {
+pub(crate) struct SyncState {
     turn: Mutex<()>,
     failed: AtomicBool,
-    news: Notify,
+    on_failure: Notify,
 }
 
-impl Syncs {
+impl SyncState {
     pub(super) fn sync(&self, file: &dyn DiskFile) -> io::Result<()> {
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         self.usable()?;
         file.sync_data().inspect_err(|_| self.fail())
     }
 
-    /// An error once a flush has failed.
+    /// Returns an error if any flush has failed.
     pub(crate) fn usable(&self) -> io::Result<()> {
         if self.failed.load(Ordering::SeqCst) { Err(io::Error::other(EarlierFailure)) } else { Ok(()) }
     }
 
-    /// What was written may never be on disk.
+    /// Marks the log as failed: written data may never become durable.
     pub(crate) fn fail(&self) {
         self.failed.store(true, Ordering::SeqCst);
-        self.news.notify_waiters();
+        self.on_failure.notify_waiters();
     }
 
-    /// Returns once a flush has failed.
+    /// Waits until a flush fails.
     pub(crate) async fn failed(&self) {
         loop {
-            let news = self.news.notified();
+            let news = self.on_failure.notified();
             if self.usable().is_err() {
                 return;
             }
@@ -50,14 +50,14 @@ impl Syncs {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the log could not be flushed before")]
+#[error("an earlier flush of the log failed")]
 struct EarlierFailure;
 
-/// A flush that was begun: [`Flush::sync`], then tell [`Log::synced`](super::Log::synced).
+/// A pending flush. Call [`Flush::sync`], then [`Log::synced`](super::Log::synced).
 #[derive(Debug, Clone)]
 pub(crate) struct Flush {
     pub(super) file: Arc<dyn DiskFile>,
-    pub(super) syncs: Arc<Syncs>,
+    pub(super) syncs: Arc<SyncState>,
     pub(super) segment: u64,
     pub(super) from: u64,
     pub(super) upto: u64,

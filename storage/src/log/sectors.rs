@@ -1,26 +1,26 @@
-//! How the bytes of a segment lie in its file, so that the next segment can be written over an old one.
+//! The sector layout of a segment file, which allows old files to be reused without zeroing them.
 //!
-//! Each sector begins with the stamp of the segment that it was written for. A sector with another stamp is what an earlier
-//! segment has left: it counts as zeros, like one that nobody has written to. Disks write a sector as a whole or not at
-//! all, so there is no more to be told apart. Stamps are random and lie where no entry's bytes ever come, so nothing that a
-//! client writes can pass for one.
+//! Each sector starts with its segment's stamp. A sector with another stamp is left over from an earlier segment and
+//! reads as zeros. Disks write sectors atomically, so there are no other cases. Stamps are random and never overlap
+//! entry data, so a client cannot forge one.
 //!
-//! Positions are those of a segment's bytes, stamps not counted.
+//! Positions count a segment's payload bytes, excluding stamps.
 
 use crate::disk::SECTOR;
 
 const STAMP: usize = 8;
-/// A segment's bytes in each sector.
+/// Payload bytes per sector.
 pub(crate) const ROOM: usize = SECTOR - STAMP;
-/// With so few wrong bits a stamp is damaged, and not another one: two of them differ in 32 of 64, give or take.
-const DAMAGED: u32 = 8;
+/// A stamp with at most this many wrong bits is corrupt rather than foreign: two random stamps differ in about 32 of 64
+/// bits.
+const MAX_FLIPPED_BITS: u32 = 8;
 
-/// How many bytes of a segment a file of `length` takes.
+/// The payload capacity of a file of `length` bytes.
 pub(crate) fn room(length: u64) -> u64 {
     length / SECTOR as u64 * ROOM as u64
 }
 
-/// How long a file is that takes so many bytes of a segment.
+/// The file length needed for `bytes` of payload.
 pub(crate) fn length(bytes: u64) -> u64 {
     bytes.div_ceil(ROOM as u64) * SECTOR as u64
 }
@@ -29,29 +29,29 @@ fn within(at: u64) -> usize {
     usize::try_from(at % ROOM as u64).unwrap_or(0)
 }
 
-/// Where in its file the byte at `at` lies.
-pub(crate) fn place(at: u64) -> u64 {
+/// The file offset of payload position `at`.
+pub(crate) fn file_offset(at: u64) -> u64 {
     at / ROOM as u64 * SECTOR as u64 + (STAMP + within(at)) as u64
 }
 
-/// Where in its file the byte after the first `bytes` of a segment goes, its sector's stamp included.
+/// The file offset of the byte after the first `bytes` of a segment, including its sector's stamp.
 pub(crate) fn upto(bytes: u64) -> u64 {
-    if within(bytes) == 0 { length(bytes) } else { place(bytes) }
+    if within(bytes) == 0 { length(bytes) } else { file_offset(bytes) }
 }
 
-/// What is read at one go.
+/// A contiguous range of the file.
 pub(crate) struct Span {
     pub(crate) offset: u64,
     pub(crate) length: usize,
 }
 
-/// The part of the file that has the bytes `from..to`.
+/// The file range that contains the segment bytes `from..to`.
 pub(crate) fn span(from: u64, to: u64) -> Span {
-    let end = if to > from { place(to - 1) + 1 } else { place(from) };
-    Span { offset: place(from), length: usize::try_from(end - place(from)).unwrap_or(0) }
+    let end = if to > from { file_offset(to - 1) + 1 } else { file_offset(from) };
+    Span { offset: file_offset(from), length: usize::try_from(end - file_offset(from)).unwrap_or(0) }
 }
 
-/// Leaves the bytes from `from` on of what was read there.
+/// Removes the stamps from data that was read at payload position `from`.
 pub(crate) fn strip(read: &mut Vec<u8>, from: u64) {
     let mut end = (ROOM - within(from)).min(read.len());
     let mut sector = end;
@@ -64,20 +64,20 @@ pub(crate) fn strip(read: &mut Vec<u8>, from: u64) {
     read.truncate(end);
 }
 
-/// The mark of one segment.
+/// The random ID that marks a segment's sectors.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Stamp(pub(crate) u64);
 
 impl Stamp {
-    /// Makes of a segment's bytes at `at` what is written for them, and says where. Up to the next sector there are zeros,
-    /// so nothing may follow them yet.
-    pub(crate) fn put_on(self, bytes: &mut Vec<u8>, at: u64) -> u64 {
+    /// Inserts stamps into payload for position `at`, and returns its file offset. The last sector is padded with
+    /// zeros, so nothing may follow it yet.
+    pub(crate) fn insert_into(self, bytes: &mut Vec<u8>, at: u64) -> u64 {
         let (within, length) = (within(at), bytes.len());
         // This sector has its stamp already.
         let head = if within == 0 { 0 } else { ROOM - within };
         if length <= head {
             bytes.resize(head, 0);
-            return place(at);
+            return file_offset(at);
         }
         let sectors = (length - head).div_ceil(ROOM);
         bytes.resize(head + sectors * SECTOR, 0);
@@ -89,7 +89,7 @@ impl Stamp {
         upto(at)
     }
 
-    /// All bytes of this segment in its file.
+    /// Extracts this segment's payload from a file.
     pub(crate) fn select(self, mut file: Vec<u8>) -> Vec<u8> {
         let sectors = file.len() / SECTOR;
         for sector in 0..sectors {
@@ -106,7 +106,7 @@ impl Stamp {
 
     fn is_on(self, sector: &[u8]) -> bool {
         let found = sector.first_chunk().map_or(0, |stamp| u64::from_le_bytes(*stamp));
-        (found ^ self.0).count_ones() <= DAMAGED
+        (found ^ self.0).count_ones() <= MAX_FLIPPED_BITS
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
 
     fn write(file: &mut [u8], stamp: Stamp, at: usize, bytes: &[u8]) {
         let mut written = bytes.to_vec();
-        let offset = usize::try_from(stamp.put_on(&mut written, at as u64)).unwrap();
+        let offset = usize::try_from(stamp.insert_into(&mut written, at as u64)).unwrap();
         assert_eq!((offset + written.len()) % SECTOR, 0, "the sector is written to its end");
         file[offset..offset + written.len()].copy_from_slice(&written);
     }
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_appended_piece_by_piece_is_there_and_zeros_follow() {
+    fn appended_data_is_readable_and_followed_by_zeros() {
         for step in [1, 7, 100, ROOM - 1, ROOM, ROOM + 1, 3 * ROOM, 3000] {
             let mut file = vec![0; 16 * SECTOR];
             write(&mut file, THEIRS, 0, &noise(16 * ROOM));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn any_part_is_read_back() {
+    fn any_range_round_trips() {
         let mut file = vec![0; 8 * SECTOR];
         let bytes = noise(8 * ROOM);
         write(&mut file, OURS, 0, &bytes);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_stamp_is_still_this_one() {
+    fn stamp_with_flipped_bits_still_matches() {
         let mut file = vec![0; SECTOR];
         write(&mut file, OURS, 0, b"bytes");
         for byte in 0..STAMP {
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_as_long_as_its_bytes_need() {
+    fn file_length_matches_payload_size() {
         for bytes in [1, 503, 504, 505, 8 << 20] {
             assert!(room(length(bytes)) >= bytes && room(length(bytes) - 512) < bytes);
         }

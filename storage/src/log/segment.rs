@@ -1,4 +1,4 @@
-//! One file of the log: allocated ahead, or left by an older segment, appended to, read by offset.
+//! A log segment: a preallocated or recycled file that is appended to and read by offset.
 
 use std::io;
 use std::ops::Range;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::LogError;
-use super::record::{self, Found, HEADER, Head};
+use super::record::{self, HEADER, Head, ParsedRecord};
 use super::sectors::{self, Span, Stamp};
 use crate::disk::{Disk, DiskFile, Mode, PAGE, SECTOR, write_zeros};
 
@@ -16,10 +16,11 @@ const HEADER_BYTES: usize = 40;
 const AHEAD: u64 = 64 << 10;
 const OLD: &str = "old";
 const CLOSED: &str = "-closed";
-/// Records up to this size are written by the sector when they are flushed at once: the pages around them would be much more.
-const BY_SECTOR: u64 = 8 << 10;
-/// Records from this size on do without: what they would save is little of what they cost.
-const WORTH_ZEROS: u64 = 32 << 10;
+/// Records up to this size use direct I/O when they are flushed immediately, because writing whole pages would amplify
+/// them.
+const MAX_DIRECT_WRITE_BYTES: u64 = 8 << 10;
+/// Records of at least this size do not write zeros ahead, because it would gain little.
+const ZERO_AHEAD_RECORD_LIMIT: u64 = 32 << 10;
 const MAGIC: [u8; 8] = *b"rklog\0\0\x03";
 
 /// A segment and where each of its entries begins.
@@ -32,16 +33,16 @@ pub(crate) struct Segment {
     pub(crate) first: u64,
     /// Where the entries begin, in index order.
     pub(crate) offsets: Vec<u32>,
-    /// Where the next entry goes.
+    /// The offset of the next entry.
     pub(crate) end: u64,
-    /// Up to where the file is known to be on disk.
+    /// The offset up to which the file is known to be synced.
     pub(crate) synced: u64,
     pub(crate) capacity: u64,
-    /// Up to where the file's blocks have content, in bytes of the file.
+    /// The file offset up to which blocks have been written.
     filled: u64,
-    /// What the file has in the page where the next entry begins, up to there, if that is known.
-    begun: Option<Vec<u8>>,
-    /// The kernel knows that page, too, and need not read it when a part of it is written.
+    /// The written part of the page in which the next entry starts, if known.
+    partial_page: Option<Vec<u8>>,
+    /// That page is in the page cache, so a partial write needs no read.
     cached: bool,
     /// Term and leader of the last entry.
     pub(crate) last: Option<(u64, u64)>,
@@ -49,15 +50,15 @@ pub(crate) struct Segment {
     pub(crate) memberships: Vec<u64>,
 }
 
-/// Entries that follow each other, read at one go.
+/// Consecutive entries, read in one call.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct EntryBatch {
     bytes: Vec<u8>,
     /// Where the entries' bodies are.
     bodies: Vec<Range<usize>>,
 }
 
-impl Run {
+impl EntryBatch {
     /// Verified, in index order.
     pub(crate) fn bodies(&self) -> impl Iterator<Item = &[u8]> {
         self.bodies.iter().map(|body| &self.bytes[body.clone()])
@@ -72,7 +73,7 @@ pub(crate) fn file_name(first: u64) -> String {
     format!("{first:016x}.log")
 }
 
-/// What a segment's file is called once another one follows, so that nobody overlooks it if that is gone.
+/// The name of a segment that has a successor. It makes the loss of the successor detectable.
 fn closed_name(first: u64) -> String {
     format!("{first:016x}{CLOSED}.log")
 }
@@ -82,8 +83,8 @@ pub(crate) fn parse_name(name: &str) -> Option<u64> {
     u64::from_str_radix(stem.strip_suffix(CLOSED).unwrap_or(stem), 16).ok()
 }
 
-/// What an old segment's file is called until it is written over. The number is random: first entries come again after a
-/// restore, and a file must not take the place of one that is in use already.
+/// The name of a recycled file. It is random because indices repeat after a restore, and a file that is in use must not
+/// be replaced.
 pub(crate) fn old_name(random: u64) -> String {
     format!("{random:016x}.{OLD}")
 }
@@ -92,7 +93,7 @@ pub(crate) fn is_old(name: &str) -> bool {
     Path::new(name).extension().is_some_and(|extension| extension == OLD)
 }
 
-/// What a file begins with whose length is `length`. It had that before it got its name, so a shorter one has lost something.
+/// The segment header. The file had `length` bytes before it was renamed into place, so a shorter file was truncated.
 fn header(cluster_id: u64, first: u64, Stamp(stamp): Stamp, length: u32) -> [u8; HEADER_BYTES] {
     let mut out = [0; HEADER_BYTES];
     out[..8].copy_from_slice(&MAGIC);
@@ -105,7 +106,7 @@ fn header(cluster_id: u64, first: u64, Stamp(stamp): Stamp, length: u32) -> [u8;
     out
 }
 
-/// The stamp and the length that a file's header names, if it is the header of that segment.
+/// Validates a segment header and returns its stamp and file length.
 fn stamp_of(file: &[u8], cluster_id: u64, first: u64) -> Option<(Stamp, u32)> {
     let Span { offset, length } = sectors::span(0, SEGMENT_HEADER);
     let found = file.get(usize::try_from(offset).ok()?..)?.get(..length)?;
@@ -114,15 +115,15 @@ fn stamp_of(file: &[u8], cluster_id: u64, first: u64) -> Option<(Stamp, u32)> {
     (found == header(cluster_id, first, stamp, length)).then_some((stamp, length))
 }
 
-/// Up to where a file was ever written to, give or take [`AHEAD`].
+/// The highest offset ever written in the file, accurate to [`AHEAD`].
 fn filled(file: &[u8]) -> u64 {
     let mut pieces = file.chunks(usize::try_from(AHEAD).unwrap_or(usize::MAX));
     pieces.rposition(|piece| !record::is_zero(piece)).map_or(0, |last| (last as u64 + 1) * AHEAD)
 }
 
 impl Segment {
-    /// Turns a file into the segment that starts with entry `first`. `stamp` is one that no other segment has; `filled`, up to
-    /// where the file has content.
+    /// Initializes a file as the segment that starts at entry `first`. `stamp` must be unique. `filled` is the offset
+    /// up to which the file has been written before.
     pub(crate) fn begin(
         path: PathBuf,
         file: Arc<dyn DiskFile>,
@@ -133,7 +134,7 @@ impl Segment {
         let capacity = sectors::room(length);
         let length = u32::try_from(length).map_err(|_| io::ErrorKind::FileTooLarge)?;
         let mut bytes = header(cluster_id, first, stamp, length).to_vec();
-        let offset = stamp.put_on(&mut bytes, 0);
+        let offset = stamp.insert_into(&mut bytes, 0);
         file.write_all_at(&bytes, offset)?;
         file.sync_all()?;
         Ok(Self {
@@ -146,7 +147,7 @@ impl Segment {
             synced: SEGMENT_HEADER,
             capacity,
             filled,
-            begun: None,
+            partial_page: None,
             cached: true,
             last: None,
             memberships: Vec::new(),
@@ -184,32 +185,32 @@ impl Segment {
             synced: SEGMENT_HEADER,
             capacity: content.len() as u64,
             filled,
-            begun: None,
+            partial_page: None,
             cached: true,
             last: None,
             memberships: Vec::new(),
         };
         loop {
             let at = usize::try_from(segment.end).unwrap_or(usize::MAX);
-            let damaged = |what| damaged(sectors::place(at as u64), what);
+            let damaged = |what| damaged(sectors::file_offset(at as u64), what);
             match record::parse(&content, at) {
-                Found::Whole(record) => segment.adopt(&record).map_err(damaged)?,
-                Found::Damaged(what) => return Err(damaged(what)),
-                Found::Nothing | Found::Torn if record::proven_synced(&content, at) => {
+                ParsedRecord::Whole(record) => segment.adopt(&record).map_err(damaged)?,
+                ParsedRecord::Damaged(what) => return Err(damaged(what)),
+                ParsedRecord::Nothing | ParsedRecord::Torn if record::proven_synced(&content, at) => {
                     return Err(damaged("a record is missing before a later one"));
                 }
-                Found::Nothing if !newest => break,
-                Found::Nothing => {
+                ParsedRecord::Nothing if !newest => break,
+                ParsedRecord::Nothing => {
                     segment.wipe_after(&content).map_err(io)?;
                     break;
                 }
-                Found::Torn if newest => {
-                    let offset = sectors::place(segment.end);
-                    tracing::warn!(file = %path.display(), offset, "cut the torn tail of the log");
+                ParsedRecord::Torn if newest => {
+                    let offset = sectors::file_offset(segment.end);
+                    tracing::warn!(file = %path.display(), offset, "truncated an incomplete write at the end of the Raft log");
                     segment.wipe_after(&content).map_err(io)?;
                     break;
                 }
-                Found::Torn => return Err(damaged("a record is unfinished in a closed segment")),
+                ParsedRecord::Torn => return Err(damaged("a record is unfinished in a closed segment")),
             }
         }
         segment.offsets.shrink_to_fit();
@@ -229,8 +230,9 @@ impl Segment {
         Ok(())
     }
 
-    /// Zeroes whatever follows the last whole record, so that later appends are followed by zeros again, and writes what
-    /// is not proven to be on disk once more: after a flush that failed, the kernel may show what it will never write.
+    /// Zeroes everything after the last valid record, so that later appends are followed by zeros. Also rewrites data
+    /// that is not known to be durable: after a failed flush, the page cache may hold data that the kernel will never
+    /// write.
     fn wipe_after(&mut self, content: &[u8]) -> io::Result<()> {
         let from = usize::try_from(self.end).unwrap_or(usize::MAX);
         let proven = usize::try_from(self.synced).unwrap_or(usize::MAX);
@@ -246,13 +248,13 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes bytes that nothing follows yet, which makes them longer.
+    /// Writes payload at the end of the data. Stamps and padding are added to `bytes` in place.
     fn write(&self, bytes: &mut Vec<u8>, at: u64) -> io::Result<()> {
-        let offset = self.stamp.put_on(bytes, at);
+        let offset = self.stamp.insert_into(bytes, at);
         self.write_pages(bytes, offset)
     }
 
-    /// Writes up to the end of a page: of one that it does not know, and gets a part of, the kernel would read the rest first.
+    /// Pads the write to a page boundary, so that the kernel need not read the rest of an uncached page.
     fn write_pages(&self, bytes: &mut Vec<u8>, offset: u64) -> io::Result<()> {
         let end = offset + bytes.len() as u64;
         let whole = end.next_multiple_of(PAGE).min(sectors::length(self.capacity)).max(end);
@@ -270,7 +272,7 @@ impl Segment {
         self.path.file_stem().and_then(|stem| stem.to_str()).is_some_and(|stem| stem.ends_with(CLOSED))
     }
 
-    /// Names the file after whether another one follows; durable once the directory is synced.
+    /// Renames the file to record whether another segment follows. The rename is durable once the directory is synced.
     pub(crate) fn set_closed(&mut self, disk: &dyn Disk, closed: bool) -> io::Result<()> {
         let name = if closed { closed_name(self.first) } else { file_name(self.first) };
         let path = self.path.with_file_name(name);
@@ -290,25 +292,25 @@ impl Segment {
         self.capacity.saturating_sub(self.end)
     }
 
-    /// Writes one framed record, and says how many bytes that took. `at_once`: as for [`super::Log::append`].
+    /// Writes one framed record and returns the bytes written. `at_once` is as for [`super::Log::append`].
     ///
-    /// The first write to blocks that are only allocated makes the file system write down that they have content now,
-    /// and the next flush waits for that. So small records write zeros ahead, up to a multiple of [`AHEAD`]; the file of an
-    /// old segment has content all over.
+    /// The first write to a preallocated block changes file system metadata, which the next flush must wait for. Small
+    /// records therefore write zeros ahead, up to a multiple of [`AHEAD`]. A recycled file does not need this.
     pub(crate) fn append(&mut self, framed: &mut Vec<u8>, term: u64, leader: u64, at_once: bool) -> io::Result<u64> {
         let size = framed.len() as u64;
-        let mut offset = self.stamp.put_on(framed, self.end);
+        let mut offset = self.stamp.insert_into(framed, self.end);
         let mut end = offset + framed.len() as u64;
         let begin = offset;
-        let by_sector = at_once && size <= BY_SECTOR && end <= self.filled && self.write_sectors(framed, offset)?;
+        let by_sector =
+            at_once && size <= MAX_DIRECT_WRITE_BYTES && end <= self.filled && self.write_sectors(framed, offset)?;
         if !by_sector {
             if !self.cached {
-                let begun = self.begun.take().unwrap_or_default();
+                let begun = self.partial_page.take().unwrap_or_default();
                 offset -= begun.len() as u64;
                 framed.splice(..0, begun);
             }
             self.write_pages(framed, offset)?;
-            if end > self.filled && size < WORTH_ZEROS {
+            if end > self.filled && size < ZERO_AHEAD_RECORD_LIMIT {
                 let upto = end.next_multiple_of(AHEAD).min(sectors::length(self.capacity));
                 write_zeros(&*self.file, end.next_multiple_of(PAGE), upto)?;
                 (self.filled, end) = (upto, upto);
@@ -320,28 +322,28 @@ impl Segment {
         Ok(end - begin)
     }
 
-    /// Writes whole sectors, and nothing of the pages around them; false when that cannot be done.
+    /// Writes whole sectors with direct I/O. Returns false if that is not possible.
     fn write_sectors(&self, bytes: &[u8], offset: u64) -> io::Result<bool> {
-        let Some(begun) = &self.begun else { return Ok(false) };
+        let Some(begun) = &self.partial_page else { return Ok(false) };
         let head = &begun[begun.len() / SECTOR * SECTOR..];
         self.file.write_sectors_at(&[head, bytes].concat(), offset - head.len() as u64)
     }
 
-    /// Keeps what was written of the page where the next entry begins.
+    /// Remembers the written part of the page in which the next entry starts.
     fn begin_next(&mut self, written: &[u8], offset: u64) {
         let end = sectors::upto(self.end);
         let position = |at: u64| usize::try_from(at - offset).ok();
         let page = end / PAGE * PAGE;
-        self.begun = if page < offset {
+        self.partial_page = if page < offset {
             let more = position(end).and_then(|end| written.get(..end));
-            self.begun.take().zip(more).map(|(begun, more)| [&begun, more].concat())
+            self.partial_page.take().zip(more).map(|(begun, more)| [&begun, more].concat())
         } else {
             position(page).zip(position(end)).and_then(|(page, end)| written.get(page..end)).map(<[u8]>::to_vec)
         };
     }
 
-    /// Entries from the first of `indices` on: those of them that are here and begin within so many bytes.
-    pub(crate) fn read(&self, indices: Range<u64>, within: u64) -> Result<Run, LogError> {
+    /// Reads the entries of `indices` that are in this segment and start within `within` bytes of the first.
+    pub(crate) fn read(&self, indices: Range<u64>, within: u64) -> Result<EntryBatch, LogError> {
         let slot = |index: u64| usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
         let (from, upto) = (slot(indices.start), slot(indices.end).min(self.offsets.len()));
         let Some(wanted @ [first, ..]) = self.offsets.get(from..upto) else {
@@ -358,13 +360,13 @@ impl Segment {
         let mut bodies = Vec::with_capacity(count);
         for offset in &wanted[..count] {
             let at = (offset - first) as usize;
-            let Found::Whole(record) = record::parse(&bytes, at) else {
-                let (path, offset) = (self.path.clone(), sectors::place(u64::from(*offset)));
+            let ParsedRecord::Whole(record) = record::parse(&bytes, at) else {
+                let (path, offset) = (self.path.clone(), sectors::file_offset(u64::from(*offset)));
                 return Err(LogError::Corrupt { path, offset, what: "a record fails its checksum" });
             };
             bodies.push(at + HEADER..at + HEADER + record.body.len());
         }
-        Ok(Run { bytes, bodies })
+        Ok(EntryBatch { bytes, bodies })
     }
 
     /// Drops the entries from `index` on, and their bytes.
@@ -374,7 +376,7 @@ impl Segment {
         let io = |source| LogError::Io { path: self.path.clone(), source };
         let mut wiped = vec![0; usize::try_from(self.end - offset).unwrap_or(0)];
         self.write(&mut wiped, offset).and_then(|()| self.file.sync_data()).map_err(io)?;
-        self.begun = None;
+        self.partial_page = None;
         self.offsets.truncate(keep);
         self.end = offset;
         self.synced = offset;
@@ -407,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn small_records_find_blocks_that_have_content_and_large_ones_write_themselves_alone() {
+    fn only_small_records_write_zeros_ahead() {
         let (_dir, mut segment) = begin(1 << 20, 0);
         let first = append(&mut segment, 100);
         assert!(first > AHEAD / 2 && first < 2 * AHEAD, "{first}");
@@ -415,8 +417,8 @@ mod tests {
             assert!(append(&mut segment, 100) <= 1024);
         }
         assert!(append(&mut segment, 100) > AHEAD / 2);
-        let large = usize::try_from(WORTH_ZEROS).unwrap();
-        assert!(append(&mut segment, large) < WORTH_ZEROS + 1024);
+        let large = usize::try_from(ZERO_AHEAD_RECORD_LIMIT).unwrap();
+        assert!(append(&mut segment, large) < ZERO_AHEAD_RECORD_LIMIT + 1024);
         let content = segment.stamp.select(segment.file.content(u64::MAX).unwrap());
         let end = usize::try_from(segment.end).unwrap();
         assert!(content[HEADER_BYTES..end].iter().all(|byte| *byte == 1));
@@ -424,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn records_written_by_sector_and_by_page_follow_each_other() {
+    fn direct_and_buffered_writes_can_be_mixed() {
         let (_dir, mut segment) = begin(1 << 20, 1 << 20);
         let mut expected = Vec::new();
         for (number, size) in [700, 40, 1130, 9000, 3000].into_iter().cycle().take(300).enumerate() {
@@ -440,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_with_content_gets_no_zeros() {
+    fn recycled_file_is_not_zeroed() {
         let (_dir, mut segment) = begin(1 << 20, 1 << 20);
         for _ in 0..1000 {
             assert!(append(&mut segment, 1000) <= 1536);
@@ -448,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_end_with_the_file() {
+    fn zeroing_stops_at_end_of_file() {
         let (_dir, mut segment) = begin(5120, 0);
         append(&mut segment, 100);
         assert_eq!(segment.file.len().unwrap(), 5120);

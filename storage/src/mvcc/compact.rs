@@ -1,4 +1,4 @@
-//! Compaction: at once in what may be asked for, step by step in memory.
+//! Compaction. It takes effect for reads immediately, and frees memory in steps.
 
 use super::{Mvcc, size};
 use crate::error::StoreError;
@@ -26,7 +26,7 @@ impl Mvcc {
         self.pins = self.pins.saturating_sub(1);
     }
 
-    /// Frees versions that up to `limit` compacted changes have superseded. False when nothing is left to do now.
+    /// Frees the versions superseded by up to `limit` compacted changes. Returns false if there is no more to do now.
     pub(crate) fn purge_some(&mut self, limit: usize) -> bool {
         if self.pins > 0 {
             return false;

@@ -1,5 +1,5 @@
-//! A checksum of everything that can be read at one revision: the same on every member that has compacted as far,
-//! whatever each has freed of its memory. Taken in steps, with the versions pinned, so that writers do not wait.
+//! A checksum of the state that is readable at one revision. It is equal on all members with the same compaction
+//! revision, whatever they have freed. It is computed in steps over pinned versions, so writers do not wait.
 
 use std::ops::Bound;
 
@@ -9,7 +9,7 @@ use super::{Mvcc, Version};
 use crate::error::RangeError;
 use crate::types::{Revision, StateHash};
 
-/// A checksum on its way.
+/// An incremental checksum computation.
 #[derive(Debug)]
 pub(crate) struct Hashing {
     hasher: crc32fast::Hasher,
@@ -28,7 +28,7 @@ impl Hashing {
         Ok(Self { hasher, revision, compacted: mvcc.compacted, after: None })
     }
 
-    /// Takes in about `bytes` more; the checksum once all is in.
+    /// Hashes about `bytes` more, and returns the checksum when it is complete.
     pub(crate) fn step(&mut self, mvcc: &Mvcc, bytes: usize) -> Option<StateHash> {
         let after = self.after.take();
         let from = after.as_ref().map_or(Bound::Unbounded, |after| Bound::Excluded(after.as_ref()));
@@ -47,7 +47,7 @@ impl Hashing {
     }
 }
 
-/// Lengths stand before what they measure, so that no two states look alike.
+/// Fields are length-prefixed, so that different states never give the same input.
 fn update(hasher: &mut crc32fast::Hasher, key: &[u8], version: &Version) -> usize {
     let value = version.value.as_deref();
     for number in [

@@ -1,4 +1,4 @@
-//! Changes of the past: what a watch that starts at an old revision is fed from.
+//! Replays past changes for watches that start at an old revision.
 
 use bytes::Bytes;
 
@@ -8,7 +8,7 @@ use super::txn::by_key;
 use crate::error::WatchError;
 use crate::types::{Event, Revision, WatchBatch};
 
-/// Matching changes, and the revision from which to go on.
+/// The matching changes, and the revision at which to continue.
 pub(crate) struct Replay {
     pub(crate) batches: Vec<WatchBatch>,
     pub(crate) next: Revision,
@@ -20,7 +20,7 @@ fn sorted(mut batches: Vec<WatchBatch>) -> Vec<WatchBatch> {
 }
 
 impl Mvcc {
-    /// Changes of `key..end` from revision `from` on; looks at `limit` changes at most, whole revisions only.
+    /// Replays changes to `key..end` from revision `from`. Scans at most `limit` changes, in whole revisions.
     pub(crate) fn replay(
         &self,
         key: &[u8],

@@ -1,10 +1,9 @@
-//! Keys and their versions: a tree for order, and beside it a hash table, since most reads and all writes name one key.
+//! The key index: a B-tree for ranges, plus a hash table because most reads and all writes use a single key.
 //!
-//! A tree of so many keys is half a dozen nodes deep, and each comparison on the way follows a pointer out of the
-//! processor's caches; the table needs one. It holds positions and parts of hashes, thus 11 to 21 bytes for a key. It is in
-//! parts that grow one by one, since all writes wait for that.
+//! A tree lookup has a cache miss at each of about six levels; a table lookup has one. The table stores positions and
+//! partial hashes, 11 to 21 bytes per key. It is sharded, because all writes wait while a shard grows.
 //!
-//! Invariants: `order`, the tables and the slots name the same keys; all slots are in use.
+//! Invariants: `order`, the tables and the slots hold the same keys, and there are no empty slots.
 
 mod positions;
 
@@ -18,11 +17,11 @@ use bytes::Bytes;
 use super::Versions;
 use positions::Positions;
 
-/// Parts of the hash table, of which a key's hash says one.
-const PARTS: usize = 256;
+/// The number of hash table shards.
+const SHARDS: usize = 256;
 
-/// Room for so many keys is kept for good.
-const SMALL: usize = 1024;
+/// The slot vector never shrinks below this capacity.
+const MIN_CAPACITY: usize = 1024;
 
 #[derive(Debug)]
 struct Slot {
@@ -31,9 +30,8 @@ struct Slot {
 }
 
 impl Slot {
-    /// Whether this is the key's. Who finds it shares its key and its newest value, and so writes to their counts of
-    /// references. These are read here, which the processor does while it waits for the key's bytes; later it would wait
-    /// for one after the other.
+    /// Whether this slot holds `key`. The caller will clone the key and the newest value, so their reference counts are
+    /// prefetched here, in parallel with the cache miss on the key's bytes.
     fn is(&self, key: &[u8]) -> bool {
         let value = self.versions.live().and_then(|version| version.value.as_ref());
         black_box((self.key.is_unique(), value.is_some_and(Bytes::is_unique)));
@@ -45,7 +43,7 @@ impl Slot {
 pub(super) struct Index {
     slots: Vec<Slot>,
     order: BTreeMap<Bytes, u32>,
-    /// So many: [`PARTS`].
+    /// There are [`SHARDS`] tables.
     tables: Vec<Positions>,
     hasher: RandomState,
 }
@@ -55,18 +53,18 @@ impl Default for Index {
         Self {
             slots: Vec::new(),
             order: BTreeMap::new(),
-            tables: std::iter::repeat_with(Positions::default).take(PARTS).collect(),
+            tables: std::iter::repeat_with(Positions::default).take(SHARDS).collect(),
             hasher: RandomState::new(),
         }
     }
 }
 
-/// Where a key's versions are; good until a key is removed.
+/// The position of a key's slot. Valid until any key is removed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place(u32);
+pub(super) struct SlotIndex(u32);
 
 impl Index {
-    /// More keys than this are not kept: positions have 32 bits. Memory ends long before.
+    /// Positions have 32 bits; memory runs out long before that limit.
     fn position(at: usize) -> u32 {
         u32::try_from(at).unwrap_or(u32::MAX)
     }
@@ -83,9 +81,9 @@ impl Index {
         index
     }
 
-    pub(super) fn find(&self, key: &[u8]) -> Option<Place> {
+    pub(super) fn find(&self, key: &[u8]) -> Option<SlotIndex> {
         let (part, hash) = self.hash(key);
-        self.tables[part].find(hash, |at| self.slots[at as usize].is(key)).map(Place)
+        self.tables[part].find(hash, |at| self.slots[at as usize].is(key)).map(SlotIndex)
     }
 
     /// The table that a key is in, and its hash there.
@@ -94,12 +92,12 @@ impl Index {
         (usize::from(part), u32::from_be_bytes(hash))
     }
 
-    pub(super) fn at(&self, place: Place) -> (&Bytes, &Versions) {
+    pub(super) fn at(&self, place: SlotIndex) -> (&Bytes, &Versions) {
         let slot = &self.slots[place.0 as usize];
         (&slot.key, &slot.versions)
     }
 
-    pub(super) fn at_mut(&mut self, place: Place) -> &mut Versions {
+    pub(super) fn at_mut(&mut self, place: SlotIndex) -> &mut Versions {
         &mut self.slots[place.0 as usize].versions
     }
 
@@ -107,7 +105,7 @@ impl Index {
         self.find(key).map(|place| self.at(place))
     }
 
-    /// Adds a key that is not there.
+    /// Inserts a key that must not exist yet.
     pub(super) fn insert(&mut self, key: Bytes, versions: Versions) {
         let (part, hash) = self.hash(&key);
         let at = Self::position(self.slots.len());
@@ -122,13 +120,13 @@ impl Index {
         self.tables[part].remove(hash, at);
         self.slots.swap_remove(at as usize);
         self.last_moved_to(at);
-        // Half of the room stays free, so that a few more keys do not need another place at once.
-        if self.slots.capacity() > SMALL && self.slots.len() < self.slots.capacity() / 4 {
+        // Keep half of the capacity free, so that a few inserts do not reallocate.
+        if self.slots.capacity() > MIN_CAPACITY && self.slots.len() < self.slots.capacity() / 4 {
             self.slots.shrink_to(self.slots.len() * 2);
         }
     }
 
-    /// The slot behind the last one is now here, unless this was the last.
+    /// Updates the indexes after `swap_remove` has moved the last slot to `at`.
     fn last_moved_to(&mut self, at: u32) {
         let Some(key) = self.slots.get(at as usize).map(|slot| slot.key.clone()) else { return };
         let (part, hash) = self.hash(&key);
@@ -139,7 +137,7 @@ impl Index {
         }
     }
 
-    /// In the order of the keys.
+    /// Iterates in key order.
     pub(super) fn range(&self, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> impl Iterator<Item = (&Bytes, &Versions)> {
         self.order.range::<[u8], _>(bounds).map(|(key, at)| (key, &self.slots[*at as usize].versions))
     }
@@ -150,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removed_key_is_gone_from_all_parts_and_its_slot_is_not_kept() {
+    fn remove_clears_key_from_all_indexes() {
         let keys = || (0..1000u32).map(|number| Bytes::from(number.to_string()));
         let mut index = Index::from_keys(keys().map(|key| (key, Versions::default())).collect());
         for key in keys().filter(|key| key.ends_with(b"7")) {
@@ -168,20 +166,20 @@ mod tests {
     }
 
     #[test]
-    fn what_thousands_of_removed_keys_took_is_given_back() {
+    fn releases_memory_after_many_removals() {
         let keys = || (0..50_000_u32).map(|number| Bytes::from(number.to_string()));
         let mut index = Index::default();
         keys().for_each(|key| index.insert(key, Versions::default()));
         keys().skip(10).for_each(|key| index.remove(&key));
         assert!(keys().take(10).all(|key| index.get(&key).is_some()));
-        assert!(index.slots.capacity() <= SMALL, "{}", index.slots.capacity());
+        assert!(index.slots.capacity() <= MIN_CAPACITY, "{}", index.slots.capacity());
         assert!(index.tables.iter().all(|table| table.room() <= 32));
     }
 
     #[test]
-    fn no_part_is_much_larger_than_others() {
-        let (index, mut parts) = (Index::default(), [0; PARTS]);
+    fn shards_are_balanced() {
+        let (index, mut parts) = (Index::default(), [0; SHARDS]);
         (0..100_000_u32).for_each(|number| parts[index.hash(number.to_string().as_bytes()).0] += 1);
-        assert!(parts.iter().all(|keys| *keys < 2 * 100_000 / PARTS), "{parts:?}");
+        assert!(parts.iter().all(|keys| *keys < 2 * 100_000 / SHARDS), "{parts:?}");
     }
 }

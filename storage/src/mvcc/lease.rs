@@ -1,4 +1,4 @@
-//! Leases as the log knows them: their granted time and keys. When they end is the clock's business, in `leases`.
+//! The replicated part of leases: their TTL and keys. Expiry times are in `lease_deadlines`.
 
 use std::collections::BTreeSet;
 
@@ -37,7 +37,7 @@ impl Mvcc {
         Ok(())
     }
 
-    /// Ends a lease; its keys go at one revision.
+    /// Revokes a lease and deletes its keys in one revision.
     pub(crate) fn revoke(&mut self, id: LeaseId) -> Result<Vec<Event>, StoreError> {
         let lease = self.leases.remove(&id).ok_or(StoreError::LeaseNotFound(id))?;
         Ok(self.delete_all(lease.keys).1)

@@ -1,4 +1,4 @@
-//! The map against a naive model that keeps every revision as a whole copy of the state.
+//! Property test of the map against a naive model that copies the whole state at every revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -6,7 +6,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::{Mvcc, Reading, Version, Versions};
+use super::{Mvcc, RangeScan, Version, Versions};
 use crate::command::Command;
 use crate::error::StoreError;
 use crate::types::{
@@ -33,7 +33,7 @@ struct Branches {
     failure: Vec<Act>,
 }
 
-/// A compare of one key, or with a width of a range.
+/// A compare on one key or, if it has a width, on a range.
 #[derive(Clone, Copy, Debug)]
 struct Guard {
     target: u8,
@@ -174,7 +174,7 @@ struct Model {
     leases: BTreeSet<LeaseId>,
 }
 
-/// A transaction on its way.
+/// A transaction in progress.
 struct Run<'a> {
     before: &'a Live,
     live: Live,
@@ -191,7 +191,7 @@ impl Run<'_> {
         Some(TxnResponse { revision: 0, succeeded, results })
     }
 
-    /// Nothing when the transaction is to be refused.
+    /// Returns `None` if the transaction must be rejected.
     fn act(&mut self, act: &Act) -> Option<OpResult> {
         Some(match act {
             Act::Put(key, new, lease) => self.put(*key, value(*new), *lease)?,
@@ -262,12 +262,12 @@ impl Model {
         let mut run = Run { before: &before, live: before.clone(), leases: &leases, revision, events: Vec::new() };
         let mut response = run.txn(branches)?;
         let Run { live, events, .. } = run;
-        let events = self.keep(live, events);
-        settle(&mut response, self.revision());
+        let events = self.commit(live, events);
+        set_revision(&mut response, self.revision());
         Some((response, events))
     }
 
-    fn keep(&mut self, live: Live, mut events: Vec<Event>) -> Vec<Event> {
+    fn commit(&mut self, live: Live, mut events: Vec<Event>) -> Vec<Event> {
         if !events.is_empty() {
             events.sort_by(|one, other| one.kv.key.cmp(&other.kv.key));
             self.states.push(live);
@@ -289,22 +289,22 @@ impl Model {
             }
         }
         let Run { live, events, .. } = run;
-        Some(self.keep(live, events))
+        Some(self.commit(live, events))
     }
 }
 
-fn settle(response: &mut TxnResponse, revision: Revision) {
+fn set_revision(response: &mut TxnResponse, revision: Revision) {
     response.revision = revision;
     for result in &mut response.results {
         match result {
             OpResult::Range(range) => range.revision = revision,
-            OpResult::Txn(inner) => settle(inner, revision),
+            OpResult::Txn(inner) => set_revision(inner, revision),
             OpResult::Put { .. } | OpResult::Delete { .. } => {}
         }
     }
 }
 
-/// As a snapshot would carry it.
+/// Rebuilds the map as a snapshot round trip would.
 fn reload(mvcc: &Mvcc) -> Mvcc {
     let copy = |(key, versions): (&Bytes, &Versions)| (key.clone(), versions.clone());
     let keys = mvcc.keys_from(std::ops::Bound::Unbounded).map(copy).collect();
@@ -312,7 +312,7 @@ fn reload(mvcc: &Mvcc) -> Mvcc {
     Mvcc::restore(keys, mvcc.revision(), mvcc.compacted(), leases)
 }
 
-fn agree(mvcc: &Mvcc, model: &Model) -> Result<(), TestCaseError> {
+fn assert_matches_model(mvcc: &Mvcc, model: &Model) -> Result<(), TestCaseError> {
     prop_assert_eq!(mvcc.revision(), model.revision());
     for revision in model.compacted..=model.revision() {
         let wanted: Vec<&KeyValue> = model.states[usize::try_from(revision).unwrap_or(0)].values().collect();
@@ -322,7 +322,7 @@ fn agree(mvcc: &Mvcc, model: &Model) -> Result<(), TestCaseError> {
             let shown = if limit == 0 { wanted.len() } else { limit.min(wanted.len()) };
             prop_assert_eq!(found.kvs.iter().collect::<Vec<_>>(), &wanted[..shown]);
             prop_assert_eq!((found.count, found.more), (wanted.len() as u64, shown < wanted.len()));
-            let mut reading = Reading::new(request);
+            let mut reading = RangeScan::new(request);
             let in_steps = std::iter::repeat_with(|| reading.step(mvcc, 2)).find_map(Result::transpose);
             prop_assert_eq!(in_steps, Some(Ok(found)));
         }
@@ -385,7 +385,7 @@ fn transact(mvcc: &mut Mvcc, model: &mut Model, branches: &Branches) -> Result<(
 
 proptest! {
     #[test]
-    fn every_readable_revision_and_change_is_as_in_the_model(steps in prop::collection::vec(step(), 1..60)) {
+    fn matches_model_at_every_readable_revision(steps in prop::collection::vec(step(), 1..60)) {
         let (mut mvcc, mut model) = (Mvcc::default(), Model::new());
         for step in steps {
             match step {
@@ -402,10 +402,10 @@ proptest! {
                 }
                 Step::Reload => mvcc = reload(&mvcc),
             }
-            agree(&mvcc, &model)?;
+            assert_matches_model(&mvcc, &model)?;
         }
         while mvcc.purge_some(1) {}
-        agree(&mvcc, &model)?;
+        assert_matches_model(&mvcc, &model)?;
         let kept: usize = mvcc.keys_from(std::ops::Bound::Unbounded).map(|(_, versions)| versions.all().len()).sum();
         prop_assert_eq!(mvcc.version_count(), kept as u64);
     }

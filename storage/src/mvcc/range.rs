@@ -11,7 +11,7 @@ use crate::types::{KeyValue, RangeRequest, RangeResponse, Revision};
 /// Both ends of a range of keys.
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// The keys a key and an optional end name, or nothing when the range is empty.
+/// The bounds for a key and an optional end, or `None` if the range is empty.
 pub(super) fn bounds<'a>(key: &'a [u8], end: Option<&'a [u8]>) -> Option<Bounds<'a>> {
     match end {
         None => Some((Bound::Included(key), Bound::Included(key))),
@@ -29,22 +29,22 @@ pub(crate) fn contains(key: &[u8], end: Option<&[u8]>, candidate: &[u8]) -> bool
     }
 }
 
-/// A range that is read in steps, all at one revision, so that nobody who writes waits for a long one.
+/// A range that is read in steps at one revision, so that a long read does not block writers.
 #[derive(Debug)]
-pub(crate) struct Reading {
-    /// At a revision from the first step on.
+pub(crate) struct RangeScan {
+    /// Its revision is fixed by the first step.
     request: RangeRequest,
     after: Option<Bytes>,
     response: RangeResponse,
 }
 
-impl Reading {
+impl RangeScan {
     pub(crate) fn new(request: RangeRequest) -> Self {
         Self { request, after: None, response: RangeResponse::default() }
     }
 
-    /// Looks at up to `keys` more; the answer once it has seen all. Fails when the revision is compacted meanwhile, even
-    /// if the request named none.
+    /// Scans up to `keys` more keys, and returns the response when the scan is complete. Fails if the revision is
+    /// compacted meanwhile, even if the request named none.
     pub(crate) fn step(&mut self, mvcc: &Mvcc, keys: usize) -> Result<Option<RangeResponse>, RangeError> {
         mvcc.readable(self.request.revision)?;
         let at = self.request.revision;
@@ -52,7 +52,7 @@ impl Reading {
             self.response.revision = mvcc.revision;
             self.request.revision = at.or(Some(mvcc.revision));
         }
-        // What is newest is found without a search.
+        // The newest version needs no search.
         let at = at.filter(|at| *at != mvcc.revision);
         let after = self.after.take();
         self.after = mvcc.collect(&self.request, at, after.as_deref(), keys, &mut self.response);
@@ -86,7 +86,7 @@ impl Mvcc {
                 found.and_then(|(key, versions)| Some((key, pick(request.revision, versions)?)))
             {
                 response.count = 1;
-                // Room for one, where `extend` would take room for four.
+                // Allocate for one element; `extend` would allocate for four.
                 response.kvs = answer(request, key, version).map_or_else(Vec::new, |kv| vec![kv]);
             }
             return response;
@@ -95,8 +95,8 @@ impl Mvcc {
         response
     }
 
-    /// Adds up to `keys` keys of a range to an answer, those that were there at a revision, or are. The last one that it
-    /// has looked at, unless that was the end.
+    /// Scans up to `keys` keys at revision `at` (or the newest) into `response`. Returns the last key scanned, or
+    /// `None` at the end of the range.
     fn collect(
         &self,
         request: &RangeRequest,
@@ -130,7 +130,7 @@ impl Mvcc {
     }
 }
 
-/// The version that is wanted, if there was one.
+/// The version at the requested revision, if any.
 fn pick(at: Option<Revision>, versions: &Versions) -> Option<&Version> {
     match at {
         None => versions.live(),
@@ -167,11 +167,11 @@ mod tests {
     }
 
     #[test]
-    fn steps_see_one_revision_whatever_is_written_between_them() {
+    fn scan_sees_one_revision_despite_concurrent_writes() {
         let mut mvcc = filled();
         let request = RangeRequest { limit: 15, ..RangeRequest::prefix("k") };
         let before = mvcc.range(&request).unwrap();
-        let mut reading = Reading::new(request);
+        let mut reading = RangeScan::new(request);
         let mut steps = 0;
         let response = loop {
             if let Some(response) = reading.step(&mvcc, 3).unwrap() {
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn a_revision_that_is_compacted_between_steps_is_an_error() {
         let mut mvcc = filled();
-        let mut reading = Reading::new(RangeRequest::prefix("k"));
+        let mut reading = RangeScan::new(RangeRequest::prefix("k"));
         assert!(reading.step(&mvcc, 5).unwrap().is_none());
         mvcc.compact(20).unwrap();
         assert!(reading.step(&mvcc, 5).unwrap().is_none());
@@ -203,6 +203,6 @@ mod tests {
     fn an_empty_range_is_read_in_one_step() {
         let mvcc = filled();
         let request = RangeRequest { key: "z".into(), end: Some("a".into()), ..RangeRequest::default() };
-        assert_eq!(Reading::new(request.clone()).step(&mvcc, 1), Ok(Some(mvcc.range(&request).unwrap())));
+        assert_eq!(RangeScan::new(request.clone()).step(&mvcc, 1), Ok(Some(mvcc.range(&request).unwrap())));
     }
 }

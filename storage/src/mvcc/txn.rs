@@ -7,20 +7,20 @@ use super::{Mvcc, Version};
 use crate::error::StoreError;
 use crate::types::{Compare, Event, LeaseId, Op, OpResult, Ordering, Revision, Txn, TxnResponse};
 
-/// The way that a transaction takes, decided before any step of it runs.
+/// The branches that a transaction takes, decided before any operation runs.
 struct Plan<'a> {
     succeeded: bool,
     ops: &'a [Op],
-    /// One per transaction among `ops`, in their order.
+    /// One plan per nested transaction in `ops`, in order.
     inner: Vec<Plan<'a>>,
 }
 
 impl Mvcc {
-    /// Runs a transaction, and puts its changes in place of what `events` has. On error nothing has changed.
+    /// Runs a transaction and replaces `events` with its changes. On error the state is unchanged.
     pub(crate) fn txn(&mut self, txn: &Txn, events: &mut Vec<Event>) -> Result<TxnResponse, StoreError> {
         events.clear();
         let plan = self.plan(txn)?;
-        let mut response = self.carry_out(&plan, events);
+        let mut response = self.execute(&plan, events);
         if !events.is_empty() {
             self.revision += 1;
         }
@@ -32,16 +32,16 @@ impl Mvcc {
     /// A transaction that only reads, run without the log.
     pub(crate) fn read_only(&self, txn: &Txn) -> Result<TxnResponse, StoreError> {
         let plan = self.plan(txn)?;
-        Ok(self.read_along(&plan))
+        Ok(self.read_by_plan(&plan))
     }
 
-    fn read_along(&self, plan: &Plan<'_>) -> TxnResponse {
+    fn read_by_plan(&self, plan: &Plan<'_>) -> TxnResponse {
         let mut inner = plan.inner.iter();
         let mut results = Vec::with_capacity(plan.ops.len());
         for op in plan.ops {
             match op {
                 Op::Range(range) => results.push(OpResult::Range(self.read(range, self.revision))),
-                Op::Txn(_) => results.extend(inner.next().map(|plan| OpResult::Txn(self.read_along(plan)))),
+                Op::Txn(_) => results.extend(inner.next().map(|plan| OpResult::Txn(self.read_by_plan(plan)))),
                 Op::Put { .. } | Op::Update { .. } | Op::Delete { .. } => {}
             }
         }
@@ -81,7 +81,7 @@ impl Mvcc {
         !none || satisfies(condition, None)
     }
 
-    /// Chooses the branches and refuses what can fail, before anything is changed.
+    /// Chooses the branches and validates them before anything changes.
     fn plan<'a>(&self, txn: &'a Txn) -> Result<Plan<'a>, StoreError> {
         let succeeded = txn.compares.iter().all(|compare| self.holds(compare));
         let ops = if succeeded { &txn.success } else { &txn.failure };
@@ -105,12 +105,12 @@ impl Mvcc {
         if lease == 0 || self.leases.contains_key(&lease) { Ok(()) } else { Err(StoreError::LeaseNotFound(lease)) }
     }
 
-    fn carry_out(&mut self, plan: &Plan<'_>, events: &mut Vec<Event>) -> TxnResponse {
+    fn execute(&mut self, plan: &Plan<'_>, events: &mut Vec<Event>) -> TxnResponse {
         let mut inner = plan.inner.iter();
         let mut results = Vec::with_capacity(plan.ops.len());
         for op in plan.ops {
             match op {
-                Op::Txn(_) => results.extend(inner.next().map(|plan| OpResult::Txn(self.carry_out(plan, events)))),
+                Op::Txn(_) => results.extend(inner.next().map(|plan| OpResult::Txn(self.execute(plan, events)))),
                 op => results.extend(self.run(op, events)),
             }
         }
@@ -168,12 +168,13 @@ impl Mvcc {
     }
 }
 
-/// Events of one revision come in key order, live and from the history alike: a snapshot does not keep another.
+/// Sorts the events of one revision by key. Live and replayed events use this order, because a snapshot does not record
+/// any other.
 pub(super) fn by_key(events: &mut [Event]) {
     events.sort_by(|one, other| one.kv.key.cmp(&other.kv.key));
 }
 
-/// Whether one version, or the lack of one, fulfils a condition on a single key.
+/// Whether a key's version, or its absence, satisfies a single-key condition.
 fn satisfies(condition: &Compare, stored: Option<&Version>) -> bool {
     match condition {
         Compare::ModRevision { order, revision, .. } => {
@@ -191,7 +192,7 @@ fn satisfies(condition: &Compare, stored: Option<&Version>) -> bool {
     }
 }
 
-/// Tells every answer in a response the revision that the whole transaction led to.
+/// Sets the transaction's final revision in every nested response.
 fn stamp(response: &mut TxnResponse, revision: Revision) {
     response.revision = revision;
     for result in &mut response.results {

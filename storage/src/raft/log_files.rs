@@ -1,7 +1,7 @@
-//! The log's files and what is known of them, shared by the Raft core, the writer and the flusher.
+//! The log and the hard state, shared by the Raft core, the writer and the flush task.
 //!
-//! Entries that are not applied yet are also kept in memory, so that applying them neither reads the disk nor copies
-//! values. In a cluster of one voter every entry in the log is committed, so a restart applies all of them at once.
+//! Unapplied entries are also kept in memory, so applying them needs no disk read or copy. With a single voter every
+//! entry in the log is committed, so a restart applies all of them at once.
 #![expect(clippy::result_large_err, reason = "openraft fixes the error type")]
 
 mod flushing;
@@ -16,19 +16,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use openraft::{Entry, EntryPayload, LogId, StorageIOError, Vote};
 use tokio::sync::Notify;
 
-use self::flushing::Flushes;
-use super::beside::Beside;
+use self::flushing::FlushStats;
+use super::single_node_flush::SingleNodeFlush;
 use super::{StorageError, Types, decode, encode_into, is_synced, size};
 use crate::data_dir::DataDir;
 use crate::disk::Disk;
 use crate::hard_state::HardStateFile;
 use crate::log::record::Head;
-use crate::log::{self, Append, Flush, Log, LogError, Syncs};
+use crate::log::{self, Append, Flush, Log, LogError, SyncState};
 use crate::members::{self, Membership};
 use crate::proposal::Proposal;
 
-/// Larger ones are freed: an idle store needs little memory.
-const BUFFER_KEPT: usize = 256 << 10;
+/// Larger encoding buffers are freed, to keep an idle store small.
+const RETAINED_BUFFER_BYTES: usize = 256 << 10;
 
 /// The log's files, shared by the Raft core, the writer and the flusher.
 #[derive(Debug)]
@@ -37,28 +37,28 @@ pub(crate) struct LogFiles {
     log: Mutex<Log>,
     hard_state: Mutex<HardStateFile>,
     recent: Mutex<VecDeque<Entry<Types>>>,
-    /// What the last entry was encoded in.
+    /// The encoding buffer, reused between entries.
     buffer: Mutex<Vec<u8>>,
-    /// There is something that no synced write has flushed.
+    /// Notified when coalesced writes need a flush.
     pub(crate) unsynced: Notify,
-    /// The log could do with a file for its next segment.
+    /// Notified when the log needs a file for its next segment.
     pub(crate) runs_low: Notify,
     /// Bytes of entries that no snapshot covers.
     pub(crate) since_snapshot: AtomicU64,
-    /// Held for as long as anything may write.
+    /// The directory lock, held as long as anything may write.
     dir: Mutex<Option<DataDir>>,
     me: u64,
-    /// By the newest membership in the log this member is the only voter. Then all of the log is committed, and
-    /// coalesced writes need no flush: there is nobody else who could count on them.
+    /// The newest membership in the log has this member as its only voter. The whole log is then committed, and
+    /// coalesced writes need no flush because no other member relies on them.
     sole_voter: AtomicBool,
-    /// By that membership there are other members, voters or not, who are sent entries.
+    /// That membership has other voters or learners.
     peers: AtomicBool,
     /// Index of the newest membership in the log.
     membership: AtomicU64,
     recovering: AtomicBool,
-    syncs: Arc<Syncs>,
-    flushes: Mutex<Flushes>,
-    pub(super) beside: Beside,
+    syncs: Arc<SyncState>,
+    flushes: Mutex<FlushStats>,
+    pub(super) single_node: SingleNodeFlush,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -94,7 +94,7 @@ impl LogFiles {
             recovering: AtomicBool::new(recovering),
             syncs,
             flushes: Mutex::default(),
-            beside: Beside::default(),
+            single_node: SingleNodeFlush::default(),
         }
     }
 
@@ -115,26 +115,26 @@ impl LogFiles {
         last.or_else(|| self.hard_state().state.purged)
     }
 
-    /// Who made an entry that is in the log; for the few that come a second time.
+    /// Reads an entry's log ID from disk. Used only for the rare entries that are received twice.
     pub(crate) fn log_id(&self, index: u64) -> Option<LogId<u64>> {
         let run = self.log().read(index..index + 1, 1).ok()?;
         let head = Head::decode(run.bodies().next()?).ok()?;
         Some(LogId::new(openraft::CommittedLeaderId::new(head.term, head.leader), head.index))
     }
 
-    /// The member has lost a part of its log to damage and must not vote before it has caught up.
+    /// The member lost part of its log to corruption, and must not vote until it has caught up.
     pub(crate) fn recovering(&self) -> bool {
         self.recovering.load(Ordering::Relaxed)
     }
 
-    /// Whether this member is the only voter by the newest membership in its log, and knows its log to be whole.
+    /// Whether this member is the only voter in the newest logged membership, and its log is known to be complete.
     pub(crate) fn alone(&self) -> bool {
         self.sole_voter.load(Ordering::Relaxed) && !self.recovering()
     }
 
-    /// Whether what this member appends is committed as soon as it is durable, and nobody else is told of it before: there
-    /// is no other member, and it leads.
-    pub(super) fn counts_alone(&self, entries: &[Entry<Types>]) -> bool {
+    /// Whether these entries can use the single-member write path: they are open batches, and this member is the leader
+    /// and the only member.
+    pub(super) fn is_single_node_write(&self, entries: &[Entry<Types>]) -> bool {
         let ours = |entry: &Entry<Types>| {
             let open = matches!(&entry.payload, EntryPayload::Normal(proposal) if proposal.lane().is_some());
             open && entry.log_id.leader_id.node_id == self.me
@@ -142,19 +142,19 @@ impl LogFiles {
         self.alone() && !self.peers.load(Ordering::Relaxed) && entries.iter().all(ours)
     }
 
-    /// Waits until everything that is written beside the Raft core is applied.
-    pub(crate) async fn done_beside(&self) {
-        self.beside.done().await;
+    /// Waits until all entries in the single-member write path are applied.
+    pub(crate) async fn wait_single_node_flush(&self) {
+        self.single_node.done().await;
     }
 
-    /// Closes open batches, with what waits and has room in the log.
+    /// Closes open batches with the waiting requests that fit in the log.
     pub(super) fn seal(&self, entries: &[Entry<Types>]) {
         for proposal in proposals(entries) {
             proposal.seal(|size| self.log().reserve(Log::with_overhead(size)).is_ok());
         }
     }
 
-    /// A membership is committed: a sole voter may be one again.
+    /// Handles a committed membership, which may make this member the only voter again.
     pub(crate) fn committed_membership(&self, index: u64, membership: &Membership) {
         if index >= self.membership.load(Ordering::Relaxed) && !self.recovering() {
             let alone = members::alone(membership, self.me);
@@ -163,17 +163,17 @@ impl LogFiles {
         }
     }
 
-    /// Remembers on disk whether there are other voters; known before the member acts on it.
+    /// Persists whether there are other voters, before the member acts on it.
     fn note_peers(&self, peers: bool) {
         let mut hard_state = self.hard_state();
         if hard_state.state.peers != peers
             && let Err(error) = hard_state.update(|state| state.peers = peers)
         {
-            tracing::warn!(%error, "cannot remember whether there are other members");
+            tracing::warn!(%error, "cannot record in the Raft hard state whether there are other members");
         }
     }
 
-    /// The member has made up for what it had lost, and may vote again.
+    /// Ends recovery from corruption, so that the member may vote again.
     pub(crate) fn recovered(&self) -> io::Result<()> {
         self.hard_state().update(|state| state.recovering = false)?;
         self.recovering.store(false, Ordering::Relaxed);
@@ -185,7 +185,7 @@ impl LogFiles {
         self.membership.load(Ordering::Relaxed)
     }
 
-    /// A membership is in the log, and in effect.
+    /// Records a membership that was appended to the log and is now in effect.
     pub(crate) fn new_membership(&self, index: u64, membership: &Membership) {
         self.membership.store(index, Ordering::Relaxed);
         self.peers.store(membership.nodes().any(|(id, _)| *id != self.me), Ordering::Relaxed);
@@ -205,22 +205,22 @@ impl LogFiles {
         }
     }
 
-    /// Has files that no longer count written over later, or removes them. What is left of them goes with the next start.
+    /// Recycles or removes purged segment files. Leftovers are cleaned up at the next start.
     pub(super) fn retire(&self, stale: &[PathBuf]) {
-        let places = self.log().places();
+        let places = self.log().recycle_capacity();
         match self.while_held(|| log::retire(&*self.disk, stale, places)) {
             Ok(old) => self.log().reuse(old.unwrap_or_default()),
-            Err(error) => tracing::warn!(%error, "cannot put away parts of the log that are in a snapshot"),
+            Err(error) => tracing::warn!(%error, "cannot remove log segments that a snapshot has replaced"),
         }
     }
 
-    /// Changes files beside the log. Once the directory is released it may be another process's: then nothing is done.
+    /// Runs `change` only while the directory is still locked; after release, another process may own it.
     pub(crate) fn while_held<T>(&self, change: impl FnOnce() -> io::Result<T>) -> io::Result<Option<T>> {
         let dir = lock(&self.dir);
         dir.is_some().then(change).transpose()
     }
 
-    /// Records an orderly end and lets others have the directory.
+    /// Records a clean shutdown and unlocks the directory.
     pub(crate) fn release(&self) -> io::Result<()> {
         let dir = lock(&self.dir).take();
         self.usable()?;
@@ -234,15 +234,14 @@ impl LogFiles {
         Ok(())
     }
 
-    /// What the power cut may have taken is made up for; the next power cut counts from here.
+    /// Records the current boot ID, once a previous power failure has been handled.
     pub(crate) fn record_boot(&self) -> io::Result<()> {
         let boot = self.disk.boot_id();
         self.hard_state().update(|state| state.open_in_boot = boot)
     }
 
-    /// Some of the entries, from the first on, one at least: as many as have about so many bytes, all from memory or all
-    /// from disk.
-    pub(super) fn some(
+    /// Reads at least one entry from the start of the range, up to about `bytes`, all from memory or all from disk.
+    pub(super) fn read_batch(
         &self,
         Range { start, end }: Range<u64>,
         bytes: usize,
@@ -274,7 +273,7 @@ impl LogFiles {
             if let EntryPayload::Membership(membership) = &entry.payload {
                 self.new_membership(entry.log_id.index, membership);
             }
-            // What other members count on, or are sent, must be on disk.
+            // Entries that other members receive or rely on must be durable.
             synced |= is_synced(entry) || !self.alone() || self.peers.load(Ordering::Relaxed);
             let leader = entry.log_id.leader_id;
             let buffer = std::mem::take(&mut *lock(&self.buffer));
@@ -293,7 +292,7 @@ impl LogFiles {
         if let Some(last) = appends.pop() {
             let mut buffer = last.into_buffer();
             buffer.clear();
-            buffer.shrink_to(BUFFER_KEPT);
+            buffer.shrink_to(RETAINED_BUFFER_BYTES);
             *lock(&self.buffer) = buffer;
         }
         lock(&self.recent).extend(entries.iter().cloned());

@@ -1,4 +1,4 @@
-//! openraft's log traits, in front of the log's files.
+//! Implements openraft's log storage traits.
 
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
@@ -9,29 +9,29 @@ use openraft::{Entry, LogId, LogState, OptionalSend, RaftLogReader, StorageIOErr
 
 use super::log_files::{LogFiles, proposals};
 use super::state_machine::StateMachine;
-use super::{StorageError, Types, beside};
+use super::{StorageError, Types, single_node_flush};
 use crate::disk;
 use crate::error::StoreError;
 use crate::log::LogError;
 
-/// Bytes of entries in one request to a peer, unless a single one is larger.
-const REPLICATED_AT_ONCE: usize = 2 << 20;
-/// Bytes of the log that are read at one go to be applied.
-const READ_AT_ONCE: usize = 256 << 10;
+/// The maximum size of the entries in one request to a peer, unless a single entry is larger.
+const MAX_APPEND_BYTES: usize = 2 << 20;
+/// The maximum number of log bytes read per batch when applying entries.
+const READ_BATCH_BYTES: usize = 256 << 10;
 
-/// What openraft is given; clones read the same log.
+/// The log storage that openraft uses. Clones share the log.
 #[derive(Clone, Debug)]
 pub(crate) struct LogStore {
     pub(crate) files: Arc<LogFiles>,
-    /// Where entries of a sole voter are applied at once.
+    /// The state machine, to which a sole voter applies its entries directly.
     pub(crate) machine: StateMachine,
 }
 
 impl LogStore {
-    /// Appends entries, and waits until they are as durable as they ask to be.
+    /// Appends entries and waits for the durability that they require.
     async fn write(&self, entries: &[Entry<Types>]) -> Result<(), StorageError> {
-        // What was to be flushed before may not be applied, so nothing after it may be.
-        self.files.usable().map_err(|error| beside::failed(&error))?;
+        // After a failed flush an earlier entry may be unapplied, so no later entry may be applied.
+        self.files.usable().map_err(|error| single_node_flush::failed(&error))?;
         self.files.seal(entries);
         if self.files.append(entries)? {
             self.files.flush().await.map_err(|error| StorageIOError::write_logs(&error))?;
@@ -64,20 +64,20 @@ impl RaftLogReader<Types> for LogStore {
         let (mut start, end) = (start.max(first), end.min(next));
         let mut entries = Vec::new();
         while start < end {
-            let some = self.files.some(start..end, READ_AT_ONCE)?;
+            let some = self.files.read_batch(start..end, READ_BATCH_BYTES)?;
             start += some.len() as u64;
             entries.extend(some);
         }
         Ok(entries)
     }
 
-    /// As much as fits into one request to a peer, one entry at least.
+    /// Reads as many entries as fit in one peer request, but at least one.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry<Types>>, StorageError> {
         let (start, end) = {
             let log = self.files.log();
             (start.max(log.first()), end.min(log.next()))
         };
-        if start < end { self.files.some(start..end, REPLICATED_AT_ONCE) } else { Ok(Vec::new()) }
+        if start < end { self.files.read_batch(start..end, MAX_APPEND_BYTES) } else { Ok(Vec::new()) }
     }
 }
 
@@ -105,7 +105,7 @@ impl RaftLogStorage<Types> for LogStore {
         if self.files.alone() {
             return Ok(self.files.last_log_id());
         }
-        // Nobody proposes a membership before the one before it is committed. What more is committed the leader says.
+        // A membership is proposed only after the previous one is committed. The leader reports any later commit index.
         let before_last = self.files.log().memberships().nth(1);
         Ok(before_last.and_then(|index| self.files.log_id(index)))
     }
@@ -116,8 +116,8 @@ impl RaftLogStorage<Types> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<_> = entries.into_iter().collect();
-        let beside = &self.files.beside;
-        let written = if self.files.counts_alone(&entries) && beside.follows(self.machine.shared.applied()) {
+        let beside = &self.files.single_node;
+        let written = if self.files.is_single_node_write(&entries) && beside.follows(self.machine.shared.applied()) {
             self.write_alone(&entries).await
         } else {
             beside.done().await;
@@ -144,8 +144,8 @@ impl RaftLogStorage<Types> for LogStore {
             hard_state.update(|state| state.purged = Some(log_id)).map_err(|source| LogError::Io { path, source })?;
             drop(hard_state);
             let stale = files.log().purge(log_id.index);
-            // A file system may take long to free them, and the Raft core waits for this.
-            disk::beside(&*files.disk.clone(), move || files.retire(&stale));
+            // Deleting files can be slow, and the Raft core is waiting.
+            disk::spawn_blocking(&*files.disk.clone(), move || files.retire(&stale));
             Ok(())
         };
         match disk::blocking(&*self.files.disk, purge).await {

@@ -1,4 +1,5 @@
-//! openraft's network over a [`Link`]. Without a transport no peer can be reached, and a sole voter needs none.
+//! Implements openraft's network traits over a [`PeerClient`]. Without a transport no peer is reachable; a single voter
+//! needs none.
 
 use std::future::Future;
 use std::io;
@@ -13,25 +14,25 @@ use openraft::storage::Snapshot;
 use openraft::{OptionalSend, RaftNetwork, RaftNetworkFactory, StorageError, StorageIOError, Vote};
 
 use super::Types;
-use super::honest::{self, Sent};
 use super::log_files::LogFiles;
+use super::message_validation::{self, SentAppend};
 use crate::disk::{self, Disk, DiskFile};
-use crate::link::{CallError, Link};
 use crate::members::Member;
+use crate::peer_client::{CallError, PeerClient};
 use crate::rpc::{Offer, Request, Response};
 
 type Failure<E = openraft::error::Infallible> = RPCError<u64, Member, RaftError<u64, E>>;
 type SnapshotFailure = StreamingError<Types, Fatal<u64>>;
 
-/// The first pause after something went wrong; the next ones are longer.
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
-/// Bytes of a snapshot in one request.
+/// The initial back-off after a failure.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
+/// The size of the snapshot chunk in one request.
 const CHUNK: usize = 2 << 20;
-/// Tries of one request before the transfer is given up for now; it is taken up where it ended.
-const TRIES: u32 = 5;
+/// Attempts per request before a snapshot transfer is abandoned. The next transfer resumes it.
+const MAX_ATTEMPTS: u32 = 5;
 
 #[derive(Debug, thiserror::Error)]
-#[error("member {0:016x} did not answer what it was asked")]
+#[error("member {0:016x} sent a response that does not match the request")]
 struct WrongAnswer(u64);
 
 #[derive(Debug, thiserror::Error)]
@@ -40,16 +41,16 @@ struct Damaged(u64);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
-    pub(crate) link: Arc<Link>,
+    pub(crate) link: Arc<PeerClient>,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) files: Arc<LogFiles>,
-    /// How long to leave a member alone that could not be reached, after a few shorter pauses.
-    pub(crate) pause: Duration,
-    /// How long to wait for the answer to a part of a snapshot.
-    pub(crate) patience: Duration,
+    /// The maximum back-off for an unreachable member.
+    pub(crate) max_backoff: Duration,
+    /// The timeout for snapshot chunks and votes.
+    pub(crate) rpc_timeout: Duration,
 }
 
-/// The way to one peer.
+/// The connection to one peer.
 #[derive(Debug)]
 pub(crate) struct Peer {
     network: Network,
@@ -73,14 +74,15 @@ impl Peer {
     }
 
     fn wrong(&self) -> WrongAnswer {
-        tracing::info!(member = self.id, "a member's answer does not fit what it was asked");
+        tracing::info!(member = self.id, "rejected Raft response: it does not match the request");
         WrongAnswer(self.id)
     }
 
-    /// Whatever went wrong, the Raft core tries again at once, or, told to wait, does so in a way that no simulation can
-    /// repeat. A member that refuses quickly would be asked thousands of times in a second; so the pause is made here.
-    async fn pause(&mut self) {
-        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(self.failures.min(16))).min(self.network.pause);
+    /// Backs off after a failure. The Raft core would either retry immediately, thousands of times per second, or use
+    /// its own back-off, which is not deterministic in simulations.
+    async fn back_off(&mut self) {
+        let pause =
+            INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(self.failures.min(16))).min(self.network.max_backoff);
         self.failures = self.failures.saturating_add(1);
         tokio::time::sleep(pause).await;
     }
@@ -89,22 +91,22 @@ impl Peer {
         &mut self,
         error: impl std::error::Error + Send + 'static,
     ) -> Result<T, Failure<E>> {
-        self.pause().await;
+        self.back_off().await;
         Err(RPCError::Network(NetworkError::new(&error)))
     }
 
-    /// How long an answer may take that comes after a flush. Where this member's disk is slow, so may be the others'.
-    fn patience(&self, usual: Duration) -> Duration {
-        usual.max(self.network.files.slowest_flush() * 3).min(self.network.patience)
+    /// The timeout for a response that needs a flush. If the local disk is slow, the peers' disks may be too.
+    fn append_timeout(&self, usual: Duration) -> Duration {
+        usual.max(self.network.files.slowest_flush() * 3).min(self.network.rpc_timeout)
     }
 
-    /// Asks until there is an answer; each request of a transfer may be repeated.
-    async fn insist(&self, request: &Request, limit: Duration) -> Result<Response, SnapshotFailure> {
+    /// Retries a request whose response was lost. All requests of a transfer are idempotent.
+    async fn call_with_retry(&self, request: &Request, limit: Duration) -> Result<Response, SnapshotFailure> {
         let mut tries = 1;
         loop {
             match self.call(request, limit).await {
                 Ok(response) => return Ok(response),
-                Err(CallError::Lost) if tries < TRIES => tries += 1,
+                Err(CallError::Lost) if tries < MAX_ATTEMPTS => tries += 1,
                 Err(error) => return Err(NetworkError::new(&error).into()),
             }
         }
@@ -121,8 +123,8 @@ impl Peer {
         let (size, crc) = reading(disk, move || measure(&*measured)).await?;
         let meta = snapshot.meta;
         let offer = Request::Offer(Box::new(Offer { vote, meta, size, crc }));
-        let patience = self.network.patience;
-        let mut answer = self.insist(&offer, patience).await?;
+        let patience = self.network.rpc_timeout;
+        let mut answer = self.call_with_retry(&offer, patience).await?;
         loop {
             let offset = match answer {
                 Response::Have { vote: theirs, .. } if theirs > vote => return Ok(SnapshotResponse::new(theirs)),
@@ -133,16 +135,16 @@ impl Peer {
             };
             let from = file.clone();
             let data = reading(disk, move || chunk(&*from, size, offset)).await?;
-            answer = self.insist(&Request::Chunk { crc, offset, data }, patience).await?;
+            answer = self.call_with_retry(&Request::Chunk { crc, offset, data }, patience).await?;
         }
-        match self.insist(&Request::Install { crc }, limit).await? {
+        match self.call_with_retry(&Request::Install { crc }, limit).await? {
             Response::Installed(vote) => Ok(SnapshotResponse::new(vote)),
             Response::Restart => Err(NetworkError::new(&Damaged(self.id)).into()),
             _ => Err(NetworkError::new(&WrongAnswer(self.id)).into()),
         }
     }
 
-    async fn send_patiently(
+    async fn send_with_backoff(
         &mut self,
         vote: Vote<u64>,
         snapshot: Snapshot<Types>,
@@ -151,13 +153,13 @@ impl Peer {
         let sent = self.send(vote, snapshot, limit).await;
         match &sent {
             Ok(_) => self.failures = 0,
-            Err(_) => self.pause().await,
+            Err(_) => self.back_off().await,
         }
         sent
     }
 }
 
-/// Reads from a snapshot where it may wait for the disk.
+/// Reads from a snapshot on the blocking pool.
 async fn reading<T: Send + 'static>(
     disk: &dyn Disk,
     read: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -192,10 +194,10 @@ impl RaftNetwork<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, Failure> {
-        let sent = Sent::from(&request);
-        let limit = self.patience(option.hard_ttl());
+        let sent = SentAppend::from(&request);
+        let limit = self.append_timeout(option.hard_ttl());
         match self.call(&Request::Append(request), limit).await {
-            Ok(Response::Append(response)) if sent.fits(&response, self.network.link.me) => {
+            Ok(Response::Append(response)) if sent.is_valid_response(&response, self.network.link.me) => {
                 self.failures = 0;
                 Ok(response)
             }
@@ -204,11 +206,15 @@ impl RaftNetwork<Types> for Peer {
         }
     }
 
-    /// A voter has its vote on disk before it answers, however long that takes.
+    /// A voter flushes its vote before it responds, which can be slow.
     async fn vote(&mut self, request: VoteRequest<u64>, _option: RPCOption) -> Result<VoteResponse<u64>, Failure> {
-        let (asked, limit) = (request.vote, self.network.patience);
+        let (asked, limit) = (request.vote, self.network.rpc_timeout);
         match self.call(&Request::Vote(request), limit).await {
-            Ok(Response::Vote(response)) if honest::vote_fits(&asked, &response, self.network.link.me) => Ok(response),
+            Ok(Response::Vote(response))
+                if message_validation::is_valid_vote_response(&asked, &response, self.network.link.me) =>
+            {
+                Ok(response)
+            }
             Ok(_) => self.failed(self.wrong()).await,
             Err(error) => self.failed(error).await,
         }
@@ -224,7 +230,7 @@ impl RaftNetwork<Types> for Peer {
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            sent = self.send_patiently(vote, snapshot, option.hard_ttl()) => sent,
+            sent = self.send_with_backoff(vote, snapshot, option.hard_ttl()) => sent,
         }
     }
 }

@@ -1,9 +1,9 @@
-//! What openraft runs on: tokio, but for two things that only its timers need.
+//! openraft's async runtime: tokio, with two changes to its timers.
 //!
-//! openraft starts the task of its ticks even where they are turned off, and that task wakes up again and again to find
-//! out. It alone waits until a moment (`sleep_until`), and here that moment never comes: a store that has nothing to do
-//! does not wake up. How long a request may take is known to `raft::network`, which sees how slow the disks are; openraft's
-//! fixed limits, of a second, would make the election of a leader impossible where a flush takes longer.
+//! openraft runs its tick task even when ticks are disabled, and that task wakes periodically. It is the only user of
+//! `sleep_until`, which never completes here, so an idle store does not wake up. RPC timeouts come from
+//! `raft::network`, which knows the disk latency; openraft's fixed one-second timeouts would prevent elections when a
+//! flush takes longer.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
-/// openraft's limits are so many times as long: a net under those of `raft::network`.
-const LONGER: u32 = 30;
+/// openraft's timeouts are multiplied by this, so that they only back up those of `raft::network`.
+const TIMEOUT_FACTOR: u32 = 30;
 
-/// A pause, or for ever.
+/// A sleep that may never complete.
 #[derive(Debug)]
 pub(crate) struct Sleep(Option<Pin<Box<tokio::time::Sleep>>>);
 
@@ -31,9 +31,9 @@ impl Future for Sleep {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Quiet;
+pub(crate) struct TicklessRuntime;
 
-impl AsyncRuntime for Quiet {
+impl AsyncRuntime for TicklessRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = Sleep;
@@ -62,7 +62,7 @@ impl AsyncRuntime for Quiet {
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration * LONGER, future)
+        TokioRuntime::timeout(duration * TIMEOUT_FACTOR, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {

@@ -33,7 +33,7 @@ pub(crate) struct StateMachine {
 }
 
 impl StateMachine {
-    /// `events` is for the changes of one command at a time.
+    /// `events` is a reusable buffer for the changes of one command.
     fn run(&self, mvcc: &mut Mvcc, command: &Command, events: &mut Vec<Event>) -> Result<Reply, StoreError> {
         let reply = command.apply(mvcc, events)?;
         if !events.is_empty() {
@@ -54,8 +54,8 @@ impl StateMachine {
         Ok(reply)
     }
 
-    /// Applies entries that are committed, in one critical section: those that are applied beside the Raft core, or the
-    /// others, which come after all of those before them.
+    /// Applies committed entries in one critical section. `beside` selects either the entries of the single-member
+    /// write path, or the others, which must follow them.
     fn apply_all(&self, entries: &[Entry<Types>], beside: bool) -> Vec<Applied> {
         let mut applied = Vec::with_capacity(entries.len());
         let mut events = Vec::new();
@@ -63,7 +63,7 @@ impl StateMachine {
         let before = state.mvcc.revision();
         for entry in entries {
             let applied_beside =
-                matches!(&entry.payload, EntryPayload::Normal(proposal) if proposal.is_applied_beside());
+                matches!(&entry.payload, EntryPayload::Normal(proposal) if proposal.is_applied_directly());
             if applied_beside != beside {
                 applied.push(Applied::default());
                 continue;
@@ -90,7 +90,7 @@ impl StateMachine {
             self.shared.set_applied(last.index);
         }
         if is_changed {
-            self.shared.tell_followers();
+            self.shared.notify_followers();
         }
         for (entry, applied) in entries.iter().zip(&mut applied) {
             if let EntryPayload::Normal(proposal) = &entry.payload
@@ -102,9 +102,9 @@ impl StateMachine {
         applied
     }
 
-    /// Applies entries of a sole member, which are as durable as they ask to be. The Raft core, which goes through two more
-    /// tasks to find out that it may, leaves them alone.
-    pub(super) fn apply_beside(&self, entries: &[Entry<Types>]) {
+    /// Applies a single member's entries once they have the required durability. The Raft core, which would need two
+    /// more task switches, skips them.
+    pub(super) fn apply_directly(&self, entries: &[Entry<Types>]) {
         self.apply_all(entries, true);
     }
 
@@ -113,13 +113,12 @@ impl StateMachine {
         snapshot::write(&*self.files.disk, &self.shared, self.cluster_id, &self.snapshots)
     }
 
-    /// The newest snapshot of what is applied, if there is one, as far as `look` sees that it is as it was written. One that was
-    /// damaged since is written anew.
-    async fn existing(&self, look: Look) -> Result<Option<Snapshot<Types>>, StorageError> {
+    /// The newest snapshot of applied state, if any, checked with `look`. A corrupt snapshot is rewritten.
+    async fn existing(&self, look: SnapshotCheck) -> Result<Option<Snapshot<Types>>, StorageError> {
         let this = self.clone();
         let find = move || {
             let disk = &*this.files.disk;
-            // One that has come in lies there before it is installed.
+            // A received snapshot is in the directory before it is installed.
             let (mut upto, mut anew) = (this.shared.applied(), false);
             loop {
                 let Some(path) = snapshot::newest_upto(disk, &this.snapshots, upto)? else { return Ok(None) };
@@ -128,10 +127,10 @@ impl StateMachine {
                     Ok((meta, file.map_err(|source| SnapshotError::Io { path: path.clone(), source })?))
                 });
                 match opened {
-                    // A newer one has taken its place meanwhile.
+                    // A newer snapshot has replaced it meanwhile.
                     Err(SnapshotError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
                     Err(error @ SnapshotError::Corrupt { .. }) if !std::mem::replace(&mut anew, true) => {
-                        tracing::error!(%error, "writing another snapshot in its place");
+                        tracing::error!(%error, "the Raft snapshot is damaged; writing a new one");
                         upto = this.write_snapshot()?.last.map_or(upto, |last| last.index);
                     }
                     opened => return opened.map(Some),
@@ -143,15 +142,15 @@ impl StateMachine {
     }
 }
 
-type Look = fn(&dyn Disk, &Path) -> Result<Meta, SnapshotError>;
+type SnapshotCheck = fn(&dyn Disk, &Path) -> Result<Meta, SnapshotError>;
 
 #[derive(Debug, thiserror::Error)]
 #[error("the snapshot that was just written is gone")]
 struct SnapshotGone;
 
-/// Snapshots come in by `cluster::receive`, and whole.
+/// Snapshots are received only as a whole, by `cluster::receive`.
 #[derive(Debug, thiserror::Error)]
-#[error("the Raft core wants to take a snapshot in by itself")]
+#[error("chunked snapshot transfer by the Raft core is not supported")]
 struct NotInPieces;
 
 async fn blocking<T: Send + 'static>(
@@ -214,7 +213,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let index = meta.last_log_id.map_or(0, |last| last.index);
         let installed = match self.shared.prepared().filter(|(last, _)| *last == meta.last_log_id) {
             Some((_, prepared)) => prepared,
-            // Whoever sent it has given up meanwhile, and another one has come in. It lies in its place.
+            // The transfer was abandoned and another snapshot has been prepared since, so read this one from its file.
             None => {
                 let (disk, path) = (self.files.disk.clone(), self.snapshots.join(snapshot::file_name(index)));
                 blocking(&*self.files.disk, move || snapshot::read(&*disk, &path)).await?.1
@@ -231,12 +230,12 @@ impl RaftStateMachine<Types> for StateMachine {
         self.shared.set_changed(from - 1);
         self.shared.start_leases();
         self.shared.set_applied(index);
-        self.shared.tell_followers();
+        self.shared.notify_followers();
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
-        // For another member; but a store that is being opened has read it just now.
+        // Verify it before it is sent to a peer. A store that is still opening has just read it.
         self.existing(if self.shared.serves() { snapshot::verify } else { snapshot::read_meta }).await
     }
 }

@@ -1,4 +1,4 @@
-//! What several messages have in them.
+//! Encoding of fields that several messages share.
 
 use openraft::{CommittedLeaderId, LogId, Vote};
 
@@ -30,7 +30,7 @@ pub(super) fn put_vote(out: &mut Vec<u8>, vote: &Vote<u64>) {
     out.push(u8::from(vote.committed));
 }
 
-/// No cluster gets there by elections, and one more must still be a number.
+/// Elections never reach this term, and incrementing it cannot overflow.
 const MAX_TERM: u64 = u64::MAX / 4;
 
 pub(super) fn vote(input: &mut Decoder<'_>) -> Result<Vote<u64>, DecodeError> {

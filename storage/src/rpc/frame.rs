@@ -1,4 +1,4 @@
-//! The frame around a message: protocol version, checksum, who speaks to whom in which cluster.
+//! Message framing: protocol version, checksum, cluster ID, sender and recipient.
 
 use bytes::Bytes;
 
@@ -12,15 +12,15 @@ const VERSION: u8 = 2;
 const HEAD: usize = 8;
 const ADDRESS: usize = 48;
 
-/// Who speaks to whom.
+/// The addressing of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Envelope {
     pub(crate) cluster: ClusterId,
     pub(crate) from: MemberId,
     pub(crate) to: MemberId,
-    /// Grows each time the sender's directory is opened.
+    /// Incremented each time the sender opens its data directory.
     pub(crate) session: u64,
-    /// Random, another one for each process: two that share a session are copies of each other.
+    /// A random per-process ID. Two processes with the same session run from copies of one directory.
     pub(crate) process: u64,
 }
 
@@ -38,7 +38,7 @@ fn seal(mut out: Vec<u8>) -> Bytes {
     Bytes::from(out)
 }
 
-/// What the frame holds, if it is of this version and whole.
+/// Checks a frame's version and checksum, and returns its payload.
 fn open(bytes: &[u8]) -> Result<&[u8], Refusal> {
     let (head, rest) = bytes.split_at_checked(HEAD).ok_or(Refusal::Malformed)?;
     if head[..3] != MAGIC {
@@ -60,7 +60,7 @@ pub(crate) fn request(envelope: &Envelope, request: &Request) -> serde_json::Res
     Ok(seal(out))
 }
 
-/// Who sent a request to whom, and the request, still encoded: that is worth decoding only from a friend.
+/// Returns the envelope and the encoded request, which is decoded only after the sender is accepted.
 pub(crate) fn open_request(bytes: &[u8]) -> Result<(Envelope, &[u8]), Refusal> {
     if bytes.len() > MAX_RPC_BYTES {
         return Err(Refusal::Malformed);

@@ -1,4 +1,4 @@
-//! How the outcome of a transaction travels from the leader to the member that passed it on.
+//! Encoding of the results that the leader returns for forwarded requests.
 
 use std::path::PathBuf;
 
@@ -114,7 +114,7 @@ fn result(input: &mut Decoder<'_>, depth: usize) -> Result<OpResult, DecodeError
     })
 }
 
-/// Errors after which the leader does not know whether the transaction happened are unknown to the asker, too.
+/// Errors that leave the outcome unknown to the leader are sent as `Unknown`.
 fn put_error(out: &mut Vec<u8>, error: &StoreError) {
     let mut pair = |kind: u8, one: u64, other: u64| {
         out.push(kind);
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn outcomes_come_back() {
+    fn outcomes_round_trip() {
         let kv = |key: &'static str| KeyValue {
             key: Bytes::from(key),
             value: Bytes::from("value"),

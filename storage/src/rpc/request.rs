@@ -1,4 +1,4 @@
-//! What a member asks of another.
+//! Peer RPC requests.
 
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
@@ -10,13 +10,13 @@ use crate::command::Command;
 use crate::members::{Member, MemberId};
 use crate::raft::{self, Types};
 
-/// A snapshot on its way: told apart from others, so that a cut transfer is taken up where it ended.
+/// Announces a snapshot. Its size and checksum identify it, so that an interrupted transfer can resume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Offer {
     pub(crate) vote: Vote<u64>,
     pub(crate) meta: SnapshotMeta<u64, Member>,
     pub(crate) size: u64,
-    /// Of the whole file.
+    /// The checksum of the whole file.
     pub(crate) crc: u32,
 }
 
@@ -29,13 +29,14 @@ pub(crate) enum Change {
     Transfer(MemberId),
 }
 
-/// Transactions that a follower passes on. Valid for one leader in one term, so that a late copy cannot run twice.
+/// Commands that a follower forwards. They are valid only for one leader and term, so a delayed duplicate cannot run
+/// twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Forward {
     pub(crate) term: u64,
-    /// Grows each time the sender starts.
+    /// Incremented each time the sender starts.
     pub(crate) session: u64,
-    /// Grows with each request of a session.
+    /// Incremented with each request of a session.
     pub(crate) sequence: u64,
     pub(crate) commands: Vec<Command>,
 }
@@ -43,7 +44,7 @@ pub(crate) struct Forward {
 #[derive(Debug)]
 pub(crate) enum Request {
     Vote(VoteRequest<u64>),
-    /// Would you vote for me? Changes nothing.
+    /// Raft pre-vote. It changes no state.
     PreVote {
         last: Option<LogId<u64>>,
     },
@@ -63,15 +64,15 @@ pub(crate) enum Request {
         lease: i64,
     },
     Change(Change),
-    /// The leader hands over to the receiver.
+    /// The leader transfers leadership to the recipient.
     TakeOver,
-    /// The leader lives, though a flush keeps it or the receiver from saying anything else.
+    /// A keep-alive from the leader, sent while a flush blocks normal heartbeats.
     Alive {
         vote: Vote<u64>,
     },
-    /// Where do clients reach you?
+    /// Queries the recipient's client URLs.
     Describe,
-    /// How long does a lease have yet?
+    /// Queries a lease's remaining TTL.
     TimeLeft {
         lease: i64,
     },
@@ -183,7 +184,7 @@ impl Request {
     }
 }
 
-/// Entries follow each other and what is before them; the Raft core takes that for granted.
+/// Checks that the indices are contiguous after `prev`, which the Raft core assumes.
 fn contiguous(prev: Option<LogId<u64>>, indices: impl Iterator<Item = u64>) -> Result<(), DecodeError> {
     let mut next = prev.map_or(Some(0), |prev| prev.index.checked_add(1));
     for index in indices {

@@ -1,4 +1,4 @@
-//! What a member answers another, or why it does not look at a request.
+//! Peer RPC responses and rejection reasons.
 
 use openraft::Vote;
 use openraft::raft::{AppendEntriesResponse, VoteResponse};
@@ -10,23 +10,23 @@ use crate::command::Reply;
 use crate::error::StoreError;
 use crate::members::{MemberError, MemberId};
 
-/// Why a request was not looked at.
+/// Why a request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("it cannot be read")]
+    #[error("the message is malformed")]
     Malformed,
-    #[error("it is of protocol version {0}, which is not known here")]
+    #[error("protocol version {0} is not supported")]
     Version(u8),
     #[error("this member belongs to cluster {0:016x}")]
     OtherCluster(u64),
-    #[error("it was meant for another member; this is {0:016x}")]
+    #[error("the request is addressed to another member; this member is {0:016x}")]
     OtherMember(MemberId),
-    /// With the log index of the membership that says so.
+    /// Holds the log index of the membership that excludes the sender.
     #[error("the sender is not a member")]
     NotAMember(u64),
-    #[error("the cluster went on without the sender, as generation {0}")]
+    #[error("the cluster was reset without the sender and is now generation {0}")]
     Forked(u64),
-    #[error("this member was left behind when the cluster went on, and must join again")]
+    #[error("the cluster was reset without this member, which must join again")]
     LeftBehind,
     #[error("the sender's certificate is not that of the member it claims to be")]
     WrongIdentity,
@@ -34,7 +34,7 @@ pub(crate) enum Refusal {
     Stopped,
     #[error("no space is left on this member's disk")]
     DiskFull,
-    #[error("another process speaks as this member")]
+    #[error("another process uses the same member ID")]
     Twin,
 }
 
@@ -44,13 +44,13 @@ pub(crate) enum Response {
     Vote(VoteResponse<u64>),
     PreVote(bool),
     Append(AppendEntriesResponse<u64>),
-    /// How much of the snapshot is there and on disk.
+    /// The number of snapshot bytes received and synced so far.
     Have {
         vote: Vote<u64>,
         offset: u64,
     },
     Installed(Vote<u64>),
-    /// The snapshot was damaged on its way, or is unknown: begin again.
+    /// The snapshot is corrupt or unknown; restart the transfer.
     Restart,
     NotLeader,
     /// Outcomes of forwarded transactions, and the log index by which they are applied.
@@ -62,7 +62,7 @@ pub(crate) enum Response {
     Lease(Result<u64, StoreError>),
     Change(Result<(), MemberError>),
     Done,
-    /// Where clients reach the member.
+    /// The member's client URLs.
     Described(Vec<String>),
 }
 

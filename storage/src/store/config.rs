@@ -1,4 +1,4 @@
-//! How a store is opened.
+//! The store's configuration.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,30 +9,30 @@ use crate::disk::{Disk, Files};
 use crate::members::{ClusterId, Member};
 use crate::transport::Transport;
 
-/// How a store is opened.
+/// Options for opening a store.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The data directory; made when missing.
+    /// The data directory, which is created if missing.
     pub dir: PathBuf,
-    /// What the directory lies on.
+    /// The file system that holds the directory.
     pub disk: Arc<dyn Disk>,
-    /// This member's id; 0: the one in the directory, or a random one when that is new.
+    /// This member's ID. With 0, the ID in the data directory is used, or a random one if the directory is new.
     pub node_id: u64,
-    /// How this member is called and reached when it begins a cluster; one that joins is told to the others by
+    /// This member's name and addresses, used when it bootstraps a cluster. A joining member is registered with
     /// [`Store::add_member`](crate::Store::add_member).
     pub member: Member,
-    /// The cluster that a new directory is to join; without one it begins a cluster of its own.
+    /// The cluster that a new directory joins. `None` bootstraps a new cluster.
     pub join: Option<ClusterId>,
-    /// The way to other members.
+    /// The transport to other members.
     pub transport: Option<Arc<dyn Transport>>,
     pub timing: Timing,
-    /// Longest time that a coalesced write waits for the disk.
+    /// The maximum time until a coalesced write is flushed.
     pub coalesce_for: Duration,
-    /// Changes that may wait in one watcher before it is cut as too slow.
+    /// The number of changes that a watcher may buffer before it is cancelled as too slow.
     pub watch_buffer: usize,
     /// Size of a log segment, allocated ahead.
     pub segment_bytes: u64,
-    /// Log bytes after which a snapshot is made (more when the data itself is larger).
+    /// The log size that triggers a snapshot. The threshold is higher if the data itself is larger.
     pub snapshot_after_bytes: u64,
 }
 
@@ -47,7 +47,7 @@ impl Config {
             join: None,
             transport: None,
             timing: Timing::default(),
-            // Three renewals of a Lease. Each flush writes a page or two, whatever is in them.
+            // This covers three Lease renewals. Each flush writes a page or two, however little data there is.
             coalesce_for: Duration::from_secs(30),
             watch_buffer: 4096,
             segment_bytes: 8 << 20,

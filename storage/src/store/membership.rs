@@ -1,4 +1,4 @@
-//! The cluster side of [`Store`]: what members say to each other comes in here, and who is a member is asked here.
+//! The cluster API of [`Store`]: peer requests, leadership and membership.
 
 use bytes::Bytes;
 use openraft::ServerState;
@@ -9,29 +9,29 @@ use crate::members::{ClusterId, Exclusion, Member, MemberError, MemberId, Member
 use crate::rpc::Change;
 use crate::transport::PeerIdentity;
 
-/// Tells who leads, each time that changes.
+/// A stream of leader changes.
 #[derive(Clone, Debug)]
 pub struct LeaderChanges {
     metrics: watch::Receiver<openraft::metrics::RaftServerMetrics<u64, Member>>,
-    told: Option<Option<MemberId>>,
+    last_reported: Option<Option<MemberId>>,
 }
 
 impl LeaderChanges {
-    /// Who leads now.
+    /// The current leader.
     pub fn current(&self) -> Option<MemberId> {
         let metrics = self.metrics.borrow();
-        // A voter that stands for election follows nobody.
+        // A candidate has no leader.
         metrics.current_leader.filter(|leader| *leader != metrics.id || metrics.state == ServerState::Leader)
     }
 
-    /// The next leader, or that there is none; the first call returns at once. Nothing once the store has closed.
+    /// Waits for the next leader change; the first call returns immediately. Returns `None` once the store is closed.
     /// Cancel-safe.
     pub async fn next(&mut self) -> Option<Option<MemberId>> {
         loop {
             self.metrics.borrow_and_update();
             let current = self.current();
-            if self.told != Some(current) {
-                self.told = Some(current);
+            if self.last_reported != Some(current) {
+                self.last_reported = Some(current);
                 return Some(current);
             }
             self.metrics.changed().await.ok()?;
@@ -39,27 +39,27 @@ impl LeaderChanges {
     }
 }
 
-/// Tells who is a member, each time that changes.
+/// A stream of membership changes.
 #[derive(Clone, Debug)]
 pub struct MemberChanges {
     metrics: watch::Receiver<openraft::metrics::RaftServerMetrics<u64, Member>>,
-    told: Option<Vec<MemberId>>,
+    last_reported: Option<Vec<MemberId>>,
 }
 
 impl MemberChanges {
-    /// The ids of all members, voters and learners, in order; none for a member that knows nothing of its cluster yet.
+    /// The sorted IDs of all voters and learners. Empty if this member has no membership information yet.
     pub fn current(&self) -> Vec<MemberId> {
         self.metrics.borrow().membership_config.nodes().map(|(id, _)| *id).collect()
     }
 
-    /// The members after the next change; the first call returns at once. Nothing once the store has closed.
-    /// Cancel-safe.
+    /// Waits for the next change and returns the members. The first call returns immediately. Returns `None` once the
+    /// store has closed. Cancel-safe.
     pub async fn next(&mut self) -> Option<Vec<MemberId>> {
         loop {
             self.metrics.borrow_and_update();
             let current = self.current();
-            if self.told.as_ref() != Some(&current) {
-                self.told = Some(current.clone());
+            if self.last_reported.as_ref() != Some(&current) {
+                self.last_reported = Some(current.clone());
                 return Some(current);
             }
             self.metrics.changed().await.ok()?;
@@ -68,13 +68,13 @@ impl MemberChanges {
 }
 
 impl Store {
-    /// Answers what another member sent; the transport calls it for each request that arrives, and sends back what it
-    /// returns. Bytes that are no request are answered as such.
+    /// Handles a request from another member. The transport calls this for each request and sends back the result.
+    /// Malformed input gets an error response.
     pub async fn handle(&self, request: Bytes, peer: &PeerIdentity) -> Bytes {
         self.inner.cluster.handle(&request, peer).await
     }
 
-    /// The cluster, with what tells it from others that have come from the same beginnings.
+    /// The cluster's ID and generation.
     pub fn cluster(&self) -> ClusterId {
         self.inner.cluster.link.cluster
     }
@@ -89,12 +89,12 @@ impl Store {
         self.inner.cluster.status()
     }
 
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     pub fn is_leader(&self) -> bool {
         self.inner.raft.server_metrics().borrow().state == ServerState::Leader
     }
 
-    /// Role, leader and membership, as a channel that changes with them.
+    /// A watch channel of the role, the leader and the membership.
     pub(crate) fn metrics(&self) -> watch::Receiver<openraft::metrics::RaftServerMetrics<u64, Member>> {
         self.inner.raft.server_metrics()
     }
@@ -104,17 +104,17 @@ impl Store {
         self.inner.cluster.has_peers()
     }
 
-    /// Tells who leads, each time that changes.
+    /// Subscribes to leader changes.
     pub fn leader_changes(&self) -> LeaderChanges {
-        LeaderChanges { metrics: self.inner.raft.server_metrics(), told: None }
+        LeaderChanges { metrics: self.inner.raft.server_metrics(), last_reported: None }
     }
 
-    /// Tells who is a member, each time that changes.
+    /// Subscribes to membership changes.
     pub fn member_changes(&self) -> MemberChanges {
-        MemberChanges { metrics: self.inner.raft.server_metrics(), told: None }
+        MemberChanges { metrics: self.inner.raft.server_metrics(), last_reported: None }
     }
 
-    /// Whether this is the only member, learners counted: nobody else serves what is in here.
+    /// Whether this is the only member, counting learners.
     pub fn is_sole_member(&self) -> bool {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow();
@@ -122,23 +122,23 @@ impl Store {
         members.next().is_some_and(|(id, _)| *id == metrics.id) && members.next().is_none()
     }
 
-    /// Who leads, if this member is in touch with it: nothing for one that is cut off from the others, though it may
-    /// still serve what it has applied.
+    /// The leader, if it is reachable. A partitioned member returns `None`, although it can still serve its applied
+    /// state.
     pub fn reachable_leader(&self) -> Option<MemberId> {
         self.inner.cluster.reachable_leader()
     }
 
-    /// Sets where clients reach this member, for other members that ask.
+    /// Sets the client URLs that this member reports to its peers.
     pub fn advertise(&self, urls: Vec<String>) {
         self.inner.cluster.advertise(urls);
     }
 
-    /// Asks a member where clients reach it; nothing when it does not answer soon.
+    /// Queries a member's client URLs. Returns `None` on timeout.
     pub async fn advertised_by(&self, id: MemberId) -> Option<Vec<String>> {
         self.inner.cluster.advertised_by(id).await
     }
 
-    /// Waits until this member is shut out of the cluster, and says why.
+    /// Waits until the cluster rejects this member, and returns the reason.
     pub async fn excluded(&self) -> Exclusion {
         let mut excluded = self.inner.cluster.link.excluded.subscribe();
         loop {
@@ -151,13 +151,13 @@ impl Store {
         }
     }
 
-    /// Takes a member in as a learner, or corrects the addresses of one that has that id and name. It may be asked for
-    /// again after [`MemberError::Unknown`].
+    /// Adds a learner, or updates the addresses of the member with that ID and name. Safe to retry after
+    /// [`MemberError::Unknown`].
     pub async fn add_member(&self, id: MemberId, member: Member) -> Result<(), MemberError> {
         self.inner.cluster.change(Change::Add { id, member }).await
     }
 
-    /// Corrects name and addresses of a member.
+    /// Updates a member's name and addresses.
     pub async fn update_member(&self, id: MemberId, member: Member) -> Result<(), MemberError> {
         self.inner.cluster.change(Change::Update { id, member }).await
     }
@@ -167,18 +167,19 @@ impl Store {
         self.inner.cluster.change(Change::Promote(id)).await
     }
 
-    /// Takes a member out. One that leads hands over first. It is told when it next speaks to the others.
+    /// Removes a member. A leader first transfers leadership. The member learns of its removal when it next contacts a
+    /// peer.
     pub async fn remove_member(&self, id: MemberId) -> Result<(), MemberError> {
         self.inner.cluster.change(Change::Remove(id)).await
     }
 
-    /// Has another voter lead, if this member does and that is quick: it is about to stop. The transport must still carry
-    /// requests both ways; [`Store::shutdown`] does the same when it is not too late for that.
+    /// Tries briefly to transfer leadership before this member stops. The transport must still work in both directions.
+    /// [`Store::shutdown`] also tries this, but that may be too late.
     pub async fn hand_over(&self) {
         self.inner.cluster.hand_over().await;
     }
 
-    /// Has a voter lead.
+    /// Transfers leadership to a voter.
     pub async fn transfer_leader(&self, id: MemberId) -> Result<(), MemberError> {
         self.inner.cluster.change(Change::Transfer(id)).await
     }

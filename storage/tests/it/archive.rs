@@ -1,4 +1,5 @@
-//! Archives: what is saved comes back, in a cluster that nobody mistakes for the old one; anything else is refused.
+//! Archive save and restore: data round-trips into a cluster that is distinct from the old one, and invalid files are
+//! rejected.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::path::{Path, PathBuf};
@@ -41,11 +42,11 @@ async fn filled(dir: &Path) -> Store {
     store
 }
 
-struct Place {
+struct TestDir {
     folder: tempfile::TempDir,
 }
 
-impl Place {
+impl TestDir {
     fn new() -> Self {
         Self { folder: tempfile::tempdir().unwrap() }
     }
@@ -59,15 +60,15 @@ impl Place {
     }
 }
 
-async fn saved(place: &Place) -> (Store, Manifest) {
+async fn saved(place: &TestDir) -> (Store, Manifest) {
     let store = filled(&place.db()).await;
     let manifest = store.save(place.file("one"), label()).await.unwrap();
     (store, manifest)
 }
 
 #[tokio::test]
-async fn what_was_saved_comes_back_at_revisions_that_nobody_has_seen() {
-    let place = Place::new();
+async fn restore_returns_saved_data_at_new_revisions() {
+    let place = TestDir::new();
     let (store, manifest) = saved(&place).await;
     let (before, cluster, id) = (all(&store), store.cluster(), store.node_id());
     assert_eq!((manifest.revision, manifest.keys), (store.revision(), before.len() as u64));
@@ -108,8 +109,8 @@ async fn what_was_saved_comes_back_at_revisions_that_nobody_has_seen() {
 }
 
 #[tokio::test]
-async fn an_empty_directory_becomes_another_cluster() {
-    let place = Place::new();
+async fn restore_into_empty_directory_creates_new_cluster() {
+    let place = TestDir::new();
     let (store, manifest) = saved(&place).await;
     let before = all(&store);
     let restored = archive::restore(&Config::new(place.file("new"), 5), &place.file("one")).unwrap();
@@ -122,8 +123,8 @@ async fn an_empty_directory_becomes_another_cluster() {
 }
 
 #[tokio::test]
-async fn a_directory_at_rest_is_saved_with_all_of_its_log() {
-    let place = Place::new();
+async fn offline_save_includes_the_whole_log() {
+    let place = TestDir::new();
     let store = filled(&place.db()).await;
     let coalesced = Txn { durability: Durability::Coalesced, ..put("beat", "1") };
     let changed = store.changed();
@@ -145,8 +146,8 @@ async fn a_directory_at_rest_is_saved_with_all_of_its_log() {
 }
 
 #[tokio::test]
-async fn a_directory_in_use_is_not_touched() {
-    let place = Place::new();
+async fn data_dir_in_use_is_not_modified() {
+    let place = TestDir::new();
     let (store, _) = saved(&place).await;
     assert!(archive::in_use(&place.db()).unwrap() && !archive::in_use(&place.file("none")).unwrap());
     let refused = archive::restore(&Config::new(place.db(), 0), &place.file("one")).unwrap_err();
@@ -157,8 +158,8 @@ async fn a_directory_in_use_is_not_touched() {
 }
 
 #[tokio::test]
-async fn damaged_state_is_replaced_and_kept() {
-    let place = Place::new();
+async fn restore_replaces_and_keeps_corrupt_state() {
+    let place = TestDir::new();
     let (store, _) = saved(&place).await;
     let before = all(&store);
     store.shutdown().await;
@@ -175,7 +176,7 @@ async fn damaged_state_is_replaced_and_kept() {
 
 #[tokio::test]
 async fn restoring_twice_keeps_both_old_states() {
-    let place = Place::new();
+    let place = TestDir::new();
     let (store, _) = saved(&place).await;
     store.shutdown().await;
     let first = archive::restore(&Config::new(place.db(), 0), &place.file("one")).unwrap();
@@ -188,8 +189,8 @@ async fn restoring_twice_keeps_both_old_states() {
 }
 
 #[tokio::test]
-async fn every_flipped_bit_and_every_cut_is_found_and_nothing_is_restored() {
-    let place = Place::new();
+async fn detects_every_bit_flip_and_truncation_before_restoring() {
+    let place = TestDir::new();
     let (store, _) = saved(&place).await;
     store.shutdown().await;
     let good = std::fs::read(place.file("one")).unwrap();
@@ -216,8 +217,8 @@ async fn every_flipped_bit_and_every_cut_is_found_and_nothing_is_restored() {
 }
 
 #[tokio::test]
-async fn foreign_and_newer_files_are_named_as_such() {
-    let place = Place::new();
+async fn reports_foreign_and_newer_formats() {
+    let place = TestDir::new();
     let (store, manifest) = saved(&place).await;
     store.shutdown().await;
     let mut file = std::fs::read(place.file("one")).unwrap();
@@ -236,8 +237,8 @@ async fn foreign_and_newer_files_are_named_as_such() {
 }
 
 #[tokio::test]
-async fn a_name_is_taken_once_and_a_failure_leaves_nothing() {
-    let place = Place::new();
+async fn save_never_overwrites_and_leaves_no_partial_file() {
+    let place = TestDir::new();
     let (store, _) = saved(&place).await;
     let there = std::fs::read(place.file("one")).unwrap();
     let refused = store.save(place.file("one"), label()).await.unwrap_err();
@@ -253,8 +254,8 @@ async fn a_name_is_taken_once_and_a_failure_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn writes_while_a_file_is_made_are_not_in_it() {
-    let place = Place::new();
+async fn archive_excludes_concurrent_writes() {
+    let place = TestDir::new();
     let store = filled(&place.db()).await;
     let writer = store.clone();
     let writing = tokio::spawn(async move {

@@ -10,10 +10,10 @@ use storage::{Config, Durability, Op, Store, Txn};
 
 const CLIENTS: u64 = 8;
 const KEYS: u64 = 100_000;
-/// How long puts are measured without a snapshot beside them.
+/// How long puts are measured without a concurrent snapshot.
 const ALONE: Duration = Duration::from_secs(5);
 
-/// 1 KB that does not compress to nothing.
+/// A 1 KB value that does not compress well.
 fn value(seed: u64) -> Vec<u8> {
     let mut state = seed | 1;
     let mut next = || {
@@ -28,7 +28,7 @@ async fn put(store: &Store, key: String, value: Vec<u8>, durability: Durability)
     store.txn(txn).await.unwrap();
 }
 
-/// Durable puts of 1 KB by some clients while `go_on` says so; their times, sorted.
+/// Runs durable 1 KB puts while `go_on` returns true, and returns the sorted latencies.
 async fn load(store: &Store, go_on: impl Fn() -> bool + Clone + Send + 'static) -> Vec<Duration> {
     let clients = (0..CLIENTS).map(|client| {
         let (store, go_on) = (store.clone(), go_on.clone());
@@ -51,7 +51,7 @@ async fn load(store: &Store, go_on: impl Fn() -> bool + Clone + Send + 'static) 
     all
 }
 
-fn tell(what: &str, times: &[Duration]) -> Duration {
+fn print_latencies(what: &str, times: &[Duration]) -> Duration {
     let at = |thousandths: usize| times[(times.len() * thousandths / 1000).min(times.len() - 1)];
     let (p50, p99, p999) = (at(500), at(990), at(999));
     println!("{what}: {} puts, p50 {p50:?}, p99 {p99:?}, p99.9 {p999:?}, most {:?}", times.len(), at(1000));
@@ -68,14 +68,14 @@ fn resident() -> u64 {
 #[ignore = "a measurement"]
 async fn snapshots_do_not_stall_writes() {
     let dir = tempfile::tempdir_in(std::env::var_os("BENCH_DIR").unwrap_or_else(|| "/var/tmp".into())).unwrap();
-    // No snapshots of the store's own meanwhile: they are measured elsewhere.
+    // Disable Raft snapshots, which are measured elsewhere.
     let config = Config { snapshot_after_bytes: 1 << 40, ..Config::new(dir.path().join("db"), 1) };
     let store = Store::open(config).await.unwrap();
     for n in 0..KEYS {
         put(&store, format!("load/{n:06}"), value(n), Durability::Coalesced).await;
     }
     let began = Instant::now();
-    tell("alone", &load(&store, move || began.elapsed() < ALONE).await);
+    print_latencies("alone", &load(&store, move || began.elapsed() < ALONE).await);
 
     let stop = Arc::new(AtomicBool::new(false));
     let beside = tokio::spawn({
@@ -92,7 +92,7 @@ async fn snapshots_do_not_stall_writes() {
     let times = beside.await.unwrap();
     let size = dir.path().join("0").metadata().unwrap().len() >> 20;
     println!("a snapshot of {KEYS} keys: {took:?}, {size} MiB; resident {before} MiB before, {} after", resident());
-    let stalled = tell("beside a snapshot", &times);
+    let stalled = print_latencies("beside a snapshot", &times);
     assert!(stalled < Duration::from_millis(100), "{stalled:?}");
     store.shutdown().await;
 }

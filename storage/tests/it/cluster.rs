@@ -1,12 +1,12 @@
-//! Several members in one process, joined by a transport that cuts, delays, loses and repeats on demand.
+//! Multi-member tests in one process, over a transport that can partition, delay, drop and duplicate messages.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-mod damage;
+mod corruption;
 mod elections;
 mod faults;
-mod keeping;
 mod leaderless;
+mod leases_and_coalescing;
 mod membership;
 pub(crate) mod net;
-mod several;
+mod replication;
 mod snapshots;

@@ -1,4 +1,4 @@
-//! What is acknowledged survives: reopening, torn tails, damage, a killed process, a full disk.
+//! Acknowledged writes survive reopening, torn writes, corruption, a killed process and a full disk.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::fs;
@@ -45,7 +45,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn what_was_written_is_there_after_an_orderly_end_and_ids_stay() {
+async fn data_and_ids_survive_clean_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(small(dir.path())).await.unwrap();
     for n in 0..50 {
@@ -73,7 +73,7 @@ async fn the_log_stays_bounded_and_snapshots_carry_versions_over() {
         put(&store, &format!("k{}", n % 5), noise).await;
     }
     put(&store, "old", "second").await;
-    // Each snapshot holds all versions, so the next comes after as much log again.
+    // Each snapshot contains all versions, so the next is taken only after the log has grown by that size.
     let deadline = Instant::now() + Duration::from_secs(60);
     while log_files(dir.path()).len() > 24 {
         assert!(Instant::now() < deadline, "{} segments are kept of 2.4 MB of log", log_files(dir.path()).len());
@@ -90,7 +90,7 @@ async fn the_log_stays_bounded_and_snapshots_carry_versions_over() {
 }
 
 #[tokio::test]
-async fn another_clusters_log_is_not_taken_for_ones_own() {
+async fn rejects_log_of_another_cluster() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     for dir in &dirs {
         let store = Store::open(small(dir.path())).await.unwrap();
@@ -112,7 +112,7 @@ fn below(dir: &Path, found: &mut Vec<PathBuf>) {
 }
 
 #[tokio::test]
-async fn no_file_is_missed_without_a_word_if_something_was_in_it() {
+async fn detects_every_missing_file_that_held_data() {
     for snapshots in [false, true] {
         let snapshot_after_bytes = if snapshots { 64 << 10 } else { 1 << 30 };
         check_missing_files(&|dir| Config { segment_bytes: 16 << 10, snapshot_after_bytes, ..Config::new(dir, 1) })
@@ -149,9 +149,9 @@ async fn check_missing_files(config: &dyn Fn(&Path) -> Config) {
     assert!(noticed > 3, "{files:?}");
 }
 
-/// Files have their whole length before anything is in them, so an end that is missing is no torn write.
+/// Files are preallocated, so a truncated file is not a torn write.
 #[tokio::test]
-async fn a_log_file_without_its_end_is_damage() {
+async fn truncated_log_file_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(small(dir.path())).await.unwrap();
     put(&store, "a", "1").await;
@@ -167,7 +167,7 @@ async fn a_log_file_without_its_end_is_damage() {
 }
 
 #[tokio::test]
-async fn a_torn_tail_is_cut_and_the_rest_kept() {
+async fn torn_tail_is_truncated_and_earlier_entries_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(small(dir.path())).await.unwrap();
     put(&store, "a", "1").await;
@@ -193,7 +193,7 @@ fn written_end(file: &Path) -> usize {
 }
 
 #[tokio::test]
-async fn a_flipped_bit_is_located_and_never_opened_over() {
+async fn bit_flip_is_reported_with_its_location() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(small(dir.path())).await.unwrap();
     put(&store, "a", "1").await;
@@ -212,7 +212,7 @@ async fn a_flipped_bit_is_located_and_never_opened_over() {
                 assert_eq!(named, file);
                 assert!(offset <= at as u64 && (at < start || offset >= start as u64), "offset {offset} for {at}");
             }
-            // The mark that each sector begins with says nothing that could not be made up for.
+            // A bit flip in a sector's stamp is tolerated.
             Ok(store) if at % 512 < 8 => {
                 assert_eq!(all(&store), kept);
                 store.shutdown().await;
@@ -225,7 +225,7 @@ async fn a_flipped_bit_is_located_and_never_opened_over() {
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_located() {
+async fn reports_the_location_of_snapshot_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(small(dir.path())).await.unwrap();
     for n in 0..200 {
@@ -265,9 +265,9 @@ fn wait_for<T>(mut look: impl FnMut() -> Option<T>) -> T {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn copies_taken_at_any_moment_open_with_all_that_was_acknowledged_before() {
+async fn crash_images_contain_all_acknowledged_writes() {
     let dir = tempfile::tempdir().unwrap();
-    // Without snapshots: a plain copy of a directory whose log moves on meanwhile is no crash image.
+    // Disable snapshots. Copying a directory while its log is being purged does not give a valid crash image.
     let config = Config { snapshot_after_bytes: u64::MAX, ..small(dir.path()) };
     let store = Store::open(config).await.unwrap();
     let acknowledged = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
@@ -310,7 +310,7 @@ async fn copies_taken_at_any_moment_open_with_all_that_was_acknowledged_before()
 }
 
 #[tokio::test]
-async fn a_second_opener_and_another_member_are_refused() {
+async fn rejects_concurrent_open_and_wrong_member_id() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path(), 1)).await.unwrap();
     assert!(matches!(Store::open(Config::new(dir.path(), 1)).await, Err(OpenError::Locked { .. })));
@@ -384,7 +384,7 @@ async fn only_the_first_of_two_conditional_creates_wins() {
 }
 
 #[tokio::test]
-async fn coalesced_writes_share_a_late_flush_and_an_idle_store_makes_none() {
+async fn coalesced_writes_share_one_flush_and_idle_store_has_none() {
     let dir = tempfile::tempdir().unwrap();
     let config = Config { coalesce_for: std::time::Duration::from_millis(300), ..Config::new(dir.path(), 1) };
     let store = Store::open(config).await.unwrap();
@@ -423,9 +423,9 @@ async fn dropping_the_last_handle_releases_the_directory() {
     store.shutdown().await;
 }
 
-/// A length is not to be believed: each of these would take more memory than there is.
+/// File lengths are untrusted: reading any of these would exhaust memory.
 #[tokio::test]
-async fn files_of_absurd_length_are_refused_by_name_and_not_read() {
+async fn rejects_huge_files_without_reading_them() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(small(dir.path())).await.unwrap();
     put(&store, "key", "value").await;

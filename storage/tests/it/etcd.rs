@@ -1,14 +1,14 @@
-//! The etcd endpoint as a client sees it, over a pipe in memory.
+//! Tests of the etcd endpoint with a client over an in-memory pipe.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-mod hostile;
+mod http_endpoints;
 mod kubernetes;
-mod pages;
-mod several;
+mod misbehaving_clients;
+mod multi_member;
 
 use std::time::Duration;
 
-use storage::etcd::client::{Answers, Asking, CallError, Client};
+use storage::etcd::client::{CallError, Client, RequestStream, ResponseStream};
 use storage::etcd::{Config, Endpoint, wire};
 use storage::{Op, Store, Txn};
 
@@ -93,8 +93,8 @@ fn everything(from: i64) -> wire::WatchCreateRequest {
 }
 
 struct Watching {
-    asking: Asking,
-    answers: Answers,
+    asking: RequestStream,
+    answers: ResponseStream,
 }
 
 impl Watching {
@@ -119,7 +119,7 @@ impl Watching {
 }
 
 #[tokio::test]
-async fn a_fresh_store_begins_where_etcd_does() {
+async fn new_store_starts_at_revision_one() {
     let server = server().await;
     let empty = server.get(&all()).await;
     assert_eq!((empty.header.unwrap().revision, empty.count), (1, 0));
@@ -151,7 +151,7 @@ async fn pages_of_one_revision_do_not_see_later_changes() {
 }
 
 #[tokio::test]
-async fn what_etcd_refuses_is_refused_in_its_words() {
+async fn errors_match_etcds_codes_and_messages() {
     let server = server().await;
     server.put("k", "1").await;
     server.put("k", "2").await;
@@ -222,7 +222,7 @@ async fn transactions_nest_and_may_change_a_key_once() {
     let Some(wire::Response::Put(changed)) = &nested.responses[0].response else { unreachable!("{nested:?}") };
     assert_eq!(&changed.prev_kv.as_ref().unwrap().value[..], b"1");
     let Some(wire::Response::Range(read)) = &nested.responses[1].response else { unreachable!("{nested:?}") };
-    // The range sees both puts, sorts them downwards, and then cuts.
+    // The range sees both puts, sorts in descending order, and then applies the limit.
     assert_eq!((&read.kvs[0].key[..], &read.kvs[0].value[..], read.more, read.count), (&b"k"[..], &b"2"[..], true, 2));
     let duplicate = (3, "etcdserver: duplicate key given in txn request".to_owned());
     let delete = op(wire::Request::DeleteRange(wire::DeleteRangeRequest { key: b"k".to_vec(), ..Default::default() }));
@@ -266,7 +266,7 @@ async fn watches_share_a_stream_and_are_filtered_and_cancelled_one_by_one() {
 }
 
 #[tokio::test]
-async fn progress_comes_after_everything_before_it_on_all_watches() {
+async fn progress_follows_all_earlier_events_on_all_watches() {
     let server = server().await;
     let mut stream = server.watch(everything(0)).await;
     stream.ask(wire::WatchAsk::Create(wire::WatchCreateRequest { key: b"other".to_vec(), ..Default::default() }));
@@ -288,11 +288,11 @@ async fn progress_comes_after_everything_before_it_on_all_watches() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_is_fed_from_the_history_and_misses_nothing() {
+async fn slow_watch_client_catches_up_from_history() {
     let server = server().await;
     let mut stream = server.watch(everything(0)).await;
     assert!(stream.next().await.created);
-    // Far above what windows, channel and buffer hold.
+    // Far more than the flow control windows, the channel and the buffer can hold.
     let value = bytes(8 << 10);
     for n in 0..1500 {
         let op = Op::put(format!("k{}", n % 5), value.clone());
@@ -307,7 +307,7 @@ fn bytes(length: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_watch_from_before_a_compaction_is_told_where_to_go_on() {
+async fn compacted_watch_reports_compact_revision() {
     let server = server().await;
     for n in 0..10 {
         server.put("k", &n.to_string()).await;
@@ -323,7 +323,7 @@ async fn a_watch_from_before_a_compaction_is_told_where_to_go_on() {
 }
 
 #[tokio::test]
-async fn a_large_revision_comes_in_fragments_when_asked() {
+async fn large_revision_is_fragmented_on_request() {
     let server = server().await;
     let mut stream = server.watch(wire::WatchCreateRequest { fragment: true, ..everything(0) }).await;
     assert!(stream.next().await.created);
@@ -338,7 +338,7 @@ async fn a_large_revision_comes_in_fragments_when_asked() {
 }
 
 #[tokio::test]
-async fn leases_are_renewed_on_a_stream_and_end_with_their_keys() {
+async fn leases_renew_on_a_stream_and_delete_keys_when_they_end() {
     let server = server().await;
     let client = &server.client;
     let request = wire::LeaseGrantRequest { ttl: 60, id: 0x77 };
@@ -370,7 +370,7 @@ async fn leases_are_renewed_on_a_stream_and_end_with_their_keys() {
 }
 
 #[tokio::test]
-async fn the_checksum_depends_on_what_can_be_read_and_not_on_what_was_freed() {
+async fn hash_depends_only_on_readable_state() {
     let server = server().await;
     for n in 0..50 {
         server.put(&format!("k{}", n % 7), &n.to_string()).await;
@@ -393,7 +393,7 @@ async fn the_checksum_depends_on_what_can_be_read_and_not_on_what_was_freed() {
 }
 
 #[tokio::test]
-async fn the_end_of_the_store_is_told_to_streams_and_calls() {
+async fn shutdown_ends_streams_and_calls() {
     let server = server().await;
     let mut stream = server.watch(everything(0)).await;
     assert!(stream.next().await.created);
@@ -404,7 +404,7 @@ async fn the_end_of_the_store_is_told_to_streams_and_calls() {
 }
 
 #[tokio::test]
-async fn streams_of_a_client_that_goes_end_their_watches() {
+async fn client_disconnect_closes_its_watches() {
     let server = server().await;
     let client = connect(&server.endpoint).await;
     let (asking, mut answers) =

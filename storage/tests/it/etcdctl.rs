@@ -1,5 +1,5 @@
-//! Debian's `etcdctl` (package etcd-client) against the endpoint, and its `etcd` (etcd-server) on a backup of ours.
-//! Without them the tests say `SKIPPED` and pass.
+//! Runs Debian's `etcdctl` (package etcd-client) against the endpoint, and Debian's `etcd` (etcd-server) on one of rk's
+//! backups. If they are not installed, the tests print `SKIPPED` and pass.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::io::Write as _;
@@ -14,7 +14,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, ChildStdout, Command};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn installed(tool: &str) -> bool {
     let found = std::env::var_os("PATH")
@@ -35,7 +35,7 @@ async fn server() -> Server {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(storage::Config::new(dir.path().join("db"), 1)).await.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    // With `http://` before it etcdctl 3.4 sends an authority that is none, and HTTP/2 is refused; `https://` is well.
+    // With an `http://` prefix, etcdctl 3.4 sends an invalid `:authority`. `https://` works.
     let url = listener.local_addr().unwrap().to_string();
     let config = Config { name: "one".to_owned(), client_urls: vec![format!("https://{url}")], ..Config::default() };
     serve(listener, Endpoint::new(store.clone(), config).await.unwrap());
@@ -64,7 +64,7 @@ fn text(bytes: &[u8]) -> String {
 
 async fn finished(mut command: Command) -> Output {
     let output = command.stdin(Stdio::null()).output();
-    tokio::time::timeout(PATIENCE, output).await.expect("the command ends").unwrap()
+    tokio::time::timeout(TIMEOUT, output).await.expect("the command ends").unwrap()
 }
 
 impl Server {
@@ -80,7 +80,7 @@ impl Server {
         text(&output.stderr)
     }
 
-    /// Starts a command that goes on until it is dropped.
+    /// Starts a command that runs until it is dropped.
     fn start(&self, args: &[&str]) -> (Child, Lines<BufReader<ChildStdout>>) {
         let mut child = etcdctl(&self.url, args).stdout(Stdio::piped()).stdin(Stdio::null()).spawn().unwrap();
         let output = child.stdout.take().unwrap();
@@ -91,14 +91,14 @@ impl Server {
 async fn lines(from: &mut Lines<BufReader<ChildStdout>>, count: usize) -> Vec<String> {
     let mut seen = Vec::new();
     while seen.len() < count {
-        let line = tokio::time::timeout(PATIENCE, from.next_line()).await;
+        let line = tokio::time::timeout(TIMEOUT, from.next_line()).await;
         seen.push(line.unwrap_or_else(|_| unreachable!("no more after {seen:?}")).unwrap().unwrap());
     }
     seen
 }
 
 #[tokio::test]
-async fn the_memory_that_data_takes_is_measured() {
+async fn check_datascale_reports_memory() {
     if !installed("etcdctl") {
         return;
     }
@@ -108,7 +108,7 @@ async fn the_memory_that_data_takes_is_measured() {
 
 #[tokio::test]
 #[ignore = "takes a minute, and a machine that does little else"]
-async fn the_endpoint_is_quick_enough_for_etcds_own_check() {
+async fn check_perf_passes() {
     if !installed("etcdctl") {
         return;
     }
@@ -156,7 +156,7 @@ async fn transactions_and_leases_work() {
     let mut input = child.stdin.take().unwrap();
     tokio::io::AsyncWriteExt::write_all(&mut input, asked).await.unwrap();
     drop(input);
-    let output = tokio::time::timeout(PATIENCE, child.wait_with_output()).await.unwrap().unwrap();
+    let output = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await.unwrap().unwrap();
     assert_eq!(text(&output.stdout).split_whitespace().collect::<Vec<_>>(), ["SUCCESS", "OK", "won", "yes"]);
     let granted = server.run(&["lease", "grant", "600"]).await;
     let lease = granted.split_whitespace().nth(1).unwrap();
@@ -171,7 +171,7 @@ async fn transactions_and_leases_work() {
 }
 
 #[tokio::test]
-async fn watches_show_the_past_and_the_present() {
+async fn watch_shows_past_and_live_events() {
     if !installed("etcdctl") {
         return;
     }
@@ -187,7 +187,7 @@ async fn watches_show_the_past_and_the_present() {
 }
 
 #[tokio::test]
-async fn locks_exclude_and_elections_elect() {
+async fn lock_and_elect_work() {
     if !installed("etcdctl") {
         return;
     }
@@ -195,8 +195,8 @@ async fn locks_exclude_and_elections_elect() {
     let (mut holder, mut held) = server.start(&["lock", "mutex"]);
     assert!(lines(&mut held, 1).await[0].starts_with("mutex/"));
     let (_waiter, mut waiting) = server.start(&["lock", "mutex", "echo", "mine"]);
-    // It waits in the queue: its key is there, and the lock is not its own.
-    tokio::time::timeout(PATIENCE, async {
+    // The second client is queued: its key exists, but it does not hold the lock.
+    tokio::time::timeout(TIMEOUT, async {
         while server.store.range(&storage::RangeRequest::prefix("mutex/")).unwrap().count < 2 {
             tokio::task::yield_now().await;
         }
@@ -205,7 +205,7 @@ async fn locks_exclude_and_elections_elect() {
     .unwrap();
     let pid = holder.id().unwrap().to_string();
     assert!(Command::new("kill").args(["-INT", &pid]).status().await.unwrap().success());
-    assert!(tokio::time::timeout(PATIENCE, holder.wait()).await.is_ok());
+    assert!(tokio::time::timeout(TIMEOUT, holder.wait()).await.is_ok());
     assert_eq!(lines(&mut waiting, 1).await, ["mine"]);
     let (_leader, mut elected) = server.start(&["elect", "post", "me"]);
     assert_eq!(lines(&mut elected, 2).await[1], "me");
@@ -214,7 +214,7 @@ async fn locks_exclude_and_elections_elect() {
 }
 
 #[tokio::test]
-async fn the_cluster_is_described() {
+async fn reports_members_and_endpoint_status() {
     if !installed("etcdctl") {
         return;
     }
@@ -231,10 +231,10 @@ async fn the_cluster_is_described() {
     assert!(
         server.fails(&["member", "add", "x", "--peer-urls=http://127.0.0.1:1"]).await.contains("rk server --server")
     );
-    assert!(server.fails(&["auth", "enable"]).await.contains("client certificates decide"));
+    assert!(server.fails(&["auth", "enable"]).await.contains("access is controlled by client certificates"));
 }
 
-/// What etcdctl says as JSON, through the members at these addresses.
+/// Runs etcdctl against these members and parses its JSON output.
 async fn json(urls: &[String], args: &[&str]) -> serde_json::Value {
     let output = finished(etcdctl(&urls.join(","), &[args, &["-w=json"]].concat())).await;
     assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
@@ -242,7 +242,7 @@ async fn json(urls: &[String], args: &[&str]) -> serde_json::Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_three_is_seen_checked_and_led_from_any_member() {
+async fn three_member_cluster_can_be_managed_from_any_member() {
     if !installed("etcdctl") {
         return;
     }
@@ -286,11 +286,11 @@ async fn a_cluster_of_three_is_seen_checked_and_led_from_any_member() {
     assert_eq!(before, [before[0]; 3]);
     let moved = finished(etcdctl(&urls.join(","), &["move-leader", &format!("{heir:x}")])).await;
     assert!(text(&moved.stdout).starts_with("Leadership transferred"), "{}", text(&moved.stderr));
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while leaders().await != [heir; 3] {
         assert!(std::time::Instant::now() < deadline, "not led by the heir");
     }
-    // Endpoints are found by the list of members alone.
+    // etcdctl discovers the endpoints from the member list.
     let table = servers[2].run(&["endpoint", "status", "--cluster", "-w=table"]).await;
     assert!(urls.iter().all(|url| table.contains(url)), "{table}");
     let updated = servers[1].run(&["member", "update", "2", "--peer-urls=https://10.0.0.22:6443"]).await;
@@ -300,7 +300,7 @@ async fn a_cluster_of_three_is_seen_checked_and_led_from_any_member() {
     assert_eq!(servers[0].run(&["member", "list"]).await.lines().count(), 2);
 }
 
-/// A free port; somebody else may take it, which fails the test with a clear message.
+/// Picks a free port. If another process takes it first, the test fails with a clear message.
 async fn port() -> u16 {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port()
 }
@@ -315,7 +315,7 @@ async fn etcd(dir: &Path) -> (Child, String) {
     command.stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().unwrap();
     let address = url.trim_start_matches("http://").to_owned();
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     loop {
         if let Ok(connection) = TcpStream::connect(&address).await
             && let Ok(client) = Client::connect(connection).await

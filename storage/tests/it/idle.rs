@@ -1,5 +1,4 @@
-//! A store is gentle: without work it does not wake up, and what it is given costs the disk little. And no decision of it hangs
-//! on the wall clock.
+//! An idle store does not wake up, writes cause little disk I/O, and nothing depends on the wall clock.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::fs;
@@ -16,7 +15,7 @@ use proof::disk::MemoryDisk;
 use storage::{Config, Op, Store, Txn};
 
 const DIR: &str = "STORAGE_IDLE_DIR";
-/// What openraft's ticks would disturb every 1.5 s.
+/// Long enough to catch openraft's ticks, which would fire every 1.5 s.
 const QUIET: Duration = Duration::from_secs(5);
 
 /// Opens a store, writes to it, and does nothing more.
@@ -37,8 +36,8 @@ fn idles() {
     });
 }
 
-/// How often the threads of a process, but its first, have gone to sleep. The first is the test harness.
-fn rests(pid: u32) -> u64 {
+/// The number of voluntary context switches of a process's threads, except the test harness's main thread.
+fn context_switches(pid: u32) -> u64 {
     let tasks = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
     let others = tasks.filter(|task| task.file_name() != *pid.to_string());
     let count = |status: String| {
@@ -49,7 +48,7 @@ fn rests(pid: u32) -> u64 {
 }
 
 #[test]
-fn a_store_without_work_never_wakes_up() {
+fn idle_store_never_wakes_up() {
     let dir = tempfile::tempdir().unwrap();
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--ignored", "--exact", "idle::idles", "--nocapture"])
@@ -60,14 +59,14 @@ fn a_store_without_work_never_wakes_up() {
         .unwrap();
     let opened = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok).any(|line| line == "open");
     assert!(opened);
-    // Nothing is ever sent: it is a clock.
+    // Nothing is sent; the channel serves as a timer.
     let (_never, clock) = mpsc::channel::<()>();
     let deadline = Instant::now() + Duration::from_secs(60);
     let woken = loop {
-        let before = rests(child.id());
+        let before = context_switches(child.id());
         assert!(clock.recv_timeout(QUIET).is_err());
-        let woken = rests(child.id()).saturating_sub(before);
-        // What it still had to do after it was opened may fall into the first period.
+        let woken = context_switches(child.id()).saturating_sub(before);
+        // Startup work may still fall into the first period.
         if woken == 0 || Instant::now() > deadline {
             break woken;
         }
@@ -86,9 +85,9 @@ impl Wake for Woken {
     }
 }
 
-/// It would be another thread for each write.
+/// Otherwise every write would wake another thread.
 #[tokio::test]
-async fn who_waits_for_the_store_to_fail_is_not_woken_by_writes() {
+async fn writes_do_not_wake_failure_waiters() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path(), 1)).await.unwrap();
     let put = || Txn { success: vec![Op::put("k", "v")], ..Txn::default() };
@@ -105,9 +104,9 @@ async fn who_waits_for_the_store_to_fail_is_not_woken_by_writes() {
     store.shutdown().await;
 }
 
-/// Flash wears out with what is written, and the kernel would write pages of 4 KiB.
+/// Writes wear out flash storage, and the page cache would write whole 4 KiB pages.
 #[tokio::test(start_paused = true)]
-async fn one_clients_small_writes_cost_less_than_four_bytes_for_one_however_slow_the_disk() {
+async fn write_amplification_of_small_writes_is_below_four() {
     for flush in [0, 300] {
         let disk = MemoryDisk::new(flush);
         disk.set_slow(Duration::from_millis(flush));
@@ -123,9 +122,9 @@ async fn one_clients_small_writes_cost_less_than_four_bytes_for_one_however_slow
     }
 }
 
-/// On a busy disk each flush may take seconds, and a start does one after the other.
+/// On a busy disk each flush can take seconds, and startup flushes sequentially.
 #[tokio::test]
-async fn a_later_start_flushes_what_it_builds_on_and_not_the_folders_above() {
+async fn restart_does_not_sync_parent_directories() {
     let disk = MemoryDisk::new(1);
     let config = Config { disk: Arc::new(disk.clone()), ..Config::new("/var/lib/far/below/the/root/db", 1) };
     let store = Store::open(config.clone()).await.unwrap();
@@ -134,7 +133,7 @@ async fn a_later_start_flushes_what_it_builds_on_and_not_the_folders_above() {
     let before = disk.flushes();
     let store = Store::open(config).await.unwrap();
     let flushes = disk.flushes() - before;
-    // The names in the directory, of the snapshots and of the log, and that the store is open.
+    // The data, snapshot and log directories, and the hard state.
     assert!((1..=6).contains(&flushes), "{flushes}");
     store.shutdown().await;
 }
@@ -149,8 +148,8 @@ fn sources(dir: &Path, found: &mut Vec<(String, String)>) {
     }
 }
 
-/// Leases, elections and all the rest go by the monotonic clock: jumps of the other, and a machine that starts in 1970,
-/// mean nothing to the store.
+/// Leases, elections and all other timers use the monotonic clock, so wall clock jumps and booting in 1970 do not
+/// affect the store.
 #[test]
 fn nothing_in_the_store_reads_the_wall_clock() {
     let mut found = Vec::new();

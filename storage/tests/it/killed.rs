@@ -1,4 +1,5 @@
-//! `kill -9` of a real process under load, again and again: every acknowledged write is there afterwards, and nothing else.
+//! Repeatedly kills a real process under load with SIGKILL. Every acknowledged write must survive, and no other data
+//! may appear.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::io::{BufRead, BufReader, Lines};
@@ -20,7 +21,7 @@ fn value(writer: usize, number: u64) -> String {
     format!("{writer} {number} ").repeat(30)
 }
 
-/// How many keys of a writer there are; they follow each other without a gap, each as it was written.
+/// Counts a writer's keys, and checks that they have no gaps and the expected values.
 fn found(store: &Store, writer: usize) -> u64 {
     let kvs = store.range(&RangeRequest::prefix(format!("k{writer} "))).unwrap().kvs;
     for (number, kv) in kvs.iter().enumerate() {
@@ -41,7 +42,7 @@ async fn write(store: Store, writer: usize, mut next: u64) {
     }
 }
 
-/// Says what it finds, then writes for ever and says each write that is acknowledged.
+/// The child process: prints the existing keys, then writes forever and prints each acknowledged write.
 #[tokio::test]
 #[ignore = "the process that the other test kills"]
 async fn writes_until_killed() {
@@ -61,7 +62,7 @@ async fn writes_until_killed() {
     }
 }
 
-/// Writer and number of a line. The test harness may have begun the line.
+/// Parses the writer and the sequence number from a line, which may start with test harness output.
 fn read(line: &str, word: &str) -> Option<(usize, u64)> {
     let (writer, number) = line.split_once(word)?.1.trim_start().split_once(' ')?;
     Some((writer.parse().ok()?, number.parse().ok()?))
@@ -79,13 +80,13 @@ fn spawn(dir: &Path) -> (Child, Lines<BufReader<ChildStdout>>) {
 }
 
 #[tokio::test]
-async fn nothing_acknowledged_is_lost_and_nothing_is_made_up() {
+async fn sigkill_loses_no_acknowledged_write() {
     let dir = tempfile::tempdir().unwrap();
     let mut random = Seeded::new(1);
     let mut told = [0; WRITERS];
     for round in 0..ROUNDS {
         let (mut child, mut lines) = spawn(dir.path());
-        // Some are killed while they open, or while they say what they have found.
+        // Some processes are killed during startup, or while they print the existing keys.
         let wanted = random.below(50);
         let mut heard = Vec::new();
         while (heard.len() as u64) < wanted {

@@ -1,9 +1,9 @@
-//! The store through its public interface, alone and with others. One executable, since each costs a link of its own.
+//! Integration tests of the store's public API. They share one executable to save link time.
 #![forbid(unsafe_code)]
 
 mod archive;
-mod archive_hostile;
-mod archive_power;
+mod archive_crafted;
+mod archive_power_failure;
 mod archive_speed;
 mod cluster;
 mod durability;

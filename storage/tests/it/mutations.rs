@@ -1,6 +1,6 @@
-//! The decoders behind the checksums, with thousands of inputs that are nearly valid: log records, snapshots, the hard state,
-//! what members say to each other, what etcd's clients say. None may panic or stop the store. The targets in `fuzz/` go on
-//! where this ends. `PROOF_SEED=n` repeats one round.
+//! Feeds thousands of mutated inputs with valid checksums to the decoders of log records, snapshots, the hard state,
+//! peer RPCs and etcd requests. None may panic or stop the store. The targets in `fuzz/` go further. `PROOF_SEED=n`
+//! repeats one round.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
 use std::collections::BTreeMap;
@@ -64,7 +64,7 @@ fn records(segment: &[u8]) -> Vec<&[u8]> {
     bodies
 }
 
-/// A file with one of its parts changed, checksums right again.
+/// Mutates one part of a file and recomputes its checksums.
 fn spoil(random: &mut Seeded, path: &Path, content: &[u8], change: bool) -> Option<Vec<u8>> {
     let choice = random.index(1 << 16);
     let mut changed = |body: &[u8], other: &[u8]| if change { mutate(random, body, other) } else { body.to_vec() };
@@ -118,7 +118,7 @@ async fn open_spoiled(files: &[(PathBuf, Vec<u8>)], seed: u64, change: bool) -> 
         file.write_all_at(spoilt.as_ref().unwrap_or(content), 0).unwrap();
     }
     let store = Store::open(config(&disk)).await?;
-    // What could be opened can be read and written.
+    // A store that opens must be readable and writable.
     store.range(&RangeRequest::prefix("")).unwrap();
     drop(store.txn(put("after".to_owned())).await);
     store.shutdown().await;
@@ -126,7 +126,7 @@ async fn open_spoiled(files: &[(PathBuf, Vec<u8>)], seed: u64, change: bool) -> 
 }
 
 #[tokio::test(start_paused = true)]
-async fn files_that_are_nearly_valid_are_opened_or_refused() {
+async fn mutated_files_open_or_fail_without_panic() {
     let files = files().await;
     for seed in 0..8 {
         open_spoiled(&files, seed, false).await.expect("what is put together again unchanged is valid");
@@ -141,7 +141,7 @@ async fn files_that_are_nearly_valid_are_opened_or_refused() {
     println!("{opened} opened, {refused} refused");
 }
 
-/// Two members that hear each other, and what they say.
+/// Records the requests between two members.
 #[derive(Debug, Default)]
 struct Tap {
     stores: Mutex<BTreeMap<MemberId, Store>>,
@@ -173,7 +173,7 @@ async fn start(tap: &Arc<Tap>, id: MemberId, join: Option<ClusterId>) -> Store {
     store
 }
 
-/// A cluster of two, with all kinds of requests said.
+/// A two-member cluster that has exchanged every kind of request.
 async fn pair() -> Arc<Tap> {
     let tap = Arc::new(Tap::default());
     let one = start(&tap, 1, None).await;
@@ -192,14 +192,14 @@ async fn pair() -> Arc<Tap> {
     tap
 }
 
-/// The frame around a changed body: address and checksum are right.
+/// Frames a mutated body with a valid address and checksum.
 fn framed(valid: &[u8], body: &[u8]) -> Bytes {
     let rest = [&valid[8..56], body].concat();
     [&valid[..4], &framing::sum(&rest), &rest].concat().into()
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_members_nearly_say_stops_nobody() {
+async fn mutated_peer_requests_stop_no_member() {
     let mut read = 0;
     for seed in proof::seeds::chosen(0..30) {
         let mut random = Seeded::new(seed);
@@ -208,7 +208,7 @@ async fn what_members_nearly_say_stops_nobody() {
         let kinds: std::collections::BTreeSet<u8> = corpus.iter().map(|(_, request)| request[56]).collect();
         assert!(kinds.len() >= 9, "{kinds:?}");
         for _ in 0..150 {
-            // Each kind as often as every other.
+            // Choose each message type with equal probability.
             let kind = *kinds.iter().nth(random.index(kinds.len())).unwrap();
             let same: Vec<_> = corpus.iter().filter(|(_, request)| request[56] == kind).collect();
             let (to, valid) = same[random.index(same.len())];
@@ -223,7 +223,7 @@ async fn what_members_nearly_say_stops_nobody() {
         let stores: Vec<_> = tap.stores.lock().unwrap().values().cloned().collect();
         for store in stores {
             store.range(&RangeRequest::prefix("")).unwrap();
-            // A lie may take the leadership away, or shut a member out; it must not stop one.
+            // A forged message may depose the leader or exclude a member, but must not stop one.
             let written = store.txn(put("after".to_owned())).await;
             assert!(!matches!(written, Err(storage::StoreError::Failed)), "seed {seed}: member {}", store.node_id());
         }
@@ -238,7 +238,7 @@ mod etcd {
 
     use super::*;
 
-    /// Calls of etcd with bodies that are valid.
+    /// etcd calls with valid bodies.
     fn corpus() -> Vec<(&'static str, Vec<u8>)> {
         vec![
             ("KV/Put", b"\x0a\x03key\x12\x05value\x18\x00\x20\x01".to_vec()),
@@ -277,7 +277,7 @@ mod etcd {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_clients_nearly_say_is_answered() {
+    async fn mutated_client_requests_get_responses() {
         let disk = MemoryDisk::new(1);
         let store = Store::open(config(&disk)).await.unwrap();
         let endpoint = Endpoint::new(store.clone(), Config::default()).await.unwrap();
@@ -295,7 +295,7 @@ mod etcd {
             let (method, body) = &corpus[random.index(corpus.len())];
             let (_, other) = &corpus[random.index(corpus.len())];
             let body = mutate(&mut random, body, other);
-            // A watch has no end.
+            // A watch never ends, so use a timeout.
             let answered = timeout(Duration::from_secs(5), call(client.clone(), method, &body)).await;
             assert!(answered.is_ok() || *method == "Watch/Watch", "seed {seed}: no answer to {method}");
         }

@@ -1,4 +1,5 @@
-//! Hundreds of power cuts, by seed; thousands by `cargo xtask chaos --model power-cut`. A failure prints its seed; `PROOF_SEED=n` repeats it alone.
+//! Seeded power failure simulations: hundreds here, and thousands with `cargo xtask chaos --model power-cut`. A failure
+//! prints its seed, and `PROOF_SEED=n` reproduces it.
 #![expect(clippy::panic, reason = "a test that finds a lost write fails")]
 
 use std::ops::Range;
@@ -26,7 +27,7 @@ fn by(run: impl Fn(u64) -> Result<Tried, Violation>, seeds: Range<u64>) -> Tried
     tried
 }
 
-/// Also shows that the model tries what it is for: a test that cuts nothing proves nothing.
+/// Also checks that the simulation really injected faults.
 fn thorough(tried: &Tried) {
     if std::env::var_os(proof::seeds::SEED).is_none() {
         let every = tried.acknowledged > 1_000 && tried.power_cuts > 80 && tried.kills > 3;
@@ -54,7 +55,7 @@ fn seeds_225_to_300_lose_nothing() {
     thorough(&all(225..300));
 }
 
-/// Flushes take time, and what comes meanwhile is written beside them.
+/// Flushes are slow, and more requests arrive during them.
 #[test]
 fn a_busy_store_loses_nothing() {
     let tried = by(power_cut::run_busy, 0..16);

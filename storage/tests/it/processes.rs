@@ -1,5 +1,5 @@
-//! Clusters of real processes in real trouble: `kill -9`, SIGSTOP, links cut in both directions or one, full disks, members
-//! replaced and leaders changed under load. Longer with `cargo xtask chaos --model processes`.
+//! Chaos tests with real processes: SIGKILL, SIGSTOP, partitions, full disks, member replacement and leader changes
+//! under load. `cargo xtask chaos --model processes` runs longer.
 #![expect(clippy::panic, reason = "a test that finds a contradiction fails")]
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use proof::processes::{self, MEMBER, Program, Tried, Trouble};
 
-/// The process that is one member.
+/// The entry point of a member process.
 #[test]
 #[ignore = "a member of the clusters of the other tests"]
 fn a_member() {
@@ -34,11 +34,11 @@ fn cluster(seed: u64, members: u64, seconds: u64) -> Tried {
 }
 
 #[test]
-fn three_processes_answer_as_one_store_would() {
+fn three_processes_are_linearizable() {
     cluster(4, 3, 15);
 }
 
 #[test]
-fn five_processes_answer_as_one_store_would() {
+fn five_processes_are_linearizable() {
     cluster(7, 5, 15);
 }

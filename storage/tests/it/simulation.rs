@@ -1,5 +1,5 @@
-//! Clusters of three and five members under every trouble the simulation knows, by seed. A failure prints its seed and what
-//! led to it; `PROOF_SEED=n` repeats it alone.
+//! Seeded simulations of three- and five-member clusters with all fault types. A failure prints its seed and trace;
+//! `PROOF_SEED=n` repeats it.
 #![expect(clippy::panic, reason = "a test that finds a contradiction fails")]
 
 use std::ops::Range;
@@ -29,7 +29,7 @@ fn by(run: impl Fn(u64) -> Result<Tried, Violation>, seeds: Range<u64>) -> Tried
 }
 
 #[test]
-fn clusters_answer_as_one_store_would_0_to_12() {
+fn clusters_are_linearizable_seeds_0_to_12() {
     let tried = all(0..12);
     if std::env::var_os(proof::seeds::SEED).is_none() {
         let every = tried.acknowledged > 2_000 && tried.crashes + tried.power_cuts > 6 && tried.partitions > 6;
@@ -39,29 +39,29 @@ fn clusters_answer_as_one_store_would_0_to_12() {
 }
 
 #[test]
-fn clusters_answer_as_one_store_would_12_to_24() {
+fn clusters_are_linearizable_seeds_12_to_24() {
     all(12..24);
 }
 
-/// A member is alone and has company in turns.
+/// The cluster alternates between one and several members.
 #[test]
-fn a_cluster_that_grows_and_shrinks_answers_as_one_store_would() {
+fn scaling_cluster_is_linearizable() {
     let tried = by(simulation::run_growing, 0..8);
     if std::env::var_os(proof::seeds::SEED).is_none() {
         assert!(tried.acknowledged > 2_000 && tried.membership_changes > 20 && tried.slow_disks > 5, "{tried:?}");
     }
 }
 
-/// A leader was asked something by a member that it was just taking in, and did not know it yet.
+/// Regression: a leader got a request from a member that it was still adding.
 #[test]
-fn a_member_that_joins_is_not_taken_for_one_that_was_removed() {
+fn joining_member_is_not_mistaken_for_removed() {
     by(simulation::run_growing, 20008..20009);
 }
 
-/// The Raft core of a member ended while it stood for election, or handed over, and it asked that core for the outcome
-/// without a pause.
+/// Regression: a member's Raft core stopped during an election or a leadership transfer, and the member polled it in a
+/// busy loop.
 #[test]
-fn elections_and_hand_overs_end_with_the_raft_core() {
+fn elections_and_transfers_stop_with_the_raft_core() {
     all(1224..1225);
     all(1296..1297);
 }
@@ -72,15 +72,15 @@ fn a_member_joins_once_power_is_back() {
     all(1326..1327);
 }
 
-/// A former leader, with entries that it did not get through, is sent a snapshot that contradicts its log.
+/// A former leader with uncommitted entries receives a snapshot that conflicts with its log.
 #[test]
-fn a_snapshot_replaces_a_log_that_contradicts_it() {
+fn snapshot_replaces_a_conflicting_log() {
     all(3035..3036);
 }
 
-/// A member is taken out while nobody can say so, for the leader loses its power.
+/// The leader loses power during a removal, so the outcome is never reported.
 #[test]
-fn a_member_may_be_out_though_nobody_said_so() {
+fn removal_may_succeed_without_a_response() {
     all(3120..3121);
 }
 

@@ -30,7 +30,7 @@ async fn take(watcher: &mut Watcher, count: usize) -> Vec<(u64, usize)> {
 }
 
 #[tokio::test]
-async fn history_and_live_changes_come_once_in_order_and_whole() {
+async fn delivers_history_and_live_changes_once_and_in_order() {
     let (_dir, store) = opened(4096).await;
     for n in 0..1500 {
         run(&store, vec![Op::put(format!("a/{}", n % 7), "x"), Op::put(format!("a/pair{}", n % 7), "x")]).await;
@@ -65,7 +65,7 @@ async fn deletes_carry_the_previous_state_when_asked() {
 }
 
 #[tokio::test]
-async fn a_slow_watcher_gets_what_was_kept_then_an_error_and_may_resume() {
+async fn slow_watcher_gets_buffered_events_then_error_and_can_resume() {
     let (_dir, store) = opened(10).await;
     let mut slow = store.watch(WatchRequest::prefix("k", 0)).unwrap();
     for n in 0..30 {
@@ -81,7 +81,7 @@ async fn a_slow_watcher_gets_what_was_kept_then_an_error_and_may_resume() {
 }
 
 #[tokio::test]
-async fn a_watcher_holds_few_large_values() {
+async fn watcher_buffers_few_large_values() {
     const LARGE: usize = 1 << 20;
     let (_dir, store) = opened(4096).await;
     let mut slow = store.watch(WatchRequest::prefix("k", 0)).unwrap();
@@ -131,7 +131,7 @@ async fn compaction_ends_old_watches_and_reads_but_not_live_ones() {
 }
 
 #[tokio::test]
-async fn progress_comes_after_all_changes_and_the_end_is_told() {
+async fn progress_follows_changes_and_shutdown_is_reported() {
     let (_dir, store) = opened(16).await;
     let mut watcher = store.watch(WatchRequest::prefix("k", 0)).unwrap();
     run(&store, vec![Op::put("k", "1")]).await;
@@ -145,7 +145,7 @@ async fn progress_comes_after_all_changes_and_the_end_is_told() {
     assert!(matches!(store.watch(WatchRequest::prefix("k", 0)), Err(WatchError::Closed)));
 }
 
-/// Takes what it is told of at once.
+/// A follower that reads events as soon as it is notified.
 struct Reader {
     watcher: Mutex<Watcher>,
     seen: Mutex<Vec<u64>>,
@@ -159,20 +159,21 @@ impl Follower for Reader {
     }
 }
 
-struct Clumsy;
+struct PanickingFollower;
 
-impl Follower for Clumsy {
+impl Follower for PanickingFollower {
     fn follow(&self) {
         std::panic::resume_unwind(Box::new("on purpose"));
     }
 }
 
 #[tokio::test]
-async fn a_follower_has_each_change_before_who_made_it_is_answered_whatever_others_do() {
+async fn follower_sees_each_change_before_the_writer_gets_a_reply() {
     let (_dir, store) = opened(16).await;
     let watcher = Mutex::new(store.watch(WatchRequest::prefix("k", 0)).unwrap());
-    let (clumsy, reader) = (Arc::new(Clumsy), Arc::new(Reader { watcher, seen: Mutex::default() }));
-    let followers: [Weak<dyn Follower>; 2] = [Arc::<Clumsy>::downgrade(&clumsy), Arc::<Reader>::downgrade(&reader)];
+    let (clumsy, reader) = (Arc::new(PanickingFollower), Arc::new(Reader { watcher, seen: Mutex::default() }));
+    let followers: [Weak<dyn Follower>; 2] =
+        [Arc::<PanickingFollower>::downgrade(&clumsy), Arc::<Reader>::downgrade(&reader)];
     followers.into_iter().for_each(|follower| store.follow(follower));
     for revision in 1..=5 {
         assert_eq!(run(&store, vec![Op::put("k", "v")]).await, revision);
@@ -182,7 +183,7 @@ async fn a_follower_has_each_change_before_who_made_it_is_answered_whatever_othe
 }
 
 #[tokio::test]
-async fn a_lease_takes_its_keys_along_when_it_is_not_renewed() {
+async fn expired_lease_deletes_its_keys() {
     let (dir, store) = opened(16).await;
     let lease = store.lease_grant(0, Duration::from_secs(3)).await.unwrap();
     let put = |key: &'static str| Op::Put { key: key.into(), value: "v".into(), lease: lease.id, prev_kv: false };
@@ -220,7 +221,7 @@ async fn bad_requests_are_refused_before_the_log() {
     assert!(matches!(refused(vec![Op::put("k", vec![0; 5 << 20])]).await, StoreError::TooLarge { .. }));
     assert!(matches!(refused(vec![Op::put("k", "1"), Op::put("k", "2")]).await, StoreError::DuplicateKey));
     assert!(matches!(refused(vec![Op::delete("k"), Op::put("k", "2")]).await, StoreError::DuplicateKey));
-    // The log could not be read again with that in it.
+    // The log format cannot represent this condition.
     let all = |condition| Compare::All { condition: Box::new(condition), end: "z".into() };
     let nested =
         Txn { compares: vec![all(all(Compare::absent("a")))], success: vec![Op::put("k", "v")], ..Txn::default() };

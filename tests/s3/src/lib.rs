@@ -1,5 +1,5 @@
-//! A bucket on a host of the suite: a server that speaks S3, checks signatures, and keeps objects in a folder; over plain
-//! HTTP or over TLS with an authority of its own, named by path and by host name, and failing when told to.
+//! An S3 server for the black-box tests. It checks signatures and stores objects in a directory. It supports HTTP and
+//! TLS with a private CA, path-style and virtual-hosted addressing, and fault injection.
 #![forbid(unsafe_code)]
 
 use http_body_util::BodyExt;
@@ -22,13 +22,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 
-/// The keys that open it.
+/// The credentials that the server accepts.
 pub const ACCESS_KEY: &str = "an-access-key";
 pub const SECRET_KEY: &str = "a-secret-key-that-no-log-may-show";
-/// The one bucket there is.
+/// The name of the only bucket.
 pub const BUCKET: &str = "backups";
 
-/// What goes wrong: requests of a method whose URI holds a text, so many times.
+/// Fails the next `times` requests with this method whose URI contains `uri_holds`.
 #[derive(Debug, Clone)]
 pub struct Fault {
     pub method: Method,
@@ -41,11 +41,11 @@ pub struct Fault {
 pub enum How {
     /// An error of S3 with this status.
     Refuse(StatusCode),
-    /// The connection ends instead of an answer.
+    /// The connection is closed without a response.
     HangUp,
 }
 
-/// A request as it came in, whatever became of it.
+/// A received request.
 #[derive(Debug, Clone)]
 pub struct Seen {
     pub method: Method,
@@ -59,12 +59,12 @@ struct Record {
     seen: Vec<Seen>,
 }
 
-/// A running server. It ends with the value.
+/// A running server, which stops on drop.
 #[derive(Debug)]
 pub struct Bucket {
     folder: tempfile::TempDir,
     pub address: SocketAddr,
-    /// Of the authority that its certificate is from.
+    /// The CA certificate, if it serves TLS.
     pub authority_pem: Option<String>,
     record: Arc<Mutex<Record>>,
     _runtime: tokio::runtime::Runtime,
@@ -79,10 +79,10 @@ impl Bucket {
         Self::start(listener, None)
     }
 
-    /// The same over TLS, with a certificate of an authority that nobody else knows.
+    /// Serves TLS with a certificate from a private CA.
     ///
     /// # Panics
-    /// When it cannot be started.
+    /// If the server cannot start.
     pub fn serve_tls(listener: TcpListener) -> Self {
         let (authority, tls) = identity();
         Self::start(listener, Some((authority, tls)))
@@ -95,7 +95,7 @@ impl Bucket {
         let objects = s3s_fs::FileSystem::new(folder.path()).expect("open the bucket");
         let mut service = S3ServiceBuilder::new(objects);
         service.set_auth(SimpleAuth::from_single(ACCESS_KEY, SECRET_KEY));
-        // What comes before these in the host's name is a bucket.
+        // A prefix of these domains in the Host header is the bucket name.
         let names = [address.to_string(), format!("localhost:{}", address.port())];
         service.set_host(MultiDomain::new(names.iter().map(String::as_str)).expect("names of a service"));
         let service = service.build();
@@ -111,9 +111,9 @@ impl Bucket {
                 let (service, record, door) = (service.clone(), recording.clone(), door.clone());
                 tokio::spawn(async move {
                     let ended = match door {
-                        None => talk(connection, service, record).await,
+                        None => serve_connection(connection, service, record).await,
                         Some(door) => match door.accept(connection).await {
-                            Ok(stream) => talk(stream, service, record).await,
+                            Ok(stream) => serve_connection(stream, service, record).await,
                             Err(error) => Err(error.into()),
                         },
                     };
@@ -126,15 +126,15 @@ impl Bucket {
         Self { folder, address, authority_pem, record, _runtime: runtime }
     }
 
-    /// Where an object lies.
+    /// The path of an object's file.
     pub fn object(&self, key: &str) -> PathBuf {
         self.folder.path().join(BUCKET).join(key)
     }
 
-    /// Files beside the bucket: parts of uploads that are not finished.
+    /// The files of unfinished multipart uploads.
     ///
     /// # Panics
-    /// When the folder cannot be read.
+    /// If the directory cannot be read.
     pub fn parts(&self) -> Vec<String> {
         let entries = std::fs::read_dir(self.folder.path()).expect("read the service's folder");
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
@@ -149,25 +149,25 @@ impl Bucket {
         self.record().faults.push(fault);
     }
 
-    /// The requests since this was last asked.
+    /// The requests received since the last call.
     pub fn seen(&self) -> Vec<Seen> {
         std::mem::take(&mut self.record().seen)
     }
 }
 
-async fn talk(
+async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     service: S3Service,
     record: Arc<Mutex<Record>>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let handle = service_fn(move |request: Request<Incoming>| {
-        let (service, wrong) = (service.clone(), happens(&record, &request).or_else(|| absent(&request)));
+        let (service, wrong) = (service.clone(), injected_fault(&record, &request).or_else(|| absent(&request)));
         async move {
             match wrong {
                 None => hyper::service::Service::call(&service, request).await.map_err(|error| format!("{error:?}")),
                 Some(How::HangUp) => Err("told to hang up".to_owned()),
                 Some(How::Refuse(status)) => {
-                    // A connection that ends before all is read may end before the answer is.
+                    // Read the whole request, or the connection may close before the response is sent.
                     let mut body = request.into_body();
                     while let Some(frame) = body.frame().await {
                         drop(frame.map_err(|error| error.to_string())?);
@@ -187,7 +187,7 @@ async fn talk(
     auto::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), handle).await
 }
 
-fn happens(record: &Mutex<Record>, request: &Request<Incoming>) -> Option<How> {
+fn injected_fault(record: &Mutex<Record>, request: &Request<Incoming>) -> Option<How> {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default().to_owned();
     let seen = Seen { method: request.method().clone(), host, uri: request.uri().to_string() };
     let mut record = record.lock().unwrap_or_else(PoisonError::into_inner);
@@ -201,7 +201,8 @@ fn happens(record: &Mutex<Record>, request: &Request<Incoming>) -> Option<How> {
     how
 }
 
-/// A bucket that is named by path and is not there. The server behind would make it, which no service does.
+/// Rejects a path-style request for an unknown bucket. The underlying server would create the bucket, which real
+/// services do not.
 fn absent(request: &Request<Incoming>) -> Option<How> {
     let by_name =
         request.headers().get(header::HOST).is_some_and(|host| host.as_bytes().starts_with(BUCKET.as_bytes()));
@@ -209,7 +210,7 @@ fn absent(request: &Request<Incoming>) -> Option<How> {
     (!by_name && bucket != Some(BUCKET)).then_some(How::Refuse(StatusCode::NOT_FOUND))
 }
 
-/// An authority's certificate, and a server's for this machine and for the bucket by name.
+/// Creates a CA, and a server certificate for this machine and the bucket's virtual host.
 fn identity() -> (String, TlsAcceptor) {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

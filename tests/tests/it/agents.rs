@@ -1,4 +1,4 @@
-//! A second machine: joining, pods across nodes, and the node's API through its outbound connection.
+//! Agent nodes: joining, cross-node pod traffic, and the kubelet API through the agent's tunnel.
 
 use nix::sys::signal::Signal;
 use rk_tests::image::{fetch, fetch_path};
@@ -6,7 +6,7 @@ use rk_tests::process::Background;
 use rk_tests::{Cluster, beside_others, need};
 use std::time::{Duration, Instant};
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn pod(name: &str, node: &str) -> String {
     format!(
@@ -31,8 +31,8 @@ fn two_nodes() -> Cluster {
 }
 
 #[test]
-fn an_agent_joins_and_its_pods_are_reached_from_everywhere() {
-    if !need::met("an_agent_joins_and_its_pods_are_reached_from_everywhere", need::CLUSTER) {
+fn agent_joins_and_its_pods_are_reachable() {
+    if !need::met("agent_joins_and_its_pods_are_reachable", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -57,7 +57,7 @@ fn an_agent_joins_and_its_pods_are_reached_from_everywhere() {
         for (from, to) in [("on-server", "on-edge"), ("on-edge", "on-server")] {
             let address = kubectl.ok(&["get", "pod", to, "-o", "jsonpath={.status.podIP}"]);
             let fetch = fetch(&address, "8080");
-            let page = kubectl.until(SOON, &["exec", from, "--", "sh", "-c", &fetch], |text| !text.is_empty());
+            let page = kubectl.until(TIMEOUT, &["exec", from, "--", "sh", "-c", &fetch], |text| !text.is_empty());
             assert_eq!(page, format!("{to}\n"));
         }
         assert_eq!(kubectl.ok(&["logs", "on-edge"]), "");
@@ -68,8 +68,8 @@ fn an_agent_joins_and_its_pods_are_reached_from_everywhere() {
 const SERVICE: &str = "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec:\n  type: NodePort\n  selector: {app: web}\n  ports: [{port: 80, targetPort: 8080, nodePort: 30123}]\n";
 
 #[test]
-fn services_names_and_node_ports_work_from_both_nodes() {
-    if !need::met("services_names_and_node_ports_work_from_both_nodes", need::CLUSTER) {
+fn service_dns_and_node_ports_work_from_both_nodes() {
+    if !need::met("service_dns_and_node_ports_work_from_both_nodes", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -85,18 +85,18 @@ fn services_names_and_node_ports_work_from_both_nodes() {
         for from in ["on-server", "on-edge"] {
             for (address, port) in [(vip.as_str(), "80"), ("web", "80"), ("web.default.svc.cluster.local", "80")] {
                 let fetch = fetch(address, port);
-                kubectl.until(SOON, &["exec", from, "--", "sh", "-c", &fetch], |text| text == "on-edge\n");
+                kubectl.until(TIMEOUT, &["exec", from, "--", "sh", "-c", &fetch], |text| text == "on-edge\n");
             }
-            // The API itself, from the pod's own service account.
+            // Connect to the API server from the pod.
             let dial = "echo | nc -w 5 kubernetes.default 443 && echo open";
-            kubectl.until(SOON, &["exec", from, "--", "sh", "-c", dial], |text| text.contains("open"));
+            kubectl.until(TIMEOUT, &["exec", from, "--", "sh", "-c", dial], |text| text.contains("open"));
         }
     });
     for target in [&cluster.server.host, &cluster.agents[0].host] {
         for from in [&cluster.server.host, &cluster.agents[0].host] {
             let mut command = from.command("/bin/busybox");
             command.args(["sh", "-c", &fetch(&target.address, "30123")]);
-            rk_tests::until("the node port answers", SOON, || {
+            rk_tests::until("the node port answers", TIMEOUT, || {
                 let page = rk_tests::process::check(&mut command, None).map_err(|error| format!("{error:#}"))?;
                 if page == "on-edge\n" { Ok(()) } else { Err(format!("got {page:?}")) }
             });
@@ -145,19 +145,19 @@ fn streams_reach_pods_through_the_tunnel() {
             Background::start(kubectl.command(&["port-forward", "pod/web", "18080:8080"]), &log);
         let mut ask = cluster.server.host.command("/bin/busybox");
         ask.args(["sh", "-c", &fetch("127.0.0.1", "18080")]);
-        rk_tests::until("the forwarded port answers", SOON, || {
+        rk_tests::until("the forwarded port answers", TIMEOUT, || {
             let page = rk_tests::process::check(&mut ask, None).map_err(|error| format!("{error:#}"))?;
             if page == "web\n" { Ok(()) } else { Err(format!("got {page:?}; {}", forward.log())) }
         });
     });
 }
 
-/// A pod on the agent, whose container writes 2,000 lines of 4,000 characters, and ends when told so.
+/// A pod on the agent that logs 2,000 lines of 4,000 characters and exits on request.
 const WRITER: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: writer}\nspec:\n  nodeName: edge\n  restartPolicy: Never\n  terminationGracePeriodSeconds: 1\n  containers:\n  - name: main\n    image: rk.local/busybox:test\n    imagePullPolicy: Never\n    command: [sh, -c, \"awk 'BEGIN { s = sprintf(\\\"%3990s\\\", \\\"\\\"); for (i = 0; i < 2000; i++) printf(\\\"%09d%s\\\\n\\\", i, s) }'; mkfifo /tmp/end; read -r end < /tmp/end; echo the end\"]\n";
 
 #[test]
-fn logs_come_whole_through_the_tunnel() {
-    if !need::met("logs_come_whole_through_the_tunnel", need::CLUSTER) {
+fn logs_are_complete_through_the_tunnel() {
+    if !need::met("logs_are_complete_through_the_tunnel", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -168,9 +168,9 @@ fn logs_come_whole_through_the_tunnel() {
         kubectl.ok_with(&["apply", "-f", "-"], WRITER);
         kubectl.ok(&["wait", "--for=condition=Ready", "pod/writer", "--timeout=90s"]);
         let mut follow = Background::start(kubectl.command(&["logs", "-f", "writer"]), &follow);
-        // What a container has written when it is asked is its own affair: it is given the time.
-        kubectl.until(SOON, &["logs", "--tail=1", "writer"], |text| text.starts_with("000001999"));
-        // Many at once, beside commands.
+        // Wait until the container has written everything.
+        kubectl.until(TIMEOUT, &["logs", "--tail=1", "writer"], |text| text.starts_with("000001999"));
+        // Several log streams at once, concurrently with exec.
         std::thread::scope(|scope| {
             for reader in 0..6 {
                 let lines = &lines;
@@ -183,9 +183,10 @@ fn logs_come_whole_through_the_tunnel() {
                 });
             }
         });
-        // The container may end, and the command with it, before the command has told how it went: the log shows that it came.
+        // The container may exit before exec reports its status; the log shows that the command ran.
         drop(kubectl.run(&["exec", "writer", "--", "sh", "-c", "echo > /tmp/end"]));
-        let ended = rk_tests::until("the follower ends with the container", SOON, || follow.ended().ok_or("it runs"));
+        let ended =
+            rk_tests::until("the follower ends with the container", TIMEOUT, || follow.ended().ok_or("it runs"));
         assert!(ended.success());
         assert!(follow.log() == format!("{lines}the end\n"), "the follower missed something");
         kubectl.ok(&["wait", "--for=jsonpath={.status.phase}=Succeeded", "pod/writer", "--timeout=60s"]);
@@ -193,7 +194,7 @@ fn logs_come_whole_through_the_tunnel() {
     });
 }
 
-/// A megabyte of noise beside each pod's page, and a service of each policy for all of them.
+/// A Service for each external traffic policy. Each pod also serves a megabyte of random data.
 const SPANNING: &str = "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec:\n  selector: {app: web}\n  ports: [{port: 80, targetPort: 8080}]\n---\napiVersion: v1\nkind: Service\nmetadata: {name: local}\nspec:\n  type: NodePort\n  externalTrafficPolicy: Local\n  selector: {app: web}\n  ports: [{port: 80, targetPort: 8080, nodePort: 30124}]\n";
 
 fn reaches_all(cluster: &Cluster) {
@@ -202,7 +203,7 @@ fn reaches_all(cluster: &Cluster) {
         for from in pods {
             for name in pods {
                 let fetch = fetch("web.default.svc.cluster.local", "80");
-                kubectl.until(SOON, &["exec", from, "--", "sh", "-c", &fetch], |text| text == format!("{name}\n"));
+                kubectl.until(TIMEOUT, &["exec", from, "--", "sh", "-c", &fetch], |text| text == format!("{name}\n"));
                 let address = kubectl.ok(&["get", "pod", name, "-o", "jsonpath={.status.podIP}"]);
                 let noise = format!("{} | busybox sha256sum", fetch_path(&address, "8080", "noise"));
                 let there = kubectl.ok(&["exec", name, "--", "busybox", "sha256sum", "/tmp/www/noise"]);
@@ -211,7 +212,7 @@ fn reaches_all(cluster: &Cluster) {
             }
         }
     });
-    // From another host, a node port of the Local policy leads to that node's own pods only.
+    // From another host, a NodePort with `externalTrafficPolicy: Local` reaches only that node's pods.
     let machines = [&cluster.server, &cluster.agents[0]];
     for (from, to, name) in [(0, 1, "on-edge\n"), (1, 0, "on-server\n")] {
         let mut command = machines[from].host.command("/bin/busybox");
@@ -251,8 +252,8 @@ fn services_span_the_nodes_before_and_after_a_restart_of_the_server() {
 }
 
 #[test]
-fn a_name_is_one_machines_until_its_node_is_deleted() {
-    if !need::met("a_name_is_one_machines_until_its_node_is_deleted", need::CLUSTER) {
+fn node_name_is_reserved_until_the_node_is_deleted() {
+    if !need::met("node_name_is_reserved_until_the_node_is_deleted", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -261,12 +262,13 @@ fn a_name_is_one_machines_until_its_node_is_deleted() {
         let flag = format!("--node-name={name}");
         let second = cluster.agent_with(&format!("second-{name}"), &[&flag], |_| {});
         let mut second = second.process.take().expect("it was started");
-        rk_tests::until("the second of the name ends", SOON, || second.ended().ok_or("still running"));
+        rk_tests::until("the second of the name ends", TIMEOUT, || second.ended().ok_or("still running"));
         let refusal = format!("node name {name:?} belongs to another machine");
         assert!(second.log().contains(&refusal), "{}", second.log());
     }
 
-    // As with upstream's kubelet, a deleted node is back when its agent starts again, by its name, whatever the host is called.
+    // As with upstream's kubelet, a deleted node registers again when its agent restarts, under its node name and not
+    // the hostname.
     cluster.kubectl(|kubectl| kubectl.ok(&["delete", "node", "edge"]));
     cluster.agents[0].stop(Signal::SIGTERM);
     cluster.agents[0].drop_flags("--node-name=");
@@ -275,8 +277,8 @@ fn a_name_is_one_machines_until_its_node_is_deleted() {
 }
 
 #[test]
-fn an_agent_that_is_first_waits_for_its_server() {
-    if !need::met("an_agent_that_is_first_waits_for_its_server", need::CLUSTER) {
+fn agent_started_first_waits_for_its_server() {
+    if !need::met("agent_started_first_waits_for_its_server", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -287,10 +289,10 @@ fn an_agent_that_is_first_waits_for_its_server() {
     let agent = cluster.agent("edge", &[]);
     let log = agent.folder.join("rk.log");
     let text = || std::fs::read_to_string(&log).unwrap_or_default();
-    rk_tests::until("the agent says that it waits", SOON, || {
-        if text().contains("server not reachable") { Ok(()) } else { Err(text()) }
+    rk_tests::until("the agent says that it waits", TIMEOUT, || {
+        if text().contains("cannot reach any server to join") { Ok(()) } else { Err(text()) }
     });
     cluster.server.start();
     cluster.node_ready("edge");
-    assert_eq!(text().matches("server not reachable").count(), 1, "{}", text());
+    assert_eq!(text().matches("cannot reach any server to join").count(), 1, "{}", text());
 }

@@ -1,4 +1,4 @@
-//! kubectl against a server without a node: every verb that needs no pod.
+//! Tests kubectl against a server without a node, covering every command that needs no pod.
 
 use rk_tests::kubectl::Kubectl;
 use rk_tests::need::{self, Need};
@@ -6,7 +6,7 @@ use rk_tests::{Cluster, Corner, beside_others};
 use std::time::Duration;
 
 const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const DEPLOYMENT: &str = r"
 apiVersion: apps/v1
@@ -67,7 +67,7 @@ fn apply_works_on_the_client_and_on_the_server() {
         assert!(kubectl.ok_with(&["apply", "-f", "-"], DEPLOYMENT).contains("created"));
         assert!(kubectl.ok_with(&["apply", "-f", "-"], DEPLOYMENT).contains("unchanged"));
         let counts = "-o=jsonpath={.metadata.annotations.deployment\\.kubernetes\\.io/revision} {.metadata.generation}";
-        let counts = kubectl.until(SOON, &["get", "deployment", "web", counts], |text| text.starts_with('1'));
+        let counts = kubectl.until(TIMEOUT, &["get", "deployment", "web", counts], |text| text.starts_with('1'));
         assert_eq!(counts, "1 1", "the controller's notes are no change of the owner's");
         let scaled = DEPLOYMENT.replace("replicas: 2", "replicas: 4");
         assert!(kubectl.ok_with(&["apply", "-f", "-"], &scaled).contains("configured"));
@@ -81,24 +81,25 @@ fn apply_works_on_the_client_and_on_the_server() {
         let mut conflict = kubectl.command(&["apply", "--server-side", "--field-manager=other", "-f", "-"]);
         let refused = rk_tests::process::check(&mut conflict, Some(&other)).unwrap_err().to_string();
         assert!(refused.contains("conflict") && refused.contains(".spec.replicas"), "{refused}");
-        // kubectl diff answers 1 when there is a difference.
+        // kubectl diff exits with 1 when there is a difference.
         let diff = rk_tests::process::output(&mut kubectl.command(&["diff", "-f", "-"]), Some(&other)).unwrap();
         assert_eq!(diff.status.code(), Some(1));
         assert!(String::from_utf8_lossy(&diff.stdout).contains("+  replicas: 7"));
-        what_rk_brings_along_can_be_applied_anew(kubectl);
+        built_in_objects_can_be_reapplied(kubectl);
     });
-    the_manifests_folder_reads_what_kubectl_reads(&cluster);
+    manifests_directory_accepts_what_kubectl_accepts(&cluster);
 }
 
-fn what_rk_brings_along_can_be_applied_anew(kubectl: &Kubectl<'_>) {
+fn built_in_objects_can_be_reapplied(kubectl: &Kubectl<'_>) {
     let class = ["get", "storageclass", "local-path", "-o", "yaml"];
-    let class = kubectl.until(SOON, &class, |text| text.contains("is-default-class: \"true\""));
+    let class = kubectl.until(TIMEOUT, &class, |text| text.contains("is-default-class: \"true\""));
     let other = class.replace("is-default-class: \"true\"", "is-default-class: \"false\"");
     assert!(kubectl.ok_with(&["apply", "--server-side", "-f", "-"], &other).contains("applied"));
 }
 
-/// Files as editors, shells and `kubectl get -o yaml` leave them; objects before what they need, and after a refused one.
-fn the_manifests_folder_reads_what_kubectl_reads(cluster: &Cluster) {
+/// Covers files written by editors, shells and `kubectl get -o yaml`, and objects that precede their dependencies or
+/// follow a rejected object.
+fn manifests_directory_accepts_what_kubectl_accepts(cluster: &Cluster) {
     let folder = cluster.server.data_dir().join("server/manifests");
     let write = |name: &str, text: &[u8]| std::fs::write(folder.join(name), text).expect("write a manifest");
     let utf16: Vec<u8> = "\u{feff}apiVersion: v1\r\nkind: ConfigMap\r\nmetadata: {name: utf16}\r\n"
@@ -116,26 +117,26 @@ fn the_manifests_folder_reads_what_kubectl_reads(cluster: &Cluster) {
     cluster.kubectl(|kubectl| {
         for (name, namespace) in [("early", "shop"), ("after", "default"), ("utf16", "default"), ("linked", "default")]
         {
-            kubectl.until(SOON, &["get", "cm", "-n", namespace, "-o", "name"], |text| text.contains(name));
+            kubectl.until(TIMEOUT, &["get", "cm", "-n", namespace, "-o", "name"], |text| text.contains(name));
         }
-        kubectl.until(SOON, &["get", "gadgets", "-o", "jsonpath={.items[*].spec}"], |text| {
+        kubectl.until(TIMEOUT, &["get", "gadgets", "-o", "jsonpath={.items[*].spec}"], |text| {
             text == r#"{"mode":493,"on":true,"word":"on"}"#
         });
         let data = kubectl.ok(&["get", "cm", "after", "-o", "jsonpath={.data}"]);
         assert_eq!(data, r#"{"9000":"a","word":"on"}"#);
         let told =
             &["get", "events", "--field-selector=reason=ManifestNotApplied", "-o", "jsonpath={.items[*].message}"];
-        kubectl.until(SOON, told, |text| {
+        kubectl.until(TIMEOUT, told, |text| {
             text.contains("b-bad.yaml: line 1: Ingress old: the cluster has no kind Ingress of extensions/v1beta1")
         });
         let noted = |text: &str| ["/a-order", "/sub.utf16", "/linked"].iter().all(|name| text.contains(name));
-        let noted = kubectl.until(SOON, &["get", "addons", "-n", "kube-system", "-o", "name"], noted);
+        let noted = kubectl.until(TIMEOUT, &["get", "addons", "-n", "kube-system", "-o", "name"], noted);
         assert!(!noted.contains("b-bad"), "not all of that is applied: {noted}");
         std::fs::write(&elsewhere, "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: changed}\n").expect("change it");
-        kubectl.until(SOON, &["get", "cm", "-o", "name"], |text| text.contains("changed"));
+        kubectl.until(TIMEOUT, &["get", "cm", "-o", "name"], |text| text.contains("changed"));
     });
     let log = cluster.server.log();
-    assert_eq!(log.matches("manifest not applied").count(), 1, "told once: {log}");
+    assert_eq!(log.matches("cannot apply manifest").count(), 1, "told once: {log}");
 }
 
 const ORDER: &str = "---
@@ -187,8 +188,8 @@ items:
 ";
 
 #[test]
-fn what_the_server_offers_is_discovered_and_explained() {
-    if !need::met("what_the_server_offers_is_discovered_and_explained", NEEDS) {
+fn discovery_and_explain_work() {
+    if !need::met("discovery_and_explain_work", NEEDS) {
         return;
     }
     let _turn = beside_others();
@@ -235,14 +236,14 @@ fn invalid_manifests_name_the_field_as_upstream_does() {
 }
 
 #[test]
-fn namespaces_take_their_content_with_them() {
-    if !need::met("namespaces_take_their_content_with_them", NEEDS) {
+fn deleting_a_namespace_deletes_its_objects() {
+    if !need::met("deleting_a_namespace_deletes_its_objects", NEEDS) {
         return;
     }
     let _turn = beside_others();
     Corner::bare("namespaces").kubectl(|kubectl| {
         kubectl.ok(&["create", "namespace", "lab"]);
-        kubectl.until(SOON, &["get", "serviceaccount,configmap", "-n", "lab", "-o", "name"], |text| {
+        kubectl.until(TIMEOUT, &["get", "serviceaccount,configmap", "-n", "lab", "-o", "name"], |text| {
             text.contains("serviceaccount/default") && text.contains("configmap/kube-root-ca.crt")
         });
         kubectl.ok(&["create", "secret", "generic", "s", "-n", "lab", "--from-literal=k=v"]);
@@ -261,11 +262,11 @@ fn deployments_scale_roll_and_roll_back() {
     Corner::bare("deployments").kubectl(|kubectl| {
         kubectl.ok_with(&["create", "-f", "-"], DEPLOYMENT);
         let pods = &["get", "pods", "-l", "app=web", "--no-headers", "--ignore-not-found"];
-        kubectl.until(SOON, pods, |text| text.lines().count() == 2);
+        kubectl.until(TIMEOUT, pods, |text| text.lines().count() == 2);
         kubectl.ok(&["scale", "deployment", "web", "--replicas=3"]);
-        kubectl.until(SOON, pods, |text| text.lines().count() == 3);
+        kubectl.until(TIMEOUT, pods, |text| text.lines().count() == 3);
         kubectl.ok(&["set", "image", "deployment/web", "web=rk.local/other"]);
-        kubectl.until(SOON, &["get", "rs", "-l", "app=web", "--no-headers"], |text| text.lines().count() == 2);
+        kubectl.until(TIMEOUT, &["get", "rs", "-l", "app=web", "--no-headers"], |text| text.lines().count() == 2);
         let history = kubectl.ok(&["rollout", "history", "deployment/web"]);
         assert!(history.contains("\n1 ") && history.contains("\n2 "), "{history}");
         kubectl.ok(&["rollout", "undo", "deployment/web"]);
@@ -275,7 +276,7 @@ fn deployments_scale_roll_and_roll_back() {
         kubectl.ok(&["expose", "deployment", "web", "--port=80"]);
         assert!(kubectl.ok(&["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"]).starts_with("10.43."));
         kubectl.ok(&["delete", "deployment", "web", "--cascade=foreground", "--timeout=30s"]);
-        kubectl.until(SOON, pods, str::is_empty);
+        kubectl.until(TIMEOUT, pods, str::is_empty);
     });
 }
 
@@ -323,8 +324,8 @@ spec:
 }
 
 #[test]
-fn a_restarted_server_is_the_same_cluster() {
-    if !need::met("a_restarted_server_is_the_same_cluster", NEEDS) {
+fn restarted_server_keeps_its_cluster_state() {
+    if !need::met("restarted_server_keeps_its_cluster_state", NEEDS) {
         return;
     }
     let _turn = beside_others();
@@ -351,15 +352,15 @@ spec: {hard: {configmaps: "3", count/deployments.apps: "1", services.nodeports: 
 "#;
 
 #[test]
-fn quotas_are_kept_and_shown() {
-    if !need::met("quotas_are_kept_and_shown", NEEDS) {
+fn resource_quotas_are_enforced_and_reported() {
+    if !need::met("resource_quotas_are_enforced_and_reported", NEEDS) {
         return;
     }
     let _turn = beside_others();
     Corner::bare("quotas").kubectl(|kubectl| {
         kubectl.ok(&["create", "namespace", "team"]);
-        // The root certificate's map comes by itself, and counts.
-        kubectl.until(SOON, &["get", "cm", "-n", "team", "-o", "name"], |names| names.contains("kube-root-ca.crt"));
+        // The kube-root-ca.crt ConfigMap is created automatically and counts towards the quota.
+        kubectl.until(TIMEOUT, &["get", "cm", "-n", "team", "-o", "name"], |names| names.contains("kube-root-ca.crt"));
         kubectl.ok_with(&["apply", "-n", "team", "-f", "-"], QUOTA);
         kubectl.ok(&["create", "cm", "-n", "team", "a"]);
         kubectl.ok(&["create", "cm", "-n", "team", "b"]);
@@ -368,11 +369,11 @@ fn quotas_are_kept_and_shown() {
         assert!(refused.contains(wanted), "{refused}");
         kubectl.ok_with(&["apply", "-n", "team", "-f", "-"], DEPLOYMENT);
         let used = ["get", "quota", "small", "-n", "team", "-o", "jsonpath={.status.used}"];
-        kubectl.until(SOON, &used, |used| {
+        kubectl.until(TIMEOUT, &used, |used| {
             used == r#"{"configmaps":"3","count/deployments.apps":"1","services.nodeports":"0"}"#
         });
         kubectl.ok(&["delete", "cm", "-n", "team", "a"]);
-        kubectl.until(SOON, &used, |used| used.contains(r#""configmaps":"2""#));
+        kubectl.until(TIMEOUT, &used, |used| used.contains(r#""configmaps":"2""#));
         kubectl.ok(&["create", "cm", "-n", "team", "c"]);
     });
 }
@@ -402,13 +403,13 @@ fn certificates_are_requested_approved_and_used() {
         kubectl.ok(&["certificate", "approve", "jane"]);
         let issued =
             ["get", "csr", "jane", "-o", "go-template={{with .status.certificate}}{{. | base64decode}}{{end}}"];
-        let certificate = kubectl.until(SOON, &issued, |text| text.contains("BEGIN CERTIFICATE"));
+        let certificate = kubectl.until(TIMEOUT, &issued, |text| text.contains("BEGIN CERTIFICATE"));
         assert!(kubectl.ok(&["get", "csr", "jane"]).contains("Approved,Issued"));
         let file = path("jane.crt");
         std::fs::write(&file, certificate).unwrap();
         kubectl.ok(&["create", "rolebinding", "jane", "--clusterrole=view", "--user=jane"]);
         kubectl.ok(&["config", "set-credentials", "jane", "--client-certificate", &file, "--client-key", &key]);
-        kubectl.until(SOON, &["get", "cm", "--user=jane", "-o", "name"], |names| names.contains("kube-root-ca.crt"));
+        kubectl.until(TIMEOUT, &["get", "cm", "--user=jane", "-o", "name"], |names| names.contains("kube-root-ca.crt"));
         assert!(kubectl.ok(&["auth", "whoami", "--user=jane"]).contains("[dev system:authenticated]"));
         kubectl.fails(&["get", "secrets", "--user=jane"], None);
     });

@@ -7,11 +7,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
-const SOON: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
-fn the_log_says_who_deleted_what_and_a_policy_with_a_mistake_starts_nothing() {
-    if !need::met("the_log_says_who_deleted_what_and_a_policy_with_a_mistake_starts_nothing", NEEDS) {
+fn audit_log_records_deletions_and_invalid_policy_fails_startup() {
+    if !need::met("audit_log_records_deletions_and_invalid_policy_fails_startup", NEEDS) {
         return;
     }
     let _turn = beside_others();
@@ -22,7 +22,7 @@ fn the_log_says_who_deleted_what_and_a_policy_with_a_mistake_starts_nothing() {
     });
     let folder = cluster.server.data_dir().join("server/logs");
     let log = folder.join("audit.log");
-    let deleted = until("the deletion is in the audit log", SOON, || {
+    let deleted = until("the deletion is in the audit log", TIMEOUT, || {
         let text = fs::read_to_string(&log).map_err(|error| error.to_string())?;
         let found = text.lines().find(|line| line.contains(r#""verb":"delete""#) && line.contains("system:admin"));
         found.map(str::to_owned).ok_or(text)
@@ -40,5 +40,5 @@ fn the_log_says_who_deleted_what_and_a_policy_with_a_mistake_starts_nothing() {
     fs::write(&policy, "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: Everything}]\n").expect("write");
     server.set_flag(&format!("--audit-policy-file={}", policy.display()));
     let refusal = server.refused();
-    assert!(refusal.contains("rules[0].level: \"Everything\" is none of"), "{refusal}");
+    assert!(refusal.contains("rules[0].level: \"Everything\" is not one of"), "{refusal}");
 }

@@ -1,4 +1,4 @@
-//! Bad input gets an error that names what is wrong and the way out.
+//! Invalid input produces an error that names the problem and the fix.
 
 use rk_tests::need::{self, Need};
 use rk_tests::process::output;
@@ -14,13 +14,13 @@ fn refused(arguments: &[&str]) -> String {
 }
 
 #[test]
-fn an_unknown_flag_names_the_nearest() {
+fn unknown_flag_suggests_the_closest() {
     let error = refused(&["server", "--cluster-cdir=10.0.0.0/8"]);
     assert!(error.contains("--cluster-cidr"), "{error}");
 }
 
 #[test]
-fn an_unknown_key_in_the_file_names_file_and_nearest() {
+fn unknown_config_key_names_file_and_suggests_the_closest() {
     let folder = tempfile::tempdir().expect("make a folder");
     let path = folder.path().join("config.yaml");
     std::fs::write(&path, "servce-cidr: 10.43.0.0/16\n").expect("write the file");
@@ -29,8 +29,8 @@ fn an_unknown_key_in_the_file_names_file_and_nearest() {
 }
 
 #[test]
-fn a_taken_port_names_the_process_and_the_way_out() {
-    if !need::met("a_taken_port_names_the_process_and_the_way_out", &[Need::Root]) {
+fn port_in_use_names_the_process_and_the_fix() {
+    if !need::met("port_in_use_names_the_process_and_the_fix", &[Need::Root]) {
         return;
     }
     let taken = TcpListener::bind("127.0.0.1:0").expect("take a port");
@@ -48,8 +48,8 @@ fn a_taken_port_names_the_process_and_the_way_out() {
 }
 
 #[test]
-fn malformed_tokens_and_urls_are_named() {
-    if !need::met("malformed_tokens_and_urls_are_named", &[Need::Root]) {
+fn reports_malformed_tokens_and_urls() {
+    if !need::met("reports_malformed_tokens_and_urls", &[Need::Root]) {
         return;
     }
     for (flags, wanted) in [
@@ -63,8 +63,8 @@ fn malformed_tokens_and_urls_are_named() {
 }
 
 #[test]
-fn a_wrong_token_and_another_cluster_are_told_apart() {
-    if !need::met("a_wrong_token_and_another_cluster_are_told_apart", need::CLUSTER) {
+fn wrong_token_and_wrong_cluster_give_different_errors() {
+    if !need::met("wrong_token_and_wrong_cluster_give_different_errors", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -80,9 +80,9 @@ fn a_wrong_token_and_another_cluster_are_told_apart() {
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     let error = join(format!("{cluster_part}:guess"));
-    assert!(error.contains("the token is not this cluster's"), "{error}");
+    assert!(error.contains("the token is not valid for this cluster"), "{error}");
     let error = join(format!("K10{}::node:secret", "0".repeat(64)));
-    assert!(error.contains("is another cluster"), "{error}");
+    assert!(error.contains("belongs to another cluster"), "{error}");
     let mut create = cluster.server.rk(&["token", "create", "--ttl=1s"]);
     create.arg(format!("--kubeconfig={}", cluster.server.kubeconfig().display()));
     let short = rk_tests::process::check(&mut create, None).expect("make a token");
@@ -93,7 +93,7 @@ fn a_wrong_token_and_another_cluster_are_told_apart() {
     assert!(error.contains("the token expired at"), "{error}");
 }
 
-/// The end of a token's life, in seconds since 1970, as the server has it.
+/// A token's expiry time in Unix seconds, according to the server.
 fn expires_at(cluster: &Cluster, token: &str) -> u64 {
     let id = token.split("::").nth(1).and_then(|rest| rest.split(':').next()).expect("a token has an id");
     let path = "jsonpath={.data.expiration}";
@@ -131,14 +131,14 @@ fn a_data_dir_of_a_newer_version_is_left_alone() {
 }
 
 #[test]
-fn whoever_is_not_root_is_told_so() {
-    if !need::met("whoever_is_not_root_is_told_so", &[Need::Root, Need::Program("setpriv")]) {
+fn non_root_user_gets_a_clear_error() {
+    if !need::met("non_root_user_gets_a_clear_error", &[Need::Root, Need::Program("setpriv")]) {
         return;
     }
     let folder = tempfile::tempdir().expect("make a folder");
-    // Where nobody may execute it: the build's own folder may be root's alone.
+    // Copy rk to where the user `nobody` can run it; the build directory may be readable only by root.
     let rk = folder.path().join("rk");
-    // By another process: children that other tests start meanwhile would have it open for writing.
+    // Copy in another process, or children forked by other tests would inherit the open file (ETXTBSY).
     rk_tests::process::check(Command::new("install").arg(rk_tests::rk()).arg(&rk), None).expect("copy rk");
     let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(folder.path(), open).expect("open the folder");
@@ -156,15 +156,15 @@ fn whoever_is_not_root_is_told_so() {
 }
 
 #[test]
-fn a_missing_kernel_feature_is_named_with_the_way_out() {
-    let name = "a_missing_kernel_feature_is_named_with_the_way_out";
+fn missing_kernel_feature_is_reported_with_the_fix() {
+    let name = "missing_kernel_feature_is_reported_with_the_fix";
     if !need::met(name, &[Need::Root, Need::Program("unshare"), Need::Program("ip")]) {
         return;
     }
     let _turn = beside_others();
     let cluster = Cluster::prepare(&[]);
     let folder = cluster.server.folder.display().to_string();
-    // A kernel without cgroups looks like an empty folder where they are mounted.
+    // Simulate a kernel without cgroups with an empty directory at the mount point.
     let run = |command: &str| {
         let rk = rk_tests::rk();
         let script =
@@ -184,14 +184,14 @@ fn a_missing_kernel_feature_is_named_with_the_way_out() {
 }
 
 #[test]
-fn an_agent_waits_for_its_server_says_so_once_and_joins() {
-    if !need::met("an_agent_waits_for_its_server_says_so_once_and_joins", need::CLUSTER) {
+fn agent_logs_once_while_waiting_for_server_then_joins() {
+    if !need::met("agent_logs_once_while_waiting_for_server_then_joins", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
     let mut cluster = Cluster::start(&["--disable-agent"]);
     cluster.server.stop(nix::sys::signal::Signal::SIGTERM);
-    let complaint = "server not reachable; trying until it is";
+    let complaint = "cannot reach any server to join; retrying";
     cluster.agent("late", &[]);
     let agent = |cluster: &Cluster| cluster.agents.first().expect("there is an agent").log();
     rk_tests::until("the agent says so", rk_tests::cluster::START, || {
@@ -205,8 +205,8 @@ fn an_agent_waits_for_its_server_says_so_once_and_joins() {
 }
 
 #[test]
-fn an_invalid_manifest_is_answered_with_its_fields() {
-    if !need::met("an_invalid_manifest_is_answered_with_its_fields", need::CLUSTER) {
+fn invalid_manifest_error_lists_its_fields() {
+    if !need::met("invalid_manifest_error_lists_its_fields", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -239,7 +239,7 @@ fn an_invalid_manifest_is_answered_with_its_fields() {
     }
 }
 
-/// kubectl takes what begins with a brace for JSON.
+/// kubectl parses input that starts with a brace as JSON.
 fn yaml(flow: &str) -> String {
     format!("---\n{flow}\n")
 }

@@ -1,4 +1,4 @@
-//! The dashboard's JavaScript, tried by Node.js: what needs no browser, and the pages in one that is made up.
+//! Runs the dashboard's JavaScript tests with Node.js: the pure functions, and the pages in a fake browser.
 
 use rk_tests::need::{self, Need};
 use rk_tests::process::check;
@@ -14,11 +14,11 @@ fn run(name: &str, file: &str) -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_dashboards_pure_parts_do_what_they_say() -> anyhow::Result<()> {
-    run("the_dashboards_pure_parts_do_what_they_say", "pure.test.mjs")
+fn dashboard_unit_tests_pass() -> anyhow::Result<()> {
+    run("dashboard_unit_tests_pass", "pure.test.mjs")
 }
 
 #[test]
-fn the_dashboard_outlasts_servers_and_networks() -> anyhow::Result<()> {
-    run("the_dashboard_outlasts_servers_and_networks", "life.test.mjs")
+fn dashboard_survives_server_and_network_failures() -> anyhow::Result<()> {
+    run("dashboard_survives_server_and_network_failures", "life.test.mjs")
 }

@@ -1,5 +1,5 @@
-//! Secrets at rest, on real servers: no file has their text, a new key reaches all servers, and an old snapshot is read
-//! although neither its key nor its authority is in use any more.
+//! Secrets encryption at rest: no file holds the plaintext, a new key reaches all servers, and an old snapshot restores
+//! after both the key and the CA were rotated.
 
 use nix::sys::signal::Signal;
 use rk_tests::cluster::Server;
@@ -11,11 +11,11 @@ use std::process::Command;
 use std::time::Duration;
 
 const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
-const SOON: Duration = Duration::from_secs(60);
-/// Of a ConfigMap.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The content of a ConfigMap, which is not encrypted.
 const OPEN: &str = "0pen-t0-all";
 const TEXT: &str = "c0rrect-h0rse-battery";
-/// The same as the API and the store write it.
+/// The Secret's value in base64.
 const ENCODED: &str = "YzBycmVjdC1oMHJzZS1iYXR0ZXJ5";
 
 fn run(server: &Server, arguments: &[&str]) -> String {
@@ -25,7 +25,7 @@ fn run(server: &Server, arguments: &[&str]) -> String {
 
 /// The name of the key that all Secrets are encrypted with, once they are.
 fn key(server: &Server, before: &str) -> String {
-    rk_tests::until("all secrets are encrypted with another key", SOON, || {
+    rk_tests::until("all secrets are encrypted with another key", TIMEOUT, || {
         let text = run(server, &["secrets-encrypt", "status", "-o", "json"]);
         let status: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
         let keys = status["keys"].as_array().map_or(&[][..], Vec::as_slice);
@@ -40,7 +40,7 @@ fn key(server: &Server, before: &str) -> String {
 
 fn reads(server: &Server) {
     let get = ["get", "secret", "kept", "-o=jsonpath={.data.password}"];
-    server.kubectl(|kubectl| kubectl.until(SOON, &get, |text| text == ENCODED));
+    server.kubectl(|kubectl| kubectl.until(TIMEOUT, &get, |text| text == ENCODED));
 }
 
 fn files_with(server: &Server, text: &str) -> String {
@@ -50,8 +50,8 @@ fn files_with(server: &Server, text: &str) -> String {
 }
 
 #[test]
-fn secrets_are_in_no_file_and_survive_new_keys_a_new_authority_and_an_old_snapshot() {
-    let name = "secrets_are_in_no_file_and_survive_new_keys_a_new_authority_and_an_old_snapshot";
+fn secrets_are_encrypted_and_survive_rotation_and_restore() {
+    let name = "secrets_are_encrypted_and_survive_rotation_and_restore";
     if !need::met(name, NEEDS) {
         return;
     }
@@ -73,7 +73,7 @@ fn secrets_are_in_no_file_and_survive_new_keys_a_new_authority_and_an_old_snapsh
     let second = key(&cluster.server, &first);
     cluster.servers[0].stop(Signal::SIGKILL);
     cluster.servers[0].start();
-    // Who finds the one text would find the other.
+    // Control: the search does find unencrypted data.
     assert_ne!(files_with(&cluster.server, OPEN), "");
     for server in cluster.all_servers() {
         reads(server);
@@ -87,6 +87,6 @@ fn secrets_are_in_no_file_and_survive_new_keys_a_new_authority_and_an_old_snapsh
     cluster.server.start();
     cluster.api_answers();
     reads(&cluster.server);
-    // What was given up is not taken up again.
+    // The restore does not bring back the retired key.
     assert_eq!(key(&cluster.server, &first), second);
 }

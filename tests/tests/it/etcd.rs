@@ -1,4 +1,4 @@
-//! etcd's interface to the store of a real server, by Debian's etcdctl.
+//! The etcd endpoint of a real server, tested with Debian's etcdctl.
 
 use nix::sys::signal::Signal;
 use rk_tests::need::{self, Need};
@@ -11,7 +11,7 @@ use std::time::Duration;
 const NEEDS: &[Need] =
     &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter"), Need::Program("etcdctl")];
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// etcdctl on the server's host, with the certificate in `folder`.
 fn etcdctl(cluster: &Cluster, folder: &Path, args: &[&str]) -> Command {
@@ -25,8 +25,8 @@ fn etcdctl(cluster: &Cluster, folder: &Path, args: &[&str]) -> Command {
 }
 
 #[test]
-fn etcdctl_reads_watches_and_backs_up_what_kubectl_wrote_and_nobody_else_may() {
-    let name = "etcdctl_reads_watches_and_backs_up_what_kubectl_wrote_and_nobody_else_may";
+fn etcdctl_reads_watches_and_backs_up_only_with_its_certificate() {
+    let name = "etcdctl_reads_watches_and_backs_up_only_with_its_certificate";
     if !need::met(name, NEEDS) {
         return;
     }
@@ -46,7 +46,7 @@ fn etcdctl_reads_watches_and_backs_up_what_kubectl_wrote_and_nobody_else_may() {
     run(&["endpoint", "health"]);
     let mut watch =
         Background::start(etcdctl(&cluster, &folder, &["watch", "beside"]), &cluster.server.folder.join("watch.log"));
-    until("the watch shows what is put", PATIENCE, || {
+    until("the watch shows what is put", TIMEOUT, || {
         assert_eq!(run(&["put", "beside", "v"]), "OK");
         if watch.log().starts_with("PUT\nbeside\nv\n") { Ok(()) } else { Err(watch.log()) }
     });
@@ -59,18 +59,18 @@ fn etcdctl_reads_watches_and_backs_up_what_kubectl_wrote_and_nobody_else_may() {
     let backup = cluster.server.folder.join("backup.db");
     run(&["snapshot", "save", &backup.display().to_string()]);
     run(&["snapshot", "status", &backup.display().to_string()]);
-    // It reads /metrics with the certificate, but trusts whom the machine trusts.
+    // etcdctl reads /metrics with the client certificate, but verifies the server against the system CAs.
     let mut measured = etcdctl(&cluster, &folder, &["check", "datascale", "--load=s"]);
     let measured = check(measured.env("SSL_CERT_FILE", folder.join("ca.crt")), None);
     let measured = measured.unwrap_or_else(|error| panic!("{error:#}"));
     assert!(measured.contains("PASS: Approximate system memory used"), "{measured}");
-    // It goes by the connection's certificate, and nobody acts as another there.
+    // Access depends on the connection's certificate; impersonation does not apply.
     let members = ["get", "--raw", "/rk/v1/members"];
     cluster.kubectl(|kubectl| kubectl.ok(&members));
     let refused = cluster.kubectl(|kubectl| kubectl.fails(&[&members[..], &["--as=jane"]].concat(), None));
-    assert!(refused.contains("nobody can be impersonated on this path"), "{refused}");
+    assert!(refused.contains("impersonation is not allowed on this path"), "{refused}");
 
-    // An administrator's certificate is of the same CA, and opens nothing here.
+    // An administrator's certificate has the same CA, but is not accepted here.
     let admin = cluster.server.folder.join("admin");
     std::fs::create_dir_all(&admin).expect("make a folder");
     std::fs::copy(folder.join("ca.crt"), admin.join("ca.crt")).expect("copy the CA");
@@ -89,8 +89,8 @@ fn etcdctl_reads_watches_and_backs_up_what_kubectl_wrote_and_nobody_else_may() {
 }
 
 #[test]
-fn etcdctl_sees_checks_and_leads_a_cluster_of_three_servers() {
-    let name = "etcdctl_sees_checks_and_leads_a_cluster_of_three_servers";
+fn etcdctl_manages_a_three_server_cluster() {
+    let name = "etcdctl_manages_a_three_server_cluster";
     if !need::met(name, NEEDS) {
         return;
     }
@@ -106,8 +106,8 @@ fn etcdctl_sees_checks_and_leads_a_cluster_of_three_servers() {
         Ok::<_, String>(text.trim_end().to_owned())
     };
     let run = |args: &[&str]| attempt(args).unwrap_or_else(|error| panic!("{error}"));
-    // A server becomes a voter a little after its API answers, and serves etcd's interface then.
-    let listed = rk_tests::until("three voters with their URLs", PATIENCE, || {
+    // A server becomes a voter, and serves the etcd API, shortly after its Kubernetes API is ready.
+    let listed = rk_tests::until("three voters with their URLs", TIMEOUT, || {
         let listed = attempt(&["member", "list"])?;
         let whole = |line: &&str| line.contains(", https://") && line.ends_with(", false") && !line.contains(", , ");
         if listed.lines().filter(whole).count() == 3 { Ok(listed) } else { Err(listed) }
@@ -115,12 +115,12 @@ fn etcdctl_sees_checks_and_leads_a_cluster_of_three_servers() {
     for server in ["server", "second", "third"] {
         assert!(listed.contains(&format!(", started, {server}, https://")), "{listed}");
     }
-    // Found by the list alone, one certificate opens all.
+    // Endpoints are discovered from the member list, and one certificate works for all.
     run(&["endpoint", "health", "--cluster"]);
     let status = run(&["endpoint", "status", "--cluster"]);
     assert_eq!(status.matches(", true, false, ").count(), 1, "{status}");
     assert_eq!(run(&["put", "beside", "v"]), "OK");
-    let hashes = rk_tests::until("equal checksums", PATIENCE, || {
+    let hashes = rk_tests::until("equal checksums", TIMEOUT, || {
         let revision = attempt(&["get", "beside", "-w=fields"])?;
         let revision = revision.lines().find_map(|line| line.strip_prefix("\"Revision\" : ")).unwrap_or("0").to_owned();
         let hashed = attempt(&["endpoint", "hashkv", "--cluster", "--rev", &revision])?;

@@ -1,20 +1,20 @@
-//! Images: archives in and out by `rk images`, and pulls from registries on loopback.
+//! Image import and export with `rk images`, and pulls from registries on loopback.
 #![expect(clippy::panic, reason = "a broken expectation ends the test that has it")]
 
+use rk_tests::http_server::Site;
 use rk_tests::image::Image;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{check, output};
-use rk_tests::site::Site;
 use rk_tests::{Cluster, beside_others, until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const BASIC: &str = "dXNlcjpwYXNz";
 
-/// `rk images …` for the server's folders, run on its host.
+/// An `rk images` command for the server's directories, run on its host.
 fn images(cluster: &Cluster, arguments: &[&str]) -> Command {
     let folder = &cluster.server.folder;
     let mut command = cluster.server.rk(&["images"]);
@@ -45,8 +45,8 @@ fn compressed(program: &str, path: &str) -> String {
     PathBuf::from(format!("{path}.{suffix}")).display().to_string()
 }
 
-/// Imports every format, lists, removes, and shows what a broken archive is answered.
-fn archives_come_and_go(cluster: &Cluster) {
+/// Imports every format, lists and removes images, and checks the error for a broken archive.
+fn import_and_remove_archives(cluster: &Cluster) {
     let folder = tempfile::tempdir().expect("make a folder");
     let image = Image::busybox();
     let plain = write(folder.path(), "docker.tar", &image.docker_archive("rk.local/docker:1"));
@@ -83,7 +83,7 @@ fn archives_come_and_go(cluster: &Cluster) {
     let noise = write(folder.path(), "noise.tar", &[7; 4096]);
     let page = write(folder.path(), "page.tar", b"404 page not found\n");
     let empty = write(folder.path(), "empty.tar", b"");
-    // More than a socket holds: the answer comes through all the same.
+    // Larger than the socket buffer; the error must still arrive.
     let large = write(folder.path(), "large.tar", &[8; 4 << 20]);
     for (file, words) in [
         (torn, "broken archive: entry"),
@@ -106,7 +106,7 @@ fn archives_are_imported_with_the_server_stopped_and_running() {
     }
     let _turn = beside_others();
     let mut cluster = Cluster::prepare(&[]);
-    archives_come_and_go(&cluster);
+    import_and_remove_archives(&cluster);
     let site = Site::start(cluster.server.host.listen(), Image::busybox().pages("team/busybox", "1"));
     let name = format!("{}/team/busybox:1", site.address);
     ok(&cluster, &["pull", &name]);
@@ -117,15 +117,15 @@ fn archives_are_imported_with_the_server_stopped_and_running() {
     assert!(ok(&cluster, &["ls"]).contains(&name), "the server has the same store");
     ok(&cluster, &["rm", &name]);
     ok(&cluster, &["pull", &name]);
-    archives_come_and_go(&cluster);
+    import_and_remove_archives(&cluster);
     let folder = cluster.server.data_dir().join("agent/images");
-    // A registry that never answers holds up no archive.
+    // An unresponsive registry does not block imports.
     let silent = cluster.server.host.listen();
     let address = silent.local_addr().expect("the registry's address");
     let list = ["a", "b", "c", "d", "e", "f", "g", "h"].map(|name| format!("{address}/{name}:1\n")).concat();
     write(&folder, "later.txt", list.as_bytes());
     write(&folder, "later.tar", &Image::busybox().docker_archive("rk.local/later:1"));
-    until("an archive that comes into the folder is imported", SOON, || {
+    until("an archive that comes into the folder is imported", TIMEOUT, || {
         ok(&cluster, &["ls"]).contains("rk.local/later:1").then_some(()).ok_or("it is not there")
     });
 }
@@ -159,7 +159,7 @@ fn pods_pull_by_policy_and_with_their_secrets() {
         let ready =
             |name: &str| kubectl.ok(&["wait", "--for=condition=Ready", &format!("pod/{name}"), "--timeout=60s"]);
         apply(&pod("never", &public, "Never", ""));
-        kubectl.until(SOON, &["get", "pod", "never", "--no-headers"], |text| text.contains("ErrImageNeverPull"));
+        kubectl.until(TIMEOUT, &["get", "pod", "never", "--no-headers"], |text| text.contains("ErrImageNeverPull"));
         assert_eq!(manifests(&open), 0, "Never asks no registry");
         apply(&pod("first", &public, "IfNotPresent", ""));
         ready("first");
@@ -177,7 +177,7 @@ fn pods_pull_by_policy_and_with_their_secrets() {
 
         let unknown = format!("{}/team/nothing:1", open.address);
         apply(&pod("unknown", &unknown, "IfNotPresent", ""));
-        kubectl.until(SOON, &["get", "pod", "unknown", "--no-headers"], |text| text.contains("ImagePullBackOff"));
+        kubectl.until(TIMEOUT, &["get", "pod", "unknown", "--no-headers"], |text| text.contains("ImagePullBackOff"));
         let path = "jsonpath={.status.containerStatuses[0].state.waiting.message}";
         let message = kubectl.ok(&["get", "pod", "unknown", "-o", path]);
         assert!(message.starts_with(&format!("Back-off pulling image \"{unknown}\": ErrImagePull: ")), "{message}");
@@ -187,27 +187,27 @@ fn pods_pull_by_policy_and_with_their_secrets() {
             ["create", "secret", "docker-registry", "pull", "--docker-username=user", "--docker-password=pass"];
         kubectl.ok(&[&secret[..], &[&format!("--docker-server={}", guarded.address)]].concat());
         apply(&pod("locked-out", &private, "IfNotPresent", ""));
-        kubectl.until(SOON, &["get", "pod", "locked-out", "--no-headers"], |text| text.contains("ImagePullBackOff"));
+        kubectl.until(TIMEOUT, &["get", "pod", "locked-out", "--no-headers"], |text| text.contains("ImagePullBackOff"));
         apply(&pod("let-in", &private, "IfNotPresent", "  imagePullSecrets: [{name: pull}]\n"));
         ready("let-in");
-        // The image is here now; those who could not pull it do not get it for that.
+        // The image is now present, but pods without pull credentials still cannot use it.
         apply(&pod("late", &private, "IfNotPresent", ""));
-        kubectl.until(SOON, &["get", "pod", "late", "--no-headers"], |text| text.contains("ImagePullBackOff"));
+        kubectl.until(TIMEOUT, &["get", "pod", "late", "--no-headers"], |text| text.contains("ImagePullBackOff"));
         apply(&pod("later", &private, "Never", ""));
-        kubectl.until(SOON, &["get", "pod", "later", "--no-headers"], |text| text.contains("ErrImageNeverPull"));
-        // They would ask the registry once more meanwhile.
+        kubectl.until(TIMEOUT, &["get", "pod", "later", "--no-headers"], |text| text.contains("ErrImageNeverPull"));
+        // Delete them, or they would keep querying the registry.
         kubectl.ok(&["delete", "pod", "locked-out", "late"]);
         let asked = manifests(&guarded);
         apply(&pod("again", &private, "IfNotPresent", "  imagePullSecrets: [{name: pull}]\n"));
         ready("again");
         assert_eq!(manifests(&guarded), asked, "whoever has the secret needs no registry");
-        // Both are names of one image, which all these pods use.
+        // Both names refer to the one image that all these pods use.
         ok(&cluster, &["rm", &public]);
         let refusal = refused(&cluster, &["rm", &private]);
         assert!(refusal.contains("default/first (main)") && refusal.contains("--force"), "{refusal}");
         assert!(ok(&cluster, &["ls"]).contains(&private));
         let forced = ok(&cluster, &["rm", "--force", &private]);
-        assert!(forced.contains("its layers stay for ") && forced.contains("default/first (main)"), "{forced}");
+        assert!(forced.contains("its layers remain in use by ") && forced.contains("default/first (main)"), "{forced}");
         assert!(!ok(&cluster, &["ls"]).contains("team/"), "both names are gone");
         let said = kubectl.ok(&["exec", "first", "--", "busybox", "echo", "alive"]);
         assert_eq!(said, "alive\n", "the layers of a removed image stay while a container has them");

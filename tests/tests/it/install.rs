@@ -1,12 +1,12 @@
-//! `install.sh` against a release served on loopback, the files it writes, and what its uninstall leaves: nothing.
+//! Tests `install.sh` against a release served on loopback: the files that it writes, and its uninstall script.
 #![expect(clippy::panic, reason = "a broken expectation ends the test that has it")]
 
 mod uninstall;
 
+use rk_tests::http_server::{Pages, Site};
 use rk_tests::image::digest;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, check, output};
-use rk_tests::site::{Pages, Site};
 use rk_tests::until;
 use std::fs;
 use std::net::TcpListener;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 const NEEDS: &[Need] = &[Need::Root, Need::Program("curl"), Need::Program("sha256sum")];
-/// Stands for rk where only the installing matters.
+/// A stand-in for rk, for tests that only install.
 const FAKE: &[u8] = b"#!/bin/sh\necho fake rk\n";
 
 fn script() -> PathBuf {
@@ -32,14 +32,14 @@ fn arch() -> &'static str {
     }
 }
 
-/// Folders that stand for those of the machine, and a release.
-struct Place {
+/// Temporary installation directories and a release server.
+struct InstallEnv {
     folder: TempDir,
     site: Site,
 }
 
-impl Place {
-    /// A release `v1` and a latest one, of `rk`; `sum` is the digest they claim.
+impl InstallEnv {
+    /// Serves `rk` as release `v1` and as the latest release. `sum` is the published checksum.
     fn new(rk: &[u8], sum: &str) -> Self {
         let folder = tempfile::Builder::new().prefix("rkinstall").tempdir_in("/tmp").expect("make a folder");
         for name in ["bin", "systemd", "config"] {
@@ -67,7 +67,7 @@ impl Place {
         fs::read_to_string(self.path(name)).unwrap_or_else(|error| panic!("read {name}: {error}"))
     }
 
-    /// `cat install.sh | sh -s - arguments`, with `variables` and nothing of this process's own.
+    /// Runs `cat install.sh | sh -s - arguments` with only `variables` in its environment.
     fn command(&self, variables: &[(&str, &str)], arguments: &str) -> Command {
         let mut command = Command::new("sh");
         let script = script();
@@ -93,8 +93,8 @@ impl Place {
 }
 
 #[test]
-fn the_script_is_clean() {
-    if !need::met("the_script_is_clean", &[Need::Program("shellcheck")]) {
+fn script_passes_lint() {
+    if !need::met("script_passes_lint", &[Need::Program("shellcheck")]) {
         return;
     }
     check(Command::new("shellcheck").arg("--shell=sh").arg(script()), None).unwrap_or_else(|error| panic!("{error:#}"));
@@ -105,7 +105,7 @@ fn a_piped_script_installs_the_latest_server() {
     if !need::met("a_piped_script_installs_the_latest_server", NEEDS) {
         return;
     }
-    let place = Place::fake();
+    let place = InstallEnv::fake();
     place.install(&[("RK_TOKEN", "it's a secret")], "--tls-san=example.org");
     assert_eq!(place.read("bin/rk").as_bytes(), FAKE);
     let unit = place.read("systemd/rk.service");
@@ -136,11 +136,11 @@ fn a_piped_script_installs_the_latest_server() {
 }
 
 #[test]
-fn a_download_with_another_digest_is_refused_and_nothing_installed() {
-    if !need::met("a_download_with_another_digest_is_refused_and_nothing_installed", NEEDS) {
+fn checksum_mismatch_installs_nothing() {
+    if !need::met("checksum_mismatch_installs_nothing", NEEDS) {
         return;
     }
-    let place = Place::new(FAKE, &"0".repeat(64));
+    let place = InstallEnv::new(FAKE, &"0".repeat(64));
     let error = place.refused(&[]);
     assert!(error.contains("sha256") && error.contains("nothing was installed"), "{error}");
     for name in ["bin", "systemd", "config"] {
@@ -155,7 +155,7 @@ fn variables_choose_version_role_and_command() {
     if !need::met("variables_choose_version_role_and_command", NEEDS) {
         return;
     }
-    let place = Place::fake();
+    let place = InstallEnv::fake();
     place.install(&[("INSTALL_RK_VERSION", "v1"), ("INSTALL_RK_EXEC", "server --disable-agent")], "--node-name=x");
     assert!(place.site.asked().iter().all(|asked| asked.starts_with("GET /download/v1/")));
     assert!(place.read("systemd/rk.service").contains("/rk server --disable-agent --node-name=x\n"));
@@ -205,11 +205,11 @@ fn variables_choose_version_role_and_command() {
 }
 
 #[test]
-fn run_again_it_upgrades_what_is_there() {
-    if !need::met("run_again_it_upgrades_what_is_there", NEEDS) {
+fn rerunning_the_script_upgrades() {
+    if !need::met("rerunning_the_script_upgrades", NEEDS) {
         return;
     }
-    let place = Place::fake();
+    let place = InstallEnv::fake();
     let joining = [("RK_URL", "https://192.0.2.1:6443"), ("RK_TOKEN", "it's a secret")];
     place.install(&joining, "--node-label 'room=edge box' --data-dir=/mnt/a");
     let files = ["systemd/rk-agent.service", "config/rk-agent.env"];
@@ -235,11 +235,11 @@ fn run_again_it_upgrades_what_is_there() {
 }
 
 #[test]
-fn no_agent_comes_beside_a_server_that_starts_with_the_machine() {
-    if !need::met("no_agent_comes_beside_a_server_that_starts_with_the_machine", NEEDS) {
+fn refuses_agent_install_next_to_enabled_server() {
+    if !need::met("refuses_agent_install_next_to_enabled_server", NEEDS) {
         return;
     }
-    let place = Place::fake();
+    let place = InstallEnv::fake();
     place.install(&[], "");
     let enabled = place.path("systemd/multi-user.target.wants/rk.service");
     fs::create_dir(place.path("systemd/multi-user.target.wants")).expect("make a folder");
@@ -253,13 +253,13 @@ fn no_agent_comes_beside_a_server_that_starts_with_the_machine() {
 }
 
 #[test]
-fn where_usr_is_read_only_rk_goes_to_opt() {
+fn installs_to_opt_when_usr_is_read_only() {
     let needs = [NEEDS, &[Need::Program("unshare")]].concat();
-    if !need::met("where_usr_is_read_only_rk_goes_to_opt", &needs) {
+    if !need::met("installs_to_opt_when_usr_is_read_only", &needs) {
         return;
     }
-    let place = Place::fake();
-    // For these programs alone.
+    let place = InstallEnv::fake();
+    // The mounts are visible only to these programs.
     let mounts = "mount --bind /usr/local/bin /usr/local/bin && mount -o remount,bind,ro /usr/local/bin && mount -t tmpfs tmpfs /opt";
     let run = format!("{mounts} && cat {} | sh -s - && cat /opt/bin/rk", script().display());
     let mut command = Command::new("unshare");
@@ -274,20 +274,20 @@ fn where_usr_is_read_only_rk_goes_to_opt() {
 
 /// An executable script.
 fn script_at(path: &Path, text: &str) {
-    // By another process: children that other tests start meanwhile would have it open for writing.
+    // Write in another process, or children forked by other tests would inherit the open file (ETXTBSY).
     let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod 755 "$0""#;
     check(Command::new("sh").args(["-c", write]).arg(path).arg(text), None).expect("write a script");
 }
 
-/// What openrc gives to the service: it reads the arguments as words of a shell once more.
+/// Prints the arguments as OpenRC passes them, after a second round of shell parsing.
 const OPENRC: &str = r#"RC_SVCNAME=rk; depend() { :; }; . "$0"; eval "set -- $command_args"; printf '%s\n' "$@""#;
 
 #[test]
-fn flags_and_variables_come_through_whole() {
-    if !need::met("flags_and_variables_come_through_whole", NEEDS) {
+fn flags_and_variables_are_passed_unchanged() {
+    if !need::met("flags_and_variables_are_passed_unchanged", NEEDS) {
         return;
     }
-    let place = Place::fake();
+    let place = InstallEnv::fake();
     let openrc = place.path("openrc").display().to_string();
     let exec = "server --node-label 'room=edge box'";
     let variables = [("INSTALL_RK_EXEC", exec), ("https_proxy", "http://p:1"), ("No_Proxy", "a b"), ("RK_S3", "it's")];
@@ -312,8 +312,8 @@ fn flags_and_variables_come_through_whole() {
 }
 
 #[test]
-fn the_data_folder_is_found_however_it_was_said() {
-    if !need::met("the_data_folder_is_found_however_it_was_said", NEEDS) {
+fn data_dir_is_found_however_it_is_configured() {
+    if !need::met("data_dir_is_found_however_it_is_configured", NEEDS) {
         return;
     }
     let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
@@ -328,7 +328,7 @@ fn the_data_folder_is_found_however_it_was_said() {
         ("server", "", Some(utf16("\u{feff}token: x\r\n'data-dir': '/mnt/a'\r\n"))),
         ("server", "/mnt/a", Some(b"data-dir: /mnt/b\n".to_vec())),
     ] {
-        let place = Place::fake();
+        let place = InstallEnv::fake();
         let variables = if variable.is_empty() { vec![] } else { vec![("RK_DATA_DIR", variable)] };
         place.install(&variables, arguments);
         if let Some(config) = &config {
@@ -344,11 +344,11 @@ fn the_data_folder_is_found_however_it_was_said() {
 }
 
 #[test]
-fn openrc_starts_rk_again_until_it_has_ended_for_good() {
-    if !need::met("openrc_starts_rk_again_until_it_has_ended_for_good", NEEDS) {
+fn openrc_restarts_rk_until_a_permanent_failure() {
+    if !need::met("openrc_restarts_rk_until_a_permanent_failure", NEEDS) {
         return;
     }
-    let place = Place::fake();
+    let place = InstallEnv::fake();
     let folder = place.path("openrc").display().to_string();
     place.install(&[("INSTALL_RK_OPENRC_DIR", &folder), ("INSTALL_RK_SYSTEMD_DIR", "")], "server --node-name=x");
     let service = place.read("openrc/rk");
@@ -364,7 +364,7 @@ fn openrc_starts_rk_again_until_it_has_ended_for_good() {
         check(Command::new("sh").arg("-n").arg(script), None).expect("a script that sh can read");
     }
 
-    // Stands for openrc's: at first the start is not over yet, then it is told.
+    // A fake of OpenRC's command that fails while the start is in progress, and then records the call.
     let (tried, told) = (place.path("tried"), place.path("told"));
     let fails_once = format!(
         "[ -e {tried} ] || {{ touch {tried}; exit 1; }}\necho \"$*\" >>{told}",
@@ -392,7 +392,7 @@ fn openrc_starts_rk_again_until_it_has_ended_for_good() {
     assert!(last.ended().is_none(), "it would be started again");
     assert_eq!(last.end(nix::sys::signal::Signal::SIGTERM).code(), Some(78));
     assert!(place.read("rk.log").contains("exit status 78"));
-    // Nothing of the script stays behind: whatever it started has its environment.
+    // The script leaves no process behind; its children would have its environment.
     let own = format!("PATH={path}");
     until("all of it has ended", Duration::from_secs(60), || {
         let entries = fs::read_dir("/proc").expect("list the processes").flatten();
@@ -403,7 +403,7 @@ fn openrc_starts_rk_again_until_it_has_ended_for_good() {
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
 
-    // Ends when the test lets it.
+    // The script exits when the test allows it.
     let (ready, told, gate) = (place.path("ready"), place.path("asked"), place.path("gate"));
     check(Command::new("mkfifo").arg(&gate), None).expect("make a pipe");
     let tidy = format!(
@@ -422,18 +422,18 @@ fn openrc_starts_rk_again_until_it_has_ended_for_good() {
 }
 
 #[test]
-fn tokens_on_the_command_line_go_where_only_root_reads() {
-    if !need::met("tokens_on_the_command_line_go_where_only_root_reads", NEEDS) {
+fn command_line_tokens_are_stored_in_a_root_only_file() {
+    if !need::met("command_line_tokens_are_stored_in_a_root_only_file", NEEDS) {
         return;
     }
-    let place = Place::fake();
+    let place = InstallEnv::fake();
     place.install(&[("RK_URL", "https://192.0.2.1:6443"), ("RK_S3_BUCKET", "b")], "server --token hush --node-name=x");
     assert!(place.read("systemd/rk.service").contains("/rk server --node-name=x\n"));
     let environment = place.read("config/rk.env");
     assert!(environment.contains("RK_TOKEN='hush'") && environment.contains("RK_S3_BUCKET='b'"), "{environment}");
 }
 
-/// No interpreter and no needed library: the ELF headers say whether the executable stands alone.
+/// The ELF headers must name no interpreter and no shared library.
 #[test]
 fn the_executable_is_static() {
     let elf = fs::read(rk_tests::rk()).expect("read rk");

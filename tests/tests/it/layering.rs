@@ -1,4 +1,5 @@
-//! Who may depend on whom (ARCHITECTURE.md), read from the manifests; and within the API server, from its sources.
+//! Checks the dependency rules of ARCHITECTURE.md: between crates from their manifests, and between the API server's
+//! layers from its sources.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -49,19 +50,19 @@ fn users_of(dependency: &str) -> Vec<&'static str> {
 }
 
 #[test]
-fn only_the_api_server_and_the_executable_know_the_store() {
+fn only_apiserver_and_rk_depend_on_storage() {
     assert_eq!(users_of("storage"), ["rk", "apiserver", "membership", "backup", "admin"]);
 }
 
 #[test]
-fn only_the_node_and_the_executable_know_runtime_and_network() {
+fn only_node_and_rk_depend_on_runtime_and_network() {
     assert_eq!(users_of("runtime"), ["rk", "node", "host", "membership", "admin"]);
     assert_eq!(users_of("net"), ["rk", "node", "admin"]);
     assert!(users_of("gpu").iter().all(|user| ["rk", "node", "admin"].contains(user)));
 }
 
 #[test]
-fn components_see_the_api_through_the_client_alone() {
+fn components_use_the_api_only_through_the_client() {
     assert_eq!(users_of("apiserver"), ["rk", "membership", "backup"]);
     let components: [(&str, &[&str]); 3] =
         [("controllers", &["rk"]), ("scheduler", &["rk", "admin"]), ("node", &["rk", "membership", "admin"])];
@@ -72,7 +73,7 @@ fn components_see_the_api_through_the_client_alone() {
 }
 
 #[test]
-fn the_lower_crates_know_no_kubernetes_and_nothing_of_each_other() {
+fn lower_crates_depend_on_neither_kubernetes_nor_each_other() {
     let lower = ["storage", "runtime", "net", "proxy", "gpu", "embedded"];
     let upper =
         ["k8s-openapi", "kube", "objects", "client", "apiserver", "node", "controllers", "scheduler", "ingress"];
@@ -123,8 +124,9 @@ fn only_the_wiring_of_the_node_sees_all_subsystems() {
 
 #[test]
 fn only_pod_workers_use_the_pod_context() {
-    let is_worker =
-        |file: &str| file.starts_with("pods") && !file.starts_with("pods/probes") && !file.starts_with("pods/statics");
+    let is_worker = |file: &str| {
+        file.starts_with("pods") && !file.starts_with("pods/probes") && !file.starts_with("pods/static_pods")
+    };
     // The leading characters exclude `StaticPodContext`.
     for text in ["&PodContext", "<PodContext", "::PodContext"] {
         let mut files = files_that_mention("src/node/src", text);
@@ -137,7 +139,7 @@ fn only_pod_workers_use_the_pod_context() {
 #[test]
 fn the_shared_context_of_the_node_imports_no_subsystem() {
     let source = include_str!("../../../src/node/src/context.rs");
-    assert_eq!(named_of_the_crate(source), BTreeSet::from(["config", "context", "spec"].map(str::to_owned)));
+    assert_eq!(referenced_modules(source), BTreeSet::from(["config", "context", "spec"].map(str::to_owned)));
     assert!(!source.contains("super::"));
 }
 
@@ -155,7 +157,7 @@ fn files_that_mention(directory: &str, text: &str) -> Vec<String> {
 }
 
 #[test]
-fn kubectl_is_a_client_like_any_other() {
+fn kubectl_depends_on_no_server_crate() {
     assert_eq!(users_of("kubectl"), ["rk", "admin"]);
     let known = dependencies("src/kubectl");
     let ours: Vec<_> = CRATES.iter().map(|(name, _)| *name).filter(|name| known.contains(*name)).collect();
@@ -163,7 +165,7 @@ fn kubectl_is_a_client_like_any_other() {
 }
 
 #[test]
-fn below_all_others_is_one_crate_that_knows_none() {
+fn base_crate_depends_on_no_other_crate() {
     let known = dependencies("src/egress");
     assert!(CRATES.iter().all(|(name, _)| !known.contains(*name)), "{known:?}");
 }
@@ -174,14 +176,14 @@ fn the_metrics_writer_has_no_dependencies() {
 }
 
 #[test]
-fn expressions_know_their_text_and_json_alone() {
+fn cel_crate_is_self_contained() {
     let known = dependencies("src/expressions");
     assert!(CRATES.iter().all(|(name, _)| !known.contains(*name)), "{known:?}");
     assert!(!known.contains("tokio"));
 }
 
 #[test]
-fn pure_knowledge_has_no_runtime() {
+fn objects_crate_has_no_async_runtime() {
     let known = dependencies("src/objects");
     for banned in ["tokio", "hyper", "kube", "nix", "libc"] {
         assert!(!known.contains(banned), "objects must not depend on {banned}");
@@ -190,15 +192,15 @@ fn pure_knowledge_has_no_runtime() {
 
 /// The layers of the API server, lowest first. Each is a top-level module of the crate.
 const LAYERS: [&str; 10] =
-    ["plain", "stored", "access", "state", "admission", "verbs", "handler", "tasks", "transport", "server"];
+    ["support", "persistence", "access", "state", "admission", "verbs", "handler", "tasks", "transport", "server"];
 
 fn sources_below(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     entries.flat_map(|path| if path.is_dir() { sources_below(&path) } else { vec![path] }).collect()
 }
 
-/// The first names of all paths of the crate that a source has: `a` and `b` of `use crate::{a::{C, d}, b}`.
-fn named_of_the_crate(source: &str) -> BTreeSet<String> {
+/// The top-level modules that a source file refers to: `a` and `b` for `use crate::{a::{C, d}, b}`.
+fn referenced_modules(source: &str) -> BTreeSet<String> {
     let code: Vec<&str> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
     let code = code.join("\n");
     let mut names = BTreeSet::new();
@@ -225,8 +227,8 @@ fn named_of_the_crate(source: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn paths_of_the_crate_are_found_however_they_are_written() {
-    let names = named_of_the_crate("use crate::{\n    a::{C, d},\n    b,\n};\n// crate::e\nlet f = crate::g::h();");
+fn finds_crate_paths_in_any_import_style() {
+    let names = referenced_modules("use crate::{\n    a::{C, d},\n    b,\n};\n// crate::e\nlet f = crate::g::h();");
     assert_eq!(names, BTreeSet::from(["a", "b", "g"].map(str::to_owned)));
 }
 
@@ -238,7 +240,7 @@ fn layer_violations(layer: usize, source: &str) -> Vec<String> {
         Some(_) => Some(format!("imports from the higher layer `{name}`")),
         None => Some(format!("uses `crate::{name}`, which does not name a layer")),
     };
-    named_of_the_crate(source).into_iter().filter_map(violation).collect()
+    referenced_modules(source).into_iter().filter_map(violation).collect()
 }
 
 #[test]

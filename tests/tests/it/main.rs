@@ -1,44 +1,44 @@
-//! The black-box suite: scenarios with the real executable, and the rules about the sources. One executable, since each costs
-//! a link of its own.
+//! The black-box suite: end-to-end tests of the real executable, and checks of the sources. They share one executable
+//! to save link time.
 #![forbid(unsafe_code)]
 
+mod address_changes;
+mod agent_failover;
+mod agent_membership;
 mod agents;
-mod agents_servers;
 mod api;
 mod audit;
 mod bad_input;
-mod claims;
-mod cleanup;
+mod builtin_kubectl;
+mod controller_rbac;
+mod core_workloads;
 mod dashboard;
-mod disk;
-mod dual;
-mod elected;
+mod disk_failures;
+mod dual_stack;
 mod encryption;
 mod etcd;
-mod growing;
-mod guest;
+mod failover_traffic;
+mod high_availability;
 mod images;
 mod install;
+mod kill_all;
+mod kubectl_commands;
+mod kubectl_pod_commands;
 mod layering;
-mod main_job;
+mod leader_election;
 mod manual;
-mod membership;
-mod mishaps;
-mod moving;
-mod own_kubectl;
-mod pod_verbs;
+mod node_certificates;
+mod persistent_volumes;
+mod pod_failures;
 mod public_api;
 mod released;
 mod released_flags;
 mod restarts;
-mod rights;
 mod scheduling;
-mod servers;
+mod server_scaling;
 mod snapshots;
 mod static_pods;
 mod tidy;
 mod tokens;
-mod traffic;
-mod verbs;
-mod walls;
+mod virtual_machine;
 mod workloads;

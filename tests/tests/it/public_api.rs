@@ -4,6 +4,7 @@
 //! The check reads the sources with `syn` and follows `pub use`. It compares names, not signatures, and it does not see items that
 //! a macro generates. To record a release, run this test with `RECORD_RELEASE` set to a checkout of that release.
 
+use anyhow::Context;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -106,8 +107,8 @@ fn public_member(member: &ImplItem) -> Option<String> {
 }
 
 fn parse(file: &Path) -> Vec<Item> {
-    let text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-    syn::parse_file(&text).unwrap_or_else(|error| panic!("{}: {error}", file.display())).items
+    let parsed = fs::read_to_string(file).map_err(anyhow::Error::from).and_then(|text| Ok(syn::parse_file(&text)?));
+    parsed.with_context(|| file.display().to_string()).expect("parse a source file").items
 }
 
 impl Workspace {

@@ -1,6 +1,6 @@
-//! What the released version left on a box is opened whole by this one. `released/format-3.tar.gz` is the data folder and the
-//! records of running containers of commit 7da05f0, taken after `kill -9`: `released/objects.yaml` was applied, two of its
-//! pods ran, one object was made that nests too deep for its own readers, and a snapshot was saved.
+//! This version must open all data of the released version. `released/format-3.tar.gz` holds the data directory and
+//! container records of commit 7da05f0 after `kill -9`. `released/objects.yaml` was applied, two of its pods ran, one
+//! object was created that is nested too deeply to decode, and a snapshot was saved.
 
 use rk_tests::process::check;
 use rk_tests::{Cluster, beside_others, need};
@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(60);
-/// Where the folders lay, and the node's cgroup.
+/// The original directory and the node's cgroup.
 const WAS_AT: (&str, &str) = ("/tmp/rk-released/server", "/rk-test-released-server");
 
 fn released(name: &str) -> PathBuf {
@@ -25,7 +25,7 @@ fn records(folder: &Path) -> Vec<PathBuf> {
     files.into_iter().filter(|path| path.extension().is_some_and(|end| end == "json")).chain(below).collect()
 }
 
-/// A server, not started yet, that finds the released version's folders.
+/// A stopped server with the released version's directories.
 fn left_behind() -> Cluster {
     let cluster = Cluster::prepare(&[]);
     let folder = &cluster.server.folder;
@@ -43,8 +43,8 @@ fn left_behind() -> Cluster {
 }
 
 #[test]
-fn what_the_released_version_stored_opens_whole() {
-    if !need::met("what_the_released_version_stored_opens_whole", need::CLUSTER) {
+fn opens_all_data_of_the_released_version() {
+    if !need::met("opens_all_data_of_the_released_version", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -62,7 +62,7 @@ fn what_the_released_version_stored_opens_whole() {
         assert_eq!(unchanged, "");
         let get = |arguments: &[&str]| kubectl.ok(&[&["get", "-n", "shop"], arguments].concat());
         assert_eq!(get(&["secret", "login", "-o", "jsonpath={.data.password}"]), "Y29ycmVjdCBob3JzZQ==");
-        // It lay there as it is, and does no more.
+        // The Secret was stored in plaintext and is now encrypted.
         rk_tests::until("all secrets are encrypted", SOON, || {
             let mut status = cluster.server.rk(&["secrets-encrypt", "status"]);
             let status = check(status.env("KUBECONFIG", cluster.server.kubeconfig()), None);
@@ -77,7 +77,7 @@ fn what_the_released_version_stored_opens_whole() {
             kubectl.ok(&["wait", "-n", "shop", "pod", pod, "--for=condition=Ready", "--timeout=60s"]);
             assert!(get(&["pod", pod, "-o", "yaml"]).contains(uid), "{pod} is another one");
         }
-        // The controllers have the roles that they need now, too.
+        // The controllers also have the RBAC roles that this version needs.
         kubectl.ok(&["scale", "-n", "shop", "deployment", "web", "--replicas=2"]);
         kubectl.ok(&["rollout", "status", "-n", "shop", "deployment", "web", "--timeout=60s"]);
         // The service account's token is signed by the same key.
@@ -88,7 +88,7 @@ fn what_the_released_version_stored_opens_whole() {
         whoami.arg("--certificate-authority").arg(authority).args(["auth", "whoami"]);
         let name = check(&mut whoami, None).expect("use the token");
         assert!(name.contains("system:serviceaccount:shop:clerk"), "{name}");
-        // What could be read by nobody is in nobody's way, and goes.
+        // The undecodable object blocks nothing and can be deleted.
         kubectl.until(SOON, &["get", "configmaps", "-A", "-o", "name"], |names| names.contains("configmap/settings"));
         kubectl.ok(&["delete", "configmap", "deep", "-n", "shop"]);
     });

@@ -1,4 +1,4 @@
-//! Deaths, restarts and cut cables: what runs goes on, and what was lost is found again by itself.
+//! Crashes, restarts and network partitions: running pods continue, and the cluster recovers automatically.
 
 use nix::sys::signal::Signal;
 use rk_tests::kubectl::Kubectl;
@@ -8,16 +8,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-const SOON: Duration = Duration::from_secs(60);
-/// The node lifecycle controller's patience, and some.
-const LOST: Duration = Duration::from_secs(90);
-/// What an agent says that begins without a server.
-const ALONE: &str = "this node goes on with the pods that it had";
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The node lifecycle controller's grace period, plus a margin.
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(90);
+/// What an agent logs when it starts without a server.
+const OFFLINE_START_MESSAGE: &str = "starting pods from the offline cache";
 const PATIENT: Duration = Duration::from_secs(5);
-/// Both ends of a tunnel give the other up after 25 to 28 s of silence; the rest is for a busy machine.
-const CUT_IS_NOTICED: Duration = Duration::from_secs(45);
+/// Both ends close a tunnel after 25 to 28 s of silence; the rest is a margin for a busy machine.
+const TUNNEL_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// A pod that says "up" once and then waits.
+/// A pod that prints "up" once and then sleeps.
 fn pod(name: &str, node: &str) -> String {
     format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  nodeName: {node}\n  terminationGracePeriodSeconds: 1\n  containers:\n  - name: main\n    image: rk.local/busybox:test\n    imagePullPolicy: Never\n    command: [sh, -c, \"echo up; exec tail -f /dev/null\"]\n"
@@ -55,15 +55,15 @@ fn container(kubectl: &Kubectl<'_>, pod: &str) -> String {
     kubectl.ok(&["get", "pod", pod, path])
 }
 
-/// Since when nodes and pods are ready.
+/// The times at which the nodes and pods became Ready.
 fn ready_since(kubectl: &Kubectl<'_>) -> String {
     let time = "{.status.conditions[?(@.type=='Ready')].lastTransitionTime}";
     kubectl.ok(&["get", "nodes,pods", &format!("-o=jsonpath={{range .items[*]}}{{.metadata.name}} {time} {{end}}")])
 }
 
 fn answers(kubectl: &Kubectl<'_>, pod: &str) {
-    kubectl.until(SOON, &["logs", pod], |text| text == "up\n");
-    kubectl.until(SOON, &["exec", pod, "--", "echo", "hi"], |text| text == "hi\n");
+    kubectl.until(TIMEOUT, &["logs", pod], |text| text == "up\n");
+    kubectl.until(TIMEOUT, &["exec", pod, "--", "echo", "hi"], |text| text == "hi\n");
 }
 
 /// The service-account token in a pod.
@@ -72,13 +72,13 @@ fn token_of(kubectl: &Kubectl<'_>, pod: &str) -> String {
 }
 
 /// Lines of a log at warning or error level.
-fn complaints(log: &str) -> Vec<&str> {
+fn warnings_and_errors(log: &str) -> Vec<&str> {
     log.lines().filter(|line| line.contains("WARN") || line.contains("ERROR")).collect()
 }
 
 #[test]
-fn pods_survive_the_death_of_the_agent_and_of_the_server() {
-    if !need::met("pods_survive_the_death_of_the_agent_and_of_the_server", need::CLUSTER) {
+fn pods_survive_agent_and_server_crashes() {
+    if !need::met("pods_survive_agent_and_server_crashes", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -96,19 +96,19 @@ fn pods_survive_the_death_of_the_agent_and_of_the_server() {
     cluster.kubectl(|kubectl| {
         answers(kubectl, "on-edge");
         answers(kubectl, "on-server");
-        // A pod made now shows that the agent's watches are back.
+        // A new pod shows that the agent's watches have reconnected.
         kubectl.ok_with(&["apply", "-f", "-"], &pod("later", "edge"));
         kubectl.ok(&["wait", "--for=condition=Ready", "pod/later", "--timeout=60s"]);
         assert_eq!([container(kubectl, "on-server"), container(kubectl, "on-edge")], before);
     });
     let log = cluster.agents[0].log();
-    let complaints = complaints(&log);
+    let complaints = warnings_and_errors(&log);
     assert!(complaints.len() < 40, "the agent's log is spammed:\n{}", complaints.join("\n"));
-    a_machine_that_comes_up_alone_runs_its_pods(&mut cluster);
+    offline_node_restarts_its_pods(&mut cluster);
 }
 
-/// The agent's machine is shut down and comes up without its cable; of its two pods one is deleted before the server is back.
-fn a_machine_that_comes_up_alone_runs_its_pods(cluster: &mut Cluster) {
+/// The agent's machine reboots without a network. One of its two pods is deleted before the server is reachable again.
+fn offline_node_restarts_its_pods(cluster: &mut Cluster) {
     cluster.agents[0].stop(Signal::SIGTERM);
     cluster.network().set_link(&cluster.agents[0].host, false);
     rk_tests::process::check(&mut cluster.agents[0].kill_all(), None).expect("all of its pods end");
@@ -118,7 +118,7 @@ fn a_machine_that_comes_up_alone_runs_its_pods(cluster: &mut Cluster) {
     }
     cluster.agents[0].start();
     for pod in ["on-edge", "later"] {
-        rk_tests::until("the pod runs without a server", SOON, || {
+        rk_tests::until("the pod runs without a server", TIMEOUT, || {
             if logs_of(&folder, &format!("default_{pod}_")).contains(" up\n") {
                 Ok(())
             } else {
@@ -131,13 +131,13 @@ fn a_machine_that_comes_up_alone_runs_its_pods(cluster: &mut Cluster) {
         cluster.network().set_link(&cluster.agents[0].host, true);
         answers(kubectl, "on-edge");
     });
-    rk_tests::until("the deleted pod ends", SOON, || {
+    rk_tests::until("the deleted pod ends", TIMEOUT, || {
         let left = logs_of(&folder, "default_later_");
         if left.is_empty() { Ok(()) } else { Err(left) }
     });
 }
 
-/// What the container of a pod has written, whose folder begins so.
+/// The container logs of the pod whose log directory has this prefix.
 fn logs_of(machine: &Path, pod: &str) -> String {
     let entries = |folder: &Path| std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let is_of = |path: &Path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(pod));
@@ -148,8 +148,8 @@ fn logs_of(machine: &Path, pod: &str) -> String {
 }
 
 #[test]
-fn both_stop_in_order_when_asked_and_come_back_the_same() {
-    if !need::met("both_stop_in_order_when_asked_and_come_back_the_same", need::CLUSTER) {
+fn agent_and_server_stop_gracefully_and_restart_unchanged() {
+    if !need::met("agent_and_server_stop_gracefully_and_restart_unchanged", need::CLUSTER) {
         return;
     }
     let _turn = one_at_a_time();
@@ -168,12 +168,12 @@ fn both_stop_in_order_when_asked_and_come_back_the_same() {
         let log = machine.log();
         assert!(!log.contains("ERROR"), "{log}");
     }
-    // The agent first: it goes on without its server, and says so once.
+    // The agent starts first. It runs without its server and logs that once.
     cluster.agents[0].start();
     let log = cluster.agents[0].folder.join("rk.log");
-    rk_tests::until("the agent says that it goes on", SOON, || {
+    rk_tests::until("the agent says that it goes on", TIMEOUT, || {
         let text = std::fs::read_to_string(&log).unwrap_or_default();
-        if text.contains(ALONE) { Ok(()) } else { Err(text) }
+        if text.contains(OFFLINE_START_MESSAGE) { Ok(()) } else { Err(text) }
     });
     cluster.server.start();
     cluster.api_answers();
@@ -181,11 +181,11 @@ fn both_stop_in_order_when_asked_and_come_back_the_same() {
         answers(kubectl, "on-edge");
         answers(kubectl, "on-server");
         assert_eq!([container(kubectl, "on-server"), container(kubectl, "on-edge")], before);
-        // Nobody who watches them, services among them, was told of anything.
+        // Readiness never changed, so Services and other watchers saw nothing.
         assert_eq!(ready_since(kubectl), ready);
         let events = "--field-selector=involvedObject.kind=Pod,reason=NodeNotReady";
         assert_eq!(kubectl.ok(&["get", "events", events, "-o=name"]), "");
-        // Without the kubeconfig, whose certificate would win over the token.
+        // Omit the kubeconfig, whose client certificate would take precedence over the token.
         let url = format!("--server=https://{}:6443", cluster.server.host.address);
         let mut whoami = cluster.server.host.command("kubectl");
         whoami.args(["--kubeconfig=/dev/null", "--insecure-skip-tls-verify", &url, "--token", &token]);
@@ -193,12 +193,12 @@ fn both_stop_in_order_when_asked_and_come_back_the_same() {
         let user = rk_tests::process::check(&mut whoami, None).expect("the token is still good");
         assert_eq!(user, "system:serviceaccount:default:default");
     });
-    assert_eq!(cluster.agents[0].log().matches(ALONE).count(), 1);
+    assert_eq!(cluster.agents[0].log().matches(OFFLINE_START_MESSAGE).count(), 1);
 }
 
 #[test]
-fn an_agent_that_waits_for_its_server_stops_when_asked() {
-    if !need::met("an_agent_that_waits_for_its_server_stops_when_asked", need::CLUSTER) {
+fn agent_waiting_for_its_server_stops_on_signal() {
+    if !need::met("agent_waiting_for_its_server_stops_on_signal", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -210,12 +210,14 @@ fn an_agent_that_waits_for_its_server_stops_when_asked() {
     agent.stop(Signal::SIGTERM);
     std::fs::remove_file(agent.folder.join("rk.log")).expect("remove the log");
     agent.start();
-    rk_tests::until("it has its certificates", SOON, || agent.log().contains("joined").then_some(()).ok_or("not yet"));
+    rk_tests::until("it has its certificates", TIMEOUT, || {
+        agent.log().contains("joined").then_some(()).ok_or("not yet")
+    });
     let status = agent.process.take().expect("it runs").end(Signal::SIGTERM);
     assert!(status.success(), "{status}: {}", agent.log());
 }
 
-/// The folder is root's alone, or else every file in it is.
+/// Checks that the directory, or every file in it, is accessible only to root.
 fn secrets_are_private(folder: &Path) {
     let mode = |path: &Path| path.metadata().expect("ask for the mode").permissions().mode() & 0o777;
     if mode(folder) & 0o077 == 0 {
@@ -232,8 +234,8 @@ fn secrets_are_private(folder: &Path) {
 }
 
 #[test]
-fn a_node_behind_a_cut_cable_is_not_ready_and_comes_back() {
-    if !need::met("a_node_behind_a_cut_cable_is_not_ready_and_comes_back", need::CLUSTER) {
+fn partitioned_node_becomes_not_ready_and_recovers() {
+    if !need::met("partitioned_node_becomes_not_ready_and_recovers", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -241,28 +243,28 @@ fn a_node_behind_a_cut_cable_is_not_ready_and_comes_back() {
     let before = cluster.kubectl(|kubectl| container(kubectl, "on-edge"));
     let follow = cluster.server.folder.join("follow.log");
     let mut follow = cluster.kubectl(|kubectl| Background::start(kubectl.command(&["logs", "-f", "on-edge"]), &follow));
-    rk_tests::until("the log is followed", SOON, || if follow.log() == "up\n" { Ok(()) } else { Err(follow.log()) });
+    rk_tests::until("the log is followed", TIMEOUT, || if follow.log() == "up\n" { Ok(()) } else { Err(follow.log()) });
     cluster.network().set_link(&cluster.agents[0].host, false);
     let cut = Instant::now();
     let refusal = cluster.kubectl(|kubectl| kubectl.fails(&["logs", "on-edge"], None));
     println!("logs behind a cut link fail after {:?}: {refusal}", cut.elapsed());
-    assert!(cut.elapsed() < CUT_IS_NOTICED, "{:?}", cut.elapsed());
-    // The tunnel, or what was under way on it: whichever is noticed first.
+    assert!(cut.elapsed() < TUNNEL_TIMEOUT, "{:?}", cut.elapsed());
+    // The error names either the tunnel or the request on it, whichever fails first.
     assert!(refusal.contains("ServiceUnavailable") && refusal.contains("was lost"), "{refusal}");
-    let ended = rk_tests::until("the follower ends", SOON, || follow.ended().ok_or("it runs"));
+    let ended = rk_tests::until("the follower ends", TIMEOUT, || follow.ended().ok_or("it runs"));
     assert!(!ended.success(), "the half of a log is not the whole");
     let refusal = cluster.kubectl(|kubectl| kubectl.fails(&["exec", "on-edge", "--", "true"], None));
-    assert!(refusal.contains("to this server is not up"), "{refusal}");
+    assert!(refusal.contains("to this server is not connected"), "{refusal}");
     let ready = "-o=jsonpath={.status.conditions[?(@.type=='Ready')].status} {.status.conditions[?(@.type=='Ready')].reason} {.spec.taints[*].key}";
     cluster.kubectl(|kubectl| {
-        kubectl.until(LOST, &["get", "node", "edge", ready], |text| {
+        kubectl.until(NOT_READY_TIMEOUT, &["get", "node", "edge", ready], |text| {
             text.starts_with("Unknown NodeStatusUnknown ") && text.contains("node.kubernetes.io/unreachable")
         });
         let pod_ready = "-o=jsonpath={.status.conditions[?(@.type=='Ready')].status}";
-        kubectl.until(SOON, &["get", "pod", "on-edge", pod_ready], |text| text == "False");
+        kubectl.until(TIMEOUT, &["get", "pod", "on-edge", pod_ready], |text| text == "False");
         cluster.network().set_link(&cluster.agents[0].host, true);
-        kubectl.until(SOON, &["get", "node", "edge", ready], |text| text == "True KubeletReady ");
-        kubectl.until(SOON, &["get", "pod", "on-edge", pod_ready], |text| text == "True");
+        kubectl.until(TIMEOUT, &["get", "node", "edge", ready], |text| text == "True KubeletReady ");
+        kubectl.until(TIMEOUT, &["get", "pod", "on-edge", pod_ready], |text| text == "True");
         answers(kubectl, "on-edge");
         assert_eq!(container(kubectl, "on-edge"), before);
     });

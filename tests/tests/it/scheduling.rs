@@ -1,16 +1,16 @@
-//! What happens on a node that is full: preemption, rejection, and room that is given back.
+//! Scheduling on a full node: preemption, kubelet rejection, and release of resources.
 
 use rk_tests::kubectl::Kubectl;
 use rk_tests::{Cluster, beside_others, need};
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(90);
-/// Does not end on SIGTERM.
-const DEAF: &str = "trap '' TERM; exec tail -f /dev/null";
-const WILLING: &str = "trap 'exit 0' TERM; tail -f /dev/null & wait";
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// A script that ignores SIGTERM.
+const IGNORES_SIGTERM: &str = "trap '' TERM; exec tail -f /dev/null";
+const EXITS_ON_SIGTERM: &str = "trap 'exit 0' TERM; tail -f /dev/null & wait";
 
-/// Its pods have no room on the node that they name.
-const STUBBORN: &str = r"
+/// A workload whose pods are bound to a node that cannot fit them.
+const OVERSIZED_WORKLOAD: &str = r"
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: stubborn}
@@ -24,7 +24,7 @@ spec:
       containers: [{name: main, image: rk.local/busybox:test, command: [tail, -f, /dev/null], resources: {requests: {cpu: CPU}}}]
 ";
 
-/// Half of what the node has, in thousandths of a core.
+/// Half of the node's CPU, in millicores.
 fn half(kubectl: &Kubectl<'_>) -> u64 {
     let cpu = kubectl.ok(&["get", "node", "server", "-o", "jsonpath={.status.allocatable.cpu}"]);
     let thousandths = cpu.strip_suffix('m').map_or_else(|| cpu.parse::<u64>().map(|cores| cores * 1000), str::parse);
@@ -37,7 +37,7 @@ struct Pod<'a> {
     class: &'a str,
     grace: u64,
     script: &'a str,
-    /// Further lines of the specification.
+    /// Additional lines for the pod spec.
     more: &'a str,
 }
 
@@ -61,7 +61,7 @@ fn field(kubectl: &Kubectl<'_>, pod: &str, path: &str) -> String {
 
 fn event(kubectl: &Kubectl<'_>, pod: &str, reason: &str) -> String {
     let selector = format!("--field-selector=involvedObject.name={pod},reason={reason}");
-    kubectl.until(SOON, &["get", "events", &selector, "-o", "jsonpath={.items[*].message}"], |text| !text.is_empty())
+    kubectl.until(TIMEOUT, &["get", "events", &selector, "-o", "jsonpath={.items[*].message}"], |text| !text.is_empty())
 }
 
 fn classes(kubectl: &Kubectl<'_>) {
@@ -69,17 +69,17 @@ fn classes(kubectl: &Kubectl<'_>) {
     kubectl.ok(&["create", "priorityclass", "low", "--value=1"]);
 }
 
-/// Its room is free with its end; its object goes when the node has tidied up.
-fn has_ended_and_goes(kubectl: &Kubectl<'_>, pod: &str) {
+/// A pod's resources are free once it has terminated; its object is deleted after the node has cleaned up.
+fn terminates_and_is_deleted(kubectl: &Kubectl<'_>, pod: &str) {
     let phase = ["get", "pod", pod, "--ignore-not-found", "-o=jsonpath={.status.phase}"];
     let now = kubectl.ok(&phase);
     assert!(matches!(now.as_str(), "" | "Failed" | "Succeeded"), "{pod} is {now}");
-    kubectl.until(SOON, &phase, str::is_empty);
+    kubectl.until(TIMEOUT, &phase, str::is_empty);
 }
 
 #[test]
-fn an_important_pod_takes_the_place_of_a_lesser_one_and_nobody_slips_in() {
-    if !need::met("an_important_pod_takes_the_place_of_a_lesser_one_and_nobody_slips_in", need::CLUSTER) {
+fn high_priority_pod_preempts_and_keeps_the_freed_capacity() {
+    if !need::met("high_priority_pod_preempts_and_keeps_the_freed_capacity", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -87,19 +87,19 @@ fn an_important_pod_takes_the_place_of_a_lesser_one_and_nobody_slips_in() {
         classes(kubectl);
         let cpu = half(kubectl);
         let low = |name, grace, script| Pod { name, cpu, class: "low", grace, script, more: "" };
-        low("guarded", 0, WILLING).create(kubectl);
-        low("victim", 12, DEAF).create(kubectl);
+        low("guarded", 0, EXITS_ON_SIGTERM).create(kubectl);
+        low("victim", 12, IGNORES_SIGTERM).create(kubectl);
         wait_ready(kubectl, "guarded");
         wait_ready(kubectl, "victim");
         kubectl.ok(&["create", "pdb", "guard", "--selector=app=guarded", "--min-available=1"]);
         let healthy = "jsonpath={.status.currentHealthy} {.status.disruptionsAllowed}";
-        kubectl.until(SOON, &["get", "pdb", "guard", "-o", healthy], |text| text == "1 0");
+        kubectl.until(TIMEOUT, &["get", "pdb", "guard", "-o", healthy], |text| text == "1 0");
 
-        Pod { name: "high", cpu, class: "high", grace: 0, script: WILLING, more: "" }.create(kubectl);
+        Pod { name: "high", cpu, class: "high", grace: 0, script: EXITS_ON_SIGTERM, more: "" }.create(kubectl);
         let nominated = "jsonpath={.status.nominatedNodeName}";
-        kubectl.until(SOON, &["get", "pod", "high", "-o", nominated], |node| node == "server");
-        // Waits for the same room, and must not get it when the victim has gone.
-        low("late", 0, WILLING).create(kubectl);
+        kubectl.until(TIMEOUT, &["get", "pod", "high", "-o", nominated], |node| node == "server");
+        // This pod waits for the same capacity, and must not get it when the victim is gone.
+        low("late", 0, EXITS_ON_SIGTERM).create(kubectl);
         let condition = ".status.conditions[?(@.type==\"DisruptionTarget\")]";
         assert_eq!(field(kubectl, "victim", &format!("{condition}.reason")), "PreemptionByScheduler");
         assert_eq!(
@@ -110,12 +110,12 @@ fn an_important_pod_takes_the_place_of_a_lesser_one_and_nobody_slips_in() {
         assert_eq!(event(kubectl, "victim", "Preempted"), format!("Preempted by pod {uid} on node server"));
         assert_eq!(event(kubectl, "high", "FailedScheduling"), "0/1 nodes are available: 1 Insufficient cpu.");
         wait_ready(kubectl, "high");
-        has_ended_and_goes(kubectl, "victim");
+        terminates_and_is_deleted(kubectl, "victim");
         assert_eq!(field(kubectl, "high", ".status.nominatedNodeName"), "", "the room is taken");
         assert_eq!(field(kubectl, "guarded", ".status.phase"), "Running");
         assert_eq!(field(kubectl, "late", ".spec.nodeName"), "");
-        // Victims without a grace period go at once.
-        Pod { name: "higher", cpu, class: "high", grace: 0, script: WILLING, more: "" }.create(kubectl);
+        // Victims without a grace period are deleted immediately.
+        Pod { name: "higher", cpu, class: "high", grace: 0, script: EXITS_ON_SIGTERM, more: "" }.create(kubectl);
         wait_ready(kubectl, "higher");
         kubectl.fails(&["get", "pod", "guarded"], None);
         let refused = "0/1 nodes are available: 1 Insufficient cpu. no new claims to deallocate, preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod.";
@@ -124,8 +124,8 @@ fn an_important_pod_takes_the_place_of_a_lesser_one_and_nobody_slips_in() {
 }
 
 #[test]
-fn a_full_node_turns_pods_away_until_its_room_is_free_again() {
-    if !need::met("a_full_node_turns_pods_away_until_its_room_is_free_again", need::CLUSTER) {
+fn full_node_rejects_pods_until_capacity_is_free() {
+    if !need::met("full_node_rejects_pods_until_capacity_is_free", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -133,11 +133,11 @@ fn a_full_node_turns_pods_away_until_its_room_is_free_again() {
         classes(kubectl);
         let cpu = half(kubectl) * 2;
         let here = "  nodeName: server\n";
-        let whole = |name, more| Pod { name, cpu, class: "low", grace: 12, script: DEAF, more };
+        let whole = |name, more| Pod { name, cpu, class: "low", grace: 12, script: IGNORES_SIGTERM, more };
         whole("first", here).create(kubectl);
         wait_ready(kubectl, "first");
         whole("refused", here).create(kubectl);
-        kubectl.until(SOON, &["get", "pod", "refused", "-o", "jsonpath={.status.phase}"], |phase| phase == "Failed");
+        kubectl.until(TIMEOUT, &["get", "pod", "refused", "-o", "jsonpath={.status.phase}"], |phase| phase == "Failed");
         assert_eq!(field(kubectl, "refused", ".status.reason"), "OutOfcpu");
         let why = format!("Node didn't have enough resource: cpu, requested: {cpu}, used: {cpu}, capacity: {cpu}");
         assert_eq!(field(kubectl, "refused", ".status.message"), format!("Pod was rejected: {why}"));
@@ -146,25 +146,26 @@ fn a_full_node_turns_pods_away_until_its_room_is_free_again() {
         assert!(row.contains("0/1") && row.contains("OutOfcpu"), "{row}");
         Pod { cpu: 0, more: "  nodeName: server\n  nodeSelector: {disk: none}\n", ..whole("stray", "") }
             .create(kubectl);
-        kubectl.until(SOON, &["get", "pod", "stray", "-o", "jsonpath={.status.reason}"], |why| why == "NodeAffinity");
+        kubectl
+            .until(TIMEOUT, &["get", "pod", "stray", "-o", "jsonpath={.status.reason}"], |why| why == "NodeAffinity");
         assert_eq!(
             field(kubectl, "stray", ".status.message"),
             "Pod was rejected: Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector"
         );
-        // Who would have such pods without end gets one at a time, ever more seldom.
-        let stubborn = STUBBORN.replace("CPU", &format!("{cpu}m"));
+        // The controller replaces rejected pods one at a time, with back-off.
+        let stubborn = OVERSIZED_WORKLOAD.replace("CPU", &format!("{cpu}m"));
         kubectl.ok_with(&["create", "-f", "-"], &stubborn);
         let refused = ["get", "pods", "-l", "app=stubborn", "-o", "jsonpath={.items[*].status.reason}"];
-        let reasons = kubectl.until(SOON, &refused, |reasons| reasons.split_whitespace().count() > 3);
+        let reasons = kubectl.until(TIMEOUT, &refused, |reasons| reasons.split_whitespace().count() > 3);
         assert!(reasons.split_whitespace().count() < 6, "{reasons}");
         kubectl.ok(&["delete", "deployment", "stubborn"]);
-        // The scheduler waits for the room of a pod that ends, and the node has it when the pod comes.
+        // The scheduler waits for a terminating pod's resources, and the node has freed them when the new pod arrives.
         kubectl.ok(&["delete", "pod", "first", "--wait=false"]);
         whole("next", "").create(kubectl);
         assert_eq!(field(kubectl, "next", ".spec.nodeName"), "", "the room is not free before the other has ended");
         wait_ready(kubectl, "next");
-        has_ended_and_goes(kubectl, "first");
-        // One that is deleted by force ends while its successor starts already.
+        terminates_and_is_deleted(kubectl, "first");
+        // A force-deleted pod is still terminating while its successor starts.
         kubectl.ok(&["delete", "pod", "next", "--grace-period=0", "--force"]);
         whole("last", "").create(kubectl);
         wait_ready(kubectl, "last");

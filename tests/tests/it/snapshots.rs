@@ -1,4 +1,5 @@
-//! Snapshots of real servers: what was deleted comes back, on the same box and on a new one, and everybody goes on.
+//! Snapshot and restore on real servers, on the same machine and on a new one. Deleted objects return, and agents and
+//! pods keep working.
 #![expect(clippy::panic, reason = "a test that cannot go on fails")]
 
 use nix::sys::signal::Signal;
@@ -13,14 +14,14 @@ use std::process::Command;
 use std::time::Duration;
 
 const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
-const SOON: Duration = Duration::from_secs(60);
-const LATER: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const LONG_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn ok(command: &mut Command) -> String {
     check(command, None).unwrap_or_else(|error| panic!("{error:#}"))
 }
 
-/// What a command that fails writes to standard error.
+/// Runs a command that must fail, and returns its standard error.
 fn fails(command: &mut Command) -> String {
     let ended = output(command, None).expect("run it");
     assert!(!ended.status.success(), "it succeeded: {}", String::from_utf8_lossy(&ended.stdout));
@@ -32,7 +33,7 @@ fn list(server: &Server) -> Vec<Value> {
     serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-/// The path of the snapshot that `save` tells of.
+/// Saves a snapshot and returns the path that the command prints.
 fn save(server: &Server, arguments: &[&str]) -> PathBuf {
     let text = ok(server.snapshot(&["save"]).args(arguments));
     text.split_once(": revision ").map(|(path, _)| path.into()).unwrap_or_else(|| panic!("{text}"))
@@ -50,8 +51,8 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
-fn what_was_deleted_comes_back_and_pods_agents_and_tokens_go_on() {
-    let name = "what_was_deleted_comes_back_and_pods_agents_and_tokens_go_on";
+fn restore_brings_back_objects_and_keeps_pods_agents_and_tokens() {
+    let name = "restore_brings_back_objects_and_keeps_pods_agents_and_tokens";
     if !need::met(name, need::CLUSTER) {
         return;
     }
@@ -90,7 +91,7 @@ fn what_was_deleted_comes_back_and_pods_agents_and_tokens_go_on() {
     cluster.kubectl(|kubectl| kubectl.ok(&["get", "configmap", "later"]));
     restart(&mut cluster, |server| {
         let told = ok(&mut server.snapshot(&["restore", text(path.file_name().expect("it has a name").as_ref())]));
-        assert!(told.contains("what was there before is in"), "{told}");
+        assert!(told.contains("the previous datastore was moved to"), "{told}");
     });
     cluster.kubectl(|kubectl| {
         assert_eq!(kubectl.ok(&["get", "configmap", "kept", "-o=jsonpath={.data.from}"]), "before");
@@ -109,10 +110,10 @@ fn what_was_deleted_comes_back_and_pods_agents_and_tokens_go_on() {
         whoami.args(["--kubeconfig=/dev/null", "--insecure-skip-tls-verify", &url, "--token", &token]);
         let user = ok(whoami.args(["auth", "whoami", "-o=jsonpath={.status.userInfo.username}"]));
         assert_eq!(user, "system:serviceaccount:default:default");
-        // The agent is a member still, with its certificate, its tunnel and its pod.
-        kubectl.until(LATER, &["logs", "on-edge"], |text| text == "up\n");
+        // The agent is still in the cluster, with its certificate, its tunnel and its pod.
+        kubectl.until(LONG_TIMEOUT, &["logs", "on-edge"], |text| text == "up\n");
         assert_eq!(kubectl.ok(&["get", "pod", "on-edge", id]), container);
-        // A pod made now shows that its watches are back.
+        // A new pod shows that the agent's watches have reconnected.
         let pod = format!(
             r#"{{"apiVersion":"v1","kind":"Pod","metadata":{{"name":"new"}},"spec":{{"nodeName":"edge",
             "terminationGracePeriodSeconds":0,"containers":[{{"name":"c","image":"{}","command":["tail","-f","/dev/null"]}}]}}}}"#,
@@ -124,8 +125,8 @@ fn what_was_deleted_comes_back_and_pods_agents_and_tokens_go_on() {
 }
 
 #[test]
-fn a_new_box_takes_over_with_the_token_and_with_no_other() {
-    let name = "a_new_box_takes_over_with_the_token_and_with_no_other";
+fn restore_on_new_machine_requires_the_original_token() {
+    let name = "restore_on_new_machine_requires_the_original_token";
     if !need::met(name, NEEDS) {
         return;
     }
@@ -151,13 +152,13 @@ fn a_new_box_takes_over_with_the_token_and_with_no_other() {
     let refused = fails(&mut restore(None));
     assert!(refused.contains("--token"), "{refused}");
     let refused = fails(&mut restore(Some("a-guess")));
-    assert!(refused.contains("does not open the snapshot's keys"), "{refused}");
+    assert!(refused.contains("cannot decrypt the snapshot's keys"), "{refused}");
     let foreign = format!("K10{}::server:{}", "0".repeat(64), "guess");
     let refused = fails(&mut restore(Some(&foreign)));
-    assert!(refused.contains("another cluster's"), "{refused}");
+    assert!(refused.contains("belongs to another cluster"), "{refused}");
     assert!(!new.join("server/db").exists() && !new.join("server/tls").exists(), "nothing was made");
     ok(&mut restore(Some(token.trim())));
-    // Not over another cluster.
+    // A restore must not overwrite another cluster.
     let other = cluster.server.folder.join("other");
     std::fs::create_dir_all(other.join("server/tls")).expect("make a folder");
     let its_ca = include_str!("snapshots/other-ca.crt");
@@ -170,7 +171,7 @@ fn a_new_box_takes_over_with_the_token_and_with_no_other() {
     cluster.server.set_flag(&format!("--data-dir={}", new.display()));
     cluster.server.start();
     cluster.api_answers();
-    // By the certificates of before, and at the addresses of before.
+    // The old certificates and addresses still work.
     let mut get = cluster.server.host.command("kubectl");
     get.arg("--kubeconfig").arg(&kubeconfig).args(["get", "secret", "kept", "-o=jsonpath={.data.a}"]);
     assert_eq!(ok(&mut get), "Yg==");
@@ -180,7 +181,7 @@ fn a_new_box_takes_over_with_the_token_and_with_no_other() {
         let read = |folder: &Path| std::fs::read_to_string(folder.join("server").join(kept)).expect("read a key");
         assert_eq!(read(&new), read(&old), "{kept}");
     }
-    // It may grow as any other.
+    // More servers can join the restored cluster.
     for name in ["two", "three"] {
         let joined = cluster.join_server(name, &["--disable-agent"]);
         let kept = joined.kubectl(|kubectl| kubectl.ok(&["get", "secret", "kept", "-o=jsonpath={.data.a}"]));
@@ -190,8 +191,8 @@ fn a_new_box_takes_over_with_the_token_and_with_no_other() {
 }
 
 #[test]
-fn lists_tell_damage_and_pruning_leaves_it() {
-    let name = "lists_tell_damage_and_pruning_leaves_it";
+fn list_reports_corrupt_snapshots_and_prune_keeps_them() {
+    let name = "list_reports_corrupt_snapshots_and_prune_keeps_them";
     if !need::met(name, NEEDS) {
         return;
     }
@@ -239,7 +240,7 @@ fn lists_tell_damage_and_pruning_leaves_it() {
     let pruned = ok(&mut server.snapshot(&["prune", "--keep=1"]));
     assert_eq!(pruned, format!("removed {}\n", name_of(&saved[1])));
     let refused = fails(&mut server.snapshot(&["delete", "holiday.jpg"]));
-    assert!(refused.contains("by hand"), "{refused}");
+    assert!(refused.contains("remove it manually"), "{refused}");
     ok(&mut server.snapshot(&["delete", &name_of(&running)]));
     let mut left: Vec<_> = list(server).iter().map(|entry| entry["name"].clone()).collect();
     left.sort_by_key(ToString::to_string);
@@ -247,8 +248,8 @@ fn lists_tell_damage_and_pruning_leaves_it() {
 }
 
 #[test]
-fn the_schedule_takes_snapshots_while_something_changes_and_keeps_the_newest() {
-    let name = "the_schedule_takes_snapshots_while_something_changes_and_keeps_the_newest";
+fn scheduled_snapshots_follow_changes_and_keep_the_newest() {
+    let name = "scheduled_snapshots_follow_changes_and_keep_the_newest";
     if !need::met(name, NEEDS) {
         return;
     }
@@ -259,19 +260,19 @@ fn the_schedule_takes_snapshots_while_something_changes_and_keeps_the_newest() {
     let mut last = None;
     for number in 0..4 {
         cluster.kubectl(|kubectl| kubectl.ok(&["create", "configmap", &format!("change-{number}")]));
-        let next = rk_tests::until("a snapshot is taken", SOON, || {
+        let next = rk_tests::until("a snapshot is taken", TIMEOUT, || {
             let next = newest();
             if next.is_some() && next != last { Ok(next) } else { Err(format!("{next:?} is the newest")) }
         });
         last = next;
     }
-    rk_tests::until("old ones go", SOON, || {
+    rk_tests::until("old ones go", TIMEOUT, || {
         let count = list(&cluster.server).len();
         if count <= 2 { Ok(()) } else { Err(format!("{count} are there")) }
     });
-    rk_tests::until("none is taken of what has not changed", SOON, || {
+    rk_tests::until("none is taken of what has not changed", TIMEOUT, || {
         let log = cluster.server.log();
-        if log.contains("nothing has changed since the last snapshot") { Ok(()) } else { Err(log) }
+        if log.contains("skipping the scheduled snapshot: nothing has changed") { Ok(()) } else { Err(log) }
     });
 }
 
@@ -290,15 +291,15 @@ fn the_other_servers_of_a_restored_cluster_join_again() {
     cluster.servers[0].kubectl(|kubectl| kubectl.ok(&["delete", "configmap", "kept"]));
     cluster.servers[0].stop(Signal::SIGTERM);
     cluster.server.stop(Signal::SIGTERM);
-    // On the one server a snapshot that the other one took.
+    // Restore on one server a snapshot that the other server took.
     ok(&mut cluster.server.snapshot(&["restore", text(&path)]));
     cluster.server.start();
     cluster.api_answers();
     cluster.servers[0].start();
     cluster.servers[0].kubectl(|kubectl| {
-        kubectl.until(LATER, &["get", "configmap", "kept", "-o=name"], |text| text == "configmap/kept\n");
+        kubectl.until(LONG_TIMEOUT, &["get", "configmap", "kept", "-o=name"], |text| text == "configmap/kept\n");
     });
-    rk_tests::until("both are members", LATER, || {
+    rk_tests::until("both are members", LONG_TIMEOUT, || {
         let members = check(&mut cluster.server.member(&["list"]), None).map_err(|error| format!("{error:#}"))?;
         if members.matches("voter").count() == 2 { Ok(()) } else { Err(members) }
     });

@@ -1,14 +1,14 @@
-//! Pods that files on a machine make, as users of k3s and kubeadm have them.
+//! Static pods, as in k3s and kubeadm.
 
 use nix::sys::signal::Signal;
 use rk_tests::kubectl::Kubectl;
 use rk_tests::{Cluster, beside_others, need};
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POD: &str = "vip-server";
 
-/// As an editor on Windows saves it.
+/// A manifest as a Windows editor would save it.
 fn file(says: &str) -> String {
     let pod = format!(
         "apiVersion: v1\nkind: Pod\nmetadata:\n  name: vip\n  namespace: kube-system\nspec:\n  hostNetwork: yes\n  terminationGracePeriodSeconds: 1\n  containers:\n  - name: main\n    image: rk.local/busybox:test\n    imagePullPolicy: Never\n    command: [sh, -c, \"echo {says}; exec tail -f /dev/null\"]\n"
@@ -16,10 +16,10 @@ fn file(says: &str) -> String {
     format!("\u{feff}{}", pod.replace('\n', "\r\n"))
 }
 
-/// UID of the mirror, and the container's id.
+/// The mirror pod's UID and the container ID.
 fn state(kubectl: &Kubectl<'_>) -> (String, String) {
     kubectl.until(
-        SOON,
+        TIMEOUT,
         &["-n=kube-system", "wait", "--for=condition=Ready", &format!("pod/{POD}"), "--timeout=5s"],
         |_| true,
     );
@@ -28,8 +28,8 @@ fn state(kubectl: &Kubectl<'_>) -> (String, String) {
 }
 
 #[test]
-fn a_static_pod_follows_its_file_and_nothing_else() {
-    if !need::met("a_static_pod_follows_its_file_and_nothing_else", need::CLUSTER) {
+fn static_pod_is_controlled_only_by_its_file() {
+    if !need::met("static_pod_is_controlled_only_by_its_file", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -43,14 +43,14 @@ fn a_static_pod_follows_its_file_and_nothing_else() {
     cluster.node_ready("server");
     let (mirror, container) = cluster.kubectl(|kubectl| {
         let before = state(kubectl);
-        kubectl.until(SOON, &["-n=kube-system", "logs", POD], |text| text == "one\n");
-        kubectl.until(SOON, &["-n=kube-system", "describe", "pod", POD], |described| {
+        kubectl.until(TIMEOUT, &["-n=kube-system", "logs", POD], |text| text == "one\n");
+        kubectl.until(TIMEOUT, &["-n=kube-system", "describe", "pod", POD], |described| {
             described.contains("Node/server") && described.contains("Started")
         });
         kubectl.ok(&["drain", "server", "--ignore-daemonsets", "--force", "--timeout=30s"]);
         assert_eq!(state(kubectl), before, "a drain leaves it alone");
         kubectl.ok(&["-n=kube-system", "delete", "pod", POD, "--wait=false"]);
-        kubectl.until(SOON, &["-n=kube-system", "get", "pod", POD, "-o=jsonpath={.metadata.uid}"], |uid| {
+        kubectl.until(TIMEOUT, &["-n=kube-system", "get", "pod", POD, "-o=jsonpath={.metadata.uid}"], |uid| {
             !uid.is_empty() && uid != before.0
         });
         let after = state(kubectl);
@@ -64,12 +64,12 @@ fn a_static_pod_follows_its_file_and_nothing_else() {
     cluster.kubectl(|kubectl| {
         assert_eq!(state(kubectl), (mirror, container), "it is taken over");
         std::fs::write(&place, file("two")).expect("change the pod");
-        kubectl.until(SOON, &["-n=kube-system", "logs", POD], |text| text == "two\n");
+        kubectl.until(TIMEOUT, &["-n=kube-system", "logs", POD], |text| text == "two\n");
         std::fs::write(folder.join("words.yaml"), "no pod\n").expect("lay down nonsense");
         let events = ["get", "events", "--field-selector=reason=StaticPodNotMade", "-o=jsonpath={.items[*].message}"];
-        kubectl.until(SOON, &events, |text| text.contains("words.yaml: it is no Pod of v1"));
+        kubectl.until(TIMEOUT, &events, |text| text.contains("words.yaml: it is not a v1 Pod"));
         std::fs::remove_file(&place).expect("take the pod away");
         let left = ["-n=kube-system", "get", "pods", "-o=name"];
-        kubectl.until(SOON, &left, |pods| !pods.contains(POD));
+        kubectl.until(TIMEOUT, &left, |pods| !pods.contains(POD));
     });
 }

@@ -1,4 +1,4 @@
-//! Rules about the text of the sources, each with its reason.
+//! Lint rules for the source files, each with its rationale.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,6 +28,11 @@ fn sources() -> Vec<(PathBuf, String)> {
     found
 }
 
+/// A file's production code, and the inline test modules at its end.
+fn split_off_unit_tests(text: &str) -> (&str, &str) {
+    text.split_at(text.find("tests {\n").unwrap_or(text.len()))
+}
+
 fn report(rule: &str, reason: &str, offenders: &[String]) {
     assert!(offenders.is_empty(), "{rule}: {reason}\n{}", offenders.join("\n"));
 }
@@ -52,7 +57,7 @@ fn nine_files_in_ten_stay_under_five_hundred_lines() {
 }
 
 #[test]
-fn files_are_named_for_what_they_are_about() {
+fn file_names_describe_their_content() {
     let banned = ["utils", "util", "helpers", "helper", "common", "misc", "manager", "mod"];
     let found = offenders(|path, _| {
         let stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
@@ -62,13 +67,13 @@ fn files_are_named_for_what_they_are_about() {
 }
 
 #[test]
-fn every_file_says_its_purpose_first() {
+fn every_file_starts_with_a_module_comment() {
     let found = offenders(|_, text| !text.starts_with("//!") && !text.starts_with("#!["));
     report("a //! comment at the top", "a reader wants purpose and invariants before code", &found);
 }
 
 #[test]
-fn unsafe_stands_only_in_sys_folders() {
+fn unsafe_is_only_in_sys_directories() {
     let word = concat!("un", "safe ");
     let uses = |text: &str| {
         text.lines().map(str::trim_start).any(|line| {
@@ -83,30 +88,41 @@ fn unsafe_stands_only_in_sys_folders() {
     report("unsafe code lives in sys/", "it must be findable and small", &found);
 }
 
-/// Files whose sleep is no guess: the pause of a level-triggered wait, or the span of a measurement.
+/// Files that may sleep, either as a polling interval or as the duration of a measurement.
 const PAUSES: &[&str] = &[
     "runtime/tests/it/limits.rs",
     "runtime/tests/it/support.rs",
-    "src/client/src/testing/tests.rs",
-    "src/node/tests/pods/endings.rs",
-    "src/node/tests/pods/machine.rs",
+    "src/client/src/testing.rs",
+    "src/node/tests/pods/termination.rs",
+    "src/node/tests/pods/test_host.rs",
     "storage/tests/it/speed.rs",
 ];
 
 #[test]
 fn nothing_sleeps_in_tests() {
     let found = offenders(|path, text| {
-        let is_test = path.components().any(|part| part.as_os_str() == "tests") || path.ends_with("tests.rs");
+        let is_test_file = path.components().any(|part| part.as_os_str() == "tests");
+        let text = if is_test_file { text } else { split_off_unit_tests(text).1 };
         let sleeps = text.contains(concat!("thread::", "sleep")) || text.contains(concat!("time::", "sleep("));
-        // On a paused clock a sleep is a statement about timers, and takes no time.
+        // With a paused clock, a sleep only advances timers and takes no real time.
         let paused = text.contains("start_paused");
-        is_test && sleeps && !paused && !PAUSES.iter().any(|allowed| path == Path::new(allowed))
+        sleeps && !paused && !PAUSES.iter().any(|allowed| path == Path::new(allowed))
     });
     report("no sleeps in tests", "wait for a condition with a deadline instead", &found);
 }
 
 #[test]
-fn no_unfinished_marks() {
+fn unit_tests_are_inline() {
+    let found = offenders(|path, _| {
+        let mut below_src = path.iter().skip_while(|part| *part != "src").skip(1).map(|part| part.to_string_lossy());
+        let is_integration_test = path.iter().nth(2).is_some_and(|part| part == "tests");
+        !is_integration_test && below_src.any(|part| part == "tests" || part.ends_with("tests.rs"))
+    });
+    report("one layout for unit tests", "put them in `mod tests` at the end of the file that they test", &found);
+}
+
+#[test]
+fn no_markers_of_unfinished_work() {
     let marks = [concat!("todo", "!("), concat!("unimplemented", "!("), concat!("FIX", "ME"), concat!("XX", "X")];
     let found = offenders(|_, text| marks.iter().any(|mark| text.contains(mark)));
     report("nothing unfinished is committed", "open work belongs in an issue", &found);
@@ -128,7 +144,7 @@ fn shared_mechanisms_have_one_implementation() {
     let files = sources();
     let production_code = files.iter().filter_map(|(path, text)| {
         let is_test = path.iter().any(|part| part.to_string_lossy().contains("test")) || path.starts_with("xtask");
-        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        let (code, _) = split_off_unit_tests(text);
         (!is_test).then_some((path, code))
     });
     let mut found = Vec::new();

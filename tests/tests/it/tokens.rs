@@ -1,5 +1,5 @@
-//! The join tokens are one thing of the cluster: replaced on one server, the old ones let nobody in on any, and no flag,
-//! restart or snapshot brings them back.
+//! Join tokens are cluster-wide. After a rotation on one server, no server accepts the old tokens, and no flag, restart
+//! or snapshot restores them.
 #![expect(clippy::panic, reason = "a test that cannot go on fails")]
 
 use nix::sys::signal::Signal;
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::Command;
 
 const SERVERS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
-/// These scenarios are about who is let in: no pods.
+/// These tests are about joining, so they need no pods.
 const BARE: &[&str] = &["--disable-agent"];
 const OTHER: &str = "another-secret";
 
@@ -37,8 +37,8 @@ fn rotate(server: &Server, arguments: &[&str]) -> String {
     ok(command.args(arguments).arg("--kubeconfig").arg(server.kubeconfig()))
 }
 
-/// What a machine is told that asks `door` to be let in as a server, and is not.
-fn turned_away(asking: &mut Machine, door: &str, token: &str) -> String {
+/// Tries to join as a server through `door`, and returns the error.
+fn rejected_join(asking: &mut Machine, door: &str, token: &str) -> String {
     asking.drop_flags("--server=");
     asking.drop_flags("--token=");
     asking.set_flag(&format!("--server={door}"));
@@ -51,7 +51,7 @@ fn starts(server: &mut Server) {
     server.api_answers();
 }
 
-/// Files below a folder in which `text` stands.
+/// The files under a directory that contain `text`.
 fn files_with(folder: &Path, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).expect("list a folder").flatten() {
@@ -67,8 +67,8 @@ fn files_with(folder: &Path, text: &str) -> Vec<String> {
 }
 
 #[test]
-fn tokens_replaced_on_one_server_let_nobody_in_on_any() {
-    if !need::met("tokens_replaced_on_one_server_let_nobody_in_on_any", SERVERS) {
+fn rotated_tokens_are_rejected_by_every_server() {
+    if !need::met("rotated_tokens_are_rejected_by_every_server", SERVERS) {
         return;
     }
     let _turn = beside_others();
@@ -80,15 +80,15 @@ fn tokens_replaced_on_one_server_let_nobody_in_on_any() {
     cluster.further_server("four", BARE);
     let told = rotate(&cluster.servers[0], &[]);
     let doors: Vec<_> = cluster.all_servers().take(3).map(|server| server.url()).collect();
-    // At once, wherever they are shown.
+    // Every server rejects them immediately.
     let four = cluster.servers.last_mut().expect("it is there");
     for door in &doors {
         for old in [&old_server, &old_node] {
-            let log = turned_away(four, door, old);
-            assert!(log.contains("the token is not this cluster's"), "{door}: {log}");
+            let log = rejected_join(four, door, old);
+            assert!(log.contains("the token is not valid for this cluster"), "{door}: {log}");
         }
     }
-    // Every server's files follow.
+    // Every server updates its token files.
     for server in cluster.all_servers().take(3) {
         until("the tokens are in the files", START, || {
             let (new_server, new_node) = tokens(server);
@@ -100,14 +100,14 @@ fn tokens_replaced_on_one_server_let_nobody_in_on_any() {
     let (new_server, new_node) = tokens(&cluster.server);
     assert!(new_server != old_server && new_node != old_node);
     let four = cluster.servers.last_mut().expect("it is there");
-    let log = turned_away(four, &doors[2], &new_node);
-    assert!(log.contains("lets agents in, not servers"), "known on a server that was not asked: {log}");
+    let log = rejected_join(four, &doors[2], &new_node);
+    assert!(log.contains("this is an agent token"), "known on a server that was not asked: {log}");
     four.drop_flags("--token=");
     four.set_flag(&format!("--token={new_server}"));
     starts(four);
     assert_eq!(tokens(four), (new_server.clone(), new_node));
 
-    // One of them alone, by a given secret; a server that was away comes back with what it was started with.
+    // Rotate only one token, to a given secret. A server that was down restarts with its old flags.
     cluster.servers[1].stop(Signal::SIGTERM);
     rotate(&cluster.server, &["agent", "--new-token", OTHER]);
     let three = &mut cluster.servers[1];
@@ -115,13 +115,13 @@ fn tokens_replaced_on_one_server_let_nobody_in_on_any() {
     let (server, node) = tokens(three);
     assert_eq!((server, secret(&node)), (new_server.clone(), OTHER));
 
-    // Among several a flag must agree.
+    // With several servers, the flag must match the cluster's token.
     cluster.server.stop(Signal::SIGTERM);
     for (flag, wanted) in [
-        (format!("--token={old_server}"), "--token is a token of servers that `rk token rotate` has replaced"),
-        ("--token=guess".to_owned(), "--token differs from the cluster's token of servers"),
-        (format!("--token={}", secret(&new_server)), "--token differs from the cluster's token of agents"),
-        ("--agent-token=guess".to_owned(), "--agent-token differs from the cluster's token of agents"),
+        (format!("--token={old_server}"), "--token is a token for servers that was replaced by `rk token rotate`"),
+        ("--token=guess".to_owned(), "--token differs from the cluster's token for servers"),
+        (format!("--token={}", secret(&new_server)), "--token differs from the cluster's token for agents"),
+        ("--agent-token=guess".to_owned(), "--agent-token differs from the cluster's token for agents"),
     ] {
         cluster.server.set_flag(&flag);
         let log = cluster.server.refused();
@@ -139,8 +139,8 @@ fn tokens_replaced_on_one_server_let_nobody_in_on_any() {
 }
 
 #[test]
-fn on_a_server_that_is_alone_a_flag_changes_the_tokens_but_brings_none_back() {
-    if !need::met("on_a_server_that_is_alone_a_flag_changes_the_tokens_but_brings_none_back", SERVERS) {
+fn flag_changes_tokens_on_single_server_but_restores_no_old_one() {
+    if !need::met("flag_changes_tokens_on_single_server_but_restores_no_old_one", SERVERS) {
         return;
     }
     let _turn = beside_others();
@@ -162,22 +162,22 @@ fn on_a_server_that_is_alone_a_flag_changes_the_tokens_but_brings_none_back() {
     assert_ne!(replaced, "the-first-secret");
     until("it is said in time", START, || {
         let log = server.log();
-        if log.contains("this server will not start again as it was started") { Ok(()) } else { Err(log) }
+        if log.contains("the configured token no longer matches the cluster's") { Ok(()) } else { Err(log) }
     });
     server.stop(Signal::SIGTERM);
     let log = server.refused();
-    assert!(log.contains("has replaced"), "{log}");
+    assert!(log.contains("was replaced"), "{log}");
     server.drop_flags("--token=");
     starts(server);
     assert_eq!(both(server).0, replaced);
 
-    // The store is of no use to whoever would like to be let in.
+    // The store does not hold usable tokens.
     let db = server.data_dir().join("server/db");
     for text in ["the-first-secret", "the-second-secret", &replaced] {
         assert_eq!(files_with(&db, text), Vec::<String>::new(), "{text}");
     }
 
-    // A snapshot of before does not bring back what was replaced since.
+    // Restoring an older snapshot does not bring back rotated tokens.
     server.stop(Signal::SIGTERM);
     ok(&mut server.snapshot(&["restore", &snapshot]));
     starts(server);

@@ -5,7 +5,7 @@ use rk_tests::kubectl::Kubectl;
 use rk_tests::{Cluster, Corner, beside_others, need};
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn pod(name: &str, command: &str, more: &str) -> String {
     format!(
@@ -27,7 +27,7 @@ fn logs_exec_cp_attach_and_port_forward_reach_a_container() {
     corner.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], &pod("tool", "echo first; echo second; exec tail -f /dev/null", ""));
         wait_ready(kubectl, "tool");
-        kubectl.until(SOON, &["logs", "tool"], |text| text == "first\nsecond\n");
+        kubectl.until(TIMEOUT, &["logs", "tool"], |text| text == "first\nsecond\n");
         assert_eq!(kubectl.ok(&["logs", "tool", "--tail=1"]), "second\n");
         let stamped = kubectl.ok(&["logs", "tool", "--timestamps", "--since=1h", "-c", "main"]);
         assert!(stamped.lines().all(|line| line.starts_with("20") && line.contains("Z ")), "{stamped}");
@@ -61,7 +61,7 @@ fn configuration_reaches_the_container() {
             &pod("conf", "echo $PLAIN $MAP $NODE $(cat /conf/k); touch /scratch/x; exec tail -f /dev/null", more),
         );
         wait_ready(kubectl, "conf");
-        kubectl.until(SOON, &["logs", "conf"], |text| text == "a v server v\n");
+        kubectl.until(TIMEOUT, &["logs", "conf"], |text| text == "a v server v\n");
         let account = "/var/run/secrets/kubernetes.io/serviceaccount";
         let token = kubectl.ok(&["exec", "conf", "--", "cat", &format!("{account}/token")]);
         assert_eq!(token.split('.').count(), 3, "a service-account token is a JWT");
@@ -70,26 +70,26 @@ fn configuration_reaches_the_container() {
 }
 
 #[test]
-fn a_failing_container_backs_off_and_shows_its_former_log() {
-    if !need::met("a_failing_container_backs_off_and_shows_its_former_log", need::CLUSTER) {
+fn crashing_container_backs_off_and_shows_previous_log() {
+    if !need::met("crashing_container_backs_off_and_shows_previous_log", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
     let corner = Corner::with_node("failing");
     corner.kubectl(|kubectl| {
         kubectl.ok_with(&["apply", "-f", "-"], &pod("crash", "echo about to fail; exit 7", ""));
-        kubectl.until(SOON, &["get", "pod", "crash", "--no-headers"], |text| text.contains("CrashLoopBackOff"));
+        kubectl.until(TIMEOUT, &["get", "pod", "crash", "--no-headers"], |text| text.contains("CrashLoopBackOff"));
         assert_eq!(kubectl.ok(&["logs", "crash", "--previous"]), "about to fail\n");
         let code = "jsonpath={.status.containerStatuses[0].lastState.terminated.exitCode}";
         assert_eq!(kubectl.ok(&["get", "pod", "crash", "-o", code]), "7");
         kubectl.ok_with(&["apply", "-f", "-"], &pod("absent", "true", "").replace("busybox:test", "nothing:test"));
-        kubectl.until(SOON, &["get", "pod", "absent", "--no-headers"], |text| text.contains("ErrImageNeverPull"));
+        kubectl.until(TIMEOUT, &["get", "pod", "absent", "--no-headers"], |text| text.contains("ErrImageNeverPull"));
     });
 }
 
 #[test]
-fn services_and_names_lead_to_pods() {
-    if !need::met("services_and_names_lead_to_pods", need::CLUSTER) {
+fn services_and_dns_names_reach_pods() {
+    if !need::met("services_and_dns_names_reach_pods", need::CLUSTER) {
         return;
     }
     let _turn = beside_others();
@@ -104,7 +104,7 @@ fn services_and_names_lead_to_pods() {
         wait_ready(kubectl, "client");
         let address = kubectl.ok(&["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}"]);
         for name in ["web", "web.names.svc.cluster.local"] {
-            let found = kubectl.until(SOON, &["exec", "client", "--", "sh", "-c", &format!("nslookup {name}; true")], |text| {
+            let found = kubectl.until(TIMEOUT, &["exec", "client", "--", "sh", "-c", &format!("nslookup {name}; true")], |text| {
                 text.contains(&address)
             });
             assert!(found.contains("10.43.0.10"), "the cluster's DNS answers: {found}");
@@ -112,8 +112,8 @@ fn services_and_names_lead_to_pods() {
         let wishes = "--from-literal=lan.override=rewrite name shop.example web.names.svc.cluster.local";
         kubectl.ok(&["create", "configmap", "coredns-custom", "-n=kube-system", wishes]);
         let renamed = ["exec", "client", "--", "sh", "-c", "nslookup shop.example; true"];
-        kubectl.until(SOON, &renamed, |text| text.contains(&address));
-        kubectl.until(SOON, &["exec", "client", "--", "sh", "-c", &fetch(&address, "80")], |page| page == "web\n");
+        kubectl.until(TIMEOUT, &renamed, |text| text.contains(&address));
+        kubectl.until(TIMEOUT, &["exec", "client", "--", "sh", "-c", &fetch(&address, "80")], |page| page == "web\n");
         let port = kubectl.ok(&["get", "service", "web", "-o", "jsonpath={.spec.ports[0].nodePort}"]);
         let mut outside = corner.cluster.server.host.command("/bin/busybox");
         outside.args(["sh", "-c", &fetch(&corner.cluster.server.host.address, &port)]);

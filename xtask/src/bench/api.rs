@@ -1,6 +1,6 @@
-//! A small API client: one keep-alive HTTP/1.1 connection over mutual TLS, one request in flight.
+//! A minimal API client: one keep-alive HTTP/1.1 connection over mutual TLS, with one request in flight.
 //!
-//! Deliberately less than `kube::Client`: the client shares the machine with the server it measures.
+//! It is deliberately lighter than `kube::Client`, because it shares the machine with the server that it measures.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +15,9 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use serde_json::json;
 
-use super::patience::Patience;
+use super::polling::Poller;
 
-/// Where the server is, and who we are to it.
+/// The server's URL and the client's credentials.
 #[derive(Clone)]
 pub(crate) struct Target {
     server: String,
@@ -36,7 +36,7 @@ impl Target {
     }
 }
 
-/// The form that most clients ask for.
+/// The media type that most clients accept.
 pub(crate) const JSON: &str = "application/json";
 
 pub(crate) fn namespace(name: &str) -> serde_json::Value {
@@ -47,7 +47,7 @@ pub(crate) fn namespace(name: &str) -> serde_json::Value {
 pub(crate) struct Connection {
     sender: SendRequest<Full<Bytes>>,
     host: HeaderValue,
-    /// The form that answers are asked for in.
+    /// The `Accept` header.
     pub(crate) accept: &'static str,
 }
 
@@ -56,12 +56,12 @@ impl Connection {
         let Target { server, dialer } = target;
         let stream = dialer.dial(server).await.with_context(|| format!("connect to {server}"))?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-        // Its error reaches whoever waits for an answer.
+        // A connection error also fails the pending request.
         tokio::spawn(async move { connection.await.unwrap_or_default() });
         Ok(Self { sender, host: HeaderValue::try_from(server.trim_start_matches("https://"))?, accept: JSON })
     }
 
-    /// Sends a request and reads the whole answer.
+    /// Sends a request and reads the whole response.
     pub(crate) async fn send(
         &mut self,
         method: Method,
@@ -73,7 +73,7 @@ impl Connection {
         Ok((status, response.into_body().collect().await?.to_bytes()))
     }
 
-    /// Sends a request and returns as soon as the answer begins: for watches.
+    /// Sends a request and returns when the response headers arrive, for watches.
     pub(crate) async fn start(
         &mut self,
         method: Method,
@@ -88,8 +88,8 @@ impl Connection {
         Ok(self.sender.send_request(request).await?)
     }
 
-    /// A request that must succeed; returns the answer's body.
-    pub(crate) async fn must(&mut self, method: Method, path: &str, body: Option<Bytes>) -> anyhow::Result<Bytes> {
+    /// Sends a request that must succeed, and returns the response body.
+    pub(crate) async fn send_ok(&mut self, method: Method, path: &str, body: Option<Bytes>) -> anyhow::Result<Bytes> {
         let (status, answer) = self.send(method.clone(), path, body).await?;
         let text = String::from_utf8_lossy(&answer);
         ensure!(status.is_success(), "{method} {path}: {status}: {text}");
@@ -98,14 +98,14 @@ impl Connection {
 
     /// Creates an object that must not be there yet.
     pub(crate) async fn create(&mut self, collection: &str, object: &serde_json::Value) -> anyhow::Result<()> {
-        self.must(Method::POST, collection, Some(object.to_string().into())).await.map(drop)
+        self.send_ok(Method::POST, collection, Some(object.to_string().into())).await.map(drop)
     }
 
     /// Creates a namespace and waits for its default service account, which pods need.
     pub(crate) async fn make_namespace(&mut self, name: &str) -> anyhow::Result<()> {
         self.create("/api/v1/namespaces", &namespace(name)).await?;
         let path = format!("/api/v1/namespaces/{name}/serviceaccounts/default");
-        let patience = Patience::new("a namespace's default service account", Duration::from_secs(10));
+        let patience = Poller::new("a namespace's default service account", Duration::from_secs(10));
         while !self.send(Method::GET, &path, None).await?.0.is_success() {
             patience.pause().await?;
         }

@@ -19,7 +19,7 @@ pub(super) struct Executable {
     pub(super) is_static: bool,
 }
 
-/// A line of cargo's JSON messages; all but artifacts of executables lack what is asked for here.
+/// A line of cargo's JSON output. Only executable artifacts have these fields.
 #[derive(Deserialize)]
 struct Message {
     executable: Option<PathBuf>,
@@ -43,7 +43,7 @@ fn build() -> anyhow::Result<PathBuf> {
     super::progress("cargo build --profile dist -p rk");
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(["build", "--profile", "dist", "-p", "rk", "--message-format=json-render-diagnostics"]);
-    // Of xtask's own build; with it half of the crates would be built again.
+    // This variable is from xtask's own build, and would cause half of the crates to be rebuilt.
     command.env_remove("CARGO_MANIFEST_DIR");
     let output = command.stderr(Stdio::inherit()).output().context("run cargo")?;
     ensure!(output.status.success(), "cargo build: {}", output.status);

@@ -1,5 +1,5 @@
-//! What it costs a node with pods to remember what they used: the same server with and without `--history`, in turns. Nothing else of
-//! its figures is looked at while nobody asks.
+//! Measures the overhead of pod usage history by running the same server alternately with and without `--history`.
+//! Without it, an idle node collects no metrics.
 
 use std::fs;
 use std::path::Path;
@@ -15,24 +15,24 @@ use super::subject::Subject;
 
 const PODS: usize = 50;
 const TURNS: usize = 3;
-/// With it, and without.
-const WAYS: [&str; 2] = ["--history=true", "--history=false"];
-/// After the start, whose own work is not to count.
-const CALM: Duration = Duration::from_secs(20);
+/// The flags with history enabled and disabled.
+const VARIANTS: [&str; 2] = ["--history=true", "--history=false"];
+/// Settling time after startup.
+const STARTUP_SETTLE_TIME: Duration = Duration::from_secs(20);
 
 pub(super) fn run(rk: &Path, dir: &Path, seconds: u64, report: &mut Report) -> anyhow::Result<()> {
-    super::progress("the price of history");
-    // A node looks once a minute: each window has as many looks.
+    super::progress("usage history overhead");
+    // A node samples once a minute, so each window has the same number of samples.
     let window = Duration::from_secs(seconds.max(1).next_multiple_of(60));
     let mut subject = start::ready(rk, dir)?;
     subject.inside(pods::one_by_one(&subject, PODS))?;
     let mut seen = [Vec::new(), Vec::new()];
     for _ in 0..TURNS {
-        for (way, seen) in WAYS.into_iter().zip(&mut seen) {
+        for (way, seen) in VARIANTS.into_iter().zip(&mut seen) {
             subject.stop()?;
             subject.flags = vec![way];
             start::measure(&mut subject)?;
-            seen.push(idle::after(&subject, CALM, window)?);
+            seen.push(idle::after(&subject, STARTUP_SETTLE_TIME, window)?);
         }
     }
     subject.stop()?;
@@ -44,7 +44,12 @@ pub(super) fn run(rk: &Path, dir: &Path, seconds: u64, report: &mut Report) -> a
     report.add("memory with history, PSS", with, "MiB", None);
     report.add("… more than without", with - without, "MiB", None);
     let kilobytes = f64::from(u32::try_from(size(&subject)?)?) / 1e3;
-    report.add(&format!("history's files after {TURNS} times {} s", (CALM + window).as_secs()), kilobytes, "KB", None);
+    report.add(
+        &format!("history's files after {TURNS} times {} s", (STARTUP_SETTLE_TIME + window).as_secs()),
+        kilobytes,
+        "KB",
+        None,
+    );
     Ok(())
 }
 

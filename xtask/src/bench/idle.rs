@@ -1,4 +1,4 @@
-//! A cluster left alone: its memory once settled, then its CPU time and disk writes.
+//! Measures an idle cluster: its memory after settling, then its CPU time and disk writes.
 
 use std::time::{Duration, Instant};
 
@@ -15,12 +15,12 @@ pub(super) struct Idle {
     pub(super) written_bytes_per_second: f64,
 }
 
-/// Settles for `window`, then observes for another.
+/// Waits for `window` to let the cluster settle, then measures for another `window`.
 pub(super) fn measure(subject: &Subject, window: Duration) -> anyhow::Result<Idle> {
     after(subject, window, window)
 }
 
-/// Settles for `calm`, then observes for `window`.
+/// Waits for `calm` to let the cluster settle, then measures for `window`.
 pub(super) fn after(subject: &Subject, calm: Duration, window: Duration) -> anyhow::Result<Idle> {
     let pause = |time| {
         subject.inside(async move {

@@ -1,4 +1,5 @@
-//! rk's proxy for Ingresses, and nginx and HAProxy beside it: the same backend, clients and machine, in turns.
+//! Compares rk's Ingress proxy with nginx and HAProxy, in alternating rounds with the same backend, clients and
+//! machine.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,51 +14,51 @@ use serde_json::json;
 use tokio_rustls::TlsConnector;
 
 use super::api::namespace;
-use super::crew::{Crew, Door, HOST, SIZE};
+use super::http_load::{HOST, LoadRuntime, ProxyEndpoint, SIZE};
 use super::latency::Latencies;
 use super::load::{Clock, Load, Phase};
-use super::patience::Patience;
-use super::proxies::{Peer, Ports, Task};
+use super::polling::Poller;
+use super::proxies::{Peer, Ports, ProxyConfig};
 use super::server::Server;
 use super::subject::Subject;
 
 const CLIENTS: usize = 64;
 const REQUESTS: usize = 30_000;
-/// Of each proxy's turns the one of median speed counts.
+/// Each proxy's round with the median throughput is reported.
 const TURNS: usize = 3;
 const START: Duration = Duration::from_secs(30);
 const NAMESPACE: &str = "ingress";
 
 pub(super) struct Measured {
     pub(super) phases: Vec<Phase>,
-    /// What the processes of each proxy have after their turns, in KiB; those of rk are a whole cluster.
+    /// Each proxy's memory after its rounds, in KiB. For rk this includes the whole cluster.
     pub(super) memory: Vec<(&'static str, u64)>,
-    /// What rk's had before.
+    /// rk's memory before the load.
     pub(super) before_kib: u64,
 }
 
 /// How proxies are reached.
-struct Way {
-    crew: Crew,
+struct ProxyClient {
+    crew: LoadRuntime,
     address: IpAddr,
     tls: TlsConnector,
 }
 
 struct Proxy {
     server: Server,
-    /// What a phase there is called, and where it is asked.
-    doors: [(&'static str, Door); 2],
+    /// The name and endpoint of each phase.
+    endpoints: [(&'static str, ProxyEndpoint); 2],
 }
 
 pub(super) async fn run(subject: &Subject) -> anyhow::Result<Measured> {
-    let load = Load::of(subject)?;
-    load.server.settle().await?;
+    let load = Load::for_subject(subject)?;
+    load.server.wait_until_idle().await?;
     let before_kib = load.server.memory_kib()?;
     let folder = subject.folder().join("ingress");
     fs::create_dir(&folder).with_context(|| format!("make {}", folder.display()))?;
     let (trusted, own) = certificate()?;
-    let way = Way {
-        crew: Crew::new().context("start the threads of the load")?,
+    let way = ProxyClient {
+        crew: LoadRuntime::new().context("start the threads of the load")?,
         address: subject.host().address.parse()?,
         tls: TlsConnector::from(Arc::new(client::tls::trusting(trusted.as_bytes(), None)?)),
     };
@@ -65,20 +66,20 @@ pub(super) async fn run(subject: &Subject) -> anyhow::Result<Measured> {
     publish(&load, backend, &own).await?;
     let file = folder.join("own.pem");
     fs::write(&file, own.cert_pem + &own.key_pem).context("write the certificate")?;
-    let task = Task { host: subject.host(), folder: &folder, certificate: &file, backend };
+    let task = ProxyConfig { host: subject.host(), folder: &folder, certificate: &file, backend };
     let peers = [Peer::nginx(&task)?, Peer::haproxy(&task)?];
-    let doors = way.open(Ports { plain: 80, tls: 443 }).await.context("rk's proxy")?;
-    let mut proxies = vec![Proxy { server: load.server, doors }];
+    let endpoints = way.open(Ports { plain: 80, tls: 443 }).await.context("rk's proxy")?;
+    let mut proxies = vec![Proxy { server: load.server, endpoints }];
     for peer in peers.iter().flatten() {
-        let doors = way.open(peer.ports).await.with_context(|| peer.log())?;
-        proxies.push(Proxy { server: peer.server(), doors });
+        let endpoints = way.open(peer.ports).await.with_context(|| peer.log())?;
+        proxies.push(Proxy { server: peer.server(), endpoints });
     }
     let phases = in_turns(&way.crew, &proxies).await?;
     let memory = proxies.iter().map(|proxy| anyhow::Ok((proxy.server.name, proxy.server.memory_kib()?)));
     Ok(Measured { phases, memory: memory.collect::<anyhow::Result<_>>()?, before_kib })
 }
 
-/// Whom clients trust, and what the proxies show them.
+/// Creates the CA that clients trust, and the proxies' certificate.
 fn certificate() -> anyhow::Result<(String, KeyCert)> {
     let now = Timestamp::now();
     let ca = Ca::from_pem(&Ca::generate("bench", now)?)?;
@@ -87,7 +88,7 @@ fn certificate() -> anyhow::Result<(String, KeyCert)> {
     Ok((ca.cert_pem().to_owned(), ca.issue(&own, now)?))
 }
 
-/// An Ingress for a Service whose endpoint is written by hand, since the backend is no pod.
+/// Creates an Ingress and a Service with a manual endpoint, because the backend is not a pod.
 async fn publish(load: &Load, backend: SocketAddr, own: &KeyCert) -> anyhow::Result<()> {
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "web"}, "type": "kubernetes.io/tls",
@@ -121,14 +122,14 @@ async fn publish(load: &Load, backend: SocketAddr, own: &KeyCert) -> anyhow::Res
     connection.create(&format!("/apis/networking.k8s.io/v1/namespaces/{NAMESPACE}/ingresses"), &ingress).await
 }
 
-impl Way {
-    /// A proxy's two ports, once both have passed an answer on.
-    async fn open(&self, ports: Ports) -> anyhow::Result<[(&'static str, Door); 2]> {
-        let plain = Door { address: SocketAddr::new(self.address, ports.plain), tls: None };
-        let tls = Door { address: SocketAddr::new(self.address, ports.tls), tls: Some(self.tls.clone()) };
+impl ProxyClient {
+    /// Returns a proxy's two endpoints once both serve requests.
+    async fn open(&self, ports: Ports) -> anyhow::Result<[(&'static str, ProxyEndpoint); 2]> {
+        let plain = ProxyEndpoint { address: SocketAddr::new(self.address, ports.plain), tls: None };
+        let tls = ProxyEndpoint { address: SocketAddr::new(self.address, ports.tls), tls: Some(self.tls.clone()) };
         for door in [&plain, &tls] {
-            let patience = Patience::new("a proxy's first answer", START);
-            while let Err(error) = self.crew.visitors(door, 1).await {
+            let patience = Poller::new("a proxy's first answer", START);
+            while let Err(error) = self.crew.connect_clients(door, 1).await {
                 patience.pause().await.with_context(|| format!("{error:#}"))?;
             }
         }
@@ -136,11 +137,11 @@ impl Way {
     }
 }
 
-async fn in_turns(crew: &Crew, proxies: &[Proxy]) -> anyhow::Result<Vec<Phase>> {
+async fn in_turns(crew: &LoadRuntime, proxies: &[Proxy]) -> anyhow::Result<Vec<Phase>> {
     let mut turns: BTreeMap<_, Vec<Phase>> = BTreeMap::new();
     for _ in 0..TURNS {
         for (number, proxy) in proxies.iter().enumerate() {
-            for (what, door) in &proxy.doors {
+            for (what, door) in &proxy.endpoints {
                 let phase = proxy.phase(crew, what, door).await?;
                 turns.entry((*what, number)).or_default().push(phase);
             }
@@ -156,9 +157,9 @@ fn median(mut phases: Vec<Phase>) -> Option<Phase> {
 }
 
 impl Proxy {
-    async fn phase(&self, crew: &Crew, what: &str, door: &Door) -> anyhow::Result<Phase> {
-        let visitors = crew.visitors(door, CLIENTS).await?;
-        self.server.settle().await?;
+    async fn phase(&self, crew: &LoadRuntime, what: &str, door: &ProxyEndpoint) -> anyhow::Result<Phase> {
+        let visitors = crew.connect_clients(door, CLIENTS).await?;
+        self.server.wait_until_idle().await?;
         let clock = Clock::start(&self.server)?;
         let latencies = crew.ask(visitors, REQUESTS).await.with_context(|| format!("{}: {what}", self.server.name))?;
         let latencies: Latencies = latencies.into_iter().collect();

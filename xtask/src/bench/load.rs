@@ -1,4 +1,4 @@
-//! API load: create, get and list at several numbers of clients, of rk and of its peer in turns.
+//! API load: create, get and list at several concurrency levels, alternating between rk and its peer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,22 +14,22 @@ use serde_json::json;
 
 use super::api::{Connection, JSON, Target, namespace};
 use super::latency::Latencies;
-use super::patience::Patience;
+use super::polling::Poller;
 use super::server::{RK, Server};
 use super::subject::Subject;
 
-/// Lists are of megabytes; fewer make a figure.
+/// List responses are megabytes, so fewer requests are enough.
 const LISTS_PER_CLIENT: usize = 5;
 const LEAST_LISTS: usize = 20;
 const PAYLOAD: usize = 1024;
 pub(super) const NAMESPACES: &str = "/api/v1/namespaces";
 const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
-/// What all objects of a load are selected by.
+/// The label selector for all objects of a load.
 const SELECTOR: &str = "labelSelector=app%3Dload";
-/// For the removal of thousands of objects.
+/// The timeout for deleting thousands of objects.
 const REMOVAL: Duration = Duration::from_secs(300);
 
-/// One kind of request, sent by so many clients.
+/// The results for one kind of request at one concurrency level.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Phase {
     pub(super) server: &'static str,
@@ -40,11 +40,11 @@ pub(super) struct Phase {
     pub(super) p50_ms: f64,
     pub(super) p99_ms: f64,
     pub(super) server_cpu_seconds: f64,
-    /// Size of the last answer's body, where known.
+    /// The size of the last response body, if known.
     pub(super) answer_bytes: Option<usize>,
 }
 
-/// When a phase began, and what the server had used by then.
+/// A phase's start time and the server's CPU time at that point.
 pub(super) struct Clock {
     started: Instant,
     cpu_seconds: f64,
@@ -55,7 +55,7 @@ impl Clock {
         Ok(Self { cpu_seconds: server.cpu_seconds()?, started: Instant::now() })
     }
 
-    /// The phase that has ended now.
+    /// Stops the clock and returns the phase's results.
     pub(super) fn stop(
         &self,
         server: &Server,
@@ -78,7 +78,7 @@ impl Clock {
     }
 }
 
-/// What to send; prepared before the clock starts.
+/// A request that is built before the clock starts.
 pub(super) struct Prepared {
     method: Method,
     path: String,
@@ -86,7 +86,7 @@ pub(super) struct Prepared {
     accept: &'static str,
 }
 
-/// Loads all `servers`, in turns.
+/// Runs the load against all `servers` alternately.
 pub(super) async fn run(servers: &[Load], objects: usize, clients: &[usize]) -> anyhow::Result<Vec<Phase>> {
     let mut phases = Vec::new();
     for &clients in clients {
@@ -116,7 +116,7 @@ impl Load {
         Self { target, server }
     }
 
-    pub(super) fn of(subject: &Subject) -> anyhow::Result<Self> {
+    pub(super) fn for_subject(subject: &Subject) -> anyhow::Result<Self> {
         let target = Target::parse(&std::fs::read_to_string(subject.kubeconfig_path())?)?;
         Ok(Self::new(target, Server::new(RK, vec![subject.pid()?])))
     }
@@ -137,21 +137,21 @@ impl Load {
         Ok(())
     }
 
-    /// Removes the load's objects and waits until they are gone: the next phase is not to run beside that.
+    /// Deletes the load's objects and waits until they are gone, so that they do not affect the next phase.
     async fn clear(&self, collection: &str) -> anyhow::Result<()> {
         let mut connection = self.connect().await?;
         let options = Bytes::from_static(br#"{"gracePeriodSeconds":0}"#);
-        connection.must(Method::DELETE, &format!("{collection}?{SELECTOR}"), Some(options)).await?;
+        connection.send_ok(Method::DELETE, &format!("{collection}?{SELECTOR}"), Some(options)).await?;
         self.until_gone(collection).await
     }
 
     /// Waits until none of the load's objects is left in a collection.
     pub(super) async fn until_gone(&self, collection: &str) -> anyhow::Result<()> {
         let mut connection = self.connect().await?;
-        let patience = Patience::new("the removal of a load's objects", REMOVAL);
+        let patience = Poller::new("the removal of a load's objects", REMOVAL);
         let first = format!("{collection}?{SELECTOR}&limit=1");
         loop {
-            let list: List = serde_json::from_slice(&connection.must(Method::GET, &first, None).await?)?;
+            let list: List = serde_json::from_slice(&connection.send_ok(Method::GET, &first, None).await?)?;
             if list.items.is_none_or(|items| items.is_empty()) {
                 return Ok(());
             }
@@ -172,7 +172,7 @@ impl Load {
         Ok(vec![created, got])
     }
 
-    /// Pods that no scheduler takes, and lists of all of them.
+    /// Creates pods that no scheduler handles, and lists them.
     async fn pods(&self, objects: usize, clients: &[usize]) -> anyhow::Result<Vec<Phase>> {
         self.make_namespace("load-pods").await?;
         let base = "/api/v1/namespaces/load-pods/pods";
@@ -189,15 +189,15 @@ impl Load {
         Ok(phases)
     }
 
-    /// Sends all requests by so many clients, once the server has come to rest.
+    /// Waits until the server is idle, then sends all requests from `clients` clients.
     pub(super) async fn phase(&self, what: &str, clients: usize, requests: Vec<Prepared>) -> anyhow::Result<Phase> {
         let mut connections = Vec::new();
         for _ in 0..clients {
             let mut connection = self.connect().await?;
-            connection.must(Method::GET, "/version", None).await?;
+            connection.send_ok(Method::GET, "/version", None).await?;
             connections.push(connection);
         }
-        self.server.settle().await?;
+        self.server.wait_until_idle().await?;
         let (next, clock) = (AtomicUsize::new(0), Clock::start(&self.server)?);
         let work = connections.into_iter().map(|connection| send_all(connection, &requests, &next));
         let done = try_join_all(work).await.with_context(|| format!("{}: {what}", self.server.name))?;
@@ -207,7 +207,7 @@ impl Load {
     }
 }
 
-/// One client: takes requests until none is left. Latencies, and the size of the last answer.
+/// Runs one client until no request is left. Returns the latencies and the size of the last response.
 async fn send_all(
     mut connection: Connection,
     requests: &[Prepared],

@@ -1,4 +1,4 @@
-//! The machine a measurement was made on: without it, figures mean nothing.
+//! Describes the machine on which the benchmark runs.
 
 use std::fs;
 use std::io::{Seek as _, SeekFrom, Write as _};
@@ -20,7 +20,7 @@ pub(super) struct Machine {
     pub(super) memory_mib: u64,
     pub(super) kernel: String,
     pub(super) fdatasync_p50_ms: f64,
-    /// One-minute load average when the bench began: a busy machine is no measuring instrument.
+    /// The one-minute load average at the start. Results from a busy machine are unreliable.
     pub(super) load: String,
 }
 

@@ -1,4 +1,5 @@
-//! Pods of one sleeping container whose image is present: create → Running, seen by a watch, which others use for other phases.
+//! Measures the time from create to Running for pods with one sleeping container and a cached image. Other benchmarks
+//! reuse its watch.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,28 +25,28 @@ const LIMIT: Duration = Duration::from_secs(300);
 
 /// What the watch has shown so far.
 #[derive(Default)]
-struct Seen {
-    /// Since when objects have been in the phase that is waited for.
-    there: HashMap<String, Instant>,
-    /// How those that exist and are in another one are doing.
+struct WatchState {
+    /// When each object reached the expected phase.
+    reached: HashMap<String, Instant>,
+    /// The status of the objects that are in another phase.
     others: HashMap<String, String>,
     living: HashSet<String>,
     /// Why the watch ended.
     ended: Option<String>,
 }
 
-impl Seen {
-    /// For whoever waited in vain.
+impl WatchState {
+    /// Describes the state for a timeout error.
     fn describe(&self) -> String {
         let others: Vec<_> = self.others.iter().map(|(name, state)| format!("\n  {name}: {state}")).collect();
-        let (there, living) = (self.there.len(), self.living.len());
-        format!("after {LIMIT:?} {there} have got there, {living} exist{}", others.concat())
+        let (there, living) = (self.reached.len(), self.living.len());
+        format!("after {LIMIT:?}, {there} of {living} objects have reached the phase{}", others.concat())
     }
 }
 
-struct Board {
+struct SharedWatchState {
     phase: &'static str,
-    seen: Mutex<Seen>,
+    seen: Mutex<WatchState>,
     changed: Notify,
 }
 
@@ -88,7 +89,7 @@ struct Condition {
 }
 
 impl Status {
-    /// How a pod that does not run is doing: full nodes, taints and rejections are told here.
+    /// Describes why a pod is not running, such as a full node, a taint or a rejection.
     fn describe(&self) -> String {
         let conditions = self.conditions.iter().map(|condition| condition.message.as_str());
         let words = [self.phase.as_str(), &self.reason, &self.message].into_iter().chain(conditions);
@@ -100,17 +101,17 @@ impl Status {
 pub(super) struct Bench {
     pub(super) connection: Connection,
     pub(super) kubeconfig: Target,
-    board: Arc<Board>,
+    board: Arc<SharedWatchState>,
 }
 
-/// Creates pods one after another, each once the one before is Running; they go on running.
+/// Creates pods one after another, each after the previous one is Running, and leaves them running.
 pub(super) async fn one_by_one(subject: &Subject, count: usize) -> anyhow::Result<Latencies> {
     let mut bench = Bench::open(subject).await?;
     let mut latencies = Latencies::default();
     for number in 0..count {
         let name = format!("serial-{number:03}");
         let created = Instant::now();
-        bench.connection.must(Method::POST, PODS, Some(pod(&name))).await?;
+        bench.connection.send_ok(Method::POST, PODS, Some(pod(&name))).await?;
         latencies.add(bench.last_of(&[name]).await?.duration_since(created));
     }
     Ok(latencies)
@@ -127,7 +128,7 @@ pub(super) async fn all_at_once(subject: &Subject, count: usize) -> anyhow::Resu
     let started = Instant::now();
     let creations = names.chunks(count.div_ceil(CREATORS)).zip(connections).map(|(names, mut connection)| async move {
         for name in names {
-            connection.must(Method::POST, PODS, Some(pod(name))).await?;
+            connection.send_ok(Method::POST, PODS, Some(pod(name))).await?;
         }
         anyhow::Ok(())
     });
@@ -138,7 +139,7 @@ pub(super) async fn all_at_once(subject: &Subject, count: usize) -> anyhow::Resu
 /// Deletes all pods and waits until they are gone.
 pub(super) async fn remove_all(subject: &Subject) -> anyhow::Result<()> {
     let mut bench = Bench::open(subject).await?;
-    bench.connection.must(Method::DELETE, PODS, Some(r#"{"gracePeriodSeconds":0}"#.into())).await?;
+    bench.connection.send_ok(Method::DELETE, PODS, Some(r#"{"gracePeriodSeconds":0}"#.into())).await?;
     bench.none_left().await
 }
 
@@ -153,8 +154,8 @@ impl Bench {
         if connection.send(Method::GET, "/api/v1/namespaces/bench", None).await?.0 == http::StatusCode::NOT_FOUND {
             connection.make_namespace("bench").await?;
         }
-        let list: List = serde_json::from_slice(&connection.must(Method::GET, collection, None).await?)?;
-        let board = Arc::new(Board::new(phase));
+        let list: List = serde_json::from_slice(&connection.send_ok(Method::GET, collection, None).await?)?;
+        let board = Arc::new(SharedWatchState::new(phase));
         board.edit(|seen| seen.living = list.items.into_iter().map(|pod| pod.metadata.name).collect());
         let path =
             format!("{collection}?watch=1&timeoutSeconds=3600&resourceVersion={}", list.metadata.resource_version);
@@ -172,12 +173,12 @@ impl Bench {
         Ok(Self { connection, kubeconfig, board })
     }
 
-    /// Waits until all of them have been in the phase, and returns when the last one got there.
+    /// Waits until all named objects have reached the phase, and returns when the last one did.
     pub(super) async fn last_of(&self, names: &[String]) -> anyhow::Result<Instant> {
-        let all = |seen: &Seen| {
-            // Events come by the thousand: names are looked up when there can be enough of them.
-            let enough = seen.there.len() >= names.len();
-            enough.then(|| names.iter().map(|name| seen.there.get(name).copied()).collect::<Option<Vec<_>>>())?
+        let all = |seen: &WatchState| {
+            // There are thousands of events, so look up names only once the count is high enough.
+            let enough = seen.reached.len() >= names.len();
+            enough.then(|| names.iter().map(|name| seen.reached.get(name).copied()).collect::<Option<Vec<_>>>())?
         };
         let reached = self.until(all).await.with_context(|| format!("not all are {}", self.board.phase))?;
         reached.into_iter().max().context("there are none")
@@ -188,12 +189,12 @@ impl Bench {
         self.until(|seen| seen.living.is_empty().then_some(())).await.context("not all are gone")
     }
 
-    /// Waits until the watch has shown what `wanted` looks for.
-    async fn until<T>(&self, wanted: impl Fn(&Seen) -> Option<T>) -> anyhow::Result<T> {
+    /// Waits until `wanted` returns a value for the watched state.
+    async fn until<T>(&self, wanted: impl Fn(&WatchState) -> Option<T>) -> anyhow::Result<T> {
         let shown = async {
             loop {
                 let changed = self.board.changed.notified();
-                let seen = self.board.look(|seen| wanted(seen).ok_or_else(|| seen.ended.clone()));
+                let seen = self.board.inspect(|seen| wanted(seen).ok_or_else(|| seen.ended.clone()));
                 match seen {
                     Ok(found) => return Ok(found),
                     Err(Some(reason)) => bail!("the watch ended: {reason}"),
@@ -201,7 +202,7 @@ impl Bench {
                 }
             }
         };
-        let timed_out = || self.board.look(Seen::describe);
+        let timed_out = || self.board.inspect(WatchState::describe);
         tokio::time::timeout(LIMIT, shown).await.with_context(timed_out)?
     }
 }
@@ -218,23 +219,23 @@ struct ListMetadata {
     resource_version: String,
 }
 
-impl Board {
+impl SharedWatchState {
     fn new(phase: &'static str) -> Self {
         Self { phase, seen: Mutex::default(), changed: Notify::new() }
     }
 
-    /// Reads without waking anybody: who waits would wake itself for ever.
-    fn look<T>(&self, read: impl FnOnce(&Seen) -> T) -> T {
+    /// Reads without notifying; otherwise a waiter would wake itself forever.
+    fn inspect<T>(&self, read: impl FnOnce(&WatchState) -> T) -> T {
         read(&self.seen.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn edit<T>(&self, change: impl FnOnce(&mut Seen) -> T) -> T {
+    fn edit<T>(&self, change: impl FnOnce(&mut WatchState) -> T) -> T {
         let result = change(&mut self.seen.lock().unwrap_or_else(PoisonError::into_inner));
         self.changed.notify_waiters();
         result
     }
 
-    fn note(&self, line: &[u8], at: Instant) -> anyhow::Result<()> {
+    fn record_event(&self, line: &[u8], at: Instant) -> anyhow::Result<()> {
         let Event { kind, object } = serde_json::from_slice(line).context("read a watch event")?;
         if kind == "ERROR" {
             bail!("{}", String::from_utf8_lossy(line));
@@ -243,7 +244,7 @@ impl Board {
             let name = object.metadata.name;
             let is_there = object.status.phase == self.phase;
             if is_there {
-                seen.there.entry(name.clone()).or_insert(at);
+                seen.reached.entry(name.clone()).or_insert(at);
             }
             if is_there || kind == "DELETED" {
                 seen.others.remove(&name);
@@ -259,15 +260,15 @@ impl Board {
     }
 }
 
-/// Notes every event on the board until the watch ends. Events are stamped as their last byte arrives.
-async fn follow(mut body: Incoming, board: &Board) -> anyhow::Result<()> {
+/// Records every event until the watch ends. An event is timestamped when its last byte arrives.
+async fn follow(mut body: Incoming, board: &SharedWatchState) -> anyhow::Result<()> {
     let mut pending = Vec::new();
     while let Some(frame) = body.frame().await {
         let (at, frame) = (Instant::now(), frame?);
         let Ok(data) = frame.into_data() else { continue };
         pending.extend_from_slice(&data);
         while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {
-            board.note(&pending[..end], at)?;
+            board.record_event(&pending[..end], at)?;
             pending.drain(..=end);
         }
     }
@@ -296,21 +297,25 @@ mod tests {
 
     #[test]
     fn a_pod_is_running_from_its_first_running_event_on() {
-        let board = Board::new("Running");
+        let board = SharedWatchState::new("Running");
         let (first, later) = (Instant::now(), Instant::now() + Duration::from_secs(1));
         let event = |kind: &str, phase: &str| {
             format!(r#"{{"type":"{kind}","object":{{"metadata":{{"name":"a"}},"status":{{"phase":"{phase}"}}}}}}"#)
         };
-        board.note(event("ADDED", "Pending").as_bytes(), first).unwrap();
-        board.note(event("MODIFIED", "Running").as_bytes(), first).unwrap();
-        board.note(event("MODIFIED", "Running").as_bytes(), later).unwrap();
-        board.edit(|seen| assert_eq!((seen.there["a"], seen.living.len()), (first, 1)));
+        board.record_event(event("ADDED", "Pending").as_bytes(), first).unwrap();
+        board.record_event(event("MODIFIED", "Running").as_bytes(), first).unwrap();
+        board.record_event(event("MODIFIED", "Running").as_bytes(), later).unwrap();
+        board.edit(|seen| assert_eq!((seen.reached["a"], seen.living.len()), (first, 1)));
         let waits = r#"{"type":"ADDED","object":{"metadata":{"name":"b"},"status":{"phase":"Pending","conditions":[{"message":"no room"}]}}}"#;
-        board.note(waits.as_bytes(), later).unwrap();
-        assert!(board.look(Seen::describe).ends_with("1 have got there, 2 exist\n  b: Pending; no room"));
-        board.note(waits.replace("ADDED", "DELETED").as_bytes(), later).unwrap();
-        board.note(event("DELETED", "Running").as_bytes(), later).unwrap();
+        board.record_event(waits.as_bytes(), later).unwrap();
+        assert!(
+            board
+                .inspect(WatchState::describe)
+                .ends_with("1 of 2 objects have reached the phase\n  b: Pending; no room")
+        );
+        board.record_event(waits.replace("ADDED", "DELETED").as_bytes(), later).unwrap();
+        board.record_event(event("DELETED", "Running").as_bytes(), later).unwrap();
         board.edit(|seen| assert!(seen.living.is_empty()));
-        assert!(board.note(event("ERROR", "").as_bytes(), later).is_err());
+        assert!(board.record_event(event("ERROR", "").as_bytes(), later).is_err());
     }
 }

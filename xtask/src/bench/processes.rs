@@ -1,6 +1,6 @@
-//! What the kernel says of rk's processes: memory, CPU time, disk writes.
+//! Reads the memory, CPU time and disk writes of rk's processes from `/proc`.
 //!
-//! rk's processes are the server and the shims, one per pod; what runs in a pod is not rk's.
+//! rk's processes are the server and one shim per pod. Containers are not counted.
 
 use std::fs;
 use std::path::Path;
@@ -88,7 +88,7 @@ fn running() -> Vec<u32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// The shims whose pod folder lies in `state`.
+/// The shims whose pod directory is under `state`.
 pub(crate) fn shims(state: &Path) -> Vec<u32> {
     let state = state.display().to_string();
     let is_shim = |pid: &u32| {
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_family_is_known_by_the_parent_in_its_status() {
+    fn finds_children_by_parent_pid() {
         assert_eq!(parent("7 (a) b) S 42 1 1 0"), Some(42));
         let own = std::process::id();
         assert_eq!(family(own).first(), Some(&own));

@@ -1,4 +1,4 @@
-//! Debian's nginx and HAProxy as reverse proxies of the backend, configured for no more than that.
+//! Runs Debian's nginx and HAProxy as minimal reverse proxies for the backend.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,23 +13,23 @@ use rk_tests::process::Background;
 use super::processes;
 use super::server::Server;
 
-/// What a proxy listens on without and with TLS.
+/// A proxy's HTTP and HTTPS ports.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ports {
     pub(super) plain: u16,
     pub(super) tls: u16,
 }
 
-/// What all proxies are given.
-pub(super) struct Task<'a> {
+/// The settings that all proxies share.
+pub(super) struct ProxyConfig<'a> {
     pub(super) host: &'a Host,
-    /// For their files; it has the certificate with its key.
+    /// The directory for the proxies' files. It contains the certificate and its key.
     pub(super) folder: &'a Path,
     pub(super) certificate: &'a Path,
     pub(super) backend: SocketAddr,
 }
 
-/// A program beside rk's own proxy; it ends with this.
+/// A proxy to compare with rk's. It is stopped on drop.
 pub(super) struct Peer {
     process: Background,
     name: &'static str,
@@ -37,19 +37,19 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    pub(super) fn nginx(task: &Task<'_>) -> anyhow::Result<Option<Self>> {
+    pub(super) fn nginx(task: &ProxyConfig<'_>) -> anyhow::Result<Option<Self>> {
         let ports = Ports { plain: 8080, tls: 8443 };
         Self::start(task, "nginx", ports, &nginx(task, ports), &["-e", "stderr", "-c"])
     }
 
-    pub(super) fn haproxy(task: &Task<'_>) -> anyhow::Result<Option<Self>> {
+    pub(super) fn haproxy(task: &ProxyConfig<'_>) -> anyhow::Result<Option<Self>> {
         let ports = Ports { plain: 8081, tls: 8444 };
         Self::start(task, "haproxy", ports, &haproxy(task, ports), &["-db", "-f"])
     }
 
-    /// Says so when there is no such program.
+    /// Prints a message and returns `None` if the program is not installed.
     fn start(
-        task: &Task<'_>,
+        task: &ProxyConfig<'_>,
         name: &'static str,
         ports: Ports,
         configuration: &str,
@@ -66,7 +66,7 @@ impl Peer {
         Ok(Some(Self { process, name, ports }))
     }
 
-    /// Once it answers: by then all of its processes are there.
+    /// Call this once the proxy responds, when all its processes have started.
     pub(super) fn server(&self) -> Server {
         Server::new(self.name, processes::family(self.process.pid()))
     }
@@ -78,14 +78,14 @@ impl Peer {
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        // Killed, it would leave its children behind.
+        // SIGKILL would leave the proxy's child processes behind.
         if self.process.ended().is_none() {
             self.process.end(Signal::SIGTERM);
         }
     }
 }
 
-fn nginx(task: &Task<'_>, Ports { plain, tls }: Ports) -> String {
+fn nginx(task: &ProxyConfig<'_>, Ports { plain, tls }: Ports) -> String {
     let (address, folder) = (&task.host.address, task.folder.display());
     let (certificate, backend) = (task.certificate.display(), task.backend);
     format!(
@@ -124,7 +124,7 @@ http {{
     )
 }
 
-fn haproxy(task: &Task<'_>, Ports { plain, tls }: Ports) -> String {
+fn haproxy(task: &ProxyConfig<'_>, Ports { plain, tls }: Ports) -> String {
     let (address, certificate, backend) = (&task.host.address, task.certificate.display(), task.backend);
     format!(
         "global

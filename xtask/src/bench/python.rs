@@ -1,4 +1,4 @@
-//! A load client that is a Python script, run on the host of the server: the same client can measure other servers.
+//! Runs a Python load client on the server's host. The same client can measure other servers.
 
 use std::collections::BTreeMap;
 use std::fs;

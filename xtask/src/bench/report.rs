@@ -1,4 +1,4 @@
-//! What was measured, against its budget: as Markdown tables (which a terminal shows well enough) and as JSON.
+//! Reports the results and their budgets as Markdown tables and as JSON.
 
 use std::fmt::Write as _;
 
@@ -18,7 +18,7 @@ struct Row {
     what: String,
     value: f64,
     unit: &'static str,
-    /// The most it should be.
+    /// The maximum acceptable value.
     budget: Option<f64>,
     met: Option<bool>,
 }
@@ -73,7 +73,7 @@ impl Report {
         }
     }
 
-    /// That of a server that has no pods, or of a peer.
+    /// Adds the memory usage of a server without pods, or of a peer.
     pub(super) fn add_size(&mut self, what: &str, kib: u64) {
         self.add(what, mib(kib), "MiB", None);
     }
@@ -122,8 +122,8 @@ impl Report {
         self.write_phases(out)
     }
 
-    /// In the last two columns stands, for a peer, how many times as much rk does in a second, and how many times as much processor
-    /// time the peer takes.
+    /// For a peer, the last two columns give rk's throughput divided by the peer's, and the peer's CPU time divided by
+    /// rk's.
     fn write_phases(&self, out: &mut String) -> std::fmt::Result {
         if self.api.is_empty() {
             return Ok(());
@@ -143,7 +143,7 @@ impl Report {
         Ok(())
     }
 
-    /// What a peer's phase is to the same one of rk's.
+    /// Compares a peer's phase with rk's.
     fn beside_rk(&self, phase: &Phase) -> Option<[String; 2]> {
         let is_same = |own: &&Phase| own.server == RK && own.what == phase.what && own.clients == phase.clients;
         let own = self.api.iter().find(is_same).filter(|_| phase.server != RK)?;
@@ -156,7 +156,7 @@ pub(super) fn mib(kib: u64) -> f64 {
     f64::from(u32::try_from(kib).unwrap_or(u32::MAX)) / MIB
 }
 
-/// Three figures or so are all a measurement is good for.
+/// Formats a value with about three significant digits.
 fn figure(value: f64) -> String {
     match value.abs() {
         size if size >= 100.0 => format!("{value:.0}"),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_over_its_budget_is_missed_in_table_and_json() {
+    fn result_over_budget_is_missed_in_table_and_json() {
         let mut report = report();
         let start = |node_ready_ms| Start { api_ready_ms: 100.0, node_ready_ms };
         report.add_starts(&[start(9000.0), start(900.0), start(1200.0)]);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_stands_beside_rk_in_the_same_phase() {
+    fn peer_is_compared_with_rk_in_the_same_phase() {
         let phase = |server, clients, per_second, server_cpu_seconds| Phase {
             server,
             what: "get".into(),

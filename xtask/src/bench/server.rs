@@ -1,4 +1,4 @@
-//! A server that is loaded: rk, or a peer beside it, known by its processes.
+//! The processes of a server under load: rk or a peer.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use super::processes;
 
 /// What rk is called in the report.
 pub(crate) const RK: &str = "rk";
-/// How long a server is watched at a time, and the processor time that one at rest takes in it at most: 5 % of a core.
+/// The sampling window, and the CPU time per window (5 % of a core) up to which a server counts as idle.
 const WINDOW: Duration = Duration::from_millis(500);
-const AT_REST: f64 = 0.025;
-/// One that never rests is loaded all the same.
+const IDLE_CPU_SECONDS: f64 = 0.025;
+/// After this many windows the benchmark continues even if the server is not idle.
 const WINDOWS: usize = 60;
 
 #[derive(Debug, Clone)]
@@ -28,7 +28,7 @@ impl Server {
     /// User and system time of all its processes.
     pub(crate) fn cpu_seconds(&self) -> anyhow::Result<f64> {
         let times: Option<Vec<_>> = self.pids.iter().map(|&pid| processes::cpu_seconds(pid)).collect();
-        Ok(times.with_context(|| format!("read the processor time of {}", self.name))?.iter().sum())
+        Ok(times.with_context(|| format!("read the CPU time of {}", self.name))?.iter().sum())
     }
 
     /// Their proportional set sizes.
@@ -37,21 +37,21 @@ impl Server {
         Ok(sizes.with_context(|| format!("read the memory of {}", self.name))?.iter().sum())
     }
 
-    /// Whether it has next to nothing to do for a moment.
-    pub(crate) async fn rests(&self) -> anyhow::Result<bool> {
+    /// Whether the server is idle for one window.
+    pub(crate) async fn is_idle(&self) -> anyhow::Result<bool> {
         let before = self.cpu_seconds()?;
         tokio::time::sleep(WINDOW).await;
-        Ok(self.cpu_seconds()? - before <= AT_REST)
+        Ok(self.cpu_seconds()? - before <= IDLE_CPU_SECONDS)
     }
 
-    /// Waits until what was asked of it before is done, so that the next phase has it to itself.
-    pub(crate) async fn settle(&self) -> anyhow::Result<()> {
+    /// Waits until the server is idle, so that earlier work does not affect the next phase.
+    pub(crate) async fn wait_until_idle(&self) -> anyhow::Result<()> {
         for _ in 0..WINDOWS {
-            if self.rests().await? {
+            if self.is_idle().await? {
                 return Ok(());
             }
         }
-        eprintln!("bench: {} is still at work, and is measured all the same", self.name);
+        eprintln!("bench: {} is still busy; measuring anyway", self.name);
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Thousands of Services: how long after an EndpointSlice has changed connections reach the new endpoint.
+//! With thousands of Services, measures the time from an EndpointSlice change until connections reach the new endpoint.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -13,18 +13,18 @@ use tokio::net::{TcpListener, TcpStream};
 use super::api::namespace;
 use super::latency::Latencies;
 use super::load::{Load, post};
-use super::patience::Patience;
+use super::polling::Poller;
 use super::subject::Subject;
 
 pub(super) const SERVICES: usize = 5_000;
 const CHANGES: usize = 20;
 const CREATORS: usize = 16;
 const NAMESPACE: &str = "services";
-/// For the rules of all Services.
-const ALL: Duration = Duration::from_secs(120);
-const ONE: Duration = Duration::from_secs(30);
-/// For an answer: where no rule leads, none comes.
-const ANSWER: Duration = Duration::from_millis(100);
+/// The timeout for programming the rules of all Services.
+const ALL_SERVICES_TIMEOUT: Duration = Duration::from_secs(120);
+const ONE_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout per attempt. Without a matching rule there is no response.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Deserialize)]
 struct Service {
@@ -38,7 +38,7 @@ struct Spec {
 }
 
 pub(super) async fn run(subject: &Subject) -> anyhow::Result<Latencies> {
-    let load = Load::of(subject)?;
+    let load = Load::for_subject(subject)?;
     let address: IpAddr = subject.host().address.parse()?;
     let endpoints = [listen(address, 0).await?, listen(address, 1).await?];
     let services = format!("/api/v1/namespaces/{NAMESPACE}/services");
@@ -52,17 +52,17 @@ pub(super) async fn run(subject: &Subject) -> anyhow::Result<Latencies> {
     load.phase("create EndpointSlice", CREATORS, all).await?;
 
     let name = names().nth(SERVICES / 2).context("there is no Service")?;
-    let made = connection.must(Method::GET, &format!("{services}/{name}"), None).await?;
+    let made = connection.send_ok(Method::GET, &format!("{services}/{name}"), None).await?;
     let cluster_ip = serde_json::from_slice::<Service>(&made).context("read a Service")?.spec.cluster_ip;
-    let door = SocketAddr::new(cluster_ip, 80);
-    until(door, 0, ALL).await?;
-    load.server.settle().await?;
+    let service_address = SocketAddr::new(cluster_ip, 80);
+    until(service_address, 0, ALL_SERVICES_TIMEOUT).await?;
+    load.server.wait_until_idle().await?;
     let mut latencies = Latencies::default();
     for endpoint in [1_u8, 0].into_iter().cycle().take(CHANGES) {
         let changed = slice(&name, endpoints[usize::from(endpoint)]).to_string();
         let started = Instant::now();
-        connection.must(Method::PUT, &format!("{slices}/{name}"), Some(changed.into())).await?;
-        until(door, endpoint, ONE).await?;
+        connection.send_ok(Method::PUT, &format!("{slices}/{name}"), Some(changed.into())).await?;
+        until(service_address, endpoint, ONE_CHANGE_TIMEOUT).await?;
         latencies.add(started.elapsed());
     }
     Ok(latencies)
@@ -74,7 +74,7 @@ async fn listen(address: IpAddr, number: u8) -> anyhow::Result<SocketAddr> {
     let at = listener.local_addr()?;
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            // A client that has gone has given up.
+            // Ignore errors from clients that have timed out.
             stream.write_all(&[number]).await.unwrap_or_default();
         }
     });
@@ -82,17 +82,17 @@ async fn listen(address: IpAddr, number: u8) -> anyhow::Result<SocketAddr> {
 }
 
 /// Waits until connections to a Service reach this endpoint.
-async fn until(door: SocketAddr, endpoint: u8, limit: Duration) -> anyhow::Result<()> {
-    let patience = Patience::new("the way to a Service's endpoint", limit);
-    while ask(door).await != Some(endpoint) {
+async fn until(service_address: SocketAddr, endpoint: u8, limit: Duration) -> anyhow::Result<()> {
+    let patience = Poller::new("reaching a Service's endpoint", limit);
+    while query_endpoint(service_address).await != Some(endpoint) {
         patience.pause().await?;
     }
     Ok(())
 }
 
-async fn ask(door: SocketAddr) -> Option<u8> {
-    let asking = async { TcpStream::connect(door).await?.read_u8().await };
-    tokio::time::timeout(ANSWER, asking).await.ok()?.ok()
+async fn query_endpoint(service_address: SocketAddr) -> Option<u8> {
+    let asking = async { TcpStream::connect(service_address).await?.read_u8().await };
+    tokio::time::timeout(ATTEMPT_TIMEOUT, asking).await.ok()?.ok()
 }
 
 fn service(name: &str) -> Value {

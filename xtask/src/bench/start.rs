@@ -1,4 +1,4 @@
-//! Start on a fresh data dir: until the API is ready, and until the node is.
+//! Measures startup with a fresh data directory: the time until the API is ready, and until the node is Ready.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use super::api::{Connection, Target};
 use super::subject::{NODE, Subject};
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// How often a condition is asked; bounds the error of what is measured.
+/// The poll interval, which bounds the measurement error.
 const PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -56,12 +56,12 @@ pub(crate) fn measure(subject: &mut Subject) -> anyhow::Result<Start> {
 async fn until_ready(kubeconfig: &Target, before: Instant) -> anyhow::Result<Start> {
     let mut connection = connect(kubeconfig, before).await?;
     let ready = |status: http::StatusCode, _: &[u8]| status.is_success();
-    let api_ready_ms = ask(&mut connection, "/readyz", before, ready).await?;
+    let api_ready_ms = poll_until(&mut connection, "/readyz", before, ready).await?;
     let node_ready_ms = node_ready(&mut connection, NODE, before).await?;
     Ok(Start { api_ready_ms, node_ready_ms })
 }
 
-/// A server that starts again has a kubeconfig before it listens.
+/// A restarted server has a kubeconfig before it listens, so the connection is retried.
 async fn connect(kubeconfig: &Target, before: Instant) -> anyhow::Result<Connection> {
     loop {
         match Connection::open(kubeconfig).await {
@@ -78,11 +78,11 @@ pub(crate) async fn node_ready(connection: &mut Connection, name: &str, before: 
         let conditions = node.map(|node| node.status.conditions).unwrap_or_default();
         conditions.iter().any(|condition| condition.kind == "Ready" && condition.status == "True")
     };
-    ask(connection, &format!("/api/v1/nodes/{name}"), before, is_ready).await
+    poll_until(connection, &format!("/api/v1/nodes/{name}"), before, is_ready).await
 }
 
-/// Asks until `accept`, and returns the milliseconds since `before`.
-async fn ask(
+/// Polls `path` until `accept` returns true, and returns the milliseconds since `before`.
+async fn poll_until(
     connection: &mut Connection,
     path: &str,
     before: Instant,

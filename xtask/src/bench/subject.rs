@@ -1,4 +1,4 @@
-//! A server under test: on a host of its own, with folders of its own, removed when dropped.
+//! The server under test, with its own host and directories, which are removed on drop.
 
 use std::fmt;
 use std::fs;
@@ -22,7 +22,7 @@ pub(crate) const IMAGE: &str = "rk.local/busybox:bench";
 pub(crate) const NODE: &str = "bench";
 const START: Duration = Duration::from_secs(60);
 
-/// Ctrl-C, or SIGTERM: no finding.
+/// The run was stopped by Ctrl-C or SIGTERM. This is not a test failure.
 #[derive(Debug)]
 pub(crate) struct Interrupted;
 
@@ -34,51 +34,51 @@ impl fmt::Display for Interrupted {
 
 impl std::error::Error for Interrupted {}
 
-/// Where an rk runs: a host, and folders. What it left running there goes with the value.
-struct Place {
+/// The host and directories of one rk process. Dropping it runs `rk kill-all`.
+struct Installation {
     rk: PathBuf,
     host: Host,
     folder: PathBuf,
-    /// As in an installation, on a file system that a restart of the machine clears.
+    /// The state directory, on a file system that is cleared on reboot, as in a real installation.
     state: TempDir,
     cgroup: String,
-    /// Takes of the processors what others leave.
-    yields: bool,
+    /// Runs at the lowest CPU priority.
+    low_priority: bool,
 }
 
-/// Fields are dropped in order: processes before their places, those before the folder, and that before the network.
+/// Fields are dropped in order: processes, installations, the directory, then the network.
 pub(crate) struct Subject {
     process: Option<Background>,
     agents: Vec<Agent>,
-    place: Place,
+    place: Installation,
     folder: TempDir,
     network: Network,
-    /// Further ones, for the next start.
+    /// Extra flags for the next start.
     pub(crate) flags: Vec<&'static str>,
 }
 
 /// A further node of the subject's cluster.
 struct Agent {
     _process: Background,
-    place: Place,
+    place: Installation,
 }
 
-impl Place {
+impl Installation {
     fn new(rk: &Path, host: Host, folder: PathBuf, cgroup: String) -> anyhow::Result<Self> {
         fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
         // This machine's own configuration must not be read.
         fs::write(folder.join("config.yaml"), "{}\n").context("write an empty configuration")?;
-        Ok(Self { rk: rk.to_owned(), host, folder, state: make(Path::new("/run"))?, cgroup, yields: false })
+        Ok(Self { rk: rk.to_owned(), host, folder, state: make(Path::new("/run"))?, cgroup, low_priority: false })
     }
 
     fn data_dir(&self) -> PathBuf {
         self.folder.join("data")
     }
 
-    /// An rk command with this place's folders.
+    /// An rk command that uses this installation's directories.
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = self.host.command(if self.yields { "nice".as_ref() } else { self.rk.as_os_str() });
-        if self.yields {
+        let mut command = self.host.command(if self.low_priority { "nice".as_ref() } else { self.rk.as_os_str() });
+        if self.low_priority {
             command.args(["-n", "19"]).arg(&self.rk);
         }
         command.args(arguments).args(["--cgroup-root", &self.cgroup]);
@@ -92,12 +92,12 @@ impl Place {
         command.arg("--registries").arg(self.folder.join("registries.yaml"));
         command.arg("--config").arg(self.folder.join("config.yaml"));
         command.arg("--log-dir").arg(self.folder.join("log"));
-        // Older versions know no flag for it, and ignore this.
+        // Older versions have no flag for this, and ignore the variable.
         command.env("RK_KUBELET_DIR", self.folder.join("kubelet"));
         Background::start(command, &self.folder.join("rk.log"))
     }
 
-    /// Makes the pods' image present.
+    /// Imports the pods' image.
     fn import_busybox(&self) -> anyhow::Result<()> {
         let archive = self.folder.join("busybox.tar");
         rk_tests::image::busybox(&archive, IMAGE);
@@ -107,30 +107,30 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Installation {
     fn drop(&mut self) {
         if let Err(error) = check(&mut self.command(&["kill-all"]), None) {
-            eprintln!("not all was cleaned up: {error:#}");
+            eprintln!("cleanup failed: {error:#}");
         }
     }
 }
 
 fn make(dir: &Path) -> anyhow::Result<TempDir> {
     let made = tempfile::Builder::new().prefix("rkb").tempdir_in(dir);
-    made.with_context(|| format!("make a folder in {}", dir.display()))
+    made.with_context(|| format!("create a directory in {}", dir.display()))
 }
 
 impl Subject {
-    /// Host and folders; nothing runs yet.
+    /// Creates the host and the directories, without starting the server.
     pub(crate) fn prepare(rk: &Path, dir: &Path) -> anyhow::Result<Self> {
         let folder = make(dir)?;
         let mut network = Network::new();
         let name = folder.path().file_name().context("the folder has a name")?.to_string_lossy().into_owned();
-        let place = Place::new(rk, network.host(), folder.path().to_owned(), format!("/{name}"))?;
+        let place = Installation::new(rk, network.host(), folder.path().to_owned(), format!("/{name}"))?;
         Ok(Self { process: None, agents: Vec::new(), place, folder, network, flags: Vec::new() })
     }
 
-    /// Starts the server and returns the moment before.
+    /// Starts the server, and returns the time just before the start.
     pub(crate) fn start(&mut self) -> Instant {
         let kubeconfig = self.kubeconfig_path().display().to_string();
         let mut arguments = vec!["server", "--node-name", NODE, "--write-kubeconfig", &kubeconfig];
@@ -140,24 +140,24 @@ impl Subject {
         before
     }
 
-    /// Starts a further node, on a host of its own. Elsewhere it would have a machine of its own, too: here it leaves the processors to
-    /// the server.
+    /// Starts an agent on its own host. It runs at low CPU priority, because in production it would have its own
+    /// machine.
     pub(crate) fn join(&mut self, name: &str) -> anyhow::Result<()> {
         let token = fs::read_to_string(self.data_dir().join("server/node-token")).context("read the nodes' token")?;
         let server = format!("https://{}:6443", self.host().address);
         let (folder, cgroup) = (self.folder.path().join(name), format!("{}-{name}", self.place.cgroup));
-        let mut place = Place::new(&self.place.rk, self.network.host(), folder, cgroup)?;
-        place.yields = true;
+        let mut place = Installation::new(&self.place.rk, self.network.host(), folder, cgroup)?;
+        place.low_priority = true;
         let process = place.start(&["agent", "--node-name", name, "--server", &server, "--token", token.trim()]);
         let agent = Agent { _process: process, place };
         self.agents.push(agent);
         Ok(())
     }
 
-    /// Makes the pods' image present on all nodes, which are ready.
+    /// Imports the pods' image on all nodes, which must be Ready.
     pub(crate) fn import_busybox(&self) -> anyhow::Result<()> {
         let mut places = self.agents.iter().map(|agent| &agent.place).chain([&self.place]);
-        places.try_for_each(Place::import_busybox)
+        places.try_for_each(Installation::import_busybox)
     }
 
     pub(crate) fn pid(&self) -> anyhow::Result<u32> {
@@ -206,19 +206,19 @@ impl Subject {
         log.lines().skip(skipped).flat_map(|line| [line, "\n"]).collect()
     }
 
-    /// Runs `work` to its end on this host.
+    /// Runs `work` to completion on this host.
     pub(crate) fn inside<T: Send>(&self, work: impl Future<Output = anyhow::Result<T>> + Send) -> anyhow::Result<T> {
         on(self.host(), work).with_context(|| format!("log of the server:\n{}", self.log()))
     }
 
-    /// Stops in order; a server that does not is a finding.
+    /// Stops the server gracefully. Fails if it does not exit successfully.
     pub(crate) fn stop(&mut self) -> anyhow::Result<()> {
         let Some(mut process) = self.process.take() else { return Ok(()) };
         let status = process.end(Signal::SIGTERM);
         if status.success() { Ok(()) } else { bail!("the server ended with {status} when told to stop") }
     }
 
-    /// `kill -9`. One that has ended before is a finding.
+    /// Sends SIGKILL. Fails if the server has already exited.
     pub(crate) fn kill(&mut self) -> anyhow::Result<()> {
         let mut process = self.process.take().context("the server is not running")?;
         if let Some(status) = process.ended() {
@@ -228,15 +228,15 @@ impl Subject {
         Ok(())
     }
 
-    /// Leaves the folder where it is, for whoever looks into what went wrong.
+    /// Keeps the directory for debugging.
     pub(crate) fn keep(&mut self) -> &Path {
         self.folder.disable_cleanup(true);
         self.folder.path()
     }
 }
 
-/// Runs `work` to its end on a thread that is on this host: its sockets are, too. Ctrl-C and SIGTERM are errors, so that
-/// everything is cleaned up.
+/// Runs `work` to completion on a thread in the host's network namespace. Ctrl-C and SIGTERM become errors, so that
+/// cleanup runs.
 pub(crate) fn on<T: Send>(host: &Host, work: impl Future<Output = anyhow::Result<T>> + Send) -> anyhow::Result<T> {
     let namespace = host.network_namespace();
     let on_host = move || {

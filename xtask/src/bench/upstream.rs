@@ -15,26 +15,26 @@ use rk_tests::process::Background;
 
 use super::api::{Connection, Target};
 use super::load::Load;
-use super::patience::Patience;
+use super::polling::Poller;
 use super::server::Server;
 use super::subject::Subject;
 
 const APISERVER: &str = "kube-apiserver";
 const ETCD: &str = "etcd";
-/// Nothing of rk's has these.
+/// Ports that rk does not use.
 const PORT: u16 = 16443;
 const STORE: &str = "http://127.0.0.1:12379";
 const STORE_PEERS: &str = "http://127.0.0.1:12380";
 const START: Duration = Duration::from_secs(120);
 
-/// Both end with this; the one that needs the other first.
+/// Both processes stop on drop, the API server first.
 pub(super) struct Upstream {
     server: Background,
     store: Background,
     kubeconfig: Kubeconfig,
 }
 
-/// The program to measure beside rk, if there is one; says what is missing when not.
+/// Finds upstream's API server. Prints what is missing if it cannot run.
 pub(super) fn find(given: Option<&Path>) -> anyhow::Result<Option<PathBuf>> {
     let test = "bench of upstream's API server";
     let Some(given) = given else {
@@ -76,7 +76,7 @@ impl Upstream {
             ("client-ca-file", "ca.crt"),
             ("tls-cert-file", "own.crt"),
             ("tls-private-key-file", "own.key"),
-            // The public key, which it does not read out of such a private one.
+            // kube-apiserver cannot derive the public key from this kind of private key.
             ("service-account-key-file", "own.crt"),
             ("service-account-signing-key-file", "own.key"),
         ];
@@ -93,10 +93,10 @@ impl Upstream {
         Ok(Self { server, store, kubeconfig })
     }
 
-    /// What loads it, as soon as it is ready.
+    /// Waits until the server is ready, and returns its load generator.
     pub(super) async fn load(&mut self) -> anyhow::Result<Load> {
         let target = Target::new(self.kubeconfig.clone())?;
-        let patience = Patience::new("the start of upstream's API server", START);
+        let patience = Poller::new("the start of upstream's API server", START);
         while !is_ready(&target).await {
             for process in [&mut self.store, &mut self.server] {
                 if let Some(status) = process.ended() {

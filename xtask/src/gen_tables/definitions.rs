@@ -17,7 +17,7 @@ struct File {
     definitions: BTreeMap<String, Node>,
 }
 
-/// What a definition or property says, prose left out.
+/// A definition or property, without its description.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub(super) struct Node {

@@ -1,6 +1,6 @@
-//! What only the Go types say: JSON names behind protobuf tags, presence, defaults and enumerations.
+//! Extracts what only the Go types have: JSON names for protobuf tags, presence, defaults and enumerations.
 //!
-//! A line scanner, not a Go parser: the API's types files are machine-formatted, one field a line.
+//! This is a line scanner, not a Go parser: the API's type files are machine-formatted with one field per line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -22,7 +22,7 @@ const HEADER: &str = "\
 # and one-field list messages (ExtraValue, Verbs: `items` = 1) look in JSON: a codec knows them by name.
 ";
 
-/// What the release has beyond the newest sources that were to be had: definition, member, number, type and flags.
+/// Fields of the release that the available sources lack: definition, member, number, type and flags.
 const LATER: [(&str, &str, u32, &str); 6] = [
     ("io.k8s.api.core.v1.NodeSystemInfo", "runningInUserNamespace", 12, "bool p o"),
     ("io.k8s.api.resource.v1.DeviceCounterConsumption", "compatibilityGroups", 3, "[]string o"),

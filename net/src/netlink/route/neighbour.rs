@@ -1,4 +1,4 @@
-//! Neighbours of an interface, and what a bridge or an overlay sends where, as the kernel's messages say it.
+//! Encodes and decodes neighbor (ARP and NDP) and FDB entries.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -9,7 +9,7 @@ use rtnetlink::packet_route::neighbour::{
 
 use super::family;
 
-/// Who has an address on an interface.
+/// A neighbor or FDB entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Neighbour {
     pub(crate) interface: u32,
@@ -30,7 +30,7 @@ impl Neighbour {
         neighbour
     }
 
-    /// Forwarding entries are of neither family, and have addresses of both.
+    /// FDB entries have the bridge family and may hold an address of either IP family.
     fn address(address: &NeighbourAddress) -> Option<IpAddr> {
         match address {
             NeighbourAddress::Inet(ip) => Some((*ip).into()),
@@ -55,18 +55,18 @@ impl Neighbour {
         message
     }
 
-    pub(super) fn resolved(&self) -> NeighbourMessage {
+    pub(super) fn neighbour_message(&self) -> NeighbourMessage {
         self.message(self.ip.map(family).unwrap_or_default(), NeighbourFlags::empty())
     }
 
-    pub(super) fn forwarded(&self) -> NeighbourMessage {
+    pub(super) fn fdb_message(&self) -> NeighbourMessage {
         self.message(AddressFamily::Bridge, NeighbourFlags::Own)
     }
 
-    /// At a port of a bridge, which is the interface here.
-    pub(super) fn placed(&self) -> NeighbourMessage {
+    /// A static FDB entry on the bridge port `interface`.
+    pub(super) fn bridge_port_message(&self) -> NeighbourMessage {
         let mut message = self.message(AddressFamily::Bridge, NeighbourFlags::Controller);
-        // What is permanent there is the bridge's own, and goes to the host.
+        // A permanent entry would be the bridge's own address, and be delivered to the host.
         message.header.state = NeighbourState::Noarp;
         message
     }

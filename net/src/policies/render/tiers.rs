@@ -1,15 +1,15 @@
-//! The rules of administrators, around those of the pods' own policies.
+//! Renders the AdminNetworkPolicy tiers around the pods' own NetworkPolicies.
 //!
-//! They cost a packet no look-up more: a pod's address leads to the chain of the first tier, and from there to that of its own
-//! policies or, without any, of the last tier. A chain has a line for each range of ports of the rules that follow each other
-//! and say the same; it is there once for all pods for which the same comes next, and its sets of peers once for all.
+//! They need no additional lookup: a pod's IP maps to the admin tier's chain, which continues to the pod's
+//! NetworkPolicy chain or, without one, to the baseline tier. A chain has one rule per port range for each run of rules
+//! with the same action. It is shared by all pods with the same next chain, and its peer sets by all pods.
 
 use super::Rendering;
 use crate::family::Address;
 use crate::nft::model::{Action, Chain, ChainKind, Data, End, Rule, SetName, key};
-use crate::policies::{PolicyTable, Ruling, Verdict};
+use crate::policies::{AdminRuleAction, AdminRuleList, PolicyTable};
 
-/// Adds them for these pods, whose own policies are there already.
+/// Adds the tiers for these pods, whose NetworkPolicy chains already exist.
 pub(super) fn add<'a, A: Address>(
     rendering: &mut Rendering<'a, A>,
     table: &'a PolicyTable<A>,
@@ -27,9 +27,9 @@ pub(super) fn add<'a, A: Address>(
                 Some(Data::Goto(chain)) => Some(chain.clone()),
                 _ => None,
             };
-            let next = own.or_else(|| tiers.last.as_ref().map(|ruling| rendering.ruling(ruling, peer, None)));
+            let next = own.or_else(|| tiers.last.as_ref().map(|tier| rendering.tier_chain(tier, peer, None)));
             let chain = match &tiers.first {
-                Some(ruling) => Some(rendering.ruling(ruling, peer, next.as_deref())),
+                Some(tier) => Some(rendering.tier_chain(tier, peer, next.as_deref())),
                 None => next,
             };
             if let Some(chain) = chain {
@@ -41,25 +41,25 @@ pub(super) fn add<'a, A: Address>(
 }
 
 impl<'a, A: Address> Rendering<'a, A> {
-    /// The chain for what is said of connections with whoever is at that end, and of the others in the chain `next`; its name.
-    fn ruling(&mut self, ruling: &'a Ruling<A>, peer: End, next: Option<&str>) -> String {
-        let whole = format!("{}, {}", ruling.name, next.unwrap_or("open"));
+    /// Creates a tier's chain, which passes undecided connections to `next`, and returns its name.
+    fn tier_chain(&mut self, tier: &'a AdminRuleList<A>, peer: End, next: Option<&str>) -> String {
+        let whole = format!("{}, {}", tier.name, next.unwrap_or("open"));
         let name = format!("ruled-{}", self.number(&whole, None));
         if self.out.chains.contains_key(&name) {
             return name;
         }
         let pass = next.map_or(Action::Return, |next| Action::Goto(next.to_owned()));
         let mut rules = Vec::new();
-        for (at, step) in ruling.steps.iter().enumerate() {
+        for (at, step) in tier.steps.iter().enumerate() {
             let action = match step.verdict {
-                Verdict::Accept => Action::Return,
-                Verdict::Refuse => Action::Reject,
-                Verdict::Pass => pass.clone(),
+                AdminRuleAction::Accept => Action::Return,
+                AdminRuleAction::Refuse => Action::Reject,
+                AdminRuleAction::Pass => pass.clone(),
             };
-            // Steps may have the same ports, and other peers.
-            rules.extend(self.lines(&format!("{} {at}", ruling.name), &step.connections, peer, &action));
+            // Different steps may have the same ports with different peers.
+            rules.extend(self.connection_rules(&format!("{} {at}", tier.name), &step.connections, peer, &action));
         }
-        rules.push(Rule::new([], pass).comment(&ruling.name));
+        rules.push(Rule::new([], pass).comment(&tier.name));
         self.out.chains.insert(name.clone(), Chain { kind: ChainKind::Regular, rules });
         name
     }

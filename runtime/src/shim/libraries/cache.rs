@@ -1,34 +1,34 @@
-//! The file that glibc's dynamic loader looks libraries up in, `glibc-ld.so.cache1.1`: a head, entries in the loader's
-//! order, and the strings that they point to by their place in the file. Pure.
+//! Reads and writes glibc's loader cache (`glibc-ld.so.cache1.1`): a header, entries in the loader's order, and a
+//! string table.
 //!
-//! Entries for special processors (`glibc-hwcaps`) point into a section of their own. They are left out: the same
-//! library is there for all processors, too.
+//! CPU-specific entries (`glibc-hwcaps`) point into an extension section and are dropped; each such library also has a
+//! generic entry.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
 
 const MAGIC: &[u8] = b"glibc-ld.so.cache1.1";
-/// What older versions of `ldconfig` write before the same content.
+/// Older `ldconfig` versions write this format before the new one.
 const OLD_MAGIC: &[u8] = b"ld.so-1.7.0";
 const HEAD: usize = 48;
 const ENTRY: usize = 24;
 const LITTLE_ENDIAN: u8 = 2;
-/// Says that the rest of `hwcap` is a place in the section for special processors.
-const SPECIAL: u64 = 1 << 62;
-/// A library for glibc, of this machine's kind.
+/// Marks `hwcap` as an index into the `glibc-hwcaps` section.
+const HWCAP_EXTENSION: u64 = 1 << 62;
+/// The flags of a native glibc library.
 #[cfg(target_arch = "aarch64")]
 const NATIVE: u32 = 0x0a03;
 #[cfg(not(target_arch = "aarch64"))]
 const NATIVE: u32 = 0x0303;
-/// A library for glibc, of 32 bits.
-const NARROW: u32 = 0x0003;
+/// The flags of a 32-bit glibc library.
+const FLAGS_32_BIT: u32 = 0x0003;
 
-/// A library that programs ask for by `name`.
+/// A library and the name by which programs load it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Library {
     pub name: String,
     pub path: String,
-    pub narrow: bool,
+    pub is_32_bit: bool,
 }
 
 struct Entry {
@@ -38,14 +38,14 @@ struct Entry {
     path: Vec<u8>,
 }
 
-/// A cache with these libraries before those of the former one. What can't be read of that is left out.
-pub(super) fn with(former: &[u8], libraries: Vec<Library>) -> Vec<u8> {
+/// Builds a cache in which `libraries` take precedence over the existing entries. An unreadable cache is ignored.
+pub(super) fn merge(former: &[u8], libraries: Vec<Library>) -> Vec<u8> {
     let new = libraries.into_iter().map(|library| {
         let (name, path) = (library.name.into_bytes(), library.path.into_bytes());
-        Entry { flags: if library.narrow { NARROW } else { NATIVE }, hwcap: 0, name, path }
+        Entry { flags: if library.is_32_bit { FLAGS_32_BIT } else { NATIVE }, hwcap: 0, name, path }
     });
     let mut entries: Vec<_> = new.chain(parse(former).unwrap_or_default()).collect();
-    // The loader takes the first of a name.
+    // The loader uses the first entry with a name, and the sort is stable.
     entries.sort_by(|a, b| order(&b.name, &a.name));
     render(&entries)
 }
@@ -54,28 +54,28 @@ fn number(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at.checked_add(4)?)?.try_into().ok()?))
 }
 
-fn place(bytes: &[u8], at: usize) -> Option<usize> {
+fn offset_at(bytes: &[u8], at: usize) -> Option<usize> {
     usize::try_from(number(bytes, at)?).ok()
 }
 
 fn parse(bytes: &[u8]) -> Option<Vec<Entry>> {
     let start = match bytes.starts_with(OLD_MAGIC) {
-        true => place(bytes, 12)?.checked_mul(12)?.checked_add(16)?.checked_next_multiple_of(8)?,
+        true => offset_at(bytes, 12)?.checked_mul(12)?.checked_add(16)?.checked_next_multiple_of(8)?,
         false => 0,
     };
     let bytes = bytes.get(start..)?;
     if !bytes.starts_with(MAGIC) {
         return None;
     }
-    let count = place(bytes, 20)?.min(bytes.len() / ENTRY);
+    let count = offset_at(bytes, 20)?.min(bytes.len() / ENTRY);
     let text = |at: usize| bytes.get(at..)?.split(|byte| *byte == 0).next().map(<[u8]>::to_vec);
-    // Strings share no more than their ends: entries that all name one long text would fill the memory.
+    // Bound the total size: many entries that point to one long string would exhaust memory.
     let mut room = bytes.len().saturating_mul(4);
     let mut entries = Vec::with_capacity(count);
     for at in (0..count).map(|index| HEAD + index * ENTRY) {
         let hwcap = u64::from(number(bytes, at + 16)?) | u64::from(number(bytes, at + 20)?) << 32;
-        if hwcap & SPECIAL == 0 {
-            let (name, path) = (text(place(bytes, at + 4)?)?, text(place(bytes, at + 8)?)?);
+        if hwcap & HWCAP_EXTENSION == 0 {
+            let (name, path) = (text(offset_at(bytes, at + 4)?)?, text(offset_at(bytes, at + 8)?)?);
             room = room.checked_sub(name.len() + path.len())?;
             entries.push(Entry { flags: number(bytes, at)?, hwcap, name, path });
         }
@@ -113,7 +113,7 @@ fn render(entries: &[Entry]) -> Vec<u8> {
     file
 }
 
-/// The loader's order of names, in which digits in a row are one number. The table has them from the last to the first.
+/// The loader's name order, which compares runs of digits as numbers. The table is sorted in reverse.
 fn order(mut a: &[u8], mut b: &[u8]) -> Ordering {
     loop {
         let (left, right) = (digits(a), digits(b));
@@ -121,7 +121,7 @@ fn order(mut a: &[u8], mut b: &[u8]) -> Ordering {
             (0, 0, None, None) => return Ordering::Equal,
             (0, 0, x, y) if x == y => (1, 1),
             (0, 0, x, y) => return x.cmp(&y),
-            // A number is greater than anything else, and the end is less.
+            // A number sorts after any other character, and the end of the name before it.
             (0, ..) => return Ordering::Less,
             (_, 0, ..) => return Ordering::Greater,
             _ => match value(&a[..left]).cmp(&value(&b[..right])) {
@@ -148,7 +148,7 @@ mod tests {
     use std::process::Command;
 
     fn library(name: &str) -> Library {
-        Library { name: name.into(), path: format!("/drivers/{name}"), narrow: false }
+        Library { name: name.into(), path: format!("/drivers/{name}"), is_32_bit: false }
     }
 
     fn paths(cache: &[u8]) -> Vec<String> {
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn the_loaders_order_counts_numbers() {
+    fn orders_digits_numerically() {
         for (less, greater) in
             [("libc.so.6", "libc.so.10"), ("liba.so", "liba1.so"), ("lib", "liba"), ("liba.so.1", "libb.so.1")]
         {
@@ -168,39 +168,39 @@ mod tests {
     }
 
     #[test]
-    fn what_was_known_stays_known_behind_what_is_new() {
-        let first = with(b"no cache", vec![library("libcuda.so.1"), library("libz.so.1")]);
+    fn keeps_existing_entries_after_new_ones() {
+        let first = merge(b"no cache", vec![library("libcuda.so.1"), library("libz.so.1")]);
         let own = Library { path: "/new/libcuda.so.1".into(), ..library("libcuda.so.1") };
-        let second = with(&first, vec![own]);
+        let second = merge(&first, vec![own]);
         assert_eq!(paths(&second), ["/drivers/libz.so.1", "/new/libcuda.so.1", "/drivers/libcuda.so.1"]);
     }
 
     #[test]
-    fn a_damaged_cache_is_left_out_and_not_followed() {
-        let whole = with(&[], vec![library("liba.so"), library("libb.so")]);
+    fn ignores_corrupt_cache() {
+        let whole = merge(&[], vec![library("liba.so"), library("libb.so")]);
         for end in 0..whole.len() {
-            with(&whole[..end], Vec::new());
+            merge(&whole[..end], Vec::new());
         }
         let mut wild = whole;
         wild[HEAD + 4..HEAD + 12].fill(0xff);
-        assert_eq!(paths(&with(&wild, vec![library("libc.so")])), ["/drivers/libc.so"]);
+        assert_eq!(paths(&merge(&wild, vec![library("libc.so")])), ["/drivers/libc.so"]);
     }
 
     #[test]
-    fn entries_that_name_one_long_text_are_left_out() {
-        let mut crafted = with(&[], (0..100).map(|number| library(&format!("lib{number}.so"))).collect());
+    fn rejects_entries_that_repeat_one_long_string() {
+        let mut crafted = merge(&[], (0..100).map(|number| library(&format!("lib{number}.so"))).collect());
         let end = u32::try_from(crafted.len()).unwrap().to_le_bytes();
         for entry in crafted[HEAD..HEAD + 100 * ENTRY].chunks_exact_mut(ENTRY) {
             entry[4..8].copy_from_slice(&end);
             entry[8..12].copy_from_slice(&end);
         }
         crafted.resize(crafted.len() + 100_000, b'x');
-        assert_eq!(paths(&with(&crafted, vec![library("libc.so")])), ["/drivers/libc.so"]);
+        assert_eq!(paths(&merge(&crafted, vec![library("libc.so")])), ["/drivers/libc.so"]);
     }
 
-    /// glibc's own reader, on this machine's own cache with something added.
+    /// Checks the result with glibc's own reader, starting from the host's cache.
     #[test]
-    fn ldconfig_reads_it() {
+    fn ldconfig_reads_generated_cache() {
         let (Ok(former), Ok(_)) =
             (std::fs::read("/etc/ld.so.cache"), Command::new("/sbin/ldconfig").arg("-V").output())
         else {
@@ -208,7 +208,7 @@ mod tests {
             return;
         };
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), with(&former, vec![library("libcuda.so.1")])).unwrap();
+        std::fs::write(file.path(), merge(&former, vec![library("libcuda.so.1")])).unwrap();
         let output = Command::new("/sbin/ldconfig").arg("-p").arg("-C").arg(file.path()).output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
         assert!(text.contains("libcuda.so.1 (libc6") && text.contains("=> /drivers/libcuda.so.1"), "{text}");

@@ -1,38 +1,38 @@
-//! What the kernel must have for containers and the pod network: built in, or as a module that can be loaded.
+//! Checks the kernel features that containers and the pod network need, built in or as loadable modules.
 
 use super::{Depth, Finding};
 use std::fs;
 use std::path::Path;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Facts {
+pub(super) struct KernelCheck {
     missing: Vec<Missing>,
-    /// Read only where something is missing.
+    /// Only read if a feature is missing.
     modules: Modules,
 }
 
 #[derive(Debug, Clone)]
 struct Missing {
-    /// With the kernel's word, where there is one.
+    /// Includes the kernel's error, if any.
     feature: String,
-    /// Empty where no module has it.
+    /// Empty if the feature cannot be a module.
     module: &'static str,
     fix: String,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Modules {
-    /// Of the running kernel.
+    /// The release of the running kernel.
     release: String,
-    /// `modules.dep`; `None`: the kernel's modules are not on this disk.
+    /// The content of `modules.dep`, or `None` if the kernel's modules are not installed.
     index: Option<String>,
-    /// No module can be loaded until the machine restarts.
+    /// Whether module loading is disabled until the next reboot.
     locked: bool,
-    /// /etc/os-release
+    /// The content of /etc/os-release.
     system: String,
 }
 
-impl Facts {
+impl KernelCheck {
     pub(super) fn read(depth: Depth, wireguard: bool) -> Self {
         let mut missing = Vec::new();
         if !runtime::filesystem_exists("overlay").unwrap_or(true) {
@@ -43,7 +43,7 @@ impl Facts {
                 missing.push(lacks(&format!("{name} namespaces"), "", "CONFIG_NAMESPACES"));
             }
         }
-        if depth >= Depth::Try && nix::unistd::geteuid().is_root() {
+        if depth >= Depth::Probe && nix::unistd::geteuid().is_root() {
             let besides = if wireguard { net::probe_wireguard() } else { Vec::new() };
             missing.extend(net::probe().into_iter().chain(besides).map(|one| Missing {
                 feature: format!("{} ({})", one.feature, one.reason),
@@ -55,7 +55,7 @@ impl Facts {
         Self { missing, modules }
     }
 
-    pub(super) fn judge(&self) -> Vec<Finding> {
+    pub(super) fn evaluate(&self) -> Vec<Finding> {
         let finding = |one: &Missing| {
             let fix = if one.module.is_empty() { one.fix.clone() } else { self.modules.remedy(one.module, &one.fix) };
             Finding::error(format!("the kernel has no {}", one.feature), fix)
@@ -83,8 +83,8 @@ impl Modules {
     fn remedy(&self, module: &str, otherwise: &str) -> String {
         let Some(index) = &self.index else {
             return format!(
-                "there is no /lib/modules/{}: after an update of the kernel restart the machine; in a container run \
-                 `modprobe {module}` on its host",
+                "/lib/modules/{} does not exist: reboot if the kernel was updated; in a container, run \
+                 `modprobe {module}` on the host",
                 self.release
             );
         };
@@ -96,14 +96,14 @@ impl Modules {
         }
         if self.locked {
             return format!(
-                "modules are locked (kernel.modules_disabled): `echo {module} >>/etc/modules-load.d/rk.conf`, and restart \
-                 the machine"
+                "module loading is disabled (kernel.modules_disabled): run `echo {module} \
+                 >>/etc/modules-load.d/rk.conf` and reboot"
             );
         }
-        format!("`modprobe {module}` loads it, or says why not; a line in /etc/modprobe.d may forbid it")
+        format!("`modprobe {module}` loads the module; if that fails, check whether /etc/modprobe.d blocks it")
     }
 
-    /// Where this distribution keeps the modules that its small kernels come without.
+    /// The package with the modules that this distribution's minimal kernel lacks.
     fn package(&self) -> Option<String> {
         let value = |key: &str| {
             let mut lines = self.system.lines().filter_map(|line| line.split_once('='));
@@ -114,13 +114,13 @@ impl Modules {
             "ubuntu" if self.release.ends_with("-raspi") => Some("linux-modules-extra-raspi".to_owned()),
             "ubuntu" => Some(format!("linux-modules-extra-{}", self.release)),
             "debian" if self.release.contains("-cloud-") => {
-                Some("linux-image-amd64 (or -arm64) in the place of the cloud kernel".to_owned())
+                Some("linux-image-amd64 (or -arm64) instead of the cloud kernel".to_owned())
             }
             "fedora" | "rhel" | "centos" => {
                 Some(format!("kernel-modules-{0} and kernel-modules-extra-{0}", self.release))
             }
-            "alpine" => Some("linux-lts in the place of linux-virt".to_owned()),
-            "suse" | "opensuse" => Some("kernel-default in the place of kernel-default-base".to_owned()),
+            "alpine" => Some("linux-lts instead of linux-virt".to_owned()),
+            "suse" | "opensuse" => Some("kernel-default instead of kernel-default-base".to_owned()),
             _ => None,
         })
     }
@@ -145,11 +145,11 @@ mod tests {
 
     fn remedy(modules: &Modules, module: &'static str) -> String {
         let missing = vec![Missing { feature: module.to_owned(), module, fix: "use another kernel".into() }];
-        Facts { missing, modules: modules.clone() }.judge().remove(0).fix
+        KernelCheck { missing, modules: modules.clone() }.evaluate().remove(0).fix
     }
 
     #[test]
-    fn a_module_that_the_kernel_came_without_is_named_with_its_package() {
+    fn missing_module_names_its_package() {
         let pi = modules("6.8.0-1010-raspi", "ID=ubuntu\nID_LIKE=debian\n");
         assert!(remedy(&pi, "vxlan").starts_with("install linux-modules-extra-raspi, then `modprobe vxlan`"));
         let server = modules("6.8.0-31-generic", "ID=\"ubuntu\"\n");
@@ -160,12 +160,12 @@ mod tests {
     }
 
     #[test]
-    fn a_module_that_is_there_is_loaded_or_waits_for_a_restart() {
+    fn available_module_suggests_modprobe_or_reboot() {
         let mut here = modules("6.1.0", "ID=debian\n");
         assert!(remedy(&here, "nf_tables").starts_with("`modprobe nf_tables`"));
         here.locked = true;
-        assert!(remedy(&here, "veth").contains("restart"));
+        assert!(remedy(&here, "veth").contains("reboot"));
         here.index = None;
-        assert!(remedy(&here, "veth").contains("after an update of the kernel restart the machine"));
+        assert!(remedy(&here, "veth").contains("reboot if the kernel was updated"));
     }
 }

@@ -1,20 +1,21 @@
-//! The node's name, by which the cluster knows this machine.
+//! Checks the node name.
 
 use super::Finding;
 
-const LONGEST: usize = 63;
+const MAX_NAME_LENGTH: usize = 63;
 const FIX: &str = "`hostnamectl set-hostname edge-1`, or --node-name edge-1";
 
-pub(super) fn judge(name: &anyhow::Result<String>) -> Vec<Finding> {
+pub(super) fn evaluate(name: &anyhow::Result<String>) -> Vec<Finding> {
     match name {
         Err(error) => vec![Finding::error(format!("{error:#}"), FIX)],
         Ok(name) if name == "localhost" || name.starts_with("localhost.") => {
-            let message = format!("this machine is called {name}, as others are: only one of them can join a cluster");
+            let message =
+                format!("the node name {name} is not unique, and only one node with this name can join a cluster");
             vec![Finding::warning(message, FIX)]
         }
-        // Its label `kubernetes.io/hostname` holds no more, and without that there is no node.
-        Ok(name) if name.len() > LONGEST => {
-            let message = format!("node name {name:?} has {} characters: a node's may have {LONGEST}", name.len());
+        // The name must fit in the `kubernetes.io/hostname` label, or the Node cannot be created.
+        Ok(name) if name.len() > MAX_NAME_LENGTH => {
+            let message = format!("node name {name:?} has {} characters; the maximum is {MAX_NAME_LENGTH}", name.len());
             vec![Finding::error(message, FIX)]
         }
         Ok(_) => Vec::new(),
@@ -27,9 +28,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_no_node_can_have_are_errors_and_everybodys_is_a_warning() {
+    fn invalid_names_are_errors_and_localhost_is_a_warning() {
         let checked = |name: &str| host::machine_name::check_node_name(name).map(|()| name.to_owned());
-        let level = |name: &str| judge(&checked(name)).first().map(|one| one.result);
+        let level = |name: &str| evaluate(&checked(name)).first().map(|one| one.result);
         assert_eq!(level("edge-1.lab"), None);
         assert_eq!(level("my_box"), Some(Level::Error));
         assert_eq!(level(&format!("{}.lab", "a".repeat(59))), None);

@@ -1,15 +1,15 @@
-//! What `rk check` prints: lines without colours, as wide as the terminal. Fixes stay whole, for they have commands to copy.
+//! Formats the output of `rk check`. Lines wrap at the terminal width, except fixes, which contain commands to copy.
 
 use super::{Finding, Level};
 use anyhow::Context;
 
-/// What is fine in one line, then what is not, the worst last: there a reader looks first.
+/// Passed checks on one line, then the findings with the most severe last.
 pub(super) fn text(findings: &[Finding], columns: usize) -> String {
     let fine: Vec<_> = findings.iter().filter(|one| one.result == Level::Ok && one.message.is_empty()).collect();
     let mut text = String::new();
     if !fine.is_empty() {
         let names: Vec<_> = fine.iter().map(|one| one.check).collect();
-        text.push_str(&format!("{}\n", kubectl::folded(&format!("ok: {}", names.join(", ")), columns, 0)));
+        text.push_str(&format!("{}\n", kubectl::wrap_text(&format!("ok: {}", names.join(", ")), columns, 0)));
     }
     let mut told: Vec<_> = findings.iter().filter(|one| !one.message.is_empty()).collect();
     told.sort_by_key(|one| one.result);
@@ -20,7 +20,7 @@ pub(super) fn text(findings: &[Finding], columns: usize) -> String {
             Level::Error => "error",
         };
         let told = format!("{level}: {}: {}", one.check, one.message);
-        text.push_str(&format!("\n{}\n", kubectl::folded(&told, columns, 0)));
+        text.push_str(&format!("\n{}\n", kubectl::wrap_text(&told, columns, 0)));
         if !one.fix.is_empty() {
             text.push_str(&format!("  fix: {}\n", one.fix));
         }
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_comes_last_with_its_fix() {
+    fn prints_the_most_severe_finding_last() {
         let expected = "ok: kernel\n\nnote: hardware: swap is on\n\nwarning: clock: is slow\n  fix: set it\n\n\
                         error: cgroups: no memory controller\n  fix: restart\n";
         assert_eq!(text(&findings(), 80), expected);
@@ -66,14 +66,14 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_terminal_breaks_no_words_and_no_commands() {
+    fn wrapping_keeps_words_and_commands_whole() {
         let warning = Finding::warning("the clock is slow", "`timedatectl set-ntp true` sets it");
         let expected = "\nwarning: clock: the\nclock is slow\n  fix: `timedatectl set-ntp true` sets it\n";
         assert!(text(&[Finding { check: "clock", ..warning }], 20).starts_with(expected));
     }
 
     #[test]
-    fn programs_get_every_check_and_the_worst_result() {
+    fn json_has_every_check_and_the_worst_result() {
         let value: serde_json::Value = serde_json::from_str(&json(&findings()).unwrap()).unwrap();
         assert_eq!(value["result"], "error");
         assert_eq!(value["checks"][1], serde_json::json!({"check": "kernel", "result": "ok"}));

@@ -1,7 +1,7 @@
-//! The host's network: a way out, names, and routes that pods' and services' addresses would hide.
+//! Checks the host network: default route, DNS, and routes that overlap the pod or Service CIDRs.
 
 use super::Finding;
-use host::preflight::{Protocol, bound};
+use host::preflight::{Protocol, socket_inode};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,83 +13,89 @@ struct Route {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Facts {
-    /// But those that rk makes.
+pub(super) struct NetworkCheck {
+    /// Excludes rk's own routes.
     routes: Vec<Route>,
-    /// /etc/resolv.conf
+    /// The content of /etc/resolv.conf.
     resolver: Option<String>,
     /// Whether a DNS server runs on this machine.
-    served: bool,
+    has_local_dns: bool,
     /// Whether the kernel has IPv6 switched off.
-    without_six: bool,
+    ipv6_disabled: bool,
 }
 
-impl Facts {
+impl NetworkCheck {
     pub(super) fn read() -> Self {
         let table = |name: &str| fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default();
         Self {
             routes: [routes(&table("route")), routes6(&table("ipv6_route"))].concat(),
-            // Remarks may be in any encoding.
+            // Comments may be in any encoding.
             resolver: fs::read("/etc/resolv.conf").ok().map(|text| String::from_utf8_lossy(&text).into_owned()),
-            served: bound(53, Protocol::Udp).is_some(),
-            without_six: fs::read_to_string("/proc/sys/net/ipv6/conf/all/disable_ipv6")
+            has_local_dns: socket_inode(53, Protocol::Udp).is_some(),
+            ipv6_disabled: fs::read_to_string("/proc/sys/net/ipv6/conf/all/disable_ipv6")
                 .map_or(true, |switch| switch.trim() == "1"),
         }
     }
 
-    pub(super) fn judge(&self, ranges: &[(&'static str, IpNet)]) -> Vec<Finding> {
+    pub(super) fn evaluate(&self, ranges: &[(&'static str, IpNet)]) -> Vec<Finding> {
         let mut findings = Vec::new();
         if !self.routes.iter().any(|route| route.network.prefix_len() == 0) {
             findings.push(Finding::warning(
-                "there is no default route: images can be had from this network alone, and with `rk images import`",
-                "`ip route add default via GATEWAY`, and the same in the network's configuration",
+                "there is no default route: images can only be pulled from the local network or loaded with \
+                 `rk images import`",
+                "`ip route add default via GATEWAY`, and add the route to the host's network configuration",
             ));
         }
-        findings.extend(self.names());
-        if let Some((flag, range)) = ranges.iter().find(|(_, range)| self.without_six && range.addr().is_ipv6()) {
+        findings.extend(self.check_dns());
+        if let Some((flag, range)) = ranges.iter().find(|(_, range)| self.ipv6_disabled && range.addr().is_ipv6()) {
             findings.push(Finding::warning(
-                format!("{flag} has addresses of IPv6 ({range}), and this machine has IPv6 switched off"),
-                "`sysctl -w net.ipv6.conf.all.disable_ipv6=0`, and no ipv6.disable=1 on the kernel's command line; or IPv4 alone",
+                format!("{flag} has an IPv6 CIDR ({range}), but IPv6 is disabled on this host"),
+                "`sysctl -w net.ipv6.conf.all.disable_ipv6=0`, and remove ipv6.disable=1 from the kernel \
+                 command line; or use only IPv4",
             ));
         }
         for (flag, range) in ranges {
             let hidden = |route: &&Route| route.network.prefix_len() > 0 && overlap(route.network, *range);
             let Some(route) = self.routes.iter().find(hidden) else { continue };
-            let message = format!("{flag} {range} hides {} on {}", route.network, route.link);
-            // Of IPv6 everybody makes up his own, as there are so many.
-            let fix = match self.free(ranges).filter(|_| matches!(range, IpNet::V4(_))) {
-                Some(free) => format!("{flag} {free}, or remove that network; a cluster's ranges stay as they begin"),
-                None => format!("give a free range with {flag}, or remove that network"),
+            let message = format!("{flag} {range} overlaps {} on {}", route.network, route.link);
+            // Suggest only IPv4 CIDRs. Users pick their own IPv6 prefix.
+            let fix = match self.unused_cidr(ranges).filter(|_| matches!(range, IpNet::V4(_))) {
+                Some(free) => format!(
+                    "use {flag} {free}, or remove that network; CIDRs cannot be changed after the cluster is \
+                     created"
+                ),
+                None => format!("choose an unused CIDR with {flag}, or remove that network"),
             };
             findings.push(Finding::warning(message, fix));
         }
         findings
     }
 
-    fn names(&self) -> Option<Finding> {
+    fn check_dns(&self) -> Option<Finding> {
         let text = self.resolver.as_deref().unwrap_or_default();
         let lines = text.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
         let servers: Vec<IpAddr> =
             lines.filter_map(|rest| rest.split_whitespace().next()?.split('%').next()?.parse().ok()).collect();
         if servers.is_empty() {
             return Some(Finding::warning(
-                "/etc/resolv.conf names no DNS server: no image can be pulled by name, and pods find nothing outside",
-                "`echo nameserver 9.9.9.9 >/etc/resolv.conf`, or start what writes it (systemd-resolved, NetworkManager)",
+                "/etc/resolv.conf has no DNS server: image pulls will fail, and pods cannot resolve external names",
+                "`echo nameserver 9.9.9.9 >/etc/resolv.conf`, or start the service that writes it \
+                 (systemd-resolved, NetworkManager)",
             ));
         }
-        // Docker answers at this address, where nobody seems to listen.
+        // Docker's embedded DNS serves this address without a visible listener.
         let docker = IpAddr::from([127, 0, 0, 11]);
-        let stale = servers.iter().all(|server| server.is_loopback() && *server != docker) && !self.served;
+        let stale = servers.iter().all(|server| server.is_loopback() && *server != docker) && !self.has_local_dns;
         stale.then(|| {
             Finding::warning(
-                "/etc/resolv.conf names a DNS server on this machine, and none runs here",
-                "`systemctl enable --now systemd-resolved`, or name another server in /etc/resolv.conf",
+                "/etc/resolv.conf points to a DNS server on this host, but none is running",
+                "`systemctl enable --now systemd-resolved`, or set another server in /etc/resolv.conf",
             )
         })
     }
 
-    /// A range of IPv4.
-    fn free(&self, ranges: &[(&'static str, IpNet)]) -> Option<IpNet> {
+    /// An unused IPv4 CIDR.
+    fn unused_cidr(&self, ranges: &[(&'static str, IpNet)]) -> Option<IpNet> {
         let taken = self.routes.iter().map(|route| route.network).filter(|network| network.prefix_len() > 0);
         let taken: Vec<_> = taken.chain(ranges.iter().map(|(_, range)| *range)).collect();
         let all = (52..=252_u8).step_by(10).map(|second| Ipv4Net::new_assert(Ipv4Addr::new(10, second, 0, 0), 16));
@@ -101,7 +107,8 @@ fn overlap(one: IpNet, other: IpNet) -> bool {
     one.contains(&other.network()) || other.contains(&one.network())
 }
 
-/// In the format of /proc/net/route: link, destination, gateway, four numbers, mask; addresses as they lie in memory.
+/// Parses /proc/net/route: interface, destination, gateway, four numbers and the mask. Addresses are in their in-memory
+/// byte order.
 fn routes(table: &str) -> Vec<Route> {
     let address = |hex: &str| u32::from_str_radix(hex, 16).ok().map(|number| Ipv4Addr::from(number.to_ne_bytes()));
     let route = |line: &str| {
@@ -113,8 +120,8 @@ fn routes(table: &str) -> Vec<Route> {
     table.lines().skip(1).filter_map(route).filter(|route| !route.link.starts_with("rk")).collect()
 }
 
-/// In the format of /proc/net/ipv6_route: destination and length of its prefix, both hexadecimal, and at the end the link. What every
-/// link has is left out.
+/// Parses /proc/net/ipv6_route: destination and prefix length in hexadecimal, and the interface last. Skips link-local
+/// and multicast routes.
 fn routes6(table: &str) -> Vec<Route> {
     let route = |line: &str| {
         let fields: Vec<_> = line.split_whitespace().collect();
@@ -135,14 +142,14 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn facts(networks: &[&str], resolver: &str) -> Facts {
+    fn facts(networks: &[&str], resolver: &str) -> NetworkCheck {
         let routes = networks.iter().map(|one| Route { link: "eth0".into(), network: range(one) }).collect();
-        Facts { routes, resolver: Some(resolver.into()), ..Facts::default() }
+        NetworkCheck { routes, resolver: Some(resolver.into()), ..NetworkCheck::default() }
     }
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn routes_are_read_but_for_those_of_rk() {
+    fn parses_routes_except_those_of_rk() {
         let table = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n\
                      eth0 00000000 0101A8C0 0003 0 0 0 00000000 0 0 0\n\
                      eth0 0001A8C0 00000000 0001 0 0 0 00FFFFFF 0 0 0\n\
@@ -152,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_of_ipv6_are_read_but_for_what_every_link_has() {
+    fn parses_ipv6_routes_except_link_local_and_multicast() {
         let line = |to: &str, length: &str, link: &str| {
             let none = "0".repeat(32);
             format!("{to} {length} {none} 00 {none} 00000400 00000001 00000000 00000001 {link}\n")
@@ -169,35 +176,37 @@ mod tests {
         let networks: Vec<_> = routes6(&table.concat()).into_iter().map(|route| route.network).collect();
         assert_eq!(networks, [range("::/0"), range("fd42::/48")]);
         let found =
-            facts(&["::/0", "fd42::/64"], "nameserver 2001:db8::1").judge(&[("--cluster-cidr", range("fd42::/48"))]);
-        assert!(found.len() == 1 && found[0].fix.starts_with("give a free range with --cluster-cidr"), "{found:?}");
+            facts(&["::/0", "fd42::/64"], "nameserver 2001:db8::1").evaluate(&[("--cluster-cidr", range("fd42::/48"))]);
+        assert!(found.len() == 1 && found[0].fix.starts_with("choose an unused CIDR with --cluster-cidr"), "{found:?}");
     }
 
     #[test]
-    fn a_range_that_hides_a_network_is_told_with_a_free_one() {
+    fn overlapping_cidr_suggests_a_free_one() {
         let ranges = [("--cluster-cidr", range("10.42.0.0/16")), ("--service-cidr", range("10.43.0.0/16"))];
-        let found = facts(&["0.0.0.0/0", "10.42.7.0/24", "10.52.0.0/16"], "nameserver 1.1.1.1").judge(&ranges);
+        let found = facts(&["0.0.0.0/0", "10.42.7.0/24", "10.52.0.0/16"], "nameserver 1.1.1.1").evaluate(&ranges);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].message.contains("10.42.7.0/24") && found[0].fix.contains("--cluster-cidr 10.62.0.0/16"));
-        assert!(facts(&["0.0.0.0/0"], "nameserver 1.1.1.1").judge(&ranges).is_empty());
+        assert!(facts(&["0.0.0.0/0"], "nameserver 1.1.1.1").evaluate(&ranges).is_empty());
     }
 
     #[test]
-    fn addresses_of_ipv6_need_it_switched_on() {
-        let machine = Facts { without_six: true, ..facts(&["0.0.0.0/0"], "nameserver 1.1.1.1") };
-        assert!(machine.judge(&[("--cluster-cidr", range("10.42.0.0/16"))]).is_empty());
-        let found = machine.judge(&[("--cluster-cidr", range("fd42::/48"))]);
+    fn ipv6_cidr_requires_ipv6_enabled() {
+        let machine = NetworkCheck { ipv6_disabled: true, ..facts(&["0.0.0.0/0"], "nameserver 1.1.1.1") };
+        assert!(machine.evaluate(&[("--cluster-cidr", range("10.42.0.0/16"))]).is_empty());
+        let found = machine.evaluate(&[("--cluster-cidr", range("fd42::/48"))]);
         assert!(found.len() == 1 && found[0].fix.contains("disable_ipv6=0"), "{found:?}");
     }
 
     #[test]
-    fn names_need_a_server_that_runs() {
-        let told = |resolver: &str, served| Facts { served, ..facts(&["0.0.0.0/0"], resolver) }.judge(&[]).len();
+    fn requires_a_running_dns_server() {
+        let told = |resolver: &str, has_local_dns| {
+            NetworkCheck { has_local_dns, ..facts(&["0.0.0.0/0"], resolver) }.evaluate(&[]).len()
+        };
         assert_eq!(told("nameserver 127.0.0.53\n", true), 0);
         assert_eq!(told("nameserver 127.0.0.53\n", false), 1);
         assert_eq!(told("nameserver 127.0.0.53\nnameserver 192.0.2.1\n", false), 0);
         assert_eq!(told("nameserver 127.0.0.11\n", false), 0);
         assert_eq!(told("# nothing\n", false), 1);
-        assert_eq!(facts(&[], "nameserver 192.0.2.1\n").judge(&[]).len(), 1, "no way out");
+        assert_eq!(facts(&[], "nameserver 192.0.2.1\n").evaluate(&[]).len(), 1, "no way out");
     }
 }

@@ -1,25 +1,25 @@
-//! `rk crictl inspect`, `inspectp` and `inspecti`: what scripts take from the command of that name is in the same places.
+//! `rk crictl inspect`, `inspectp` and `inspecti`. The fields that scripts use are where crictl has them.
 
 use super::options::{Form, InspectOptions};
-use super::{form, pictures};
-use crate::local::containers::{Container, Pod};
+use super::{image_list, output};
+use crate::admin_socket::containers::{Container, Pod};
 use runtime::ImageRecord;
 use serde_json::{Value, json};
 
-/// As Go writes a time that has not come.
+/// Go's zero time.
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
-/// What `find` tells of each id: by itself, or several in a list.
-pub(super) fn all(asked: &InspectOptions, find: impl Fn(&str) -> anyhow::Result<Value>) -> anyhow::Result<String> {
-    let mut found = asked.ids.iter().map(|id| find(id)).collect::<anyhow::Result<Vec<Value>>>()?;
-    if asked.quiet {
+/// Formats the result of `find` for each ID: one object, or a list of several.
+pub(super) fn all(args: &InspectOptions, find: impl Fn(&str) -> anyhow::Result<Value>) -> anyhow::Result<String> {
+    let mut found = args.ids.iter().map(|id| find(id)).collect::<anyhow::Result<Vec<Value>>>()?;
+    if args.quiet {
         found.iter_mut().filter_map(Value::as_object_mut).for_each(|one| drop(one.remove("info")));
     }
-    let (form, template) = (asked.output.unwrap_or(Form::Json), asked.template.as_deref());
+    let (form, template) = (args.output.unwrap_or(Form::Json), args.template.as_deref());
     if matches!(form, Form::Json | Form::Yaml) && found.len() > 1 {
-        return form::write(&found.into(), form, template);
+        return output::write(&found.into(), form, template);
     }
-    found.iter().map(|one| form::write(one, form, template)).collect()
+    found.iter().map(|one| output::write(one, form, template)).collect()
 }
 
 pub(super) fn image(image: &ImageRecord) -> Value {
@@ -33,7 +33,7 @@ pub(super) fn image(image: &ImageRecord) -> Value {
         "Labels": config.labels,
     });
     let layers = json!({"type": "layers", "diff_ids": image.diff_ids});
-    json!({"status": pictures::told(image), "info": {"imageSpec": {"config": config, "rootfs": layers}}})
+    json!({"status": image_list::image_json(image), "info": {"imageSpec": {"config": config, "rootfs": layers}}})
 }
 
 pub(super) fn container(pod: &Pod, container: &Container) -> Value {
@@ -79,23 +79,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn several_are_told_at_once() {
-        let asked = |ids: &[&str]| InspectOptions {
+    fn inspects_several_ids() {
+        let args = |ids: &[&str]| InspectOptions {
             ids: ids.iter().map(|id| (*id).to_owned()).collect(),
             output: None,
             template: None,
             quiet: true,
         };
         let find = |id: &str| Ok(json!({"status": {"id": id}, "info": {}}));
-        let told = |ids: &[&str]| serde_json::from_str::<Value>(&all(&asked(ids), find).unwrap()).unwrap();
+        let told = |ids: &[&str]| serde_json::from_str::<Value>(&all(&args(ids), find).unwrap()).unwrap();
         assert_eq!(told(&["a"]), json!({"status": {"id": "a"}}));
         assert_eq!(told(&["a", "b"])[1]["status"]["id"], "b");
-        let yaml = InspectOptions { output: Some(Form::Yaml), ..asked(&["a", "b"]) };
+        let yaml = InspectOptions { output: Some(Form::Yaml), ..args(&["a", "b"]) };
         assert!(all(&yaml, find).unwrap().starts_with("- status:\n"));
     }
 
     #[test]
-    fn scripts_find_processes_and_namespaces() {
+    fn output_has_pids_and_namespaces_where_crictl_does() {
         let pod = super::super::tests::pod();
         let told = container(&pod, &pod.containers[0]);
         assert_eq!(told["info"]["pid"], 42);

@@ -1,10 +1,10 @@
-//! `rk crictl ps` and `pods`: which are meant, and the forms of the lists. Pure.
+//! `rk crictl ps` and `pods`: filtering and formatting.
 
-use super::each;
-use super::form::{self, short};
-use super::options::{Form, ListOptions, PodState, PsOptions, State};
-use crate::local::containers::{Container, Pod};
-use host::screen::aligned;
+use super::all_containers;
+use super::options::{ContainerStateFilter, Form, ListOptions, PodState, PsOptions};
+use super::output::{self, short};
+use crate::admin_socket::containers::{Container, Pod};
+use host::terminal::format_table;
 use jiff::Timestamp;
 use runtime::ContainerState;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ fn has_labels(labels: &BTreeMap<String, String>, wanted: &ListOptions) -> bool {
     wanted.label.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
-/// How many of the newest are wanted.
+/// Returns how many of the newest entries to show.
 fn limit(list: &ListOptions) -> usize {
     match list.last {
         _ if list.latest => 1,
@@ -24,17 +24,17 @@ fn limit(list: &ListOptions) -> usize {
     }
 }
 
-fn is_in(container: &Container, state: State) -> bool {
+fn is_in(container: &Container, state: ContainerStateFilter) -> bool {
     match state {
-        State::Created => container.state == ContainerState::Created,
-        State::Running => container.state == ContainerState::Running,
-        State::Exited => container.state == ContainerState::Exited,
-        // What a shim does not tell is not listed.
-        State::Unknown => false,
+        ContainerStateFilter::Created => container.state == ContainerState::Created,
+        ContainerStateFilter::Running => container.state == ContainerState::Running,
+        ContainerStateFilter::Exited => container.state == ContainerState::Exited,
+        // Containers in an unknown state are not listed.
+        ContainerStateFilter::Unknown => false,
     }
 }
 
-/// The containers that are meant, the newest first: those that run, unless something says otherwise.
+/// The matching containers, newest first. By default, only running ones.
 pub(super) fn chosen<'p>(pods: &'p [Pod], which: &PsOptions) -> Vec<(&'p Pod, &'p Container)> {
     let list = &which.list;
     let all = which.all || list.latest || list.last > 0;
@@ -51,7 +51,7 @@ pub(super) fn chosen<'p>(pods: &'p [Pod], which: &PsOptions) -> Vec<(&'p Pod, &'
             && (container.image.contains(&which.image) || container.more.image_id.contains(&which.image))
             && has_labels(&container.more.labels, list)
     };
-    let mut found: Vec<_> = each(pods).filter(is_meant).collect();
+    let mut found: Vec<_> = all_containers(pods).filter(is_meant).collect();
     found.sort_by_key(|(_, container)| Reverse(container.created_at));
     found.truncate(limit(list));
     found
@@ -63,18 +63,18 @@ pub(super) fn containers(pods: &[Pod], which: &PsOptions, now: Timestamp) -> any
         _ if which.list.quiet => Ok(found.iter().map(|(_, container)| format!("{}\n", container.id)).collect()),
         None | Some(Form::Table) => Ok(table(&found, which.list.no_trunc, now)),
         Some(form) => {
-            let found: Vec<Value> = found.iter().map(|(pod, container)| told(pod, container)).collect();
-            form::write(&json!({"containers": found}), form, None)
+            let found: Vec<Value> = found.iter().map(|(pod, container)| container_json(pod, container)).collect();
+            output::write(&json!({"containers": found}), form, None)
         }
     }
 }
 
-/// As protobuf's JSON writes a time.
+/// Formats a time in nanoseconds, as protobuf JSON does.
 fn nanoseconds(time: Timestamp) -> String {
     time.as_nanosecond().to_string()
 }
 
-fn told(pod: &Pod, container: &Container) -> Value {
+fn container_json(pod: &Pod, container: &Container) -> Value {
     json!({
         "id": container.id,
         "podSandboxId": pod.id,
@@ -108,7 +108,7 @@ fn table(found: &[(&Pod, &Container)], whole: bool, now: Timestamp) -> String {
             pod.namespace.clone(),
         ]
     }));
-    aligned(&rows)
+    format_table(&rows)
 }
 
 pub(super) fn pods(all: &[Pod], list: &ListOptions, state: Option<PodState>, now: Timestamp) -> anyhow::Result<String> {
@@ -124,13 +124,13 @@ pub(super) fn pods(all: &[Pod], list: &ListOptions, state: Option<PodState>, now
         _ if list.quiet => Ok(found.iter().map(|pod| format!("{}\n", pod.id)).collect()),
         None | Some(Form::Table) => Ok(table_of_pods(&found, list.no_trunc, now)),
         Some(form) => {
-            let items: Vec<Value> = found.iter().map(|pod| told_of_pod(pod)).collect();
-            form::write(&json!({"items": items}), form, None)
+            let items: Vec<Value> = found.iter().map(|pod| pod_json(pod)).collect();
+            output::write(&json!({"items": items}), form, None)
         }
     }
 }
 
-fn told_of_pod(pod: &Pod) -> Value {
+fn pod_json(pod: &Pod) -> Value {
     json!({
         "id": pod.id,
         "metadata": {"name": pod.name, "uid": pod.id, "namespace": pod.namespace, "attempt": 0},
@@ -148,7 +148,7 @@ fn table_of_pods(pods: &[&Pod], whole: bool, now: Timestamp) -> String {
         let state = if pod.is_ready { "Ready" } else { "NotReady" };
         [short(&pod.id, whole), ago(pod.created_at, now), state.to_owned(), pod.name.clone(), pod.namespace.clone()]
     }));
-    aligned(&rows)
+    format_table(&rows)
 }
 
 #[cfg(test)]
@@ -164,11 +164,14 @@ mod tests {
     }
 
     #[test]
-    fn containers_are_chosen_as_scripts_ask_for_them() {
+    fn filters_containers_like_crictl() {
         let of = |list: ListOptions| PsOptions { list, all: true, ..PsOptions::default() };
         assert_eq!(ids(&PsOptions::default()), ["aa11"]);
         assert_eq!(ids(&of(ListOptions::default())), ["cc33", "aa11", "aa22"]);
-        assert_eq!(ids(&PsOptions { state: Some(State::Exited), ..PsOptions::default() }), ["cc33", "aa22"]);
+        assert_eq!(
+            ids(&PsOptions { state: Some(ContainerStateFilter::Exited), ..PsOptions::default() }),
+            ["cc33", "aa22"]
+        );
         assert_eq!(
             ids(&PsOptions { list: ListOptions { last: 2, ..ListOptions::default() }, ..PsOptions::default() }),
             ["cc33", "aa11"]
@@ -194,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_find_fields_where_the_command_of_that_name_has_them() {
+    fn json_fields_match_crictl() {
         let json = || ListOptions { output: Some(Form::Json), ..ListOptions::default() };
         let (all, now) = ([pod()], Timestamp::UNIX_EPOCH);
         let text = containers(&all, &PsOptions { list: json(), ..PsOptions::default() }, now).unwrap();

@@ -8,7 +8,7 @@ pub enum Form {
     Table,
     Json,
     Yaml,
-    /// With --template
+    /// Render the template given by --template
     GoTemplate,
 }
 
@@ -22,7 +22,7 @@ pub enum PodState {
 
 /// The state by which containers are filtered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum State {
+pub enum ContainerStateFilter {
     Created,
     Running,
     Exited,
@@ -48,7 +48,7 @@ pub struct ListOptions {
 pub struct PsOptions {
     pub list: ListOptions,
     pub all: bool,
-    pub state: Option<State>,
+    pub state: Option<ContainerStateFilter>,
     pub pod: String,
     pub image: String,
 }

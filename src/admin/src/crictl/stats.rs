@@ -1,29 +1,29 @@
-//! `rk crictl stats`: what containers use, as their node counts it.
+//! `rk crictl stats`: container resource usage from the kubelet Summary API.
 
-use super::form::{self, short};
+use super::connect;
 use super::list::chosen;
 use super::options::{Form, PsOptions};
-use super::running;
+use super::output::{self, short};
+use crate::admin_socket::containers::{Container, Pod};
 use crate::images::StoreOptions;
-use crate::local::containers::{Container, Pod};
-use host::screen::aligned;
+use host::terminal::format_table;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-/// So asked, the node knows at once how busy they are.
+/// With this parameter the node responds immediately with CPU usage.
 const PATH: &str = "/stats/summary?only_cpu_and_memory=true";
 
-/// `begin`: with what the ids begin, or nothing.
-pub(super) async fn of(store: &StoreOptions, begin: &str, which: &PsOptions) -> anyhow::Result<String> {
-    let pods = running(store).await?.containers().await?;
-    let mut told = Vec::<u8>::new();
-    running(store).await?.print_from_node(PATH, &mut told).await?;
+/// `begin` is an ID prefix, or empty for all containers.
+pub(super) async fn render(store: &StoreOptions, begin: &str, which: &PsOptions) -> anyhow::Result<String> {
+    let pods = connect(store).await?.containers().await?;
+    let mut body = Vec::<u8>::new();
+    connect(store).await?.print_from_node(PATH, &mut body).await?;
     let mut found = chosen(&pods, which);
     found.retain(|(_, container)| container.id.starts_with(begin));
-    let summary = serde_json::from_slice(&told)?;
+    let summary = serde_json::from_slice(&body)?;
     match which.list.output {
         None | Some(Form::Table) => Ok(table(&found, &summary, which.list.no_trunc)),
-        Some(form) => form::write(&stats(&found, &summary), form, None),
+        Some(form) => output::write(&stats(&found, &summary), form, None),
     }
 }
 
@@ -31,16 +31,16 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// What the node has counted of a container.
-fn figures<'s>(summary: &'s Value, pod: &Pod, container: &Container) -> Option<&'s Value> {
+/// A container's entry in the summary.
+fn container_stats<'s>(summary: &'s Value, pod: &Pod, container: &Container) -> Option<&'s Value> {
     let pod = items(&summary["pods"]).find(|one| one["podRef"]["uid"] == *pod.id)?;
     items(&pod["containers"]).find(|one| one["name"] == *container.name)
 }
 
-/// As protobuf's JSON writes numbers and times.
+/// Builds the JSON output. Numbers and times are formatted as in protobuf JSON.
 fn stats(found: &[(&Pod, &Container)], summary: &Value) -> Value {
     let of = |(pod, container): &(&Pod, &Container)| {
-        let figures = figures(summary, pod, container);
+        let figures = container_stats(summary, pod, container);
         let number = |place: &str| {
             let value = figures.and_then(|figures| figures.pointer(place)?.as_u64());
             value.map(|value| json!({"value": value.to_string()}))
@@ -69,16 +69,16 @@ fn stats(found: &[(&Pod, &Container)], summary: &Value) -> Value {
 fn table(found: &[(&Pod, &Container)], summary: &Value, whole: bool) -> String {
     let mut rows = vec![["CONTAINER", "NAME", "CPU %", "MEM", "POD", "NAMESPACE"].map(str::to_owned)];
     for (pod, container) in found {
-        let used = figures(summary, pod, container);
+        let used = container_stats(summary, pod, container);
         let figure = |place: &str| used.and_then(|used| used.pointer(place)?.as_u64());
-        // Of one core.
+        // Percent of one core.
         let cpu = figure("/cpu/usageNanoCores").map(|nanos| format!("{:.2}", nanos as f64 / 1e7));
         let memory = figure("/memory/workingSetBytes").map(|bytes| format!("{:.1}MiB", bytes as f64 / 1_048_576.0));
         let [cpu, memory] = [cpu, memory].map(|text| text.unwrap_or_else(|| "-".to_owned()));
         let id = short(&container.id, whole);
         rows.push([id, container.name.clone(), cpu, memory, pod.name.clone(), pod.namespace.clone()]);
     }
-    aligned(&rows)
+    format_table(&rows)
 }
 
 #[cfg(test)]
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn containers_that_run_have_their_figures() {
+    fn running_containers_have_stats() {
         let pods = [super::super::tests::pod()];
         let container =
             json!({"name": "app", "cpu": {"usageNanoCores": 125_000_000}, "memory": {"workingSetBytes": 3 << 19}});
@@ -96,8 +96,8 @@ mod tests {
         let rows: Vec<Vec<_>> = text.lines().skip(1).map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(rows, [["aa11", "app", "12.50", "1.5MiB", "web", "shop"]]);
         assert!(table(&found, &json!({}), false).contains(" -  "), "one that has just begun");
-        let told = stats(&found, &summary);
-        assert_eq!(told["stats"][0]["memory"]["workingSetBytes"]["value"], "1572864");
-        assert_eq!(told["stats"][0]["attributes"]["metadata"]["name"], "app");
+        let body = stats(&found, &summary);
+        assert_eq!(body["stats"][0]["memory"]["workingSetBytes"]["value"], "1572864");
+        assert_eq!(body["stats"][0]["attributes"]["metadata"]["name"], "app");
     }
 }

@@ -1,9 +1,9 @@
-//! What events tell of objects: the newest of each counts. Pure.
+//! Finds the newest Event for each object.
 
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// What stands before the message where many were nearly the same.
+/// The prefix of an aggregated Event's message.
 const COMBINED: &str = "(combined from similar events): ";
 
 pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -19,10 +19,10 @@ pub(super) fn message(event: &Value) -> &str {
     message.strip_prefix(COMBINED).unwrap_or(message)
 }
 
-/// Of each thing that events are about, which `about` tells, the newest. Of one moment, one that is no warning counts as such.
+/// The newest Event for each key that `about` returns. With equal timestamps, a Normal event wins over a Warning.
 pub(super) fn newest<'l, K: Ord>(list: &'l Value, about: impl Fn(&'l Value) -> Option<K>) -> BTreeMap<K, &'l Value> {
     let mut events: Vec<&'l Value> = items(list).collect();
     events.sort_by_key(|event| (text(&event["lastTimestamp"]), event["type"] != "Warning"));
-    // Of several with one key, a map keeps the last.
+    // Collecting into a map keeps the last value of each key.
     events.into_iter().filter_map(|event| Some((about(event)?, event))).collect()
 }

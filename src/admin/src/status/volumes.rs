@@ -1,43 +1,47 @@
-//! Claims that are nearly full, as the nodes count them. Pure.
+//! Reports PersistentVolumeClaims that are nearly full, from the kubelet Summary API.
 
-use super::judge::Finding;
 use super::memory::{PodRef, Summary};
+use super::report::Finding;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// So many hundredths of a volume are little room.
-const LITTLE: u64 = 5;
+const MIN_FREE_PERCENT: u64 = 5;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct Disk {
+pub(super) struct FsStats {
     capacity_bytes: u64,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct Volume {
+pub(super) struct VolumeStats {
     pvc_ref: Option<PodRef>,
     available_bytes: u64,
     capacity_bytes: u64,
 }
 
-/// Each claim once. What shares the node's own disk is left to the node, which says itself when that is full.
+/// Reports each PVC once. Volumes on the node's own disk are skipped, because DiskPressure covers them.
 pub(super) fn full(nodes: &[Summary]) -> Vec<Finding> {
     let mut found = BTreeMap::new();
     for node in nodes {
         for volume in node.pods.iter().flat_map(|pod| &pod.volume) {
             let Some(claim) = &volume.pvc_ref else { continue };
-            let Volume { available_bytes, capacity_bytes, .. } = *volume;
+            let VolumeStats { available_bytes, capacity_bytes, .. } = *volume;
             let is_own = capacity_bytes != node.node.fs.capacity_bytes;
-            if is_own && available_bytes.saturating_mul(100) < capacity_bytes.saturating_mul(LITTLE) {
+            if is_own && available_bytes.saturating_mul(100) < capacity_bytes.saturating_mul(MIN_FREE_PERCENT) {
                 found.insert((&claim.namespace, &claim.name), (available_bytes, capacity_bytes));
             }
         }
     }
     let told = found.into_iter().map(|((namespace, name), (free, all))| {
-        let what = format!("claim {namespace}/{name} is full: {} of {} MiB are free", free >> 20, all >> 20);
-        let next = format!("make room in it; rk kubectl -n {namespace} describe pvc {name} says which pods use it");
+        let what = format!(
+            "PersistentVolumeClaim {namespace}/{name} is almost full: {} of {} MiB are free",
+            free >> 20,
+            all >> 20
+        );
+        let next =
+            format!("free some space in it; rk kubectl -n {namespace} describe pvc {name} shows which pods use it");
         Finding::new(what, next)
     });
     told.collect()
@@ -49,7 +53,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_full_claim_is_told_once_and_the_disk_of_the_node_is_not_its_matter() {
+    fn reports_a_full_pvc_once_and_ignores_the_node_disk() {
         let volume = |name: &str, free: u64, all: u64| {
             let claim = json!({"namespace": "shop", "name": name});
             json!({"name": "v", "pvcRef": claim, "availableBytes": free << 20, "capacityBytes": all << 20})
@@ -59,6 +63,6 @@ mod tests {
         let node = json!({"node": {"nodeName": "n", "fs": {"capacityBytes": 1000 << 20}}, "pods": [pod, pod]});
         let found = full(&[serde_json::from_value(node).unwrap()]);
         assert_eq!(found.len(), 1, "{found:?}");
-        assert_eq!(found[0].what, "claim shop/db is full: 0 of 10 MiB are free");
+        assert_eq!(found[0].what, "PersistentVolumeClaim shop/db is almost full: 0 of 10 MiB are free");
     }
 }

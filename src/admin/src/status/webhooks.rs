@@ -1,7 +1,7 @@
-//! Webhooks that nobody answers for: what their rules name cannot be created or changed any more.
+//! Reports admission webhooks without ready endpoints. They block all requests that match their rules.
 
 use super::document;
-use super::judge::Finding;
+use super::report::Finding;
 use futures::future::join_all;
 use kube::Client;
 use serde_json::Value;
@@ -16,15 +16,15 @@ struct Webhook<'l> {
     service: &'l str,
 }
 
-pub(super) async fn silent(client: &Client) -> Vec<Finding> {
+pub(super) async fn unavailable(client: &Client) -> Vec<Finding> {
     let mut found = Vec::new();
     for kind in KINDS {
         let path = format!("/apis/admissionregistration.k8s.io/v1/{kind}");
         let Some(list) = document::<Value>(client, &path).await else { continue };
-        let asked = strict(kind, &list).into_iter().map(|webhook| async move {
+        let asked = fail_closed(kind, &list).into_iter().map(|webhook| async move {
             let Webhook { namespace, service, .. } = webhook;
             let place = format!("/api/v1/namespaces/{namespace}/services/{service}");
-            // Nobody here knows who is behind a name.
+            // An ExternalName Service has no endpoints to check.
             if document::<Value>(client, &place).await.is_some_and(|known| known["spec"]["type"] == "ExternalName") {
                 return None;
             }
@@ -32,7 +32,7 @@ pub(super) async fn silent(client: &Client) -> Vec<Finding> {
                 "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector=kubernetes.io/service-name%3D{service}"
             );
             let slices = document::<Value>(client, &path).await?;
-            (!answers(&slices)).then(|| told(&webhook))
+            (!has_ready_endpoint(&slices)).then(|| finding(&webhook))
         });
         found.extend(join_all(asked).await.into_iter().flatten());
     }
@@ -43,8 +43,8 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Those without which nothing passes, each service of a configuration once.
-fn strict<'l>(kind: &'static str, list: &'l Value) -> Vec<Webhook<'l>> {
+/// The webhooks whose failurePolicy is not Ignore, once for each Service of a configuration.
+fn fail_closed<'l>(kind: &'static str, list: &'l Value) -> Vec<Webhook<'l>> {
     let mut found = Vec::new();
     for configuration in items(&list["items"]) {
         for webhook in items(&configuration["webhooks"]).filter(|webhook| webhook["failurePolicy"] != "Ignore") {
@@ -64,18 +64,18 @@ fn strict<'l>(kind: &'static str, list: &'l Value) -> Vec<Webhook<'l>> {
     found
 }
 
-fn answers(slices: &Value) -> bool {
+fn has_ready_endpoint(slices: &Value) -> bool {
     items(&slices["items"]).flat_map(|slice| items(&slice["endpoints"])).any(|one| one["conditions"]["ready"] != false)
 }
 
-fn told(Webhook { kind, configuration, namespace, service }: &Webhook<'_>) -> Finding {
+fn finding(Webhook { kind, configuration, namespace, service }: &Webhook<'_>) -> Finding {
     let what = format!(
-        "the webhook {configuration} has to agree to changes, and no pod of its service {namespace}/{service} is ready: what it is for \
-         cannot be created"
+        "admission webhook {configuration} is unavailable because its Service {namespace}/{service} has no \
+         ready pods: requests that match its rules are rejected"
     );
     Finding::new(
         what,
-        format!("see to these pods; if they are gone for good: rk kubectl delete {kind} {configuration}"),
+        format!("fix the Service's pods; if the webhook was uninstalled: rk kubectl delete {kind} {configuration}"),
     )
 }
 
@@ -85,7 +85,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn webhooks_that_stop_everything_are_those_of_services_without_pods() {
+    fn reports_fail_closed_webhooks_without_endpoints() {
         let hook = |policy: &str, service: &str| {
             let service = json!({"namespace": "tools", "name": service});
             json!({"failurePolicy": policy, "clientConfig": {"service": service}})
@@ -97,11 +97,14 @@ mod tests {
             json!({"clientConfig": {"url": "u"}}),
         ];
         let list = json!({"items": [{"metadata": {"name": "policy"}, "webhooks": hooks}]});
-        let found = strict(KINDS[0], &list);
+        let found = fail_closed(KINDS[0], &list);
         assert_eq!(found.len(), 1, "{found:?}");
-        assert!(told(&found[0]).next.ends_with("rk kubectl delete validatingwebhookconfigurations policy"));
+        assert!(finding(&found[0]).next.ends_with("rk kubectl delete validatingwebhookconfigurations policy"));
         let slices = |ready: &Value| json!({"items": [{"endpoints": [{"conditions": {"ready": ready}}]}]});
-        assert!(answers(&slices(&true.into())) && answers(&slices(&Value::Null)), "unknown counts as ready");
-        assert!(!answers(&slices(&false.into())) && !answers(&json!({"items": []})));
+        assert!(
+            has_ready_endpoint(&slices(&true.into())) && has_ready_endpoint(&slices(&Value::Null)),
+            "unknown counts as ready"
+        );
+        assert!(!has_ready_endpoint(&slices(&false.into())) && !has_ready_endpoint(&json!({"items": []})));
     }
 }

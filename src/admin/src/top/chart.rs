@@ -1,51 +1,51 @@
-//! Charts of one line each, in what a terminal can show. Pure but for [`Look::of_terminal`].
+//! Draws sparklines for the terminal. Only [`ChartStyle::detect`] reads the environment.
 
-use super::By;
+use super::SortBy;
 use super::{Row, key};
-use host::screen::plain;
+use host::terminal::sanitize_line;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use std::time::Duration;
 
-/// From nothing to the highest.
+/// From zero to the peak.
 const BLOCKS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 const ASCII: [char; 8] = ['_', '.', ':', '-', '=', '+', '*', '#'];
 const COLOUR: (&str, &str) = ("\x1b[36m", "\x1b[0m");
-/// Columns of a figure, of the blanks around it, and of the shortest chart.
-const FIGURE: usize = 8;
-const BLANKS: usize = 3;
-const SHORTEST: usize = 8;
-const LONGEST: usize = super::POINTS;
+/// Column widths: the peak value, its padding, and the shortest chart.
+const VALUE_WIDTH: usize = 8;
+const PADDING: usize = 3;
+const MIN_CHART_WIDTH: usize = 8;
+const MAX_CHART_WIDTH: usize = super::POINTS;
 const DAY: Duration = Duration::from_secs(86_400);
 
-const ALL: [(By, &str); 7] = [
-    (By::Cpu, "CPU"),
-    (By::Memory, "MEMORY"),
-    (By::Network, "NETWORK"),
-    (By::Disk, "DISK"),
-    (By::Gpu, "GPU"),
-    (By::GpuMemory, "GPU MEMORY"),
-    (By::Storage, "STORAGE"),
+const ALL: [(SortBy, &str); 7] = [
+    (SortBy::Cpu, "CPU"),
+    (SortBy::Memory, "MEMORY"),
+    (SortBy::Network, "NETWORK"),
+    (SortBy::Disk, "DISK"),
+    (SortBy::Gpu, "GPU"),
+    (SortBy::GpuMemory, "GPU MEMORY"),
+    (SortBy::Storage, "STORAGE"),
 ];
 
-/// What the terminal is like.
+/// The terminal's capabilities.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Look {
+pub(super) struct ChartStyle {
     width: usize,
     is_unicode: bool,
     has_colour: bool,
 }
 
-/// When what is shown was.
+/// The time axis.
 #[derive(Debug, Clone)]
-pub(super) struct Times {
+pub(super) struct TimeAxis {
     pub(super) from: Timestamp,
     pub(super) step: Duration,
     pub(super) zone: TimeZone,
 }
 
-impl Times {
-    /// When some of a chart's columns begin, for the line above it: days by their names where it shows several.
+impl TimeAxis {
+    /// The time labels above a chart. Weekdays are used for spans of more than two days.
     fn marks(&self, points: usize, width: usize) -> String {
         let together = points.div_ceil(width.max(1)).max(1);
         let columns = points.div_ceil(together);
@@ -64,17 +64,17 @@ impl Times {
     }
 }
 
-impl Look {
-    /// `None`: standard output is no terminal.
-    pub(super) fn of_terminal() -> Option<Look> {
+impl ChartStyle {
+    /// `None` if standard output is not a terminal.
+    pub(super) fn detect() -> Option<ChartStyle> {
         let width = usize::from(kubectl::terminal_width()?);
         let said = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let locale = ["LC_ALL", "LC_CTYPE", "LANG"].iter().find_map(|name| said(name)).unwrap_or_default();
         let terminal = said("TERM").unwrap_or_default();
         let is_utf8 = locale.to_ascii_lowercase().replace('-', "").contains("utf8");
-        // The kernel's own console has a font without most of the blocks.
+        // The Linux console's font lacks most block characters.
         let is_unicode = is_utf8 && terminal != "linux";
-        Some(Look { width, is_unicode, has_colour: said("NO_COLOR").is_none() && terminal != "dumb" })
+        Some(ChartStyle { width, is_unicode, has_colour: said("NO_COLOR").is_none() && terminal != "dumb" })
     }
 
     fn glyphs(&self) -> [char; 8] {
@@ -85,10 +85,10 @@ impl Look {
         self.glyphs()[7]
     }
 
-    /// A line for each row, with as many figures as have room; `by` comes first. Nothing without rows.
-    pub(super) fn charts(&self, title: &str, rows: &[Row], by: By, times: Option<&Times>) -> String {
-        let is_known = |(kind, _): &(By, &str)| rows.iter().any(|row| row.figures.contains_key(key(*kind)));
-        let mut kinds: Vec<(By, &str)> = ALL.into_iter().filter(is_known).collect();
+    /// One line for each row, with as many metrics as fit, `by` first. Empty without rows.
+    pub(super) fn charts(&self, title: &str, rows: &[Row], by: SortBy, times: Option<&TimeAxis>) -> String {
+        let is_known = |(kind, _): &(SortBy, &str)| rows.iter().any(|row| row.series.contains_key(key(*kind)));
+        let mut kinds: Vec<(SortBy, &str)> = ALL.into_iter().filter(is_known).collect();
         kinds.sort_by_key(|(kind, _)| *kind != by);
         if kinds.is_empty() {
             return String::new();
@@ -96,14 +96,14 @@ impl Look {
         let longest = rows.iter().map(|row| row.name.chars().count()).chain([title.len()]).max().unwrap_or_default();
         let name = longest.min((self.width / 3).max(12));
         let room = self.width.saturating_sub(name);
-        kinds.truncate((room / (SHORTEST + FIGURE + BLANKS)).max(1));
-        let chart = (room / kinds.len()).saturating_sub(FIGURE + BLANKS).clamp(1, LONGEST);
-        let titles = kinds.iter().map(|(_, title)| format!("  {title:<width$}", width = chart + 1 + FIGURE));
+        kinds.truncate((room / (MIN_CHART_WIDTH + VALUE_WIDTH + PADDING)).max(1));
+        let chart = (room / kinds.len()).saturating_sub(VALUE_WIDTH + PADDING).clamp(1, MAX_CHART_WIDTH);
+        let titles = kinds.iter().map(|(_, title)| format!("  {title:<width$}", width = chart + 1 + VALUE_WIDTH));
         let mut text = format!("{}\n", format!("{title:<name$}{}", titles.collect::<String>()).trim_end());
-        let points = rows.iter().flat_map(|row| row.figures.values()).map(Vec::len).max().unwrap_or_default();
+        let points = rows.iter().flat_map(|row| row.series.values()).map(Vec::len).max().unwrap_or_default();
         let marks = times.map(|times| times.marks(points, chart)).unwrap_or_default();
         if !marks.is_empty() {
-            let line = format!("  {marks:<width$}", width = chart + 1 + FIGURE).repeat(kinds.len());
+            let line = format!("  {marks:<width$}", width = chart + 1 + VALUE_WIDTH).repeat(kinds.len());
             text.push_str(&format!("{}\n", format!("{:name$}{line}", "").trim_end()));
         }
         for row in rows {
@@ -113,20 +113,20 @@ impl Look {
         text
     }
 
-    fn cell(&self, row: &Row, kind: By, width: usize) -> String {
-        let values = row.figures.get(key(kind)).map(|values| squeezed(values, width)).unwrap_or_default();
+    fn cell(&self, row: &Row, kind: SortBy, width: usize) -> String {
+        let values = row.series.get(key(kind)).map(|values| downsample(values, width)).unwrap_or_default();
         let highest = values.iter().flatten().max().copied();
         let glyphs = self.glyphs();
         let glyph = |value: &Option<u64>| value.map_or(' ', |value| glyphs[height(value, highest.unwrap_or_default())]);
         let line: String = values.iter().map(glyph).collect();
         let (begin, end) = if self.has_colour { COLOUR } else { ("", "") };
-        let figure = highest.map_or_else(|| "-".to_owned(), |highest| figure(kind, highest));
-        format!("  {begin}{line:<width$}{end} {figure:<FIGURE$}")
+        let figure = highest.map_or_else(|| "-".to_owned(), |highest| format_value(kind, highest));
+        format!("  {begin}{line:<width$}{end} {figure:<VALUE_WIDTH$}")
     }
 
-    /// A name that is too long loses its middle: pods of one workload differ at the end.
+    /// Shortens a name in the middle, because the pods of a workload differ at the end.
     fn short(&self, name: &str, width: usize) -> String {
-        let name = plain(name);
+        let name = sanitize_line(name);
         let length = name.chars().count();
         if length <= width {
             return name;
@@ -138,26 +138,26 @@ impl Look {
     }
 }
 
-/// The highest of neighbours, so that there are `width` values at most: a peak stays as high in a narrow terminal.
-fn squeezed(values: &[Option<u64>], width: usize) -> Vec<Option<u64>> {
+/// Reduces to at most `width` values by taking maxima, which preserves peaks.
+fn downsample(values: &[Option<u64>], width: usize) -> Vec<Option<u64>> {
     let together = values.len().div_ceil(width.max(1)).max(1);
     values.chunks(together).map(|some| some.iter().flatten().max().copied()).collect()
 }
 
-/// From 0 to 7.
+/// Scales a value to a bar height from 0 to 7.
 fn height(value: u64, highest: u64) -> usize {
     let sevenths = value.saturating_mul(7).saturating_add(highest / 2).checked_div(highest).unwrap_or(0);
     usize::try_from(sevenths.min(7)).unwrap_or(7)
 }
 
-/// A figure with its unit, in eight columns.
-pub(super) fn figure(kind: By, figure: u64) -> String {
+/// Formats a value with its unit, in at most eight columns.
+pub(super) fn format_value(kind: SortBy, figure: u64) -> String {
     match kind {
-        By::Cpu if figure < 1_000_000_000 => format!("{}m", figure.div_ceil(1_000_000)),
-        By::Cpu => format!("{}.{}", figure / 1_000_000_000, figure / 100_000_000 % 10),
-        By::Gpu => format!("{figure} %"),
-        By::Network | By::Disk => format!("{}/s", bytes(figure)),
-        By::Memory | By::GpuMemory | By::Storage => bytes(figure),
+        SortBy::Cpu if figure < 1_000_000_000 => format!("{}m", figure.div_ceil(1_000_000)),
+        SortBy::Cpu => format!("{}.{}", figure / 1_000_000_000, figure / 100_000_000 % 10),
+        SortBy::Gpu => format!("{figure} %"),
+        SortBy::Network | SortBy::Disk => format!("{}/s", bytes(figure)),
+        SortBy::Memory | SortBy::GpuMemory | SortBy::Storage => bytes(figure),
     }
 }
 
@@ -173,38 +173,38 @@ fn bytes(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use node::Figures;
+    use node::UsageSeries;
 
     fn row(name: &str, cpu: &[Option<u64>]) -> Row {
         let memory = vec![Some(3 << 30); cpu.len()];
         let figures = [("cpuNanoCores".to_owned(), cpu.to_vec()), ("memoryBytes".to_owned(), memory)];
-        Row { name: name.into(), figures: Figures::from(figures) }
+        Row { name: name.into(), series: UsageSeries::from(figures) }
     }
 
-    fn look(width: usize, is_unicode: bool) -> Look {
-        Look { width, is_unicode, has_colour: false }
+    fn look(width: usize, is_unicode: bool) -> ChartStyle {
+        ChartStyle { width, is_unicode, has_colour: false }
     }
 
     #[test]
-    fn a_chart_reaches_up_to_the_figure_beside_it() {
+    fn chart_is_scaled_to_its_peak() {
         let rows = [row("edge-1", &[Some(0), None, Some(250_000_000), Some(500_000_000)])];
-        assert_eq!(look(40, true).charts("NODE", &rows, By::Cpu, None).lines().last().unwrap().trim_end(), {
+        assert_eq!(look(40, true).charts("NODE", &rows, SortBy::Cpu, None).lines().last().unwrap().trim_end(), {
             let chart = format!("{:<23}", "▁ ▅█");
             format!("edge-1  {chart} 500m")
         });
-        let ascii = look(40, false).charts("NODE", &rows, By::Memory, None);
+        let ascii = look(40, false).charts("NODE", &rows, SortBy::Memory, None);
         assert!(ascii.is_ascii() && ascii.contains("####") && ascii.contains(" 3.0Gi"), "{ascii}");
     }
 
     #[test]
-    fn a_peak_is_as_high_in_a_narrow_terminal_and_has_its_time_above() {
+    fn narrow_chart_keeps_the_peak_and_time_labels() {
         let points: Vec<Option<u64>> = (0..48).map(|point| Some(if point == 36 { 3_200_000_000 } else { 0 })).collect();
-        let times = |hours: u64| Times {
+        let times = |hours: u64| TimeAxis {
             from: "2026-12-20T08:20:00Z".parse().unwrap(),
             step: Duration::from_secs(hours * 75),
             zone: TimeZone::UTC,
         };
-        let text = look(40, true).charts("NODE", &[row("edge-1", &points)], By::Cpu, Some(&times(24)));
+        let text = look(40, true).charts("NODE", &[row("edge-1", &points)], SortBy::Cpu, Some(&times(24)));
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[1], "        08:20 17:20");
         assert_eq!(lines[2].trim_end(), format!("edge-1  {:<23} 3.2", "▁▁▁▁▁▁▁▁▁▁▁▁█▁▁▁"));
@@ -214,36 +214,36 @@ mod tests {
     }
 
     #[test]
-    fn lines_fit_whatever_the_width_and_the_names() {
+    fn lines_fit_any_width_and_name_length() {
         let points: Vec<Option<u64>> = (0..48).map(|point| Some(point * 40_000_000)).collect();
         let rows = [row("shop/a-deployment-with-a-long-name-5d4f8c7b9-x2x4z", &points), row("a/b", &points[..30])];
         for width in [40, 41, 60, 80, 120, 200] {
-            let text = look(width, true).charts("POD", &rows, By::Cpu, None);
+            let text = look(width, true).charts("POD", &rows, SortBy::Cpu, None);
             let widest = text.lines().map(|line| line.chars().count()).max().unwrap();
             assert!(widest <= width, "{widest} of {width}:\n{text}");
             assert_eq!(text.contains("MEMORY"), width >= 60, "{text}");
         }
-        assert_eq!(look(80, true).charts("POD", &[], By::Cpu, None), "");
+        assert_eq!(look(80, true).charts("POD", &[], SortBy::Cpu, None), "");
     }
 
     #[test]
-    fn pods_of_one_workload_are_told_apart_in_a_narrow_terminal() {
+    fn shortened_pod_names_stay_distinct() {
         assert_eq!(look(40, true).short("shop/web-7ddc965b78-5dp4q", 13), "shop/w…-5dp4q");
         assert_eq!(look(40, false).short("shop/web-7ddc965b78-5dp4q", 12), "shop/~-5dp4q");
         assert_eq!(look(40, true).short("shop/db-0", 12), "shop/db-0");
     }
 
     #[test]
-    fn figures_have_short_units() {
+    fn values_have_short_units() {
         let shown = [
-            figure(By::Cpu, 1_500_000),
-            figure(By::Cpu, 12_340_000_000),
-            figure(By::Memory, 1023 << 20),
-            figure(By::Network, 1023 << 10),
-            figure(By::Disk, 0),
-            figure(By::Gpu, 93),
+            format_value(SortBy::Cpu, 1_500_000),
+            format_value(SortBy::Cpu, 12_340_000_000),
+            format_value(SortBy::Memory, 1023 << 20),
+            format_value(SortBy::Network, 1023 << 10),
+            format_value(SortBy::Disk, 0),
+            format_value(SortBy::Gpu, 93),
         ];
         assert_eq!(shown, ["2m", "12.3", "1023Mi", "1023Ki/s", "0B/s", "93 %"]);
-        assert!(shown.iter().all(|figure| figure.chars().count() <= FIGURE));
+        assert!(shown.iter().all(|figure| figure.chars().count() <= VALUE_WIDTH));
     }
 }

@@ -1,7 +1,7 @@
-//! The audit log: who asked what of the API, and what came of it, one `audit.k8s.io/v1` Event a line. [`trail`] follows a request and
-//! makes its lines, [`policy`] says of which requests; lines wait in a [`queue`] for each place they go to, and one task writes them
-//! to their [`file`](mod@file), another sends them to a [`webhook`].
-//! The log never holds a request up and never fails one: what cannot be written is counted, and said once.
+//! The audit log: one `audit.k8s.io/v1` Event per line. [`trail`] follows a request and produces its events, and
+//! [`policy`] selects the requests to log. Each backend has a [`queue`] and a task that drains it, into a
+//! [`file`](mod@file) or to a [`webhook`]. Auditing never delays or fails a request: dropped events are counted, and
+//! logged once.
 
 pub(crate) mod content;
 pub(crate) mod event;
@@ -31,46 +31,46 @@ use tokio_util::task::TaskTracker;
 use self::{
     event::Event,
     file::{AuditFile, LogFile},
-    policy::{Asked, Level, Policy, Verdict},
-    reader::Reader,
+    policy::{AuditAttributes, Level, Policy, RequestAuditConfig},
+    reader::ResponseDecoder,
     sink::Sink,
     webhook::AuditWebhook,
 };
-use crate::plain::memory::Memory;
+use crate::support::memory::MemoryBudget;
 
-/// How long lines wait for others to be written with them. So many are lost when this process is killed.
-const GATHER: Duration = Duration::from_millis(50);
-/// Lines without objects are seldom longer, so that they need not be moved while they are written.
-const USUAL: usize = 1024;
-/// For the last lines to get to where they go.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// How long events are batched before a write. Events of this period are lost if the process is killed.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// Initial buffer size for an event. Events without objects rarely exceed it, so they need no reallocation.
+const TYPICAL_EVENT_BYTES: usize = 1024;
+/// How long shutdown waits for the remaining events to be written.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What is written, and where to.
+/// The audit policy and backends.
 #[derive(Debug, Clone)]
 pub struct AuditSettings {
-    /// Which requests are written.
+    /// Selects the requests to log.
     pub policy: Policy,
-    /// The log, if there is one.
+    /// The log backend, if any.
     pub log: Option<AuditLog>,
-    /// A service that gets them too.
+    /// The webhook backend, if any.
     pub webhook: Option<AuditWebhook>,
 }
 
-/// Where the lines go.
+/// The destination of the log backend.
 #[derive(Debug, Clone)]
 pub enum AuditLog {
     /// Standard output.
     Output,
-    /// A file, and full ones beside it.
+    /// A file with rotation.
     File(AuditFile),
 }
 
 impl AuditLog {
-    /// Where the lines of strangers go who were refused.
-    fn of_strangers(&self) -> AuditLog {
+    /// The separate log for rejected unauthenticated requests.
+    fn for_unauthenticated(&self) -> AuditLog {
         match self {
             AuditLog::Output => AuditLog::Output,
-            AuditLog::File(file) => AuditLog::File(file.of_strangers()),
+            AuditLog::File(file) => AuditLog::File(file.for_unauthenticated()),
         }
     }
 }
@@ -85,40 +85,44 @@ struct PluginLabel {
     plugin: String,
 }
 
-/// The log of one server; without settings it writes nothing.
+/// The audit log of one server. It writes nothing without settings.
 pub(crate) struct Audit {
     policy: Option<Policy>,
     sinks: Vec<Arc<Sink>>,
-    /// For what strangers were refused, of which there may be any number: it takes no room from the rest.
-    strangers: Vec<Arc<Sink>>,
+    /// Sinks for rejected unauthenticated requests. Anyone can cause such events, so they must not displace the others.
+    unauthenticated_sinks: Vec<Arc<Sink>>,
     writers: TaskTracker,
-    reader: Reader,
+    reader: ResponseDecoder,
     events: Counter,
-    /// By [`Level`].
+    /// Indexed by [`Level`].
     levels: [Counter; 4],
 }
 
 impl Audit {
-    /// Begins to write, and shows its figures among others. Objects are read in this memory.
-    pub(crate) fn start(settings: Option<AuditSettings>, registry: &mut Registry, memory: Arc<Memory>) -> Arc<Audit> {
+    /// Starts the writer tasks and registers the metrics. Decoding objects is charged to `memory`.
+    pub(crate) fn start(
+        settings: Option<AuditSettings>,
+        registry: &mut Registry,
+        memory: Arc<MemoryBudget>,
+    ) -> Arc<Audit> {
         let (events, levels) = (Counter::default(), Family::<LevelLabel, Counter>::default());
         let errors = Family::<PluginLabel, Counter>::default();
-        registry.register("apiserver_audit_event", "Audit events that were made", events.clone());
-        registry.register("apiserver_audit_level", "Requests by how much the policy wants of them", levels.clone());
-        registry.register("apiserver_audit_error", "Audit events that were lost, by what lost them", errors.clone());
+        registry.register("apiserver_audit_event", "Number of audit events generated", events.clone());
+        registry.register("apiserver_audit_level", "Number of requests by audit policy level", levels.clone());
+        registry.register("apiserver_audit_error", "Number of audit events dropped, by backend plugin", errors.clone());
         let sink = |plugin: &'static str| {
             let lost = errors.get_or_create_owned(&PluginLabel { plugin: plugin.to_owned() });
             Arc::new(Sink::new(plugin, lost))
         };
         let writers = TaskTracker::new();
-        let (mut policy, mut sinks, mut strangers) = (None, Vec::new(), Vec::new());
+        let (mut policy, mut sinks, mut unauthenticated_sinks) = (None, Vec::new(), Vec::new());
         if let Some(AuditSettings { policy: given, log, webhook }) = settings {
             policy = Some(given);
-            let apart = log.as_ref().map(AuditLog::of_strangers);
-            for (sinks, log) in [(&mut sinks, log), (&mut strangers, apart)] {
+            let apart = log.as_ref().map(AuditLog::for_unauthenticated);
+            for (sinks, log) in [(&mut sinks, log), (&mut unauthenticated_sinks, apart)] {
                 if let Some(log) = log {
                     let sink = sink("log");
-                    writers.spawn(write_all(sink.clone(), Writer::of(log)));
+                    writers.spawn(write_all(sink.clone(), Writer::new(log)));
                     sinks.push(sink);
                 }
                 if let Some(webhook) = webhook.clone() {
@@ -129,37 +133,47 @@ impl Audit {
             }
         }
         let levels = Level::ALL.map(|level| levels.get_or_create_owned(&LevelLabel { level: format!("{level:?}") }));
-        Arc::new(Audit { policy, sinks, strangers, writers, reader: Reader::new(memory), events, levels })
+        Arc::new(Audit {
+            policy,
+            sinks,
+            unauthenticated_sinks,
+            writers,
+            reader: ResponseDecoder::new(memory),
+            events,
+            levels,
+        })
     }
 
-    /// What is to be written of a request.
-    fn judge(&self, asked: &Asked<'_>) -> Verdict {
-        let Some(policy) = self.policy.as_ref().filter(|_| !self.sinks.is_empty()) else { return Verdict::NOTHING };
-        let verdict = policy.judge(asked);
-        self.levels[verdict.level as usize].inc();
-        verdict
+    /// Evaluates the audit policy for a request.
+    fn evaluate(&self, attributes: &AuditAttributes<'_>) -> RequestAuditConfig {
+        let Some(policy) = self.policy.as_ref().filter(|_| !self.sinks.is_empty()) else {
+            return RequestAuditConfig::DISABLED;
+        };
+        let config = policy.evaluate(attributes);
+        self.levels[config.level as usize].inc();
+        config
     }
 
-    /// Writes a line to some of its sinks.
+    /// Writes an event to the given sinks.
     fn write(&self, sinks: &[Arc<Sink>], event: &Event<'_>) {
         self.events.inc();
-        let mut line = Vec::with_capacity(USUAL);
+        let mut line = Vec::with_capacity(TYPICAL_EVENT_BYTES);
         match serde_json::to_writer(&mut line, event) {
             Ok(()) => {
                 line.push(b'\n');
                 sinks.iter().for_each(|sink| sink.push(&line));
             }
-            Err(error) => sinks.iter().for_each(|sink| sink.lose(1, &error)),
+            Err(error) => sinks.iter().for_each(|sink| sink.record_dropped(1, &error)),
         }
     }
 
-    /// Waits until all is written that has come, and takes no more.
+    /// Stops accepting events and waits until the queued ones are written.
     pub(crate) async fn close(&self) {
-        let is_read = self.reader.close(FAREWELL).await;
-        self.sinks.iter().chain(&self.strangers).for_each(|sink| sink.queue.end());
+        let is_read = self.reader.close(SHUTDOWN_TIMEOUT).await;
+        self.sinks.iter().chain(&self.unauthenticated_sinks).for_each(|sink| sink.queue.close());
         self.writers.close();
-        if tokio::time::timeout(FAREWELL, self.writers.wait()).await.is_err() || !is_read {
-            tracing::warn!("the last audit events were not written in time");
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.writers.wait()).await.is_err() || !is_read {
+            tracing::warn!("timed out flushing the remaining audit events at shutdown");
         }
     }
 }
@@ -170,14 +184,14 @@ enum Writer {
 }
 
 impl Writer {
-    fn of(log: AuditLog) -> Writer {
+    fn new(log: AuditLog) -> Writer {
         match log {
             AuditLog::Output => Writer::Output,
             AuditLog::File(file) => Writer::File(Box::new(LogFile::new(file))),
         }
     }
 
-    /// When it fails, `lines` is what was not written.
+    /// On failure, `lines` holds the unwritten rest.
     fn write(&mut self, lines: &mut &[u8]) -> io::Result<()> {
         match self {
             Writer::Output => {
@@ -190,21 +204,21 @@ impl Writer {
     }
 }
 
-/// Writes what comes until the end; on a thread that may wait for the disk.
+/// Writes queued events on a blocking thread until the queue is closed.
 async fn write_all(sink: Arc<Sink>, mut writer: Writer) {
-    while let Some(lines) = sink.queue.take(GATHER).await {
+    while let Some(lines) = sink.queue.take(BATCH_DELAY).await {
         let sink = sink.clone();
         let written = tokio::task::spawn_blocking(move || {
             let mut rest = lines.as_slice();
             match writer.write(&mut rest) {
-                Ok(()) => sink.goes_on(),
-                Err(error) => sink.lose(rest.iter().filter(|byte| **byte == b'\n').count(), &error),
+                Ok(()) => sink.record_delivered(),
+                Err(error) => sink.record_dropped(rest.iter().filter(|byte| **byte == b'\n').count(), &error),
             }
             writer
         });
         match written.await {
             Ok(back) => writer = back,
-            Err(error) => return tracing::error!(%error, "the writer of the audit log ended"),
+            Err(error) => return tracing::error!(%error, "the audit log writer failed; no further events are written"),
         }
     }
 }

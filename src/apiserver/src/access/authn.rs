@@ -1,18 +1,18 @@
-//! Authentication: who sent a request. Client certificate, bearer token (service account or handed in by
-//! configuration), anonymous; then impersonation, which [`crate::handler`] authorizes. Called once per request.
+//! Authentication by client certificate, bearer token (service account or static) or as anonymous. Impersonation
+//! follows, and [`crate::handler`] authorizes it. Called once per request.
 //!
-//! A token that is none of the cluster's own is shown to others, where there are any ([`others`]): identity providers, and
-//! a webhook. Certificates and the cluster's own tokens never wait for them.
+//! A token that the cluster did not issue goes to the [`external`] authenticators, if any: OIDC providers and a
+//! webhook. Certificates and the cluster's own tokens never wait for those.
 
+pub(crate) mod cert_validity;
 pub(crate) mod certificate;
 pub(crate) mod config;
-pub(crate) mod early;
+mod external;
 pub(crate) mod impersonate;
 pub(crate) mod jwt;
 pub(crate) mod oidc;
-mod others;
-mod places;
 pub(crate) mod service_account;
+mod token_review_limit;
 mod webhook;
 
 use std::{collections::HashMap, net::IpAddr, sync::Arc};
@@ -22,57 +22,57 @@ use http::{HeaderMap, header::AUTHORIZATION};
 use objects::status::Status;
 
 use self::{
+    external::ExternalAuthenticators,
     jwt::JwtError,
-    others::Others,
     service_account::{TokenAuthenticator, TokenError},
 };
-pub(crate) use crate::plain::user;
-pub use crate::plain::user::User;
+pub(crate) use crate::support::user;
+pub use crate::support::user::User;
 use crate::{
     access::{
         config::StaticToken,
-        sign_in::{SignIn, SignInError},
+        external_auth::{ExternalAuthConfig, ExternalAuthError},
     },
-    plain::{outbound::reviews::Question, path},
+    support::{outbound::reviews::CacheKey, path},
 };
 
 /// Verifies credentials.
 pub(crate) struct Authenticator {
-    /// By a sum of the secret: looking a secret up this way leaks no timing about the secret itself.
-    tokens: HashMap<Question, User>,
+    /// Static tokens, keyed by their hash so that lookup timing does not leak the secret.
+    tokens: HashMap<CacheKey, User>,
     pub(crate) service_accounts: Arc<TokenAuthenticator>,
     anonymous: bool,
-    /// Beginnings of paths that decide by themselves whom they serve.
-    open: ArcSwap<Vec<String>>,
-    others: ArcSwapOption<Others>,
+    /// Path prefixes that accept anonymous requests because their handlers do their own authentication.
+    anonymous_prefixes: ArcSwap<Vec<String>>,
+    external: ArcSwapOption<ExternalAuthenticators>,
 }
 
 impl Authenticator {
     pub(crate) fn new(tokens: &[StaticToken], service_accounts: Arc<TokenAuthenticator>, anonymous: bool) -> Self {
         let tokens =
-            tokens.iter().map(|t| (Question::of(t.secret.as_bytes()), t.user.clone().authenticated())).collect();
-        let (open, others) = (ArcSwap::default(), ArcSwapOption::empty());
-        Authenticator { tokens, service_accounts, anonymous, open, others }
+            tokens.iter().map(|t| (CacheKey::hash_of(t.secret.as_bytes()), t.user.clone().authenticated())).collect();
+        let (anonymous_prefixes, external) = (ArcSwap::default(), ArcSwapOption::empty());
+        Authenticator { tokens, service_accounts, anonymous, anonymous_prefixes, external }
     }
 
-    /// Whether these can be asked.
-    pub(crate) fn check(sign_in: &SignIn) -> Result<(), SignInError> {
-        Others::new(sign_in, "").map(drop)
+    /// Validates the configuration of the external authenticators.
+    pub(crate) fn check(external_auth: &ExternalAuthConfig) -> Result<(), ExternalAuthError> {
+        ExternalAuthenticators::new(external_auth, "").map(drop)
     }
 
-    /// Asks these from now on.
-    pub(crate) fn configure(&self, sign_in: &SignIn) -> Result<(), SignInError> {
-        let others = Others::new(sign_in, self.service_accounts.issuer())?;
-        self.others.store(Some(Arc::new(others)));
+    /// Replaces the external authenticators.
+    pub(crate) fn configure(&self, external_auth: &ExternalAuthConfig) -> Result<(), ExternalAuthError> {
+        let external = ExternalAuthenticators::new(external_auth, self.service_accounts.issuer())?;
+        self.external.store(Some(Arc::new(external)));
         Ok(())
     }
 
-    /// Lets anybody come to the paths that begin so.
-    pub(crate) fn open(&self, prefix: &str) {
-        self.open.rcu(|open| open.iter().cloned().chain([prefix.to_owned()]).collect::<Vec<_>>());
+    /// Allows anonymous requests to paths with this prefix.
+    pub(crate) fn allow_anonymous_prefix(&self, prefix: &str) {
+        self.anonymous_prefixes.rcu(|open| open.iter().cloned().chain([prefix.to_owned()]).collect::<Vec<_>>());
     }
 
-    /// The user of a request that came `from` there. `certificate` is the identity that the TLS handshake proved.
+    /// Authenticates a request from the address `from`. `certificate` is the user that the TLS handshake verified.
     pub(crate) async fn authenticate(
         &self,
         headers: &HeaderMap,
@@ -84,7 +84,7 @@ impl Authenticator {
             return Ok(user.clone());
         }
         let Some(header) = headers.get(AUTHORIZATION) else {
-            return self.nobody(path);
+            return self.anonymous_user(path);
         };
         let token = header
             .to_str()
@@ -94,61 +94,65 @@ impl Authenticator {
             .map(|(_, token)| token.trim());
         match token {
             Some(token) => self.token(token, &[], from).await.map(|(user, _)| user).ok_or_else(Status::unauthorized),
-            None => self.nobody(path),
+            None => self.anonymous_user(path),
         }
     }
 
-    /// The user of a request without a credential, if there may be any here. Whether the server lives may always be asked.
-    fn nobody(&self, path: &str) -> Result<Arc<User>, Status> {
-        let is_open = || path::is_health(path) || self.open.load().iter().any(|prefix| path.starts_with(prefix));
-        let others = self.others.load();
-        let allowed = self.anonymous && others.as_ref().is_none_or(|others| others.lets_see(path) || is_open());
+    /// The anonymous user, if anonymous requests are allowed for this path. Health endpoints are exempt from the
+    /// configured path list.
+    fn anonymous_user(&self, path: &str) -> Result<Arc<User>, Status> {
+        let is_open =
+            || path::is_health(path) || self.anonymous_prefixes.load().iter().any(|prefix| path.starts_with(prefix));
+        let external = self.external.load();
+        let allowed =
+            self.anonymous && external.as_ref().is_none_or(|external| external.allows_anonymous(path) || is_open());
         if allowed { Ok(Arc::new(User::anonymous())) } else { Err(Status::unauthorized()) }
     }
 
-    /// The user a bearer token stands for, and the audiences (of those asked) it is good for.
+    /// Authenticates a bearer token. Returns the user and those requested audiences for which the token is valid.
     pub(crate) async fn token(
         &self,
         token: &str,
         audiences: &[String],
         from: Option<IpAddr>,
     ) -> Option<(Arc<User>, Vec<String>)> {
-        let question = Question::of(token.as_bytes());
-        if let Some(user) = self.tokens.get(&question) {
-            return self.good_here(Arc::new(user.clone()), audiences);
+        let digest = CacheKey::hash_of(token.as_bytes());
+        if let Some(user) = self.tokens.get(&digest) {
+            return self.with_implicit_audiences(Arc::new(user.clone()), audiences);
         }
-        let error = match self.service_accounts.verify(token, question, audiences).await {
+        let error = match self.service_accounts.verify(token, digest, audiences).await {
             Ok(verified) => return Some(verified),
             Err(error) => error,
         };
-        // What this cluster has signed is its own business, and is shown to nobody.
+        // Never send a token that this cluster signed to an external authenticator.
         let is_foreign =
             matches!(error, TokenError::Jwt(JwtError::UnknownKey | JwtError::Malformed | JwtError::Signature));
-        if is_foreign && let Some(others) = self.others.load_full() {
-            return Box::pin(self.ask(&others, token, audiences, from)).await;
+        if is_foreign && let Some(external) = self.external.load_full() {
+            return Box::pin(self.authenticate_externally(&external, token, audiences, from)).await;
         }
-        tracing::debug!(%error, "bearer token refused");
+        tracing::debug!(%error, "rejected bearer token");
         None
     }
 
-    async fn ask(
+    async fn authenticate_externally(
         &self,
-        others: &Others,
+        external: &ExternalAuthenticators,
         token: &str,
         audiences: &[String],
         from: Option<IpAddr>,
     ) -> Option<(Arc<User>, Vec<String>)> {
-        if let Some(user) = others.signed_in(token).await {
-            return self.good_here(Arc::new(user), audiences);
+        if let Some(user) = external.authenticate_oidc(token).await {
+            return self.with_implicit_audiences(Arc::new(user), audiences);
         }
-        let own = self.service_accounts.own_audiences();
-        let wanted = if audiences.is_empty() { own } else { audiences };
-        others.webhook.as_ref()?.user(token, wanted, own, from).await
+        let own = self.service_accounts.api_audiences();
+        let requested = if audiences.is_empty() { own } else { audiences };
+        external.webhook.as_ref()?.authenticate(token, requested, own, from).await
     }
 
-    /// The user of a token that says nothing of this cluster's audiences: it is good for this server.
-    fn good_here(&self, user: Arc<User>, audiences: &[String]) -> Option<(Arc<User>, Vec<String>)> {
-        let own = self.service_accounts.own_audiences().iter();
+    /// Checks the audiences for a token that has none of this cluster's: it is valid for the API server's own
+    /// audiences.
+    fn with_implicit_audiences(&self, user: Arc<User>, audiences: &[String]) -> Option<(Arc<User>, Vec<String>)> {
+        let own = self.service_accounts.api_audiences().iter();
         let good: Vec<String> = own.filter(|own| audiences.is_empty() || audiences.contains(own)).cloned().collect();
         Some((user, good)).filter(|(_, good)| audiences.is_empty() || !good.is_empty())
     }

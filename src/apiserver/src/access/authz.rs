@@ -1,11 +1,11 @@
-//! Authorization: may this user do that. `system:masters` may do all; nodes may do what their pods need
-//! ([`node`]); everything else is RBAC ([`rbac`]), read from the watch cache through an index.
+//! Authorization. `system:masters` may do everything, nodes may access what their pods need ([`node`]), and everything
+//! else is decided by RBAC ([`rbac`]), using an index over the watch cache.
 //!
-//! Services of others may be asked as well ([`webhook`]), in an order that is configured ([`config`]). The cluster's own
-//! parts, its nodes among them, never wait for these: Node and RBAC alone decide about them.
+//! Authorization webhooks ([`webhook`]) can be added in a configured order ([`config`]). Cluster components, including
+//! nodes, never depend on webhooks: only the Node and RBAC authorizers decide their requests.
 
-mod conditions;
 pub(crate) mod config;
+mod match_conditions;
 pub(crate) mod node;
 pub(crate) mod rbac;
 pub(crate) mod roles;
@@ -26,18 +26,18 @@ use crate::{
             User,
             user::{INTERNAL, MASTERS},
         },
-        sign_in::SignInError,
+        external_auth::ExternalAuthError,
     },
-    stored::cache::Hub,
+    persistence::cache::WatchCache,
 };
 
-/// What somebody wants to do.
+/// The attributes of a request to authorize.
 #[derive(Clone, Copy)]
 pub(crate) struct Attributes<'a> {
     pub(crate) user: &'a User,
     pub(crate) verb: &'a str,
     pub(crate) group: &'a str,
-    /// For webhooks: rules do not look at it.
+    /// Only webhooks use this; RBAC rules ignore it.
     pub(crate) version: &'a str,
     pub(crate) resource: &'a str,
     pub(crate) subresource: &'a str,
@@ -45,15 +45,15 @@ pub(crate) struct Attributes<'a> {
     pub(crate) name: &'a str,
     /// The `spec.nodeName` that a field selector narrows the request to.
     pub(crate) selected_node: &'a str,
-    /// For webhooks, where there may be one.
+    /// The request's selectors, set only if a webhook may need them.
     pub(crate) selectors: Option<&'a Selectors>,
-    /// For requests that are not about a resource; then all the above but user and verb are empty.
+    /// The path of a non-resource request. All fields above except user and verb are then empty.
     pub(crate) path: &'a str,
 }
 
 impl<'a> Attributes<'a> {
-    /// Nothing but the user, to fill in.
-    pub(crate) fn of(user: &'a User) -> Attributes<'a> {
+    /// Attributes with only the user set, for use with struct update syntax.
+    pub(crate) fn for_user(user: &'a User) -> Attributes<'a> {
         Attributes {
             user,
             verb: "",
@@ -73,8 +73,8 @@ impl<'a> Attributes<'a> {
         self.path.is_empty()
     }
 
-    /// Upstream's wording of a refusal, behind `... is forbidden: `.
-    pub(crate) fn refusal(&self, reason: &str) -> String {
+    /// Upstream's denial message, which follows `... is forbidden: `.
+    pub(crate) fn forbidden_message(&self, reason: &str) -> String {
         let resource = if self.subresource.is_empty() {
             self.resource.to_owned()
         } else {
@@ -100,88 +100,94 @@ impl<'a> Attributes<'a> {
     }
 }
 
-/// An authorizer's answer, with its reason.
+/// An authorizer's decision and its reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Decision {
     Allow(String),
-    /// Whoever comes later in the chain is not asked.
+    /// Later authorizers in the chain are skipped.
     Deny(String),
     NoOpinion(String),
 }
 
-/// One who is asked.
-pub(crate) enum Link {
+/// One authorizer in the chain.
+pub(crate) enum ChainedAuthorizer {
     Node,
     Rbac,
     Webhook(Box<AccessReviewer>),
 }
 
-/// The chain.
+/// The authorizer chain.
 pub(crate) struct Authorizer {
     pub(crate) rbac: Rbac,
     node: NodeAuthorizer,
-    /// Where an order is configured; else Node and RBAC.
-    chain: ArcSwapOption<Vec<Link>>,
+    /// The configured chain. If unset, Node and RBAC are used.
+    chain: ArcSwapOption<Vec<ChainedAuthorizer>>,
 }
 
 impl Authorizer {
-    pub(crate) fn new(hub: Arc<Hub>) -> Authorizer {
-        Authorizer { rbac: Rbac::new(hub.clone()), node: NodeAuthorizer::new(hub), chain: ArcSwapOption::empty() }
+    pub(crate) fn new(watch_cache: Arc<WatchCache>) -> Authorizer {
+        Authorizer {
+            rbac: Rbac::new(watch_cache.clone()),
+            node: NodeAuthorizer::new(watch_cache),
+            chain: ArcSwapOption::empty(),
+        }
     }
 
-    /// Whom a document names, in order.
-    pub(crate) fn chain_of(document: Option<&AuthorizationConfiguration>) -> Result<Option<Vec<Link>>, SignInError> {
+    /// Builds the chain that a configuration describes.
+    pub(crate) fn build_chain(
+        document: Option<&AuthorizationConfiguration>,
+    ) -> Result<Option<Vec<ChainedAuthorizer>>, ExternalAuthError> {
         document.map(config::chain).transpose()
     }
 
-    /// Asks these from now on; none: Node and RBAC.
-    pub(crate) fn configure(&self, chain: Option<Vec<Link>>) {
+    /// Replaces the chain. `None` selects Node and RBAC.
+    pub(crate) fn configure(&self, chain: Option<Vec<ChainedAuthorizer>>) {
         self.chain.store(chain.map(Arc::new));
     }
 
-    /// Whether rules do not tell all that somebody may do.
-    pub(crate) fn asks_others(&self) -> bool {
+    /// Whether the chain has a webhook, in which case RBAC rules do not describe all permissions.
+    pub(crate) fn has_webhooks(&self) -> bool {
         let chain = self.chain.load();
-        chain.iter().flat_map(|links| links.iter()).any(|link| matches!(link, Link::Webhook(_)))
+        chain.iter().flat_map(|links| links.iter()).any(|link| matches!(link, ChainedAuthorizer::Webhook(_)))
     }
 
-    /// Asks the chain. A failure to read the rules refuses.
+    /// Runs the chain. A request is not allowed if the rules cannot be read.
     pub(crate) async fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
         if attributes.user.in_group(MASTERS) {
             return Decision::Allow(String::new());
         }
-        if self.chain.load().is_none() || is_of_cluster(attributes.user) {
-            return self.ask_rules(attributes);
+        if self.chain.load().is_none() || is_cluster_component(attributes.user) {
+            return self.authorize_with_built_in(attributes);
         }
-        // Apart, so that requests carry nothing of it where there is no chain.
-        Box::pin(self.ask_chain(attributes)).await
+        // Boxed, so that this future stays small when no chain is configured.
+        Box::pin(self.authorize_with_chain(attributes)).await
     }
 
-    /// Whether the chain allows it.
+    /// Whether the chain allows the request.
     pub(crate) async fn allows(&self, attributes: &Attributes<'_>) -> bool {
         matches!(self.authorize(attributes).await, Decision::Allow(_))
     }
 
-    /// Why the chain allows a request on a resource, or upstream's refusal.
+    /// Returns the reason for allowing a resource request, or upstream's Forbidden error.
     pub(crate) async fn require(&self, attributes: &Attributes<'_>) -> Result<String, Status> {
         match self.authorize(attributes).await {
             Decision::Allow(reason) => Ok(reason),
             Decision::Deny(reason) | Decision::NoOpinion(reason) => {
-                // Upstream names the resource without its subresource here; the refusal itself has both.
+                // Upstream names the resource without its subresource here; the message has both.
                 let resource = Qualified::new(attributes.group, attributes.resource);
-                Err(Status::forbidden(resource, attributes.name, &attributes.refusal(&reason)))
+                Err(Status::forbidden(resource, attributes.name, &attributes.forbidden_message(&reason)))
             }
         }
     }
 
-    async fn ask_chain(&self, attributes: &Attributes<'_>) -> Decision {
+    async fn authorize_with_chain(&self, attributes: &Attributes<'_>) -> Decision {
         let mut reasons: Vec<String> = Vec::new();
         let chain = self.chain.load_full();
         for link in chain.iter().flat_map(|links| links.iter()) {
             let decision = match link {
-                Link::Node => or_none(self.ask_node(attributes)),
-                Link::Rbac => or_none(self.rbac.authorize(attributes)),
-                Link::Webhook(webhook) => webhook.authorize(attributes).await,
+                ChainedAuthorizer::Node => or_no_opinion(self.authorize_node(attributes)),
+                ChainedAuthorizer::Rbac => or_no_opinion(self.rbac.authorize(attributes)),
+                ChainedAuthorizer::Webhook(webhook) => webhook.authorize(attributes).await,
             };
             match decision {
                 Decision::NoOpinion(reason) => reasons.extend(Some(reason).filter(|reason| !reason.is_empty())),
@@ -191,32 +197,32 @@ impl Authorizer {
         Decision::NoOpinion(reasons.join("\n"))
     }
 
-    fn ask_rules(&self, attributes: &Attributes<'_>) -> Decision {
-        let why = match or_none(self.ask_node(attributes)) {
+    fn authorize_with_built_in(&self, attributes: &Attributes<'_>) -> Decision {
+        let why = match or_no_opinion(self.authorize_node(attributes)) {
             Decision::NoOpinion(why) => why,
             decided => return decided,
         };
-        match or_none(self.rbac.authorize(attributes)) {
+        match or_no_opinion(self.rbac.authorize(attributes)) {
             Decision::NoOpinion(reason) if reason.is_empty() => Decision::NoOpinion(why),
             decided => decided,
         }
     }
 
-    fn ask_node(&self, attributes: &Attributes<'_>) -> Result<Decision, Status> {
+    fn authorize_node(&self, attributes: &Attributes<'_>) -> Result<Decision, Status> {
         let node = attributes.user.node_name();
         node.map_or_else(|| Ok(Decision::NoOpinion(String::new())), |node| self.node.authorize(node, attributes))
     }
 }
 
-fn or_none(asked: Result<Decision, Status>) -> Decision {
-    asked.unwrap_or_else(|status| {
+fn or_no_opinion(result: Result<Decision, Status>) -> Decision {
+    result.unwrap_or_else(|status| {
         tracing::warn!(error = %status, "authorization failed");
         Decision::NoOpinion(status.to_string())
     })
 }
 
-/// Whether the user is a part of the cluster itself, which must go on whatever becomes of others' services.
-fn is_of_cluster(user: &User) -> bool {
+/// Whether the user is a cluster component, which must keep working when external services fail.
+fn is_cluster_component(user: &User) -> bool {
     let component = matches!(user.name.as_str(), "system:kube-controller-manager" | "system:kube-scheduler");
     component || user.name.starts_with(INTERNAL) || user.node_name().is_some()
 }

@@ -1,5 +1,5 @@
-//! What the executable hands to [`crate::ApiServer::start`]. Everything is resolved already: no file is read and no
-//! name is looked up from here on.
+//! The configuration that the executable passes to [`crate::ApiServer::start`]. It is fully resolved: the API server
+//! reads no files and looks up no names for it.
 
 use std::{net::SocketAddr, ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -8,53 +8,53 @@ use rustls::{SupportedCipherSuite, server::ResolvesServerCert};
 
 use crate::{
     access::audit::AuditSettings,
-    plain::{dial::NodeDialer, limits::Limits, user::User},
+    support::{dial::NodeDialer, limits::Limits, user::User},
 };
 
 /// Everything an API server needs to run.
 pub struct Config {
     /// The replicated store. Only the API server reads or writes keys below `/registry/`.
     pub store: storage::Store,
-    /// Ranges that cluster IPs are given out from; the first is the primary one.
+    /// The CIDRs from which cluster IPs are allocated. The first is the primary one.
     pub service_cidrs: Vec<IpNet>,
-    /// Range that node ports are given out from.
+    /// The range from which node ports are allocated.
     pub node_ports: RangeInclusive<u16>,
     /// Address and port of this server as pods and other nodes reach it; the endpoint of the `kubernetes` Service.
     pub advertise: SocketAddr,
     /// Chooses the serving certificate at each handshake, so that a rotated one is used without a restart.
     pub serving: Arc<dyn ResolvesServerCert>,
-    /// What clients may choose from; without one of a TLS version, that is off.
+    /// The allowed cipher suites. A TLS version without any suite is disabled.
     pub cipher_suites: Vec<SupportedCipherSuite>,
-    /// PEM bundle of the authorities whose client certificates are believed (user = CN, groups = O).
+    /// PEM bundle of the CAs that are trusted for client certificates (user = CN, groups = O).
     pub client_ca_pem: String,
     /// How service-account tokens are signed and verified.
     pub service_accounts: ServiceAccountConfig,
-    /// Bearer tokens that name a user outright (join tokens, bootstrap tokens).
+    /// Static bearer tokens, such as join and bootstrap tokens.
     pub tokens: Vec<StaticToken>,
-    /// Reaches the kubelet API of a node.
+    /// Opens connections to the kubelet API of nodes.
     pub dialer: Arc<dyn NodeDialer>,
     /// Whether requests without credentials are served as `system:anonymous`.
     pub anonymous: bool,
     /// How long an Event is kept.
     pub event_ttl: Duration,
-    /// How long pods that do not say so themselves stay on a node in trouble.
+    /// The default tolerations of pods for unhealthy nodes.
     pub toleration_seconds: TolerationSeconds,
-    /// How often the store's history is compacted, when anything was written meanwhile.
+    /// The interval between compactions of the store's history. Compaction is skipped if nothing was written.
     pub compaction_interval: Duration,
-    /// How much is done at once.
+    /// Concurrency and memory limits.
     pub limits: Limits,
-    /// What is written of requests; `None` for nothing.
+    /// Audit logging; `None` disables it.
     pub audit: Option<AuditSettings>,
     /// Version shown by `/version`, for example `v1.37.0+rk0.1.0`.
     pub version: String,
 }
 
-/// Written into new pods.
+/// The default `tolerationSeconds` that are added to new pods.
 #[derive(Clone, Copy, Debug)]
 pub struct TolerationSeconds {
-    /// On a node that is not ready.
+    /// For a node that is not ready.
     pub not_ready: i64,
-    /// On one that nobody hears of.
+    /// For a node that is unreachable.
     pub unreachable: i64,
 }
 
@@ -68,19 +68,19 @@ impl Default for TolerationSeconds {
 pub struct ServiceAccountConfig {
     /// `iss` of the tokens, for example `https://kubernetes.default.svc.cluster.local`.
     pub issuer: String,
-    /// Audiences that this server itself answers to; the first is the default of a new token.
+    /// The audiences that this server accepts. The first is the default for new tokens.
     pub audiences: Vec<String>,
     /// PKCS#8 DER of the signing key: ECDSA P-256 (ES256) or RSA (RS256).
     pub signing_key: Vec<u8>,
-    /// The longest life a requested token may have.
+    /// The maximum lifetime of a requested token.
     pub max_expiration: Duration,
 }
 
-/// A bearer token and the user it stands for.
+/// A static bearer token and its user.
 #[derive(Clone)]
 pub struct StaticToken {
     /// The secret, compared in constant time.
     pub secret: String,
-    /// Who its holder is.
+    /// The user that the token authenticates.
     pub user: User,
 }

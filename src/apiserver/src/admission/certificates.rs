@@ -1,5 +1,6 @@
-//! CertificateApproval, CertificateSigning, CertificateSubjectRestriction: who may approve and sign for a signer, and
-//! that nobody asks for a certificate that may do everything. And that requests and certificates are such: the strategy cannot read them.
+//! The CertificateApproval, CertificateSigning and CertificateSubjectRestriction plugins. They check who may approve
+//! and sign for a signer, and reject requests for all-powerful identities. This module also validates the PEM contents,
+//! which the strategy cannot parse.
 
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use objects::{
@@ -15,53 +16,54 @@ use x509_parser::{
     prelude::FromDer,
 };
 
-use super::{Operation, Review};
-use crate::{access::authz::Attributes, plain::encoded::meta_str};
+use super::{AdmissionContext, AdmissionOperation};
+use crate::{access::authz::Attributes, support::encoded::meta_str};
 
 pub(super) const GROUP: &str = "certificates.k8s.io";
-/// What the names of the signers begin with that the cluster's CA signs for.
-const BUILT_IN: &str = "kubernetes.io/";
+/// The name prefix of the signers that use the cluster CA.
+const BUILT_IN_SIGNER_PREFIX: &str = "kubernetes.io/";
 
-/// Checks a write of a request for a certificate, a pod's among them.
-pub(super) async fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status> {
-    if review.is(GROUP, "podcertificaterequests") && review.place.subresource == "status" {
+/// Validates a write to a CertificateSigningRequest or PodCertificateRequest.
+pub(super) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
+    if review.is(GROUP, "podcertificaterequests") && review.scope.subresource == "status" {
         return permit(review, "sign", object).await;
     }
     if !review.is(GROUP, "certificatesigningrequests") {
         return Ok(());
     }
-    match (review.operation, review.place.subresource) {
-        (Operation::Create, "") => {
+    match (review.operation, review.scope.subresource) {
+        (AdmissionOperation::Create, "") => {
             restrict_subject(review, object)?;
             let request: CertificateSigningRequest = decode_ref(object).map_err(Status::internal)?;
-            accept(object, "spec.request", pki::request::fault(&request.spec.request.0))
+            reject_if_invalid(object, "spec.request", pki::request::validation_error(&request.spec.request.0))
         }
-        (Operation::Update, "approval") => permit(review, "approve", object).await,
-        (Operation::Update, "status") if signs(review.old, object) => {
+        (AdmissionOperation::Update, "approval") => permit(review, "approve", object).await,
+        (AdmissionOperation::Update, "status") if signs(review.old, object) => {
             permit(review, "sign", object).await?;
             let status = decode_ref::<CertificateSigningRequest>(object).map_err(Status::internal)?.status;
             let certificate = status.and_then(|status| status.certificate).map(|certificate| certificate.0);
-            let certificate = certificate.filter(|_| review.old.is_none_or(|old| answer(old) != answer(object)));
-            accept(object, "status.certificate", certificate.and_then(|pem| fault_of_answer(&pem)))
+            let certificate = certificate
+                .filter(|_| review.old.is_none_or(|old| issued_certificate(old) != issued_certificate(object)));
+            reject_if_invalid(object, "status.certificate", certificate.and_then(|pem| certificate_problem(&pem)))
         }
         _ => Ok(()),
     }
 }
 
-fn answer(request: &Value) -> &Value {
+fn issued_certificate(request: &Value) -> &Value {
     &request["status"]["certificate"]
 }
 
-fn accept(object: &Value, field: &str, fault: Option<&str>) -> Result<(), Status> {
-    let Some(fault) = fault else { return Ok(()) };
+fn reject_if_invalid(object: &Value, field: &str, problem: Option<&str>) -> Result<(), Status> {
+    let Some(problem) = problem else { return Ok(()) };
     let mut errors = Errors::default();
-    errors.invalid(&Path::root(field), "<value omitted>", fault);
+    errors.invalid(&Path::root(field), "<value omitted>", problem);
     let kind = Qualified::new(GROUP, "CertificateSigningRequest");
     Err(Status::invalid(kind, meta_str(object, "name"), errors.as_slice()))
 }
 
-/// `validateCertificate`: one certificate or more, and nothing else.
-fn fault_of_answer(pem: &[u8]) -> Option<&'static str> {
+/// Upstream's `validateCertificate`: the PEM must hold one or more certificates and nothing else.
+fn certificate_problem(pem: &[u8]) -> Option<&'static str> {
     let mut blocks = Pem::iter_from_buffer(pem).peekable();
     if pem.is_empty() {
         return None;
@@ -76,39 +78,39 @@ fn fault_of_answer(pem: &[u8]) -> Option<&'static str> {
     })
 }
 
-/// Whether an update of the status is a signer's: it changes the certificate, or what is said of it.
+/// Whether a status update needs the `sign` permission: it changes the certificate or the conditions.
 fn signs(old: Option<&Value>, new: &Value) -> bool {
-    let said = |request: &Value| ["certificate", "conditions"].map(|part| request["status"][part].clone());
-    old.is_none_or(|old| said(old) != said(new))
+    let signer_fields = |request: &Value| ["certificate", "conditions"].map(|part| request["status"][part].clone());
+    old.is_none_or(|old| signer_fields(old) != signer_fields(new))
 }
 
-/// Whether the user may do `verb` for the signer, by its name or by all names of its domain.
-pub(super) async fn may(review: &Review<'_>, verb: &str, signer: &str) -> bool {
+/// Whether the user has `verb` on the signer, by exact name or by domain wildcard.
+pub(super) async fn is_authorized_for_signer(review: &AdmissionContext<'_>, verb: &str, signer: &str) -> bool {
     let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
     for name in [signer, domain.as_str()] {
-        let base = Attributes::of(review.user);
-        let wanted = Attributes { verb, group: GROUP, resource: "signers", name, ..base };
-        if review.api.authz.allows(&wanted).await {
+        let base = Attributes::for_user(review.user);
+        let attributes = Attributes { verb, group: GROUP, resource: "signers", name, ..base };
+        if review.api.authz.allows(&attributes).await {
             return true;
         }
     }
     false
 }
 
-async fn permit(review: &Review<'_>, verb: &str, object: &Value) -> Result<(), Status> {
+async fn permit(review: &AdmissionContext<'_>, verb: &str, object: &Value) -> Result<(), Status> {
     let signer = review.old.unwrap_or(object).pointer("/spec/signerName").and_then(Value::as_str).unwrap_or_default();
-    if may(review, verb, signer).await {
+    if is_authorized_for_signer(review, verb, signer).await {
         return Ok(());
     }
     let why = format!("user not permitted to {verb} requests with signerName \"{signer}\"");
     Err(review.forbid(meta_str(object, "name"), &why))
 }
 
-/// What a signer of the cluster's CA does not sign is refused when it is asked for.
-fn restrict_subject(review: &Review<'_>, object: &Value) -> Result<(), Status> {
+/// Rejects, on creation, subjects that the cluster CA's signers must not sign.
+fn restrict_subject(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
     let request: CertificateSigningRequest = decode_ref(object).map_err(Status::internal)?;
     let signer = request.spec.signer_name.as_str();
-    if !signer.starts_with(BUILT_IN) {
+    if !signer.starts_with(BUILT_IN_SIGNER_PREFIX) {
         return Ok(());
     }
     let name = meta_str(object, "name");
@@ -136,13 +138,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signer_answers_with_certificates() {
+    fn issued_certificate_must_be_pem_certificates() {
         let certificate = pki::Ca::generate("test", jiff::Timestamp::now()).unwrap().cert_pem;
-        assert_eq!((fault_of_answer(b""), fault_of_answer(certificate.repeat(2).as_bytes())), (None, None));
-        assert_eq!(fault_of_answer(b"none"), Some("must contain at least one CERTIFICATE PEM block"));
+        assert_eq!((certificate_problem(b""), certificate_problem(certificate.repeat(2).as_bytes())), (None, None));
+        assert_eq!(certificate_problem(b"none"), Some("must contain at least one CERTIFICATE PEM block"));
         let other = certificate.clone() + &certificate.replace("CERTIFICATE", "PRIVATE KEY");
-        assert_eq!(fault_of_answer(other.as_bytes()), Some("only CERTIFICATE PEM blocks are allowed"));
+        assert_eq!(certificate_problem(other.as_bytes()), Some("only CERTIFICATE PEM blocks are allowed"));
         let broken = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-        assert_eq!(fault_of_answer(broken), Some("x509: malformed certificate"));
+        assert_eq!(certificate_problem(broken), Some("x509: malformed certificate"));
     }
 }

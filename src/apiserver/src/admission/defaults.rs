@@ -1,5 +1,5 @@
-//! Small steps on kinds other than pods: the default storage and ingress classes, the finalizers that keep
-//! volumes and claims in use from being removed, and the taint of new nodes.
+//! Small mutating plugins for kinds other than pods: default storage and ingress classes, in-use protection finalizers
+//! for PVs and PVCs, and the not-ready taint of new nodes.
 
 use k8s_openapi::api::{
     core::v1::{Node, Taint},
@@ -9,11 +9,11 @@ use k8s_openapi::api::{
 use objects::{status::Status, strategy::Draft};
 use serde_json::Value;
 
-use super::Review;
-use crate::plain::encoded::{child_mut, finalizers, metadata_mut};
+use super::AdmissionContext;
+use crate::support::encoded::{child_mut, finalizers, metadata_mut};
 
-/// Applies whichever step is for this kind.
-pub(super) fn mutate(review: &Review<'_>, draft: &mut Draft) -> Result<(), Status> {
+/// Applies the plugins for this kind.
+pub(super) fn mutate(review: &AdmissionContext<'_>, draft: &mut Draft) -> Result<(), Status> {
     if review.is("", "persistentvolumeclaims") {
         let object = draft.tree_mut()?;
         protect(object, "kubernetes.io/pvc-protection");
@@ -27,13 +27,13 @@ pub(super) fn mutate(review: &Review<'_>, draft: &mut Draft) -> Result<(), Statu
     } else if review.is("", "namespaces") {
         label_with_name(draft.tree()?);
     } else if review.is("", "nodes") {
-        close(draft.typed_mut()?);
+        add_not_ready_taint(draft.typed_mut()?);
     }
     Ok(())
 }
 
-/// TaintNodesByCondition: no pod comes to a node before that is ready. The controller opens it.
-fn close(node: &mut Node) {
+/// TaintNodesByCondition: no pod is scheduled to a new node until it is ready. The node controller removes the taint.
+fn add_not_ready_taint(node: &mut Node) {
     let not_ready =
         Taint { key: "node.kubernetes.io/not-ready".to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() };
     let taints = node.spec.get_or_insert_default().taints.get_or_insert_default();
@@ -42,7 +42,7 @@ fn close(node: &mut Node) {
     }
 }
 
-/// StorageObjectInUseProtection.
+/// The StorageObjectInUseProtection plugin: adds the protection finalizer.
 fn protect(object: &mut Value, finalizer: &str) {
     if finalizers(object).any(|own| own == finalizer) {
         return;
@@ -56,32 +56,32 @@ fn protect(object: &mut Value, finalizer: &str) {
     }
 }
 
-/// Among classes marked as default, the newest; by name when they are of one age.
+/// The newest of the default classes; ties are broken by name.
 fn newest<T>(classes: Vec<(Option<jiff::Timestamp>, String, T)>) -> Option<(String, T)> {
     let best = classes.into_iter().max_by(|a, b| a.0.cmp(&b.0).then_with(|| b.1.cmp(&a.1)));
     best.map(|(_, name, class)| (name, class))
 }
 
-fn default_storage_class(review: &Review<'_>, object: &mut Value) -> Result<(), Status> {
+fn default_storage_class(review: &AdmissionContext<'_>, object: &mut Value) -> Result<(), Status> {
     let named = object.pointer("/spec/storageClassName").is_some_and(|name| !name.is_null());
     let by_annotation = object.pointer("/metadata/annotations/volume.beta.kubernetes.io~1storage-class").is_some();
     if named || by_annotation {
         return Ok(());
     }
-    let entries = review.api.hub.kind("storage.k8s.io/storageclasses")?.list("", |_| true).entries;
+    let entries = review.api.watch_cache.kind("storage.k8s.io/storageclasses")?.list("", |_| true).entries;
     let classes: Vec<StorageClass> = entries.iter().filter_map(|entry| entry.typed().ok()).collect();
     let Some(name) = objects::volumes::default_class(&classes) else { return Ok(()) };
     child_mut(object, "spec").insert("storageClassName".into(), name.into());
     Ok(())
 }
 
-fn default_ingress_class(review: &Review<'_>, object: &mut Value) -> Result<(), Status> {
+fn default_ingress_class(review: &AdmissionContext<'_>, object: &mut Value) -> Result<(), Status> {
     let named = object.pointer("/spec/ingressClassName").is_some_and(|name| !name.is_null());
     let by_annotation = object.pointer("/metadata/annotations/kubernetes.io~1ingress.class").is_some();
     if named || by_annotation {
         return Ok(());
     }
-    let entries = review.api.hub.kind("networking.k8s.io/ingressclasses")?.list("", |_| true).entries;
+    let entries = review.api.watch_cache.kind("networking.k8s.io/ingressclasses")?.list("", |_| true).entries;
     let defaults = entries
         .iter()
         .filter_map(|entry| entry.typed::<IngressClass>().ok())
@@ -99,9 +99,9 @@ fn default_ingress_class(review: &Review<'_>, object: &mut Value) -> Result<(), 
     Ok(())
 }
 
-/// Every namespace can be selected by its name.
+/// Adds the `kubernetes.io/metadata.name` label, so that every namespace can be selected by name.
 fn label_with_name(object: &mut Value) {
-    let name = crate::plain::encoded::meta_str(object, "name").to_owned();
+    let name = crate::support::encoded::meta_str(object, "name").to_owned();
     if name.is_empty() {
         return;
     }
@@ -117,10 +117,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_node_is_closed_until_it_is_ready() {
+    fn new_node_gets_not_ready_taint() {
         let mut node = Node::default();
-        close(&mut node);
-        close(&mut node);
+        add_not_ready_taint(&mut node);
+        add_not_ready_taint(&mut node);
         let taints = node.spec.unwrap().taints.unwrap();
         let shown: Vec<_> = taints.iter().map(|taint| format!("{}:{}", taint.key, taint.effect)).collect();
         assert_eq!(shown, ["node.kubernetes.io/not-ready:NoSchedule"]);

@@ -1,15 +1,16 @@
-//! Addresses outside of the cluster's ranges that a Service asks for: every node sends what goes there to the Service.
+//! Restricts the external IPs and load balancer addresses of Services. Every node routes traffic for these addresses to
+//! the Service.
 //!
-//! So nobody gets an address that means a node, an API server or something within the cluster: whoever had it would cut
-//! others off from it. Any other address may be somebody's too, so it takes a right of its own: the verb `use` on
-//! `services/externalips`, where `resourceNames` may name single addresses. It is a right and not a switch, so that an
-//! administrator can give it to some; `edit` and `admin` do not have it. As with upstream's DenyServiceExternalIPs, what a
-//! Service has already it keeps.
+//! An external IP must not belong to a node, an API server or a cluster CIDR, because the Service would hijack that
+//! traffic. Any other address may belong to someone too, so it requires the verb `use` on `services/externalips`;
+//! `resourceNames` can list single addresses. This is a permission instead of a flag so that administrators can grant
+//! it selectively. `edit` and `admin` do not have it. As with upstream's DenyServiceExternalIPs, existing addresses may
+//! stay.
 //!
-//! A load balancer's addresses come by the status, which `edit` and `admin` cannot write; a balancer may well publish nodes'
-//! addresses. What another namespace's Service has already, nobody takes from it.
+//! Load balancer addresses are set through the status, which `edit` and `admin` cannot write, and they may be node
+//! addresses. No Service may take an address and port that a Service in another namespace already has.
 
-mod neighbours;
+mod conflicts;
 
 use std::{collections::HashSet, net::IpAddr};
 
@@ -19,14 +20,14 @@ use objects::status::{Status, quote};
 use serde::Deserialize;
 use serde_json::Value;
 
-use self::neighbours::Outside;
-use super::Review;
-use crate::{access::authz::Attributes, plain::encoded::meta_str, state::alloc::ranges};
+use self::conflicts::ExposedAddresses;
+use super::AdmissionContext;
+use crate::{access::authz::Attributes, state::alloc::service_cidrs, support::encoded::meta_str};
 
-/// Whom an address belongs to, if not to the world outside.
+/// What an address belongs to, if it is not external.
 #[derive(Debug, PartialEq, Eq)]
-enum Owner {
-    /// No single machine.
+enum AddressOwner {
+    /// An unspecified, loopback, link-local, broadcast or multicast address.
     Special,
     Services,
     ApiServer,
@@ -34,22 +35,23 @@ enum Owner {
     PodsOf(String),
 }
 
-/// What counts of other Services, of which there are many: without their metadata, which is the most of them.
+/// The spec and status of another Service. Metadata is skipped, because it is the largest part and there are many
+/// Services.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Face {
+struct ServiceSpecAndStatus {
     spec: Value,
     status: Value,
 }
 
-impl Face {
+impl ServiceSpecAndStatus {
     fn into_value(self) -> Value {
         Value::from_iter([("spec", self.spec), ("status", self.status)])
     }
 }
 
-/// Checks a Service's new external addresses, and those of its load balancer.
-pub(super) async fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status> {
+/// Validates a Service's new external IPs and load balancer addresses.
+pub(super) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
     let fresh = |list: fn(&Value) -> Vec<&str>| {
         let known: HashSet<&str> = review.old.map(list).into_iter().flatten().collect();
         list(object)
@@ -57,36 +59,39 @@ pub(super) async fn validate(review: &Review<'_>, object: &Value) -> Result<(), 
             .filter(move |text| !known.contains(text))
             .filter_map(|text| text.parse::<IpAddr>().ok())
     };
-    match review.place.subresource {
+    match review.scope.subresource {
         "" => {
-            for ip in fresh(external) {
-                external_address(review, object, ip).await?;
+            for ip in fresh(external_ips) {
+                validate_external_ip(review, object, ip).await?;
             }
         }
-        "status" => fresh(balanced).try_for_each(|ip| balanced_address(review, object, ip))?,
+        "status" => fresh(load_balancer_ips).try_for_each(|ip| validate_load_balancer_ip(review, object, ip))?,
         _ => return Ok(()),
     }
-    spare_neighbours(review, object)
+    check_conflicts(review, object)
 }
 
-/// Refuses an address and port that lead to a Service of another namespace.
-fn spare_neighbours(review: &Review<'_>, object: &Value) -> Result<(), Status> {
-    let (now, before) = (Outside::of(object), review.old.map(Outside::of).unwrap_or_default());
+/// Rejects an address and port that a Service in another namespace already uses.
+fn check_conflicts(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
+    let (now, before) =
+        (ExposedAddresses::from_service(object), review.old.map(ExposedAddresses::from_service).unwrap_or_default());
     if !now.is_new(&before) {
         return Ok(());
     }
     let taken = |what: String| {
-        let why = format!("{what} leads to a Service of another namespace, which had it first");
+        let why = format!("{what} is already used by a Service in another namespace");
         Err(review.forbid(meta_str(object, "name"), &why))
     };
     let mut on_node = None;
-    for entry in review.api.hub.kind("services")?.list("", |one| one.namespace() != review.place.namespace).entries {
-        let other = entry.typed::<Face>()?.into_value();
-        let other = Outside::of(&other);
-        if let Some((ip, port)) = now.takes(&before, &other) {
+    for entry in
+        review.api.watch_cache.kind("services")?.list("", |one| one.namespace() != review.scope.namespace).entries
+    {
+        let other = entry.typed::<ServiceSpecAndStatus>()?.into_value();
+        let other = ExposedAddresses::from_service(&other);
+        if let Some((ip, port)) = now.conflicting_address(&before, &other) {
             return taken(format!("port {port} of {ip}"));
         }
-        let Some(port) = now.node_port(&before, &other) else { continue };
+        let Some(port) = now.conflicting_node_port(&before, &other) else { continue };
         let on_node = match on_node {
             Some(known) => known,
             None => *on_node.insert(is_on_node(review, &now)?),
@@ -98,76 +103,76 @@ fn spare_neighbours(review: &Review<'_>, object: &Value) -> Result<(), Status> {
     Ok(())
 }
 
-fn is_on_node(review: &Review<'_>, service: &Outside<'_>) -> Result<bool, Status> {
+fn is_on_node(review: &AdmissionContext<'_>, service: &ExposedAddresses<'_>) -> Result<bool, Status> {
     for ip in &service.ips {
-        if matches!(owner(review, *ip)?, Some(Owner::Node(_) | Owner::ApiServer)) {
+        if matches!(owner(review, *ip)?, Some(AddressOwner::Node(_) | AddressOwner::ApiServer)) {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-pub(super) fn external(service: &Value) -> Vec<&str> {
+pub(super) fn external_ips(service: &Value) -> Vec<&str> {
     let list = service.pointer("/spec/externalIPs").and_then(Value::as_array);
     list.into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
-pub(super) fn balanced(service: &Value) -> Vec<&str> {
+pub(super) fn load_balancer_ips(service: &Value) -> Vec<&str> {
     let list = service.pointer("/status/loadBalancer/ingress").and_then(Value::as_array);
     list.into_iter().flatten().filter_map(|ingress| ingress["ip"].as_str()).collect()
 }
 
-async fn external_address(review: &Review<'_>, object: &Value, ip: IpAddr) -> Result<(), Status> {
+async fn validate_external_ip(review: &AdmissionContext<'_>, object: &Value, ip: IpAddr) -> Result<(), Status> {
     let name = meta_str(object, "name");
     if let Some(owner) = owner(review, ip)? {
         let why = format!(
-            "spec.externalIPs: {ip} is {}, which a Service cannot take: use type NodePort or LoadBalancer, or an address \
-             outside of the cluster that is routed to its nodes",
+            "spec.externalIPs: {ip} is {} and cannot be used by a Service: use type NodePort or LoadBalancer, \
+             or an address outside of the cluster that is routed to its nodes",
             owner.text()
         );
         return Err(review.forbid(name, &why));
     }
     let address = ip.to_string();
-    let wanted = Attributes {
+    let attributes = Attributes {
         verb: "use",
         resource: "services",
         subresource: "externalips",
-        namespace: review.place.namespace,
+        namespace: review.scope.namespace,
         name: &address,
-        ..Attributes::of(review.user)
+        ..Attributes::for_user(review.user)
     };
-    if review.api.authz.allows(&wanted).await {
+    if review.api.authz.allows(&attributes).await {
         return Ok(());
     }
     let user = quote(&review.user.name);
     let why = format!(
-        "spec.externalIPs: user {user} may not give {ip} to a Service: an administrator allows it by a role with the verb \
+        "spec.externalIPs: user {user} may not assign {ip} to a Service: this requires a role with the verb \
          \"use\" on \"services/externalips\""
     );
     Err(review.forbid(name, &why))
 }
 
-fn balanced_address(review: &Review<'_>, object: &Value, ip: IpAddr) -> Result<(), Status> {
+fn validate_load_balancer_ip(review: &AdmissionContext<'_>, object: &Value, ip: IpAddr) -> Result<(), Status> {
     let api = i64::from(review.api.config.advertise.port());
     let mut ports = object.pointer("/spec/ports").and_then(Value::as_array).into_iter().flatten();
     let takes_api = ports.any(|port| port["port"].as_i64() == Some(api));
     let owner = match owner(review, ip)? {
-        None | Some(Owner::Node(_)) => return Ok(()),
-        Some(Owner::ApiServer) if !takes_api => return Ok(()),
+        None | Some(AddressOwner::Node(_)) => return Ok(()),
+        Some(AddressOwner::ApiServer) if !takes_api => return Ok(()),
         Some(owner) => owner.text(),
     };
-    let why = format!("status.loadBalancer.ingress: {ip} is {owner}, which a load balancer cannot take");
+    let why = format!("status.loadBalancer.ingress: {ip} is {owner} and cannot be used by a load balancer");
     Err(review.forbid(meta_str(object, "name"), &why))
 }
 
-impl Owner {
+impl AddressOwner {
     fn text(&self) -> String {
         match self {
-            Self::Special => "of a range that means no single machine".to_owned(),
-            Self::Services => "of the range of cluster IPs".to_owned(),
+            Self::Special => "a special-purpose address".to_owned(),
+            Self::Services => "in the Service CIDR".to_owned(),
             Self::ApiServer => "the address of an API server".to_owned(),
             Self::Node(name) => format!("the address of node {}", quote(name)),
-            Self::PodsOf(name) => format!("of the range of node {}'s pods", quote(name)),
+            Self::PodsOf(name) => format!("in the pod CIDR of node {}", quote(name)),
         }
     }
 }
@@ -180,33 +185,33 @@ fn is_special(ip: IpAddr) -> bool {
     link_local || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast()
 }
 
-fn owner(review: &Review<'_>, ip: IpAddr) -> Result<Option<Owner>, Status> {
-    let hub = &review.api.hub;
-    // An IPv4 address in IPv6 clothes is that IPv4 address.
+fn owner(review: &AdmissionContext<'_>, ip: IpAddr) -> Result<Option<AddressOwner>, Status> {
+    let watch_cache = &review.api.watch_cache;
+    // Treat an IPv4-mapped IPv6 address as the IPv4 address.
     let ip = ip.to_canonical();
     if is_special(ip) {
-        return Ok(Some(Owner::Special));
+        return Ok(Some(AddressOwner::Special));
     }
-    if ranges::all(review.api)?.iter().any(|range| range.contains(&ip)) {
-        return Ok(Some(Owner::Services));
+    if service_cidrs::all(review.api)?.iter().any(|range| range.contains(&ip)) {
+        return Ok(Some(AddressOwner::Services));
     }
     let is_it = |text: &str| text.parse() == Ok(ip);
-    let servers = hub.kind("endpoints")?.get_in("default", "kubernetes");
+    let servers = watch_cache.kind("endpoints")?.get_in("default", "kubernetes");
     let servers: Endpoints = servers.map(|entry| entry.typed()).transpose()?.unwrap_or_default();
     let mut servers = servers.subsets.iter().flatten().flat_map(|subset| subset.addresses.iter().flatten());
     if review.api.advertise.borrow().ip() == ip || servers.any(|server| is_it(&server.ip)) {
-        return Ok(Some(Owner::ApiServer));
+        return Ok(Some(AddressOwner::ApiServer));
     }
-    for entry in hub.kind("nodes")?.list("", |_| true).entries {
+    for entry in watch_cache.kind("nodes")?.list("", |_| true).entries {
         let node: Node = entry.typed()?;
         let addresses = node.status.and_then(|status| status.addresses).unwrap_or_default();
         if addresses.iter().any(|address| is_it(&address.address)) {
-            return Ok(Some(Owner::Node(entry.name().to_owned())));
+            return Ok(Some(AddressOwner::Node(entry.name().to_owned())));
         }
         let spec = node.spec.unwrap_or_default();
         let mut ranges = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
         if ranges.any(|range| range.parse::<IpNet>().is_ok_and(|range| range.contains(&ip))) {
-            return Ok(Some(Owner::PodsOf(entry.name().to_owned())));
+            return Ok(Some(AddressOwner::PodsOf(entry.name().to_owned())));
         }
     }
     Ok(None)

@@ -1,19 +1,19 @@
-//! What custom resources call their finalizers is their own affair; a name that another controller may have chosen as well is
-//! worth a warning, in upstream's words.
+//! Warns, with upstream's message, about finalizer names on custom resources that are not domain-qualified. They are
+//! allowed, but may collide with another controller's.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::Review;
-use crate::plain::encoded::finalizers;
+use super::AdmissionContext;
+use crate::support::encoded::finalizers;
 
-/// Known without a domain.
+/// Standard finalizers that have no domain.
 const STANDARD: [&str; 2] = ["foregroundDeletion", "orphan"];
 
-/// Warns of new finalizers of a custom resource.
-pub(super) fn warn(review: &mut Review<'_>, object: &Value) {
-    if review.place.resource.kind.custom && review.place.subresource.is_empty() {
+/// Warns about new unqualified finalizers on a custom resource.
+pub(super) fn warn(review: &mut AdmissionContext<'_>, object: &Value) {
+    if review.scope.resource.kind.custom && review.scope.subresource.is_empty() {
         review.warnings.extend(warnings(object, review.old));
     }
 }
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_name_without_a_domain_is_warned_of_once() {
+    fn warns_once_about_new_unqualified_finalizer() {
         let object = |names: &[&str]| json!({"metadata": {"finalizers": names}});
         let fine = object(&["example.com/mine", "orphan"]);
         assert!(warnings(&fine, None).is_empty());

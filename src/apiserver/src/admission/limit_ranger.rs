@@ -1,4 +1,5 @@
-//! LimitRanger: fills in a namespace's default requests and limits, and refuses what is outside its bounds.
+//! The LimitRanger plugin: applies a namespace's default requests and limits, and rejects objects outside its
+//! LimitRanges.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -10,14 +11,14 @@ use objects::{decode::decode_ref, quantity::Quantity, resources, status::Status}
 use serde_json::Value;
 use storage::RangeRequest;
 
-use super::{Operation, Review};
-use crate::{plain::keys, state::store};
+use super::{AdmissionContext, AdmissionOperation};
+use crate::{state::store, support::keys};
 
 type Amounts = BTreeMap<String, Wire>;
 
-/// From the store: a range made a moment ago counts already.
-fn ranges(review: &Review<'_>) -> Result<Vec<LimitRange>, Status> {
-    let request = RangeRequest::prefix(keys::collection("limitranges", review.place.namespace));
+/// Reads from the store, so that a LimitRange that was just created applies.
+fn ranges(review: &AdmissionContext<'_>) -> Result<Vec<LimitRange>, Status> {
+    let request = RangeRequest::prefix(keys::collection("limitranges", review.scope.namespace));
     let stored = store::range_local(review.api, &request)?;
     Ok(stored.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok()).collect())
 }
@@ -26,24 +27,24 @@ fn items<'r>(ranges: &'r [LimitRange], kind: &'r str) -> impl Iterator<Item = &'
     ranges.iter().filter_map(|range| range.spec.as_ref()).flat_map(|spec| &spec.limits).filter(move |l| l.type_ == kind)
 }
 
-/// Gives every container the defaults it lacks. Returns what the pod's annotations are to say of that.
-pub(super) fn mutate(review: &Review<'_>, spec: &mut PodSpec) -> Result<Option<String>, Status> {
+/// Applies missing defaults to every container. Returns the annotation value that describes them.
+pub(super) fn mutate(review: &AdmissionContext<'_>, spec: &mut PodSpec) -> Result<Option<String>, Status> {
     let ranges = ranges(review)?;
-    let mut given = Vec::new();
+    let mut applied = Vec::new();
     for item in items(&ranges, "Container") {
         for container in spec.containers.iter_mut() {
-            give(container, item, "container", &mut given);
+            apply_defaults(container, item, "container", &mut applied);
         }
         for container in spec.init_containers.iter_mut().flatten() {
-            give(container, item, "init container", &mut given);
+            apply_defaults(container, item, "init container", &mut applied);
         }
     }
-    Ok((!given.is_empty()).then(|| format!("LimitRanger plugin set: {}", given.join("; "))))
+    Ok((!applied.is_empty()).then(|| format!("LimitRanger plugin set: {}", applied.join("; "))))
 }
 
-fn give(container: &mut Container, item: &LimitRangeItem, what: &str, given: &mut Vec<String>) {
+fn apply_defaults(container: &mut Container, item: &LimitRangeItem, what: &str, applied: &mut Vec<String>) {
     let resources = container.resources.get_or_insert_default();
-    // A limit without a request is a request of the same amount, before any default request.
+    // A limit without a request sets the request, and takes precedence over the default request.
     for (name, amount) in resources.limits.iter().flatten() {
         resources.requests.get_or_insert_default().entry(name.clone()).or_insert_with(|| amount.clone());
     }
@@ -57,24 +58,24 @@ fn give(container: &mut Container, item: &LimitRangeItem, what: &str, given: &mu
             }
         }
         if !names.is_empty() {
-            given.push(format!("{} {which} for {what} {}", names.join(", "), container.name));
+            applied.push(format!("{} {which} for {what} {}", names.join(", "), container.name));
         }
     };
     fill(&mut resources.requests, &item.default_request, "request");
     fill(&mut resources.limits, &item.default, "limit");
 }
 
-/// Checks a pod, its containers and the pod as a whole, or a claim of a volume.
-pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status> {
+/// Validates a pod (each container and the total) or a PVC.
+pub(super) fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
     let is_pod = review.is("", "pods");
     let is_looked_at = match review.operation {
-        Operation::Create => review.place.subresource.is_empty(),
-        // All else that matters of a pod cannot be changed.
-        Operation::Update if is_pod => review.place.subresource == "resize",
-        Operation::Update => review.place.subresource.is_empty(),
-        Operation::Delete => false,
+        AdmissionOperation::Create => review.scope.subresource.is_empty(),
+        // No other update can change a pod's resources.
+        AdmissionOperation::Update if is_pod => review.scope.subresource == "resize",
+        AdmissionOperation::Update => review.scope.subresource.is_empty(),
+        AdmissionOperation::Delete => false,
     };
-    if !is_looked_at || crate::plain::encoded::is_terminating(object) {
+    if !is_looked_at || crate::support::encoded::is_terminating(object) {
         return Ok(());
     }
     let ranges = ranges(review)?;
@@ -88,12 +89,12 @@ pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status
         let claim: PersistentVolumeClaim = decode_ref(object).map_err(Status::internal)?;
         claim_problems(&ranges, &claim)
     };
-    let why = together(problems);
-    why.map_or(Ok(()), |why| Err(review.forbid(crate::plain::encoded::meta_str(object, "name"), &why)))
+    let why = join_problems(problems);
+    why.map_or(Ok(()), |why| Err(review.forbid(crate::support::encoded::meta_str(object, "name"), &why)))
 }
 
-/// Several problems as one text. What holds of several containers is told once.
-fn together(mut problems: Vec<String>) -> Option<String> {
+/// Joins problems into one message, without duplicates.
+fn join_problems(mut problems: Vec<String>) -> Option<String> {
     let mut seen = HashSet::new();
     problems.retain(|problem| seen.insert(problem.clone()));
     match problems.as_slice() {
@@ -111,7 +112,7 @@ fn pod_problems(ranges: &[LimitRange], mut spec: PodSpec) -> Vec<String> {
             check(item, &resources.requests.unwrap_or_default(), &resources.limits.unwrap_or_default(), &mut problems);
         }
     }
-    // What the sandbox costs is not the author's to limit.
+    // The sandbox overhead does not count, because the user does not control it.
     spec.overhead = None;
     let wire = |sums: resources::Amounts| -> Amounts {
         sums.into_iter().map(|(name, amount)| (name, amount.to_wire())).collect()
@@ -124,19 +125,19 @@ fn pod_problems(ranges: &[LimitRange], mut spec: PodSpec) -> Vec<String> {
 }
 
 fn claim_problems(ranges: &[LimitRange], claim: &PersistentVolumeClaim) -> Vec<String> {
-    let asked = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()).and_then(|r| r.requests.clone());
-    let asked = asked.unwrap_or_default();
+    let requested = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()).and_then(|r| r.requests.clone());
+    let requested = requested.unwrap_or_default();
     let mut problems = Vec::new();
     for item in items(ranges, "PersistentVolumeClaim") {
         let storage = |amounts: &Option<Amounts>| amounts.as_ref().and_then(|amounts| amounts.get("storage")).cloned();
-        if let Some(least) = storage(&item.min) {
-            at_least(item, "storage", &least, &asked, &Amounts::new(), &mut problems);
+        if let Some(min) = storage(&item.min) {
+            at_least(item, "storage", &min, &requested, &Amounts::new(), &mut problems);
         }
-        if let Some(most) = storage(&item.max) {
-            let bound = format!("maximum storage usage per {} is {}", item.type_, most.0);
-            match asked.get("storage") {
+        if let Some(max) = storage(&item.max) {
+            let bound = format!("maximum storage usage per {} is {}", item.type_, max.0);
+            match requested.get("storage") {
                 None => problems.push(format!("{bound}.  No request is specified")),
-                Some(own) if Quantity::of(own) > Quantity::of(&most) => {
+                Some(own) if Quantity::of(own) > Quantity::of(&max) => {
                     problems.push(format!("{bound}, but request is {}", own.0));
                 }
                 Some(_) => {}
@@ -149,19 +150,19 @@ fn claim_problems(ranges: &[LimitRange], claim: &PersistentVolumeClaim) -> Vec<S
 fn at_least(
     item: &LimitRangeItem,
     name: &str,
-    least: &Wire,
+    min: &Wire,
     requests: &Amounts,
     limits: &Amounts,
     problems: &mut Vec<String>,
 ) {
-    let bound = format!("minimum {name} usage per {} is {}", item.type_, least.0);
-    let least = Quantity::of(least);
+    let bound = format!("minimum {name} usage per {} is {}", item.type_, min.0);
+    let min = Quantity::of(min);
     let Some(request) = requests.get(name) else {
         return problems.push(format!("{bound}.  No request is specified"));
     };
-    if Quantity::of(request) < least {
+    if Quantity::of(request) < min {
         problems.push(format!("{bound}, but request is {}", request.0));
-    } else if let Some(limit) = limits.get(name).filter(|limit| Quantity::of(limit) < least) {
+    } else if let Some(limit) = limits.get(name).filter(|limit| Quantity::of(limit) < min) {
         problems.push(format!("{bound}, but limit is {}", limit.0));
     }
 }
@@ -169,19 +170,19 @@ fn at_least(
 fn at_most(
     item: &LimitRangeItem,
     name: &str,
-    most: &Wire,
+    max: &Wire,
     requests: &Amounts,
     limits: &Amounts,
     problems: &mut Vec<String>,
 ) {
-    let bound = format!("maximum {name} usage per {} is {}", item.type_, most.0);
-    let most = Quantity::of(most);
+    let bound = format!("maximum {name} usage per {} is {}", item.type_, max.0);
+    let max = Quantity::of(max);
     let Some(limit) = limits.get(name) else {
         return problems.push(format!("{bound}.  No limit is specified"));
     };
-    if Quantity::of(limit) > most {
+    if Quantity::of(limit) > max {
         problems.push(format!("{bound}, but limit is {}", limit.0));
-    } else if let Some(request) = requests.get(name).filter(|request| Quantity::of(request) > most) {
+    } else if let Some(request) = requests.get(name).filter(|request| Quantity::of(request) > max) {
         problems.push(format!("{bound}, but request is {}", request.0));
     }
 }
@@ -189,34 +190,34 @@ fn at_most(
 fn ratio(
     item: &LimitRangeItem,
     name: &str,
-    most: &Wire,
+    max: &Wire,
     requests: &Amounts,
     limits: &Amounts,
     problems: &mut Vec<String>,
 ) {
-    let bound = format!("{name} max limit to request ratio per {} is {}", item.type_, most.0);
-    let given = |amounts: &Amounts| amounts.get(name).map(Quantity::of).filter(|amount| !amount.is_zero());
-    let Some(request) = given(requests) else {
+    let bound = format!("{name} max limit to request ratio per {} is {}", item.type_, max.0);
+    let applied = |amounts: &Amounts| amounts.get(name).map(Quantity::of).filter(|amount| !amount.is_zero());
+    let Some(request) = applied(requests) else {
         return problems.push(format!("{bound}, but no request is specified or request is 0"));
     };
-    let Some(limit) = given(limits) else {
+    let Some(limit) = applied(limits) else {
         return problems.push(format!("{bound}, but no limit is specified or limit is 0"));
     };
     let actual = limit.as_f64() / request.as_f64();
-    if actual > Quantity::of(most).as_f64() {
+    if actual > Quantity::of(max).as_f64() {
         problems.push(format!("{bound}, but provided ratio is {actual:.6}"));
     }
 }
 
 fn check(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts, problems: &mut Vec<String>) {
-    for (name, least) in item.min.iter().flatten() {
-        at_least(item, name, least, requests, limits, problems);
+    for (name, min) in item.min.iter().flatten() {
+        at_least(item, name, min, requests, limits, problems);
     }
-    for (name, most) in item.max.iter().flatten() {
-        at_most(item, name, most, requests, limits, problems);
+    for (name, max) in item.max.iter().flatten() {
+        at_most(item, name, max, requests, limits, problems);
     }
-    for (name, most) in item.max_limit_request_ratio.iter().flatten() {
-        ratio(item, name, most, requests, limits, problems);
+    for (name, max) in item.max_limit_request_ratio.iter().flatten() {
+        ratio(item, name, max, requests, limits, problems);
     }
 }
 
@@ -235,10 +236,14 @@ mod tests {
         let filled = |resources: Value| {
             let mut container: Container =
                 serde_json::from_value(json!({"name": "c", "resources": resources})).unwrap();
-            let mut given = Vec::new();
-            give(&mut container, &item, "container", &mut given);
+            let mut applied = Vec::new();
+            apply_defaults(&mut container, &item, "container", &mut applied);
             let resources = container.resources.unwrap();
-            (resources.requests.unwrap()["cpu"].0.clone(), resources.limits.unwrap()["cpu"].0.clone(), given.join("; "))
+            (
+                resources.requests.unwrap()["cpu"].0.clone(),
+                resources.limits.unwrap()["cpu"].0.clone(),
+                applied.join("; "),
+            )
         };
         let both = "cpu request for container c; cpu limit for container c";
         assert_eq!(filled(json!({})), ("100m".into(), "500m".into(), both.into()));
@@ -248,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_hold_in_upstreams_words() {
+    fn enforces_bounds_with_upstream_messages() {
         let item = item(json!({"type": "Container", "min": {"cpu": "100m"}, "max": {"cpu": "1"},
             "maxLimitRequestRatio": {"cpu": "2"}}));
         let amounts = |cpu: &str| -> Amounts {
@@ -275,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_checked_as_a_whole_and_a_claim_by_its_storage() {
+    fn validates_pod_totals_and_pvc_storage() {
         let range =
             |limits: Value| -> LimitRange { serde_json::from_value(json!({"spec": {"limits": [limits]}})).unwrap() };
         let spec: PodSpec = serde_json::from_value(json!({"containers": [
@@ -283,7 +288,7 @@ mod tests {
         .unwrap();
         let ranges = [range(json!({"type": "Pod", "max": {"cpu": "1500m"}}))];
         let twice = ["a".to_owned(), "a".to_owned()];
-        assert_eq!((together(twice.to_vec()), together(Vec::new())), (Some("a".to_owned()), None));
+        assert_eq!((join_problems(twice.to_vec()), join_problems(Vec::new())), (Some("a".to_owned()), None));
         assert_eq!(pod_problems(&ranges, spec), ["maximum cpu usage per Pod is 1500m, but limit is 2"]);
         let claim: PersistentVolumeClaim =
             serde_json::from_value(json!({"spec": {"resources": {"requests": {"storage": "3Gi"}}}})).unwrap();

@@ -1,65 +1,71 @@
-//! Nothing is created in a namespace that is not there or is going away (NamespaceLifecycle), nor posted to a part of what is there: no
-//! binding or token. And none of a custom resource whose definition is going away.
+//! The NamespaceLifecycle plugin: rejects creation in a missing or terminating namespace, including bindings and
+//! tokens. Also rejects new custom resources while their CRD is terminating.
 
 use objects::status::{Qualified, Reason, Status};
 use serde_json::Value;
 
-use super::{Api, Operation, Review};
+use super::{AdmissionContext, AdmissionOperation, Api};
 use crate::{
-    plain::encoded::meta_str,
-    state::{place::Place, store},
-    stored::{cache::Entry, crd::registrar},
+    persistence::{cache::CacheEntry, crd::registrar},
+    state::{request_scope::RequestScope, store},
+    support::encoded::meta_str,
 };
 
-/// Checks the place of a create.
-pub(super) async fn check(review: &Review<'_>, object: &Value) -> Result<(), Status> {
-    let place = review.place;
-    if review.operation != Operation::Create || !place.subresource.is_empty() {
+/// Checks the namespace and CRD of a create request.
+pub(super) async fn check(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
+    let scope = review.scope;
+    if review.operation != AdmissionOperation::Create || !scope.subresource.is_empty() {
         return Ok(());
     }
-    if let Some(custom) = &place.resource.custom
-        && review.api.hub.kind(registrar::PREFIX)?.get(&custom.definition).is_some_and(|entry| is_terminating(&entry))
+    if let Some(custom) = &scope.resource.custom
+        && review
+            .api
+            .watch_cache
+            .kind(registrar::PREFIX)?
+            .get(&custom.definition)
+            .is_some_and(|entry| is_terminating(&entry))
     {
         let why = "create not allowed while custom resource definition is terminating";
-        // By server-side apply it is another refusal.
-        return Err(match place.name {
+        // Server-side apply gets a different error.
+        return Err(match scope.name {
             "" => Status::custom(405, Reason::MethodNotAllowed, why),
             name => review.forbid(name, why),
         });
     }
-    // The namespace controller's own questions.
-    if place.resource.is("authorization.k8s.io", "localsubjectaccessreviews") {
+    // The namespace controller itself creates these reviews.
+    if scope.resource.is("authorization.k8s.io", "localsubjectaccessreviews") {
         return Ok(());
     }
-    takes_more(review.api, place, meta_str(object, "name")).await
+    check_accepts_new_content(review.api, scope, meta_str(object, "name")).await
 }
 
-/// Whether the namespace of a place, if it has one, takes anything new, called `name`. For who has passed a barrier.
-pub(super) async fn takes_more(api: &Api, place: &Place<'_>, name: &str) -> Result<(), Status> {
-    if place.namespace.is_empty() {
+/// Checks that the request's namespace, if any, accepts a new object called `name`. The caller must have passed a read
+/// barrier.
+pub(super) async fn check_accepts_new_content(api: &Api, scope: &RequestScope<'_>, name: &str) -> Result<(), Status> {
+    if scope.namespace.is_empty() {
         return Ok(());
     }
-    let terminating = match api.hub.kind("namespaces")?.get(place.namespace) {
+    let terminating = match api.watch_cache.kind("namespaces")?.get(scope.namespace) {
         Some(entry) => is_terminating(&entry),
         None => {
-            // Perhaps made a moment ago: the store knows.
-            let key = crate::plain::keys::object("namespaces", "", place.namespace);
+            // The namespace may be too new for the cache, so read the store.
+            let key = crate::support::keys::object("namespaces", "", scope.namespace);
             if store::read(api, &key).await?.is_none() {
-                return Err(Status::not_found(Qualified::new("", "namespaces"), place.namespace));
+                return Err(Status::not_found(Qualified::new("", "namespaces"), scope.namespace));
             }
             false
         }
     };
     if terminating {
         let why =
-            format!("unable to create new content in namespace {} because it is being terminated", place.namespace);
-        let message = format!("namespace {} is being terminated", place.namespace);
-        let refusal = Status::forbidden(place.resource.qualified(), name, &why);
+            format!("unable to create new content in namespace {} because it is being terminated", scope.namespace);
+        let message = format!("namespace {} is being terminated", scope.namespace);
+        let refusal = Status::forbidden(scope.resource.qualified(), name, &why);
         return Err(refusal.with_cause("NamespaceTerminating", &message, "metadata.namespace"));
     }
     Ok(())
 }
 
-fn is_terminating(entry: &Entry) -> bool {
+fn is_terminating(entry: &CacheEntry) -> bool {
     entry.projection.terminating
 }

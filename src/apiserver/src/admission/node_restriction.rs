@@ -1,8 +1,10 @@
-//! NodeRestriction, by upstream's rules and two more: what a node may write. It changes only its own Node, and of that
-//! neither what places pods (labels of Kubernetes, taints) nor its range of pod addresses, which the control plane gives;
-//! nor does it take an address that leads to others ([`addresses`]). Of pods it writes the status of its own, and it makes
-//! none but [`mirror`]s of those that it has of files; beside them its own Lease, CSINode and ResourceSlices; and it asks for certificates in its own name. Tokens of its
-//! pods' accounts: [`token`]. Certificates for pods: [`certificate`]. And nobody else writes the key by which others know a node.
+//! The NodeRestriction plugin: upstream's limits on what a node may write, plus two rules of rk's own.
+//!
+//! A node may change only its own Node, and not the Kubernetes labels, taints or pod CIDRs. It may not claim an address
+//! of a pod or Service ([`addresses`]). It may update the status of its own pods and create only [`mirror`] pods. It
+//! may write its own Lease, CSINode and ResourceSlices, and request certificates in its own name. See also [`token`]
+//! for service account tokens and [`certificate`] for pod certificates. Only the node itself may set its WireGuard
+//! public key.
 
 mod addresses;
 mod certificate;
@@ -20,71 +22,76 @@ use serde_json::Value;
 use x509_parser::{certification_request::X509CertificationRequest, pem::parse_x509_pem, prelude::FromDer};
 
 pub(crate) use self::token::token;
-use super::{Operation, Review};
+use super::{AdmissionContext, AdmissionOperation};
 use crate::{
-    access::{authn::User, authz::node::LEASES},
-    plain::encoded::meta_str,
-    state::place::Place,
+    access::{authn::User, authz::node::NODE_LEASE_NAMESPACE},
+    state::request_scope::RequestScope,
+    support::encoded::meta_str,
 };
 
-/// Signers of nodes' certificates.
+/// The signers of node certificates.
 const NODE_SIGNERS: [&str; 2] = ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
 
-/// Checks a node's write, and that of others to a node's key.
-pub(super) fn validate(review: &Review<'_>, object: Option<&Value>) -> Result<(), Status> {
-    if review.place.resource.is("", "nodes") && object.is_some_and(|object| takes_key(review, object)) {
-        let why = format!("only the node itself may change the annotation {}, its key", nodes::WIREGUARD);
-        return Err(review.forbid(review.place.name, &why));
+/// Validates writes by nodes, and writes by anyone to a node's WireGuard key.
+pub(super) fn validate(review: &AdmissionContext<'_>, object: Option<&Value>) -> Result<(), Status> {
+    if review.scope.resource.is("", "nodes") && object.is_some_and(|object| sets_foreign_wireguard_key(review, object))
+    {
+        let why = format!(
+            "only the node itself may change the annotation {}, which holds its WireGuard public key",
+            nodes::WIREGUARD
+        );
+        return Err(review.forbid(review.scope.name, &why));
     }
     let Some(node) = review.user.node_name() else { return Ok(()) };
-    let name = object.map_or(review.place.name, |object| meta_str(object, "name"));
-    let resource = &review.place.resource;
+    let name = object.map_or(review.scope.name, |object| meta_str(object, "name"));
+    let resource = &review.scope.resource;
     let refusal = if resource.is("", "pods") {
-        pods(review, node, object)?
+        pod_denial(review, node, object)?
     } else if resource.is("", "nodes") {
-        match node::refusal(review, node, name, object) {
-            None => addresses::refusal(review, object)?,
+        match node::denial_reason(review, node, name, object) {
+            None => addresses::denial_reason(review, object)?,
             refusal => refusal,
         }
     } else if resource.is("", "persistentvolumeclaims") {
-        claim(review, node, object)
+        pvc_denial(review, node, object)
     } else if resource.is("", "persistentvolumes") || resource.is(snapshots::GROUP, "volumesnapshotcontents") {
-        volumes::refusal(review, node, object)
+        volumes::denial_reason(review, node, object)
     } else if resource.is("coordination.k8s.io", "leases") {
-        if review.place.namespace == LEASES {
+        if review.scope.namespace == NODE_LEASE_NAMESPACE {
             (name != node).then(|| "can only access node lease with the same name as the requesting node".to_owned())
         } else {
-            Some(format!("can only access leases in the {LEASES:?} system namespace"))
+            Some(format!("can only access leases in the {NODE_LEASE_NAMESPACE:?} system namespace"))
         }
     } else if resource.is("storage.k8s.io", "csinodes") {
         (name != node).then(|| "can only access CSINode with the same name as the requesting node".to_owned())
     } else if resource.is("resource.k8s.io", "resourceslices") {
-        slice(review, node, object)
-    } else if review.is_main("certificates.k8s.io", "certificatesigningrequests", Operation::Create) {
-        object.and_then(|object| signing_request(node, object))
+        resource_slice_denial(review, node, object)
+    } else if review.is_main("certificates.k8s.io", "certificatesigningrequests", AdmissionOperation::Create) {
+        object.and_then(|object| csr_denial(node, object))
     } else if resource.is("certificates.k8s.io", "podcertificaterequests") {
-        certificate::refusal(review, node, object)?
+        certificate::denial_reason(review, node, object)?
     } else {
         None
     };
     refusal.map_or(Ok(()), |why| Err(review.forbid(name, &why)))
 }
 
-/// Whether somebody else would change what says by which key a node is known. Many may write to Node objects, agents of vendors among
-/// them; to take it away is open to all of these, for no packet goes anywhere by that.
-fn takes_key(review: &Review<'_>, object: &Value) -> bool {
+/// Whether a user other than the node sets or changes the node's WireGuard key. Many agents can write to Nodes. All of
+/// them may remove the key, because that cannot redirect traffic.
+fn sets_foreign_wireguard_key(review: &AdmissionContext<'_>, object: &Value) -> bool {
     let key = |object: &Value| object["metadata"]["annotations"][nodes::WIREGUARD].as_str().map(str::to_owned);
-    let told = key(object);
-    told.is_some() && told != review.old.and_then(key) && review.user.node_name() != Some(meta_str(object, "name"))
+    let new_key = key(object);
+    new_key.is_some()
+        && new_key != review.old.and_then(key)
+        && review.user.node_name() != Some(meta_str(object, "name"))
 }
 
-fn bound_to(object: Option<&Value>) -> &str {
+fn node_name_of(object: Option<&Value>) -> &str {
     object.and_then(|object| object.pointer("/spec/nodeName")).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// Whether an update leaves what is at a place as it was, and a create leaves it out. Nothing and an empty list or map
-/// are one.
-fn keeps(review: &Review<'_>, object: Option<&Value>, place: &str) -> bool {
+/// Whether an update leaves the field at a JSON pointer unchanged, or a create omits it. Missing and empty are equal.
+fn is_unchanged(review: &AdmissionContext<'_>, object: Option<&Value>, place: &str) -> bool {
     let is_something = |value: &&Value| match value {
         Value::Null => false,
         Value::Array(all) => !all.is_empty(),
@@ -96,33 +103,35 @@ fn keeps(review: &Review<'_>, object: Option<&Value>, place: &str) -> bool {
     at(object) == at(review.old)
 }
 
-/// Why a node may not write this to a pod.
-fn pods(review: &Review<'_>, node: &str, object: Option<&Value>) -> Result<Option<String>, Status> {
+/// The reason to deny a node's write to a pod, if any.
+fn pod_denial(review: &AdmissionContext<'_>, node: &str, object: Option<&Value>) -> Result<Option<String>, Status> {
     match object {
-        Some(object) if review.is_main("", "pods", Operation::Create) => mirror::refusal(review, node, object),
-        _ => Ok(existing(review, node, object)),
+        Some(object) if review.is_main("", "pods", AdmissionOperation::Create) => {
+            mirror::denial_reason(review, node, object)
+        }
+        _ => Ok(existing_pod_denial(review, node, object)),
     }
 }
 
-/// Why a node may not change or delete a pod so.
-fn existing(review: &Review<'_>, node: &str, object: Option<&Value>) -> Option<String> {
+/// The reason to deny a node's update or deletion of a pod, if any.
+fn existing_pod_denial(review: &AdmissionContext<'_>, node: &str, object: Option<&Value>) -> Option<String> {
     let only = |what: &str| format!("node {node:?} can only {what} with spec.nodeName set to itself");
-    let own = bound_to(review.old) == node;
-    match (review.operation, review.place.subresource) {
-        (Operation::Delete, "") => (!own).then(|| only("delete pods")),
-        (Operation::Update, "status") if !own => Some(only("update pod status for pods")),
-        (Operation::Update, "status") => {
+    let own = node_name_of(review.old) == node;
+    match (review.operation, review.scope.subresource) {
+        (AdmissionOperation::Delete, "") => (!own).then(|| only("delete pods")),
+        (AdmissionOperation::Update, "status") if !own => Some(only("update pod status for pods")),
+        (AdmissionOperation::Update, "status") => {
             let fixed = [
                 ("/metadata/labels", "labels through pod status"),
                 ("/status/resourceClaimStatuses", "resource claim statues"),
                 ("/status/extendedResourceClaimStatus", "extended resource claim status"),
                 ("/status/nodeAllocatableResourceClaimStatuses", "node allocatable resource claim statuses"),
             ];
-            let changed = fixed.into_iter().find(|(place, _)| !keeps(review, object, place));
+            let changed = fixed.into_iter().find(|(place, _)| !is_unchanged(review, object, place));
             changed.map(|(_, what)| format!("node {node:?} cannot update {what}"))
         }
-        // Answered by [`eviction`], which knows the pod.
-        (Operation::Create, "eviction") => None,
+        // Checked by [`eviction`], which has the pod.
+        (AdmissionOperation::Create, "eviction") => None,
         (_, "") => {
             Some(format!("unexpected operation \"UPDATE\", node {node:?} can only create and delete mirror pods"))
         }
@@ -130,8 +139,8 @@ fn existing(review: &Review<'_>, node: &str, object: Option<&Value>) -> Option<S
     }
 }
 
-/// Checks that a node that evicts a pod runs it.
-pub(crate) fn eviction(user: &User, place: &Place<'_>, pod: &Pod) -> Result<(), Status> {
+/// Checks that a node evicts only its own pods.
+pub(crate) fn eviction(user: &User, place: &RequestScope<'_>, pod: &Pod) -> Result<(), Status> {
     let bound = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
     match user.node_name() {
         Some(node) if bound != Some(node) => {
@@ -142,9 +151,9 @@ pub(crate) fn eviction(user: &User, place: &Place<'_>, pod: &Pod) -> Result<(), 
     }
 }
 
-/// Why a node may not write this to a claim: it says how large the volume has become, and nothing else.
-fn claim(review: &Review<'_>, node: &str, object: Option<&Value>) -> Option<String> {
-    if (review.operation, review.place.subresource) != (Operation::Update, "status") {
+/// The reason to deny a node's write to a PVC, if any. A node may only report the resized capacity.
+fn pvc_denial(review: &AdmissionContext<'_>, node: &str, object: Option<&Value>) -> Option<String> {
+    if (review.operation, review.scope.subresource) != (AdmissionOperation::Update, "status") {
         return Some("may only update PVC status".to_owned());
     }
     let others = |claim: Option<&Value>| {
@@ -163,26 +172,26 @@ fn claim(review: &Review<'_>, node: &str, object: Option<&Value>) -> Option<Stri
     })
 }
 
-fn slice(review: &Review<'_>, node: &str, object: Option<&Value>) -> Option<String> {
+fn resource_slice_denial(review: &AdmissionContext<'_>, node: &str, object: Option<&Value>) -> Option<String> {
     let (verb, slice) = match review.operation {
-        Operation::Create => ("create", object),
-        Operation::Delete => ("delete", review.old),
-        // Whether it is its own, the authorizer has seen; for whom it is and in which pool does not change.
-        Operation::Update => return None,
+        AdmissionOperation::Create => ("create", object),
+        AdmissionOperation::Delete => ("delete", review.old),
+        // The authorizer has checked ownership, and the node name and pool are immutable.
+        AdmissionOperation::Update => return None,
     };
-    if bound_to(slice) != node {
+    if node_name_of(slice) != node {
         return Some(format!("can only {verb} ResourceSlice with the same NodeName as the requesting node"));
     }
-    // Pools of nodes are called like these. Whoever speaks for another's, which may be yet to join, takes its devices off the list, and
-    // ends pods by taints.
+    // Node-local pools are named after their node. A slice in the pool of another node, even one that has not joined
+    // yet, could hide its devices or evict pods through taints.
     let pool = slice.and_then(|slice| slice.pointer("/spec/pool/name")).and_then(Value::as_str).unwrap_or_default();
     let is_own = pool.strip_prefix(node).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    (review.operation == Operation::Create && !is_own)
+    (review.operation == AdmissionOperation::Create && !is_own)
         .then(|| format!("can only create ResourceSlice in the pool {node:?} or below, not in {pool:?}"))
 }
 
-/// Why a node may not ask for this certificate: those of nodes are for itself alone.
-fn signing_request(node: &str, object: &Value) -> Option<String> {
+/// The reason to deny a node's CSR, if any. A node may request node certificates only for itself.
+fn csr_denial(node: &str, object: &Value) -> Option<String> {
     let signer = object.pointer("/spec/signerName").and_then(Value::as_str).unwrap_or_default();
     if !NODE_SIGNERS.contains(&signer) {
         return None;

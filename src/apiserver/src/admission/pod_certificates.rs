@@ -1,5 +1,5 @@
-//! Requests for certificates of pods: who asks has the key, and a signer answers with a certificate for it that holds as long as the
-//! answer says.
+//! Validates PodCertificateRequests: the requester must hold the key, and the issued certificate must match that key
+//! and the validity period in the status.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::certificates::v1::{PodCertificateRequest, PodCertificateRequestStatus};
@@ -12,17 +12,17 @@ use objects::{
 use serde_json::Value;
 use x509_parser::{certificate::X509Certificate, pem::Pem};
 
-use super::{Operation, Review, certificates};
-use crate::plain::encoded::meta_str;
+use super::{AdmissionContext, AdmissionOperation, certificates};
+use crate::support::encoded::meta_str;
 
-/// How far a certificate's beginning may be from now.
-const SKEW: SignedDuration = SignedDuration::from_mins(5);
+/// The allowed difference between a certificate's notBefore and the current time.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
 
-/// A field of the status, and what is wrong with it.
-type Fault = (&'static str, &'static str);
+/// A status field and its problem.
+type StatusProblem = (&'static str, &'static str);
 
-/// Checks what the strategy cannot: it reads no certificates.
-pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status> {
+/// Validates the certificate contents, which the strategy does not parse.
+pub(super) fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
     if !review.is(certificates::GROUP, "podcertificaterequests") {
         return Ok(());
     }
@@ -33,15 +33,15 @@ pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status
     let mut refuse = |part: &str, field: &str, why: &str| {
         errors.invalid(&Path::root(part).child(field), "<value omitted>", why);
     };
-    match (review.operation, review.place.subresource) {
-        (Operation::Create, "") => {
+    match (review.operation, review.scope.subresource) {
+        (AdmissionOperation::Create, "") => {
             if let Err(fault) = key() {
                 refuse("spec", "stubPKCS10Request", &fault.to_string());
             }
         }
-        (Operation::Update, "status") if review.old.is_none_or(|old| chain(old) != chain(object)) => {
+        (AdmissionOperation::Update, "status") if review.old.is_none_or(|old| chain(old) != chain(object)) => {
             let status = request.status.as_ref();
-            let fault = status.and_then(|status| fault(status, &key().unwrap_or_default(), Timestamp::now()));
+            let fault = status.and_then(|status| chain_problem(status, &key().unwrap_or_default(), Timestamp::now()));
             if let Some((field, why)) = fault {
                 refuse("status", field, why);
             }
@@ -55,8 +55,8 @@ pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status
     Err(Status::invalid(kind, meta_str(object, "name"), errors.as_slice()))
 }
 
-/// What is wrong with an answer. The first certificate is the pod's, and those behind it lead to an authority.
-fn fault(status: &PodCertificateRequestStatus, key: &[u8], now: Timestamp) -> Option<Fault> {
+/// The problem with an issued chain, if any. The first certificate is the pod's; the others are intermediates.
+fn chain_problem(status: &PodCertificateRequestStatus, key: &[u8], now: Timestamp) -> Option<StatusProblem> {
     let chain = status.certificate_chain.as_deref().unwrap_or_default();
     let blocks: Result<Vec<Pem>, _> = Pem::iter_from_buffer(chain.as_bytes()).collect();
     let Some(blocks) = blocks.ok().filter(|blocks| blocks.iter().all(|block| block.label == "CERTIFICATE")) else {
@@ -70,24 +70,25 @@ fn fault(status: &PodCertificateRequestStatus, key: &[u8], now: Timestamp) -> Op
         return Some(("certificateChain", "intermediate certificate does not parse as valid X.509"));
     }
     match first.parse_x509() {
-        Ok(leaf) => fault_of_leaf(status, &leaf, key, now),
+        Ok(leaf) => leaf_problem(status, &leaf, key, now),
         Err(_) => Some(("certificateChain", "leaf certificate does not parse as valid X.509")),
     }
 }
 
-fn fault_of_leaf(
+fn leaf_problem(
     status: &PodCertificateRequestStatus,
     leaf: &X509Certificate<'_>,
     key: &[u8],
     now: Timestamp,
-) -> Option<Fault> {
-    let is_at = |told: Option<&Time>, second: i64| told.is_some_and(|told| told.0.as_second() == second);
+) -> Option<StatusProblem> {
+    let is_at =
+        |reported: Option<&Time>, second: i64| reported.is_some_and(|reported| reported.0.as_second() == second);
     let [from, until] = [leaf.validity().not_before, leaf.validity().not_after].map(|time| time.timestamp());
     if leaf.public_key().raw != key {
         Some(("certificateChain", "leaf certificate was not issued to the requested public key"))
     } else if !is_at(status.not_before.as_ref(), from) {
         Some(("notBefore", "must be set to the NotBefore time encoded in the leaf certificate"))
-    } else if (from - now.as_second()).abs() > SKEW.as_secs() {
+    } else if (from - now.as_second()).abs() > MAX_CLOCK_SKEW.as_secs() {
         Some(("notBefore", "must be set to within 5 minutes of kube-apiserver's current time"))
     } else if !is_at(status.not_after.as_ref(), until) {
         Some(("notAfter", "must be set to the NotAfter time encoded in the leaf certificate"))
@@ -104,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_a_certificate_for_the_key_that_was_asked_for() {
+    fn issued_certificate_must_match_the_requested_key() {
         let now = Timestamp::now();
         let authority = pki::Ca::generate("signer", now).unwrap().cert_pem;
         let (_, block) = x509_parser::pem::parse_x509_pem(authority.as_bytes()).unwrap();
@@ -115,7 +116,7 @@ mod tests {
             let times = json!({"certificateChain": chain, "notBefore": from, "notAfter": until});
             serde_json::from_value(times).unwrap()
         };
-        let field = |status, key: &[u8], now| fault(&status, key, now).map(|(field, _)| field);
+        let field = |status, key: &[u8], now| chain_problem(&status, key, now).map(|(field, _)| field);
         let key = certificate.public_key().raw;
         assert_eq!(field(answer(&authority, until), key, from), None);
         assert_eq!(field(answer(&authority, from), key, from), Some("notAfter"));

@@ -1,4 +1,5 @@
-//! PodResizeValidator: a pod that runs may not ask for more than its whole node has. Whether there is room beside others is for the node.
+//! The PodResizeValidator plugin: a resize may not request more than the node's allocatable resources. The node decides
+//! whether the pod fits next to its other pods.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +10,11 @@ use k8s_openapi::{
 use objects::{quantity::Quantity, resources, status::Status};
 use serde_json::Value;
 
-use super::{Operation, Review};
-use crate::plain::encoded::meta_str;
+use super::{AdmissionContext, AdmissionOperation};
+use crate::support::encoded::meta_str;
 
-pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status> {
-    let is_resize = review.operation == Operation::Update && review.place.subresource == "resize";
+pub(super) fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
+    let is_resize = review.operation == AdmissionOperation::Update && review.scope.subresource == "resize";
     if !is_resize || review.old.is_some_and(|old| old["spec"] == object["spec"]) {
         return Ok(());
     }
@@ -21,7 +22,7 @@ pub(super) fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status
     let Some(spec) = &pod.spec else { return Ok(()) };
     let Some(name) = spec.node_name.as_deref().filter(|name| !name.is_empty()) else { return Ok(()) };
     let forbid = |why: &str| review.forbid(meta_str(object, "name"), why);
-    let Some(entry) = review.api.hub.kind("nodes")?.get(name) else {
+    let Some(entry) = review.api.watch_cache.kind("nodes")?.get(name) else {
         return Err(forbid(&format!("node \"{name}\" not found")));
     };
     let node: Node = entry.typed()?;
@@ -51,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_than_the_node_has_is_named() {
+    fn reports_requests_above_node_allocatable() {
         let has = serde_json::from_value(json!({"cpu": "4", "memory": "8Gi"})).unwrap();
         let told = |cpu: &str, memory: &str| {
             let requests = json!({"requests": {"cpu": cpu, "memory": memory}});

@@ -1,5 +1,5 @@
-//! Steps on new pods: ServiceAccount, Priority, DefaultTolerationSeconds, RuntimeClass (overhead and scheduling), LimitRanger,
-//! labels of the place; and on updated ones, Priority and DefaultTolerationSeconds again.
+//! Mutating plugins for pods. On create: ServiceAccount, Priority, DefaultTolerationSeconds, RuntimeClass (overhead and
+//! scheduling), LimitRanger and topology labels. On update: Priority and DefaultTolerationSeconds.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,16 +12,16 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Wire;
 use objects::{quantity::Quantity, status::Status, strategy::Draft};
 use serde_json::{Value, json};
 
-use super::{Review, limit_ranger, service_account, topology};
-use crate::{access::config::TolerationSeconds, plain::encoded::metadata_mut, stored::cache::Entry};
+use super::{AdmissionContext, limit_ranger, service_account, topology};
+use crate::{access::config::TolerationSeconds, persistence::cache::CacheEntry, support::encoded::metadata_mut};
 
 type Amounts = BTreeMap<String, Wire>;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
-/// Completes a new pod.
-pub(super) async fn mutate(review: &Review<'_>, draft: &mut Draft) -> Result<(), Status> {
+/// Mutates a new pod.
+pub(super) async fn mutate(review: &AdmissionContext<'_>, draft: &mut Draft) -> Result<(), Status> {
     let pod: &mut Pod = draft.typed_mut()?;
     service_account::mutate(review, pod).await?;
     let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -29,7 +29,7 @@ pub(super) async fn mutate(review: &Review<'_>, draft: &mut Draft) -> Result<(),
     let Some(spec) = &mut pod.spec else { return Ok(()) };
     runtime_class(review, name, spec, is_controlled)?;
     priority(review, name, spec)?;
-    tolerate(spec.tolerations.get_or_insert_default(), review.api.config.toleration_seconds);
+    add_default_tolerations(spec.tolerations.get_or_insert_default(), review.api.config.toleration_seconds);
     let node = spec.node_name.clone().filter(|node| !node.is_empty());
     if let Some(note) = limit_ranger::mutate(review, spec)? {
         let annotations = metadata_mut(draft.tree()?).entry("annotations").or_insert_with(|| json!({}));
@@ -41,10 +41,10 @@ pub(super) async fn mutate(review: &Review<'_>, draft: &mut Draft) -> Result<(),
     Ok(())
 }
 
-/// Gives an updated pod back the tolerations and the priority that its author never wrote.
+/// Restores the default tolerations and the priority if an update omits them.
 pub(super) fn mutate_update(pod: &mut Pod, old: Option<&Value>, seconds: TolerationSeconds) {
     let Some(spec) = &mut pod.spec else { return };
-    tolerate(spec.tolerations.get_or_insert_default(), seconds);
+    add_default_tolerations(spec.tolerations.get_or_insert_default(), seconds);
     let Some(old) = old.and_then(|old| old.get("spec")) else { return };
     let priority = old["priority"].as_i64().and_then(|priority| i32::try_from(priority).ok());
     spec.priority = spec.priority.or(priority);
@@ -53,30 +53,31 @@ pub(super) fn mutate_update(pod: &mut Pod, old: Option<&Value>, seconds: Tolerat
     }
 }
 
-/// A PriorityClass for pods that name none: hardly any is.
-fn default_priority(entry: &Entry) -> Vec<PriorityClass> {
+/// Keeps a PriorityClass only if it is a global default.
+fn default_priority(entry: &CacheEntry) -> Vec<PriorityClass> {
     let class = entry.typed::<PriorityClass>().ok();
     class.into_iter().filter(|class| class.global_default == Some(true)).collect()
 }
 
-/// The PriorityClass that a pod or a group names, or else the one that is for all.
-pub(super) fn class(
-    review: &Review<'_>,
+/// The named PriorityClass, or the global default if none is named.
+pub(super) fn priority_class(
+    review: &AdmissionContext<'_>,
     name: &str,
-    wanted: Option<&str>,
+    class_name: Option<&str>,
 ) -> Result<Option<Arc<PriorityClass>>, Status> {
-    let Some(wanted) = wanted else {
-        let defaults = review.api.default_priorities.made_by(review.api, default_priority)?;
+    let Some(class_name) = class_name else {
+        let defaults = review.api.default_priorities.get_with(review.api, default_priority)?;
         return Ok(defaults.iter().min_by_key(|class| class.value).cloned());
     };
-    let missing = || review.forbid(name, &format!("no PriorityClass with name {wanted} was found"));
-    let entry = review.api.hub.kind("scheduling.k8s.io/priorityclasses")?.get(wanted).ok_or_else(missing)?;
+    let missing = || review.forbid(name, &format!("no PriorityClass with name {class_name} was found"));
+    let entry =
+        review.api.watch_cache.kind("scheduling.k8s.io/priorityclasses")?.get(class_name).ok_or_else(missing)?;
     Ok(Some(Arc::new(entry.typed()?)))
 }
 
-fn priority(review: &Review<'_>, name: &str, spec: &mut PodSpec) -> Result<(), Status> {
-    let wanted = spec.priority_class_name.clone().filter(|class| !class.is_empty());
-    let class = class(review, name, wanted.as_deref())?;
+fn priority(review: &AdmissionContext<'_>, name: &str, spec: &mut PodSpec) -> Result<(), Status> {
+    let class_name = spec.priority_class_name.clone().filter(|class| !class.is_empty());
+    let class = priority_class(review, name, class_name.as_deref())?;
     let value = class.as_ref().and_then(|class| class.value).unwrap_or(0);
     let policy = class.as_ref().and_then(|class| class.preemption_policy.clone());
     if let Some(given) = spec.priority.filter(|given| *given != value) {
@@ -86,7 +87,7 @@ fn priority(review: &Review<'_>, name: &str, spec: &mut PodSpec) -> Result<(), S
         return Err(review.forbid(name, &why));
     }
     spec.priority = Some(value);
-    spec.priority_class_name = wanted.or_else(|| class.and_then(|class| class.metadata.name.clone()));
+    spec.priority_class_name = class_name.or_else(|| class.and_then(|class| class.metadata.name.clone()));
     let policy = policy.unwrap_or_else(|| "PreemptLowerPriority".into());
     if let Some(given) = spec.preemption_policy.as_ref().filter(|given| **given != policy) {
         let why = format!(
@@ -98,8 +99,8 @@ fn priority(review: &Review<'_>, name: &str, spec: &mut PodSpec) -> Result<(), S
     Ok(())
 }
 
-/// What the pod's sandbox takes: its class says so, and the pod nothing else. `may_add`: what a class leaves open was for the pod to say
-/// in earlier versions, whose templates go on making pods.
+/// Resolves the pod overhead, which must come from the RuntimeClass. `may_add` lets a pod set it when the class does
+/// not: earlier versions allowed that, and their templates still create pods.
 fn overhead(own: Option<Amounts>, of_class: Option<Amounts>, may_add: bool) -> Result<Option<Amounts>, &'static str> {
     let is_same = |own: &Amounts, fixed: &Amounts| {
         own.len() == fixed.len()
@@ -116,13 +117,18 @@ fn overhead(own: Option<Amounts>, of_class: Option<Amounts>, may_add: bool) -> R
     }
 }
 
-/// `is_controlled`: the pod is one that a controller makes of a template.
-fn runtime_class(review: &Review<'_>, name: &str, spec: &mut PodSpec, is_controlled: bool) -> Result<(), Status> {
+/// `is_controlled` means that a controller created the pod from a template.
+fn runtime_class(
+    review: &AdmissionContext<'_>,
+    name: &str,
+    spec: &mut PodSpec,
+    is_controlled: bool,
+) -> Result<(), Status> {
     let class: Option<RuntimeClass> = match &spec.runtime_class_name {
         None => None,
         Some(class) => {
             let missing = || review.forbid(name, &format!("pod rejected: RuntimeClass \"{class}\" not found"));
-            Some(review.api.hub.kind("node.k8s.io/runtimeclasses")?.get(class).ok_or_else(missing)?.typed()?)
+            Some(review.api.watch_cache.kind("node.k8s.io/runtimeclasses")?.get(class).ok_or_else(missing)?.typed()?)
         }
     };
     let fixed = class.as_ref().and_then(|class| class.overhead.as_ref()?.pod_fixed.clone());
@@ -161,7 +167,7 @@ fn tolerates(own: &[Toleration], key: &str, effect: &str) -> bool {
     })
 }
 
-fn tolerate(own: &mut Vec<Toleration>, seconds: TolerationSeconds) {
+fn add_default_tolerations(own: &mut Vec<Toleration>, seconds: TolerationSeconds) {
     for (key, seconds) in [(NOT_READY, seconds.not_ready), (UNREACHABLE, seconds.unreachable)] {
         if !tolerates(own, key, "NoExecute") {
             own.push(toleration(key, "NoExecute", Some(seconds)));
@@ -186,16 +192,16 @@ mod tests {
     #[test]
     fn tolerations_are_added_only_where_missing() {
         let mut own = Vec::new();
-        tolerate(&mut own, TolerationSeconds { not_ready: 30, unreachable: 20 });
-        tolerate(&mut own, TolerationSeconds::default());
+        add_default_tolerations(&mut own, TolerationSeconds { not_ready: 30, unreachable: 20 });
+        add_default_tolerations(&mut own, TolerationSeconds::default());
         assert_eq!(own.iter().map(|one| one.toleration_seconds).collect::<Vec<_>>(), [Some(30), Some(20)]);
         let mut all = vec![Toleration { operator: Some("Exists".into()), ..Toleration::default() }];
-        tolerate(&mut all, TolerationSeconds::default());
+        add_default_tolerations(&mut all, TolerationSeconds::default());
         assert_eq!(all.len(), 1);
     }
 
     #[test]
-    fn an_update_that_leaves_the_added_tolerations_out_gets_them_back() {
+    fn update_restores_omitted_default_tolerations() {
         let keys = |pod: &Pod| -> Vec<String> {
             let tolerations = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten());
             tolerations.filter_map(|toleration| toleration.key.clone()).collect()
@@ -217,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_says_nothing_of_its_sandbox_that_its_class_does_not_say() {
+    fn pod_overhead_must_match_runtime_class() {
         let amounts = |cpu: &str| -> Option<Amounts> { Some([("cpu".to_owned(), Wire(cpu.to_owned()))].into()) };
         for may_add in [false, true] {
             assert_eq!(overhead(None, amounts("1"), may_add), Ok(amounts("1")));

@@ -1,8 +1,8 @@
-//! ResourceQuota: what a namespace's objects use together stays within its quotas.
+//! The ResourceQuota plugin.
 //!
-//! Usage is counted from the objects themselves, not from a quota's status, which the quota controller writes later.
-//! Writes that a quota counts go one at a time in each namespace: each holds its [`Turn`] until it is written and the
-//! caches show it. Between servers the turn is a key of the store that every such write compares and rewrites.
+//! Usage is counted from the objects, not from the quota's status, which the quota controller updates later. Writes
+//! that count against a quota are serialized per namespace: each holds a [`QuotaLock`] until it is stored and visible
+//! in the caches. Across servers, the lock is a store key that every such write compares and rewrites.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -24,53 +24,53 @@ use serde_json::Value;
 use storage::{Compare, Op, RangeRequest, Revision};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
-use super::{Operation, Review};
+use super::{AdmissionContext, AdmissionOperation};
 use crate::{
-    plain::{encoded::meta_str, keys},
-    state::{alloc::Extra, store},
+    state::{alloc::ExtraTxnOps, store},
+    support::{encoded::meta_str, keys},
 };
 
-/// One at a time for each name: counted writes for each namespace that has a quota, and changes for each object that many change.
+/// One async lock per key. Serializes quota-counted writes per namespace, and contended updates per object.
 #[derive(Default)]
-pub(crate) struct Turns {
+pub(crate) struct KeyedLocks {
     names: Mutex<HashMap<String, Arc<AsyncMutex<()>>>>,
 }
 
-/// Held until the object is written and visible.
-pub(crate) struct Turn {
-    _alone: OwnedMutexGuard<()>,
+/// Held until the object is stored and visible in the cache.
+pub(crate) struct QuotaLock {
+    _guard: OwnedMutexGuard<()>,
     key: Bytes,
     revision: Revision,
 }
 
-impl Turn {
-    /// Lets the write happen only if no other server had its turn meanwhile.
-    pub(crate) fn guard(&self, extra: &mut Extra) {
+impl QuotaLock {
+    /// Makes the write conditional on no other server having made a counted write since the lock was taken.
+    pub(crate) fn guard(&self, extra: &mut ExtraTxnOps) {
         extra.compares.push(Compare::unchanged(self.key.clone(), self.revision));
         extra.ops.push(Op::put(self.key.clone(), Bytes::new()));
     }
 }
 
-impl Turns {
-    pub(crate) async fn take(&self, name: &str) -> OwnedMutexGuard<()> {
-        let turn = {
+impl KeyedLocks {
+    pub(crate) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
+        let lock = {
             let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
-            names.retain(|_, turn| Arc::strong_count(turn) > 1);
+            names.retain(|_, lock| Arc::strong_count(lock) > 1);
             names.entry(name.to_owned()).or_default().clone()
         };
-        turn.lock_owned().await
+        lock.lock_owned().await
     }
 }
 
-/// A quota of the namespace.
+/// A ResourceQuota in the request's namespace.
 struct Quota {
     name: String,
     hard: BTreeMap<String, Quantity>,
     scopes: Scopes,
 }
 
-/// An object as far as quotas are concerned.
-struct Counted {
+/// An object and its quota usage.
+struct ObjectUsage {
     item: Item,
     used: Amounts,
 }
@@ -81,25 +81,27 @@ enum Item {
     Other,
 }
 
-impl Counted {
-    fn of(source: &Source, json: impl Json) -> Result<Counted, Status> {
+impl ObjectUsage {
+    fn from_json(source: &Source, json: impl Json) -> Result<ObjectUsage, Status> {
         Ok(match source {
             Source::Pods => {
                 let pod: Pod = json.read()?;
-                Counted::of_pod(Arc::new(pod))
+                ObjectUsage::from_pod(Arc::new(pod))
             }
-            Source::Services => Counted { used: quota::of_service(&json.read()?), item: Item::Other },
+            Source::Services => ObjectUsage { used: quota::of_service(&json.read()?), item: Item::Other },
             Source::Claims => {
                 let claim: PersistentVolumeClaim = json.read()?;
-                Counted { used: quota::of_claim(&claim), item: Item::Claim(Box::new(claim)) }
+                ObjectUsage { used: quota::of_claim(&claim), item: Item::Claim(Box::new(claim)) }
             }
-            Source::DeviceClaims => Counted { used: quota::of_device_claim(&json.read()?), item: Item::Other },
-            Source::Objects { group, plural } => Counted { used: quota::of_object(group, plural), item: Item::Other },
+            Source::DeviceClaims => ObjectUsage { used: quota::of_device_claim(&json.read()?), item: Item::Other },
+            Source::Objects { group, plural } => {
+                ObjectUsage { used: quota::of_object(group, plural), item: Item::Other }
+            }
         })
     }
 
-    fn of_pod(pod: Arc<Pod>) -> Counted {
-        Counted { used: quota::of_pod(&pod, Timestamp::now()), item: Item::Pod(pod) }
+    fn from_pod(pod: Arc<Pod>) -> ObjectUsage {
+        ObjectUsage { used: quota::of_pod(&pod, Timestamp::now()), item: Item::Pod(pod) }
     }
 
     fn in_scope(&self, scopes: &Scopes) -> bool {
@@ -111,7 +113,7 @@ impl Counted {
     }
 }
 
-/// JSON as a tree or as the store has it.
+/// JSON, either parsed or as stored bytes.
 trait Json {
     fn read<T: DeserializeOwned>(&self) -> Result<T, Status>;
 }
@@ -128,32 +130,32 @@ impl Json for &Bytes {
     }
 }
 
-/// Whether quotas look at this write: creates, and the updates by which an object may use more.
-fn is_counted(review: &Review<'_>, source: &Source, object: &Value) -> bool {
-    let sub = review.place.subresource;
+/// Whether the write counts against quotas: creates, and updates that can increase usage.
+fn is_counted(review: &AdmissionContext<'_>, source: &Source, object: &Value) -> bool {
+    let sub = review.scope.subresource;
     let ends = |pod: &Value| pod["spec"]["activeDeadlineSeconds"].as_i64().is_some_and(|seconds| seconds >= 0);
     match review.operation {
-        Operation::Create => sub.is_empty(),
-        Operation::Update => match source {
-            // A pod that gets a deadline comes into the scope of other quotas.
+        AdmissionOperation::Create => sub.is_empty(),
+        AdmissionOperation::Update => match source {
+            // Setting a deadline moves the pod into other quota scopes.
             Source::Pods if sub.is_empty() => review.old.is_some_and(|old| ends(old) != ends(object)),
             Source::Pods => sub == "resize",
             Source::Services | Source::Claims => sub.is_empty(),
             Source::DeviceClaims | Source::Objects { .. } => false,
         },
-        Operation::Delete => false,
+        AdmissionOperation::Delete => false,
     }
 }
 
-/// Checks a write against the namespace's quotas, after all other steps. The turn, where there is one, must be kept until the object is
-/// written and cached, and no longer than that takes: nobody else who is counted writes there meanwhile.
-pub(crate) async fn validate(review: &Review<'_>, object: &Value) -> Result<Option<Turn>, Status> {
-    let (place, kind) = (review.place, &review.place.resource.kind);
+/// Checks a write against the namespace's quotas, after all other plugins. Hold the returned lock until the object is
+/// stored and cached, but no longer: it blocks all other counted writes in the namespace.
+pub(crate) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<Option<QuotaLock>, Status> {
+    let (scope, kind) = (review.scope, &review.scope.resource.kind);
     let source = Source::of_resource(&kind.group, &kind.plural);
-    if place.namespace.is_empty() || !is_counted(review, &source, object) {
+    if scope.namespace.is_empty() || !is_counted(review, &source, object) {
         return Ok(None);
     }
-    // From the store, which the request has waited for: a quota made a moment ago counts, whatever the caches show.
+    // Read the store, which the request has already synchronized with, so that a quota that was just created applies.
     let quotas: Vec<Quota> = quotas(review)?
         .into_iter()
         .filter(|quota| quota.hard.keys().any(|name| Source::of(name).as_ref() == Some(&source)))
@@ -162,8 +164,8 @@ pub(crate) async fn validate(review: &Review<'_>, object: &Value) -> Result<Opti
         return Ok(None);
     }
     let new = match source {
-        Source::Pods => Counted::of_pod(review.pod(object)?),
-        _ => Counted::of(&source, object)?,
+        Source::Pods => ObjectUsage::from_pod(review.pod(object)?),
+        _ => ObjectUsage::from_json(&source, object)?,
     };
     let quotas: Vec<Quota> = quotas.into_iter().filter(|quota| new.in_scope(&quota.scopes)).collect();
     let name = meta_str(object, "name");
@@ -174,29 +176,29 @@ pub(crate) async fn validate(review: &Review<'_>, object: &Value) -> Result<Opti
             return Err(review.forbid(name, &format!("failed quota: {}: {why}", quota.name)));
         }
     }
-    let old = review.old.map(|old| Counted::of(&source, old)).transpose()?;
-    let asked: Vec<Amounts> = quotas.iter().map(|quota| asked(&new, old.as_ref(), &quota.scopes)).collect();
+    let old = review.old.map(|old| ObjectUsage::from_json(&source, old)).transpose()?;
+    let requested: Vec<Amounts> = quotas.iter().map(|quota| added_usage(&new, old.as_ref(), &quota.scopes)).collect();
     let negative: BTreeSet<&str> =
-        asked.iter().flatten().filter(|(_, amount)| amount.is_negative()).map(|(name, _)| name.as_str()).collect();
+        requested.iter().flatten().filter(|(_, amount)| amount.is_negative()).map(|(name, _)| name.as_str()).collect();
     if !negative.is_empty() {
         let negative: Vec<&str> = negative.into_iter().collect();
         let why = format!("quota usage is negative for resource(s): {}", negative.join(","));
         return Err(review.forbid(name, &why));
     }
-    let touches = |(quota, asked): (&Quota, &Amounts)| asked.keys().any(|name| quota.hard.contains_key(name));
-    if !quotas.iter().zip(&asked).any(touches) {
+    let touches = |(quota, requested): (&Quota, &Amounts)| requested.keys().any(|name| quota.hard.contains_key(name));
+    if !quotas.iter().zip(&requested).any(touches) {
         return Ok(None);
     }
-    let turn = take_turn(review).await?;
+    let lock = acquire_lock(review).await?;
     let used = usage(review, &source, &quotas)?;
-    for ((quota, asked), used) in quotas.iter().zip(&asked).zip(&used) {
-        within(quota, asked, used).map_err(|why| review.forbid(name, &why))?;
+    for ((quota, requested), used) in quotas.iter().zip(&requested).zip(&used) {
+        check_within_quota(quota, requested, used).map_err(|why| review.forbid(name, &why))?;
     }
-    Ok(Some(turn))
+    Ok(Some(lock))
 }
 
-fn quotas(review: &Review<'_>) -> Result<Vec<Quota>, Status> {
-    let request = RangeRequest::prefix(keys::collection("resourcequotas", review.place.namespace));
+fn quotas(review: &AdmissionContext<'_>) -> Result<Vec<Quota>, Status> {
+    let request = RangeRequest::prefix(keys::collection("resourcequotas", review.scope.namespace));
     let stored = store::range_local(review.api, &request)?;
     let read = |value: &Bytes| -> Option<Quota> {
         let stored: ResourceQuota = serde_json::from_slice(value).ok()?;
@@ -208,33 +210,34 @@ fn quotas(review: &Review<'_>) -> Result<Vec<Quota>, Status> {
     Ok(stored.iter().filter_map(|kv| read(&kv.value)).collect())
 }
 
-/// What the write adds to what is used of a quota; without amounts of nothing. An object that was not in its scope adds all.
-fn asked(new: &Counted, old: Option<&Counted>, scopes: &Scopes) -> Amounts {
-    let mut asked = new.used.clone();
+/// The usage that the write adds to a quota, without zero amounts. An object that newly enters the quota's scope adds
+/// its full usage.
+fn added_usage(new: &ObjectUsage, old: Option<&ObjectUsage>, scopes: &Scopes) -> Amounts {
+    let mut requested = new.used.clone();
     if let Some(old) = old.filter(|old| old.in_scope(scopes)) {
-        for (name, amount) in &mut asked {
+        for (name, amount) in &mut requested {
             *amount = (*amount - old.used.get(name).copied().unwrap_or_default()).max(Quantity::ZERO);
         }
     }
-    asked.retain(|_, amount| !amount.is_zero());
-    asked
+    requested.retain(|_, amount| !amount.is_zero());
+    requested
 }
 
-async fn take_turn(review: &Review<'_>) -> Result<Turn, Status> {
+async fn acquire_lock(review: &AdmissionContext<'_>) -> Result<QuotaLock, Status> {
     let api = review.api;
-    let alone = api.quota_turns.take(review.place.namespace).await;
-    api.hub.linearize().await?;
-    let key = keys::object("rk.io/quotaturns", "", review.place.namespace);
+    let local_guard = api.quota_locks.lock(review.scope.namespace).await;
+    api.watch_cache.linearize().await?;
+    let key = keys::object("rk.io/quotaturns", "", review.scope.namespace);
     let found = api.config.store.range(&RangeRequest::key(key.clone())).map_err(Status::internal)?;
     let revision = found.kvs.first().map_or(0, |kv| kv.mod_revision);
-    // Whatever the last turn wrote, the count must see.
-    api.hub.wait_for(revision).await?;
-    Ok(Turn { _alone: alone, key, revision })
+    // The usage count must include the previous lock holder's write.
+    api.watch_cache.wait_for(revision).await?;
+    Ok(QuotaLock { _guard: local_guard, key, revision })
 }
 
-/// What the objects of the kind in the namespace use of each quota.
-fn usage(review: &Review<'_>, source: &Source, quotas: &[Quota]) -> Result<Vec<Amounts>, Status> {
-    let cache = review.api.hub.of(&review.place.resource)?;
+/// The current usage of each quota by the namespace's objects of this kind.
+fn usage(review: &AdmissionContext<'_>, source: &Source, quotas: &[Quota]) -> Result<Vec<Amounts>, Status> {
+    let cache = review.api.watch_cache.for_resource(&review.scope.resource)?;
     let mut sums = vec![Amounts::new(); quotas.len()];
     let mut count = |used: &Amounts, in_scope: &dyn Fn(&Scopes) -> bool| {
         for (_, sum) in quotas.iter().zip(&mut sums).filter(|(quota, _)| in_scope(&quota.scopes)) {
@@ -242,23 +245,23 @@ fn usage(review: &Review<'_>, source: &Source, quotas: &[Quota]) -> Result<Vec<A
         }
     };
     let now = Timestamp::now();
-    // What cannot be read as its kind was not written by this server.
-    for entry in cache.list(review.place.namespace, |_| true).entries {
+    // An object that cannot be decoded was not written by this server.
+    for entry in cache.list(review.scope.namespace, |_| true).entries {
         if *source == Source::Pods {
             if let Some(pod) = entry.pod() {
                 count(&pod.quota.used(now), &|scopes| scopes.cover(&pod.quota));
             }
-        } else if let Ok(counted) = Counted::of(source, &entry.value) {
+        } else if let Ok(counted) = ObjectUsage::from_json(source, &entry.value) {
             count(&counted.used, &|scopes| counted.in_scope(scopes));
         }
     }
     Ok(sums)
 }
 
-/// Upstream's refusal when a quota does not have the room.
-fn within(quota: &Quota, asked: &Amounts, used: &Amounts) -> Result<(), String> {
+/// Returns upstream's error message if the quota would be exceeded.
+fn check_within_quota(quota: &Quota, requested: &Amounts, used: &Amounts) -> Result<(), String> {
     let of = |name: &str| used.get(name).copied().unwrap_or_default();
-    let over: Vec<(&str, Quantity, Quantity)> = asked
+    let over: Vec<(&str, Quantity, Quantity)> = requested
         .iter()
         .filter_map(|(name, amount)| {
             let limit = *quota.hard.get(name)?;
@@ -289,32 +292,35 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_into_a_quotas_scope_asks_for_all_that_it_uses() {
+    fn object_entering_a_scope_requests_its_full_usage() {
         let pod = |deadline: Option<i64>| {
             let pod =
                 serde_json::json!({"metadata": {}, "spec": {"containers": [], "activeDeadlineSeconds": deadline}});
-            Counted::of(&Source::Pods, &pod).unwrap()
+            ObjectUsage::from_json(&Source::Pods, &pod).unwrap()
         };
         let scopes = serde_json::from_value(serde_json::json!({"scopes": ["Terminating"]})).unwrap();
         let scopes = Scopes::of(&scopes);
-        assert!(asked(&pod(Some(5)), Some(&pod(Some(9))), &scopes).is_empty());
-        assert_eq!(asked(&pod(Some(5)), Some(&pod(None)), &scopes), amounts(&[("count/pods", "1"), ("pods", "1")]));
+        assert!(added_usage(&pod(Some(5)), Some(&pod(Some(9))), &scopes).is_empty());
+        assert_eq!(
+            added_usage(&pod(Some(5)), Some(&pod(None)), &scopes),
+            amounts(&[("count/pods", "1"), ("pods", "1")])
+        );
     }
 
     #[test]
-    fn a_refusal_names_only_what_is_exceeded() {
+    fn error_names_only_exceeded_resources() {
         let quota = Quota {
             name: "q".into(),
             hard: amounts(&[("pods", "2"), ("requests.cpu", "1"), ("requests.memory", "1Gi")]),
             scopes: Scopes::default(),
         };
-        let asked = amounts(&[("pods", "1"), ("requests.cpu", "600m"), ("requests.memory", "512Mi"), ("cpu", "9")]);
+        let requested = amounts(&[("pods", "1"), ("requests.cpu", "600m"), ("requests.memory", "512Mi"), ("cpu", "9")]);
         let used = amounts(&[("pods", "1"), ("requests.cpu", "500m"), ("requests.memory", "600Mi")]);
         assert_eq!(
-            within(&quota, &asked, &used).unwrap_err(),
+            check_within_quota(&quota, &requested, &used).unwrap_err(),
             "exceeded quota: q, requested: requests.cpu=600m,requests.memory=512Mi, \
              used: requests.cpu=500m,requests.memory=600Mi, limited: requests.cpu=1,requests.memory=1Gi"
         );
-        assert_eq!(within(&quota, &asked, &Amounts::new()), Ok(()));
+        assert_eq!(check_within_quota(&quota, &requested, &Amounts::new()), Ok(()));
     }
 }

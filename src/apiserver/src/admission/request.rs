@@ -1,4 +1,5 @@
-//! A request as policies and webhooks see it: its head, and its objects in the version that somebody's rules name.
+//! A request as admission policies and webhooks see it: its metadata, and its objects in the API version that their
+//! rules match.
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
@@ -12,21 +13,21 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
-    Operation, Options, Review,
-    rules::{Aim, Interest, Rule},
+    AdmissionContext, AdmissionOperation, OperationOptions,
+    rules::{MatchCriteria, Rule, RuleAttributes},
 };
 use crate::{
     access::{
-        audit::trail::Trail,
+        audit::trail::AuditTrail,
         authn::{User, user::MASTERS},
     },
     admission::Api,
-    plain::{
+    persistence::registry::Resource,
+    state::{conversion, request_scope::RequestScope, store},
+    support::{
         encoded::{meta_str, metadata_mut},
         keys,
     },
-    state::{conversion, place::Place, store},
-    stored::registry::Resource,
 };
 
 pub(super) const CREATE: &str = "CREATE";
@@ -34,42 +35,42 @@ const UPDATE: &str = "UPDATE";
 const DELETE: &str = "DELETE";
 pub(super) const CONNECT: &str = "CONNECT";
 
-/// What the objects of a request are.
+/// What kind of object the request carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
-    /// The resource itself, also where a part of it is written.
+pub(super) enum ObjectForm {
+    /// The resource itself, even if a subresource is written.
     Whole,
-    /// Its number of replicas, of which the request has made an object already.
+    /// A Scale, which has already been applied to the object.
     Scale,
-    /// A body of its own, such as an Eviction.
+    /// A separate body, such as an Eviction.
     Own,
 }
 
-/// A request under review.
-pub(super) struct Request<'r> {
+/// A request under admission.
+pub(super) struct AdmissionRequest<'r> {
     pub(super) api: &'r Api,
     pub(super) user: &'r User,
-    pub(super) place: &'r Place<'r>,
+    pub(super) scope: &'r RequestScope<'r>,
     pub(super) operation: &'static str,
-    pub(super) form: Form,
+    pub(super) form: ObjectForm,
     pub(super) dry_run: bool,
     pub(super) options: Value,
     /// The stored object, for updates and deletes.
     pub(super) old: Option<&'r Value>,
-    pub(super) trail: Option<&'r Trail>,
+    pub(super) trail: Option<&'r AuditTrail>,
 }
 
-/// A request as somebody sees it who is interested in one version of its resource.
-pub(super) struct Shown {
+/// A request, converted to the API version that a policy or webhook matched.
+pub(super) struct VersionedRequest {
     pub(super) row: Arc<Resource>,
-    pub(super) head: Head,
+    pub(super) head: RequestMetadata,
     pub(super) object: Option<Value>,
     pub(super) old: Option<Value>,
 }
 
 /// Group, version and kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct Kind {
+pub(super) struct GroupVersionKind {
     pub(super) group: String,
     pub(super) version: String,
     pub(super) kind: String,
@@ -77,22 +78,22 @@ pub(super) struct Kind {
 
 /// Group, version and plural.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct ResourceName {
+pub(super) struct GroupVersionResource {
     pub(super) group: String,
     pub(super) version: String,
     pub(super) resource: String,
 }
 
-/// What a request is, but for its objects.
+/// The request's metadata, without its objects.
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Head {
-    pub(super) kind: Kind,
-    pub(super) resource: ResourceName,
+pub(super) struct RequestMetadata {
+    pub(super) kind: GroupVersionKind,
+    pub(super) resource: GroupVersionResource,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) sub_resource: String,
-    pub(super) request_kind: Kind,
-    pub(super) request_resource: ResourceName,
+    pub(super) request_kind: GroupVersionKind,
+    pub(super) request_resource: GroupVersionResource,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) request_sub_resource: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -105,7 +106,7 @@ pub(super) struct Head {
     pub(super) options: Value,
 }
 
-/// The user as reviews name him.
+/// The `userInfo` of an AdmissionReview.
 fn user_info(user: &User) -> Value {
     let mut info = json!({"username": user.name, "groups": user.groups});
     if !user.uid.is_empty() {
@@ -117,20 +118,20 @@ fn user_info(user: &User) -> Value {
     info
 }
 
-impl<'r> Request<'r> {
-    /// The request of a review.
-    pub(super) fn of_review(review: &Review<'r>) -> Request<'r> {
+impl<'r> AdmissionRequest<'r> {
+    /// Builds the request from an admission context.
+    pub(super) fn from_context(review: &AdmissionContext<'r>) -> AdmissionRequest<'r> {
         let operation = match review.operation {
-            Operation::Create => CREATE,
-            Operation::Update => UPDATE,
-            Operation::Delete => DELETE,
+            AdmissionOperation::Create => CREATE,
+            AdmissionOperation::Update => UPDATE,
+            AdmissionOperation::Delete => DELETE,
         };
-        Request {
+        AdmissionRequest {
             api: review.api,
             user: review.user,
-            place: review.place,
+            scope: review.scope,
             operation,
-            form: if review.place.subresource == "scale" { Form::Scale } else { Form::Whole },
+            form: if review.scope.subresource == "scale" { ObjectForm::Scale } else { ObjectForm::Whole },
             dry_run: review.options.is_dry_run(),
             options: options(review.options, operation),
             old: review.old,
@@ -138,67 +139,68 @@ impl<'r> Request<'r> {
         }
     }
 
-    /// Whether this server writes by itself: if others had a say in that it could not start, nor show who is to blame.
-    pub(super) fn is_own(&self) -> bool {
+    /// Whether this is the server's own write. Policies and webhooks skip these, or they could prevent the server from
+    /// starting and from reporting the cause.
+    pub(super) fn is_loopback(&self) -> bool {
         self.user.name == "system:apiserver" && self.user.in_group(MASTERS)
     }
 
-    /// How long its client still waits, if it is known.
+    /// The time until the request's deadline, if known.
     pub(super) fn time_left(&self) -> Option<Duration> {
-        self.trail.and_then(Trail::time_left)
+        self.trail.and_then(AuditTrail::time_left)
     }
 
-    /// Adds a fact to the audit log.
-    pub(super) fn note(&self, key: String, text: impl FnOnce() -> String) {
+    /// Adds an audit annotation.
+    pub(super) fn annotate(&self, key: String, text: impl FnOnce() -> String) {
         if let Some(trail) = self.trail {
             trail.annotate(Cow::Owned(key), text);
         }
     }
 
-    fn is_of_namespaces(&self) -> bool {
-        self.place.resource.is("", "namespaces")
+    fn is_for_namespaces(&self) -> bool {
+        self.scope.resource.is("", "namespaces")
     }
 
     pub(super) fn name<'n>(&'n self, object: Option<&'n Value>) -> &'n str {
-        match self.place.name {
+        match self.scope.name {
             "" => object.map_or("", |object| meta_str(object, "name")),
             name => name,
         }
     }
 
-    /// A namespace itself is in its own.
+    /// The object's namespace; for a Namespace, its own name.
     pub(super) fn namespace<'n>(&'n self, object: Option<&'n Value>) -> &'n str {
-        if self.is_of_namespaces() { self.name(object) } else { self.place.namespace }
+        if self.is_for_namespaces() { self.name(object) } else { self.scope.namespace }
     }
 
-    /// The version of the resource that the rules are about, if they are about this request.
-    fn row(&self, rules: &[Rule], equivalent: bool, object: Option<&Value>) -> Option<Arc<Resource>> {
-        let own = &self.place.resource;
+    /// The version of the resource that the rules match, if any.
+    fn matching_version(&self, rules: &[Rule], equivalent: bool, object: Option<&Value>) -> Option<Arc<Resource>> {
+        let own = &self.scope.resource;
         let (name, namespace) = (self.name(object), self.namespace(object));
         let matches = |row: &Resource, rules: &[Rule]| {
             let kind = &row.kind;
-            let aim = Aim {
+            let attributes = RuleAttributes {
                 operation: self.operation,
                 group: &kind.group,
                 version: &kind.version,
                 resource: &kind.plural,
-                subresource: self.place.subresource,
+                subresource: self.scope.subresource,
                 namespace,
                 name,
             };
-            rules.iter().any(|rule| rule.matches(&aim))
+            rules.iter().any(|rule| rule.matches(&attributes))
         };
         if matches(own, rules) {
             return Some(own.clone());
         }
-        // What is not stored has no other versions.
+        // Resources that are not stored have no other versions.
         if !equivalent || rules.is_empty() || !own.kind.is_stored() {
             return None;
         }
         let table = self.api.registry.load();
         let others = table.versions(own.prefix());
         let fits = |row: &Resource, rule: &[Rule]| row.api_version != own.api_version && matches(row, rule);
-        // The earlier rule counts more than the order of versions.
+        // Rule order takes precedence over version order.
         let mut rules = rules.iter().map(std::slice::from_ref);
         rules.find_map(|rule| others.iter().find(|row| fits(row, rule))).cloned()
     }
@@ -207,23 +209,23 @@ impl<'r> Request<'r> {
         if selector.is_everything() {
             return Ok(true);
         }
-        // A new one may have no name yet.
-        if let Some(object) = object.filter(|_| self.is_of_namespaces() && self.place.subresource.is_empty()) {
+        // A new Namespace may have no name yet.
+        if let Some(object) = object.filter(|_| self.is_for_namespaces() && self.scope.subresource.is_empty()) {
             return Ok(selects(selector, object));
         }
         let namespace = self.namespace(object);
         if namespace.is_empty() {
             return Ok(true);
         }
-        if let Some(entry) = self.api.hub.kind("namespaces")?.get(namespace) {
-            // Of one that cannot be decrypted nobody knows the labels: better asked once too often.
-            return Ok(entry.lost || selector.matches(&entry.projection.labels));
+        if let Some(entry) = self.api.watch_cache.kind("namespaces")?.get(namespace) {
+            // The labels of an undecryptable Namespace are unknown, so assume that it matches.
+            return Ok(entry.undecryptable || selector.matches(&entry.projection.labels));
         }
-        Ok(selects(selector, &self.new_namespace(namespace).await?))
+        Ok(selects(selector, &self.read_namespace(namespace).await?))
     }
 
-    /// A namespace that the cache does not have, as one made a moment ago: the store knows.
-    pub(super) async fn new_namespace(&self, name: &str) -> Result<Value, Status> {
+    /// Reads from the store a Namespace that is too new for the cache.
+    pub(super) async fn read_namespace(&self, name: &str) -> Result<Value, Status> {
         let stored = store::read(self.api, &keys::object("namespaces", "", name)).await?;
         let stored = stored.ok_or_else(|| Status::not_found(Qualified::new("", "namespaces"), name))?;
         serde_json::from_slice(&stored.value).map_err(Status::internal)
@@ -231,41 +233,50 @@ impl<'r> Request<'r> {
 
     fn selects_object(&self, selector: &Selector, object: Option<&Value>) -> bool {
         let selected = |object: &Value| match self.form {
-            // A Scale has no labels, whatever its object has.
-            Form::Scale => selector.matches_by(|_| None),
-            // Nor is there metadata to select by in what a connection is to be.
-            Form::Own if self.operation == CONNECT => false,
+            // A Scale has no labels, even if its object does.
+            ObjectForm::Scale => selector.matches_by(|_| None),
+            // Connect options have no metadata to select on.
+            ObjectForm::Own if self.operation == CONNECT => false,
             _ => object.is_object() && selects(selector, object),
         };
         selector.is_everything() || [object, self.old].into_iter().flatten().any(selected)
     }
 
-    /// What somebody with this interest sees of the request; none if it is not for him.
-    pub(super) async fn shown_to(&self, interest: &Interest, object: Option<&Value>) -> Result<Option<Shown>, Status> {
-        let Some(row) = self.matched(interest, object).await? else { return Ok(None) };
+    /// The request in the version that the criteria match; `None` if they do not match.
+    pub(super) async fn versioned_for(
+        &self,
+        criteria: &MatchCriteria,
+        object: Option<&Value>,
+    ) -> Result<Option<VersionedRequest>, Status> {
+        let Some(row) = self.matched(criteria, object).await? else { return Ok(None) };
         let head = self.head(&row, object);
-        Ok(Some(Shown { head, object: self.show(&row, object).await?, old: self.show(&row, self.old).await?, row }))
+        Ok(Some(VersionedRequest {
+            head,
+            object: self.convert_to(&row, object).await?,
+            old: self.convert_to(&row, self.old).await?,
+            row,
+        }))
     }
 
-    /// The version of the resource in which the request is for somebody with this interest, if it is.
+    /// The version of the resource that the criteria match, if any.
     pub(super) async fn matched(
         &self,
-        interest: &Interest,
+        criteria: &MatchCriteria,
         object: Option<&Value>,
     ) -> Result<Option<Arc<Resource>>, Status> {
-        let Some(row) = self.row(&interest.rules, interest.equivalent, object) else { return Ok(None) };
-        if self.row(&interest.excluded, interest.equivalent, object).is_some() {
+        let Some(row) = self.matching_version(&criteria.rules, criteria.equivalent, object) else { return Ok(None) };
+        if self.matching_version(&criteria.excluded, criteria.equivalent, object).is_some() {
             return Ok(None);
         }
-        let is_selected = self.selects_object(&interest.objects, object)
-            && self.selects_namespace(&interest.namespaces, object).await?;
+        let is_selected = self.selects_object(&criteria.objects, object)
+            && self.selects_namespace(&criteria.namespaces, object).await?;
         Ok(Some(row).filter(|_| is_selected))
     }
 
-    fn head(&self, row: &Resource, object: Option<&Value>) -> Head {
-        let part = self.place.subresource.to_owned();
-        let own = &self.place.resource;
-        Head {
+    fn head(&self, row: &Resource, object: Option<&Value>) -> RequestMetadata {
+        let part = self.scope.subresource.to_owned();
+        let own = &self.scope.resource;
+        RequestMetadata {
             kind: self.kind_of(row),
             resource: resource_of(row),
             sub_resource: part.clone(),
@@ -282,69 +293,85 @@ impl<'r> Request<'r> {
     }
 
     /// The kind of the request's object.
-    pub(super) fn kind_of(&self, row: &Resource) -> Kind {
+    pub(super) fn kind_of(&self, row: &Resource) -> GroupVersionKind {
         let kind = &row.kind;
-        match kind.subresource(self.place.subresource).filter(|_| self.form != Form::Whole) {
-            Some(part) => {
-                Kind { group: part.group.to_string(), version: part.version.to_string(), kind: part.kind.to_string() }
-            }
-            None => {
-                Kind { group: kind.group.to_string(), version: kind.version.to_string(), kind: kind.kind.to_string() }
-            }
+        match kind.subresource(self.scope.subresource).filter(|_| self.form != ObjectForm::Whole) {
+            Some(part) => GroupVersionKind {
+                group: part.group.to_string(),
+                version: part.version.to_string(),
+                kind: part.kind.to_string(),
+            },
+            None => GroupVersionKind {
+                group: kind.group.to_string(),
+                version: kind.version.to_string(),
+                kind: kind.kind.to_string(),
+            },
         }
     }
 
-    /// An object of the request in another version of its resource.
-    async fn show(&self, row: &Resource, object: Option<&Value>) -> Result<Option<Value>, Status> {
+    /// Converts an object of the request to another version of its resource.
+    async fn convert_to(&self, row: &Resource, object: Option<&Value>) -> Result<Option<Value>, Status> {
         let Some(object) = object else { return Ok(None) };
-        let own = &self.place.resource;
+        let own = &self.scope.resource;
         Ok(match self.form {
-            Form::Own => Some(object.clone()),
-            Form::Scale => own.strategy.scale(object).map(|scale| scale.to_object(object)),
-            Form::Whole => Some(conversion::between(self.api, own, row, object.clone()).await?),
+            ObjectForm::Own => Some(object.clone()),
+            ObjectForm::Scale => own.strategy.scale(object).map(|scale| scale.to_object(object)),
+            ObjectForm::Whole => Some(conversion::to_other_version(self.api, own, row, object.clone()).await?),
         })
     }
 
-    /// What somebody has made of the object that he was shown becomes the request's.
-    pub(super) async fn take_back(&self, asked: &Resource, shown: Value, object: &mut Value) -> Result<(), Status> {
-        let own = &self.place.resource;
+    /// Converts a mutated object back and applies it to the request's object.
+    pub(super) async fn apply_mutated(
+        &self,
+        matched: &Resource,
+        shown: Value,
+        object: &mut Value,
+    ) -> Result<(), Status> {
+        let own = &self.scope.resource;
         match self.form {
-            Form::Own => *object = shown,
-            Form::Scale => {
+            ObjectForm::Own => *object = shown,
+            ObjectForm::Scale => {
                 let replicas = shown.pointer("/spec/replicas").and_then(Value::as_i64).unwrap_or(0);
                 let replicas = i32::try_from(replicas).ok().filter(|replicas| *replicas >= 0);
-                let replicas = replicas.ok_or_else(|| Status::internal("admission asks for no number of replicas"))?;
+                let replicas =
+                    replicas.ok_or_else(|| Status::internal("admission set an invalid number of replicas"))?;
                 own.strategy.set_scale(object, replicas);
             }
-            Form::Whole => *object = own.strategy.decode(conversion::back(self.api, asked, own, shown).await?)?,
+            ObjectForm::Whole => {
+                *object = own.strategy.decode(conversion::from_other_version(self.api, matched, own, shown).await?)?
+            }
         }
         Ok(())
     }
 
-    /// What nobody may change.
+    /// Checks that a mutation left the kind, name and namespace unchanged.
     ///
     /// # Errors
-    /// What it has changed.
+    /// The field that changed.
     pub(super) fn check_identity(&self, shown: &Value, patched: &Value) -> Result<(), &'static str> {
         let differs = |name: &str| meta_str(shown, name) != meta_str(patched, name);
         if !patched.is_object() || shown["kind"] != patched["kind"] || shown["apiVersion"] != patched["apiVersion"] {
             return Err("the kind of the object");
         }
-        // A new object may get another name, but not one that was authorized by its name.
-        if !self.place.name.is_empty() && differs("name") {
+        // A new object may be renamed, unless the request was authorized by name.
+        if !self.scope.name.is_empty() && differs("name") {
             return Err("metadata.name");
         }
         let namespace = meta_str(patched, "namespace");
-        if !namespace.is_empty() && namespace != self.place.namespace {
+        if !namespace.is_empty() && namespace != self.scope.namespace {
             return Err("metadata.namespace");
         }
         Ok(())
     }
 }
 
-fn resource_of(row: &Resource) -> ResourceName {
+fn resource_of(row: &Resource) -> GroupVersionResource {
     let kind = &row.kind;
-    ResourceName { group: kind.group.to_string(), version: kind.version.to_string(), resource: kind.plural.to_string() }
+    GroupVersionResource {
+        group: kind.group.to_string(),
+        version: kind.version.to_string(),
+        resource: kind.plural.to_string(),
+    }
 }
 
 fn selects(selector: &Selector, object: &Value) -> bool {
@@ -352,13 +379,13 @@ fn selects(selector: &Selector, object: &Value) -> bool {
     selector.matches_by(|label| labels?.get(label)?.as_str())
 }
 
-/// Who manages which field is no matter of webhooks: what one of them has broken is as it was.
-pub(super) fn keep_managers(shown: &Value, patched: &mut Value, warnings: &mut Vec<String>) {
+/// Restores `managedFields` if a mutation made them invalid.
+pub(super) fn restore_managed_fields(shown: &Value, patched: &mut Value, warnings: &mut Vec<String>) {
     let (before, after) = (shown.pointer("/metadata/managedFields"), patched.pointer("/metadata/managedFields"));
     if before == after || after.is_none() {
         return;
     }
-    if let Some(error) = after.and_then(unreadable) {
+    if let Some(error) = after.and_then(managed_fields_error) {
         warnings.push(format!(
             ".metadata.managedFields was in an invalid state after admission; this could be caused by an outdated \
              mutating admission controller; please fix your requests: {error}"
@@ -368,13 +395,13 @@ pub(super) fn keep_managers(shown: &Value, patched: &mut Value, warnings: &mut V
     }
 }
 
-/// Why nobody could tell from a list of managers who manages what, in upstream's words.
-fn unreadable(managers: &Value) -> Option<String> {
+/// Upstream's error message if `managedFields` are invalid.
+fn managed_fields_error(managers: &Value) -> Option<String> {
     let entries = match objects::decode::decode_ref::<Vec<ManagedFieldsEntry>>(managers) {
         Ok(entries) => entries,
         Err(error) => return Some(error.to_string()),
     };
-    entries.iter().enumerate().find_map(|(place, entry)| {
+    entries.iter().enumerate().find_map(|(index, entry)| {
         if !matches!(entry.operation.as_deref(), Some("Apply" | "Update")) {
             return Some("operation must be `Apply` or `Update`".to_owned());
         }
@@ -383,16 +410,16 @@ fn unreadable(managers: &Value) -> Option<String> {
         }
         match entry.fields_type.as_deref().unwrap_or_default() {
             "FieldsV1" => None,
-            "" => Some(format!("missing fieldsType in managed fields entry {place}")),
-            other => Some(format!("invalid fieldsType {} in managed fields entry {place}", quote(other))),
+            "" => Some(format!("missing fieldsType in managed fields entry {index}")),
+            other => Some(format!("invalid fieldsType {} in managed fields entry {index}", quote(other))),
         }
     })
 }
 
-/// The options of a request, as an object of their own.
-fn options(options: Options<'_>, operation: &str) -> Value {
+/// The request's options as a JSON object.
+fn options(options: OperationOptions<'_>, operation: &str) -> Value {
     let mut shown = match options {
-        Options::Write(write) => {
+        OperationOptions::Write(write) => {
             let kind = if operation == CREATE { "CreateOptions" } else { "UpdateOptions" };
             let mut shown = json!({"kind": kind, "apiVersion": "meta.k8s.io/v1"});
             for (name, value) in &write.given {
@@ -400,7 +427,7 @@ fn options(options: Options<'_>, operation: &str) -> Value {
             }
             shown
         }
-        Options::Delete(delete, _) => of_delete(delete),
+        OperationOptions::Delete(delete, _) => delete_options(delete),
     };
     if options.is_dry_run() {
         shown["dryRun"] = json!(["All"]);
@@ -408,7 +435,7 @@ fn options(options: Options<'_>, operation: &str) -> Value {
     shown
 }
 
-fn of_delete(delete: &DeleteOptions) -> Value {
+fn delete_options(delete: &DeleteOptions) -> Value {
     let mut shown = json!({"kind": "DeleteOptions", "apiVersion": "meta.k8s.io/v1"});
     if let Some(seconds) = delete.grace_period_seconds {
         shown["gracePeriodSeconds"] = seconds.into();
@@ -433,20 +460,20 @@ fn of_delete(delete: &DeleteOptions) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::place::WriteOptions;
+    use crate::state::request_scope::WriteOptions;
 
     #[test]
-    fn options_are_those_that_the_client_gave() {
+    fn options_match_the_client_request() {
         let shown = |given: Vec<(&'static str, String)>| {
             let write = WriteOptions { field_manager: "curl".to_owned(), given, ..WriteOptions::default() };
-            options(Options::Write(&write), CREATE)
+            options(OperationOptions::Write(&write), CREATE)
         };
         assert_eq!(shown(Vec::new()), json!({"kind": "CreateOptions", "apiVersion": "meta.k8s.io/v1"}));
         assert_eq!(shown(vec![("fieldValidation", "Strict".to_owned())])["fieldValidation"], "Strict");
     }
 
     #[test]
-    fn who_manages_what_outlasts_a_webhook_that_breaks_it() {
+    fn restores_managed_fields_broken_by_a_webhook() {
         let entry = json!({"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
             "fieldsV1": {"f:data": {}}});
         let shown = json!({"metadata": {"name": "a", "managedFields": [entry]}});
@@ -455,12 +482,12 @@ mod tests {
         {
             let (mut patched, mut warnings) = (shown.clone(), Vec::new());
             patched["metadata"]["managedFields"][0][field] = value;
-            keep_managers(&shown, &mut patched, &mut warnings);
+            restore_managed_fields(&shown, &mut patched, &mut warnings);
             assert_eq!((&patched, warnings.len()), (&shown, 1), "{field}");
         }
         let (mut patched, mut warnings) = (shown.clone(), Vec::new());
         patched["metadata"]["managedFields"][0]["manager"] = "other".into();
-        keep_managers(&shown, &mut patched, &mut warnings);
+        restore_managed_fields(&shown, &mut patched, &mut warnings);
         assert_eq!((&patched["metadata"]["managedFields"][0]["manager"], warnings.len()), (&json!("other"), 0));
     }
 }

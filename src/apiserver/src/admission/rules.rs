@@ -1,25 +1,25 @@
-//! Which requests a policy or a webhook is for. Pure.
+//! Matches requests against the rules and selectors of admission policies and webhooks. No I/O.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use objects::selector::Selector;
 use serde::Deserialize;
 
-/// What somebody wants to hear of.
+/// The requests that a policy, binding or webhook applies to.
 #[derive(Debug)]
-pub(super) struct Interest {
+pub(super) struct MatchCriteria {
     pub(super) rules: Vec<Rule>,
-    /// Of what the rules name, not this.
+    /// Exceptions from `rules`.
     pub(super) excluded: Vec<Rule>,
-    /// Other versions of the same object count as well.
+    /// Whether other API versions of the same resource match too.
     pub(super) equivalent: bool,
     pub(super) namespaces: Selector,
     pub(super) objects: Selector,
 }
 
-/// `matchConstraints` of a policy, `matchResources` of a binding.
+/// A policy's `matchConstraints` or a binding's `matchResources`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct Matching {
+pub(super) struct MatchResourcesSpec {
     resource_rules: Vec<Rule>,
     exclude_resource_rules: Vec<Rule>,
     match_policy: Option<String>,
@@ -27,13 +27,13 @@ pub(super) struct Matching {
     object_selector: Option<LabelSelector>,
 }
 
-impl From<Matching> for Interest {
-    fn from(matching: Matching) -> Interest {
+impl From<MatchResourcesSpec> for MatchCriteria {
+    fn from(matching: MatchResourcesSpec) -> MatchCriteria {
         let mut rules = matching.resource_rules;
         if rules.is_empty() {
             rules.push(Rule::everything());
         }
-        Interest {
+        MatchCriteria {
             rules,
             excluded: matching.exclude_resource_rules,
             equivalent: matching.match_policy.as_deref() != Some("Exact"),
@@ -43,16 +43,16 @@ impl From<Matching> for Interest {
     }
 }
 
-/// A selector as it is stored; none selects everything.
+/// Converts a stored selector. `None` selects everything.
 pub(super) fn selector(selector: Option<&LabelSelector>) -> Selector {
     match selector {
-        // Checked when it was written; what cannot be read now selects nothing less.
+        // Validated on write. If it cannot be parsed now, match everything to be safe.
         Some(_) => Selector::from_label_selector(selector).unwrap_or_else(|_| Selector::everything()),
         None => Selector::everything(),
     }
 }
 
-/// One of `rules`.
+/// An entry of `rules`.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Rule {
@@ -60,20 +60,20 @@ pub(super) struct Rule {
     api_groups: Vec<String>,
     api_versions: Vec<String>,
     resources: Vec<String>,
-    /// Of policies alone; none: all.
+    /// Only policies have this. Empty matches all names.
     resource_names: Vec<String>,
     scope: Option<String>,
 }
 
-/// What rules look at.
+/// The request attributes that rules match on.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Aim<'a> {
+pub(super) struct RuleAttributes<'a> {
     pub(super) operation: &'a str,
     pub(super) group: &'a str,
     pub(super) version: &'a str,
     pub(super) resource: &'a str,
     pub(super) subresource: &'a str,
-    /// A namespace itself is in its own.
+    /// For a Namespace, its own name.
     pub(super) namespace: &'a str,
     pub(super) name: &'a str,
 }
@@ -90,26 +90,27 @@ impl Rule {
         }
     }
 
-    pub(super) fn matches(&self, aim: &Aim<'_>) -> bool {
-        let among = |list: &[String], wanted: &str| list.iter().any(|one| one == "*" || one == wanted);
-        among(&self.operations, aim.operation)
-            && among(&self.api_groups, aim.group)
-            && among(&self.api_versions, aim.version)
-            && self.covers(aim)
-            && self.is_in_scope(aim)
-            && (self.resource_names.is_empty() || self.resource_names.iter().any(|name| name == aim.name))
+    pub(super) fn matches(&self, attributes: &RuleAttributes<'_>) -> bool {
+        let among = |list: &[String], value: &str| list.iter().any(|one| one == "*" || one == value);
+        among(&self.operations, attributes.operation)
+            && among(&self.api_groups, attributes.group)
+            && among(&self.api_versions, attributes.version)
+            && self.covers(attributes)
+            && self.is_in_scope(attributes)
+            && (self.resource_names.is_empty() || self.resource_names.iter().any(|name| name == attributes.name))
     }
 
-    /// `pods` is the object alone, `pods/status` one of its parts, `pods/*` it and all parts, `*` all objects, `*/*` everything.
-    fn covers(&self, aim: &Aim<'_>) -> bool {
+    /// `pods` matches only the resource, `pods/status` that subresource, `pods/*` the resource and its subresources,
+    /// `*` all resources, and `*/*` everything.
+    fn covers(&self, attributes: &RuleAttributes<'_>) -> bool {
         self.resources.iter().any(|one| {
             let (resource, part) = one.split_once('/').unwrap_or((one, ""));
-            (resource == "*" || resource == aim.resource) && (part == "*" || part == aim.subresource)
+            (resource == "*" || resource == attributes.resource) && (part == "*" || part == attributes.subresource)
         })
     }
 
-    fn is_in_scope(&self, aim: &Aim<'_>) -> bool {
-        let namespaced = aim.resource != "namespaces" && !aim.namespace.is_empty();
+    fn is_in_scope(&self, attributes: &RuleAttributes<'_>) -> bool {
+        let namespaced = attributes.resource != "namespaces" && !attributes.namespace.is_empty();
         match self.scope.as_deref() {
             Some("Namespaced") => namespaced,
             Some("Cluster") => !namespaced,
@@ -120,13 +121,13 @@ impl Rule {
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
-/// Whether a resource configures admission: no webhook is asked about these, or one that fails could not be removed.
+/// Whether the resource configures admission. Webhooks never apply to these, or a failing webhook could not be removed.
 pub(super) fn is_exempt(group: &str, resource: &str) -> bool {
     const WEBHOOKS: [&str; 2] = ["mutatingwebhookconfigurations", "validatingwebhookconfigurations"];
     is_policy(group, resource) || (group == GROUP && WEBHOOKS.contains(&resource))
 }
 
-/// Whether a resource is a policy or binds one: no policy is for these.
+/// Whether the resource is a policy or binding. Policies never apply to these.
 pub(super) fn is_policy(group: &str, resource: &str) -> bool {
     const KINDS: [&str; 4] = [
         "mutatingadmissionpolicies",
@@ -146,11 +147,19 @@ mod tests {
         let rule = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": [resources],
             "scope": scope});
         let rule: Rule = serde_json::from_value(rule).unwrap();
-        rule.matches(&Aim { operation: "CREATE", group: "", version: "v1", resource, subresource, namespace, name: "" })
+        rule.matches(&RuleAttributes {
+            operation: "CREATE",
+            group: "",
+            version: "v1",
+            resource,
+            subresource,
+            namespace,
+            name: "",
+        })
     }
 
     #[test]
-    fn resources_and_their_parts() {
+    fn matches_resources_and_subresources() {
         for (rule, resource, part, expected) in [
             ("pods", "pods", "", true),
             ("pods", "pods", "status", false),
@@ -169,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_is_of_the_cluster_though_it_is_in_its_own() {
+    fn namespaces_are_cluster_scoped() {
         for (scope, resource, namespace, expected) in [
             ("Namespaced", "pods", "d", true),
             ("Cluster", "pods", "d", false),
@@ -184,10 +193,10 @@ mod tests {
     }
 
     #[test]
-    fn operation_group_and_version_count_too() {
+    fn matches_operation_group_and_version() {
         let rule = json!({"operations": ["UPDATE", "DELETE"], "apiGroups": ["apps"], "apiVersions": ["*"], "resources": ["*"]});
         let rule: Rule = serde_json::from_value(rule).unwrap();
-        let aim = Aim {
+        let attributes = RuleAttributes {
             operation: "DELETE",
             group: "apps",
             version: "v1",
@@ -196,18 +205,18 @@ mod tests {
             namespace: "",
             name: "a",
         };
-        assert!(rule.matches(&aim));
-        assert!(!rule.matches(&Aim { operation: "CREATE", ..aim }));
-        assert!(!rule.matches(&Aim { group: "", ..aim }));
+        assert!(rule.matches(&attributes));
+        assert!(!rule.matches(&RuleAttributes { operation: "CREATE", ..attributes }));
+        assert!(!rule.matches(&RuleAttributes { group: "", ..attributes }));
         let named = Rule { resource_names: vec!["b".into()], ..rule };
-        assert!(!named.matches(&aim) && named.matches(&Aim { name: "b", ..aim }));
+        assert!(!named.matches(&attributes) && named.matches(&RuleAttributes { name: "b", ..attributes }));
     }
 
     #[test]
-    fn a_binding_without_rules_is_for_all_that_its_policy_is_for() {
-        let matching: Matching = serde_json::from_value(json!({"matchPolicy": "Exact"})).unwrap();
-        let interest = Interest::from(matching);
-        let aim = Aim {
+    fn binding_without_rules_matches_everything() {
+        let matching: MatchResourcesSpec = serde_json::from_value(json!({"matchPolicy": "Exact"})).unwrap();
+        let interest = MatchCriteria::from(matching);
+        let attributes = RuleAttributes {
             operation: "CONNECT",
             group: "",
             version: "v1",
@@ -216,11 +225,11 @@ mod tests {
             namespace: "d",
             name: "a",
         };
-        assert!(interest.rules[0].matches(&aim) && !interest.equivalent && interest.objects.is_everything());
+        assert!(interest.rules[0].matches(&attributes) && !interest.equivalent && interest.objects.is_everything());
     }
 
     #[test]
-    fn who_configures_admission_is_not_asked_about() {
+    fn admission_configuration_is_exempt() {
         assert!(is_exempt("admissionregistration.k8s.io", "validatingwebhookconfigurations"));
         assert!(!is_exempt("example.com", "validatingwebhookconfigurations"));
         assert!(is_exempt(GROUP, "validatingadmissionpolicies") && is_policy(GROUP, "validatingadmissionpolicies"));

@@ -1,5 +1,5 @@
-//! ServiceAccount: every pod runs as one, and gets a token of it mounted unless it or the account declines. An account can keep
-//! its pods to the Secrets that it lists.
+//! The ServiceAccount plugin. Every pod runs as a service account and gets its token mounted, unless the pod or the
+//! account opts out. An account can restrict its pods to the Secrets that it lists.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,49 +12,50 @@ use objects::{boolean, decode::decode_ref, names, pods::is_mirror, references, s
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use super::{Operation, Review};
-use crate::{plain::encoded::meta_str, state::store, stored::cache::pod_refs};
+use super::{AdmissionContext, AdmissionOperation};
+use crate::{persistence::cache::pod_refs, state::store, support::encoded::meta_str};
 
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// An hour and a little, by which the kubelet sees that the pod does not insist on it.
+/// Slightly over an hour. This exact value marks the lifetime as a default that the pod did not request.
 const TOKEN_SECONDS: i64 = 3607;
-/// Which every namespace gets from a controller, a moment after it was made.
-const GIVEN: &str = "default";
-/// How long a namespace's first pods wait for that account.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// On accounts whose pods may use no Secrets but those that the account lists.
-const LISTED_ONLY: &str = "kubernetes.io/enforce-mountable-secrets";
+/// The account that a controller creates in every namespace, shortly after the namespace.
+const DEFAULT_ACCOUNT: &str = "default";
+/// How long the first pods of a namespace wait for the default account.
+const DEFAULT_ACCOUNT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The annotation that restricts an account's pods to the Secrets that it lists.
+const ENFORCE_MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 
-/// What a pod takes of its service account. The rest, mostly who set which field, is not worth reading for each pod.
+/// The service account fields that affect a pod. The rest, mostly `managedFields`, is too costly to decode for each
+/// pod.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Account {
+struct AccountPodDefaults {
     automount_service_account_token: Option<bool>,
     image_pull_secrets: Option<Vec<LocalObjectReference>>,
 }
 
-/// By what an account keeps its pods from other Secrets.
+/// The service account fields that restrict its pods' Secrets.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Fence {
-    metadata: Marks,
+struct MountableSecrets {
+    metadata: AccountMetadata,
     secrets: Option<Vec<ObjectReference>>,
     image_pull_secrets: Option<Vec<LocalObjectReference>>,
 }
 
 #[derive(Deserialize)]
-struct Marks {
+struct AccountMetadata {
     annotations: Option<BTreeMap<String, String>>,
 }
 
-impl Fence {
-    fn is_closed(&self) -> bool {
-        let wanted = self.metadata.annotations.as_ref().and_then(|all| all.get(LISTED_ONLY));
-        wanted.and_then(|wanted| boolean::parse(wanted)).unwrap_or(false)
+impl MountableSecrets {
+    fn is_enforced(&self) -> bool {
+        let value = self.metadata.annotations.as_ref().and_then(|all| all.get(ENFORCE_MOUNTABLE_SECRETS));
+        value.and_then(|value| boolean::parse(value)).unwrap_or(false)
     }
 
-    /// What a pod uses without being allowed to.
-    fn fault(&self, mut pod: Pod) -> Option<String> {
+    /// Describes the first Secret that the pod uses but the account does not list.
+    fn violation(&self, mut pod: Pod) -> Option<String> {
         let pulled = pod.spec.as_mut().and_then(|spec| spec.image_pull_secrets.take()).unwrap_or_default();
         let is_listed = |name: &String| self.secrets.iter().flatten().any(|own| own.name.as_ref() == Some(name));
         if let Some(name) = pod_refs::names(&pod, "secrets").iter().find(|name| !is_listed(name)) {
@@ -69,29 +70,29 @@ impl Fence {
     }
 }
 
-/// Checks a pod that is new, or gets ephemeral containers, as it is to be written.
-pub(super) async fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status> {
-    let is_new = review.is_main("", "pods", Operation::Create);
+/// Validates the final pod on create, and when ephemeral containers are added.
+pub(super) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
+    let is_new = review.is_main("", "pods", AdmissionOperation::Create);
     let account_name = object.pointer("/spec/serviceAccountName").and_then(Value::as_str).unwrap_or_default();
-    if account_name.is_empty() || !is_new && review.place.subresource != "ephemeralcontainers" {
+    if account_name.is_empty() || !is_new && review.scope.subresource != "ephemeralcontainers" {
         return Ok(());
     }
-    let fence: Fence = account(review, account_name).await?;
-    if !fence.is_closed() {
+    let mountable: MountableSecrets = account(review, account_name).await?;
+    if !mountable.is_enforced() {
         return Ok(());
     }
-    let fault = fence.fault(decode_ref(object).map_err(Status::internal)?);
-    fault.map_or(Ok(()), |why| Err(review.forbid(meta_str(object, "name"), &why)))
+    let violation = mountable.violation(decode_ref(object).map_err(Status::internal)?);
+    violation.map_or(Ok(()), |why| Err(review.forbid(meta_str(object, "name"), &why)))
 }
 
-/// Completes a new pod.
-pub(super) async fn mutate(review: &Review<'_>, pod: &mut Pod) -> Result<(), Status> {
+/// Mutates a new pod.
+pub(super) async fn mutate(review: &AdmissionContext<'_>, pod: &mut Pod) -> Result<(), Status> {
     if is_mirror(pod) {
         return check_mirror(review, pod);
     }
     let Some(spec) = pod.spec.as_mut() else { return Ok(()) };
-    let name = references::account(spec).unwrap_or(GIVEN).to_owned();
-    let account: Account = account(review, &name).await?;
+    let name = references::account(spec).unwrap_or(DEFAULT_ACCOUNT).to_owned();
+    let account: AccountPodDefaults = account(review, &name).await?;
     spec.service_account = Some(name.clone());
     spec.service_account_name = Some(name);
     let automount = spec.automount_service_account_token.or(account.automount_service_account_token).unwrap_or(true);
@@ -105,20 +106,21 @@ pub(super) async fn mutate(review: &Review<'_>, pod: &mut Pod) -> Result<(), Sta
     Ok(())
 }
 
-fn check_mirror(review: &Review<'_>, pod: &Pod) -> Result<(), Status> {
+fn check_mirror(review: &AdmissionContext<'_>, pod: &Pod) -> Result<(), Status> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
-    fault_of_mirror(pod).map_or(Ok(()), |why| Err(review.forbid(name, why)))
+    mirror_pod_problem(pod).map_or(Ok(()), |why| Err(review.forbid(name, why)))
 }
 
-fn fault_of_mirror(pod: &Pod) -> Option<&'static str> {
+fn mirror_pod_problem(pod: &Pod) -> Option<&'static str> {
     let spec = pod.spec.as_ref();
     let projected = spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).filter_map(|v| v.projected.as_ref());
     let takes_token = projected.flat_map(|p| p.sources.iter().flatten()).any(|s| s.service_account_token.is_some());
     let mut owners = pod.metadata.owner_references.iter().flatten();
     if owners.any(|owner| owner.controller == Some(true) && owner.kind != "Node") {
-        // Its node takes away what mirrors nothing, and the controller would make the next one at once, without end.
+        // The node would delete a mirror pod that has no static pod, and the controller would recreate it forever.
         Some(
-            "a mirror pod is made by its node alone: leave the annotation kubernetes.io/config.mirror out of the template",
+            "only a node may create a mirror pod: remove the annotation kubernetes.io/config.mirror from the \
+             pod template",
         )
     } else if spec.and_then(references::account).is_some() {
         Some("a mirror pod may not reference service accounts")
@@ -131,20 +133,20 @@ fn fault_of_mirror(pod: &Pod) -> Option<&'static str> {
     }
 }
 
-/// The pod's service account, from the cache or, right after it was made, from the store.
-async fn account<T: DeserializeOwned>(review: &Review<'_>, name: &str) -> Result<T, Status> {
-    let namespace = review.place.namespace;
-    let accounts = review.api.hub.kind("serviceaccounts")?;
+/// The pod's service account, from the cache or, if it was just created, from the store.
+async fn account<T: DeserializeOwned>(review: &AdmissionContext<'_>, name: &str) -> Result<T, Status> {
+    let namespace = review.scope.namespace;
+    let accounts = review.api.watch_cache.kind("serviceaccounts")?;
     if let Some(entry) = accounts.get_in(namespace, name) {
         return entry.typed();
     }
-    let key = crate::plain::keys::object("serviceaccounts", namespace, name);
+    let key = crate::support::keys::object("serviceaccounts", namespace, name);
     if let Some(kv) = store::read(review.api, &key).await? {
         return serde_json::from_slice(&kv.value).map_err(Status::internal);
     }
-    // A manifest may have a namespace and pods for it.
-    if name == GIVEN
-        && let Some(entry) = accounts.expect_in(namespace, name, PATIENCE).await
+    // One manifest may create a namespace together with its pods.
+    if name == DEFAULT_ACCOUNT
+        && let Some(entry) = accounts.wait_for_object(namespace, name, DEFAULT_ACCOUNT_TIMEOUT).await
     {
         return entry.typed();
     }
@@ -237,38 +239,41 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn an_account_can_keep_its_pods_to_the_secrets_it_lists() {
-        let fence = |wanted: &str| -> Fence {
-            serde_json::from_value(json!({"metadata": {"annotations": {LISTED_ONLY: wanted}},
+    fn enforces_mountable_secrets() {
+        let mountable = |value: &str| -> MountableSecrets {
+            serde_json::from_value(json!({"metadata": {"annotations": {ENFORCE_MOUNTABLE_SECRETS: value}},
                 "secrets": [{"name": "own"}], "imagePullSecrets": [{"name": "pull"}]}))
             .unwrap()
         };
-        assert!(fence("true").is_closed() && !fence("false").is_closed());
-        let fault = |from: &str, pulled: &str| {
+        assert!(mountable("true").is_enforced() && !mountable("false").is_enforced());
+        let violation = |from: &str, pulled: &str| {
             let container = json!({"name": "c", "envFrom": [{"secretRef": {"name": from}}]});
             let pod =
                 json!({"metadata": {}, "spec": {"containers": [container], "imagePullSecrets": [{"name": pulled}]}});
-            fence("true").fault(serde_json::from_value(pod).unwrap())
+            mountable("true").violation(serde_json::from_value(pod).unwrap())
         };
-        assert_eq!(fault("own", "pull"), None);
-        assert!(fault("other", "pull").is_some_and(|why| why.starts_with("secret \"other\" is not allowed")));
-        assert!(fault("pull", "pull").is_some(), "it is for pulling images alone");
-        assert!(fault("own", "own").is_some_and(|why| why.starts_with("imagePullSecret \"own\"")));
+        assert_eq!(violation("own", "pull"), None);
+        assert!(violation("other", "pull").is_some_and(|why| why.starts_with("secret \"other\" is not allowed")));
+        assert!(violation("pull", "pull").is_some(), "it is for pulling images alone");
+        assert!(violation("own", "own").is_some_and(|why| why.starts_with("imagePullSecret \"own\"")));
     }
 
     #[test]
-    fn no_controller_makes_mirrors() {
-        let fault = |kind: &str, spec: Value| {
+    fn rejects_mirror_pods_owned_by_a_controller() {
+        let violation = |kind: &str, spec: Value| {
             let owner = json!({"apiVersion": "v1", "kind": kind, "name": "o", "uid": "u", "controller": true});
-            fault_of_mirror(
+            mirror_pod_problem(
                 &serde_json::from_value(json!({"metadata": {"ownerReferences": [owner]}, "spec": spec})).unwrap(),
             )
         };
-        assert_eq!(fault("Node", json!({"containers": []})), None);
-        assert!(fault("ReplicaSet", json!({"containers": []})).is_some_and(|why| why.contains("by its node alone")));
+        assert_eq!(violation("Node", json!({"containers": []})), None);
+        assert!(
+            violation("ReplicaSet", json!({"containers": []}))
+                .is_some_and(|why| why.contains("only a node may create a mirror pod"))
+        );
         for field in ["serviceAccountName", "serviceAccount"] {
             let curious = json!({"containers": [], field: "a"});
-            assert_eq!(fault("Node", curious), Some("a mirror pod may not reference service accounts"), "{field}");
+            assert_eq!(violation("Node", curious), Some("a mirror pod may not reference service accounts"), "{field}");
         }
     }
 

@@ -1,25 +1,25 @@
-//! PodTopologyLabels: a pod says in which region and zone it is as soon as it has a node, and its containers can read that from its
-//! labels. Nodes are asked when a pod is made with one, and when it is bound to one.
+//! The PodTopologyLabels plugin: copies the node's region and zone labels to a pod, where its containers can read them.
+//! Runs when a pod is created with a node name, and when it is bound.
 
 use std::collections::BTreeMap;
 
 use objects::status::Status;
 use serde_json::{Value, json};
 
-use crate::{plain::encoded::metadata_mut, state::State};
+use crate::{state::ServerState, support::encoded::metadata_mut};
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 
-/// What a node says of its place.
-pub(crate) fn of_node(state: &State, node: &str) -> Result<BTreeMap<String, String>, Status> {
-    let Some(entry) = state.hub.kind("nodes")?.get(node) else { return Ok(BTreeMap::new()) };
+/// The topology labels of a node.
+pub(crate) fn node_labels(state: &ServerState, node: &str) -> Result<BTreeMap<String, String>, Status> {
+    let Some(entry) = state.watch_cache.kind("nodes")?.get(node) else { return Ok(BTreeMap::new()) };
     let known = LABELS.into_iter().filter_map(|name| entry.projection.labels.get_key_value(name));
     Ok(known.map(|(name, value)| (name.clone(), value.clone())).collect())
 }
 
-/// Gives a new pod what `node` says of its place. Labels that the pod has already stay as they are.
-pub(crate) fn label(state: &State, pod: &mut Value, node: &str) -> Result<(), Status> {
-    let labels = of_node(state, node)?;
+/// Copies the topology labels of `node` to a new pod. Existing pod labels are kept.
+pub(crate) fn label(state: &ServerState, pod: &mut Value, node: &str) -> Result<(), Status> {
+    let labels = node_labels(state, node)?;
     if labels.is_empty() {
         return Ok(());
     }

@@ -1,5 +1,5 @@
-//! ClusterTrustBundleAttest: who may say whom a signer's certificates are checked by. And that a bundle is one: certificates of
-//! authorities, each once.
+//! The ClusterTrustBundleAttest plugin: checks who may publish trust anchors for a signer. Also validates that a bundle
+//! contains only CA certificates, without duplicates.
 
 use std::collections::HashMap;
 
@@ -10,22 +10,22 @@ use objects::{
 use serde_json::Value;
 use x509_parser::pem::Pem;
 
-use super::{Review, certificates};
-use crate::plain::encoded::meta_str;
+use super::{AdmissionContext, certificates};
+use crate::support::encoded::meta_str;
 
-/// Checks a write of a trust bundle that changes more than its metadata.
-pub(super) async fn validate(review: &Review<'_>, object: &Value) -> Result<(), Status> {
+/// Validates a write that changes a trust bundle's spec.
+pub(super) async fn validate(review: &AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
     let unchanged = review.old.is_some_and(|old| old["spec"] == object["spec"]);
     if !review.is(certificates::GROUP, "clustertrustbundles") || unchanged {
         return Ok(());
     }
     let (spec, name) = (&object["spec"], meta_str(object, "name"));
     let signer = spec["signerName"].as_str().unwrap_or_default();
-    if !signer.is_empty() && !certificates::may(review, "attest", signer).await {
+    if !signer.is_empty() && !certificates::is_authorized_for_signer(review, "attest", signer).await {
         return Err(review.forbid(name, &format!("user not permitted to attest for signerName \"{signer}\"")));
     }
     let mut errors = Errors::default();
-    authorities(
+    validate_trust_anchors(
         &mut errors,
         &Path::root("spec").child("trustBundle"),
         spec["trustBundle"].as_str().unwrap_or_default(),
@@ -36,12 +36,12 @@ pub(super) async fn validate(review: &Review<'_>, object: &Value) -> Result<(), 
     Err(Status::invalid(Qualified::new(certificates::GROUP, "ClusterTrustBundle"), name, errors.as_slice()))
 }
 
-/// `validateTrustBundle`.
-fn authorities(errors: &mut Errors, path: &Path<'_>, bundle: &str) {
+/// Upstream's `validateTrustBundle`.
+fn validate_trust_anchors(errors: &mut Errors, path: &Path<'_>, bundle: &str) {
     let mut known: HashMap<Vec<u8>, usize> = HashMap::new();
     let mut refuse = |detail: &str| errors.invalid(path, "<value omitted>", detail);
     for (n, block) in Pem::iter_from_buffer(bundle.as_bytes()).enumerate() {
-        let fault = match &block {
+        let problem = match &block {
             Err(_) => Some("is not valid PEM, or has PEM block headers".to_owned()),
             Ok(pem) if pem.label != "CERTIFICATE" => Some(format!("has bad block type: {}", pem.label)),
             Ok(pem) => match pem.parse_x509() {
@@ -49,8 +49,8 @@ fn authorities(errors: &mut Errors, path: &Path<'_>, bundle: &str) {
                 Ok(certificate) => (!certificate.is_ca()).then(|| "does not have the CA bit set".to_owned()),
             },
         };
-        if let Some(fault) = fault {
-            return refuse(&format!("entry {n} {fault}"));
+        if let Some(problem) = problem {
+            return refuse(&format!("entry {n} {problem}"));
         }
         if let Some(first) = block.ok().and_then(|pem| known.insert(pem.contents, n)) {
             return refuse(&format!("duplicate trust anchor (indices [{first} {n}])"));
@@ -65,21 +65,21 @@ fn authorities(errors: &mut Errors, path: &Path<'_>, bundle: &str) {
 mod tests {
     use super::*;
 
-    fn fault(bundle: &str) -> String {
+    fn bundle_error(bundle: &str) -> String {
         let mut errors = Errors::default();
-        authorities(&mut errors, &Path::root("spec"), bundle);
+        validate_trust_anchors(&mut errors, &Path::root("spec"), bundle);
         errors.as_slice().iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn a_bundle_holds_authorities_each_once() {
+    fn bundle_must_hold_distinct_ca_certificates() {
         let authority = pki::Ca::generate("test", jiff::Timestamp::now()).unwrap().cert_pem;
-        assert_eq!(fault(&authority), "");
-        assert!(fault(&authority.repeat(2)).contains("duplicate trust anchor (indices [0 1])"));
-        assert!(fault("").contains("at least one trust anchor must be provided"));
+        assert_eq!(bundle_error(&authority), "");
+        assert!(bundle_error(&authority.repeat(2)).contains("duplicate trust anchor (indices [0 1])"));
+        assert!(bundle_error("").contains("at least one trust anchor must be provided"));
         let other = "-----BEGIN PUBLIC KEY-----\nAAAA\n-----END PUBLIC KEY-----\n";
-        assert!(fault(&format!("{authority}{other}")).contains("entry 1 has bad block type: PUBLIC KEY"));
+        assert!(bundle_error(&format!("{authority}{other}")).contains("entry 1 has bad block type: PUBLIC KEY"));
         let broken = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
-        assert!(fault(broken).contains("entry 0 does not parse as X.509"));
+        assert!(bundle_error(broken).contains("entry 0 does not parse as X.509"));
     }
 }

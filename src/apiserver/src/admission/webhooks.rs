@@ -1,15 +1,15 @@
-//! Admission webhooks: services of others that change or refuse what is written, as MutatingWebhookConfigurations and
-//! ValidatingWebhookConfigurations say. Those that change are asked one after the other, and once more when a later one has
-//! changed the object behind them; those that only look, all at the same time.
+//! Admission webhooks, as configured by MutatingWebhookConfigurations and ValidatingWebhookConfigurations. Mutating
+//! webhooks are called in sequence, and reinvoked if a later one changes the object. Validating webhooks are called in
+//! parallel.
 //!
-//! [`hook`] keeps the configured ones ready, [`question`] asks them, [`review`] is the documents, [`parts`] the requests on what is
-//! no stored object. Nobody is asked about what configures admission, nor about what this server writes by itself: a cluster can
-//! always start, and a webhook that fails be removed.
+//! [`hook`] caches the configured webhooks, [`dispatch`] calls them, [`review`] encodes and decodes AdmissionReviews,
+//! and [`subresources`] handles requests that store no object. Webhooks never apply to admission configuration or to
+//! the server's own writes, so the cluster can always start and a failing webhook can always be removed.
 
+mod dispatch;
 mod hook;
-mod parts;
-mod question;
 mod review;
+mod subresources;
 
 use futures::future::join_all;
 use objects::{
@@ -20,50 +20,54 @@ use objects::{
 use serde::Serialize;
 use serde_json::Value;
 
-pub(crate) use self::parts::{Asker, connect, connection, posted};
+pub(crate) use self::subresources::{Requester, admit_body, admit_connect, connect_options};
 use self::{
-    hook::{Hook, Hooks, Registered},
-    question::ask,
-    review::Verdict,
+    dispatch::call_webhook,
+    hook::{AdmissionWebhook, Hooks, WebhookCache},
+    review::WebhookResponse,
 };
 use super::{
-    Review, policies,
-    request::{self, Request, Shown},
-    rounds::Rounds,
+    AdmissionContext, policies,
+    reinvocation::ReinvocationState,
+    request::{self, AdmissionRequest, VersionedRequest},
 };
-use crate::{admission::Api, plain::query::Query};
+use crate::{admission::Api, support::query::Query};
 
-/// The webhooks of a server.
+/// The configured admission webhooks of a server.
 pub(crate) struct Webhooks {
-    mutating: Registered,
-    validating: Registered,
+    mutating: WebhookCache,
+    validating: WebhookCache,
 }
 
 impl Default for Webhooks {
     fn default() -> Webhooks {
         Webhooks {
-            mutating: Registered::new("mutating", "admissionregistration.k8s.io/mutatingwebhookconfigurations"),
-            validating: Registered::new("validating", "admissionregistration.k8s.io/validatingwebhookconfigurations"),
+            mutating: WebhookCache::new("mutating", "admissionregistration.k8s.io/mutatingwebhookconfigurations"),
+            validating: WebhookCache::new("validating", "admissionregistration.k8s.io/validatingwebhookconfigurations"),
         }
     }
 }
 
 impl Webhooks {
-    /// Whether nobody is to be asked about anything, as on most clusters.
+    /// Whether there are no webhooks, as on most clusters.
     fn are_none(&self, api: &Api) -> Result<bool, Status> {
         Ok(self.mutating.hooks(api)?.is_empty() && self.validating.hooks(api)?.is_empty())
     }
 }
 
-/// Lets the mutating webhooks change an object. True when one did.
-pub(super) async fn mutate(review: &mut Review<'_>, draft: &mut Draft, rounds: &mut Rounds) -> Result<bool, Status> {
+/// Calls the mutating webhooks. Returns true if the object changed.
+pub(super) async fn mutate(
+    review: &mut AdmissionContext<'_>,
+    draft: &mut Draft,
+    reinvocation: &mut ReinvocationState,
+) -> Result<bool, Status> {
     let hooks = review.api.webhooks.mutating.hooks(review.api)?;
     if hooks.is_empty() {
         return Ok(false);
     }
-    let request = Request::of_review(review);
+    let request = AdmissionRequest::from_context(review);
     let mut warnings = Vec::new();
-    let changed = Box::pin(request.mutate(&hooks, Some(draft.tree()?), rounds, &mut warnings)).await;
+    let changed = Box::pin(request.mutate(&hooks, Some(draft.tree()?), reinvocation, &mut warnings)).await;
     review.warnings.append(&mut warnings);
     if changed? {
         draft.forget_type();
@@ -72,43 +76,43 @@ pub(super) async fn mutate(review: &mut Review<'_>, draft: &mut Draft, rounds: &
     Ok(false)
 }
 
-/// Asks the validating webhooks.
-pub(super) async fn validate(review: &mut Review<'_>, object: &Value) -> Result<(), Status> {
+/// Calls the validating webhooks.
+pub(super) async fn validate(review: &mut AdmissionContext<'_>, object: &Value) -> Result<(), Status> {
     let hooks = review.api.webhooks.validating.hooks(review.api)?;
     if hooks.is_empty() {
         return Ok(());
     }
-    let request = Request::of_review(review);
+    let request = AdmissionRequest::from_context(review);
     let mut warnings = Vec::new();
     let done = Box::pin(request.validate(&hooks, Some(object), &mut warnings)).await;
     review.warnings.append(&mut warnings);
     done
 }
 
-/// Asks all of them, and policies, about the removal of an object, of which there is nothing to change.
-pub(super) async fn remove(review: &mut Review<'_>) -> Result<(), Status> {
+/// Runs all policies and webhooks for a delete, which has no object to mutate.
+pub(super) async fn admit_delete(review: &mut AdmissionContext<'_>) -> Result<(), Status> {
     if review.api.webhooks.are_none(review.api)? && policies::are_none(review.api)? {
         return Ok(());
     }
-    let request = Request::of_review(review);
+    let request = AdmissionRequest::from_context(review);
     let mut warnings = Vec::new();
-    let done = Box::pin(request.settle(None, &mut warnings)).await;
+    let done = Box::pin(request.admit(None, &mut warnings)).await;
     review.warnings.append(&mut warnings);
     done
 }
 
-/// Why a webhook has not decided.
-enum Failure {
-    /// It was not reached, or answered nonsense: its failure policy says what that means.
+/// Why a webhook did not return a decision.
+enum WebhookFailure {
+    /// The call failed or the response was invalid. The failure policy applies.
     Call { why: String, absent: bool },
-    /// The request is at fault, whatever the policy.
+    /// The request itself is invalid, regardless of the failure policy.
     Fatal(Status),
 }
 
-/// What the audit log is told of a webhook, in upstream's order: whoever reads it compares texts.
+/// The audit annotation for a webhook. The field order is upstream's, because consumers compare the text.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Told<'h> {
+struct WebhookAnnotation<'h> {
     configuration: &'h str,
     webhook: &'h str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -119,9 +123,15 @@ struct Told<'h> {
     patch_type: Option<&'static str>,
 }
 
-impl Told<'_> {
-    fn of(hook: &Hook) -> Told<'_> {
-        Told { configuration: &hook.configuration, webhook: &hook.name, mutated: None, patch: None, patch_type: None }
+impl WebhookAnnotation<'_> {
+    fn new(hook: &AdmissionWebhook) -> WebhookAnnotation<'_> {
+        WebhookAnnotation {
+            configuration: &hook.configuration,
+            webhook: &hook.name,
+            mutated: None,
+            patch: None,
+            patch_type: None,
+        }
     }
 
     fn text(&self) -> String {
@@ -129,21 +139,21 @@ impl Told<'_> {
     }
 }
 
-impl Request<'_> {
-    /// Policies and webhooks of both kinds, for what is asked about once.
-    async fn settle(&self, mut object: Option<&mut Value>, warnings: &mut Vec<String>) -> Result<(), Status> {
+impl AdmissionRequest<'_> {
+    /// Runs all mutating and validating policies and webhooks, for a request that is admitted in one step.
+    async fn admit(&self, mut object: Option<&mut Value>, warnings: &mut Vec<String>) -> Result<(), Status> {
         let hooks = self.api.webhooks.mutating.hooks(self.api)?;
-        let (mut policies, mut rounds) = (Rounds::default(), Rounds::default());
+        let (mut policies, mut reinvocation) = (ReinvocationState::default(), ReinvocationState::default());
         for _ in 0..2 {
             let by_policies = match object.as_deref_mut() {
-                Some(object) => policies::change(self, object, &mut policies).await?,
+                Some(object) => policies::mutate_request(self, object, &mut policies).await?,
                 None => false,
             };
-            if !self.mutate(&hooks, object.as_deref_mut(), &mut rounds, warnings).await? && !by_policies {
+            if !self.mutate(&hooks, object.as_deref_mut(), &mut reinvocation, warnings).await? && !by_policies {
                 break;
             }
         }
-        policies::judge(self, object.as_deref(), warnings).await?;
+        policies::validate_request(self, object.as_deref(), warnings).await?;
         let hooks = self.api.webhooks.validating.hooks(self.api)?;
         self.validate(&hooks, object.as_deref(), warnings).await
     }
@@ -152,27 +162,27 @@ impl Request<'_> {
         &self,
         hooks: &Hooks,
         mut object: Option<&mut Value>,
-        rounds: &mut Rounds,
+        reinvocation: &mut ReinvocationState,
         warnings: &mut Vec<String>,
     ) -> Result<bool, Status> {
-        if hooks.is_empty() || !self.is_heard() || !rounds.begin(object.as_deref()) {
+        if hooks.is_empty() || !self.is_subject_to_webhooks() || !reinvocation.begin(object.as_deref()) {
             return Ok(false);
         }
         let mut changed = false;
         for (index, hook) in hooks.iter().enumerate() {
             let key = format!("{}/{}", hook.configuration, hook.name);
-            if !rounds.is_due(&key) {
+            if !reinvocation.is_due(&key) {
                 continue;
             }
-            let Some(question) = self.question(hook, object.as_deref()).await? else { continue };
-            let answer = ask(hook, self.letter(hook, &question), true).await;
-            let verdict = self.judge(hook, (rounds.number(), index), answer, warnings)?;
-            if let Some(patch) = &verdict.patch {
-                self.tell(hook, (rounds.number(), index), patch);
+            let Some(versioned) = self.match_webhook(hook, object.as_deref()).await? else { continue };
+            let answer = call_webhook(hook, self.encode_review(hook, &versioned), true).await;
+            let response = self.handle_result(hook, (reinvocation.number(), index), answer, warnings)?;
+            if let Some(patch) = &response.patch {
+                self.audit_patch(hook, (reinvocation.number(), index), patch);
             }
-            let patched = match (verdict.patch, object.as_deref_mut()) {
+            let patched = match (response.patch, object.as_deref_mut()) {
                 (None, _) => false,
-                (Some(patch), Some(object)) => self.patch(hook, &question, &patch, object, warnings).await?,
+                (Some(patch), Some(object)) => self.patch(hook, &versioned, &patch, object, warnings).await?,
                 (Some(_), None) => {
                     let name = quote(&hook.name);
                     return Err(Status::internal(format!(
@@ -181,102 +191,106 @@ impl Request<'_> {
                 }
             };
             changed |= patched;
-            rounds.asked(key, patched, hook.again);
-            let key = format!("mutation.webhook.admission.k8s.io/round_{}_index_{index}", rounds.number());
-            self.note(key, || Told { mutated: Some(patched), ..Told::of(hook) }.text());
+            reinvocation.record_invocation(key, patched, hook.reinvoke_if_needed);
+            let key = format!("mutation.webhook.admission.k8s.io/round_{}_index_{index}", reinvocation.number());
+            self.annotate(key, || WebhookAnnotation { mutated: Some(patched), ..WebhookAnnotation::new(hook) }.text());
         }
-        rounds.end(object.as_deref());
+        reinvocation.end(object.as_deref());
         Ok(changed)
     }
 
     async fn validate(&self, hooks: &Hooks, object: Option<&Value>, warnings: &mut Vec<String>) -> Result<(), Status> {
-        let (mut asked, mut asking) = (Vec::new(), Vec::new());
-        for hook in hooks.iter().filter(|_| self.is_heard()) {
-            if let Some(question) = self.question(hook, object).await? {
-                asked.push(hook);
-                asking.push(ask(hook, self.letter(hook, &question), false));
+        let (mut called, mut calls) = (Vec::new(), Vec::new());
+        for hook in hooks.iter().filter(|_| self.is_subject_to_webhooks()) {
+            if let Some(versioned) = self.match_webhook(hook, object).await? {
+                called.push(hook);
+                calls.push(call_webhook(hook, self.encode_review(hook, &versioned), false));
             }
         }
-        let answers = join_all(asking).await;
+        let answers = join_all(calls).await;
         let mut done = Ok(());
-        for (index, (hook, answer)) in asked.into_iter().zip(answers).enumerate() {
-            let judged = self.judge(hook, (0, index), answer, warnings).map(drop);
-            // The first refusal is told, and the warnings of all.
+        for (index, (hook, answer)) in called.into_iter().zip(answers).enumerate() {
+            let judged = self.handle_result(hook, (0, index), answer, warnings).map(drop);
+            // Return the first denial, and the warnings of all webhooks.
             done = done.and(judged);
         }
         done
     }
 
-    /// Notes what a webhook wants changed.
-    fn tell(&self, hook: &Hook, (round, index): (u8, usize), patch: &[u8]) {
+    /// Records a webhook's patch in the audit log.
+    fn audit_patch(&self, hook: &AdmissionWebhook, (round, index): (u8, usize), patch: &[u8]) {
         let Some(trail) = self.trail else { return };
         let key = format!("patch.webhook.admission.k8s.io/round_{round}_index_{index}");
         trail.annotate_content(key, patch.len(), || {
             let patch = serde_json::from_slice(patch).ok();
-            Told { patch, patch_type: Some("JSONPatch"), ..Told::of(hook) }.text()
+            WebhookAnnotation { patch, patch_type: Some("JSONPatch"), ..WebhookAnnotation::new(hook) }.text()
         });
     }
 
-    /// What an answer, or its absence, means for the request.
-    fn judge(
+    /// Applies the failure policy to a webhook's result.
+    fn handle_result(
         &self,
-        hook: &Hook,
+        hook: &AdmissionWebhook,
         (round, index): (u8, usize),
-        answer: Result<Verdict, Failure>,
+        answer: Result<WebhookResponse, WebhookFailure>,
         warnings: &mut Vec<String>,
-    ) -> Result<Verdict, Status> {
+    ) -> Result<WebhookResponse, Status> {
         let name = &hook.name;
-        let mut verdict = match answer {
-            Ok(verdict) => verdict,
-            Err(Failure::Fatal(status)) => return Err(status),
-            // Nobody waits for what the others would say.
+        let mut response = match answer {
+            Ok(response) => response,
+            Err(WebhookFailure::Fatal(status)) => return Err(status),
+            // The request has timed out, so do not call the remaining webhooks.
             Err(_) if self.time_left().is_some_and(|left| left.is_zero()) => {
-                return Err(Query::late());
+                return Err(Query::timeout_error());
             }
-            Err(Failure::Call { why, .. }) if hook.fails_open => {
-                tracing::warn!(webhook = name, why, "a webhook fails, and requests pass without it");
+            Err(WebhookFailure::Call { why, .. }) if hook.fails_open => {
+                tracing::warn!(
+                    webhook = name,
+                    why,
+                    "admission webhook call failed; ignoring it because its failurePolicy is Ignore"
+                );
                 let what = if hook.kind == "mutating" { "mutation" } else { hook.kind };
                 let key = format!("failed-open.{what}.webhook.admission.k8s.io/round_{round}_index_{index}");
-                self.note(key, || name.clone());
-                return Ok(Verdict::default());
+                self.annotate(key, || name.clone());
+                return Ok(WebhookResponse::default());
             }
-            Err(Failure::Call { why, absent }) => {
-                let way_out = if absent { hook.way_out() } else { String::new() };
-                return Err(Status::internal(format!("failed calling webhook {}: {why}{way_out}", quote(name))));
+            Err(WebhookFailure::Call { why, absent }) => {
+                let hint = if absent { hook.deadlock_hint() } else { String::new() };
+                return Err(Status::internal(format!("failed calling webhook {}: {why}{hint}", quote(name))));
             }
         };
-        warnings.append(&mut verdict.warnings);
-        for (key, value) in std::mem::take(&mut verdict.annotations) {
-            self.note(format!("{name}/{key}"), || value);
+        warnings.append(&mut response.warnings);
+        for (key, value) in std::mem::take(&mut response.annotations) {
+            self.annotate(format!("{name}/{key}"), || value);
         }
-        match verdict.refusal.take() {
+        match response.denial.take() {
             Some(status) => Err(status),
-            None => Ok(verdict),
+            None => Ok(response),
         }
     }
 
-    /// Applies a patch to the form that the webhook was shown. True when the object is another one now.
+    /// Applies a patch to the version that the webhook received. Returns true if the object changed.
     async fn patch(
         &self,
-        hook: &Hook,
-        question: &Shown,
+        hook: &AdmissionWebhook,
+        versioned: &VersionedRequest,
         patch: &[u8],
         object: &mut Value,
         warnings: &mut Vec<String>,
     ) -> Result<bool, Status> {
         let blame = |error: &dyn std::fmt::Display| {
-            Status::internal(format!("the patch of admission webhook {} cannot be applied: {error}", quote(&hook.name)))
+            Status::internal(format!("cannot apply the patch of admission webhook {}: {error}", quote(&hook.name)))
         };
         let operations = parse_json_patch(patch).map_err(|error| blame(&error))?;
-        let Some(shown) = question.object.as_ref().filter(|_| !operations.is_empty()) else { return Ok(false) };
+        let Some(shown) = versioned.object.as_ref().filter(|_| !operations.is_empty()) else { return Ok(false) };
         let mut patched = shown.clone();
         json_patch(&mut patched, operations).map_err(|error| blame(&error))?;
         if patched == *shown {
             return Ok(false);
         }
         self.check_identity(shown, &patched).map_err(|what| blame(&format!("it changes {what}")))?;
-        request::keep_managers(shown, &mut patched, warnings);
-        self.take_back(&question.row, patched, object).await?;
+        request::restore_managed_fields(shown, &mut patched, warnings);
+        self.apply_mutated(&versioned.row, patched, object).await?;
         Ok(true)
     }
 }

@@ -1,14 +1,15 @@
-//! API servers of others that are served through this one: `metrics.k8s.io` and its like. An APIService with a `service` names
-//! who answers for a version of a group; [`remote`] finds it for a request, [`pass`] hands the request on with the user's name,
-//! [`documents`] has discovery and OpenAPI tell of all of them, [`crate::tasks::availability`] says in their status who answers.
+//! The aggregation layer, which proxies to extension API servers such as `metrics.k8s.io`. An APIService with a
+//! `service` names the backend of a group version. [`remote`] finds the backend, [`proxy`] forwards the request with
+//! the user's identity, [`documents`] merges discovery and OpenAPI, and [`crate::tasks::availability`] reports
+//! availability in the APIService status.
 //!
-//! The others believe what this server says of its users, because it shows a certificate of the cluster's authority for
-//! [`FRONT_PROXY`], as the ConfigMap `extension-apiserver-authentication` tells them. What this server serves itself is never
-//! handed on.
+//! Backends trust the identity headers because this server presents a [`FRONT_PROXY`] client certificate from the
+//! cluster CA, as published in the ConfigMap `extension-apiserver-authentication`. Group versions that this server
+//! serves itself are never proxied.
 
 pub(crate) mod documents;
-mod names;
-pub(crate) mod pass;
+mod identity_headers;
+pub(crate) mod proxy;
 pub(crate) mod remote;
 
 use std::{
@@ -19,38 +20,38 @@ use std::{
 use arc_swap::ArcSwapOption;
 use serde_json::{Value, json};
 
-use self::remote::Remote;
-use crate::{plain::outbound::tls::Identity, stored::cache::Entry};
+use self::remote::ApiServiceBackend;
+use crate::{persistence::cache::CacheEntry, support::outbound::tls::ClientIdentity};
 
-/// Whose certificate a server shows when it passes requests on. Like all names that begin so, a certificate signing request cannot
-/// have it.
+/// The common name of the front-proxy client certificate. Like all names with this prefix, it cannot be requested
+/// through a CSR.
 pub const FRONT_PROXY: &str = "system:rk:front-proxy";
 
-/// What was made of each APIService, by its name; nothing of those that this server answers for.
-type Known = HashMap<Box<str>, (Arc<Entry>, Option<Arc<Remote>>)>;
+/// The backend of each APIService, by name; `None` for local APIServices.
+type BackendCache = HashMap<Box<str>, (Arc<CacheEntry>, Option<Arc<ApiServiceBackend>>)>;
 
-/// The part of a server that knows the others.
+/// The front-proxy identity and the cached backends.
 #[derive(Default)]
 pub(crate) struct Aggregator {
-    identity: ArcSwapOption<Identity>,
-    known: Mutex<Known>,
+    identity: ArcSwapOption<ClientIdentity>,
+    backends: Mutex<BackendCache>,
 }
 
 impl Aggregator {
-    /// Shows this certificate from now on.
-    pub(crate) fn introduce(&self, certificate: String, key: String) {
-        self.identity.store(Some(Arc::new(Identity { certificate, key })));
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    /// Sets the front-proxy client certificate.
+    pub(crate) fn set_client_certificate(&self, certificate: String, key: String) {
+        self.identity.store(Some(Arc::new(ClientIdentity { certificate, key })));
+        self.backends.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 }
 
-/// What extension servers have to know to believe a server's word, as the ConfigMap has it. `authorities` is PEM.
-pub(crate) fn authentication(authorities: &str) -> Value {
+/// The data of the `extension-apiserver-authentication` ConfigMap. `ca_bundle` is PEM.
+pub(crate) fn authentication(ca_bundle: &str) -> Value {
     let list = |one: &str| json!([one]).to_string();
     json!({
-        "client-ca-file": authorities,
+        "client-ca-file": ca_bundle,
         "requestheader-allowed-names": list(FRONT_PROXY),
-        "requestheader-client-ca-file": authorities,
+        "requestheader-client-ca-file": ca_bundle,
         "requestheader-extra-headers-prefix": list("X-Remote-Extra-"),
         "requestheader-group-headers": list("X-Remote-Group"),
         "requestheader-uid-headers": list("X-Remote-Uid"),

@@ -1,4 +1,4 @@
-//! Discovery documents, rendered once for each state of the registry and kept as bytes.
+//! Discovery documents, rendered once per registry snapshot and cached as bytes.
 
 use std::{
     borrow::Cow,
@@ -22,12 +22,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, value::RawValue};
 
 use crate::{
-    plain::{
+    persistence::registry::{self, RegistrySnapshot},
+    support::{
         body::Body,
         negotiate::{self, Encoding},
     },
-    stored::registry::{self, Table},
-    verbs::{call::Call, respond},
+    verbs::{request_context::RequestContext, respond},
 };
 
 /// A rendered document.
@@ -48,22 +48,22 @@ impl Document {
 
 #[derive(Default)]
 struct Rendered {
-    /// Which state of the registry the documents are of.
-    table: Option<Arc<Table>>,
+    /// The registry snapshot that the documents describe.
+    table: Option<Arc<RegistrySnapshot>>,
     by_key: HashMap<String, Document>,
 }
 
-/// The documents of the present registry.
+/// The cached documents of the current registry snapshot.
 #[derive(Default)]
-pub(crate) struct Documents {
+pub(crate) struct DiscoveryCache {
     rendered: Mutex<Rendered>,
 }
 
-impl Documents {
-    /// The document under `key`, made by `render` when it is not there yet.
+impl DiscoveryCache {
+    /// The document under `key`, rendered on a cache miss.
     fn get(
         &self,
-        table: &Arc<Table>,
+        table: &Arc<RegistrySnapshot>,
         key: &str,
         content_type: &'static str,
         render: impl FnOnce() -> Option<Result<Vec<u8>, serde_json::Error>>,
@@ -82,27 +82,31 @@ impl Documents {
     }
 }
 
-/// Rows of the custom resources in a table.
-pub(crate) fn catalog(table: &Table) -> Catalog<'_> {
+/// The catalog with the custom resources of a registry snapshot.
+pub(crate) fn catalog(table: &RegistrySnapshot) -> Catalog<'_> {
     Catalog::new(table.rows().iter().map(|row| &row.kind).filter(|kind| kind.custom))
 }
 
-/// `/apis` with groups that other servers serve, as entries of the form that is asked for with their priorities. What others serve
-/// changes without this server's registry, so it is not kept.
-pub(crate) fn root_with(documents: &Documents, call: &Call, others: &[(i64, Value)]) -> Result<Response<Body>, Status> {
+/// `/apis` including the aggregated groups, given in the requested format with their priorities. Not cached, because
+/// these groups change independently of the registry.
+pub(crate) fn root_with(
+    documents: &DiscoveryCache,
+    call: &RequestContext,
+    others: &[(i64, Value)],
+) -> Result<Response<Body>, Status> {
     let own = root(documents, call, &call.api.registry.table(), "apis")?;
-    let bytes = joined(&own.bytes, others).map_err(Status::internal)?;
-    answer(call, &Document::new(bytes, own.content_type)?)
+    let bytes = merge_group_lists(&own.bytes, others).map_err(Status::internal)?;
+    respond_with(call, &Document::new(bytes, own.content_type)?)
 }
 
-/// Of a group, in either form.
+/// The name of a group in either discovery format.
 fn name_of(group: &Value) -> &str {
     group["name"].as_str().or_else(|| group["metadata"]["name"].as_str()).unwrap_or_default()
 }
 
-/// A list of groups with those that others serve, the most important first: clients take an ambiguous name for what the first of
-/// them has. Where both serve one, the others' versions come after our own.
-fn joined(own: &[u8], others: &[(i64, Value)]) -> Result<Vec<u8>, serde_json::Error> {
+/// Merges local and aggregated groups by priority, because clients resolve an ambiguous name to the first group that
+/// has it. In a shared group, local versions come first.
+fn merge_group_lists(own: &[u8], others: &[(i64, Value)]) -> Result<Vec<u8>, serde_json::Error> {
     #[derive(Deserialize)]
     struct List<'l> {
         #[serde(borrow, alias = "items")]
@@ -112,7 +116,7 @@ fn joined(own: &[u8], others: &[(i64, Value)]) -> Result<Vec<u8>, serde_json::Er
     let mut rest: BTreeMap<&str, &(i64, Value)> = others.iter().map(|other| (name_of(&other.1), other)).collect();
     let mut all: Vec<(i64, Cow<'_, str>)> = Vec::with_capacity(groups.len() + others.len());
     for group in groups {
-        // The first name in a group is its own.
+        // The first `name` in a group entry is the group's own.
         let name = group.get().split('"').skip_while(|text| *text != "name").nth(2).unwrap_or_default();
         let priority = registry::group_priority(name);
         all.push(match rest.remove(name) {
@@ -130,7 +134,7 @@ fn joined(own: &[u8], others: &[(i64, Value)]) -> Result<Vec<u8>, serde_json::Er
     Ok([begin, b"[", all.join(",").as_bytes(), b"]}"].concat())
 }
 
-/// A group with the versions of it that others serve.
+/// Appends the aggregated versions to a group.
 pub(crate) fn with_versions(mut group: Value, other: &Value) -> Value {
     if let (Some(versions), Some(more)) = (group["versions"].as_array_mut(), other["versions"].as_array()) {
         versions.extend_from_slice(more);
@@ -138,7 +142,12 @@ pub(crate) fn with_versions(mut group: Value, other: &Value) -> Value {
     group
 }
 
-fn root(documents: &Documents, call: &Call, table: &Arc<Table>, root: &str) -> Result<Document, Status> {
+fn root(
+    documents: &DiscoveryCache,
+    call: &RequestContext,
+    table: &Arc<RegistrySnapshot>,
+    root: &str,
+) -> Result<Document, Status> {
     match aggregated_version(call.headers()) {
         Some(version) => {
             let (key, which) = if root == "api" { ("agg-api", Root::Api) } else { ("agg-apis", Root::Apis) };
@@ -148,7 +157,7 @@ fn root(documents: &Documents, call: &Call, table: &Arc<Table>, root: &str) -> R
             })
         }
         None if root == "api" => {
-            // It may be another one by now.
+            // The advertised address can change at runtime.
             let address = call.api.advertise.borrow().to_string();
             let key = format!("api-{address}");
             documents.get(table, &key, JSON, || Some(serde_json::to_vec(&api_versions(address))))
@@ -157,8 +166,12 @@ fn root(documents: &Documents, call: &Call, table: &Arc<Table>, root: &str) -> R
     }
 }
 
-/// `/api`, `/apis`, and what lies below them without naming a resource.
-pub(crate) fn dispatch(documents: &Documents, call: &Call, path: &str) -> Result<Response<Body>, Status> {
+/// Serves the discovery paths: `/api`, `/apis` and their groups and versions.
+pub(crate) fn dispatch(
+    documents: &DiscoveryCache,
+    call: &RequestContext,
+    path: &str,
+) -> Result<Response<Body>, Status> {
     let table = call.api.registry.table();
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
     let document = match parts.as_slice() {
@@ -170,7 +183,7 @@ pub(crate) fn dispatch(documents: &Documents, call: &Call, path: &str) -> Result
         }
         _ => return Err(Status::unknown_path()),
     };
-    answer(call, &document)
+    respond_with(call, &document)
 }
 
 const JSON: &str = "application/json";
@@ -179,7 +192,7 @@ fn json(document: Option<impl Serialize>) -> Option<Result<Vec<u8>, serde_json::
     document.map(|document| serde_json::to_vec(&document))
 }
 
-/// The aggregated form that the client asks for first, if it asks for one before plain JSON.
+/// The aggregated discovery version, if the client prefers one to plain JSON.
 pub(crate) fn aggregated_version(headers: &HeaderMap) -> Option<AggregatedVersion> {
     let accept = headers.get(ACCEPT)?.to_str().ok()?;
     for alternative in accept.split(',') {
@@ -198,14 +211,14 @@ pub(crate) fn aggregated_version(headers: &HeaderMap) -> Option<AggregatedVersio
     None
 }
 
-/// A document in the encoding that the client asks for. The aggregated form is there as JSON only, and chosen by then.
-fn answer(call: &Call, document: &Document) -> Result<Response<Body>, Status> {
+/// Responds in the requested encoding. Aggregated discovery exists only as JSON and has already been negotiated.
+fn respond_with(call: &RequestContext, document: &Document) -> Result<Response<Body>, Status> {
     if document.content_type != JSON {
         return Ok(send(call.headers(), document));
     }
     let encoding = negotiate::whole(call.headers(), &call.query)?;
     let content_type = match encoding {
-        // Whoever takes protobuf reads the answer's type.
+        // Protobuf clients check the response's content type, so JSON works for them.
         Encoding::Json | Encoding::Protobuf => return Ok(send(call.headers(), document)),
         Encoding::PrettyJson => JSON,
         Encoding::Yaml => "application/yaml",
@@ -216,7 +229,7 @@ fn answer(call: &Call, document: &Document) -> Result<Response<Body>, Status> {
 }
 
 fn send(headers: &HeaderMap, document: &Document) -> Response<Body> {
-    let same = respond::is_known(headers, &document.etag);
+    let same = respond::etag_matches(headers, &document.etag);
     let mut response = Response::new(if same { Body::Empty } else { Body::Full(document.bytes.clone()) });
     if same {
         *response.status_mut() = http::StatusCode::NOT_MODIFIED;
@@ -234,12 +247,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_of_others_stand_where_their_priority_puts_them() {
+    fn sorts_aggregated_groups_by_priority() {
         let own =
             br#"{"kind":"List","groups":[{"name":"apps","versions":["a"]},{"name":"b.example","versions":["b"]}]}"#;
         let group = |name: &str| json!({"name": name, "versions": ["other"]});
         let others = [(1500, group("c.example")), (1000, group("b.example")), (100, group("a.example"))];
-        let all: Value = serde_json::from_slice(&joined(own, &others).unwrap()).unwrap();
+        let all: Value = serde_json::from_slice(&merge_group_lists(own, &others).unwrap()).unwrap();
         let names: Vec<&str> = all["groups"].as_array().unwrap().iter().map(name_of).collect();
         assert_eq!(names, ["apps", "c.example", "b.example", "a.example"]);
         assert_eq!((&all["kind"], &all["groups"][2]["versions"]), (&json!("List"), &json!(["b", "other"])));

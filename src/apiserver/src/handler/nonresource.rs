@@ -1,4 +1,4 @@
-//! Everything that is not a resource: health, version, metrics, discovery, OpenAPI, the token issuer's documents.
+//! Non-resource endpoints: health, version, metrics, discovery, OpenAPI and the service account issuer's documents.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -18,17 +18,17 @@ use storage::StoreError::{Excluded, NoLeader, Unknown};
 use crate::{
     handler::{
         aggregation::{documents, remote},
-        gate::Gate,
+        filter_chain::ApiHandler,
     },
-    plain::{body::Body, path::is_health},
-    verbs::{call::Call, respond},
+    support::{body::Body, path::is_health},
+    verbs::{request_context::RequestContext, respond},
 };
 
-/// As long as upstream waits for etcd when asked after its health.
-const STORE_CHECK: Duration = Duration::from_secs(2);
+/// The same as upstream's timeout for the etcd health check.
+const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What upstream's server checks under these names is done when this one has written the objects that every cluster has.
-const BOOTSTRAPPED: [&str; 20] = [
+/// Upstream's health check names. They pass once this server has written the bootstrap objects.
+const BOOTSTRAP_CHECKS: [&str; 20] = [
     "poststarthook/start-apiserver-admission-initializer",
     "poststarthook/generic-apiserver-start-informers",
     "poststarthook/priority-and-fairness-config-producer",
@@ -51,8 +51,8 @@ const BOOTSTRAPPED: [&str; 20] = [
     "poststarthook/apiservice-openapi-controller",
 ];
 
-/// Answers an authorized request.
-pub(crate) async fn dispatch(gate: &Gate, call: &mut Call) -> Result<Response<Body>, Status> {
+/// Serves an authorized request.
+pub(crate) async fn dispatch(handler: &ApiHandler, call: &mut RequestContext) -> Result<Response<Body>, Status> {
     let uri = call.uri.clone();
     let path = uri.path();
     if call.method != Method::GET && call.method != Method::HEAD {
@@ -60,34 +60,34 @@ pub(crate) async fn dispatch(gate: &Gate, call: &mut Call) -> Result<Response<Bo
     }
     match path.trim_end_matches('/') {
         "" => root(),
-        "/api" | "/apis" => documents::discovery(gate, call, path).await,
+        "/api" | "/apis" => documents::discovery(handler, call, path).await,
         "/version" => version(call),
         "/metrics" => {
             let (stored, _) = call.api.config.store.live_bytes("");
             call.api.metrics.stored.set(stored.cast_signed());
-            let text = call.api.metrics.render(services(gate)).map_err(Status::internal)?;
+            let text = call.api.metrics.render(services(handler)).map_err(Status::internal)?;
             Ok(respond::text(StatusCode::OK, text))
         }
-        "/metrics/slis" => Ok(respond::text(StatusCode::OK, health_figures(gate).await)),
-        "/metrics/state" => Ok(crate::handler::state_metrics::answer(&call.api)),
+        "/metrics/slis" => Ok(respond::text(StatusCode::OK, health_metrics(handler).await)),
+        "/metrics/state" => Ok(crate::handler::state_metrics::serve(&call.api)),
         "/openid/v1/jwks" => published(&call.api.signing_key.jwks(), "application/jwk-set+json"),
         "/.well-known/openid-configuration" => issuer(call),
-        health if is_health(health) => health_check(gate, call, health).await,
+        health if is_health(health) => health_check(handler, call, health).await,
         other if other.starts_with("/api/") || other.starts_with("/apis/") => {
-            documents::discovery(gate, call, other).await
+            documents::discovery(handler, call, other).await
         }
-        other if other.starts_with("/openapi/") => documents::openapi(gate, call, other).await,
+        other if other.starts_with("/openapi/") => documents::openapi(handler, call, other).await,
         _ => Err(Status::unknown_path()),
     }
 }
 
-/// All APIServices by name, and whether each is out of reach.
-fn services(gate: &Gate) -> Vec<(String, bool)> {
-    let remotes = remote::all(&gate.aggregator, gate).unwrap_or_default();
+/// All APIService names, each with whether it is unavailable.
+fn services(handler: &ApiHandler) -> Vec<(String, bool)> {
+    let remotes = remote::all(&handler.aggregator, handler).unwrap_or_default();
     let out: HashSet<String> =
         remotes.iter().filter(|remote| !remote.is_available).map(|remote| remote.name()).collect();
-    let Ok(all) = gate.hub.kind(remote::PREFIX) else { return Vec::new() };
-    all.list("", |entry| !entry.lost)
+    let Ok(all) = handler.watch_cache.kind(remote::PREFIX) else { return Vec::new() };
+    all.list("", |entry| !entry.undecryptable)
         .entries
         .iter()
         .map(|entry| (entry.name().to_owned(), out.contains(entry.name())))
@@ -98,7 +98,7 @@ fn document(value: &serde_json::Value) -> Result<Response<Body>, Status> {
     Ok(respond::json(serde_json::to_vec(value).map_err(Status::internal)?))
 }
 
-/// For whoever checks the cluster's tokens elsewhere, and need not ask each time.
+/// A cacheable response for external verifiers of the cluster's tokens.
 fn published(value: &serde_json::Value, kind: &'static str) -> Result<Response<Body>, Status> {
     let mut response = document(value)?;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
@@ -126,8 +126,8 @@ fn root() -> Result<Response<Body>, Status> {
     document(&json!({ "paths": paths }))
 }
 
-/// `v1.37.0+rk0.1.0` as the numbers that clients compare.
-fn version(call: &Call) -> Result<Response<Body>, Status> {
+/// Serves `/version`, with the major and minor numbers of a version like `v1.37.0+rk0.1.0`.
+fn version(call: &RequestContext) -> Result<Response<Body>, Status> {
     let text = call.api.config.version.as_str();
     let mut numbers = text.trim_start_matches('v').split('.');
     let (major, minor) = (numbers.next().unwrap_or_default(), numbers.next().unwrap_or_default());
@@ -144,7 +144,7 @@ fn version(call: &Call) -> Result<Response<Body>, Status> {
     }))
 }
 
-/// This machine's architecture by the name Go, and so Kubernetes, uses.
+/// The host's architecture by its Go name, as Kubernetes uses it.
 fn arch() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -153,7 +153,7 @@ fn arch() -> &'static str {
     }
 }
 
-fn issuer(call: &Call) -> Result<Response<Body>, Status> {
+fn issuer(call: &RequestContext) -> Result<Response<Body>, Status> {
     let config = &call.api.config;
     let document = json!({
         "issuer": config.service_accounts.issuer,
@@ -165,11 +165,12 @@ fn issuer(call: &Call) -> Result<Response<Body>, Status> {
     published(&document, "application/json")
 }
 
-/// What is looked at when somebody asks at a path after the server's health, and whether it is well.
-async fn checks(gate: &Gate, path: &str) -> Vec<(&'static str, bool)> {
+/// The health checks for a path, each with its result.
+async fn checks(handler: &ApiHandler, path: &str) -> Vec<(&'static str, bool)> {
     let ready = path.starts_with("/readyz");
-    let store = tokio::time::timeout(STORE_CHECK, gate.config.store.read_barrier()).await.unwrap_or(Err(NoLeader));
-    // That others cannot be reached is nothing that a restart of this server helps against; a disk that failed is.
+    let store =
+        tokio::time::timeout(STORE_CHECK_TIMEOUT, handler.config.store.read_barrier()).await.unwrap_or(Err(NoLeader));
+    // Restarting this server does not help if its peers are unreachable, but it does help after a disk failure.
     let store_works = match &store {
         Err(NoLeader | Unknown | Excluded(_)) => path.starts_with("/livez"),
         Err(_) => false,
@@ -178,35 +179,35 @@ async fn checks(gate: &Gate, path: &str) -> Vec<(&'static str, bool)> {
     let mut checks = vec![("ping", true), ("log", true), ("etcd", store_works)];
     if ready {
         let current = match store {
-            Ok(revision) => gate.hub.wait_for(revision).await.is_ok(),
+            Ok(revision) => handler.watch_cache.wait_for(revision).await.is_ok(),
             Err(_) => false,
         };
         checks.push(("informer-sync", current));
     }
-    // A server that is not ready yet is alive all the same.
-    let done = path.starts_with("/livez") || gate.ready.load(Ordering::Acquire);
-    checks.extend(BOOTSTRAPPED.map(|name| (name, done)));
+    // A server that is not ready yet is still live.
+    let done = path.starts_with("/livez") || handler.ready.load(Ordering::Acquire);
+    checks.extend(BOOTSTRAP_CHECKS.map(|name| (name, done)));
     if ready {
-        checks.push(("shutdown", !gate.stop.is_cancelled()));
+        checks.push(("shutdown", !handler.stop.is_cancelled()));
     }
     checks
 }
 
-/// The same as figures: 1 for what is well.
-async fn health_figures(gate: &Gate) -> String {
+/// The health checks as metrics: 1 means healthy.
+async fn health_metrics(handler: &ApiHandler) -> String {
     let (metric, mut text) = ("kubernetes_healthcheck", String::new());
     text.family(metric, "gauge", "[STABLE] This metric records the result of a single healthcheck.");
     for kind in ["healthz", "livez", "readyz"] {
-        for (name, ok) in checks(gate, &format!("/{kind}")).await {
+        for (name, ok) in checks(handler, &format!("/{kind}")).await {
             text.sample(metric, &[("name", name), ("type", kind)], u8::from(ok));
         }
     }
     text
 }
 
-/// Upstream's text form: `ok`, or a line for each check with `?verbose` and on failure.
-async fn health_check(gate: &Gate, call: &Call, path: &str) -> Result<Response<Body>, Status> {
-    let checks = checks(gate, path).await;
+/// Responds in upstream's text format: `ok`, or one line per check with `?verbose` and on failure.
+async fn health_check(handler: &ApiHandler, call: &RequestContext, path: &str) -> Result<Response<Body>, Status> {
+    let checks = checks(handler, path).await;
     let root = path.trim_start_matches('/').split('/').next().unwrap_or_default();
     if let Some(one) = path.trim_start_matches('/').split_once('/').map(|(_, name)| name) {
         return match checks.iter().find(|(name, _)| *name == one) {
@@ -224,7 +225,7 @@ async fn health_check(gate: &Gate, call: &Call, path: &str) -> Result<Response<B
     Ok(respond::text(if healthy { StatusCode::OK } else { StatusCode::INTERNAL_SERVER_ERROR }, text))
 }
 
-/// A line for each check, and one for what was excluded in vain.
+/// One line per check, plus a warning for exclusions that match no check.
 fn report(checks: &[(&str, bool)], excluded: &[&str]) -> String {
     let line = |(name, ok): &(&str, bool)| match ok {
         _ if excluded.contains(name) => format!("[+]{name} excluded: ok\n"),
@@ -247,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_says_what_was_left_out_and_what_could_not_be() {
+    fn report_lists_excluded_checks_and_unknown_exclusions() {
         let checks = [("ping", true), ("etcd", false), ("log", false)];
         assert_eq!(
             report(&checks, &["etcd", "moon"]),

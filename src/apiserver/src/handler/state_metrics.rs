@@ -1,6 +1,6 @@
-//! `/metrics/state`: what objects say of themselves, under the names of kube-state-metrics, for whose dashboards and alerts
-//! clusters are known. Read from the watch cache when somebody asks, kind by kind: no more than the text of one kind is held,
-//! and of each object only the fields that are shown are read.
+//! `/metrics/state`: object state metrics with the names of kube-state-metrics, so that existing dashboards and alerts
+//! work. Rendered from the watch cache on each scrape, one kind at a time: only one kind's text is in memory, and only
+//! the exported fields are decoded.
 
 mod families;
 mod nodes;
@@ -22,15 +22,15 @@ use http::{HeaderValue, Response, header::CONTENT_TYPE};
 use self::families::render;
 use crate::{
     admission::Api,
-    plain::body::{Body, BoxError},
-    stored::cache::Entry,
-    verbs::rest::apart,
+    persistence::cache::CacheEntry,
+    support::body::{Body, BoxError},
+    verbs::rest::offload,
 };
 
 const FORMAT: HeaderValue = HeaderValue::from_static(exposition::CONTENT_TYPE);
 
-/// Where a kind's objects are stored, and what makes text of them.
-type Kind = (&'static str, fn(&[Arc<Entry>]) -> String);
+/// A kind's storage prefix and its render function.
+type Kind = (&'static str, fn(&[Arc<CacheEntry>]) -> String);
 
 const KINDS: &[Kind] = &[
     ("nodes", |entries| render(entries, nodes::NODES)),
@@ -50,12 +50,12 @@ const KINDS: &[Kind] = &[
     ("persistentvolumes", |entries| render(entries, storage::VOLUMES)),
 ];
 
-/// Kinds that were shown since the start.
-static SHOWN: AtomicU64 = AtomicU64::new(0);
+/// The number of kinds rendered since startup.
+static LIST_COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// What kube-state-metrics says of itself, for the alerts about it: here it is one, and follows each kind by one watch.
-fn own() -> Bytes {
-    let (lists, watches) = (SHOWN.load(Relaxed), KINDS.len());
+/// The self-metrics of kube-state-metrics, for the alerts about it: one shard, with one watch per kind.
+fn self_metrics() -> Bytes {
+    let (lists, watches) = (LIST_COUNT.load(Relaxed), KINDS.len());
     let mut text = String::new();
     for (name, kind, labels, value) in [
         ("kube_state_metrics_list_total", "counter", &[("result", "success")][..], lists),
@@ -69,18 +69,19 @@ fn own() -> Bytes {
     text.into()
 }
 
-/// The exposition, made as the client reads it.
-pub(crate) fn answer(api: &Arc<Api>) -> Response<Body> {
+/// The response, rendered as the client reads it.
+pub(crate) fn serve(api: &Arc<Api>) -> Response<Body> {
     let api = api.clone();
-    let kinds = stream::iter(KINDS).then(move |kind| text(api.clone(), kind)).chain(stream::once(async { Ok(own()) }));
+    let kinds =
+        stream::iter(KINDS).then(move |kind| text(api.clone(), kind)).chain(stream::once(async { Ok(self_metrics()) }));
     let mut response = Response::new(Body::stream(kinds));
     response.headers_mut().insert(CONTENT_TYPE, FORMAT);
     response
 }
 
 async fn text(api: Arc<Api>, (prefix, render): &'static Kind) -> Result<Bytes, BoxError> {
-    let entries = api.hub.kind(prefix)?.list("", |entry| !entry.lost).entries;
-    SHOWN.fetch_add(1, Relaxed);
+    let entries = api.watch_cache.kind(prefix)?.list("", |entry| !entry.undecryptable).entries;
+    LIST_COUNT.fetch_add(1, Relaxed);
     let size = entries.iter().map(|entry| entry.value.len()).sum();
-    Ok(apart::run(api.room.for_long_work(), size, async { render(&entries) }).await.into())
+    Ok(offload::run(api.limiter.for_long_work(), size, async { render(&entries) }).await.into())
 }

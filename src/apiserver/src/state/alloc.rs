@@ -1,10 +1,10 @@
-//! Cluster IPs and node ports. What is taken is recorded in the store itself (an IPAddress object per address, a key
-//! per port), written and removed in the very transaction that writes the Service, so that two servers can never give
-//! out the same one. [`crate::tasks::service_records`] brings records and Services together again at start and from time to time.
+//! Allocates cluster IPs and node ports. Allocations are recorded in the store (an IPAddress object per address, a key
+//! per port), in the same transaction that writes the Service, so two servers can never allocate the same value.
+//! [`crate::tasks::service_repair`] reconciles the records with the Services at startup and periodically.
 
 mod families;
-pub(crate) mod ranges;
 pub(crate) mod service;
+pub(crate) mod service_cidrs;
 
 use std::{collections::HashSet, net::IpAddr, ops::RangeInclusive};
 
@@ -15,52 +15,52 @@ use serde_json::{Value, json};
 use storage::{Compare, Op, RangeRequest};
 
 use crate::{
-    plain::{encoded, keys},
-    state::State,
-    stored::{encryption::Encryption, registry::Resource},
+    persistence::{encryption::Encryption, registry::Resource},
+    state::ServerState,
+    support::{encoded, keys},
 };
 
-/// Prefix under which addresses in use are kept: the IPAddress kind's.
+/// The storage prefix of allocated addresses, which is that of the IPAddress kind.
 pub(crate) const ADDRESSES: &str = "networking.k8s.io/ipaddresses";
-/// Prefix under which node ports in use are kept; no kind of the API.
+/// The storage prefix of allocated node ports. It has no API kind.
 pub(crate) const PORTS: &str = "ranges/nodeports";
 
-/// What a write of a Service adds to its transaction.
+/// Additional comparisons and operations for the transaction of a write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Extra {
+pub(crate) struct ExtraTxnOps {
     pub(crate) compares: Vec<Compare>,
     pub(crate) ops: Vec<Op>,
 }
 
-impl Extra {
+impl ExtraTxnOps {
     pub(crate) fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
 
-    /// Records of addresses are objects of the API, and encrypted as others of their kind are.
-    pub(crate) fn encrypted(mut self, encryption: &Encryption) -> Result<Extra, Status> {
+    /// Address records are API objects, so they are encrypted like other IPAddresses.
+    pub(crate) fn encrypted(mut self, encryption: &Encryption) -> Result<ExtraTxnOps, Status> {
         let collection = keys::collection(ADDRESSES, "");
         for op in &mut self.ops {
             if let Op::Put { key, value, .. } = op
                 && key.starts_with(collection.as_bytes())
             {
-                *value = encryption.close(ADDRESSES, key, value)?.value;
+                *value = encryption.encrypt(ADDRESSES, key, value)?.value;
             }
         }
         Ok(self)
     }
 }
 
-/// What a Service holds.
+/// The addresses and ports that a Service holds.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct ServiceAllocations {
     pub(crate) addresses: HashSet<IpAddr>,
     pub(crate) ports: HashSet<u16>,
 }
 
-impl Held {
-    /// Of a stored Service.
-    pub(crate) fn of(service: &Value) -> Held {
+impl ServiceAllocations {
+    /// Reads them from a stored Service.
+    pub(crate) fn from_service(service: &Value) -> ServiceAllocations {
         let texts = |pointer: &str| {
             service.pointer(pointer).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
         };
@@ -70,11 +70,14 @@ impl Held {
         let node_ports = ports.filter_map(|port| port.get("nodePort"));
         let health = service.pointer("/spec/healthCheckNodePort");
         let ports = node_ports.chain(health).filter_map(Value::as_u64);
-        Held { addresses, ports: ports.filter_map(|p| u16::try_from(p).ok()).filter(|p| *p > 0).collect() }
+        ServiceAllocations {
+            addresses,
+            ports: ports.filter_map(|p| u16::try_from(p).ok()).filter(|p| *p > 0).collect(),
+        }
     }
 }
 
-/// The ranges; of those of addresses, the configured ones.
+/// The configured Service CIDRs and node port range.
 pub(crate) struct Allocators {
     pub(crate) cidrs: Vec<IpNet>,
     pub(crate) ports: RangeInclusive<u16>,
@@ -85,10 +88,10 @@ impl Allocators {
         Allocators { cidrs: cidrs.to_vec(), ports }
     }
 
-    /// Gives a new or changed object what it needs and has not got. Nothing is taken before the write.
+    /// Chooses missing addresses and ports for a new or updated object. Nothing is allocated until the write commits.
     pub(crate) fn assign(
         &self,
-        state: &State,
+        state: &ServerState,
         resource: &Resource,
         draft: &mut Draft,
         old: Option<&Value>,
@@ -96,23 +99,31 @@ impl Allocators {
         if !resource.is("", "services") {
             return Ok(());
         }
-        let with_further = Allocators { cidrs: ranges::usable(state)?, ports: self.ports.clone() };
+        let with_further = Allocators { cidrs: service_cidrs::usable(state)?, ports: self.ports.clone() };
         service::assign(&with_further, state, draft.tree_mut()?, old)
     }
 
-    /// The records that have to change along with an object. `new` is `None` for a removal.
-    pub(crate) fn extra(&self, resource: &Resource, new: Option<&Value>, old: Option<&Value>) -> Result<Extra, Status> {
+    /// The record changes that accompany a write. `new` is `None` for a delete.
+    pub(crate) fn record_changes(
+        &self,
+        resource: &Resource,
+        new: Option<&Value>,
+        old: Option<&Value>,
+    ) -> Result<ExtraTxnOps, Status> {
         if !resource.is("", "services") {
-            return Ok(Extra::default());
+            return Ok(ExtraTxnOps::default());
         }
-        let (after, before) = (new.map(Held::of).unwrap_or_default(), old.map(Held::of).unwrap_or_default());
-        let mut extra = Extra::default();
+        let (after, before) = (
+            new.map(ServiceAllocations::from_service).unwrap_or_default(),
+            old.map(ServiceAllocations::from_service).unwrap_or_default(),
+        );
+        let mut extra = ExtraTxnOps::default();
         for address in after.addresses.difference(&before.addresses) {
             let owner = new.unwrap_or(&Value::Null);
-            extra.take(address_key(*address), address_record(*address, owner)?);
+            extra.allocate(address_key(*address), address_record(*address, owner)?);
         }
         for port in after.ports.difference(&before.ports) {
-            extra.take(port_key(*port), Bytes::from(owner_key(new.unwrap_or(&Value::Null))));
+            extra.allocate(port_key(*port), Bytes::from(owner_key(new.unwrap_or(&Value::Null))));
         }
         for address in before.addresses.difference(&after.addresses) {
             extra.ops.push(Op::delete(address_key(*address)));
@@ -124,8 +135,8 @@ impl Allocators {
     }
 }
 
-impl Extra {
-    fn take(&mut self, key: Bytes, record: Bytes) {
+impl ExtraTxnOps {
+    fn allocate(&mut self, key: Bytes, record: Bytes) {
         self.compares.push(Compare::absent(key.clone()));
         self.ops.push(Op::put(key, record));
     }
@@ -168,18 +179,18 @@ pub(crate) fn address_record(address: IpAddr, service: &Value) -> Result<Bytes, 
     encoded::encode(&object, "networking.k8s.io/v1", "IPAddress")
 }
 
-/// Whether nobody holds an address. As this member knows; the write's compares decide.
-fn is_free(state: &State, key: Bytes) -> Result<bool, Status> {
+/// Whether the record is absent in this member's view. The transaction's comparisons make the final decision.
+fn is_free(state: &ServerState, key: Bytes) -> Result<bool, Status> {
     let request = RangeRequest { key, keys_only: true, ..RangeRequest::default() };
     Ok(state.config.store.range(&request).map_err(Status::internal)?.kvs.is_empty())
 }
 
-fn address_is_free(state: &State, address: IpAddr) -> Result<bool, Status> {
+fn address_is_free(state: &ServerState, address: IpAddr) -> Result<bool, Status> {
     is_free(state, address_key(address))
 }
 
-/// The API's own port is not: on every server it would be the Service's.
-fn port_is_free(state: &State, port: u16) -> Result<bool, Status> {
+/// The API server's own port is never free, or the Service would take it over on every server.
+fn port_is_free(state: &ServerState, port: u16) -> Result<bool, Status> {
     Ok(port != state.config.advertise.port() && is_free(state, port_key(port))?)
 }
 
@@ -188,21 +199,21 @@ mod tests {
     use super::*;
 
     fn resource() -> std::sync::Arc<Resource> {
-        crate::stored::registry::Registry::built_in().load().find("v1", "services").cloned().unwrap()
+        crate::persistence::registry::Registry::built_in().load().find("v1", "services").cloned().unwrap()
     }
 
     #[test]
-    fn a_write_takes_what_is_new_and_frees_what_is_gone() {
+    fn write_allocates_new_values_and_releases_removed_ones() {
         let allocators = Allocators::new(&[], 30000..=30010);
         let old = json!({"metadata": {"name": "a", "namespace": "d"}, "spec": {
             "clusterIP": "10.0.0.5", "clusterIPs": ["10.0.0.5"], "ports": [{"nodePort": 30001}, {"nodePort": 30002}]}});
         let mut new = old.clone();
         new["spec"]["ports"] = json!([{"nodePort": 30002}, {"nodePort": 30003}]);
-        let extra = allocators.extra(&resource(), Some(&new), Some(&old)).unwrap();
+        let extra = allocators.record_changes(&resource(), Some(&new), Some(&old)).unwrap();
         assert_eq!(extra.compares, [Compare::absent(port_key(30003))]);
         assert!(extra.ops.contains(&Op::delete(port_key(30001))));
         assert_eq!(extra.ops.len(), 2);
-        let removed = allocators.extra(&resource(), None, Some(&old)).unwrap();
+        let removed = allocators.record_changes(&resource(), None, Some(&old)).unwrap();
         assert!(removed.compares.is_empty());
         assert_eq!(removed.ops.len(), 3);
     }

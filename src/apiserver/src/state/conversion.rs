@@ -1,11 +1,11 @@
-//! Conversion webhooks: objects of a custom resource whose versions differ in more than their names.
+//! CRD conversion webhooks, for custom resources whose versions have different schemas.
 //!
-//! An object lies in the store in the version that was the storage version when it was written. Everything that is done with it
-//! happens in the version of the request: [`shown`], [`selected`] and [`changes`] come right behind the reading, [`kept`] with the
-//! writing, and nothing between them knows of other versions. Resources without such a webhook pass through untouched.
-//! Many objects take one call, or a few where they are large. Of the metadata a webhook may change labels and annotations alone; so
-//! whoever wants to see metadata gets them also when it fails ([`or_stored`]).
-//! What lists and watches get are copies, which are held in the memory of their request until they are sent.
+//! An object is stored in the version that was the storage version when it was written. All processing uses the
+//! request's version: [`to_request_version`], [`selected`] and [`changes`] convert right after reading, and
+//! [`to_storage_version`] right before writing. Resources without a webhook pass through unchanged. Objects are batched
+//! into one call, or a few if they are large. A webhook may change no metadata except labels and annotations, so
+//! metadata-only requests succeed even when it fails ([`or_stored`]). Lists and watches get copies, which are charged
+//! to their request's memory until sent.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -22,72 +22,78 @@ use serde_json::{
 };
 
 use crate::{
-    plain::{
-        encoded::{self, metadata_mut},
-        memory::{ALONE, Hold, of_json},
-        negotiate::View,
-    },
-    state::{State, way},
-    stored::{
-        cache::{Change, Entry},
+    persistence::{
+        cache::{CacheEntry, Change},
         convert,
-        crd::converter::{TOGETHER, converter},
+        crd::converter::{BATCH_BYTES, converter},
         registry::Resource,
         selection::Selection,
     },
+    state::{ServerState, service_resolver},
+    support::{
+        encoded::{self, metadata_mut},
+        memory::{MAX_ESTIMATE, MemoryReservation, json_tree_size},
+        negotiate::View,
+    },
 };
 
-/// In how many documents an object is while it is converted: by itself, in the question, in the answer, and by itself again.
-const DOCUMENTS: usize = 4;
+/// The copies of an object during conversion: the input, the request, the response and the output.
+const COPIES_PER_OBJECT: usize = 4;
 
-/// The version that a stored object says it is of.
+/// The `apiVersion` of a stored object.
 fn version_of(stored: &[u8]) -> Option<&str> {
     let rest = stored.strip_prefix(b"{\"apiVersion\":\"")?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
     std::str::from_utf8(&rest[..end]).ok()
 }
 
-/// Whether a stored object is not of the version that is stored today.
+/// Whether a stored object is not in the current storage version.
 pub(crate) fn is_outdated(resource: &Resource, stored: &[u8]) -> bool {
     version_of(stored).is_some_and(|version| version != resource.storage_api_version)
 }
 
-/// What a stored object lacks to be of the resource's own version.
+/// What a stored object needs before it can be served in the resource's version.
 #[derive(PartialEq, Eq)]
-enum Lack {
-    /// It is of another one.
+enum NeededStep {
+    /// It is stored in another version.
     Conversion,
-    /// It is of this one, which is not stored today. What is converted has its defaults before that, and none are added later.
+    /// It is stored in this version, which is no longer the storage version. Defaults are applied before conversion and
+    /// never after it.
     Defaults,
 }
 
-fn lack(resource: &Resource, stored: &[u8]) -> Option<Lack> {
+fn needed_step(resource: &Resource, stored: &[u8]) -> Option<NeededStep> {
     converter(resource)?;
     let version = version_of(stored)?;
     if version != resource.api_version {
-        return Some(Lack::Conversion);
+        return Some(NeededStep::Conversion);
     }
-    (version != resource.storage_api_version).then_some(Lack::Defaults)
+    (version != resource.storage_api_version).then_some(NeededStep::Defaults)
 }
 
-/// Converts objects of a resource to one of its versions, by one call. `each` makes of them what is wanted, one after the other, so
-/// that there is one tree at a time.
+/// Converts objects to the `desired` version in one call. `each` maps the results one by one, so that only one tree
+/// exists at a time.
 async fn convert_all<T>(
-    state: &State,
+    state: &ServerState,
     resource: &Resource,
     objects: Vec<Box<RawValue>>,
-    wanted: &str,
+    desired: &str,
     each: impl Fn(usize, Value) -> Result<T, Status>,
 ) -> Result<Vec<T>, Status> {
-    let Some(converter) = converter(resource) else { return Err(Status::internal("there is no conversion webhook")) };
+    let Some(converter) = converter(resource) else {
+        return Err(Status::internal("the resource has no conversion webhook"));
+    };
     let kind = resource.kind.kind.as_ref();
     let from = objects.first().and_then(|object| version_of(object.get().as_bytes())).unwrap_or_default();
     let failed = |why: String| Status::internal(format!("conversion webhook for {from}, Kind={kind} failed: {why}"));
-    let converted = converter.ask(|config| way::callout(state, config), &objects, wanted).await.map_err(failed)?;
+    let converted = converter
+        .convert(|config| service_resolver::new_webhook_client(state, config), &objects, desired)
+        .await
+        .map_err(failed)?;
     let whole = objects.iter().zip(&converted).enumerate().map(|(index, (original, converted))| {
-        let whole = restored(original, converted, (wanted, kind));
+        let whole = restore_metadata(original, converted, (desired, kind));
         let mut whole = whole.map_err(|why| failed(format!("invalid converted object at index {index}: {why}")))?;
-        if let Some(schema) = resource.custom.as_ref().and_then(|custom| custom.schema(wanted)) {
+        if let Some(schema) = resource.custom.as_ref().and_then(|custom| custom.schema(desired)) {
             objects::schema::prune(&mut whole, schema);
         }
         each(index, whole)
@@ -95,18 +101,18 @@ async fn convert_all<T>(
     whole.collect()
 }
 
-/// How many objects of these lengths go out together: at least one.
-fn portion(lengths: impl Iterator<Item = usize>) -> usize {
+/// How many objects of these sizes go into one call; at least one.
+fn batch_len(lengths: impl Iterator<Item = usize>) -> usize {
     let mut size = 0;
     let fitting = lengths.take_while(|length| {
         size += length;
-        size <= TOGETHER
+        size <= BATCH_BYTES
     });
     fitting.count().max(1)
 }
 
-/// What a webhook has made of an object, with all metadata that is not its own to change.
-fn restored(original: &RawValue, converted: &RawValue, (version, kind): (&str, &str)) -> Result<Value, String> {
+/// The webhook's result, with the metadata that it may not change restored.
+fn restore_metadata(original: &RawValue, converted: &RawValue, (version, kind): (&str, &str)) -> Result<Value, String> {
     #[derive(Deserialize)]
     struct Header {
         metadata: Map<String, Value>,
@@ -134,7 +140,7 @@ fn restored(original: &RawValue, converted: &RawValue, (version, kind): (&str, &
         match metadata.get(name).filter(|value| !value.is_null()) {
             Some(value) if whole.get(name) == Some(value) => {}
             Some(value) => {
-                check_texts(name, value)?;
+                validate_string_map(name, value)?;
                 whole.insert(name.to_owned(), value.clone());
             }
             None => drop(whole.remove(name)),
@@ -144,9 +150,9 @@ fn restored(original: &RawValue, converted: &RawValue, (version, kind): (&str, &
     Ok(converted)
 }
 
-/// Checks labels or annotations that a webhook has made: one object with others than texts would keep clients from reading any list
-/// that it is in.
-fn check_texts(name: &str, value: &Value) -> Result<(), String> {
+/// Validates the labels or annotations from a webhook. A single non-string value would make every list with that object
+/// undecodable for clients.
+fn validate_string_map(name: &str, value: &Value) -> Result<(), String> {
     let texts = BTreeMap::<String, String>::deserialize(value);
     let texts = texts.map_err(|error| format!("invalid metadata.{name} in converted object: {error}"))?;
     let (mut errors, metadata) = (Errors::default(), Path::root("metadata"));
@@ -155,83 +161,95 @@ fn check_texts(name: &str, value: &Value) -> Result<(), String> {
         "labels" => labels::labels(&mut errors, &path, Some(&texts)),
         _ => labels::annotations(&mut errors, &path, Some(&texts)),
     }
-    let faults: Vec<String> = errors.as_slice().iter().map(ToString::to_string).collect();
-    if faults.is_empty() { Ok(()) } else { Err(faults.join(", ")) }
+    let problems: Vec<String> = errors.as_slice().iter().map(ToString::to_string).collect();
+    if problems.is_empty() { Ok(()) } else { Err(problems.join(", ")) }
 }
 
 fn raw(stored: &[u8]) -> Result<Box<RawValue>, Status> {
     serde_json::from_slice(stored).map_err(Status::internal)
 }
 
-/// A stored object as a webhook is asked about it: with the defaults of its version.
-fn complete(resource: &Resource, stored: &Bytes) -> Result<Box<RawValue>, Status> {
+/// A stored object with its version's defaults, as it is sent to the webhook.
+fn defaulted_raw(resource: &Resource, stored: &Bytes) -> Result<Box<RawValue>, Status> {
     if resource.same_shape {
         return raw(stored);
     }
     let mut object = serde_json::from_slice(stored).map_err(Status::internal)?;
-    convert::fit_to_own(resource, &mut object);
+    convert::apply_own_schema(resource, &mut object);
     to_raw_value(&object).map_err(Status::internal)
 }
 
-/// A stored object of an old version, with the defaults of that. With a `hold`, a copy is kept there.
-fn completed(resource: &Resource, stored: &Bytes, hold: Option<&Arc<Hold>>) -> Result<Bytes, Status> {
-    let room = hold.map(|hold| room_for_work(hold, std::iter::once(stored))).transpose()?;
+/// A stored object of an old version, with that version's defaults. The copy is charged to `reservation`, if given.
+fn defaulted_copy(
+    resource: &Resource,
+    stored: &Bytes,
+    reservation: Option<&Arc<MemoryReservation>>,
+) -> Result<Bytes, Status> {
+    let reserved =
+        reservation.map(|reservation| reserve_for_conversion(reservation, std::iter::once(stored))).transpose()?;
     let mut object = serde_json::from_slice(stored).map_err(Status::internal)?;
-    convert::fit_to_own(resource, &mut object);
+    convert::apply_own_schema(resource, &mut object);
     let copy = encoded::encode_over(stored, &object, &resource.api_version, &resource.kind.kind)?;
-    if let (Some(hold), Some(room)) = (hold, room) {
-        hold.shrink(room);
+    if let (Some(reservation), Some(reserved)) = (reservation, reserved) {
+        reservation.shrink(reserved);
     }
-    match hold {
+    match reservation {
         _ if copy == *stored => Ok(stored.clone()),
-        Some(hold) => hold.keep(copy),
+        Some(reservation) => reservation.track(copy),
         None => Ok(copy),
     }
 }
 
-/// Takes memory for what is there while such objects are converted, and says how much: what goes to the webhook and comes back, and the
-/// largest tree that is made of them.
-fn room_for_work<'o>(hold: &Hold, objects: impl Iterator<Item = &'o Bytes>) -> Result<usize, Status> {
+/// Reserves the memory for converting these objects and returns the amount: the request, the response and the largest
+/// tree.
+fn reserve_for_conversion<'o>(
+    reservation: &MemoryReservation,
+    objects: impl Iterator<Item = &'o Bytes>,
+) -> Result<usize, Status> {
     let (mut documents, mut tree) = (0, 0);
     for object in objects {
-        documents += object.len() * DOCUMENTS;
-        tree = of_json(object).max(tree);
+        documents += object.len() * COPIES_PER_OBJECT;
+        tree = json_tree_size(object).max(tree);
     }
-    let room = documents + tree.min(ALONE);
-    hold.grow(room).map(|()| room)
+    let reserved = documents + tree.min(MAX_ESTIMATE);
+    reservation.grow(reserved).map(|()| reserved)
 }
 
-/// Stored objects in the resource's own version, in their stored form. With a `hold`, copies are kept there.
-async fn own(
-    state: &State,
+/// Converts stored objects to the resource's version, in the storage encoding. Copies are charged to `reservation`, if
+/// given.
+async fn convert_stored(
+    state: &ServerState,
     resource: &Resource,
     stored: &[&Bytes],
-    hold: Option<&Arc<Hold>>,
+    reservation: Option<&Arc<MemoryReservation>>,
 ) -> Result<Vec<Bytes>, Status> {
     let mut all: Vec<Bytes> = stored.iter().copied().cloned().collect();
     for stored in &mut all {
-        if lack(resource, stored) == Some(Lack::Defaults) {
-            *stored = completed(resource, stored, hold)?;
+        if needed_step(resource, stored) == Some(NeededStep::Defaults) {
+            *stored = defaulted_copy(resource, stored, reservation)?;
         }
     }
-    let is_foreign = |place: &usize| lack(resource, &all[*place]) == Some(Lack::Conversion);
+    let is_foreign = |place: &usize| needed_step(resource, &all[*place]) == Some(NeededStep::Conversion);
     let foreign: Vec<usize> = (0..all.len()).filter(is_foreign).collect();
     let mut rest = foreign.as_slice();
-    // A list may be long: what has been converted is bytes again before the next objects are.
+    // The list may be long, so each batch is encoded again before the next is converted.
     while !rest.is_empty() {
-        let (now, later) = rest.split_at(portion(rest.iter().map(|place| all[*place].len())));
-        let objects: Vec<_> = now.iter().map(|place| complete(resource, &all[*place])).collect::<Result<_, _>>()?;
-        let room = hold.map(|hold| room_for_work(hold, now.iter().map(|place| &all[*place]))).transpose()?;
+        let (now, later) = rest.split_at(batch_len(rest.iter().map(|place| all[*place].len())));
+        let objects: Vec<_> =
+            now.iter().map(|place| defaulted_raw(resource, &all[*place])).collect::<Result<_, _>>()?;
+        let reserved = reservation
+            .map(|reservation| reserve_for_conversion(reservation, now.iter().map(|place| &all[*place])))
+            .transpose()?;
         let copied = |index: usize, value: Value| {
             let copy = encoded::encode_over(&all[now[index]], &value, &resource.api_version, &resource.kind.kind)?;
-            match hold {
-                Some(hold) => hold.keep(copy),
+            match reservation {
+                Some(reservation) => reservation.track(copy),
                 None => Ok(copy),
             }
         };
         let copies = convert_all(state, resource, objects, &resource.api_version, copied).await?;
-        if let (Some(hold), Some(room)) = (hold, room) {
-            hold.shrink(room);
+        if let (Some(reservation), Some(reserved)) = (reservation, reserved) {
+            reservation.shrink(reserved);
         }
         now.iter().zip(copies).for_each(|(place, copy)| all[*place] = copy);
         rest = later;
@@ -239,37 +257,45 @@ async fn own(
     Ok(all)
 }
 
-/// A stored object in the resource's own version.
-pub(crate) async fn shown(state: &State, resource: &Resource, stored: &Bytes) -> Result<Bytes, Status> {
-    if lack(resource, stored).is_none() {
+/// Converts a stored object to the resource's version.
+pub(crate) async fn to_request_version(
+    state: &ServerState,
+    resource: &Resource,
+    stored: &Bytes,
+) -> Result<Bytes, Status> {
+    if needed_step(resource, stored).is_none() {
         return Ok(stored.clone());
     }
-    let converted = Box::pin(own(state, resource, &[stored], None)).await?;
+    let converted = Box::pin(convert_stored(state, resource, &[stored], None)).await?;
     converted.into_iter().next().ok_or_else(|| Status::internal("a converted object is missing"))
 }
 
-/// An object of the resource's own version, as it is to be stored.
-pub(crate) async fn kept(state: &State, resource: &Resource, object: &Bytes) -> Result<Bytes, Status> {
-    let wanted = &resource.storage_api_version;
-    if resource.api_version == *wanted || converter(resource).is_none() {
+/// Converts an object from the resource's version to the storage version.
+pub(crate) async fn to_storage_version(
+    state: &ServerState,
+    resource: &Resource,
+    object: &Bytes,
+) -> Result<Bytes, Status> {
+    let desired = &resource.storage_api_version;
+    if resource.api_version == *desired || converter(resource).is_none() {
         return Ok(object.clone());
     }
-    let stored = |_: usize, value: Value| encoded::encode_over(object, &value, wanted, &resource.kind.kind);
-    let converted = Box::pin(convert_all(state, resource, vec![raw(object)?], wanted, stored)).await?;
+    let stored = |_: usize, value: Value| encoded::encode_over(object, &value, desired, &resource.kind.kind);
+    let converted = Box::pin(convert_all(state, resource, vec![raw(object)?], desired, stored)).await?;
     converted.into_iter().next().ok_or_else(|| Status::internal("a converted object is missing"))
 }
 
-/// As [`shown`], for somebody who deletes the object. Nobody is kept from that by a webhook that is gone: then others see the
-/// version that is stored.
-pub(crate) async fn to_delete(state: &State, resource: &Resource, stored: &Bytes) -> Bytes {
-    shown(state, resource, stored).await.unwrap_or_else(|status| {
-        tracing::warn!(%status, "an object is deleted in the version that it is stored in");
+/// Like [`to_request_version`], for a delete. A missing webhook must not block deletion, so on failure the stored
+/// version is used.
+pub(crate) async fn convert_for_delete(state: &ServerState, resource: &Resource, stored: &Bytes) -> Bytes {
+    to_request_version(state, resource, stored).await.unwrap_or_else(|status| {
+        tracing::warn!(%status, "conversion failed; deleting the object in its stored version");
         stored.clone()
     })
 }
 
-/// A stored object that is marked for deletion, in the version in which it lies there: that takes no webhook.
-pub(crate) fn marked(resource: &Resource, stored: &Bytes, marked: &Value) -> Result<Bytes, Status> {
+/// Encodes an object that is marked for deletion in the version that it is stored in, which needs no webhook.
+pub(crate) fn encode_marked(resource: &Resource, stored: &Bytes, marked: &Value) -> Result<Bytes, Status> {
     let kind = &resource.kind.kind;
     let Some(version) = version_of(stored).filter(|_| converter(resource).is_some()) else {
         return encoded::encode_over(stored, marked, &resource.storage_api_version, kind);
@@ -279,86 +305,91 @@ pub(crate) fn marked(resource: &Resource, stored: &Bytes, marked: &Value) -> Res
     encoded::encode_over(stored, &object, version, kind)
 }
 
-/// Cached objects in the resource's own version.
+/// Converts cached objects to the resource's version.
 async fn entries(
-    state: &State,
+    state: &ServerState,
     resource: &Resource,
-    entries: Vec<Arc<Entry>>,
-    hold: Option<&Arc<Hold>>,
-) -> Result<Vec<Arc<Entry>>, Status> {
-    if entries.iter().all(|entry| lack(resource, &entry.value).is_none()) {
+    entries: Vec<Arc<CacheEntry>>,
+    reservation: Option<&Arc<MemoryReservation>>,
+) -> Result<Vec<Arc<CacheEntry>>, Status> {
+    if entries.iter().all(|entry| needed_step(resource, &entry.value).is_none()) {
         return Ok(entries);
     }
     let stored: Vec<&Bytes> = entries.iter().map(|entry| &entry.value).collect();
-    let converted = Box::pin(own(state, resource, &stored, hold)).await?;
-    let same = |(entry, value): (&Arc<Entry>, Bytes)| Arc::new(entry.in_version(value, &resource.projector));
+    let converted = Box::pin(convert_stored(state, resource, &stored, reservation)).await?;
+    let same = |(entry, value): (&Arc<CacheEntry>, Bytes)| Arc::new(entry.in_version(value, &resource.projector));
     Ok(entries.iter().zip(converted).map(same).collect())
 }
 
-/// Cached objects that may be selected, in the resource's own version: those that are. With a `hold`, copies are kept there.
+/// Converts the candidate objects to the resource's version and returns those that the selection matches. Copies are
+/// charged to `reservation`, if given.
 pub(crate) async fn selected(
-    state: &State,
+    state: &ServerState,
     resource: &Resource,
     selection: &Selection,
-    found: Vec<Arc<Entry>>,
-    hold: Option<&Arc<Hold>>,
-) -> Result<Vec<Arc<Entry>>, Status> {
-    if !selection.is_late() {
-        return entries(state, resource, found, hold).await;
+    found: Vec<Arc<CacheEntry>>,
+    reservation: Option<&Arc<MemoryReservation>>,
+) -> Result<Vec<Arc<CacheEntry>>, Status> {
+    if !selection.needs_conversion() {
+        return entries(state, resource, found, reservation).await;
     }
     let mut selected = Vec::new();
     let mut rest = found.as_slice();
-    // Copies of what is not selected are gone before the next are made.
+    // Drop the copies that do not match before converting the next batch.
     while !rest.is_empty() {
-        let (now, later) = rest.split_at(portion(rest.iter().map(|entry| entry.value.len())));
-        let converted = entries(state, resource, now.to_vec(), hold).await?;
+        let (now, later) = rest.split_at(batch_len(rest.iter().map(|entry| entry.value.len())));
+        let converted = entries(state, resource, now.to_vec(), reservation).await?;
         selected.extend(converted.into_iter().filter(|entry| selection.matches(entry)));
         rest = later;
     }
     Ok(selected)
 }
 
-/// As [`selected`], for a client who may want to see the metadata alone.
-pub(crate) async fn viewed(
-    state: &State,
+/// Like [`selected`], for a client that may request only metadata.
+pub(crate) async fn selected_for_view(
+    state: &ServerState,
     resource: &Resource,
     selection: &Selection,
-    found: Vec<Arc<Entry>>,
-    hold: Option<&Arc<Hold>>,
+    found: Vec<Arc<CacheEntry>>,
+    reservation: Option<&Arc<MemoryReservation>>,
     view: View,
-) -> Result<Vec<Arc<Entry>>, Status> {
-    if converter(resource).is_none() || selection.is_late() || !is_of_metadata(view) {
-        return selected(state, resource, selection, found, hold).await;
+) -> Result<Vec<Arc<CacheEntry>>, Status> {
+    if converter(resource).is_none() || selection.needs_conversion() || !is_metadata_view(view) {
+        return selected(state, resource, selection, found, reservation).await;
     }
     let stored = found.clone();
-    selected(state, resource, selection, found, hold).await.or_else(|failure| or_stored(view, stored, failure))
+    selected(state, resource, selection, found, reservation).await.or_else(|failure| or_stored(view, stored, failure))
 }
 
-fn is_of_metadata(view: View) -> bool {
+fn is_metadata_view(view: View) -> bool {
     matches!(view, View::PartialMetadata | View::PartialMetadataList)
 }
 
-/// What is shown where a webhook fails: to who wants to see the metadata alone, what is `stored`. By these objects are cleared away with
-/// their namespaces and owners, often after the webhook.
+/// Falls back to `stored` for metadata-only requests when the webhook fails. Namespace deletion and garbage collection
+/// use such requests, often after the webhook is gone.
 ///
 /// # Errors
-/// The failure, for all others.
+/// The original failure, for all other requests.
 pub(crate) fn or_stored<T>(view: View, stored: T, failure: Status) -> Result<T, Status> {
-    if !is_of_metadata(view) || failure.code() != 500 {
+    if !is_metadata_view(view) || failure.code() != 500 {
         return Err(failure);
     }
-    tracing::warn!(%failure, "metadata are shown as they are stored");
+    tracing::warn!(%failure, "conversion failed; returning the metadata of the stored version");
     Ok(stored)
 }
 
-/// Changes in the resource's own version.
-pub(crate) async fn changes(state: &State, resource: &Resource, changes: Vec<Change>) -> Result<Vec<Change>, Status> {
+/// Converts watch changes to the resource's version.
+pub(crate) async fn changes(
+    state: &ServerState,
+    resource: &Resource,
+    changes: Vec<Change>,
+) -> Result<Vec<Change>, Status> {
     let all = || changes.iter().flat_map(|change| change.before.iter().chain(&change.after));
-    if all().all(|entry| lack(resource, &entry.value).is_none()) {
+    if all().all(|entry| needed_step(resource, &entry.value).is_none()) {
         return Ok(changes);
     }
     let mut converted = entries(state, resource, all().cloned().collect(), None).await?.into_iter();
-    let mut next = |entry: &Option<Arc<Entry>>| entry.as_ref().and_then(|_| converted.next());
+    let mut next = |entry: &Option<Arc<CacheEntry>>| entry.as_ref().and_then(|_| converted.next());
     let same = |change: &Change| {
         let before = next(&change.before);
         Change { revision: change.revision, before, after: next(&change.after) }
@@ -366,20 +397,30 @@ pub(crate) async fn changes(state: &State, resource: &Resource, changes: Vec<Cha
     Ok(changes.iter().map(same).collect())
 }
 
-/// An object under work in another version of its resource, as clients of that one see it.
-pub(crate) async fn between(state: &State, own: &Resource, other: &Resource, object: Value) -> Result<Value, Status> {
-    convert::from_stored(other, turned(state, own, other, object).await?)
+/// Converts an in-flight object to another version of its resource, as that version's clients see it.
+pub(crate) async fn to_other_version(
+    state: &ServerState,
+    own: &Resource,
+    other: &Resource,
+    object: Value,
+) -> Result<Value, Status> {
+    convert::from_stored(other, convert_one(state, own, other, object).await?)
 }
 
-/// The way back from [`between`].
-pub(crate) async fn back(state: &State, other: &Resource, own: &Resource, object: Value) -> Result<Value, Status> {
+/// The inverse of [`to_other_version`].
+pub(crate) async fn from_other_version(
+    state: &ServerState,
+    other: &Resource,
+    own: &Resource,
+    object: Value,
+) -> Result<Value, Status> {
     if converter(own).is_none() {
         return convert::to_stored(other, object);
     }
-    convert::to_stored(own, turned(state, other, own, object).await?)
+    convert::to_stored(own, convert_one(state, other, own, object).await?)
 }
 
-async fn turned(state: &State, from: &Resource, to: &Resource, mut object: Value) -> Result<Value, Status> {
+async fn convert_one(state: &ServerState, from: &Resource, to: &Resource, mut object: Value) -> Result<Value, Status> {
     if converter(from).is_none() || from.api_version == to.api_version {
         return Ok(object);
     }
@@ -390,16 +431,16 @@ async fn turned(state: &State, from: &Resource, to: &Resource, mut object: Value
     converted.into_iter().next().ok_or_else(|| Status::internal("a converted object is missing"))
 }
 
-/// Objects under work in a version of their resource that may not be served any more.
-pub(crate) async fn all_in(
-    state: &State,
+/// Converts in-flight objects to a version that may no longer be served.
+pub(crate) async fn convert_to_version(
+    state: &ServerState,
     resource: &Resource,
     objects: &[&Value],
-    wanted: &str,
+    desired: &str,
 ) -> Result<Vec<Value>, Status> {
     let written = objects.iter().map(|object| to_raw_value(object).map_err(Status::internal));
     let objects: Vec<_> = written.collect::<Result<_, _>>()?;
-    Box::pin(convert_all(state, resource, objects, wanted, |_, value| Ok(value))).await
+    Box::pin(convert_all(state, resource, objects, desired, |_, value| Ok(value))).await
 }
 
 #[cfg(test)]
@@ -412,13 +453,13 @@ mod tests {
     }
 
     #[test]
-    fn of_the_metadata_only_labels_and_annotations_are_a_webhooks_to_change() {
+    fn webhook_may_change_only_labels_and_annotations_in_metadata() {
         let original = document(&json!({"metadata": {"name": "a", "uid": "u", "generation": 3, "labels": {"x": "1"}}}));
         let turned = |change: Value| {
             let mut object =
                 json!({"apiVersion": "g/v2", "kind": "K", "metadata": {"name": "a", "uid": "u"}, "spec": 1});
             objects::patch::merge_patch(&mut object, change);
-            restored(&original, &document(&object), ("g/v2", "K"))
+            restore_metadata(&original, &document(&object), ("g/v2", "K"))
         };
         let whole = turned(json!({"metadata": {"generation": 9, "annotations": {"y": "2"}}})).unwrap();
         let expected = json!({"name": "a", "uid": "u", "generation": 3, "annotations": {"y": "2"}});
@@ -437,28 +478,28 @@ mod tests {
             ("labels", json!({"x": "a b"}), "metadata.labels: Invalid value: \"a b\""),
             ("annotations", json!("none"), "invalid metadata.annotations in converted object: invalid type"),
         ] {
-            // Instead of what there was, and not merged with it.
+            // They replace the originals instead of being merged.
             let mut object = json!({"apiVersion": "g/v2", "kind": "K", "metadata": {"name": "a", "uid": "u"}});
             object["metadata"][field] = value;
-            let error = restored(&original, &document(&object), ("g/v2", "K")).unwrap_err();
+            let error = restore_metadata(&original, &document(&object), ("g/v2", "K")).unwrap_err();
             assert!(error.starts_with(expected), "{error}");
         }
     }
 
     #[test]
-    fn what_goes_to_a_webhook_and_back_is_held_too() {
-        let hold = crate::plain::memory::Memory::new().hold("u").unwrap();
+    fn reserves_memory_for_webhook_request_and_response() {
+        let reservation = crate::support::memory::MemoryBudget::new().reserve("u").unwrap();
         let object = Bytes::from(format!("{{\"a\":\"{}\"}}", "x".repeat(1 << 20)));
-        let room = room_for_work(&hold, [&object, &object].into_iter()).unwrap();
-        assert!(room > 2 * DOCUMENTS * (1 << 20) + (1 << 20), "{room}");
-        while hold.grow(1 << 20).is_ok() {}
-        assert!(room_for_work(&hold, [&object].into_iter()).is_err());
+        let reserved = reserve_for_conversion(&reservation, [&object, &object].into_iter()).unwrap();
+        assert!(reserved > 2 * COPIES_PER_OBJECT * (1 << 20) + (1 << 20), "{reserved}");
+        while reservation.grow(1 << 20).is_ok() {}
+        assert!(reserve_for_conversion(&reservation, [&object].into_iter()).is_err());
     }
 
     #[test]
-    fn large_objects_go_out_a_few_at_a_time() {
-        assert_eq!(portion([TOGETHER / 2; 3].into_iter()), 2);
-        assert_eq!(portion([TOGETHER * 2].into_iter()), 1);
+    fn batches_large_objects_by_size() {
+        assert_eq!(batch_len([BATCH_BYTES / 2; 3].into_iter()), 2);
+        assert_eq!(batch_len([BATCH_BYTES * 2].into_iter()), 1);
         assert_eq!(version_of(br#"{"apiVersion":"g/v1","kind":"K"}"#), Some("g/v1"));
     }
 }

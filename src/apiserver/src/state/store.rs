@@ -1,59 +1,60 @@
-//! The few store operations that verbs are made of: read one object, write it if it is unchanged, remove it likewise.
+//! The store operations that verbs are built from: read one object, and write or delete it if it is unchanged.
 
 use bytes::Bytes;
 use objects::status::Status;
 use storage::{Compare, Durability, KeyValue, Op, RangeRequest, Revision, StoreError, Txn, TxnResponse};
 
 use crate::{
-    state::{State, alloc::Extra, conversion, place::Place},
-    stored::{
+    persistence::{
         cache::store_status,
-        encryption::{Closed, Unreadable, remains},
+        encryption::{DecryptError, EncryptedValue, name_only_stub},
         registry::Resource,
     },
+    state::{ServerState, alloc::ExtraTxnOps, conversion, request_scope::RequestScope},
 };
 
-/// How a conditional write ended.
+/// The outcome of a conditional write.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Written {
+pub(crate) enum WriteOutcome {
     At(Revision),
-    /// Somebody else wrote in between.
-    Raced,
+    /// Another write came in between.
+    Conflict,
 }
 
-/// The object under a key, as this member has it.
-pub(crate) fn read_local(state: &State, key: &Bytes) -> Result<Option<KeyValue>, Status> {
+/// Reads an object from this member's store, without a read barrier.
+pub(crate) fn read_local(state: &ServerState, key: &Bytes) -> Result<Option<KeyValue>, Status> {
     let Some(kv) = stored(state, key)? else { return Ok(None) };
-    let value = state.hub.encryption().open(&kv).map_err(Status::internal)?;
+    let value = state.watch_cache.encryption().decrypt(&kv).map_err(Status::internal)?;
     Ok(Some(KeyValue { value, ..kv }))
 }
 
-fn stored(state: &State, key: &Bytes) -> Result<Option<KeyValue>, Status> {
+fn stored(state: &ServerState, key: &Bytes) -> Result<Option<KeyValue>, Status> {
     let range = state.config.store.range(&RangeRequest::key(key.clone())).map_err(Status::internal)?;
     Ok(range.kvs.into_iter().next())
 }
 
-/// As [`read`], for somebody who deletes the object: it need not be readable for that.
-pub(crate) async fn read_to_delete(state: &State, place: &Place<'_>) -> Result<Option<KeyValue>, Status> {
-    state.hub.barrier().await?;
-    let Some(kv) = stored(state, &place.store_key())? else { return Ok(None) };
-    let value = state.hub.encryption().open(&kv).unwrap_or_else(|_| remains(place.namespace, place.name));
+/// Like [`read`], for a delete, which also works on an undecryptable object.
+pub(crate) async fn read_for_delete(state: &ServerState, scope: &RequestScope<'_>) -> Result<Option<KeyValue>, Status> {
+    state.watch_cache.barrier().await?;
+    let Some(kv) = stored(state, &scope.store_key())? else { return Ok(None) };
+    let value =
+        state.watch_cache.encryption().decrypt(&kv).unwrap_or_else(|_| name_only_stub(scope.namespace, scope.name));
     Ok(Some(KeyValue { value, ..kv }))
 }
 
-/// Objects, as this member has them. One that cannot be decrypted is left out, and named in the log.
-pub(crate) fn range_local(state: &State, request: &RangeRequest) -> Result<Vec<KeyValue>, Status> {
+/// Reads objects from this member's store. An undecryptable object is logged and omitted.
+pub(crate) fn range_local(state: &ServerState, request: &RangeRequest) -> Result<Vec<KeyValue>, Status> {
     range_readable(state, request).map(|(found, _)| found)
 }
 
-/// As [`range_local`], and whether that is all there is.
-pub(crate) fn range_readable(state: &State, request: &RangeRequest) -> Result<(Vec<KeyValue>, bool), Status> {
+/// Like [`range_local`], and also returns whether no object was omitted.
+pub(crate) fn range_readable(state: &ServerState, request: &RangeRequest) -> Result<(Vec<KeyValue>, bool), Status> {
     let kvs = state.config.store.range(request).map_err(Status::internal)?.kvs;
     let all = kvs.len();
-    let opened = kvs.into_iter().filter_map(|kv| match state.hub.encryption().open(&kv) {
+    let opened = kvs.into_iter().filter_map(|kv| match state.watch_cache.encryption().decrypt(&kv) {
         Ok(value) => Some(KeyValue { value, ..kv }),
         Err(error) => {
-            tracing::error!(%error, "an object is left out");
+            tracing::error!(%error, "cannot decrypt object; omitting it from the result");
             None
         }
     });
@@ -62,47 +63,53 @@ pub(crate) fn range_readable(state: &State, request: &RangeRequest) -> Result<(V
     Ok((opened, is_whole))
 }
 
-/// The object under a key, not older than anything acknowledged before.
-pub(crate) async fn read(state: &State, key: &Bytes) -> Result<Option<KeyValue>, Status> {
-    state.hub.barrier().await?;
+/// Reads an object linearizably.
+pub(crate) async fn read(state: &ServerState, key: &Bytes) -> Result<Option<KeyValue>, Status> {
+    state.watch_cache.barrier().await?;
     read_local(state, key)
 }
 
 /// A conditional write of one object.
-pub(crate) struct Write {
+pub(crate) struct ConditionalWrite {
     pub(crate) key: Bytes,
     pub(crate) value: Bytes,
-    /// Revision that the key must still be at; 0: absent.
+    /// The revision that the key must still have; 0 means that it must not exist.
     pub(crate) expected: Revision,
     pub(crate) durability: Durability,
 }
 
-/// Writes an object if its key is as expected, in the storage version, encrypted if its kind is.
-pub(crate) async fn write(state: &State, resource: &Resource, write: Write, extra: Extra) -> Result<Written, Status> {
-    let value = conversion::kept(state, resource, &write.value).await?;
-    write_as_is(state, resource, Write { value, ..write }, extra).await
+/// Writes an object if its key has the expected revision. Converts it to the storage version and encrypts it if
+/// configured.
+pub(crate) async fn write(
+    state: &ServerState,
+    resource: &Resource,
+    write: ConditionalWrite,
+    extra: ExtraTxnOps,
+) -> Result<WriteOutcome, Status> {
+    let value = conversion::to_storage_version(state, resource, &write.value).await?;
+    write_as_is(state, resource, ConditionalWrite { value, ..write }, extra).await
 }
 
-/// As [`write`], in whichever version the object is.
+/// Like [`write`], without conversion.
 pub(crate) async fn write_as_is(
-    state: &State,
+    state: &ServerState,
     resource: &Resource,
-    write: Write,
-    extra: Extra,
-) -> Result<Written, Status> {
-    let encryption = state.hub.encryption();
+    write: ConditionalWrite,
+    extra: ExtraTxnOps,
+) -> Result<WriteOutcome, Status> {
+    let encryption = state.watch_cache.encryption();
     let extra = if extra.is_empty() { extra } else { extra.encrypted(encryption)? };
     loop {
-        let Closed { value, guard } = encryption.close(resource.prefix(), &write.key, &write.value)?;
-        let write_closed = Write { key: write.key.clone(), value, ..write };
-        let Some(guard) = guard else { return put(state, resource, write_closed, extra).await };
+        let EncryptedValue { value, guard } = encryption.encrypt(resource.prefix(), &write.key, &write.value)?;
+        let write_encrypted = ConditionalWrite { key: write.key.clone(), value, ..write };
+        let Some(guard) = guard else { return put(state, resource, write_encrypted, extra).await };
         let mut guarded = extra.clone();
         guarded.compares.push(guard.clone());
-        let done = put(state, resource, write_closed, guarded).await?;
-        if done == Written::Raced {
-            // Perhaps the cluster's keys were, and not the object.
-            state.hub.barrier().await?;
-            if encryption.has_moved_on(resource.prefix(), &guard)? {
+        let done = put(state, resource, write_encrypted, guarded).await?;
+        if done == WriteOutcome::Conflict {
+            // The conflict may have been on the encryption key record instead of the object.
+            state.watch_cache.barrier().await?;
+            if encryption.is_guard_outdated(resource.prefix(), &guard)? {
                 continue;
             }
         }
@@ -110,8 +117,13 @@ pub(crate) async fn write_as_is(
     }
 }
 
-async fn put(state: &State, resource: &Resource, write: Write, extra: Extra) -> Result<Written, Status> {
-    let Write { key, value, expected, durability } = write;
+async fn put(
+    state: &ServerState,
+    resource: &Resource,
+    write: ConditionalWrite,
+    extra: ExtraTxnOps,
+) -> Result<WriteOutcome, Status> {
+    let ConditionalWrite { key, value, expected, durability } = write;
     let mut compares = extra.compares;
     compares.push(Compare::unchanged(key.clone(), expected));
     let mut success = extra.ops;
@@ -122,8 +134,13 @@ async fn put(state: &State, resource: &Resource, write: Write, extra: Extra) -> 
     run(state, Txn { compares, success, failure: Vec::new(), durability }).await
 }
 
-/// Events go with the lease of their time.
-async fn write_event(state: &State, key: Bytes, value: Bytes, compares: Vec<Compare>) -> Result<Written, Status> {
+/// Writes an Event with the current TTL lease.
+async fn write_event(
+    state: &ServerState,
+    key: Bytes,
+    value: Bytes,
+    compares: Vec<Compare>,
+) -> Result<WriteOutcome, Status> {
     let txn = |lease| Txn {
         compares: compares.clone(),
         success: vec![Op::Put { key: key.clone(), value: value.clone(), lease, prev_kv: false }],
@@ -131,7 +148,7 @@ async fn write_event(state: &State, key: Bytes, value: Bytes, compares: Vec<Comp
     };
     let lease = state.event_leases.current().await?;
     match state.config.store.txn(txn(lease)).await {
-        // The store was restored from an earlier state, or its lease was ended by hand.
+        // The store was restored from an older snapshot, or the lease was revoked manually.
         Err(StoreError::LeaseNotFound(lost)) => {
             state.event_leases.forget(lost).await;
             run(state, txn(state.event_leases.current().await?)).await
@@ -141,42 +158,47 @@ async fn write_event(state: &State, key: Bytes, value: Bytes, compares: Vec<Comp
 }
 
 /// Removes the key if it is still at revision `expected`.
-pub(crate) async fn remove(state: &State, key: Bytes, expected: Revision, extra: Extra) -> Result<Written, Status> {
+pub(crate) async fn remove(
+    state: &ServerState,
+    key: Bytes,
+    expected: Revision,
+    extra: ExtraTxnOps,
+) -> Result<WriteOutcome, Status> {
     let mut success = extra.ops;
     success.push(Op::delete(key.clone()));
     let txn = Txn { compares: vec![Compare::unchanged(key, expected)], success, ..Txn::default() };
     run(state, txn).await
 }
 
-/// Why the object under a key cannot be read, if there is one and it cannot.
-pub(crate) async fn unreadable(state: &State, key: &Bytes) -> Result<Option<Unreadable>, Status> {
-    state.hub.barrier().await?;
-    Ok(stored(state, key)?.and_then(|kv| state.hub.encryption().open(&kv).err()))
+/// The decryption error of the object under a key, if it exists and cannot be decrypted.
+pub(crate) async fn unreadable(state: &ServerState, key: &Bytes) -> Result<Option<DecryptError>, Status> {
+    state.watch_cache.barrier().await?;
+    Ok(stored(state, key)?.and_then(|kv| state.watch_cache.encryption().decrypt(&kv).err()))
 }
 
-/// Removes what no key of this server opens, for somebody who knows what is to be there.
-pub(crate) async fn remove_unreadable(state: &State, key: &Bytes) -> Result<(), Status> {
-    state.hub.barrier().await?;
+/// Deletes an object that no key can decrypt, so that the caller can recreate it.
+pub(crate) async fn remove_unreadable(state: &ServerState, key: &Bytes) -> Result<(), Status> {
+    state.watch_cache.barrier().await?;
     let Some(kv) = stored(state, key)? else { return Ok(()) };
-    let Err(error) = state.hub.encryption().open(&kv) else { return Ok(()) };
-    tracing::warn!(%error, "an object of the server's own is made anew");
-    // Whoever was quicker has seen to it.
-    remove(state, kv.key, kv.mod_revision, Extra::default()).await.map(drop)
+    let Err(error) = state.watch_cache.encryption().decrypt(&kv) else { return Ok(()) };
+    tracing::warn!(%error, "cannot decrypt a system object; deleting and recreating it");
+    // On a conflict, another server has already done this.
+    remove(state, kv.key, kv.mod_revision, ExtraTxnOps::default()).await.map(drop)
 }
 
-/// What was written is there for whoever asks next, also for those who decide by the caches who may do what.
-async fn run(state: &State, txn: Txn) -> Result<Written, Status> {
+/// Commits the transaction and waits for the caches, so that the next request sees the write, also in authorization.
+async fn run(state: &ServerState, txn: Txn) -> Result<WriteOutcome, Status> {
     let synced = txn.durability == Durability::Synced;
     let done = written(&state.config.store.txn(txn).await.map_err(|error| store_status(&error))?);
-    if let Written::At(revision) = done
+    if let WriteOutcome::At(revision) = done
         && synced
-        && let Err(status) = state.hub.wait_for(revision).await
+        && let Err(status) = state.watch_cache.wait_for(revision).await
     {
-        tracing::debug!(%status, revision, "the caches are behind a write that is acknowledged");
+        tracing::debug!(%status, revision, "the watch cache has not caught up with an acknowledged write");
     }
     Ok(done)
 }
 
-fn written(done: &TxnResponse) -> Written {
-    if done.succeeded { Written::At(done.revision) } else { Written::Raced }
+fn written(done: &TxnResponse) -> WriteOutcome {
+    if done.succeeded { WriteOutcome::At(done.revision) } else { WriteOutcome::Conflict }
 }

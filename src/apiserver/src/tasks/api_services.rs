@@ -1,5 +1,5 @@
-//! APIService objects for every group version that this server itself serves, custom ones included. All are local and
-//! available; they are there for clients that look.
+//! Registers an APIService for every group version that this server serves itself, including CRDs. They are all local
+//! and always available, and exist for clients that list them.
 
 use std::sync::Arc;
 
@@ -12,44 +12,47 @@ use serde_json::{Value, json};
 
 use crate::{
     admission::Api,
-    plain::encoded::child_mut,
-    state::place::{Place, WriteOptions},
-    stored::{cache::Entry, registry::group_priority},
-    tasks::writer::Writer,
-    verbs::rest::{create::create_object, delete::delete_object, update::Mode},
+    persistence::{cache::CacheEntry, registry::group_priority},
+    state::request_scope::{RequestScope, WriteOptions},
+    support::encoded::child_mut,
+    tasks::writer::LoopbackWriter,
+    verbs::rest::{create::create_object, delete::delete_object, update::UpdateMode},
 };
 
-const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
-const SIDE_BY_SIDE: usize = 32;
+const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
+const MAX_CONCURRENT_WRITES: usize = 32;
 
 /// `v1.apps`, or `v1.` for the core group.
 fn name_of(group: &str, version: &str) -> String {
     format!("{version}.{group}")
 }
 
-/// Creates what is missing and deletes what was ours and is no longer served.
+/// Creates missing APIServices, and deletes auto-managed ones that are no longer served.
 pub(crate) async fn sync(api: &Arc<Api>) -> Result<(), Status> {
     let table = api.registry.table();
     let mut served: Vec<(String, String)> =
         table.rows().iter().map(|row| (row.kind.group.to_string(), row.kind.version.to_string())).collect();
     served.sort();
     served.dedup();
-    let cache = api.hub.kind("apiregistration.k8s.io/apiservices")?;
-    api.hub.linearize().await?;
+    let cache = api.watch_cache.kind("apiregistration.k8s.io/apiservices")?;
+    api.watch_cache.linearize().await?;
     let missing: Vec<_> =
         served.iter().filter(|(group, version)| cache.get(&name_of(group, version)).is_none()).cloned().collect();
     futures::stream::iter(missing)
         .map(|(group, version)| create(api.clone(), group, version))
-        .buffer_unordered(SIDE_BY_SIDE)
+        .buffer_unordered(MAX_CONCURRENT_WRITES)
         .try_collect::<()>()
         .await?;
     let names: Vec<String> = served.iter().map(|(group, version)| name_of(group, version)).collect();
-    // One that names somebody else is his, whoever made it.
-    let is_local = |entry: &Entry| entry.decode().is_ok_and(|service| !service["spec"]["service"].is_object());
-    let ours = cache.list("", |entry| entry.projection.labels.contains_key(MANAGED) && is_local(entry)).entries;
+    // Never delete an APIService that points to an extension API server, whoever created it.
+    let is_local = |entry: &CacheEntry| entry.decode().is_ok_and(|service| !service["spec"]["service"].is_object());
+    let ours =
+        cache.list("", |entry| entry.projection.labels.contains_key(AUTOMANAGED_LABEL) && is_local(entry)).entries;
     for entry in ours.iter().filter(|entry| !names.iter().any(|name| **name == *entry.key)) {
-        let Some(place) = place(api, &entry.key) else { continue };
-        match delete_object(api, &Writer::user(), &place, &Default::default(), false, &mut Vec::new(), None).await {
+        let Some(place) = request_scope(api, &entry.key) else { continue };
+        match delete_object(api, &LoopbackWriter::user(), &place, &Default::default(), false, &mut Vec::new(), None)
+            .await
+        {
             Ok(_) => {}
             Err(status) if status.is_not_found() => {}
             Err(status) => return Err(status),
@@ -58,17 +61,17 @@ pub(crate) async fn sync(api: &Arc<Api>) -> Result<(), Status> {
     Ok(())
 }
 
-fn place<'p>(api: &Api, name: &'p str) -> Option<Place<'p>> {
+fn request_scope<'p>(api: &Api, name: &'p str) -> Option<RequestScope<'p>> {
     let resource = api.registry.load().find("apiregistration.k8s.io/v1", "apiservices").cloned()?;
-    Some(Place { resource, namespace: "", name, subresource: "" })
+    Some(RequestScope { resource, namespace: "", name, subresource: "" })
 }
 
 async fn create(api: Arc<Api>, group: String, version: String) -> Result<(), Status> {
     let name = name_of(&group, &version);
-    let Some(place) = place(&api, &name) else { return Ok(()) };
+    let Some(place) = request_scope(&api, &name) else { return Ok(()) };
     let custom = api.registry.load().rows().iter().any(|row| row.kind.custom && row.kind.group == group);
     let object = json!({
-        "metadata": {"name": name, "labels": {MANAGED: if custom { "true" } else { "onstart" }}},
+        "metadata": {"name": name, "labels": {AUTOMANAGED_LABEL: if custom { "true" } else { "onstart" }}},
         "spec": {
             "group": group,
             "version": version,
@@ -77,7 +80,7 @@ async fn create(api: Arc<Api>, group: String, version: String) -> Result<(), Sta
         },
     });
     let options = WriteOptions { field_manager: "rk".into(), ..WriteOptions::default() };
-    match create_object(&api, &Writer::user(), &place, object, &options, &mut Vec::new()).await {
+    match create_object(&api, &LoopbackWriter::user(), &place, object, &options, &mut Vec::new()).await {
         Ok(_) => {}
         Err(status) if status.reason() == Reason::AlreadyExists => {}
         Err(status) => return Err(status),
@@ -95,5 +98,5 @@ async fn create(api: Arc<Api>, group: String, version: String) -> Result<(), Sta
         new
     };
     let service = ("apiregistration.k8s.io/v1", "apiservices", &*name);
-    Writer::new(&api).keep(service, Part::Status, Mode::Direct, next).await
+    LoopbackWriter::new(&api).try_update(service, Part::Status, UpdateMode::Direct, next).await
 }

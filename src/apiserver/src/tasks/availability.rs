@@ -1,6 +1,6 @@
-//! Whether other API servers answer, as the condition `Available` of their APIServices: looked at when the Service or its
-//! endpoints change, and every half minute, for nobody tells when a server stops answering. On one server, and only while there
-//! are any.
+//! Maintains the `Available` condition of aggregated APIServices. A backend is checked when its Service or endpoints
+//! change, and every 30 seconds because nothing reports that it stopped responding. Runs on the leader, and is idle
+//! without aggregated APIServices.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,51 +17,53 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::{
     handler::{
-        aggregation::remote::{self, PREFIX, Remote, Spec},
-        gate::Gate,
+        aggregation::remote::{self, ApiServiceBackend, BackendSpec, PREFIX},
+        filter_chain::ApiHandler,
     },
-    plain::{encoded::child_mut, metrics::LostLabels},
-    state::way,
-    stored::cache::Entry,
-    tasks::writer::Writer,
-    verbs::rest::update::Mode,
+    persistence::cache::CacheEntry,
+    state::service_resolver,
+    support::{encoded::child_mut, metrics::UnavailableLabels},
+    tasks::writer::LoopbackWriter,
+    verbs::rest::update::UpdateMode,
 };
 
-const AGAIN: Duration = Duration::from_secs(30);
-/// Endpoints change often, and many at once.
-const PAUSE: Duration = Duration::from_secs(1);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// Debounces endpoint changes, which come in bursts.
+const DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 
-/// What a check depends on, but for the other server itself.
-type Seen = Vec<(Spec, Option<Revision>, Vec<Revision>)>;
+/// The inputs of a check, other than the backend itself.
+type CheckInputs = Vec<(BackendSpec, Option<Revision>, Vec<Revision>)>;
 
-/// Why somebody is not available, in upstream's words.
-struct Obstacle {
+/// Why a backend is unavailable, with upstream's reason and message.
+struct Unavailability {
     reason: &'static str,
     message: String,
 }
 
-/// Until the server stops.
-pub(crate) async fn run(gate: Arc<Gate>) {
-    let mut signals = match Signals::of(&gate) {
+/// Runs until the server stops.
+pub(crate) async fn run(handler: Arc<ApiHandler>) {
+    let mut signals = match Signals::subscribe(&handler) {
         Ok(signals) => signals,
-        Err(error) => return tracing::error!(%error, "cannot watch what other API servers depend on"),
-    };
-    let (mut before, mut checked) = (Seen::new(), Instant::now());
-    loop {
-        let remotes = remote::all(&gate.aggregator, &gate).unwrap_or_default();
-        let now = remotes.iter().map(|remote| seen(&gate, remote)).collect::<Seen>();
-        if !remotes.is_empty() && (now != before || checked.elapsed() >= AGAIN) {
-            check_all(&gate, &remotes).await;
-            (before, checked) = (now, Instant::now());
-            tokio::time::sleep(PAUSE).await;
+        Err(error) => {
+            return tracing::error!(%error, "cannot watch the Services and endpoints of APIServices; their availability is not updated");
         }
-        if !signals.next(&gate, !remotes.is_empty(), checked + AGAIN).await {
+    };
+    let (mut before, mut checked) = (CheckInputs::new(), Instant::now());
+    loop {
+        let remotes = remote::all(&handler.aggregator, &handler).unwrap_or_default();
+        let now = remotes.iter().map(|remote| check_inputs(&handler, remote)).collect::<CheckInputs>();
+        if !remotes.is_empty() && (now != before || checked.elapsed() >= RESYNC_INTERVAL) {
+            check_all(&handler, &remotes).await;
+            (before, checked) = (now, Instant::now());
+            tokio::time::sleep(DEBOUNCE_DELAY).await;
+        }
+        if !signals.next(&handler, !remotes.is_empty(), checked + RESYNC_INTERVAL).await {
             return;
         }
     }
 }
 
-/// What says that something may have changed.
+/// The change notifications that trigger a check.
 struct Signals {
     apis: watch::Receiver<()>,
     services: watch::Receiver<()>,
@@ -69,18 +71,18 @@ struct Signals {
 }
 
 impl Signals {
-    fn of(gate: &Gate) -> Result<Signals, Status> {
+    fn subscribe(handler: &ApiHandler) -> Result<Signals, Status> {
         Ok(Signals {
-            apis: gate.hub.kind(PREFIX)?.changes(),
-            services: gate.hub.kind("services")?.changes(),
-            slices: gate.hub.kind("discovery.k8s.io/endpointslices")?.changes(),
+            apis: handler.watch_cache.kind(PREFIX)?.changes(),
+            services: handler.watch_cache.kind("services")?.changes(),
+            slices: handler.watch_cache.kind("discovery.k8s.io/endpointslices")?.changes(),
         })
     }
 
-    /// Waits for one, and no longer than until `again` where there `are_any` to look at. False at the end.
-    async fn next(&mut self, gate: &Gate, are_any: bool, again: Instant) -> bool {
+    /// Waits for a change or, if there are backends (`are_any`), until `again`. Returns false at shutdown.
+    async fn next(&mut self, handler: &ApiHandler, are_any: bool, again: Instant) -> bool {
         tokio::select! {
-            () = gate.stop.cancelled() => false,
+            () = handler.stop.cancelled() => false,
             changed = self.apis.changed() => changed.is_ok(),
             changed = self.services.changed(), if are_any => changed.is_ok(),
             changed = self.slices.changed(), if are_any => changed.is_ok(),
@@ -89,87 +91,97 @@ impl Signals {
     }
 }
 
-fn seen(gate: &Gate, remote: &Remote) -> (Spec, Option<Revision>, Vec<Revision>) {
-    let service = service_of(gate, remote).map(|entry| entry.revision);
-    (remote.spec.clone(), service, slices_of(gate, remote).iter().map(|entry| entry.revision).collect())
+fn check_inputs(handler: &ApiHandler, remote: &ApiServiceBackend) -> (BackendSpec, Option<Revision>, Vec<Revision>) {
+    let service = service_of(handler, remote).map(|entry| entry.revision);
+    (remote.spec.clone(), service, slices_of(handler, remote).iter().map(|entry| entry.revision).collect())
 }
 
-fn service_of(gate: &Gate, remote: &Remote) -> Option<Arc<Entry>> {
-    gate.hub.kind("services").ok()?.get_in(&remote.service.namespace, &remote.service.name)
+fn service_of(handler: &ApiHandler, remote: &ApiServiceBackend) -> Option<Arc<CacheEntry>> {
+    handler.watch_cache.kind("services").ok()?.get_in(&remote.service.namespace, &remote.service.name)
 }
 
-fn slices_of(gate: &Gate, remote: &Remote) -> Vec<Arc<Entry>> {
-    let Ok(slices) = gate.hub.kind("discovery.k8s.io/endpointslices") else { return Vec::new() };
-    let is_ours = |entry: &Entry| {
+fn slices_of(handler: &ApiHandler, remote: &ApiServiceBackend) -> Vec<Arc<CacheEntry>> {
+    let Ok(slices) = handler.watch_cache.kind("discovery.k8s.io/endpointslices") else { return Vec::new() };
+    let is_ours = |entry: &CacheEntry| {
         entry.projection.labels.get("kubernetes.io/service-name").is_some_and(|owner| *owner == remote.service.name)
     };
     slices.list(&remote.service.namespace, is_ours).entries
 }
 
-async fn check_all(gate: &Arc<Gate>, remotes: &[Arc<Remote>]) {
+async fn check_all(handler: &Arc<ApiHandler>, remotes: &[Arc<ApiServiceBackend>]) {
     let mut checking = Vec::with_capacity(remotes.len());
     for remote in remotes {
-        checking.push(check(gate, remote));
+        checking.push(check(handler, remote));
     }
     for (remote, found) in remotes.iter().zip(join_all(checking).await) {
-        if let Some(obstacle) = found.as_ref().err().filter(|_| remote.is_available) {
-            gate.metrics.lost.get_or_create(&LostLabels { name: remote.name(), reason: obstacle.reason }).inc();
+        if let Some(unavailable) = found.as_ref().err().filter(|_| remote.is_available) {
+            handler
+                .metrics
+                .unavailable_total
+                .get_or_create(&UnavailableLabels { name: remote.name(), reason: unavailable.reason })
+                .inc();
         }
-        if let Err(error) = tell(gate, remote, found).await {
-            tracing::warn!(group_version = remote.group_version(), %error, "the status of an APIService cannot be written");
+        if let Err(error) = update_status(handler, remote, found).await {
+            tracing::warn!(group_version = remote.group_version(), %error, "cannot update the status of the APIService");
         }
     }
 }
 
-async fn check(gate: &Gate, remote: &Remote) -> Result<(), Obstacle> {
-    check_service(gate, remote)?;
+async fn check(handler: &ApiHandler, remote: &ApiServiceBackend) -> Result<(), Unavailability> {
+    check_service(handler, remote)?;
     let path = format!("/apis/{}", remote.group_version());
-    remote.get(&path).await.map(drop).map_err(|message| Obstacle { reason: "FailedDiscoveryCheck", message })
+    remote.get(&path).await.map(drop).map_err(|message| Unavailability { reason: "FailedDiscoveryCheck", message })
 }
 
-fn check_service(gate: &Gate, remote: &Remote) -> Result<(), Obstacle> {
+fn check_service(handler: &ApiHandler, remote: &ApiServiceBackend) -> Result<(), Unavailability> {
     let (name, namespace) = (&remote.service.name, quote(&remote.service.namespace));
-    let obstacle = |reason, message| Err(Obstacle { reason, message });
-    let entry = service_of(gate, remote);
+    let unavailable = |reason, message| Err(Unavailability { reason, message });
+    let entry = service_of(handler, remote);
     let Some(service) = entry.and_then(|entry| entry.typed::<Service>().ok()) else {
-        return obstacle("ServiceNotFound", format!("service/{name} in {namespace} is not present"));
+        return unavailable("ServiceNotFound", format!("service/{name} in {namespace} is not present"));
     };
     let spec = service.spec.unwrap_or_default();
     if spec.type_.as_deref().unwrap_or("ClusterIP") != "ClusterIP" {
         return Ok(());
     }
-    let wanted = remote.service.port();
-    let Some(port) = spec.ports.iter().flatten().find(|port| port.port == i32::from(wanted)) else {
-        let message = format!("service/{name} in {namespace} is not listening on port {wanted}");
-        return obstacle("ServicePortError", message);
+    let expected = remote.service.port();
+    let Some(port) = spec.ports.iter().flatten().find(|port| port.port == i32::from(expected)) else {
+        let message = format!("service/{name} in {namespace} is not listening on port {expected}");
+        return unavailable("ServicePortError", message);
     };
-    if slices_of(gate, remote).is_empty() {
+    if slices_of(handler, remote).is_empty() {
         let message = format!("cannot find endpointslices for service/{name} in {namespace}");
-        return obstacle("EndpointsNotFound", message);
+        return unavailable("EndpointsNotFound", message);
     }
-    match way::endpoint(&gate.hub, (&remote.service.namespace, name), port) {
+    match service_resolver::endpoint(&handler.watch_cache, (&remote.service.namespace, name), port) {
         Ok(Some(_)) => Ok(()),
         _ => {
             let port = quote(port.name.as_deref().unwrap_or_default());
             let message =
                 format!("endpointslices for service/{name} in {namespace} have no addresses with port name {port}");
-            obstacle("MissingEndpoints", message)
+            unavailable("MissingEndpoints", message)
         }
     }
 }
 
-/// Writes the condition, if it is another one than before.
-async fn tell(gate: &Arc<Gate>, remote: &Remote, found: Result<(), Obstacle>) -> Result<(), Status> {
+/// Writes the condition if it has changed.
+async fn update_status(
+    handler: &Arc<ApiHandler>,
+    remote: &ApiServiceBackend,
+    found: Result<(), Unavailability>,
+) -> Result<(), Status> {
     let name = remote.name();
     let next = |old: &Value| with_condition(old, &found, Timestamp::now());
-    Writer::new(gate).keep(("apiregistration.k8s.io/v1", "apiservices", &name), Part::Status, Mode::Direct, next).await
+    LoopbackWriter::new(handler)
+        .try_update(("apiregistration.k8s.io/v1", "apiservices", &name), Part::Status, UpdateMode::Direct, next)
+        .await
 }
 
-/// The APIService with what was found. The time moves only when the answer does.
-fn with_condition(old: &Value, found: &Result<(), Obstacle>, now: Timestamp) -> Value {
+/// The APIService with the check's result. The transition time changes only with the status.
+fn with_condition(old: &Value, found: &Result<(), Unavailability>, now: Timestamp) -> Value {
     let (status, reason, message) = match found {
         Ok(()) => ("True", "Passed", "all checks passed"),
-        Err(obstacle) => ("False", obstacle.reason, obstacle.message.as_str()),
+        Err(unavailable) => ("False", unavailable.reason, unavailable.message.as_str()),
     };
     let mut new = old.clone();
     let conditions = child_mut(&mut new, "status").entry("conditions").or_insert_with(|| json!([]));
@@ -196,8 +208,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_of_the_condition_moves_only_when_the_answer_does() {
-        let gone = |message: &str| Err(Obstacle { reason: "ServiceNotFound", message: message.to_owned() });
+    fn transition_time_changes_only_with_the_status() {
+        let gone = |message: &str| Err(Unavailability { reason: "ServiceNotFound", message: message.to_owned() });
         let first = with_condition(&json!({}), &gone("a"), Timestamp::UNIX_EPOCH);
         let later = Timestamp::from_second(60).unwrap();
         let second = with_condition(&first, &gone("b"), later);

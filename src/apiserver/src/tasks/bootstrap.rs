@@ -1,7 +1,7 @@
-//! The objects every cluster has: system namespaces, roles and bindings, priority classes, flow control, the
-//! `kubernetes` Service, and the ConfigMap by which extension servers know this one. Written at each start of each
-//! server, several at the same time among them, through the same create and update code as any request, as a user that
-//! may do all; what is there is completed, never reset.
+//! Creates the bootstrap objects: system namespaces, roles and bindings, PriorityClasses, flow control configuration,
+//! the `kubernetes` Service and the `extension-apiserver-authentication` ConfigMap. Every server does this at each
+//! start, possibly concurrently, through the normal create and update code as a superuser. Existing objects are
+//! completed, never reset.
 
 use std::sync::Arc;
 
@@ -14,13 +14,13 @@ use crate::{
     admission::Api,
     handler::{
         aggregation,
-        flow::suggested::{self, AUTOUPDATE},
+        flow_control::suggested::{self, AUTOUPDATE},
     },
-    plain::encoded::child_mut,
+    persistence::crd::registrar,
     state::alloc::service::nth,
-    stored::crd::registrar,
-    tasks::{servers, service_records, writer::Writer},
-    verbs::rest::update::Mode,
+    support::encoded::child_mut,
+    tasks::{endpoint_reconciler, service_repair, writer::LoopbackWriter},
+    verbs::rest::update::UpdateMode,
 };
 
 const NAMESPACES: [&str; 4] = ["kube-system", "default", "kube-public", "kube-node-lease"];
@@ -28,10 +28,10 @@ const RBAC: &str = "rbac.authorization.k8s.io/v1";
 const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io/v1";
 const NETWORKING: &str = "networking.k8s.io/v1";
 
-/// Writes everything that is not there yet, once this server has what the cluster has.
+/// Waits for the caches, then creates the missing objects.
 pub(crate) async fn run(api: &Arc<Api>) -> Result<(), Status> {
-    api.hub.linearize().await?;
-    let writer = Writer::new(api);
+    api.watch_cache.linearize().await?;
+    let writer = LoopbackWriter::new(api);
     for name in NAMESPACES {
         writer.ensure("v1", "namespaces", json!({"metadata": {"name": name}}), |_, _| false).await?;
     }
@@ -39,43 +39,43 @@ pub(crate) async fn run(api: &Arc<Api>) -> Result<(), Status> {
     priority_classes(&writer).await?;
     flow_control(&writer).await?;
     authentication_config(&writer).await?;
-    service_range(&writer).await?;
+    default_service_cidr(&writer).await?;
     let leads = api.config.store.is_leader();
     if leads {
-        service_records::once(api).await?;
+        service_repair::repair(api).await?;
     }
     kubernetes_service(&writer).await?;
-    registrar::sync(&api.hub, &api.registry)?;
-    // Others find this done, or see the leader do it.
+    registrar::sync(&api.watch_cache, &api.registry)?;
+    // The other servers find this done, or see the leader do it.
     if leads {
-        servers::write_endpoints(api).await?;
-        crate::tasks::role_sums::once(api).await?;
+        endpoint_reconciler::write_endpoints(api).await?;
+        crate::tasks::clusterrole_aggregation::sync(api).await?;
         crate::tasks::api_services::sync(api).await?;
     }
     Ok(())
 }
 
-async fn rbac(writer: &Writer<'_>) -> Result<(), Status> {
+async fn rbac(writer: &LoopbackWriter<'_>) -> Result<(), Status> {
     writer.ensure_all(RBAC, "clusterroles", roles::cluster_roles(), add_rules).await?;
     writer.ensure_all(RBAC, "clusterrolebindings", roles::cluster_role_bindings(), add_subjects).await?;
     writer.ensure_all(RBAC, "roles", roles::roles(), add_rules).await?;
     writer.ensure_all(RBAC, "rolebindings", roles::role_bindings(), add_subjects).await
 }
 
-/// Whether an administrator has taken the object out of reconciliation.
-fn is_kept(object: &Value) -> bool {
+/// Whether an administrator has disabled reconciliation of the object.
+fn is_autoupdate_disabled(object: &Value) -> bool {
     object.pointer("/metadata/annotations/rbac.authorization.kubernetes.io~1autoupdate").is_some_and(|v| v == "false")
 }
 
-fn add_rules(object: &mut Value, wanted: &Value) -> bool {
-    if is_kept(object) || object.get("aggregationRule").is_some() {
+fn add_rules(object: &mut Value, desired: &Value) -> bool {
+    if is_autoupdate_disabled(object) || object.get("aggregationRule").is_some() {
         return false;
     }
     let rules = |value: &Value| -> Vec<PolicyRule> {
         value.get("rules").and_then(|rules| objects::decode::decode_ref(rules).ok()).unwrap_or_default()
     };
     let present = rules(object);
-    let missing: Vec<_> = rules(wanted).into_iter().filter(|rule| !present.contains(rule)).collect();
+    let missing: Vec<_> = rules(desired).into_iter().filter(|rule| !present.contains(rule)).collect();
     if missing.is_empty() {
         return false;
     }
@@ -84,13 +84,13 @@ fn add_rules(object: &mut Value, wanted: &Value) -> bool {
     true
 }
 
-fn add_subjects(object: &mut Value, wanted: &Value) -> bool {
-    if is_kept(object) {
+fn add_subjects(object: &mut Value, desired: &Value) -> bool {
+    if is_autoupdate_disabled(object) {
         return false;
     }
     let subjects = |value: &Value| value.get("subjects").and_then(Value::as_array).cloned().unwrap_or_default();
     let mut all = subjects(object);
-    let missing: Vec<_> = subjects(wanted).into_iter().filter(|subject| !all.contains(subject)).collect();
+    let missing: Vec<_> = subjects(desired).into_iter().filter(|subject| !all.contains(subject)).collect();
     if missing.is_empty() {
         return false;
     }
@@ -99,8 +99,8 @@ fn add_subjects(object: &mut Value, wanted: &Value) -> bool {
     true
 }
 
-async fn priority_classes(writer: &Writer<'_>) -> Result<(), Status> {
-    let class = |name: &str, value: i64, about: &str| json!({"metadata": {"name": name}, "value": value, "globalDefault": false, "description": about});
+async fn priority_classes(writer: &LoopbackWriter<'_>) -> Result<(), Status> {
+    let class = |name: &str, value: i64, description: &str| json!({"metadata": {"name": name}, "value": value, "globalDefault": false, "description": description});
     let classes = [
         class(
             "system-cluster-critical",
@@ -119,32 +119,33 @@ async fn priority_classes(writer: &Writer<'_>) -> Result<(), Status> {
     Ok(())
 }
 
-/// Keeps that ConfigMap up with the authorities that are trusted.
-pub(crate) async fn tell_of_authorities(api: Arc<Api>) {
-    let mut trusted = api.trusted.subscribe();
+/// Keeps `extension-apiserver-authentication` in sync with the trusted CAs.
+pub(crate) async fn publish_client_cas(api: Arc<Api>) {
+    let mut trusted = api.client_ca_bundle.subscribe();
     while let Some(Ok(())) = api.stop.run_until_cancelled(trusted.changed()).await {
-        if let Err(error) = authentication_config(&Writer::new(&api)).await {
-            tracing::warn!(%error, "extension servers are not told of the cluster's authorities");
+        if let Err(error) = authentication_config(&LoopbackWriter::new(&api)).await {
+            tracing::warn!(%error, "cannot update the CA bundle in the ConfigMap kube-system/extension-apiserver-authentication");
         }
     }
 }
 
-async fn authentication_config(writer: &Writer<'_>) -> Result<(), Status> {
+async fn authentication_config(writer: &LoopbackWriter<'_>) -> Result<(), Status> {
     let object = json!({
         "metadata": {"name": "extension-apiserver-authentication", "namespace": "kube-system"},
-        "data": aggregation::authentication(&writer.api.trusted.borrow()),
+        "data": aggregation::authentication(&writer.api.client_ca_bundle.borrow()),
     });
-    let complete = |object: &mut Value, wanted: &Value| {
-        let wanted = wanted["data"].as_object().into_iter().flatten();
-        child_mut(object, "data").extend(wanted.map(|(name, value)| (name.clone(), value.clone())));
+    let complete = |object: &mut Value, desired: &Value| {
+        let desired = desired["data"].as_object().into_iter().flatten();
+        child_mut(object, "data").extend(desired.map(|(name, value)| (name.clone(), value.clone())));
         true
     };
     writer.ensure_own("v1", "configmaps", object, complete).await
 }
 
-/// The range that services get their addresses from, shown as an object. It is the configuration that counts: the
-/// object follows it ([`crate::tasks::service_ranges`]). Further ones are objects alone ([`crate::state::alloc::ranges`]).
-pub(crate) async fn service_range(writer: &Writer<'_>) -> Result<(), Status> {
+/// Creates the default ServiceCIDR. The configuration is authoritative, and the object mirrors it
+/// ([`crate::tasks::service_cidr_controller`]). Additional CIDRs exist only as objects
+/// ([`crate::state::alloc::service_cidrs`]).
+pub(crate) async fn default_service_cidr(writer: &LoopbackWriter<'_>) -> Result<(), Status> {
     let cidrs: Vec<String> = writer.api.config.service_cidrs.iter().map(|range| range.trunc().to_string()).collect();
     if cidrs.is_empty() {
         return Ok(());
@@ -161,13 +162,13 @@ pub(crate) async fn service_range(writer: &Writer<'_>) -> Result<(), Status> {
         }]},
     });
     writer.ensure_own(NETWORKING, "servicecidrs", object.clone(), |_, _| false).await?;
-    // Clients cannot give such an object another range.
+    // Clients cannot change the CIDRs of such an object.
     let follow = |old: &Value| {
         let mut new = old.clone();
         new["spec"] = object["spec"].clone();
         new
     };
-    writer.keep((NETWORKING, "servicecidrs", "kubernetes"), Part::Main, Mode::Direct, follow).await?;
+    writer.try_update((NETWORKING, "servicecidrs", "kubernetes"), Part::Main, UpdateMode::Direct, follow).await?;
     let is_ready = |object: &Value| {
         let conditions = object.pointer("/status/conditions").and_then(Value::as_array);
         conditions.into_iter().flatten().any(|condition| condition["type"] == "Ready")
@@ -183,8 +184,8 @@ pub(crate) async fn service_range(writer: &Writer<'_>) -> Result<(), Status> {
         .await
 }
 
-/// The Service by which pods reach the servers, at the first address of the range; [`servers`] keeps its endpoints.
-async fn kubernetes_service(writer: &Writer<'_>) -> Result<(), Status> {
+/// The `kubernetes` Service, at the first address of the Service CIDR. [`endpoint_reconciler`] maintains its endpoints.
+async fn kubernetes_service(writer: &LoopbackWriter<'_>) -> Result<(), Status> {
     let config = &writer.api.config;
     let Some(cidr) = config.service_cidrs.first() else { return Ok(()) };
     let address = nth(cidr, 1).to_string();
@@ -198,23 +199,23 @@ async fn kubernetes_service(writer: &Writer<'_>) -> Result<(), Status> {
             "ports": [{"name": "https", "port": 443, "protocol": "TCP", "targetPort": config.advertise.port()}],
         },
     });
-    let complete = |object: &mut Value, wanted: &Value| {
-        child_mut(object, "spec").insert("ports".into(), wanted["spec"]["ports"].clone());
+    let complete = |object: &mut Value, desired: &Value| {
+        child_mut(object, "spec").insert("ports".into(), desired["spec"]["ports"].clone());
         true
     };
     writer.ensure_own("v1", "services", service, complete).await
 }
 
-/// One that an administrator has taken out of updates is left as it is.
-async fn flow_control(writer: &Writer<'_>) -> Result<(), Status> {
+/// Objects whose autoupdate annotation is not "true" are left unchanged.
+async fn flow_control(writer: &LoopbackWriter<'_>) -> Result<(), Status> {
     writer.ensure_all(FLOW_CONTROL, "prioritylevelconfigurations", suggested::levels(), restore).await?;
     writer.ensure_all(FLOW_CONTROL, "flowschemas", suggested::schemas(), restore).await
 }
 
-fn restore(object: &mut Value, wanted: &Value) -> bool {
+fn restore(object: &mut Value, desired: &Value) -> bool {
     let updated = object.pointer("/metadata/annotations").and_then(|annotations| annotations.get(AUTOUPDATE));
     if updated.is_some_and(|updated| updated == "true") {
-        object["spec"] = wanted["spec"].clone();
+        object["spec"] = desired["spec"].clone();
         return true;
     }
     false

@@ -1,8 +1,8 @@
-//! The ConfigMap `cluster-info` in `kube-public`: where the API is and which authorities to believe, for machines that know a
-//! bootstrap token and nothing else, as `kubeadm join` does. It is signed with each token whose Secret allows it, as upstream's
-//! bootstrap signer does: whoever has a token can tell that nobody has changed the answer on its way.
+//! Maintains the `cluster-info` ConfigMap in `kube-public`, which gives the API address and CAs to hosts that have only
+//! a bootstrap token, as in `kubeadm join`. Like upstream's bootstrap signer, it signs the contents with each token
+//! that allows it, so that a token holder can detect tampering.
 //!
-//! Kept by the server whose store leads, after each change of a token or of what it says, and when a token ends.
+//! The leader updates it when a token or the contents change, and when a token expires.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -17,31 +17,32 @@ use ring::hmac;
 use serde_json::{Value, json};
 use storage::WatchRequest;
 
-use crate::{admission::Api, plain::keys, tasks::writer::Writer};
+use crate::{admission::Api, support::keys, tasks::writer::LoopbackWriter};
 
 const NAMESPACE: &str = "kube-public";
 const NAME: &str = "cluster-info";
 const KUBECONFIG: &str = "kubeconfig";
-/// The token's id follows.
+/// The key prefix of a signature; the token ID follows.
 const SIGNATURE: &str = "jws-kubeconfig-";
 const TOKEN: &str = "bootstrap.kubernetes.io/token";
-/// What rk writes begins with this. Anything else, such as the address of a balancer, is an administrator's, and is signed as it is.
-const OURS: &str = "# Kept by rk. Without this line, rk signs what is here and does not change it.\n";
-const PAUSE: Duration = Duration::from_secs(5);
+/// The first line of a kubeconfig that rk wrote. Any other kubeconfig, for example with a load balancer's address, is
+/// an administrator's and is signed unchanged.
+const MANAGED_MARKER: &str = "# Kept by rk. Without this line, rk signs what is here and does not change it.\n";
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Keeps it up until the server stops.
+/// Runs until the server stops.
 pub(crate) async fn run(api: Arc<Api>) {
-    let mut secrets = match api.hub.kind("secrets") {
+    let mut secrets = match api.watch_cache.kind("secrets") {
         Ok(secrets) => secrets.changes(),
         Err(error) => return tracing::error!(%error, "cannot watch bootstrap tokens"),
     };
-    let (mut trusted, mut address) = (api.trusted.subscribe(), api.advertise.subscribe());
+    let (mut trusted, mut address) = (api.client_ca_bundle.subscribe(), api.advertise.subscribe());
     loop {
         let key = keys::object("configmaps", NAMESPACE, NAME);
-        // Opened before the map is read.
+        // Start the watch before reading the ConfigMap, so that no change is missed.
         let watch = WatchRequest { key, end: None, from: 0, prev_kv: false };
         let Ok(mut own) = api.config.store.watch(watch) else { return };
-        let wait = look(&api).await;
+        let wait = sync_or_retry(&api).await;
         tokio::select! {
             () = api.stop.cancelled() => return,
             changed = secrets.changed() => if changed.is_err() { return },
@@ -53,54 +54,54 @@ pub(crate) async fn run(api: Arc<Api>) {
     }
 }
 
-/// Says when to look again, if nothing changes before.
-async fn look(api: &Arc<Api>) -> Option<Duration> {
-    once(api, Timestamp::now()).await.unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot write what new machines are told of the cluster");
-        Some(PAUSE)
+/// Returns when to sync again if nothing changes earlier.
+async fn sync_or_retry(api: &Arc<Api>) -> Option<Duration> {
+    sync(api, Timestamp::now()).await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot update the ConfigMap kube-public/cluster-info; retrying");
+        Some(RETRY_DELAY)
     })
 }
 
-/// Writes it where it is not as it should be; says when a token ends.
-async fn once(api: &Arc<Api>, now: Timestamp) -> Result<Option<Duration>, Status> {
+/// Updates the ConfigMap if needed. Returns the time until the next token expires.
+async fn sync(api: &Arc<Api>, now: Timestamp) -> Result<Option<Duration>, Status> {
     let signers = signers(api, now)?;
-    let own = kubeconfig(*api.advertise.borrow(), &api.trusted.borrow());
+    let own = kubeconfig(*api.advertise.borrow(), &api.client_ca_bundle.borrow());
     let object =
         json!({"metadata": {"name": NAME, "namespace": NAMESPACE}, "data": data(&Value::Null, &own, &signers)});
     let complete = |object: &mut Value, _: &Value| {
         object["data"] = data(&object["data"], &own, &signers);
         true
     };
-    Writer::new(api).ensure_own("v1", "configmaps", object, complete).await?;
-    let first = signers.iter().filter_map(|signer| signer.end).min();
-    Ok(first.map(|end| Duration::try_from(end.duration_since(now)).unwrap_or(PAUSE)))
+    LoopbackWriter::new(api).ensure_own("v1", "configmaps", object, complete).await?;
+    let first = signers.iter().filter_map(|signer| signer.expiration).min();
+    Ok(first.map(|end| Duration::try_from(end.duration_since(now)).unwrap_or(RETRY_DELAY)))
 }
 
-/// A token that signs.
+/// A bootstrap token that may sign.
 struct Signer {
     id: String,
     secret: String,
-    end: Option<Timestamp>,
+    expiration: Option<Timestamp>,
 }
 
 impl Signer {
-    /// Nothing where the token is not for this, or has ended.
-    fn of(token: &Secret, now: Timestamp) -> Option<Signer> {
+    /// `None` if the token is not for signing or has expired.
+    fn from_secret(token: &Secret, now: Timestamp) -> Option<Signer> {
         let text = |name: &str| secrets::text(token, name).unwrap_or_default().to_owned();
-        let (id, secret, end) = (text("token-id"), text("token-secret"), text("expiration"));
+        let (id, secret, expiration) = (text("token-id"), text("token-secret"), text("expiration"));
         let is_whole = !id.is_empty() && !secret.is_empty();
         let is_named = token.metadata.name.as_deref() == Some(format!("bootstrap-token-{id}").as_str());
         if !is_whole || !is_named || text("usage-bootstrap-signing") != "true" {
             return None;
         }
-        let end = match end.as_str() {
+        let expiration = match expiration.as_str() {
             "" => None,
-            end => Some(end.parse::<Timestamp>().ok().filter(|end| *end > now)?),
+            expiration => Some(expiration.parse::<Timestamp>().ok().filter(|expiration| *expiration > now)?),
         };
-        Some(Signer { id, secret, end })
+        Some(Signer { id, secret, expiration })
     }
 
-    /// A JSON Web Signature without its middle part, which is the text itself.
+    /// A detached JSON Web Signature, which omits the payload.
     fn sign(&self, text: &str) -> String {
         let header = URL_SAFE_NO_PAD.encode(json!({"alg": "HS256", "kid": self.id}).to_string());
         let signed = format!("{header}.{}", URL_SAFE_NO_PAD.encode(text));
@@ -110,19 +111,19 @@ impl Signer {
 }
 
 fn signers(api: &Api, now: Timestamp) -> Result<Vec<Signer>, Status> {
-    let secrets = api.hub.kind("secrets")?;
+    let secrets = api.watch_cache.kind("secrets")?;
     let Some(position) = secrets.projector().position("type") else { return Ok(Vec::new()) };
     let tokens = secrets.list("kube-system", |entry| {
         let is_token = entry.projection.fields.get(position).is_some_and(|kind| &**kind == TOKEN);
-        is_token && !entry.projection.terminating && !entry.lost
+        is_token && !entry.projection.terminating && !entry.undecryptable
     });
     let tokens = tokens.entries.iter().filter_map(|entry| entry.typed::<Secret>().ok());
-    Ok(tokens.filter_map(|token| Signer::of(&token, now)).collect())
+    Ok(tokens.filter_map(|token| Signer::from_secret(&token, now)).collect())
 }
 
-/// The map's entries: those of others stay, and signatures go with their tokens.
+/// The ConfigMap's data. Unrelated keys are kept, and signatures of removed tokens are dropped.
 fn data(before: &Value, own: &str, signers: &[Signer]) -> Value {
-    let is_theirs = |text: &&str| !text.is_empty() && !text.starts_with(OURS);
+    let is_theirs = |text: &&str| !text.is_empty() && !text.starts_with(MANAGED_MARKER);
     let theirs = before.get(KUBECONFIG).and_then(Value::as_str).filter(is_theirs);
     let text = theirs.unwrap_or(own).to_owned();
     let mut all = before.as_object().cloned().unwrap_or_default();
@@ -134,10 +135,10 @@ fn data(before: &Value, own: &str, signers: &[Signer]) -> Value {
     Value::Object(all)
 }
 
-fn kubeconfig(address: SocketAddr, authorities: &str) -> String {
-    let authorities = STANDARD.encode(authorities);
+fn kubeconfig(address: SocketAddr, ca_bundle: &str) -> String {
+    let ca_bundle = STANDARD.encode(ca_bundle);
     format!(
-        "{OURS}apiVersion: v1\nkind: Config\nclusters:\n- name: \"\"\n  cluster:\n    certificate-authority-data: {authorities}\n    \
+        "{MANAGED_MARKER}apiVersion: v1\nkind: Config\nclusters:\n- name: \"\"\n  cluster:\n    certificate-authority-data: {ca_bundle}\n    \
          server: https://{address}\ncontexts: null\ncurrent-context: \"\"\npreferences: {{}}\nusers: null\n"
     )
 }
@@ -157,8 +158,8 @@ mod tests {
     }
 
     #[test]
-    fn signatures_are_upstreams() {
-        let signer = Signer { id: "joshua".into(), secret: "my voice is my passcode".into(), end: None };
+    fn signatures_match_upstream() {
+        let signer = Signer { id: "joshua".into(), secret: "my voice is my passcode".into(), expiration: None };
         assert_eq!(
             signer.sign("Hello from the other side. I must have called a thousand times."),
             "eyJhbGciOiJIUzI1NiIsImtpZCI6Impvc2h1YSJ9..VShe2taLd-YTrmWuRkcL_8QTNDHYxQIEBsAYYiIj1_8"
@@ -166,9 +167,9 @@ mod tests {
     }
 
     #[test]
-    fn tokens_sign_that_are_for_it_and_hold() {
+    fn only_valid_signing_tokens_sign() {
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
-        let signs = |changed: &[(&str, &str)]| Signer::of(&token("abcdef", changed), now).is_some();
+        let signs = |changed: &[(&str, &str)]| Signer::from_secret(&token("abcdef", changed), now).is_some();
         assert!(signs(&[]) && signs(&[("expiration", "2026-01-01T00:00:01Z")]));
         assert!(!signs(&[("expiration", "2026-01-01T00:00:00Z")]), "it has ended");
         assert!(!signs(&[("expiration", "soon")]));
@@ -178,8 +179,8 @@ mod tests {
     }
 
     #[test]
-    fn an_administrators_text_stays_and_is_signed() {
-        let signer = Signer { id: "abcdef".into(), secret: "0123456789abcdef".into(), end: None };
+    fn keeps_and_signs_an_administrators_kubeconfig() {
+        let signer = Signer { id: "abcdef".into(), secret: "0123456789abcdef".into(), expiration: None };
         let own = kubeconfig(([192, 0, 2, 1], 6443).into(), "pem");
         assert!(own.contains("\n    server: https://192.0.2.1:6443\n"), "{own}");
         let first = data(&Value::Null, &own, std::slice::from_ref(&signer));

@@ -1,5 +1,5 @@
-//! The status of ValidatingAdmissionPolicies: mistakes that show when an expression meets the types of the objects that it is for. They
-//! keep no policy from being evaluated. Written by the server whose store leads, after each change.
+//! Type-checks ValidatingAdmissionPolicies against the kinds that they match, and writes the warnings to their status.
+//! Warnings do not prevent evaluation. The leader runs this after each change.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use k8s_openapi::api::admissionregistration::v1::{
     ExpressionWarning, NamedRuleWithOperations, TypeChecking, ValidatingAdmissionPolicy, ValidatingAdmissionPolicySpec,
 };
 use objects::{
-    policies::{Scope, Wanted},
+    admission_cel::{ResultType, Scope},
     status::Status,
     strategy::Part,
 };
@@ -16,40 +16,39 @@ use serde_json::{Value, json};
 
 use crate::{
     admission::{Api, policies::params},
-    stored::registry::{Resource, Table},
-    tasks::writer::Writer,
-    verbs::rest::update::Mode,
+    persistence::registry::{RegistrySnapshot, Resource},
+    tasks::writer::LoopbackWriter,
+    verbs::rest::update::UpdateMode,
 };
 
 const PREFIX: &str = "admissionregistration.k8s.io/validatingadmissionpolicies";
-/// Kinds that a policy is checked against, at most.
-const MOST: usize = 10;
-/// Until what could not be written is tried again.
-const PAUSE: Duration = Duration::from_secs(60);
+/// Maximum number of kinds that a policy is checked against.
+const MAX_CHECKED_KINDS: usize = 10;
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Keeps them until the server stops.
-pub(crate) async fn keep(api: Arc<Api>) {
-    let mut changes = match api.hub.kind(PREFIX) {
+/// Runs until the server stops.
+pub(crate) async fn run(api: Arc<Api>) {
+    let mut changes = match api.watch_cache.kind(PREFIX) {
         Ok(cache) => cache.changes(),
         Err(error) => return tracing::error!(%error, "cannot watch admission policies"),
     };
     loop {
-        let outcome = once(&api).await;
+        let outcome = sync(&api).await;
         if let Err(error) = &outcome {
             tracing::warn!(%error, "cannot write the status of an admission policy");
         }
         tokio::select! {
             () = api.stop.cancelled() => return,
-            () = tokio::time::sleep(PAUSE), if outcome.is_err() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if outcome.is_err() => {}
             changed = changes.changed() => if changed.is_err() { return },
         }
     }
 }
 
-async fn once(api: &Arc<Api>) -> Result<(), Status> {
+async fn sync(api: &Arc<Api>) -> Result<(), Status> {
     let mut outcome = Ok(());
-    for entry in api.hub.kind(PREFIX)?.list("", |entry| !entry.lost).entries {
-        // One that cannot be read is no reason to leave the others.
+    for entry in api.watch_cache.kind(PREFIX)?.list("", |entry| !entry.undecryptable).entries {
+        // Skip an undecodable policy and continue with the others.
         let Ok(policy) = entry.typed::<ValidatingAdmissionPolicy>() else { continue };
         let is_checked = policy.status.as_ref().is_some_and(|status| {
             status.type_checking.is_some() && status.observed_generation == policy.metadata.generation
@@ -61,25 +60,25 @@ async fn once(api: &Arc<Api>) -> Result<(), Status> {
         let checked = TypeChecking { expression_warnings: Some(warnings).filter(|warnings| !warnings.is_empty()) };
         let checked = serde_json::to_value(checked).map_err(Status::internal)?;
         let status = json!({"typeChecking": checked, "observedGeneration": policy.metadata.generation});
-        // The others get theirs all the same.
+        // A failed write does not block the other policies.
         outcome = outcome.and(write(api, entry.name(), &status).await);
     }
     outcome
 }
 
-async fn write(api: &Arc<Api>, name: &str, wanted: &Value) -> Result<(), Status> {
+async fn write(api: &Arc<Api>, name: &str, desired: &Value) -> Result<(), Status> {
     let next = |old: &Value| {
         let mut new = old.clone();
-        for (field, value) in wanted.as_object().into_iter().flatten() {
+        for (field, value) in desired.as_object().into_iter().flatten() {
             new["status"][field.as_str()] = value.clone();
         }
         new
     };
     let place = ("admissionregistration.k8s.io/v1", "validatingadmissionpolicies", name);
-    Writer::new(api).keep(place, Part::Status, Mode::Plain, next).await
+    LoopbackWriter::new(api).try_update(place, Part::Status, UpdateMode::Plain, next).await
 }
 
-/// What is wrong with the expressions of a policy, for the kinds that its rules name.
+/// The type errors in a policy's expressions, for the kinds that its rules name.
 fn warnings(api: &Api, spec: &ValidatingAdmissionPolicySpec) -> Vec<ExpressionWarning> {
     let table = api.registry.table();
     let rules = spec.match_constraints.as_ref().and_then(|constraints| constraints.resource_rules.as_deref());
@@ -92,7 +91,8 @@ fn warnings(api: &Api, spec: &ValidatingAdmissionPolicySpec) -> Vec<ExpressionWa
         let message = validation.message_expression.as_deref().filter(|source| !source.is_empty());
         for (field, source) in [("expression", Some(validation.expression.as_str())), ("messageExpression", message)] {
             let Some(source) = source else { continue };
-            let found: Vec<String> = scopes.iter().filter_map(|(kind, scope)| fault(kind, scope, source)).collect();
+            let found: Vec<String> =
+                scopes.iter().filter_map(|(kind, scope)| type_error(kind, scope, source)).collect();
             if !found.is_empty() {
                 let field_ref = format!("spec.validations[{index}].{field}");
                 warnings.push(ExpressionWarning { field_ref, warning: found.join("\n") });
@@ -102,25 +102,25 @@ fn warnings(api: &Api, spec: &ValidatingAdmissionPolicySpec) -> Vec<ExpressionWa
     warnings
 }
 
-/// What the expressions see of a kind, by the name that warnings give it.
+/// The typed CEL scope for a kind, with the name that warnings use.
 fn scope(row: &Resource, spec: &ValidatingAdmissionPolicySpec, params: Option<&Type>) -> (String, Scope) {
     let object = row.schema.expression_type();
     let mut scope = Scope::new(spec.param_kind.is_some()).typed(&object, params);
     for variable in spec.variables.iter().flatten() {
-        // One with a fault has no type, so that it is not told at each mention.
+        // An invalid variable stays untyped, so that it is not reported at each use.
         drop(scope.variable(&variable.name, &variable.expression));
     }
     (format!("{}, Kind={}", row.api_version, row.kind.kind), scope)
 }
 
-fn fault(kind: &str, scope: &Scope, source: &str) -> Option<String> {
-    let why = scope.compile(source, Wanted::Any).err()?;
+fn type_error(kind: &str, scope: &Scope, source: &str) -> Option<String> {
+    let why = scope.compile(source, ResultType::Any).err()?;
     let why = why.strip_prefix("compilation failed: ").unwrap_or(&why);
     Some(format!("{kind}: {why}\n"))
 }
 
-/// The kinds that rules name, as far as they do: what is for all of a group has no types to check against.
-fn kinds(table: &Table, rules: &[NamedRuleWithOperations]) -> Vec<Arc<Resource>> {
+/// The kinds that the rules name explicitly. Wildcards have no types to check against.
+fn kinds(table: &RegistrySnapshot, rules: &[NamedRuleWithOperations]) -> Vec<Arc<Resource>> {
     let lists = |rule: &NamedRuleWithOperations| {
         let list = |list: &Option<Vec<String>>| list.clone().unwrap_or_default();
         (list(&rule.api_groups), list(&rule.api_versions), list(&rule.resources))
@@ -132,13 +132,13 @@ fn kinds(table: &Table, rules: &[NamedRuleWithOperations]) -> Vec<Arc<Resource>>
         }
         let is_named = |row: &&Arc<Resource>| {
             let kind = &row.kind;
-            let among = |list: &[String], wanted: &str| list.iter().any(|one| one == wanted);
+            let among = |list: &[String], desired: &str| list.iter().any(|one| one == desired);
             among(&groups, &kind.group) && among(&versions, &kind.version) && among(&resources, &kind.plural)
         };
         found.extend(table.rows().iter().filter(is_named).cloned());
     }
     found.sort_by(|a, b| (&a.api_version, &a.kind.kind).cmp(&(&b.api_version, &b.kind.kind)));
     found.dedup_by(|a, b| Arc::ptr_eq(a, b));
-    found.truncate(MOST);
+    found.truncate(MAX_CHECKED_KINDS);
     found
 }

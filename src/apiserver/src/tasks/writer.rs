@@ -1,4 +1,4 @@
-//! Writes of the server itself, through the same create and update code as any request, as a user that may do all.
+//! The server's own writes. They use the same create and update code as client requests, as a superuser.
 
 use std::sync::Arc;
 
@@ -13,39 +13,39 @@ use serde_json::Value;
 use crate::{
     access::authn::{User, user::MASTERS},
     admission::Api,
-    plain::{encoded::meta_str, keys},
+    persistence::registry::Resource,
     state::{
-        place::{Place, WriteOptions},
+        request_scope::{RequestScope, WriteOptions},
         store,
     },
-    stored::registry::Resource,
+    support::{encoded::meta_str, keys},
     verbs::rest::{
         create::create_object,
-        update::{self, Change, Mode},
+        update::{self, UpdateMode, UpdateParams},
     },
 };
 
-/// Writes in flight during start.
-const SIDE_BY_SIDE: usize = 64;
-/// How often a change is made anew because another server was quicker.
-const CONFLICTS: usize = 8;
+/// Concurrent writes during startup.
+const MAX_CONCURRENT_WRITES: usize = 64;
+/// How often an update is attempted when it conflicts with another server's.
+const MAX_CONFLICT_ATTEMPTS: usize = 8;
 
-/// Writes objects as this server itself.
-pub(crate) struct Writer<'w> {
+/// Writes objects as the API server's own user.
+pub(crate) struct LoopbackWriter<'w> {
     pub(crate) api: &'w Arc<Api>,
     user: User,
-    /// Under which name fields are set.
+    /// The field manager name.
     manager: &'static str,
 }
 
-impl<'w> Writer<'w> {
-    /// On this server's behalf.
-    pub(crate) fn new(api: &'w Arc<Api>) -> Writer<'w> {
-        Writer { api, user: Self::user(), manager: "rk" }
+impl<'w> LoopbackWriter<'w> {
+    /// A writer with the default field manager.
+    pub(crate) fn new(api: &'w Arc<Api>) -> LoopbackWriter<'w> {
+        LoopbackWriter { api, user: Self::user(), manager: "rk" }
     }
 
-    pub(crate) fn managing_as(self, manager: &'static str) -> Writer<'w> {
-        Writer { manager, ..self }
+    pub(crate) fn managing_as(self, manager: &'static str) -> LoopbackWriter<'w> {
+        LoopbackWriter { manager, ..self }
     }
 
     pub(crate) fn user() -> User {
@@ -53,7 +53,7 @@ impl<'w> Writer<'w> {
     }
 }
 
-impl Writer<'_> {
+impl LoopbackWriter<'_> {
     fn options(&self) -> WriteOptions {
         WriteOptions { field_manager: self.manager.into(), ..WriteOptions::default() }
     }
@@ -62,7 +62,8 @@ impl Writer<'_> {
         self.api.registry.load().find(group_version, plural).cloned().ok_or_else(Status::unknown_path)
     }
 
-    /// As [`Writer::ensure`], for an object that nobody else writes anything into: where its key is lost, it is made anew.
+    /// Like [`LoopbackWriter::ensure`], for an object that only the server writes. If it cannot be decrypted, it is
+    /// recreated.
     pub(crate) async fn ensure_own(
         &self,
         group_version: &str,
@@ -70,17 +71,17 @@ impl Writer<'_> {
         object: Value,
         complete: impl Fn(&mut Value, &Value) -> bool + Send + Sync,
     ) -> Result<(), Status> {
-        // The others wait for the leader, who may have the key.
+        // Only the leader does this, because it may have a key that the others lack.
         if self.api.config.store.is_leader() {
             let resource = self.resource(group_version, plural)?;
             let key = keys::object(resource.prefix(), meta_str(&object, "namespace"), meta_str(&object, "name"));
             store::remove_unreadable(self.api, &key).await?;
         }
-        self.make(group_version, plural, object, complete).await
+        self.create_or_complete(group_version, plural, object, complete).await
     }
 
-    /// Creates an object, or lets `complete` change the one that is there; it says whether it did. One that cannot be decrypted
-    /// stays as it is, for others have written into it, and the server does without.
+    /// Creates an object, or lets `complete` modify the existing one and return whether it did. An undecryptable object
+    /// is skipped, because it may hold other clients' changes.
     pub(crate) async fn ensure(
         &self,
         group_version: &str,
@@ -91,13 +92,13 @@ impl Writer<'_> {
         let resource = self.resource(group_version, plural)?;
         let key = keys::object(resource.prefix(), meta_str(&object, "namespace"), meta_str(&object, "name"));
         if let Some(error) = store::unreadable(self.api, &key).await? {
-            tracing::error!(%error, "the server starts without an object that every cluster has");
+            tracing::error!(%error, "cannot decrypt a bootstrap object; starting without it");
             return Ok(());
         }
-        self.make(group_version, plural, object, complete).await
+        self.create_or_complete(group_version, plural, object, complete).await
     }
 
-    async fn make(
+    async fn create_or_complete(
         &self,
         group_version: &str,
         plural: &str,
@@ -106,16 +107,16 @@ impl Writer<'_> {
     ) -> Result<(), Status> {
         let resource = self.resource(group_version, plural)?;
         let (namespace, name) = (meta_str(&object, "namespace").to_owned(), meta_str(&object, "name").to_owned());
-        let place = Place { resource, namespace: &namespace, name: &name, subresource: "" };
+        let scope = RequestScope { resource, namespace: &namespace, name: &name, subresource: "" };
         let options = self.options();
         let mut warnings = Vec::new();
-        if store::read(self.api, &place.store_key()).await?.is_none() {
-            let created = create_object(self.api, &self.user, &place, object.clone(), &options, &mut warnings).await;
+        if store::read(self.api, &scope.store_key()).await?.is_none() {
+            let created = create_object(self.api, &self.user, &scope, object.clone(), &options, &mut warnings).await;
             match created {
                 Ok(_) => return Ok(()),
                 Err(status) if status.reason() == Reason::AlreadyExists => {}
-                // A server that starts at the same time may have made it, and hold the address that was asked for.
-                Err(status) if store::read(self.api, &place.store_key()).await?.is_none() => {
+                // A server that is starting concurrently may have created it, and hold the requested address.
+                Err(status) if store::read(self.api, &scope.store_key()).await?.is_none() => {
                     return Err(status);
                 }
                 Err(_) => {}
@@ -129,7 +130,7 @@ impl Writer<'_> {
         self.update(group_version, plural, Part::Main, &object, next).await
     }
 
-    /// Changes the object of that namespace and name, which is there.
+    /// Updates the existing object with the namespace and name of `object`.
     pub(crate) async fn update(
         &self,
         group_version: &str,
@@ -140,34 +141,34 @@ impl Writer<'_> {
     ) -> Result<(), Status> {
         let resource = self.resource(group_version, plural)?;
         let (namespace, name) = (meta_str(object, "namespace"), meta_str(object, "name"));
-        let place = Place { resource, namespace, name, subresource: "" };
+        let scope = RequestScope { resource, namespace, name, subresource: "" };
         let options = self.options();
-        let change = Change { api: self.api, user: &self.user, part, options: &options, mode: Mode::Plain };
-        // What is made from the stored object insists on its revision, and another server may do the same right now.
-        for _ in 1..CONFLICTS {
-            match update::apply(&change, &place, &mut Vec::new(), |old| Ok(next(old))).await {
+        let change = UpdateParams { api: self.api, user: &self.user, part, options: &options, mode: UpdateMode::Plain };
+        // The update is conditional on the stored revision, and another server may be making the same update.
+        for _ in 1..MAX_CONFLICT_ATTEMPTS {
+            match update::apply(&change, &scope, &mut Vec::new(), |old| Ok(next(old))).await {
                 Err(status) if status.is_conflict() => {}
                 outcome => return outcome.map(drop),
             }
         }
-        update::apply(&change, &place, &mut Vec::new(), |old| Ok(next(old))).await.map(drop)
+        update::apply(&change, &scope, &mut Vec::new(), |old| Ok(next(old))).await.map(drop)
     }
 
-    /// Brings an object up to date that belongs to the cluster, by its path and name. Where it is gone, or somebody else has changed
-    /// it, nothing happens: whoever keeps it looks at it again.
-    pub(crate) async fn keep(
+    /// Updates a cluster-scoped object by path and name. NotFound and Conflict are ignored, because the caller's next
+    /// sync handles them.
+    pub(crate) async fn try_update(
         &self,
         (group_version, plural, name): (&str, &str, &str),
         part: Part,
-        mode: Mode,
+        mode: UpdateMode,
         next: impl Fn(&Value) -> Value + Send + Sync,
     ) -> Result<(), Status> {
         let Some(resource) = self.api.registry.load().find(group_version, plural).cloned() else { return Ok(()) };
         let subresource = if part == Part::Status { "status" } else { "" };
-        let place = Place { resource, namespace: "", name, subresource };
+        let scope = RequestScope { resource, namespace: "", name, subresource };
         let options = self.options();
-        let change = Change { api: self.api, user: &self.user, part, options: &options, mode };
-        match update::apply(&change, &place, &mut Vec::new(), |old| Ok(next(old))).await {
+        let change = UpdateParams { api: self.api, user: &self.user, part, options: &options, mode };
+        match update::apply(&change, &scope, &mut Vec::new(), |old| Ok(next(old))).await {
             Err(status) if !status.is_not_found() && !status.is_conflict() => Err(status),
             _ => Ok(()),
         }
@@ -181,10 +182,10 @@ impl Writer<'_> {
         complete: impl Fn(&mut Value, &Value) -> bool + Send + Sync + Copy,
     ) -> Result<(), Status> {
         let values = objects.into_iter().map(|object| serde_json::to_value(object).map_err(Status::internal));
-        // Side by side, so that the store writes many of them to disk at once.
+        // Write concurrently, so that the store flushes many writes at once.
         futures::stream::iter(values.collect::<Result<Vec<_>, _>>()?)
             .map(|value| self.ensure(group_version, plural, value, complete))
-            .buffer_unordered(SIDE_BY_SIDE)
+            .buffer_unordered(MAX_CONCURRENT_WRITES)
             .try_collect::<()>()
             .await
     }

@@ -1,5 +1,5 @@
-//! What a connection holds while it lives: its place among the open ones and its client's ([`Guest`]), and the count of its
-//! requests by which `serve` knows that it does nothing.
+//! Per-connection state: its slot under the connection limits ([`TrackedConnection`]), and the request counters that
+//! `serve` uses to detect idleness.
 
 use std::{
     io::{self, IoSlice},
@@ -20,41 +20,41 @@ use tokio::{
 };
 
 use crate::{
-    handler::guests::Guest,
-    plain::{
+    handler::connection_limits::TrackedConnection,
+    support::{
         body::{Body, BoxError},
         limits::Permit,
     },
 };
 
-/// A stream that keeps its place until it is closed: also behind an upgrade, when HTTP has long ended.
-pub(crate) struct Admitted {
+/// A stream that holds its connection slot until it is closed, even after an upgrade has ended HTTP.
+pub(crate) struct AdmittedStream {
     stream: TcpStream,
     _permit: Option<Permit>,
-    _guest: Arc<Guest>,
+    _tracked: Arc<TrackedConnection>,
 }
 
-impl Admitted {
-    pub(crate) fn new(stream: TcpStream, permit: Option<Permit>, guest: Arc<Guest>) -> Admitted {
-        Admitted { stream, _permit: permit, _guest: guest }
+impl AdmittedStream {
+    pub(crate) fn new(stream: TcpStream, permit: Option<Permit>, tracked: Arc<TrackedConnection>) -> AdmittedStream {
+        AdmittedStream { stream, _permit: permit, _tracked: tracked }
     }
 
-    /// Has the caller's runtime wait for the socket from now on. The one that accepted it would be woken by each request, only to
-    /// wake the other.
-    pub(crate) fn move_here(&mut self) -> io::Result<()> {
+    /// Re-registers the socket with the caller's runtime. Otherwise each request would wake the accepting runtime, only
+    /// to wake the other one.
+    pub(crate) fn move_to_current_runtime(&mut self) -> io::Result<()> {
         let socket = self.stream.as_fd().try_clone_to_owned()?;
         self.stream = TcpStream::from_std(socket.into())?;
         Ok(())
     }
 }
 
-impl AsyncRead for Admitted {
+impl AsyncRead for AdmittedStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, into)
     }
 }
 
-impl AsyncWrite for Admitted {
+impl AsyncWrite for AdmittedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -80,7 +80,7 @@ impl AsyncWrite for Admitted {
     }
 }
 
-/// Requests of one connection.
+/// The request counters of one connection.
 #[derive(Default)]
 pub(crate) struct Activity {
     begun: AtomicU64,
@@ -88,45 +88,45 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
-    /// How many requests there were so far.
+    /// The number of request starts and ends so far.
     pub(crate) fn requests(&self) -> u64 {
         self.begun.load(Ordering::Relaxed)
     }
 
-    /// Whether nothing runs, and nothing has begun since there were so many requests.
+    /// Whether no request is running and the counter is still at `requests`.
     pub(crate) fn idle_since(&self, requests: u64) -> bool {
         self.running.load(Ordering::Relaxed) == 0 && self.requests() == requests
     }
 }
 
-/// A request that runs until this is dropped.
-pub(crate) struct Running(Arc<Activity>);
+/// Counts a request as running until it is dropped.
+pub(crate) struct RunningRequest(Arc<Activity>);
 
-impl Running {
-    pub(crate) fn new(activity: Arc<Activity>) -> Running {
+impl RunningRequest {
+    pub(crate) fn new(activity: Arc<Activity>) -> RunningRequest {
         activity.begun.fetch_add(1, Ordering::Relaxed);
         activity.running.fetch_add(1, Ordering::Relaxed);
-        Running(activity)
+        RunningRequest(activity)
     }
 
-    /// The request's answer: it runs until that is sent.
-    pub(crate) fn of(self, body: Body) -> RunningBody {
+    /// Keeps the request running until this response body is sent.
+    pub(crate) fn attach_to(self, body: Body) -> RunningBody {
         RunningBody { body, _running: self }
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningRequest {
     fn drop(&mut self) {
-        // A request that took long ends a connection's idleness by its end as well.
+        // Count the end too, so that the idle time starts after a long request.
         self.0.begun.fetch_add(1, Ordering::Relaxed);
         self.0.running.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// A body whose request runs until it is sent or given up.
+/// A body whose request counts as running until the body is sent or dropped.
 pub(crate) struct RunningBody {
     body: Body,
-    _running: Running,
+    _running: RunningRequest,
 }
 
 impl http_body::Body for RunningBody {
@@ -153,19 +153,19 @@ mod tests {
     use tokio::{io::AsyncReadExt, net::TcpListener, runtime};
 
     use super::*;
-    use crate::handler::guests::Guests;
+    use crate::handler::connection_limits::ConnectionLimiter;
 
     #[test]
-    fn a_connection_that_has_moved_needs_no_more_of_the_threads_that_accepted_it() {
+    fn moved_connection_does_not_need_the_accepting_runtime() {
         let runtime = || runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (first, second) = (runtime(), runtime());
         let (mut admitted, mut client) = first.block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let (stream, peer) = listener.accept().await.unwrap();
-            (Admitted::new(stream, None, Guests::new(1).come(peer.ip())), client)
+            (AdmittedStream::new(stream, None, ConnectionLimiter::new(1).register(peer.ip())), client)
         });
-        second.block_on(async { admitted.move_here() }).unwrap();
+        second.block_on(async { admitted.move_to_current_runtime() }).unwrap();
         drop(first);
         client.write_all(b"x").unwrap();
         let mut read = [0];

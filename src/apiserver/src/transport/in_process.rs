@@ -1,5 +1,5 @@
-//! The transport of components that live in this process: a tower service with a fixed user. It enters the same chain
-//! (authorization, admission, verbs) as a request from the network; only TLS and authentication are left out.
+//! The transport for in-process components: a tower service with a fixed user. Requests go through the same
+//! authorization, admission and verbs as network requests, without TLS and authentication.
 
 use std::{
     convert::Infallible,
@@ -13,20 +13,20 @@ use http::{Request, Response};
 
 use crate::{
     access::authn::User,
-    handler::{self, Origin, gate::Gate},
-    plain::body::{Body, BoxError, request_body},
+    handler::{self, Origin, filter_chain::ApiHandler},
+    support::body::{Body, BoxError, request_body},
 };
 
 /// See [`crate::ApiServer::service_for`]. Accepts any request body, `kube::client::Body` among them.
 #[derive(Clone)]
 pub struct InProcess {
-    gate: Arc<Gate>,
+    api_handler: Arc<ApiHandler>,
     user: Arc<User>,
 }
 
 impl InProcess {
-    pub(crate) fn new(gate: Arc<Gate>, user: Arc<User>) -> InProcess {
-        InProcess { gate, user }
+    pub(crate) fn new(api_handler: Arc<ApiHandler>, user: Arc<User>) -> InProcess {
+        InProcess { api_handler, user }
     }
 }
 
@@ -44,8 +44,9 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let origin = Origin { peer: None, certificate: None, fixed: Some(self.user.clone()), guest: None };
-        let gate = self.gate.clone();
-        Box::pin(async move { Ok(handler::handle(gate, origin, request.map(request_body)).await) })
+        let origin =
+            Origin { peer: None, certificate: None, in_process_user: Some(self.user.clone()), connection: None };
+        let api_handler = self.api_handler.clone();
+        Box::pin(async move { Ok(handler::handle(api_handler, origin, request.map(request_body)).await) })
     }
 }

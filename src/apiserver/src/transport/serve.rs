@@ -1,8 +1,9 @@
-//! The listener: TLS with optional client certificates, HTTP/1.1 and HTTP/2 on one port, upgrades, graceful drain.
-//! A connection has a task of its own, and is given up when it does nothing, or when others need its place before its client
-//! has said who it is (`connection`). Users' tasks have threads of their own ([`Limits::crowd`](crate::Limits::crowd)): requests
-//! that come faster than they can be answered delay neither nodes nor administrators. At the end the other servers'
-//! connections go last, since the store still needs them when requests are over.
+//! The listener: TLS with optional client certificates, HTTP/1.1 and HTTP/2 on one port, upgrades and graceful drain.
+//!
+//! Each connection has its own task. It is closed when it is idle, or when it is still unauthenticated and its slot is
+//! needed (see `connection`). Connections of ordinary users run on a separate runtime
+//! ([`Limits::crowd`](crate::Limits::crowd)), so that overload does not delay nodes or administrators. At shutdown,
+//! connections from other servers close last, because the store still needs them.
 
 use std::{
     future::poll_fn,
@@ -23,60 +24,61 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     access::authn::{
-        User, certificate,
-        early::OrEarly,
+        User,
+        cert_validity::LenientValidityVerifier,
+        certificate,
         user::{MASTERS, NODES, SERVERS},
     },
     handler::{
         self, Origin,
-        gate::Gate,
-        guests::{Guest, Guests},
+        connection_limits::{ConnectionLimiter, TrackedConnection},
+        filter_chain::ApiHandler,
     },
-    plain::{body::request_body, limits::Permit},
-    stored::exclusions::{Exclusions, Holder},
+    persistence::excluded_nodes::{Exclusions, NodeCertificate},
+    support::{body::request_body, limits::Permit},
     transport::{
-        connection::{Activity, Admitted, Running},
-        own_calls::OwnCalls,
+        connection::{Activity, AdmittedStream, RunningRequest},
+        self_wake::SelfWakePoller,
     },
 };
 
-const HANDSHAKE: Duration = Duration::from_secs(10);
-/// For the first request to come, head and all.
-const FIRST: Duration = Duration::from_secs(10);
-/// After a failed accept (out of file descriptors), rather than spinning.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-const STREAMS: u32 = 1000;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for the headers of the first request.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay after a failed accept, for example without free file descriptors, to avoid spinning.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_CONCURRENT_STREAMS: u32 = 1000;
 const STREAM_WINDOW: u32 = 256 * 1024;
-/// What is kept ready for a client that does not read, for each of its streams.
+/// The send buffer per stream, which fills when a client does not read.
 const STREAM_BUFFER: usize = 64 * 1024;
 const CONNECTION_WINDOW: u32 = 1024 * 1024;
-/// What is read ahead of HTTP/1.1, and so the longest head: the longest URI there is, and as much again.
-const HEAD: usize = 128 * 1024;
+/// The HTTP/1.1 read buffer, and so the header size limit: twice the longest possible URI.
+const MAX_HEADER_BYTES: usize = 128 * 1024;
 const HTTP2: &[u8] = b"h2";
 
-/// The port, and what connections go by.
-pub(crate) struct Port {
-    pub(crate) gate: Arc<Gate>,
+/// The state that the listener and its connections share.
+pub(crate) struct ListenerState {
+    pub(crate) api_handler: Arc<ApiHandler>,
     pub(crate) tls: TlsAcceptor,
-    pub(crate) verifier: Arc<OrEarly>,
+    pub(crate) verifier: Arc<LenientValidityVerifier>,
     pub(crate) exclusions: Exclusions,
-    pub(crate) guests: Arc<Guests>,
-    /// Later than `stop`: the other servers are served until then.
+    pub(crate) connections: Arc<ConnectionLimiter>,
+    /// Cancelled after `stop`. Other servers are served until then.
     pub(crate) closed: CancellationToken,
-    /// The listener, and the other servers' connections.
+    /// Tracks the accept loop and the connections from other servers.
     pub(crate) ports: TaskTracker,
 }
 
-impl Deref for Port {
-    type Target = Arc<Gate>;
+impl Deref for ListenerState {
+    type Target = Arc<ApiHandler>;
 
-    fn deref(&self) -> &Arc<Gate> {
-        &self.gate
+    fn deref(&self) -> &Arc<ApiHandler> {
+        &self.api_handler
     }
 }
 
-/// Accepts until the port is given up. Connections go on in tasks of their own.
-pub(crate) async fn accept(port: &Arc<Port>, listener: TcpListener) {
+/// Accepts connections until the listener is closed. Each runs in its own task.
+pub(crate) async fn accept(port: &Arc<ListenerState>, listener: TcpListener) {
     loop {
         let accepted = tokio::select! {
             () = port.closed.cancelled() => return,
@@ -88,42 +90,42 @@ pub(crate) async fn accept(port: &Arc<Port>, listener: TcpListener) {
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-async fn accept_one(port: &Port, listener: &TcpListener) -> std::io::Result<(TcpStream, Option<Permit>)> {
-    let permit = port.room.for_connection().await;
+async fn accept_one(port: &ListenerState, listener: &TcpListener) -> std::io::Result<(TcpStream, Option<Permit>)> {
+    let permit = port.limiter.for_connection().await;
     Ok((listener.accept().await?.0, permit))
 }
 
-/// Serves one connection to its end.
-pub(crate) async fn connection(port: Arc<Port>, stream: TcpStream) {
-    let permit = port.room.for_connection().await;
+/// Serves one connection until it closes.
+pub(crate) async fn connection(port: Arc<ListenerState>, stream: TcpStream) {
+    let permit = port.limiter.for_connection().await;
     serve(port, stream, permit).await;
 }
 
-async fn serve(port: Arc<Port>, stream: TcpStream, permit: Option<Permit>) {
-    // Who it is, and thus how long it is waited for, is known after the handshake.
+async fn serve(port: Arc<ListenerState>, stream: TcpStream, permit: Option<Permit>) {
+    // Shutdown waits for this connection at least until the handshake has identified the client.
     let waited_for = port.tasks.token();
     let peer = stream.peer_addr().ok();
-    let guest = port.guests.come(peer.map_or(Ipv4Addr::UNSPECIFIED.into(), |peer: SocketAddr| peer.ip()));
+    let tracked = port.connections.register(peer.map_or(Ipv4Addr::UNSPECIFIED.into(), |peer: SocketAddr| peer.ip()));
     let tls = tokio::select! {
-        tls = handshake(&port, stream, permit, guest.clone()) => tls,
-        () = guest.leaves() => None,
+        tls = handshake(&port, stream, permit, tracked.clone()) => tls,
+        () = tracked.evicted() => None,
     };
     let Some(mut tls) = tls else { return };
     let session = tls.get_ref().1;
     let leaf = session.peer_certificates().and_then(|chain| chain.first());
-    let holder = leaf.and_then(|leaf| Holder::of(leaf));
-    // Whoever is shut out comes in as anybody does: so it can be told that it is.
-    let leaf = leaf.filter(|_| !port.exclusions.refuses(holder.as_ref()));
-    let left = leaf.and_then(|leaf| certificate::left(leaf, Timestamp::now()));
+    let node_certificate = leaf.and_then(|leaf| NodeCertificate::parse(leaf));
+    // An excluded node connects as anonymous, so that it can be told about its exclusion.
+    let leaf = leaf.filter(|_| !port.exclusions.is_denied(node_certificate.as_ref()));
+    let left = leaf.and_then(|leaf| certificate::seconds_until_expiry(leaf, Timestamp::now()));
     left.into_iter().for_each(|left| port.metrics.certificates.observe(left));
     let certificate = leaf.and_then(|leaf| certificate::user_of(leaf, Timestamp::now())).map(Arc::new);
-    let holder = holder.filter(|_| certificate.is_some());
+    let node_certificate = node_certificate.filter(|_| certificate.is_some());
     let http2 = session.alpn_protocol() == Some(HTTP2);
     let of_server = certificate.as_ref().is_some_and(|user: &Arc<User>| user.in_group(SERVERS));
     let (end, tracker) = if of_server { (&port.closed, &port.ports) } else { (&port.stop, &port.tasks) };
@@ -132,52 +134,53 @@ async fn serve(port: Arc<Port>, stream: TcpStream, permit: Option<Permit>) {
     if end.is_cancelled() {
         return;
     }
-    let crowd = port.room.crowd.clone().filter(|_| !certificate.as_deref().is_some_and(keeps_the_cluster_going));
-    let client = Client { peer, certificate, guest };
+    let crowd = port.limiter.user_runtime.clone().filter(|_| !certificate.as_deref().is_some_and(is_cluster_critical));
+    let client = Client { peer, certificate, tracked };
     let moves = crowd.is_some();
     let talk = Box::pin(async move {
-        if moves && let Err(error) = tls.get_mut().0.move_here() {
-            tracing::debug!(%error, "a connection is waited for by the threads that accepted it");
+        if moves && let Err(error) = tls.get_mut().0.move_to_current_runtime() {
+            tracing::debug!(%error, "cannot move the connection to the user runtime; leaving it on the accepting runtime");
         }
         port.metrics.connections.inc();
         tokio::select! {
             () = http(&port, TokioIo::new(tls), http2, client, &end) => {}
-            () = port.exclusions.refused(holder) => tracing::info!(?peer, "a connection of an excluded node is closed"),
+            () = port.exclusions.wait_until_denied(node_certificate) => tracing::info!(?peer, "closing the connection of an excluded node"),
         }
         port.metrics.connections.dec();
         drop(counted);
     });
     match crowd {
-        // It fails only when it panics, which has been said by then.
+        // The join fails only on a panic, which has already been logged.
         Some(threads) => drop(threads.spawn(talk).await),
         None => talk.await,
     }
 }
 
-/// Whose requests are not to wait for those of the crowd.
-fn keeps_the_cluster_going(user: &User) -> bool {
+/// Whether the user's requests must not queue behind those of ordinary users.
+fn is_cluster_critical(user: &User) -> bool {
     [MASTERS, NODES, SERVERS].iter().any(|group| user.in_group(group))
 }
 
 async fn handshake(
-    port: &Port,
+    port: &ListenerState,
     stream: TcpStream,
     permit: Option<Permit>,
-    guest: Arc<Guest>,
-) -> Option<TlsStream<Admitted>> {
+    tracked: Arc<TrackedConnection>,
+) -> Option<TlsStream<AdmittedStream>> {
     let peer = stream.peer_addr().ok();
     if let Err(error) = tune(&stream) {
-        tracing::debug!(%error, "cannot set options of a connection");
+        tracing::debug!(%error, "cannot set socket options on the connection");
     }
-    match tokio::time::timeout(HANDSHAKE, port.tls.accept(Admitted::new(stream, permit, guest))).await {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, port.tls.accept(AdmittedStream::new(stream, permit, tracked))).await {
         Ok(Ok(tls)) => return Some(tls),
         Ok(Err(error)) => tracing::debug!(?peer, %error, "TLS handshake failed"),
-        Err(_) => tracing::debug!(?peer, "TLS handshake took too long"),
+        Err(_) => tracing::debug!(?peer, "TLS handshake timed out"),
     }
     None
 }
 
-/// No delays; and peers that vanish without a word, tunnels of dead machines among them, are given up after a minute.
+/// Disables Nagle's algorithm and enables keepalive, so that vanished peers, including tunnels of dead hosts, are
+/// dropped after a minute.
 fn tune(stream: &TcpStream) -> nix::Result<()> {
     setsockopt(stream, sockopt::TcpNoDelay, &true)?;
     setsockopt(stream, sockopt::KeepAlive, &true)?;
@@ -186,34 +189,39 @@ fn tune(stream: &TcpStream) -> nix::Result<()> {
     setsockopt(stream, sockopt::TcpKeepCount, &3)
 }
 
-/// Who is at the other end.
+/// The client of a connection.
 struct Client {
     peer: Option<SocketAddr>,
     certificate: Option<Arc<User>>,
-    guest: Arc<Guest>,
+    tracked: Arc<TrackedConnection>,
 }
 
-async fn http<I>(port: &Arc<Port>, io: I, http2: bool, client: Client, end: &CancellationToken)
+async fn http<I>(port: &Arc<ListenerState>, io: I, http2: bool, client: Client, end: &CancellationToken)
 where
     I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
-    let Client { peer, certificate, guest } = client;
+    let Client { peer, certificate, tracked } = client;
     let activity = Arc::new(Activity::default());
-    let asking = guest.clone();
-    let (counted, serving) = (activity.clone(), port.gate.clone());
+    let for_requests = tracked.clone();
+    let (counted, serving) = (activity.clone(), port.api_handler.clone());
     let service = service_fn(move |request: Request<Incoming>| {
-        let origin = Origin { peer, certificate: certificate.clone(), fixed: None, guest: Some(asking.clone()) };
-        let (gate, running) = (serving.clone(), Running::new(counted.clone()));
+        let origin = Origin {
+            peer,
+            certificate: certificate.clone(),
+            in_process_user: None,
+            connection: Some(for_requests.clone()),
+        };
+        let (api_handler, running) = (serving.clone(), RunningRequest::new(counted.clone()));
         async move {
-            let response = handler::handle(gate, origin, request.map(request_body)).await;
-            Ok::<_, std::convert::Infallible>(response.map(|body| running.of(body)))
+            let response = handler::handle(api_handler, origin, request.map(request_body)).await;
+            Ok::<_, std::convert::Infallible>(response.map(|body| running.attach_to(body)))
         }
     });
     let ended = if http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
-            .max_concurrent_streams(STREAMS)
+            .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
             .max_send_buf_size(STREAM_BUFFER)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
@@ -222,53 +230,54 @@ where
         drive(
             port,
             end,
-            (&activity, &guest),
+            (&activity, &tracked),
             builder.serve_connection(io, service),
             http2::Connection::graceful_shutdown,
         )
         .await
     } else {
         let mut builder = http1::Builder::new();
-        // `drive` gives up who does not go on, also within a head, and needs no timer for each request.
-        builder.half_close(true).max_buf_size(HEAD).header_read_timeout(None::<Duration>);
+        // `drive` closes stalled connections, even within the headers, without a timer per request.
+        builder.half_close(true).max_buf_size(MAX_HEADER_BYTES).header_read_timeout(None::<Duration>);
         let connection = builder.serve_connection(io, service).with_upgrades();
-        drive(port, end, (&activity, &guest), connection, http1::UpgradeableConnection::graceful_shutdown).await
+        drive(port, end, (&activity, &tracked), connection, http1::UpgradeableConnection::graceful_shutdown).await
     };
     if let Err(error) = ended {
         tracing::trace!(?peer, %error, "connection ended");
     }
 }
 
-/// Runs a connection to its end. One that does nothing is asked to end, and dropped when it does not.
+/// Runs a connection until it ends. An idle one gets a graceful shutdown, and is dropped if that does not complete.
 async fn drive<C>(
-    port: &Port,
+    port: &ListenerState,
     end: &CancellationToken,
-    (activity, guest): (&Activity, &Guest),
+    (activity, tracked): (&Activity, &TrackedConnection),
     connection: C,
-    ask_to_end: impl Fn(Pin<&mut C>),
+    graceful_shutdown: impl Fn(Pin<&mut C>),
 ) -> Result<(), hyper::Error>
 where
     C: Future<Output = Result<(), hyper::Error>>,
 {
     let mut connection = pin!(connection);
-    let own_calls = OwnCalls::default();
-    let mut asked = false;
+    let poller = SelfWakePoller::default();
+    let mut is_closing = false;
     loop {
         let requests = activity.requests();
-        let patience = if requests == 0 || asked { port.room.idle.min(FIRST) } else { port.room.idle };
+        let idle_timeout =
+            if requests == 0 || is_closing { port.limiter.idle.min(FIRST_REQUEST_TIMEOUT) } else { port.limiter.idle };
         tokio::select! {
-            // A request that has come is read before the connection is found idle.
+            // Read a pending request before concluding that the connection is idle.
             biased;
-            ended = poll_fn(|cx| own_calls.poll(connection.as_mut(), cx)) => return ended,
-            () = guest.leaves() => return Ok(()),
-            () = end.cancelled(), if !asked => {}
-            () = tokio::time::sleep(patience) => match (activity.idle_since(requests), asked) {
+            ended = poll_fn(|cx| poller.poll(connection.as_mut(), cx)) => return ended,
+            () = tracked.evicted() => return Ok(()),
+            () = end.cancelled(), if !is_closing => {}
+            () = tokio::time::sleep(idle_timeout) => match (activity.idle_since(requests), is_closing) {
                 (true, true) => return Ok(()),
                 (true, false) => {}
                 (false, _) => continue,
             },
         }
-        asked = true;
-        ask_to_end(connection.as_mut());
+        is_closing = true;
+        graceful_shutdown(connection.as_mut());
     }
 }

@@ -1,4 +1,4 @@
-//! Answers: stored bytes or JSON values in the form the client asked for.
+//! Builds responses from stored bytes or JSON values, in the requested format.
 
 use std::collections::HashSet;
 
@@ -14,29 +14,29 @@ use objects::{protobuf::Transcoder, status::Status};
 use serde_json::Value;
 
 use crate::{
-    plain::{
+    persistence::{convert, registry::Resource, table_and_metadata},
+    support::{
         body::Body,
         chunks::{Chunks, Gzipped, unpacked},
         encoded,
-        negotiate::{self, Encoding, Form, View, words},
+        negotiate::{self, Encoding, ResponseFormat, View, words},
         wire,
     },
-    stored::{convert, registry::Resource, views},
-    verbs::call::Call,
+    verbs::request_context::RequestContext,
 };
 
-/// Answers larger than this are compressed for remote clients that take gzip.
-const GZIP_FROM: usize = 128 * 1024;
+/// Larger responses are compressed for remote clients that accept gzip.
+const MIN_GZIP_BYTES: usize = 128 * 1024;
 
-/// Letters of all warnings of an answer, as upstream: clients refuse heads that are too long.
-const MOST_WARNED: usize = 4096;
-/// Letters of each, where there are more.
-const MOST_OF_WARNING: usize = 256;
+/// The limit for all warnings of a response, as upstream. Clients reject overly long headers.
+const MAX_TOTAL_WARNING_CHARS: usize = 4096;
+/// The limit per warning when the total is exceeded.
+const MAX_WARNING_CHARS: usize = 256;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const YAML: HeaderValue = HeaderValue::from_static("application/yaml");
 
-/// A failure, or a bare success, as an answer.
+/// A Status, failure or success, as a response.
 pub(crate) fn status(status: &Status) -> Response<Body> {
     let mut response = Response::new(Body::from(status.to_json()));
     *response.status_mut() = StatusCode::from_u16(status.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
@@ -50,8 +50,8 @@ pub(crate) fn status(status: &Status) -> Response<Body> {
     response
 }
 
-/// A failure with all that the client was to be warned of: in YAML for who wants that, and in JSON for all others, who read it.
-pub(crate) fn refused(call: &Call, status: &Status) -> Response<Body> {
+/// An error response with the request's warnings: YAML if requested, otherwise JSON, which all clients can read.
+pub(crate) fn error_response(call: &RequestContext, status: &Status) -> Response<Body> {
     let mut response = self::status(status);
     if matches!(negotiate::whole(call.headers(), &call.query), Ok(Encoding::Yaml))
         && let Ok(text) = serde_yaml_ng::to_string(status)
@@ -70,62 +70,62 @@ pub(crate) fn text(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
     response
 }
 
-/// A JSON document as it is.
+/// An encoded JSON document.
 pub(crate) fn json(bytes: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::Full(bytes.into()));
     response.headers_mut().insert(CONTENT_TYPE, JSON);
     response
 }
 
-/// Bytes in the wire form that `encoding` names, compressed when that pays.
-pub(crate) fn bytes(call: &Call, code: u16, encoding: Encoding, bytes: Bytes) -> Response<Body> {
-    let packed = (bytes.len() >= GZIP_FROM && takes_gzip(call)).then(|| Body::gzip(&bytes));
-    match packed {
-        Some(Ok(packed)) => headed(Body::Full(packed), code, encoding, true),
-        _ => headed(Body::Full(bytes), code, encoding, false),
+/// Encoded bytes, compressed if that is worthwhile.
+pub(crate) fn bytes(call: &RequestContext, code: u16, encoding: Encoding, bytes: Bytes) -> Response<Body> {
+    let gzipped = (bytes.len() >= MIN_GZIP_BYTES && should_compress(call)).then(|| Body::gzip(&bytes));
+    match gzipped {
+        Some(Ok(gzipped)) => with_headers(Body::Full(gzipped), code, encoding, true),
+        _ => with_headers(Body::Full(bytes), code, encoding, false),
     }
 }
 
-/// An answer that is made as the client reads it, when it is a long one; compressed when that pays.
-pub(crate) fn chunks(call: &Call, encoding: Encoding, mut chunks: Chunks) -> Result<Response<Body>, Status> {
-    let first = chunks.fill(GZIP_FROM)?;
+/// A response that is streamed if it is long, and compressed if that is worthwhile.
+pub(crate) fn chunks(call: &RequestContext, encoding: Encoding, mut chunks: Chunks) -> Result<Response<Body>, Status> {
+    let first = chunks.fill(MIN_GZIP_BYTES)?;
     if chunks.is_done() {
         return Ok(bytes(call, 200, encoding, first));
     }
     let chunks = std::iter::once(Ok(first)).chain(chunks);
-    Ok(if takes_gzip(call) {
-        headed(Body::stream(stream::iter(Gzipped::new(chunks))), 200, encoding, true)
+    Ok(if should_compress(call) {
+        with_headers(Body::stream(stream::iter(Gzipped::new(chunks))), 200, encoding, true)
     } else {
-        headed(Body::stream(stream::iter(chunks)), 200, encoding, false)
+        with_headers(Body::stream(stream::iter(chunks)), 200, encoding, false)
     })
 }
 
-/// A JSON document that is kept compressed: as it is for who takes that, for others unpacked as they read it.
-pub(crate) fn packed(call: &Call, packed: Bytes) -> Response<Body> {
-    if knows_gzip(call) {
-        return headed(Body::Full(packed), 200, Encoding::Json, true);
+/// A gzip-compressed JSON document. It is sent as is if the client accepts gzip, and decompressed on the fly otherwise.
+pub(crate) fn precompressed(call: &RequestContext, gzipped: Bytes) -> Response<Body> {
+    if client_accepts_gzip(call) {
+        return with_headers(Body::Full(gzipped), 200, Encoding::Json, true);
     }
-    headed(Body::stream(stream::iter(unpacked(packed))), 200, Encoding::Json, false)
+    with_headers(Body::stream(stream::iter(unpacked(gzipped))), 200, Encoding::Json, false)
 }
 
-/// Whether a client has the document with this tag already, by one of those that it names.
-pub(crate) fn is_known(headers: &HeaderMap, tag: &HeaderValue) -> bool {
+/// Whether If-None-Match lists this ETag.
+pub(crate) fn etag_matches(headers: &HeaderMap, tag: &HeaderValue) -> bool {
     words(headers, IF_NONE_MATCH).any(|known| {
-        // A weak tag will do: the same content is asked for, not the same bytes.
+        // A weak ETag is enough, because only the content must match.
         known == "*" || tag == known.strip_prefix("W/").unwrap_or(known)
     })
 }
 
-/// Whether compressing pays: for a client on this machine it costs more than it saves.
-fn takes_gzip(call: &Call) -> bool {
-    !call.local && knows_gzip(call)
+/// Whether to compress. For a client on this host it costs more than it saves.
+fn should_compress(call: &RequestContext) -> bool {
+    !call.local && client_accepts_gzip(call)
 }
 
-fn knows_gzip(call: &Call) -> bool {
+fn client_accepts_gzip(call: &RequestContext) -> bool {
     accepts_gzip(call.headers())
 }
 
-/// Whether gzip is among the encodings that a client takes. With a weight of nothing it says that it does not.
+/// Whether Accept-Encoding allows gzip. A weight of zero means that it does not.
 pub fn accepts_gzip(headers: &HeaderMap) -> bool {
     words(headers, ACCEPT_ENCODING).any(|encoding| {
         let mut parts = encoding.split(';').map(str::trim);
@@ -135,7 +135,7 @@ pub fn accepts_gzip(headers: &HeaderMap) -> bool {
     })
 }
 
-fn headed(body: Body, code: u16, encoding: Encoding, gzip: bool) -> Response<Body> {
+fn with_headers(body: Body, code: u16, encoding: Encoding, gzip: bool) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let content_type = match encoding {
@@ -153,22 +153,22 @@ fn headed(body: Body, code: u16, encoding: Encoding, gzip: bool) -> Response<Bod
     response
 }
 
-/// A value in the form the client asked for; for objects that are not stored (reviews, Scale, Status).
-pub(crate) fn value(call: &Call, code: u16, value: &Value) -> Result<Response<Body>, Status> {
-    let form = negotiate::form(call.headers(), &call.query, true)?;
+/// A value that is not a stored object (a review, Scale or Status), in the requested format.
+pub(crate) fn value(call: &RequestContext, code: u16, value: &Value) -> Result<Response<Body>, Status> {
+    let form = negotiate::response_format(call.headers(), &call.query, true)?;
     let encoding = form.encoding;
     Ok(bytes(call, code, encoding, encode(value, encoding)?.into()))
 }
 
-/// A stored object in the form the client asked for.
+/// A stored object in the requested format.
 pub(crate) fn stored(
-    call: &Call,
+    call: &RequestContext,
     code: u16,
     resource: &Resource,
     stored: &Bytes,
     revision: u64,
 ) -> Result<Response<Body>, Status> {
-    let form = negotiate::form(call.headers(), &call.query, !resource.kind.custom)?;
+    let form = negotiate::response_format(call.headers(), &call.query, !resource.kind.custom)?;
     let mut out = Vec::with_capacity(stored.len() + 64);
     match (form.encoding, form.view) {
         (Encoding::Json, View::Full) => convert::write(&mut out, resource, stored, revision)?,
@@ -176,7 +176,7 @@ pub(crate) fn stored(
             let mut json = Vec::with_capacity(stored.len() + 64);
             convert::write(&mut json, resource, stored, revision)?;
             let written = Transcoder::default().object(&mut out, &resource.api_version, &resource.kind.kind, &json);
-            written.map_err(wire::refusal)?;
+            written.map_err(wire::encode_error)?;
         }
         _ => {
             let value = convert::from_stored(resource, encoded::decode(stored, revision)?)?;
@@ -186,21 +186,26 @@ pub(crate) fn stored(
     Ok(bytes(call, code, form.encoding, out.into()))
 }
 
-/// An object that is at hand as a value, in the form the client asked for.
+/// A parsed object in the requested format.
 pub(crate) fn object(
-    call: &Call,
+    call: &RequestContext,
     code: u16,
     resource: &Resource,
     value: Value,
-    form: Form,
+    form: ResponseFormat,
 ) -> Result<Response<Body>, Status> {
     let mut shown = match form.view {
         View::Full => value,
-        View::Table => views::table(resource, std::iter::once(value), views::Include::of(&call.query), None),
-        View::PartialMetadata | View::PartialMetadataList => views::partial(&value),
+        View::Table => table_and_metadata::table(
+            resource,
+            std::iter::once(value),
+            table_and_metadata::IncludeObject::from_query(&call.query),
+            None,
+        ),
+        View::PartialMetadata | View::PartialMetadataList => table_and_metadata::partial(&value),
     };
     if form.beta {
-        views::into_beta(&mut shown);
+        table_and_metadata::into_beta(&mut shown);
     }
     Ok(bytes(call, code, form.encoding, encode(&shown, form.encoding)?.into()))
 }
@@ -220,18 +225,19 @@ pub(crate) fn encode(value: &Value, encoding: Encoding) -> Result<Vec<u8>, Statu
     }
 }
 
-/// Adds `Warning` headers, each text once. Where they are too long together each is cut, and the last are left out.
+/// Adds one `Warning` header per distinct message. If they are too long in total, each is truncated and the last are
+/// dropped.
 pub(crate) fn with_warnings(mut response: Response<Body>, warnings: &[String]) -> Response<Body> {
     let mut seen = HashSet::new();
-    let told: Vec<&String> = warnings.iter().filter(|warning| seen.insert(*warning)).collect();
-    let letters: usize = told.iter().map(|warning| warning.chars().count()).sum();
-    let most = if letters > MOST_WARNED { MOST_OF_WARNING } else { MOST_WARNED };
+    let distinct: Vec<&String> = warnings.iter().filter(|warning| seen.insert(*warning)).collect();
+    let total_chars: usize = distinct.iter().map(|warning| warning.chars().count()).sum();
+    let limit = if total_chars > MAX_TOTAL_WARNING_CHARS { MAX_WARNING_CHARS } else { MAX_TOTAL_WARNING_CHARS };
     let mut written = 0;
-    for warning in told {
-        if written >= MOST_WARNED {
+    for warning in distinct {
+        if written >= MAX_TOTAL_WARNING_CHARS {
             break;
         }
-        let warning: String = warning.chars().take(most).collect();
+        let warning: String = warning.chars().take(limit).collect();
         written += warning.chars().count();
         let quoted = warning.replace('\\', "\\\\").replace('"', "\\\"").replace(['\n', '\r'], " ");
         if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{quoted}\"")) {
@@ -246,19 +252,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warnings_are_told_once_and_leave_the_head_short() {
-        let told = |warnings: &[String]| {
+    fn deduplicates_and_truncates_warnings() {
+        let distinct = |warnings: &[String]| {
             let response = with_warnings(Response::new(Body::Full(Bytes::new())), warnings);
             response.headers().get_all(WARNING).iter().map(HeaderValue::len).collect::<Vec<_>>()
         };
         let frame = "299 - \"\"".len();
-        assert_eq!(told(&["a".repeat(300), "a".repeat(300)]), [300 + frame]);
+        assert_eq!(distinct(&["a".repeat(300), "a".repeat(300)]), [300 + frame]);
         let many: Vec<String> = (100..200).map(|number| format!("{number}{}", "a".repeat(1000))).collect();
-        assert_eq!(told(&many), [256 + frame; 16]);
+        assert_eq!(distinct(&many), [256 + frame; 16]);
     }
 
     #[test]
-    fn gzip_goes_to_who_takes_it() {
+    fn parses_accept_encoding_for_gzip() {
         for (said, takes) in [
             ("gzip", true),
             ("br, GZIP;q=0.5", true),
@@ -274,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_is_known_among_others_weak_ones_and_in_any_line() {
+    fn matches_etag_in_lists_weak_tags_and_repeated_headers() {
         let tag = HeaderValue::from_static("\"AB\"");
         for (lines, known) in [
             (&["\"AB\""][..], true),
@@ -288,7 +294,7 @@ mod tests {
             for &line in lines {
                 headers.append(IF_NONE_MATCH, HeaderValue::from_static(line));
             }
-            assert_eq!(is_known(&headers, &tag), known, "{lines:?}");
+            assert_eq!(etag_matches(&headers, &tag), known, "{lines:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Subresources: which file answers which.
+//! Dispatches subresource requests.
 
 pub(crate) mod binding;
 mod eviction;
@@ -9,28 +9,28 @@ use objects::{kinds::Verb, status::Status, strategy::Part};
 
 use crate::{
     admission::webhooks,
-    plain::body::Body,
-    state::place::Place,
+    state::request_scope::RequestScope,
+    support::body::Body,
     verbs::{
-        call::Call,
         proxy,
+        request_context::RequestContext,
         rest::{get, patch, scale, update},
     },
 };
 
-/// Answers an authorized request on a subresource.
-pub(crate) async fn dispatch(call: &mut Call, place: &Place<'_>) -> Result<Response<Body>, Status> {
-    let resource = place.resource.clone();
-    let Some(subresource) = resource.kind.subresource(place.subresource) else {
+/// Serves an authorized request on a subresource.
+pub(crate) async fn dispatch(call: &mut RequestContext, scope: &RequestScope<'_>) -> Result<Response<Body>, Status> {
+    let resource = scope.resource.clone();
+    let Some(subresource) = resource.kind.subresource(scope.subresource) else {
         return Err(Status::unknown_path());
     };
-    if place.name.is_empty() {
+    if scope.name.is_empty() {
         return Err(Status::unknown_path());
     }
     if subresource.name == "proxy" {
-        // Its methods are the target's matter.
-        connect(call, place).await?;
-        return proxy::proxy(call, place).await;
+        // The proxy target decides which methods it supports.
+        connect(call, scope).await?;
+        return proxy::proxy(call, scope).await;
     }
     let verb = match call.method {
         Method::GET | Method::HEAD => Verb::Get,
@@ -44,14 +44,14 @@ pub(crate) async fn dispatch(call: &mut Call, place: &Place<'_>) -> Result<Respo
         return Err(Status::method_not_on_path());
     }
     let part = match subresource.name {
-        "scale" => return scale::scale(call, place).await,
-        "token" => return token::create(call, place).await,
-        "binding" => return binding::create(call, place).await,
-        "eviction" => return eviction::create(call, place).await,
-        "log" => return proxy::kubelet(call, place).await,
+        "scale" => return scale::scale(call, scope).await,
+        "token" => return token::create(call, scope).await,
+        "binding" => return binding::create(call, scope).await,
+        "eviction" => return eviction::create(call, scope).await,
+        "log" => return proxy::kubelet(call, scope).await,
         "exec" | "attach" | "portforward" => {
-            connect(call, place).await?;
-            return proxy::kubelet(call, place).await;
+            connect(call, scope).await?;
+            return proxy::kubelet(call, scope).await;
         }
         "status" => Part::Status,
         "approval" => Part::Approval,
@@ -61,13 +61,13 @@ pub(crate) async fn dispatch(call: &mut Call, place: &Place<'_>) -> Result<Respo
         _ => return Err(Status::unknown_path()),
     };
     match verb {
-        Verb::Get => get::get(call, place).await,
-        Verb::Update => update::update(call, place, part).await,
-        _ => patch::patch(call, place, part).await,
+        Verb::Get => get::get(call, scope).await,
+        Verb::Update => update::update(call, scope, part).await,
+        _ => patch::patch(call, scope, part).await,
     }
 }
 
-async fn connect(call: &mut Call, place: &Place<'_>) -> Result<(), Status> {
-    let connection = webhooks::connection(&call.query, place.subresource, call.uri.path());
-    webhooks::connect(call.asker(), place, connection).await
+async fn connect(call: &mut RequestContext, scope: &RequestScope<'_>) -> Result<(), Status> {
+    let connection = webhooks::connect_options(&call.query, scope.subresource, call.uri.path());
+    webhooks::admit_connect(call.requester(), scope, connection).await
 }

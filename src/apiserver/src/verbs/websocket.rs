@@ -1,6 +1,6 @@
-//! Lasting answers over a WebSocket (RFC 6455), for browsers and for clients in Java. Of a log each piece is a message, binary or, where
-//! the client asks for `base64.binary.k8s.io`, text; of a watch each event. What the client sends is not wanted, but for its pings;
-//! its close ends the answer.
+//! Streams logs and watches over a WebSocket (RFC 6455), for browsers and Java clients. Each log chunk is one binary
+//! message, or a text message with `base64.binary.k8s.io`. Each watch event is one message. Client messages are
+//! ignored, except that pings are answered and a close ends the stream.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -22,75 +22,80 @@ use tokio::{
 };
 
 use crate::{
-    plain::{body::Body, negotiate::words},
-    verbs::call::Call,
+    support::{body::Body, negotiate::words},
+    verbs::request_context::RequestContext,
 };
 
 const BASE64: &str = "base64.binary.k8s.io";
 /// The size limit for a client's message, in bytes. Such messages are discarded.
-const MAX_MESSAGE: usize = 4 << 10;
-/// So many pings wait for their answers; one who sends more has some of them answered.
-const PINGS: usize = 4;
+const MAX_MESSAGE_BYTES: usize = 4 << 10;
+/// The number of pings that can await a pong. Further ones are dropped.
+const MAX_PENDING_PINGS: usize = 4;
 
-/// How an answer becomes messages.
+/// How the response body is split into messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
-    Pieces,
-    /// Pieces in base64.
+enum Framing {
+    Chunks,
+    /// Base64-encoded chunks.
     Base64,
-    /// Each line for itself.
+    /// One message per line.
     Lines,
-    /// Each for itself of what has its length before it, in four bytes.
-    Measured,
+    /// One message per record with a four-byte length prefix.
+    LengthPrefixed,
 }
 
-/// A client's wish for a WebSocket.
-pub(crate) struct Wish {
+/// A client's WebSocket upgrade request.
+pub(crate) struct WebSocketUpgrade {
     accept: HeaderValue,
     protocol: Option<HeaderValue>,
-    form: Form,
+    form: Framing,
     upgrade: OnUpgrade,
 }
 
-/// Takes the wish for a log off the request, which is a plain one then.
-pub(crate) fn take(call: &mut Call) -> Result<Option<Wish>, Status> {
-    if !is_asked(call.headers()) {
+/// Removes the WebSocket upgrade from a log request, which then proceeds as a plain request.
+pub(crate) fn take(call: &mut RequestContext) -> Result<Option<WebSocketUpgrade>, Status> {
+    if !is_requested(call.headers()) {
         return Ok(None);
     }
     let protocol = protocol(call.headers())?;
-    let form = if protocol == Some(BASE64) { Form::Base64 } else { Form::Pieces };
-    wish(call, protocol.map(HeaderValue::from_static), form).map(Some)
+    let framing = if protocol == Some(BASE64) { Framing::Base64 } else { Framing::Chunks };
+    take_upgrade(call, protocol.map(HeaderValue::from_static), framing).map(Some)
 }
 
-/// The same for a watch. Events are what they are, whatever the client calls the protocol.
-pub(crate) fn take_for_events(call: &mut Call) -> Result<Option<Wish>, Status> {
-    if !is_asked(call.headers()) {
+/// The same for a watch. The subprotocol does not affect the events.
+pub(crate) fn take_for_events(call: &mut RequestContext) -> Result<Option<WebSocketUpgrade>, Status> {
+    if !is_requested(call.headers()) {
         return Ok(None);
     }
     let protocol = words(call.headers(), SEC_WEBSOCKET_PROTOCOL).next();
     let protocol = protocol.and_then(|word| HeaderValue::from_str(word).ok());
-    wish(call, protocol, Form::Lines).map(Some)
+    take_upgrade(call, protocol, Framing::Lines).map(Some)
 }
 
-fn is_asked(headers: &HeaderMap) -> bool {
+fn is_requested(headers: &HeaderMap) -> bool {
     words(headers, CONNECTION).any(|word| word.eq_ignore_ascii_case("upgrade"))
         && words(headers, UPGRADE).any(|word| word.eq_ignore_ascii_case("websocket"))
 }
 
-fn wish(call: &mut Call, protocol: Option<HeaderValue>, form: Form) -> Result<Wish, Status> {
+fn take_upgrade(
+    call: &mut RequestContext,
+    protocol: Option<HeaderValue>,
+    framing: Framing,
+) -> Result<WebSocketUpgrade, Status> {
     let headers = &call.head.headers;
     let key = headers.get(SEC_WEBSOCKET_KEY).filter(|_| words(headers, SEC_WEBSOCKET_VERSION).any(|v| v == "13"));
-    let key = key.ok_or_else(|| Status::bad_request("not a WebSocket handshake of version 13"))?;
+    let key =
+        key.ok_or_else(|| Status::bad_request("invalid WebSocket handshake: version 13 and a key are required"))?;
     let accept = accept(key.as_bytes()).ok_or_else(|| Status::bad_request("invalid WebSocket key"))?;
     let upgrade = call.head.extensions.remove::<OnUpgrade>();
     let upgrade = upgrade.ok_or_else(|| Status::bad_request("this connection cannot be upgraded"))?;
     for name in [CONNECTION, UPGRADE, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, SEC_WEBSOCKET_PROTOCOL] {
         call.head.headers.remove(name);
     }
-    Ok(Wish { accept, protocol, form, upgrade })
+    Ok(WebSocketUpgrade { accept, protocol, form: framing, upgrade })
 }
 
-/// The client's first choice that is known; none when it names none.
+/// The client's first supported subprotocol; `None` if it offers none.
 fn protocol(headers: &HeaderMap) -> Result<Option<&'static str>, Status> {
     let mut named = false;
     for word in words(headers, SEC_WEBSOCKET_PROTOCOL) {
@@ -109,15 +114,16 @@ fn accept(key: &[u8]) -> Option<HeaderValue> {
     HeaderValue::try_from(derive_accept_key(key)).ok()
 }
 
-impl Wish {
-    /// Agrees, and sends the body of an answer as messages. A refusal is answered as it is.
-    pub(crate) fn answer(self, call: &Call, answer: Response<Body>) -> Response<Body> {
+impl WebSocketUpgrade {
+    /// Accepts the upgrade and sends the response body as messages. An error response is returned unchanged.
+    pub(crate) fn respond(self, call: &RequestContext, answer: Response<Body>) -> Response<Body> {
         if answer.status() != StatusCode::OK {
             return answer;
         }
-        let Wish { accept, protocol, mut form, upgrade } = self;
-        if form == Form::Lines && answer.headers().get(CONTENT_TYPE).is_none_or(|kind| kind != "application/json") {
-            form = Form::Measured;
+        let WebSocketUpgrade { accept, protocol, form: mut framing, upgrade } = self;
+        if framing == Framing::Lines && answer.headers().get(CONTENT_TYPE).is_none_or(|kind| kind != "application/json")
+        {
+            framing = Framing::LengthPrefixed;
         }
         let mut agreed = Response::new(Body::Empty);
         *agreed.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -136,18 +142,18 @@ impl Wish {
                 Err(error) => return tracing::debug!(%error, "upgrade failed"),
             };
             let (mut input, mut output) = io::split(socket);
-            let (asks, pings) = mpsc::channel(PINGS);
+            let (asks, pings) = mpsc::channel(MAX_PENDING_PINGS);
             tokio::select! {
-                sent = send(answer.into_body(), &mut output, form, pings) => if let Err(error) = sent {
-                    tracing::debug!(%error, "an answer over a websocket ended");
+                sent = send(answer.into_body(), &mut output, framing, pings) => if let Err(error) = sent {
+                    tracing::debug!(%error, "WebSocket stream ended");
                 },
                 ended = until_close(&mut input, &asks) => if let Err(error) = ended {
-                    tracing::trace!(%error, "client of a websocket is gone");
+                    tracing::trace!(%error, "WebSocket client disconnected");
                 },
                 () = stop.cancelled() => {}
             }
             if let Err(error) = output.shutdown().await {
-                tracing::trace!(%error, "websocket is closed already");
+                tracing::trace!(%error, "WebSocket is already closed");
             }
         });
         agreed
@@ -157,7 +163,7 @@ impl Wish {
 async fn send(
     answer: Body,
     output: &mut (impl AsyncWrite + Unpin),
-    form: Form,
+    framing: Framing,
     mut pings: mpsc::Receiver<Bytes>,
 ) -> io::Result<()> {
     let mut pieces = http_body_util::BodyDataStream::new(answer);
@@ -165,7 +171,7 @@ async fn send(
         let messages = tokio::select! {
             Some(ping) = pings.recv() => encode([Outgoing::Pong(ping)]),
             piece = pieces.next() => match piece {
-                Some(piece) => form.messages(&piece.map_err(io::Error::other)?),
+                Some(piece) => framing.messages(&piece.map_err(io::Error::other)?),
                 None => break,
             },
         };
@@ -176,19 +182,19 @@ async fn send(
     output.flush().await
 }
 
-impl Form {
-    /// What a piece of the answer becomes.
+impl Framing {
+    /// The frames for one chunk of the body.
     fn messages(self, piece: &Bytes) -> Vec<u8> {
         let text = |text: Bytes| Outgoing::Data(Message::Text(text));
         let binary = |data: &[u8]| Outgoing::Data(Message::Binary(piece.slice_ref(data)));
         match self {
-            Form::Pieces => encode([binary(piece)]),
-            Form::Base64 => encode([text(STANDARD.encode(piece).into())]),
-            Form::Lines => {
+            Framing::Chunks => encode([binary(piece)]),
+            Framing::Base64 => encode([text(STANDARD.encode(piece).into())]),
+            Framing::Lines => {
                 let lines = piece.split_inclusive(|byte| *byte == b'\n');
                 encode(lines.map(|line| text(piece.slice_ref(line))))
             }
-            Form::Measured => {
+            Framing::LengthPrefixed => {
                 let (mut rest, mut out) = (&piece[..], Vec::with_capacity(piece.len()));
                 while let Some((length, behind)) = rest.split_first_chunk::<4>() {
                     let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
@@ -208,9 +214,10 @@ fn encode(frames: impl IntoIterator<Item = Outgoing>) -> Vec<u8> {
     out
 }
 
-/// Passes over what the client sends until it closes. Its pings are passed on: who gets no answer takes the line for dead.
+/// Discards client messages until the close. Forwards pings, because a client that gets no pong assumes that the
+/// connection is dead.
 async fn until_close(input: &mut (impl AsyncRead + Unpin), pings: &mpsc::Sender<Bytes>) -> Result<(), ReadError> {
-    let mut reader = Reader::new(input, Role::Server, MAX_MESSAGE).await;
+    let mut reader = Reader::new(input, Role::Server, MAX_MESSAGE_BYTES).await;
     loop {
         match reader.read().await? {
             Incoming::Close => return Ok(()),
@@ -226,12 +233,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_key_of_the_rfc_has_its_answer() {
+    fn computes_the_accept_key_from_the_rfc() {
         assert_eq!(accept(b"dGhlIHNhbXBsZSBub25jZQ==").unwrap(), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 
     #[test]
-    fn a_protocol_that_nobody_speaks_is_refused() {
+    fn rejects_unsupported_subprotocols() {
         let headers =
             |text: &str| HeaderMap::from_iter([(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_str(text).unwrap())]);
         assert_eq!(protocol(&HeaderMap::new()).unwrap(), None);
@@ -240,31 +247,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pieces_are_messages_and_the_end_is_a_close() {
+    async fn sends_chunks_as_messages_and_closes_at_the_end() {
         let pieces = [&b"one"[..], &[7; 300]].map(|piece| Ok(Bytes::copy_from_slice(piece)));
         let mut out = Vec::new();
-        send(Body::stream(futures::stream::iter(pieces)), &mut out, Form::Pieces, silence()).await.unwrap();
+        send(Body::stream(futures::stream::iter(pieces)), &mut out, Framing::Chunks, no_pings()).await.unwrap();
         assert_eq!(out[..5], [0x82, 3, b'o', b'n', b'e']);
         assert_eq!(out[5..9], [0x82, 126, 1, 44]);
         assert_eq!(out[309..], [0x88, 2, 0x03, 0xe8]);
         let mut out = Vec::new();
-        send(Body::from("hi"), &mut out, Form::Base64, silence()).await.unwrap();
+        send(Body::from("hi"), &mut out, Framing::Base64, no_pings()).await.unwrap();
         assert_eq!(out[..6], *b"\x81\x04aGk=");
     }
 
-    /// No pings.
-    fn silence() -> mpsc::Receiver<Bytes> {
+    /// Returns a ping channel that delivers nothing.
+    fn no_pings() -> mpsc::Receiver<Bytes> {
         mpsc::channel(1).1
     }
 
     #[test]
-    fn each_event_of_a_watch_is_a_message() {
-        assert_eq!(Form::Lines.messages(&Bytes::from_static(b"{}\n{1}\n")), b"\x81\x03{}\n\x81\x04{1}\n");
-        assert_eq!(Form::Measured.messages(&Bytes::from_static(b"\0\0\0\x02ab\0\0\0\x01c")), b"\x82\x02ab\x82\x01c");
+    fn sends_one_message_per_watch_event() {
+        assert_eq!(Framing::Lines.messages(&Bytes::from_static(b"{}\n{1}\n")), b"\x81\x03{}\n\x81\x04{1}\n");
+        assert_eq!(
+            Framing::LengthPrefixed.messages(&Bytes::from_static(b"\0\0\0\x02ab\0\0\0\x01c")),
+            b"\x82\x02ab\x82\x01c"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_clients_messages_are_passed_over_until_its_close_and_its_pings_answered() {
+    async fn ignores_client_messages_and_answers_pings_until_close() {
         let (asks, mut pings) = mpsc::channel(1);
         let frames: &[u8] = b"\x82\x83\0\0\0\0abc\x89\x82\x01\0\0\0ab\x88\x80\0\0\0\0";
         let mut input = io::AsyncReadExt::chain(frames, &b"rest"[..]);
@@ -274,7 +284,7 @@ mod tests {
         assert!(until_close(&mut &b"\x82\x85\0\0\0\0ab"[..], &asks).await.is_err());
         let (mut out, lasting) = (Vec::new(), Body::stream(futures::stream::pending()));
         asks.try_send("hi".into()).unwrap();
-        let sending = send(lasting, &mut out, Form::Lines, pings);
+        let sending = send(lasting, &mut out, Framing::Lines, pings);
         assert!(tokio::time::timeout(std::time::Duration::from_millis(50), sending).await.is_err());
         assert_eq!(out, b"\x8a\x02hi");
     }

@@ -1,4 +1,4 @@
-//! What admission lets through: external addresses, Pod Security, and warnings of what is not built yet.
+//! Admission: external IPs, Pod Security, and warnings about unsupported features.
 
 use apiserver::{ApiServer, Config};
 use http::Method;
@@ -16,8 +16,8 @@ const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
 const MERGE: &str = "application/strategic-merge-patch+json";
 
-/// Sends an object, insists on the answer's code, and returns the texts of the warnings, or of the refusal.
-async fn told(client: &Client, method: Method, path: &str, body: &Value, code: u16) -> Vec<String> {
+/// Sends an object, asserts the status code, and returns the warnings or the error message.
+async fn send_for_messages(client: &Client, method: Method, path: &str, body: &Value, code: u16) -> Vec<String> {
     let kind = if method == Method::PATCH { MERGE } else { "application/json" };
     let response = client.send(method, path, kind, Some(body)).await;
     let answered = response.status().as_u16();
@@ -43,7 +43,7 @@ async fn bind(admin: &Client, user: &str, kind: &str, role: &str) {
 }
 
 #[tokio::test]
-async fn no_service_gets_an_address_of_the_cluster_and_others_only_by_right() {
+async fn external_ips_need_permission_and_must_be_outside_the_cluster() {
     let server = Server::start().await;
     let admin = server.admin();
     let node = json!({"metadata": {"name": "n"}, "spec": {"podCIDR": "10.42.7.0/24"},
@@ -51,72 +51,72 @@ async fn no_service_gets_an_address_of_the_cluster_and_others_only_by_right() {
     admin.create("/api/v1/nodes", node).await;
     for (ip, owner) in [
         ("192.0.2.1", "the address of node \"n\""),
-        ("10.42.7.9", "of the range of node \"n\"'s pods"),
-        ("10.43.0.9", "of the range of cluster IPs"),
-        ("239.1.2.3", "of a range that means no single machine"),
+        ("10.42.7.9", "in the pod CIDR of node \"n\""),
+        ("10.43.0.9", "in the Service CIDR"),
+        ("239.1.2.3", "a special-purpose address"),
     ] {
-        let refused = told(&admin, Method::POST, SERVICES, &service("a", &[ip]), 403).await;
+        let refused = send_for_messages(&admin, Method::POST, SERVICES, &service("a", &[ip]), 403).await;
         let expected =
-            format!("services \"a\" is forbidden: spec.externalIPs: {ip} is {owner}, which a Service cannot take");
+            format!("services \"a\" is forbidden: spec.externalIPs: {ip} is {owner} and cannot be used by a Service");
         assert!(refused[0].starts_with(&expected), "{refused:?}");
     }
     for special in ["127.0.0.1", "169.254.169.254", "0.0.0.0"] {
-        told(&admin, Method::POST, SERVICES, &service("a", &[special]), 422).await;
+        send_for_messages(&admin, Method::POST, SERVICES, &service("a", &[special]), 422).await;
     }
 
     bind(&admin, "jane", "ClusterRole", "edit").await;
     let jane = server.client("jane", &[]);
     jane.until(SERVICES, |code, _| code == 200).await;
-    let refused = told(&jane, Method::POST, SERVICES, &service("b", &["203.0.113.5"]), 403).await;
+    let refused = send_for_messages(&jane, Method::POST, SERVICES, &service("b", &["203.0.113.5"]), 403).await;
     assert_eq!(
         refused[0],
-        "services \"b\" is forbidden: spec.externalIPs: user \"jane\" may not give 203.0.113.5 to a Service: \
-         an administrator allows it by a role with the verb \"use\" on \"services/externalips\""
+        "services \"b\" is forbidden: spec.externalIPs: user \"jane\" may not assign 203.0.113.5 to a Service: \
+         this requires a role with the verb \"use\" on \"services/externalips\""
     );
     let rule = json!({"apiGroups": [""], "resources": ["services/externalips"], "verbs": ["use"],
         "resourceNames": ["203.0.113.5"]});
     admin.create(&format!("{ROLES}/roles"), json!({"metadata": {"name": "one-address"}, "rules": [rule]})).await;
     bind(&admin, "jane", "Role", "one-address").await;
-    told(&jane, Method::POST, SERVICES, &service("b", &["203.0.113.5"]), 201).await;
+    send_for_messages(&jane, Method::POST, SERVICES, &service("b", &["203.0.113.5"]), 201).await;
 
-    // What is there already stays, whoever changes the rest.
+    // Existing addresses may stay, whoever updates the Service.
     admin.create(SERVICES, service("c", &["203.0.113.6"])).await;
     let path = format!("{SERVICES}/c");
-    told(&jane, Method::PATCH, &path, &json!({"metadata": {"labels": {"a": "b"}}}), 200).await;
+    send_for_messages(&jane, Method::PATCH, &path, &json!({"metadata": {"labels": {"a": "b"}}}), 200).await;
     let more = json!({"spec": {"externalIPs": ["203.0.113.6", "203.0.113.7"]}});
-    told(&jane, Method::PATCH, &path, &more, 403).await;
-    told(&jane, Method::PATCH, &path, &json!({"spec": {"externalIPs": []}}), 200).await;
+    send_for_messages(&jane, Method::PATCH, &path, &more, 403).await;
+    send_for_messages(&jane, Method::PATCH, &path, &json!({"spec": {"externalIPs": []}}), 200).await;
 }
 
 #[tokio::test]
-async fn a_load_balancer_publishes_nodes_but_nothing_within_the_cluster() {
+async fn load_balancer_may_publish_node_ips_but_not_cluster_addresses() {
     let server = Server::start().await;
     let admin = server.admin();
     let made = json!({"metadata": {"name": "lb"}, "spec": {"type": "LoadBalancer", "ports": [{"port": 80}]}});
-    assert_eq!(told(&admin, Method::POST, SERVICES, &made, 201).await, [""; 0]);
+    assert_eq!(send_for_messages(&admin, Method::POST, SERVICES, &made, 201).await, [""; 0]);
     let status = |ip: &str| json!({"status": {"loadBalancer": {"ingress": [{"ip": ip}]}}});
     let path = format!("{SERVICES}/lb/status");
-    let refused = told(&admin, Method::PATCH, &path, &status("10.43.0.1"), 403).await;
-    assert!(refused[0].ends_with("10.43.0.1 is of the range of cluster IPs, which a load balancer cannot take"));
-    told(&admin, Method::PATCH, &path, &status("203.0.113.5"), 200).await;
+    let refused = send_for_messages(&admin, Method::PATCH, &path, &status("10.43.0.1"), 403).await;
+    assert!(refused[0].ends_with("10.43.0.1 is in the Service CIDR and cannot be used by a load balancer"));
+    send_for_messages(&admin, Method::PATCH, &path, &status("203.0.113.5"), 200).await;
     let second = json!({"metadata": {"name": "lb2"}, "spec": {"type": "LoadBalancer", "ports": [{"port": 80}]}});
-    assert_eq!(told(&admin, Method::POST, SERVICES, &second, 201).await, [""; 0]);
+    assert_eq!(send_for_messages(&admin, Method::POST, SERVICES, &second, 201).await, [""; 0]);
 
-    // Of two namespaces the first keeps what leads to it; other ports of the address are free.
+    // The first namespace keeps its address and port. Other ports of the address are free.
     admin.create(NAMESPACES, json!({"metadata": {"name": "tenant"}})).await;
     let tenants = format!("{NAMESPACES}/tenant/services");
     let spec = json!({"type": "LoadBalancer", "ports": [{"name": "https", "port": 443}]});
     admin.create(&tenants, json!({"metadata": {"name": "lb"}, "spec": spec})).await;
-    told(&admin, Method::PATCH, &format!("{tenants}/lb/status"), &status("203.0.113.5"), 200).await;
+    send_for_messages(&admin, Method::PATCH, &format!("{tenants}/lb/status"), &status("203.0.113.5"), 200).await;
     let ports = json!({"spec": {"ports": [{"name": "http", "port": 80, "protocol": "TCP"}]}});
-    let refused = told(&admin, Method::PATCH, &format!("{tenants}/lb"), &ports, 403).await;
-    let why = "port 80 of 203.0.113.5 leads to a Service of another namespace, which had it first";
+    let refused = send_for_messages(&admin, Method::PATCH, &format!("{tenants}/lb"), &ports, 403).await;
+    let why = "port 80 of 203.0.113.5 is already used by a Service in another namespace";
     assert!(refused[0].ends_with(why), "{refused:?}");
-    told(&admin, Method::PATCH, &format!("{SERVICES}/lb2/status"), &status("203.0.113.5"), 200).await;
+    send_for_messages(&admin, Method::PATCH, &format!("{SERVICES}/lb2/status"), &status("203.0.113.5"), 200).await;
 }
 
 #[tokio::test]
-async fn a_quota_keeps_a_namespaces_pods_from_calling_themselves_critical() {
+async fn quota_can_restrict_critical_priority_classes() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}})).await;
@@ -126,23 +126,24 @@ async fn a_quota_keeps_a_namespaces_pods_from_calling_themselves_critical() {
     let quota = json!({"metadata": {"name": "no-critical-pods"}, "spec": spec});
     admin.create("/api/v1/namespaces/default/resourcequotas", quota).await;
     let critical = pod("a", json!({"priorityClassName": "system-node-critical"}));
-    let refused = told(&admin, Method::POST, PODS, &critical, 403).await;
+    let refused = send_for_messages(&admin, Method::POST, PODS, &critical, 403).await;
     assert!(refused[0].contains("exceeded quota: no-critical-pods"), "{refused:?}");
-    told(&admin, Method::POST, PODS, &pod("a", json!({})), 201).await;
+    send_for_messages(&admin, Method::POST, PODS, &pod("a", json!({})), 201).await;
 }
 
 #[tokio::test]
-async fn the_apis_own_port_is_no_node_port() {
+async fn api_server_port_is_not_allocated_as_a_node_port() {
     let dir = tempfile::tempdir().unwrap();
     let ca = Ca::load_or_create(dir.path(), "ca", "test-ca", jiff::Timestamp::now()).unwrap();
     let store = Store::open(storage::Config::new(dir.path().join("db"), 1)).await.unwrap();
     let config = config(dir.path(), &ca, store.clone(), "192.0.2.1:30443".parse().unwrap());
     let api = ApiServer::start(Config { node_ports: 30443..=30443, ..config }).await.unwrap();
-    let admin = Client::of(&api, "admin", &["system:masters"]);
+    let admin = Client::new(&api, "admin", &["system:masters"]);
     let asked = |port: Value| json!({"metadata": {"name": "a"}, "spec": {"type": "NodePort", "ports": [port]}});
-    let taken = told(&admin, Method::POST, SERVICES, &asked(json!({"port": 80, "nodePort": 30443})), 422).await;
+    let taken =
+        send_for_messages(&admin, Method::POST, SERVICES, &asked(json!({"port": 80, "nodePort": 30443})), 422).await;
     assert!(taken[0].ends_with("provided port is already allocated"), "{taken:?}");
-    let full = told(&admin, Method::POST, SERVICES, &asked(json!({"port": 80})), 422).await;
+    let full = send_for_messages(&admin, Method::POST, SERVICES, &asked(json!({"port": 80})), 422).await;
     assert!(full[0].ends_with("range is full"), "{full:?}");
     api.shutdown(std::time::Duration::from_secs(5)).await;
     store.shutdown().await;
@@ -160,7 +161,7 @@ fn labels(labels: &[(&str, &str)]) -> Value {
 }
 
 #[tokio::test]
-async fn pods_keep_to_the_level_of_their_namespace_and_templates_are_warned_of() {
+async fn enforces_pod_security_and_warns_about_templates() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}})).await;
@@ -168,7 +169,7 @@ async fn pods_keep_to_the_level_of_their_namespace_and_templates_are_warned_of()
     for name in ["a", "b", "c"] {
         admin.create(PODS, pod(name, json!({"hostPID": name != "c"}))).await;
     }
-    let warned = told(&admin, Method::PATCH, &default, &labels(&[("enforce", "baseline")]), 200).await;
+    let warned = send_for_messages(&admin, Method::PATCH, &default, &labels(&[("enforce", "baseline")]), 200).await;
     assert_eq!(
         warned,
         [
@@ -176,40 +177,48 @@ async fn pods_keep_to_the_level_of_their_namespace_and_templates_are_warned_of()
             "a (and 1 other pod): host namespaces"
         ]
     );
-    assert_eq!(told(&admin, Method::PATCH, &default, &labels(&[("audit", "baseline")]), 200).await, [""; 0]);
+    assert_eq!(
+        send_for_messages(&admin, Method::PATCH, &default, &labels(&[("audit", "baseline")]), 200).await,
+        [""; 0]
+    );
     let host = "PodSecurity \"baseline:latest\": host namespaces (hostIPC=true)";
-    let refused = told(&admin, Method::POST, PODS, &pod("d", json!({"hostIPC": true})), 403).await;
+    let refused = send_for_messages(&admin, Method::POST, PODS, &pod("d", json!({"hostIPC": true})), 403).await;
     assert_eq!(refused, [format!("pods \"d\" is forbidden: violates {host}")]);
     let deployment = json!({"metadata": {"name": "web"}, "spec": {"selector": {"matchLabels": {"a": "b"}},
         "template": {"metadata": {"labels": {"a": "b"}}, "spec": pod("", json!({"hostIPC": true}))["spec"]}}});
-    assert_eq!(told(&admin, Method::POST, DEPLOYMENTS, &deployment, 201).await, [format!("would violate {host}")]);
-    // A change that makes no new container is nobody's business, of an old pod too.
-    told(&admin, Method::PATCH, &format!("{PODS}/a"), &json!({"metadata": {"labels": {"x": "y"}}}), 200).await;
+    assert_eq!(
+        send_for_messages(&admin, Method::POST, DEPLOYMENTS, &deployment, 201).await,
+        [format!("would violate {host}")]
+    );
+    // An update that adds no container is not checked, even for an existing pod that violates the level.
+    send_for_messages(&admin, Method::PATCH, &format!("{PODS}/a"), &json!({"metadata": {"labels": {"x": "y"}}}), 200)
+        .await;
     let image = json!({"spec": {"containers": [{"name": "c", "image": "j"}]}});
-    told(&admin, Method::PATCH, &format!("{PODS}/a"), &image, 403).await;
+    send_for_messages(&admin, Method::PATCH, &format!("{PODS}/a"), &image, 403).await;
     let debugger = json!({"spec": {"ephemeralContainers": [
         {"name": "e", "image": "i", "securityContext": {"privileged": true}}]}});
-    let refused = told(&admin, Method::PATCH, &format!("{PODS}/c/ephemeralcontainers"), &debugger, 403).await;
+    let refused =
+        send_for_messages(&admin, Method::PATCH, &format!("{PODS}/c/ephemeralcontainers"), &debugger, 403).await;
     assert!(refused[0].contains("privileged (container \"e\" must not set"), "{refused:?}");
 }
 
 #[tokio::test]
-async fn a_misspelt_level_is_refused_and_where_it_is_already_the_strictest_holds() {
+async fn invalid_pod_security_level_is_rejected_or_enforced_as_restricted() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}})).await;
     let mut namespace = labels(&[("enforce", "restrictd")]);
     namespace["metadata"]["name"] = json!("n");
-    let refused = told(&admin, Method::POST, NAMESPACES, &namespace, 422).await;
+    let refused = send_for_messages(&admin, Method::POST, NAMESPACES, &namespace, 422).await;
     assert_eq!(
         refused[0],
         "Namespace \"n\" is invalid: metadata.labels[pod-security.kubernetes.io/enforce]: Invalid value: \
          \"restrictd\": must be one of privileged, baseline, restricted"
     );
     let default = format!("{NAMESPACES}/default");
-    told(&admin, Method::PATCH, &default, &labels(&[("enforce-version", "1.30")]), 422).await;
+    send_for_messages(&admin, Method::PATCH, &default, &labels(&[("enforce-version", "1.30")]), 422).await;
 
-    // As an earlier release took it.
+    // Stored by an earlier release, which accepted it.
     let key = "/registry/namespaces/default";
     let stored = server.store().range(&storage::RangeRequest::key(key)).unwrap().kvs.remove(0);
     let mut old: Value = serde_json::from_slice(&stored.value).unwrap();
@@ -217,20 +226,20 @@ async fn a_misspelt_level_is_refused_and_where_it_is_already_the_strictest_holds
     let put = storage::Op::put(key, serde_json::to_vec(&old).unwrap());
     server.store().txn(storage::Txn { success: vec![put], ..Default::default() }).await.unwrap();
     admin.until(&default, |_, namespace| namespace["metadata"]["labels"].to_string().contains("restrictd")).await;
-    let refused = told(&admin, Method::POST, PODS, &pod("p", json!({})), 403).await;
+    let refused = send_for_messages(&admin, Method::POST, PODS, &pod("p", json!({})), 403).await;
     assert!(refused[0].contains("violates PodSecurity \"restricted:latest\""), "{refused:?}");
-    told(&admin, Method::PATCH, &default, &json!({"metadata": {"labels": {"team": "a"}}}), 200).await;
-    told(&admin, Method::PATCH, &default, &labels(&[("enforce", "privileged")]), 200).await;
+    send_for_messages(&admin, Method::PATCH, &default, &json!({"metadata": {"labels": {"team": "a"}}}), 200).await;
+    send_for_messages(&admin, Method::PATCH, &default, &labels(&[("enforce", "privileged")]), 200).await;
     admin.create(PODS, pod("p", json!({}))).await;
 }
 
 #[tokio::test]
-async fn what_is_not_built_yet_is_said_and_what_works_is_not() {
+async fn warns_only_about_unsupported_features() {
     let server = Server::start().await;
     let admin = server.admin();
     let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
     let policy = json!({"metadata": {"name": "deny"}, "spec": {"podSelector": {}}});
-    assert_eq!(told(&admin, Method::POST, policies, &policy, 201).await, [""; 0]);
+    assert_eq!(send_for_messages(&admin, Method::POST, policies, &policy, 201).await, [""; 0]);
 
     let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
     let definition = |plural: &str, schema: Value| {
@@ -239,31 +248,34 @@ async fn what_is_not_built_yet_is_said_and_what_works_is_not() {
             "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}})
     };
     let plain = definition("as", json!({"type": "object"}));
-    assert_eq!(told(&admin, Method::POST, definitions, &plain, 201).await, [""; 0]);
+    assert_eq!(send_for_messages(&admin, Method::POST, definitions, &plain, 201).await, [""; 0]);
     let rules = json!([{"rule": "self.a > 1"}]);
     let ruled = json!({"type": "object", "properties": {"spec": {"type": "object", "x-kubernetes-validations": rules,
         "properties": {"a": {"type": "integer"}}}}});
-    assert_eq!(told(&admin, Method::POST, definitions, &definition("bs", ruled), 201).await, [""; 0]);
+    assert_eq!(send_for_messages(&admin, Method::POST, definitions, &definition("bs", ruled), 201).await, [""; 0]);
 
     let job = json!({"metadata": {"name": "j"}, "spec": {"template": {"spec": {"restartPolicy": "Never",
         "containers": [{"name": "c", "image": "i"}],
         "volumes": [{"name": "v", "fc": {"wwids": ["w"]}}, {"name": "w", "emptyDir": {}}]}}}});
-    let warned = told(&admin, Method::POST, "/apis/batch/v1/namespaces/default/jobs", &job, 201).await;
-    assert_eq!(warned, ["nodes mount no fc, flexVolume, cephfs or rbd volumes yet: the pod does not start"]);
+    let warned = send_for_messages(&admin, Method::POST, "/apis/batch/v1/namespaces/default/jobs", &job, 201).await;
+    assert_eq!(warned, ["fc, flexVolume, cephfs and rbd volumes are not supported yet: the pod will not start"]);
     let volume = |name: &str, policy: &str| {
         json!({"metadata": {"name": name}, "spec": {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteMany"],
             "persistentVolumeReclaimPolicy": policy, "nfs": {"server": "files", "path": "/srv"}}})
     };
     let volumes = "/api/v1/persistentvolumes";
-    assert_eq!(told(&admin, Method::POST, volumes, &volume("a", "Retain"), 201).await, [""; 0]);
-    let warned = told(&admin, Method::POST, volumes, &volume("b", "Recycle"), 201).await;
-    assert!(warned.len() == 2 && warned[1].starts_with("nobody empties volumes (Recycle)"), "{warned:?}");
+    assert_eq!(send_for_messages(&admin, Method::POST, volumes, &volume("a", "Retain"), 201).await, [""; 0]);
+    let warned = send_for_messages(&admin, Method::POST, volumes, &volume("b", "Recycle"), 201).await;
+    assert!(warned.len() == 2 && warned[1].starts_with("the Recycle reclaim policy is not supported"), "{warned:?}");
     let map = json!({"metadata": {"name": "m"}});
-    assert_eq!(told(&admin, Method::POST, "/api/v1/namespaces/default/configmaps", &map, 201).await, [""; 0]);
+    assert_eq!(
+        send_for_messages(&admin, Method::POST, "/api/v1/namespaces/default/configmaps", &map, 201).await,
+        [""; 0]
+    );
 }
 
 #[tokio::test]
-async fn a_group_of_pods_names_a_template_that_is_there_and_is_told_what_is_not_built() {
+async fn pod_group_needs_an_existing_template_and_gets_warnings() {
     let server = Server::start().await;
     let admin = server.admin();
     let path = |plural: &str| format!("/apis/scheduling.k8s.io/v1beta1/namespaces/default/{plural}");
@@ -272,15 +284,15 @@ async fn a_group_of_pods_names_a_template_that_is_there_and_is_told_what_is_not_
         let reference = json!({"workloadName": "w", "templateName": template});
         json!({"metadata": {"name": "g"}, "spec": {"schedulingPolicy": policy, "workloadRef": reference}})
     };
-    let refused = told(&admin, Method::POST, &groups, &group("t"), 403).await;
+    let refused = send_for_messages(&admin, Method::POST, &groups, &group("t"), 403).await;
     assert!(refused[0].ends_with("Workload \"w\" not found"), "{refused:?}");
     let templates = json!([{"name": "t", "schedulingPolicy": policy}]);
     let workload = json!({"metadata": {"name": "w"}, "spec": {"podGroupTemplates": templates}});
-    let warnings = told(&admin, Method::POST, &path("workloads"), &workload, 201).await;
-    assert!(warnings.len() == 1 && warnings[0].starts_with("nothing makes PodGroups"), "{warnings:?}");
-    let refused = told(&admin, Method::POST, &groups, &group("u"), 403).await;
+    let warnings = send_for_messages(&admin, Method::POST, &path("workloads"), &workload, 201).await;
+    assert!(warnings.len() == 1 && warnings[0].starts_with("PodGroups are not created automatically"), "{warnings:?}");
+    let refused = send_for_messages(&admin, Method::POST, &groups, &group("u"), 403).await;
     assert!(refused[0].ends_with("PodGroupTemplate \"u\" not found in Workload \"w\""), "{refused:?}");
-    assert_eq!(told(&admin, Method::POST, &groups, &group("t"), 201).await, Vec::<String>::new());
+    assert_eq!(send_for_messages(&admin, Method::POST, &groups, &group("t"), 201).await, Vec::<String>::new());
 
     let group = |more: Value| {
         let mut spec = json!({"schedulingPolicy": policy});
@@ -292,16 +304,16 @@ async fn a_group_of_pods_names_a_template_that_is_there_and_is_told_what_is_not_
         (json!({"priority": 5}), 403, "priority set in the pod group (5) must match the priority computed (0)"),
         (json!({"priorityClassName": "system-node-critical"}), 422, "spec.priority: Invalid value: 2000001000"),
     ] {
-        let refused = told(&admin, Method::POST, &groups, &group(wrong), code).await;
+        let refused = send_for_messages(&admin, Method::POST, &groups, &group(wrong), code).await;
         assert!(refused[0].contains(why), "{refused:?}");
     }
     let whole = group(json!({"disruptionMode": {"all": {}}}));
-    assert_eq!(told(&admin, Method::POST, &groups, &whole, 201).await, Vec::<String>::new());
+    assert_eq!(send_for_messages(&admin, Method::POST, &groups, &whole, 201).await, Vec::<String>::new());
     assert_eq!(admin.get(&format!("{groups}/h")).await.1["spec"]["priority"], 0);
 }
 
 #[tokio::test]
-async fn a_pod_names_no_more_than_its_node_can_watch() {
+async fn limits_the_config_maps_and_secrets_that_a_pod_references() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}})).await;
@@ -310,30 +322,31 @@ async fn a_pod_names_no_more_than_its_node_can_watch() {
         let container = json!({"name": "c", "image": "i", "envFrom": names.collect::<Vec<_>>()});
         json!({"metadata": {"name": "p"}, "spec": {"containers": [container]}})
     };
-    let refused = told(&admin, Method::POST, PODS, &pod(5_000), 403).await;
-    assert!(refused[0].starts_with("pods \"p\" is forbidden: it names 500"), "{refused:?}");
-    told(&admin, Method::POST, PODS, &pod(400), 201).await;
+    let refused = send_for_messages(&admin, Method::POST, PODS, &pod(5_000), 403).await;
+    assert!(refused[0].starts_with("pods \"p\" is forbidden: the pod references 500"), "{refused:?}");
+    send_for_messages(&admin, Method::POST, PODS, &pod(400), 201).await;
 }
 
 #[tokio::test]
-async fn an_account_keeps_its_pods_from_secrets_that_it_does_not_list() {
+async fn service_account_enforces_mountable_secrets() {
     let server = Server::start().await;
     let admin = server.admin();
     let account = json!({"secrets": [{"name": "own"}], "metadata": {"name": "default",
         "annotations": {"kubernetes.io/enforce-mountable-secrets": "true"}}});
-    let warnings = told(&admin, Method::POST, "/api/v1/namespaces/default/serviceaccounts", &account, 201).await;
+    let warnings =
+        send_for_messages(&admin, Method::POST, "/api/v1/namespaces/default/serviceaccounts", &account, 201).await;
     assert!(warnings[0].contains("deprecated in v1.32+; prefer separate namespaces"), "{warnings:?}");
     let pod = |secret: &str| {
         let container = json!({"name": "c", "image": "i", "envFrom": [{"secretRef": {"name": secret}}]});
         json!({"metadata": {"name": "p"}, "spec": {"containers": [container]}})
     };
-    let refused = told(&admin, Method::POST, PODS, &pod("other"), 403).await;
+    let refused = send_for_messages(&admin, Method::POST, PODS, &pod("other"), 403).await;
     assert!(refused[0].contains("secret \"other\" is not allowed"), "{refused:?}");
-    told(&admin, Method::POST, PODS, &pod("own"), 201).await;
+    send_for_messages(&admin, Method::POST, PODS, &pod("own"), 201).await;
 }
 
 #[tokio::test]
-async fn a_namespace_that_ends_takes_nothing_new_and_says_what() {
+async fn terminating_namespace_rejects_new_content() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create("/api/v1/namespaces", json!({"metadata": {"name": "old"}})).await;

@@ -1,8 +1,8 @@
-//! An API server of others behind this one.
+//! The aggregation layer, with an extension API server.
 
 use serde_json::{Value, json};
 
-use crate::{server::Server, strangers::Stranger};
+use crate::{mock_services::MockService, server::Server};
 
 const SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 
@@ -16,13 +16,13 @@ fn serve(path: &str, _: Value) -> (u16, String) {
     (200, answer.to_string())
 }
 
-fn is_available(service: &Value, wanted: &str) -> bool {
+fn is_available(service: &Value, expected: &str) -> bool {
     let condition = &service["status"]["conditions"][0];
-    condition["type"] == "Available" && condition["status"] == wanted
+    condition["type"] == "Available" && condition["status"] == expected
 }
 
 #[tokio::test]
-async fn requests_and_discovery_reach_another_api_server() {
+async fn proxies_requests_and_discovery_to_an_extension_api_server() {
     let server = Server::start().await;
     let admin = server.admin();
     let spec = json!({"group": "lab.example", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": 10,
@@ -35,12 +35,12 @@ async fn requests_and_discovery_reach_another_api_server() {
     let gauge = "/apis/lab.example/v1/namespaces/default/gauges/a";
     assert_eq!(admin.get(gauge).await.0, 503);
 
-    let stranger = Stranger::start(&server, 0, serve).await;
+    let stranger = MockService::start(&server, 0, serve).await;
     stranger.serve(&server).await;
     admin.until(&path, |_, service| is_available(service, "True")).await;
     assert_eq!(admin.get(SERVICES).await.0, 200, "a list waits for the caches");
     assert_eq!(admin.get(gauge).await, (200, json!({"kind": "Gauge", "metadata": {"name": "a"}})));
-    // Allowed as a gauge of a strange name, it would be answered as the status of another.
+    // This is authorized as a gauge with an odd name, but the backend would serve another gauge's status.
     assert_eq!(admin.get(&format!("{gauge}%2Fstatus")).await.0, 400);
     let (_, groups) = admin.get("/apis").await;
     let group = groups["groups"].as_array().unwrap().last().unwrap();
@@ -53,7 +53,7 @@ async fn requests_and_discovery_reach_another_api_server() {
     assert_eq!(group["versions"][0]["resources"][0]["responseKind"]["kind"], "Gauge", "{group}");
     let (_, index) = admin.get("/openapi/v3").await;
     assert_eq!(index["paths"]["apis/lab.example/v1"]["serverRelativeURL"], "/openapi/v3/apis/lab.example/v1");
-    // Nobody takes his place by a definition; a version that he has not is free.
+    // A CRD cannot take over an aggregated version, but it can serve other versions.
     let version = |name: &str| {
         json!({"name": name, "served": true, "storage": name == "v2",
             "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}})
@@ -63,7 +63,7 @@ async fn requests_and_discovery_reach_another_api_server() {
     admin.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition).await;
     admin.until("/apis/lab.example/v2/namespaces/default/gauges", |code, _| code == 200).await;
     assert_eq!(admin.get(gauge).await, (200, json!({"kind": "Gauge", "metadata": {"name": "a"}})));
-    // It is one group all the same.
+    // Discovery still shows one group.
     for (accept, list) in [("application/json", "groups"), (aggregated, "items")] {
         let (_, groups) = admin.with(&[("accept", accept)]).get("/apis").await;
         let is_ours = |group: &&Value| group["name"] == "lab.example" || group["metadata"]["name"] == "lab.example";
@@ -76,7 +76,7 @@ async fn requests_and_discovery_reach_another_api_server() {
     let config = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
     let (_, config) = admin.get(config).await;
     assert_eq!(config["data"]["requestheader-allowed-names"], "[\"system:rk:front-proxy\"]");
-    // What he leaves is the definition's again.
+    // Once the APIService is deleted, the CRD serves that version.
     assert_eq!(admin.delete(&path).await.0, 200);
     admin.until("/apis/lab.example/v1/namespaces/default/gauges", |_, list| list["kind"] == "GaugeList").await;
 }

@@ -11,7 +11,7 @@ fn service(name: &str, kind: &str) -> Value {
 }
 
 #[tokio::test]
-async fn addresses_and_ports_are_given_once_and_freed() {
+async fn addresses_and_ports_are_allocated_once_and_released() {
     let server = Server::start().await;
     let admin = server.admin();
     let one = admin.create(SERVICES, service("one", "NodePort")).await;
@@ -32,7 +32,7 @@ async fn addresses_and_ports_are_given_once_and_freed() {
 }
 
 #[tokio::test]
-async fn a_health_port_is_one_of_the_range_and_of_nobody_else() {
+async fn health_check_node_port_must_be_in_range_and_free() {
     let server = Server::start().await;
     let admin = server.admin();
     let balanced = |name: &str, port: i64| {
@@ -53,7 +53,7 @@ async fn a_health_port_is_one_of_the_range_and_of_nobody_else() {
 }
 
 #[tokio::test]
-async fn an_update_keeps_the_address_and_a_headless_service_has_none() {
+async fn update_keeps_cluster_ip_and_headless_service_has_none() {
     let server = Server::start().await;
     let admin = server.admin();
     let made = admin.create(SERVICES, service("kept", "ClusterIP")).await;
@@ -68,7 +68,7 @@ async fn an_update_keeps_the_address_and_a_headless_service_has_none() {
 }
 
 #[tokio::test]
-async fn an_address_that_may_not_change_is_refused_as_such_wherever_the_new_one_is() {
+async fn changing_the_cluster_ip_is_rejected_as_immutable() {
     let server = Server::start().await;
     let admin = server.admin();
     let taken = admin.create(SERVICES, service("other", "ClusterIP")).await["spec"]["clusterIP"].clone();
@@ -91,11 +91,11 @@ async fn an_address_that_may_not_change_is_refused_as_such_wherever_the_new_one_
 }
 
 #[tokio::test]
-async fn the_range_runs_out_with_an_error() {
+async fn exhausted_service_cidr_is_an_error() {
     let server = Server::start().await;
     let admin = server.admin();
     let mut last = (0, Value::Null);
-    // 254 addresses, one of which is the server's own.
+    // The CIDR has 254 addresses, and the `kubernetes` Service uses one.
     for n in 0..254 {
         last = admin.post(SERVICES, service(&format!("s{n}"), "ClusterIP")).await;
     }
@@ -104,7 +104,7 @@ async fn the_range_runs_out_with_an_error() {
 }
 
 #[tokio::test]
-async fn a_further_range_is_used_once_it_is_ready_and_stays_while_it_is() {
+async fn additional_service_cidr_is_used_when_ready_and_kept_while_in_use() {
     const RANGES: &str = "/apis/networking.k8s.io/v1/servicecidrs";
     let server = Server::start().await;
     let admin = server.admin();
@@ -126,7 +126,7 @@ async fn a_further_range_is_used_once_it_is_ready_and_stays_while_it_is() {
 }
 
 #[tokio::test]
-async fn a_service_goes_to_both_families_and_back_where_the_cluster_has_them() {
+async fn service_switches_between_single_and_dual_stack() {
     const ADDRESSES: &str = "/apis/networking.k8s.io/v1/ipaddresses";
     let server = Server::start().await;
     let mut web = service("web", "ClusterIP");
@@ -159,7 +159,7 @@ async fn a_service_goes_to_both_families_and_back_where_the_cluster_has_them() {
 }
 
 #[tokio::test]
-async fn the_configured_range_is_no_clients_to_change_and_comes_back() {
+async fn default_service_cidr_is_immutable_and_recreated() {
     const RANGE: &str = "/apis/networking.k8s.io/v1/servicecidrs/kubernetes";
     const MERGE: &str = "application/merge-patch+json";
     let server = Server::start().await;

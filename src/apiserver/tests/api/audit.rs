@@ -1,4 +1,4 @@
-//! What real requests leave in the audit log.
+//! The audit events of real requests.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -10,8 +10,8 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 
 use crate::{
-    server::{SOON, Server},
-    strangers::Stranger,
+    mock_services::MockService,
+    server::{Server, TIMEOUT},
     webhooks::{at, hook, register, sign},
 };
 
@@ -32,7 +32,7 @@ impl Audited {
         Audited { server: Server::start_audited(folder, settings).await, log }
     }
 
-    /// Everything is asked for, and then the server ends: nothing may be missing.
+    /// Stops the server after the requests and returns all events. None may be missing.
     async fn events(self) -> Vec<Value> {
         self.server.api.shutdown(Duration::from_secs(5)).await;
         lines(&self.log)
@@ -44,13 +44,13 @@ fn lines(file: &std::path::Path) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
-fn of<'e>(events: &'e [Value], user: &str) -> Vec<&'e Value> {
+fn events_of_user<'e>(events: &'e [Value], user: &str) -> Vec<&'e Value> {
     events.iter().filter(|event| event["user"]["username"] == user).collect()
 }
 
 #[tokio::test]
-async fn who_did_what_is_written_without_what_was_in_it() {
-    let audited = Audited::start(AuditPolicy::usual().unwrap()).await;
+async fn default_policy_logs_metadata_without_bodies() {
+    let audited = Audited::start(AuditPolicy::built_in().unwrap()).await;
     let admin = audited.server.admin();
     admin.create(MAPS, json!({"metadata": {"generateName": "a-"}, "data": {"key": "hidden-value"}})).await;
     admin
@@ -68,7 +68,7 @@ async fn who_did_what_is_written_without_what_was_in_it() {
     let events = audited.events().await;
     assert!(events.iter().all(|event| event["stage"] != "RequestReceived"));
     assert!(!format!("{events:?}").contains("hidden-value"));
-    let [refused] = of(&events, "jane")[..] else { panic!("{events:?}") };
+    let [refused] = events_of_user(&events, "jane")[..] else { panic!("{events:?}") };
     for (pointer, wanted) in [
         ("/kind", json!("Event")),
         ("/apiVersion", json!("audit.k8s.io/v1")),
@@ -87,7 +87,7 @@ async fn who_did_what_is_written_without_what_was_in_it() {
     ] {
         assert_eq!(refused.pointer(pointer), Some(&wanted), "{pointer}");
     }
-    let [made, secret, node] = of(&events, "admin")[..] else { panic!("{events:?}") };
+    let [made, secret, node] = events_of_user(&events, "admin")[..] else { panic!("{events:?}") };
     let name = made["objectRef"]["name"].as_str().unwrap();
     assert!(name.starts_with("a-") && name.len() > 2, "{made}");
     assert_eq!(
@@ -99,7 +99,7 @@ async fn who_did_what_is_written_without_what_was_in_it() {
 }
 
 #[tokio::test]
-async fn a_policy_gets_the_objects_it_asks_for() {
+async fn logs_objects_when_the_policy_requests_them() {
     let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitManagedFields: true, rules: [{level: None, users: [system:apiserver]}, {level: RequestResponse, resources: [{group: '', resources: [configmaps]}]}]}";
     let audited = Audited::start(AuditPolicy::parse(policy).unwrap()).await;
     let admin = audited.server.admin();
@@ -121,11 +121,11 @@ async fn a_policy_gets_the_objects_it_asks_for() {
 }
 
 #[tokio::test]
-async fn what_a_webhook_changes_is_written_where_the_objects_are() {
+async fn logs_webhook_patches_at_levels_that_include_objects() {
     let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: None, users: [system:apiserver]}, {level: Request, verbs: [create], resources: [{group: '', resources: [configmaps]}]}, {level: Metadata}]}";
     let audited = Audited::start(AuditPolicy::parse(policy).unwrap()).await;
     let admin = audited.server.admin();
-    let stranger = Stranger::start(&audited.server, 0, |_, review| sign(&review, "x")).await;
+    let stranger = MockService::start(&audited.server, 0, |_, review| sign(&review, "x")).await;
     let hooks = json!([hook("signs", &at(&audited.server, &stranger, "/"), "configmaps")]);
     register(&admin, "mutating", "lab", hooks).await;
     let made = admin.create(MAPS, json!({"metadata": {"name": "a"}, "data": {"a": "b"}})).await;
@@ -149,8 +149,8 @@ async fn what_a_webhook_changes_is_written_where_the_objects_are() {
 }
 
 #[tokio::test]
-async fn a_watch_is_written_when_it_begins_and_when_it_ends() {
-    let audited = Audited::start(AuditPolicy::usual().unwrap()).await;
+async fn logs_the_start_and_the_end_of_a_watch() {
+    let audited = Audited::start(AuditPolicy::built_in().unwrap()).await;
     let jane = audited.server.client("jane", &["system:masters"]);
     let watch = jane.send(Method::GET, &format!("{PODS}?watch=1"), "application/json", None).await;
     let stages = |text: &str| text.lines().filter(|line| line.contains("\"jane\"")).count();
@@ -160,17 +160,18 @@ async fn a_watch_is_written_when_it_begins_and_when_it_ends() {
             pause.tick().await;
         }
     };
-    tokio::time::timeout(SOON, begun).await.unwrap();
+    tokio::time::timeout(TIMEOUT, begun).await.unwrap();
     drop(watch);
     let events = audited.events().await;
-    let stages: Vec<_> = of(&events, "jane").iter().map(|event| event["stage"].as_str().unwrap().to_owned()).collect();
+    let stages: Vec<_> =
+        events_of_user(&events, "jane").iter().map(|event| event["stage"].as_str().unwrap().to_owned()).collect();
     assert_eq!(stages, ["ResponseStarted", "ResponseComplete"]);
 }
 
 #[tokio::test]
-async fn a_stranger_is_written_with_what_was_tried() {
-    let mut audited = Audited::start(AuditPolicy::usual().unwrap()).await;
-    assert_eq!(audited.server.answer(PODS, Some("secret-token")).await.0, 401);
+async fn logs_attempted_methods_of_unauthenticated_requests() {
+    let mut audited = Audited::start(AuditPolicy::built_in().unwrap()).await;
+    assert_eq!(audited.server.get_with_token(PODS, Some("secret-token")).await.0, 401);
     audited.log.set_file_name("audit-refused.log");
     let events = audited.events().await;
     let [event] = &events[..] else { panic!("{events:?}") };
@@ -181,8 +182,8 @@ async fn a_stranger_is_written_with_what_was_tried() {
 }
 
 #[tokio::test]
-async fn a_pod_that_violates_its_namespaces_audit_level_is_marked() {
-    let audited = Audited::start(AuditPolicy::usual().unwrap()).await;
+async fn annotates_pod_security_audit_violations() {
+    let audited = Audited::start(AuditPolicy::built_in().unwrap()).await;
     let admin = audited.server.admin();
     let labels = json!({"pod-security.kubernetes.io/audit": "baseline"});
     admin.create("/api/v1/namespaces", json!({"metadata": {"name": "a", "labels": labels}})).await;
@@ -191,15 +192,15 @@ async fn a_pod_that_violates_its_namespaces_audit_level_is_marked() {
         json!({"metadata": {"name": "p"}, "spec": {"hostNetwork": true, "containers": [{"name": "c", "image": "i"}]}});
     admin.create("/api/v1/namespaces/a/pods", pod).await;
     let events = audited.events().await;
-    let annotations = &of(&events, "admin").last().unwrap()["annotations"];
+    let annotations = &events_of_user(&events, "admin").last().unwrap()["annotations"];
     assert_eq!(annotations["pod-security.kubernetes.io/enforce-policy"], "privileged:latest");
     let violations = annotations["pod-security.kubernetes.io/audit-violations"].as_str().unwrap();
     assert!(violations.starts_with("would violate PodSecurity \"baseline:latest\": host namespaces"), "{violations}");
 }
 
 #[tokio::test]
-async fn what_a_policy_says_of_a_delete_is_written() {
-    let audited = Audited::start(AuditPolicy::usual().unwrap()).await;
+async fn logs_policy_annotations_of_a_delete() {
+    let audited = Audited::start(AuditPolicy::built_in().unwrap()).await;
     let admin = audited.server.admin();
     admin.create(MAPS, json!({"metadata": {"name": "kept"}})).await;
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE", "DELETE"],
@@ -211,7 +212,7 @@ async fn what_a_policy_says_of_a_delete_is_written() {
     let registration = "/apis/admissionregistration.k8s.io/v1";
     admin.create(&format!("{registration}/validatingadmissionpolicies"), policy).await;
     admin.create(&format!("{registration}/validatingadmissionpolicybindings"), binding).await;
-    admin.until_refused(MAPS, &json!({"metadata": {"name": "kept-too"}})).await;
+    admin.until_rejected(MAPS, &json!({"metadata": {"name": "kept-too"}})).await;
     assert_eq!(admin.delete(&format!("{MAPS}/kept")).await.0, 422);
     let events = audited.events().await;
     let removal = events.iter().rfind(|event| event["verb"] == "delete").unwrap();
@@ -219,7 +220,7 @@ async fn what_a_policy_says_of_a_delete_is_written() {
     assert!(failure.contains("it is kept"), "{failure}");
 }
 
-/// A service that is out of order at its first call, and then keeps what it is sent.
+/// A webhook that fails its first call and then collects the events.
 async fn collector(listener: tokio::net::TcpListener, lists: tokio::sync::mpsc::UnboundedSender<Value>) {
     let calls = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
     while let Ok((stream, _)) = listener.accept().await {
@@ -242,7 +243,7 @@ async fn collector(listener: tokio::net::TcpListener, lists: tokio::sync::mpsc::
 }
 
 #[tokio::test]
-async fn a_webhook_gets_the_events_once_it_takes_them() {
+async fn webhook_receives_events_after_it_recovers() {
     let folder = std::sync::Arc::new(tempfile::tempdir().unwrap());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let file = folder.path().join("webhook.yaml");
@@ -254,10 +255,10 @@ async fn a_webhook_gets_the_events_once_it_takes_them() {
     let (lists, mut sent) = tokio::sync::mpsc::unbounded_channel();
     tokio::spawn(collector(listener, lists));
     let webhook = Some(AuditWebhook::read(&file).unwrap());
-    let settings = AuditSettings { policy: AuditPolicy::usual().unwrap(), log: None, webhook };
+    let settings = AuditSettings { policy: AuditPolicy::built_in().unwrap(), log: None, webhook };
     let server = Server::start_audited(folder, settings).await;
     assert_eq!(server.client("jane", &[]).get(PODS).await.0, 403);
-    let list = tokio::time::timeout(SOON, sent.recv()).await.unwrap().unwrap();
+    let list = tokio::time::timeout(TIMEOUT, sent.recv()).await.unwrap().unwrap();
     assert_eq!((&list["kind"], &list["apiVersion"]), (&json!("EventList"), &json!("audit.k8s.io/v1")));
     assert_eq!((&list["items"][0]["user"]["username"], &list["items"][0]["verb"]), (&json!("jane"), &json!("list")));
     let (_, metrics) = text_of(&server, "/metrics").await;

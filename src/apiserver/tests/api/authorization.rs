@@ -1,4 +1,4 @@
-//! Who may do what.
+//! Authorization, service account tokens and impersonation.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::server::Server;
 
 #[tokio::test]
-async fn a_refusal_says_who_what_and_where() {
+async fn forbidden_message_names_user_verb_and_scope() {
     let server = Server::start().await;
     let (code, refused) = server.client("jane", &[]).get("/api/v1/namespaces/default/pods").await;
     assert_eq!(code, 403);
@@ -26,7 +26,7 @@ async fn a_refusal_says_who_what_and_where() {
 }
 
 #[tokio::test]
-async fn a_binding_takes_effect_and_aggregated_roles_are_sums() {
+async fn bindings_take_effect_and_cluster_roles_aggregate() {
     let server = Server::start().await;
     let admin = server.admin();
     let binding = json!({"metadata": {"name": "jane"},
@@ -40,7 +40,7 @@ async fn a_binding_takes_effect_and_aggregated_roles_are_sums() {
 }
 
 #[tokio::test]
-async fn reviews_answer_for_others() {
+async fn access_reviews_evaluate_other_users() {
     let server = Server::start().await;
     let admin = server.admin();
     let path = "/apis/authorization.k8s.io/v1/subjectaccessreviews";
@@ -52,7 +52,7 @@ async fn reviews_answer_for_others() {
 }
 
 #[tokio::test]
-async fn a_token_is_good_while_its_account_lives() {
+async fn token_is_valid_only_while_its_account_exists() {
     let server = Server::start().await;
     let admin = server.admin();
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
@@ -128,7 +128,7 @@ async fn a_node_gets_tokens_for_its_own_pods_only() {
 }
 
 #[tokio::test]
-async fn a_node_makes_no_pods_but_mirrors_and_reaches_no_secrets_by_them() {
+async fn node_creates_only_mirror_pods_and_gains_no_secrets() {
     let server = Server::start().await;
     let admin = server.admin();
     let node = admin.create("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
@@ -139,7 +139,7 @@ async fn a_node_makes_no_pods_but_mirrors_and_reaches_no_secrets_by_them() {
         json!({"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": node["metadata"]["uid"], "controller": true});
     let plain =
         json!({"metadata": {"name": "plain"}, "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "i"}]}});
-    // As a node shows pods that it runs of files.
+    // A mirror pod, as a node creates it for a static pod.
     let mut mirror = plain.clone();
     mirror["metadata"] = json!({"name": "mirror", "ownerReferences": [owner],
         "annotations": {"kubernetes.io/config.mirror": "x"}});
@@ -166,7 +166,7 @@ async fn a_node_makes_no_pods_but_mirrors_and_reaches_no_secrets_by_them() {
 }
 
 #[tokio::test]
-async fn a_token_secret_is_filled_and_goes_with_its_account() {
+async fn token_secret_is_filled_and_deleted_with_its_account() {
     let server = Server::start().await;
     let admin = server.admin();
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
@@ -174,7 +174,7 @@ async fn a_token_secret_is_filled_and_goes_with_its_account() {
     let account = admin.create(accounts, json!({"metadata": {"name": "robot"}})).await;
     let secret = json!({"metadata": {"name": "t", "annotations": {"kubernetes.io/service-account.name": "robot"}},
         "type": "kubernetes.io/service-account-token"});
-    // One that can have none keeps no other from its token.
+    // A Secret that cannot be filled does not block the others.
     let mut frozen = secret.clone();
     (frozen["metadata"]["name"], frozen["immutable"]) = ("frozen".into(), true.into());
     admin.create(secrets, frozen).await;
@@ -202,9 +202,9 @@ async fn a_token_secret_is_filled_and_goes_with_its_account() {
     admin.until(&format!("{secrets}/t"), |code, _| code == 404).await;
 }
 
-/// Clients that read the token of their volume once and never again are let in for as long as a token may be good here, a day.
+/// For clients that never reload their projected token, it stays valid for the maximum lifetime, which is a day here.
 #[tokio::test]
-async fn a_volumes_token_is_good_for_longer_than_it_says() {
+async fn projected_token_is_valid_longer_than_reported() {
     let server = Server::start().await;
     let admin = server.admin();
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
@@ -226,7 +226,7 @@ async fn a_volumes_token_is_good_for_longer_than_it_says() {
 }
 
 #[tokio::test]
-async fn a_token_dies_with_the_secret_it_is_bound_to() {
+async fn token_is_invalidated_with_its_bound_secret() {
     let server = Server::start().await;
     let admin = server.admin();
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
@@ -244,7 +244,7 @@ async fn a_token_dies_with_the_secret_it_is_bound_to() {
 }
 
 #[tokio::test]
-async fn acting_as_another_takes_a_permission_for_each_part() {
+async fn impersonation_needs_permission_for_each_attribute() {
     let server = Server::start().await;
     let admin = server.admin();
     let who = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
@@ -279,10 +279,10 @@ async fn acting_as_another_takes_a_permission_for_each_part() {
     assert_eq!(code, 400, "{refused}");
 }
 
-/// Says by whom it is asked.
-struct Who;
+/// A route that responds with the requesting user.
+struct EchoUserRoute;
 
-impl ExtraRoute for Who {
+impl ExtraRoute for EchoUserRoute {
     fn handle(&self, _: Request<RequestBody>, user: Arc<User>) -> BoxFuture<'static, Response<Body>> {
         let text = json!({"name": user.name, "groups": user.groups}).to_string();
         Box::pin(async move { Response::new(Body::Full(text.into())) })
@@ -290,9 +290,9 @@ impl ExtraRoute for Who {
 }
 
 #[tokio::test]
-async fn paths_beyond_the_api_are_asked_by_whom_the_connection_is_from() {
+async fn extra_routes_use_the_connections_user() {
     let server = Server::start().await;
-    server.api.add_route("/beyond/v1/", Arc::new(Who));
+    server.api.add_route("/beyond/v1/", Arc::new(EchoUserRoute));
     let admin = server.admin();
     assert_eq!(admin.get("/beyond/v1/who").await.1["name"], "admin");
     for headers in [
@@ -306,7 +306,7 @@ async fn paths_beyond_the_api_are_asked_by_whom_the_connection_is_from() {
 }
 
 #[tokio::test]
-async fn the_rules_that_hold_are_told() {
+async fn rules_review_lists_the_users_rules() {
     let server = Server::start().await;
     let admin = server.admin();
     let binding = json!({"metadata": {"name": "jane"},
@@ -355,7 +355,7 @@ async fn bindings_and_roles_take_effect_as_they_change() {
 }
 
 #[tokio::test]
-async fn certificate_requests_are_approved_and_signed_by_those_who_may() {
+async fn approving_and_signing_csrs_needs_signer_permissions() {
     let server = Server::start().await;
     let admin = server.admin();
     let requests = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
@@ -391,7 +391,7 @@ async fn certificate_requests_are_approved_and_signed_by_those_who_may() {
 }
 
 #[tokio::test]
-async fn who_has_only_a_token_learns_of_the_cluster_from_a_signed_map() {
+async fn cluster_info_is_signed_with_bootstrap_tokens() {
     const INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
     let server = Server::start().await;
     let admin = server.admin();
@@ -402,17 +402,17 @@ async fn who_has_only_a_token_learns_of_the_cluster_from_a_signed_map() {
     });
     admin.create("/api/v1/namespaces/kube-system/secrets", token).await;
     admin.until(INFO, |_, info| info["data"]["jws-kubeconfig-abcdef"].is_string()).await;
-    let (code, info) = server.answer(INFO, None).await;
+    let (code, info) = server.get_with_token(INFO, None).await;
     assert_eq!(code, 200, "{info}");
     let kubeconfig = info["data"]["kubeconfig"].as_str().unwrap();
     assert!(kubeconfig.contains(&format!("server: https://{}", server.address())), "{kubeconfig}");
-    assert_eq!(server.answer("/api/v1/namespaces/kube-public/configmaps", None).await.0, 403);
+    assert_eq!(server.get_with_token("/api/v1/namespaces/kube-public/configmaps", None).await.0, 403);
     admin.delete("/api/v1/namespaces/kube-system/secrets/bootstrap-token-abcdef").await;
     admin.until(INFO, |_, info| info["data"].as_object().is_some_and(|data| data.len() == 1)).await;
 }
 
 #[tokio::test]
-async fn a_signers_trust_bundle_is_written_by_those_who_attest_for_it() {
+async fn writing_a_trust_bundle_needs_the_attest_verb() {
     let server = Server::start().await;
     let admin = server.admin();
     let rbac = "/apis/rbac.authorization.k8s.io/v1";

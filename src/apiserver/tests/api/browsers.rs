@@ -1,4 +1,4 @@
-//! What only browsers send, over TLS.
+//! Browser requests over TLS.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::json;
@@ -6,8 +6,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use crate::server::Server;
 
-/// The head of the answer to a request with the administrator's certificate.
-async fn ask(server: &Server, path: &str, headers: &str) -> String {
+/// The response headers for a request with the administrator's certificate.
+async fn response_head(server: &Server, path: &str, headers: &str) -> String {
     let mut connection = server.connect("admin", "system:masters", &["http/1.1"]).await;
     let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}\r\n");
     connection.write_all(request.as_bytes()).await.unwrap();
@@ -23,23 +23,23 @@ async fn head(connection: &mut (impl AsyncRead + Unpin)) -> String {
 }
 
 #[tokio::test]
-async fn browsers_get_a_page_where_clients_get_paths() {
+async fn redirects_browsers_to_the_front_page() {
     let server = Server::start().await;
     let html = "accept: text/html,*/*;q=0.8\r\n";
-    assert!(ask(&server, "/", html).await.starts_with("http/1.1 200"), "there is no page yet");
+    assert!(response_head(&server, "/", html).await.starts_with("http/1.1 200"), "there is no page yet");
     server.api.front_page("/dashboard/");
-    let led = ask(&server, "/", html).await;
+    let led = response_head(&server, "/", html).await;
     assert!(led.starts_with("http/1.1 302") && led.contains("location: /dashboard/\r\n"), "{led}");
-    assert!(ask(&server, "/", "accept: application/json, */*\r\n").await.starts_with("http/1.1 200"));
+    assert!(response_head(&server, "/", "accept: application/json, */*\r\n").await.starts_with("http/1.1 200"));
 }
 
 #[tokio::test]
-async fn pages_of_other_sites_have_no_certificate_but_may_have_a_token() {
+async fn cross_site_requests_ignore_certificates_but_accept_tokens() {
     let server = Server::start().await;
     let secrets = "/api/v1/secrets";
-    assert!(ask(&server, secrets, "sec-fetch-site: same-origin\r\n").await.starts_with("http/1.1 200"));
+    assert!(response_head(&server, secrets, "sec-fetch-site: same-origin\r\n").await.starts_with("http/1.1 200"));
     let foreign = "sec-fetch-site: same-site\r\nsec-fetch-mode: websocket\r\nupgrade: websocket\r\n";
-    let refused = ask(&server, secrets, foreign).await;
+    let refused = response_head(&server, secrets, foreign).await;
     assert!(refused.starts_with("http/1.1 403") || refused.starts_with("http/1.1 401"), "{refused}");
 
     let admin = server.admin();
@@ -50,14 +50,14 @@ async fn pages_of_other_sites_have_no_certificate_but_may_have_a_token() {
     let protocols = |token: &str| {
         format!("{foreign}sec-websocket-protocol: v5.channel.k8s.io, base64url.bearer.authorization.k8s.io.{token}\r\n")
     };
-    // Whoever is signed in may see what there is; a stranger may not.
-    assert!(ask(&server, "/apis", foreign).await.starts_with("http/1.1 40"));
-    assert!(ask(&server, "/apis", &protocols(&token)).await.starts_with("http/1.1 200"));
-    assert!(ask(&server, "/apis", &protocols("bm9ib2R5")).await.starts_with("http/1.1 401"));
+    // Authenticated users may read discovery; anonymous users may not.
+    assert!(response_head(&server, "/apis", foreign).await.starts_with("http/1.1 40"));
+    assert!(response_head(&server, "/apis", &protocols(&token)).await.starts_with("http/1.1 200"));
+    assert!(response_head(&server, "/apis", &protocols("bm9ib2R5")).await.starts_with("http/1.1 401"));
 }
 
 #[tokio::test]
-async fn a_watch_comes_by_a_websocket_to_who_wants_one() {
+async fn serves_a_watch_over_a_websocket() {
     let server = Server::start().await;
     let mut connection = server.connect("admin", "system:masters", &["http/1.1"]).await;
     let request = "GET /api/v1/namespaces?watch=true HTTP/1.1\r\nhost: localhost\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\
@@ -65,7 +65,7 @@ async fn a_watch_comes_by_a_websocket_to_who_wants_one() {
     connection.write_all(request.as_bytes()).await.unwrap();
     let agreed = head(&mut connection).await;
     assert!(agreed.starts_with("http/1.1 101") && !agreed.contains("sec-websocket-protocol"), "{agreed}");
-    // A whole text, whose length is in the two bytes behind.
+    // An unfragmented text frame with a two-byte length.
     let mut begin = [0; 4];
     connection.read_exact(&mut begin).await.unwrap();
     let mut event = vec![0; usize::from(u16::from_be_bytes([begin[2], begin[3]]))];

@@ -1,4 +1,4 @@
-//! Several API servers over one replicated store, all in this process; their stores speak through memory.
+//! A test cluster of several API servers over one replicated store, in this process, with an in-memory network.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -15,10 +15,10 @@ use tempfile::TempDir;
 
 use crate::server::{Client, config};
 
-/// Longest wait for anything that must happen.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for anything that must happen.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between the stores.
+/// The network between the stores.
 #[derive(Debug, Default)]
 pub(crate) struct Net {
     stores: Mutex<BTreeMap<MemberId, Store>>,
@@ -46,7 +46,7 @@ impl Transport for Wire {
         Box::pin(async move {
             let store = self.net.reach(self.from, to).ok_or(TransportError::Unreachable)?;
             let peer = PeerIdentity { name: Some(member(self.from).name) };
-            // Carried out there even if the caller stops waiting.
+            // The request is handled even if the caller stops waiting.
             let answer = tokio::spawn(async move { store.handle(request, &peer).await });
             let answer = answer.await.map_err(|_| TransportError::Lost)?;
             self.net.reach(to, self.from).map(|_| answer).ok_or(TransportError::Lost)
@@ -58,12 +58,12 @@ fn member(id: MemberId) -> Member {
     Member { name: format!("m{id}"), addresses: vec![address(id).to_string()] }
 }
 
-/// Where a server says that it is.
+/// A server's advertised address.
 pub(crate) fn address(id: MemberId) -> SocketAddr {
     SocketAddr::from(([10, 9, 0, u8::try_from(id).unwrap()], 6443))
 }
 
-/// Servers by their members' ids.
+/// The servers, by member ID.
 pub(crate) struct Cluster {
     pub(crate) net: Arc<Net>,
     keys: TempDir,
@@ -74,12 +74,12 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// So many servers, all voters and all ready.
-    pub(crate) async fn of(servers: u64) -> Cluster {
+    /// Starts this many servers, all voters and all ready.
+    pub(crate) async fn start(servers: u64) -> Cluster {
         Cluster::with(servers, false).await
     }
 
-    /// Whose stores make snapshots after little, and keep their history for a second.
+    /// Starts a cluster whose stores snapshot early and keep one second of history.
     pub(crate) async fn with_small_files(servers: u64) -> Cluster {
         Cluster::with(servers, true).await
     }
@@ -126,7 +126,7 @@ impl Cluster {
         self.net.stores.lock().unwrap().insert(id, store);
     }
 
-    /// Has a new member join as a voter; no API server yet.
+    /// Adds a new voting member, without an API server.
     pub(crate) async fn join(&mut self, id: MemberId) {
         self.open_store(id).await;
         let some = self.store(*self.servers.keys().next().unwrap());
@@ -163,14 +163,14 @@ impl Cluster {
     }
 
     pub(crate) fn admin(&self, id: MemberId) -> Client {
-        Client::of(&self.servers[&id], "admin", &["system:masters"])
+        Client::new(&self.servers[&id], "admin", &["system:masters"])
     }
 
     pub(crate) fn anonymous(&self, id: MemberId) -> Client {
-        Client::of(&self.servers[&id], "somebody", &[])
+        Client::new(&self.servers[&id], "somebody", &[])
     }
 
-    /// Nothing reaches a server's store, and nothing leaves it.
+    /// Partitions a server's store from the others.
     pub(crate) fn cut(&self, id: MemberId) {
         self.net.cut.lock().unwrap().insert(id);
     }
@@ -179,14 +179,14 @@ impl Cluster {
         self.net.cut.lock().unwrap().clear();
     }
 
-    /// Ends a server as `kill -9` would, as far as that is possible in one process.
+    /// Stops a server like `kill -9`, as far as that is possible within one process.
     pub(crate) fn kill(&mut self, id: MemberId) {
         self.cut(id);
         drop(self.net.stores.lock().unwrap().remove(&id));
         drop(self.servers.remove(&id));
     }
 
-    /// Whom the most servers follow.
+    /// The leader that most servers follow.
     pub(crate) async fn leader(&self) -> MemberId {
         self.wait("a leader", || {
             let leads = |id: &MemberId| self.store(*id).is_leader() && self.followers(*id) * 2 > self.servers.len();
@@ -204,7 +204,7 @@ impl Cluster {
         self.ids().into_iter().find(|id| *id != leader).unwrap()
     }
 
-    /// Waits until something can be had.
+    /// Polls until `get` returns a value.
     pub(crate) async fn wait<T>(&self, what: &str, mut get: impl FnMut() -> Option<T>) -> T {
         let waiting = async {
             let mut pause = tokio::time::interval(Duration::from_millis(5));
@@ -215,6 +215,6 @@ impl Cluster {
                 }
             }
         };
-        tokio::time::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("never seen: {what}"))
+        tokio::time::timeout(WAIT_TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("never seen: {what}"))
     }
 }

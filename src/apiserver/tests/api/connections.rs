@@ -1,4 +1,4 @@
-//! Bounds: idle connections, open connections, no seats at all. Over TLS, as the network comes in.
+//! Limits over TLS: idle connections, open connections, and a server without seats.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use tokio::{
 };
 use tokio_rustls::client::TlsStream;
 
-use crate::server::{SOON, Server};
+use crate::server::{Server, TIMEOUT};
 
 const IDLE: Duration = Duration::from_millis(300);
 
@@ -21,17 +21,17 @@ pub(crate) fn request(path: &str) -> String {
     format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
 }
 
-/// Sends a request and reads all that comes.
+/// Sends a request and reads until the connection closes.
 pub(crate) async fn answer(mut connection: TlsStream<TcpStream>, request: &str) -> String {
     connection.write_all(request.as_bytes()).await.unwrap();
     let mut text = Vec::new();
-    // The server need not say goodbye to TLS.
-    drop(timeout(SOON, connection.read_to_end(&mut text)).await.unwrap());
+    // The server need not send a TLS close_notify.
+    drop(timeout(TIMEOUT, connection.read_to_end(&mut text)).await.unwrap());
     String::from_utf8_lossy(&text).into_owned()
 }
 
 #[tokio::test]
-async fn a_connection_that_does_nothing_is_closed() {
+async fn closes_idle_connection() {
     let server = Server::start_with(Limits { idle: IDLE, ..Limits::default() }).await;
     let half = "GET /version HTTP/1.1\r\nhost: loc";
     let more_than_one = request("/version").replace("close", "keep-alive") + half;
@@ -47,18 +47,18 @@ async fn a_connection_that_does_nothing_is_closed() {
         let mut connection = server.connect("u", "g", protocols).await;
         connection.write_all(sent.as_bytes()).await.unwrap();
         let mut rest = Vec::new();
-        let closed = timeout(SOON, connection.read_to_end(&mut rest)).await;
+        let closed = timeout(TIMEOUT, connection.read_to_end(&mut rest)).await;
         assert!(closed.is_ok(), "{protocol} after {sent:?}");
     }
 }
 
 #[tokio::test]
-async fn a_watch_is_no_idle_connection_and_one_connection_serves_many_requests() {
+async fn watch_is_not_idle_and_connections_are_reused() {
     let server = Server::start_with(Limits { idle: IDLE, ..Limits::default() }).await;
     let watch = "/api/v1/namespaces?watch=true&timeoutSeconds=2";
     let begin = Instant::now();
     let text = answer(server.connect("admin", "system:masters", &["http/1.1"]).await, &request(watch)).await;
-    // It ends by itself and whole, long after an idle connection would have been closed.
+    // The watch completes normally, long after the idle timeout.
     assert!(begin.elapsed() >= Duration::from_millis(1900), "{text}");
     assert!(text.contains("\"kube-system\"") && text.ends_with("0\r\n\r\n"), "{text}");
     let both = [request("/version").replace("close", "keep-alive"), request("/readyz")].concat();
@@ -67,7 +67,7 @@ async fn a_watch_is_no_idle_connection_and_one_connection_serves_many_requests()
 }
 
 #[tokio::test]
-async fn an_excluded_nodes_certificate_counts_no_more_and_its_open_connection_ends() {
+async fn excluded_nodes_certificate_is_denied_and_its_connection_closed() {
     let server = Server::start().await;
     let connect = |node: &str| {
         let user = format!("system:node:{node}");
@@ -82,7 +82,7 @@ async fn an_excluded_nodes_certificate_counts_no_more_and_its_open_connection_en
     assert!(seen[..read].starts_with(b"HTTP/1.1 200 OK"));
     server.api.exclusions().exclude("n1", None, Timestamp::now()).await.unwrap();
     let mut rest = Vec::new();
-    assert!(timeout(SOON, watching.read_to_end(&mut rest)).await.is_ok(), "the watch goes on");
+    assert!(timeout(TIMEOUT, watching.read_to_end(&mut rest)).await.is_ok(), "the watch goes on");
     let refused = answer(connect("n1").await, &request(&pods("n1"))).await;
     assert!(refused.starts_with("HTTP/1.1 40"), "{refused}");
     let other = answer(connect("n2").await, &request(&pods("n2"))).await;
@@ -90,7 +90,7 @@ async fn an_excluded_nodes_certificate_counts_no_more_and_its_open_connection_en
 }
 
 #[tokio::test]
-async fn a_certificate_of_an_authority_that_counts_no_more_lets_nobody_in() {
+async fn rejects_certificates_of_a_removed_ca() {
     let server = Server::start().await;
     let visit = async || {
         let connection = server.connect("admin", "system:masters", &["http/1.1"]).await;
@@ -100,19 +100,19 @@ async fn a_certificate_of_an_authority_that_counts_no_more_lets_nobody_in() {
     server.api.trust(&[server.ca().cert_pem(), other.cert_pem()].concat()).unwrap();
     assert!(visit().await.starts_with("HTTP/1.1 200 OK"));
     server.api.trust(other.cert_pem()).unwrap();
-    // With HTTP/1.1 and TLS 1.3 a client hears of its refusal when it reads.
+    // With HTTP/1.1 and TLS 1.3, the client notices the rejection when it reads.
     assert_eq!(visit().await, "");
 }
 
 #[tokio::test]
-async fn more_connections_than_there_may_be_wait_their_turn() {
+async fn connections_beyond_the_limit_wait() {
     let server = Server::start_with(Limits { connections: 1, ..Limits::default() }).await;
     let mut first = server.connect("u", "g", &["http/1.1"]).await;
     let mut second = Box::pin(server.connect("u", "g", &["http/1.1"]));
     let mut seen = [0; 1024];
     for _ in 0..3 {
         first.write_all(request("/version").replace("close", "keep-alive").as_bytes()).await.unwrap();
-        // The second is served no sooner than the first has gone, however long the first talks.
+        // The second connection is served only after the first has closed.
         let read = tokio::select! {
             read = first.read(&mut seen) => read.unwrap(),
             _ = &mut second => panic!("one too many"),
@@ -120,26 +120,26 @@ async fn more_connections_than_there_may_be_wait_their_turn() {
         assert!(seen[..read].starts_with(b"HTTP/1.1 200 OK"));
     }
     drop(first);
-    let second = timeout(SOON, second).await.unwrap();
+    let second = timeout(TIMEOUT, second).await.unwrap();
     assert!(answer(second, &request("/version")).await.starts_with("HTTP/1.1 200 OK"));
 }
 
 #[tokio::test]
-async fn connections_that_say_nothing_keep_nobody_out() {
+async fn silent_connections_do_not_lock_others_out() {
     let server = Server::start_with(Limits { connections: 16, ..Limits::default() }).await;
     let mut silent = Vec::new();
     for _ in 0..64 {
-        silent.push(timeout(SOON, TcpStream::connect(server.address())).await.unwrap().unwrap());
+        silent.push(timeout(TIMEOUT, TcpStream::connect(server.address())).await.unwrap().unwrap());
     }
-    let node = timeout(SOON, server.connect("system:node:a", "system:nodes", &["http/1.1"])).await.unwrap();
+    let node = timeout(TIMEOUT, server.connect("system:node:a", "system:nodes", &["http/1.1"])).await.unwrap();
     assert!(answer(node, &request("/version")).await.starts_with("HTTP/1.1 200 OK"));
-    // The first of them had to go; a few may still be there.
-    let closed = timeout(SOON, silent[0].read(&mut [0; 16])).await.expect("it made way");
+    // The first one was evicted; a few may remain.
+    let closed = timeout(TIMEOUT, silent[0].read(&mut [0; 16])).await.expect("it made way");
     assert!(matches!(closed, Ok(0) | Err(_)), "{closed:?}");
 }
 
 #[tokio::test]
-async fn who_comes_to_a_full_server_is_asked_to_come_again() {
+async fn full_server_responds_with_429() {
     let server = Server::start_with(Limits { reading: 0, writing: 0, ..Limits::default() }).await;
     let get = async |user: &str, group: &str, path: &str| {
         answer(server.connect(user, group, &["http/1.1"]).await, &request(path)).await.to_lowercase()
@@ -150,7 +150,7 @@ async fn who_comes_to_a_full_server_is_asked_to_come_again() {
     assert!(refused.contains("too many requests, please try again later."), "{refused}");
     assert!(get("u", "g", "/readyz").await.starts_with("http/1.1 200"));
     assert!(get("admin", "system:masters", "/api/v1/namespaces").await.starts_with("http/1.1 200"));
-    // A component of this process is not kept from its work.
+    // In-process components are not limited.
     let component = server.client("system:kube-scheduler", &[]);
     assert_eq!(component.get("/version").await.0, 200);
     let review = json!({"spec": {"resourceAttributes": {"verb": "get", "resource": "pods"}}});
@@ -158,20 +158,20 @@ async fn who_comes_to_a_full_server_is_asked_to_come_again() {
 }
 
 #[tokio::test]
-async fn at_a_stop_the_other_servers_are_served_until_the_port_is_given_up() {
+async fn other_servers_are_served_until_the_listener_closes() {
     let server = Server::start().await;
     let mut others = server.connect("u", "g", &["http/1.1"]).await;
     let begin = Instant::now();
     let open = server.connect("system:rk:server:b", "system:rk:servers", &["http/1.1"]).await;
-    // One whose connection stays open is not waited for.
-    server.api.drain(SOON).await;
-    assert!(begin.elapsed() < SOON, "{:?}", begin.elapsed());
+    // Draining does not wait for another server's open connection.
+    server.api.drain(TIMEOUT).await;
+    assert!(begin.elapsed() < TIMEOUT, "{:?}", begin.elapsed());
     let mut rest = Vec::new();
-    drop(timeout(SOON, others.read_to_end(&mut rest)).await.expect("anybody else's connection ends"));
+    drop(timeout(TIMEOUT, others.read_to_end(&mut rest)).await.expect("anybody else's connection ends"));
     assert!(answer(open, &request("/livez")).await.starts_with("HTTP/1.1 "));
     let again = server.connect("system:rk:server:b", "system:rk:servers", &["http/1.1"]).await;
     assert!(answer(again, &request("/livez")).await.starts_with("HTTP/1.1 "));
-    // With HTTP/1.1 and TLS 1.3 a client hears of its refusal when it reads.
+    // With HTTP/1.1 and TLS 1.3, the client notices the rejection when it reads.
     assert_eq!(answer(server.connect("u", "g", &["http/1.1"]).await, &request("/livez")).await, "");
     server.api.close().await;
     assert!(server.refuses().await, "the port is given up");

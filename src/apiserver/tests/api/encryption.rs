@@ -1,4 +1,4 @@
-//! What lies in the store when it is encrypted, seen in its raw bytes, and that clients notice nothing.
+//! Encryption at rest: checks the store's raw bytes, and that clients see no difference.
 
 use std::{
     sync::{
@@ -13,19 +13,19 @@ use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use storage::{Op, RangeRequest, Revision, Store, Txn};
 
-use crate::server::{SOON, Server};
+use crate::server::{Server, TIMEOUT};
 
 const SECRETS: &str = "/api/v1/namespaces/default/secrets";
 const TEXT: &str = "Y29ycmVjdCBob3JzZQ==";
 
-/// Keeps its keys in the record by their names alone: a letter for each, the one that writes first.
-struct Letters {
+/// A key keeper whose record holds only key names: one letter each, with the write key first.
+struct FakeKeyKeeper {
     store: Store,
-    /// Another server is of a version that cannot decrypt.
+    /// Simulates another server with a version that cannot decrypt.
     held_up: Arc<AtomicBool>,
 }
 
-impl Letters {
+impl FakeKeyKeeper {
     async fn write(store: &Store, names: &str) {
         let put = Op::put(KEYS_RECORD, names.to_owned());
         store.txn(Txn { success: vec![put], ..Txn::default() }).await.unwrap();
@@ -37,7 +37,7 @@ impl Letters {
     }
 }
 
-impl KeyKeeper for Letters {
+impl KeyKeeper for FakeKeyKeeper {
     fn read(&self, known: Option<Revision>) -> Result<Option<KeyRing>, BoxError> {
         let (revision, names) = self.names();
         let key = |name: char| DataKey { name: name.into(), secret: [u8::try_from(name).unwrap(); 32] };
@@ -51,7 +51,7 @@ impl KeyKeeper for Letters {
                 return Err("an old server".into());
             }
             if self.names().0 == 0 {
-                Letters::write(&self.store, "a").await;
+                FakeKeyKeeper::write(&self.store, "a").await;
             }
             Ok(())
         })
@@ -61,7 +61,7 @@ impl KeyKeeper for Letters {
         Box::pin(async move {
             let (now, names) = self.names();
             if now == revision && names.len() > 1 {
-                Letters::write(&self.store, &names[..1]).await;
+                FakeKeyKeeper::write(&self.store, &names[..1]).await;
             }
             Ok(())
         })
@@ -77,21 +77,21 @@ fn with_others(configuration: &str, held_up: Arc<AtomicBool>) -> impl FnOnce(&St
         "" => EncryptionConfiguration::default(),
         text => EncryptionConfiguration::parse(text).unwrap(),
     };
-    move |store| Encryption::new(Arc::new(Letters { store: store.clone(), held_up }), configuration)
+    move |store| Encryption::new(Arc::new(FakeKeyKeeper { store: store.clone(), held_up }), configuration)
 }
 
 fn secret(name: &str) -> Value {
     json!({"metadata": {"name": name}, "data": {"password": TEXT}})
 }
 
-/// What the store has under a key of the API.
+/// The raw value of an API key in the store.
 fn raw(server: &Server, key: &str) -> Vec<u8> {
     let found = server.store().range(&RangeRequest::key(format!("/registry/{key}"))).unwrap().kvs.pop();
     found.map(|kv| kv.value.to_vec()).unwrap_or_default()
 }
 
 async fn begins(server: &Server, key: &str, head: &str) {
-    let begun = tokio::time::timeout(SOON, async {
+    let begun = tokio::time::timeout(TIMEOUT, async {
         let mut pause = tokio::time::interval(Duration::from_millis(10));
         while !raw(server, key).starts_with(head.as_bytes()) {
             pause.tick().await;
@@ -105,7 +105,7 @@ fn names(list: &Value) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn secrets_are_encrypted_after_an_upgrade_and_anew_after_a_rotation_and_no_client_notices() {
+async fn secrets_are_reencrypted_transparently_after_upgrade_and_rotation() {
     let server = Server::start().await;
     let old = server.admin().create(SECRETS, secret("old")).await;
     assert!(raw(&server, "secrets/default/old").starts_with(b"{"));
@@ -120,12 +120,12 @@ async fn secrets_are_encrypted_after_an_upgrade_and_anew_after_a_rotation_and_no
     let stored = raw(&server, "secrets/default/new");
     assert!(stored.starts_with(b"k8s:enc:aesgcm:v1:a:"));
     assert!(!stored.windows(TEXT.len()).any(|part| part == TEXT.as_bytes() || part.starts_with(b"password")));
-    // An update that changes nothing makes no revision.
+    // A no-op update creates no revision.
     assert_eq!(admin.put(&format!("{SECRETS}/new"), &made).await, (200, made.clone()));
     assert_eq!(raw(&server, "secrets/default/new"), stored);
 
-    Letters::write(server.store(), "ba").await;
-    // The first write after it goes by the new key already.
+    FakeKeyKeeper::write(server.store(), "ba").await;
+    // The first write after the rotation already uses the new key.
     admin.create(SECRETS, secret("third")).await;
     assert!(raw(&server, "secrets/default/third").starts_with(b"k8s:enc:aesgcm:v1:b:"));
     for name in ["old", "new"] {
@@ -144,12 +144,12 @@ async fn secrets_are_encrypted_after_an_upgrade_and_anew_after_a_rotation_and_no
 }
 
 #[tokio::test]
-async fn what_cannot_be_decrypted_is_named_is_in_nobodys_way_and_can_be_deleted() {
+async fn undecryptable_object_is_reported_and_can_be_deleted() {
     let server = Server::start().await.restart_with(with("")).await;
     let admin = server.admin();
     admin.create(SECRETS, secret("a")).await;
     begins(&server, "secrets/default/a", "k8s:enc:").await;
-    // Moved to another name, a value is worth nothing.
+    // A value that is moved to another key cannot be decrypted.
     let moved = Op::put("/registry/secrets/default/moved", raw(&server, "secrets/default/a"));
     let foreign = Op::put("/registry/secrets/default/foreign", "k8s:enc:aesgcm:v1:gone:0123456789abcdef0123456789");
     server.store().txn(Txn { success: vec![moved, foreign], ..Txn::default() }).await.unwrap();
@@ -173,14 +173,14 @@ async fn what_cannot_be_decrypted_is_named_is_in_nobodys_way_and_can_be_deleted(
     assert_eq!(admin.delete(&format!("{SECRETS}/moved")).await.0, 200);
     assert_eq!(admin.delete(SECRETS).await.0, 200);
     assert_eq!(raw(&server, "secrets/default/foreign"), b"");
-    // What is missing among these would count as deleted.
+    // For this kind, an omitted object would count as deleted.
     let foreign =
         Op::put("/registry/apps/deployments/default/foreign", "k8s:enc:aesgcm:v1:gone:0123456789abcdef0123456789");
     server.store().txn(Txn { success: vec![foreign], ..Txn::default() }).await.unwrap();
     assert_eq!(admin.get("/apis/apps/v1/namespaces/default/deployments").await.0, 500);
 }
 
-/// A configuration that encrypts ConfigMaps and what the network has.
+/// A configuration that encrypts ConfigMaps and networking resources.
 fn file(first: &str, second: &str) -> String {
     format!(
         "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources:\n- resources: [configmaps, \
@@ -210,7 +210,7 @@ async fn nothing_is_encrypted_while_a_server_cannot_decrypt() {
 }
 
 #[tokio::test]
-async fn a_configuration_names_further_resources_and_keys_and_takes_them_back() {
+async fn configuration_adds_and_removes_resources_and_keys() {
     let server = Server::start().await;
     server.admin().create(MAPS, json!({"metadata": {"name": "m"}, "data": {"a": "b"}})).await;
     let server = server.restart_with(with(&file(BY_KEY, PLAIN))).await;
@@ -230,7 +230,7 @@ async fn a_configuration_names_further_resources_and_keys_and_takes_them_back() 
 }
 
 #[tokio::test]
-async fn a_server_starts_without_the_keys_of_what_it_writes_itself() {
+async fn server_recreates_its_own_objects_if_their_keys_are_lost() {
     let server = Server::start().await.restart_with(with(&file(BY_KEY, PLAIN))).await;
     let own =
         ["configmaps/kube-system/extension-apiserver-authentication", "networking.k8s.io/servicecidrs/kubernetes"];
@@ -250,7 +250,7 @@ async fn a_server_starts_without_the_keys_of_what_it_writes_itself() {
 }
 
 #[tokio::test]
-async fn a_service_that_cannot_be_decrypted_keeps_its_address() {
+async fn undecryptable_service_keeps_its_address() {
     let server = Server::start().await.restart_with(with("")).await;
     let service = json!({"metadata": {"name": "s"}, "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
     let made = server.admin().create("/api/v1/namespaces/default/services", service).await;
@@ -265,7 +265,7 @@ async fn a_service_that_cannot_be_decrypted_keeps_its_address() {
 }
 
 #[tokio::test]
-async fn a_server_starts_without_the_keys_of_roles_and_namespaces_and_denies_what_they_allowed() {
+async fn server_starts_with_undecryptable_roles_and_namespaces_and_denies() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create("/api/v1/namespaces", json!({"metadata": {"name": "lost"}})).await;
@@ -293,7 +293,7 @@ async fn a_server_starts_without_the_keys_of_roles_and_namespaces_and_denies_wha
     let admin = server.admin();
     let (code, list) = admin.get(&bindings).await;
     assert!(code == 200 && !names(&list).contains(&"viewer"), "{list}");
-    // What a role allowed may be allowed again one day.
+    // The role may become readable again, so it must not be bound now.
     let own = format!("/apis/{group}/v1/namespaces/default/rolebindings");
     assert_eq!(server.client("joe", &[]).post(&own, of("joe", "view")).await.0, 404);
     let (_, list) = admin.get("/api/v1/namespaces").await;
@@ -307,10 +307,10 @@ async fn a_server_starts_without_the_keys_of_roles_and_namespaces_and_denies_wha
 }
 
 #[tokio::test]
-async fn a_key_that_another_server_lacks_gives_way_to_the_clusters_own() {
+async fn uses_cluster_keys_while_another_server_lacks_the_configured_key() {
     let held_up = Arc::new(AtomicBool::new(true));
     let server = Server::start().await;
-    Letters::write(server.store(), "a").await;
+    FakeKeyKeeper::write(server.store(), "a").await;
     let server = server.restart_with(with_others(&file(BY_KEY, PLAIN), held_up.clone())).await;
     server.admin().create(MAPS, json!({"metadata": {"name": "m"}})).await;
     assert!(raw(&server, "configmaps/default/m").starts_with(b"k8s:enc:aesgcm:v1:a:"));

@@ -1,4 +1,4 @@
-//! Priority and fairness: who is served while others ask for more than there is, and by which objects that is decided.
+//! API Priority and Fairness under overload, and its configuration objects.
 
 use apiserver::Limits;
 use http::Method;
@@ -11,14 +11,14 @@ use tokio::{
 
 use crate::{
     connections::{answer, request},
-    server::{SOON, Server},
+    server::{Server, TIMEOUT},
 };
 
 const LEVELS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations";
 const SCHEMAS: &str = "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
-/// The sum of a metric over all its series that have this text among their labels.
+/// The sum of a metric over all series whose labels contain this text.
 async fn metric(server: &Server, name: &str, with: &str) -> f64 {
     let body = server.admin().send(Method::GET, "/metrics", "text/plain", None).await.into_body();
     let text = String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap();
@@ -28,14 +28,14 @@ async fn metric(server: &Server, name: &str, with: &str) -> f64 {
     lines.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
 }
 
-async fn until(server: &Server, name: &str, with: &str, wanted: f64) {
+async fn until(server: &Server, name: &str, with: &str, expected: f64) {
     let reached = async {
         let mut pause = tokio::time::interval(std::time::Duration::from_millis(20));
-        while metric(server, name, with).await < wanted {
+        while metric(server, name, with).await < expected {
             pause.tick().await;
         }
     };
-    timeout(SOON, reached).await.unwrap_or_else(|_| panic!("{name} with {with} does not become {wanted}"));
+    timeout(TIMEOUT, reached).await.unwrap_or_else(|_| panic!("{name} with {with} does not become {expected}"));
 }
 
 fn post(path: &str, body: &Value) -> String {
@@ -46,7 +46,7 @@ fn post(path: &str, body: &Value) -> String {
 }
 
 #[tokio::test]
-async fn requests_that_are_not_whole_hold_no_seats() {
+async fn incomplete_requests_hold_no_seats() {
     let server = Server::start_with(Limits { reading: 4, writing: 4, ..Limits::default() }).await;
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview",
         "spec": {"resourceAttributes": {"verb": "get", "resource": "pods"}}});
@@ -58,24 +58,24 @@ async fn requests_that_are_not_whole_hold_no_seats() {
         connection.write_all(&review.as_bytes()[..review.len() - 1]).await.unwrap();
         unfinished.push(connection);
     }
-    // The question itself is one more.
+    // The metrics request itself adds one.
     until(&server, "apiserver_current_inflight_requests", "", 41.0).await;
     let lease = post(LEASES, &json!({"metadata": {"name": "a"}, "spec": {"holderIdentity": "a"}}));
     let node = server.connect("system:node:a", "system:nodes", &["http/1.1"]).await;
     assert!(answer(node, &lease).await.starts_with("HTTP/1.1 201 Created"));
     let same = server.connect("system:serviceaccount:shop:web", "system:serviceaccounts", &["http/1.1"]).await;
     assert!(answer(same, &review).await.starts_with("HTTP/1.1 201 Created"));
-    // They are served as soon as they are whole.
+    // They are served as soon as their bodies are complete.
     for mut connection in unfinished {
         connection.write_all(b"}").await.unwrap();
         let mut seen = [0; 20];
-        timeout(SOON, connection.read_exact(&mut seen)).await.unwrap().unwrap();
+        timeout(TIMEOUT, connection.read_exact(&mut seen)).await.unwrap().unwrap();
         assert_eq!(&seen, b"HTTP/1.1 201 Created");
     }
 }
 
 #[tokio::test]
-async fn schemas_and_levels_are_in_force_as_soon_as_they_are_stored() {
+async fn schemas_and_levels_take_effect_when_stored() {
     let server = Server::start().await;
     let admin = server.admin();
     let get = async || {
@@ -101,11 +101,11 @@ async fn schemas_and_levels_are_in_force_as_soon_as_they_are_stored() {
                    "nonResourceRules": [{"verbs": ["*"], "nonResourceURLs": ["*"]}]}],
     }});
     admin.create(SCHEMAS, schema).await;
-    // It has no level yet, and is passed over.
-    let dangling = |wanted: &'static str| {
+    // Its level does not exist yet, so the schema is skipped.
+    let dangling = |expected: &'static str| {
         move |_, schema: &Value| {
             let conditions = schema["status"]["conditions"].as_array().cloned().unwrap_or_default();
-            conditions.iter().any(|condition| condition["type"] == "Dangling" && condition["status"] == wanted)
+            conditions.iter().any(|condition| condition["type"] == "Dangling" && condition["status"] == expected)
         }
     };
     assert!(get().await.starts_with("http/1.1 200"));
@@ -123,7 +123,7 @@ async fn schemas_and_levels_are_in_force_as_soon_as_they_are_stored() {
 }
 
 #[tokio::test]
-async fn a_watch_keeps_its_seat_only_until_it_has_begun() {
+async fn watch_holds_its_seat_only_until_established() {
     let server = Server::start_with(Limits { reading: 1, writing: 0, ..Limits::default() }).await;
     let path = "/api/v1/pods?watch=true&timeoutSeconds=600";
     let mut watches = Vec::new();
@@ -132,7 +132,7 @@ async fn a_watch_keeps_its_seat_only_until_it_has_begun() {
         let mut connection = server.connect("system:kube-scheduler", "g", &["http/1.1"]).await;
         connection.write_all(request(path).as_bytes()).await.unwrap();
         let mut seen = [0; 15];
-        timeout(SOON, connection.read_exact(&mut seen)).await.unwrap().unwrap();
+        timeout(TIMEOUT, connection.read_exact(&mut seen)).await.unwrap().unwrap();
         assert_eq!(&seen, b"HTTP/1.1 200 OK");
         watches.push(connection);
     }

@@ -1,6 +1,7 @@
-//! A thousand clients of one user, none of which ever pauses, against a server process of its own on loopback: a node's
-//! heartbeat and an administrator go on as ever, and the server stays as large as docs/reference/limits.md says. Figures are printed:
-//! `cargo test --release -p apiserver --test api -- --ignored --nocapture a_thousand` (or `documents_that`).
+//! A load test: a thousand clients of one user send requests without pause to a separate server process on loopback.
+//! Node heartbeats and an administrator must be unaffected, and the server's memory must stay within the documented
+//! limit. To print the measurements: `cargo test --release -p apiserver --test api -- --ignored --nocapture a_thousand`
+//! (or `documents_that`).
 
 use std::{
     io::{BufRead, BufReader, Read},
@@ -19,30 +20,30 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use pki::Ca;
 use serde_json::{Value, json};
 
-use crate::server::{SOON, Server, Visitor};
+use crate::server::{Server, TIMEOUT, TlsClient};
 
 const CLIENTS: usize = 1000;
 const SPAN: Duration = Duration::from_secs(5);
-/// What requests may hold, and as much again for what is made of it while it is looked at.
-const MOST_GROWN: u64 = 512;
+/// In MiB: the request memory budget, and as much again for temporary copies.
+const MAX_GROWTH_MIB: u64 = 512;
 const ANNOUNCEMENT: &str = "the flood's server: ";
 const FLOODER: (&str, &str) = ("system:serviceaccount:shop:web", "system:serviceaccounts");
 const NEIGHBOUR: (&str, &str) = ("system:serviceaccount:blog:web", "system:serviceaccounts");
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
-/// As many files as the system allows: each connection takes one here and one there.
+/// Raises the file limit to its maximum, because each connection needs a descriptor on both sides.
 fn allow_connections() {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, most, most).unwrap();
 }
 
-/// Not a test, but the process that the tests of this file start: it serves until its standard input ends.
+/// Not a test: the server process that this file's tests start. It serves until its standard input closes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a server for the flood, which starts it"]
 async fn serve() {
     allow_connections();
-    // As the executable has it.
+    // The same runtime setup as in the executable.
     let crowd = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let server = Server::start_with(Limits { crowd: Some(crowd.handle().clone()), ..Limits::default() }).await;
     println!("{ANNOUNCEMENT}{} {}", server.address(), server.dir().display());
@@ -52,11 +53,11 @@ async fn serve() {
     crowd.shutdown_background();
 }
 
-/// A server process; it ends with the value.
+/// A server process, which is stopped on drop.
 struct Process {
     child: Child,
     input: Option<ChildStdin>,
-    /// Kept open: it says more when it ends.
+    /// Kept open, because the process writes more when it exits.
     _output: BufReader<ChildStdout>,
     address: std::net::SocketAddr,
     ca: Ca,
@@ -66,12 +67,12 @@ impl Process {
     fn start() -> Process {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["flood::serve", "--exact", "--ignored", "--nocapture"]);
-        // As the executable bounds its heap.
+        // The same malloc setting as in the executable.
         command.env("MALLOC_ARENA_MAX", "2");
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap());
         let mut said = String::new();
-        // libtest's own words come before it.
+        // Skip libtest's own output.
         while !said.contains(ANNOUNCEMENT) {
             said.clear();
             assert!(output.read_line(&mut said).unwrap() > 0, "the server did not start");
@@ -83,11 +84,11 @@ impl Process {
         Process { child, input, _output: output, address, ca }
     }
 
-    fn visitor(&self, who: (&str, &str)) -> Visitor {
-        Visitor::new(&self.ca, self.address, who, &["http/1.1"])
+    fn visitor(&self, who: (&str, &str)) -> TlsClient {
+        TlsClient::new(&self.ca, self.address, who, &["http/1.1"])
     }
 
-    /// The most memory it ever had, in MiB.
+    /// The peak resident memory, in MiB.
     fn peak(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
@@ -105,7 +106,7 @@ impl Drop for Process {
 struct Connection(SendRequest<Full<Bytes>>);
 
 impl Connection {
-    async fn open(visitor: &Visitor) -> Connection {
+    async fn open(visitor: &TlsClient) -> Connection {
         let (sender, connection) = handshake(TokioIo::new(visitor.connect().await)).await.unwrap();
         tokio::spawn(connection);
         Connection(sender)
@@ -138,7 +139,7 @@ fn lease(renewed: usize) -> Value {
         "spec": {"holderIdentity": "a", "leaseDurationSeconds": 40, "leaseTransitions": renewed}})
 }
 
-/// Lets service accounts do all, and gives them something to list.
+/// Gives service accounts all permissions, and objects to list.
 async fn prepare(server: &Process) {
     let mut admin = Connection::open(&server.visitor(("admin", "system:masters"))).await;
     let binding = json!({"metadata": {"name": "flood"},
@@ -153,14 +154,14 @@ async fn prepare(server: &Process) {
 }
 
 #[derive(Default)]
-struct Seen {
+struct ResponseCounts {
     served: AtomicUsize,
-    sent_away: AtomicUsize,
+    throttled: AtomicUsize,
     other: AtomicUsize,
 }
 
-/// One client that asks until the time is over: a list, a write, a list...
-async fn flood(mut connection: Connection, number: usize, until: Instant, seen: &Seen) {
+/// One client that alternates lists and writes until the deadline.
+async fn flood(mut connection: Connection, number: usize, until: Instant, seen: &ResponseCounts) {
     let name = format!("flood-{}", number % 100);
     for turn in number.. {
         let asked = if turn % 2 == 0 {
@@ -170,7 +171,7 @@ async fn flood(mut connection: Connection, number: usize, until: Instant, seen: 
         };
         let counter = match asked {
             Ok((status, _)) if status.is_success() => &seen.served,
-            Ok((StatusCode::TOO_MANY_REQUESTS, true)) => &seen.sent_away,
+            Ok((StatusCode::TOO_MANY_REQUESTS, true)) => &seen.throttled,
             _ => &seen.other,
         };
         counter.fetch_add(1, Ordering::Relaxed);
@@ -187,7 +188,7 @@ fn median_and_worst(mut times: Vec<Duration>) -> (Duration, Duration) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement"]
-async fn a_thousand_clients_of_one_user_hold_up_neither_nodes_nor_administrators() {
+async fn a_thousand_clients_of_one_user_do_not_delay_nodes_or_administrators() {
     allow_connections();
     let server = tokio::task::spawn_blocking(Process::start).await.unwrap();
     prepare(&server).await;
@@ -196,7 +197,7 @@ async fn a_thousand_clients_of_one_user_hold_up_neither_nodes_nor_administrators
     for _ in 0..CLIENTS {
         connections.push(Connection::open(&visitor).await);
     }
-    let (seen, until) = (Seen::default(), Instant::now() + SPAN);
+    let (seen, until) = (ResponseCounts::default(), Instant::now() + SPAN);
     let clients = connections.into_iter().enumerate();
     let flooding = futures::future::join_all(clients.map(|(n, connection)| flood(connection, n, until, &seen)));
     let others = async {
@@ -210,7 +211,7 @@ async fn a_thousand_clients_of_one_user_hold_up_neither_nodes_nor_administrators
             let begin = Instant::now();
             node.must(Method::PATCH, &format!("{LEASES}/a"), &lease(heartbeats.len() + 1)).await;
             heartbeats.push(begin.elapsed());
-            // As kubectl does: a connection for each call.
+            // Like kubectl, use a new connection for each call.
             let begin = Instant::now();
             Connection::open(&admin).await.must(Method::GET, "/api/v1/nodes", &Value::Null).await;
             administrator.push(begin.elapsed());
@@ -221,7 +222,7 @@ async fn a_thousand_clients_of_one_user_hold_up_neither_nodes_nor_administrators
         [heartbeats, administrator, others].map(median_and_worst)
     };
     let ((), [heartbeat, administrator, neighbour]) =
-        tokio::time::timeout(SOON + SPAN, async { tokio::join!(async { drop(flooding.await) }, others) })
+        tokio::time::timeout(TIMEOUT + SPAN, async { tokio::join!(async { drop(flooding.await) }, others) })
             .await
             .unwrap();
     let count = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
@@ -229,17 +230,17 @@ async fn a_thousand_clients_of_one_user_hold_up_neither_nodes_nor_administrators
         "{CLIENTS} clients of one user for {SPAN:?}: {} served, {} asked to come again, {} neither; heartbeat {heartbeat:.1?}, \
          administrator {administrator:.1?}, another of the same level {neighbour:.1?} (median, worst); the server's memory at most {} MiB",
         count(&seen.served),
-        count(&seen.sent_away),
+        count(&seen.throttled),
         count(&seen.other),
         server.peak()
     );
-    assert!(count(&seen.sent_away) > 0 && count(&seen.served) > 0);
+    assert!(count(&seen.throttled) > 0 && count(&seen.served) > 0);
     assert_eq!(count(&seen.other), 0);
     let most = Duration::from_secs(1);
     assert!(heartbeat.1 < most && administrator.1 < most && neighbour.0 < most);
 }
 
-/// A document that takes a hundred times of its size once it is a tree.
+/// A document whose tree is a hundred times larger than its text.
 fn dense() -> Value {
     let mut dense = map("dense");
     dense["unknown"] = std::iter::repeat_with(|| json!({"": 0})).take(100_000).collect();
@@ -248,7 +249,7 @@ fn dense() -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement"]
-async fn documents_that_become_large_do_not_make_the_server_larger_than_it_may_be() {
+async fn documents_that_expand_stay_within_the_memory_limit() {
     allow_connections();
     let server = tokio::task::spawn_blocking(Process::start).await.unwrap();
     prepare(&server).await;
@@ -270,7 +271,7 @@ async fn documents_that_become_large_do_not_make_the_server_larger_than_it_may_b
         "64 clients that send dense documents: {refused} asked to come again; the server grew by {grown} MiB at most"
     );
     assert!(refused > 0);
-    assert!(grown < MOST_GROWN, "{grown} MiB");
+    assert!(grown < MAX_GROWTH_MIB, "{grown} MiB");
     let mut admin = Connection::open(&server.visitor(("admin", "system:masters"))).await;
     admin.must(Method::GET, "/api/v1/nodes", &Value::Null).await;
 }

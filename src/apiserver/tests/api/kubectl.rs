@@ -9,8 +9,8 @@ use crate::server::Server;
 
 const KUBECTL: &str = "/usr/bin/kubectl";
 
-/// Whether there is a kubectl; says so loudly when not.
-fn is_there() -> bool {
+/// Whether kubectl is installed. Prints a notice if it is not.
+fn is_installed() -> bool {
     let there = Path::new(KUBECTL).exists();
     if !there {
         drop(writeln!(std::io::stderr(), "SKIPPED: {KUBECTL} is not installed"));
@@ -46,7 +46,7 @@ spec:
 
 #[tokio::test]
 async fn everyday_commands_work() {
-    if !is_there() {
+    if !is_installed() {
         return;
     }
     let server = Server::start().await;
@@ -78,8 +78,8 @@ async fn everyday_commands_work() {
 }
 
 #[tokio::test]
-async fn a_stranger_is_refused_and_an_unknown_field_named() {
-    if !is_there() {
+async fn rejects_unauthorized_user_and_reports_unknown_field() {
+    if !is_installed() {
         return;
     }
     let server = Server::start().await;

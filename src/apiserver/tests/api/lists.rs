@@ -19,7 +19,7 @@ fn names(list: &Value) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn selectors_choose() {
+async fn selectors_filter_the_list() {
     let server = Server::start().await;
     let admin = server.admin();
     make(&admin, 4).await;
@@ -32,7 +32,7 @@ async fn selectors_choose() {
 }
 
 #[tokio::test]
-async fn pages_show_one_revision() {
+async fn pages_share_one_resource_version() {
     let server = Server::start().await;
     let admin = server.admin();
     make(&admin, 5).await;
@@ -78,7 +78,7 @@ async fn pages_are_the_same_before_and_after_a_change() {
 }
 
 #[tokio::test]
-async fn an_exact_revision_shows_the_past() {
+async fn exact_resource_version_returns_old_state() {
     let server = Server::start().await;
     let admin = server.admin();
     make(&admin, 2).await;
@@ -105,7 +105,7 @@ async fn a_collection_is_deleted_by_selector() {
 }
 
 #[tokio::test]
-async fn both_events_are_views_of_one() {
+async fn both_event_apis_serve_the_same_objects() {
     let server = Server::start().await;
     let admin = server.admin();
     let event = json!({"metadata": {"name": "e", "namespace": "default"}, "reason": "R", "message": "text", "type": "Normal",
@@ -116,7 +116,7 @@ async fn both_events_are_views_of_one() {
 }
 
 #[tokio::test]
-async fn a_list_goes_on_after_its_revision_is_compacted() {
+async fn list_can_continue_after_its_revision_is_compacted() {
     let server = Server::start().await;
     let admin = server.admin();
     make(&admin, 5).await;
@@ -138,7 +138,7 @@ async fn a_list_goes_on_after_its_revision_is_compacted() {
 }
 
 #[tokio::test]
-async fn any_state_will_do_for_revision_zero() {
+async fn resource_version_zero_accepts_any_state() {
     let server = Server::start().await;
     let admin = server.admin();
     make(&admin, 3).await;
@@ -155,7 +155,7 @@ async fn any_state_will_do_for_revision_zero() {
 }
 
 #[tokio::test]
-async fn tables_and_bare_metadata_have_rows_for_all() {
+async fn tables_and_metadata_lists_include_all_objects() {
     let server = Server::start().await;
     let admin = server.admin();
     make(&admin, 2).await;
@@ -177,7 +177,7 @@ async fn tables_and_bare_metadata_have_rows_for_all() {
     assert!(list["items"][0]["metadata"]["uid"].is_string());
 }
 
-/// The answer's frames, as the transport asks for them.
+/// The response's frames, as the transport polls them.
 async fn frames(client: &Client, path: &str) -> Vec<bytes::Bytes> {
     let mut body = client.send(http::Method::GET, path, "application/json", None).await.into_body();
     let mut frames = Vec::new();
@@ -188,7 +188,7 @@ async fn frames(client: &Client, path: &str) -> Vec<bytes::Bytes> {
 }
 
 #[tokio::test]
-async fn long_lists_come_in_chunks_whatever_their_form() {
+async fn long_lists_are_chunked_in_every_format() {
     let server = Server::start().await;
     let admin = server.admin();
     for n in 0..40 {
@@ -226,14 +226,14 @@ async fn long_lists_come_in_chunks_whatever_their_form() {
 }
 
 #[tokio::test]
-async fn a_protobuf_list_is_right_in_each_version_that_shares_the_stored_object() {
+async fn protobuf_list_is_correct_in_each_served_version() {
     let server = Server::start().await;
     let admin = server.admin();
     let event = json!({"metadata": {"name": "e", "namespace": "default"}, "reason": "R", "message": "text", "type": "Normal",
         "involvedObject": {"kind": "Pod", "namespace": "default", "name": "p"}});
     admin.create("/api/v1/namespaces/default/events", event).await;
     let binary = admin.with(&[("accept", "application/vnd.kubernetes.protobuf")]);
-    // Twice: sizes that were kept for one version must not be taken for the other's.
+    // Twice, because sizes that were cached for one version must not be used for the other.
     for _ in 0..2 {
         for (path, text) in [("/api/v1/events", "message"), ("/apis/events.k8s.io/v1/events", "note")] {
             let list = objects::protobuf::decode(&frames(&binary, path).await.concat()).unwrap().value;

@@ -1,5 +1,5 @@
-//! The API server as a whole: started on a store of its own, driven over its in-process transport and, with the real
-//! kubectl, over TLS.
+//! Integration tests of the API server. Each starts a server with its own store, and uses the in-process transport, TLS
+//! or the real kubectl.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "these are tests outside of any cfg(test)")]
 
 mod admission;
@@ -7,33 +7,33 @@ mod aggregation;
 mod allocation;
 mod audit;
 mod authorization;
+mod authorization_bypasses;
 mod browsers;
-mod burden;
-mod claims;
-mod clients;
+mod client_compatibility;
 mod cluster;
 mod connections;
-mod custom;
-mod detours;
-mod documents;
+mod custom_resources;
 mod encryption;
+mod expensive_requests;
+mod external_authentication;
 mod fairness;
 mod flood;
+mod high_availability;
 mod kubectl;
-mod large;
+mod large_objects;
 mod lists;
 mod measure;
+mod mock_services;
 mod nodes;
+mod non_resource;
 mod objects;
 mod policies;
 mod quota;
+mod resource_claims;
+mod resource_metrics;
 mod server;
-mod several;
-mod sign_in;
-mod space;
-mod strangers;
+mod storage_quota;
 mod streams;
-mod usage;
 mod volumes;
 mod watches;
 mod webhooks;

@@ -60,7 +60,7 @@ async fn lists_of_two_thousand_pods() {
 async fn gets_of_a_small_object() {
     let folder = Arc::new(tempfile::tempdir().unwrap());
     let file = AuditFile { path: folder.path().join("audit.log"), size: 100 << 20, backups: 1, age: None };
-    let (policy, log) = (AuditPolicy::usual().unwrap(), Some(AuditLog::File(file)));
+    let (policy, log) = (AuditPolicy::built_in().unwrap(), Some(AuditLog::File(file)));
     let server = Server::start_audited(folder, AuditSettings { policy, log, webhook: None }).await;
     let admin = server.admin();
     admin.create(MAPS, json!({"metadata": {"name": "m"}, "data": {"payload": "x".repeat(1024)}})).await;

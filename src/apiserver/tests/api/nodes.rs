@@ -1,4 +1,4 @@
-//! What a node may read and write by its own certificate, and that it is no more than upstream lets it.
+//! What a node may read and write with its own certificate, which must be no more than upstream allows.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::server::{Client, Server};
 
 const MERGE: &str = "application/merge-patch+json";
-/// Asks for a certificate of the user `system:node:n1` in the group `system:nodes`.
+/// A CSR for the user `system:node:n1` in the group `system:nodes`.
 const REQUEST: &str = "-----BEGIN CERTIFICATE REQUEST-----
 MIHrMIGSAgEAMDAxFTATBgNVBAoMDHN5c3RlbTpub2RlczEXMBUGA1UEAwwOc3lz
 dGVtOm5vZGU6bjEwWTATBgcqhkjOPQIBBggqhkjOPQMBBwNCAARoQ7kXSeiq5tKN
@@ -20,24 +20,24 @@ fn node(server: &Server, name: &str) -> Client {
     server.client(&format!("system:node:{name}"), &["system:nodes"])
 }
 
-/// Insists that an answer is upstream's refusal, for this reason.
-fn refused((code, answer): (u16, Value), why: &str) {
+/// Asserts that the response is upstream's Forbidden error with this reason.
+fn assert_forbidden((code, answer): (u16, Value), why: &str) {
     assert_eq!(code, 403, "{answer}");
     assert!(answer["message"].as_str().is_some_and(|message| message.contains(why)), "{answer}");
 }
 
 #[tokio::test]
-async fn a_node_claims_no_range_of_pod_addresses() {
+async fn node_cannot_set_its_pod_cidr() {
     let server = Server::start().await;
     let agent = node(&server, "n1");
     for field in [json!({"podCIDR": "203.0.113.0/24"}), json!({"podCIDRs": ["203.0.113.0/24"]})] {
         let claims = json!({"metadata": {"name": "n1"}, "spec": field});
-        refused(agent.post("/api/v1/nodes", claims).await, "is not allowed to set podCIDR");
+        assert_forbidden(agent.post("/api/v1/nodes", claims).await, "is not allowed to set podCIDR");
     }
     agent.create("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
     let claims = json!({"spec": {"podCIDR": "203.0.113.0/24", "podCIDRs": ["203.0.113.0/24"]}});
-    refused(agent.patch("/api/v1/nodes/n1", MERGE, claims).await, "is not allowed to set podCIDR");
-    // The control plane's is not in its way.
+    assert_forbidden(agent.patch("/api/v1/nodes/n1", MERGE, claims).await, "is not allowed to set podCIDR");
+    // A CIDR that the control plane assigned does not block the node's updates.
     let given = json!({"spec": {"podCIDR": "10.42.1.0/24", "podCIDRs": ["10.42.1.0/24"]}});
     assert_eq!(server.admin().patch("/api/v1/nodes/n1", MERGE, given).await.0, 200);
     let described = json!({"metadata": {"labels": {"example.com/rack": "7"}}});
@@ -46,7 +46,7 @@ async fn a_node_claims_no_range_of_pod_addresses() {
 }
 
 #[tokio::test]
-async fn a_new_node_is_closed_to_pods_whoever_makes_it() {
+async fn new_node_is_tainted_whoever_creates_it() {
     let server = Server::start().await;
     let own = json!([{"key": "own", "effect": "NoExecute"}]);
     for (client, name) in [(server.admin(), "n1"), (node(&server, "n2"), "n2")] {
@@ -58,16 +58,16 @@ async fn a_new_node_is_closed_to_pods_whoever_makes_it() {
 }
 
 #[tokio::test]
-async fn nobody_but_the_node_says_by_which_key_it_is_known() {
+async fn only_the_node_sets_its_wireguard_key() {
     let server = Server::start().await;
     let (admin, agent) = (server.admin(), node(&server, "n1"));
     let key = |key: Value| json!({"metadata": {"name": "n1", "annotations": {"rk.io/wireguard": key}}});
     let why = "only the node itself may change the annotation rk.io/wireguard";
-    refused(admin.post("/api/v1/nodes", key(json!("theirs:1"))).await, why);
+    assert_forbidden(admin.post("/api/v1/nodes", key(json!("theirs:1"))).await, why);
     agent.create("/api/v1/nodes", key(json!("own:1"))).await;
     for path in ["/api/v1/nodes/n1", "/api/v1/nodes/n1/status"] {
-        refused(admin.patch(path, MERGE, key(json!("theirs:1"))).await, why);
-        // Whatever else is written goes on as ever.
+        assert_forbidden(admin.patch(path, MERGE, key(json!("theirs:1"))).await, why);
+        // Other updates are unaffected.
         let label = json!({"metadata": {"labels": {"example.com/rack": path.len().to_string()}}});
         assert_eq!(admin.patch(path, MERGE, label).await.0, 200);
         assert_eq!(agent.patch(path, MERGE, key(json!(path))).await.0, 200);
@@ -76,7 +76,7 @@ async fn nobody_but_the_node_says_by_which_key_it_is_known() {
 }
 
 #[tokio::test]
-async fn a_node_takes_no_address_of_pods_or_services() {
+async fn node_cannot_claim_pod_or_service_addresses() {
     let server = Server::start().await;
     let (admin, agent) = (server.admin(), node(&server, "n1"));
     let status = |ip: &str| json!({"addresses": [{"type": "InternalIP", "address": ip}]});
@@ -88,32 +88,35 @@ async fn a_node_takes_no_address_of_pods_or_services() {
     agent.create("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
     for ip in ["10.42.2.77", "10.43.0.9", "203.0.113.5"] {
         let written = agent.patch("/api/v1/nodes/n1/status", MERGE, json!({"status": status(ip)})).await;
-        refused(written, "which leads to pods or to a Service");
+        assert_forbidden(written, "which belongs to a pod CIDR or a Service");
     }
-    // Boxes behind NAT often have one and the same.
+    // Hosts behind NAT often share an address.
     let (code, _) = agent.patch("/api/v1/nodes/n1/status", MERGE, json!({"status": status("10.0.2.15")})).await;
     assert_eq!(code, 200);
 }
 
 #[tokio::test]
-async fn a_nodes_status_is_no_way_around_what_its_node_may_not_say() {
+async fn status_subresource_does_not_bypass_node_restriction() {
     let server = Server::start().await;
     let agent = node(&server, "n1");
     agent.create("/api/v1/nodes", json!({"metadata": {"name": "n1"}})).await;
     let labels = json!({"metadata": {"labels": {"node-restriction.kubernetes.io/secret": "yes"}}});
-    refused(agent.patch("/api/v1/nodes/n1/status", MERGE, labels).await, "is not allowed to modify labels");
+    assert_forbidden(agent.patch("/api/v1/nodes/n1/status", MERGE, labels).await, "is not allowed to modify labels");
     let owner = json!([{"apiVersion": "v1", "kind": "Namespace", "name": "default", "uid": "u"}]);
     let owned = json!({"metadata": {"ownerReferences": owner}});
-    refused(agent.patch("/api/v1/nodes/n1/status", MERGE, owned).await, "is not allowed to modify ownerReferences");
+    assert_forbidden(
+        agent.patch("/api/v1/nodes/n1/status", MERGE, owned).await,
+        "is not allowed to modify ownerReferences",
+    );
     let other = node(&server, "n2");
     let status = json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}});
     let written = other.patch("/api/v1/nodes/n1/status", MERGE, status.clone()).await;
-    refused(written, "is not allowed to modify node \"n1\"");
+    assert_forbidden(written, "is not allowed to modify node \"n1\"");
     assert_eq!(agent.patch("/api/v1/nodes/n1/status", MERGE, status).await.0, 200);
 }
 
 #[tokio::test]
-async fn no_selector_shows_a_node_the_pods_of_others() {
+async fn no_selector_reveals_other_nodes_pods() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}})).await;
@@ -127,7 +130,7 @@ async fn no_selector_shows_a_node_the_pods_of_others() {
     for (selector, code) in [
         ("/api/v1/pods?fieldSelector=metadata.name%3Dtheirs", 403),
         ("/api/v1/namespaces/default/pods?fieldSelector=metadata.name%3Dtheirs", 403),
-        // It may be somebody else's tomorrow, and the watch would go on.
+        // The pod may later belong to another node, and the watch would continue.
         ("/api/v1/namespaces/default/pods?watch=1&timeoutSeconds=1&fieldSelector=metadata.name%3Dlater", 403),
         ("/api/v1/pods?fieldSelector=spec.nodeName%21%3Dn1", 403),
         ("/api/v1/pods?fieldSelector=spec.nodeName%3Dn2", 403),
@@ -148,22 +151,22 @@ async fn a_node_has_one_lease_and_one_csi_node() {
     let leases = |namespace: &str| format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases");
     let named = |name: &str| json!({"metadata": {"name": name}});
     let nodes = leases("kube-node-lease");
-    refused(agent.post(&nodes, named("n2")).await, "can only access node lease with the same name");
-    refused(agent.post(&leases("kube-system"), named("n1")).await, "can only access leases in the");
+    assert_forbidden(agent.post(&nodes, named("n2")).await, "can only access node lease with the same name");
+    assert_forbidden(agent.post(&leases("kube-system"), named("n1")).await, "can only access leases in the");
     agent.create(&nodes, named("n1")).await;
     admin.create(&nodes, named("n2")).await;
     assert_eq!(agent.get(&format!("{nodes}/n1")).await.0, 200);
-    refused(agent.get(&format!("{nodes}/n2")).await, "can only access node lease with the same name");
-    refused(agent.delete(&format!("{nodes}/n2")).await, "can only access node lease with the same name");
-    refused(agent.get(&nodes).await, "can only get, create, update, patch, or delete a node lease");
+    assert_forbidden(agent.get(&format!("{nodes}/n2")).await, "can only access node lease with the same name");
+    assert_forbidden(agent.delete(&format!("{nodes}/n2")).await, "can only access node lease with the same name");
+    assert_forbidden(agent.get(&nodes).await, "can only get, create, update, patch, or delete a node lease");
     let csi = "/apis/storage.k8s.io/v1/csinodes";
     let drivers = |name: &str| json!({"metadata": {"name": name}, "spec": {"drivers": []}});
-    refused(agent.post(csi, drivers("n2")).await, "can only access CSINode with the same name");
+    assert_forbidden(agent.post(csi, drivers("n2")).await, "can only access CSINode with the same name");
     agent.create(csi, drivers("n1")).await;
 }
 
 #[tokio::test]
-async fn a_node_offers_devices_in_its_own_name() {
+async fn node_publishes_only_its_own_resource_slices() {
     let server = Server::start().await;
     let agent = node(&server, "n1");
     for name in ["n1", "n2"] {
@@ -175,15 +178,15 @@ async fn a_node_offers_devices_in_its_own_name() {
         let spec = json!({"driver": "v.com", "nodeName": node, "pool": pool, "devices": [{"name": "card"}]});
         json!({"metadata": {"name": name}, "spec": spec})
     };
-    refused(agent.post(slices, slice("a", "n2", "n1")).await, "with the same NodeName as the requesting node");
-    refused(agent.post(slices, slice("a", "n1", "n2")).await, "in the pool \"n1\" or below, not in \"n2\"");
-    refused(agent.post(slices, slice("a", "n1", "n9")).await, "not in \"n9\"");
+    assert_forbidden(agent.post(slices, slice("a", "n2", "n1")).await, "with the same NodeName as the requesting node");
+    assert_forbidden(agent.post(slices, slice("a", "n1", "n2")).await, "in the pool \"n1\" or below, not in \"n2\"");
+    assert_forbidden(agent.post(slices, slice("a", "n1", "n9")).await, "not in \"n9\"");
     agent.create(slices, slice("a", "n1", "n1")).await;
     agent.create(slices, slice("b", "n1", "n1/cards")).await;
 }
 
 #[tokio::test]
-async fn a_node_says_how_large_a_claim_is_and_nothing_else_of_it() {
+async fn node_may_update_only_the_capacity_of_a_pvc() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}})).await;
@@ -200,20 +203,20 @@ async fn a_node_says_how_large_a_claim_is_and_nothing_else_of_it() {
     let named = |name: &str| format!("{claims}?fieldSelector=metadata.name%3D{name}");
     let (code, found) = agent.get(&named("used")).await;
     assert_eq!((code, found["items"].as_array().map(Vec::len)), (200, Some(1)), "it is told when that changes");
-    refused(agent.get(&named("other")).await, "no relationship found");
-    refused(agent.get(claims).await, "can only get individual resources");
+    assert_forbidden(agent.get(&named("other")).await, "no relationship found");
+    assert_forbidden(agent.get(claims).await, "can only get individual resources");
     let status = format!("{claims}/used/status");
     let larger = json!({"status": {"capacity": {"storage": "2Gi"}}});
     let (code, answer) = agent.patch(&status, MERGE, larger.clone()).await;
     assert_eq!(code, 200, "{answer}");
-    refused(agent.patch(&format!("{claims}/other/status"), MERGE, larger).await, "no relationship found");
+    assert_forbidden(agent.patch(&format!("{claims}/other/status"), MERGE, larger).await, "no relationship found");
     for change in [json!({"metadata": {"labels": {"a": "b"}}}), json!({"status": {"phase": "Lost"}})] {
-        refused(agent.patch(&status, MERGE, change).await, "is not allowed to update fields other than");
+        assert_forbidden(agent.patch(&status, MERGE, change).await, "is not allowed to update fields other than");
     }
 }
 
 #[tokio::test]
-async fn a_node_asks_for_certificates_in_its_own_name() {
+async fn node_requests_certificates_only_in_its_own_name() {
     let server = Server::start().await;
     let agent = node(&server, "n1");
     let path = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
@@ -223,11 +226,11 @@ async fn a_node_asks_for_certificates_in_its_own_name() {
     };
     agent.create(path, ask()).await;
     let other = node(&server, "n2");
-    refused(other.post(path, ask()).await, "can only create a node CSR with CN=system:node:n2");
+    assert_forbidden(other.post(path, ask()).await, "can only create a node CSR with CN=system:node:n2");
 }
 
 #[tokio::test]
-async fn a_node_asks_for_certificates_of_its_own_pods() {
+async fn node_requests_certificates_only_for_its_own_pods() {
     let server = Server::start().await;
     let (admin, agent) = (server.admin(), node(&server, "n1"));
     let named = |name: &str| json!({"metadata": {"name": name}});
@@ -252,9 +255,9 @@ async fn a_node_asks_for_certificates_of_its_own_pods() {
     assert_eq!(agent.get(&made).await.0, 200);
     assert_eq!(agent.get(&format!("{path}?fieldSelector=spec.nodeName%3Dn1")).await.0, 200);
     let other = node(&server, "n2");
-    refused(other.get(&made).await, "no relationship found");
-    refused(other.post(path, ask("e.com/ca", &key.request)).await, "which is not the requesting node");
-    refused(
+    assert_forbidden(other.get(&made).await, "no relationship found");
+    assert_forbidden(other.post(path, ask("e.com/ca", &key.request)).await, "which is not the requesting node");
+    assert_forbidden(
         agent.post(path, ask("e.com/other", &key.request)).await,
         "does not mount a podCertificate projected volume",
     );
@@ -263,7 +266,7 @@ async fn a_node_asks_for_certificates_of_its_own_pods() {
 }
 
 #[tokio::test]
-async fn a_node_sees_to_its_own_local_volumes_and_to_no_others() {
+async fn node_manages_only_its_own_local_volumes() {
     let server = Server::start().await;
     let (admin, agent, volumes) = (server.admin(), node(&server, "n1"), "/api/v1/persistentvolumes");
     for (name, keeper) in [("own", "n1"), ("theirs", "n2")] {
@@ -276,23 +279,29 @@ async fn a_node_sees_to_its_own_local_volumes_and_to_no_others() {
     agent.until(&format!("{volumes}/own"), |code, _| code == 200).await;
     let list = |keeper: &str| format!("{volumes}?labelSelector=rk.io%2Flocal-volume-node%3D{keeper}");
     assert_eq!(agent.get(&list("n1")).await.0, 200);
-    refused(agent.get(&list("n2")).await, "can only get individual resources");
-    refused(agent.get(volumes).await, "can only get individual resources");
+    assert_forbidden(agent.get(&list("n2")).await, "can only get individual resources");
+    assert_forbidden(agent.get(volumes).await, "can only get individual resources");
     let sized = json!({"metadata": {"annotations": {"rk.io/local-volume-size": "1Gi"}}});
     let (code, answer) = agent.patch(&format!("{volumes}/own"), MERGE, sized.clone()).await;
     assert_eq!(code, 200, "{answer}");
-    refused(agent.patch(&format!("{volumes}/theirs"), MERGE, sized).await, "can only get individual resources");
+    assert_forbidden(
+        agent.patch(&format!("{volumes}/theirs"), MERGE, sized).await,
+        "can only get individual resources",
+    );
     for change in [
         json!({"metadata": {"finalizers": null}}),
         json!({"metadata": {"labels": {"rk.io/local-volume-node": "n2"}}}),
         json!({"spec": {"capacity": {"storage": "2Gi"}}}),
     ] {
-        refused(agent.patch(&format!("{volumes}/own"), MERGE, change).await, "can only say that the data is there");
+        assert_forbidden(
+            agent.patch(&format!("{volumes}/own"), MERGE, change).await,
+            "can only report the volume's size",
+        );
     }
     admin.delete(&format!("{volumes}/own")).await;
     let freed = |finalizers: Value| json!({"metadata": {"finalizers": finalizers}});
     let protection = agent.patch(&format!("{volumes}/own"), MERGE, freed(Value::Null)).await;
-    refused(protection, "can only say that the data is there");
+    assert_forbidden(protection, "can only report the volume's size");
     let gone = freed(json!(["kubernetes.io/pv-protection"]));
     let (code, answer) = agent.patch(&format!("{volumes}/own"), MERGE, gone).await;
     assert_eq!(code, 200, "{answer}");

@@ -33,7 +33,7 @@ async fn an_object_is_created_read_updated_and_deleted() {
 }
 
 #[tokio::test]
-async fn an_update_that_changes_nothing_writes_nothing() {
+async fn no_op_update_writes_nothing() {
     let server = Server::start().await;
     let admin = server.admin();
     let made = admin.create(MAPS, map("same")).await;
@@ -42,7 +42,7 @@ async fn an_update_that_changes_nothing_writes_nothing() {
 }
 
 #[tokio::test]
-async fn a_patch_needs_no_revision_where_an_update_does() {
+async fn patch_needs_no_resource_version_unlike_update() {
     let server = Server::start().await;
     let admin = server.admin();
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
@@ -64,7 +64,7 @@ async fn a_patch_needs_no_revision_where_an_update_does() {
 }
 
 #[tokio::test]
-async fn apply_takes_no_undeclared_field_however_lenient() {
+async fn apply_always_rejects_undeclared_fields() {
     let server = Server::start().await;
     let admin = server.admin();
     let path = "/apis/apps/v1/namespaces/default/deployments/web?fieldManager=me&fieldValidation=Ignore";
@@ -78,7 +78,7 @@ async fn apply_takes_no_undeclared_field_however_lenient() {
 }
 
 #[tokio::test]
-async fn the_service_range_is_shown_as_an_object() {
+async fn default_service_cidr_exists_as_an_object() {
     let server = Server::start().await;
     let (code, range) = server.admin().get("/apis/networking.k8s.io/v1/servicecidrs/kubernetes").await;
     assert_eq!((code, &range["status"]["conditions"][0]["type"]), (200, &json!("Ready")), "{range}");
@@ -103,7 +103,7 @@ async fn events_are_selected_by_the_fields_of_either_api() {
 }
 
 #[tokio::test]
-async fn all_patch_types_apply() {
+async fn supports_all_patch_types() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create(MAPS, map("p")).await;
@@ -125,7 +125,7 @@ async fn all_patch_types_apply() {
 }
 
 #[tokio::test]
-async fn applying_something_missing_creates_it() {
+async fn apply_creates_missing_object() {
     let server = Server::start().await;
     let config = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "n"}, "data": {"d": "4"}});
     let path = format!("{MAPS}/n?fieldManager=me");
@@ -135,7 +135,7 @@ async fn applying_something_missing_creates_it() {
 }
 
 #[tokio::test]
-async fn a_finalizer_holds_a_deleted_object_until_it_is_taken_off() {
+async fn finalizer_holds_a_deleted_object_until_removed() {
     let server = Server::start().await;
     let admin = server.admin();
     let mut object = map("held");
@@ -169,7 +169,7 @@ async fn dry_run_and_strict_validation() {
 }
 
 #[tokio::test]
-async fn names_are_generated_and_taken_names_refused() {
+async fn generates_names_and_rejects_duplicates() {
     let server = Server::start().await;
     let admin = server.admin();
     let made = admin.create(MAPS, json!({"metadata": {"generateName": "g-"}})).await;
@@ -180,7 +180,7 @@ async fn names_are_generated_and_taken_names_refused() {
 }
 
 #[tokio::test]
-async fn a_hundred_patches_of_one_object_at_once_all_count() {
+async fn all_of_a_hundred_concurrent_patches_apply() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create(MAPS, map("busy")).await;
@@ -196,7 +196,7 @@ async fn a_hundred_patches_of_one_object_at_once_all_count() {
 }
 
 #[tokio::test]
-async fn a_patch_that_fits_no_such_object_is_invalid_and_an_awaited_delete_accepted() {
+async fn mistyped_patch_is_invalid_and_pending_delete_is_accepted() {
     let server = Server::start().await;
     let admin = server.admin();
     let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "o", "uid": "1"});
@@ -218,7 +218,7 @@ async fn a_patch_that_fits_no_such_object_is_invalid_and_an_awaited_delete_accep
 }
 
 #[tokio::test]
-async fn nothing_is_created_in_a_namespace_that_is_not_there_or_goes() {
+async fn rejects_create_in_missing_or_terminating_namespace() {
     let server = Server::start().await;
     let admin = server.admin();
     let (code, refused) = admin.post("/api/v1/namespaces/nope/configmaps", map("x")).await;
@@ -257,7 +257,7 @@ async fn a_pod_runs_as_a_service_account_and_is_bound_once() {
     foreign["spec"]["serviceAccountName"] = json!("nobody");
     let (code, refused) = admin.post(pods, foreign).await;
     assert_eq!(code, 403, "{refused}");
-    // A namespace's own account may come after its first pod.
+    // A namespace's default account may be created after its first pod.
     let account = json!({"metadata": {"name": "default"}});
     let (made, _) =
         tokio::join!(admin.create(pods, pod), admin.create("/api/v1/namespaces/default/serviceaccounts", account));
@@ -282,7 +282,7 @@ async fn a_pod_runs_as_a_service_account_and_is_bound_once() {
 }
 
 #[tokio::test]
-async fn everything_is_there_after_a_restart() {
+async fn objects_survive_a_restart() {
     let server = Server::start().await;
     let made = server.admin().create(MAPS, map("kept")).await;
     let server = server.restart().await;
@@ -290,7 +290,7 @@ async fn everything_is_there_after_a_restart() {
     assert_eq!((code, read), (200, made));
 }
 
-/// These kinds take no update without a resourceVersion, but a patch is made from the stored state.
+/// These kinds require a resourceVersion for updates, but a patch is derived from the stored state.
 #[tokio::test]
 async fn patches_need_no_resource_version_where_updates_do() {
     let server = Server::start().await;
@@ -325,7 +325,7 @@ async fn patches_need_no_resource_version_where_updates_do() {
 }
 
 #[tokio::test]
-async fn a_scale_is_shown_as_a_table_of_its_numbers() {
+async fn scale_has_a_table_view() {
     let server = Server::start().await;
     let admin = server.admin();
     let labels = json!({"app": "a"});
@@ -341,13 +341,13 @@ async fn a_scale_is_shown_as_a_table_of_its_numbers() {
 }
 
 #[tokio::test]
-async fn an_evicted_pod_says_so_before_it_goes() {
+async fn evicted_pod_gets_the_disruption_condition() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}})).await;
     let pods = "/api/v1/namespaces/default/pods";
     let spec = json!({"containers": [{"name": "c", "image": "i"}]});
-    // A finalizer keeps the pod in sight.
+    // A finalizer keeps the pod visible.
     let metadata = json!({"name": "p", "finalizers": ["example.com/seen"]});
     let pod = admin.create(pods, json!({"metadata": metadata, "spec": spec})).await;
     let eviction = |version: &str| {
@@ -360,7 +360,7 @@ async fn an_evicted_pod_says_so_before_it_goes() {
     let conditions = |pod: &Value| pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
     let (_, untouched) = admin.get(&format!("{pods}/p")).await;
     assert!(conditions(&untouched).iter().all(|condition| condition["type"] != "DisruptionTarget"));
-    // The condition's own write does not put the pod out of the state that the client meant.
+    // Writing the condition does not break the client's resourceVersion precondition.
     let (code, done) = admin.post(&evict, eviction(pod["metadata"]["resourceVersion"].as_str().unwrap())).await;
     assert_eq!(code, 201, "{done}");
     let (_, going) = admin.get(&format!("{pods}/p")).await;
@@ -369,9 +369,9 @@ async fn an_evicted_pod_says_so_before_it_goes() {
     assert_eq!((&condition["status"], &condition["reason"]), (&json!("True"), &json!("EvictionByEvictionAPI")));
 }
 
-/// As `kubectl drain` sends them: all at once.
+/// Like `kubectl drain`, send all evictions at once.
 #[tokio::test]
-async fn pods_of_one_budget_are_evicted_side_by_side() {
+async fn pods_of_one_budget_are_evicted_concurrently() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create("/api/v1/namespaces/default/serviceaccounts", json!({"metadata": {"name": "default"}})).await;
@@ -395,7 +395,7 @@ async fn pods_of_one_budget_are_evicted_side_by_side() {
         let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
         admin.post(&format!("{pods}/{name}/eviction"), eviction).await.0
     };
-    // Who means another pod spends nothing of the budget.
+    // An eviction with the wrong UID does not use the budget.
     let other = json!({"metadata": {"name": "a"}, "deleteOptions": {"preconditions": {"uid": "another"}}});
     assert_eq!(admin.post(&format!("{pods}/a/eviction"), other).await.0, 409);
     let mut codes = futures::future::join_all(names.map(evict)).await;
@@ -406,7 +406,7 @@ async fn pods_of_one_budget_are_evicted_side_by_side() {
 }
 
 #[tokio::test]
-async fn events_are_checked_by_the_rules_of_the_api_they_come_by() {
+async fn events_are_validated_by_the_rules_of_their_api() {
     let server = Server::start().await;
     let admin = server.admin();
     let new = "/apis/events.k8s.io/v1/namespaces/default/events";
@@ -428,7 +428,7 @@ async fn events_are_checked_by_the_rules_of_the_api_they_come_by() {
     let series = json!({"series": {"count": 2, "lastObservedTime": "2026-01-01T00:00:01.000000Z"}});
     let (code, patched) = admin.patch(&format!("{new}/e"), "application/merge-patch+json", series).await;
     assert_eq!((code, &patched["series"]["count"]), (200, &json!(2)), "{patched}");
-    // By the older API what is old stays right.
+    // The older API still accepts the legacy format.
     let old = json!({"metadata": {"name": "o"}, "involvedObject": {"namespace": "default"}, "message": "m"});
     admin.create("/api/v1/namespaces/default/events", old).await;
     let (_, one) = admin.get(&format!("{new}?fieldSelector=regarding.kind%3DPod")).await;
@@ -436,7 +436,7 @@ async fn events_are_checked_by_the_rules_of_the_api_they_come_by() {
 }
 
 #[tokio::test]
-async fn a_time_limit_that_is_no_number_is_refused() {
+async fn rejects_non_numeric_timeout_seconds() {
     let server = Server::start().await;
     let admin = server.admin();
     for verb in ["", "watch=true&"] {
@@ -447,7 +447,7 @@ async fn a_time_limit_that_is_no_number_is_refused() {
 }
 
 #[tokio::test]
-async fn a_patch_cannot_give_an_object_another_uid() {
+async fn patch_cannot_change_uid() {
     let server = Server::start().await;
     let admin = server.admin();
     let maps = "/api/v1/namespaces/default/configmaps";
@@ -455,12 +455,12 @@ async fn a_patch_cannot_give_an_object_another_uid() {
     let (path, other) = (format!("{maps}/a"), json!({"metadata": {"name": "a", "uid": "other"}}));
     let (code, refused) = admin.patch(&path, "application/merge-patch+json", other.clone()).await;
     assert_eq!((code, &refused["details"]["causes"][0]["field"]), (422, &json!("metadata.uid")), "{refused}");
-    // Who sends the whole object means that one.
+    // In a full update, the UID is a precondition.
     assert_eq!(admin.put(&path, &other).await.0, 409);
 }
 
 #[tokio::test]
-async fn an_empty_list_of_managers_forgets_them_until_the_next_apply() {
+async fn empty_managed_fields_resets_them_until_the_next_apply() {
     let server = Server::start().await;
     let admin = server.admin();
     let maps = "/api/v1/namespaces/default/configmaps";

@@ -1,4 +1,4 @@
-//! Rules of custom resources, and admission policies that judge and change what is written.
+//! CEL validation rules of custom resources, and validating and mutating admission policies.
 
 use serde_json::{Value, json};
 
@@ -30,7 +30,7 @@ fn pool(name: &str, spec: Value) -> Value {
 }
 
 #[tokio::test]
-async fn rules_of_custom_resources_hold_for_every_write() {
+async fn crd_validation_rules_apply_to_every_write() {
     let server = Server::start().await;
     let admin = server.admin();
     let (code, refused) = admin.post(DEFINITIONS, definition("self.mni <= self.max")).await;
@@ -50,28 +50,28 @@ async fn rules_of_custom_resources_hold_for_every_write() {
     made["status"] = json!({"used": -1});
     assert_eq!(admin.put(&format!("{path}/status"), &made).await.0, 422);
 
-    // A rule that comes later lets pass what has not changed.
+    // A rule that is added later is ratcheted for unchanged values.
     let stricter = json!([{"op": "add", "path": "/spec/versions/0/schema/openAPIV3Schema/properties/spec/x-kubernetes-validations/-",
         "value": {"rule": "self.max > 5", "message": "too small"}}]);
     let defined = format!("{DEFINITIONS}/pools.bugs.example.com");
     let (code, changed) = admin.patch(&defined, "application/json-patch+json", stricter).await;
     assert_eq!(code, 200, "{changed}");
-    admin.until_refused(POOLS, &pool("b", json!({"max": 3}))).await;
+    admin.until_rejected(POOLS, &pool("b", json!({"max": 3}))).await;
     let labelled = admin.patch(&path, merge, json!({"metadata": {"labels": {"a": "b"}}})).await;
     assert_eq!(labelled.0, 200, "{}", labelled.1);
     assert_eq!(admin.patch(&path, merge, json!({"spec": {"max": 4}})).await.0, 422);
 }
 
 impl Client {
-    /// Tries, without writing anything, until an object is refused.
-    pub(crate) async fn until_refused(&self, path: &str, object: &Value) {
+    /// Sends dry-run requests until the object is rejected.
+    pub(crate) async fn until_rejected(&self, path: &str, object: &Value) {
         let tried = async {
             let mut pause = tokio::time::interval(std::time::Duration::from_millis(20));
             while self.post(&format!("{path}?dryRun=All"), object.clone()).await.0 == 201 {
                 pause.tick().await;
             }
         };
-        tokio::time::timeout(crate::server::SOON, tried).await.unwrap();
+        tokio::time::timeout(crate::server::TIMEOUT, tried).await.unwrap();
     }
 }
 
@@ -103,7 +103,7 @@ fn deployment(name: &str, replicas: u32) -> Value {
 }
 
 #[tokio::test]
-async fn policies_refuse_with_their_own_words() {
+async fn policies_deny_with_their_own_messages() {
     let server = Server::start().await;
     let admin = server.admin();
     let spec = json!({
@@ -116,7 +116,7 @@ async fn policies_refuse_with_their_own_words() {
         ],
     });
     policy(&admin, "replicas", spec, json!({})).await;
-    admin.until_refused(DEPLOYMENTS, &deployment("one", 1)).await;
+    admin.until_rejected(DEPLOYMENTS, &deployment("one", 1)).await;
     let (code, refused) = admin.post(DEPLOYMENTS, deployment("one", 1)).await;
     let expected = "deployments.apps \"one\" is forbidden: ValidatingAdmissionPolicy 'replicas' with binding 'replicas-all' \
                     denied request: wants more than 1";
@@ -126,7 +126,7 @@ async fn policies_refuse_with_their_own_words() {
 }
 
 #[tokio::test]
-async fn parameters_come_from_other_objects_and_their_absence_counts() {
+async fn resolves_parameters_and_handles_missing_ones() {
     let server = Server::start().await;
     let admin = server.admin();
     let spec = json!({
@@ -136,7 +136,7 @@ async fn parameters_come_from_other_objects_and_their_absence_counts() {
     });
     let reference = json!({"name": "limits", "parameterNotFoundAction": "Deny"});
     policy(&admin, "limit", spec, json!({"paramRef": reference})).await;
-    admin.until_refused(DEPLOYMENTS, &deployment("a", 1)).await;
+    admin.until_rejected(DEPLOYMENTS, &deployment("a", 1)).await;
     let (_, refused) = admin.post(DEPLOYMENTS, deployment("a", 1)).await;
     let why = "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction";
     assert!(refused["message"].as_str().is_some_and(|text| text.ends_with(why)), "{refused}");
@@ -148,7 +148,7 @@ async fn parameters_come_from_other_objects_and_their_absence_counts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn others_go_on_while_a_policy_is_held_against_many_parameters() {
+async fn policy_with_many_parameters_does_not_block_other_requests() {
     let server = Server::start().await;
     let admin = server.admin();
     let numbers = json!((0..20).collect::<Vec<u32>>()).to_string();
@@ -166,7 +166,7 @@ async fn others_go_on_while_a_policy_is_held_against_many_parameters() {
     }
     let path = format!("{DEPLOYMENTS}?dryRun=All");
     let making = tokio::spawn(async move { admin.post(&path, deployment("a", 1)).await });
-    // Shares the only thread with it.
+    // This task shares the only worker thread with the request.
     let others = tokio::spawn(async move {
         let mut turns = 0;
         while !making.is_finished() {
@@ -177,12 +177,12 @@ async fn others_go_on_while_a_policy_is_held_against_many_parameters() {
     });
     let ((code, made), turns) = others.await.unwrap();
     assert_eq!(code, 201, "{made}");
-    // One or two are had at the beginning.
+    // The task runs once or twice at the start in any case.
     assert!(turns > 5, "{turns}");
 }
 
 #[tokio::test]
-async fn authors_are_told_of_mistakes() {
+async fn reports_expression_errors_to_policy_authors() {
     let server = Server::start().await;
     let admin = server.admin();
     let path = format!("{REGISTRATION}/validatingadmissionpolicies");
@@ -215,7 +215,7 @@ async fn mutation(admin: &Client, name: &str, mutation: Value, again: &str) {
 }
 
 #[tokio::test]
-async fn policies_change_objects_and_see_what_others_made_of_them() {
+async fn mutating_policies_apply_and_are_reinvoked() {
     let server = Server::start().await;
     let admin = server.admin();
     let count = "[JSONPatch{op: 'add', path: '/metadata/annotations', value: {'labels': \
@@ -240,7 +240,7 @@ async fn policies_change_objects_and_see_what_others_made_of_them() {
 }
 
 #[tokio::test]
-async fn nobody_reads_by_a_policy_what_he_may_not_read() {
+async fn policy_parameters_cannot_leak_unreadable_objects() {
     let server = Server::start().await;
     let admin = server.admin();
     let rbac = "/apis/rbac.authorization.k8s.io/v1";

@@ -29,7 +29,7 @@ fn message(answer: &(u16, Value)) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn concurrent_creates_do_not_pass_a_quota_together() {
+async fn concurrent_creates_cannot_exceed_a_quota() {
     let (_server, admin) = start().await;
     limit(&admin, json!({"hard": {"pods": "5"}})).await;
     let creates = (0..50).map(|n| {
@@ -48,7 +48,7 @@ async fn concurrent_creates_do_not_pass_a_quota_together() {
 }
 
 #[tokio::test]
-async fn a_running_pod_may_not_ask_for_more_than_its_node_has() {
+async fn resize_cannot_exceed_node_allocatable() {
     let (_server, admin) = start().await;
     let status = json!({"allocatable": {"cpu": "4", "memory": "8Gi"}});
     admin.create("/api/v1/nodes", json!({"metadata": {"name": "n"}, "status": status})).await;
@@ -66,7 +66,7 @@ async fn a_running_pod_may_not_ask_for_more_than_its_node_has() {
 }
 
 #[tokio::test]
-async fn a_quota_holds_from_the_moment_it_is_made_and_finished_pods_make_room() {
+async fn quota_applies_immediately_and_ignores_finished_pods() {
     let (_server, admin) = start().await;
     for round in 0..20 {
         let (quota, first, second) = (format!("q{round}"), format!("a{round}"), format!("b{round}"));
@@ -89,7 +89,7 @@ async fn limit_named(admin: &Client, name: &str, spec: Value) {
 }
 
 #[tokio::test]
-async fn compute_amounts_are_summed_and_must_be_given() {
+async fn compute_resources_are_summed_and_required() {
     let (_server, admin) = start().await;
     limit(&admin, json!({"hard": {"requests.cpu": "1", "limits.memory": "1Gi"}})).await;
     let answer = admin.post(PODS, pod("p", json!({"requests": {"cpu": "1"}}))).await;
@@ -107,7 +107,7 @@ async fn compute_amounts_are_summed_and_must_be_given() {
 }
 
 #[tokio::test]
-async fn scopes_narrow_what_is_counted() {
+async fn scopes_limit_counted_objects() {
     let (_server, admin) = start().await;
     limit(&admin, json!({"hard": {"pods": "1"}, "scopes": ["BestEffort"]})).await;
     admin.create(PODS, pod("a", json!({}))).await;
@@ -116,9 +116,9 @@ async fn scopes_narrow_what_is_counted() {
 }
 
 #[tokio::test]
-async fn updates_are_charged_with_what_they_add() {
+async fn updates_are_charged_by_usage_delta() {
     let (_server, admin) = start().await;
-    // One of the three is the server's own.
+    // One of the three is the `kubernetes` Service.
     limit(&admin, json!({"hard": {"services": "3", "services.nodeports": "1", "services.loadbalancers": "0"}})).await;
     let service =
         |name: &str, kind: &str| json!({"metadata": {"name": name}, "spec": {"type": kind, "ports": [{"port": 80}]}});
@@ -137,7 +137,7 @@ async fn updates_are_charged_with_what_they_add() {
 }
 
 #[tokio::test]
-async fn claims_and_plain_objects_are_counted() {
+async fn pvcs_and_object_counts_are_limited() {
     let (_server, admin) = start().await;
     let class = "fast.storageclass.storage.k8s.io/requests.storage";
     let hard = json!({"requests.storage": "3Gi", class: "1Gi", "configmaps": "1", "count/deployments.apps": "0"});
@@ -164,7 +164,7 @@ async fn claims_and_plain_objects_are_counted() {
 }
 
 #[tokio::test]
-async fn limit_ranges_fill_in_and_bound() {
+async fn limit_ranges_apply_defaults_and_limits() {
     let (_server, admin) = start().await;
     let limits = json!([
         {"type": "Container", "max": {"cpu": "1"}, "default": {"cpu": "200m"}, "defaultRequest": {"cpu": "100m"}},

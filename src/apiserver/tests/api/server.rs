@@ -1,4 +1,4 @@
-//! A running API server with its data in a temporary folder.
+//! A test API server with its data in a temporary directory.
 
 use std::{
     io,
@@ -42,10 +42,10 @@ pub(crate) struct Server {
     serving: Option<tokio::task::JoinHandle<()>>,
 }
 
-/// No nodes, and pods whose ports are this machine's.
-struct Lan;
+/// A dialer without nodes, which maps pod addresses to this host.
+struct LoopbackDialer;
 
-impl NodeDialer for Lan {
+impl NodeDialer for LoopbackDialer {
     fn dial(&self, node: String, user: Arc<User>) -> BoxFuture<'static, io::Result<Box<dyn NodeStream>>> {
         NoNodes.dial(node, user)
     }
@@ -59,7 +59,7 @@ impl NodeDialer for Lan {
     }
 }
 
-/// The configuration of a server with its keys in a folder.
+/// The configuration of a server with its keys in a directory.
 pub(crate) fn config(dir: &Path, ca: &Ca, store: Store, advertise: SocketAddr) -> Config {
     let leaf = Leaf::Server {
         common_name: "kube-apiserver".into(),
@@ -87,7 +87,7 @@ pub(crate) fn config(dir: &Path, ca: &Ca, store: Store, advertise: SocketAddr) -
             max_expiration: Duration::from_secs(86400),
         },
         tokens: Vec::new(),
-        dialer: Arc::new(Lan),
+        dialer: Arc::new(LoopbackDialer),
         anonymous: true,
         event_ttl: Duration::from_secs(3600),
         toleration_seconds: TolerationSeconds::default(),
@@ -98,8 +98,8 @@ pub(crate) fn config(dir: &Path, ca: &Ca, store: Store, advertise: SocketAddr) -
     }
 }
 
-/// Longest wait for anything that should happen soon.
-pub(crate) const SOON: Duration = Duration::from_secs(20);
+/// The timeout for anything that should happen soon.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Server {
     pub(crate) async fn start() -> Server {
@@ -145,13 +145,13 @@ impl Server {
         Server::start_in(self.stop().await, |_| {}, encryption).await
     }
 
-    /// The same with these ranges for Services.
+    /// Restarts with these Service CIDRs.
     pub(crate) async fn restart_on(self, ranges: &[&str]) -> Server {
         let ranges = ranges.iter().map(|range| range.parse().unwrap()).collect();
         Server::start_in(self.stop().await, |config| config.service_cidrs = ranges, |_| Encryption::none()).await
     }
 
-    /// Leaves the data.
+    /// Stops the server and keeps its data.
     async fn stop(mut self) -> Arc<TempDir> {
         self.api.shutdown(Duration::from_secs(5)).await;
         if let Some(serving) = self.serving.take() {
@@ -178,13 +178,13 @@ impl Server {
         path
     }
 
-    /// A TLS connection that speaks one of these protocols, of a client with a certificate.
+    /// A TLS connection with a client certificate and one of these ALPN protocols.
     pub(crate) async fn connect(&self, user: &str, group: &str, protocols: &[&str]) -> TlsStream<TcpStream> {
-        Visitor::new(&self.ca, self.address, (user, group), protocols).connect().await
+        TlsClient::new(&self.ca, self.address, (user, group), protocols).connect().await
     }
 
-    /// The answer to somebody without a certificate, who may have a token.
-    pub(crate) async fn answer(&self, path: &str, token: Option<&str>) -> (u16, Value) {
+    /// The response to a request without a certificate, and with an optional token.
+    pub(crate) async fn get_with_token(&self, path: &str, token: Option<&str>) -> (u16, Value) {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.ca.cert_pem().as_bytes()).unwrap()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -212,12 +212,12 @@ impl Server {
         self.address
     }
 
-    /// Whether nobody listens any more.
+    /// Whether the listener is closed.
     pub(crate) async fn refuses(&self) -> bool {
         TcpStream::connect(self.address).await.is_err()
     }
 
-    /// A folder for files of the test.
+    /// The server's store.
     pub(crate) fn store(&self) -> &Store {
         &self.store
     }
@@ -226,25 +226,25 @@ impl Server {
         self.dir.path()
     }
 
-    /// A client of the in-process transport with all rights.
+    /// An in-process client with all permissions.
     pub(crate) fn admin(&self) -> Client {
         self.client("admin", &["system:masters"])
     }
 
     pub(crate) fn client(&self, user: &str, groups: &[&str]) -> Client {
-        Client::of(&self.api, user, groups)
+        Client::new(&self.api, user, groups)
     }
 }
 
-/// A client of the port with a certificate.
+/// A TLS client with a certificate.
 #[derive(Clone)]
-pub(crate) struct Visitor {
+pub(crate) struct TlsClient {
     address: SocketAddr,
     tls: TlsConnector,
 }
 
-impl Visitor {
-    pub(crate) fn new(ca: &Ca, address: SocketAddr, (user, group): (&str, &str), protocols: &[&str]) -> Visitor {
+impl TlsClient {
+    pub(crate) fn new(ca: &Ca, address: SocketAddr, (user, group): (&str, &str), protocols: &[&str]) -> TlsClient {
         let pair = ca.issue(&Leaf::Client(Identity::new(user, &[group])), Timestamp::now()).unwrap();
         let chain = vec![CertificateDer::from_pem_slice(pair.cert_pem.as_bytes()).unwrap()];
         let key = PrivateKeyDer::from_pem_slice(pair.key_pem.as_bytes()).unwrap();
@@ -254,7 +254,7 @@ impl Visitor {
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let mut tls = builder.with_root_certificates(roots).with_client_auth_cert(chain, key).unwrap();
         tls.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
-        Visitor { address, tls: TlsConnector::from(Arc::new(tls)) }
+        TlsClient { address, tls: TlsConnector::from(Arc::new(tls)) }
     }
 
     pub(crate) async fn connect(&self) -> TlsStream<TcpStream> {
@@ -271,12 +271,12 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// A client of the in-process transport.
-    pub(crate) fn of(api: &ApiServer, user: &str, groups: &[&str]) -> Client {
+    /// An in-process client.
+    pub(crate) fn new(api: &ApiServer, user: &str, groups: &[&str]) -> Client {
         Client { api: api.clone(), user: User::new(user, groups.iter().copied()), headers: Vec::new() }
     }
 
-    /// Sends a request and returns the answer with its body still to be read.
+    /// Sends a request and returns the response with its body unread.
     pub(crate) async fn send(&self, method: Method, path: &str, kind: &str, body: Option<&Value>) -> Response<Body> {
         let bytes = body.map(|value| serde_json::to_vec(value).unwrap()).unwrap_or_default();
         let mut request =
@@ -288,7 +288,7 @@ impl Client {
         self.api.service_for(self.user.clone()).call(request).await.unwrap()
     }
 
-    /// The same client, whose requests carry these headers too.
+    /// Returns a client that also sends these headers.
     pub(crate) fn with(&self, headers: &[(&'static str, &str)]) -> Client {
         let headers = headers.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         Client { headers, ..self.clone() }
@@ -305,7 +305,7 @@ impl Client {
         self.json(Method::GET, path, "application/json", None).await
     }
 
-    /// A GET as `kubectl get` makes it.
+    /// Sends a GET for a Table, as `kubectl get` does.
     pub(crate) async fn table(&self, path: &str) -> Value {
         let accept = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
         let request = Request::get(path).header("accept", accept).body(Full::new(Bytes::new())).unwrap();
@@ -329,21 +329,21 @@ impl Client {
         self.json(Method::DELETE, path, "application/json", None).await
     }
 
-    /// Creates an object and insists that it works.
+    /// Creates an object and asserts success.
     pub(crate) async fn create(&self, path: &str, body: Value) -> Value {
         let (code, made) = self.post(path, body).await;
         assert_eq!(code, 201, "{made}");
         made
     }
 
-    /// Asks again and again until `wanted` accepts the answer.
-    pub(crate) async fn until(&self, path: &str, wanted: impl Fn(u16, &Value) -> bool) -> Value {
-        let asked = tokio::time::timeout(SOON, async {
+    /// Polls until `accept` returns true for the response.
+    pub(crate) async fn until(&self, path: &str, accept: impl Fn(u16, &Value) -> bool) -> Value {
+        let asked = tokio::time::timeout(TIMEOUT, async {
             let mut pause = tokio::time::interval(Duration::from_millis(20));
             loop {
                 pause.tick().await;
                 let (code, value) = self.get(path).await;
-                if wanted(code, &value) {
+                if accept(code, &value) {
                     return value;
                 }
             }

@@ -1,4 +1,4 @@
-//! Streams from nodes that nobody reads.
+//! Node streams that the client does not read.
 
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use storage::Store;
 
 use crate::server::{Client, config};
 
-/// Nodes whose answers never end.
+/// Nodes whose responses never end.
 struct Endless;
 
 impl NodeDialer for Endless {
@@ -38,14 +38,14 @@ impl NodeDialer for Endless {
 }
 
 #[tokio::test]
-async fn one_users_streams_leave_room_for_those_of_others() {
+async fn one_users_streams_leave_memory_for_others() {
     let dir = tempfile::tempdir().unwrap();
     let ca = Ca::load_or_create(dir.path(), "ca", "test-ca", Timestamp::now()).unwrap();
     let store = Store::open(storage::Config::new(dir.path().join("db"), 1)).await.unwrap();
     let settings = config(dir.path(), &ca, store.clone(), ([127, 0, 0, 1], 6443).into());
     let api = ApiServer::start(Config { dialer: Arc::new(Endless), ..settings }).await.unwrap();
     let open = async |user: &str| {
-        let client = Client::of(&api, user, &["system:masters"]);
+        let client = Client::new(&api, user, &["system:masters"]);
         client.send(Method::GET, "/api/v1/nodes/n1/proxy/logs/x", "*/*", None).await
     };
     let mut streams = Vec::new();

@@ -1,4 +1,4 @@
-//! Claims and classes of volumes.
+//! PersistentVolumeClaims and StorageClasses.
 
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ fn sized(size: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_bound_claim_grows_where_its_class_allows_and_no_other() {
+async fn only_bound_pvc_with_expandable_class_can_grow() {
     let server = Server::start().await;
     let admin = server.admin();
     for (name, grows) in [("elastic", true), ("stiff", false)] {
@@ -42,7 +42,7 @@ async fn a_bound_claim_grows_where_its_class_allows_and_no_other() {
 }
 
 #[tokio::test]
-async fn what_may_come_into_use_is_held_from_the_first() {
+async fn protection_finalizers_are_added_on_create() {
     let server = Server::start().await;
     let class = json!({"metadata": {"name": "gold"}, "driverName": "d.example", "parameters": {"iops": "1"}});
     let made = server.admin().create("/apis/storage.k8s.io/v1/volumeattributesclasses", class).await;

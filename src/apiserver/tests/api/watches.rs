@@ -8,7 +8,7 @@ use http::Method;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
-use crate::server::{Client, SOON, Server};
+use crate::server::{Client, Server, TIMEOUT};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -35,7 +35,7 @@ impl Events {
                 let line: Vec<u8> = self.pending.drain(..=end).collect();
                 return Some(serde_json::from_slice(&line).unwrap());
             }
-            let frame = tokio::time::timeout(SOON, self.body.frame()).await.expect("an event in time")?;
+            let frame = tokio::time::timeout(TIMEOUT, self.body.frame()).await.expect("an event in time")?;
             self.pending.extend_from_slice(&frame.unwrap().into_data().unwrap());
         }
     }
@@ -56,7 +56,7 @@ fn map(name: &str, color: &str) -> Value {
 }
 
 #[tokio::test]
-async fn changes_come_in_order_behind_the_revision() {
+async fn changes_arrive_in_order_after_the_revision() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create(MAPS, map("old", "red")).await;
@@ -74,7 +74,7 @@ async fn changes_come_in_order_behind_the_revision() {
 }
 
 #[tokio::test]
-async fn an_object_that_leaves_the_selector_is_deleted_with_its_former_state() {
+async fn leaving_selector_sends_deleted_with_previous_state() {
     let server = Server::start().await;
     let admin = server.admin();
     let mut events = Events::open(&admin, "&labelSelector=color%3Dred").await;
@@ -104,7 +104,7 @@ async fn initial_events_end_with_a_bookmark() {
 }
 
 #[tokio::test]
-async fn a_watch_ends_after_its_time() {
+async fn watch_ends_after_its_timeout() {
     let server = Server::start().await;
     let admin = server.admin();
     let mut events = Events::open(&admin, "&timeoutSeconds=1").await;
@@ -113,7 +113,7 @@ async fn a_watch_ends_after_its_time() {
 }
 
 #[tokio::test]
-async fn a_stop_ends_open_watches() {
+async fn shutdown_ends_open_watches() {
     let server = Server::start().await;
     let mut events = Events::open(&server.admin(), "").await;
     server.api.shutdown(Duration::from_secs(5)).await;
@@ -121,10 +121,10 @@ async fn a_stop_ends_open_watches() {
 }
 
 #[tokio::test]
-async fn a_watch_begins_before_anybody_has_looked_at_the_kind() {
+async fn watch_can_start_before_the_kind_is_cached() {
     let server = Server::start().await;
     let admin = server.admin();
-    // Nothing has read this kind before these writes, so no cache of it has seen them.
+    // This kind has not been read yet, so it has no watch cache that could see these writes.
     let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
     let (_, namespace) = admin.get("/api/v1/namespaces/default").await;
     let version = namespace["metadata"]["resourceVersion"].as_str().unwrap().to_owned();
@@ -144,13 +144,13 @@ async fn a_watch_begins_before_anybody_has_looked_at_the_kind() {
 }
 
 #[tokio::test]
-async fn a_watcher_that_fell_out_of_the_window_goes_on_in_the_log() {
+async fn slow_watcher_falls_back_to_the_store_log() {
     let server = Server::start().await;
     let admin = server.admin();
     let (_, list) = admin.get(MAPS).await;
     let version = list["metadata"]["resourceVersion"].as_str().unwrap().to_owned();
     let mut events = Events::open(&admin, &format!("&resourceVersion={version}")).await;
-    // The window keeps a few megabytes only.
+    // The event history keeps only a few megabytes.
     let bulk = "x".repeat(100_000);
     for n in 0..140 {
         let object = json!({"metadata": {"name": format!("m{n:03}")}, "data": {"bulk": bulk}});
@@ -162,7 +162,7 @@ async fn a_watcher_that_fell_out_of_the_window_goes_on_in_the_log() {
 }
 
 #[tokio::test]
-async fn a_watch_that_was_idle_meets_a_burst_and_goes_on_where_it_was_and_not_at_its_last_event() {
+async fn idle_watch_resumes_from_its_position_after_a_burst() {
     let server = Server::start().await;
     let admin = server.admin();
     let (_, list) = admin.get(MAPS).await;
@@ -181,7 +181,7 @@ async fn a_watch_that_was_idle_meets_a_burst_and_goes_on_where_it_was_and_not_at
 }
 
 #[tokio::test]
-async fn what_is_compacted_is_answered_with_gone() {
+async fn compacted_revision_gets_410_gone() {
     let server = Server::start().await;
     let admin = server.admin();
     let first = admin.create(MAPS, map("a", "red")).await;
@@ -196,7 +196,7 @@ async fn what_is_compacted_is_answered_with_gone() {
 }
 
 #[tokio::test]
-async fn initial_events_are_asked_for_or_not() {
+async fn send_initial_events_controls_the_initial_state() {
     let server = Server::start().await;
     let admin = server.admin();
     admin.create(MAPS, map("a", "red")).await;
@@ -219,7 +219,7 @@ async fn initial_events_are_asked_for_or_not() {
 }
 
 #[tokio::test]
-async fn initial_events_end_in_every_view() {
+async fn initial_events_end_bookmark_is_sent_in_every_view() {
     let server = Server::start().await;
     server.admin().create(MAPS, map("a", "red")).await;
     let query = "&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
@@ -239,7 +239,7 @@ async fn initial_events_end_in_every_view() {
 }
 
 #[tokio::test]
-async fn columns_come_with_the_first_table_only() {
+async fn only_first_table_has_column_definitions() {
     let server = Server::start().await;
     let admin = server.admin();
     for name in ["a", "b"] {

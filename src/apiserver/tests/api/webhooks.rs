@@ -1,4 +1,4 @@
-//! Webhooks that change, refuse and convert what is written, asked over TLS at a URL or at a Service.
+//! Mutating, validating and conversion webhooks, called over TLS at a URL or a Service.
 
 use std::sync::{Mutex, mpsc};
 
@@ -7,16 +7,16 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::{
-    server::{Client, SOON, Server},
-    strangers::Stranger,
+    mock_services::MockService,
+    server::{Client, Server, TIMEOUT},
 };
 
 const REGISTRATION: &str = "/apis/admissionregistration.k8s.io/v1";
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
-pub(crate) fn at(server: &Server, stranger: &Stranger, path: &str) -> Value {
-    let url = format!("https://{}{path}", stranger.address);
+pub(crate) fn at(server: &Server, mock: &MockService, path: &str) -> Value {
+    let url = format!("https://{}{path}", mock.address);
     json!({"url": url, "caBundle": STANDARD.encode(server.ca().cert_pem())})
 }
 
@@ -44,7 +44,7 @@ fn answer(review: &Value, response: Value) -> (u16, String) {
     (200, json!({"apiVersion": review["apiVersion"], "kind": "AdmissionReview", "response": response}).to_string())
 }
 
-/// Allows it, with this text added to the map's `seen`.
+/// Allows the request, and appends this text to the ConfigMap's `seen`.
 pub(crate) fn sign(review: &Value, text: &str) -> (u16, String) {
     let seen = review["request"]["object"]["data"]["seen"].as_str().unwrap_or_default();
     let patch = json!([{"op": "add", "path": "/data/seen", "value": format!("{seen}{text}")}]).to_string();
@@ -56,10 +56,10 @@ fn map(name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn objects_are_changed_in_order_and_refused_by_their_final_state() {
+async fn mutates_in_order_and_validates_the_final_object() {
     let server = Server::start().await;
     let admin = server.admin();
-    let stranger = Stranger::start(&server, 0, |path, review| match path {
+    let mock = MockService::start(&server, 0, |path, review| match path {
         "/first" => sign(&review, "1"),
         "/second" => sign(&review, "2"),
         _ => {
@@ -69,11 +69,11 @@ async fn objects_are_changed_in_order_and_refused_by_their_final_state() {
         }
     })
     .await;
-    let mut first = hook("first", &at(&server, &stranger, "/first"), "configmaps");
+    let mut first = hook("first", &at(&server, &mock, "/first"), "configmaps");
     first["reinvocationPolicy"] = "IfNeeded".into();
-    register(&admin, "mutating", "b", json!([hook("second", &at(&server, &stranger, "/second"), "configmaps")])).await;
+    register(&admin, "mutating", "b", json!([hook("second", &at(&server, &mock, "/second"), "configmaps")])).await;
     register(&admin, "mutating", "a", json!([first])).await;
-    register(&admin, "validating", "c", json!([hook("last", &at(&server, &stranger, "/last"), "configmaps")])).await;
+    register(&admin, "validating", "c", json!([hook("last", &at(&server, &mock, "/last"), "configmaps")])).await;
     let made = admin.create(MAPS, map("x")).await;
     assert_eq!(made["data"], json!({"a": "b", "seen": "121"}), "the first was asked again");
     let (code, refused) = admin.put(&format!("{MAPS}/x"), &made).await;
@@ -87,17 +87,17 @@ async fn objects_are_changed_in_order_and_refused_by_their_final_state() {
 }
 
 #[tokio::test]
-async fn objects_say_where_they_are_before_anybody_is_asked() {
+async fn namespace_is_set_before_webhooks_are_called() {
     let server = Server::start().await;
     let admin = server.admin();
-    let stranger = Stranger::start(&server, 0, |_, review| {
+    let mock = MockService::start(&server, 0, |_, review| {
         let (request, metadata) = (&review["request"], &review["request"]["object"]["metadata"]);
         let is_new = request["operation"] == "CREATE";
         let told = metadata["namespace"] == "default" && !(is_new && metadata["uid"].is_string());
         answer(&review, json!({"allowed": told}))
     })
     .await;
-    register(&admin, "mutating", "a", json!([hook("first", &at(&server, &stranger, "/"), "configmaps")])).await;
+    register(&admin, "mutating", "a", json!([hook("first", &at(&server, &mock, "/"), "configmaps")])).await;
     let mut copy = admin.create(MAPS, map("x")).await;
     copy["metadata"]["name"] = "y".into();
     copy["metadata"]["resourceVersion"] = "".into();
@@ -111,7 +111,7 @@ async fn objects_say_where_they_are_before_anybody_is_asked() {
 }
 
 #[tokio::test]
-async fn webhooks_have_no_more_time_than_their_request() {
+async fn webhook_timeout_is_capped_by_the_request_timeout() {
     let server = Server::start().await;
     let admin = server.admin();
     let mute = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -127,7 +127,7 @@ async fn webhooks_have_no_more_time_than_their_request() {
 }
 
 #[tokio::test]
-async fn a_webhook_that_nobody_answers_for_is_named_with_the_way_out() {
+async fn webhook_without_endpoints_is_reported_with_a_hint() {
     let server = Server::start().await;
     let admin = server.admin();
     register(&admin, "validating", "closed", json!([hook("check", &of_service(&server), "configmaps")])).await;
@@ -138,30 +138,30 @@ async fn a_webhook_that_nobody_answers_for_is_named_with_the_way_out() {
     assert!(code == 500 && message.starts_with(expected), "{message}");
     assert!(message.contains("kubectl delete validatingwebhookconfiguration closed"), "{message}");
 
-    let stranger = Stranger::start(&server, 0, |_, review| answer(&review, json!({"allowed": true}))).await;
-    stranger.serve(&server).await;
+    let mock = MockService::start(&server, 0, |_, review| answer(&review, json!({"allowed": true}))).await;
+    mock.serve(&server).await;
     admin.create(MAPS, map("x")).await;
 
     for (code, text, why) in [
-        (302, String::new(), "leads elsewhere"),
+        (302, String::new(), "responded with a redirect"),
         (500, String::new(), "an error on the server"),
         (200, "{}".to_owned(), "received invalid webhook response: webhook response was absent"),
         (200, " ".repeat(10 << 20), "larger than"),
     ] {
-        stranger.answers(move |_, _| (code, text.clone()));
+        mock.set_handler(move |_, _| (code, text.clone()));
         let (_, refused) = admin.post(MAPS, map("y")).await;
         assert!(refused["message"].as_str().is_some_and(|message| message.contains(why)), "{refused}");
     }
-    // What configures admission is nobody's to refuse.
+    // Webhooks cannot block changes to admission configuration.
     assert_eq!(admin.delete(&format!("{REGISTRATION}/validatingwebhookconfigurations/closed")).await.0, 200);
     admin.create(MAPS, map("y")).await;
 }
 
 #[tokio::test]
-async fn a_webhook_makes_no_other_object_of_one() {
+async fn webhook_cannot_change_object_identity() {
     let server = Server::start().await;
     let admin = server.admin();
-    let stranger = Stranger::start(&server, 0, |path, review| {
+    let mock = MockService::start(&server, 0, |path, review| {
         let (field, value) = match path {
             "/kind" => ("/kind", "Secret"),
             "/name" => ("/metadata/name", "other"),
@@ -175,24 +175,30 @@ async fn a_webhook_makes_no_other_object_of_one() {
     for (path, what) in
         [("kind", "the kind of the object"), ("name", "metadata.name"), ("namespace", "metadata.namespace")]
     {
-        let changing = hook(path, &at(&server, &stranger, &format!("/{path}")), "configmaps");
+        let changing = hook(path, &at(&server, &mock, &format!("/{path}")), "configmaps");
         register(&admin, "mutating", path, json!([changing])).await;
         let (code, refused) = admin.put(&format!("{MAPS}/a"), &map("a")).await;
         let message = refused["message"].as_str().unwrap();
-        assert!(code == 500 && message.ends_with(&format!("cannot be applied: it changes {what}")), "{message}");
+        assert!(
+            code == 500
+                && message.ends_with(&format!(
+                    "cannot apply the patch of admission webhook \"{path}.lab.example\": it changes {what}"
+                )),
+            "{message}"
+        );
         let registered = format!("{REGISTRATION}/mutatingwebhookconfigurations/{path}");
         assert_eq!(admin.delete(&registered).await.0, 200);
     }
 }
 
 #[tokio::test]
-async fn a_webhook_may_fail_open_and_be_for_some_requests_only() {
+async fn webhook_may_fail_open_and_match_only_some_requests() {
     let server = Server::start().await;
     let admin = server.admin();
     let mut open = hook("open", &of_service(&server), "configmaps");
     open["failurePolicy"] = "Ignore".into();
-    let stranger = Stranger::start(&server, 0, |_, review| answer(&review, json!({"allowed": false}))).await;
-    let mut some = hook("some", &at(&server, &stranger, "/"), "configmaps");
+    let mock = MockService::start(&server, 0, |_, review| answer(&review, json!({"allowed": false}))).await;
+    let mut some = hook("some", &at(&server, &mock, "/"), "configmaps");
     some["objectSelector"] = json!({"matchLabels": {"watched": "yes"}});
     some["matchConditions"] = json!([{"name": "big", "expression": "object.data.size() > 1"},
         {"name": "here", "expression": "namespaceObject.metadata.name == 'default'"}]);
@@ -208,11 +214,11 @@ async fn a_webhook_may_fail_open_and_be_for_some_requests_only() {
 }
 
 #[tokio::test]
-async fn scaling_is_for_selectors_that_want_a_label_to_be_absent() {
+async fn scale_matches_selectors_for_absent_labels() {
     let server = Server::start().await;
     let admin = server.admin();
-    let stranger = Stranger::start(&server, 0, |_, review| answer(&review, json!({"allowed": false}))).await;
-    let mut scaling = hook("scaling", &at(&server, &stranger, "/"), "deployments/scale");
+    let mock = MockService::start(&server, 0, |_, review| answer(&review, json!({"allowed": false}))).await;
+    let mut scaling = hook("scaling", &at(&server, &mock, "/"), "deployments/scale");
     scaling["objectSelector"] = json!({"matchExpressions": [{"key": "exempt", "operator": "DoesNotExist"}]});
     register(&admin, "validating", "a", json!([scaling])).await;
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
@@ -226,7 +232,7 @@ async fn scaling_is_for_selectors_that_want_a_label_to_be_absent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_pod_that_becomes_ready_while_it_is_evicted_counts_for_its_budget() {
+async fn pod_that_becomes_ready_during_eviction_uses_its_budget() {
     let server = Server::start().await;
     let admin = server.admin();
     let (pods, budgets) =
@@ -243,13 +249,13 @@ async fn a_pod_that_becomes_ready_while_it_is_evicted_counts_for_its_budget() {
     let (ask, asked) = mpsc::channel();
     let (go, gone) = mpsc::channel::<()>();
     let gone = Mutex::new(gone);
-    let stranger = Stranger::start(&server, 0, move |_, review| {
+    let mock = MockService::start(&server, 0, move |_, review| {
         ask.send(()).unwrap();
         gone.lock().unwrap().recv().unwrap();
         answer(&review, json!({"allowed": true}))
     })
     .await;
-    let mut removal = hook("removal", &at(&server, &stranger, "/"), "pods");
+    let mut removal = hook("removal", &at(&server, &mock, "/"), "pods");
     removal["rules"][0]["operations"] = json!(["DELETE"]);
     register(&admin, "validating", "a", json!([removal])).await;
     let evictor = server.admin();
@@ -257,7 +263,7 @@ async fn a_pod_that_becomes_ready_while_it_is_evicted_counts_for_its_budget() {
         tokio::spawn(
             async move { evictor.post(&format!("{pods}/p/eviction"), json!({"metadata": {"name": "p"}})).await },
         );
-    tokio::task::spawn_blocking(move || asked.recv_timeout(SOON).unwrap()).await.unwrap();
+    tokio::task::spawn_blocking(move || asked.recv_timeout(TIMEOUT).unwrap()).await.unwrap();
     let ready = json!({"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
     assert_eq!(admin.patch(&format!("{pods}/p/status"), merge, ready).await.0, 200);
     go.send(()).unwrap();
@@ -265,8 +271,8 @@ async fn a_pod_that_becomes_ready_while_it_is_evicted_counts_for_its_budget() {
     assert_eq!(code, 429, "{refused}");
 }
 
-/// Turns cars into those of the other version.
-fn turn(review: &Value) -> (u16, String) {
+/// Converts cars to the other version.
+fn convert_cars(review: &Value) -> (u16, String) {
     let request = &review["request"];
     let wanted = request["desiredAPIVersion"].as_str().unwrap();
     let (from, to) = if wanted.ends_with("v2") { ("color", "paint") } else { ("paint", "color") };
@@ -281,10 +287,10 @@ fn turn(review: &Value) -> (u16, String) {
     (200, json!({"apiVersion": review["apiVersion"], "kind": "ConversionReview", "response": response}).to_string())
 }
 
-/// Cars of two versions that name a field differently, and the webhook between them.
-async fn cars(server: &Server, admin: &Client, scope: &str) -> Stranger {
-    let stranger = Stranger::start(server, 0, |_, review| turn(&review)).await;
-    stranger.serve(server).await;
+/// A CRD with two versions that name a field differently, and its conversion webhook.
+async fn cars(server: &Server, admin: &Client, scope: &str) -> MockService {
+    let mock = MockService::start(server, 0, |_, review| convert_cars(&review)).await;
+    mock.serve(server).await;
     let version = |name: &str, field: &str| {
         let spec = json!({"type": "object", "properties": {field: {"type": "string"}}});
         let selectable = json!([{"jsonPath": format!(".spec.{field}")}]);
@@ -298,7 +304,7 @@ async fn cars(server: &Server, admin: &Client, scope: &str) -> Stranger {
         "versions": [version("v1", "color"), version("v2", "paint")]}});
     admin.create(DEFINITIONS, definition).await;
     admin.until("/apis/example.com/v2/cars", |code, _| code == 200).await;
-    stranger
+    mock
 }
 
 fn car(name: &str, paint: &str) -> Value {
@@ -306,7 +312,7 @@ fn car(name: &str, paint: &str) -> Value {
 }
 
 #[tokio::test]
-async fn what_is_selected_by_its_converted_content_comes_in_pages() {
+async fn paginates_lists_selected_by_converted_fields() {
     let server = Server::start().await;
     let admin = server.admin();
     let _stranger = cars(&server, &admin, "Cluster").await;
@@ -323,7 +329,7 @@ async fn what_is_selected_by_its_converted_content_comes_in_pages() {
     assert_eq!(names(&admin.get(&format!("{red}&limit=2&resourceVersion=0")).await.1), ["c0", "c4", "c8"]);
     let (_, first) = admin.get(&format!("{red}&limit=2")).await;
     assert_eq!((names(&first), first["metadata"].get("remainingItemCount")), (vec!["c0".into(), "c4".into()], None));
-    // Whatever happens meanwhile, the other pages show the same state.
+    // Later pages show the same state despite concurrent changes.
     admin.delete(&format!("{cars}/c8")).await;
     let (mut token, mut rest) = (first["metadata"]["continue"].clone(), Vec::new());
     while let Some(next) = token.as_str() {
@@ -340,26 +346,26 @@ async fn what_is_selected_by_its_converted_content_comes_in_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn nobody_whom_a_quota_counts_waits_for_a_webhook_that_converts() {
+async fn quota_lock_is_not_held_during_conversion() {
     let server = Server::start().await;
     let admin = server.admin();
-    let stranger = cars(&server, &admin, "Namespaced").await;
+    let mock = cars(&server, &admin, "Namespaced").await;
     let hard = json!({"count/cars.example.com": "9", "count/configmaps": "9"});
     let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": hard}});
     admin.create("/api/v1/namespaces/default/resourcequotas", quota).await;
     let (ask, asked) = mpsc::channel();
     let (go, gone) = mpsc::channel::<()>();
     let gone = Mutex::new(gone);
-    stranger.answers(move |_, review| {
+    mock.set_handler(move |_, review| {
         ask.send(()).unwrap();
         gone.lock().unwrap().recv().unwrap();
-        turn(&review)
+        convert_cars(&review)
     });
     let author = server.admin();
     let making =
         tokio::spawn(async move { author.post("/apis/example.com/v2/namespaces/default/cars", car("a", "red")).await });
-    tokio::task::spawn_blocking(move || asked.recv_timeout(SOON).unwrap()).await.unwrap();
-    tokio::time::timeout(SOON, admin.create(MAPS, map("x"))).await.expect("it waits for the webhook");
+    tokio::task::spawn_blocking(move || asked.recv_timeout(TIMEOUT).unwrap()).await.unwrap();
+    tokio::time::timeout(TIMEOUT, admin.create(MAPS, map("x"))).await.expect("it waits for the webhook");
     go.send(()).unwrap();
     let (code, made) = making.await.unwrap();
     assert_eq!(code, 201, "{made}");
@@ -369,7 +375,7 @@ async fn nobody_whom_a_quota_counts_waits_for_a_webhook_that_converts() {
 async fn custom_objects_are_converted_between_their_versions() {
     let server = Server::start().await;
     let admin = server.admin();
-    let stranger = cars(&server, &admin, "Cluster").await;
+    let mock = cars(&server, &admin, "Cluster").await;
     let cars = |version: &str| format!("/apis/example.com/{version}/cars");
     let made = admin.create(&cars("v2"), car("a", "red")).await;
     assert_eq!((&made["spec"], &made["apiVersion"]), (&json!({"paint": "red"}), &json!("example.com/v2")));
@@ -384,10 +390,10 @@ async fn custom_objects_are_converted_between_their_versions() {
         let (_, list) = admin.get(&format!("{}?fieldSelector=spec.{field}", cars(version))).await;
         assert_eq!(list["items"].as_array().map(Vec::len), Some(count), "{version} {field}: {list}");
     }
-    stranger.answers(|_, _| (500, String::new()));
+    mock.set_handler(|_, _| (500, String::new()));
     let (code, refused) = admin.get(&cars("v2")).await;
     assert!(code == 500 && refused["message"].as_str().unwrap().contains("conversion webhook for"), "{refused}");
-    // By their metadata they are found, and cleared away with their namespace.
+    // Metadata-only requests still find them, so namespace deletion works.
     let outline = |kind: &str| {
         let accept = format!("application/json;as={kind};v=v1;g=meta.k8s.io");
         admin.with(&[("accept", accept.as_str())])
@@ -400,7 +406,7 @@ async fn custom_objects_are_converted_between_their_versions() {
 }
 
 #[tokio::test]
-async fn what_was_applied_in_one_version_is_taken_away_in_another() {
+async fn apply_removes_fields_applied_in_another_version() {
     let server = Server::start().await;
     let admin = server.admin();
     let _stranger = cars(&server, &admin, "Cluster").await;
@@ -419,10 +425,10 @@ async fn what_was_applied_in_one_version_is_taken_away_in_another() {
 }
 
 #[tokio::test]
-async fn what_is_stored_in_an_old_version_has_the_defaults_of_that() {
+async fn object_stored_in_old_version_gets_that_versions_defaults() {
     let server = Server::start().await;
     let admin = server.admin();
-    let stranger = cars(&server, &admin, "Cluster").await;
+    let mock = cars(&server, &admin, "Cluster").await;
     let cars = "/apis/example.com/v1/cars";
     let mut old = car("a", "");
     (old["apiVersion"], old["spec"]) = (json!("example.com/v1"), json!({"color": "red"}));
@@ -435,8 +441,8 @@ async fn what_is_stored_in_an_old_version_has_the_defaults_of_that() {
     fields["wheels"] = json!({"type": "integer", "default": 4});
     let (code, answer) = admin.put(&definition, &changed).await;
     assert_eq!(code, 200, "{answer}");
-    // Nobody has to convert it.
-    stranger.answers(|_, _| (500, String::new()));
+    // No conversion is needed.
+    mock.set_handler(|_, _| (500, String::new()));
     let expected = json!({"color": "red", "wheels": 4});
     admin.until(&format!("{cars}/a"), |_, car| car["spec"] == expected).await;
     assert_eq!(admin.get(cars).await.1["items"][0]["spec"], expected);

@@ -1,5 +1,5 @@
-//! Reads the keys of an etcd database file, `member/snap/db` or a snapshot: a tree of pages as bbolt has them, and in its bucket
-//! `key` each revision of each key. Nothing is written. Called by [`super::source`].
+//! A read-only parser for etcd's bbolt file (`member/snap/db` or a snapshot). It iterates over the revisions in the
+//! bucket `key`. Used by [`super::source`].
 
 use anyhow::{Context, bail, ensure};
 use std::fs::File;
@@ -9,14 +9,14 @@ use std::path::Path;
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 const PAGE_HEADER: usize = 16;
-/// Up to its own checksum.
+/// The length of a meta page without its checksum.
 const META: usize = 56;
-/// Pages are as large as those of the machine that made the file.
+/// The page size is that of the machine that wrote the file.
 const PAGE_SIZES: [u64; 5] = [4096, 8192, 16384, 32768, 65536];
-const DEEPEST: usize = 20;
-/// The longest run of pages that is read at once.
-const LONGEST: u64 = 64 << 20;
-/// A revision's key: two numbers and a line between them; one more letter if it removed the key.
+const MAX_TREE_DEPTH: usize = 20;
+/// The limit for a page including its overflow pages.
+const MAX_PAGE_BYTES: u64 = 64 << 20;
+/// The length of a revision key: two numbers and a separator. A tombstone has one more byte.
 const REVISION: usize = 17;
 
 pub(super) struct Database {
@@ -29,26 +29,26 @@ pub(super) struct Database {
 #[derive(Debug, PartialEq)]
 pub(super) struct Revision {
     pub(super) key: Vec<u8>,
-    /// None: the key was removed.
+    /// `None` for a deletion.
     pub(super) value: Option<Vec<u8>>,
 }
 
-/// Whether the file begins as such a database does.
-pub(super) fn is_one(head: &[u8]) -> bool {
-    double(head, PAGE_HEADER).is_ok_and(|magic| magic == MAGIC)
+/// Whether the file starts with the bbolt magic number.
+pub(super) fn has_magic(head: &[u8]) -> bool {
+    read_u32(head, PAGE_HEADER).is_ok_and(|magic| magic == MAGIC)
 }
 
-/// Is given each key with its value.
-type Each<'e> = dyn FnMut(&[u8], &[u8]) -> anyhow::Result<()> + 'e;
+/// A callback for each key and value.
+type Visitor<'e> = dyn FnMut(&[u8], &[u8]) -> anyhow::Result<()> + 'e;
 
 impl Database {
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
         let file = File::open(path)?;
-        // There are two descriptions of the file, written in turn: the newer one of those that are whole counts.
+        // bbolt alternates between two meta pages. Use the newest valid one.
         let places = std::iter::once(0).chain(PAGE_SIZES);
         let newest = places.filter_map(|at| meta(&file, at)).max_by_key(|(written, ..)| *written);
-        let (_, page_size, root) = newest.context("it is no database of etcd's, or it is damaged")?;
-        ensure!(PAGE_SIZES.contains(&page_size), "its pages have a strange size");
+        let (_, page_size, root) = newest.context("the file is not an etcd database, or it is damaged")?;
+        ensure!(PAGE_SIZES.contains(&page_size), "unsupported page size");
         Ok(Self { file, page_size, root })
     }
 
@@ -57,14 +57,14 @@ impl Database {
         let missing = || format!("page {number} is missing");
         let mut header = [0; PAGE_HEADER];
         self.file.read_exact_at(&mut header, at).with_context(missing)?;
-        let length = (u64::from(double(&header, 12)?) + 1) * self.page_size;
-        ensure!(length <= LONGEST, "page {number} is damaged");
+        let length = (u64::from(read_u32(&header, 12)?) + 1) * self.page_size;
+        ensure!(length <= MAX_PAGE_BYTES, "page {number} is damaged");
         let mut page = vec![0; usize::try_from(length)?];
         self.file.read_exact_at(&mut page, at).with_context(missing)?;
         Ok(page)
     }
 
-    /// Shows every revision, from the oldest that is kept to the newest.
+    /// Visits every revision, oldest first.
     pub(super) fn revisions(&self, each: &mut dyn FnMut(Revision) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let mut bucket = None;
         self.tree(&self.page(self.root)?, 0, &mut |name, value| {
@@ -73,9 +73,9 @@ impl Database {
             }
             Ok(())
         })?;
-        let bucket = bucket.context("it has no keys of etcd's")?;
-        // A small bucket lies within its parent.
-        let top = match quad(&bucket, 0)? {
+        let bucket = bucket.context("the database has no etcd \"key\" bucket")?;
+        // A small bucket is stored inline.
+        let top = match read_u64(&bucket, 0)? {
             0 => bucket.get(16..).context("a page is damaged")?.to_vec(),
             page => self.page(page)?,
         };
@@ -85,29 +85,29 @@ impl Database {
         })
     }
 
-    fn tree(&self, page: &[u8], depth: usize, each: &mut Each<'_>) -> anyhow::Result<()> {
-        ensure!(depth < DEEPEST, "a tree of pages goes in circles");
-        let (kind, count) = (half(page, 8)?, usize::from(half(page, 10)?));
+    fn tree(&self, page: &[u8], depth: usize, each: &mut Visitor<'_>) -> anyhow::Result<()> {
+        ensure!(depth < MAX_TREE_DEPTH, "the B-tree has a cycle or is too deep");
+        let (kind, count) = (read_u16(page, 8)?, usize::from(read_u16(page, 10)?));
         for index in 0..count {
             let at = PAGE_HEADER + 16 * index;
             match kind {
-                1 => self.tree(&self.page(quad(page, at + 8)?)?, depth + 1, each)?,
+                1 => self.tree(&self.page(read_u64(page, at + 8)?)?, depth + 1, each)?,
                 2 => {
-                    let sizes = [double(page, at + 4)?, double(page, at + 8)?, double(page, at + 12)?];
+                    let sizes = [read_u32(page, at + 4)?, read_u32(page, at + 8)?, read_u32(page, at + 12)?];
                     let [place, name, value] = sizes.map(|size| size as usize);
                     let (name_at, value_at) = (at + place, at + place + name);
                     let stored = page.get(name_at..value_at).zip(page.get(value_at..value_at + value));
                     let (name, value) = stored.context("a page is damaged")?;
                     each(name, value)?;
                 }
-                _ => bail!("a page is of kind {kind}, not of a tree"),
+                _ => bail!("a page has type {kind}, expected a branch or leaf page"),
             }
         }
         Ok(())
     }
 }
 
-/// A description of the file: when it was written, the size of pages, and the first one.
+/// Reads a meta page: transaction ID, page size and root page.
 fn meta(file: &File, at: u64) -> Option<(u64, u64, u64)> {
     let mut page = [0; PAGE_HEADER + META + 8];
     file.read_exact_at(&mut page, at).ok()?;
@@ -115,8 +115,9 @@ fn meta(file: &File, at: u64) -> Option<(u64, u64, u64)> {
     let sum = meta[..META]
         .iter()
         .fold(0xcbf2_9ce4_8422_2325_u64, |sum, byte| (sum ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3));
-    let is_whole = double(meta, 0).ok()? == MAGIC && double(meta, 4).ok()? == VERSION && quad(meta, META).ok()? == sum;
-    is_whole.then_some((quad(meta, 48).ok()?, u64::from(double(meta, 8).ok()?), quad(meta, 16).ok()?))
+    let is_whole =
+        read_u32(meta, 0).ok()? == MAGIC && read_u32(meta, 4).ok()? == VERSION && read_u64(meta, META).ok()? == sum;
+    is_whole.then_some((read_u64(meta, 48).ok()?, u64::from(read_u32(meta, 8).ok()?), read_u64(meta, 16).ok()?))
 }
 
 /// Key and value of etcd's `KeyValue`, a protobuf message.
@@ -125,7 +126,7 @@ fn key_value(message: &[u8]) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
     while !rest.is_empty() {
         let tag = varint(&mut rest)?;
         let length = varint(&mut rest)?;
-        // All other fields are numbers.
+        // All other fields are varints.
         if tag & 7 != 2 {
             continue;
         }
@@ -159,15 +160,15 @@ fn bytes<const N: usize>(page: &[u8], at: usize) -> anyhow::Result<[u8; N]> {
     found.context("a page is damaged")
 }
 
-fn half(page: &[u8], at: usize) -> anyhow::Result<u16> {
+fn read_u16(page: &[u8], at: usize) -> anyhow::Result<u16> {
     bytes(page, at).map(u16::from_le_bytes)
 }
 
-fn double(page: &[u8], at: usize) -> anyhow::Result<u32> {
+fn read_u32(page: &[u8], at: usize) -> anyhow::Result<u32> {
     bytes(page, at).map(u32::from_le_bytes)
 }
 
-fn quad(page: &[u8], at: usize) -> anyhow::Result<u64> {
+fn read_u64(page: &[u8], at: usize) -> anyhow::Result<u64> {
     bytes(page, at).map(u64::from_le_bytes)
 }
 
@@ -175,8 +176,7 @@ fn quad(page: &[u8], at: usize) -> anyhow::Result<u64> {
 pub(super) mod tests {
     use super::*;
 
-    /// A snapshot that etcd 3.4 made: its length, and then what is not empty as place, repetitions and bytes, all in hex but the
-    /// second.
+    /// A snapshot from etcd 3.4: its length, then the non-zero runs as offset (hex), repetitions and bytes (hex).
     pub(in crate::migrate) fn snapshot() -> Vec<u8> {
         let mut lines = include_str!("fixtures/etcd.txt").lines();
         let place = |text: &str| usize::from_str_radix(text, 16).unwrap();
@@ -193,10 +193,10 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn revisions_come_in_order_and_removals_among_them() {
+    fn reads_revisions_in_order_including_deletions() {
         let path = std::env::temp_dir().join(format!("rk-bolt-{}", std::process::id()));
         let file = snapshot();
-        assert!(is_one(&file));
+        assert!(has_magic(&file));
         std::fs::write(&path, &file).unwrap();
         let mut found = Vec::new();
         let mut take = |revision: Revision| {

@@ -1,7 +1,7 @@
-//! Gives a cluster the objects of another one, each by one request. What is refused is tried again as long as others are taken:
-//! its kind, namespace or owner may just have come.
+//! Creates the imported objects through the API. Rejected objects are retried as long as others succeed, because their
+//! CRD, namespace or owner may just have been created.
 
-use super::choose::{has_pull_secrets, place, text};
+use super::filter::{has_pull_secrets, qualified_name, text};
 use client::backoff::Backoff;
 use kube::api::{DynamicObject, GetParams, Patch, PatchParams, PostParams};
 use kube::core::{GroupVersionKind, Request};
@@ -11,65 +11,66 @@ use serde_json::{Value, json};
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-/// Rounds without any success before one gives up.
-const PATIENCE: u32 = 3;
-const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// Rounds without progress before giving up.
+const MAX_IDLE_ROUNDS: u32 = 3;
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 
-/// What became of the objects.
+/// The result of an import.
 #[derive(Default)]
-pub(super) struct Outcome {
-    pub(super) made: usize,
-    /// There was one of that name already, which stays as it is.
-    pub(super) there: usize,
+pub(super) struct ImportResult {
+    pub(super) created: usize,
+    /// Objects that already existed and were left unchanged.
+    pub(super) existing: usize,
     pub(super) refused: Vec<(String, String)>,
 }
 
-pub(super) struct Sender {
+pub(super) struct Importer {
     client: Client,
     kinds: HashMap<(String, String), (ApiResource, Scope)>,
-    /// The new uids of owners, by those that they had.
+    /// Maps old UIDs to new ones, for owner references.
     uids: HashMap<String, String>,
 }
 
-/// An object on its way, with the uid that it had.
-pub(super) struct Parcel {
+/// An object to import, with its old UID.
+pub(super) struct ImportItem {
     pub(super) uid: String,
     pub(super) object: Value,
 }
 
-impl Parcel {
+impl ImportItem {
     fn name(&self) -> String {
-        format!("{} {}", text(&self.object, "/kind"), place(&self.object))
+        format!("{} {}", text(&self.object, "/kind"), qualified_name(&self.object))
     }
 }
 
-impl Sender {
+impl Importer {
     pub(super) fn new(client: Client) -> Self {
         Self { client, kinds: HashMap::new(), uids: HashMap::new() }
     }
 
-    pub(super) async fn send(mut self, mut parcels: Vec<Parcel>) -> Outcome {
-        let mut outcome = Outcome::default();
-        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
+    pub(super) async fn send(mut self, mut parcels: Vec<ImportItem>) -> ImportResult {
+        let mut outcome = ImportResult::default();
+        let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
         let (mut idle, mut refused) = (0, Vec::new());
-        while !parcels.is_empty() && idle < PATIENCE {
+        while !parcels.is_empty() && idle < MAX_IDLE_ROUNDS {
             let before = parcels.len();
             let coming: HashSet<String> = parcels.iter().map(|parcel| parcel.uid.clone()).collect();
             refused.clear();
             let mut left = Vec::new();
             for parcel in parcels {
-                // In the last round owners that did not come are no longer waited for.
-                let waits = |uid: &str| idle + 1 < PATIENCE && coming.contains(uid) && !self.uids.contains_key(uid);
+                // In the last round, stop waiting for owners that failed.
+                let waits =
+                    |uid: &str| idle + 1 < MAX_IDLE_ROUNDS && coming.contains(uid) && !self.uids.contains_key(uid);
                 if owners(&parcel.object).any(|uid| uid != parcel.uid && waits(uid)) {
-                    refused.push((parcel.name(), "its owner was not taken".to_owned()));
+                    refused.push((parcel.name(), "its owner was not imported".to_owned()));
                     left.push(parcel);
                     continue;
                 }
-                match self.one(&parcel).await {
-                    Ok(true) => outcome.made += 1,
-                    Ok(false) => outcome.there += 1,
+                match self.create(&parcel).await {
+                    Ok(true) => outcome.created += 1,
+                    Ok(false) => outcome.existing += 1,
                     Err(error) => {
-                        refused.push((parcel.name(), told(&error)));
+                        refused.push((parcel.name(), error_message(&error)));
                         left.push(parcel);
                     }
                 }
@@ -84,9 +85,9 @@ impl Sender {
         outcome
     }
 
-    /// Whether the object was made; else there was one.
-    async fn one(&mut self, parcel: &Parcel) -> Result<bool, Error> {
-        let object = self.owned(parcel.object.clone());
+    /// Returns whether the object was created, or false if it already existed.
+    async fn create(&mut self, parcel: &ImportItem) -> Result<bool, Error> {
+        let object = self.with_new_owners(parcel.object.clone());
         let path = self.path(&object).await?;
         let body = serde_json::to_vec(&object).map_err(Error::SerdeError)?;
         let request = Request::new(path.clone()).create(&PostParams::default(), body).map_err(Error::BuildRequest)?;
@@ -99,14 +100,14 @@ impl Sender {
         };
         let answer: Value = serde_json::from_str(&answer).map_err(Error::SerdeError)?;
         if !made {
-            self.equip(path, &object, &answer).await?;
+            self.copy_pull_secrets(path, &object, &answer).await?;
         }
         self.uids.insert(parcel.uid.clone(), text(&answer, "/metadata/uid").to_owned());
         Ok(made)
     }
 
-    /// Every namespace has its account `default` from the beginning: without the secrets for images that it had.
-    async fn equip(&self, path: String, object: &Value, there: &Value) -> Result<(), Error> {
+    /// The `default` ServiceAccount already exists in every namespace, so only its imagePullSecrets are copied.
+    async fn copy_pull_secrets(&self, path: String, object: &Value, there: &Value) -> Result<(), Error> {
         let is_default = text(object, "/kind") == "ServiceAccount" && text(object, "/metadata/name") == "default";
         if !is_default || !has_pull_secrets(object) || has_pull_secrets(there) {
             return Ok(());
@@ -116,8 +117,8 @@ impl Sender {
         self.client.request_text(request.map_err(Error::BuildRequest)?).await.map(drop)
     }
 
-    /// The object with its owners' new uids, and without those that did not come.
-    fn owned(&self, mut object: Value) -> Value {
+    /// Rewrites owner references to the new UIDs, and drops those whose owner was not imported.
+    fn with_new_owners(&self, mut object: Value) -> Value {
         if let Some(owners) = object.pointer_mut("/metadata/ownerReferences").and_then(Value::as_array_mut) {
             owners.retain_mut(|owner| {
                 let new = self.uids.get(text(owner, "/uid")).cloned();
@@ -153,7 +154,7 @@ fn owners(object: &Value) -> impl Iterator<Item = &str> {
     owners.into_iter().flatten().map(|owner| text(owner, "/uid"))
 }
 
-fn told(error: &Error) -> String {
+fn error_message(error: &Error) -> String {
     match error {
         Error::Api(status) if status.code == 404 && status.message.contains("could not find") => {
             "the cluster has no such kind".to_owned()

@@ -1,4 +1,4 @@
-//! The objects of a k3s cluster, from its datastore on disk: SQLite as kine has it, or etcd's database or snapshot.
+//! Reads the objects of a k3s cluster from disk: kine's SQLite database, or an etcd database or snapshot.
 
 use super::{bolt, sqlite};
 use anyhow::{Context, bail, ensure};
@@ -12,23 +12,22 @@ use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 const ROOT: &[u8] = b"/registry/";
-/// What every encrypted value begins with.
+/// The prefix of encrypted values.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// What comes by the thousand, and is of no use elsewhere.
-const FLEETING: [&[u8]; 3] = [b"/registry/events/", b"/registry/leases/", b"/registry/masterleases/"];
+/// Numerous short-lived objects that are never imported.
+const SKIPPED_PREFIXES: [&[u8]; 3] = [b"/registry/events/", b"/registry/leases/", b"/registry/masterleases/"];
 
 /// Values by their keys, as they are stored.
 type Stored = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// What was read.
 #[derive(Default)]
-pub(super) struct Found {
+pub(super) struct SourceObjects {
     pub(super) objects: Vec<Value>,
-    /// Keys of what cannot be read, and why.
+    /// The keys that could not be decoded, with the reason.
     pub(super) unreadable: Vec<(String, String)>,
 }
 
-/// The datastore of a k3s server's data folder, or the file itself.
+/// Finds the datastore in a k3s data directory, or accepts a file.
 pub(super) fn datastore(from: &Path) -> anyhow::Result<PathBuf> {
     if from.is_file() {
         return Ok(from.to_owned());
@@ -37,13 +36,14 @@ pub(super) fn datastore(from: &Path) -> anyhow::Result<PathBuf> {
     let found = places.iter().find(|place| place.is_file());
     found.cloned().with_context(|| {
         format!(
-            "{} has neither server/db/state.db nor server/db/etcd: --from names k3s's data folder, or a snapshot",
+            "{} has neither server/db/state.db nor server/db/etcd: set --from to the k3s data directory or a \
+             snapshot",
             from.display()
         )
     })
 }
 
-/// The keys that k3s's servers encrypt with; none where they don't.
+/// k3s's encryption configuration, or an empty one if it has none.
 pub(super) fn encryption(from: &Path, given: Option<&Path>) -> anyhow::Result<EncryptionConfiguration> {
     let usual = from.join("server/cred/encryption-config.json");
     let path = given.unwrap_or(&usual);
@@ -57,20 +57,20 @@ pub(super) fn encryption(from: &Path, given: Option<&Path>) -> anyhow::Result<En
 }
 
 /// All objects of a datastore.
-pub(super) fn read(datastore: &Path, keys: &EncryptionConfiguration) -> anyhow::Result<Found> {
+pub(super) fn read(datastore: &Path, keys: &EncryptionConfiguration) -> anyhow::Result<SourceObjects> {
     let place = || format!("read {}", datastore.display());
     let mut head = Vec::new();
     File::open(datastore).and_then(|file| file.take(64).read_to_end(&mut head)).with_context(place)?;
     let stored = if head.starts_with(sqlite::MAGIC) {
-        of_kine(datastore)
-    } else if bolt::is_one(&head) {
-        of_etcd(datastore)
+        read_kine(datastore)
+    } else if bolt::has_magic(&head) {
+        read_etcd(datastore)
     } else if head.starts_with(b"PK") {
         bail!("{}: this snapshot is compressed: unzip it first", datastore.display())
     } else {
-        bail!("{}: this is neither SQLite's nor etcd's", datastore.display())
+        bail!("{}: not an SQLite or etcd database", datastore.display())
     };
-    let mut found = Found::default();
+    let mut found = SourceObjects::default();
     for (key, value) in stored.with_context(place)? {
         match object(&key, &value, keys) {
             Ok(object) => found.objects.push(object),
@@ -81,11 +81,11 @@ pub(super) fn read(datastore: &Path, keys: &EncryptionConfiguration) -> anyhow::
 }
 
 fn is_wanted(key: &[u8]) -> bool {
-    key.starts_with(ROOT) && !FLEETING.iter().any(|prefix| key.starts_with(prefix))
+    key.starts_with(ROOT) && !SKIPPED_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// A row for each change of a key; the last one counts.
-fn of_kine(path: &Path) -> anyhow::Result<Stored> {
+/// kine stores a row for each change of a key. The last one wins.
+fn read_kine(path: &Path) -> anyhow::Result<Stored> {
     let mut stored = Stored::new();
     sqlite::Database::open(path)?.rows("kine", &mut |_, columns| {
         let [_, Cell::Bytes(key), _, deleted, _, _, _, value, ..] = &columns[..] else { return Ok(()) };
@@ -100,7 +100,7 @@ fn of_kine(path: &Path) -> anyhow::Result<Stored> {
     Ok(stored)
 }
 
-fn of_etcd(path: &Path) -> anyhow::Result<Stored> {
+fn read_etcd(path: &Path) -> anyhow::Result<Stored> {
     let mut stored = Stored::new();
     bolt::Database::open(path)?.revisions(&mut |revision| {
         if is_wanted(&revision.key) {
@@ -116,7 +116,10 @@ fn of_etcd(path: &Path) -> anyhow::Result<Stored> {
 
 fn object(key: &[u8], value: &[u8], keys: &EncryptionConfiguration) -> anyhow::Result<Value> {
     let opened = if value.starts_with(ENCRYPTED) {
-        Some(keys.open(key, value).context("it is encrypted, and no key of k3s's opens it")?)
+        Some(
+            keys.open(key, value)
+                .context("cannot decrypt it with the k3s encryption keys; see --encryption-provider-config")?,
+        )
     } else {
         None
     };
@@ -126,7 +129,7 @@ fn object(key: &[u8], value: &[u8], keys: &EncryptionConfiguration) -> anyhow::R
     } else {
         serde_json::from_slice(value)?
     };
-    ensure!(object["kind"].is_string() && object["metadata"]["name"].is_string(), "it is no object");
+    ensure!(object["kind"].is_string() && object["metadata"]["name"].is_string(), "not a Kubernetes object");
     Ok(object)
 }
 
@@ -134,14 +137,14 @@ fn object(key: &[u8], value: &[u8], keys: &EncryptionConfiguration) -> anyhow::R
 mod tests {
     use super::*;
 
-    fn values(found: &Found) -> BTreeMap<&str, &Value> {
+    fn values(found: &SourceObjects) -> BTreeMap<&str, &Value> {
         let named =
             found.objects.iter().map(|object| (object["metadata"]["name"].as_str().unwrap(), &object["data"]["k"]));
         named.collect()
     }
 
     #[test]
-    fn a_server_with_sqlite_has_its_newest_objects() {
+    fn reads_the_newest_objects_from_sqlite() {
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/migrate/fixtures/kine.db");
         let found = read(&fixture, &EncryptionConfiguration::default()).unwrap();
         let values = values(&found);
@@ -150,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_of_etcd_is_read_and_what_is_no_object_is_named() {
+    fn reads_an_etcd_snapshot_and_reports_invalid_values() {
         let path = std::env::temp_dir().join(format!("rk-migrate-{}", std::process::id()));
         std::fs::write(&path, bolt::tests::snapshot()).unwrap();
         let found = read(&path, &EncryptionConfiguration::default()).unwrap();
@@ -164,8 +167,8 @@ mod tests {
     }
 
     #[test]
-    fn encrypted_secrets_are_opened_with_the_servers_keys() {
-        // Made with AES-CBC, the key and a random vector of zeros each, as upstream's API server does.
+    fn decrypts_secrets_with_the_k3s_keys() {
+        // Encrypted with AES-CBC as by kube-apiserver, with an all-zero key and IV.
         let keys = r#"{"kind": "EncryptionConfiguration", "apiVersion": "apiserver.config.k8s.io/v1", "resources": [{
             "resources": ["secrets"], "providers": [{"aescbc": {"keys": [{"name": "k",
             "secret": "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="}]}}, {"identity": {}}]}]}"#;
@@ -175,7 +178,7 @@ mod tests {
         let opened = object(b"/registry/secrets/a/b", &value, &keys).unwrap();
         assert_eq!(opened["metadata"]["name"], "b");
         let refused = object(b"/registry/secrets/a/b", &value, &EncryptionConfiguration::default()).unwrap_err();
-        assert!(refused.to_string().contains("no key"), "{refused}");
+        assert!(refused.to_string().contains("cannot decrypt"), "{refused}");
     }
 
     const SEALED: &str =

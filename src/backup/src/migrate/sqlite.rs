@@ -1,5 +1,5 @@
-//! Reads the rows of a table of an SQLite 3 database, with what its write-ahead log has: pages, B-trees, records. Nothing is
-//! written. The format is documented at <https://www.sqlite.org/fileformat2.html>. Called by [`super::source`].
+//! A read-only parser for the tables of an SQLite 3 database, including its write-ahead log. See
+//! <https://www.sqlite.org/fileformat2.html>. Used by [`super::source`].
 
 use anyhow::{Context, bail, ensure};
 use std::collections::{BTreeMap, HashMap};
@@ -11,33 +11,33 @@ pub(super) const MAGIC: &[u8] = b"SQLite format 3\0";
 const HEADER: usize = 100;
 const FRAME_HEADER: usize = 24;
 const LOG_HEADER: usize = 32;
-/// Of a log whose checksums are of little-endian words; the other one is greater by 1.
+/// The magic of a WAL with little-endian checksums. Big-endian adds 1.
 const LOG_MAGIC: u32 = 0x377f_0682;
-/// Levels of a tree. Twenty hold more than any disk.
-const DEEPEST: usize = 20;
-/// The longest row that is read; a value of the API's is 3 MiB at most.
-const LONGEST: usize = 64 << 20;
+/// Twenty levels hold more than any disk.
+const MAX_TREE_DEPTH: usize = 20;
+/// API objects are at most 3 MiB.
+const MAX_ROW_BYTES: usize = 64 << 20;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Cell {
     Null,
     Number(i64),
-    /// Texts, too.
+    /// Blobs and text.
     Bytes(Vec<u8>),
 }
 
 pub(super) struct Database {
     file: File,
     page_size: usize,
-    /// What of a page is in use.
+    /// The usable size of a page.
     usable: usize,
     log: Option<Log>,
 }
 
-/// Newer pages than those of the file.
+/// The write-ahead log.
 struct Log {
     file: File,
-    /// Where the newest form of a page begins.
+    /// The offset of each page's newest version.
     pages: HashMap<u32, u64>,
 }
 
@@ -45,9 +45,9 @@ impl Database {
     pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
         let file = File::open(path)?;
         let mut header = [0; HEADER];
-        file.read_exact_at(&mut header, 0).context("it is no SQLite database")?;
-        ensure!(header.starts_with(MAGIC), "it is no SQLite database");
-        let page_size = match word(&header, 16)? {
+        file.read_exact_at(&mut header, 0).context("the file is not an SQLite database")?;
+        ensure!(header.starts_with(MAGIC), "the file is not an SQLite database");
+        let page_size = match read_u16(&header, 16)? {
             1 => 65536,
             size => usize::from(size),
         };
@@ -57,9 +57,9 @@ impl Database {
         let mut log = path.as_os_str().to_owned();
         log.push("-wal");
         let log = match File::open(&log) {
-            Ok(file) => Some(Log::read(file, page_size).context("read its log")?),
+            Ok(file) => Some(Log::read(file, page_size).context("read the write-ahead log")?),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(error) => return Err(error).context("open its log"),
+            Err(error) => return Err(error).context("open the write-ahead log"),
         };
         Ok(Self { file, page_size, usable, log })
     }
@@ -73,14 +73,14 @@ impl Database {
         Ok(page)
     }
 
-    /// Shows each row of a table, in their order: its number, and its columns.
+    /// Visits each row of a table in order, with its rowid and columns.
     pub(super) fn rows(
         &self,
         table: &str,
         each: &mut dyn FnMut(i64, Vec<Cell>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let mut root = None;
-        // Of each thing that there is: its type, name, table and first page.
+        // Each schema row has the type, name, table and root page.
         self.tree(1, 0, &mut |_, columns| {
             if let [Cell::Bytes(kind), Cell::Bytes(name), _, Cell::Number(page), ..] = &columns[..]
                 && kind == b"table"
@@ -100,39 +100,40 @@ impl Database {
         depth: usize,
         each: &mut dyn FnMut(i64, Vec<Cell>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        ensure!(depth < DEEPEST, "a tree of pages goes in circles");
+        ensure!(depth < MAX_TREE_DEPTH, "the B-tree has a cycle or is too deep");
         let page = self.page(number)?;
         let header = if number == 1 { HEADER } else { 0 };
-        let cells = usize::from(word(&page, header + 3)?);
+        let cells = usize::from(read_u16(&page, header + 3)?);
         let (is_leaf, length) = match page[header] {
             0x0d => (true, 8),
             0x05 => (false, 12),
-            kind => bail!("page {number} is of kind {kind}, not of a table"),
+            kind => bail!("page {number} has type {kind}, expected a table page"),
         };
         for cell in 0..cells {
-            let at = usize::from(word(&page, header + length + 2 * cell)?);
+            let at = usize::from(read_u16(&page, header + length + 2 * cell)?);
             if is_leaf {
                 let (row, payload) = self.payload(&page, at)?;
                 each(row, record(&payload, row)?)?;
             } else {
-                self.tree(double(&page, at)?, depth + 1, each)?;
+                self.tree(read_u32(&page, at)?, depth + 1, each)?;
             }
         }
-        if is_leaf { Ok(()) } else { self.tree(double(&page, header + 8)?, depth + 1, each) }
+        if is_leaf { Ok(()) } else { self.tree(read_u32(&page, header + 8)?, depth + 1, each) }
     }
 
-    /// The number of a row and its record, whose end may be on pages of its own.
+    /// A cell's rowid and record, following overflow pages.
     fn payload(&self, page: &[u8], at: usize) -> anyhow::Result<(i64, Vec<u8>)> {
-        let (length, at) = number(page, at)?;
-        let (row, at) = number(page, at)?;
-        let length = usize::try_from(length).ok().filter(|length| *length <= LONGEST).context("a row is damaged")?;
+        let (length, at) = read_varint(page, at)?;
+        let (row, at) = read_varint(page, at)?;
+        let length =
+            usize::try_from(length).ok().filter(|length| *length <= MAX_ROW_BYTES).context("a row is damaged")?;
         let here = self.local(length);
         let mut payload = page.get(at..at + here).context("a row is damaged")?.to_vec();
         if here < length {
-            let mut next = double(page, at + here)?;
+            let mut next = read_u32(page, at + here)?;
             while payload.len() < length {
                 let more = self.page(next)?;
-                next = double(&more, 0)?;
+                next = read_u32(&more, 0)?;
                 let wanted = (length - payload.len()).min(self.usable - 4);
                 payload.extend_from_slice(&more[4..4 + wanted]);
             }
@@ -140,7 +141,7 @@ impl Database {
         Ok((row, payload))
     }
 
-    /// How much of a record is in the page of its cell.
+    /// Returns how many bytes of a record are stored in its cell and not in overflow pages.
     fn local(&self, length: usize) -> usize {
         let most = self.usable - 35;
         if length <= most {
@@ -153,19 +154,19 @@ impl Database {
 }
 
 impl Log {
-    /// Takes the frames up to the last one that ends a transaction. What follows was never finished, or is older.
+    /// Indexes the frames up to the last commit. Later frames are uncommitted or stale.
     fn read(file: File, page_size: usize) -> anyhow::Result<Self> {
         let mut header = [0; LOG_HEADER];
         let mut pages = HashMap::new();
         if file.read_exact_at(&mut header, 0).is_err() {
             return Ok(Self { file, pages });
         }
-        let magic = double(&header, 0)?;
+        let magic = read_u32(&header, 0)?;
         ensure!(magic | 1 == LOG_MAGIC | 1, "it is damaged");
         let (is_big, salts) = (magic != LOG_MAGIC, &header[16..24]);
-        ensure!(double(&header, 8)? as usize == page_size, "it is of another database");
+        ensure!(read_u32(&header, 8)? as usize == page_size, "it belongs to another database");
         let mut sum = checksum((0, 0), &header[..24], is_big);
-        if sum != (double(&header, 24)?, double(&header, 28)?) {
+        if sum != (read_u32(&header, 24)?, read_u32(&header, 28)?) {
             return Ok(Self { file, pages });
         }
         let mut open = BTreeMap::new();
@@ -173,11 +174,11 @@ impl Log {
         let mut at = LOG_HEADER as u64;
         while file.read_exact_at(&mut frame, at).is_ok() {
             sum = checksum(checksum(sum, &frame[..8], is_big), &frame[FRAME_HEADER..], is_big);
-            if frame[8..16] != *salts || sum != (double(&frame, 16)?, double(&frame, 20)?) {
+            if frame[8..16] != *salts || sum != (read_u32(&frame, 16)?, read_u32(&frame, 20)?) {
                 break;
             }
-            open.insert(double(&frame, 0)?, at + FRAME_HEADER as u64);
-            if double(&frame, 4)? != 0 {
+            open.insert(read_u32(&frame, 0)?, at + FRAME_HEADER as u64);
+            if read_u32(&frame, 4)? != 0 {
                 pages.extend(std::mem::take(&mut open));
             }
             at += frame.len() as u64;
@@ -203,16 +204,16 @@ fn bytes<const N: usize>(page: &[u8], at: usize) -> anyhow::Result<[u8; N]> {
     found.context("a page is damaged")
 }
 
-fn word(page: &[u8], at: usize) -> anyhow::Result<u16> {
+fn read_u16(page: &[u8], at: usize) -> anyhow::Result<u16> {
     bytes(page, at).map(u16::from_be_bytes)
 }
 
-fn double(page: &[u8], at: usize) -> anyhow::Result<u32> {
+fn read_u32(page: &[u8], at: usize) -> anyhow::Result<u32> {
     bytes(page, at).map(u32::from_be_bytes)
 }
 
-/// A number of one to nine bytes, and where the next thing begins.
-fn number(page: &[u8], at: usize) -> anyhow::Result<(i64, usize)> {
+/// Returns the varint and the offset after it.
+fn read_varint(page: &[u8], at: usize) -> anyhow::Result<(i64, usize)> {
     let mut value = 0_i64;
     for index in 0..9 {
         let [byte] = bytes(page, at + index)?;
@@ -227,13 +228,13 @@ fn number(page: &[u8], at: usize) -> anyhow::Result<(i64, usize)> {
     bail!("a number is damaged")
 }
 
-/// The columns of a record. One that is the row's number is not stored.
+/// The columns of a record. A rowid alias column is not stored.
 fn record(payload: &[u8], row: i64) -> anyhow::Result<Vec<Cell>> {
-    let (header, mut at) = number(payload, 0)?;
+    let (header, mut at) = read_varint(payload, 0)?;
     let header = usize::try_from(header).ok().filter(|end| *end <= payload.len()).context("a row is damaged")?;
     let (mut cells, mut content) = (Vec::new(), header);
     while at < header {
-        let (kind, next) = number(payload, at)?;
+        let (kind, next) = read_varint(payload, at)?;
         at = next;
         let length = match kind {
             0 | 8 | 9 => 0,
@@ -247,7 +248,7 @@ fn record(payload: &[u8], row: i64) -> anyhow::Result<Vec<Cell>> {
         content = end;
         cells.push(match kind {
             0 if cells.is_empty() => Cell::Number(row),
-            // Nobody asks for fractions.
+            // Floats are not needed.
             0 | 7 => Cell::Null,
             8 => Cell::Number(0),
             9 => Cell::Number(1),
@@ -278,18 +279,18 @@ mod tests {
     }
 
     #[test]
-    fn rows_come_in_order_with_what_is_in_the_log_alone() {
+    fn reads_rows_in_order_including_the_wal() {
         let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/migrate/fixtures/kine.db");
         let rows = names(&fixture).unwrap();
         assert_eq!(rows.iter().map(|row| row.0).collect::<Vec<_>>(), (1..=16).collect::<Vec<_>>());
         assert_eq!(rows[0].1, "compact_rev_key");
-        // Longer than its page.
+        // This row is larger than a page.
         assert_eq!(rows[13], (14, "/registry/configmaps/default/big".to_owned(), 3129));
         assert_eq!(rows[15].1, "/registry/configmaps/default/c4");
     }
 
     #[test]
-    fn damage_is_an_error_and_an_unfinished_log_counts_as_far_as_it_goes() {
+    fn rejects_damage_and_reads_a_partial_wal() {
         let folder = std::env::temp_dir().join(format!("rk-sqlite-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let (path, log) = (folder.join("state.db"), folder.join("state.db-wal"));
@@ -305,7 +306,7 @@ mod tests {
             assert!(names(&path).is_err(), "{length}");
         }
         std::fs::write(&path, [0; 4096]).unwrap();
-        assert!(format!("{:#}", names(&path).unwrap_err()).contains("no SQLite database"));
+        assert!(format!("{:#}", names(&path).unwrap_err()).contains("not an SQLite database"));
         std::fs::remove_dir_all(&folder).unwrap();
     }
 }

@@ -1,22 +1,22 @@
-//! `rk snapshot restore`: a snapshot in the place of a stopped server's state, or on a new box.
+//! `rk snapshot restore`: restores a snapshot on a stopped server or a new host.
 //!
-//! The file is verified as a whole before anything changes. Keys come first, the store last: its change of place is one
-//! step that a power cut cannot halve, and only it makes the box another cluster's server.
+//! The whole file is verified before anything changes. Keys are written first. The datastore is replaced last, in one
+//! atomic step that commits the restore.
 
-use super::about::About;
-use super::folder;
+use super::catalog;
 use super::keys;
+use super::metadata::SnapshotMetadata;
 use super::options::S3Options;
-use super::s3::S3;
+use super::s3::S3Bucket;
 use super::settings::S3Settings;
 use anyhow::{Context, bail, ensure};
-use membership::members::kept::{self, Kept};
+use membership::members::local_state::{self, LocalClusterState};
 use std::path::{Path, PathBuf};
 use storage::archive::{self, Restored};
 use storage::{Config, Member};
 
-/// What there is to know.
-pub(super) struct Order {
+/// The arguments of a restore.
+pub(super) struct RestoreRequest {
     pub(super) data_dir: PathBuf,
     pub(super) dir: PathBuf,
     pub(super) node: String,
@@ -25,75 +25,75 @@ pub(super) struct Order {
     pub(super) s3: S3Options,
 }
 
-/// A snapshot at hand.
-enum Source {
+/// A local snapshot file.
+enum SnapshotFile {
     File(PathBuf),
-    /// Removed when done.
-    Fetched(PathBuf),
+    /// Removed on drop.
+    Downloaded(PathBuf),
 }
 
-impl Source {
+impl SnapshotFile {
     fn path(&self) -> &Path {
         match self {
-            Self::File(path) | Self::Fetched(path) => path,
+            Self::File(path) | Self::Downloaded(path) => path,
         }
     }
 }
 
-impl Drop for Source {
+impl Drop for SnapshotFile {
     fn drop(&mut self) {
-        if let Self::Fetched(path) = self
+        if let Self::Downloaded(path) = self
             && let Err(error) = std::fs::remove_file(&path)
         {
-            eprintln!("rk: {} stays behind: {error}", path.display());
+            eprintln!("rk: cannot remove the temporary file {}: {error}", path.display());
         }
     }
 }
 
-pub(super) async fn run(order: Order) -> anyhow::Result<()> {
-    let db = kept::store_folder(&order.data_dir);
+pub(super) async fn run(request: RestoreRequest) -> anyhow::Result<()> {
+    let db = local_state::store_dir(&request.data_dir);
     ensure!(
         !archive::in_use(&db)?,
-        "the server of {} is running: stop it first (systemctl stop rk); its pods go on",
-        order.data_dir.display()
+        "the server with data directory {} is running: stop it first (systemctl stop rk); its pods keep running",
+        request.data_dir.display()
     );
-    let Order { data_dir, dir, node, snapshot, token, s3 } = order;
+    let RestoreRequest { data_dir, dir, node, snapshot, token, s3 } = request;
     let source = find(&dir, &snapshot, s3).await?;
     let restored = tokio::task::spawn_blocking(move || restore(&data_dir, &node, source.path(), token.as_deref()));
-    restored.await.context("the restore stopped")??.tell();
+    restored.await.context("the restore task failed")??.print();
     Ok(())
 }
 
-/// Finds the file, or fetches it.
-async fn find(dir: &Path, snapshot: &str, s3: S3Options) -> anyhow::Result<Source> {
+/// Finds the snapshot locally or downloads it.
+async fn find(dir: &Path, snapshot: &str, s3: S3Options) -> anyhow::Result<SnapshotFile> {
     if let Some(object) = snapshot.strip_prefix("s3://") {
         let (bucket, key) =
             object.split_once('/').with_context(|| format!("{snapshot:?} must look like s3://BUCKET/KEY"))?;
         let settings = S3Settings::resolve_for(s3, Some(bucket.to_owned()))?;
-        let target = place_for_download(dir)?;
-        S3::new(&settings)?.download(key, &target).await?;
-        return Ok(Source::Fetched(target));
+        let target = download_path(dir)?;
+        S3Bucket::new(&settings)?.download(key, &target).await?;
+        return Ok(SnapshotFile::Downloaded(target));
     }
     if snapshot.contains('/') {
-        return Ok(Source::File(snapshot.into()));
+        return Ok(SnapshotFile::File(snapshot.into()));
     }
-    let named = folder::path(dir, snapshot)?;
+    let named = catalog::path(dir, snapshot)?;
     if named.exists() {
-        return Ok(Source::File(named));
+        return Ok(SnapshotFile::File(named));
     }
     if Path::new(snapshot).exists() {
-        return Ok(Source::File(snapshot.into()));
+        return Ok(SnapshotFile::File(snapshot.into()));
     }
     let Some(settings) = S3Settings::resolve(s3)? else {
-        bail!("there is no snapshot {snapshot:?} in {}: `rk snapshot ls` lists those there are", dir.display());
+        bail!("there is no snapshot {snapshot:?} in {}: list the snapshots with `rk snapshot ls`", dir.display());
     };
-    let target = place_for_download(dir)?;
-    S3::new(&settings)?.download_named(snapshot, &target).await?;
-    Ok(Source::Fetched(target))
+    let target = download_path(dir)?;
+    S3Bucket::new(&settings)?.download_named(snapshot, &target).await?;
+    Ok(SnapshotFile::Downloaded(target))
 }
 
-fn place_for_download(dir: &Path) -> anyhow::Result<PathBuf> {
-    host::preflight::private_folder(dir)?;
+fn download_path(dir: &Path) -> anyhow::Result<PathBuf> {
+    host::preflight::create_private_dir(dir)?;
     let target = dir.join(format!(".download-{}.tmp", std::process::id()));
     if target.exists() {
         std::fs::remove_file(&target).with_context(|| format!("remove {}", target.display()))?;
@@ -101,24 +101,25 @@ fn place_for_download(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(target)
 }
 
-/// What has been done.
-struct Done {
+/// The result of a restore.
+struct RestoreReport {
     restored: Restored,
-    about: About,
+    about: SnapshotMetadata,
     node: String,
     keys: Vec<PathBuf>,
 }
 
-fn restore(data_dir: &Path, node: &str, file: &Path, token: Option<&str>) -> anyhow::Result<Done> {
+fn restore(data_dir: &Path, node: &str, file: &Path, token: Option<&str>) -> anyhow::Result<RestoreReport> {
     let manifest = archive::verify(file)?;
-    let about = About::of(&manifest).with_context(|| format!("{} does not say what it is of", file.display()))?;
+    let about = SnapshotMetadata::from_manifest(&manifest)
+        .with_context(|| format!("{} has invalid snapshot metadata", file.display()))?;
     let own = keys::ca_hash(data_dir)?;
     if let Some(own) = own.filter(|own| *own != about.ca)
-        && !keys::was_ours(data_dir, &about.ca)?
+        && !keys::is_previous_ca(data_dir, &about.ca)?
     {
         bail!(
-            "{} is of the cluster with CA {}, and {} is of the cluster with CA {}: give another --data-dir, or move \
-             {} aside",
+            "{} belongs to the cluster with CA {}, but {} belongs to the cluster with CA {}: use another \
+             --data-dir, or move {} aside",
             file.display(),
             keys::short(&about.ca),
             data_dir.display(),
@@ -127,50 +128,52 @@ fn restore(data_dir: &Path, node: &str, file: &Path, token: Option<&str>) -> any
         );
     }
     let mut written = Vec::new();
-    if keys::incomplete(data_dir) || token.is_some() {
+    if keys::any_missing(data_dir) || token.is_some() {
         let token = token.with_context(|| {
             format!(
-                "this box does not have the cluster's keys, and those in {} are encrypted: give the join token that the \
-                 cluster had then with --token",
+                "this host does not have the cluster's keys, and those in {} are encrypted: pass --token with \
+                 the join token that the cluster had when the snapshot was taken",
                 file.display()
             )
         })?;
         let opened = keys::unseal(&about.keys, token, &about.ca)?;
-        host::preflight::private_folder(&data_dir.join("server"))?;
+        host::preflight::create_private_dir(&data_dir.join("server"))?;
         written = opened.write_missing(data_dir)?;
     }
-    if let Some(settings) = about.cluster.clone().filter(|_| !kept::is_there(data_dir)) {
-        // The store says which generation it is, once the server runs.
-        Kept { settings, servers: Vec::new(), generation: 0 }.store(data_dir)?;
+    if let Some(settings) = about.cluster.clone().filter(|_| !local_state::exists(data_dir)) {
+        // The server reads the real generation from the datastore when it starts.
+        LocalClusterState { settings, servers: Vec::new(), generation: 0 }.store(data_dir)?;
     }
     let member = Member { name: node.to_owned(), addresses: Vec::new() };
-    let config = Config { member, ..Config::new(kept::store_folder(data_dir), 0) };
+    let config = Config { member, ..Config::new(local_state::store_dir(data_dir), 0) };
     let restored = archive::restore(&config, file)?;
-    // It may have been removed from the cluster that was; it is the first server of the one that is.
-    match std::fs::remove_file(kept::removed_path(data_dir)) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error).context("forget the removal"),
+    // This server may have been removed from the old cluster, but it is the first member of the restored one.
+    match std::fs::remove_file(local_state::removed_path(data_dir)) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(error).context("delete the marker file server/removed");
+        }
         Ok(()) | Err(_) => {}
     }
-    Ok(Done { restored, about, node: node.to_owned(), keys: written })
+    Ok(RestoreReport { restored, about, node: node.to_owned(), keys: written })
 }
 
-impl Done {
-    fn tell(&self) {
+impl RestoreReport {
+    fn print(&self) {
         let Self { restored, about, node, keys } = self;
         let Restored { manifest, revision, aside, .. } = restored;
         println!(
-            "restored {} keys of revision {}, which go on from revision {revision}",
+            "restored {} keys from revision {}; the cluster continues at revision {revision}",
             manifest.keys, manifest.revision
         );
         if let Some(aside) = aside {
-            println!("what was there before is in {}", aside.display());
+            println!("the previous datastore was moved to {}", aside.display());
         }
         for path in keys {
             println!("restored {}", path.display());
         }
         if about.node != *node {
             println!(
-                "the snapshot is of the server {}: if that box is gone, `kubectl delete node {}`",
+                "the snapshot was taken on server {}: if that host is gone, run `kubectl delete node {}`",
                 about.node, about.node
             );
         }

@@ -1,7 +1,7 @@
-//! Flags resolved: where snapshots go, how often, and which bucket.
+//! Resolves the snapshot flags: directory, schedule, retention and S3.
 
-use super::described::Described;
 use super::options::{BucketLookup, S3Options, ScheduleOptions};
+use super::s3_config::S3Source;
 use anyhow::{Context, ensure};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
@@ -11,55 +11,55 @@ use rusty_s3::{Bucket, Credentials, UrlStyle};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Those of a server.
+/// A server's snapshot settings.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub struct SnapshotSettings {
     pub(super) dir: PathBuf,
-    /// `None`: only when asked.
+    /// `None` disables scheduled snapshots.
     pub(super) schedule: Option<Schedule>,
     pub(super) retention: usize,
-    pub(super) s3: Option<Described>,
+    pub(super) s3: Option<S3Source>,
 }
 
-/// What services take for a part; the last one may be smaller.
+/// The part sizes that S3 accepts. The last part may be smaller.
 const PART_SIZES: std::ops::RangeInclusive<u64> = (5 << 20)..=(5 << 30);
 
-/// A bucket, and how to get to it.
+/// The location and credentials of a bucket.
 #[derive(Clone)]
 pub(crate) struct S3Settings {
     pub(super) bucket: Bucket,
     pub(super) credentials: Credentials,
-    /// Ends with a slash, unless it is empty.
+    /// The key prefix in the bucket. It ends with a slash unless it is empty.
     pub(super) folder: String,
-    pub(super) authority: Option<Vec<u8>>,
+    pub(super) ca_pem: Option<Vec<u8>>,
     pub(super) timeout: Duration,
     pub(super) part_size: u64,
 }
 
-/// Without keys.
+/// Omits the credentials.
 impl std::fmt::Debug for S3Settings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("S3Settings").field("bucket", &self.bucket).field("folder", &self.folder).finish_non_exhaustive()
     }
 }
 
-/// Where snapshots lie unless a flag says otherwise.
-pub(super) fn usual_dir(data_dir: &Path) -> PathBuf {
+/// The default snapshot directory.
+pub(super) fn default_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("server/snapshots")
 }
 
-impl Settings {
+impl SnapshotSettings {
     pub fn resolve(args: ScheduleOptions, data_dir: &Path) -> anyhow::Result<Self> {
         let ScheduleOptions { snapshot_interval, snapshot_retention, snapshot_dir, s3 } = args;
         ensure!(
             snapshot_retention > 0,
-            "--snapshot-retention must be 1 or more; --snapshot-interval=0 takes none at all"
+            "--snapshot-retention must be 1 or more; to disable scheduled snapshots, use --snapshot-interval=0"
         );
         Ok(Self {
             dir: resolve_dir(snapshot_dir, data_dir)?,
             schedule: parse_schedule(&snapshot_interval)?,
             retention: snapshot_retention,
-            s3: Described::resolve(s3)?,
+            s3: S3Source::resolve(s3)?,
         })
     }
 }
@@ -67,15 +67,15 @@ impl Settings {
 pub(super) fn resolve_dir(given: Option<PathBuf>, data_dir: &Path) -> anyhow::Result<PathBuf> {
     match given {
         Some(dir) => std::path::absolute(dir).context("--snapshot-dir"),
-        None => Ok(usual_dir(data_dir)),
+        None => Ok(default_dir(data_dir)),
     }
 }
 
 fn parse_schedule(text: &str) -> anyhow::Result<Option<Schedule>> {
     let malformed = || {
         format!(
-            "--snapshot-interval {text:?} must look like 12h, and be 1s or more, or 0 for none, or be a cron expression such as \
-             \"0 */5 * * *\""
+            "--snapshot-interval {text:?} must be a duration of at least 1s such as 12h, 0 to disable, or a \
+             cron expression such as \"0 */5 * * *\""
         )
     };
     if let Ok(interval) = objects::duration::parse(text) {
@@ -84,7 +84,7 @@ fn parse_schedule(text: &str) -> anyhow::Result<Option<Schedule>> {
     }
     let schedule = Schedule::parse(text).with_context(malformed)?;
     let comes = schedule.next(Timestamp::now(), &TimeZone::UTC).is_some();
-    ensure!(comes, "--snapshot-interval {text:?} never comes: no month has such a day");
+    ensure!(comes, "--snapshot-interval {text:?} never fires: no month has such a day");
     Ok(Some(schedule))
 }
 
@@ -100,7 +100,7 @@ impl S3Settings {
         if args.s3 { Self::resolve_for(args, None).map(Some) } else { Ok(None) }
     }
 
-    /// For a bucket that is named elsewhere, or that of the flags.
+    /// Resolves the settings for `bucket`, or for `--s3-bucket` if it is `None`.
     pub(super) fn resolve_for(args: S3Options, bucket: Option<String>) -> anyhow::Result<Self> {
         let S3Options {
             s3: _,
@@ -128,13 +128,14 @@ impl S3Settings {
         let endpoint = format!("{scheme}://{}", host.trim_start_matches("http://"));
         ensure!(
             s3_insecure || !host.starts_with("http://"),
-            "--s3-endpoint {host:?} is plain HTTP, which shows every Secret of the cluster on the way: give \
-             --s3-insecure if that is wanted"
+            "--s3-endpoint {host:?} is plain HTTP, which would send the snapshot unencrypted: use HTTPS, or \
+             allow it with --s3-insecure"
         );
         let malformed = || format!("--s3-endpoint {host:?} must look like HOST or HOST:PORT");
         let endpoint = endpoint.parse().ok().with_context(malformed)?;
         let style = match s3_bucket_lookup {
-            // Services of one's own seldom have wildcard names, and no certificate is for a name with another dot.
+            // Self-hosted services rarely have wildcard DNS, and wildcard certificates do not cover bucket names with
+            // dots.
             BucketLookup::Auto if host.ends_with(".amazonaws.com") && !bucket.contains('.') => UrlStyle::VirtualHost,
             BucketLookup::Dns => UrlStyle::VirtualHost,
             BucketLookup::Auto | BucketLookup::Path => UrlStyle::Path,
@@ -145,7 +146,7 @@ impl S3Settings {
         let plain = |part: &str| !matches!(part, "" | "." | "..");
         ensure!(
             folder.iter().flat_map(|folder| folder.split('/')).all(plain),
-            "--s3-folder must be a path without empty parts, . and .."
+            "--s3-folder must not contain empty, \".\" or \"..\" path segments"
         );
         let authority =
             s3_endpoint_ca.map(|path| std::fs::read(&path).with_context(|| format!("read {}", path.display())));
@@ -155,15 +156,15 @@ impl S3Settings {
             bucket,
             credentials,
             folder: folder.map(|folder| folder + "/").unwrap_or_default(),
-            authority: authority.transpose().context("--s3-endpoint-ca")?,
+            ca_pem: authority.transpose().context("--s3-endpoint-ca")?,
             part_size: parse_size(&s3_part_size)?,
             timeout: timeout.with_context(|| format!("--s3-timeout {s3_timeout:?} must look like 5m"))?,
         })
     }
 }
 
-/// Access key, secret key and session token. Where no key is given, the variables of Amazon's own programs and of k3s have all three:
-/// they belong together.
+/// The access key, secret key and session token. Without an access key, all three fall back to the `AWS_*` variables,
+/// as in k3s. Sources are not mixed.
 fn credentials(
     [key, secret, token]: [Option<String>; 3],
     variable: impl Fn(&str) -> Option<String>,
@@ -173,9 +174,9 @@ fn credentials(
         given.or_else(|| variable(name).filter(|value| !is_given && !value.is_empty()))
     };
     let key = usual(key, "AWS_ACCESS_KEY_ID");
-    let key = key.context("--s3 needs an access key: RK_S3_ACCESS_KEY, or s3-access-key in config.yaml")?;
+    let key = key.context("--s3 needs an access key: set RK_S3_ACCESS_KEY, or s3-access-key in config.yaml")?;
     let secret = usual(secret, "AWS_SECRET_ACCESS_KEY");
-    let secret = secret.context("--s3 needs a secret key: RK_S3_SECRET_KEY, or s3-secret-key in config.yaml")?;
+    let secret = secret.context("--s3 needs a secret key: set RK_S3_SECRET_KEY, or s3-secret-key in config.yaml")?;
     Ok(match usual(token, "AWS_SESSION_TOKEN") {
         Some(token) => Credentials::new_with_token(key, secret, token),
         None => Credentials::new(key, secret),
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_are_hosts_at_amazon_and_paths_elsewhere() {
+    fn uses_virtual_host_style_only_for_aws() {
         let url = |change: &dyn Fn(&mut S3Options)| resolve(change).unwrap().bucket.base_url().to_string();
         assert_eq!(url(&|_| {}), "https://backups.s3.eu-west-1.amazonaws.com/");
         assert_eq!(url(&|args| args.s3_endpoint = Some("10.0.0.1:9000".into())), "https://10.0.0.1:9000/backups/");
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_amazons_programs_count_where_none_are_given_and_together() {
+    fn falls_back_to_aws_variables_as_a_set() {
         let variable = |name: &str| Some(name.to_owned());
         let found = credentials([None, None, None], variable).unwrap();
         assert_eq!((found.key(), found.secret()), ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"));
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_wrong_is_named_and_keys_are_not_shown() {
+    fn errors_name_the_flag_and_hide_credentials() {
         let error = |change: &dyn Fn(&mut S3Options)| format!("{:#}", resolve(change).unwrap_err());
         assert!(error(&|args| args.s3_bucket = None).contains("--s3-bucket"));
         assert!(error(&|args| args.s3_access_key = None).contains("RK_S3_ACCESS_KEY"));
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn schedules_are_durations_or_cron_expressions_or_nothing() {
+    fn schedule_is_a_duration_cron_or_disabled() {
         assert_eq!(parse_schedule("12h").unwrap(), Some(Schedule::Every(SignedDuration::from_hours(12))));
         assert_eq!(parse_schedule("0").unwrap(), None);
         assert!(matches!(parse_schedule("0 */5 * * *").unwrap(), Some(Schedule::At(_))));

@@ -1,5 +1,7 @@
-//! A list as it comes: its items are told apart but not read. Each is then read by itself, so that one which cannot be read
-//! spoils no other, and none has to leave levels to the list around it. And what can be read of such an item.
+//! A list response whose items are split but not yet decoded.
+//!
+//! Each item is decoded separately, so an invalid item does not affect the others and the enclosing list does not count
+//! towards an item's nesting limit.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use kube::{Error, Result};
@@ -18,7 +20,7 @@ pub(crate) struct Page<'a> {
 }
 
 impl<'a> Page<'a> {
-    pub(crate) fn of(json: &'a (impl AsRef<[u8]> + ?Sized)) -> Result<Self> {
+    pub(crate) fn parse(json: &'a (impl AsRef<[u8]> + ?Sized)) -> Result<Self> {
         serde_json::from_slice(json.as_ref()).map_err(Error::SerdeError)
     }
 
@@ -28,7 +30,7 @@ impl<'a> Page<'a> {
     }
 }
 
-/// What says which object it is, in which state.
+/// The name, namespace and resourceVersion of an object.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Header {
@@ -40,28 +42,28 @@ pub(crate) struct Header {
 }
 
 #[derive(Deserialize)]
-struct Headed {
+struct ObjectWithHeader {
     #[serde(default)]
     kind: String,
     metadata: Header,
 }
 
-impl Headed {
-    fn of(object: &[u8]) -> Result<Self> {
+impl ObjectWithHeader {
+    fn parse(object: &[u8]) -> Result<Self> {
         serde_json::from_slice(object).map_err(Error::SerdeError)
     }
 }
 
 impl Header {
-    /// Reads no more of an object than its header.
-    pub(crate) fn of(object: &[u8]) -> Result<Self> {
-        Headed::of(object).map(|headed| headed.metadata)
+    /// Decodes only the header of an object.
+    pub(crate) fn parse(object: &[u8]) -> Result<Self> {
+        ObjectWithHeader::parse(object).map(|headed| headed.metadata)
     }
 
-    /// The header of an object that is left out for `error`, which the log says.
-    pub(crate) fn of_unreadable(object: &[u8], error: &Error) -> Result<Self> {
-        let Headed { kind, metadata } = Headed::of(object)?;
-        tracing::warn!(kind, object = %metadata.key(), %error, "an object cannot be read and is left out");
+    /// Logs that an object is skipped because of `error`, and returns its header.
+    pub(crate) fn from_undecodable(object: &[u8], error: &Error) -> Result<Self> {
+        let ObjectWithHeader { kind, metadata } = ObjectWithHeader::parse(object)?;
+        tracing::warn!(kind, object = %metadata.key(), %error, "cannot decode object; skipping it");
         Ok(metadata)
     }
 

@@ -1,6 +1,8 @@
-//! What becomes of an event: a new object, a higher count on an object written before, or nothing. Pure; time is
-//! in the occurrence. The limits are client-go's: a burst of 25 per object and then one per five minutes; more than
-//! ten messages for one reason within ten minutes become one "combined" event.
+//! The event correlator: decides whether to create an Event, increment an existing one, or drop it.
+//!
+//! The limits are client-go's: a burst of 25 per object, then one every five minutes. More than ten messages for one
+//! reason within ten minutes become one "combined" event. The module does no I/O and takes the time from the
+//! occurrence.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, Hash, RandomState};
@@ -13,38 +15,38 @@ const BURST: f64 = 25.0;
 const REFILL_SECONDS: f64 = 300.0;
 const SIMILAR_LIMIT: usize = 10;
 const SIMILAR_WINDOW: SignedDuration = SignedDuration::from_mins(10);
-/// Keys remembered of each sort; the oldest are forgotten first.
-const REMEMBERED: usize = 2_048;
-/// What an object that is silent for so long did before is forgotten. Whatever is tried again and again, is so more often.
-const SILENCE: SignedDuration = SignedDuration::from_mins(15);
+/// Capacity of each cache. The oldest keys are evicted first.
+const CACHE_CAPACITY: usize = 2_048;
+/// An object without events for this long is evicted. All retry loops repeat more often than this.
+const IDLE_EXPIRY: SignedDuration = SignedDuration::from_mins(15);
 
-/// What stands for a text, or for several.
-type Sum = u64;
+/// The hash of one or more strings.
+type TextHash = u64;
 
-/// What the writer is to do.
+/// The write that the correlator requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Correlation {
     Drop,
     Write {
         message: String,
         key: SeriesKey,
-        /// The series written before under the same key.
+        /// The existing series with the same key, if any.
         repeat: Option<Series>,
     },
 }
 
-/// An event object written before. Its name says whose it is, and `first`.
+/// An Event that was already written. Its name derives from the involved object and `first`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Series {
     pub(super) count: i32,
     pub(super) first: Timestamp,
 }
 
-/// What makes two events the same one.
+/// The key that identifies repeats of the same event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct SeriesKey {
-    about: Sum,
-    event: Sum,
+    about: TextHash,
+    event: TextHash,
 }
 
 #[derive(Clone, Copy)]
@@ -55,7 +57,7 @@ struct Bucket {
 
 #[derive(Clone, Copy)]
 struct Similar {
-    messages: [Sum; SIMILAR_LIMIT],
+    messages: [TextHash; SIMILAR_LIMIT],
     count: usize,
     at: Timestamp,
 }
@@ -63,13 +65,13 @@ struct Similar {
 #[derive(Default)]
 pub(super) struct Correlator {
     sums: RandomState,
-    series: Memory<SeriesKey, Series>,
-    buckets: Memory<Sum, Bucket>,
-    similar: Memory<(Sum, Sum), Similar>,
+    series: FifoCache<SeriesKey, Series>,
+    buckets: FifoCache<TextHash, Bucket>,
+    similar: FifoCache<(TextHash, TextHash), Similar>,
 }
 
 impl Correlator {
-    pub(super) fn judge(&mut self, event: &Occurrence) -> Verdict {
+    pub(super) fn correlate(&mut self, event: &Occurrence) -> Correlation {
         let object = &event.object;
         let about = [&object.kind, &object.namespace, &object.name, &object.uid];
         let about = self.sums.hash_one(about.map(|text| text.as_deref().unwrap_or_default()));
@@ -77,9 +79,9 @@ impl Correlator {
         let place = object.field_path.as_deref().unwrap_or_default();
         let key = SeriesKey { about, event: self.sums.hash_one((place, event.kind, &event.reason, &message)) };
         if !self.take_token(about, event.at) {
-            return Verdict::Drop;
+            return Correlation::Drop;
         }
-        Verdict::Write { message, key, repeat: self.series.get(&key) }
+        Correlation::Write { message, key, repeat: self.series.get(&key) }
     }
 
     /// Remembers what was written for `key`.
@@ -87,19 +89,19 @@ impl Correlator {
         self.series.insert(key, series);
     }
 
-    /// Forgets objects of which nothing was heard for a while: most are gone.
-    pub(super) fn forget_silent(&mut self, now: Timestamp) {
-        self.buckets.retain(|_, bucket| now.duration_since(bucket.at) < SILENCE);
+    /// Evicts objects without recent events. Most of them have been deleted.
+    pub(super) fn evict_idle(&mut self, now: Timestamp) {
+        self.buckets.retain(|_, bucket| now.duration_since(bucket.at) < IDLE_EXPIRY);
         let buckets = &self.buckets;
-        self.series.retain(|key, _| buckets.knows(&key.about));
-        self.similar.retain(|(about, _), _| buckets.knows(about));
+        self.series.retain(|key, _| buckets.contains_key(&key.about));
+        self.similar.retain(|(about, _), _| buckets.contains_key(about));
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.buckets.map.is_empty()
     }
 
-    fn take_token(&mut self, about: Sum, now: Timestamp) -> bool {
+    fn take_token(&mut self, about: TextHash, now: Timestamp) -> bool {
         let bucket = self.buckets.entry(about, || Bucket { tokens: BURST, at: now });
         let passed = now.duration_since(bucket.at).as_secs_f64().max(0.0);
         bucket.tokens = (bucket.tokens + passed / REFILL_SECONDS).min(BURST);
@@ -111,7 +113,7 @@ impl Correlator {
         allowed
     }
 
-    fn combine(&mut self, about: Sum, event: &Occurrence) -> String {
+    fn combine(&mut self, about: TextHash, event: &Occurrence) -> String {
         let (group, message) = ((about, self.sums.hash_one(&event.reason)), self.sums.hash_one(&event.message));
         let similar = self.similar.entry(group, || Similar { messages: [0; SIMILAR_LIMIT], count: 0, at: event.at });
         if event.at.duration_since(similar.at) > SIMILAR_WINDOW {
@@ -130,20 +132,20 @@ impl Correlator {
     }
 }
 
-/// A map that forgets its oldest keys. It takes sums and numbers alone: texts of thousands of objects would lie in small pieces all
-/// over the heap, each of which keeps a page of it from the kernel for a quarter of an hour.
-struct Memory<Key, Value> {
+/// A map that evicts its oldest keys. It stores only hashes and numbers: strings for thousands of objects would
+/// fragment the heap and pin pages for 15 minutes.
+struct FifoCache<Key, Value> {
     map: HashMap<Key, Value>,
     order: VecDeque<Key>,
 }
 
-impl<Key, Value> Default for Memory<Key, Value> {
+impl<Key, Value> Default for FifoCache<Key, Value> {
     fn default() -> Self {
         Self { map: HashMap::new(), order: VecDeque::new() }
     }
 }
 
-impl<Key: Hash + Eq + Copy, Value: Copy> Memory<Key, Value> {
+impl<Key: Hash + Eq + Copy, Value: Copy> FifoCache<Key, Value> {
     fn get(&self, key: &Key) -> Option<Value> {
         self.map.get(key).copied()
     }
@@ -161,11 +163,11 @@ impl<Key: Hash + Eq + Copy, Value: Copy> Memory<Key, Value> {
         self.map.entry(key).or_insert_with(make)
     }
 
-    fn knows(&self, key: &Key) -> bool {
+    fn contains_key(&self, key: &Key) -> bool {
         self.map.contains_key(key)
     }
 
-    /// Keeps those entries only, and no room for others.
+    /// Keeps only the matching entries and frees spare capacity.
     fn retain(&mut self, wanted: impl Fn(&Key, &Value) -> bool) {
         self.map.retain(|key, value| wanted(key, value));
         self.order.retain(|key| self.map.contains_key(key));
@@ -175,7 +177,7 @@ impl<Key: Hash + Eq + Copy, Value: Copy> Memory<Key, Value> {
 
     fn remember(&mut self, key: Key) {
         self.order.push_back(key);
-        if self.order.len() > REMEMBERED
+        if self.order.len() > CACHE_CAPACITY
             && let Some(oldest) = self.order.pop_front()
         {
             self.map.remove(&oldest);
@@ -205,28 +207,30 @@ mod tests {
     }
 
     #[test]
-    fn the_same_event_again_is_a_repeat_of_its_series() {
+    fn repeated_event_increments_its_series() {
         let mut correlator = Correlator::default();
-        let Verdict::Write { key, repeat: None, .. } = correlator.judge(&event("a", 0)) else { panic!("first") };
+        let Correlation::Write { key, repeat: None, .. } = correlator.correlate(&event("a", 0)) else {
+            panic!("first")
+        };
         correlator.written(key, series(1));
-        let Verdict::Write { repeat, .. } = correlator.judge(&event("a", 1)) else { panic!("second") };
+        let Correlation::Write { repeat, .. } = correlator.correlate(&event("a", 1)) else { panic!("second") };
         assert_eq!(repeat, Some(series(1)));
-        assert!(matches!(correlator.judge(&event("b", 1)), Verdict::Write { repeat: None, .. }));
+        assert!(matches!(correlator.correlate(&event("b", 1)), Correlation::Write { repeat: None, .. }));
     }
 
     #[test]
-    fn a_silent_object_is_forgotten_and_the_others_are_not() {
+    fn evicts_only_idle_objects() {
         let mut correlator = Correlator::default();
         let mut other = event("a", 800);
         other.object.name = Some("other".into());
         for event in [event("a", 0), other.clone()] {
-            let Verdict::Write { key, .. } = correlator.judge(&event) else { panic!("first") };
+            let Correlation::Write { key, .. } = correlator.correlate(&event) else { panic!("first") };
             correlator.written(key, series(1));
         }
-        correlator.forget_silent(Timestamp::from_second(900).unwrap());
-        assert!(matches!(correlator.judge(&event("a", 900)), Verdict::Write { repeat: None, .. }));
-        assert!(matches!(correlator.judge(&other), Verdict::Write { repeat: Some(_), .. }));
-        correlator.forget_silent(Timestamp::from_second(9_000).unwrap());
+        correlator.evict_idle(Timestamp::from_second(900).unwrap());
+        assert!(matches!(correlator.correlate(&event("a", 900)), Correlation::Write { repeat: None, .. }));
+        assert!(matches!(correlator.correlate(&other), Correlation::Write { repeat: Some(_), .. }));
+        correlator.evict_idle(Timestamp::from_second(9_000).unwrap());
         assert!(correlator.is_empty() && correlator.series.order.is_empty() && correlator.similar.map.is_empty());
     }
 
@@ -234,19 +238,19 @@ mod tests {
     fn many_messages_for_one_reason_are_combined() {
         let mut correlator = Correlator::default();
         for i in 0..10 {
-            correlator.judge(&event(&format!("m{i}"), 0));
+            correlator.correlate(&event(&format!("m{i}"), 0));
         }
-        let Verdict::Write { message, .. } = correlator.judge(&event("m10", 0)) else { panic!("dropped") };
+        let Correlation::Write { message, .. } = correlator.correlate(&event("m10", 0)) else { panic!("dropped") };
         assert_eq!(message, "(combined from similar events): m10");
     }
 
     #[test]
-    fn one_object_cannot_flood_and_recovers_with_time() {
+    fn rate_limits_events_per_object_and_refills() {
         let mut correlator = Correlator::default();
         for _ in 0..25 {
-            assert_ne!(correlator.judge(&event("a", 0)), Verdict::Drop);
+            assert_ne!(correlator.correlate(&event("a", 0)), Correlation::Drop);
         }
-        assert_eq!(correlator.judge(&event("a", 0)), Verdict::Drop);
-        assert_ne!(correlator.judge(&event("a", 301)), Verdict::Drop);
+        assert_eq!(correlator.correlate(&event("a", 0)), Correlation::Drop);
+        assert_ne!(correlator.correlate(&event("a", 301)), Correlation::Drop);
     }
 }

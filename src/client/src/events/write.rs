@@ -1,4 +1,4 @@
-//! The task that turns verdicts into API writes.
+//! The task that writes correlated events to the API server.
 
 use crate::Api;
 use jiff::Timestamp;
@@ -11,11 +11,11 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::Occurrence;
-use super::correlate::{Correlator, Series, Verdict};
+use super::correlate::{Correlation, Correlator, Series};
 use crate::retry::is_not_found;
 
-/// How often what is remembered of silent objects is looked through.
-const TIDY: Duration = Duration::from_secs(300);
+/// How often idle objects are evicted from the correlator.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(300);
 
 pub(super) async fn run(
     client: kube::Client,
@@ -26,26 +26,26 @@ pub(super) async fn run(
     let mut correlator = Correlator::default();
     let mut tidied = Instant::now();
     loop {
-        // Who remembers nothing wakes for an event only.
+        // With an empty correlator there is nothing to evict, so no timer is needed.
         let received = if correlator.is_empty() {
             Ok(occurrences.recv().await)
         } else {
-            tokio::time::timeout_at(tidied + TIDY, occurrences.recv()).await
+            tokio::time::timeout_at(tidied + EVICTION_INTERVAL, occurrences.recv()).await
         };
-        if tidied.elapsed() >= TIDY {
-            correlator.forget_silent(Timestamp::now());
+        if tidied.elapsed() >= EVICTION_INTERVAL {
+            correlator.evict_idle(Timestamp::now());
             tidied = Instant::now();
         }
         let Ok(received) = received else { continue };
         let Some(occurrence) = received else { return };
-        let Verdict::Write { message, key, repeat } = correlator.judge(&occurrence) else {
-            tracing::debug!(reason = %occurrence.reason, "event over its object's limit");
+        let Correlation::Write { message, key, repeat } = correlator.correlate(&occurrence) else {
+            tracing::debug!(reason = %occurrence.reason, "dropping event: the object exceeded its rate limit");
             continue;
         };
         let source = EventSource { component: Some(component.clone()), host: some_text(&host) };
         match write(&client, source, &occurrence, message, repeat).await {
             Ok(series) => correlator.written(key, series),
-            Err(error) => tracing::debug!(reason = %occurrence.reason, error = %error, "event not written"),
+            Err(error) => tracing::debug!(reason = %occurrence.reason, error = %error, "cannot write event"),
         }
     }
 }
@@ -65,7 +65,7 @@ async fn write(
     let namespace = occurrence.object.namespace.clone().filter(|ns| !ns.is_empty()).unwrap_or_else(|| "default".into());
     let api: Api<Event> = Api::namespaced(client.clone(), &namespace);
     if let Some(series) = repeat {
-        match count_up(&api, occurrence, &series).await {
+        match increment_count(&api, occurrence, &series).await {
             Err(error) if is_not_found(&error) => {}
             Err(error) => return Err(error),
             Ok(_) => return Ok(Series { count: series.count + 1, ..series }),
@@ -76,12 +76,12 @@ async fn write(
     Ok(series)
 }
 
-async fn count_up(api: &Api<Event>, occurrence: &Occurrence, series: &Series) -> kube::Result<Event> {
+async fn increment_count(api: &Api<Event>, occurrence: &Occurrence, series: &Series) -> kube::Result<Event> {
     let patch = json!({"count": series.count + 1, "lastTimestamp": Time(occurrence.at)});
     api.patch(&event_name(occurrence, series), &PatchParams::default(), &Patch::Merge(&patch)).await
 }
 
-/// The object's name and the time of the first one in nanoseconds, in hexadecimal, as client-go names events.
+/// Names the Event as client-go does: the object's name and the first occurrence's time in hexadecimal nanoseconds.
 fn event_name(occurrence: &Occurrence, series: &Series) -> String {
     format!("{}.{:x}", occurrence.object.name.as_deref().unwrap_or("object"), series.first.as_nanosecond())
 }

@@ -1,4 +1,4 @@
-//! Servers of one fake cluster on loopback, each of which can die, freeze, hang or lose its quorum.
+//! Fake API servers on loopback. Each can die, freeze, hang or lose quorum.
 
 use std::convert::Infallible;
 use std::io;
@@ -68,15 +68,15 @@ impl Ca {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Health {
     Works,
-    /// Answers everything with 503, watches that were begun excepted.
+    /// Responds with 503, except on established watches.
     NoQuorum,
-    /// Takes requests, and answers none.
+    /// Accepts requests but never responds.
     Hangs,
-    /// Does what it is asked, and dies before it says so.
+    /// Executes the request and dies before responding.
     DiesAnswering,
 }
 
-/// One server. Cheap to clone; all clones are the same.
+/// A fake server. Cheap to clone; clones share the same server.
 #[derive(Clone)]
 pub(super) struct Server {
     pub(super) url: String,
@@ -84,7 +84,7 @@ pub(super) struct Server {
     health: watch::Sender<Health>,
     frozen: Arc<AtomicBool>,
     dead: CancellationToken,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
     connections: watch::Sender<usize>,
 }
 
@@ -95,7 +95,7 @@ impl Server {
         Self::named(ca, api, "127.0.0.1").await
     }
 
-    /// With a certificate for `name` alone.
+    /// Starts a server whose certificate is valid only for `name`.
     pub(super) async fn named(ca: &Ca, api: &FakeApi, name: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = Self {
@@ -104,7 +104,7 @@ impl Server {
             health: watch::Sender::new(Health::Works),
             frozen: Arc::default(),
             dead: CancellationToken::new(),
-            asked: Arc::default(),
+            requests: Arc::default(),
             connections: watch::Sender::new(0),
         };
         let (this, acceptor) = (server.clone(), ca.acceptor(name));
@@ -123,7 +123,7 @@ impl Server {
     }
 
     async fn connection(&self, acceptor: TlsAcceptor, tcp: TcpStream) {
-        let Ok(tls) = acceptor.accept(Gate { tcp, frozen: self.frozen.clone() }).await else { return };
+        let Ok(tls) = acceptor.accept(FreezableStream { tcp, frozen: self.frozen.clone() }).await else { return };
         self.connections.send_modify(|count| *count += 1);
         let service = service_fn(|request: Request<Incoming>| {
             let this = self.clone();
@@ -135,7 +135,7 @@ impl Server {
 
     async fn answer(&self, request: Request<Incoming>) -> Reply {
         let line = format!("{} {}", request.method(), request.uri().path_and_query().unwrap());
-        self.asked.lock().unwrap().push(line);
+        self.requests.lock().unwrap().push(line);
         let health = *self.health.borrow();
         match health {
             Health::NoQuorum => return status(503),
@@ -160,12 +160,12 @@ impl Server {
         self.health.send_replace(health);
     }
 
-    /// As by SIGKILL: connections are closed, further ones refused.
+    /// Simulates SIGKILL: closes the connections and refuses new ones.
     pub(super) fn kill(&self) {
         self.dead.cancel();
     }
 
-    /// As by SIGSTOP: the kernel goes on taking connections and bytes, nobody reads them.
+    /// Simulates SIGSTOP: the kernel still accepts connections and data, but the server reads nothing.
     pub(super) fn freeze(&self) {
         self.frozen.store(true, Ordering::SeqCst);
     }
@@ -174,9 +174,9 @@ impl Server {
         *self.connections.borrow()
     }
 
-    /// How many requests so far contain `part` in their method, path and query.
-    pub(super) fn asked(&self, part: &str) -> usize {
-        self.asked.lock().unwrap().iter().filter(|line| line.contains(part)).count()
+    /// Returns the number of requests so far whose method, path and query contain `part`.
+    pub(super) fn count_requests(&self, part: &str) -> usize {
+        self.requests.lock().unwrap().iter().filter(|line| line.contains(part)).count()
     }
 }
 
@@ -184,24 +184,24 @@ fn status(code: u16) -> Reply {
     Response::builder().status(code).body(Empty::new().boxed_unsync()).unwrap()
 }
 
-struct Gate {
+struct FreezableStream {
     tcp: TcpStream,
     frozen: Arc<AtomicBool>,
 }
 
-impl Gate {
+impl FreezableStream {
     fn open(&mut self) -> Option<Pin<&mut TcpStream>> {
         (!self.frozen.load(Ordering::SeqCst)).then(|| Pin::new(&mut self.tcp))
     }
 }
 
-impl AsyncRead for Gate {
+impl AsyncRead for FreezableStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let frozen = self.frozen.clone();
         let had = buf.filled().len();
         let Some(tcp) = self.get_mut().open() else { return Poll::Pending };
         let read = tcp.poll_read(cx, buf);
-        // What came after the freeze stays unread.
+        // Data that arrived after the freeze is not delivered.
         if frozen.load(Ordering::SeqCst) && buf.filled().len() > had {
             return Poll::Pending;
         }
@@ -209,7 +209,7 @@ impl AsyncRead for Gate {
     }
 }
 
-impl AsyncWrite for Gate {
+impl AsyncWrite for FreezableStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         self.get_mut().open().map_or(Poll::Pending, |tcp| tcp.poll_write(cx, data))
     }

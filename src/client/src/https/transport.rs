@@ -1,12 +1,11 @@
-//! Sends requests to whichever API server of the list does its work, over one connection at a time.
+//! Sends requests to a healthy API server, over one connection at a time.
 //!
-//! - A connection that ends, by itself or because its server went silent (`link`), is replaced by one to the next
-//!   server; what was under way is sent again there when it may be (`again`). Watches end with the connection, and their
-//!   owners take them up from where they were.
-//! - A server that answers with errors or not at all is asked whether it is ready. When it is not, and another is,
-//!   everything moves there. While no server is ready, as in an election, everything stays where it is.
-//! - One connection attempt at a time, whoever asks for it; rounds over the whole list that fail are further and
-//!   further apart, and so are the moves of clients that lost one server together.
+//! - When the connection closes or times out (`connection`), the transport connects to the next server and retries the
+//!   requests that allow it (`retry_policy`). Watches end with the connection, and their owners resume them.
+//! - When a server returns errors or does not respond, the transport probes `/readyz`. If the server is not ready and
+//!   another is, it fails over. While no server is ready, as during an election, it stays.
+//! - Only one task connects at a time. Failed passes over the list back off, and clients that lose the same server
+//!   reconnect with jitter.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,26 +20,26 @@ use tokio::time::Instant;
 use tower::BoxError;
 
 use super::LinkError;
-use super::again::{may_repeat, was_refused};
-use super::link::{Link, means_trouble};
+use super::connection::{Link, is_server_failure};
+use super::retry_policy::{is_safe_to_retry, was_refused};
 use crate::backoff::{Backoff, scatter};
 use crate::dial::Dialer;
 use crate::servers::ServerList;
 
-/// A server that has not answered yet gets company after this long.
+/// If a server has not responded after this delay, the next one is tried in parallel.
 const STAGGER: Duration = Duration::from_secs(1);
-/// A request without an answer for so long makes its server suspect. A long list may well take longer.
-const SLOW: Duration = Duration::from_secs(4);
-/// A server is not asked more often than this whether it is ready.
+/// A request that takes this long triggers a readiness probe. A large list may legitimately take longer.
+const SLOW_REQUEST_THRESHOLD: Duration = Duration::from_secs(4);
+/// Minimum interval between readiness probes of a server.
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
-/// Clients that lose a server at one moment come to the next within this time, not at once.
-const SCATTER: Duration = Duration::from_millis(250);
+/// Spreads the reconnects of clients that lose a server at the same time.
+const RECONNECT_JITTER: Duration = Duration::from_millis(250);
 
-/// Between a move that nothing forced and the end of the former connection, watches included.
-const PARTING: Duration = Duration::from_secs(5);
+/// How long the previous connection and its watches stay open after a voluntary move.
+const DRAIN_PERIOD: Duration = Duration::from_secs(5);
 
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Cheap to clone.
 #[derive(Clone)]
@@ -53,45 +52,45 @@ struct Shared {
     dialer: Dialer,
     authorization: Option<HeaderValue>,
     current: Mutex<Option<Current>>,
-    /// Held while somebody connects.
-    pace: tokio::sync::Mutex<Pace>,
+    /// Locked during a connection attempt.
+    reconnect: tokio::sync::Mutex<ReconnectBackoff>,
 }
 
 #[derive(Clone)]
 struct Current {
     link: Arc<Link>,
-    /// It has answered a request as a working server does.
+    /// The server has returned at least one healthy response.
     proven: bool,
     probed: Option<Instant>,
 }
 
-/// When to connect next.
-struct Pace {
+/// The back-off state for the next connection attempt.
+struct ReconnectBackoff {
     backoff: Backoff,
     not_before: Option<Instant>,
 }
 
 /// A request whose parts can be sent again.
-struct Repeatable {
+struct RetryableRequest {
     head: http::request::Parts,
     body: Bytes,
 }
 
-impl Repeatable {
+impl RetryableRequest {
     fn request(&self) -> Request<Body> {
         Request::from_parts(self.head.clone(), Body::from(self.body.clone()))
     }
 
     fn may_repeat(&self) -> bool {
-        may_repeat(&self.head.method, &self.body)
+        is_safe_to_retry(&self.head.method, &self.body)
     }
 }
 
 impl Transport {
     pub(super) fn new(servers: ServerList, dialer: Dialer, authorization: Option<HeaderValue>) -> Self {
-        let pace = Pace { backoff: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), not_before: None };
-        let (current, pace) = (Mutex::default(), tokio::sync::Mutex::new(pace));
-        Self { shared: Arc::new(Shared { servers, dialer, authorization, current, pace }) }
+        let reconnect = ReconnectBackoff { backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF), not_before: None };
+        let (current, reconnect) = (Mutex::default(), tokio::sync::Mutex::new(reconnect));
+        Self { shared: Arc::new(Shared { servers, dialer, authorization, current, reconnect }) }
     }
 
     pub(super) async fn send(self, request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
@@ -99,28 +98,28 @@ impl Transport {
         if let Some(value) = &self.shared.authorization {
             head.headers.insert(header::AUTHORIZATION, value.clone());
         }
-        let request = Repeatable { head, body: body.collect_bytes().await? };
-        // One server after another, and the first of them once more: it may have been the connection that was old.
+        let request = RetryableRequest { head, body: body.collect_bytes().await? };
+        // Try each server, then the first one again, because its connection may just have been stale.
         let mut left = self.shared.servers.candidates().len();
         loop {
             let link = self.shared.link().await?;
-            if let Some(better) = self.shared.servers.take_wish() {
-                tokio::spawn(self.clone().settle(link.clone(), better));
+            if let Some(better) = self.shared.servers.take_move_target() {
+                tokio::spawn(self.clone().move_to_preferred(link.clone(), better));
             }
             let outcome = self.shared.exchange(&link, &request).await;
             match outcome {
-                Ok(response) if !means_trouble(response.status()) => {
+                Ok(response) if !is_server_failure(response.status()) => {
                     self.shared.proven(&link);
                     return Ok(response);
                 }
                 Ok(response) => {
-                    let moved = self.shared.suspect(&link).await;
+                    let moved = self.shared.probe_and_fail_over(&link).await;
                     if !moved || left == 0 || !request.may_repeat() {
                         return Ok(response);
                     }
                 }
                 Err((error, certainly_not_done)) => {
-                    tracing::debug!(server = %link.server, %error, "request broke off");
+                    tracing::debug!(server = %link.server, %error, "request failed before a response arrived");
                     if left == 0 || !(certainly_not_done || request.may_repeat()) {
                         return Err(error.into());
                     }
@@ -130,27 +129,27 @@ impl Transport {
         }
     }
 
-    /// Moves to a server without need. What is under way at the former one is given time to end.
-    async fn settle(self, former: Arc<Link>, server: String) {
+    /// Moves voluntarily to `server` and drains the previous connection.
+    async fn move_to_preferred(self, former: Arc<Link>, server: String) {
         if former.server == server {
             return;
         }
-        let connecting = self.shared.pace.lock().await;
+        let connecting = self.shared.reconnect.lock().await;
         let stays = |open: Arc<Link>| Arc::ptr_eq(&open, &former);
         if !self.shared.open_link().is_some_and(stays) {
             return;
         }
         let Some(better) = self.shared.ready(server).await else { return };
-        tracing::debug!(from = %former.server, to = %better.server, "moving to the server of first choice");
-        self.shared.use_now(better);
+        tracing::debug!(from = %former.server, to = %better.server, "moving to the preferred API server");
+        self.shared.set_current(better);
         drop(connecting);
-        tokio::time::sleep(PARTING).await;
+        tokio::time::sleep(DRAIN_PERIOD).await;
         former.end();
     }
 }
 
 impl Shared {
-    fn use_now(&self, link: Link) -> Arc<Link> {
+    fn set_current(&self, link: Link) -> Arc<Link> {
         let link = Arc::new(link);
         *self.current() = Some(Current { link: link.clone(), proven: false, probed: None });
         link
@@ -164,19 +163,19 @@ impl Shared {
         self.current().as_ref().map(|current| current.link.clone()).filter(|link| link.is_open())
     }
 
-    /// The connection to use now: the one there is, or a new one.
+    /// Returns the current connection, or opens a new one.
     async fn link(&self) -> Result<Arc<Link>, LinkError> {
         if let Some(link) = self.open_link() {
             return Ok(link);
         }
-        let mut pace = self.pace.lock().await;
+        let mut pace = self.reconnect.lock().await;
         if let Some(link) = self.open_link() {
             return Ok(link);
         }
-        // Taken by itself: the lock must not be held below.
+        // This is a separate statement so that the lock is released before the code below.
         let lost = self.current().take();
         if let Some(lost) = lost {
-            self.servers.failed(&lost.link.server);
+            self.servers.mark_failed(&lost.link.server);
             pace.lost(lost.proven);
         }
         if let Some(at) = pace.not_before {
@@ -185,7 +184,7 @@ impl Shared {
         match self.connect().await {
             Ok(link) => {
                 tracing::debug!(server = %link.server, "connected");
-                Ok(self.use_now(link))
+                Ok(self.set_current(link))
             }
             Err(error) => {
                 pace.not_before = Some(Instant::now() + pace.backoff.next_delay());
@@ -194,7 +193,7 @@ impl Shared {
         }
     }
 
-    /// The first server that answers; one that is slow to say anything does not hold up the next.
+    /// Connects to the first server that responds. A slow server does not delay the next.
     async fn connect(&self) -> Result<Link, LinkError> {
         let mut waiting = self.servers.candidates().into_iter();
         let mut attempts = FuturesUnordered::new();
@@ -221,16 +220,16 @@ impl Shared {
     async fn attempt(&self, server: String) -> Result<Link, LinkError> {
         let opened = Link::open(&self.dialer, &server).await;
         if opened.is_err() {
-            self.servers.failed(&server);
+            self.servers.mark_failed(&server);
         }
         opened
     }
 
-    /// One request on one connection. The error tells whether the request has certainly not been done.
+    /// Sends one request. The error's flag is true if the request was certainly not executed.
     async fn exchange(
         &self,
         link: &Arc<Link>,
-        request: &Repeatable,
+        request: &RetryableRequest,
     ) -> Result<Response<Incoming>, (hyper::Error, bool)> {
         let mut answer = std::pin::pin!(link.exchange(request.request()));
         loop {
@@ -241,8 +240,8 @@ impl Shared {
                     let refused = unsent || was_refused(&error);
                     (error, refused)
                 }),
-                // Should everything move, this request fails with the connection.
-                () = tokio::time::sleep(SLOW) => { self.suspect(link).await; }
+                // After a failover, this request fails together with the connection.
+                () = tokio::time::sleep(SLOW_REQUEST_THRESHOLD) => { self.probe_and_fail_over(link).await; }
             }
         }
     }
@@ -251,40 +250,39 @@ impl Shared {
         let mut current = self.current();
         if let Some(current) = current.as_mut().filter(|current| Arc::ptr_eq(&current.link, link) && !current.proven) {
             current.proven = true;
-            self.servers.works(&link.server);
+            self.servers.mark_healthy(&link.server);
         }
     }
 
-    /// Asks a server that gave cause for doubt whether it is ready; if not, moves to one that is. Whether requests go
-    /// to another server now.
-    async fn suspect(&self, link: &Arc<Link>) -> bool {
+    /// Probes a suspect server and fails over if it is not ready. Returns whether requests now go to another server.
+    async fn probe_and_fail_over(&self, link: &Arc<Link>) -> bool {
         if !self.may_probe(link) {
             return self.open_link().is_some_and(|open| !Arc::ptr_eq(&open, link));
         }
         if link.is_ready().await {
             return false;
         }
-        let _connecting = self.pace.lock().await;
+        let _connecting = self.reconnect.lock().await;
         match self.open_link() {
             Some(open) if Arc::ptr_eq(&open, link) => {}
             Some(_) => return true,
-            // Lost meanwhile: the next request connects anew.
+            // The connection closed in the meantime. The next request reconnects.
             None => return false,
         }
-        self.servers.failed(&link.server);
+        self.servers.mark_failed(&link.server);
         let others = self.servers.candidates().into_iter().filter(|server| *server != link.server);
         let mut attempts: FuturesUnordered<_> = others.map(|server| self.ready(server)).collect();
         while let Some(found) = attempts.next().await {
             let Some(better) = found else { continue };
-            tracing::info!(from = %link.server, to = %better.server, "the server is not ready; moving to another");
-            self.use_now(better);
+            tracing::info!(from = %link.server, to = %better.server, "API server is not ready; failing over to another server");
+            self.set_current(better);
             link.end();
             return true;
         }
         false
     }
 
-    /// Whether it is time to ask the server; it counts as asked then.
+    /// Whether a probe is due. If so, records it as sent.
     fn may_probe(&self, link: &Arc<Link>) -> bool {
         let now = Instant::now();
         let mut current = self.current();
@@ -296,24 +294,24 @@ impl Shared {
         due
     }
 
-    /// A connection to a server that says it is ready.
+    /// Connects to `server` and returns the connection if the server reports that it is ready.
     async fn ready(&self, server: String) -> Option<Link> {
         let link = self.attempt(server).await.ok()?;
         let ready = link.is_ready().await;
         if !ready {
-            self.servers.failed(&link.server);
+            self.servers.mark_failed(&link.server);
             link.end();
         }
         ready.then_some(link)
     }
 }
 
-impl Pace {
-    /// A connection was lost. One that never served anything counts like one that was never made.
+impl ReconnectBackoff {
+    /// Records a lost connection. One that never served a request counts as a failed attempt.
     fn lost(&mut self, proven: bool) {
         let pause = if proven {
             self.backoff.reset();
-            scatter(SCATTER)
+            scatter(RECONNECT_JITTER)
         } else {
             self.backoff.next_delay()
         };

@@ -1,4 +1,4 @@
-//! Where a kind's collection is, and the list and watch requests on it.
+//! The URL of a collection, and the list and watch requests for it.
 
 use std::fmt::Write;
 
@@ -9,7 +9,7 @@ use crate::informers::Scope;
 const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1";
 const JSON: &str = "application/json";
-/// How long one watch request lasts before the server ends it and the reflector takes up the next, in seconds.
+/// The timeout of one watch request, in seconds. The server then ends the watch, and the reflector starts a new one.
 const WATCH_SECONDS: u32 = 1_800;
 
 /// A collection's path with the selectors that narrow it.
@@ -53,7 +53,7 @@ impl Endpoint {
         &self.path
     }
 
-    /// Path and selectors: what tells collections apart.
+    /// The path and selectors, which together identify the collection.
     pub fn name(&self) -> String {
         format!("{}{}", self.path, self.selectors)
     }
@@ -107,13 +107,13 @@ mod tests {
     }
 
     #[test]
-    fn selectors_survive_the_query() {
+    fn selectors_round_trip_through_query() {
         assert_eq!(escape("app=web,tier in (a)"), "app%3Dweb%2Ctier%20in%20%28a%29");
         assert_eq!(escape("http_requests-é"), "http_requests-%C3%A9");
     }
 
     #[test]
-    fn a_watch_asks_for_bookmarks_from_a_revision() {
+    fn watch_requests_bookmarks_and_resource_version() {
         let request = Endpoint::new("/api/v1/nodes".into()).metadata_only().watch("42").unwrap();
         assert!(request.uri().query().unwrap().contains("allowWatchBookmarks=true"));
         assert!(request.uri().query().unwrap().ends_with("resourceVersion=42"));

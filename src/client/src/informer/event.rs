@@ -1,5 +1,5 @@
-//! Events of a watch, one a line. Taken apart by hand: kube's own type is read through a buffer of serde's, which would be
-//! the code of every kind once more.
+//! Parses watch events, one per line. kube's own type decodes through a serde buffer, which would instantiate every
+//! kind's decoder a second time.
 
 use kube::core::Status;
 use serde::Deserialize;
@@ -11,7 +11,7 @@ pub(super) enum Event<'a> {
     /// Added or modified: the encoded object.
     Present(&'a [u8]),
     Deleted(&'a [u8]),
-    /// Nothing at or before this revision is still to come.
+    /// All events up to and including this revision have been sent.
     Bookmark(String),
     Error(Box<Status>),
 }
@@ -46,7 +46,7 @@ pub(super) fn parse(line: &str) -> serde_json::Result<Event<'_>> {
             Event::Bookmark(resource_version)
         }),
         "ERROR" => serde_json::from_slice(object).map(Event::Error),
-        other => Err(serde_json::Error::custom(format_args!("unknown kind of event {other:?}"))),
+        other => Err(serde_json::Error::custom(format_args!("unknown watch event type {other:?}"))),
     }
 }
 
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_event_is_told_apart() {
+    fn parses_each_event_type() {
         let object = r#"{"metadata":{"name":"a","resourceVersion":"7"}}"#;
         let line = |kind: &str, object: &str| format!(r#"{{"type":"{kind}","object":{object}}}"#);
         for kind in ["ADDED", "MODIFIED"] {
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_line_is_an_unexpected_end() {
+    fn truncated_line_is_unexpected_eof() {
         assert!(parse(r#"{"type":"ADDED","obj"#).unwrap_err().is_eof());
         assert!(parse(r#"{"type":"ODD","object":{}}"#).is_err());
     }

@@ -1,5 +1,5 @@
-//! The writer of an informer that no server feeds: its objects are what the process itself makes of others, and whoever reads them does
-//! not see the difference.
+//! An informer that the process itself writes to, with objects derived from other objects. Readers cannot distinguish
+//! it from an informer that watches a server.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -9,7 +9,7 @@ use super::store::Store;
 use super::{Informer, Observed};
 use crate::key::ObjectKey;
 
-/// See the module. Its readers' streams end with it.
+/// The writing end of a local informer. Dropping it ends all subscriptions.
 pub struct Feed<K: Observed> {
     store: Arc<Store>,
     kind: PhantomData<fn() -> K>,
@@ -22,11 +22,11 @@ impl<K: Observed> fmt::Debug for Feed<K> {
 }
 
 impl<K: Observed> Feed<K> {
-    /// The writer, and what others read.
+    /// Returns the writer and the informer that it feeds.
     #[must_use]
     pub fn open() -> (Self, Informer<K>) {
         let store = Arc::new(Store::new());
-        (Self { store: store.clone(), kind: PhantomData }, Informer::of(store))
+        (Self { store: store.clone(), kind: PhantomData }, Informer::from_store(store))
     }
 
     pub fn put(&self, object: Arc<K>) {
@@ -37,9 +37,9 @@ impl<K: Observed> Feed<K> {
         self.store.delete(key, 0);
     }
 
-    /// All that is known is there. `is_told`: by a server, and not from what was kept.
-    pub fn complete(&self, is_told: bool) {
-        self.store.complete(is_told);
+    /// Marks the informer as synced. `from_server` is false if the objects derive from the offline cache.
+    pub fn complete(&self, from_server: bool) {
+        self.store.complete(from_server);
     }
 }
 
@@ -57,7 +57,7 @@ mod tests {
     use crate::informer::Change;
 
     #[tokio::test]
-    async fn readers_see_what_is_put_and_removed_and_when_it_is_all() {
+    async fn readers_see_puts_removals_and_sync() {
         let (feed, informer) = Feed::<ConfigMap>::open();
         let mut map = ConfigMap::default();
         (map.metadata.namespace, map.metadata.name) = (Some("n".to_owned()), Some("a".to_owned()));
@@ -67,9 +67,9 @@ mod tests {
         assert!(!informer.is_synced() && informer.get_key(&key).is_some());
         assert!(matches!(changes.next().await, Some(Change::Added(_))));
         feed.complete(false);
-        assert!(informer.is_synced() && !informer.is_told());
+        assert!(informer.is_synced() && !informer.is_synced_from_server());
         feed.complete(true);
-        informer.told().await;
+        informer.synced_from_server().await;
         feed.remove(&key);
         assert!(matches!(changes.next().await, Some(Change::Deleted(_))));
         drop(feed);

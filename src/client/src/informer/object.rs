@@ -1,4 +1,4 @@
-//! An object of any type: stores and queues know no more of theirs, or their code would be there once for each type.
+//! A type-erased object. Stores and queues use it so that their code is not instantiated for every kind.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ impl<K: Observed> Object for K {
 
 pub(super) type Shared = Arc<dyn Object>;
 
-/// The object as the type that it is of.
+/// Downcasts the object to its concrete type.
 pub(super) fn typed<K: Observed>(object: Shared) -> Option<Arc<K>> {
     object.into_any().downcast().ok()
 }

@@ -1,5 +1,5 @@
-//! The task that keeps a store equal to a collection of the API: one list in pages, then watches from the revision
-//! reached, for ever. A lost connection goes on from the last revision; a revision that is gone (410) lists again.
+//! The reflector: keeps a store in sync with an API collection. It lists in pages and then watches. After a lost
+//! connection it resumes from the last resourceVersion; after 410 Gone it lists again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,38 +10,38 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::batching::EventBatcher;
 use super::event::{self, Event};
-use super::kept::{Collection, Kept};
 use super::object::Shared;
-use super::pace::Pace;
+use super::offline_cache::{CachedCollection, OfflineCache};
 use super::store::Store;
 use super::{Endpoint, Observed};
 use crate::api::{Header, Page, decode};
 use crate::backoff::Backoff;
+use crate::error_chain::format_error;
 use crate::key::ObjectKey;
 use crate::retry::is_not_found;
-use crate::told::chain;
 
 const PAGE: u32 = 500;
 const SHORT_WATCH: Duration = Duration::from_secs(1);
 
-/// What the reflector does to a kind's objects.
-struct Kind {
+/// Decodes objects of one kind into the store.
+struct StoreWriter {
     store: Arc<Store>,
-    /// All that depends on their type. The rest is the same code for all.
+    /// The only type-specific code.
     read: fn(&[u8], bool) -> kube::Result<Shared>,
     metadata_only: bool,
 }
 
-/// A list that comes in pages.
+/// A paginated list in progress.
 #[derive(Default)]
 struct Pages {
     objects: Vec<Shared>,
     unreadable: Vec<ObjectKey>,
 }
 
-/// Field ownership is the server's business and often the larger half of an object: not kept in memory. Whoever
-/// asks for metadata alone follows owners and finalizers of every object there is: no texts are kept for that.
+/// Drops `managedFields`, which only the server needs and which is often more than half of an object. Metadata-only
+/// informers also drop labels and annotations, because they only track owners and finalizers.
 fn read<K: Observed>(object: &[u8], metadata_only: bool) -> kube::Result<Shared> {
     let mut object: K = decode(object)?;
     let meta = object.meta_mut();
@@ -52,8 +52,8 @@ fn read<K: Observed>(object: &[u8], metadata_only: bool) -> kube::Result<Shared>
     Ok(Arc::new(object))
 }
 
-impl Kind {
-    fn of<K: Observed>(store: Arc<Store>, metadata_only: bool) -> Self {
+impl StoreWriter {
+    fn new<K: Observed>(store: Arc<Store>, metadata_only: bool) -> Self {
         Self { store, read: read::<K>, metadata_only }
     }
 
@@ -61,11 +61,11 @@ impl Kind {
         (self.read)(object, self.metadata_only)
     }
 
-    /// Puts an encoded object into the store, or takes it out. Returns its revision. One that cannot be read stays in the
-    /// store as it was.
-    fn take(&self, object: &[u8], deleted: bool) -> kube::Result<Option<String>> {
+    /// Stores or deletes an encoded object and returns its resourceVersion. If it cannot be decoded, the stored version
+    /// is left unchanged.
+    fn apply(&self, object: &[u8], deleted: bool) -> kube::Result<Option<String>> {
         if deleted {
-            let header = Header::of(object)?;
+            let header = Header::parse(object)?;
             self.store.delete(&header.key(), header.revision());
             return Ok(header.resource_version);
         }
@@ -75,45 +75,45 @@ impl Kind {
                 self.store.apply(object);
                 Ok(revision)
             }
-            Err(error) => Header::of_unreadable(object, &error).map(|header| header.resource_version),
+            Err(error) => Header::from_undecodable(object, &error).map(|header| header.resource_version),
         }
     }
 
     fn page(&self, page: &[u8], pages: &mut Pages) -> kube::Result<ListMeta> {
-        let page = Page::of(page)?;
+        let page = Page::parse(page)?;
         for item in page.items() {
             match self.read(item) {
                 Ok(object) => pages.objects.push(object),
-                Err(error) => pages.unreadable.push(Header::of_unreadable(item, &error)?.key()),
+                Err(error) => pages.unreadable.push(Header::from_undecodable(item, &error)?.key()),
             }
         }
         Ok(page.metadata)
     }
 
-    /// Puts what was kept into the store.
-    fn recall(&self, objects: &[Vec<u8>]) {
-        self.store.recall(objects.iter().filter_map(|object| self.read(object).ok()).collect());
+    /// Loads objects from the offline cache into the store.
+    fn load_offline_cache(&self, objects: &[Vec<u8>]) {
+        self.store.seed_from_offline_cache(objects.iter().filter_map(|object| self.read(object).ok()).collect());
     }
 }
 
 pub(super) struct Reflector {
     client: kube::Client,
     endpoint: Endpoint,
-    kind: Kind,
-    kept: Option<Collection>,
+    kind: StoreWriter,
+    cache: Option<CachedCollection>,
 }
 
 #[derive(Debug, thiserror::Error)]
 enum ReflectError {
-    #[error("revision is no longer available")]
+    #[error("the resourceVersion is too old")]
     Expired,
     #[error(transparent)]
     Api(#[from] kube::Error),
-    #[error("the server ended the watch at once")]
+    #[error("the server closed the watch immediately")]
     EndedAtOnce,
-    #[error("an event cannot be read")]
+    #[error("cannot decode a watch event")]
     Event(#[from] serde_json::Error),
-    #[error("request could not be built")]
+    #[error("cannot build the request")]
     Request(#[from] http::Error),
 }
 
@@ -125,12 +125,12 @@ impl ReflectError {
         }
     }
 
-    fn is_absence(&self) -> bool {
+    fn is_not_found(&self) -> bool {
         matches!(self, Self::Api(error) if is_not_found(error))
     }
 
-    /// Whether a server that can work has answered.
-    fn is_answer(&self) -> bool {
+    /// Whether the error is a response from a healthy server.
+    fn is_server_response(&self) -> bool {
         matches!(self, Self::Expired) || matches!(self, Self::Api(kube::Error::Api(status)) if status.code < 500)
     }
 }
@@ -140,16 +140,16 @@ impl Reflector {
         client: kube::Client,
         endpoint: Endpoint,
         store: Arc<Store>,
-        kept: Option<Kept>,
+        cache: Option<OfflineCache>,
     ) -> Self {
-        let kind = Kind::of::<K>(store, endpoint.is_metadata_only());
-        let kept = kept.map(|kept| Collection::new(kept, endpoint.name()));
-        Self { client, endpoint, kind, kept }
+        let kind = StoreWriter::new::<K>(store, endpoint.is_metadata_only());
+        let cache = cache.map(|cache| CachedCollection::new(cache, endpoint.name()));
+        Self { client, endpoint, kind, cache }
     }
 
-    /// Follows the collection until `stop`, then ends the subscriptions.
+    /// Syncs the collection until `stop` is cancelled, then closes the subscriptions.
     pub(super) async fn run_until(self, stop: CancellationToken) {
-        stop.run_until_cancelled(async { tokio::join!(self.run(), self.stand_in()) }).await;
+        stop.run_until_cancelled(async { tokio::join!(self.run(), self.fall_back_to_cache()) }).await;
         self.kind.store.close();
     }
 
@@ -163,29 +163,30 @@ impl Reflector {
                 continue;
             }
             if let Err(error) = &result {
-                // So ends a young watch when its kind is removed: the next attempt tells.
+                // A new watch also ends like this when its CRD is deleted. The next attempt shows whether that
+                // happened.
                 if !(is_first && matches!(error, ReflectError::EndedAtOnce)) {
-                    self.complain(error, &mut failing, &mut backoff);
+                    self.log_failure(error, &mut failing, &mut backoff);
                 }
                 let pause = backoff.next_delay();
-                if let Some(kept) = self.kept.as_ref().filter(|_| error.is_answer()) {
-                    kept.answered(pause);
+                if let Some(kept) = self.cache.as_ref().filter(|_| error.is_server_response()) {
+                    kept.record_response(pause);
                 }
                 tokio::time::sleep(pause).await;
             } else {
-                self.back(&mut failing);
+                self.log_recovery(&mut failing);
                 backoff.reset();
             }
             is_first = result.is_ok();
         }
     }
 
-    /// Where nothing is known and no server answers, what was kept has to do. On the task of [`Self::run`], so that no list
-    /// comes in between.
-    async fn stand_in(&self) {
-        let Some(kept) = &self.kept else { return };
+    /// Falls back to the offline cache if the store is unsynced and no server responds. Runs on the same task as
+    /// [`Self::run`], so it cannot race with a list.
+    async fn fall_back_to_cache(&self) {
+        let Some(kept) = &self.cache else { return };
         tokio::select! {
-            () = kept.silence() => {}
+            () = kept.wait_until_offline() => {}
             () = self.kind.store.synced() => return,
         }
         if let Some(objects) = kept.recall().await
@@ -194,32 +195,31 @@ impl Reflector {
             tracing::info!(
                 path = self.endpoint.path(),
                 objects = objects.len(),
-                "no server answers: going by what was kept"
+                "no API server is reachable; using objects from the offline cache"
             );
-            self.kind.recall(&objects);
+            self.kind.load_offline_cache(&objects);
         }
     }
 
-    /// Says once that the collection cannot be followed. One that is not there is no fault: its definition is about to be made,
-    /// or has just been removed.
-    fn complain(&self, error: &ReflectError, failing: &mut bool, backoff: &mut Backoff) {
-        let (path, why) = (self.endpoint.path(), chain(error));
-        if error.is_absence() {
-            tracing::debug!(path, error = why, "nothing to list or watch there");
+    /// Logs the first failure of a series. 404 is not a failure: the CRD is about to be created or was just deleted.
+    fn log_failure(&self, error: &ReflectError, failing: &mut bool, backoff: &mut Backoff) {
+        let (path, why) = (self.endpoint.path(), format_error(error));
+        if error.is_not_found() {
+            tracing::debug!(path, error = why, "cannot list or watch: the resource does not exist");
         } else if !std::mem::replace(failing, true) {
             tracing::warn!(path, error = why, "list or watch failed, retrying");
             backoff.reset();
         }
     }
 
-    /// Says once that the collection is followed again.
-    fn back(&self, failing: &mut bool) {
+    /// Logs once that the watch has recovered.
+    fn log_recovery(&self, failing: &mut bool) {
         if std::mem::take(failing) {
-            tracing::info!(path = self.endpoint.path(), "watch is back");
+            tracing::info!(path = self.endpoint.path(), "watch recovered");
         }
     }
 
-    /// One list, or one watch to its end.
+    /// Performs one list, or runs one watch until it ends.
     async fn step(&self, from: &mut Option<String>, failing: &mut bool) -> Result<(), ReflectError> {
         match from {
             None => {
@@ -229,7 +229,7 @@ impl Reflector {
             Some(revision) => {
                 let started = Instant::now();
                 let events = self.watch(revision, failing).await.map_err(ReflectError::or_expired)?;
-                // A server that ends watches at once must not be asked in a tight loop.
+                // Avoid a tight loop against a server that closes watches immediately.
                 if events == 0 && started.elapsed() < SHORT_WATCH { Err(ReflectError::EndedAtOnce) } else { Ok(()) }
             }
         }
@@ -243,14 +243,14 @@ impl Reflector {
             let request = self.endpoint.list(PAGE, token.as_deref())?;
             let page = self.client.request_text(request).await?;
             let header = self.kind.page(page.as_bytes(), &mut pages)?;
-            if let Some(kept) = &self.kept {
+            if let Some(kept) = &self.cache {
                 kept.page(page.as_bytes(), &mut listed)?;
             }
             token = header.continue_.filter(|token| !token.is_empty());
             if token.is_none() {
                 let revision = header.resource_version.unwrap_or_default();
                 self.kind.store.replace(pages.objects, pages.unreadable, revision.parse().unwrap_or(0));
-                if let Some(kept) = &self.kept {
+                if let Some(kept) = &self.cache {
                     kept.complete(&listed);
                 }
                 return Ok(revision);
@@ -258,41 +258,41 @@ impl Reflector {
         }
     }
 
-    /// Follows one watch to its end and says how many events it had.
+    /// Runs one watch until it ends and returns the number of events.
     async fn watch(&self, from: &mut String, failing: &mut bool) -> Result<u64, ReflectError> {
         let mut count = 0;
         let body = self.client.request_stream(self.endpoint.watch(from)?).await?;
         let mut lines = Box::pin(body).lines();
-        let mut pace = Pace::new(self.endpoint.is_metadata_only());
+        let mut pace = EventBatcher::new(self.endpoint.is_metadata_only());
         while let Some(line) = pace.next(&mut lines).await {
             let line = match line {
                 Ok(line) => line,
-                // The connection is lost: the next watch goes on from here, or says what is wrong.
+                // The connection is lost. The next watch resumes from here or reports the cause.
                 Err(error) => {
-                    tracing::debug!(path = self.endpoint.path(), %error, "watch broke off");
+                    tracing::debug!(path = self.endpoint.path(), %error, "watch connection lost");
                     break;
                 }
             };
             let event = match event::parse(&line) {
-                // Its last line came in part only.
+                // The last line is truncated.
                 Err(error) if error.is_eof() => break,
                 event => event?,
             };
             count += 1;
-            self.take(event, from)?;
-            self.back(failing);
+            self.handle_event(event, from)?;
+            self.log_recovery(failing);
         }
         Ok(count)
     }
 
     fn put(&self, object: &[u8], deleted: bool) -> kube::Result<Option<String>> {
-        if let Some(kept) = &self.kept {
-            kept.take(object, deleted)?;
+        if let Some(kept) = &self.cache {
+            kept.apply(object, deleted)?;
         }
-        self.kind.take(object, deleted)
+        self.kind.apply(object, deleted)
     }
 
-    fn take(&self, event: Event<'_>, from: &mut String) -> Result<(), ReflectError> {
+    fn handle_event(&self, event: Event<'_>, from: &mut String) -> Result<(), ReflectError> {
         let revision = match event {
             Event::Present(object) => self.put(object, false)?,
             Event::Deleted(object) => self.put(object, true)?,
@@ -315,7 +315,7 @@ mod tests {
 
     use super::*;
 
-    /// A pod whose metadata nests so many levels.
+    /// Builds a pod whose metadata is nested `levels` deep.
     fn pod(name: &str, revision: u64, levels: usize) -> String {
         let fields = ["{\"f:a\":".repeat(levels), "1".into(), "}".repeat(levels)].concat();
         format!(
@@ -328,37 +328,38 @@ mod tests {
         format!(r#"{{"metadata":{{"resourceVersion":"9"}},"items":[{}]}}"#, items.join(","))
     }
 
-    fn pods() -> Kind {
-        Kind::of::<Pod>(Arc::new(Store::new()), false)
+    fn pods() -> StoreWriter {
+        StoreWriter::new::<Pod>(Arc::new(Store::new()), false)
     }
 
-    fn names(kind: &Kind) -> Vec<String> {
+    fn names(kind: &StoreWriter) -> Vec<String> {
         kind.store.list::<Pod>().iter().filter_map(|pod| pod.metadata.name.clone()).collect()
     }
 
-    fn take_list(kind: &Kind, items: &[String]) {
+    fn take_list(kind: &StoreWriter, items: &[String]) {
         let mut pages = Pages::default();
         kind.page(list(items).as_bytes(), &mut pages).unwrap();
         kind.store.replace(pages.objects, pages.unreadable, 9);
     }
 
     #[test]
-    fn an_object_that_cannot_be_read_costs_a_list_nothing_but_itself() {
+    fn list_skips_only_undecodable_objects() {
         let kind = pods();
-        // With the levels of the list around it the second would be beyond the parser's, as the third is by itself.
+        // The second pod would exceed the parser's depth limit if the enclosing list counted. The third exceeds it
+        // anyway.
         take_list(&kind, &[pod("a", 1, 1), pod("b", 2, 122), pod("c", 3, 5_000), pod("d", 4, 1)]);
         assert_eq!(names(&kind), ["a", "b", "d"]);
         assert!(kind.store.is_synced());
     }
 
     #[test]
-    fn an_object_that_can_no_longer_be_read_stays_as_it_was_until_it_is_deleted() {
+    fn undecodable_update_keeps_the_old_object_until_deletion() {
         let kind = pods();
         take_list(&kind, &[pod("a", 1, 1)]);
-        assert_eq!(kind.take(pod("a", 10, 5_000).as_bytes(), false).unwrap().as_deref(), Some("10"));
+        assert_eq!(kind.apply(pod("a", 10, 5_000).as_bytes(), false).unwrap().as_deref(), Some("10"));
         take_list(&kind, &[pod("a", 10, 5_000)]);
         assert_eq!(kind.store.list::<Pod>()[0].metadata.resource_version.as_deref(), Some("1"));
-        assert_eq!(kind.take(pod("a", 11, 5_000).as_bytes(), true).unwrap().as_deref(), Some("11"));
+        assert_eq!(kind.apply(pod("a", 11, 5_000).as_bytes(), true).unwrap().as_deref(), Some("11"));
         assert_eq!((names(&kind).len(), kind.store.observed()), (0, 11));
     }
 }

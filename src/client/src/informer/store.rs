@@ -24,31 +24,31 @@ type Postings = HashMap<String, BTreeSet<ObjectKey>>;
 
 type Values = Box<dyn Fn(&Shared) -> Vec<String> + Send + Sync>;
 
-struct Built {
+struct BuiltIndex {
     values: Values,
     postings: Postings,
 }
 
 struct Tables {
     objects: BTreeMap<ObjectKey, Shared>,
-    indexes: HashMap<&'static str, Built>,
+    indexes: HashMap<&'static str, BuiltIndex>,
     queues: Vec<std::sync::Weak<Queue>>,
     closed: bool,
 }
 
-/// Whose word the objects are.
+/// Where the stored objects came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Known {
-    Nothing,
-    /// They were kept by an earlier life.
-    Kept,
-    Told,
+enum SyncState {
+    Unsynced,
+    /// Loaded from the offline cache.
+    FromCache,
+    FromServer,
 }
 
 pub(super) struct Store {
     tables: RwLock<Tables>,
     observed: AtomicU64,
-    known: watch::Sender<Known>,
+    sync_state: watch::Sender<SyncState>,
 }
 
 const OWNER: &str = "\0owner";
@@ -59,14 +59,18 @@ fn owner_uids(object: &Shared) -> Vec<String> {
 
 impl Store {
     pub(super) fn new() -> Self {
-        let owners = Built { values: Box::new(owner_uids), postings: Postings::new() };
+        let owners = BuiltIndex { values: Box::new(owner_uids), postings: Postings::new() };
         let tables = Tables {
             objects: BTreeMap::new(),
             indexes: HashMap::from([(OWNER, owners)]),
             queues: Vec::new(),
             closed: false,
         };
-        Self { tables: RwLock::new(tables), observed: AtomicU64::new(0), known: watch::Sender::new(Known::Nothing) }
+        Self {
+            tables: RwLock::new(tables),
+            observed: AtomicU64::new(0),
+            sync_state: watch::Sender::new(SyncState::Unsynced),
+        }
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Tables> {
@@ -134,25 +138,25 @@ impl Store {
     }
 
     pub(super) fn is_synced(&self) -> bool {
-        *self.known.borrow() >= Known::Kept
+        *self.sync_state.borrow() >= SyncState::FromCache
     }
 
-    pub(super) fn is_told(&self) -> bool {
-        *self.known.borrow() == Known::Told
+    pub(super) fn is_synced_from_server(&self) -> bool {
+        *self.sync_state.borrow() == SyncState::FromServer
     }
 
     pub(super) async fn synced(&self) {
-        self.until(Known::Kept).await;
+        self.until(SyncState::FromCache).await;
     }
 
-    pub(super) async fn told(&self) {
-        self.until(Known::Told).await;
+    pub(super) async fn synced_from_server(&self) {
+        self.until(SyncState::FromServer).await;
     }
 
-    async fn until(&self, least: Known) {
-        let mut known = self.known.subscribe();
+    async fn until(&self, least: SyncState) {
+        let mut known = self.sync_state.subscribe();
         match known.wait_for(|known| *known >= least).await {
-            // The sender lives in self, so waiting can only end by the condition.
+            // `self` owns the sender, so the wait only ends when the condition holds.
             Ok(_) | Err(_) => {}
         }
     }
@@ -172,14 +176,14 @@ impl Store {
         self.observe(revision);
     }
 
-    /// Takes an object that others have, too.
+    /// Stores an object that is shared with another store.
     pub(super) fn share(&self, object: Shared) {
         self.write().put(object);
     }
 
-    /// What is there is all, by a server's word or by what was kept.
-    pub(super) fn complete(&self, is_told: bool) {
-        self.known.send_replace(if is_told { Known::Told } else { Known::Kept });
+    /// Marks the store as synced, from a server or from the offline cache.
+    pub(super) fn complete(&self, from_server: bool) {
+        self.sync_state.send_replace(if from_server { SyncState::FromServer } else { SyncState::FromCache });
     }
 
     pub(super) fn delete(&self, key: &ObjectKey, revision: u64) {
@@ -187,7 +191,7 @@ impl Store {
         self.observe(revision);
     }
 
-    /// Takes a complete list: what it lacks is deleted. What is there but `unreadable` stays as it was.
+    /// Replaces the contents with a complete list. Objects in `unreadable` keep their stored version.
     pub(super) fn replace(&self, objects: Vec<Shared>, unreadable: Vec<ObjectKey>, revision: u64) {
         let mut tables = self.write();
         let listed: BTreeSet<ObjectKey> =
@@ -200,19 +204,19 @@ impl Store {
             tables.put(object);
         }
         drop(tables);
-        // A restored store may have gone back in time: a list is the truth whatever its revision.
+        // A cluster restored from a snapshot may have a lower revision, so always accept the list's.
         self.observed.store(revision, Ordering::Release);
-        self.known.send_replace(Known::Told);
+        self.sync_state.send_replace(SyncState::FromServer);
     }
 
-    /// Takes what was kept, where nothing is known yet.
-    pub(super) fn recall(&self, objects: Vec<Shared>) {
+    /// Fills an unsynced store from the offline cache.
+    pub(super) fn seed_from_offline_cache(&self, objects: Vec<Shared>) {
         let mut tables = self.write();
         for object in objects {
             tables.put(object);
         }
         drop(tables);
-        self.known.send_replace(Known::Kept);
+        self.sync_state.send_replace(SyncState::FromCache);
     }
 
     pub(super) fn close(&self) {
@@ -238,7 +242,7 @@ impl Tables {
                 postings.entry(value).or_default().insert(key.clone());
             }
         }
-        self.indexes.insert(index, Built { values, postings });
+        self.indexes.insert(index, BuiltIndex { values, postings });
     }
 
     fn put(&mut self, object: Shared) {
@@ -318,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn indexes_follow_the_objects() {
+    fn indexes_track_object_changes() {
         let store = Store::new();
         store.apply(pod("ns", "a", 1, "n1"));
         assert_eq!(store.by_index(&BY_NODE, "n1").len(), 1);
@@ -332,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_deletes_what_it_lacks_and_keeps_quiet_about_what_is_unchanged() {
+    fn replace_deletes_missing_objects_and_skips_unchanged_ones() {
         let store = Store::new();
         store.replace(vec![pod("ns", "a", 1, "n"), pod("ns", "b", 2, "n")], Vec::new(), 5);
         let mut subscription = Subscription::new(store.subscribe());
@@ -345,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn namespaces_are_ranges() {
+    fn lists_objects_by_namespace() {
         let store = Store::new();
         for namespace in ["m", "n", "na"] {
             store.apply(pod(namespace, "a", 1, "x"));

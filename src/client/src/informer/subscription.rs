@@ -1,7 +1,8 @@
-//! Delivery of changes to one subscriber. Pending changes are kept per key, as the state last delivered and the
-//! newest state, so memory is bounded by the number of objects, the writer never waits, and nothing is lost but
-//! intermediate states. An object that goes before it was delivered is delivered as deleted: whoever reads the store beside
-//! the changes may have met it there.
+//! Delivers changes to one subscriber.
+//!
+//! Pending changes are coalesced per key, so memory is bounded by the number of objects, the writer never blocks, and
+//! only intermediate states are lost. An object that is deleted before delivery is still delivered as `Deleted`,
+//! because the subscriber may have read it from the store.
 
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
@@ -17,8 +18,8 @@ use super::Observed;
 use super::object::{Object, Shared, typed};
 use crate::key::ObjectKey;
 
-/// Room for so many pending changes is kept for good.
-const ROOM: usize = 256;
+/// The queue capacity that is retained after a burst.
+const RETAINED_CAPACITY: usize = 256;
 
 /// One change of one object. Two objects of the same name with different UIDs are never merged into `Modified`:
 /// the old one is `Deleted`, then the new one `Added`.
@@ -30,14 +31,14 @@ pub enum Change<K: ?Sized> {
 }
 
 impl<K> Change<K> {
-    /// The newest known state: of a deleted object, its last.
+    /// The newest known state. For a deleted object, its last state.
     pub fn object(&self) -> &Arc<K> {
         match self {
             Self::Added(object) | Self::Modified { new: object, .. } | Self::Deleted(object) => object,
         }
     }
 
-    /// The state before, where there was one and it differs.
+    /// Returns the previous state, if there was one and it differs.
     pub fn old(&self) -> Option<&Arc<K>> {
         match self {
             Self::Modified { old, .. } => Some(old),
@@ -59,7 +60,7 @@ impl Change<dyn Object> {
 struct Pending {
     old: Option<Shared>,
     new: Option<Shared>,
-    /// Whether `old` went before it was delivered.
+    /// Whether `old` was deleted before it was delivered.
     is_unseen: bool,
 }
 
@@ -69,7 +70,7 @@ struct State {
     closed: bool,
 }
 
-/// The writer's end.
+/// The sending side of a subscription.
 pub(super) struct Queue {
     state: Mutex<State>,
     waker: AtomicWaker,
@@ -130,20 +131,20 @@ impl State {
                     self.pending.insert(key, Pending { old: None, new: Some(new), is_unseen: false });
                     return Some(Change::Deleted(old));
                 }
-                // It left a selection and came back.
+                // The object stopped matching the selector and matches again.
                 (Some(_), Some(new)) if is_unseen => return Some(Change::Added(new)),
                 (Some(old), Some(new)) => return Some(Change::Modified { old, new }),
             }
         }
-        // A burst may have taken hundreds of times as much as is ever needed again.
-        if self.order.capacity() > ROOM {
+        // A burst may have grown the queue far beyond its usual size.
+        if self.order.capacity() > RETAINED_CAPACITY {
             (self.order, self.pending) = (VecDeque::new(), HashMap::new());
         }
         None
     }
 }
 
-/// The reader's end: a stream of changes that ends when the informer is stopped.
+/// The receiving side: a stream of changes that ends when the informer stops.
 pub struct Subscription<K> {
     queue: Arc<Queue>,
     kind: PhantomData<fn() -> K>,
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_went_before_it_was_delivered_is_deleted() {
+    fn object_deleted_before_delivery_is_delivered_as_deleted() {
         let (queue, mut subscription) = subscription();
         let key = Arc::new(ObjectKey::new("ns", "a"));
         queue.push(&key, None, object("1"));
@@ -219,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_that_went_and_came_back_before_it_was_delivered_is_new() {
+    fn object_restored_before_delivery_is_delivered_as_added() {
         let (queue, mut subscription) = subscription();
         let key = Arc::new(ObjectKey::new("ns", "a"));
         queue.push(&key, None, object("1"));
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_successor_of_the_same_name_is_a_deletion_and_an_addition() {
+    fn recreated_object_is_a_deletion_and_an_addition() {
         let (queue, mut subscription) = subscription();
         let key = Arc::new(ObjectKey::new("ns", "a"));
         queue.push(&key, object("1"), None);
@@ -241,16 +242,16 @@ mod tests {
     }
 
     #[test]
-    fn what_a_burst_has_taken_is_given_back() {
+    fn releases_capacity_after_a_burst() {
         let (queue, mut subscription) = subscription();
         (0..5000).for_each(|number| queue.push(&Arc::new(ObjectKey::new("ns", number.to_string())), None, object("1")));
         assert_eq!(std::iter::from_fn(|| subscription.try_next()).count(), 5000);
         let state = queue.lock();
-        assert!(state.order.capacity().max(state.pending.capacity()) <= ROOM);
+        assert!(state.order.capacity().max(state.pending.capacity()) <= RETAINED_CAPACITY);
     }
 
     #[tokio::test]
-    async fn a_stopped_informer_ends_the_stream_after_what_is_pending() {
+    async fn stopped_informer_drains_pending_changes_then_ends() {
         let (queue, mut subscription) = subscription();
         queue.push(&Arc::new(ObjectKey::new("ns", "a")), None, object("1"));
         queue.close();

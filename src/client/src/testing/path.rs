@@ -1,4 +1,4 @@
-//! Request paths taken apart, and the kinds that discovery lists.
+//! Request path parsing and the discovery table of the fake API server.
 
 use kube::Resource;
 

@@ -1,4 +1,4 @@
-//! The fake's HTTP face.
+//! The HTTP handler of the fake API server.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -27,7 +27,7 @@ pub(super) async fn serve(api: FakeApi, request: Request<Body>) -> Result<Reply,
     let path = parts.uri.path().to_owned();
     let query = query(parts.uri.query().unwrap_or_default());
     if parts.method != Method::GET {
-        // Somebody may wait for it, though it is refused.
+        // Record failed writes too, because a test may wait for them.
         api.edit(|state| state.writes.push(format!("{} {path}", parts.method)));
     }
     if let Some(failure) = take_failure(&mut api.state(), parts.method.as_str(), &path) {
@@ -169,7 +169,7 @@ impl Filter {
         object
     }
 
-    /// The watch event an entry of the log is to this watcher. Leaving the selector is a deletion.
+    /// Converts a log entry to this watcher's event. An object that stops matching the selector is reported as deleted.
     fn event(&self, entry: &Logged) -> Option<Value> {
         let was = entry.old.as_ref().filter(|object| self.selects(object));
         let is = entry.new.as_ref().filter(|object| self.selects(object));

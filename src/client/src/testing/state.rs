@@ -41,7 +41,7 @@ pub(super) struct State {
     pub(super) failures: Vec<(String, String, Failure)>,
     pub(super) writes: Vec<String>,
     pub(super) silent: bool,
-    /// Users who may do everything that a SubjectAccessReview asks about.
+    /// The users for whom every SubjectAccessReview is allowed.
     pub(super) allowed: BTreeSet<String>,
 }
 
@@ -177,7 +177,7 @@ impl State {
                 let (status, annotations) = (value["status"].take(), value["metadata"]["annotations"].take());
                 value = old.clone();
                 value["status"] = status;
-                // They come with it, such as the revision of a deployment.
+                // A status update also sets annotations, such as a Deployment's revision.
                 if !annotations.is_null() {
                     value["metadata"]["annotations"] = annotations;
                 }
@@ -260,7 +260,7 @@ impl State {
     }
 }
 
-/// Drops what a JSON decoder of Kubernetes would not tell from absent.
+/// Removes nulls, which Kubernetes decoders treat as absent fields.
 pub(super) fn strip_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {

@@ -1,4 +1,4 @@
-//! What is to be attached to one node, and detached from it. Pure.
+//! Computes the volumes to attach to and detach from one node. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -13,14 +13,14 @@ use objects::volumes::{attachment_name, attachment_of, unique_name};
 
 use crate::{pod_gc, pods};
 
-/// After this long a node that has fallen silent is taken to have lost its volumes.
-const FORCE: Duration = Duration::from_secs(360);
-/// After this long the owners of pods hear of an attacher that says nothing: maybe nobody has installed one.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Volumes are force-detached from a node that has been unreachable for this long.
+const FORCE_DETACH_TIMEOUT: Duration = Duration::from_secs(360);
+/// Pods get an event if the external-attacher has not responded for this long; it may not be installed.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A volume that pods of the node use.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Need {
+pub(super) struct DesiredAttachment {
     pub(super) driver: String,
     handle: String,
     /// The persistent volume's name.
@@ -32,14 +32,14 @@ pub(super) struct Need {
     pub(super) elsewhere: Vec<String>,
 }
 
-impl Need {
-    /// `None` when the volume is no storage driver's.
-    pub(super) fn of(volume: &PersistentVolume) -> Option<Need> {
+impl DesiredAttachment {
+    /// `None` if the volume is not a CSI volume.
+    pub(super) fn from_volume(volume: &PersistentVolume) -> Option<DesiredAttachment> {
         let spec = volume.spec.as_ref()?;
         let source = spec.csi.as_ref()?;
         let modes = spec.access_modes.as_deref().unwrap_or_default();
         let shared = |mode: &String| matches!(mode.as_str(), "ReadWriteMany" | "ReadOnlyMany");
-        Some(Need {
+        Some(DesiredAttachment {
             driver: source.driver.clone(),
             handle: source.volume_handle.clone(),
             volume: volume.metadata.name.clone()?,
@@ -63,79 +63,78 @@ pub(super) fn name_of(attachment: &VolumeAttachment) -> &str {
     attachment.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// What there is. Attachments go by their names.
-pub(super) struct View<'a> {
+/// The current state of one node. Attachments are keyed by name.
+pub(super) struct NodeSnapshot<'a> {
     /// `None`: deleted.
     pub(super) node: Option<&'a Node>,
     /// The same, or as it was before it was deleted, as far as that is known.
     pub(super) last: Option<&'a Node>,
     pub(super) name: &'a str,
-    pub(super) needs: &'a BTreeMap<String, Need>,
+    pub(super) needs: &'a BTreeMap<String, DesiredAttachment>,
     pub(super) attachments: &'a [Arc<VolumeAttachment>],
-    /// For how long those have not been needed that are not.
+    /// How long each unneeded attachment has been unneeded.
     pub(super) waited: &'a HashMap<String, Duration>,
     pub(super) now: Timestamp,
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) enum News {
+pub(super) enum AttachOutcome {
     Attached,
     /// The driver's attacher has not answered.
-    Silence,
+    TimedOut,
     Failed(String),
     /// Another node has the volume.
-    Taken,
+    MultiAttach,
 }
 
 /// What to do, in this order.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Plan {
-    pub(super) news: BTreeMap<String, News>,
+pub(super) struct AttachPlan {
+    pub(super) outcomes: BTreeMap<String, AttachOutcome>,
     /// The node's `volumesAttached`, if it is to change.
     pub(super) attached: Option<Vec<String>>,
     pub(super) detach: Vec<String>,
     pub(super) attach: Vec<String>,
-    /// When to look again, though nothing has happened.
-    pub(super) again: Option<Duration>,
+    pub(super) requeue_after: Option<Duration>,
 }
 
-pub(super) fn says_attached(node: &Node) -> bool {
-    !said(node).is_empty()
+pub(super) fn has_attached_volumes(node: &Node) -> bool {
+    !volumes_attached(node).is_empty()
 }
 
-fn said(node: &Node) -> BTreeSet<String> {
+fn volumes_attached(node: &Node) -> BTreeSet<String> {
     let status = node.status.iter().flat_map(|status| status.volumes_attached.iter().flatten());
     status.map(|volume| volume.name.clone()).collect()
 }
 
-pub(super) fn decide(view: &View<'_>) -> Plan {
-    let said = view.node.map(said).unwrap_or_default();
-    let (mut plan, mut attached) = (Plan::default(), BTreeSet::new());
+pub(super) fn decide(view: &NodeSnapshot<'_>) -> AttachPlan {
+    let said = view.node.map(volumes_attached).unwrap_or_default();
+    let (mut plan, mut attached) = (AttachPlan::default(), BTreeSet::new());
     for attachment in view.attachments {
         let name = name_of(attachment);
         let going = attachment.metadata.deletion_timestamp.is_some();
         match view.needs.get(name) {
-            // It is made anew once it is gone.
+            // Recreate it after the deletion completes.
             Some(_) if going => {}
-            Some(need) => match news(attachment, view.now) {
-                // It is made anew for the volume that there is: the other one may be gone, and would be waited for.
-                Ok(News::Failed(_)) if is_for_another(attachment, need) => plan.detach.push(name.to_owned()),
+            Some(need) => match attach_outcome(attachment, view.now) {
+                // Recreate it for the current PV: the old PV may be deleted, and the attacher would wait for it.
+                Ok(AttachOutcome::Failed(_)) if is_for_another(attachment, need) => plan.detach.push(name.to_owned()),
                 Ok(news) => {
-                    if news == News::Attached {
+                    if news == AttachOutcome::Attached {
                         attached.insert(need.unique());
                     }
-                    if news != News::Attached || !said.contains(&need.unique()) {
-                        plan.news.insert(name.to_owned(), news);
+                    if news != AttachOutcome::Attached || !said.contains(&need.unique()) {
+                        plan.outcomes.insert(name.to_owned(), news);
                     }
                 }
-                Err(again) => plan.again = plan.again.into_iter().chain(again).min(),
+                Err(again) => plan.requeue_after = plan.requeue_after.into_iter().chain(again).min(),
             },
-            // Somebody else's names are somebody else's objects.
+            // Ignore attachments that this controller did not name.
             None if going || !is_ours(name) => {}
             None => match wait(view, name) {
-                Wait::Over => plan.detach.push(name.to_owned()),
-                Wait::Until(again) => {
-                    plan.again = plan.again.into_iter().chain(again).min();
+                DetachWait::Over => plan.detach.push(name.to_owned()),
+                DetachWait::Until(again) => {
+                    plan.requeue_after = plan.requeue_after.into_iter().chain(again).min();
                     let same = |unique: &&String| attachment_of(unique, view.name).as_deref() == Some(name);
                     attached.extend(said.iter().find(same).cloned());
                 }
@@ -149,30 +148,30 @@ pub(super) fn decide(view: &View<'_>) -> Plan {
         if need.elsewhere.is_empty() {
             plan.attach.push(name.clone());
         } else {
-            plan.news.insert(name.clone(), News::Taken);
+            plan.outcomes.insert(name.clone(), AttachOutcome::MultiAttach);
         }
     }
     plan.attached = (attached != said && view.node.is_some()).then(|| attached.into_iter().collect());
     plan
 }
 
-/// What has become of an attachment, or how long there need be no news of it.
-fn news(attachment: &VolumeAttachment, now: Timestamp) -> Result<News, Option<Duration>> {
+/// Returns the attachment's outcome, or the time left until it times out.
+fn attach_outcome(attachment: &VolumeAttachment, now: Timestamp) -> Result<AttachOutcome, Option<Duration>> {
     let status = attachment.status.as_ref();
     if status.is_some_and(|status| status.attached) {
-        return Ok(News::Attached);
+        return Ok(AttachOutcome::Attached);
     }
     if let Some(error) = status.and_then(|status| status.attach_error.as_ref()) {
-        return Ok(News::Failed(error.message.clone().unwrap_or_default()));
+        return Ok(AttachOutcome::Failed(error.message.clone().unwrap_or_default()));
     }
     let Some(made) = &attachment.metadata.creation_timestamp else { return Err(None) };
     let waited = Duration::try_from(now.duration_since(made.0)).unwrap_or_default();
-    let left = PATIENCE.saturating_sub(waited);
-    if left.is_zero() { Ok(News::Silence) } else { Err(Some(left)) }
+    let left = ATTACH_TIMEOUT.saturating_sub(waited);
+    if left.is_zero() { Ok(AttachOutcome::TimedOut) } else { Err(Some(left)) }
 }
 
 /// Whether the attachment names another volume with the same handle.
-fn is_for_another(attachment: &VolumeAttachment, need: &Need) -> bool {
+fn is_for_another(attachment: &VolumeAttachment, need: &DesiredAttachment) -> bool {
     attachment.spec.source.persistent_volume_name.as_deref() != Some(need.volume.as_str())
 }
 
@@ -180,51 +179,51 @@ fn is_ours(name: &str) -> bool {
     name.strip_prefix("csi-").is_some_and(|hash| hash.len() == 64)
 }
 
-enum Wait {
+enum DetachWait {
     Over,
-    /// The node still has the volume mounted; it will say when it has not.
+    /// The node still has the volume mounted, and updates its status after unmounting.
     Until(Option<Duration>),
 }
 
-/// Whether a volume that no pod needs may go from the node.
-fn wait(view: &View<'_>, name: &str) -> Wait {
-    let Some(node) = view.last else { return Wait::Over };
+/// Whether a volume that no pod needs may be detached.
+fn wait(view: &NodeSnapshot<'_>, name: &str) -> DetachWait {
+    let Some(node) = view.last else { return DetachWait::Over };
     let mut in_use = node.status.iter().flat_map(|status| status.volumes_in_use.iter().flatten());
     if !in_use.any(|unique| attachment_of(unique, view.name).as_deref() == Some(name)) {
-        return Wait::Over;
+        return DetachWait::Over;
     }
     if pod_gc::is_out_of_service(node) {
-        return Wait::Over;
+        return DetachWait::Over;
     }
-    // The machine of one that was deleted may go on all the same, and write.
+    // The machine of a deleted Node may still be running and writing.
     if view.node.is_some_and(is_ready) {
-        return Wait::Until(None);
+        return DetachWait::Until(None);
     }
-    let left = FORCE.saturating_sub(view.waited.get(name).copied().unwrap_or_default());
-    if left.is_zero() { Wait::Over } else { Wait::Until(Some(left)) }
+    let left = FORCE_DETACH_TIMEOUT.saturating_sub(view.waited.get(name).copied().unwrap_or_default());
+    if left.is_zero() { DetachWait::Over } else { DetachWait::Until(Some(left)) }
 }
 
-impl News {
+impl AttachOutcome {
     /// The event for the pods that use the volume; `others` have it on other nodes.
-    pub(super) fn event(&self, need: &Need, others: &[Arc<Pod>]) -> (EventType, &'static str, String) {
+    pub(super) fn event(&self, need: &DesiredAttachment, others: &[Arc<Pod>]) -> (EventType, &'static str, String) {
         let volume = &need.volume;
         let failed = |text: String| (EventType::Warning, "FailedAttachVolume", text);
         match self {
-            News::Attached => {
+            AttachOutcome::Attached => {
                 let text = format!("AttachVolume.Attach succeeded for volume \"{volume}\" ");
                 (EventType::Normal, "SuccessfulAttachVolume", text)
             }
-            News::Failed(why) => failed(format!("AttachVolume.Attach failed for volume \"{volume}\" : {why}")),
-            News::Silence => failed(format!(
+            AttachOutcome::Failed(why) => failed(format!("AttachVolume.Attach failed for volume \"{volume}\" : {why}")),
+            AttachOutcome::TimedOut => failed(format!(
                 "AttachVolume.Attach failed for volume \"{volume}\" : timed out waiting for external-attacher of {} CSI \
                  driver to attach volume {}",
                 need.driver, need.handle
             )),
-            News::Taken if others.is_empty() => failed(format!(
+            AttachOutcome::MultiAttach if others.is_empty() => failed(format!(
                 "Multi-Attach error for volume \"{volume}\" Volume is already exclusively attached to one node and can't \
                  be attached to another"
             )),
-            News::Taken => {
+            AttachOutcome::MultiAttach => {
                 let names: Vec<&str> = others.iter().map(|pod| pods::name(pod)).collect();
                 let names = names.join(", ");
                 failed(format!("Multi-Attach error for volume \"{volume}\" Volume is already used by pod(s) {names}"))
@@ -242,10 +241,10 @@ mod tests {
 
     const UNIQUE: &str = "kubernetes.io/csi/d^h";
 
-    fn need() -> Need {
+    fn need() -> DesiredAttachment {
         let volume = json!({"metadata": {"name": "pv"}, "spec": {"accessModes": ["ReadWriteOnce"],
                             "csi": {"driver": "d", "volumeHandle": "h"}}});
-        Need::of(&from_value(volume).unwrap()).unwrap()
+        DesiredAttachment::from_volume(&from_value(volume).unwrap()).unwrap()
     }
 
     fn node(attached: bool, in_use: bool, ready: &str) -> Node {
@@ -265,42 +264,61 @@ mod tests {
         )
     }
 
-    fn plan(node: Option<&Node>, need: Option<Need>, there: &[Arc<VolumeAttachment>], waited: u64) -> Plan {
+    fn plan(
+        node: Option<&Node>,
+        need: Option<DesiredAttachment>,
+        there: &[Arc<VolumeAttachment>],
+        waited: u64,
+    ) -> AttachPlan {
         let name = self::need().attachment("n");
         let needs = need.into_iter().map(|need| (name.clone(), need)).collect();
         let (waited, now) = (HashMap::from([(name, Duration::from_secs(waited))]), Timestamp::UNIX_EPOCH);
-        decide(&View { node, last: node, name: "n", needs: &needs, attachments: there, waited: &waited, now })
+        decide(&NodeSnapshot { node, last: node, name: "n", needs: &needs, attachments: there, waited: &waited, now })
     }
 
     #[test]
-    fn a_deleted_node_keeps_what_it_used_for_a_while() {
+    fn deleted_node_keeps_volumes_until_timeout() {
         let (name, there, needs) = (need().attachment("n"), [object(json!({"attached": true}))], BTreeMap::new());
         let after = |last: &Node, seconds: u64| {
             let (waited, now) = (HashMap::from([(name.clone(), Duration::from_secs(seconds))]), Timestamp::UNIX_EPOCH);
             let last = Some(last);
-            decide(&View { node: None, last, name: "n", needs: &needs, attachments: &there, waited: &waited, now })
+            decide(&NodeSnapshot {
+                node: None,
+                last,
+                name: "n",
+                needs: &needs,
+                attachments: &there,
+                waited: &waited,
+                now,
+            })
         };
         let used = node(true, true, "True");
-        assert_eq!(after(&used, 60), Plan { again: Some(Duration::from_secs(300)), ..Plan::default() });
+        assert_eq!(
+            after(&used, 60),
+            AttachPlan { requeue_after: Some(Duration::from_secs(300)), ..AttachPlan::default() }
+        );
         assert_eq!(after(&used, 360).detach, [name.as_str()]);
         assert_eq!(after(&node(true, false, "True"), 0).detach, [name.as_str()], "it had unmounted it");
     }
 
     #[test]
-    fn a_volume_is_attached_then_told_of() {
+    fn attaches_volume_then_reports_it() {
         let name = need().attachment("n");
         let fresh = node(false, false, "True");
-        assert_eq!(plan(Some(&fresh), Some(need()), &[], 0), Plan { attach: vec![name.clone()], ..Plan::default() });
+        assert_eq!(
+            plan(Some(&fresh), Some(need()), &[], 0),
+            AttachPlan { attach: vec![name.clone()], ..AttachPlan::default() }
+        );
         let pending = plan(Some(&fresh), Some(need()), &[object(Value::Null)], 0);
-        assert_eq!(pending, Plan::default());
+        assert_eq!(pending, AttachPlan::default());
         let attached = plan(Some(&fresh), Some(need()), &[object(json!({"attached": true}))], 0);
         assert_eq!(attached.attached, Some(vec![UNIQUE.to_owned()]));
-        assert_eq!(attached.news[&name], News::Attached);
+        assert_eq!(attached.outcomes[&name], AttachOutcome::Attached);
         let known = node(true, true, "True");
-        assert_eq!(plan(Some(&known), Some(need()), &[object(json!({"attached": true}))], 0), Plan::default());
+        assert_eq!(plan(Some(&known), Some(need()), &[object(json!({"attached": true}))], 0), AttachPlan::default());
         let failed = object(json!({"attached": false, "attachError": {"message": "no"}}));
         let failed = plan(Some(&fresh), Some(need()), &[failed], 0);
-        let (_, reason, text) = failed.news[&name].event(&need(), &[]);
+        let (_, reason, text) = failed.outcomes[&name].event(&need(), &[]);
         assert_eq!(
             (reason, text.as_str()),
             ("FailedAttachVolume", "AttachVolume.Attach failed for volume \"pv\" : no")
@@ -308,27 +326,27 @@ mod tests {
     }
 
     #[test]
-    fn an_attacher_that_does_not_answer_is_told_of() {
+    fn reports_attacher_timeout() {
         let after = |seconds: i64| {
             let mut silent = VolumeAttachment::clone(&object(json!({"attached": false})));
             let made = Timestamp::UNIX_EPOCH.checked_sub(SignedDuration::from_secs(seconds)).unwrap();
             silent.metadata.creation_timestamp = Some(Time(made));
             plan(Some(&node(false, false, "True")), Some(need()), &[Arc::new(silent)], 0)
         };
-        assert_eq!(after(100), Plan { again: Some(Duration::from_secs(20)), ..Plan::default() });
-        let text = after(120).news[&need().attachment("n")].event(&need(), &[]).2;
+        assert_eq!(after(100), AttachPlan { requeue_after: Some(Duration::from_secs(20)), ..AttachPlan::default() });
+        let text = after(120).outcomes[&need().attachment("n")].event(&need(), &[]).2;
         let why = "timed out waiting for external-attacher of d CSI driver to attach volume h";
         assert_eq!(text, format!("AttachVolume.Attach failed for volume \"pv\" : {why}"));
     }
 
     #[test]
-    fn a_volume_stays_for_as_long_as_its_node_uses_it() {
+    fn does_not_detach_volume_in_use() {
         let (name, there) = (need().attachment("n"), [object(json!({"attached": true}))]);
-        assert_eq!(plan(Some(&node(true, true, "True")), None, &there, 9999), Plan::default());
+        assert_eq!(plan(Some(&node(true, true, "True")), None, &there, 9999), AttachPlan::default());
         let unused = plan(Some(&node(true, false, "True")), None, &there, 0);
         assert_eq!((unused.attached, unused.detach), (Some(vec![]), vec![name.clone()]));
         let silent = node(true, true, "Unknown");
-        assert_eq!(plan(Some(&silent), None, &there, 60).again, Some(Duration::from_secs(300)));
+        assert_eq!(plan(Some(&silent), None, &there, 60).requeue_after, Some(Duration::from_secs(300)));
         assert_eq!(plan(Some(&silent), None, &there, 360).detach, [name.as_str()]);
         let mut given_up = silent;
         let taints = json!([{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]);
@@ -338,8 +356,8 @@ mod tests {
     }
 
     #[test]
-    fn an_attachment_that_fails_for_a_former_volume_is_made_anew() {
-        let (fresh, anew) = (node(false, false, "True"), Need { volume: "anew".into(), ..need() });
+    fn recreates_failed_attachment_of_replaced_pv() {
+        let (fresh, anew) = (node(false, false, "True"), DesiredAttachment { volume: "anew".into(), ..need() });
         let failed =
             || object(json!({"attached": false, "attachError": {"message": "persistentvolume \"pv\" not found"}}));
         assert_eq!(plan(Some(&fresh), Some(anew.clone()), &[failed()], 0).detach, [need().attachment("n")]);
@@ -350,10 +368,10 @@ mod tests {
 
     #[test]
     fn one_node_at_a_time_has_an_exclusive_volume() {
-        let taken = Need { elsewhere: vec!["m".into()], ..need() };
+        let taken = DesiredAttachment { elsewhere: vec!["m".into()], ..need() };
         let plan = plan(Some(&node(false, false, "True")), Some(taken.clone()), &[], 0);
         assert!(plan.attach.is_empty());
-        let news = &plan.news[&taken.attachment("n")];
+        let news = &plan.outcomes[&taken.attachment("n")];
         assert!(news.event(&taken, &[]).2.ends_with("can't be attached to another"));
         let other = Arc::new(pods::fixture::ready("web", "m", 0));
         let text = news.event(&taken, &[other]).2;

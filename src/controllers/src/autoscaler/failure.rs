@@ -1,34 +1,34 @@
-//! Why there is no figure, no scale or no number. Conditions and events carry these texts, so they are upstream's, chained as
-//! there: what was wanted, then what went wrong.
+//! Errors from reading metrics or the scale subresource. They appear in conditions and events, so they use upstream's
+//! wording and chaining.
 
 use std::fmt::Display;
 
-use super::replicas::Unknown;
+use super::replicas::CalculationError;
 use crate::template;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Failure(String);
+pub(super) struct HpaError(String);
 
-impl Failure {
-    pub(super) fn new(text: impl Into<String>) -> Failure {
-        Failure(text.into())
+impl HpaError {
+    pub(super) fn new(text: impl Into<String>) -> HpaError {
+        HpaError(text.into())
     }
 
-    /// The same, after what was wanted.
-    pub(super) fn after(self, wanted: impl Display) -> Failure {
-        Failure(format!("{wanted}: {self}"))
-    }
-}
-
-impl From<kube::Error> for Failure {
-    fn from(error: kube::Error) -> Failure {
-        Failure(template::message(&error))
+    /// Prefixes the error with the failed operation.
+    pub(super) fn context(self, wanted: impl Display) -> HpaError {
+        HpaError(format!("{wanted}: {self}"))
     }
 }
 
-impl From<Unknown> for Failure {
-    fn from(unknown: Unknown) -> Failure {
-        Failure(unknown.to_string())
+impl From<kube::Error> for HpaError {
+    fn from(error: kube::Error) -> HpaError {
+        HpaError(template::message(&error))
+    }
+}
+
+impl From<CalculationError> for HpaError {
+    fn from(unknown: CalculationError) -> HpaError {
+        HpaError(unknown.to_string())
     }
 }

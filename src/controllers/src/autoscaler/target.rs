@@ -1,5 +1,5 @@
-//! What an autoscaler scales: any kind with a `scale` subresource, custom ones too. Which resource a kind is, discovery knows;
-//! for the usual kinds nobody has to be asked.
+//! The HPA's scale target: any kind with a `scale` subresource, including custom resources. Built-in kinds are resolved
+//! without discovery.
 
 use client::retry::{is_not_found, retry_on_conflict};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
@@ -12,10 +12,10 @@ use kube::discovery::{self, Scope};
 use kube::{Api, Client};
 use objects::kinds::split_api_version;
 
-use super::failure::Failure;
+use super::failure::HpaError;
 
 /// A target and its scale, as they were read.
-pub(super) struct Target {
+pub(super) struct ScaleTarget {
     api: Api<DynamicObject>,
     name: String,
     scale: Scale,
@@ -25,7 +25,7 @@ pub(super) struct Target {
 pub(super) async fn resource(
     client: &Client,
     reference: &CrossVersionObjectReference,
-) -> Result<(ApiResource, bool), Failure> {
+) -> Result<(ApiResource, bool), HpaError> {
     let (group, version) = split_api_version(reference.api_version.as_deref().unwrap_or_default());
     let known = match (group, reference.kind.as_str()) {
         ("apps", "Deployment") => Some(ApiResource::erase::<Deployment>(&())),
@@ -41,16 +41,16 @@ pub(super) async fn resource(
     let pinned = if version.is_empty() { None } else { missing(discovery::pinned_kind(client, &named).await)? };
     let found = match pinned {
         Some(found) => Some(found),
-        // A version that is served no more: the preferred one has the same objects.
+        // The version is no longer served; the preferred version has the same objects.
         None => missing(discovery::group(client, group).await)?.and_then(|group| group.recommended_kind(&named.kind)),
     };
-    let none = || Failure::new(format!("no matches for kind \"{}\" in group \"{group}\"", named.kind));
+    let none = || HpaError::new(format!("no matches for kind \"{}\" in group \"{group}\"", named.kind));
     let (resource, capabilities) = found.ok_or_else(none)?;
     Ok((resource, capabilities.scope == Scope::Namespaced))
 }
 
-/// Nothing where discovery does not know what was asked for.
-fn missing<T>(found: kube::Result<T>) -> Result<Option<T>, Failure> {
+/// Returns `None` if discovery does not know the resource.
+fn missing<T>(found: kube::Result<T>) -> Result<Option<T>, HpaError> {
     match found {
         Ok(found) => Ok(Some(found)),
         Err(kube::Error::Discovery(_)) => Ok(None),
@@ -59,25 +59,23 @@ fn missing<T>(found: kube::Result<T>) -> Result<Option<T>, Failure> {
     }
 }
 
-impl Target {
+impl ScaleTarget {
     pub(super) async fn find(
         client: &Client,
         namespace: &str,
         reference: &CrossVersionObjectReference,
-    ) -> Result<Target, Failure> {
+    ) -> Result<ScaleTarget, HpaError> {
         let (resource, _) = resource(client, reference).await?;
         let api = Api::namespaced_with(client.clone(), namespace, &resource);
         let scale = api.get_scale(&reference.name).await?;
-        Ok(Target { api, name: reference.name.clone(), scale })
+        Ok(ScaleTarget { api, name: reference.name.clone(), scale })
     }
 
-    /// How many replicas it is to have.
-    pub(super) fn wanted(&self) -> i32 {
+    pub(super) fn spec_replicas(&self) -> i32 {
         self.scale.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0)
     }
 
-    /// How many it has.
-    pub(super) fn present(&self) -> i32 {
+    pub(super) fn status_replicas(&self) -> i32 {
         self.scale.status.as_ref().map_or(0, |status| status.replicas)
     }
 
@@ -86,8 +84,8 @@ impl Target {
         self.scale.status.as_ref().and_then(|status| status.selector.as_deref()).unwrap_or_default()
     }
 
-    /// Sets the number. The target may have changed since it was read: while pods come and go, its status does all the time.
-    pub(super) async fn scale(&self, replicas: i32) -> Result<(), Failure> {
+    /// Sets the replica count. Retries on conflict, because the target's status changes often.
+    pub(super) async fn scale(&self, replicas: i32) -> Result<(), HpaError> {
         retry_on_conflict(|| async {
             let mut scale = self.api.get_scale(&self.name).await?;
             scale.spec = Some(ScaleSpec { replicas: Some(replicas) });

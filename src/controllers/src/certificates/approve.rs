@@ -1,5 +1,5 @@
-//! Approves nodes' requests for client certificates, if who asks may have them: the node itself, or whoever brings
-//! nodes in; and those for serving certificates, for a node's own address.
+//! Auto-approves kubelet client CSRs from authorized requesters (the node itself or a bootstrap identity), and kubelet
+//! serving CSRs for the node's own address.
 
 use std::net::IpAddr;
 
@@ -12,7 +12,9 @@ use k8s_openapi::api::core::v1::{Endpoints, Node};
 use kube::api::PostParams;
 use pki::request::Request;
 
-use super::{KUBELET_CLIENT, KUBELET_SERVING, condition, holds, is_issued, not_kubelet_client, serving, usages};
+use super::{
+    KUBELET_CLIENT, KUBELET_SERVING, condition, is_issued, not_kubelet_client, serving, true_condition, usages,
+};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
@@ -36,7 +38,7 @@ fn is_decided(csr: &CertificateSigningRequest) -> bool {
     condition(csr, "Approved").is_some() || condition(csr, "Denied").is_some() || is_issued(csr)
 }
 
-/// Permissions of which one lets the request through, each with what is then said.
+/// The subresources that authorize approval, each with its approval message.
 fn permissions(csr: &CertificateSigningRequest) -> Vec<(&'static str, &'static str)> {
     if is_decided(csr) || csr.spec.signer_name != KUBELET_CLIENT {
         return Vec::new();
@@ -52,7 +54,7 @@ fn permissions(csr: &CertificateSigningRequest) -> Vec<(&'static str, &'static s
 }
 
 impl Controller {
-    async fn may(&self, csr: &CertificateSigningRequest, subresource: &str) -> Result<bool, ReconcileError> {
+    async fn is_authorized(&self, csr: &CertificateSigningRequest, subresource: &str) -> Result<bool, ReconcileError> {
         let spec = &csr.spec;
         let attributes = ResourceAttributes {
             group: Some("certificates.k8s.io".to_owned()),
@@ -82,7 +84,7 @@ impl Controller {
 impl Controller {
     async fn approve(&self, csr: &CertificateSigningRequest, message: &str) -> Result<(), ReconcileError> {
         let mut approved = csr.clone();
-        let condition = holds("Approved", "AutoApproved", message.to_owned(), Timestamp::now());
+        let condition = true_condition("Approved", "AutoApproved", message.to_owned(), Timestamp::now());
         approved.status.get_or_insert_default().conditions.get_or_insert_default().push(condition);
         let name = csr.metadata.name.as_deref().unwrap_or_default();
         let api = self.context.cluster_api::<CertificateSigningRequest>();
@@ -90,7 +92,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Whether a node asks for a serving certificate that it may have.
+    /// Whether this is a serving CSR that its node is entitled to.
     async fn may_serve(&self, csr: &CertificateSigningRequest) -> Result<bool, ReconcileError> {
         if is_decided(csr) || csr.spec.signer_name != KUBELET_SERVING {
             return Ok(false);
@@ -110,7 +112,7 @@ impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(csr) = self.requests.get_key(&key) else { return Ok(Next::Done) };
         for (subresource, message) in permissions(&csr) {
-            if self.may(&csr, subresource).await? {
+            if self.is_authorized(&csr, subresource).await? {
                 self.approve(&csr, message).await?;
                 return Ok(Next::Done);
             }

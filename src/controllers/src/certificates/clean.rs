@@ -1,4 +1,4 @@
-//! Deletes requests that are done with: decided ones after an hour, undecided ones after a day.
+//! Deletes old CSRs: decided ones after an hour, pending ones after a day.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
 
-const DECIDED: SignedDuration = SignedDuration::from_hours(1);
-const PENDING: SignedDuration = SignedDuration::from_hours(24);
+const DECIDED_TTL: SignedDuration = SignedDuration::from_hours(1);
+const PENDING_TTL: SignedDuration = SignedDuration::from_hours(24);
 
 struct Controller {
     context: Context,
@@ -29,25 +29,25 @@ pub(super) fn start(context: &Context) {
     context.run(queue, Controller { context: context.clone(), requests }, ready);
 }
 
-/// When a request is done with. One that is approved waits for its signer, however long.
-fn end(csr: &CertificateSigningRequest) -> Option<Timestamp> {
+/// When the CSR expires. An approved CSR waits for its signer indefinitely.
+fn expiry(csr: &CertificateSigningRequest) -> Option<Timestamp> {
     let since = |kind: &str| {
         let condition = condition(csr, kind)?;
         condition.last_update_time.as_ref().or(condition.last_transition_time.as_ref()).map(|time| time.0)
     };
     let decided = [since("Denied"), since("Failed"), since("Approved").filter(|_| is_issued(csr))];
     if let Some(at) = decided.into_iter().flatten().min() {
-        return at.checked_add(DECIDED).ok();
+        return at.checked_add(DECIDED_TTL).ok();
     }
     let waits = condition(csr, "Approved").is_none() && condition(csr, "Denied").is_none();
     let made = csr.metadata.creation_timestamp.as_ref().filter(|_| waits)?.0;
-    made.checked_add(PENDING).ok()
+    made.checked_add(PENDING_TTL).ok()
 }
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(csr) = self.requests.get_key(&key) else { return Ok(Next::Done) };
-        let Some(end) = end(&csr) else { return Ok(Next::Done) };
+        let Some(end) = expiry(&csr) else { return Ok(Next::Done) };
         let now = Timestamp::now();
         if now < end {
             let left = Duration::try_from(end.duration_since(now)).unwrap_or_default();
@@ -71,11 +71,11 @@ mod tests {
             "spec": {"request": "", "signerName": "x/y"},
             "status": {"conditions": conditions, "certificate": certificate}}))
         .unwrap();
-        end(&csr).map(|at| at.to_string())
+        expiry(&csr).map(|at| at.to_string())
     }
 
     #[test]
-    fn requests_end_by_what_became_of_them() {
+    fn expiry_depends_on_csr_state() {
         let with = |kind: &str| json!([{"type": kind, "status": "True", "lastUpdateTime": "2026-01-02T05:00:00Z"}]);
         assert_eq!(ends(json!([]), None).as_deref(), Some("2026-01-03T00:00:00Z"));
         assert_eq!(ends(with("Denied"), None).as_deref(), Some("2026-01-02T06:00:00Z"));

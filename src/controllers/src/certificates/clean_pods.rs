@@ -1,4 +1,4 @@
-//! Deletes requests for certificates of pods after a quarter of an hour: answered or not, their nodes are done with them.
+//! Deletes PodCertificateRequests after 15 minutes, issued or not. Nodes no longer use them by then.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
 
-const KEPT: SignedDuration = SignedDuration::from_mins(15);
+const REQUEST_TTL: SignedDuration = SignedDuration::from_mins(15);
 
 struct Controller {
     context: Context,
@@ -31,7 +31,7 @@ impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(request) = self.requests.get_key(&key) else { return Ok(Next::Done) };
         let age = request.metadata.creation_timestamp.as_ref().map(|made| Timestamp::now().duration_since(made.0));
-        let left = KEPT - age.unwrap_or_default();
+        let left = REQUEST_TTL - age.unwrap_or_default();
         if left.is_positive() {
             return Ok(Next::After(Duration::try_from(left).unwrap_or_default() + Duration::from_secs(1)));
         }
@@ -53,12 +53,12 @@ mod tests {
     use crate::Config;
 
     #[tokio::test]
-    async fn old_requests_go() {
+    async fn deletes_old_requests() {
         let (fake, stop) = (FakeApi::new(), CancellationToken::new());
         let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
         start(&Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone()));
         let now = Timestamp::now();
-        for (name, made) in [("new", now), ("old", now - KEPT)] {
+        for (name, made) in [("new", now), ("old", now - REQUEST_TTL)] {
             let meta = json!({"name": name, "namespace": "ns", "creationTimestamp": made});
             let spec = json!({"signerName": "e.com/ca", "podName": "p", "podUID": "p", "serviceAccountName": "a",
                 "serviceAccountUID": "a", "nodeName": "n", "nodeUID": "n", "stubPKCS10Request": ""});

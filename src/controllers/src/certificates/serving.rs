@@ -1,5 +1,7 @@
-//! Whether a node may show a certificate for an address. It says itself where it is, so that is not enough: whoever finds an
-//! API server by an address must not find a node there that is believed. Pure.
+//! Decides whether a node may get a serving certificate for an address. No I/O.
+//!
+//! Nodes report their own addresses, so a match is not enough: a node must never get a trusted certificate for an API
+//! server's address.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use pki::request::Request;
 
 use super::not_kubelet_serving;
 
-/// `requester` asks; `servers` are addresses by which API servers are found.
+/// `servers` are the addresses of the API servers.
 pub(super) fn is_own(
     request: &Request,
     requester: Option<&str>,
@@ -48,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_certified_for_an_address_that_is_its_alone() {
+    fn approves_only_address_unique_to_node() {
         let nodes = [node("a", "192.0.2.1"), node("b", "192.0.2.2"), node("c", "192.0.2.1")];
         let servers = [IpAddr::from([192, 0, 2, 9])];
         let may = |request: &Request, who, nodes: &[Arc<Node>]| {

@@ -11,16 +11,16 @@ use pki::Ca;
 use pki::request::{Grant, Request, Usages};
 
 use super::{
-    CLIENT, KUBELET_CLIENT, KUBELET_SERVING, LEGACY, condition, holds, is_issued, not_kubelet_client,
-    not_kubelet_serving, usages,
+    CLIENT, KUBELET_CLIENT, KUBELET_SERVING, LEGACY, condition, is_issued, not_kubelet_client, not_kubelet_serving,
+    true_condition, usages,
 };
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
 
 /// A certificate is good for a year unless its request asks for less.
-const LONGEST: SignedDuration = SignedDuration::from_hours(24 * 365);
-const SHORTEST: SignedDuration = SignedDuration::from_mins(10);
+const MAX_LIFETIME: SignedDuration = SignedDuration::from_hours(24 * 365);
+const MIN_LIFETIME: SignedDuration = SignedDuration::from_mins(10);
 
 struct Controller {
     context: Context,
@@ -46,10 +46,10 @@ fn is_due(csr: &CertificateSigningRequest) -> bool {
 }
 
 /// Why the signer does not sign such a request.
-fn refusal(signer: &str, request: &Request, usages: &[&str]) -> Option<&'static str> {
+fn rejection_reason(signer: &str, request: &Request, usages: &[&str]) -> Option<&'static str> {
     let subject = &request.subject;
     if is_reserved(&subject.user) || subject.groups.iter().any(|group| is_reserved(group)) {
-        return Some("no signer gives out a certificate for this user or group");
+        return Some("certificates are not issued for this reserved user or group");
     }
     match signer {
         CLIENT => {
@@ -72,12 +72,12 @@ fn certify(ca: &Ca, csr: &CertificateSigningRequest, now: Timestamp) -> Result<S
     };
     let request = Request::parse(&pem).map_err(shown)?;
     let names = usages(csr);
-    if let Some(why) = refusal(&csr.spec.signer_name, &request, &names) {
+    if let Some(why) = rejection_reason(&csr.spec.signer_name, &request, &names) {
         return Err(why.to_owned());
     }
     let usages = Usages::named(names).map_err(|name| format!("unrecognized usage {name:?}"))?;
     let wanted = csr.spec.expiration_seconds.map(|seconds| SignedDuration::from_secs(seconds.into()));
-    let lifetime = wanted.unwrap_or(LONGEST).clamp(SHORTEST, LONGEST);
+    let lifetime = wanted.unwrap_or(MAX_LIFETIME).clamp(MIN_LIFETIME, MAX_LIFETIME);
     ca.grant_request(&pem, &Grant { usages, lifetime }, now).map_err(shown)
 }
 
@@ -90,7 +90,7 @@ impl Reconcile for Controller {
         match certify(&self.ca, &csr, now) {
             Ok(certificate) => status.certificate = Some(ByteString(certificate.into_bytes())),
             Err(why) => {
-                let failed = holds("Failed", "SignerValidationFailure", why, now);
+                let failed = true_condition("Failed", "SignerValidationFailure", why, now);
                 status.conditions.get_or_insert_default().push(failed);
             }
         }
@@ -118,25 +118,28 @@ mod tests {
         let client = ["client auth", "digital signature", "key encipherment"];
         let server = ["digital signature", "server auth"];
         let jane = request("jane", "dev", &[]);
-        assert_eq!(refusal(CLIENT, &jane, &client), None);
-        assert!(refusal(CLIENT, &jane, &server).is_some());
-        assert!(refusal(KUBELET_CLIENT, &jane, &client).is_some());
+        assert_eq!(rejection_reason(CLIENT, &jane, &client), None);
+        assert!(rejection_reason(CLIENT, &jane, &server).is_some());
+        assert!(rejection_reason(KUBELET_CLIENT, &jane, &client).is_some());
         let node = request("system:node:a", "system:nodes", &[]);
-        assert_eq!(refusal(KUBELET_CLIENT, &node, &client), None);
-        assert!(refusal(KUBELET_SERVING, &node, &server).is_some());
+        assert_eq!(rejection_reason(KUBELET_CLIENT, &node, &client), None);
+        assert!(rejection_reason(KUBELET_SERVING, &node, &server).is_some());
         let serving = request("system:node:a", "system:nodes", &["a"]);
-        assert_eq!(refusal(KUBELET_SERVING, &serving, &server), None);
-        assert!(refusal(KUBELET_CLIENT, &serving, &client).is_some());
-        assert_eq!(refusal(LEGACY, &jane, &["code signing"]), None);
+        assert_eq!(rejection_reason(KUBELET_SERVING, &serving, &server), None);
+        assert!(rejection_reason(KUBELET_CLIENT, &serving, &client).is_some());
+        assert_eq!(rejection_reason(LEGACY, &jane, &["code signing"]), None);
     }
 
     #[test]
-    fn nobody_becomes_an_administrator_or_a_server_by_a_request() {
+    fn rejects_reserved_users_and_groups() {
         for group in ["system:masters", "system:rk:servers", "system:rk:etcd"] {
             for signer in [CLIENT, KUBELET_CLIENT, KUBELET_SERVING, LEGACY] {
-                assert!(refusal(signer, &request("jane", group, &[]), &["client auth"]).is_some(), "{signer} {group}");
+                assert!(
+                    rejection_reason(signer, &request("jane", group, &[]), &["client auth"]).is_some(),
+                    "{signer} {group}"
+                );
             }
         }
-        assert!(refusal(CLIENT, &request("system:rk:join", "dev", &[]), &["client auth"]).is_some());
+        assert!(rejection_reason(CLIENT, &request("system:rk:join", "dev", &[]), &["client auth"]).is_some());
     }
 }

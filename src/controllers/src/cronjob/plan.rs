@@ -1,5 +1,5 @@
-//! What is due for one cron job: which job to start, which to stop or clear away, what to write down. Pure: time and
-//! time zone are parameters.
+//! Computes the Jobs to create and delete and the new status for one CronJob. No I/O: the time and time zone are
+//! parameters.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -13,28 +13,28 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use objects::cron::Schedule;
 
-use crate::claim::controller_reference;
 use crate::conditions;
+use crate::controller_ref::controller_reference;
 
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// Beyond this many starts missed in a row something is wrong, and somebody is told.
+/// More consecutive missed starts than this cause a warning event.
 const MANY_MISSED: i64 = 100;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Note(pub(super) EventType, pub(super) &'static str, pub(super) String);
+pub(super) struct PlannedEvent(pub(super) EventType, pub(super) &'static str, pub(super) String);
 
-fn normal(reason: &'static str, message: impl Into<String>) -> Note {
-    Note(EventType::Normal, reason, message.into())
+fn normal(reason: &'static str, message: impl Into<String>) -> PlannedEvent {
+    PlannedEvent(EventType::Normal, reason, message.into())
 }
 
-fn warning(reason: &'static str, message: impl Into<String>) -> Note {
-    Note(EventType::Warning, reason, message.into())
+fn warning(reason: &'static str, message: impl Into<String>) -> PlannedEvent {
+    PlannedEvent(EventType::Warning, reason, message.into())
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub(super) struct CronJobPlan {
     pub(super) status: CronJobStatus,
-    pub(super) notes: Vec<Note>,
+    pub(super) events: Vec<PlannedEvent>,
     /// Jobs to delete before anything is created.
     pub(super) delete: Vec<Arc<Job>>,
     /// A job to create, and when it was due.
@@ -64,26 +64,26 @@ pub(super) fn reference(job: &Job) -> ObjectReference {
     }
 }
 
-/// `jobs` are those the cron job controls. `zone` is the error where the name of the zone is unknown. `edited` is when the schedule was
-/// changed: it says nothing of the time before.
+/// `jobs` are the CronJob's Jobs. `zone` is an error if the time zone is unknown. `edited` is when the schedule
+/// changed; earlier times are ignored.
 pub(super) fn plan(
     cron: &CronJob,
     jobs: &[Arc<Job>],
     zone: Result<&TimeZone, String>,
     edited: Option<Timestamp>,
     now: Timestamp,
-) -> Plan {
-    let mut plan = Plan { status: cron.status.clone().unwrap_or_default(), ..Plan::default() };
-    take_stock(jobs, &mut plan);
+) -> CronJobPlan {
+    let mut plan = CronJobPlan { status: cron.status.clone().unwrap_or_default(), ..CronJobPlan::default() };
+    sync_active_jobs(jobs, &mut plan);
     if cron.metadata.deletion_timestamp.is_some() {
         return plan;
     }
     let spec = &cron.spec;
-    clear_away(spec, jobs, &mut plan);
+    prune_history(spec, jobs, &mut plan);
     let zone = match zone {
         Ok(zone) => zone,
         Err(error) => {
-            plan.notes.push(warning("UnknownTimeZone", error));
+            plan.events.push(warning("UnknownTimeZone", error));
             return plan;
         }
     };
@@ -94,7 +94,7 @@ pub(super) fn plan(
         Ok(schedule) => start(cron, (&schedule, zone), jobs, (edited, now), &mut plan),
         Err(error) => {
             let message = format!("unparseable schedule: \"{}\" : {error}", spec.schedule);
-            plan.notes.push(warning("UnparseableSchedule", message));
+            plan.events.push(warning("UnparseableSchedule", message));
         }
     }
     plan
@@ -111,18 +111,18 @@ fn bare(schedule: &str) -> &str {
 }
 
 /// Brings the list of active jobs in line with the jobs there are.
-fn take_stock(jobs: &[Arc<Job>], plan: &mut Plan) {
+fn sync_active_jobs(jobs: &[Arc<Job>], plan: &mut CronJobPlan) {
     let mut active = plan.status.active.take().unwrap_or_default();
     let listed: HashSet<Option<&str>> = active.iter().map(|reference| reference.uid.as_deref()).collect();
     for job in jobs {
         match (listed.contains(&job.metadata.uid.as_deref()), ended(job)) {
             (true, Some(condition)) => {
                 let message = format!("Saw completed job: {}, condition: {condition}", name(job));
-                plan.notes.push(normal("SawCompletedJob", message));
+                plan.events.push(normal("SawCompletedJob", message));
             }
             (false, None) => {
                 let message = format!("Saw a job that the controller did not create or forgot: {}", name(job));
-                plan.notes.push(warning("UnexpectedJob", message));
+                plan.events.push(warning("UnexpectedJob", message));
             }
             _ => {}
         }
@@ -138,7 +138,7 @@ fn take_stock(jobs: &[Arc<Job>], plan: &mut Plan) {
     active.retain(|reference| {
         running.get(&reference.uid.as_deref()).copied().unwrap_or_else(|| {
             let name = reference.name.as_deref().unwrap_or_default();
-            plan.notes.push(normal("MissingJob", format!("Active job went missing: {name}")));
+            plan.events.push(normal("MissingJob", format!("Active job went missing: {name}")));
             false
         })
     });
@@ -146,7 +146,7 @@ fn take_stock(jobs: &[Arc<Job>], plan: &mut Plan) {
 }
 
 /// Deletes the oldest ended jobs beyond the limits.
-fn clear_away(spec: &CronJobSpec, jobs: &[Arc<Job>], plan: &mut Plan) {
+fn prune_history(spec: &CronJobSpec, jobs: &[Arc<Job>], plan: &mut CronJobPlan) {
     let limits = [
         ("Complete", spec.successful_jobs_history_limit.unwrap_or(3)),
         ("Failed", spec.failed_jobs_history_limit.unwrap_or(1)),
@@ -196,8 +196,7 @@ fn due(schedule: &Schedule, zone: &TimeZone, earliest: Timestamp, now: Timestamp
     Ok(Due { at: Some(at), next, missed })
 }
 
-/// The last time up to `now`, and the next; `first` is one that is due. Another one follows by `now` from every moment
-/// before the last time, and from none after it: halving finds it, however many there are.
+/// The last scheduled time up to `now` and the next one, found by binary search from `first`, which is due.
 fn last_before(
     schedule: &Schedule,
     zone: &TimeZone,
@@ -221,7 +220,7 @@ fn start(
     (schedule, zone): (&Schedule, &TimeZone),
     jobs: &[Arc<Job>],
     (edited, now): (Option<Timestamp>, Timestamp),
-    plan: &mut Plan,
+    plan: &mut CronJobPlan,
 ) {
     let spec = &cron.spec;
     let last = plan.status.last_schedule_time.as_ref().or(cron.metadata.creation_timestamp.as_ref());
@@ -234,7 +233,7 @@ fn start(
         Ok(due) => due,
         Err(error) => {
             let message = format!("invalid schedule: {} : {error}", spec.schedule);
-            plan.notes.push(warning("InvalidSchedule", message));
+            plan.events.push(warning("InvalidSchedule", message));
             return;
         }
     };
@@ -242,11 +241,11 @@ fn start(
     let Some(at) = due.at else { return };
     if due.missed > MANY_MISSED {
         let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
-        plan.notes.push(warning("TooManyMissedTimes", message));
+        plan.events.push(warning("TooManyMissedTimes", message));
     }
     if deadline.is_some_and(|deadline| at.checked_add(deadline).is_ok_and(|limit| limit < now)) {
         let when = at.strftime("%a, %d %b %Y %H:%M:%S +0000");
-        plan.notes.push(warning("MissSchedule", format!("Missed scheduled time to start a job: {when}")));
+        plan.events.push(warning("MissSchedule", format!("Missed scheduled time to start a job: {when}")));
         return;
     }
     if plan.status.last_schedule_time.as_ref().is_some_and(|last| last.0 == at) {
@@ -255,11 +254,11 @@ fn start(
     match spec.concurrency_policy.as_deref() {
         Some("Forbid") if plan.status.active.is_some() => {
             let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
-            plan.notes.push(normal("JobAlreadyActive", message));
+            plan.events.push(normal("JobAlreadyActive", message));
             return;
         }
         Some("Replace") => {
-            // Those that people made from it by hand go on.
+            // Manually created Jobs keep running.
             let own = plan.status.active.take().unwrap_or_default();
             let own: HashSet<Option<&str>> = own.iter().map(|reference| reference.uid.as_deref()).collect();
             plan.delete.extend(jobs.iter().filter(|job| own.contains(&job.metadata.uid.as_deref())).cloned());
@@ -269,7 +268,7 @@ fn start(
     plan.create = Some((job(cron, at, zone), at));
 }
 
-/// The job for one scheduled time. Its name tells the time, so that no time gets two.
+/// The Job for one scheduled time. Its name encodes the time, which prevents duplicates.
 fn job(cron: &CronJob, at: Timestamp, zone: &TimeZone) -> Job {
     let spec = &cron.spec;
     let meta = spec.job_template.metadata.clone().unwrap_or_default();
@@ -302,6 +301,171 @@ pub(super) fn started(status: &mut CronJobStatus, job: &Job, at: Timestamp) {
     status.last_schedule_time = Some(Time(at));
 }
 
+/// Tests of CronJob scheduling, concurrency policy and history limits.
 #[cfg(test)]
-#[path = "plan_tests.rs"]
-mod tests;
+mod tests {
+    use k8s_openapi::api::batch::v1::{JobCondition, JobStatus};
+
+    use super::*;
+
+    fn when(text: &str) -> Timestamp {
+        format!("2026-01-01T{text}Z").parse().unwrap()
+    }
+
+    /// Every ten minutes, created at midnight, changed by `change`.
+    fn cron(change: impl FnOnce(&mut CronJobSpec)) -> CronJob {
+        let mut spec = CronJobSpec { schedule: "*/10 * * * *".into(), ..CronJobSpec::default() };
+        change(&mut spec);
+        CronJob {
+            metadata: ObjectMeta {
+                name: Some("tick".into()),
+                namespace: Some("ns".into()),
+                creation_timestamp: Some(Time(when("00:00:00"))),
+                ..ObjectMeta::default()
+            },
+            spec,
+            status: None,
+        }
+    }
+
+    /// A job started at `second`, with a condition that is true if it has ended.
+    fn job(name: &str, condition: Option<&str>, second: i64) -> Arc<Job> {
+        let true_ =
+            |type_: &str| JobCondition { type_: type_.into(), status: "True".into(), ..JobCondition::default() };
+        Arc::new(Job {
+            metadata: ObjectMeta { name: Some(name.into()), uid: Some(format!("uid-{name}")), ..ObjectMeta::default() },
+            status: Some(JobStatus {
+                conditions: condition.map(|type_| vec![true_(type_)]),
+                start_time: Some(Time(Timestamp::from_second(second).unwrap())),
+                ..JobStatus::default()
+            }),
+            ..Job::default()
+        })
+    }
+
+    fn run(cron: &CronJob, jobs: &[Arc<Job>], now: &str) -> CronJobPlan {
+        plan(cron, jobs, Ok(&TimeZone::UTC), None, when(now))
+    }
+
+    fn created(plan: &CronJobPlan) -> Option<Timestamp> {
+        plan.create.as_ref().map(|(_, at)| *at)
+    }
+
+    fn reasons(plan: &CronJobPlan) -> Vec<&str> {
+        plan.events.iter().map(|note| note.1).collect()
+    }
+
+    fn deleted(plan: &CronJobPlan) -> Vec<&str> {
+        plan.delete.iter().map(|job| name(job)).collect()
+    }
+
+    #[test]
+    fn creates_one_job_for_most_recent_time() {
+        let mut cron = cron(|_| ());
+        let early = run(&cron, &[], "00:09:30");
+        assert_eq!((created(&early), early.next), (None, Some(Duration::from_secs(30))));
+        let late = run(&cron, &[], "00:25:00");
+        assert_eq!((created(&late), late.next), (Some(when("00:20:00")), Some(Duration::from_secs(300))));
+        let (made, at) = late.create.unwrap();
+        assert_eq!(name(&made), format!("tick-{}", at.as_second() / 60));
+        assert_eq!(made.metadata.annotations.unwrap()[SCHEDULED_AT], "2026-01-01T00:20:00Z");
+        started(cron.status.get_or_insert_default(), &job("made", None, 0), at);
+        let again = run(&cron, &[job("made", None, 0)], "00:29:00");
+        assert_eq!((created(&again), again.next), (None, Some(Duration::from_secs(60))));
+        assert!(again.events.is_empty());
+    }
+
+    #[test]
+    fn changed_schedule_ignores_earlier_times() {
+        let (cron, edited) = (cron(|_| ()), Some(when("00:25:00")));
+        let at = |now: &str| plan(&cron, &[], Ok(&TimeZone::UTC), edited, when(now));
+        assert_eq!((created(&at("00:26:00")), at("00:26:00").next), (None, Some(Duration::from_secs(240))));
+        assert_eq!(created(&at("00:30:00")), Some(when("00:30:00")));
+    }
+
+    #[test]
+    fn scheduled_timestamp_uses_time_zone() {
+        let cron = cron(|spec| spec.time_zone = Some("Europe/Paris".into()));
+        let cases = [
+            (TimeZone::UTC, "2026-01-01T00:20:00Z"),
+            (TimeZone::fixed(jiff::tz::offset(1)), "2026-01-01T01:20:00+01:00"),
+        ];
+        for (zone, expected) in cases {
+            let (made, _) = plan(&cron, &[], Ok(&zone), None, when("00:25:00")).create.unwrap();
+            assert_eq!(made.metadata.annotations.unwrap()[SCHEDULED_AT], expected);
+        }
+    }
+
+    #[test]
+    fn warns_on_many_missed_starts_and_runs_only_last() {
+        let plan = run(&cron(|_| ()), &[], "23:59:00");
+        assert_eq!(created(&plan), Some(when("23:50:00")));
+        assert_eq!(reasons(&plan), ["TooManyMissedTimes"]);
+        let limited = run(&cron(|spec| spec.starting_deadline_seconds = Some(900)), &[], "23:59:00");
+        assert_eq!(created(&limited), Some(when("23:50:00")));
+        assert!(limited.events.is_empty());
+        let strict = run(&cron(|spec| spec.starting_deadline_seconds = Some(60)), &[], "23:59:00");
+        assert_eq!(created(&strict), None);
+    }
+
+    #[test]
+    fn uneven_schedules_find_their_last_time_too() {
+        let mut uneven = cron(|spec| spec.schedule = "0,1 0,12 * * *".into());
+        uneven.metadata.creation_timestamp = Some(Time("2025-12-01T00:30:00Z".parse().unwrap()));
+        assert_eq!(created(&run(&uneven, &[], "11:00:00")), Some(when("00:01:00")));
+        // The last Monday was the 29th of December.
+        uneven.spec.schedule = "0,1 0 * * 1".into();
+        assert_eq!(created(&run(&uneven, &[], "11:00:00")), Some("2025-12-29T00:01:00Z".parse().unwrap()));
+        // Half a million minutes were missed, the last of them a year ago less a day.
+        uneven.metadata.creation_timestamp = Some(Time("2015-12-01T00:30:00Z".parse().unwrap()));
+        uneven.spec.schedule = "* * 2 1 *".into();
+        assert_eq!(created(&run(&uneven, &[], "11:00:00")), Some("2025-01-02T23:59:00Z".parse().unwrap()));
+        uneven.spec.schedule = "0 0 30 2 *".into();
+        let never = run(&uneven, &[], "11:00:00");
+        assert_eq!((created(&never), reasons(&never)), (None, vec!["InvalidSchedule"]));
+        uneven.spec.schedule = "@every 7s".into();
+        let every = created(&run(&uneven, &[], "11:00:00")).unwrap();
+        assert!(when("10:59:53") < every && every <= when("11:00:00"));
+    }
+
+    #[test]
+    fn applies_concurrency_policy() {
+        let running = [job("running", None, 0)];
+        let status = || {
+            let mut status = CronJobStatus::default();
+            started(&mut status, &running[0], when("00:00:00"));
+            Some(status)
+        };
+        let mut forbid = cron(|spec| spec.concurrency_policy = Some("Forbid".into()));
+        forbid.status = status();
+        let plan = run(&forbid, &running, "00:10:00");
+        assert_eq!((created(&plan), reasons(&plan)), (None, vec!["JobAlreadyActive"]));
+        let mut replace = cron(|spec| spec.concurrency_policy = Some("Replace".into()));
+        replace.status = status();
+        let jobs = [Arc::clone(&running[0]), job("by-hand", None, 0)];
+        let plan = run(&replace, &jobs, "00:10:00");
+        assert_eq!((created(&plan), deleted(&plan)), (Some(when("00:10:00")), vec!["running"]));
+        assert_eq!(plan.status.active, None);
+    }
+
+    #[test]
+    fn finished_jobs_leave_active_list_and_are_pruned() {
+        let jobs: Vec<_> = (1..=5).map(|n| job(&format!("done-{n}"), Some("Complete"), n)).collect();
+        let mut cron = cron(|spec| spec.suspend = Some(true));
+        started(cron.status.get_or_insert_default(), &jobs[4], when("00:00:00"));
+        started(cron.status.get_or_insert_default(), &job("vanished", None, 0), when("00:00:00"));
+        let plan = run(&cron, &jobs, "12:00:00");
+        assert_eq!(deleted(&plan), ["done-1", "done-2"]);
+        assert_eq!(reasons(&plan), ["SawCompletedJob", "MissingJob"]);
+        assert_eq!((plan.status.active.as_ref(), created(&plan)), (None, None));
+    }
+
+    #[test]
+    fn invalid_schedule_records_event_and_starts_nothing() {
+        let plan = run(&cron(|spec| spec.schedule = "often".into()), &[], "12:00:00");
+        assert_eq!((created(&plan), reasons(&plan)), (None, vec!["UnparseableSchedule"]));
+        let lost = super::plan(&cron(|_| ()), &[], Err("unknown".into()), None, when("12:00:00"));
+        assert_eq!((created(&lost), reasons(&lost)), (None, vec!["UnknownTimeZone"]));
+        assert_eq!(prefixed_zone("TZ=Asia/Tokyo 0 9 * * *"), Some(("Asia/Tokyo", "0 9 * * *")));
+    }
+}

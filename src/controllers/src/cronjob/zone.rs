@@ -1,5 +1,4 @@
-//! Time zones by name: the machine's own table where it has one, else the table that is compiled in, so that a
-//! minimal host knows zones too.
+//! Time zone lookup: the host's database first, then the built-in one for minimal hosts.
 
 use jiff::tz::TimeZone;
 

@@ -1,4 +1,4 @@
-//! Which nodes lack a daemon pod, which pods have to go, and how a new template reaches the nodes. Pure.
+//! Computes which nodes need a daemon pod, which pods to delete, and the next step of a rolling update. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Taint, Toleration};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::nodes::tolerates;
 
-use super::target;
+use super::daemon_pod;
 use crate::affinity;
 use crate::intstr::{Round, resolve};
 use crate::pods;
@@ -19,15 +19,15 @@ use crate::revisions;
 /// Pods created or deleted at a time.
 const BURST: usize = 250;
 
-pub(super) struct State<'a> {
+pub(super) struct DaemonSetState<'a> {
     pub(super) set: &'a DaemonSet,
     pub(super) nodes: &'a [Arc<Node>],
     /// The pods it owns.
     pub(super) pods: &'a [Arc<Pod>],
     /// The hash of the present template.
     pub(super) hash: &'a str,
-    /// How much longer a pod that has ended keeps its place.
-    pub(super) pause: &'a dyn Fn(&Pod) -> Option<Duration>,
+    /// The remaining back-off before a terminated pod is replaced.
+    pub(super) backoff: &'a dyn Fn(&Pod) -> Option<Duration>,
     pub(super) now: Timestamp,
 }
 
@@ -39,25 +39,25 @@ pub(super) struct Plan {
     /// Pods among `delete` that failed, for events.
     pub(super) failed: Vec<Arc<Pod>>,
     pub(super) status: DaemonSetStatus,
-    pub(super) again: Option<Duration>,
+    pub(super) requeue_after: Option<Duration>,
 }
 
-/// What a set's pods ask of nodes, read once for all nodes.
-pub(super) struct Wish<'a> {
+/// The scheduling constraints of a DaemonSet's pods, computed once for all nodes.
+pub(super) struct PodPlacement<'a> {
     spec: Option<&'a PodSpec>,
     tolerations: Vec<Toleration>,
 }
 
-impl<'a> Wish<'a> {
-    pub(super) fn of(set: &'a DaemonSet) -> Self {
+impl<'a> PodPlacement<'a> {
+    pub(super) fn from_set(set: &'a DaemonSet) -> Self {
         let spec = set.spec.template.spec.as_ref();
-        Self { spec, tolerations: spec.map(target::tolerations).unwrap_or_default() }
+        Self { spec, tolerations: spec.map(daemon_pod::tolerations).unwrap_or_default() }
     }
 }
 
-/// Whether a pod of the set is to run on the node, and whether one that runs may stay.
-pub(super) fn fits(wish: &Wish<'_>, node: &Node) -> (bool, bool) {
-    let Some(spec) = wish.spec else { return (false, false) };
+/// Returns whether a daemon pod should run on the node, and whether a running one may stay.
+pub(super) fn fits(placement: &PodPlacement<'_>, node: &Node) -> (bool, bool) {
+    let Some(spec) = placement.spec else { return (false, false) };
     let name = node.metadata.name.as_deref().unwrap_or_default();
     let pinned = spec.node_name.as_deref().is_some_and(|wanted| !wanted.is_empty() && wanted != name);
     if pinned || !affinity::selects(spec, node) {
@@ -66,20 +66,20 @@ pub(super) fn fits(wish: &Wish<'_>, node: &Node) -> (bool, bool) {
     let refused = |effects: &[&str]| {
         let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
         let bad = |taint: &Taint| {
-            effects.contains(&taint.effect.as_str()) && !wish.tolerations.iter().any(|t| tolerates(t, taint))
+            effects.contains(&taint.effect.as_str()) && !placement.tolerations.iter().any(|t| tolerates(t, taint))
         };
         taints.any(bad)
     };
     (!refused(&["NoSchedule", "NoExecute"]), !refused(&["NoExecute"]))
 }
 
-struct Update {
+struct UpdateLimits {
     rolling: bool,
     surge: i32,
     unavailable: i32,
 }
 
-fn update(set: &DaemonSet, desired: i32) -> Update {
+fn update(set: &DaemonSet, desired: i32) -> UpdateLimits {
     let strategy = set.spec.update_strategy.as_ref();
     let rolling = strategy.and_then(|s| s.type_.as_deref()) != Some("OnDelete");
     let parameters = strategy.and_then(|s| s.rolling_update.as_ref());
@@ -87,73 +87,72 @@ fn update(set: &DaemonSet, desired: i32) -> Update {
     let unavailable = parameters.and_then(|p| p.max_unavailable.as_ref()).unwrap_or(&IntOrString::Int(1));
     let unavailable = resolve(unavailable, desired, Round::Up);
     let unavailable = if surge == 0 { unavailable.max(1) } else { unavailable };
-    Update { rolling, surge, unavailable }
+    UpdateLimits { rolling, surge, unavailable }
 }
 
 /// The pods of one node.
-struct Local<'a> {
+struct NodePods<'a> {
     node: &'a str,
-    /// Whether a pod is to run there.
-    wanted: bool,
+    should_run: bool,
     /// Whether one that runs there may stay.
     may_stay: bool,
     pods: Vec<Arc<Pod>>,
 }
 
-pub(super) fn plan(state: &State<'_>) -> Plan {
+pub(super) fn plan(state: &DaemonSetState<'_>) -> Plan {
     let mut by_node: BTreeMap<&str, Vec<Arc<Pod>>> = BTreeMap::new();
-    // One that has ended and is deleted runs nowhere, though somebody's finalizer may keep it for long.
+    // Ignore deleted terminal pods, which a finalizer may keep for a long time.
     for pod in state.pods.iter().filter(|pod| !(pods::is_terminating(pod) && pods::is_terminal(pod))) {
-        if let Some(node) = target::node_of(pod) {
+        if let Some(node) = daemon_pod::node_of(pod) {
             by_node.entry(node).or_default().push(pod.clone());
         }
     }
     let mut plan = Plan::default();
-    let (wish, mut locals) = (Wish::of(state.set), Vec::new());
+    let (placement, mut locals) = (PodPlacement::from_set(state.set), Vec::new());
     for node in state.nodes {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let pods = by_node.remove(name).unwrap_or_default();
-        let (wanted, may_stay) = fits(&wish, node);
-        locals.push(Local { node: name, wanted, may_stay, pods });
+        let (should_run, may_stay) = fits(&placement, node);
+        locals.push(NodePods { node: name, should_run, may_stay, pods });
     }
-    let desired = i32::try_from(locals.iter().filter(|local| local.wanted).count()).unwrap_or(i32::MAX);
+    let desired = i32::try_from(locals.iter().filter(|local| local.should_run).count()).unwrap_or(i32::MAX);
     let update = update(state.set, desired);
     for local in &locals {
         manage(&mut plan, state, &update, local);
     }
-    // Pods for nodes that are gone, and not yet bound: nothing will ever run them.
+    // Delete unbound pods whose node no longer exists.
     plan.delete.extend(by_node.into_values().flatten().filter(|p| pods::node_name(p).is_none() && pods::is_active(p)));
     if update.rolling {
         roll(&mut plan, state, &update, &locals);
     }
     plan.create.truncate(BURST);
     plan.delete.truncate(BURST);
-    plan.status = status(state, &locals, desired, &mut plan.again);
+    plan.status = status(state, &locals, desired, &mut plan.requeue_after);
     plan
 }
 
-fn manage(plan: &mut Plan, state: &State<'_>, update: &Update, local: &Local<'_>) {
-    let going = |pod: &Arc<Pod>| pods::is_terminating(pod);
+fn manage(plan: &mut Plan, state: &DaemonSetState<'_>, update: &UpdateLimits, local: &NodePods<'_>) {
+    let terminating = |pod: &Arc<Pod>| pods::is_terminating(pod);
     if !local.may_stay {
-        plan.delete.extend(local.pods.iter().filter(|p| !going(p)).cloned());
+        plan.delete.extend(local.pods.iter().filter(|p| !terminating(p)).cloned());
         return;
     }
     let (ended, mut running): (Vec<_>, Vec<_>) =
-        local.pods.iter().filter(|p| !going(p)).cloned().partition(|pod| pods::is_terminal(pod));
+        local.pods.iter().filter(|p| !terminating(p)).cloned().partition(|pod| pods::is_terminal(pod));
     for pod in ended {
-        if let Some(left) = (state.pause)(&pod) {
-            plan.again = Some(plan.again.map_or(left, |again| again.min(left)));
+        if let Some(left) = (state.backoff)(&pod) {
+            plan.requeue_after = Some(plan.requeue_after.map_or(left, |again| again.min(left)));
             continue;
         }
         plan.failed.push(pod.clone());
         plan.delete.push(pod);
     }
     let keep_both = update.rolling && update.surge > 0;
-    // Where there may be two, the next one does not wait until the last has ended.
-    if local.wanted && (local.pods.is_empty() || (keep_both && local.pods.iter().all(going))) {
+    // With surge, the replacement does not wait for the old pod to terminate.
+    if local.should_run && (local.pods.is_empty() || (keep_both && local.pods.iter().all(terminating))) {
         plan.create.push(local.node.to_owned());
     }
-    // One too many: the oldest stays; while surging, the oldest of each template.
+    // Delete duplicates. Keep the oldest pod or, during a surge, the oldest of each template.
     running.sort_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|t| t.0));
     let mut kept: Vec<bool> = Vec::new();
     for pod in running {
@@ -175,25 +174,25 @@ fn min_ready(set: &DaemonSet) -> i32 {
     set.spec.min_ready_seconds.unwrap_or(0)
 }
 
-/// Replaces pods of older templates within the bounds of the update strategy. Where a pod may stay and none may follow,
-/// as on a node with a new taint, the old one goes all the same.
-fn roll(plan: &mut Plan, state: &State<'_>, update: &Update, locals: &[Local<'_>]) {
+/// Replaces outdated pods within the limits of the update strategy. An old pod is deleted even on a node that would not
+/// get a replacement, for example because of a new taint.
+fn roll(plan: &mut Plan, state: &DaemonSetState<'_>, update: &UpdateLimits, locals: &[NodePods<'_>]) {
     let available =
         |pod: &Arc<Pod>| !pods::is_terminating(pod) && pods::is_available(pod, min_ready(state.set), state.now);
     let (mut unavailable, mut surging) = (0, 0);
     let (mut at_once, mut candidates, mut leaving) = (Vec::new(), Vec::new(), Vec::new());
-    for local in locals.iter().filter(|local| local.wanted || (local.may_stay && !local.pods.is_empty())) {
+    for local in locals.iter().filter(|local| local.should_run || (local.may_stay && !local.pods.is_empty())) {
         let staying = local.pods.iter().filter(|pod| !pods::is_terminating(pod)).cloned();
         let (new, old): (Vec<_>, Vec<_>) = staying.partition(|pod| is_new(pod, state.hash));
         let new_available = new.iter().any(available);
         let old_available = old.iter().any(available);
-        let leaves = update.surge > 0 && !local.wanted;
+        let leaves = update.surge > 0 && !local.should_run;
         if !new_available && !old_available && !leaves {
             unavailable += 1;
         }
         match (new.is_empty(), old.first()) {
             (_, None) => {}
-            // One that is not ready serves nobody, so that nobody misses it either.
+            // An unready pod serves no traffic, so it can be deleted at once.
             (false, Some(old)) if new_available || (update.surge > 0 && !pods::is_ready(old)) => {
                 plan.delete.push(old.clone());
             }
@@ -207,7 +206,7 @@ fn roll(plan: &mut Plan, state: &State<'_>, update: &Update, locals: &[Local<'_>
     if update.surge > 0 {
         let nodes = at_once.into_iter().chain(candidates.into_iter().take(room(update.surge, surging)));
         plan.create.extend(nodes.map(|(node, _)| node.to_owned()));
-        // A set that surges is never to be missed: where no other pod comes, the last goes when all nodes are served.
+        // With surge, delete pods that get no replacement only when all other nodes are available.
         plan.delete.extend(leaving.into_iter().filter(|_| unavailable == 0));
     } else {
         let replaced = at_once.into_iter().chain(candidates.into_iter().take(room(update.unavailable, unavailable)));
@@ -217,7 +216,12 @@ fn roll(plan: &mut Plan, state: &State<'_>, update: &Update, locals: &[Local<'_>
     plan.delete.dedup_by(|a, b| a.metadata.uid == b.metadata.uid);
 }
 
-fn status(state: &State<'_>, locals: &[Local<'_>], desired: i32, again: &mut Option<Duration>) -> DaemonSetStatus {
+fn status(
+    state: &DaemonSetState<'_>,
+    locals: &[NodePods<'_>],
+    desired: i32,
+    again: &mut Option<Duration>,
+) -> DaemonSetStatus {
     let mut status = DaemonSetStatus {
         desired_number_scheduled: desired,
         observed_generation: state.set.metadata.generation,
@@ -228,11 +232,11 @@ fn status(state: &State<'_>, locals: &[Local<'_>], desired: i32, again: &mut Opt
     for local in locals {
         let oldest = local.pods.iter().min_by_key(|p| (!pods::is_ready(p), p.metadata.creation_timestamp.clone()));
         match oldest {
-            Some(pod) if local.wanted => {
+            Some(pod) if local.should_run => {
                 status.current_number_scheduled += 1;
                 status.number_ready += i32::from(pods::is_ready(pod));
                 available += i32::from(pods::is_available(pod, min_ready(state.set), state.now));
-                // While the old pod serves beside the new one, the node's update is not through.
+                // The node is not up to date while the old pod runs beside the new one.
                 updated += i32::from(is_new(pod, state.hash));
                 if let Some(left) = pods::available_in(pod, min_ready(state.set), state.now) {
                     *again = Some(again.map_or(left, |again| again.min(left)));
@@ -273,7 +277,7 @@ mod tests {
     }
 
     fn run(set: &DaemonSet, nodes: &[Arc<Node>], pods: &[Arc<Pod>]) -> Plan {
-        plan(&State { set, nodes, pods, hash: "new", pause: &|_| None, now: at(100) })
+        plan(&DaemonSetState { set, nodes, pods, hash: "new", backoff: &|_| None, now: at(100) })
     }
 
     fn names(pods: &[Arc<Pod>]) -> Vec<&str> {
@@ -306,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn with_surge_the_new_pod_comes_before_the_old_one_goes() {
+    fn surge_creates_new_pod_before_deleting_old() {
         let mut set = set();
         set.spec.update_strategy = serde_json::from_value(
             json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}),
@@ -330,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_reaches_pods_that_may_stay_where_none_would_be_made_any_more() {
+    fn update_deletes_old_pod_on_newly_tainted_node() {
         let nodes = [node("a", None), node("b", Some(("own", "NoSchedule")))];
         let pods = |hash| [pod("p", "a", "new"), pod("q", "b", hash)];
         let plan = run(&set(), &nodes, &pods("old"));
@@ -345,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ended_pod_that_somebody_holds_back_does_not_keep_its_place() {
+    fn replaces_terminal_pod_held_by_finalizer() {
         let mut held = (*pod("p", "a", "new")).clone();
         held.metadata.deletion_timestamp = Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(1)));
         assert!(run(&set(), &[node("a", None)], &[Arc::new(held.clone())]).create.is_empty(), "it still runs");
@@ -354,16 +358,16 @@ mod tests {
     }
 
     #[test]
-    fn with_surge_a_pod_is_replaced_while_it_ends() {
-        let mut going = (*pod("p", "a", "new")).clone();
-        going.metadata.deletion_timestamp = Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(1)));
-        let (nodes, going, mut set) = ([node("a", None)], [Arc::new(going)], set());
-        assert!(run(&set, &nodes, &going).create.is_empty());
+    fn surge_replaces_terminating_pod() {
+        let mut terminating = (*pod("p", "a", "new")).clone();
+        terminating.metadata.deletion_timestamp = Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(1)));
+        let (nodes, terminating, mut set) = ([node("a", None)], [Arc::new(terminating)], set());
+        assert!(run(&set, &nodes, &terminating).create.is_empty());
         let surge = json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}});
         set.spec.update_strategy = serde_json::from_value(surge).unwrap();
-        assert_eq!(run(&set, &nodes, &going).create, ["a"]);
-        let [going] = going;
-        assert_eq!(run(&set, &nodes, &[going, pod("old", "a", "old")]).create, ["a"], "the update goes on");
+        assert_eq!(run(&set, &nodes, &terminating).create, ["a"]);
+        let [terminating] = terminating;
+        assert_eq!(run(&set, &nodes, &[terminating, pod("old", "a", "old")]).create, ["a"], "the update goes on");
     }
 
     #[test]
@@ -379,8 +383,9 @@ mod tests {
         assert_eq!((names(&plan.delete), plan.failed.len()), (vec!["p"], 1));
         let pause = Some(Duration::from_secs(2));
         let (nodes, pods) = ([node("a", None)], [failed]);
-        let state = State { set: &set, nodes: &nodes, pods: &pods, hash: "old", pause: &|_| pause, now: at(100) };
+        let state =
+            DaemonSetState { set: &set, nodes: &nodes, pods: &pods, hash: "old", backoff: &|_| pause, now: at(100) };
         let waits = super::plan(&state);
-        assert_eq!((waits.delete.len(), waits.create.len(), waits.again), (0, 0, pause), "it failed at once");
+        assert_eq!((waits.delete.len(), waits.create.len(), waits.requeue_after), (0, 0, pause), "it failed at once");
     }
 }

@@ -1,19 +1,18 @@
-//! Which replica set is the deployment's present one, and the annotations by which revisions are told apart. Pure.
+//! Finds a Deployment's new ReplicaSet and maintains the revision annotations. No I/O.
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::view::{self, DESIRED, HASH, MAX, REVISION, REVISION_HISTORY};
-use crate::claim::controller_reference;
+use super::accessors::{self, DESIRED, HASH, MAX, REVISION, REVISION_HISTORY};
+use crate::controller_ref::controller_reference;
 use crate::hash::template_hash;
 
-/// Revisions listed in the history annotation, in characters.
+/// Maximum length of the revision history annotation.
 const HISTORY_LENGTH: usize = 2_000;
 
-/// Characters of an object's name.
-const LONGEST_NAME: usize = 253;
+const MAX_NAME_LENGTH: usize = 253;
 
-/// Annotations of a deployment that are its own business.
+/// Deployment annotations that are not copied to the ReplicaSet.
 const NOT_COPIED: &[&str] = &[
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
@@ -26,17 +25,17 @@ const NOT_COPIED: &[&str] = &[
 /// The position in `sets` of the oldest one whose template is the deployment's.
 pub(super) fn find_new(deployment: &Deployment, sets: &[ReplicaSet]) -> Option<usize> {
     let template = &deployment.spec.template;
-    let same = |set: &ReplicaSet| set.spec.template.as_ref().is_some_and(|t| view::same_template(t, template));
+    let same = |set: &ReplicaSet| set.spec.template.as_ref().is_some_and(|t| accessors::same_template(t, template));
     let candidates = sets.iter().enumerate().filter(|(_, set)| same(set));
     candidates.min_by_key(|(_, set)| age_key(set)).map(|(position, _)| position)
 }
 
 /// Orders by creation, then name.
 pub(super) fn age_key(set: &ReplicaSet) -> (Option<jiff::Timestamp>, String) {
-    (set.metadata.creation_timestamp.as_ref().map(|t| t.0), view::name(set).to_owned())
+    (set.metadata.creation_timestamp.as_ref().map(|t| t.0), accessors::name(set).to_owned())
 }
 
-/// Brings the present replica set's annotations up to date. `old` are all the others.
+/// Updates the new ReplicaSet's annotations. `highest_old` is the highest revision of the others.
 pub(super) fn annotate(deployment: &Deployment, set: &mut ReplicaSet, highest_old: i64, exists: bool) {
     let annotations = set.metadata.annotations.get_or_insert_default();
     for (name, value) in deployment.metadata.annotations.iter().flatten() {
@@ -51,7 +50,7 @@ pub(super) fn annotate(deployment: &Deployment, set: &mut ReplicaSet, highest_ol
         if let Some(had) = had {
             let history = annotations.get(REVISION_HISTORY).filter(|h| !h.is_empty());
             let history = history.map_or_else(|| had.clone(), |history| format!("{history},{had}"));
-            annotations.insert(REVISION_HISTORY.to_owned(), cut(history));
+            annotations.insert(REVISION_HISTORY.to_owned(), truncate_history(history));
         }
     }
     if !exists {
@@ -60,7 +59,7 @@ pub(super) fn annotate(deployment: &Deployment, set: &mut ReplicaSet, highest_ol
 }
 
 /// The latest revisions that fit.
-fn cut(mut history: String) -> String {
+fn truncate_history(mut history: String) -> String {
     if history.len() <= HISTORY_LENGTH {
         return history;
     }
@@ -70,18 +69,18 @@ fn cut(mut history: String) -> String {
     history.split_off(start)
 }
 
-/// Notes how large the deployment is to be, now and at most: proportional scaling goes by it.
+/// Sets the desired-replicas and max-replicas annotations, which proportional scaling uses.
 pub(super) fn set_sizes(deployment: &Deployment, set: &mut ReplicaSet) {
-    let replicas = view::replicas(deployment);
-    let most = replicas.saturating_add(view::max_surge(deployment));
+    let replicas = accessors::replicas(deployment);
+    let most = replicas.saturating_add(accessors::max_surge(deployment));
     let annotations = set.metadata.annotations.get_or_insert_default();
     annotations.insert(DESIRED.to_owned(), replicas.to_string());
     annotations.insert(MAX.to_owned(), most.to_string());
 }
 
-/// Of a long name the deployment's part is cut, not the hash.
+/// Truncates a long Deployment name, never the hash.
 fn set_name(deployment: &str, hash: &str) -> String {
-    let room = LONGEST_NAME.saturating_sub(hash.len() + 1);
+    let room = MAX_NAME_LENGTH.saturating_sub(hash.len() + 1);
     format!("{}-{hash}", deployment.get(..room).unwrap_or(deployment))
 }
 

@@ -1,21 +1,23 @@
-//! How many replicas each replica set is to have: rolling update, recreate, and proportional scaling. Pure; works on
-//! copies of the replica sets, whose differences from the originals are the commands.
+//! Computes ReplicaSet sizes for rolling updates, Recreate and proportional scaling. No I/O: it edits copies, and the
+//! caller applies the differences.
 
 use std::cmp::Reverse;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 
+use super::accessors::{
+    self, DESIRED, MAX, annotation, available, count, set_replicas, total_available, total_replicas,
+};
 use super::revision::{age_key, set_sizes};
-use super::view::{self, DESIRED, MAX, annotation, available, count, set_replicas, total_available, total_replicas};
 
-/// The present replica set, where there is one, and the older ones.
+/// The new ReplicaSet, if any, and the old ones.
 #[derive(Debug, Default)]
-pub(super) struct Sets {
+pub(super) struct ReplicaSets {
     pub(super) new: Option<ReplicaSet>,
     pub(super) old: Vec<ReplicaSet>,
 }
 
-impl Sets {
+impl ReplicaSets {
     pub(super) fn all(&self) -> impl Iterator<Item = &ReplicaSet> + Clone {
         self.new.iter().chain(&self.old)
     }
@@ -34,31 +36,31 @@ fn resize(deployment: &Deployment, set: &mut ReplicaSet, size: i32) -> bool {
 }
 
 /// Whether the deployment's own size was changed since its replica sets were last sized.
-pub(super) fn is_scaling(deployment: &Deployment, sets: &Sets) -> bool {
-    let wanted = view::replicas(deployment);
+pub(super) fn is_scaling(deployment: &Deployment, sets: &ReplicaSets) -> bool {
+    let wanted = accessors::replicas(deployment);
     sets.all().filter(|set| set_replicas(set) > 0).any(|set| {
         annotation(set, DESIRED).and_then(|d| d.parse::<i32>().ok()).is_some_and(|desired| desired != wanted)
     })
 }
 
-/// The size the present replica set may have now.
-pub(super) fn new_size(deployment: &Deployment, sets: &Sets) -> i32 {
-    let wanted = view::replicas(deployment);
+/// The size that the new ReplicaSet may have now.
+pub(super) fn new_size(deployment: &Deployment, sets: &ReplicaSets) -> i32 {
+    let wanted = accessors::replicas(deployment);
     let current = sets.new.as_ref().map_or(0, set_replicas);
-    if view::is_recreate(deployment) {
+    if accessors::is_recreate(deployment) {
         return wanted;
     }
-    let room = i64::from(wanted) + i64::from(view::max_surge(deployment)) - total_replicas(sets.all());
+    let room = i64::from(wanted) + i64::from(accessors::max_surge(deployment)) - total_replicas(sets.all());
     if room <= 0 { current } else { count((i64::from(current) + room).min(i64::from(wanted))) }
 }
 
 /// Moves a rolling update one step: up if it can, else down. Whether any size changed.
-pub(super) fn roll(deployment: &Deployment, sets: &mut Sets) -> bool {
+pub(super) fn roll(deployment: &Deployment, sets: &mut ReplicaSets) -> bool {
     grow(deployment, sets) || shrink(deployment, sets)
 }
 
-pub(super) fn grow(deployment: &Deployment, sets: &mut Sets) -> bool {
-    let wanted = view::replicas(deployment);
+pub(super) fn grow(deployment: &Deployment, sets: &mut ReplicaSets) -> bool {
+    let wanted = accessors::replicas(deployment);
     let size = new_size(deployment, sets);
     let Some(new) = &mut sets.new else { return false };
     let current = set_replicas(new);
@@ -68,11 +70,11 @@ pub(super) fn grow(deployment: &Deployment, sets: &mut Sets) -> bool {
     resize(deployment, new, if current > wanted { wanted } else { size })
 }
 
-fn shrink(deployment: &Deployment, sets: &mut Sets) -> bool {
+fn shrink(deployment: &Deployment, sets: &mut ReplicaSets) -> bool {
     if total_replicas(&sets.old) == 0 {
         return false;
     }
-    let least = i64::from(view::replicas(deployment)) - i64::from(view::max_unavailable(deployment));
+    let least = i64::from(accessors::replicas(deployment)) - i64::from(accessors::max_unavailable(deployment));
     let unavailable = |set: &ReplicaSet| i64::from(set_replicas(set)) - i64::from(available(set));
     let new_unavailable = sets.new.as_ref().map_or(0, unavailable);
     let mut budget = total_replicas(sets.all()) - least - new_unavailable;
@@ -102,7 +104,7 @@ fn shrink(deployment: &Deployment, sets: &mut Sets) -> bool {
 }
 
 /// Takes all old replica sets to zero. Whether any was not.
-pub(super) fn stop_old(deployment: &Deployment, sets: &mut Sets) -> bool {
+pub(super) fn stop_old(deployment: &Deployment, sets: &mut ReplicaSets) -> bool {
     let mut changed = false;
     for set in sets.old.iter_mut().filter(|set| set_replicas(set) > 0) {
         changed |= resize(deployment, set, 0);
@@ -111,13 +113,13 @@ pub(super) fn stop_old(deployment: &Deployment, sets: &mut Sets) -> bool {
 }
 
 /// Follows a change of the deployment's size without moving the rollout: all active replica sets keep their share.
-pub(super) fn scale(deployment: &Deployment, sets: &mut Sets) {
-    // Whatever happens to sizes, each active set notes the wanted one: else this would be taken for scaling for ever.
+pub(super) fn scale(deployment: &Deployment, sets: &mut ReplicaSets) {
+    // Always update the desired-replicas annotation of active sets, or every sync would be treated as a scaling event.
     if let Some(set) = sole(sets) {
-        resize(deployment, set, view::replicas(deployment));
+        resize(deployment, set, accessors::replicas(deployment));
     } else if is_saturated(deployment, sets.new.as_ref()) {
         stop_old(deployment, sets);
-    } else if view::is_recreate(deployment) {
+    } else if accessors::is_recreate(deployment) {
         for set in sets.all_mut().filter(|set| set_replicas(set) > 0) {
             set_sizes(deployment, set);
         }
@@ -126,8 +128,8 @@ pub(super) fn scale(deployment: &Deployment, sets: &mut Sets) {
     }
 }
 
-/// The only active replica set; if none is active, the present or latest one.
-fn sole(sets: &mut Sets) -> Option<&mut ReplicaSet> {
+/// The only active ReplicaSet or, if none is active, the new or latest one.
+fn sole(sets: &mut ReplicaSets) -> Option<&mut ReplicaSet> {
     let active = sets.all().filter(|set| set_replicas(set) > 0).count();
     match active {
         0 if sets.new.is_some() => sets.new.as_mut(),
@@ -138,7 +140,7 @@ fn sole(sets: &mut Sets) -> Option<&mut ReplicaSet> {
 }
 
 fn is_saturated(deployment: &Deployment, new: Option<&ReplicaSet>) -> bool {
-    let wanted = view::replicas(deployment);
+    let wanted = accessors::replicas(deployment);
     new.is_some_and(|set| {
         set_replicas(set) == wanted
             && annotation(set, DESIRED).and_then(|d| d.parse().ok()) == Some(wanted)
@@ -146,9 +148,9 @@ fn is_saturated(deployment: &Deployment, new: Option<&ReplicaSet>) -> bool {
     })
 }
 
-fn scale_in_proportion(deployment: &Deployment, sets: &mut Sets) {
-    let wanted = i64::from(view::replicas(deployment));
-    let allowed = if wanted > 0 { wanted + i64::from(view::max_surge(deployment)) } else { 0 };
+fn scale_in_proportion(deployment: &Deployment, sets: &mut ReplicaSets) {
+    let wanted = i64::from(accessors::replicas(deployment));
+    let allowed = if wanted > 0 { wanted + i64::from(accessors::max_surge(deployment)) } else { 0 };
     let mut active: Vec<&mut ReplicaSet> = sets.all_mut().filter(|set| set_replicas(set) > 0).collect();
     let to_add = allowed - total_replicas(active.iter().map(|set| &**set));
     // The largest first; of equals the newest when growing, the oldest when shrinking.
@@ -182,7 +184,7 @@ fn proportion(deployment: &Deployment, set: &ReplicaSet, to_add: i64, added: i64
 
 /// How much the replica set would grow to keep its share of the deployment's largest size.
 fn fraction(deployment: &Deployment, set: &ReplicaSet) -> i64 {
-    let (wanted, size) = (i64::from(view::replicas(deployment)), i64::from(set_replicas(set)));
+    let (wanted, size) = (i64::from(accessors::replicas(deployment)), i64::from(set_replicas(set)));
     if wanted == 0 {
         return -size;
     }
@@ -191,7 +193,7 @@ fn fraction(deployment: &Deployment, set: &ReplicaSet) -> i64 {
     if before <= 0 {
         return 0;
     }
-    let most = wanted + i64::from(view::max_surge(deployment));
+    let most = wanted + i64::from(accessors::max_surge(deployment));
     let rounded = (2 * i128::from(size) * i128::from(most) + before) / (2 * before);
     i64::from(i32::try_from(rounded).unwrap_or(i32::MAX)) - size
 }

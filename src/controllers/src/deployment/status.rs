@@ -1,4 +1,4 @@
-//! What a deployment's status says: counts, and the conditions Available, Progressing and ReplicaFailure. Pure.
+//! Computes a Deployment's status: replica counts and the Available, Progressing and ReplicaFailure conditions. No I/O.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStatus, ReplicaSet, ReplicaSetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::rollout::Sets;
-use super::view;
+use super::accessors;
+use super::rollout::ReplicaSets;
 use crate::conditions::{self, Conditional as _};
 
 const PROGRESSING: &str = "Progressing";
@@ -41,20 +41,20 @@ pub(super) fn set(conditions: &mut Vec<DeploymentCondition>, mut new: Deployment
 }
 
 fn sum<'a>(sets: impl Iterator<Item = &'a ReplicaSet>, field: impl Fn(&ReplicaSetStatus) -> i32) -> i32 {
-    view::count(sets.filter_map(|set| set.status.as_ref()).map(|status| i64::from(field(status))).sum())
+    accessors::count(sets.filter_map(|set| set.status.as_ref()).map(|status| i64::from(field(status))).sum())
 }
 
 /// Counts and availability. Progress is added by [`progress`].
 pub(super) fn calculate(
     deployment: &Deployment,
     conditions: &[DeploymentCondition],
-    sets: &Sets,
+    sets: &ReplicaSets,
     now: Timestamp,
 ) -> DeploymentStatus {
-    let available = view::total_available(sets.all());
-    let unavailable = view::count(view::total_replicas(sets.all()) - available);
+    let available = accessors::total_available(sets.all());
+    let unavailable = accessors::count(accessors::total_replicas(sets.all()) - available);
     let mut conditions = conditions.to_vec();
-    let enough = available >= i64::from(view::replicas(deployment) - view::max_unavailable(deployment));
+    let enough = available >= i64::from(accessors::replicas(deployment) - accessors::max_unavailable(deployment));
     let verdict = if enough {
         condition(AVAILABLE, "True", "MinimumReplicasAvailable", "Deployment has minimum availability.")
     } else {
@@ -67,7 +67,7 @@ pub(super) fn calculate(
         replicas: some(sum(sets.all(), |s| s.replicas)),
         updated_replicas: some(sum(sets.new.iter(), |s| s.replicas)),
         ready_replicas: some(sum(sets.all(), |s| s.ready_replicas.unwrap_or(0))),
-        available_replicas: some(view::count(available)),
+        available_replicas: some(accessors::count(available)),
         unavailable_replicas: some(unavailable),
         terminating_replicas: Some(sum(sets.all(), |s| s.terminating_replicas.unwrap_or(0))),
         observed_generation: deployment.metadata.generation,
@@ -77,7 +77,7 @@ pub(super) fn calculate(
 }
 
 pub(super) fn is_complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
-    let wanted = view::replicas(deployment);
+    let wanted = accessors::replicas(deployment);
     status.updated_replicas.unwrap_or(0) == wanted
         && status.replicas.unwrap_or(0) == wanted
         && status.available_replicas.unwrap_or(0) == wanted
@@ -97,24 +97,24 @@ fn time_left(current: &DeploymentCondition, deadline: i32, now: Timestamp) -> Si
     SignedDuration::from_secs(i64::from(deadline)) - now.duration_since(from)
 }
 
-fn subject(deployment: &Deployment, sets: &Sets) -> String {
+fn subject(deployment: &Deployment, sets: &ReplicaSets) -> String {
     match &sets.new {
-        Some(set) => format!("ReplicaSet \"{}\"", view::name(set)),
+        Some(set) => format!("ReplicaSet \"{}\"", accessors::name(set)),
         None => format!("Deployment \"{}\"", deployment.metadata.name.as_deref().unwrap_or_default()),
     }
 }
 
-/// Judges the rollout's progress, and returns when to judge again.
+/// Updates the Progressing condition and returns when to check the deadline again.
 pub(super) fn progress(
     deployment: &Deployment,
     status: &mut DeploymentStatus,
-    sets: &Sets,
+    sets: &ReplicaSets,
     now: Timestamp,
 ) -> Option<Duration> {
     let old = deployment.status.clone().unwrap_or_default();
     let mut conditions = status.conditions.take().unwrap_or_default();
     let complete = is_complete(deployment, status);
-    let deadline = view::deadline(deployment);
+    let deadline = accessors::deadline(deployment);
     let current = conditions::find(&conditions, PROGRESSING).cloned();
     let was_complete = current.as_ref().is_some_and(|c| c.reason.as_deref() == Some(COMPLETE))
         && status.replicas == status.updated_replicas;
@@ -159,8 +159,8 @@ fn is_timed_out(current: &DeploymentCondition, deadline: i32, now: Timestamp) ->
     }
 }
 
-/// A replica set that cannot make its pods shows in the deployment.
-fn copy_failure(conditions: &mut Vec<DeploymentCondition>, sets: &Sets, now: Timestamp) {
+/// Copies a ReplicaSet's ReplicaFailure condition to the Deployment.
+fn copy_failure(conditions: &mut Vec<DeploymentCondition>, sets: &ReplicaSets, now: Timestamp) {
     let failure =
         sets.all().find_map(|set| conditions::find(set.status.as_ref()?.conditions.as_deref()?, FAILURE).cloned());
     conditions::remove(conditions, FAILURE);
@@ -174,13 +174,13 @@ fn copy_failure(conditions: &mut Vec<DeploymentCondition>, sets: &Sets, now: Tim
 }
 
 /// Notes that a rollout was paused or resumed, so that the deadline does not run meanwhile.
-pub(super) fn note_pause(deployment: &Deployment, conditions: &mut Vec<DeploymentCondition>, now: Timestamp) {
+pub(super) fn set_paused_condition(deployment: &Deployment, conditions: &mut Vec<DeploymentCondition>, now: Timestamp) {
     let reason = conditions::find(conditions, PROGRESSING).and_then(|c| c.reason.clone());
-    if view::deadline(deployment).is_none() || reason.as_deref() == Some(TIMED_OUT) {
+    if accessors::deadline(deployment).is_none() || reason.as_deref() == Some(TIMED_OUT) {
         return;
     }
     let noted = reason.as_deref() == Some("DeploymentPaused");
-    match (view::is_paused(deployment), noted) {
+    match (accessors::is_paused(deployment), noted) {
         (true, false) => {
             set(conditions, condition(PROGRESSING, "Unknown", "DeploymentPaused", "Deployment is paused"), now);
         }
@@ -191,13 +191,18 @@ pub(super) fn note_pause(deployment: &Deployment, conditions: &mut Vec<Deploymen
     }
 }
 
-/// Notes that the deployment's present replica set could not be made.
-pub(super) fn note_refusal(conditions: &mut Vec<DeploymentCondition>, message: String, now: Timestamp) {
+/// Records that the new ReplicaSet could not be created.
+pub(super) fn set_create_error(conditions: &mut Vec<DeploymentCondition>, message: String, now: Timestamp) {
     set(conditions, condition(PROGRESSING, "False", "ReplicaSetCreateError", message), now);
 }
 
-/// Notes that the deployment's present replica set was made, or was found.
-pub(super) fn note_new_set(conditions: &mut Vec<DeploymentCondition>, set_name: &str, created: bool, now: Timestamp) {
+/// Records that the new ReplicaSet was created or found.
+pub(super) fn set_new_set_condition(
+    conditions: &mut Vec<DeploymentCondition>,
+    set_name: &str,
+    created: bool,
+    now: Timestamp,
+) {
     if created {
         let message = format!("Created new replica set \"{set_name}\"");
         set(conditions, condition(PROGRESSING, "True", "NewReplicaSetCreated", message), now);

@@ -1,5 +1,5 @@
-//! What the status of a rule that taints devices says: whether pods still have to go for it. A rule without effect is told once what
-//! it would do with one. The words are upstream's: people wait for the condition before they take a card out.
+//! Maintains the `EvictionInProgress` condition of DeviceTaintRules. A rule with effect `None` gets a one-time preview.
+//! The wording is upstream's, because administrators wait for the condition before removing a device.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use kube::api::{Patch, PatchParams};
 use objects::devices::{consumers, is_tainted_by};
 use serde_json::json;
 
-use super::{patience, pods_of, used};
+use super::{allocated_devices, pods_of, toleration_period};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::pods;
@@ -26,17 +26,17 @@ use crate::runner::{Next, Reconcile};
 const EVICTING: &str = "EvictionInProgress";
 const EVICTS: &str = "NoExecute";
 const NO_EFFECT: &str = "None";
-/// Between two changes of one rule's status, unless the rule itself has changed.
+/// Minimum interval between status updates of an unchanged rule.
 const PERIOD: SignedDuration = SignedDuration::from_secs(10);
 
-/// How many pods have gone for each rule, by its uid, since the controllers began. The rules hear of it.
+/// Evicted pods per rule UID since startup. Each eviction enqueues the rule.
 #[derive(Clone)]
-pub(super) struct Gone {
+pub(super) struct EvictionCounts {
     counts: Arc<Mutex<HashMap<String, usize>>>,
     queue: Queue,
 }
 
-impl Gone {
+impl EvictionCounts {
     pub(super) fn new(queue: Queue) -> Self {
         Self { counts: Arc::default(), queue }
     }
@@ -45,15 +45,15 @@ impl Gone {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One more, for all rules that taint the claim.
+    /// Counts one eviction for every rule that taints the claim.
     pub(super) fn add(&self, rules: &[Arc<DeviceTaintRule>], claim: &ResourceClaim) {
-        for rule in rules.iter().filter(|rule| rule.spec.taint.effect == EVICTS && ends(rule, claim)) {
+        for rule in rules.iter().filter(|rule| rule.spec.taint.effect == EVICTS && evicts(rule, claim)) {
             *self.lock().entry(rule.metadata.uid.clone().unwrap_or_default()).or_default() += 1;
             self.queue.add(ObjectKey::of(&**rule));
         }
     }
 
-    fn of(&self, rule: &DeviceTaintRule) -> usize {
+    fn count(&self, rule: &DeviceTaintRule) -> usize {
         self.lock().get(rule.metadata.uid.as_deref().unwrap_or_default()).copied().unwrap_or(0)
     }
 
@@ -62,29 +62,29 @@ impl Gone {
     }
 }
 
-/// Whether the claim's users have to go for the rule, now or later. Of a rule without effect: whether they would have to.
-fn ends(rule: &DeviceTaintRule, claim: &ResourceClaim) -> bool {
+/// Whether the rule evicts the claim's pods now or later, or would do so if its effect were `NoExecute`.
+fn evicts(rule: &DeviceTaintRule, claim: &ResourceClaim) -> bool {
     let mut taint: DeviceTaint = rule.spec.taint.clone();
     if taint.effect == NO_EFFECT {
         taint.effect = EVICTS.to_owned();
     }
-    used(claim).into_iter().any(|(driver, pool, device, tolerations)| {
-        is_tainted_by(rule, (driver, pool, device)) && patience(&taint, tolerations).is_some()
+    allocated_devices(claim).into_iter().any(|(driver, pool, device, tolerations)| {
+        is_tainted_by(rule, (driver, pool, device)) && toleration_period(&taint, tolerations).is_some()
     })
 }
 
-/// What a rule meets.
+/// The devices and pods that a rule affects.
 #[derive(Debug, Default)]
-struct Findings {
+struct RuleImpact {
     published: usize,
     allocated: usize,
     pods: usize,
     namespaces: usize,
-    gone: usize,
+    evicted: usize,
 }
 
-/// Whether pods have to go, a reason, and a message.
-fn verdict(effect: &str, found: &Findings) -> (bool, &'static str, String) {
+/// Returns whether evictions are pending, a reason and a message.
+fn condition_for(effect: &str, found: &RuleImpact) -> (bool, &'static str, String) {
     let counted = |count: usize, one: &str, more: &str| format!("{count} {}", if count == 1 { one } else { more });
     let namespaces = counted(found.namespaces, "namespace", "different namespaces");
     let (holds, reason, mut message) = match effect {
@@ -92,7 +92,7 @@ fn verdict(effect: &str, found: &Findings) -> (bool, &'static str, String) {
             let pods = counted(found.pods, "pod needs", "pods need");
             (true, "PodsPendingEviction", format!("{pods} to be evicted in {namespaces}."))
         }
-        EVICTS if found.gone > 0 => (false, "Completed", String::new()),
+        EVICTS if found.evicted > 0 => (false, "Completed", String::new()),
         EVICTS => (false, "NotStarted", String::new()),
         NO_EFFECT => {
             let published = counted(found.published, "published device", "published devices");
@@ -106,9 +106,9 @@ fn verdict(effect: &str, found: &Findings) -> (bool, &'static str, String) {
         }
         _ => (false, "OtherEffect", "Eviction only happens for the NoExecute effect.".to_owned()),
     };
-    if found.gone > 0 {
+    if found.evicted > 0 {
         let space = if message.is_empty() { "" } else { " " };
-        let pods = counted(found.gone, "pod", "pods");
+        let pods = counted(found.evicted, "pod", "pods");
         message.push_str(&format!("{space}{pods} evicted since starting the controller."));
     }
     (holds, reason, message)
@@ -120,17 +120,17 @@ struct Controller {
     claims: Informer<ResourceClaim>,
     slices: Informer<ResourceSlice>,
     pods: Informer<Pod>,
-    gone: Gone,
+    evictions: EvictionCounts,
 }
 
-/// The rules for which a claim's users have to go.
+/// The rules that evict the pods of these claims.
 fn rules_of(rules: &Informer<DeviceTaintRule>, claims: &[Arc<ResourceClaim>]) -> Vec<ObjectKey> {
     let mut rules = if claims.is_empty() { Vec::new() } else { rules.list() };
-    rules.retain(|rule| claims.iter().any(|claim| ends(rule, claim)));
+    rules.retain(|rule| claims.iter().any(|claim| evicts(rule, claim)));
     rules.iter().map(|rule| ObjectKey::of(&**rule)).collect()
 }
 
-/// The claims of a pod that is now to be counted, or no more.
+/// The ResourceClaims of a pod that became active or inactive.
 fn claims_of(claims: &Informer<ResourceClaim>, change: &Change<Pod>) -> Vec<Arc<ResourceClaim>> {
     let pod = change.object();
     if change.old().is_some_and(|old| pods::is_active(old) == pods::is_active(pod)) {
@@ -140,12 +140,12 @@ fn claims_of(claims: &Informer<ResourceClaim>, change: &Change<Pod>) -> Vec<Arc<
     claim_names(pod).filter_map(|name| claims.get(namespace, &name)).collect()
 }
 
-pub(super) fn start(context: &Context) -> Gone {
+pub(super) fn start(context: &Context) -> EvictionCounts {
     let rules = context.informers.of::<DeviceTaintRule>();
     let (claims, slices) = (context.informers.of::<ResourceClaim>(), context.informers.of::<ResourceSlice>());
     let pods = context.informers.of::<Pod>();
     let queue = context.queue("device-taint-rule");
-    let gone = Gone::new(queue.clone());
+    let gone = EvictionCounts::new(queue.clone());
     let counts = gone.clone();
     context.feed(&rules, &queue, move |change| {
         if let Change::Deleted(rule) = change {
@@ -161,16 +161,17 @@ pub(super) fn start(context: &Context) -> Gone {
     let (known, all) = (rules.clone(), claims.clone());
     context.feed(&pods, &queue, move |change| rules_of(&known, &claims_of(&all, change)));
     let ready = vec![synced(&rules), synced(&claims), synced(&slices), synced(&pods)];
-    let controller = Controller { context: context.clone(), rules, claims, slices, pods, gone: gone.clone() };
+    let controller = Controller { context: context.clone(), rules, claims, slices, pods, evictions: gone.clone() };
     context.run(queue, controller, ready);
     gone
 }
 
 impl Controller {
-    fn look(&self, rule: &DeviceTaintRule) -> Findings {
-        let (mut found, mut pods) = (Findings { gone: self.gone.of(rule), ..Findings::default() }, BTreeSet::new());
+    fn impact(&self, rule: &DeviceTaintRule) -> RuleImpact {
+        let (mut found, mut pods) =
+            (RuleImpact { evicted: self.evictions.count(rule), ..RuleImpact::default() }, BTreeSet::new());
         let claims = self.claims.list();
-        for claim in claims.iter().filter(|claim| ends(rule, claim)) {
+        for claim in claims.iter().filter(|claim| evicts(rule, claim)) {
             let key = ObjectKey::of(&**claim);
             let users = consumers(claim).iter().flat_map(|user| pods_of(&self.pods, &key, user));
             let staying = users.filter(|pod| !pods::is_terminating(pod) && !pods::is_terminal(pod));
@@ -179,7 +180,7 @@ impl Controller {
         let namespaces: BTreeSet<&str> = pods.iter().map(|pod| pod.namespace.as_str()).collect();
         (found.pods, found.namespaces) = (pods.len(), namespaces.len());
         if rule.spec.taint.effect == NO_EFFECT {
-            let devices = claims.iter().flat_map(|claim| used(claim));
+            let devices = claims.iter().flat_map(|claim| allocated_devices(claim));
             let selected = devices.filter(|&(driver, pool, name, _)| is_tainted_by(rule, (driver, pool, name)));
             found.allocated = selected.count();
             found.published = published(rule, &self.slices.list());
@@ -210,30 +211,31 @@ impl Reconcile for Controller {
         let Some(rule) = self.rules.get_key(&key) else { return Ok(Next::Done) };
         let (now, generation) = (Timestamp::now(), rule.metadata.generation);
         let all = rule.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-        let (told, mut all): (Vec<Condition>, Vec<Condition>) = all.into_iter().partition(|one| one.type_ == EVICTING);
-        let told = told.into_iter().next();
-        if let Some(told) = told.as_ref().filter(|told| told.observed_generation == generation) {
+        let (existing, mut all): (Vec<Condition>, Vec<Condition>) =
+            all.into_iter().partition(|one| one.type_ == EVICTING);
+        let existing = existing.into_iter().next();
+        if let Some(existing) = existing.as_ref().filter(|existing| existing.observed_generation == generation) {
             if rule.spec.taint.effect == NO_EFFECT {
                 return Ok(Next::Done);
             }
-            let left = (PERIOD - now.duration_since(told.last_transition_time.0)).min(PERIOD);
+            let left = (PERIOD - now.duration_since(existing.last_transition_time.0)).min(PERIOD);
             if left.is_positive() {
                 return Ok(Next::After(Duration::try_from(left).unwrap_or_default()));
             }
         }
-        let (holds, reason, message) = verdict(&rule.spec.taint.effect, &self.look(&rule));
+        let (holds, reason, message) = condition_for(&rule.spec.taint.effect, &self.impact(&rule));
         let mut new = Condition {
             type_: EVICTING.to_owned(),
             status: if holds { "True" } else { "False" }.to_owned(),
             reason: reason.to_owned(),
             message,
             observed_generation: generation,
-            last_transition_time: told.as_ref().map_or(Time(now), |told| told.last_transition_time.clone()),
+            last_transition_time: existing.as_ref().map_or(Time(now), |existing| existing.last_transition_time.clone()),
         };
-        if told.as_ref() == Some(&new) {
+        if existing.as_ref() == Some(&new) {
             return Ok(Next::Done);
         }
-        // Every change counts here, as upstream has it: by this time the next one waits.
+        // As upstream, every update sets the transition time, which also rate-limits the next update.
         new.last_transition_time = Time(now);
         all.push(new);
         let meta = &rule.metadata;
@@ -254,27 +256,27 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     #[test]
-    fn the_message_counts_as_upstreams() {
-        let one = Findings { published: 2, allocated: 1, pods: 1, namespaces: 1, gone: 0 };
-        let (holds, reason, message) = verdict("NoExecute", &one);
+    fn message_matches_upstream() {
+        let one = RuleImpact { published: 2, allocated: 1, pods: 1, namespaces: 1, evicted: 0 };
+        let (holds, reason, message) = condition_for("NoExecute", &one);
         assert_eq!((holds, reason), (true, "PodsPendingEviction"));
         assert_eq!(message, "1 pod needs to be evicted in 1 namespace.");
-        let more = Findings { pods: 3, namespaces: 2, gone: 1, ..Findings::default() };
+        let more = RuleImpact { pods: 3, namespaces: 2, evicted: 1, ..RuleImpact::default() };
         let wanted =
             "3 pods need to be evicted in 2 different namespaces. 1 pod evicted since starting the controller.";
-        assert_eq!(verdict("NoExecute", &more).2, wanted);
-        let done = Findings { gone: 2, ..Findings::default() };
+        assert_eq!(condition_for("NoExecute", &more).2, wanted);
+        let done = RuleImpact { evicted: 2, ..RuleImpact::default() };
         let wanted = (false, "Completed", "2 pods evicted since starting the controller.".to_owned());
-        assert_eq!(verdict("NoExecute", &done), wanted);
-        assert_eq!(verdict("NoExecute", &Findings::default()), (false, "NotStarted", String::new()));
-        let told = "2 published devices selected. 1 allocated device selected. 1 pod would be evicted in 1 namespace if the \
+        assert_eq!(condition_for("NoExecute", &done), wanted);
+        assert_eq!(condition_for("NoExecute", &RuleImpact::default()), (false, "NotStarted", String::new()));
+        let existing = "2 published devices selected. 1 allocated device selected. 1 pod would be evicted in 1 namespace if the \
                     effect was NoExecute. ";
-        assert!(verdict("None", &one).2.starts_with(told), "{}", verdict("None", &one).2);
-        assert_eq!(verdict("NoSchedule", &one).1, "OtherEffect");
+        assert!(condition_for("None", &one).2.starts_with(existing), "{}", condition_for("None", &one).2);
+        assert_eq!(condition_for("NoSchedule", &one).1, "OtherEffect");
     }
 
     #[tokio::test]
-    async fn a_rule_waits_to_hear_of_its_pods() {
+    async fn rule_status_waits_for_its_pods() {
         let fake = FakeApi::new();
         let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
         let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
@@ -290,7 +292,7 @@ mod tests {
         let spec = json!({"deviceSelector": {"driver": "v.com"}, "taint": {"key": "ill", "effect": EVICTS}});
         let rule = json!({"metadata": {"name": "ill", "uid": "r", "generation": 1}, "spec": spec});
         fake.put(&serde_json::from_value::<DeviceTaintRule>(rule).unwrap()).unwrap();
-        let (informers, gone) = (context.informers.clone(), Gone::new(context.queue("test")));
+        let (informers, evictions) = (context.informers.clone(), EvictionCounts::new(context.queue("test")));
         let (rules, claims) = (informers.of::<DeviceTaintRule>(), informers.of::<ResourceClaim>());
         let (slices, pods) = (informers.of(), informers.of::<Pod>());
         assert!(rules.until("", "ill", |_| true).await && claims.until("ns", "c", |_| true).await);
@@ -303,14 +305,14 @@ mod tests {
         assert_eq!(concerned(&to(&Arc::new(ending))), [ObjectKey::cluster("ill")]);
         assert!(concerned(&to(&running)).is_empty(), "it goes on");
 
-        let controller = Controller { context, rules: rules.clone(), claims: claims.clone(), slices, pods, gone };
+        let controller = Controller { context, rules: rules.clone(), claims: claims.clone(), slices, pods, evictions };
         assert_eq!(controller.reconcile(ObjectKey::cluster("ill")).await.unwrap(), Next::Done);
-        let told = fake.get::<DeviceTaintRule>("", "ill").unwrap().status.unwrap().conditions.unwrap();
-        assert_eq!(told[0].reason, "PodsPendingEviction");
+        let existing = fake.get::<DeviceTaintRule>("", "ill").unwrap().status.unwrap().conditions.unwrap();
+        assert_eq!(existing[0].reason, "PodsPendingEviction");
     }
 
     #[tokio::test]
-    async fn a_rule_says_what_it_would_do_and_what_it_has_done() {
+    async fn rule_reports_preview_and_completed_evictions() {
         let fake = FakeApi::new();
         let context = Context::new(
             fake.client(),
@@ -332,16 +334,16 @@ mod tests {
         };
         fake.put(&rule("dry", "None")).unwrap();
         super::super::start(&context);
-        let told = |fake: &FakeApi, name: &str| {
+        let existing = |fake: &FakeApi, name: &str| {
             let conditions = fake.get::<DeviceTaintRule>("", name)?.status?.conditions?;
             conditions.into_iter().find(|one| one.type_ == EVICTING)
         };
-        let dry = fake.wait_for(|fake| told(fake, "dry")).await.expect("a condition");
+        let dry = fake.wait_for(|fake| existing(fake, "dry")).await.expect("a condition");
         assert_eq!((dry.status.as_str(), dry.reason.as_str()), ("False", "NoEffect"));
         assert!(dry.message.contains("1 allocated device selected. 1 pod would be evicted"), "{}", dry.message);
         assert!(fake.get::<Pod>("ns", "p").is_some(), "the rule has no effect");
         fake.put(&rule("real", "NoExecute")).unwrap();
         fake.wait_for(|fake| fake.get::<Pod>("ns", "p").is_none().then_some(())).await.expect("no pod");
-        fake.wait_for(|fake| told(fake, "real")).await.expect("a condition");
+        fake.wait_for(|fake| existing(fake, "real")).await.expect("a condition");
     }
 }

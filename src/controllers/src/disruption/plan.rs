@@ -1,4 +1,4 @@
-//! What a budget's status is to say. Pure.
+//! Computes a PodDisruptionBudget's status. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::{conditions, pods};
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Expected {
+pub(super) struct ExpectedPods {
     pub(super) pods: i32,
     pub(super) healthy: i32,
 }
@@ -26,32 +26,32 @@ pub(super) struct Expected {
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) status: PodDisruptionBudgetStatus,
-    /// When the next pod's time to be deleted is over.
+    /// When the next deletion timeout expires.
     pub(super) recheck: Option<Duration>,
-    /// Pods whose time is over and that were not deleted.
+    /// Pods that were not deleted within the timeout.
     pub(super) not_deleted: Vec<Arc<Pod>>,
 }
 
-/// Whether the budget is relative to how many pods their owners want.
+/// Whether the budget depends on the owners' desired replica counts.
 pub(super) fn needs_scale(spec: &PodDisruptionBudgetSpec) -> bool {
     spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
 }
 
-/// `pods` is how many there are, `scale` how many their owners want.
-pub(super) fn expected(spec: &PodDisruptionBudgetSpec, pods: usize, scale: i32) -> Expected {
+/// `pods` is the number of existing pods, `scale` the sum of their owners' desired replicas.
+pub(super) fn expected(spec: &PodDisruptionBudgetSpec, pods: usize, scale: i32) -> ExpectedPods {
     match (&spec.max_unavailable, &spec.min_available) {
         (Some(most), _) => {
-            Expected { pods: scale, healthy: scale.saturating_sub(resolve(most, scale, Round::Up)).max(0) }
+            ExpectedPods { pods: scale, healthy: scale.saturating_sub(resolve(most, scale, Round::Up)).max(0) }
         }
         (None, Some(IntOrString::Int(least))) => {
-            Expected { pods: i32::try_from(pods).unwrap_or(i32::MAX), healthy: *least }
+            ExpectedPods { pods: i32::try_from(pods).unwrap_or(i32::MAX), healthy: *least }
         }
-        (None, Some(least)) => Expected { pods: scale, healthy: resolve(least, scale, Round::Up) },
-        (None, None) => Expected { pods: 0, healthy: 0 },
+        (None, Some(least)) => ExpectedPods { pods: scale, healthy: resolve(least, scale, Round::Up) },
+        (None, None) => ExpectedPods { pods: 0, healthy: 0 },
     }
 }
 
-/// Pods on their way to be evicted: noted in the status, within their time and not yet being deleted.
+/// Pods in `disruptedPods` that have not timed out and are not terminating yet.
 struct Disrupted {
     kept: BTreeMap<String, Time>,
     next: Option<Duration>,
@@ -76,7 +76,7 @@ fn disrupted(budget: &PodDisruptionBudget, pods: &[Arc<Pod>], now: Timestamp) ->
     found
 }
 
-pub(super) fn plan(budget: &PodDisruptionBudget, all: &[Arc<Pod>], expected: Expected, now: Timestamp) -> Outcome {
+pub(super) fn plan(budget: &PodDisruptionBudget, all: &[Arc<Pod>], expected: ExpectedPods, now: Timestamp) -> Outcome {
     let disrupted = disrupted(budget, all, now);
     let counts =
         |pod: &Pod| !pods::is_terminating(pod) && !disrupted.kept.contains_key(pods::name(pod)) && pods::is_ready(pod);
@@ -148,28 +148,28 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_of_the_pods_there_are_and_percentages_of_those_wanted() {
+    fn integers_use_pod_count_and_percentages_use_scale() {
         let three = Some(IntOrString::Int(3));
-        assert_eq!(expected(&spec(three.clone(), None), 5, 0), Expected { pods: 5, healthy: 3 });
-        assert_eq!(expected(&spec(percent("28%"), None), 5, 10), Expected { pods: 10, healthy: 3 });
-        assert_eq!(expected(&spec(None, percent("25%")), 5, 10), Expected { pods: 10, healthy: 7 });
-        assert_eq!(expected(&spec(None, three), 2, 2), Expected { pods: 2, healthy: 0 });
+        assert_eq!(expected(&spec(three.clone(), None), 5, 0), ExpectedPods { pods: 5, healthy: 3 });
+        assert_eq!(expected(&spec(percent("28%"), None), 5, 10), ExpectedPods { pods: 10, healthy: 3 });
+        assert_eq!(expected(&spec(None, percent("25%")), 5, 10), ExpectedPods { pods: 10, healthy: 7 });
+        assert_eq!(expected(&spec(None, three), 2, 2), ExpectedPods { pods: 2, healthy: 0 });
     }
 
     #[test]
-    fn what_is_healthy_beyond_the_wanted_may_be_disrupted() {
+    fn allows_disruptions_above_desired_healthy() {
         let pods = [ready("a", "n", 0), ready("b", "n", 0), pod("c", "Pending")].map(Arc::new);
         let budget = PodDisruptionBudget::default();
-        let status = plan(&budget, &pods, Expected { pods: 3, healthy: 1 }, at(9)).status;
+        let status = plan(&budget, &pods, ExpectedPods { pods: 3, healthy: 1 }, at(9)).status;
         assert_eq!((status.current_healthy, status.disruptions_allowed), (Some(2), Some(1)));
         assert_eq!(status.conditions.unwrap()[0].reason, "SufficientPods");
-        let status = plan(&budget, &pods, Expected { pods: 3, healthy: 2 }, at(9)).status;
+        let status = plan(&budget, &pods, ExpectedPods { pods: 3, healthy: 2 }, at(9)).status;
         assert_eq!(status.disruptions_allowed, Some(0));
         assert_eq!(status.conditions.unwrap()[0].reason, "InsufficientPods");
     }
 
     #[test]
-    fn a_pod_about_to_be_evicted_is_not_healthy_until_its_time_is_over() {
+    fn disrupted_pod_is_unhealthy_until_timeout() {
         let pods = [ready("a", "n", 0), ready("b", "n", 0)].map(Arc::new);
         let noted = ["a", "vanished"].map(|name| (name.to_owned(), Time(at(100))));
         let budget = PodDisruptionBudget {
@@ -179,7 +179,7 @@ mod tests {
             }),
             ..PodDisruptionBudget::default()
         };
-        let expected = Expected { pods: 2, healthy: 1 };
+        let expected = ExpectedPods { pods: 2, healthy: 1 };
         let early = plan(&budget, &pods, expected, at(160));
         assert_eq!(early.status.current_healthy, Some(1));
         assert_eq!(early.status.disrupted_pods.unwrap().into_keys().collect::<Vec<_>>(), ["a"]);

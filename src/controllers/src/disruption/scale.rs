@@ -1,5 +1,5 @@
-//! How many pods the owner of a pod wants: from the informers for the kinds that have one, from the `scale`
-//! subresource for all others.
+//! Finds the desired replica count of a pod's owner: from informers for built-in kinds, otherwise from the `scale`
+//! subresource.
 
 use client::Informer;
 use client::informer::Observed;
@@ -12,11 +12,11 @@ use kube::Api;
 use kube::core::{ApiResource, DynamicObject, GroupVersionKind, TypeMeta};
 use kube::discovery::{ApiCapabilities, pinned_kind};
 
-use crate::claim;
 use crate::context::{Context, synced};
+use crate::controller_ref;
 use crate::error::ReconcileError;
 
-pub(super) struct Scales {
+pub(super) struct ScaleFinder {
     client: kube::Client,
     pub(super) replica_sets: Informer<ReplicaSet>,
     pub(super) deployments: Informer<Deployment>,
@@ -28,7 +28,7 @@ fn get<K: Observed>(informer: &Informer<K>, namespace: &str, owner: &OwnerRefere
     informer.get(namespace, &owner.name).filter(|object| object.meta().uid.as_ref() == Some(&owner.uid))
 }
 
-impl Scales {
+impl ScaleFinder {
     pub(super) fn new(context: &Context) -> Self {
         Self {
             client: context.client.clone(),
@@ -48,8 +48,8 @@ impl Scales {
         ]
     }
 
-    /// UID and wanted pods of the object that decides about the number: `owner` itself, or the deployment above it.
-    pub(super) async fn of(
+    /// The UID and desired replicas of `owner`, or of the Deployment that controls it.
+    pub(super) async fn find(
         &self,
         namespace: &str,
         owner: &OwnerReference,
@@ -59,7 +59,7 @@ impl Scales {
         Ok(match (group, owner.kind.as_str()) {
             ("apps", "ReplicaSet") => {
                 let Some(set) = get(&self.replica_sets, namespace, owner) else { return Ok(None) };
-                match claim::controller_of(&set.metadata) {
+                match controller_ref::controller_of(&set.metadata) {
                     Some(above) if above.kind == "Deployment" => get(&self.deployments, namespace, above)
                         .map(|d| (above.uid.clone(), d.spec.replicas.unwrap_or(1))),
                     _ => replicas(set.spec.replicas),
@@ -97,7 +97,7 @@ impl Scales {
     }
 }
 
-/// What is wrong with a budget that covers pods of such an owner, in upstream's words: jobs are the usual case.
+/// Upstream's error for an owner without a `scale` subresource, usually a Job.
 fn lacks_scale(resource: &ApiResource, capabilities: &ApiCapabilities) -> Option<String> {
     let has_scale = capabilities.subresources.iter().any(|(part, _)| part.plural == "scale");
     let name = if resource.group.is_empty() {
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_owner_that_cannot_be_scaled_is_named() {
+    fn reports_owner_without_scale_subresource() {
         let jobs = ApiResource::erase::<Job>(&());
         let with = |parts: &[&str]| ApiCapabilities {
             scope: Scope::Namespaced,

@@ -1,4 +1,4 @@
-//! Takes back the `DisruptionTarget` condition of pods that were to be deleted and, two minutes later, were not.
+//! Resets the `DisruptionTarget` condition of pods that were not deleted within two minutes.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub(super) fn start(context: &Context) {
     context.run(queue, Controller { context: context.clone(), pods }, ready);
 }
 
-/// The condition, unless the node itself has set it: that one ends the pod, however long it takes.
+/// The condition, unless the kubelet set it: the kubelet terminates the pod however long that takes.
 fn target(pod: &Pod) -> Option<&PodCondition> {
     let condition = conditions::find(pods::conditions(pod), TYPE)?;
     let is_by_node = condition.reason.as_deref() == Some("TerminationByKubelet");
@@ -46,7 +46,7 @@ fn left(pod: &Pod, now: Timestamp) -> Option<Duration> {
     Some(Duration::try_from(TIMEOUT - now.duration_since(since)).unwrap_or(Duration::ZERO))
 }
 
-fn taken_back(pod: &Pod, now: Timestamp) -> Pod {
+fn with_condition_reset(pod: &Pod, now: Timestamp) -> Pod {
     let mut pod = pod.clone();
     let all = pod.status.get_or_insert_default().conditions.get_or_insert_default();
     let condition = PodCondition { type_: TYPE.into(), status: "False".into(), ..PodCondition::default() };
@@ -64,7 +64,7 @@ impl Reconcile for Controller {
             Some(_) => {}
         }
         let api = self.context.api::<Pod>(&key.namespace);
-        optional(api.replace_status(&key.name, &PostParams::default(), &taken_back(&pod, now)).await)?;
+        optional(api.replace_status(&key.name, &PostParams::default(), &with_condition_reset(&pod, now)).await)?;
         Ok(Next::Done)
     }
 }
@@ -76,12 +76,12 @@ mod tests {
     use crate::pods::fixture::{at, ready};
 
     #[test]
-    fn the_condition_is_taken_back_after_two_minutes_unless_the_pod_goes() {
+    fn resets_stale_condition_after_two_minutes() {
         let why = Disruption { reason: "EvictionByEvictionAPI", message: "" };
         let pod = marked(&ready("a", "n", 0), Some(why), false, at(10)).unwrap();
         assert_eq!(left(&pod, at(100)), Some(Duration::from_secs(30)));
         assert_eq!(left(&pod, at(130)), Some(Duration::ZERO));
-        assert_eq!(left(&taken_back(&pod, at(130)), at(131)), None);
+        assert_eq!(left(&with_condition_reset(&pod, at(130)), at(131)), None);
         let by_node = Disruption { reason: "TerminationByKubelet", message: "" };
         assert_eq!(left(&marked(&ready("a", "n", 0), Some(by_node), false, at(10)).unwrap(), at(200)), None);
         let mut going = pod;

@@ -1,4 +1,4 @@
-//! What one pod is to one service: address, ports and state. Pure.
+//! Computes a pod's endpoint for a Service: address, ports and conditions. No I/O.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -26,7 +26,7 @@ impl Family {
         }
     }
 
-    fn of(address: &str) -> Option<Self> {
+    fn from_address(address: &str) -> Option<Self> {
         Some(if address.parse::<IpAddr>().ok()?.is_ipv4() { Self::V4 } else { Self::V6 })
     }
 }
@@ -39,7 +39,7 @@ pub(super) struct Port {
     pub(super) app_protocol: Option<String>,
 }
 
-/// A service's ports on a pod, in order. Pods with the same ones share them: there may be thousands of both.
+/// A Service's sorted ports on a pod. Shared between pods, because there may be thousands of both.
 #[derive(Clone, Debug)]
 pub(super) struct Ports(Arc<[Port]>);
 
@@ -107,7 +107,7 @@ pub(super) fn families(service: &Service) -> Vec<Family> {
     if !listed.is_empty() {
         return listed;
     }
-    let by_address = spec.and_then(|s| s.cluster_ip.as_deref()).and_then(Family::of);
+    let by_address = spec.and_then(|s| s.cluster_ip.as_deref()).and_then(Family::from_address);
     vec![by_address.unwrap_or(Family::V4)]
 }
 
@@ -116,12 +116,12 @@ pub(super) fn publishes_not_ready(service: &Service) -> bool {
 }
 
 /// The backend that `pod` is in `family`; `None` if it has ended or has no address yet.
-pub(super) fn backend(targets: &mut Targets<'_>, pod: &Pod, family: Family) -> Option<Backend> {
+pub(super) fn backend(targets: &mut PortResolver<'_>, pod: &Pod, family: Family) -> Option<Backend> {
     if pods::is_terminal(pod) {
         return None;
     }
-    let address = pods::addresses(pod).into_iter().find(|address| Family::of(address) == Some(family))?;
-    let (service, ports) = (targets.service, targets.on(pod));
+    let address = pods::addresses(pod).into_iter().find(|address| Family::from_address(address) == Some(family))?;
+    let (service, ports) = (targets.service, targets.resolve(pod));
     let (serving, terminating) = (pods::is_ready(pod), pods::is_terminating(pod));
     Some(Backend {
         address: address.to_owned(),
@@ -151,49 +151,49 @@ fn protocol(port: &ServicePort) -> &str {
     port.protocol.as_deref().unwrap_or("TCP")
 }
 
-/// The name by which a service port leaves its number to the pods.
-fn called(port: &ServicePort) -> Option<&str> {
+/// The named `targetPort`, if any.
+fn target_port_name(port: &ServicePort) -> Option<&str> {
     match port.target_port.as_ref()? {
         IntOrString::Int(_) => None,
         IntOrString::String(name) => Some(name.as_str()).filter(|name| !name.is_empty()),
     }
 }
 
-/// The number of a service port on every pod.
-fn number(port: &ServicePort) -> i32 {
+/// The numeric `targetPort`, which defaults to the Service port.
+fn target_port_number(port: &ServicePort) -> i32 {
     match port.target_port {
         Some(IntOrString::Int(number)) if number != 0 => number,
         _ => port.port,
     }
 }
 
-/// What a service's ports lead to on one pod after the other.
-pub(super) struct Targets<'a> {
+/// Resolves a Service's target ports for each pod, with caching.
+pub(super) struct PortResolver<'a> {
     service: &'a Service,
-    /// Name and protocol of the ports that pods have to say the number of.
+    /// Name and protocol of the named target ports.
     named: Vec<(&'a str, &'a str)>,
-    /// By those numbers.
-    known: HashMap<Vec<Option<i32>>, Ports>,
+    /// Results, keyed by the resolved port numbers.
+    cache: HashMap<Vec<Option<i32>>, Ports>,
 }
 
-impl<'a> Targets<'a> {
-    pub(super) fn of(service: &'a Service) -> Self {
+impl<'a> PortResolver<'a> {
+    pub(super) fn new(service: &'a Service) -> Self {
         let listed = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-        let named = listed.filter_map(|port| Some((called(port)?, protocol(port)))).collect();
-        Self { service, named, known: HashMap::new() }
+        let named = listed.filter_map(|port| Some((target_port_name(port)?, protocol(port)))).collect();
+        Self { service, named, cache: HashMap::new() }
     }
 
-    fn on(&mut self, pod: &Pod) -> Ports {
+    fn resolve(&mut self, pod: &Pod) -> Ports {
         let numbers = if self.named.is_empty() { HashMap::new() } else { names(pod) };
         let numbers: Vec<Option<i32>> = self.named.iter().map(|name| numbers.get(name).copied()).collect();
-        if let Some(known) = self.known.get(&numbers) {
+        if let Some(known) = self.cache.get(&numbers) {
             return known.clone();
         }
         let mut said = numbers.iter();
         let listed = self.service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         let on_pod = listed.filter_map(|port| {
             // A named target that the pod lacks is left out.
-            let target = if called(port).is_some() { *said.next()? } else { Some(number(port)) };
+            let target = if target_port_name(port).is_some() { *said.next()? } else { Some(target_port_number(port)) };
             Some(Port {
                 name: port.name.clone().unwrap_or_default(),
                 protocol: protocol(port).to_owned(),
@@ -202,7 +202,7 @@ impl<'a> Targets<'a> {
             })
         });
         let ports = Ports::from(on_pod.collect::<Vec<_>>());
-        self.known.insert(numbers, ports.clone());
+        self.cache.insert(numbers, ports.clone());
         ports
     }
 }
@@ -228,20 +228,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_share_their_ports_unless_one_calls_another_number_by_the_name() {
+    fn pods_share_ports_unless_named_port_differs() {
         let mut service = service();
         let ports = (1..=5_000).map(|n| json!({"name": format!("p-{n}"), "port": n, "protocol": "TCP"}));
         let named = json!({"name": "web", "port": 80, "targetPort": "http", "protocol": "TCP"});
         let all: Vec<_> = ports.chain([named]).collect();
         service.spec.as_mut().unwrap().ports = serde_json::from_value(json!(all)).unwrap();
-        let mut targets = Targets::of(&service);
+        let mut targets = PortResolver::new(&service);
         let mut other = pod("c", "10.0.0.3", true);
         other.spec.as_mut().unwrap().containers[0].ports.as_mut().unwrap()[0].container_port = 9_999;
         let mut bare = pod("d", "10.0.0.4", true);
         bare.spec.as_mut().unwrap().containers[0].ports = None;
         let ports: Vec<_> = [pod("a", "10.0.0.1", true), pod("b", "10.0.0.2", true), other, bare]
             .iter()
-            .map(|p| targets.on(p))
+            .map(|p| targets.resolve(p))
             .collect();
         assert!(Arc::ptr_eq(&ports[0].0, &ports[1].0), "the same list twice");
         let web = |ports: &Ports| ports.iter().find(|port| port.name == "web").map(|port| port.port);

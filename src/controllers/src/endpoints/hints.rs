@@ -1,6 +1,6 @@
-//! Whose clients each endpoint is for, where a Service keeps them near: by `trafficDistribution`, or by the annotation
-//! `service.kubernetes.io/topology-mode: Auto`, which gives every zone its part by its processors. Nodes follow these hints as far
-//! as there is an endpoint for them. Pure.
+//! Computes topology hints for endpoints, from `trafficDistribution` or from the annotation
+//! `service.kubernetes.io/topology-mode: Auto`, which allocates endpoints to zones in proportion to their CPU. Nodes
+//! follow the hints if a matching endpoint exists. No I/O.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,27 +13,27 @@ use objects::quantity::Quantity;
 use super::backend::Backend;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
-/// The older one first, which counts where both are.
+/// The older annotation comes first and takes precedence.
 const MODES: [&str; 2] = ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-/// What an endpoint may have to bear beyond its part: a fifth more.
-const BEARABLE: f64 = 1.2;
+/// The overload threshold: an endpoint may get 20 % more than its share.
+const OVERLOAD_THRESHOLD: f64 = 1.2;
 
 const NO_NODES: &str = "Insufficient Node information: allocatable CPU or zone not specified on one or more nodes";
 const NO_ZONE: &str = "One or more endpoints do not have a zone specified";
 const TOO_FEW: &str = "Insufficient number of endpoints";
 const UNEVEN: &str = "Unable to allocate minimum required endpoints to each zone without exceeding overload threshold";
 
-/// Where nodes are.
+/// Node zones and zone capacities.
 #[derive(Debug, Default)]
-pub(super) struct Places {
+pub(super) struct ZoneTopology {
     /// The zones of nodes by name.
     pub(super) zones: HashMap<String, String>,
-    /// What there is for clients in each zone, as [`capacity`] has it; for Services that are shared by it.
+    /// CPU per zone (see [`capacity`]); only set for topology-aware routing.
     pub(super) capacity: BTreeMap<String, i64>,
 }
 
-impl Places {
+impl ZoneTopology {
     pub(super) fn zone(&self, backend: &Backend) -> Option<&str> {
         self.zones.get(backend.node.as_ref()?).map(String::as_str)
     }
@@ -43,16 +43,16 @@ pub(super) fn zone_of(node: &Node) -> Option<&str> {
     node.metadata.labels.as_ref()?.get(ZONE).map(String::as_str).filter(|zone| !zone.is_empty())
 }
 
-/// Whether zones have their parts of the Service's endpoints.
-pub(super) fn is_shared(service: &Service) -> bool {
+/// Whether the Service uses topology-aware routing.
+pub(super) fn is_topology_aware(service: &Service) -> bool {
     let annotations = service.metadata.annotations.as_ref();
     let mode = annotations.and_then(|all| MODES.iter().find_map(|name| all.get(*name)));
     mode.is_some_and(|mode| matches!(mode.as_str(), "Auto" | "auto"))
 }
 
-/// The zone and the processors, in thousandths, that a node has for clients of Services. None of one that is not ready, or that
-/// keeps pods away as the control plane's; `Some(None)`: it does not say.
-pub(super) fn room(node: &Node) -> Option<Option<(&str, i64)>> {
+/// The node's zone and allocatable CPU in millicores. `None` if the node is not ready or has the control-plane taint;
+/// `Some(None)` if the zone or CPU is missing.
+pub(super) fn zone_and_cpu(node: &Node) -> Option<Option<(&str, i64)>> {
     let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     if !is_ready(node) || taints.any(|taint| taint.key == CONTROL_PLANE) {
         return None;
@@ -62,12 +62,12 @@ pub(super) fn room(node: &Node) -> Option<Option<(&str, i64)>> {
     Some(zone_of(node).zip(cpu))
 }
 
-/// The processors of each zone. Empty where a node does not say what it has, or where.
+/// The CPU of each zone. Empty if any node lacks a zone or CPU.
 pub(super) fn capacity(nodes: &[Arc<Node>]) -> BTreeMap<String, i64> {
     let mut zones: BTreeMap<String, i64> = BTreeMap::new();
-    for room in nodes.iter().filter_map(|node| room(node)) {
+    for room in nodes.iter().filter_map(|node| zone_and_cpu(node)) {
         let Some((zone, cpu)) = room else { return BTreeMap::new() };
-        // Nodes say it themselves, and may say anything.
+        // Nodes report this value, so it may be arbitrarily large.
         let all = zones.entry(zone.to_owned()).or_default();
         *all = all.saturating_add(cpu);
     }
@@ -78,19 +78,19 @@ pub(super) fn capacity(nodes: &[Arc<Node>]) -> BTreeMap<String, i64> {
 pub(super) fn hints(
     service: &Service,
     backends: &[&Backend],
-    places: &Places,
+    topology: &ZoneTopology,
 ) -> Result<Vec<Option<EndpointHints>>, String> {
-    if is_shared(service) {
-        return shared(backends, places);
+    if is_topology_aware(service) {
+        return proportional_hints(backends, topology);
     }
-    let wish = service.spec.as_ref().and_then(|spec| spec.traffic_distribution.as_deref());
-    let by_node = match wish {
+    let distribution = service.spec.as_ref().and_then(|spec| spec.traffic_distribution.as_deref());
+    let by_node = match distribution {
         Some("PreferSameNode") => true,
         Some("PreferClose" | "PreferSameZone") => false,
         _ => return Ok(Vec::new()),
     };
     let hint = |backend: &&Backend| {
-        let zone = places.zone(backend).map(|name| vec![ForZone { name: name.to_owned() }]);
+        let zone = topology.zone(backend).map(|name| vec![ForZone { name: name.to_owned() }]);
         let node = backend.node.as_ref().filter(|_| by_node).map(|name| vec![ForNode { name: name.clone() }]);
         let says_something = backend.ready && (zone.is_some() || node.is_some());
         says_something.then_some(EndpointHints { for_nodes: node, for_zones: zone })
@@ -98,13 +98,13 @@ pub(super) fn hints(
     Ok(backends.iter().map(hint).collect())
 }
 
-/// Each endpoint is for its own zone, but for as many as others lack.
-fn shared(backends: &[&Backend], places: &Places) -> Result<Vec<Option<EndpointHints>>, String> {
+/// Hints each endpoint for its own zone, except for those needed by zones with too few.
+fn proportional_hints(backends: &[&Backend], topology: &ZoneTopology) -> Result<Vec<Option<EndpointHints>>, String> {
     let ready = backends.iter().filter(|backend| backend.ready);
-    let homes: Option<Vec<&str>> = ready.map(|backend| places.zone(backend)).collect();
+    let homes: Option<Vec<&str>> = ready.map(|backend| topology.zone(backend)).collect();
     let homes = homes.ok_or_else(|| NO_ZONE.to_owned())?;
-    // What each has beyond its part.
-    let mut surplus: BTreeMap<&str, f64> = parts(&places.capacity, homes.len())?;
+    // Each zone's endpoints above its share.
+    let mut surplus: BTreeMap<&str, f64> = zone_shares(&topology.capacity, homes.len())?;
     surplus.values_mut().for_each(|part| *part = -*part);
     for home in &homes {
         if let Some(surplus) = surplus.get_mut(home) {
@@ -113,16 +113,16 @@ fn shared(backends: &[&Backend], places: &Places) -> Result<Vec<Option<EndpointH
     }
     let mut moves = moves(surplus);
     let hint = |backend: &&Backend| {
-        let home = places.zone(backend).filter(|_| backend.ready)?;
+        let home = topology.zone(backend).filter(|_| backend.ready)?;
         let zone = moves.get_mut(home).and_then(Vec::pop).unwrap_or(home);
         Some(EndpointHints { for_nodes: None, for_zones: Some(vec![ForZone { name: zone.to_owned() }]) })
     };
     Ok(backends.iter().map(hint).collect())
 }
 
-/// How many of so many endpoints each zone is to have.
+/// The number of endpoints that each zone should get.
 #[expect(clippy::cast_precision_loss, reason = "numbers of endpoints and processors are small")]
-fn parts(capacity: &BTreeMap<String, i64>, endpoints: usize) -> Result<BTreeMap<&str, f64>, String> {
+fn zone_shares(capacity: &BTreeMap<String, i64>, endpoints: usize) -> Result<BTreeMap<&str, f64>, String> {
     let zones = capacity.len();
     if zones < 2 {
         return Err(NO_NODES.to_owned());
@@ -132,14 +132,14 @@ fn parts(capacity: &BTreeMap<String, i64>, endpoints: usize) -> Result<BTreeMap<
     }
     let all: f64 = capacity.values().map(|cpu| *cpu as f64).sum();
     let part = |cpu: i64| endpoints as f64 * cpu as f64 / all;
-    let least = |cpu: i64| (part(cpu) / BEARABLE).ceil();
+    let least = |cpu: i64| (part(cpu) / OVERLOAD_THRESHOLD).ceil();
     if capacity.values().map(|cpu| least(*cpu)).sum::<f64>() > endpoints as f64 {
         return Err(format!("{UNEVEN} ({endpoints} endpoints, {zones} zones)"));
     }
     Ok(capacity.iter().map(|(zone, cpu)| (zone.as_str(), part(*cpu).max(least(*cpu)))).collect())
 }
 
-/// From which zone to which ones endpoints are lent, until nobody has or lacks a whole one.
+/// Moves endpoints between zones until no zone is a whole endpoint above or below its share.
 fn moves(mut surplus: BTreeMap<&str, f64>) -> BTreeMap<&str, Vec<&str>> {
     let mut moves: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     loop {
@@ -162,12 +162,12 @@ fn moves(mut surplus: BTreeMap<&str, f64>) -> BTreeMap<&str, Vec<&str>> {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::super::backend::{self, Family, Targets};
+    use super::super::backend::{self, Family, PortResolver};
     use super::super::tests::{pod, service};
     use super::*;
 
-    /// What is said of pods on these nodes, of which `n1` and `n2` are in the zone `a`, and `n3` is in `b`.
-    fn said(extra: Value, capacity: &[(&str, i64)], nodes: &[&str]) -> Result<Vec<String>, String> {
+    /// The hints for pods on these nodes. `n1` and `n2` are in zone `a`, `n3` is in `b`.
+    fn hints_for(extra: Value, capacity: &[(&str, i64)], nodes: &[&str]) -> Result<Vec<String>, String> {
         let mut wanted = serde_json::to_value(service()).unwrap();
         wanted["metadata"]["annotations"] = extra["annotations"].clone();
         wanted["spec"]["trafficDistribution"] = extra["trafficDistribution"].clone();
@@ -177,12 +177,12 @@ mod tests {
             pod.spec.as_mut().unwrap().node_name = Some(node.trim_end_matches('?').to_owned());
             pod
         });
-        let mut targets = Targets::of(&wanted);
+        let mut targets = PortResolver::new(&wanted);
         let backends: Vec<Backend> = pods.filter_map(|pod| backend::backend(&mut targets, &pod, Family::V4)).collect();
         let zones = [("n1", "a"), ("n2", "a"), ("n3", "b")].map(|(node, zone)| (node.to_owned(), zone.to_owned()));
         let capacity = capacity.iter().map(|(zone, cpu)| ((*zone).to_owned(), *cpu)).collect();
-        let places = Places { zones: zones.into(), capacity };
-        let hints = hints(&wanted, &backends.iter().collect::<Vec<_>>(), &places)?;
+        let topology = ZoneTopology { zones: zones.into(), capacity };
+        let hints = hints(&wanted, &backends.iter().collect::<Vec<_>>(), &topology)?;
         let shown = |hint: &Option<EndpointHints>| {
             let hint = hint.clone().unwrap_or_default();
             let nodes = hint.for_nodes.into_iter().flatten().map(|node| node.name);
@@ -192,35 +192,39 @@ mod tests {
     }
 
     #[test]
-    fn ready_endpoints_are_for_their_own_zone_or_node_where_a_service_wants_it() {
-        let wanting = |what: &str| said(json!({"trafficDistribution": what}), &[], &["n1", "n3", "n2?", "n9"]).unwrap();
+    fn traffic_distribution_hints_own_zone_or_node() {
+        let wanting =
+            |what: &str| hints_for(json!({"trafficDistribution": what}), &[], &["n1", "n3", "n2?", "n9"]).unwrap();
         assert_eq!(wanting("PreferClose"), ["a", "b", "", ""]);
         assert_eq!(wanting("PreferSameZone"), ["a", "b", "", ""]);
         assert_eq!(wanting("PreferSameNode"), ["n1 a", "n3 b", "", "n9"]);
-        assert!(said(json!({}), &[], &["n1"]).unwrap().is_empty());
+        assert!(hints_for(json!({}), &[], &["n1"]).unwrap().is_empty());
     }
 
     #[test]
-    fn zones_have_their_parts_by_their_processors() {
+    fn allocates_endpoints_to_zones_by_cpu() {
         let auto = || json!({"annotations": {"service.kubernetes.io/topology-mode": "Auto"}});
         let even = [("a", 4000), ("b", 4000)];
-        assert_eq!(said(auto(), &even, &["n1", "n3"]).unwrap(), ["a", "b"]);
-        assert_eq!(said(auto(), &even, &["n1", "n2", "n1", "n3", "n1?"]).unwrap(), ["b", "a", "a", "b", ""]);
-        assert_eq!(said(auto(), &[("a", 3000), ("b", 1000)], &["n1", "n2", "n1", "n3"]).unwrap(), ["a", "a", "a", "b"]);
+        assert_eq!(hints_for(auto(), &even, &["n1", "n3"]).unwrap(), ["a", "b"]);
+        assert_eq!(hints_for(auto(), &even, &["n1", "n2", "n1", "n3", "n1?"]).unwrap(), ["b", "a", "a", "b", ""]);
+        assert_eq!(
+            hints_for(auto(), &[("a", 3000), ("b", 1000)], &["n1", "n2", "n1", "n3"]).unwrap(),
+            ["a", "a", "a", "b"]
+        );
         let boasting = [("a", i64::MAX), ("b", i64::MAX)];
-        assert_eq!(said(auto(), &boasting, &["n1", "n3"]).unwrap(), ["a", "b"]);
+        assert_eq!(hints_for(auto(), &boasting, &["n1", "n3"]).unwrap(), ["a", "b"]);
         for (capacity, nodes, why) in [
             (&even[..1], &["n1", "n3"][..], NO_NODES),
             (&even[..], &["n1"][..], "Insufficient number of endpoints (1 endpoints, 2 zones)"),
             (&even[..], &["n1", "n2", "n3"][..], UNEVEN),
             (&even[..], &["n1", "n9"][..], NO_ZONE),
         ] {
-            assert!(said(auto(), capacity, nodes).unwrap_err().starts_with(why), "{why}");
+            assert!(hints_for(auto(), capacity, nodes).unwrap_err().starts_with(why), "{why}");
         }
     }
 
     #[test]
-    fn what_a_zone_has_is_told_by_its_ready_nodes() {
+    fn zone_capacity_counts_ready_nodes() {
         let node = |zone: &str, ready: &str, taint: &str| -> Arc<Node> {
             let labels = if zone.is_empty() { json!({}) } else { json!({ZONE: zone}) };
             let status = json!({"allocatable": {"cpu": "1500m"}, "conditions": [{"type": "Ready", "status": ready}]});

@@ -12,7 +12,7 @@ use super::subsets::{self, Group};
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 
-/// The object as it is to be. `old` keeps what is not ours.
+/// The desired object. Fields of `old` that this controller does not manage are kept.
 pub(super) fn endpoints(service: &Service, backends: &[Backend], old: Option<&Endpoints>) -> Endpoints {
     let mut groups: BTreeMap<Ports, Group> = BTreeMap::new();
     let publish = publishes_not_ready(service);
@@ -64,17 +64,17 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::backend::{self, Family, Targets};
+    use super::super::backend::{self, Family, PortResolver};
     use super::super::tests::{pod, service};
     use super::*;
 
     #[test]
-    fn ready_and_unready_addresses_share_a_subset_and_going_ones_are_left_out() {
+    fn groups_ready_and_unready_and_omits_terminating() {
         let mut going = pod("c", "10.0.0.3", true);
         going.metadata.deletion_timestamp = going.metadata.creation_timestamp.clone();
         let pods = [pod("b", "10.0.0.2", true), pod("a", "10.0.0.1", false), going];
         let service = service();
-        let mut targets = Targets::of(&service);
+        let mut targets = PortResolver::new(&service);
         let backends: Vec<_> = pods.iter().filter_map(|p| backend::backend(&mut targets, p, Family::V4)).collect();
         let object = endpoints(&service, &backends, None);
         let subset = &object.subsets.as_ref().unwrap()[0];

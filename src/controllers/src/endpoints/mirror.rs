@@ -12,8 +12,8 @@ use super::slices::{MANAGED_BY, SERVICE_NAME};
 use super::write_slices;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
+use crate::expectations::Expectations;
 use crate::runner::{Next, Reconcile};
-use crate::writes::Writes;
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
@@ -39,7 +39,7 @@ struct Controller {
     services: Informer<Service>,
     slices: Informer<EndpointSlice>,
     endpoints: Informer<Endpoints>,
-    writes: Writes,
+    expectations: Expectations,
 }
 
 pub(super) fn start(context: &Context) {
@@ -55,7 +55,7 @@ pub(super) fn start(context: &Context) {
     let ready = vec![synced(&services), synced(&slices), synced(&endpoints)];
     let context = context.clone();
     let runner = context.clone();
-    let controller = Controller { context, services, slices, endpoints, writes: Writes::default() };
+    let controller = Controller { context, services, slices, endpoints, expectations: Expectations::default() };
     runner.run(queue, controller, ready);
 }
 
@@ -73,21 +73,72 @@ fn has_selector(service: &Service) -> bool {
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
-        if !self.writes.settled(&key, &self.slices) {
-            return Ok(Next::After(crate::writes::LOOK_AGAIN));
+        if !self.expectations.satisfied(&key, &self.slices) {
+            return Ok(Next::After(crate::expectations::RECHECK_DELAY));
         }
         let endpoints = self.endpoints.get_key(&key).filter(|endpoints| is_mirrored(endpoints));
         let service = self.services.get_key(&key).filter(|service| !has_selector(service));
         let existing = self.slices.by_index(&BY_SERVICE, &key.to_string());
         let source = endpoints.filter(|_| service.is_some());
         let plan = plan::plan(source.as_deref(), &existing);
-        write_slices(&self.context, &self.writes, &key, plan).await?;
+        write_slices(&self.context, &self.expectations, &key, plan).await?;
         if existing.is_empty() && source.is_none() {
-            self.writes.forget(&key);
+            self.expectations.forget(&key);
         }
         Ok(Next::Done)
     }
 }
 
+/// EndpointSlice mirroring against the fake API server.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::Informers;
+    use client::testing::FakeApi;
+    use k8s_openapi::api::core::v1::{Endpoints, Service};
+    use k8s_openapi::api::discovery::v1::EndpointSlice;
+    use serde_json::json;
+    use tokio_util::sync::CancellationToken;
+
+    use super::MANAGER;
+    use crate::Config;
+    use crate::context::Context;
+    use crate::endpoints::slices::MANAGED_BY;
+
+    fn endpoints(name: &str, ip: &str) -> Endpoints {
+        serde_json::from_value(json!({
+            "metadata": {"name": name, "namespace": "ns", "uid": format!("endpoints-{name}")},
+            "subsets": [{"addresses": [{"ip": ip}], "ports": [{"port": 5432}]}]
+        }))
+        .unwrap()
+    }
+
+    fn service(name: &str) -> Service {
+        serde_json::from_value(json!({
+            "metadata": {"name": name, "namespace": "ns", "uid": name},
+            "spec": {"clusterIP": "10.43.0.9", "ipFamilies": ["IPv4"], "ports": [{"port": 5432, "protocol": "TCP"}]}
+        }))
+        .unwrap()
+    }
+
+    fn addresses(fake: &FakeApi) -> Vec<String> {
+        let ours = |slice: &EndpointSlice| slice.metadata.labels.as_ref().is_some_and(|l| l[MANAGED_BY] == MANAGER);
+        let slices = fake.list::<EndpointSlice>().into_iter().filter(ours);
+        slices.flat_map(|slice| slice.endpoints).flatten().flat_map(|endpoint| endpoint.addresses).collect()
+    }
+
+    #[tokio::test]
+    async fn slices_follow_the_endpoints_of_a_service_without_selector() {
+        let fake = FakeApi::new();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        super::start(&context);
+        fake.put(&endpoints("alone", "10.0.0.7")).unwrap();
+        fake.put(&service("db")).unwrap();
+        fake.put(&endpoints("db", "10.0.0.1")).unwrap();
+        fake.wait_for(|f| (addresses(f) == ["10.0.0.1"]).then_some(())).await.expect("mirrored");
+        fake.put(&endpoints("db", "10.0.0.2")).unwrap();
+        fake.wait_for(|f| (addresses(f) == ["10.0.0.2"]).then_some(())).await.expect("followed");
+        fake.delete::<Endpoints>("ns", "db").unwrap();
+        fake.wait_for(|f| addresses(f).is_empty().then_some(())).await.expect("gone");
+    }
+}

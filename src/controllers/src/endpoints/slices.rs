@@ -1,5 +1,4 @@
-//! The endpoint slices of one service: what to create, update and delete so that they list its backends, with as
-//! few changes as possible. Pure.
+//! Computes the minimal EndpointSlice creations, updates and deletions for one Service. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,8 +8,8 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointHint
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::backend::{Backend, Family, Port, Ports, is_headless};
-use super::hints::{self, Places};
-use crate::claim::controller_reference;
+use super::hints::{self, ZoneTopology};
+use crate::controller_ref::controller_reference;
 
 /// Endpoints in one slice.
 const CAPACITY: usize = 100;
@@ -24,8 +23,8 @@ pub(super) struct Plan {
     pub(super) create: Vec<EndpointSlice>,
     pub(super) update: Vec<EndpointSlice>,
     pub(super) delete: Vec<Arc<EndpointSlice>>,
-    /// Why clients are not kept in their zones, though the service wants it.
-    pub(super) obstacles: Vec<String>,
+    /// Why the requested topology hints are not set.
+    pub(super) hint_errors: Vec<String>,
 }
 
 #[cfg(test)]
@@ -40,14 +39,14 @@ pub(super) fn plan(
     backends: &[(Family, Backend)],
     families: &[Family],
     existing: &[Arc<EndpointSlice>],
-    places: &Places,
+    topology: &ZoneTopology,
 ) -> Plan {
     let mut plan = Plan::default();
     for family in [Family::V4, Family::V6] {
         let ours: Vec<_> = existing.iter().filter(|s| s.address_type == family.as_str()).cloned().collect();
         if families.contains(&family) {
             let backends: Vec<_> = backends.iter().filter(|(f, _)| *f == family).map(|(_, backend)| backend).collect();
-            plan_family(&mut plan, service, family, &backends, &ours, places);
+            plan_family(&mut plan, service, family, &backends, &ours, topology);
         } else {
             plan.delete.extend(ours);
         }
@@ -61,16 +60,16 @@ fn plan_family(
     family: Family,
     backends: &[&Backend],
     existing: &[Arc<EndpointSlice>],
-    places: &Places,
+    topology: &ZoneTopology,
 ) {
-    let hints = hints::hints(service, backends, places).unwrap_or_else(|why| {
-        plan.obstacles.push(format!("{why}, addressType: {}", family.as_str()));
+    let hints = hints::hints(service, backends, topology).unwrap_or_else(|why| {
+        plan.hint_errors.push(format!("{why}, addressType: {}", family.as_str()));
         Vec::new()
     });
     let mut hints = hints.into_iter();
     let mut groups: BTreeMap<Ports, Vec<Endpoint>> = BTreeMap::new();
     for backend in backends {
-        let endpoint = endpoint(backend, places, hints.next().flatten());
+        let endpoint = endpoint(backend, topology, hints.next().flatten());
         groups.entry(backend.ports.clone()).or_default().push(endpoint);
     }
     let mut slices: BTreeMap<Ports, Vec<&Arc<EndpointSlice>>> = BTreeMap::new();
@@ -81,7 +80,7 @@ fn plan_family(
         // A service without backends keeps one empty slice, so that watchers can tell it from an unknown one.
         let kept = existing.first();
         let ports = kept.map(|slice| slice_ports(slice)).unwrap_or_default();
-        let slice = shape(service, family, &ports, Vec::new(), kept.map(|slice| &**slice));
+        let slice = build_slice(service, family, &ports, Vec::new(), kept.map(|slice| &**slice));
         match kept {
             None => plan.create.push(slice),
             Some(kept) if slice != **kept => plan.update.push(slice),
@@ -97,7 +96,8 @@ fn plan_family(
     plan.delete.extend(slices.into_values().flatten().cloned());
 }
 
-/// Spreads `endpoints` over the slices that have these ports: each stays where it is; new ones fill the gaps.
+/// Distributes `endpoints` over the slices with these ports. Existing endpoints stay in their slice; new ones fill the
+/// gaps.
 fn fill(
     plan: &mut Plan,
     service: &Service,
@@ -130,14 +130,14 @@ fn fill(
             plan.delete.push((*slice).clone());
             continue;
         }
-        let shaped = shape(service, family, ports, endpoints, Some(slice));
+        let shaped = build_slice(service, family, ports, endpoints, Some(slice));
         if shaped != ***slice {
             plan.update.push(shaped);
         }
     }
     while rest.peek().is_some() {
         let endpoints: Vec<Endpoint> = rest.by_ref().take(CAPACITY).collect();
-        plan.create.push(shape(service, family, ports, endpoints, None));
+        plan.create.push(build_slice(service, family, ports, endpoints, None));
     }
 }
 
@@ -148,7 +148,7 @@ fn endpoint_key(endpoint: &Endpoint) -> EndpointKey {
     (endpoint.target_ref.as_ref().and_then(|t| t.uid.clone()), endpoint.addresses.clone())
 }
 
-fn endpoint(backend: &Backend, places: &Places, hints: Option<EndpointHints>) -> Endpoint {
+fn endpoint(backend: &Backend, topology: &ZoneTopology, hints: Option<EndpointHints>) -> Endpoint {
     Endpoint {
         addresses: vec![backend.address.clone()],
         conditions: Some(EndpointConditions {
@@ -159,7 +159,7 @@ fn endpoint(backend: &Backend, places: &Places, hints: Option<EndpointHints>) ->
         hostname: backend.hostname.clone(),
         node_name: backend.node.clone(),
         target_ref: Some(backend.target.clone()),
-        zone: places.zone(backend).map(str::to_owned),
+        zone: topology.zone(backend).map(str::to_owned),
         hints,
         ..Endpoint::default()
     }
@@ -181,8 +181,8 @@ pub(super) fn slice_ports(slice: &EndpointSlice) -> Vec<Port> {
     ports
 }
 
-/// A slice with this content: `old` with what is ours brought up to date, or a new one.
-fn shape(
+/// Updates the managed fields of `old`, or builds a new slice.
+fn build_slice(
     service: &Service,
     family: Family,
     ports: &[Port],
@@ -236,13 +236,13 @@ mod tests {
     use super::*;
 
     fn run(service: &Service, pods: &[k8s_openapi::api::core::v1::Pod], existing: &[Arc<EndpointSlice>]) -> Plan {
-        let mut targets = backend::Targets::of(service);
+        let mut targets = backend::PortResolver::new(service);
         let backends: Vec<_> = pods
             .iter()
             .filter_map(|pod| Some((Family::V4, backend::backend(&mut targets, pod, Family::V4)?)))
             .collect();
-        let places = Places { zones: [("n1".to_owned(), "z1".to_owned())].into(), ..Places::default() };
-        plan(service, &backends, &[Family::V4], existing, &places)
+        let topology = ZoneTopology { zones: [("n1".to_owned(), "z1".to_owned())].into(), ..ZoneTopology::default() };
+        plan(service, &backends, &[Family::V4], existing, &topology)
     }
 
     fn stored(slices: Vec<EndpointSlice>) -> Vec<Arc<EndpointSlice>> {
@@ -268,10 +268,10 @@ mod tests {
         pod.status.as_mut().unwrap().pod_ips = serde_json::from_value(both).unwrap();
         let planned = |families: &[Family], existing: &[Arc<EndpointSlice>]| {
             let service = service();
-            let mut targets = backend::Targets::of(&service);
+            let mut targets = backend::PortResolver::new(&service);
             let backends: Vec<_> =
                 families.iter().filter_map(|of| Some((*of, backend::backend(&mut targets, &pod, *of)?))).collect();
-            plan(&service, &backends, families, existing, &Places::default())
+            plan(&service, &backends, families, existing, &ZoneTopology::default())
         };
         let made = planned(&[Family::V4, Family::V6], &[]).create;
         let shown = |slice: &EndpointSlice| {
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_kept_near_as_soon_as_a_service_wants_it_and_for_as_long() {
+    fn hints_follow_traffic_distribution() {
         let (mut service, pods) = (service(), [pod("a", "10.0.0.1", true)]);
         let before = stored(run(&service, &pods, &[]).create);
         service.spec.as_mut().unwrap().traffic_distribution = Some("PreferSameZone".to_owned());
@@ -305,7 +305,7 @@ mod tests {
         assert_eq!(run(&service, &pods, &near).update[0].endpoints.as_ref().unwrap()[0].hints, None);
         let auto = ("service.kubernetes.io/topology-mode".to_owned(), "Auto".to_owned());
         service.metadata.annotations = Some([auto].into());
-        let obstacles = run(&service, &pods, &near).obstacles;
+        let obstacles = run(&service, &pods, &near).hint_errors;
         assert!(obstacles.len() == 1 && obstacles[0].ends_with(", addressType: IPv4"), "{obstacles:?}");
     }
 

@@ -1,5 +1,5 @@
-//! How an Endpoints object lists addresses: ports that the same addresses have are together, in upstream's order, which is that of hashes, for
-//! clients compare whole objects. Pure.
+//! Packs addresses into Endpoints subsets. Ports with the same addresses share a subset, and subsets are sorted by
+//! upstream's hash, because clients compare whole objects. No I/O.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Formatter, Result, Write};
@@ -28,7 +28,7 @@ pub(super) fn pack(groups: &BTreeMap<Ports, Group>) -> Vec<EndpointSubset> {
             together.insert(vec![at], Vec::new());
         }
     }
-    // Whoever is in the same groups has the same addresses.
+    // Ports in the same groups have the same addresses.
     for (port, places) in places {
         together.entry(places).or_default().push(port);
     }
@@ -40,7 +40,7 @@ pub(super) fn pack(groups: &BTreeMap<Ports, Group>) -> Vec<EndpointSubset> {
                 sorted(places.iter().flat_map(|at| list(groups[*at])).cloned().collect())
             };
             let mut ports: Vec<EndpointPort> = ports.into_iter().map(listed).collect();
-            ports.sort_by_cached_key(|port| hash(&format_args!("(v1.EndpointPort){}", Told(port))));
+            ports.sort_by_cached_key(|port| hash(&format_args!("(v1.EndpointPort){}", GoFormat(port))));
             EndpointSubset {
                 addresses: of(|group| &group.ready),
                 not_ready_addresses: of(|group| &group.unready),
@@ -48,7 +48,7 @@ pub(super) fn pack(groups: &BTreeMap<Ports, Group>) -> Vec<EndpointSubset> {
             }
         })
         .collect();
-    subsets.sort_by_cached_key(|subset| hash(&Told(subset)));
+    subsets.sort_by_cached_key(|subset| hash(&GoFormat(subset)));
     subsets
 }
 
@@ -57,7 +57,7 @@ fn sorted(mut addresses: Vec<EndpointAddress>) -> Option<Vec<EndpointAddress>> {
     Some(addresses).filter(|addresses| !addresses.is_empty())
 }
 
-/// Of whoever has the address: pods on the host's network share it.
+/// The UID of the address's pod. Host-network pods share an address.
 fn uid(address: &EndpointAddress) -> Option<&str> {
     address.target_ref.as_ref()?.uid.as_deref()
 }
@@ -71,7 +71,7 @@ fn listed(port: &Port) -> EndpointPort {
     }
 }
 
-/// Leaves out what is too much, unready addresses first, from each subset its share; true if there was any.
+/// Truncates the subsets proportionally, unready addresses first. Returns whether anything was removed.
 pub(super) fn truncate(subsets: &mut [EndpointSubset]) -> bool {
     let count = |list: &Option<Vec<EndpointAddress>>| list.as_ref().map_or(0, Vec::len);
     let ready: usize = subsets.iter().map(|subset| count(&subset.addresses)).sum();
@@ -115,32 +115,32 @@ fn hash(value: &impl Display) -> u128 {
     hash.0
 }
 
-/// A value as upstream writes it to take its hash.
-struct Told<'a, T: ?Sized>(&'a T);
+/// Formats a value as upstream does before hashing it.
+struct GoFormat<'a, T: ?Sized>(&'a T);
 
-impl Display for Told<'_, EndpointSubset> {
+impl Display for GoFormat<'_, EndpointSubset> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         let EndpointSubset { addresses, not_ready_addresses, ports } = self.0;
-        write!(f, "(v1.EndpointSubset){{Addresses:([]v1.EndpointAddress){} ", Told(addresses))?;
-        write!(f, "NotReadyAddresses:([]v1.EndpointAddress){} ", Told(not_ready_addresses))?;
-        write!(f, "Ports:([]v1.EndpointPort){}}}", Told(ports))
+        write!(f, "(v1.EndpointSubset){{Addresses:([]v1.EndpointAddress){} ", GoFormat(addresses))?;
+        write!(f, "NotReadyAddresses:([]v1.EndpointAddress){} ", GoFormat(not_ready_addresses))?;
+        write!(f, "Ports:([]v1.EndpointPort){}}}", GoFormat(ports))
     }
 }
 
-impl<T: 'static> Display for Told<'_, Option<Vec<T>>>
+impl<T: 'static> Display for GoFormat<'_, Option<Vec<T>>>
 where
-    for<'a> Told<'a, T>: Display,
+    for<'a> GoFormat<'a, T>: Display,
 {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         let Some(list) = self.0 else { return f.write_str("<nil>") };
         for (at, one) in list.iter().enumerate() {
-            write!(f, "{}{}", if at == 0 { "[" } else { " " }, Told(one))?;
+            write!(f, "{}{}", if at == 0 { "[" } else { " " }, GoFormat(one))?;
         }
         f.write_str("]")
     }
 }
 
-impl Display for Told<'_, EndpointPort> {
+impl Display for GoFormat<'_, EndpointPort> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         let EndpointPort { name, port, protocol, app_protocol } = self.0;
         write!(f, "{{Name:(string){} Port:(int32){port} ", or_empty(name))?;
@@ -148,19 +148,19 @@ impl Display for Told<'_, EndpointPort> {
     }
 }
 
-impl Display for Told<'_, EndpointAddress> {
+impl Display for GoFormat<'_, EndpointAddress> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         let EndpointAddress { ip, hostname, node_name, target_ref } = self.0;
         write!(f, "{{IP:(string){ip} Hostname:(string){} ", or_empty(hostname))?;
         write!(f, "NodeName:(*string){} TargetRef:(*v1.ObjectReference)", or_nil(node_name))?;
         match target_ref {
-            Some(target) => write!(f, "{}}}", Told(target)),
+            Some(target) => write!(f, "{}}}", GoFormat(target)),
             None => f.write_str("<nil>}"),
         }
     }
 }
 
-impl Display for Told<'_, ObjectReference> {
+impl Display for GoFormat<'_, ObjectReference> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         let ObjectReference { kind, namespace, name, uid, api_version, resource_version, field_path } = self.0;
         write!(f, "{{Kind:(string){} Namespace:(string){} ", or_empty(kind), or_empty(namespace))?;
@@ -205,7 +205,7 @@ mod tests {
         let ports = Some(vec![listed(&port("web", 80))]);
         let subset = EndpointSubset { addresses: Some(vec![address]), not_ready_addresses: None, ports };
         assert_eq!(
-            Told(&subset).to_string(),
+            GoFormat(&subset).to_string(),
             "(v1.EndpointSubset){Addresses:([]v1.EndpointAddress)[{IP:(string)10.0.0.1 Hostname:(string) \
              NodeName:(*string)<nil> TargetRef:(*v1.ObjectReference){Kind:(string)Pod Namespace:(string) Name:(string) \
              UID:(types.UID)u APIVersion:(string) ResourceVersion:(string) FieldPath:(string)}}] \
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_with_the_same_addresses_are_together_and_each_is_listed_once() {
+    fn groups_ports_with_same_addresses() {
         let all = vec![port("metrics", 9090), port("https", 443), port("http", 80)];
         let groups = BTreeMap::from([
             (Ports::from(all), Group { ready: addresses(1..2), unready: addresses(2..3) }),

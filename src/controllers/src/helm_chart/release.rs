@@ -1,5 +1,5 @@
-//! What Helm has noted of a chart's release. A job that is complete proves nothing: the image ends well after an uninstall, or an
-//! upgrade that is tried again, however these went.
+//! Reads a release's status from Helm's storage. A completed Job proves nothing: the image exits successfully after a
+//! failed uninstall or a failed retried upgrade.
 
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -8,21 +8,21 @@ use kube::api::ListParams;
 use kube::core::metadata::PartialObjectMeta;
 use objects::helm::HelmChart;
 
-use super::order::{name, target};
+use super::job_spec::{name, target};
 use crate::context::Context;
 
-/// Revisions that are read, of up to a megabyte each. Helm keeps ten: so many are somebody else's work.
-const MOST: u16 = 16;
+/// Limit on the revisions to read, of up to 1 MB each. Helm keeps ten, so more do not come from Helm.
+const MAX_REVISIONS: u16 = 16;
 
-/// The state in which a job has left it, in Helm's word, such as `deployed`. None without a release, and where somebody has written
-/// to it since: who may do that is not to call for a job with all rights.
+/// The release status after the Job, such as `deployed`. `None` if there is no release or it was modified later: a user
+/// who can write it must not be able to trigger a privileged Job.
 pub(super) async fn state(context: &Context, chart: &HelmChart, job: &Job) -> kube::Result<Option<String>> {
-    // To ask would fail for ever, and keep the chart from being mended or removed.
+    // The request would always fail, and block fixing or deleting the chart.
     if !objects::names::dns1123_label(target(chart)).is_empty() {
         return Ok(None);
     }
     let selector = format!("owner=helm,name={},status!=superseded", name(chart));
-    let own = ListParams::default().labels(&selector).limit(MOST.into());
+    let own = ListParams::default().labels(&selector).limit(MAX_REVISIONS.into());
     let revisions: Vec<ObjectMeta> = if chart.spec.driver.starts_with("configmap") {
         let all = context.api::<PartialObjectMeta<ConfigMap>>(target(chart)).list(&own).await?;
         all.into_iter().map(|one| one.metadata).collect()
@@ -31,7 +31,7 @@ pub(super) async fn state(context: &Context, chart: &HelmChart, job: &Job) -> ku
         all.into_iter().map(|one| one.metadata).collect()
     };
     let written = |meta: &ObjectMeta| meta.resource_version.as_deref().and_then(|text| text.parse::<u64>().ok());
-    if revisions.len() >= usize::from(MOST)
+    if revisions.len() >= usize::from(MAX_REVISIONS)
         || revisions.iter().any(|revision| written(revision) > written(&job.metadata))
     {
         return Ok(None);

@@ -1,14 +1,14 @@
-//! Sets of completion indexes, kept as the ranges that a job's status writes them in, such as `1,3-5,7`: a set is as
-//! large as its text, however many indexes that names. Pure.
+//! A set of Job completion indexes, stored as ranges like the status text (`1,3-5,7`). Memory use depends on the length
+//! of the text, not on the number of indexes.
 
 use std::fmt::Write;
 
-/// First and last index of each range: in order, none touching the next, none negative.
+/// Inclusive ranges: sorted, non-adjacent and non-negative.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Indexes(Vec<(i32, i32)>);
+pub(super) struct IndexSet(Vec<(i32, i32)>);
 
-impl Indexes {
-    /// Indexes from `completions` on, and what cannot be read, are left out.
+impl IndexSet {
+    /// Ignores malformed parts and indexes at or above `completions`.
     pub(super) fn parse(text: &str, completions: i32) -> Self {
         let range = |part: &str| {
             // A sign would be taken for the hyphen of a range: `first` is not negative.
@@ -17,11 +17,11 @@ impl Indexes {
             let last = i32::try_from(last.parse::<i64>().ok()?.min(i64::from(completions) - 1)).ok()?;
             (first <= last).then_some((first, last))
         };
-        Self::joined(text.split(',').filter_map(range).collect())
+        Self::normalized(text.split(',').filter_map(range).collect())
     }
 
-    /// Brings ranges into order and makes one of those that touch.
-    fn joined(mut ranges: Vec<(i32, i32)>) -> Self {
+    /// Sorts the ranges and merges those that overlap or are adjacent.
+    fn normalized(mut ranges: Vec<(i32, i32)>) -> Self {
         ranges.sort_unstable();
         let mut all: Vec<(i32, i32)> = Vec::new();
         for (first, last) in ranges {
@@ -37,11 +37,11 @@ impl Indexes {
     #[must_use]
     pub(super) fn with(mut self, more: impl IntoIterator<Item = i32>) -> Self {
         self.0.extend(more.into_iter().map(|index| (index, index)));
-        Self::joined(self.0)
+        Self::normalized(self.0)
     }
 
     pub(super) fn union(&self, other: &Self) -> Self {
-        Self::joined([self.0.as_slice(), other.0.as_slice()].concat())
+        Self::normalized([self.0.as_slice(), other.0.as_slice()].concat())
     }
 
     pub(super) fn intersection(&self, other: &Self) -> Self {
@@ -75,7 +75,7 @@ impl Indexes {
         i32::try_from(all).unwrap_or(i32::MAX)
     }
 
-    /// The indexes below `completions` that the set lacks, in order. Only what is taken of them costs anything.
+    /// Lazily yields the indexes below `completions` that are not in the set, in order.
     pub(super) fn missing(&self, completions: i32) -> impl Iterator<Item = i32> {
         let starts = std::iter::once(0).chain(self.0.iter().map(|(_, last)| last.saturating_add(1)));
         let ends = self.0.iter().map(|(first, _)| *first).chain([completions]);
@@ -105,30 +105,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_and_set_are_one() {
+    fn text_round_trips() {
         for text in ["", "0", "0,1", "1,3-5,7", "0-9"] {
-            assert_eq!(Indexes::parse(text, 100).text(), text);
+            assert_eq!(IndexSet::parse(text, 100).text(), text);
         }
-        assert_eq!(Indexes::parse("1-5", 3).text(), "1,2");
-        assert_eq!(Indexes::parse("junk,-3,4-2,2--1", 9).text(), "");
-        assert_eq!(Indexes::parse("7,0-2,2-4,5", 9).text(), "0-5,7");
+        assert_eq!(IndexSet::parse("1-5", 3).text(), "1,2");
+        assert_eq!(IndexSet::parse("junk,-3,4-2,2--1", 9).text(), "");
+        assert_eq!(IndexSet::parse("7,0-2,2-4,5", 9).text(), "0-5,7");
     }
 
     #[test]
     fn a_range_costs_one_entry_whatever_its_length() {
-        let most = Indexes::parse("0-2147483646", i32::MAX);
+        let most = IndexSet::parse("0-2147483646", i32::MAX);
         assert_eq!((most.0.len(), most.len()), (1, i32::MAX));
         assert!(most.contains(2_147_483_646) && most.missing(i32::MAX).next().is_none());
-        let gap = Indexes::parse("0-9,2000000000-99999999999", i32::MAX).with([11]);
+        let gap = IndexSet::parse("0-9,2000000000-99999999999", i32::MAX).with([11]);
         assert_eq!(gap.missing(i32::MAX).take(3).collect::<Vec<_>>(), [10, 12, 13]);
         assert_eq!(gap.text(), "0-9,11,2000000000-2147483646");
-        assert_eq!(gap.intersection(&Indexes::parse("5-10,12,2147483646", i32::MAX)).text(), "5-9,2147483646");
-        assert_eq!(gap.union(&Indexes::parse("10", 99)).text(), "0-11,2000000000-2147483646");
+        assert_eq!(gap.intersection(&IndexSet::parse("5-10,12,2147483646", i32::MAX)).text(), "5-9,2147483646");
+        assert_eq!(gap.union(&IndexSet::parse("10", 99)).text(), "0-11,2000000000-2147483646");
     }
 
     #[test]
-    fn what_is_missing_ends_with_the_completions() {
-        let some = Indexes::parse("1,2,5", 9);
+    fn missing_indexes_stop_at_completions() {
+        let some = IndexSet::parse("1,2,5", 9);
         assert_eq!(some.missing(7).collect::<Vec<_>>(), [0, 3, 4, 6]);
         assert_eq!(some.missing(2).collect::<Vec<_>>(), [0]);
         assert!(some.contains(5) && !some.contains(4) && !some.contains(6));

@@ -1,5 +1,5 @@
-//! Pods that carry the tracking finalizer and have no job any more, as one that its job released because its labels
-//! changed: nobody counts them, so the finalizer comes off, or they could never go.
+//! Removes the tracking finalizer from pods without a Job, for example pods released after a label change. Otherwise
+//! they could never be deleted.
 
 use std::sync::Arc;
 
@@ -9,9 +9,9 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-use super::view;
-use crate::claim;
+use super::accessors;
 use crate::context::{Context, synced};
+use crate::controller_ref;
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
 
@@ -26,7 +26,7 @@ pub(super) fn start(context: &Context) {
     let queue = context.queue("job-orphans");
     context.feed(&pods, &queue, |change| {
         let pod = change.object();
-        let orphan = view::has_finalizer(pod) && claim::controller_of(&pod.metadata).is_none();
+        let orphan = accessors::has_finalizer(pod) && controller_ref::controller_of(&pod.metadata).is_none();
         orphan.then(|| ObjectKey::of(&**pod)).into_iter().collect()
     });
     let ready = vec![synced(&jobs), synced(&pods)];
@@ -34,23 +34,23 @@ pub(super) fn start(context: &Context) {
 }
 
 /// Whether some job of the namespace may still adopt the pod.
-fn has_taker(pod: &Pod, jobs: &[Arc<Job>]) -> bool {
+fn is_adoptable(pod: &Pod, jobs: &[Arc<Job>]) -> bool {
     pod.metadata.deletion_timestamp.is_none()
         && jobs.iter().filter(|job| job.metadata.deletion_timestamp.is_none()).any(|job| {
             let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-            selector.is_some_and(|selector| claim::selects(selector, &pod.metadata))
+            selector.is_some_and(|selector| controller_ref::selects(selector, &pod.metadata))
         })
 }
 
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(pod) = self.pods.get_key(&key) else { return Ok(Next::Done) };
-        let owned = claim::controller_of(&pod.metadata).is_some();
-        if owned || !view::has_finalizer(&pod) || has_taker(&pod, &self.jobs.in_namespace(&key.namespace)) {
+        let owned = controller_ref::controller_of(&pod.metadata).is_some();
+        if owned || !accessors::has_finalizer(&pod) || is_adoptable(&pod, &self.jobs.in_namespace(&key.namespace)) {
             return Ok(Next::Done);
         }
         let mut finalizers = pod.metadata.finalizers.clone().unwrap_or_default();
-        finalizers.retain(|finalizer| finalizer != view::FINALIZER);
+        finalizers.retain(|finalizer| finalizer != accessors::FINALIZER);
         let patch = json!({"metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version,
                                         "finalizers": finalizers}});
         let api = self.context.api::<Pod>(&key.namespace);

@@ -1,8 +1,7 @@
-//! The back-off limit of each index (`backoffLimitPerIndex`): how often an index has failed, when it may be tried
-//! again, and when it is given up. Pure.
+//! Implements `backoffLimitPerIndex`: each index's failure count, back-off and final failure. No I/O.
 //!
-//! The count is kept on the pods: a pod says how many failures its index had before it. So the latest failed pod of
-//! an index keeps its finalizer until another pod has taken its place, whoever deletes it.
+//! Each pod is annotated with its index's previous failures. An index's latest failed pod therefore keeps its finalizer
+//! until a replacement exists.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +10,8 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::Pod;
 
-use super::policy::{self, Ruling};
-use super::view;
+use super::accessors;
+use super::policy::{self, FailureAction};
 use crate::pods;
 
 /// Failures that count, before this pod.
@@ -22,16 +21,16 @@ pub(super) const IGNORED: &str = "batch.kubernetes.io/job-index-ignored-failure-
 
 /// How often an index has failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Count {
+pub(super) struct IndexFailureCount {
     pub(super) failures: i32,
     pub(super) ignored: i32,
 }
 
-impl Count {
-    fn before(pod: &Pod) -> Count {
+impl IndexFailureCount {
+    fn before(pod: &Pod) -> IndexFailureCount {
         let read = |name: &str| pod.metadata.annotations.as_ref().and_then(|a| a.get(name)?.parse().ok());
         let read = |name: &str| read(name).filter(|count: &i32| *count > 0).unwrap_or(0);
-        Count { failures: read(FAILURES), ignored: read(IGNORED) }
+        IndexFailureCount { failures: read(FAILURES), ignored: read(IGNORED) }
     }
 
     fn total(self) -> i32 {
@@ -40,50 +39,52 @@ impl Count {
 }
 
 /// The latest pod of an index, which has failed.
-pub(super) struct Failure<'a> {
+pub(super) struct IndexFailure<'a> {
     pub(super) pod: &'a Arc<Pod>,
-    /// With this failure.
-    pub(super) count: Count,
+    /// The count including this failure.
+    pub(super) count: IndexFailureCount,
 }
 
-impl Failure<'_> {
-    /// How long the index is not to be tried again.
+impl IndexFailure<'_> {
+    /// The remaining back-off of the index.
     pub(super) fn wait(&self, now: Timestamp) -> Option<SignedDuration> {
-        view::wait_after(pods::ended_at(self.pod)?, self.count.total(), now)
+        accessors::wait_after(pods::ended_at(self.pod)?, self.count.total(), now)
     }
 }
 
-/// Whether this failure is the last that its index may have.
-pub(super) fn is_last(spec: &JobSpec, pod: &Pod, ruling: &Ruling) -> bool {
-    match ruling {
-        Ruling::FailIndex => true,
-        Ruling::Count => spec.backoff_limit_per_index.is_some_and(|limit| Count::before(pod).failures >= limit),
+/// Whether this failure exhausts the index's retries.
+pub(super) fn is_last(spec: &JobSpec, pod: &Pod, action: &FailureAction) -> bool {
+    match action {
+        FailureAction::FailIndex => true,
+        FailureAction::Count => {
+            spec.backoff_limit_per_index.is_some_and(|limit| IndexFailureCount::before(pod).failures >= limit)
+        }
         _ => false,
     }
 }
 
-/// The failures that no other pod has replaced, by index. None without a limit per index.
-pub(super) fn latest<'a>(job: &Job, spec: &JobSpec, pods: &'a [Arc<Pod>]) -> BTreeMap<i32, Failure<'a>> {
+/// The failed pods that have no replacement yet, by index. Empty without `backoffLimitPerIndex`.
+pub(super) fn latest<'a>(job: &Job, spec: &JobSpec, pods: &'a [Arc<Pod>]) -> BTreeMap<i32, IndexFailure<'a>> {
     let mut newest: BTreeMap<i32, &Arc<Pod>> = BTreeMap::new();
     if spec.backoff_limit_per_index.is_none() {
         return BTreeMap::new();
     }
     for pod in pods {
-        let Some(index) = view::index(pod) else { continue };
-        let rank = |pod: &Pod| (Count::before(pod).total(), !view::has_failed(job, pod));
+        let Some(index) = accessors::index(pod) else { continue };
+        let rank = |pod: &Pod| (IndexFailureCount::before(pod).total(), !accessors::has_failed(job, pod));
         let held = newest.entry(index).or_insert(pod);
         if rank(pod) > rank(held) {
             *held = pod;
         }
     }
-    newest.retain(|_, pod| view::has_failed(job, pod));
+    newest.retain(|_, pod| accessors::has_failed(job, pod));
     let count = |pod: &Pod| {
-        let mut count = Count::before(pod);
-        match policy::rule_on(spec, pod) {
-            Ruling::Ignore => count.ignored = count.ignored.saturating_add(1),
+        let mut count = IndexFailureCount::before(pod);
+        match policy::failure_action(spec, pod) {
+            FailureAction::Ignore => count.ignored = count.ignored.saturating_add(1),
             _ => count.failures = count.failures.saturating_add(1),
         }
         count
     };
-    newest.into_iter().map(|(index, pod)| (index, Failure { pod, count: count(pod) })).collect()
+    newest.into_iter().map(|(index, pod)| (index, IndexFailure { pod, count: count(pod) })).collect()
 }

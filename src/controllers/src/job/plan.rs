@@ -1,10 +1,10 @@
-//! One step of a job: its pods in; pods to make and delete, finalizers to take off, and status out. Pure.
+//! Computes one sync of a Job: pods to create and delete, finalizers to remove, and the status. No I/O.
 //!
-//! A finished pod is counted once: its UID goes into the status (`uncounted`) first, then its finalizer comes off,
-//! then, when no such pod holds a finalizer any more, it moves from the UIDs to the number. Indexed successes need no
-//! UIDs: the set of completed indexes is the count.
+//! A finished pod is counted exactly once: its UID is added to `uncountedTerminatedPods`, its finalizer is removed, and
+//! then the UID is replaced by an increment of the counter. Successes of indexed Jobs need no UIDs, because the
+//! completed indexes are the count.
 //!
-//! A step makes, deletes and lists at most [`BURST`] pods; each of them tells of its change, which brings the next step.
+//! One sync creates, deletes and lists at most [`BURST`] pods. Their events trigger the next sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,14 +15,14 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus, Uncount
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::indexes::Indexes;
-use super::per_index::{self, Count, Failure};
-use super::policy::{self, Ruling};
-use super::view;
+use super::accessors;
+use super::indexes::IndexSet;
+use super::per_index::{self, IndexFailure, IndexFailureCount};
+use super::policy::{self, FailureAction};
 use crate::pods::BURST;
 use crate::{conditions, pods};
 
-pub(super) struct State<'a> {
+pub(super) struct JobState<'a> {
     pub(super) job: &'a Job,
     /// All pods it owns.
     pub(super) pods: &'a [Arc<Pod>],
@@ -31,12 +31,12 @@ pub(super) struct State<'a> {
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// One per pod to make; the index where the job has them.
+    /// One entry per pod to create, with its index for an indexed Job.
     pub(super) create: Vec<Option<i32>>,
-    /// More are wanted and have to wait until others have a node.
-    pub(super) held: bool,
+    /// More pods are needed, but must wait until pending ones are scheduled.
+    pub(super) throttled: bool,
     /// How often the indexes in `create` have failed, where that is limited.
-    counts: Option<BTreeMap<i32, Count>>,
+    counts: Option<BTreeMap<i32, IndexFailureCount>>,
     /// Pods that are not needed: finalizer off, then deleted.
     pub(super) delete: Vec<Arc<Pod>>,
     /// Pods that are accounted for once `status` is written.
@@ -44,33 +44,33 @@ pub(super) struct Plan {
     pub(super) status: JobStatus,
     /// Reason and message of a condition worth an event.
     pub(super) event: Option<(bool, String, String)>,
-    pub(super) again: Option<Duration>,
+    pub(super) requeue_after: Option<Duration>,
 }
 
 impl Plan {
-    /// What a new pod of this index is told about the ones before it.
-    pub(super) fn count_before(&self, index: Option<i32>) -> Option<Count> {
+    /// The previous failures to record on a new pod of this index.
+    pub(super) fn count_before(&self, index: Option<i32>) -> Option<IndexFailureCount> {
         self.counts.as_ref().map(|counts| index.and_then(|index| counts.get(&index).copied()).unwrap_or_default())
     }
 }
 
 /// The counts so far.
-struct Tally {
+struct PodCounts {
     succeeded: i32,
     failed: i32,
-    completed: Indexes,
-    failed_indexes: Indexes,
+    completed: IndexSet,
+    failed_indexes: IndexSet,
     uncounted_succeeded: Uncounted,
     uncounted_failed: Uncounted,
     fail_job: Option<String>,
 }
 
-/// Ended pods that no number of the status has yet.
+/// Finished pods that the status counters do not include yet.
 #[derive(Default)]
 struct Uncounted {
-    /// UIDs that the status lists. It has no room for any number of them.
+    /// The UIDs listed in the status, which has limited space.
     listed: BTreeSet<String>,
-    /// How many are not listed before others have been counted. What is decided knows of them all the same.
+    /// Pods that do not fit into the list yet. Decisions still take them into account.
     waiting: i32,
 }
 
@@ -96,35 +96,35 @@ fn uid(pod: &Pod) -> String {
     pod.metadata.uid.clone().unwrap_or_default()
 }
 
-pub(super) fn plan(state: &State<'_>) -> Plan {
-    let State { job, pods, now } = *state;
+pub(super) fn plan(state: &JobState<'_>) -> Plan {
+    let JobState { job, pods, now } = *state;
     let spec = job.spec.clone().unwrap_or_default();
     let old = job.status.clone().unwrap_or_default();
     let mut plan = Plan { status: old.clone(), ..Plan::default() };
-    if view::finished(job).is_some() || job.metadata.deletion_timestamp.is_some() {
-        plan.release = pods.iter().filter(|pod| view::has_finalizer(pod)).take(BURST).cloned().collect();
+    if accessors::finished(job).is_some() || job.metadata.deletion_timestamp.is_some() {
+        plan.release = pods.iter().filter(|pod| accessors::has_finalizer(pod)).take(BURST).cloned().collect();
         return plan;
     }
     let mut tally = tally(job, &spec, pods);
     let active: Vec<Arc<Pod>> = pods.iter().filter(|pod| is_active(job, pod)).cloned().collect();
     let terminating = pods.iter().filter(|pod| pods::is_terminating(pod) && !pods::is_terminal(pod)).count();
-    let suspended = view::is_suspended(job);
+    let suspended = accessors::is_suspended(job);
     if plan.status.start_time.is_none() && !suspended {
         plan.status.start_time = Some(Time(now));
     }
-    let verdict = verdict(job, &spec, &tally, pods, active.len(), plan.status.start_time.as_ref(), now);
-    let latest = match verdict {
+    let result = outcome(job, &spec, &tally, pods, active.len(), plan.status.start_time.as_ref(), now);
+    let latest = match result {
         None => per_index::latest(job, &spec, pods),
         Some(_) => BTreeMap::new(),
     };
-    // Those that are active are released when they are deleted.
-    let has_ended = |p: &Arc<Pod>| view::has_finalizer(p) && !is_active(job, p);
+    // Active pods lose their finalizer when they are deleted.
+    let has_ended = |p: &Arc<Pod>| accessors::has_finalizer(p) && !is_active(job, p);
     let due = |p: &&Arc<Pod>| has_ended(p) && is_accounted(job, p, &tally) && !is_pending(&latest, &tally, p);
     plan.release = pods.iter().filter(due).take(BURST).cloned().collect();
     let mut conditions = old.conditions.clone().unwrap_or_default();
-    if let Some(verdict) = &verdict {
-        plan.delete = if verdict.complete { active.clone() } else { tally.give_up(&spec, &active) };
-        conclude(&mut plan, &mut conditions, verdict, terminating + active.len(), tally_is_open(&tally), now);
+    if let Some(result) = &result {
+        plan.delete = if result.complete { active.clone() } else { tally.count_active_as_failed(&spec, &active) };
+        conclude(&mut plan, &mut conditions, result, terminating + active.len(), has_uncounted(&tally), now);
     } else if suspended {
         plan.delete.clone_from(&active);
         suspend(&mut plan, &mut conditions, job, now);
@@ -141,37 +141,39 @@ pub(super) fn plan(state: &State<'_>) -> Plan {
 }
 
 fn is_active(job: &Job, pod: &Pod) -> bool {
-    pods::is_active(pod) && !view::has_failed(job, pod)
+    pods::is_active(pod) && !accessors::has_failed(job, pod)
 }
 
-fn is_accounted(job: &Job, pod: &Pod, tally: &Tally) -> bool {
+fn is_accounted(job: &Job, pod: &Pod, tally: &PodCounts) -> bool {
     let uid = uid(pod);
-    let indexed = view::is_indexed(job) && pods::is_succeeded(pod);
+    let indexed = accessors::is_indexed(job) && pods::is_succeeded(pod);
     let listed = |uncounted: &Uncounted| uncounted.listed.contains(&uid);
     indexed || listed(&tally.uncounted_succeeded) || listed(&tally.uncounted_failed) || is_ignored(job, pod)
 }
 
-/// Whether the pod is the latest failure of an index that will be tried again: it holds the index's count till then.
-fn is_pending(latest: &BTreeMap<i32, Failure<'_>>, tally: &Tally, pod: &Arc<Pod>) -> bool {
-    let index = view::index(pod).filter(|i| !tally.failed_indexes.contains(*i) && !tally.completed.contains(*i));
+/// Whether the pod is the latest failure of an index that will be retried, and so carries the index's count.
+fn is_pending(latest: &BTreeMap<i32, IndexFailure<'_>>, tally: &PodCounts, pod: &Arc<Pod>) -> bool {
+    let index = accessors::index(pod).filter(|i| !tally.failed_indexes.contains(*i) && !tally.completed.contains(*i));
     index.and_then(|index| latest.get(&index)).is_some_and(|failure| Arc::ptr_eq(failure.pod, pod))
 }
 
-/// Whether a failed pod is out of all counts: the failure policy says so, or the job has no such index (any more).
+/// Whether a failed pod is not counted, because of the pod failure policy or because its index is out of range.
 fn is_ignored(job: &Job, pod: &Pod) -> bool {
-    let by = |spec: &JobSpec| policy::rule_on(spec, pod) == Ruling::Ignore || !view::is_of_job(job, spec, pod);
-    view::has_failed(job, pod) && job.spec.as_ref().is_some_and(by)
+    let by = |spec: &JobSpec| {
+        policy::failure_action(spec, pod) == FailureAction::Ignore || !accessors::is_of_job(job, spec, pod)
+    };
+    accessors::has_failed(job, pod) && job.spec.as_ref().is_some_and(by)
 }
 
-fn tally_is_open(tally: &Tally) -> bool {
+fn has_uncounted(tally: &PodCounts) -> bool {
     tally.uncounted_succeeded.len() > 0 || tally.uncounted_failed.len() > 0
 }
 
-fn tally(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>]) -> Tally {
+fn tally(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>]) -> PodCounts {
     let old = job.status.clone().unwrap_or_default();
     let completions = spec.completions.unwrap_or(i32::MAX);
     let uncounted = old.uncounted_terminated_pods.unwrap_or_default();
-    let held: BTreeSet<String> = pods.iter().filter(|pod| view::has_finalizer(pod)).map(|pod| uid(pod)).collect();
+    let held: BTreeSet<String> = pods.iter().filter(|pod| accessors::has_finalizer(pod)).map(|pod| uid(pod)).collect();
     let split = |uids: Option<Vec<String>>| -> (Uncounted, i32) {
         let (listed, closed): (BTreeSet<_>, BTreeSet<_>) =
             uids.unwrap_or_default().into_iter().partition(|uid| held.contains(uid));
@@ -179,50 +181,50 @@ fn tally(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>]) -> Tally {
     };
     let (mut uncounted_succeeded, newly_succeeded) = split(uncounted.succeeded);
     let (mut uncounted_failed, newly_failed) = split(uncounted.failed);
-    let completed = Indexes::parse(old.completed_indexes.as_deref().unwrap_or_default(), completions);
-    let failed_indexes = Indexes::parse(old.failed_indexes.as_deref().unwrap_or_default(), completions);
+    let completed = IndexSet::parse(old.completed_indexes.as_deref().unwrap_or_default(), completions);
+    let failed_indexes = IndexSet::parse(old.failed_indexes.as_deref().unwrap_or_default(), completions);
     let (mut newly_completed, mut newly_given_up) = (Vec::new(), Vec::new());
-    let index = |pod: &Pod| view::index(pod).filter(|index| *index < completions);
+    let index = |pod: &Pod| accessors::index(pod).filter(|index| *index < completions);
     let mut fail_job = None;
-    for pod in pods.iter().filter(|pod| view::has_finalizer(pod)) {
+    for pod in pods.iter().filter(|pod| accessors::has_finalizer(pod)) {
         if pods::is_succeeded(pod) {
-            if view::is_indexed(job) {
+            if accessors::is_indexed(job) {
                 newly_completed.extend(index(pod));
             } else {
                 uncounted_succeeded.add(uid(pod));
             }
-        } else if view::has_failed(job, pod) {
-            let ruling = policy::rule_on(spec, pod);
+        } else if accessors::has_failed(job, pod) {
+            let ruling = policy::failure_action(spec, pod);
             if per_index::is_last(spec, pod, &ruling) {
                 newly_given_up.extend(index(pod));
             }
-            if let Ruling::FailJob(message) = &ruling {
+            if let FailureAction::FailJob(message) = &ruling {
                 fail_job.get_or_insert(message.clone());
             }
-            if ruling != Ruling::Ignore && view::is_of_job(job, spec, pod) {
+            if ruling != FailureAction::Ignore && accessors::is_of_job(job, spec, pod) {
                 uncounted_failed.add(uid(pod));
             }
         }
     }
     let (completed, failed_indexes) = (completed.with(newly_completed), failed_indexes.with(newly_given_up));
-    let succeeded = match view::is_indexed(job) {
+    let succeeded = match accessors::is_indexed(job) {
         true => completed.len(),
         false => old.succeeded.unwrap_or(0).saturating_add(newly_succeeded),
     };
     let failed = old.failed.unwrap_or(0).saturating_add(newly_failed);
-    Tally { succeeded, failed, completed, failed_indexes, uncounted_succeeded, uncounted_failed, fail_job }
+    PodCounts { succeeded, failed, completed, failed_indexes, uncounted_succeeded, uncounted_failed, fail_job }
 }
 
-impl Tally {
+impl PodCounts {
     fn all_succeeded(&self) -> i32 {
         self.succeeded.saturating_add(self.uncounted_succeeded.len())
     }
 
-    /// What still runs when the job fails has failed with it. Returns the pods that are accounted for, and may go.
-    fn give_up(&mut self, spec: &JobSpec, active: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+    /// Counts the active pods of a failed Job as failed. Returns those that are accounted for and may be deleted.
+    fn count_active_as_failed(&mut self, spec: &JobSpec, active: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
         let mut going = active.to_vec();
         going.retain(|pod| {
-            let counts = view::has_finalizer(pod) && policy::rule_on(spec, pod) != Ruling::Ignore;
+            let counts = accessors::has_finalizer(pod) && policy::failure_action(spec, pod) != FailureAction::Ignore;
             if counts {
                 self.uncounted_failed.add(uid(pod));
             }
@@ -238,34 +240,34 @@ impl Tally {
 
 /// How the job ends.
 #[derive(Debug)]
-struct Verdict {
+struct JobOutcome {
     complete: bool,
     reason: String,
     message: String,
 }
 
-fn failure(reason: &str, message: impl Into<String>) -> Verdict {
-    Verdict { complete: false, reason: reason.to_owned(), message: message.into() }
+fn failure(reason: &str, message: impl Into<String>) -> JobOutcome {
+    JobOutcome { complete: false, reason: reason.to_owned(), message: message.into() }
 }
 
-fn success(reason: &str, message: impl Into<String>) -> Verdict {
-    Verdict { complete: true, reason: reason.to_owned(), message: message.into() }
+fn success(reason: &str, message: impl Into<String>) -> JobOutcome {
+    JobOutcome { complete: true, reason: reason.to_owned(), message: message.into() }
 }
 
-fn verdict(
+fn outcome(
     job: &Job,
     spec: &JobSpec,
-    tally: &Tally,
+    tally: &PodCounts,
     pods: &[Arc<Pod>],
     active: usize,
     started: Option<&Time>,
     now: Timestamp,
-) -> Option<Verdict> {
+) -> Option<JobOutcome> {
     for (target, complete) in [("SuccessCriteriaMet", true), ("FailureTarget", false)] {
-        let decided = conditions::find(view::conditions(job), target).filter(|c| c.status == "True");
+        let decided = conditions::find(accessors::conditions(job), target).filter(|c| c.status == "True");
         if let Some(JobCondition { reason, message, .. }) = decided {
             let (reason, message) = (reason.clone().unwrap_or_default(), message.clone().unwrap_or_default());
-            return Some(Verdict { complete, reason, message });
+            return Some(JobOutcome { complete, reason, message });
         }
     }
     if let Some(message) = &tally.fail_job {
@@ -276,7 +278,7 @@ fn verdict(
         return Some(failure("BackoffLimitExceeded", "Job has reached the specified backoff limit"));
     }
     let late = started.zip(spec.active_deadline_seconds).is_some_and(|(started, seconds)| {
-        !view::is_suspended(job) && now.duration_since(started.0) >= SignedDuration::from_secs(seconds)
+        !accessors::is_suspended(job) && now.duration_since(started.0) >= SignedDuration::from_secs(seconds)
     });
     if late {
         return Some(failure("DeadlineExceeded", "Job was active longer than specified deadline"));
@@ -323,52 +325,52 @@ fn condition(type_: &str, status: &str, reason: &str, message: &str, now: Timest
     }
 }
 
-/// First says what the end will be; when the last pod is gone and counted, that it has come.
+/// Sets the interim condition, then the terminal condition once all pods have terminated and are counted.
 fn conclude(
     plan: &mut Plan,
     conditions: &mut Vec<JobCondition>,
-    verdict: &Verdict,
+    result: &JobOutcome,
     pods_left: usize,
     open: bool,
     now: Timestamp,
 ) {
-    let (target, end) = if verdict.complete { ("SuccessCriteriaMet", "Complete") } else { ("FailureTarget", "Failed") };
-    conditions::set(conditions, condition(target, "True", &verdict.reason, &verdict.message, now), now);
+    let (target, end) = if result.complete { ("SuccessCriteriaMet", "Complete") } else { ("FailureTarget", "Failed") };
+    conditions::set(conditions, condition(target, "True", &result.reason, &result.message, now), now);
     if pods_left > 0 || open {
         return;
     }
-    conditions::set(conditions, condition(end, "True", &verdict.reason, &verdict.message, now), now);
-    if verdict.complete {
+    conditions::set(conditions, condition(end, "True", &result.reason, &result.message, now), now);
+    if result.complete {
         plan.status.completion_time = Some(Time(now));
         plan.event = Some((true, "Completed".to_owned(), "Job completed".to_owned()));
     } else {
-        plan.event = Some((false, verdict.reason.clone(), verdict.message.clone()));
+        plan.event = Some((false, result.reason.clone(), result.message.clone()));
     }
 }
 
 fn suspend(plan: &mut Plan, conditions: &mut Vec<JobCondition>, job: &Job, now: Timestamp) {
     conditions::set(conditions, condition("Suspended", "True", "JobSuspended", "Job suspended", now), now);
     plan.status.start_time = None;
-    if !view::was_suspended(job) {
+    if !accessors::was_suspended(job) {
         plan.event = Some((true, "Suspended".to_owned(), "Job suspended".to_owned()));
     }
 }
 
 fn resume(plan: &mut Plan, conditions: &mut Vec<JobCondition>, job: &Job, now: Timestamp) {
-    if view::was_suspended(job) {
+    if accessors::was_suspended(job) {
         conditions::set(conditions, condition("Suspended", "False", "JobResumed", "Job resumed", now), now);
         plan.status.start_time = Some(Time(now));
         plan.event = Some((true, "Resumed".to_owned(), "Job resumed".to_owned()));
     }
 }
 
-/// Brings the number of active pods to what is wanted; `latest` are the failures whose index waits for another try.
+/// Creates or deletes pods to reach the desired number. `latest` holds the failures whose index is in back-off.
 fn manage(
     plan: &mut Plan,
-    state: &State<'_>,
+    state: &JobState<'_>,
     spec: &JobSpec,
-    tally: &Tally,
-    (active, latest): (&[Arc<Pod>], &BTreeMap<i32, Failure<'_>>),
+    tally: &PodCounts,
+    (active, latest): (&[Arc<Pod>], &BTreeMap<i32, IndexFailure<'_>>),
 ) {
     let parallelism = spec.parallelism.unwrap_or(1).max(0);
     let wanted = match spec.completions {
@@ -377,7 +379,7 @@ fn manage(
         Some(completions) => parallelism.min(completions.saturating_sub(tally.all_succeeded())).max(0),
     };
     let wanted = usize::try_from(wanted).unwrap_or(0);
-    let indexed = view::is_indexed(state.job);
+    let indexed = accessors::is_indexed(state.job);
     let mut keep: Vec<&Arc<Pod>> = active.iter().collect();
     keep.sort_by_key(|pod| {
         (!pods::is_ready(pod), pods::node_name(pod).is_none(), pod.metadata.creation_timestamp.clone())
@@ -385,10 +387,10 @@ fn manage(
     let completions = spec.completions.unwrap_or(0);
     let mut taken = BTreeSet::new();
     if indexed {
-        // Two pods of one index, or one of an index that is done or no longer asked for, are not needed.
+        // Delete duplicates of an index, and pods whose index is finished or out of range.
         keep.retain(|pod| {
             let open = |index: &i32| *index < completions && !tally.completed.contains(*index);
-            let needed = view::index(pod).filter(open).is_some_and(|index| taken.insert(index));
+            let needed = accessors::index(pod).filter(open).is_some_and(|index| taken.insert(index));
             if !needed {
                 plan.delete.push((*pod).clone());
             }
@@ -401,9 +403,10 @@ fn manage(
     }
     // Pods that are not replaced before they have ended.
     let leaving = |pod: &&Arc<Pod>| pods::is_terminating(pod) && !pods::is_terminal(pod);
-    let leaving: Vec<_> = state.pods.iter().filter(|_| view::replaces_failed_only(state.job)).filter(leaving).collect();
-    let (missing, room) = (wanted.saturating_sub(keep.len() + leaving.len()), pods::room(active));
-    plan.held = missing > 0 && room == 0;
+    let leaving: Vec<_> =
+        state.pods.iter().filter(|_| accessors::replaces_failed_only(state.job)).filter(leaving).collect();
+    let (missing, room) = (wanted.saturating_sub(keep.len() + leaving.len()), pods::creation_budget(active));
+    plan.throttled = missing > 0 && room == 0;
     let missing = missing.min(room);
     if missing == 0 {
         return;
@@ -411,20 +414,20 @@ fn manage(
     if spec.backoff_limit_per_index.is_none()
         && let Some(wait) = backoff(state)
     {
-        plan.again = Some(Duration::try_from(wait).unwrap_or_default());
+        plan.requeue_after = Some(Duration::try_from(wait).unwrap_or_default());
         return;
     }
     if !indexed {
         plan.create = vec![None; missing];
         return;
     }
-    let taken = taken.into_iter().chain(leaving.iter().filter_map(|pod| view::index(pod)));
+    let taken = taken.into_iter().chain(leaving.iter().filter_map(|pod| accessors::index(pod)));
     let closed = tally.completed.union(&tally.failed_indexes).with(taken);
     for index in closed.missing(completions) {
         match latest.get(&index).and_then(|failure| failure.wait(state.now)) {
             Some(wait) => {
                 let wait = Duration::try_from(wait).unwrap_or_default();
-                plan.again = Some(plan.again.map_or(wait, |again| again.min(wait)));
+                plan.requeue_after = Some(plan.requeue_after.map_or(wait, |again| again.min(wait)));
             }
             None => plan.create.push(Some(index)),
         }
@@ -437,20 +440,20 @@ fn manage(
     }
 }
 
-/// How long the job as a whole makes no pod. Failures that the policy ignores count here too: they are no reason to hurry.
-fn backoff(state: &State<'_>) -> Option<SignedDuration> {
+/// The Job-wide back-off. Failures that the policy ignores also extend it.
+fn backoff(state: &JobState<'_>) -> Option<SignedDuration> {
     let pods = || state.pods.iter().map(|pod| &**pod);
-    let failed: Vec<&Pod> = pods().filter(|pod| view::has_failed(state.job, pod)).collect();
+    let failed: Vec<&Pod> = pods().filter(|pod| accessors::has_failed(state.job, pod)).collect();
     let succeeded: Vec<&Pod> = pods().filter(|pod| pods::is_succeeded(pod)).collect();
-    view::backoff(&failed, &succeeded, state.now)
+    accessors::backoff(&failed, &succeeded, state.now)
 }
 
-/// Comes back when the deadline does.
+/// Requeues the Job at its active deadline.
 fn deadline(plan: &mut Plan, spec: &JobSpec, now: Timestamp) {
     if let (Some(started), Some(seconds)) = (&plan.status.start_time, spec.active_deadline_seconds) {
         let left = SignedDuration::from_secs(seconds).saturating_sub(now.duration_since(started.0));
         if let Ok(left) = Duration::try_from(left) {
-            plan.again = Some(plan.again.map_or(left, |again| again.min(left)));
+            plan.requeue_after = Some(plan.requeue_after.map_or(left, |again| again.min(left)));
         }
     }
 }
@@ -458,7 +461,7 @@ fn deadline(plan: &mut Plan, spec: &JobSpec, now: Timestamp) {
 fn write_counts(
     status: &mut JobStatus,
     job: &Job,
-    tally: Tally,
+    tally: PodCounts,
     running: usize,
     active: &[Arc<Pod>],
     terminating: usize,
@@ -470,9 +473,9 @@ fn write_counts(
     status.terminating = Some(count(terminating));
     status.succeeded = some(tally.succeeded);
     status.failed = some(tally.failed);
-    if view::is_indexed(job) {
+    if accessors::is_indexed(job) {
         status.completed_indexes = Some(tally.completed.text()).filter(|text| !text.is_empty());
-        // Empty, not absent, where indexes can fail: so clients tell that none has.
+        // With `backoffLimitPerIndex`, write an empty string so that clients can see that no index has failed.
         let may_fail = job.spec.as_ref().is_some_and(|spec| spec.backoff_limit_per_index.is_some());
         status.failed_indexes = may_fail.then(|| tally.failed_indexes.text());
     }
@@ -482,6 +485,285 @@ fn write_counts(
     });
 }
 
+/// Tests of the Job plan.
 #[cfg(test)]
-#[path = "plan_tests.rs"]
-mod tests;
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::pods::fixture::{at, pod as plain};
+
+    fn job(spec: serde_json::Value) -> Job {
+        let mut spec = spec;
+        spec["template"] = json!({"spec": {"containers": [], "restartPolicy": "Never"}});
+        serde_json::from_value(json!({"metadata": {"name": "j", "namespace": "ns"}, "spec": spec})).unwrap()
+    }
+
+    fn pod(name: &str, phase: &str) -> Arc<Pod> {
+        let mut pod = plain(name, phase);
+        pod.metadata.finalizers = Some(vec![accessors::FINALIZER.into()]);
+        Arc::new(pod)
+    }
+
+    fn released(pod: &Arc<Pod>) -> Arc<Pod> {
+        let mut pod = (**pod).clone();
+        pod.metadata.finalizers = None;
+        Arc::new(pod)
+    }
+
+    /// Runs the plan and stores its status in the job.
+    fn step(job: &mut Job, pods: &[Arc<Pod>], second: i64) -> Plan {
+        let plan = plan(&JobState { job, pods, now: at(second) });
+        job.status = Some(plan.status.clone());
+        plan
+    }
+
+    fn reason(job: &Job, type_: &str) -> Option<String> {
+        conditions::find(accessors::conditions(job), type_)?.reason.clone()
+    }
+
+    #[test]
+    fn counts_success_once_and_completes_job() {
+        let mut job = job(json!({"completions": 1, "parallelism": 1}));
+        assert_eq!(step(&mut job, &[], 0).create.len(), 1);
+        let done = pod("p", "Succeeded");
+        let plan = step(&mut job, std::slice::from_ref(&done), 10);
+        assert_eq!((plan.create.len(), plan.release.len(), plan.status.succeeded), (0, 1, None));
+        assert_eq!(reason(&job, "Complete"), None);
+        let plan = step(&mut job, &[released(&done)], 11);
+        assert_eq!((plan.release.len(), plan.status.succeeded), (0, Some(1)));
+        assert_eq!(reason(&job, "Complete").as_deref(), Some("CompletionsReached"));
+        assert_eq!(plan.event.unwrap().1, "Completed");
+        assert!(step(&mut job, &[released(&done)], 12).create.is_empty());
+    }
+
+    #[test]
+    fn parallelism_and_completions_limit_active_pods() {
+        let mut job = job(json!({"completions": 5, "parallelism": 3}));
+        assert_eq!(step(&mut job, &[], 0).create.len(), 3);
+        let pods = [pod("a", "Succeeded"), pod("b", "Succeeded"), pod("c", "Succeeded"), pod("d", "Running")];
+        assert_eq!(step(&mut job, &pods, 1).create.len(), 1);
+    }
+
+    #[test]
+    fn failures_are_retried_with_growing_delays_until_the_limit() {
+        let mut job = job(json!({"completions": 1, "backoffLimit": 1}));
+        let failed = [pod("a", "Failed")];
+        let plan = step(&mut job, &failed, 5);
+        assert_eq!((plan.create.len(), plan.requeue_after), (0, Some(Duration::from_secs(5))));
+        assert_eq!(step(&mut job, &[released(&failed[0])], 10).create.len(), 1);
+        let twice = [released(&failed[0]), pod("b", "Failed")];
+        let plan = step(&mut job, &twice, 20);
+        assert!(plan.create.is_empty());
+        assert_eq!(reason(&job, "FailureTarget").as_deref(), Some("BackoffLimitExceeded"));
+        step(&mut job, &[released(&twice[0]), released(&twice[1])], 21);
+        assert_eq!(reason(&job, "Failed").as_deref(), Some("BackoffLimitExceeded"));
+        assert_eq!(job.status.unwrap().failed, Some(2));
+    }
+
+    #[test]
+    fn restarts_count_as_failures_also_those_of_init_containers() {
+        let mut job = job(json!({"completions": 1, "backoffLimit": 2}));
+        job.spec.as_mut().unwrap().template.spec.as_mut().unwrap().restart_policy = Some("OnFailure".into());
+        let after = |restarts: i32| {
+            let mut pod = (*pod("p", "Pending")).clone();
+            let statuses =
+                json!([{"name": "i", "image": "i", "imageID": "", "ready": false, "restartCount": restarts}]);
+            pod.status.as_mut().unwrap().init_container_statuses = serde_json::from_value(statuses).unwrap();
+            [Arc::new(pod)]
+        };
+        step(&mut job, &after(1), 5);
+        assert_eq!(reason(&job, "FailureTarget"), None);
+        step(&mut job, &after(2), 6);
+        assert_eq!(reason(&job, "FailureTarget").as_deref(), Some("BackoffLimitExceeded"));
+    }
+
+    #[test]
+    fn ignored_failures_still_back_off() {
+        let rule = json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]});
+        let mut job = job(json!({"completions": 1, "podFailurePolicy": {"rules": [rule]}}));
+        let mut ignored = (*pod("a", "Failed")).clone();
+        let condition = json!([{"type": "DisruptionTarget", "status": "True"}]);
+        ignored.status.as_mut().unwrap().conditions = serde_json::from_value(condition).unwrap();
+        let plan = step(&mut job, &[Arc::new(ignored)], 5);
+        assert_eq!((plan.create.len(), plan.requeue_after), (0, Some(Duration::from_secs(5))));
+        assert_eq!(job.status.unwrap().uncounted_terminated_pods.unwrap().failed, None);
+    }
+
+    #[test]
+    fn the_deadline_ends_the_job_and_its_pods() {
+        let mut job = job(json!({"completions": 1, "activeDeadlineSeconds": 30}));
+        assert_eq!(step(&mut job, &[], 0).requeue_after, Some(Duration::from_secs(30)));
+        let plan = step(&mut job, &[pod("a", "Running")], 30);
+        assert_eq!(plan.delete.len(), 1);
+        assert_eq!(reason(&job, "FailureTarget").as_deref(), Some("DeadlineExceeded"));
+        assert_eq!(reason(&job, "Failed"), None);
+        assert!(plan.release.is_empty(), "it is released once");
+        step(&mut job, &[], 31);
+        assert_eq!(reason(&job, "Failed").as_deref(), Some("DeadlineExceeded"));
+        assert_eq!(job.status.unwrap().failed, Some(1), "what had to end has failed");
+    }
+
+    #[test]
+    fn suspend_deletes_pods_and_resume_resets_start_time() {
+        let mut job = job(json!({"completions": 1, "suspend": true}));
+        let plan = step(&mut job, &[pod("a", "Running")], 0);
+        assert_eq!((plan.delete.len(), plan.status.start_time), (1, None));
+        assert_eq!(plan.event.unwrap().1, "Suspended");
+        job.spec.as_mut().unwrap().suspend = Some(false);
+        let plan = step(&mut job, &[], 50);
+        assert_eq!((plan.create.len(), plan.status.start_time), (1, Some(Time(at(50)))));
+    }
+
+    #[test]
+    fn an_indexed_job_runs_each_index_until_it_succeeds() {
+        let mut job = job(json!({"completions": 3, "parallelism": 2, "completionMode": "Indexed"}));
+        assert_eq!(step(&mut job, &[], 0).create, [Some(0), Some(1)]);
+        let indexed = |name: &str, phase: &str, index: i32| {
+            let mut made = accessors::pod(&job, Some(index), None);
+            made.metadata.name = Some(name.into());
+            made.metadata.uid = Some(name.into());
+            made.status = plain(name, phase).status;
+            Arc::new(made)
+        };
+        let pods = [indexed("a", "Running", 0), indexed("b", "Succeeded", 1)];
+        let mut job2 = job.clone();
+        let plan = step(&mut job2, &pods, 1);
+        assert_eq!((plan.create, plan.release.len()), (vec![Some(2)], 1));
+        assert_eq!(job2.status.unwrap().completed_indexes.as_deref(), Some("1"));
+    }
+
+    #[test]
+    fn success_policy_completes_job_early() {
+        let mut job = job(json!({"completions": 3, "parallelism": 3, "completionMode": "Indexed",
+        "successPolicy": {"rules": [{"succeededIndexes": "0"}]}}));
+        let indexed = |name: &str, phase: &str, index: i32| {
+            let mut made = accessors::pod(&job, Some(index), None);
+            made.metadata.name = Some(name.into());
+            made.metadata.uid = Some(name.into());
+            made.status = plain(name, phase).status;
+            Arc::new(made)
+        };
+        let pods = [indexed("a", "Succeeded", 0), indexed("b", "Running", 1)];
+        let plan = step(&mut job, &pods, 1);
+        assert_eq!((plan.create.len(), plan.delete.len()), (0, 1));
+        assert_eq!(reason(&job, "SuccessCriteriaMet").as_deref(), Some("SuccessPolicy"));
+        assert_eq!(reason(&job, "Complete"), None);
+        step(&mut job, &[released(&pods[0])], 2);
+        assert_eq!(reason(&job, "Complete").as_deref(), Some("SuccessPolicy"));
+        let conditions = job.status.unwrap().conditions.unwrap();
+        assert!(conditions.iter().all(|c| c.message.as_deref() == Some("Matched rules at index 0")));
+    }
+
+    #[test]
+    fn a_work_queue_job_starts_no_pods_after_the_first_success() {
+        let mut job = job(json!({"parallelism": 2}));
+        let pods = [pod("a", "Succeeded"), pod("b", "Running")];
+        let plan = step(&mut job, &pods, 0);
+        assert!(plan.create.is_empty() && plan.delete.is_empty());
+        assert_eq!(reason(&job, "SuccessCriteriaMet"), None);
+    }
+
+    /// A pod as the plan would have it made.
+    fn made(job: &Job, plan: &Plan, name: &str, phase: &str, index: i32) -> Arc<Pod> {
+        let mut made = accessors::pod(job, Some(index), plan.count_before(Some(index)));
+        made.metadata.name = Some(name.into());
+        made.metadata.uid = Some(name.into());
+        made.status = plain(name, phase).status;
+        made.metadata.creation_timestamp = plain(name, phase).metadata.creation_timestamp;
+        Arc::new(made)
+    }
+
+    #[test]
+    fn retries_each_index_up_to_its_own_limit() {
+        let mut job = job(json!({"completions": 2, "parallelism": 2, "completionMode": "Indexed",
+        "backoffLimit": i32::MAX, "backoffLimitPerIndex": 1}));
+        let plan = step(&mut job, &[], 0);
+        assert_eq!(
+            (plan.create.as_slice(), plan.status.failed_indexes.as_deref()),
+            ([Some(0), Some(1)].as_slice(), Some(""))
+        );
+        let (first, other) = (made(&job, &plan, "a", "Failed", 0), made(&job, &plan, "b", "Succeeded", 1));
+        // The failure keeps its finalizer, with it the count, until its index has another pod.
+        let plan = step(&mut job, &[first.clone(), other.clone()], 5);
+        assert_eq!((plan.create.len(), plan.requeue_after), (0, Some(Duration::from_secs(5))));
+        assert_eq!(plan.release.iter().map(|p| uid(p)).collect::<Vec<_>>(), ["b"]);
+        let plan = step(&mut job, &[first.clone(), released(&other)], 10);
+        assert_eq!((plan.create.clone(), plan.release.len()), (vec![Some(0)], 0));
+        let second = made(&job, &plan, "c", "Running", 0);
+        assert_eq!(second.metadata.annotations.as_ref().unwrap()[per_index::FAILURES], "1");
+        let plan = step(&mut job, &[first.clone(), released(&other), second.clone()], 11);
+        assert_eq!((plan.create.len(), plan.release.len()), (0, 1));
+        let mut failed = (*second).clone();
+        failed.status = plain("c", "Failed").status;
+        let failed = Arc::new(failed);
+        step(&mut job, &[released(&first), released(&other), failed.clone()], 20);
+        assert_eq!(reason(&job, "FailureTarget").as_deref(), Some("FailedIndexes"));
+        step(&mut job, &[released(&first), released(&other), released(&failed)], 21);
+        assert_eq!(reason(&job, "Failed").as_deref(), Some("FailedIndexes"));
+        let status = job.status.unwrap();
+        assert_eq!((status.failed, status.succeeded), (Some(2), Some(1)));
+        assert_eq!((status.failed_indexes.as_deref(), status.completed_indexes.as_deref()), (Some("0"), Some("1")));
+    }
+
+    #[test]
+    fn ignores_failure_of_out_of_range_index() {
+        let mut job = job(json!({"completions": 3, "parallelism": 3, "completionMode": "Indexed", "backoffLimit": 0}));
+        let plan = step(&mut job, &[], 0);
+        let (kept, beyond) = (made(&job, &plan, "a", "Running", 0), made(&job, &plan, "b", "Failed", 2));
+        job.spec.as_mut().unwrap().completions = Some(1);
+        job.spec.as_mut().unwrap().parallelism = Some(1);
+        let plan = step(&mut job, &[kept, beyond], 1);
+        assert_eq!(plan.release.iter().map(|p| uid(p)).collect::<Vec<_>>(), ["b"]);
+        assert_eq!((reason(&job, "FailureTarget"), plan.status.failed), (None, None));
+    }
+
+    #[test]
+    fn too_many_failed_indexes_end_the_job() {
+        let mut job = job(json!({"completions": 4, "parallelism": 1, "completionMode": "Indexed",
+        "backoffLimit": i32::MAX, "backoffLimitPerIndex": 0, "maxFailedIndexes": 0}));
+        let plan = step(&mut job, &[], 0);
+        let failed = made(&job, &plan, "a", "Failed", 0);
+        let plan = step(&mut job, std::slice::from_ref(&failed), 1);
+        assert_eq!((plan.create.len(), plan.release.len()), (0, 1));
+        assert_eq!(reason(&job, "FailureTarget").as_deref(), Some("MaxFailedIndexesExceeded"));
+        step(&mut job, &[released(&failed)], 2);
+        assert_eq!(reason(&job, "Failed").as_deref(), Some("MaxFailedIndexesExceeded"));
+        let status = job.status.unwrap();
+        assert_eq!((status.failed, status.failed_indexes.as_deref()), (Some(1), Some("0")));
+    }
+
+    #[test]
+    fn huge_completion_count_is_cheap() {
+        let most = json!({"completions": i32::MAX, "parallelism": i32::MAX});
+        assert_eq!(step(&mut job(most), &[], 0).create.len(), BURST);
+        let mut indexed = job(json!({"completions": i32::MAX, "parallelism": 2, "completionMode": "Indexed",
+        "successPolicy": {"rules": [{"succeededIndexes": "0-2147483646"}]}}));
+        // The status may contain arbitrary values.
+        let status = json!({"completedIndexes": "0-2147483640", "failedIndexes": "2147483642", "failed": i32::MAX - 1,
+        "conditions": [], "uncountedTerminatedPods": {"failed": ["gone", "gone-too"]}});
+        indexed.spec.as_mut().unwrap().backoff_limit = Some(i32::MAX);
+        indexed.status = serde_json::from_value(status).unwrap();
+        let plan = step(&mut indexed, &[], 0);
+        assert_eq!(plan.create, [Some(2_147_483_641), Some(2_147_483_643)]);
+        assert_eq!((plan.status.failed, plan.status.succeeded), (Some(i32::MAX), Some(2_147_483_641)));
+    }
+
+    #[test]
+    fn counts_finished_pods_in_batches_without_replacing_them() {
+        let mut job = job(json!({"completions": 1_200, "parallelism": 1_200}));
+        let mut pods: Vec<_> = (0..1_200).map(|n| pod(&format!("p-{n}"), "Succeeded")).collect();
+        let mut rounds = 0;
+        while reason(&job, "Complete").is_none() {
+            let plan = step(&mut job, &pods, 10);
+            assert!(plan.create.is_empty() && plan.release.len() <= BURST);
+            for done in &plan.release {
+                let at = pods.iter().position(|pod| uid(pod) == uid(done)).unwrap();
+                pods[at] = released(done);
+            }
+            rounds += 1;
+            assert!(rounds < 9, "{:?}", job.status);
+        }
+        assert_eq!(job.status.unwrap().succeeded, Some(1_200));
+    }
+}

@@ -1,19 +1,19 @@
-//! A job's policies: what one failed pod means, and which successes are enough. Pure.
+//! Evaluates a Job's pod failure policy and success policy. No I/O.
 
 use k8s_openapi::api::batch::v1::{
     JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyOnPodConditionsPattern,
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-use super::indexes::Indexes;
+use super::indexes::IndexSet;
 use crate::pods;
 
 /// The position of the first rule of the success policy that the completed indexes satisfy.
-pub(super) fn success_rule(spec: &JobSpec, completed: &Indexes) -> Option<usize> {
+pub(super) fn success_rule(spec: &JobSpec, completed: &IndexSet) -> Option<usize> {
     let completions = spec.completions.unwrap_or(i32::MAX);
     let mut rules = spec.success_policy.iter().flat_map(|policy| &policy.rules);
     rules.position(|rule| {
-        let wanted = rule.succeeded_indexes.as_deref().map(|text| Indexes::parse(text, completions));
+        let wanted = rule.succeeded_indexes.as_deref().map(|text| IndexSet::parse(text, completions));
         let reached = wanted.as_ref().map_or_else(|| completed.len(), |wanted| wanted.intersection(completed).len());
         match (rule.succeeded_count, &wanted) {
             (Some(count), _) => reached >= count,
@@ -24,30 +24,30 @@ pub(super) fn success_rule(spec: &JobSpec, completed: &Indexes) -> Option<usize>
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Ruling {
+pub(super) enum FailureAction {
     /// It counts towards the back-off limit.
     Count,
     Ignore,
     /// The job fails at once, with this message.
     FailJob(String),
-    /// The pod's index fails for good.
+    /// The pod's index fails permanently.
     FailIndex,
 }
 
-pub(super) fn rule_on(spec: &JobSpec, pod: &Pod) -> Ruling {
+pub(super) fn failure_action(spec: &JobSpec, pod: &Pod) -> FailureAction {
     let rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
     for (position, rule) in rules.enumerate() {
         let by_code = rule.on_exit_codes.as_ref().and_then(|requirement| by_exit_code(requirement, pod));
         let by_condition = || rule.on_pod_conditions.iter().flatten().find_map(|pattern| by_condition(pattern, pod));
         let Some(what) = by_code.or_else(by_condition) else { continue };
         return match rule.action.as_str() {
-            "Ignore" => Ruling::Ignore,
-            "FailIndex" => Ruling::FailIndex,
-            "FailJob" => Ruling::FailJob(format!("{what} matching FailJob rule at index {position}")),
-            _ => Ruling::Count,
+            "Ignore" => FailureAction::Ignore,
+            "FailIndex" => FailureAction::FailIndex,
+            "FailJob" => FailureAction::FailJob(format!("{what} matching FailJob rule at index {position}")),
+            _ => FailureAction::Count,
         };
     }
-    Ruling::Count
+    FailureAction::Count
 }
 
 fn by_exit_code(requirement: &PodFailurePolicyOnExitCodesRequirement, pod: &Pod) -> Option<String> {
@@ -89,10 +89,10 @@ mod tests {
     }
 
     #[test]
-    fn indexes_a_count_or_a_count_of_indexes_are_enough_to_succeed() {
+    fn success_policy_matches_indexes_and_counts() {
         let rule = |rules: serde_json::Value, completed: &str| {
             let spec = json!({"template": {}, "completions": 5, "successPolicy": {"rules": rules}});
-            success_rule(&serde_json::from_value(spec).unwrap(), &Indexes::parse(completed, 5))
+            success_rule(&serde_json::from_value(spec).unwrap(), &IndexSet::parse(completed, 5))
         };
         let (leader, any) = (json!({"succeededIndexes": "0,3-4"}), json!({"succeededCount": 2}));
         assert_eq!(rule(json!([leader]), "0,3"), None);
@@ -103,12 +103,12 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_for_billions_of_indexes_is_judged_by_its_ranges() {
+    fn success_policy_handles_huge_index_ranges() {
         let spec: JobSpec = serde_json::from_value(json!({"template": {}, "completions": i32::MAX,
             "successPolicy": {"rules": [{"succeededIndexes": "0-2147483646"}]}}))
         .unwrap();
-        assert_eq!(success_rule(&spec, &Indexes::parse("0-7", i32::MAX)), None);
-        assert_eq!(success_rule(&spec, &Indexes::parse("0-2147483646", i32::MAX)), Some(0));
+        assert_eq!(success_rule(&spec, &IndexSet::parse("0-7", i32::MAX)), None);
+        assert_eq!(success_rule(&spec, &IndexSet::parse("0-2147483646", i32::MAX)), Some(0));
     }
 
     #[test]
@@ -118,17 +118,17 @@ mod tests {
             {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}},
         ]}}))
         .unwrap();
-        assert_eq!(rule_on(&spec, &failed(1)), Ruling::Count);
+        assert_eq!(failure_action(&spec, &failed(1)), FailureAction::Count);
         let message = "Container c for pod ns/p failed with exit code 42 matching FailJob rule at index 1";
-        assert_eq!(rule_on(&spec, &failed(42)), Ruling::FailJob(message.into()));
+        assert_eq!(failure_action(&spec, &failed(42)), FailureAction::FailJob(message.into()));
         let mut both = failed(42);
         let status = both.status.as_mut().unwrap();
         status.init_container_statuses.clone_from(&status.container_statuses);
         status.init_container_statuses.as_mut().unwrap()[0].name = "init".into();
-        assert_eq!(rule_on(&spec, &both), Ruling::FailJob(message.into()), "init containers come last");
+        assert_eq!(failure_action(&spec, &both), FailureAction::FailJob(message.into()), "init containers come last");
         let mut disrupted = failed(42);
         disrupted.status.as_mut().unwrap().conditions =
             serde_json::from_value(json!([{"type": "DisruptionTarget", "status": "True"}])).unwrap();
-        assert_eq!(rule_on(&spec, &disrupted), Ruling::Ignore);
+        assert_eq!(failure_action(&spec, &disrupted), FailureAction::Ignore);
     }
 }

@@ -1,4 +1,4 @@
-//! Deletes finished jobs after the time their spec gives them.
+//! The TTL-after-finished controller: deletes finished Jobs after `ttlSecondsAfterFinished`.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::Job;
 use kube::api::{DeleteParams, Preconditions};
 
-use super::view;
+use super::accessors;
 use crate::conditions::Conditional;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
@@ -25,7 +25,7 @@ pub(super) fn start(context: &Context) {
     context.feed(&jobs, &queue, |change| {
         let job = change.object();
         let limited = job.spec.as_ref().is_some_and(|s| s.ttl_seconds_after_finished.is_some());
-        let due = limited && view::finished(job).is_some() && job.metadata.deletion_timestamp.is_none();
+        let due = limited && accessors::finished(job).is_some() && job.metadata.deletion_timestamp.is_none();
         if due { vec![ObjectKey::of(&**job)] } else { Vec::new() }
     });
     let ready = vec![synced(&jobs)];
@@ -35,7 +35,7 @@ pub(super) fn start(context: &Context) {
 /// How long a finished job has left; `None` if it stays.
 fn time_left(job: &Job, now: Timestamp) -> Option<SignedDuration> {
     let ttl = job.spec.as_ref()?.ttl_seconds_after_finished?;
-    let finished = view::finished(job)?.transition()?;
+    let finished = accessors::finished(job)?.transition()?;
     Some(SignedDuration::from_secs(i64::from(ttl)) - now.duration_since(finished))
 }
 
@@ -47,7 +47,7 @@ impl Reconcile for Controller {
         if left.is_positive() {
             return Ok(Next::After(Duration::try_from(left).unwrap_or_default()));
         }
-        // Read live: the time may have been lengthened.
+        // Re-read the Job: the TTL may have been extended.
         let Some(job) = optional(api.get(&key.name).await)? else { return Ok(Next::Done) };
         if time_left(&job, Timestamp::now()).is_some_and(|left| !left.is_positive()) {
             let preconditions =

@@ -1,8 +1,8 @@
-//! Services, nodes and pool → who has which addresses. Pure.
+//! Assigns addresses to LoadBalancer Services. No I/O.
 //!
-//! What a Service has it keeps, as long as it may have it; then the older one comes first. Of an address and a port there is one
-//! owner: the others are told who. An address of the pool is one namespace's, unless all who have it say that they share it. A
-//! Service of both families gets addresses of both, or of the one that can be had.
+//! A Service keeps its current addresses while they remain valid; otherwise older Services win. Each address and port
+//! has one owner, and the other Services get an event that names it. A pool address belongs to one namespace unless all
+//! its Services opt in to sharing. A dual-stack Service gets an address of each available family.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
@@ -13,103 +13,106 @@ use std::sync::Arc;
 use client::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use objects::load_balancers::{self as shared, Doors, Homes, OF_NODES, OF_POOL};
+use objects::load_balancers::{
+    self as shared, AnnouncerCandidates, EndpointNodes, REASON_NODE_ADDRESSES, REASON_POOL_ADDRESS,
+};
 
 use super::AddressPool;
-use super::wishes::{unheard, wishes};
+use super::requested_ips::{ignored_request, requested_addresses};
 
-/// Annotations that name what several namespaces share an address by.
+/// Annotations with the key by which Services of different namespaces share an address.
 const SHARING: [&str; 2] = ["metallb.io/allow-shared-ip", "metallb.universe.tf/allow-shared-ip"];
 
-pub(super) struct View<'a> {
+pub(super) struct ClusterSnapshot<'a> {
     pub(super) services: &'a [Arc<Service>],
     pub(super) slices: &'a [Arc<EndpointSlice>],
     pub(super) nodes: &'a [Arc<Node>],
-    /// Without one, Services have the nodes' addresses.
+    /// If empty, Services get the nodes' addresses.
     pub(super) pool: &'a AddressPool,
 }
 
-/// What a Service is to have.
+/// The addresses assigned to a Service, or why it has none.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Share {
-    /// These addresses, and whose they are: the nodes' or the pool's.
+pub(super) enum Assignment {
+    /// The addresses and their source: the nodes or the pool.
     Addresses(Vec<IpAddr>, &'static str),
-    Nothing(Why),
+    Unassigned(AssignmentProblem),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Why {
+pub(super) enum AssignmentProblem {
     NoNode,
-    /// The address, or the node whose it is, the port, and who has it.
-    Taken(String, u16, String, Owner),
-    NotOfPool(IpAddr),
-    /// Somebody of another namespace has it, and one of the two does not share.
+    /// A port conflict: the address or node, the port, the protocol and the owner.
+    PortConflict(String, u16, String, PortOwner),
+    OutsidePool(IpAddr),
+    /// A Service in another namespace has the address, and they do not both opt in to sharing.
     NotShared(IpAddr, ObjectKey),
-    PoolIsUsedUp,
+    PoolExhausted,
     /// The pool has none of the Service's family, IPv4 or IPv6.
-    NotInPool(&'static str),
-    /// It has the address, but those that share it have their pods on other nodes.
-    Apart(IpAddr),
-    /// It asks for this, and has something else; whether there is a pool.
-    Unheard(String, bool),
+    FamilyNotInPool(&'static str),
+    /// The Service has the address, but the Services that share it have their pods on other nodes.
+    NoCommonNode(IpAddr),
+    /// The requested address was ignored. The flag says whether a pool is configured.
+    RequestIgnored(String, bool),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Owner {
+pub(super) enum PortOwner {
     Service(ObjectKey),
     NodePort(ObjectKey),
-    /// The node says so.
-    Machine,
+    /// The node reports the port as in use.
+    Host,
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for AssignmentProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoNode => f.write_str("There are no available nodes for LoadBalancer"),
-            Self::Taken(place, port, protocol, owner) => {
+            Self::PortConflict(place, port, protocol, owner) => {
                 write!(f, "port {port}/{protocol} of {place} is ")?;
                 match owner {
-                    Owner::Service(other) => write!(f, "taken by service {other}"),
-                    Owner::NodePort(other) => write!(f, "the node port of service {other}"),
+                    PortOwner::Service(other) => write!(f, "already used by Service {other}"),
+                    PortOwner::NodePort(other) => write!(f, "the node port of Service {other}"),
                     // Those that rk itself opens.
-                    Owner::Machine if matches!(*port, 80 | 443) => {
-                        f.write_str("in use there by Ingresses, a program of the node or a pod's host port")
+                    PortOwner::Host if matches!(*port, 80 | 443) => {
+                        f.write_str("in use by the Ingress proxy, a process on the node or a pod's hostPort")
                     }
-                    Owner::Machine => f.write_str("in use there by a program of the node or a pod's host port"),
+                    PortOwner::Host => f.write_str("in use by a process on the node or a pod's hostPort"),
                 }
             }
-            Self::NotOfPool(ip) => write!(f, "{ip} is not in the pool of --load-balancer-pool"),
+            Self::OutsidePool(ip) => write!(f, "{ip} is not in --load-balancer-pool"),
             Self::NotShared(ip, other) => write!(
                 f,
-                "{ip} belongs to service {other} of another namespace: to share it, both need the same annotation {}, and with \
-                 externalTrafficPolicy Local the same selector",
+                "{ip} belongs to Service {other} in another namespace: to share it, both need the same value \
+                 for the annotation {} and, with externalTrafficPolicy Local, the same selector",
                 SHARING[0]
             ),
-            Self::PoolIsUsedUp => f.write_str("all addresses of --load-balancer-pool are taken"),
-            Self::NotInPool(family) => write!(f, "--load-balancer-pool has no {family} addresses"),
-            Self::Apart(ip) => write!(
+            Self::PoolExhausted => f.write_str("no free addresses are left in --load-balancer-pool"),
+            Self::FamilyNotInPool(family) => write!(f, "--load-balancer-pool has no {family} addresses"),
+            Self::NoCommonNode(ip) => write!(
                 f,
-                "nobody reaches this service at {ip}: with externalTrafficPolicy Local, one node needs pods of all services that share \
-                 an address"
+                "this Service is unreachable at {ip}: with externalTrafficPolicy Local, one node must run pods \
+                 of all Services that share an address"
             ),
-            Self::Unheard(wish, true) => write!(
+            Self::RequestIgnored(wish, true) => write!(
                 f,
-                "{wish} is passed over: a Service gets one address of each family, and that of --load-balancer-pool"
+                "requested address {wish} is ignored: a Service gets one address of each IP family, from \
+                 --load-balancer-pool"
             ),
-            Self::Unheard(wish, false) => write!(
+            Self::RequestIgnored(wish, false) => write!(
                 f,
-                "{wish} is passed over, as no node that serves has this address: for addresses of their own, give Services a pool with it, \
-                 by --load-balancer-pool on all servers"
+                "requested address {wish} is ignored because no load balancer node has it: to use it, add it \
+                 to --load-balancer-pool on all servers"
             ),
         }
     }
 }
 
-/// The shares of all Services that are rk's to serve.
-pub(super) fn plan<'a>(view: &View<'a>) -> Vec<(&'a Arc<Service>, Share)> {
+/// The assignments of all Services that rk serves.
+pub(super) fn plan<'a>(view: &ClusterSnapshot<'a>) -> Vec<(&'a Arc<Service>, Assignment)> {
     let is_alive = |service: &&Arc<Service>| service.metadata.deletion_timestamp.is_none();
     let mut services: Vec<&Arc<Service>> = view.services.iter().filter(is_alive).collect();
-    let mut book = Book::new(view, &services);
+    let mut allocator = AddressAllocator::new(view, &services);
     services.retain(|service| shared::is_ours(service));
     services.sort_by_cached_key(|service| {
         let meta = &service.metadata;
@@ -117,7 +120,11 @@ pub(super) fn plan<'a>(view: &View<'a>) -> Vec<(&'a Arc<Service>, Share)> {
         (has_none, meta.creation_timestamp.clone(), ObjectKey::of(&***service))
     });
     let shares = services.into_iter().map(|service| {
-        let share = if view.pool.is_empty() { book.of_nodes(service) } else { book.of_pool(service) };
+        let share = if view.pool.is_empty() {
+            allocator.assign_node_addresses(service)
+        } else {
+            allocator.assign_pool_addresses(service)
+        };
         (service, share)
     });
     shares.collect()
@@ -130,39 +137,39 @@ const FAMILIES: [bool; 2] = [true, false];
 
 /// A node that may serve a Service.
 struct Candidate {
-    /// What keeps it from that.
-    conflict: Option<Why>,
+    /// Why the node cannot serve it.
+    conflict: Option<AssignmentProblem>,
     external: Vec<IpAddr>,
     internal: Vec<IpAddr>,
 }
 
-/// Who answers at which addresses on a port. Ports that were always published together have one list: users choose how many ports a
-/// Service has, and clusters have many nodes, so the two are never multiplied.
+/// The Service that holds a port on each address. Ports that were always published together share one map, so that
+/// memory never grows with ports times nodes.
 type Holders = Rc<HashMap<IpAddr, Rc<ObjectKey>>>;
 
-/// Who has what so far.
-struct Book<'v, 'a> {
-    view: &'v View<'a>,
-    homes: Homes<'a>,
+/// The assignments made so far.
+struct AddressAllocator<'v, 'a> {
+    view: &'v ClusterSnapshot<'a>,
+    homes: EndpointNodes<'a>,
     holders: HashMap<Port, Holders>,
     used: BTreeSet<IpAddr>,
-    /// Of the pool, those behind the last that was given to somebody who has no wish; what comes before stays taken. By family.
+    /// Per family, the pool addresses that automatic assignment has not tried yet.
     untried: [Box<dyn Iterator<Item = IpAddr> + 'a>; 2],
-    /// Who has an address of the pool, by namespace.
+    /// The Services on each pool address, by namespace.
     tenants: HashMap<IpAddr, BTreeMap<&'a str, Vec<&'a Service>>>,
-    /// Where the first of those is that name a key to share addresses by. By family.
-    companies: HashMap<(Company, bool), IpAddr>,
-    /// Given to nobody who does not ask for them: somebody did, or a node has them.
+    /// The first address of each sharing group, per family.
+    shared_addresses: HashMap<(SharingGroup, bool), IpAddr>,
+    /// Excluded from automatic assignment, because a Service requests them or a node has them.
     reserved: BTreeSet<IpAddr>,
     node_ports: HashMap<Port, ObjectKey>,
-    /// Ports that the nodes say are taken there.
+    /// Ports that each node reports as in use.
     taken: BTreeMap<&'a str, BTreeSet<Port>>,
     /// All of these together.
     taken_somewhere: HashSet<Port>,
 }
 
-impl<'v, 'a> Book<'v, 'a> {
-    fn new(view: &'v View<'a>, services: &[&Arc<Service>]) -> Self {
+impl<'v, 'a> AddressAllocator<'v, 'a> {
+    fn new(view: &'v ClusterSnapshot<'a>, services: &[&Arc<Service>]) -> Self {
         let mut node_ports = HashMap::new();
         for service in services {
             let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
@@ -173,12 +180,12 @@ impl<'v, 'a> Book<'v, 'a> {
             }
         }
         let ours = services.iter().filter(|service| shared::is_ours(service));
-        // The first of a family is the one that counts: nobody keeps the rest of the pool from others by a list.
-        let asked = ours.flat_map(|service| {
-            let wishes = wishes(service);
+        // Reserve only the first requested address per family, so that a long list cannot exhaust the pool.
+        let requested = ours.flat_map(|service| {
+            let wishes = requested_addresses(service);
             FAMILIES.map(|is_ipv4| wishes.iter().copied().find(|ip| ip.is_ipv4() == is_ipv4)).into_iter().flatten()
         });
-        let reserved = asked.chain(view.nodes.iter().flat_map(|node| {
+        let reserved = requested.chain(view.nodes.iter().flat_map(|node| {
             let (external, internal) = addresses(node);
             external.into_iter().chain(internal)
         }));
@@ -186,13 +193,13 @@ impl<'v, 'a> Book<'v, 'a> {
         let pool: &'a AddressPool = view.pool;
         Self {
             view,
-            homes: Homes::new(view.services, view.slices),
+            homes: EndpointNodes::new(view.services, view.slices),
             holders: HashMap::new(),
             used: BTreeSet::new(),
             untried: FAMILIES
                 .map(|is_ipv4| -> Box<dyn Iterator<Item = IpAddr> + 'a> { Box::new(pool.addresses(is_ipv4)) }),
             tenants: HashMap::new(),
-            companies: HashMap::new(),
+            shared_addresses: HashMap::new(),
             reserved: reserved.collect(),
             node_ports,
             taken_somewhere: taken.values().flatten().cloned().collect(),
@@ -200,7 +207,7 @@ impl<'v, 'a> Book<'v, 'a> {
         }
     }
 
-    fn enter(&mut self, service: &Service, ips: &[IpAddr]) {
+    fn record(&mut self, service: &Service, ips: &[IpAddr]) {
         self.used.extend(ips);
         let owner = Rc::new(ObjectKey::of(service));
         let mut lists: HashMap<_, (Holders, Vec<Port>)> = HashMap::new();
@@ -215,44 +222,44 @@ impl<'v, 'a> Book<'v, 'a> {
         }
     }
 
-    /// Who is published with the Service's ports. Of ports with the same list the first is there.
-    fn rivals(&self, service: &Service) -> Vec<(Port, Holders)> {
+    /// The holders of the Service's ports. Of ports that share a map, only the first is listed.
+    fn port_holders(&self, service: &Service) -> Vec<(Port, Holders)> {
         let mut seen = HashSet::new();
         let lists = ports(service).filter_map(|port| Some((self.holders.get(&port).cloned()?, port)));
         lists.filter(|(list, _)| seen.insert(Rc::as_ptr(list))).map(|(list, port)| (port, list)).collect()
     }
 
-    /// Somebody who does not share the address with the Service.
-    fn stranger(&self, service: &Service, ip: IpAddr) -> Option<Why> {
-        // Within a namespace ports of their own are enough.
+    /// A Service on the address that does not share it with this Service.
+    fn sharing_conflict(&self, service: &Service, ip: IpAddr) -> Option<AssignmentProblem> {
+        // Within a namespace, distinct ports are enough.
         let others = self.tenants.get(&ip)?.iter().filter(|(namespace, _)| **namespace != namespace_of(service));
         let other = others.flat_map(|(_, tenants)| tenants).find(|other| !may_share(service, other))?;
-        Some(Why::NotShared(ip, ObjectKey::of(*other)))
+        Some(AssignmentProblem::NotShared(ip, ObjectKey::of(*other)))
     }
 
-    /// Of the Service's ports those that something else than such a Service has, on one node at least.
+    /// The Service's ports that are node ports of another Service or in use on some node.
     fn contested(&self, service: &Service) -> Vec<Port> {
         let own = ObjectKey::of(service);
         let is_anothers = |port: &Port| self.node_ports.get(port).is_some_and(|other| *other != own);
         ports(service).filter(|port| is_anothers(port) || self.taken_somewhere.contains(port)).collect()
     }
 
-    /// What has one of the [`contested`](Self::contested) ports on a node.
-    fn conflict_on(&self, own: &ObjectKey, contested: &[Port], node: &Node) -> Option<Why> {
+    /// The conflict for one of the [`contested`](Self::contested) ports on a node.
+    fn conflict_on(&self, own: &ObjectKey, contested: &[Port], node: &Node) -> Option<AssignmentProblem> {
         contested.iter().find_map(|port| {
             let is_taken = self.taken.get(name(node)).is_some_and(|taken| taken.contains(port));
             let owner = match self.node_ports.get(port).filter(|other| *other != own) {
-                Some(other) => Owner::NodePort(other.clone()),
-                None if is_taken => Owner::Machine,
+                Some(other) => PortOwner::NodePort(other.clone()),
+                None if is_taken => PortOwner::Host,
                 None => return None,
             };
-            Some(Why::Taken(format!("node {}", name(node)), port.1, port.0.clone(), owner))
+            Some(AssignmentProblem::PortConflict(format!("node {}", name(node)), port.1, port.0.clone(), owner))
         })
     }
 
-    fn of_nodes(&mut self, service: &Service) -> Share {
+    fn assign_node_addresses(&mut self, service: &Service) -> Assignment {
         let nodes = shared::nodes_of(service, self.view.nodes, &self.homes);
-        let (own, contested, rivals) = (ObjectKey::of(service), self.contested(service), self.rivals(service));
+        let (own, contested, holders) = (ObjectKey::of(service), self.contested(service), self.port_holders(service));
         let nodes: Vec<Candidate> = nodes
             .into_iter()
             .map(|node| {
@@ -262,94 +269,100 @@ impl<'v, 'a> Book<'v, 'a> {
             .collect();
         let (mut chosen, mut why) = (BTreeSet::new(), None);
         for is_ipv4 in FAMILIES {
-            chosen.append(&mut free_on(&nodes, service, &rivals, is_ipv4, &mut why));
+            chosen.append(&mut free_on(&nodes, service, &holders, is_ipv4, &mut why));
         }
         if chosen.is_empty() {
-            return Share::Nothing(why.unwrap_or(Why::NoNode));
+            return Assignment::Unassigned(why.unwrap_or(AssignmentProblem::NoNode));
         }
         let chosen: Vec<IpAddr> = chosen.into_iter().collect();
-        self.enter(service, &chosen);
-        Share::Addresses(chosen, OF_NODES)
+        self.record(service, &chosen);
+        Assignment::Addresses(chosen, REASON_NODE_ADDRESSES)
     }
 
-    fn of_pool(&mut self, service: &'a Service) -> Share {
+    fn assign_pool_addresses(&mut self, service: &'a Service) -> Assignment {
         let (mut given, mut why) = (Vec::new(), None);
         for is_ipv4 in FAMILIES {
-            match self.one_of_pool(service, is_ipv4) {
+            match self.pool_address(service, is_ipv4) {
                 Some(Ok(ip)) => given.push(ip),
                 Some(Err(conflict)) => why = why.or(Some(conflict)),
                 None => {}
             }
         }
         if given.is_empty() {
-            return Share::Nothing(why.unwrap_or(Why::PoolIsUsedUp));
+            return Assignment::Unassigned(why.unwrap_or(AssignmentProblem::PoolExhausted));
         }
-        self.enter(service, &given);
+        self.record(service, &given);
         for ip in &given {
             self.tenants.entry(*ip).or_default().entry(namespace_of(service)).or_default().push(service);
         }
-        if let Some(company) = company(service) {
+        if let Some(company) = sharing_group(service) {
             for ip in &given {
-                self.companies.entry((company.clone(), ip.is_ipv4())).or_insert(*ip);
+                self.shared_addresses.entry((company.clone(), ip.is_ipv4())).or_insert(*ip);
             }
         }
-        Share::Addresses(given, OF_POOL)
+        Assignment::Addresses(given, REASON_POOL_ADDRESS)
     }
 
-    /// The address of those who name the same key, if the Service's ports are free there.
-    fn beside_company(&self, service: &Service, is_ipv4: bool) -> Option<IpAddr> {
-        let ip = *self.companies.get(&(company(service)?, is_ipv4))?;
-        let is_free = self.stranger(service, ip).is_none() && conflict(&self.rivals(service), ip).is_none();
+    /// The address of the Service's sharing group, if its ports are free there.
+    fn shared_address(&self, service: &Service, is_ipv4: bool) -> Option<IpAddr> {
+        let ip = *self.shared_addresses.get(&(sharing_group(service)?, is_ipv4))?;
+        let is_free =
+            self.sharing_conflict(service, ip).is_none() && conflict(&self.port_holders(service), ip).is_none();
         is_free.then_some(ip)
     }
 
     /// `None`: the Service is not of that family.
-    fn one_of_pool(&mut self, service: &Service, is_ipv4: bool) -> Option<Result<IpAddr, Why>> {
+    fn pool_address(&mut self, service: &Service, is_ipv4: bool) -> Option<Result<IpAddr, AssignmentProblem>> {
         let pool = self.view.pool;
         let any: IpAddr = if is_ipv4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         if !shared::has_family_of(service, any) {
             return None;
         }
-        let asked = wishes(service).into_iter().find(|ip| ip.is_ipv4() == is_ipv4);
-        Some(match asked {
-            Some(ip) if !pool.contains(ip) => Err(Why::NotOfPool(ip)),
-            // With other ports, others may have it as well.
+        let requested = requested_addresses(service).into_iter().find(|ip| ip.is_ipv4() == is_ipv4);
+        Some(match requested {
+            Some(ip) if !pool.contains(ip) => Err(AssignmentProblem::OutsidePool(ip)),
+            // Services with different ports may share the address.
             Some(ip) => {
-                let conflict = self.stranger(service, ip).or_else(|| conflict(&self.rivals(service), ip));
+                let conflict = self.sharing_conflict(service, ip).or_else(|| conflict(&self.port_holders(service), ip));
                 conflict.map_or(Ok(ip), Err)
             }
             None if pool.addresses(is_ipv4).next().is_none() => {
-                Err(Why::NotInPool(if is_ipv4 { "IPv4" } else { "IPv6" }))
+                Err(AssignmentProblem::FamilyNotInPool(if is_ipv4 { "IPv4" } else { "IPv6" }))
             }
             None => {
-                // Whoever gave it: the pool may have been another load balancer's.
+                // Keep the published address, even if another load balancer assigned it.
                 let mut known = shared::all_published(service).into_iter().filter(|ip| ip.is_ipv4() == is_ipv4);
                 let kept = known.find(|ip| pool.contains(*ip) && !self.used.contains(ip));
-                let kept = kept.or_else(|| self.beside_company(service, is_ipv4));
+                let kept = kept.or_else(|| self.shared_address(service, is_ipv4));
                 let Self { untried, used, reserved, .. } = self;
                 let free = || {
                     let untried = &mut untried[usize::from(!is_ipv4)];
                     untried.find(|ip| !used.contains(ip) && !reserved.contains(ip))
                 };
-                kept.or_else(free).ok_or(Why::PoolIsUsedUp)
+                kept.or_else(free).ok_or(AssignmentProblem::PoolExhausted)
             }
         })
     }
 }
 
-/// Who of them has the address.
-fn conflict(rivals: &[(Port, Holders)], ip: IpAddr) -> Option<Why> {
-    let ((protocol, port), owner) = rivals.iter().find_map(|(port, list)| Some((port, list.get(&ip)?)))?;
-    Some(Why::Taken(ip.to_string(), *port, protocol.clone(), Owner::Service((**owner).clone())))
+/// The port conflict on the address, if any.
+fn conflict(holders: &[(Port, Holders)], ip: IpAddr) -> Option<AssignmentProblem> {
+    let ((protocol, port), owner) = holders.iter().find_map(|(port, list)| Some((port, list.get(&ip)?)))?;
+    Some(AssignmentProblem::PortConflict(
+        ip.to_string(),
+        *port,
+        protocol.clone(),
+        PortOwner::Service((**owner).clone()),
+    ))
 }
 
 /// The external addresses of the nodes, or where none has one, the internal ones; of a family, if the Service is of it.
 fn free_on(
     nodes: &[Candidate],
     service: &Service,
-    rivals: &[(Port, Holders)],
+    holders: &[(Port, Holders)],
     is_ipv4: bool,
-    why: &mut Option<Why>,
+    why: &mut Option<AssignmentProblem>,
 ) -> BTreeSet<IpAddr> {
     let is_wanted = |ip: &IpAddr| ip.is_ipv4() == is_ipv4 && shared::has_family_of(service, *ip);
     let is_outside = nodes.iter().any(|node| node.external.iter().any(is_wanted));
@@ -357,7 +370,7 @@ fn free_on(
     for node in nodes {
         let addresses = if is_outside { &node.external } else { &node.internal };
         for ip in addresses.iter().copied().filter(is_wanted) {
-            match node.conflict.clone().or_else(|| conflict(rivals, ip)) {
+            match node.conflict.clone().or_else(|| conflict(holders, ip)) {
                 None => {
                     free.insert(ip);
                 }
@@ -365,8 +378,8 @@ fn free_on(
             }
         }
     }
-    // Elsewhere such a wish is passed over, and so it is here where no node has the address.
-    let wishes = wishes(service);
+    // Like other implementations, ignore a requested address that no node has.
+    let wishes = requested_addresses(service);
     if wishes.iter().any(|ip| free.contains(ip)) {
         free.retain(|ip| wishes.contains(ip));
     }
@@ -386,38 +399,42 @@ fn selector(service: &Service) -> Option<&BTreeMap<String, String>> {
     service.spec.as_ref()?.selector.as_ref()
 }
 
-/// Between namespaces MetalLB's rules count: both name the same key, and both take connections at every node, or lead to the same
-/// pods.
+/// MetalLB's rule for sharing across namespaces: the same sharing key, and either both use the Cluster traffic policy
+/// or both select the same pods.
 fn may_share(one: &Service, other: &Service) -> bool {
     let has_key = key_of(one).is_some_and(|wanted| key_of(other) == Some(wanted));
     has_key && (!(shared::is_local(one) || shared::is_local(other)) || selector(one) == selector(other))
 }
 
-/// The key, and the pods of those that are served only where these are: who has the same goes to the same address, as with MetalLB.
-type Company = (String, Option<BTreeMap<String, String>>);
+/// The sharing key, plus the selector for `externalTrafficPolicy: Local`. As in MetalLB, equal groups get the same
+/// address.
+type SharingGroup = (String, Option<BTreeMap<String, String>>);
 
-fn company(service: &Service) -> Option<Company> {
+fn sharing_group(service: &Service) -> Option<SharingGroup> {
     let pods = selector(service).filter(|_| shared::is_local(service));
     Some((key_of(service)?.clone(), pods.cloned()))
 }
 
-/// Services of the pool that nobody reaches, though they have an address.
-fn apart<'a>(view: &View<'a>) -> Vec<(&'a Arc<Service>, Why)> {
+/// Services that have a pool address but are unreachable there.
+fn unreachable_services<'a>(view: &ClusterSnapshot<'a>) -> Vec<(&'a Arc<Service>, AssignmentProblem)> {
     if !view.services.iter().any(|service| shared::is_ours(service) && shared::is_local(service)) {
         return Vec::new();
     }
-    let doors = Doors::new(view.services, view.nodes, &Homes::new(view.services, view.slices));
-    doors.apart.into_iter().map(|(service, ip)| (service, Why::Apart(ip))).collect()
+    let doors = AnnouncerCandidates::new(view.services, view.nodes, &EndpointNodes::new(view.services, view.slices));
+    doors.apart.into_iter().map(|(service, ip)| (service, AssignmentProblem::NoCommonNode(ip))).collect()
 }
 
-/// What owners of Services are to know that have an address: nobody reaches them there, or they have asked for another one.
-pub(super) fn remarks<'a>(view: &View<'a>, shares: &[(&'a Arc<Service>, Share)]) -> Vec<(&'a Arc<Service>, Why)> {
-    let mut all = apart(view);
-    let told: HashSet<_> = all.iter().map(|(service, _)| Arc::as_ptr(service)).collect();
-    let others = shares.iter().filter(|(service, _)| !told.contains(&Arc::as_ptr(service)));
+/// Warnings for Services that have an address: it is unreachable, or they requested another one.
+pub(super) fn warnings<'a>(
+    view: &ClusterSnapshot<'a>,
+    shares: &[(&'a Arc<Service>, Assignment)],
+) -> Vec<(&'a Arc<Service>, AssignmentProblem)> {
+    let mut all = unreachable_services(view);
+    let reported: HashSet<_> = all.iter().map(|(service, _)| Arc::as_ptr(service)).collect();
+    let others = shares.iter().filter(|(service, _)| !reported.contains(&Arc::as_ptr(service)));
     all.extend(others.filter_map(|(service, share)| {
-        let Share::Addresses(given, _) = share else { return None };
-        Some((*service, Why::Unheard(unheard(service, given)?, !view.pool.is_empty())))
+        let Assignment::Addresses(given, _) = share else { return None };
+        Some((*service, AssignmentProblem::RequestIgnored(ignored_request(service, given)?, !view.pool.is_empty())))
     }));
     all
 }
@@ -440,7 +457,7 @@ fn addresses(node: &Node) -> (Vec<IpAddr>, Vec<IpAddr>) {
 }
 
 fn taken(node: &Node) -> BTreeSet<Port> {
-    let text = node.metadata.annotations.as_ref().and_then(|all| all.get(shared::TAKEN));
+    let text = node.metadata.annotations.as_ref().and_then(|all| all.get(shared::TAKEN_PORTS_ANNOTATION));
     let ports = text.into_iter().flat_map(|text| text.split_whitespace());
     ports
         .filter_map(|one| one.split_once('/'))
@@ -448,6 +465,310 @@ fn taken(node: &Node) -> BTreeSet<Port> {
         .collect()
 }
 
+/// Tests of load balancer address assignment.
 #[cfg(test)]
-#[path = "plan_tests.rs"]
-mod tests;
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn service(name: &str, port: u16, extra: Value) -> Arc<Service> {
+        let mut object = json!({"metadata": {"namespace": "n", "name": name},
+        "spec": {"type": "LoadBalancer", "ports": [{"port": port, "protocol": "TCP"}]}});
+        merge(&mut object, extra);
+        Arc::new(serde_json::from_value(object).unwrap())
+    }
+
+    fn merge(into: &mut Value, from: Value) {
+        match (into, from) {
+            (Value::Object(into), Value::Object(from)) => {
+                from.into_iter().for_each(|(name, value)| merge(into.entry(name).or_insert(Value::Null), value));
+            }
+            (into, from) => *into = from,
+        }
+    }
+
+    /// The status of a Service that has been served before.
+    fn served(ip: &str, reason: &str) -> Value {
+        let condition = json!({"type": shared::CONDITION, "status": "True", "reason": reason, "message": "",
+        "lastTransitionTime": "2026-01-01T00:00:00Z"});
+        json!({"status": {"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "VIP"}]}, "conditions": [condition]}})
+    }
+
+    fn node(name: &str, internal: &str, extra: Value) -> Arc<Node> {
+        let mut object = json!({"metadata": {"name": name}, "status": {
+        "addresses": [{"type": "InternalIP", "address": internal}, {"type": "Hostname", "address": name}],
+        "conditions": [{"type": "Ready", "status": "True"}]}});
+        merge(&mut object, extra);
+        Arc::new(serde_json::from_value(object).unwrap())
+    }
+
+    fn two_nodes() -> Vec<Arc<Node>> {
+        vec![node("a", "192.0.2.1", json!({})), node("b", "192.0.2.2", json!({}))]
+    }
+
+    /// What each Service gets, by name: its addresses, or the reason.
+    fn assignments(services: &[Arc<Service>], nodes: &[Arc<Node>], pool: &str) -> BTreeMap<String, String> {
+        let pool = AddressPool::parse([pool]).unwrap();
+        let shares = plan(&ClusterSnapshot { services, slices: &[], nodes, pool: &pool });
+        let text = |share: Assignment| match share {
+            Assignment::Addresses(ips, _) => ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "),
+            Assignment::Unassigned(why) => why.to_string(),
+        };
+        shares.into_iter().map(|(service, share)| (service.metadata.name.clone().unwrap(), text(share))).collect()
+    }
+
+    #[test]
+    fn services_have_the_nodes_addresses_and_share_them_by_port() {
+        let other_class = json!({"spec": {"loadBalancerClass": "metallb.io/metallb"}});
+        let services = [
+            service("web", 80, json!({})),
+            service("tls", 443, json!({})),
+            service("zweb", 80, json!({})),
+            service("foreign", 81, other_class),
+        ];
+        let shares = assignments(&services, &two_nodes(), "");
+        assert_eq!((shares["web"].as_str(), shares["tls"].as_str()), ("192.0.2.1 192.0.2.2", "192.0.2.1 192.0.2.2"));
+        assert_eq!(shares["zweb"], "port 80/TCP of 192.0.2.1 is already used by Service n/web");
+        assert_eq!(shares.len(), 3, "classes of others are not rk's");
+    }
+
+    #[test]
+    fn served_service_keeps_port_against_older_service() {
+        let older = json!({"metadata": {"creationTimestamp": "2026-01-01T00:00:00Z"}});
+        let mut newer = json!({"metadata": {"creationTimestamp": "2026-01-02T00:00:00Z"}});
+        let fresh = [service("a", 80, newer.clone()), service("b", 80, older.clone())];
+        assert!(assignments(&fresh, &two_nodes(), "")["a"].ends_with("already used by Service n/b"));
+        merge(&mut newer, served("192.0.2.1", REASON_NODE_ADDRESSES));
+        let known = [service("a", 80, newer), service("b", 80, older)];
+        assert!(assignments(&known, &two_nodes(), "")["b"].ends_with("already used by Service n/a"));
+    }
+
+    #[test]
+    fn external_addresses_come_before_internal_ones() {
+        let outside = json!({"status": {"addresses": [
+        {"type": "InternalIP", "address": "192.0.2.3"}, {"type": "ExternalIP", "address": "198.51.100.3"}]}});
+        let mut nodes = two_nodes();
+        nodes.push(node("c", "", outside));
+        assert_eq!(assignments(&[service("web", 80, json!({}))], &nodes, "")["web"], "198.51.100.3");
+    }
+
+    #[test]
+    fn skips_nodes_where_port_is_in_use() {
+        let busy = json!({"metadata": {"annotations": {(shared::TAKEN_PORTS_ANNOTATION): "22/TCP 80/TCP"}}});
+        let mut nodes = two_nodes();
+        nodes[0] = node("a", "192.0.2.1", busy.clone());
+        let services = [
+            service("web", 80, json!({})),
+            service("dns", 22, json!({"spec": {"ports": [{"port": 22, "protocol": "UDP"}]}})),
+        ];
+        let some = assignments(&services, &nodes, "");
+        assert_eq!((some["web"].as_str(), some["dns"].as_str()), ("192.0.2.2", "192.0.2.1 192.0.2.2"));
+        let none = assignments(&services, &[node("a", "192.0.2.1", busy)], "");
+        assert!(none["web"].starts_with("port 80/TCP of node a is in use by the Ingress proxy, a process"), "{none:?}");
+        let taking =
+            json!({"spec": {"type": "NodePort", "ports": [{"port": 1, "nodePort": 30080, "protocol": "TCP"}]}});
+        let services = [service("web", 30080, json!({})), service("old", 1, taking)];
+        assert_eq!(
+            assignments(&services, &two_nodes(), "")["web"],
+            "port 30080/TCP of node a is the node port of Service n/old"
+        );
+        assert_eq!(assignments(&services, &[], "")["web"], "There are no available nodes for LoadBalancer");
+    }
+
+    #[test]
+    fn ports_and_nodes_are_not_multiplied() {
+        let ports: Vec<Value> = (1..=5_000).map(|port| json!({"port": port, "protocol": "TCP"})).collect();
+        let wide = service("wide", 80, json!({"spec": {"ports": ports}}));
+        let nodes: Vec<_> =
+            (1..=200).map(|last| node(&format!("n{last}"), &format!("192.0.2.{last}"), json!({}))).collect();
+        let (services, pool) = ([wide, service("web", 80, json!({}))], AddressPool::default());
+        let view = ClusterSnapshot { services: &services, slices: &[], nodes: &nodes, pool: &pool };
+        let mut book = AddressAllocator::new(&view, &services.iter().collect::<Vec<_>>());
+        assert!(matches!(book.assign_node_addresses(&services[0]), Assignment::Addresses(ips, _) if ips.len() == 200));
+        let holders: HashSet<_> = book.holders.values().map(Rc::as_ptr).collect();
+        assert_eq!((book.holders.len(), holders.len()), (5_000, 1));
+        let refused = book.assign_node_addresses(&services[1]);
+        assert!(
+            matches!(refused, Assignment::Unassigned(AssignmentProblem::PortConflict(_, 80, _, PortOwner::Service(_)))),
+            "{refused:?}"
+        );
+    }
+
+    #[test]
+    fn conflict_check_is_not_quadratic() {
+        let mut services: Vec<_> = (0..500).map(|at| service(&format!("s{at}"), 80, json!({}))).collect();
+        services.push(service("both", 80, json!({"spec": {"ports": [{"port": 80}, {"port": 443}]}})));
+        let pool = AddressPool::parse(["198.51.100.0/22"]).unwrap();
+        let view = ClusterSnapshot { services: &services, slices: &[], nodes: &[], pool: &pool };
+        let mut book = AddressAllocator::new(&view, &services.iter().collect::<Vec<_>>());
+        for service in &services {
+            assert!(matches!(book.assign_pool_addresses(service), Assignment::Addresses(..)));
+        }
+        assert_eq!((book.port_holders(&services[0]).len(), book.port_holders(&services[500]).len()), (1, 2));
+        assert_eq!(book.holders[&("TCP".to_owned(), 80)].len(), 501);
+        let [four, _] = &mut book.untried;
+        assert_eq!(four.next(), Some([198, 51, 101, 246].into()), "no address is looked at again");
+    }
+
+    #[test]
+    fn grants_requested_node_address_and_ignores_others() {
+        for (wish, given) in [("192.0.2.2", "192.0.2.2"), ("203.0.113.1", "192.0.2.1 192.0.2.2")] {
+            let web = service("web", 80, json!({"spec": {"loadBalancerIP": wish}}));
+            assert_eq!(assignments(&[web], &two_nodes(), "")["web"], given);
+        }
+    }
+
+    #[test]
+    fn every_service_has_an_address_of_the_pool_and_keeps_it() {
+        let asks = |ip: &str| json!({"metadata": {"annotations": {"metallb.universe.tf/loadBalancerIPs": ip}}});
+        let services = [
+            service("a", 80, json!({})),
+            service("b", 80, served("192.0.2.11", REASON_POOL_ADDRESS)),
+            service("c", 80, asks("192.0.2.10")),
+            service("d", 443, asks("192.0.2.11")),
+            service("e", 80, asks("192.0.2.11")),
+            service("f", 80, asks("192.0.2.99")),
+            service("g", 80, json!({})),
+        ];
+        let shares = assignments(&services, &[node("n", "192.0.2.12", json!({}))], "192.0.2.10-192.0.2.13");
+        let of = |name: &str| shares[name].as_str();
+        assert_eq!([of("a"), of("b"), of("c"), of("d")], ["192.0.2.13", "192.0.2.11", "192.0.2.10", "192.0.2.11"]);
+        assert_eq!(of("e"), "port 80/TCP of 192.0.2.11 is already used by Service n/b");
+        assert_eq!(of("f"), "192.0.2.99 is not in --load-balancer-pool");
+        assert_eq!(of("g"), "no free addresses are left in --load-balancer-pool");
+    }
+
+    #[test]
+    fn requesting_whole_pool_gets_one_address() {
+        let all = json!({"spec": {"loadBalancerIP": "198.51.100.1,198.51.100.2,198.51.100.3"}});
+        let services = [service("greedy", 80, all), service("web", 80, json!({}))];
+        let shares = assignments(&services, &two_nodes(), "198.51.100.1-198.51.100.3");
+        assert_eq!((shares["greedy"].as_str(), shares["web"].as_str()), ("198.51.100.1", "198.51.100.2"));
+    }
+
+    #[test]
+    fn sharing_across_namespaces_requires_opt_in() {
+        let pool = "198.51.100.1-198.51.100.3";
+        let asks = |namespace: &str, key: &str, more: Value| {
+            let annotations = json!({"metallb.io/loadBalancerIPs": "198.51.100.1", "metallb.io/allow-shared-ip": key});
+            let mut extra = json!({"metadata": {"namespace": namespace, "annotations": annotations}});
+            merge(&mut extra, more);
+            extra
+        };
+        let local = |app: &str| json!({"spec": {"externalTrafficPolicy": "Local", "selector": {"app": app}}});
+        for (one, other, shared) in [
+            (asks("a", "", json!({})), asks("b", "", json!({})), false),
+            (asks("a", "k", json!({})), asks("b", "", json!({})), false),
+            (asks("a", "k", json!({})), asks("b", "other", json!({})), false),
+            (asks("a", "k", json!({})), asks("b", "k", json!({})), true),
+            (asks("a", "k", local("x")), asks("b", "k", local("y")), false),
+            (asks("a", "k", local("x")), asks("b", "k", local("x")), true),
+            (asks("a", "", json!({})), asks("a", "", json!({})), true),
+        ] {
+            let given = assignments(&[service("one", 80, one), service("two", 443, other)], &two_nodes(), pool);
+            assert_eq!(given["one"], "198.51.100.1");
+            assert_eq!(given["two"] == "198.51.100.1", shared, "{given:?}");
+            assert!(shared || given["two"].starts_with("198.51.100.1 belongs to Service a/one"), "{given:?}");
+        }
+    }
+
+    #[test]
+    fn same_sharing_key_shares_address_if_ports_differ() {
+        let key = |key: &str| json!({"metadata": {"annotations": {"metallb.universe.tf/allow-shared-ip": key}}});
+        let mut local = key("dns");
+        merge(&mut local, json!({"spec": {"externalTrafficPolicy": "Local", "selector": {"app": "x"}}}));
+        let mut services = vec![
+            service("a", 53, key("dns")),
+            service("b", 80, key("dns")),
+            service("c", 80, key("dns")),
+            service("d", 81, key("web")),
+            service("e", 82, local),
+        ];
+        let first = assignments(&services, &two_nodes(), "198.51.100.1-198.51.100.9");
+        let of = |name: &str| first[name].clone();
+        assert_eq!([of("a"), of("b")], ["198.51.100.1", "198.51.100.1"]);
+        assert_eq!([of("c"), of("d"), of("e")], ["198.51.100.2", "198.51.100.3", "198.51.100.4"]);
+        for one in &mut services {
+            let mut object = serde_json::to_value(&**one).unwrap();
+            merge(&mut object, served(&first[one.metadata.name.as_ref().unwrap()], REASON_POOL_ADDRESS));
+            *one = Arc::new(serde_json::from_value(object).unwrap());
+        }
+        assert_eq!(
+            assignments(&services, &two_nodes(), "198.51.100.1-198.51.100.9"),
+            first,
+            "they keep what they have"
+        );
+    }
+
+    #[test]
+    fn warns_when_shared_address_has_no_common_node() {
+        let local = |name: &str, port: u16| {
+            let mut extra = served("198.51.100.1", REASON_POOL_ADDRESS);
+            merge(&mut extra, json!({"spec": {"externalTrafficPolicy": "Local"}}));
+            service(name, port, extra)
+        };
+        let slice = |name: &str, node: &str| -> Arc<EndpointSlice> {
+            let meta = json!({"namespace": "n", "name": name, "labels": {"kubernetes.io/service-name": name}});
+            let endpoints = json!([{"addresses": ["10.42.0.2"], "nodeName": node}]);
+            let slice = json!({"metadata": meta, "addressType": "IPv4", "endpoints": endpoints});
+            Arc::new(serde_json::from_value(slice).unwrap())
+        };
+        let (services, nodes, pool) = ([local("mqtt", 1883), local("web", 80)], two_nodes(), AddressPool::default());
+        let told = |slices: &[Arc<EndpointSlice>]| {
+            let view = ClusterSnapshot { services: &services, slices, nodes: &nodes, pool: &pool };
+            unreachable_services(&view)
+                .into_iter()
+                .map(|(one, _)| one.metadata.name.clone().unwrap())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(told(&[slice("mqtt", "a"), slice("web", "b")]), ["web"]);
+        assert_eq!(told(&[slice("mqtt", "a"), slice("web", "a")]), [""; 0]);
+        assert_eq!(told(&[slice("web", "b")]), [""; 0]);
+    }
+
+    #[test]
+    fn warns_when_requested_address_is_ignored() {
+        let asks = |name: &str, port: u16, wish: &str| {
+            service(name, port, json!({"metadata": {"annotations": {"metallb.io/loadBalancerIPs": wish}}}))
+        };
+        let told = |services: &[Arc<Service>], pool: &str| {
+            let (nodes, pool) = (two_nodes(), AddressPool::parse([pool]).unwrap());
+            let view = ClusterSnapshot { services, slices: &[], nodes: &nodes, pool: &pool };
+            let remarks = warnings(&view, &plan(&view));
+            remarks
+                .into_iter()
+                .map(|(one, why)| (one.metadata.name.clone().unwrap(), why.to_string()))
+                .collect::<Vec<_>>()
+        };
+        let services = [
+            asks("node", 80, "192.0.2.2"),
+            asks("own", 81, " 192.0.2.9"),
+            asks("odd", 82, "pool-a"),
+            service("none", 83, json!({})),
+        ];
+        let found = told(&services, "");
+        assert_eq!(found.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), ["odd", "own"]);
+        assert!(found.iter().all(|(_, why)| why.contains("--load-balancer-pool on all servers")), "{found:?}");
+        let own = [asks("own", 81, "192.0.2.9")];
+        assert!(told(&own, "192.0.2.8-192.0.2.9").is_empty(), "it has it");
+    }
+
+    #[test]
+    fn dual_stack_service_gets_each_available_family() {
+        let with = |families: Value| json!({"spec": {"ipFamilies": families}});
+        let both = service("web", 80, with(json!(["IPv4", "IPv6"])));
+        let six = service("six", 80, with(json!(["IPv6"])));
+        let addresses =
+            json!([{"type": "InternalIP", "address": "192.0.2.1"}, {"type": "InternalIP", "address": "2001:db8::1"}]);
+        let nodes = [node("a", "", json!({"status": {"addresses": addresses}}))];
+        let of_nodes = assignments(&[both.clone(), service("old", 81, json!({}))], &nodes, "");
+        assert_eq!((of_nodes["web"].as_str(), of_nodes["old"].as_str()), ("192.0.2.1 2001:db8::1", "192.0.2.1"));
+        assert_eq!(assignments(std::slice::from_ref(&both), &nodes, "192.0.2.10")["web"], "192.0.2.10");
+        assert_eq!(
+            assignments(std::slice::from_ref(&six), &nodes, "192.0.2.10")["six"],
+            "--load-balancer-pool has no IPv6 addresses"
+        );
+        assert_eq!(assignments(&[six], &nodes, "2001:db8:1::/120")["six"], "2001:db8:1::1");
+    }
+}

@@ -1,7 +1,7 @@
-//! Makes the volume of each claim that waits for the built-in provisioner. The binder has annotated the claim, and the
-//! scheduler its node; binding claim and volume is the binder's again.
+//! Creates a PV for each PVC that waits for the built-in provisioner. The PV binder and the scheduler annotate the PVC
+//! first, and the binder binds the two afterwards.
 
-mod company;
+mod colocation;
 
 use std::sync::Arc;
 
@@ -9,27 +9,28 @@ use client::{Change, EventRecorder, EventType, Informer, ObjectKey, Scope};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams, PostParams};
-use objects::local_volumes::{FOLDER, NODE, PROVISIONER, capacity, is_local, is_shared, note, path};
+use objects::local_volumes::{DIRECTORY, NODE, PROVISIONER, capacity, is_local, is_shared, non_empty_value, path};
 use objects::nodes::is_ready;
 use objects::quantity::Quantity;
 use objects::snapshots::{self, VolumeSnapshot, VolumeSnapshotContent};
-use objects::volumes::{Seeker, are_bound, awaits_consumer, is_copy, waits_for_consumer};
+use objects::volumes::{VolumeMatcher, are_bound, awaits_consumer, is_copy, waits_for_consumer};
 use serde_json::json;
 
-use super::order::{Order, Origin, Refusal};
-use super::places::Places;
+use super::node_paths::LocalPathConfig;
+use super::provision::{DataSource, ProvisionError, ProvisionRequest};
 use super::shared;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
-use crate::snapshots::RESTORED;
-use crate::volumes::{BY_CLAIM, SEEKING, owner};
+use crate::snapshots::PVCS_BY_SNAPSHOT;
+use crate::volumes::{BY_CLAIM, UNBOUND, owner};
 
-const ASKED: [&str; 2] = ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
-const CHOSEN_NODE: &str = "volume.kubernetes.io/selected-node";
+const PROVISIONER_ANNOTATIONS: [&str; 2] =
+    ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
+const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
 const CONFIG: (&str, &str) = ("kube-system", "local-path-config");
 
-struct Claims {
+struct ClaimProvisioner {
     context: Context,
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
@@ -37,15 +38,15 @@ struct Claims {
     nodes: Informer<Node>,
     pods: Informer<Pod>,
     config: Informer<ConfigMap>,
-    /// The folder for volumes where the configuration names none.
-    folder: String,
+    /// The volume directory if the configuration names none.
+    default_dir: String,
     events: EventRecorder,
 }
 
-pub(super) fn start(context: &Context, folder: String, events: &EventRecorder) {
+pub(super) fn start(context: &Context, default_dir: String, events: &EventRecorder) {
     let informers = &context.informers;
     let config = Scope { fields: Some(format!("metadata.name={}", CONFIG.1)), ..Scope::namespace(CONFIG.0) };
-    let claims = Claims {
+    let claims = ClaimProvisioner {
         context: context.clone(),
         claims: informers.of(),
         volumes: informers.of(),
@@ -53,15 +54,15 @@ pub(super) fn start(context: &Context, folder: String, events: &EventRecorder) {
         nodes: informers.of(),
         pods: informers.of(),
         config: informers.scoped(config),
-        folder,
+        default_dir,
         events: events.clone(),
     };
     let queue = context.queue("local-volume-claims");
     context.feed_own(&claims.claims, &queue);
-    // The scheduler may have known the class before.
+    // The scheduler may have seen the StorageClass before this informer did.
     let seeking = claims.claims.clone();
     context.feed(&claims.classes, &queue, move |change| {
-        let waiting = seeking.by_index(&SEEKING, change.object().metadata.name.as_deref().unwrap_or_default());
+        let waiting = seeking.by_index(&UNBOUND, change.object().metadata.name.as_deref().unwrap_or_default());
         waiting.iter().map(|claim| ObjectKey::of(&**claim)).collect()
     });
     context.feed(&claims.volumes, &queue, |change| match change {
@@ -70,7 +71,7 @@ pub(super) fn start(context: &Context, folder: String, events: &EventRecorder) {
     });
     let (own, copies, copying) = (context.clone(), claims.claims.clone(), queue.clone());
     context.spawn(async move {
-        own.defined::<VolumeSnapshot>().await;
+        own.wait_for_crd::<VolumeSnapshot>().await;
         own.feed(&own.informers.of::<VolumeSnapshot>(), &copying, move |change| awaiting(&copies, change.object()));
     });
     let ready = vec![
@@ -84,12 +85,12 @@ pub(super) fn start(context: &Context, folder: String, events: &EventRecorder) {
     context.run(queue, claims, ready);
 }
 
-/// Claims that have waited for the snapshot, which is ready now. To take it may have been long, and so would be their pause by now.
+/// The PVCs that wait for a snapshot that is now ready. Enqueuing them cuts short a back-off that may have grown long.
 fn awaiting(claims: &Informer<PersistentVolumeClaim>, snapshot: &VolumeSnapshot) -> Vec<ObjectKey> {
     if snapshot.status.as_ref().is_none_or(|status| status.ready_to_use != Some(true)) {
         return Vec::new();
     }
-    let begun = claims.by_index(&RESTORED, &ObjectKey::of(snapshot).to_string());
+    let begun = claims.by_index(&PVCS_BY_SNAPSHOT, &ObjectKey::of(snapshot).to_string());
     begun.iter().filter(|claim| is_waiting(claim)).map(|claim| ObjectKey::of(&**claim)).collect()
 }
 
@@ -99,68 +100,69 @@ fn is_waiting(claim: &PersistentVolumeClaim) -> bool {
     volume.is_empty() && claim.metadata.deletion_timestamp.is_none()
 }
 
-fn is_asked(claim: &PersistentVolumeClaim) -> bool {
-    ASKED.iter().any(|name| note(&claim.metadata, name) == Some(PROVISIONER))
+fn names_provisioner(claim: &PersistentVolumeClaim) -> bool {
+    PROVISIONER_ANNOTATIONS.iter().any(|name| non_empty_value(&claim.metadata, name) == Some(PROVISIONER))
 }
 
-/// Whether the provisioner makes a volume before the binder asks for one: that the scheduler has chosen a node says all. The binder notes
-/// who made the volume when it binds the claim, and spares a write that everybody would wait for.
-pub(crate) fn goes_ahead(claim: &PersistentVolumeClaim, class: &StorageClass) -> bool {
+/// Whether to provision as soon as the scheduler has selected a node, without waiting for the binder's annotation. The
+/// binder adds it when binding, which saves a write on the critical path.
+pub(crate) fn provisions_early(claim: &PersistentVolumeClaim, class: &StorageClass) -> bool {
     class.provisioner == PROVISIONER
         && waits_for_consumer(class)
-        && note(&claim.metadata, CHOSEN_NODE).is_some()
+        && non_empty_value(&claim.metadata, SELECTED_NODE_ANNOTATION).is_some()
         && claim.spec.as_ref().is_some_and(|spec| spec.data_source_ref.is_none())
 }
 
-/// Whether somebody else fills the claim: here there are copies of claims and snapshots alone.
+/// Whether a volume populator fills the PVC. This provisioner handles only PVC and snapshot sources.
 fn is_populated(claim: &PersistentVolumeClaim) -> bool {
     claim.spec.as_ref().is_some_and(|spec| spec.data_source_ref.is_some()) && !is_copy(claim)
 }
 
-impl Reconcile for Claims {
+impl Reconcile for ClaimProvisioner {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(claim) = self.claims.get_key(&key).filter(|claim| is_waiting(claim)) else { return Ok(Next::Done) };
-        let (class, is_asked) = (self.class_of(&claim), is_asked(&claim));
-        let Some(class) = class.filter(|class| is_asked || goes_ahead(&claim, class)) else {
-            let missing = || ReconcileError::Blocked("the claim's class is not there".to_owned());
+        let (class, is_asked) = (self.class_of(&claim), names_provisioner(&claim));
+        let Some(class) = class.filter(|class| is_asked || provisions_early(&claim, class)) else {
+            let missing = || ReconcileError::Blocked("the PVC's StorageClass does not exist".to_owned());
             return if is_asked { Err(missing()) } else { Ok(Next::Done) };
         };
         if self.has_own(&claim) {
             return Ok(Next::Done);
         }
         let origin = self.origin(&claim).await?;
-        // A copy is where its source is, whichever node was chosen: schedulers go by the volume, and choose anew.
+        // A clone is created on its source's node, whichever node was selected. The scheduler then follows the PV's
+        // node affinity.
         let home = origin.as_ref().ok().and_then(|origin| origin.as_ref()).map(|origin| origin.node.clone());
         let home = home.filter(|node| self.nodes.get("", node).is_some());
-        let chosen = home.or_else(|| note(&claim.metadata, CHOSEN_NODE).map(str::to_owned));
+        let chosen = home.or_else(|| non_empty_value(&claim.metadata, SELECTED_NODE_ANNOTATION).map(str::to_owned));
         if chosen.is_none() && awaits_consumer(&claim, &class) {
             return Ok(Next::Done);
         }
         if is_populated(&claim) {
-            // Its populator has a claim of its own filled, and gives this one the volume.
+            // The populator fills a PVC of its own and then hands the PV to this one.
             let text = "Assuming an external populator will provision the volume";
             self.events.event(&*claim, EventType::Normal, "Provisioning", text);
             return Ok(Next::Done);
         }
         let volume = self.volume(&claim, &class, chosen.as_deref(), origin);
-        match volume.and_then(|volume| self.in_company(&claim, volume)) {
+        match volume.and_then(|volume| self.check_colocation(&claim, volume)) {
             Ok(volume) => self.create(&claim, &volume).await,
-            Err(refusal) => self.refuse(&claim, &class, refusal).await,
+            Err(failure) => self.report_failure(&claim, &class, failure).await,
         }
     }
 }
 
-impl Claims {
+impl ClaimProvisioner {
     fn class_of(&self, claim: &PersistentVolumeClaim) -> Option<Arc<StorageClass>> {
-        let old = note(&claim.metadata, "volume.beta.kubernetes.io/storage-class");
+        let old = non_empty_value(&claim.metadata, "volume.beta.kubernetes.io/storage-class");
         let name = old.or_else(|| claim.spec.as_ref()?.storage_class_name.as_deref())?;
         self.classes.get("", name).filter(|class| class.provisioner == PROVISIONER)
     }
 
-    /// Whether the binder has a volume for the claim: the one made before, or one that its user keeps for it.
+    /// Whether a PV for the PVC exists: provisioned earlier or pre-bound by the user.
     fn has_own(&self, claim: &PersistentVolumeClaim) -> bool {
         let own = self.volumes.by_index(&BY_CLAIM, &ObjectKey::of(claim).to_string());
-        let seeker = Seeker::new(claim);
+        let seeker = VolumeMatcher::new(claim);
         own.iter().any(|volume| seeker.owns(volume))
     }
 
@@ -169,48 +171,61 @@ impl Claims {
         claim: &PersistentVolumeClaim,
         class: &StorageClass,
         chosen: Option<&str>,
-        origin: Result<Option<Origin>, String>,
-    ) -> Result<PersistentVolume, Refusal> {
+        origin: Result<Option<DataSource>, String>,
+    ) -> Result<PersistentVolume, ProvisionError> {
         let node = chosen.and_then(|name| self.nodes.get("", name));
         if let Some(name) = chosen.filter(|_| node.is_none()) {
-            return Err(Refusal::Here(format!("node {name} is not in the cluster")));
+            return Err(ProvisionError::ThisNode(format!("node {name} is not in the cluster")));
         }
         let origin = origin?;
         let config = self.config.get(CONFIG.0, CONFIG.1);
         let text = config.as_ref().and_then(|config| config.data.as_ref()?.get("config.json"));
-        let places = Places::parse(text.map_or("", String::as_str))?;
-        let promised = |folder: &str| self.promised(chosen, folder);
-        let (node, default) = (node.as_deref(), self.folder.as_str());
-        let keeper = if node.is_none() { self.keeper() } else { None };
+        let places = LocalPathConfig::parse(text.map_or("", String::as_str))?;
+        let promised = |folder: &str| self.allocated_bytes(chosen, folder);
+        let (node, default) = (node.as_deref(), self.default_dir.as_str());
+        let managing_node = if node.is_none() { self.managing_node() } else { None };
         let holder = origin.as_ref().map(|origin| origin.node.clone());
-        let volume =
-            Order { claim, class, node, keeper, places: &places, default, promised: &promised, origin }.volume()?;
+        let volume = ProvisionRequest {
+            claim,
+            class,
+            node,
+            managing_node,
+            node_paths: &places,
+            default,
+            allocated_bytes: &promised,
+            origin,
+        }
+        .volume()?;
         if !is_shared(&volume) {
             return Ok(volume);
         }
         let is_there = |name: &str| self.nodes.get("", name).is_some();
-        shared::entrust(volume, &self.volumes.list(), holder.as_deref(), is_there)
+        shared::assign_node(volume, &self.volumes.list(), holder.as_deref(), is_there)
     }
 
-    /// Who looks after files that all nodes share. One that is ready: the others wait for the folder that it makes.
-    fn keeper(&self) -> Option<String> {
+    /// The node that manages a volume on a shared filesystem. A ready node is preferred, because the others wait for it
+    /// to create the directory.
+    fn managing_node(&self) -> Option<String> {
         let nodes = self.nodes.list();
         nodes.iter().find(|node| is_ready(node)).or(nodes.first())?.metadata.name.clone()
     }
 
-    /// Bytes that volumes below a folder of a node may take.
-    fn promised(&self, node: Option<&str>, folder: &str) -> i64 {
+    /// The total capacity of the volumes below a directory on a node.
+    fn allocated_bytes(&self, node: Option<&str>, folder: &str) -> i64 {
         let volumes = self.volumes.list();
         let there = volumes.iter().filter(|volume| {
-            note(&volume.metadata, NODE) == node
+            non_empty_value(&volume.metadata, NODE) == node
                 && path(volume).is_some_and(|path| std::path::Path::new(path).starts_with(folder))
         });
         let sizes = there.filter_map(|volume| capacity(volume)?.parse::<Quantity>().ok());
         sizes.fold(0, |sum: i64, size| sum.saturating_add(size.value()))
     }
 
-    /// What the claim's volume begins with; the text says why that cannot be had.
-    async fn origin(&self, claim: &PersistentVolumeClaim) -> Result<Result<Option<Origin>, String>, ReconcileError> {
+    /// Resolves the PVC's data source. The inner error says why it is unavailable.
+    async fn origin(
+        &self,
+        claim: &PersistentVolumeClaim,
+    ) -> Result<Result<Option<DataSource>, String>, ReconcileError> {
         let Some(source) = claim.spec.as_ref().and_then(|spec| spec.data_source_ref.as_ref()) else {
             return Ok(Ok(None));
         };
@@ -226,26 +241,30 @@ impl Claims {
         Ok(found.map(Some))
     }
 
-    fn origin_in_claim(&self, namespace: &str, name: &str) -> Result<Origin, String> {
+    fn origin_in_claim(&self, namespace: &str, name: &str) -> Result<DataSource, String> {
         let claim = self.claims.get(namespace, name);
-        let claim = claim.ok_or_else(|| format!("the source, claim {name}, is not there"))?;
+        let claim = claim.ok_or_else(|| format!("source PVC {name} does not exist"))?;
         let volume = claim.spec.as_ref().and_then(|spec| self.volumes.get("", spec.volume_name.as_deref()?));
         let volume = volume.filter(|volume| are_bound(volume, &claim));
-        let volume = volume.ok_or_else(|| format!("the source, claim {name}, has no volume yet"))?;
+        let volume = volume.ok_or_else(|| format!("source PVC {name} is not bound yet"))?;
         let origin = || {
-            Some(Origin {
-                folder: path(&volume).filter(|_| is_local(&volume))?.to_owned(),
-                node: note(&volume.metadata, NODE)?.to_owned(),
+            Some(DataSource {
+                dir: path(&volume).filter(|_| is_local(&volume))?.to_owned(),
+                node: non_empty_value(&volume.metadata, NODE)?.to_owned(),
                 bytes: capacity(&volume)?.parse::<Quantity>().ok()?.value(),
                 what: format!("claim {name}"),
             })
         };
-        origin().ok_or_else(|| format!("the volume of claim {name} is not of this provisioner"))
+        origin().ok_or_else(|| format!("the volume of PVC {name} was not created by this provisioner"))
     }
 
-    async fn origin_in_snapshot(&self, namespace: &str, name: &str) -> Result<Result<Origin, String>, ReconcileError> {
+    async fn origin_in_snapshot(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Result<DataSource, String>, ReconcileError> {
         let snapshot = self.context.api::<VolumeSnapshot>(namespace).get_opt(name).await?;
-        let Some(snapshot) = snapshot else { return Ok(Err(format!("snapshot {name} is not there"))) };
+        let Some(snapshot) = snapshot else { return Ok(Err(format!("snapshot {name} does not exist"))) };
         let status = snapshot.status.clone().filter(|status| status.ready_to_use == Some(true));
         let Some(content) = status.and_then(|status| status.bound_volume_snapshot_content_name) else {
             return Ok(Err(format!("snapshot {name} is not ready")));
@@ -253,14 +272,14 @@ impl Claims {
         let content = self.context.cluster_api::<VolumeSnapshotContent>().get_opt(&content).await?;
         let is_own = |content: &VolumeSnapshotContent| content.spec.driver == PROVISIONER && content.is_of(&snapshot);
         let origin = content.filter(is_own).and_then(|content| {
-            Some(Origin {
-                folder: note(&content.metadata, FOLDER)?.to_owned(),
-                node: note(&content.metadata, NODE)?.to_owned(),
+            Some(DataSource {
+                dir: non_empty_value(&content.metadata, DIRECTORY)?.to_owned(),
+                node: non_empty_value(&content.metadata, NODE)?.to_owned(),
                 bytes: content.status.as_ref()?.restore_size.unwrap_or_default(),
                 what: format!("snapshot {name}"),
             })
         });
-        Ok(origin.ok_or_else(|| format!("snapshot {name} is not of this provisioner")))
+        Ok(origin.ok_or_else(|| format!("snapshot {name} was not created by this provisioner")))
     }
 
     async fn create(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Result<Next, ReconcileError> {
@@ -276,25 +295,26 @@ impl Claims {
         }
     }
 
-    /// Says why there is no volume. Where another node may have room, the scheduler chooses anew.
-    async fn refuse(
+    /// Records why provisioning failed. If another node may fit, clears the selected node so that the scheduler
+    /// retries.
+    async fn report_failure(
         &self,
         claim: &PersistentVolumeClaim,
         class: &StorageClass,
-        refusal: Refusal,
+        failure: ProvisionError,
     ) -> Result<Next, ReconcileError> {
         let (meta, class) = (&claim.metadata, class.metadata.name.as_deref().unwrap_or_default());
-        let text = format!("failed to provision volume with StorageClass \"{class}\": {refusal}");
+        let text = format!("failed to provision volume with StorageClass \"{class}\": {failure}");
         self.events.event(claim, EventType::Warning, "ProvisioningFailed", text.clone());
-        if matches!(refusal, Refusal::Here(_)) && note(meta, CHOSEN_NODE).is_some() {
+        if matches!(failure, ProvisionError::ThisNode(_)) && non_empty_value(meta, SELECTED_NODE_ANNOTATION).is_some() {
             let patch = json!({"metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version,
-                                            "annotations": {CHOSEN_NODE: null}}});
+                                            "annotations": {SELECTED_NODE_ANNOTATION: null}}});
             let api = self.context.api::<PersistentVolumeClaim>(meta.namespace.as_deref().unwrap_or_default());
             let name = meta.name.as_deref().unwrap_or_default();
             client::retry::optional(api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await)?;
             return Ok(Next::Done);
         }
-        // Configuration, class and source may change, and none of these is the claim's.
+        // Retry: the configuration, class or source may change without any event for the PVC.
         Err(ReconcileError::Blocked(text))
     }
 }
@@ -308,13 +328,13 @@ mod tests {
 
     use super::*;
     use crate::Config;
-    use crate::local_volumes::order::tests::{claim, class, node};
+    use crate::local_volumes::provision::tests::{claim, class, node};
 
     /// A claim whose node the scheduler has chosen.
     fn chosen() -> PersistentVolumeClaim {
         let mut claim = claim("1Gi");
         claim.spec.as_mut().unwrap().storage_class_name = Some("local-path".to_owned());
-        claim.metadata.annotations = Some([(CHOSEN_NODE.to_owned(), "edge-1".to_owned())].into());
+        claim.metadata.annotations = Some([(SELECTED_NODE_ANNOTATION.to_owned(), "edge-1".to_owned())].into());
         claim
     }
 
@@ -328,19 +348,20 @@ mod tests {
         fake.put(&node("edge-1")).unwrap();
         let mut claim = claim("1Gi");
         claim.spec.as_mut().unwrap().storage_class_name = Some("local-path".to_owned());
-        let mut annotations = std::collections::BTreeMap::from([(ASKED[0].to_owned(), PROVISIONER.to_owned())]);
+        let mut annotations =
+            std::collections::BTreeMap::from([(PROVISIONER_ANNOTATIONS[0].to_owned(), PROVISIONER.to_owned())]);
         claim.metadata.annotations = Some(annotations.clone());
         let mut other = claim.clone();
         other.metadata.name = Some("waits".to_owned());
         other.metadata.uid = Some("u2".to_owned());
         fake.put(&other).unwrap();
-        annotations.insert(CHOSEN_NODE.to_owned(), "edge-1".to_owned());
+        annotations.insert(SELECTED_NODE_ANNOTATION.to_owned(), "edge-1".to_owned());
         claim.metadata.annotations = Some(annotations);
         fake.put(&claim).unwrap();
         let volumes = fake.wait_for(|fake| Some(fake.list::<PersistentVolume>()).filter(|all| !all.is_empty())).await;
         let volumes = volumes.expect("a volume is made");
         assert_eq!(volumes.len(), 1);
-        assert_eq!(note(&volumes[0].metadata, NODE), Some("edge-1"));
+        assert_eq!(non_empty_value(&volumes[0].metadata, NODE), Some("edge-1"));
         stop.cancel();
     }
 
@@ -357,7 +378,7 @@ mod tests {
         crate::volumes::start(&context);
         let bound = |fake: &FakeApi| fake.list::<PersistentVolumeClaim>().into_iter().find(is_ready);
         let bound = fake.wait_for(bound).await.expect("a bound claim");
-        assert!(ASKED.iter().all(|name| note(&bound.metadata, name) == Some(PROVISIONER)));
+        assert!(PROVISIONER_ANNOTATIONS.iter().all(|name| non_empty_value(&bound.metadata, name) == Some(PROVISIONER)));
         let told = bound.status.and_then(|status| status.conditions).unwrap_or_default();
         assert_eq!(told.iter().map(|condition| condition.type_.as_str()).collect::<Vec<_>>(), ["Unused"]);
         let mut writes = fake.writes();
@@ -367,7 +388,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_claim_whose_class_is_seen_after_its_node_was_chosen_gets_its_volume() {
+    async fn provisions_when_class_appears_after_node_selection() {
         let (fake, stop) = (FakeApi::new(), CancellationToken::new());
         fake.put(&node("edge-1")).unwrap();
         fake.put(&chosen()).unwrap();
@@ -384,7 +405,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_claim_with_a_volume_of_its_own_gets_another_only_when_that_is_gone() {
+    async fn does_not_provision_while_pvc_has_a_volume() {
         let (fake, stop) = (FakeApi::new(), CancellationToken::new());
         fake.put(&class()).unwrap();
         fake.put(&node("edge-1")).unwrap();
@@ -405,7 +426,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_copy_is_made_where_its_source_is_before_a_pod_goes_elsewhere() {
+    async fn clone_is_created_on_source_node() {
         let (fake, stop) = (FakeApi::new(), CancellationToken::new());
         fake.put(&class()).unwrap();
         ["edge-1", "edge-2"].iter().for_each(|name| fake.put(&node(name)).unwrap());
@@ -420,7 +441,7 @@ mod tests {
         fake.put(&volume).unwrap();
         fake.put(&source).unwrap();
         let mut copy = claim("1Gi");
-        copy.metadata.annotations = Some([(ASKED[0].to_owned(), PROVISIONER.to_owned())].into());
+        copy.metadata.annotations = Some([(PROVISIONER_ANNOTATIONS[0].to_owned(), PROVISIONER.to_owned())].into());
         let spec = copy.spec.as_mut().unwrap();
         spec.storage_class_name = Some("local-path".to_owned());
         let source = json!({"kind": "PersistentVolumeClaim", "name": "source"});
@@ -431,12 +452,12 @@ mod tests {
         start(&context, "/v".to_owned(), &context.recorder(PROVISIONER));
         let is_made = |volume: &PersistentVolume| volume.metadata.name.as_deref() != Some("pv");
         let made = fake.wait_for(|fake| fake.list::<PersistentVolume>().into_iter().find(is_made)).await;
-        assert_eq!(note(&made.expect("a volume").metadata, NODE), Some("edge-2"));
+        assert_eq!(non_empty_value(&made.expect("a volume").metadata, NODE), Some("edge-2"));
         stop.cancel();
     }
 
     #[tokio::test]
-    async fn claims_are_looked_at_once_their_snapshot_is_ready() {
+    async fn ready_snapshot_enqueues_its_pvcs() {
         let fake = FakeApi::new();
         let copy = |name: &str, volume: Option<&str>| {
             let source = json!({"apiGroup": snapshots::GROUP, "kind": "VolumeSnapshot", "name": "s"});
@@ -460,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn other_sources_than_claims_and_snapshots_are_for_their_populators() {
+    fn leaves_other_data_sources_to_populators() {
         let of = |group: Option<&str>, kind: &str| {
             let mut claim = claim("1Gi");
             let source = json!({"apiGroup": group, "kind": kind, "name": "s"});

@@ -1,19 +1,22 @@
-//! `pathPattern` of a class: the folder of a volume by its claim's name, namespace, labels and annotations, as k3s's provisioner
-//! has it. Of Go's templates these fields are understood, and nothing else. Pure.
+//! Expands a StorageClass's `pathPattern` from the PVC's name, namespace, labels and annotations, like k3s's
+//! provisioner. Only these fields of Go's template syntax are supported.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// The folder of a volume, relative to that for all of them. One that is not below `<namespace>/<claim>` might be another
-/// claim's: it takes `free`, which the class says. So does a way through several folders that the claim's owner names: an earlier
-/// volume of his, which was kept, may have a link there that leads anywhere.
+/// Returns the volume's directory, relative to the base directory.
+///
+/// Two cases need `free` (`allowUnsafePathPattern`). A path outside `<namespace>/<claim>` could belong to another PVC.
+/// A user-supplied value with several components could pass through a symlink in that user's retained volume.
 pub(super) fn expand(pattern: &str, volume: &str, claim: &ObjectMeta, free: bool) -> Result<String, String> {
     let (mut out, mut rest) = (String::new(), pattern);
     while let Some((before, after)) = rest.split_once("{{") {
-        let (field, after) = after.split_once("}}").ok_or_else(|| format!("pathPattern {pattern:?} has no end"))?;
+        let (field, after) =
+            after.split_once("}}").ok_or_else(|| format!("pathPattern {pattern:?} has an unclosed placeholder"))?;
         let field = field.trim().trim_matches('-').trim();
-        let text = value(field, volume, claim).ok_or_else(|| format!("pathPattern {pattern:?}: no field {field:?}"))?;
+        let text =
+            value(field, volume, claim).ok_or_else(|| format!("pathPattern {pattern:?}: unknown field {field:?}"))?;
         if text.contains('/') && !free {
-            return Err(format!("pathPattern {pattern:?}: {field} is to name one folder, and not {text:?}"));
+            return Err(format!("pathPattern {pattern:?}: {field} must be a single directory name, not {text:?}"));
         }
         out.push_str(before);
         out.push_str(&text);
@@ -22,7 +25,7 @@ pub(super) fn expand(pattern: &str, volume: &str, claim: &ObjectMeta, free: bool
     out.push_str(rest);
     let path = out.trim_matches('/').to_owned();
     if path.is_empty() || path.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err(format!("pathPattern {pattern:?} makes {out:?}, which is no folder below the one for volumes"));
+        return Err(format!("pathPattern {pattern:?} expands to {out:?}, which is not below the volume directory"));
     }
     let own = format!("{}/{}", text(&claim.namespace), text(&claim.name));
     let is_below = path.strip_prefix(&own).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
@@ -62,7 +65,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn claims_name_their_folders_and_reach_no_others() {
+    fn pattern_cannot_reach_other_pvcs_directories() {
         let annotations = json!({"a/b": "x", "way": "link/etc"});
         let meta = json!({"name": "data", "namespace": "shop", "labels": {"tier": "db"}, "annotations": annotations});
         let claim: ObjectMeta = serde_json::from_value(meta).unwrap();
@@ -73,7 +76,7 @@ mod tests {
         assert!(ask("{{ .PVC.Namespace }}/{{ .PVC.Name }}base", false).is_err());
         assert!(ask("{{ .PVC.Name }}", false).is_err());
         let through_links = "{{ .PVC.Namespace }}/{{ .PVC.Name }}/{{ .PVC.Annotations.way }}";
-        assert!(ask(through_links, false).unwrap_err().contains("one folder"));
+        assert!(ask(through_links, false).unwrap_err().contains("single directory name"));
         assert_eq!(ask(through_links, true).unwrap(), "shop/data/link/etc");
         for bad in ["../x", "", "{{ .PVC.Name", "{{ .Other }}", "a//b", "{{ .PVC.Labels.none }}"] {
             assert!(ask(bad, true).is_err(), "{bad}");

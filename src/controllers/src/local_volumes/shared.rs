@@ -1,34 +1,36 @@
-//! Which node sees to a volume in files that all nodes share. A node knows no volumes but those that it sees to, and removes what none
-//! of these needs. So all that have one folder are one node's, and so is a volume that begins with the data of another one. Pure.
+//! Chooses the node that manages a volume on a shared filesystem. No I/O.
+//!
+//! A node knows only the volumes that it manages, and removes data that none of them needs. Volumes that share a
+//! directory, and a clone and its source, must therefore be managed by the same node.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
-use objects::local_volumes::{NODE, is_local, is_shared, note, path};
+use objects::local_volumes::{NODE, is_local, is_shared, non_empty_value, path};
 
-use super::order::Refusal;
+use super::provision::ProvisionError;
 
-/// Gives a new volume to the node that has to have it, if there is one. `origin`: who has the data that it begins with.
-pub(super) fn entrust(
+/// Assigns a new volume to the node that must manage it, if any. `origin` is the node that manages its data source.
+pub(super) fn assign_node(
     mut volume: PersistentVolume,
     others: &[Arc<PersistentVolume>],
     origin: Option<&str>,
     is_there: impl Fn(&str) -> bool,
-) -> Result<PersistentVolume, Refusal> {
+) -> Result<PersistentVolume, ProvisionError> {
     if !is_shared(&volume) {
         return Ok(volume);
     }
     let mut keeper = origin.filter(|node| is_there(node)).map(str::to_owned);
-    for other in others.iter().filter(|other| has_same_folder(other, &volume)) {
-        // What a node has left that was deleted, nobody removes.
-        let Some(node) = note(&other.metadata, NODE).filter(|node| is_there(node)) else { continue };
-        if is_leaving(other, &volume) {
+    for other in others.iter().filter(|other| paths_overlap(other, &volume)) {
+        // No node removes the data of a deleted node.
+        let Some(node) = non_empty_value(&other.metadata, NODE).filter(|node| is_there(node)) else { continue };
+        if is_pending_removal(other, &volume) {
             let (folder, other) =
                 (path(&volume).unwrap_or_default(), other.metadata.name.as_deref().unwrap_or_default());
             let text =
-                format!("{folder} has the data of the deleted volume {other} until node {node} has removed that");
-            return Err(Refusal::Plain(text));
+                format!("{folder} holds the data of the deleted volume {other} until node {node} has removed it");
+            return Err(ProvisionError::AnyNode(text));
         }
         keeper = Some(node.to_owned());
     }
@@ -39,7 +41,7 @@ pub(super) fn entrust(
 }
 
 /// Whether another volume's files are in the folder of this one, or the other way round.
-fn has_same_folder(other: &PersistentVolume, volume: &PersistentVolume) -> bool {
+fn paths_overlap(other: &PersistentVolume, volume: &PersistentVolume) -> bool {
     let (Some(theirs), Some(own)) = (path(other).map(Path::new), path(volume).map(Path::new)) else { return false };
     other.metadata.name != volume.metadata.name
         && is_local(other)
@@ -47,8 +49,8 @@ fn has_same_folder(other: &PersistentVolume, volume: &PersistentVolume) -> bool 
         && (theirs.starts_with(own) || own.starts_with(theirs))
 }
 
-/// Whether the other one's data is about to be removed. That a new claim has the name of its own says so first.
-fn is_leaving(other: &PersistentVolume, volume: &PersistentVolume) -> bool {
+/// Whether the other volume's data is about to be removed. The first sign is a new PVC with the name of its PVC.
+fn is_pending_removal(other: &PersistentVolume, volume: &PersistentVolume) -> bool {
     let policy = other.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     let owner = |volume: &PersistentVolume| {
         let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
@@ -72,14 +74,18 @@ mod tests {
         serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
     }
 
-    fn keeper(new: PersistentVolume, others: &[PersistentVolume], origin: Option<&str>) -> Result<String, Refusal> {
+    fn keeper(
+        new: PersistentVolume,
+        others: &[PersistentVolume],
+        origin: Option<&str>,
+    ) -> Result<String, ProvisionError> {
         let others: Vec<_> = others.iter().cloned().map(Arc::new).collect();
-        let entrusted = entrust(new, &others, origin, |node| node != "deleted")?;
-        Ok(note(&entrusted.metadata, NODE).unwrap().to_owned())
+        let entrusted = assign_node(new, &others, origin, |node| node != "deleted")?;
+        Ok(non_empty_value(&entrusted.metadata, NODE).unwrap().to_owned())
     }
 
     #[test]
-    fn one_node_sees_to_all_that_have_one_folder_and_to_copies() {
+    fn overlapping_volumes_and_clones_share_a_node() {
         let new = || volume("new", "b", "n1", "/nfs/common", "Delete");
         let other = |node: &str, path: &str| volume("old", "a", node, path, "Delete");
         assert_eq!(keeper(new(), &[], None).unwrap(), "n1");
@@ -95,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_a_node_is_still_to_remove_is_not_given_away() {
+    fn does_not_reuse_directory_pending_removal() {
         let new = || volume("new", "data", "n1", "/nfs/shop/data", "Delete");
         let old = |claim: &str, policy: &str| volume("old", claim, "away", "/nfs/shop/data", policy);
         let refused = keeper(new(), &[old("data", "Delete")], None).unwrap_err().to_string();

@@ -1,7 +1,9 @@
-//! Snapshots of local volumes by the standard API: makes the content object of each VolumeSnapshot, and tells the latter how
-//! that fares. The node copies the files, and says in the content's status when it has. Those of storage drivers are for
-//! [`crate::snapshots`]. A snapshot-controller that somebody runs looks after all snapshots, these too: nothing here may differ for
-//! ever from what that one writes.
+//! VolumeSnapshot support for local volumes. It creates a VolumeSnapshotContent for each snapshot and mirrors its
+//! status; the node copies the files and marks the content ready. Snapshots of CSI drivers are handled by
+//! [`crate::snapshots`].
+//!
+//! An external snapshot-controller also acts on these snapshots, so this module must converge with what that controller
+//! writes.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,7 +15,8 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use objects::local_volumes::{
-    FINALIZER, FOLDER, NODE, PROVISIONER, SIZE, SOURCE, awaits_removal, is_local, note, path, without_ours,
+    DIRECTORY, FINALIZER, NODE, PROVISIONER, SIZE, SOURCE, awaits_removal, is_local, non_empty_value, path,
+    without_ours,
 };
 use objects::snapshots::{
     API_VERSION, ContentSource, ContentSpec, HOLDS_CONTENT, SnapshotRef, VolumeSnapshot, VolumeSnapshotClass,
@@ -22,26 +25,27 @@ use objects::snapshots::{
 use objects::volumes::{are_bound, volume_of};
 use serde_json::{Value, json};
 
-use crate::claim::has_finalizer;
 use crate::context::{Context, synced};
+use crate::controller_ref::has_finalizer;
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
-use crate::snapshots::relief::Relief;
+use crate::snapshots::external_controller::ExternalControllerActive;
 use crate::snapshots::{
-    DEFAULT_CLASS, RESTORED, content, defined, fail, is_relieved, source_of, was_taken, write_status,
+    DEFAULT_CLASS, PVCS_BY_SNAPSHOT, content, fail, is_external_active, source_of, wait_for_crds, was_taken,
+    write_status,
 };
 use crate::volumes::owner;
 
-pub(super) fn start(context: &Context, relief: &Relief, events: &EventRecorder) {
-    let (own, relief, events) = (context.clone(), relief.clone(), events.clone());
+pub(super) fn start(context: &Context, external: &ExternalControllerActive, events: &EventRecorder) {
+    let (own, external, events) = (context.clone(), external.clone(), events.clone());
     context.spawn(async move {
-        defined(&own).await;
-        start_now(&own, relief, events);
+        wait_for_crds(&own).await;
+        start_now(&own, external, events);
     });
 }
 
-fn start_now(context: &Context, relief: Relief, events: EventRecorder) {
-    let all = Snapshots::new(context, relief, events);
+fn start_now(context: &Context, external: ExternalControllerActive, events: EventRecorder) {
+    let all = SnapshotController::new(context, external, events);
     let queue = context.queue("local-snapshots");
     context.feed_own(&all.snapshots, &queue);
     context.feed(&all.contents, &queue, |change| {
@@ -51,7 +55,7 @@ fn start_now(context: &Context, relief: Relief, events: EventRecorder) {
     context.feed(&all.readers.claims, &queue, |change| source_of(change.object()).into_iter().collect());
     let readers = all.readers.clone();
     context.feed(&all.readers.volumes, &queue, move |change| readers.source(change.object()).into_iter().collect());
-    // A snapshot may be there before its class, also the default one.
+    // A snapshot may be created before its class, including the default class.
     let begun = all.snapshots.clone();
     context.feed(&all.classes, &queue, move |_| untaken(&begun.list()));
     start_contents(context, &all);
@@ -69,19 +73,19 @@ fn untaken(snapshots: &[Arc<VolumeSnapshot>]) -> Vec<ObjectKey> {
     snapshots.iter().filter(|snapshot| !was_taken(snapshot)).map(|snapshot| ObjectKey::of(&**snapshot)).collect()
 }
 
-fn start_contents(context: &Context, all: &Snapshots) {
+fn start_contents(context: &Context, all: &SnapshotController) {
     let (snapshots, contents, readers) = (all.snapshots.clone(), all.contents.clone(), all.readers.clone());
-    let (nodes, orphaned) = (context.informers.of::<Node>(), Orphaned::default());
+    let (nodes, orphaned) = (context.informers.of::<Node>(), OrphanedContents::default());
     let queue = context.queue("local-snapshot-contents");
     context.feed_own(&contents, &queue);
     let noted = orphaned.clone();
     context.feed(&snapshots, &queue, move |change| {
         if let Change::Deleted(snapshot) = change {
-            noted.note(snapshot);
+            noted.record(snapshot);
         }
         vec![key_of_content(change.object())]
     });
-    // Who begins with a snapshot holds its data.
+    // A PVC that is being restored from a snapshot keeps its data in use.
     let known = snapshots.clone();
     context.feed(&readers.claims, &queue, move |change| {
         let snapshot = source_of(change.object()).and_then(|key| known.get_key(&key));
@@ -94,82 +98,87 @@ fn start_contents(context: &Context, all: &Snapshots) {
     });
     let ready =
         vec![synced(&snapshots), synced(&contents), synced(&readers.claims), synced(&readers.volumes), synced(&nodes)];
-    context.run(queue, Contents { context: context.clone(), snapshots, contents, readers, nodes, orphaned }, ready);
+    context.run(
+        queue,
+        ContentController { context: context.clone(), snapshots, contents, readers, nodes, orphaned },
+        ready,
+    );
 }
 
 fn key_of_content(snapshot: &VolumeSnapshot) -> ObjectKey {
     ObjectKey::cluster(content::name_for(snapshot))
 }
 
-/// Claims that begin with snapshots.
+/// Finds the PVCs that are restored from snapshots.
 #[derive(Clone)]
-struct Readers {
+struct RestoringClaims {
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
 }
 
-impl Readers {
-    /// The snapshot that a volume begins with.
+impl RestoringClaims {
+    /// The snapshot that a volume is restored from.
     fn source(&self, volume: &PersistentVolume) -> Option<ObjectKey> {
         let claim = self.claims.get_key(&owner(volume)?)?;
         source_of(&claim)
     }
 
-    /// Whether a claim that begins with the snapshot has no files yet.
-    fn need(&self, snapshot: &VolumeSnapshot) -> bool {
-        let claims = self.claims.by_index(&RESTORED, &ObjectKey::of(snapshot).to_string());
+    /// Whether a PVC is still being restored from the snapshot.
+    fn is_restoring(&self, snapshot: &VolumeSnapshot) -> bool {
+        let claims = self.claims.by_index(&PVCS_BY_SNAPSHOT, &ObjectKey::of(snapshot).to_string());
         claims.iter().filter(|claim| claim.metadata.deletion_timestamp.is_none()).any(|claim| {
             let volume = volume_of(claim).and_then(|name| self.volumes.get("", name));
-            volume.is_none_or(|volume| note(&volume.metadata, SIZE).is_none())
+            volume.is_none_or(|volume| non_empty_value(&volume.metadata, SIZE).is_none())
         })
     }
 }
 
-/// Contents whose snapshot has gone, until they are looked at. Its finalizer keeps a snapshot for longer than its content; but whoever may
-/// write snapshots may take that away, and would have data that no quota counts. A content alone says nothing: its snapshot may be about
-/// to be restored.
+/// Contents whose snapshot was deleted first, until they are reconciled. Normally the finalizer prevents this, but a
+/// user can remove it and would then have data outside any quota. A content without a snapshot is not enough evidence,
+/// because the snapshot may be about to be restored.
 #[derive(Clone, Default)]
-struct Orphaned(Arc<Mutex<HashSet<ObjectKey>>>);
+struct OrphanedContents(Arc<Mutex<HashSet<ObjectKey>>>);
 
-impl Orphaned {
+impl OrphanedContents {
     fn lock(&self) -> MutexGuard<'_, HashSet<ObjectKey>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Contents that somebody else made are his to delete.
-    fn note(&self, snapshot: &VolumeSnapshot) {
+    /// Pre-provisioned contents are left to their creator.
+    fn record(&self, snapshot: &VolumeSnapshot) {
         if snapshot.spec.source.volume_snapshot_content_name.is_none() {
             self.lock().insert(key_of_content(snapshot));
         }
     }
 }
 
-struct Snapshots {
+struct SnapshotController {
     context: Context,
     snapshots: Informer<VolumeSnapshot>,
     contents: Informer<VolumeSnapshotContent>,
     classes: Informer<VolumeSnapshotClass>,
-    readers: Readers,
-    relief: Relief,
+    readers: RestoringClaims,
+    external: ExternalControllerActive,
     events: EventRecorder,
 }
 
-impl Reconcile for Snapshots {
+impl Reconcile for SnapshotController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(snapshot) = self.snapshots.get_key(&key) else { return Ok(Next::Done) };
-        let (name, is_going) = (content::name_for(&snapshot), snapshot.metadata.deletion_timestamp.is_some());
+        let (name, is_terminating) = (content::name_for(&snapshot), snapshot.metadata.deletion_timestamp.is_some());
         let mut content = self.contents.get("", &name);
-        if content.is_none() && is_going && has_finalizer(&snapshot.metadata, FINALIZER) {
-            // The informer may not show yet what was made a moment ago, and would stay for ever with its data.
+        if content.is_none() && is_terminating && has_finalizer(&snapshot.metadata, FINALIZER) {
+            // The informer may miss a content that was just created, which would leak with its data.
             content = self.context.cluster_api::<VolumeSnapshotContent>().get_opt(&name).await?.map(Arc::new);
         }
         if content.as_ref().is_some_and(|content| content.spec.driver != PROVISIONER) {
             return Ok(Next::Done);
         }
-        match (is_going, content) {
+        match (is_terminating, content) {
             (true, content) => self.remove(&snapshot, content.filter(|content| content.is_of(&snapshot))).await?,
-            (false, Some(content)) => self.tell(&snapshot, &content).await?,
-            // It would have the files of today under its old name. Whoever looks after all the others says what is missing.
+            (false, Some(content)) => self.update_status(&snapshot, &content).await?,
+            // Do not retake it: today's files would appear under the old name. The general snapshot controller reports
+            // the missing content.
             (false, None) if was_taken(&snapshot) => {}
             (false, None) => self.create(&snapshot).await?,
         }
@@ -177,16 +186,16 @@ impl Reconcile for Snapshots {
     }
 }
 
-impl Snapshots {
-    fn new(context: &Context, relief: Relief, events: EventRecorder) -> Self {
+impl SnapshotController {
+    fn new(context: &Context, external: ExternalControllerActive, events: EventRecorder) -> Self {
         let informers = &context.informers;
         Self {
             context: context.clone(),
             snapshots: informers.of(),
             contents: informers.of(),
             classes: informers.of(),
-            readers: Readers { claims: informers.of(), volumes: informers.of() },
-            relief,
+            readers: RestoringClaims { claims: informers.of(), volumes: informers.of() },
+            external,
             events,
         }
     }
@@ -199,24 +208,26 @@ impl Snapshots {
         if !has_finalizer(&snapshot.metadata, FINALIZER) {
             return Ok(());
         }
-        let Some(content) = content else { return self.hold(snapshot, &without_ours(&snapshot.metadata), None).await };
-        if !awaits_removal(&content.metadata) && self.readers.need(snapshot) {
-            // The claim or its volume brings it up again.
+        let Some(content) = content else {
+            return self.set_finalizers(snapshot, &without_ours(&snapshot.metadata), None).await;
+        };
+        if !awaits_removal(&content.metadata) && self.readers.is_restoring(snapshot) {
+            // The PVC or its PV enqueues the snapshot again.
             let text = "Snapshot is being used to restore a PVC";
             self.events.event(snapshot, EventType::Warning, "SnapshotDeletePending", text);
             return Ok(());
         }
         if content.spec.deletion_policy != "Delete" {
-            return self.hold(snapshot, &without_ours(&snapshot.metadata), None).await;
+            return self.set_finalizers(snapshot, &without_ours(&snapshot.metadata), None).await;
         }
-        // Its end brings this snapshot up again.
+        // The content's deletion enqueues the snapshot again.
         if content.metadata.deletion_timestamp.is_none() {
             delete(&self.context, &content).await?;
         }
         Ok(())
     }
 
-    async fn hold(
+    async fn set_finalizers(
         &self,
         snapshot: &VolumeSnapshot,
         finalizers: &[String],
@@ -239,13 +250,13 @@ impl Snapshots {
             Ok(Some(content)) => content,
             Ok(None) => return Ok(()),
             Err(text) => {
-                // Without a class that is there, or a volume, nobody knows whose it is: the controller of all the others tells of that. One
-                // that somebody runs has errors of its own for local volumes, and would write them again.
+                // Without a class or a volume the driver is unknown, and the general snapshot controller reports that.
+                // An external snapshot-controller would keep overwriting this error with its own.
                 let is_ours = match snapshot.spec.volume_snapshot_class_name.as_deref() {
                     Some(class) => self.classes.get("", class).is_some(),
                     None => self.volume(snapshot).is_some(),
                 };
-                if is_ours && !is_relieved(&self.relief) {
+                if is_ours && !is_external_active(&self.external) {
                     let told = format!("Failed to create snapshot content with error {text}");
                     let told = ("SnapshotContentCreationFailed", told);
                     fail(&self.context, &self.events, snapshot, told, true).await?;
@@ -254,8 +265,10 @@ impl Snapshots {
             }
         };
         if !has_finalizer(&snapshot.metadata, FINALIZER) {
-            // The change brings it up again.
-            return self.hold(snapshot, &with_ours(snapshot), content.spec.volume_snapshot_class_name.as_deref()).await;
+            // The update enqueues the snapshot again.
+            return self
+                .set_finalizers(snapshot, &with_ours(snapshot), content.spec.volume_snapshot_class_name.as_deref())
+                .await;
         }
         let api = self.context.cluster_api::<VolumeSnapshotContent>();
         match api.create(&PostParams::default(), &content).await {
@@ -268,25 +281,25 @@ impl Snapshots {
         Ok(())
     }
 
-    /// The content to be made; nothing if that is for another driver to do.
+    /// The content to create; `None` if the snapshot is for another driver.
     fn content(&self, snapshot: &VolumeSnapshot) -> Result<Option<VolumeSnapshotContent>, String> {
         let (meta, source) = (&snapshot.metadata, &snapshot.spec.source);
         let namespace = meta.namespace.clone().unwrap_or_default();
         let Some(claim) = source.persistent_volume_claim_name.as_deref() else { return Ok(None) };
         let class = self.class(snapshot)?.filter(|class| class.driver == PROVISIONER);
         let Some(class) = class else { return Ok(None) };
-        let volume =
-            self.volume(snapshot).ok_or_else(|| format!("claim {claim} is not there, or has no volume yet"))?;
+        let volume = self.volume(snapshot).ok_or_else(|| format!("PVC {claim} does not exist or is not bound yet"))?;
         if !is_local(&volume) {
-            return foreign(snapshot);
+            return other_driver_result(snapshot);
         }
-        if note(&volume.metadata, SIZE).is_none() {
+        if non_empty_value(&volume.metadata, SIZE).is_none() {
             return Err("no pod has used the volume yet".to_owned());
         }
         let (name, from) = (content::name_for(snapshot), path(&volume).unwrap_or_default());
         let parent = from.rsplit_once('/').map_or("", |(parent, _)| parent);
-        let notes = [(SOURCE.to_owned(), from.to_owned()), (FOLDER.to_owned(), format!("{parent}/.snapshots/{name}"))];
-        let node = note(&volume.metadata, NODE).unwrap_or_default().to_owned();
+        let notes =
+            [(SOURCE.to_owned(), from.to_owned()), (DIRECTORY.to_owned(), format!("{parent}/.snapshots/{name}"))];
+        let node = non_empty_value(&volume.metadata, NODE).unwrap_or_default().to_owned();
         Ok(Some(VolumeSnapshotContent {
             api_version: API_VERSION.to_owned(),
             kind: VolumeSnapshotContent::KIND.to_owned(),
@@ -315,7 +328,7 @@ impl Snapshots {
         }))
     }
 
-    /// The volume of the claim that it is taken of.
+    /// The PV of the snapshot's source PVC.
     fn volume(&self, snapshot: &VolumeSnapshot) -> Option<Arc<PersistentVolume>> {
         let claim = snapshot.spec.source.persistent_volume_claim_name.as_deref()?;
         let claim = self.readers.claims.get(snapshot.metadata.namespace.as_deref()?, claim)?;
@@ -326,23 +339,28 @@ impl Snapshots {
     /// The class that the snapshot names, or the default of this driver.
     fn class(&self, snapshot: &VolumeSnapshot) -> Result<Option<Arc<VolumeSnapshotClass>>, String> {
         let Some(name) = snapshot.spec.volume_snapshot_class_name.as_deref() else {
-            let is_default = |class: &VolumeSnapshotClass| note(&class.metadata, DEFAULT_CLASS) == Some("true");
+            let is_default =
+                |class: &VolumeSnapshotClass| non_empty_value(&class.metadata, DEFAULT_CLASS) == Some("true");
             let mut classes = self.classes.list().into_iter();
             return Ok(classes.find(|class| class.driver == PROVISIONER && is_default(class)));
         };
         let class = self.classes.get("", name);
-        class.map(Some).ok_or_else(|| format!("the class {name} is not there"))
+        class.map(Some).ok_or_else(|| format!("VolumeSnapshotClass {name} does not exist"))
     }
 
-    async fn tell(&self, snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Result<(), ReconcileError> {
+    async fn update_status(
+        &self,
+        snapshot: &VolumeSnapshot,
+        content: &VolumeSnapshotContent,
+    ) -> Result<(), ReconcileError> {
         if !content.is_of(snapshot) {
-            return Err(ReconcileError::Blocked("the snapshot's content is another's".to_owned()));
+            return Err(ReconcileError::Blocked("the VolumeSnapshotContent is bound to another snapshot".to_owned()));
         }
         if !has_finalizer(&snapshot.metadata, FINALIZER) {
-            // Its content was there before, and goes with it all the same.
-            return self.hold(snapshot, &with_ours(snapshot), None).await;
+            // A pre-provisioned content is also deleted with its snapshot.
+            return self.set_finalizers(snapshot, &with_ours(snapshot), None).await;
         }
-        let Some(status) = news(snapshot, content) else { return Ok(()) };
+        let Some(status) = status_update(snapshot, content) else { return Ok(()) };
         let is_ready = status["readyToUse"] == true;
         write_status(&self.context, snapshot, &status).await?;
         if is_ready {
@@ -365,23 +383,25 @@ fn with_ours(snapshot: &VolumeSnapshot) -> Vec<String> {
     snapshot.metadata.finalizers.iter().flatten().cloned().chain([FINALIZER.to_owned()]).collect()
 }
 
-/// Of a volume that another driver made. Where the snapshot names no class, that driver has a default class of its own.
-fn foreign(snapshot: &VolumeSnapshot) -> Result<Option<VolumeSnapshotContent>, String> {
+/// The result for a volume of another driver. If the snapshot names no class, that driver's default class applies.
+fn other_driver_result(snapshot: &VolumeSnapshot) -> Result<Option<VolumeSnapshotContent>, String> {
     match &snapshot.spec.volume_snapshot_class_name {
-        Some(_) => Err(format!("the claim's volume is not of {PROVISIONER}, which the class names")),
+        Some(_) => {
+            Err(format!("the PVC's volume was not created by {PROVISIONER}, the driver of the VolumeSnapshotClass"))
+        }
         None => Ok(None),
     }
 }
 
-/// What a snapshot's status is to say, if it does not.
-fn news(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Option<Value> {
+/// The snapshot's new status, or `None` if it is up to date.
+fn status_update(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Option<Value> {
     let (known, found) = (snapshot.status.clone().unwrap_or_default(), content.status.clone().unwrap_or_default());
     let ready = found.ready_to_use == Some(true);
-    let is_told = known.bound_volume_snapshot_content_name == content.metadata.name
+    let is_current = known.bound_volume_snapshot_content_name == content.metadata.name
         && known.ready_to_use == Some(ready)
         && (found.error.is_none() || known.error == found.error);
     let made = found.creation_time.and_then(|time| Timestamp::from_nanosecond(time.into()).ok());
-    (!is_told).then(|| {
+    (!is_current).then(|| {
         json!({
             "boundVolumeSnapshotContentName": content.metadata.name,
             "readyToUse": ready,
@@ -392,17 +412,17 @@ fn news(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Option<Va
     })
 }
 
-struct Contents {
+struct ContentController {
     context: Context,
     snapshots: Informer<VolumeSnapshot>,
     contents: Informer<VolumeSnapshotContent>,
-    readers: Readers,
+    readers: RestoringClaims,
     nodes: Informer<Node>,
-    orphaned: Orphaned,
+    orphaned: OrphanedContents,
 }
 
-/// What is to change of a content's metadata. The data of one that is used stays until that is over, as with drivers.
-fn amend(content: &VolumeSnapshotContent, node_exists: bool, is_used: bool) -> Option<Value> {
+/// The patch for a content's metadata, if any. As with CSI drivers, data is kept while the content is in use.
+fn metadata_patch(content: &VolumeSnapshotContent, node_exists: bool, is_used: bool) -> Option<Value> {
     let meta = &content.metadata;
     if awaits_removal(meta) {
         let stays = content.spec.deletion_policy != "Delete" || !node_exists;
@@ -414,7 +434,7 @@ fn amend(content: &VolumeSnapshotContent, node_exists: bool, is_used: bool) -> O
         let is_held = is_used && has_finalizer(meta, FINALIZER);
         return (!is_held && others.len() < all.len()).then(|| json!({"finalizers": others}));
     }
-    // One that was there before: its handle says where.
+    // A pre-provisioned content: its handle names the node and directory.
     let (node, folder) = content.spec.source.snapshot_handle.as_deref()?.split_once(':')?;
     if has_finalizer(meta, FINALIZER) {
         return None;
@@ -422,26 +442,26 @@ fn amend(content: &VolumeSnapshotContent, node_exists: bool, is_used: bool) -> O
     let mut finalizers = meta.finalizers.clone().unwrap_or_default();
     finalizers.retain(|finalizer| finalizer != HOLDS_CONTENT);
     finalizers.extend([HOLDS_CONTENT, FINALIZER].map(str::to_owned));
-    Some(json!({"finalizers": finalizers, "labels": {NODE: node}, "annotations": {FOLDER: folder}}))
+    Some(json!({"finalizers": finalizers, "labels": {NODE: node}, "annotations": {DIRECTORY: folder}}))
 }
 
-impl Contents {
-    /// Whether it has a snapshot that stays, or that a claim still begins with.
+impl ContentController {
+    /// Whether the content's snapshot is not terminating, or a PVC is still being restored from it.
     fn is_used(&self, content: &VolumeSnapshotContent) -> bool {
         let owner = &content.spec.volume_snapshot_ref;
         self.snapshots.get(&owner.namespace, &owner.name).is_some_and(|snapshot| {
             let is_named = content.metadata.name.as_deref() == Some(content::name_for(&snapshot).as_str());
-            let is_wanted = || snapshot.metadata.deletion_timestamp.is_none() || self.readers.need(&snapshot);
+            let is_wanted = || snapshot.metadata.deletion_timestamp.is_none() || self.readers.is_restoring(&snapshot);
             is_named && content.is_of(&snapshot) && is_wanted()
         })
     }
 
     /// Deletes a content whose snapshot has gone first.
-    async fn follow(&self, key: &ObjectKey) -> Result<(), ReconcileError> {
+    async fn delete_if_orphaned(&self, key: &ObjectKey) -> Result<(), ReconcileError> {
         if !self.orphaned.lock().contains(key) {
             return Ok(());
         }
-        // The informer may not show yet what was made a moment ago.
+        // The informer may miss a content that was just created.
         let content = self.context.cluster_api::<VolumeSnapshotContent>().get_opt(&key.name).await?;
         let is_left = |content: &VolumeSnapshotContent| {
             let is_ours = content.spec.driver == PROVISIONER && content.spec.deletion_policy == "Delete";
@@ -455,13 +475,13 @@ impl Contents {
     }
 }
 
-impl Reconcile for Contents {
+impl Reconcile for ContentController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
-        self.follow(&key).await?;
+        self.delete_if_orphaned(&key).await?;
         let content = self.contents.get_key(&key).filter(|content| content.spec.driver == PROVISIONER);
         let Some(content) = content else { return Ok(Next::Done) };
-        let node = note(&content.metadata, NODE).and_then(|name| self.nodes.get("", name));
-        if let Some(mut metadata) = amend(&content, node.is_some(), self.is_used(&content)) {
+        let node = non_empty_value(&content.metadata, NODE).and_then(|name| self.nodes.get("", name));
+        if let Some(mut metadata) = metadata_patch(&content, node.is_some(), self.is_used(&content)) {
             metadata["uid"] = json!(content.metadata.uid);
             metadata["resourceVersion"] = json!(content.metadata.resource_version);
             let (api, patch) = (self.context.cluster_api::<VolumeSnapshotContent>(), json!({"metadata": metadata}));
@@ -471,5 +491,260 @@ impl Reconcile for Contents {
     }
 }
 
+/// Snapshots of local volumes against the fake API server.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::Informers;
+    use client::testing::FakeApi;
+    use k8s_openapi::api::core::v1::Event;
+    use tokio::sync::watch;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::Config;
+
+    /// No external snapshot-controller is running.
+    fn alone() -> ExternalControllerActive {
+        watch::channel(false).1
+    }
+
+    #[tokio::test]
+    async fn snapshot_is_kept_until_restores_finish() {
+        let fake = FakeApi::new();
+        let owner = json!({"namespace": "ns", "name": "s", "uid": "u"});
+        let spec = json!({"driver": PROVISIONER, "deletionPolicy": "Delete", "volumeSnapshotRef": owner});
+        let stored = json!({"metadata": {"name": "snapcontent-u", "finalizers": [FINALIZER]}, "spec": spec});
+        fake.put(&content(stored)).unwrap();
+        let meta = json!({"name": "s", "namespace": "ns", "uid": "u", "finalizers": [FINALIZER]});
+        let spec = json!({"source": {"persistentVolumeClaimName": "data"}});
+        let snapshot: VolumeSnapshot = serde_json::from_value(json!({"metadata": meta, "spec": spec})).unwrap();
+        fake.put(&snapshot).unwrap();
+        let source = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "s"});
+        let spec = json!({"dataSource": source, "volumeName": "pv"});
+        let claim = json!({"metadata": {"name": "new", "namespace": "ns", "uid": "c"}, "spec": spec});
+        fake.put(&serde_json::from_value::<PersistentVolumeClaim>(claim).unwrap()).unwrap();
+        let volume = |notes: Value| -> PersistentVolume {
+            let owner = json!({"namespace": "ns", "name": "new", "uid": "c"});
+            let object = json!({"metadata": {"name": "pv", "annotations": notes}, "spec": {"claimRef": owner}});
+            serde_json::from_value(object).unwrap()
+        };
+        fake.put(&volume(json!({}))).unwrap();
+        fake.delete::<VolumeSnapshot>("ns", "s").unwrap();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        start_now(&context, alone(), context.recorder(PROVISIONER));
+        let is_told = |event: &Event| event.reason.as_deref() == Some("SnapshotDeletePending");
+        fake.wait_for(|fake| fake.list::<Event>().into_iter().find(is_told)).await.expect("it waits");
+        // No node holds its files here, so that it may be gone at once.
+        let goes = |fake: &FakeApi| {
+            let content = fake.get::<VolumeSnapshotContent>("", "snapcontent-u");
+            content.is_none_or(|content| content.metadata.deletion_timestamp.is_some()).then_some(())
+        };
+        assert!(goes(&fake).is_none());
+        fake.put(&volume(json!({SIZE: "1Gi"}))).unwrap();
+        fake.wait_for(goes).await.expect("it goes");
+    }
+
+    /// A claim with a volume that a pod has used.
+    fn put_volume(fake: &FakeApi) {
+        let notes = json!({objects::local_volumes::PROVISIONED_BY: PROVISIONER, SIZE: "1Gi"});
+        let spec = json!({"local": {"path": "/v/pv"}, "claimRef": {"namespace": "ns", "name": "data", "uid": "c"}});
+        let volume = json!({"metadata": {"name": "pv", "annotations": notes}, "spec": spec});
+        fake.put(&serde_json::from_value::<PersistentVolume>(volume).unwrap()).unwrap();
+        let claim = json!({"metadata": {"name": "data", "namespace": "ns", "uid": "c"}, "spec": {"volumeName": "pv"}});
+        fake.put(&serde_json::from_value::<PersistentVolumeClaim>(claim).unwrap()).unwrap();
+    }
+
+    fn put_class(fake: &FakeApi) {
+        let class = json!({"metadata": {"name": "c", "annotations": {DEFAULT_CLASS: "true"}}, "driver": PROVISIONER});
+        fake.put(&serde_json::from_value::<VolumeSnapshotClass>(class).unwrap()).unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn takes_snapshot_created_before_its_class() {
+        let fake = FakeApi::new();
+        put_volume(&fake);
+        let meta = json!({"name": "s", "namespace": "ns", "uid": "s", "finalizers": [FINALIZER]});
+        let spec = json!({"source": {"persistentVolumeClaimName": "data"}});
+        let snapshot: VolumeSnapshot = serde_json::from_value(json!({"metadata": meta, "spec": spec})).unwrap();
+        fake.put(&snapshot).unwrap();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        start_now(&context, alone(), context.recorder(PROVISIONER));
+        let taken = |fake: &FakeApi| fake.get::<VolumeSnapshotContent>("", "snapcontent-s");
+        // The paused clock runs out only when the controller has nothing left to do.
+        assert!(fake.wait_for(taken).await.is_none(), "it has no class");
+        put_class(&fake);
+        fake.wait_for(taken).await.expect("it is taken");
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_whose_files_are_gone_is_not_taken_again() {
+        let fake = FakeApi::new();
+        put_volume(&fake);
+        put_class(&fake);
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        let all = SnapshotController::new(&context, alone(), context.recorder(PROVISIONER));
+        let RestoringClaims { claims, volumes } = &all.readers;
+        tokio::join!(all.classes.synced(), claims.synced(), volumes.synced(), all.contents.synced());
+        for (name, status) in [("lost", json!({"creationTime": "2026-01-01T00:00:00Z"})), ("new", json!({}))] {
+            let meta = json!({"name": name, "namespace": "ns", "uid": name, "finalizers": [FINALIZER]});
+            let spec = json!({"source": {"persistentVolumeClaimName": "data"}});
+            let snapshot = json!({"metadata": meta, "spec": spec, "status": status});
+            fake.put(&serde_json::from_value::<VolumeSnapshot>(snapshot).unwrap()).unwrap();
+            assert!(all.snapshots.until("ns", name, |_| true).await);
+            all.reconcile(ObjectKey::new("ns", name)).await.unwrap();
+            let content = fake.get::<VolumeSnapshotContent>("", &format!("snapcontent-{name}"));
+            assert_eq!(content.is_some(), name == "new", "{name}");
+        }
+    }
+
+    fn content(value: Value) -> VolumeSnapshotContent {
+        serde_json::from_value(value).unwrap()
+    }
+
+    #[test]
+    fn snapshot_status_is_updated_once() {
+        let content = content(json!({"metadata": {"name": "c"},
+        "status": {"readyToUse": true, "restoreSize": 1024, "creationTime": 1_700_000_000_000_000_000_i64}}));
+        let mut snapshot = VolumeSnapshot::default();
+        let told = status_update(&snapshot, &content).unwrap();
+        assert_eq!((told["restoreSize"].as_str(), told["readyToUse"].as_bool()), (Some("1024"), Some(true)));
+        assert_eq!(told["creationTime"], "2023-11-14T22:13:20Z");
+        snapshot.status = serde_json::from_value(told).unwrap();
+        assert_eq!(status_update(&snapshot, &content), None);
+        let status = snapshot.status.as_mut().unwrap();
+        status.error = serde_json::from_value(json!({"message": "by somebody else"})).unwrap();
+        assert_eq!(status_update(&snapshot, &content), None, "he would write it again");
+    }
+
+    #[test]
+    fn ignores_other_drivers_volumes_unless_class_is_named() {
+        let mut snapshot = VolumeSnapshot::default();
+        assert!(other_driver_result(&snapshot).is_ok_and(|content| content.is_none()));
+        snapshot.spec.volume_snapshot_class_name = Some("local-path".to_owned());
+        assert!(other_driver_result(&snapshot).is_err());
+    }
+
+    #[tokio::test]
+    async fn a_content_that_is_deleted_first_keeps_its_data_for_the_snapshot() {
+        let fake = FakeApi::new();
+        let owner = json!({"namespace": "ns", "name": "s", "uid": "u"});
+        let spec = json!({"driver": PROVISIONER, "deletionPolicy": "Delete", "volumeSnapshotRef": owner});
+        let meta = json!({"name": "snapcontent-u", "finalizers": [HOLDS_CONTENT, FINALIZER]});
+        fake.put(&content(json!({"metadata": meta, "spec": spec}))).unwrap();
+        let meta = json!({"name": "s", "namespace": "ns", "uid": "u", "finalizers": [FINALIZER]});
+        let spec = json!({"source": {"persistentVolumeClaimName": "data"}});
+        let snapshot: VolumeSnapshot = serde_json::from_value(json!({"metadata": meta, "spec": spec})).unwrap();
+        fake.put(&snapshot).unwrap();
+        fake.delete::<VolumeSnapshotContent>("", "snapcontent-u").unwrap();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        let informers = &context.informers;
+        let readers = RestoringClaims { claims: informers.of(), volumes: informers.of() };
+        let (snapshots, contents, nodes) = (informers.of(), informers.of(), informers.of());
+        let all = ContentController {
+            context: context.clone(),
+            snapshots,
+            contents,
+            readers,
+            nodes,
+            orphaned: OrphanedContents::default(),
+        };
+        tokio::join!(all.snapshots.synced(), all.contents.synced(), all.nodes.synced(), all.readers.claims.synced());
+        let key = ObjectKey::new("", "snapcontent-u");
+        all.reconcile(key.clone()).await.unwrap();
+        let kept = fake.get::<VolumeSnapshotContent>("", "snapcontent-u").expect("its snapshot is there");
+        assert!(!awaits_removal(&kept.metadata), "no node removes the data");
+        let source = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "s"});
+        let claim = json!({"metadata": {"name": "new", "namespace": "ns", "uid": "c"}, "spec": {"dataSource": source}});
+        fake.put(&serde_json::from_value::<PersistentVolumeClaim>(claim).unwrap()).unwrap();
+        assert!(all.readers.claims.until("ns", "new", |_| true).await);
+        fake.delete::<VolumeSnapshot>("ns", "s").unwrap();
+        assert!(all.snapshots.until("ns", "s", |own| own.metadata.deletion_timestamp.is_some()).await);
+        all.reconcile(key.clone()).await.unwrap();
+        let kept =
+            fake.get::<VolumeSnapshotContent>("", "snapcontent-u").expect("a claim waits for its first consumer");
+        assert!(!awaits_removal(&kept.metadata), "it is still to begin with the data");
+        fake.delete::<PersistentVolumeClaim>("ns", "new").unwrap();
+        let mut claims = all.readers.claims.subscribe();
+        while all.readers.claims.get("ns", "new").is_some() {
+            claims.next().await;
+        }
+        all.reconcile(key).await.unwrap();
+        let left = fake.get::<VolumeSnapshotContent>("", "snapcontent-u").expect("its data is there");
+        assert!(awaits_removal(&left.metadata), "the node's turn");
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_without_its_finalizer_leaves_no_data_behind() {
+        let fake = FakeApi::new();
+        let put = |name: &str| {
+            let owner = json!({"namespace": "ns", "name": name, "uid": name});
+            let spec = json!({"driver": PROVISIONER, "deletionPolicy": "Delete", "volumeSnapshotRef": owner});
+            let meta = json!({"name": format!("snapcontent-{name}"), "finalizers": [HOLDS_CONTENT, FINALIZER]});
+            fake.put(&content(json!({"metadata": meta, "spec": spec}))).unwrap();
+        };
+        ["s", "restored"].into_iter().for_each(put);
+        let spec = json!({"source": {"persistentVolumeClaimName": "data"}});
+        let snapshot = json!({"metadata": {"name": "s", "namespace": "ns", "uid": "s"}, "spec": spec});
+        fake.put(&serde_json::from_value::<VolumeSnapshot>(snapshot).unwrap()).unwrap();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        let all = SnapshotController::new(&context, alone(), context.recorder(PROVISIONER));
+        start_contents(&context, &all);
+        assert!(all.snapshots.until("ns", "s", |_| true).await);
+        fake.delete::<VolumeSnapshot>("ns", "s").unwrap();
+        let none = |fake: &FakeApi| fake.get::<VolumeSnapshotContent>("", "snapcontent-s").is_none().then_some(());
+        fake.wait_for(none).await.expect("the data goes");
+        assert!(fake.get::<VolumeSnapshotContent>("", "snapcontent-restored").is_some(), "its snapshot is to come");
+    }
+
+    #[tokio::test]
+    async fn pre_provisioned_content_is_deleted_with_snapshot() {
+        let fake = FakeApi::new();
+        let source = json!({"snapshotHandle": "gone:/v/.snapshots/s"});
+        let owner = json!({"namespace": "ns", "name": "s"});
+        let spec =
+            json!({"driver": PROVISIONER, "deletionPolicy": "Delete", "source": source, "volumeSnapshotRef": owner});
+        fake.put(&content(json!({"metadata": {"name": "old"}, "spec": spec}))).unwrap();
+        let spec = json!({"source": {"volumeSnapshotContentName": "old"}});
+        let snapshot = json!({"metadata": {"name": "s", "namespace": "ns", "uid": "u"}, "spec": spec});
+        fake.put(&serde_json::from_value::<VolumeSnapshot>(snapshot).unwrap()).unwrap();
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
+        start_now(&context, alone(), context.recorder(PROVISIONER));
+        let bound = |fake: &FakeApi| fake.get::<VolumeSnapshot>("ns", "s").filter(|own| own.status.is_some());
+        fake.wait_for(bound).await.expect("it is bound");
+        fake.delete::<VolumeSnapshot>("ns", "s").unwrap();
+        let none = |fake: &FakeApi| fake.list::<VolumeSnapshotContent>().is_empty().then_some(());
+        fake.wait_for(none).await.expect("its node is no more, and keeps nothing");
+        let none = |fake: &FakeApi| fake.list::<VolumeSnapshot>().is_empty().then_some(());
+        fake.wait_for(none).await.expect("nothing holds it");
+    }
+
+    #[test]
+    fn retained_data_and_lost_nodes_do_not_block_deletion() {
+        let going = |policy: &str, finalizers: &[&str]| {
+            let metadata = json!({"finalizers": finalizers, "deletionTimestamp": "2026-01-01T00:00:00Z"});
+            content(json!({"metadata": metadata, "spec": {"deletionPolicy": policy}}))
+        };
+        assert_eq!(metadata_patch(&going("Delete", &[FINALIZER]), true, false), None);
+        assert_eq!(metadata_patch(&going("Delete", &[FINALIZER]), false, false), Some(json!({"finalizers": []})));
+        assert_eq!(metadata_patch(&going("Retain", &[FINALIZER]), true, false), Some(json!({"finalizers": []})));
+        let held = going("Retain", &[HOLDS_CONTENT, FINALIZER]);
+        assert_eq!(metadata_patch(&held, true, true), None);
+        assert_eq!(metadata_patch(&held, true, false), Some(json!({"finalizers": [FINALIZER]})));
+        // The data is gone.
+        assert_eq!(
+            metadata_patch(&going("Delete", &[HOLDS_CONTENT, "a/b"]), true, true),
+            Some(json!({"finalizers": ["a/b"]}))
+        );
+        assert_eq!(metadata_patch(&going("Delete", &["a/b"]), true, false), None);
+        let known = content(json!({"metadata": {}, "spec": {"source": {"snapshotHandle": "n1:/v/.snapshots/s"}}}));
+        let amended = metadata_patch(&known, true, false).unwrap();
+        assert_eq!(amended["annotations"][DIRECTORY], "/v/.snapshots/s");
+        assert_eq!(amended["finalizers"], json!([HOLDS_CONTENT, FINALIZER]));
+    }
+}

@@ -1,5 +1,5 @@
-//! Deletes what is in a namespace, kind by kind, and reports what is left. Pods go first: while they run, the secrets
-//! and policies beside them still hold.
+//! Deletes a namespace's objects, resource by resource, and reports what remains. Pods are deleted first, so that their
+//! Secrets and NetworkPolicies stay in effect while they run.
 
 use std::collections::BTreeMap;
 
@@ -14,28 +14,27 @@ use crate::template::message;
 /// Kinds deleted at the same time.
 const PARALLEL: usize = 8;
 
-/// What a round of deletion met and left.
+/// The result of one deletion pass.
 #[derive(Debug, Default)]
-pub(super) struct Content {
+pub(super) struct RemainingContent {
     /// How many objects remain, by `plural.group`.
     pub(super) remaining: BTreeMap<String, usize>,
     /// How many remaining objects wait for each finalizer.
     pub(super) finalizers: BTreeMap<String, usize>,
-    /// Groups that discovery could not tell about.
+    /// Groups whose discovery failed.
     pub(super) undiscovered: Vec<String>,
     pub(super) failures: Vec<String>,
     /// The longest grace period of the remaining pods, in seconds.
     pub(super) grace_seconds: u64,
 }
 
-impl Content {
+impl RemainingContent {
     pub(super) fn is_empty(&self) -> bool {
         self.remaining.is_empty() && self.undiscovered.is_empty() && self.failures.is_empty()
     }
 
-    /// When to look again. What is left usually goes within moments; pods may take their grace period, which may be
-    /// years, and another's API server that does not answer comes back no sooner. Each look deletes and lists all that is left:
-    /// the more there is, the seldomer.
+    /// The delay before the next pass. Most objects disappear quickly, but pods may use a long grace period and an
+    /// aggregated API may stay unavailable. Each pass lists everything that remains, so the delay grows with the count.
     pub(super) fn wait_millis(&self) -> u64 {
         let left = u64::try_from(self.remaining.values().sum::<usize>()).unwrap_or(u64::MAX);
         let least = match self.grace_seconds {
@@ -46,7 +45,7 @@ impl Content {
         left.clamp(least, 30_000)
     }
 
-    fn absorb(&mut self, left: Left) {
+    fn absorb(&mut self, left: RemainingObjects) {
         for finalizer in left.finalizers {
             *self.finalizers.entry(finalizer).or_default() += 1;
         }
@@ -59,7 +58,7 @@ impl Content {
 }
 
 #[derive(Default)]
-struct Left {
+struct RemainingObjects {
     resource: String,
     count: usize,
     finalizers: Vec<String>,
@@ -67,17 +66,17 @@ struct Left {
     grace_seconds: u64,
 }
 
-pub(super) async fn delete_all(client: &kube::Client, namespace: &str) -> Content {
-    let mut content = Content::default();
+pub(super) async fn delete_all(client: &kube::Client, namespace: &str) -> RemainingContent {
+    let mut content = RemainingContent::default();
     let mut resources = discover(client, &mut content).await;
     if let Some(at) = resources.iter().position(|r| r.group.is_empty() && r.plural == "pods") {
         let pods = resources.swap_remove(at);
-        content.absorb(empty(client.clone(), namespace.to_owned(), pods).await);
+        content.absorb(delete_collection(client.clone(), namespace.to_owned(), pods).await);
         if !content.remaining.is_empty() || !content.failures.is_empty() {
             return content;
         }
     }
-    let jobs = resources.into_iter().map(|resource| empty(client.clone(), namespace.to_owned(), resource));
+    let jobs = resources.into_iter().map(|resource| delete_collection(client.clone(), namespace.to_owned(), resource));
     let mut rounds = stream::iter(jobs).buffer_unordered(PARALLEL);
     while let Some(left) = rounds.next().await {
         content.absorb(left);
@@ -86,11 +85,11 @@ pub(super) async fn delete_all(client: &kube::Client, namespace: &str) -> Conten
 }
 
 /// Every namespaced resource that can be listed and deleted.
-async fn discover(client: &kube::Client, content: &mut Content) -> Vec<ApiResource> {
+async fn discover(client: &kube::Client, content: &mut RemainingContent) -> Vec<ApiResource> {
     match discovery::discover(client).await {
         Ok(found) => {
             content.undiscovered = found.failed;
-            let kinds = found.kinds.into_iter().filter(|k| k.namespaced && k.can("list") && k.can("delete"));
+            let kinds = found.kinds.into_iter().filter(|k| k.namespaced && k.supports("list") && k.supports("delete"));
             kinds.map(|kind| kind.resource).collect()
         }
         Err(error) => {
@@ -100,14 +99,14 @@ async fn discover(client: &kube::Client, content: &mut Content) -> Vec<ApiResour
     }
 }
 
-async fn empty(client: kube::Client, namespace: String, resource: ApiResource) -> Left {
+async fn delete_collection(client: kube::Client, namespace: String, resource: ApiResource) -> RemainingObjects {
     let api: Api<DynamicObject> = Api::namespaced_with(client, &namespace, &resource);
     let name = if resource.group.is_empty() {
         format!("{}.", resource.plural)
     } else {
         format!("{}.{}", resource.plural, resource.group)
     };
-    let mut left = Left { resource: name, ..Left::default() };
+    let mut left = RemainingObjects { resource: name, ..RemainingObjects::default() };
     match api.list_metadata(&ListParams::default().limit(1)).await {
         Ok(list) if list.items.is_empty() => return left,
         Ok(_) => {}
@@ -118,7 +117,7 @@ async fn empty(client: kube::Client, namespace: String, resource: ApiResource) -
         }
     }
     let deleted = api.delete_collection(&DeleteParams::background(), &ListParams::default()).await.map(drop);
-    left.failure = deleted.err().filter(|error| !absent(error) && !is_late(error)).map(|error| message(&error));
+    left.failure = deleted.err().filter(|error| !absent(error) && !is_timeout(error)).map(|error| message(&error));
     match api.list_metadata(&ListParams::default()).await {
         Ok(list) => {
             left.count = list.items.len();
@@ -139,7 +138,7 @@ fn absent(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 404 || status.code == 405)
 }
 
-/// Whether there was more to delete than one request has time for. What it has deleted is gone, and what is left is counted.
-fn is_late(error: &kube::Error) -> bool {
+/// Whether the request timed out. Its deletions are kept, and the remaining objects are counted.
+fn is_timeout(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 504)
 }

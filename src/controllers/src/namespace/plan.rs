@@ -1,9 +1,9 @@
-//! The conditions of a namespace that is going away, in upstream's words. Pure.
+//! The conditions of a terminating namespace, in upstream's wording.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::NamespaceCondition;
 
-use super::content::Content;
+use super::content::RemainingContent;
 use crate::conditions;
 
 struct Row {
@@ -14,7 +14,7 @@ struct Row {
     good: &'static str,
 }
 
-pub(super) fn set_conditions(conditions: &mut Vec<NamespaceCondition>, content: &Content, now: Timestamp) {
+pub(super) fn set_conditions(conditions: &mut Vec<NamespaceCondition>, content: &RemainingContent, now: Timestamp) {
     for row in rows(content) {
         let (status, reason, message) = match row.bad {
             Some(message) => ("True", row.bad_reason, message),
@@ -31,7 +31,7 @@ pub(super) fn set_conditions(conditions: &mut Vec<NamespaceCondition>, content: 
     }
 }
 
-fn rows(content: &Content) -> [Row; 5] {
+fn rows(content: &RemainingContent) -> [Row; 5] {
     [
         Row {
             type_: "NamespaceDeletionDiscoveryFailure",

@@ -1,4 +1,4 @@
-//! Deletes pods from nodes with `NoExecute` taints that they do not tolerate, or no longer.
+//! Taint-based eviction: deletes pods that do not, or no longer, tolerate their node's `NoExecute` taints.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use tokio::time::Instant;
 
 use super::lock;
-use super::plan::{Fate, Sentence, judge};
+use super::plan::{EvictionDecision, PendingEviction, decide};
 use super::taints::{NO_EXECUTE, taints_of};
 use crate::context::{Context, synced};
 use crate::disruption_target::{self, Disruption};
@@ -24,7 +24,7 @@ struct Controller {
     context: Context,
     nodes: Informer<Node>,
     pods: Informer<Pod>,
-    sentences: Mutex<HashMap<ObjectKey, Sentence>>,
+    pending_evictions: Mutex<HashMap<ObjectKey, PendingEviction>>,
     events: EventRecorder,
 }
 
@@ -49,7 +49,7 @@ pub(super) fn start(context: &Context) {
     });
     let ready = vec![synced(&nodes), synced(&pods)];
     let events = context.recorder("taint-eviction-controller");
-    let controller = Controller { context: context.clone(), nodes, pods, sentences: Mutex::default(), events };
+    let controller = Controller { context: context.clone(), nodes, pods, pending_evictions: Mutex::default(), events };
     context.run(queue, controller, ready);
 }
 
@@ -58,18 +58,18 @@ fn evicting(node: &Node) -> Vec<&Taint> {
 }
 
 impl Controller {
-    fn judge(&self, key: &ObjectKey, pod: &Pod) -> Fate {
+    fn decide(&self, key: &ObjectKey, pod: &Pod) -> EvictionDecision {
         let node = pods::node_name(pod).and_then(|node| self.nodes.get("", node));
         let taints = node.as_deref().map(evicting).unwrap_or_default();
-        let mut sentences = lock(&self.sentences);
-        let mut sentence = sentences.remove(key);
-        let condemned = sentence.as_ref().map(|s| s.uid.clone());
-        let fate = judge(pod, &taints, &mut sentence, Instant::now());
-        if let Some(sentence) = sentence {
-            sentences.insert(key.clone(), sentence);
+        let mut evictions = lock(&self.pending_evictions);
+        let mut pending = evictions.remove(key);
+        let pending_uid = pending.as_ref().map(|s| s.uid.clone());
+        let fate = decide(pod, &taints, &mut pending, Instant::now());
+        if let Some(pending) = pending {
+            evictions.insert(key.clone(), pending);
         }
-        drop(sentences);
-        if fate == Fate::Stays && condemned == pod.metadata.uid {
+        drop(evictions);
+        if fate == EvictionDecision::Keep && pending_uid == pod.metadata.uid {
             let message = format!("Cancelling deletion of Pod {key}");
             self.events.event(pod, EventType::Normal, "TaintManagerEviction", message);
         }
@@ -90,13 +90,13 @@ impl Controller {
 impl Reconcile for Controller {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(pod) = self.pods.get_key(&key).filter(|pod| !pods::is_terminating(pod)) else {
-            lock(&self.sentences).remove(&key);
+            lock(&self.pending_evictions).remove(&key);
             return Ok(Next::Done);
         };
-        match self.judge(&key, &pod) {
-            Fate::Stays => Ok(Next::Done),
-            Fate::LeavesIn(left) => Ok(Next::After(left)),
-            Fate::Leaves => self.evict(&key, &pod).await.map(|()| Next::Done),
+        match self.decide(&key, &pod) {
+            EvictionDecision::Keep => Ok(Next::Done),
+            EvictionDecision::EvictIn(left) => Ok(Next::After(left)),
+            EvictionDecision::Evict => self.evict(&key, &pod).await.map(|()| Next::Done),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Whether nodes show signs of life, and what their conditions say when they do not. Pure: the time is a parameter.
+//! Tracks node heartbeats and computes the conditions of an unresponsive node. No I/O: the time is a parameter.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use tokio::time::Instant;
 
 use crate::conditions;
 
-/// How long a node may be silent that has never reported.
+/// The grace period for a node that has never posted its status.
 const STARTUP_GRACE: Duration = Duration::from_secs(60);
 
-/// The conditions that a node keeps up.
-const KEPT: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
+/// The conditions that the kubelet maintains.
+const KUBELET_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
 pub(super) fn conditions_of(node: &Node) -> &[NodeCondition] {
     node.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default()
@@ -33,25 +33,25 @@ fn heartbeat(node: &Node) -> Option<Timestamp> {
     conditions::find(conditions_of(node), "Ready")?.last_heartbeat_time.as_ref().map(|t| t.0)
 }
 
-/// What is known of one node, and since when nothing in it moved.
+/// A node's last heartbeats, and when they last changed.
 #[derive(Debug)]
-struct Sighting {
+struct NodeHealth {
     uid: String,
     renewal: Option<Timestamp>,
     heartbeat: Option<Timestamp>,
-    moved: Instant,
+    last_change: Instant,
     was_ready: bool,
-    /// It has ceased to be ready, and not all of its pods say so yet.
-    owes_marks: bool,
+    /// The node became NotReady, and some of its pods are not marked yet.
+    pods_unmarked: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Liveness {
     Alive { check_in: Duration },
-    Silent,
+    Unresponsive,
 }
 
-/// What a look at a node shows compared with the look before.
+/// The change since the previous observation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transition {
     Registered,
@@ -60,74 +60,81 @@ pub(super) enum Transition {
 }
 
 #[derive(Debug)]
-pub(super) struct Sightings {
-    /// How long a node may be silent.
+pub(super) struct NodeHealthMap {
+    /// The node monitor grace period.
     grace: Duration,
-    nodes: HashMap<String, Sighting>,
+    nodes: HashMap<String, NodeHealth>,
 }
 
-impl Sightings {
+impl NodeHealthMap {
     pub(super) fn new(grace: Duration) -> Self {
         Self { grace, nodes: HashMap::new() }
     }
 
-    /// Notes the renewal of a node's Lease. Unknown nodes are met by `look` first.
+    /// Records a Lease renewal. Ignores nodes that `observe` has not seen yet.
     pub(super) fn renewed(&mut self, name: &str, renewal: Option<Timestamp>, now: Instant) {
-        if let Some(sighting) = self.nodes.get_mut(name)
-            && sighting.renewal != renewal
+        if let Some(entry) = self.nodes.get_mut(name)
+            && entry.renewal != renewal
         {
-            sighting.renewal = renewal;
-            sighting.moved = now;
+            entry.renewal = renewal;
+            entry.last_change = now;
         }
     }
 
-    pub(super) fn look(&mut self, node: &Node, renewal: Option<Timestamp>, now: Instant) -> (Verdict, Transition) {
+    pub(super) fn observe(&mut self, node: &Node, renewal: Option<Timestamp>, now: Instant) -> (Liveness, Transition) {
         let name = node.metadata.name.clone().unwrap_or_default();
         let uid = node.metadata.uid.clone().unwrap_or_default();
         let (heartbeat, ready) = (heartbeat(node), is_ready(node));
-        let fresh = Sighting { uid: uid.clone(), renewal, heartbeat, moved: now, was_ready: ready, owes_marks: false };
-        let known = self.nodes.get(&name).is_some_and(|sighting| sighting.uid == uid);
+        let fresh = NodeHealth {
+            uid: uid.clone(),
+            renewal,
+            heartbeat,
+            last_change: now,
+            was_ready: ready,
+            pods_unmarked: false,
+        };
+        let known = self.nodes.get(&name).is_some_and(|entry| entry.uid == uid);
         if !known {
             self.nodes.insert(name.clone(), fresh);
         }
         let grace = if conditions_of(node).iter().any(|c| c.type_ == "Ready") { self.grace } else { STARTUP_GRACE };
-        let Some(sighting) = self.nodes.get_mut(&name).filter(|_| known) else {
-            return (Verdict::Alive { check_in: grace }, Transition::Registered);
+        let Some(entry) = self.nodes.get_mut(&name).filter(|_| known) else {
+            return (Liveness::Alive { check_in: grace }, Transition::Registered);
         };
-        if sighting.renewal != renewal || sighting.heartbeat != heartbeat {
-            (sighting.renewal, sighting.heartbeat, sighting.moved) = (renewal, heartbeat, now);
+        if entry.renewal != renewal || entry.heartbeat != heartbeat {
+            (entry.renewal, entry.heartbeat, entry.last_change) = (renewal, heartbeat, now);
         }
-        let fell = std::mem::replace(&mut sighting.was_ready, ready) && !ready;
-        sighting.owes_marks = !ready && (fell || sighting.owes_marks);
+        let fell = std::mem::replace(&mut entry.was_ready, ready) && !ready;
+        entry.pods_unmarked = !ready && (fell || entry.pods_unmarked);
         let transition = if fell { Transition::NotReady } else { Transition::Nothing };
-        let left = grace.saturating_sub(now.duration_since(sighting.moved));
-        let verdict = if left.is_zero() { Verdict::Silent } else { Verdict::Alive { check_in: left } };
+        let left = grace.saturating_sub(now.duration_since(entry.last_change));
+        let verdict = if left.is_zero() { Liveness::Unresponsive } else { Liveness::Alive { check_in: left } };
         (verdict, transition)
     }
 
-    /// Whether pods of the node may still seem ready that were so when it ceased to be.
-    pub(super) fn owes_marks(&self, name: &str) -> bool {
-        self.nodes.get(name).is_some_and(|sighting| sighting.owes_marks)
+    /// Whether some of a NotReady node's pods may still be marked Ready.
+    pub(super) fn has_unmarked_pods(&self, name: &str) -> bool {
+        self.nodes.get(name).is_some_and(|entry| entry.pods_unmarked)
     }
 
-    /// All of the node's pods say that they are not ready.
+    /// Records that all the node's pods are marked not ready.
     pub(super) fn marked(&mut self, name: &str) {
-        if let Some(sighting) = self.nodes.get_mut(name) {
-            sighting.owes_marks = false;
+        if let Some(entry) = self.nodes.get_mut(name) {
+            entry.pods_unmarked = false;
         }
     }
 
     /// The UID of the node that is forgotten, if it was known.
     pub(super) fn forget(&mut self, name: &str) -> Option<String> {
-        self.nodes.remove(name).map(|sighting| sighting.uid)
+        self.nodes.remove(name).map(|entry| entry.uid)
     }
 }
 
-/// The node's conditions with all that it keeps up itself Unknown; `None` if they are so already.
+/// The node's conditions with the kubelet's set to Unknown; `None` if they already are.
 pub(super) fn unknown(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>> {
     let mut all = conditions_of(node).to_vec();
     let mut changed = false;
-    for type_ in KEPT {
+    for type_ in KUBELET_CONDITIONS {
         let old = conditions::find(&all, type_);
         if old.is_some_and(|c| c.status == "Unknown") {
             continue;
@@ -189,39 +196,39 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_lease_moves_is_alive_whatever_its_clock_says() {
-        let (mut sightings, start) = (Sightings::new(GRACE), Instant::now());
+    fn lease_renewal_counts_despite_clock_skew() {
+        let (mut sightings, start) = (NodeHealthMap::new(GRACE), Instant::now());
         let node = node(&[("Ready", "True")]);
-        let first = sightings.look(&node, Some(at(5_000)), start);
-        assert_eq!(first, (Verdict::Alive { check_in: GRACE }, Transition::Registered));
+        let first = sightings.observe(&node, Some(at(5_000)), start);
+        assert_eq!(first, (Liveness::Alive { check_in: GRACE }, Transition::Registered));
         let later = start + Duration::from_secs(30);
         sightings.renewed("n", Some(at(10)), later);
-        let (verdict, _) = sightings.look(&node, Some(at(10)), start + Duration::from_secs(60));
-        assert_eq!(verdict, Verdict::Alive { check_in: GRACE - Duration::from_secs(30) });
-        let (verdict, _) = sightings.look(&node, Some(at(10)), later + GRACE);
-        assert_eq!(verdict, Verdict::Silent);
+        let (verdict, _) = sightings.observe(&node, Some(at(10)), start + Duration::from_secs(60));
+        assert_eq!(verdict, Liveness::Alive { check_in: GRACE - Duration::from_secs(30) });
+        let (verdict, _) = sightings.observe(&node, Some(at(10)), later + GRACE);
+        assert_eq!(verdict, Liveness::Unresponsive);
     }
 
     #[test]
     fn a_node_that_never_reported_has_more_time() {
-        let (mut sightings, start) = (Sightings::new(GRACE), Instant::now());
-        sightings.look(&node(&[]), None, start);
-        let (verdict, _) = sightings.look(&node(&[]), None, start + GRACE);
-        assert_eq!(verdict, Verdict::Alive { check_in: STARTUP_GRACE - GRACE });
+        let (mut sightings, start) = (NodeHealthMap::new(GRACE), Instant::now());
+        sightings.observe(&node(&[]), None, start);
+        let (verdict, _) = sightings.observe(&node(&[]), None, start + GRACE);
+        assert_eq!(verdict, Liveness::Alive { check_in: STARTUP_GRACE - GRACE });
     }
 
     #[test]
-    fn a_fall_from_ready_is_told_once() {
-        let (mut sightings, now) = (Sightings::new(GRACE), Instant::now());
-        sightings.look(&node(&[("Ready", "True")]), None, now);
+    fn reports_not_ready_transition_once() {
+        let (mut sightings, now) = (NodeHealthMap::new(GRACE), Instant::now());
+        sightings.observe(&node(&[("Ready", "True")]), None, now);
         let down = node(&[("Ready", "False")]);
-        assert_eq!(sightings.look(&down, None, now).1, Transition::NotReady);
-        assert_eq!(sightings.look(&down, None, now).1, Transition::Nothing);
+        assert_eq!(sightings.observe(&down, None, now).1, Transition::NotReady);
+        assert_eq!(sightings.observe(&down, None, now).1, Transition::Nothing);
         assert_eq!(sightings.forget("n").as_deref(), Some(""));
     }
 
     #[test]
-    fn silence_makes_conditions_unknown_with_the_reason_why() {
+    fn unresponsive_node_conditions_become_unknown() {
         let node = node(&[("Ready", "True"), ("NetworkUnavailable", "False")]);
         let all = unknown(&node, at(7)).expect("changed");
         let told =

@@ -1,4 +1,4 @@
-//! How long a pod stays on a node with taints that evict. Pure: the time is a parameter.
+//! Computes when a pod must be evicted from a node with `NoExecute` taints. No I/O: the time is a parameter.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::{Pod, Taint};
 use objects::nodes::tolerates;
 use tokio::time::Instant;
 
-/// How long the pod may stay, counted from when it met the taints; `None` is for ever.
-pub(super) fn stay(pod: &Pod, taints: &[&Taint]) -> Option<Duration> {
+/// How long the pod tolerates the taints; `None` means indefinitely.
+pub(super) fn toleration_period(pod: &Pod, taints: &[&Taint]) -> Option<Duration> {
     let tolerations = pod.spec.as_ref().and_then(|s| s.tolerations.as_deref()).unwrap_or_default();
     let mut shortest = None;
     for taint in taints {
@@ -22,31 +22,36 @@ pub(super) fn stay(pod: &Pod, taints: &[&Taint]) -> Option<Duration> {
     shortest
 }
 
-/// A pod under taints that evict it sooner or later.
+/// A pod that is scheduled for eviction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Sentence {
+pub(super) struct PendingEviction {
     pub(super) uid: String,
     pub(super) since: Instant,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Fate {
-    Stays,
-    Leaves,
-    LeavesIn(Duration),
+pub(super) enum EvictionDecision {
+    Keep,
+    Evict,
+    EvictIn(Duration),
 }
 
-/// What is to happen to the pod now. `sentence` is what was noted for this pod before, and is brought up to date.
-pub(super) fn judge(pod: &Pod, taints: &[&Taint], sentence: &mut Option<Sentence>, now: Instant) -> Fate {
-    let Some(stay) = stay(pod, taints) else {
-        *sentence = None;
-        return Fate::Stays;
+/// Decides whether to evict the pod, and updates its `pending` eviction.
+pub(super) fn decide(
+    pod: &Pod,
+    taints: &[&Taint],
+    pending: &mut Option<PendingEviction>,
+    now: Instant,
+) -> EvictionDecision {
+    let Some(stay) = toleration_period(pod, taints) else {
+        *pending = None;
+        return EvictionDecision::Keep;
     };
     let uid = pod.metadata.uid.clone().unwrap_or_default();
-    let since = sentence.take().filter(|s| s.uid == uid).map_or(now, |s| s.since);
-    *sentence = Some(Sentence { uid, since });
+    let since = pending.take().filter(|s| s.uid == uid).map_or(now, |s| s.since);
+    *pending = Some(PendingEviction { uid, since });
     let left = stay.saturating_sub(now.duration_since(since));
-    if left.is_zero() { Fate::Leaves } else { Fate::LeavesIn(left) }
+    if left.is_zero() { EvictionDecision::Evict } else { EvictionDecision::EvictIn(left) }
 }
 
 #[cfg(test)]
@@ -72,31 +77,31 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_leaves_after_the_time_it_tolerates_and_at_once_if_it_does_not() {
+    fn evicts_after_toleration_seconds_or_immediately() {
         let (taint, now) = (taint("down"), Instant::now());
-        let mut sentence = None;
+        let mut pending = None;
         let pod = tolerating("down", Some(300));
-        assert_eq!(judge(&pod, &[&taint], &mut sentence, now), Fate::LeavesIn(Duration::from_secs(300)));
+        assert_eq!(decide(&pod, &[&taint], &mut pending, now), EvictionDecision::EvictIn(Duration::from_secs(300)));
         let later = now + Duration::from_secs(299);
-        assert_eq!(judge(&pod, &[&taint], &mut sentence, later), Fate::LeavesIn(Duration::from_secs(1)));
-        assert_eq!(judge(&pod, &[&taint], &mut sentence, now + Duration::from_secs(300)), Fate::Leaves);
-        assert_eq!(judge(&tolerating("other", None), &[&taint], &mut None, now), Fate::Leaves);
-        assert_eq!(judge(&tolerating("down", None), &[&taint], &mut None, now), Fate::Stays);
+        assert_eq!(decide(&pod, &[&taint], &mut pending, later), EvictionDecision::EvictIn(Duration::from_secs(1)));
+        assert_eq!(decide(&pod, &[&taint], &mut pending, now + Duration::from_secs(300)), EvictionDecision::Evict);
+        assert_eq!(decide(&tolerating("other", None), &[&taint], &mut None, now), EvictionDecision::Evict);
+        assert_eq!(decide(&tolerating("down", None), &[&taint], &mut None, now), EvictionDecision::Keep);
     }
 
     #[test]
-    fn the_time_starts_anew_when_the_taint_was_gone_or_the_pod_is_another() {
+    fn timer_resets_for_new_taint_or_new_pod() {
         let (taint, now) = (taint("down"), Instant::now());
         let mut pod = tolerating("down", Some(60));
-        let mut sentence = None;
-        judge(&pod, &[&taint], &mut sentence, now);
+        let mut pending = None;
+        decide(&pod, &[&taint], &mut pending, now);
         let later = now + Duration::from_secs(50);
-        assert_eq!(judge(&pod, &[], &mut sentence, later), Fate::Stays);
-        assert_eq!(sentence, None);
-        assert_eq!(judge(&pod, &[&taint], &mut sentence, later), Fate::LeavesIn(Duration::from_secs(60)));
+        assert_eq!(decide(&pod, &[], &mut pending, later), EvictionDecision::Keep);
+        assert_eq!(pending, None);
+        assert_eq!(decide(&pod, &[&taint], &mut pending, later), EvictionDecision::EvictIn(Duration::from_secs(60)));
         pod.metadata.uid = Some("successor".into());
         let last = later + Duration::from_secs(59);
-        assert_eq!(judge(&pod, &[&taint], &mut sentence, last), Fate::LeavesIn(Duration::from_secs(60)));
+        assert_eq!(decide(&pod, &[&taint], &mut pending, last), EvictionDecision::EvictIn(Duration::from_secs(60)));
     }
 
     #[test]
@@ -104,7 +109,7 @@ mod tests {
         let mut pod = tolerating("a", Some(300));
         let mut more = tolerating("b", Some(5)).spec.unwrap().tolerations.unwrap();
         pod.spec.as_mut().unwrap().tolerations.as_mut().unwrap().append(&mut more);
-        assert_eq!(stay(&pod, &[&taint("a"), &taint("b")]), Some(Duration::from_secs(5)));
-        assert_eq!(stay(&pod, &[&taint("a")]), Some(Duration::from_secs(300)));
+        assert_eq!(toleration_period(&pod, &[&taint("a"), &taint("b")]), Some(Duration::from_secs(5)));
+        assert_eq!(toleration_period(&pod, &[&taint("a")]), Some(Duration::from_secs(300)));
     }
 }

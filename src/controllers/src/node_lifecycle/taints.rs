@@ -1,4 +1,4 @@
-//! The taints that a node's conditions and specification ask for. Pure.
+//! Derives a node's taints from its conditions and spec. No I/O.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Taint};
@@ -13,7 +13,7 @@ const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 const NO_SCHEDULE: &str = "NoSchedule";
 pub(super) const NO_EXECUTE: &str = "NoExecute";
 
-/// Condition, status, taint against scheduling.
+/// Condition type, status and the resulting `NoSchedule` taint.
 const FROM_CONDITIONS: [(&str, &str, &str); 6] = [
     ("Ready", "False", NOT_READY),
     ("Ready", "Unknown", UNREACHABLE),
@@ -50,7 +50,7 @@ fn is_ours(taint: &Taint) -> bool {
     is_eviction(taint) || (taint.effect == NO_SCHEDULE && known())
 }
 
-fn wanted(node: &Node, evict: bool) -> Vec<(&'static str, &'static str)> {
+fn desired_taints(node: &Node, evict: bool) -> Vec<(&'static str, &'static str)> {
     let all = conditions_of(node);
     let holds = |type_: &str, status: &str| conditions::find(all, type_).is_some_and(|c| c.status == status);
     let from_conditions = FROM_CONDITIONS.iter().filter(|(type_, status, _)| holds(type_, status));
@@ -62,9 +62,9 @@ fn wanted(node: &Node, evict: bool) -> Vec<(&'static str, &'static str)> {
     wanted
 }
 
-/// The node's taints as they are to be; `None` if they are so. Those of others stay.
+/// The node's desired taints; `None` if unchanged. Taints that this controller does not manage are kept.
 pub(super) fn reconciled(node: &Node, evict: bool, now: Timestamp) -> Option<Vec<Taint>> {
-    let wanted = wanted(node, evict);
+    let wanted = desired_taints(node, evict);
     let is = |taint: &Taint, (key, effect): &(&str, &str)| taint.key == *key && taint.effect == *effect;
     let old = taints_of(node);
     let mut taints: Vec<Taint> =
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_evicts_only_when_allowed() {
+    fn unreachable_node_gets_no_execute_only_when_allowed() {
         let node = node("Ready", "Unknown", &[(NOT_READY, "NoSchedule"), (NOT_READY, "NoExecute")]);
         let held = names(reconciled(&node, false, at(0)));
         assert_eq!(held, ["node.kubernetes.io/unreachable:NoSchedule"]);

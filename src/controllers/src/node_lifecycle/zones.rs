@@ -1,6 +1,6 @@
-//! How fast nodes that are not ready may be given a taint that evicts. A few failing nodes are emptied one by one; a
-//! zone that fails as a whole hints at a fault of the network, and a cluster that fails as a whole at one of ours:
-//! then nothing is evicted. Pure: the time is a parameter.
+//! Rate-limits `NoExecute` taints per zone. A few failed nodes are drained one by one. A zone-wide failure suggests a
+//! network partition, and a cluster-wide failure a control plane problem, in which case nothing is evicted. No I/O: the
+//! time is a parameter.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,39 +13,39 @@ use tokio::time::Instant;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// In a large zone of which most nodes are down.
 const SLOW_INTERVAL: Duration = Duration::from_secs(100);
-const LARGE: usize = 50;
+const LARGE_ZONE_NODES: usize = 50;
 
 /// Region and zone.
 type Zone = (String, String);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Count {
+pub(super) struct ZoneCounts {
     ready: usize,
     not_ready: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum ZoneState {
     Normal,
     Partial,
     Full,
 }
 
-impl Count {
-    fn state(self) -> State {
+impl ZoneCounts {
+    fn state(self) -> ZoneState {
         if self.ready == 0 && self.not_ready > 0 {
-            State::Full
+            ZoneState::Full
         } else if self.not_ready > 2 && self.not_ready * 100 >= (self.ready + self.not_ready) * 55 {
-            State::Partial
+            ZoneState::Partial
         } else {
-            State::Normal
+            ZoneState::Normal
         }
     }
 
     fn interval(self) -> Option<Duration> {
         match self.state() {
-            State::Normal | State::Full => Some(INTERVAL),
-            State::Partial => (self.ready + self.not_ready > LARGE).then_some(SLOW_INTERVAL),
+            ZoneState::Normal | ZoneState::Full => Some(INTERVAL),
+            ZoneState::Partial => (self.ready + self.not_ready > LARGE_ZONE_NODES).then_some(SLOW_INTERVAL),
         }
     }
 }
@@ -58,8 +58,8 @@ fn zone_of(node: &Node) -> Zone {
     (label(node, "topology.kubernetes.io/region"), label(node, "topology.kubernetes.io/zone"))
 }
 
-pub(super) fn count(nodes: &[Arc<Node>]) -> HashMap<Zone, Count> {
-    let mut counts: HashMap<Zone, Count> = HashMap::new();
+pub(super) fn count(nodes: &[Arc<Node>]) -> HashMap<Zone, ZoneCounts> {
+    let mut counts: HashMap<Zone, ZoneCounts> = HashMap::new();
     for node in nodes {
         let excluded =
             node.metadata.labels.iter().flatten().any(|(name, _)| name == "node.kubernetes.io/exclude-disruption");
@@ -83,20 +83,20 @@ pub(super) enum Admission {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Zones {
+pub(super) struct ZoneRateLimiter {
     last: HashMap<Zone, Instant>,
 }
 
-impl Zones {
-    /// `tainted` nodes keep their place, unless all of the cluster is down.
+impl ZoneRateLimiter {
+    /// Nodes that are already `tainted` stay tainted, unless the whole cluster is down.
     pub(super) fn admit(
         &mut self,
-        counts: &HashMap<Zone, Count>,
+        counts: &HashMap<Zone, ZoneCounts>,
         node: &Node,
         tainted: bool,
         now: Instant,
     ) -> Admission {
-        if counts.values().all(|count| count.state() == State::Full) {
+        if counts.values().all(|count| count.state() == ZoneState::Full) {
             return Admission::Held;
         }
         if tainted {
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn evictions_come_one_at_a_time() {
-        let (mut zones, all, now) = (Zones::default(), nodes("a", 5, 2), Instant::now());
+        let (mut zones, all, now) = (ZoneRateLimiter::default(), nodes("a", 5, 2), Instant::now());
         let (counts, down) = (count(&all), &all[6]);
         assert_eq!(zones.admit(&counts, down, false, now), Admission::Now);
         assert_eq!(
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn a_cluster_that_is_down_as_a_whole_evicts_nothing() {
-        let (mut zones, now) = (Zones::default(), Instant::now());
+        let (mut zones, now) = (ZoneRateLimiter::default(), Instant::now());
         let lone = nodes("a", 0, 1);
         assert_eq!(zones.admit(&count(&lone), &lone[0], true, now), Admission::Held);
         let mut two = nodes("a", 0, 3);
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn a_zone_that_is_mostly_down_evicts_slowly_if_large_and_else_not_at_all() {
-        let (mut zones, now) = (Zones::default(), Instant::now());
+        let (mut zones, now) = (ZoneRateLimiter::default(), Instant::now());
         let small = nodes("a", 2, 3);
         assert_eq!(zones.admit(&count(&small), &small[4], false, now), Admission::Held);
         let large = nodes("a", 20, 40);

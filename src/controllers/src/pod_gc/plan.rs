@@ -1,4 +1,4 @@
-//! Which pods are to be collected. Pure.
+//! Decides which pods to garbage-collect. No I/O.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +10,14 @@ use crate::pods;
 
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// Whether a person has declared a node, which is not ready, to be gone for good.
+/// Whether a NotReady node has the out-of-service taint.
 pub(crate) fn is_out_of_service(node: &Node) -> bool {
     let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
     taints.iter().any(|taint| taint.key == OUT_OF_SERVICE) && !is_ready(node)
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict<'a> {
+pub(super) enum GcAction<'a> {
     Keep,
     Wait(Duration),
     /// To be removed once the server confirms that this node does not exist.
@@ -26,21 +26,21 @@ pub(super) enum Verdict<'a> {
 }
 
 /// `missing` is how long the pod's node has been missing.
-pub(super) fn judge<'a>(
+pub(super) fn decide<'a>(
     pod: &'a Pod,
     node: Option<&Node>,
     missing: Option<Duration>,
     quarantine: Duration,
-) -> Verdict<'a> {
+) -> GcAction<'a> {
     let terminating = pods::is_terminating(pod);
     match (pods::node_name(pod), node, missing) {
-        (None, ..) if terminating => Verdict::Remove,
-        (Some(_), Some(node), _) if terminating && is_out_of_service(node) => Verdict::Remove,
+        (None, ..) if terminating => GcAction::Remove,
+        (Some(_), Some(node), _) if terminating && is_out_of_service(node) => GcAction::Remove,
         (Some(name), None, Some(missing)) => {
             let left = quarantine.saturating_sub(missing);
-            if left.is_zero() { Verdict::Orphan(name) } else { Verdict::Wait(left) }
+            if left.is_zero() { GcAction::Orphan(name) } else { GcAction::Wait(left) }
         }
-        _ => Verdict::Keep,
+        _ => GcAction::Keep,
     }
 }
 
@@ -76,15 +76,15 @@ mod tests {
     #[test]
     fn a_pod_of_a_missing_node_waits_out_the_quarantine() {
         let pod = ready("a", "gone", 0);
-        assert_eq!(judge(&pod, None, Some(Duration::from_secs(50)), MINUTE), Verdict::Wait(Duration::from_secs(10)));
-        assert_eq!(judge(&pod, None, Some(MINUTE), MINUTE), Verdict::Orphan("gone"));
-        assert_eq!(judge(&pod, Some(&Node::default()), None, MINUTE), Verdict::Keep);
+        assert_eq!(decide(&pod, None, Some(Duration::from_secs(50)), MINUTE), GcAction::Wait(Duration::from_secs(10)));
+        assert_eq!(decide(&pod, None, Some(MINUTE), MINUTE), GcAction::Orphan("gone"));
+        assert_eq!(decide(&pod, Some(&Node::default()), None, MINUTE), GcAction::Keep);
     }
 
     #[test]
     fn a_deleted_pod_without_a_node_is_removed() {
-        assert_eq!(judge(&terminating(pod("a", "Pending")), None, None, MINUTE), Verdict::Remove);
-        assert_eq!(judge(&pod("a", "Pending"), None, None, MINUTE), Verdict::Keep);
+        assert_eq!(decide(&terminating(pod("a", "Pending")), None, None, MINUTE), GcAction::Remove);
+        assert_eq!(decide(&pod("a", "Pending"), None, None, MINUTE), GcAction::Keep);
     }
 
     #[test]
@@ -92,8 +92,8 @@ mod tests {
         let taint = Taint { key: OUT_OF_SERVICE.into(), effect: "NoExecute".into(), ..Taint::default() };
         let spec = Some(NodeSpec { taints: Some(vec![taint]), ..NodeSpec::default() });
         let node = Node { spec, ..Node::default() };
-        assert_eq!(judge(&terminating(ready("a", "n", 0)), Some(&node), None, MINUTE), Verdict::Remove);
-        assert_eq!(judge(&ready("a", "n", 0), Some(&node), None, MINUTE), Verdict::Keep);
+        assert_eq!(decide(&terminating(ready("a", "n", 0)), Some(&node), None, MINUTE), GcAction::Remove);
+        assert_eq!(decide(&ready("a", "n", 0), Some(&node), None, MINUTE), GcAction::Keep);
     }
 
     #[test]

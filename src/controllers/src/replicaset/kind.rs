@@ -1,4 +1,4 @@
-//! What replica sets and replication controllers have in common.
+//! The trait shared by ReplicaSet and ReplicationController.
 
 use client::informer::Observed;
 use jiff::Timestamp;
@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::Resource;
 use kube::api::PostParams;
 
-use super::plan::Counts;
+use super::plan::ReplicaCounts;
 use crate::conditions;
 use crate::context::Context;
 use crate::error::ReconcileError;
@@ -27,11 +27,11 @@ pub(super) trait Replicated:
     fn template(&self) -> Option<&PodTemplateSpec>;
     fn label_selector(&self) -> LabelSelector;
 
-    /// Writes the counts and whether pods are refused, if that differs from what the object says.
+    /// Updates the counts and the ReplicaFailure condition if they changed.
     fn write_status(
         &self,
         context: &Context,
-        counts: &Counts,
+        counts: &ReplicaCounts,
         refused: Option<String>,
         now: Timestamp,
     ) -> impl Future<Output = Result<(), ReconcileError>> + Send;
@@ -71,7 +71,7 @@ macro_rules! replicated {
             async fn write_status(
                 &self,
                 context: &Context,
-                counts: &Counts,
+                counts: &ReplicaCounts,
                 refused: Option<String>,
                 now: Timestamp,
             ) -> Result<(), ReconcileError> {
@@ -87,7 +87,8 @@ macro_rules! replicated {
                         message: Some(message),
                         last_transition_time: None,
                     };
-                    // The first refusal stays: each message names another pod, and every new status calls this controller at once.
+                    // Keep the first error: each message names a different pod, and every status update triggers
+                    // another sync.
                     if !told {
                         conditions::set(&mut conditions, failure, now);
                     }
@@ -121,7 +122,7 @@ replicated!(
     ReplicaSetCondition,
     "replicaset-controller",
     |set: &ReplicaSet| set.spec.selector.clone(),
-    |status: &mut ReplicaSetStatus, counts: &Counts| status.terminating_replicas = Some(counts.terminating)
+    |status: &mut ReplicaSetStatus, counts: &ReplicaCounts| status.terminating_replicas = Some(counts.terminating)
 );
 
 replicated!(
@@ -132,5 +133,5 @@ replicated!(
         match_labels: set.spec.as_ref().and_then(|s| s.selector.clone()),
         ..LabelSelector::default()
     },
-    |_status: &mut ReplicationControllerStatus, _counts: &Counts| {}
+    |_status: &mut ReplicationControllerStatus, _counts: &ReplicaCounts| {}
 );

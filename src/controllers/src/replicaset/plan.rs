@@ -1,4 +1,4 @@
-//! How many pods to create, which to delete, and what the status is to say. Pure.
+//! Computes the pods to create and delete for a ReplicaSet, and its status counts. No I/O.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -15,22 +15,22 @@ const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) create: usize,
-    /// More are wanted and have to wait until others have a node.
-    pub(super) held: bool,
+    /// More pods are needed, but must wait until pending ones are scheduled.
+    pub(super) throttled: bool,
     pub(super) delete: Vec<Arc<Pod>>,
 }
 
-/// `related` are the pods of this owner and of its siblings under one parent: they count when nodes are relieved.
+/// `related` returns the pods of this owner and its siblings. Scale-down prefers nodes with many of them.
 pub(super) fn plan(replicas: i32, owned: &[Arc<Pod>], related: impl FnOnce() -> Vec<Arc<Pod>>, now: Timestamp) -> Plan {
     let mut active: Vec<Arc<Pod>> = owned.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
     let wanted = usize::try_from(replicas).unwrap_or(0);
     if active.len() <= wanted {
-        let (missing, room) = (wanted - active.len(), pods::room(&active));
-        return Plan { create: missing.min(room), held: missing > 0 && room == 0, delete: Vec::new() };
+        let (missing, room) = (wanted - active.len(), pods::creation_budget(&active));
+        return Plan { create: missing.min(room), throttled: missing > 0 && room == 0, delete: Vec::new() };
     }
     let surplus = (active.len() - wanted).min(BURST);
     if surplus < active.len() {
-        let crowds = crowds(&related());
+        let crowds = pods_per_node(&related());
         active.sort_by_cached_key(|pod| rank(pod, &crowds, now));
     }
     active.truncate(surplus);
@@ -38,7 +38,7 @@ pub(super) fn plan(replicas: i32, owned: &[Arc<Pod>], related: impl FnOnce() -> 
 }
 
 /// How many active pods each node has.
-fn crowds(related: &[Arc<Pod>]) -> HashMap<String, usize> {
+fn pods_per_node(related: &[Arc<Pod>]) -> HashMap<String, usize> {
     let mut crowds = HashMap::new();
     for node in related.iter().filter(|pod| pods::is_active(pod)).filter_map(|pod| pods::node_name(pod)) {
         *crowds.entry(node.to_owned()).or_default() += 1;
@@ -48,8 +48,8 @@ fn crowds(related: &[Arc<Pod>]) -> HashMap<String, usize> {
 
 type Rank = (bool, u8, bool, i64, Reverse<usize>, u32, Reverse<i32>, Reverse<Timestamp>);
 
-/// Pods of lower rank are deleted first: those not assigned, not running, not ready, cheap, on crowded nodes, ready
-/// for a short time (in steps of powers of ten), often restarted, young.
+/// Lower ranks are deleted first: unscheduled, not running, not ready, low deletion cost, on crowded nodes, recently
+/// ready (in powers of ten), often restarted, newest.
 fn rank(pod: &Pod, crowds: &HashMap<String, usize>, now: Timestamp) -> Rank {
     let node = pods::node_name(pod);
     let phase = match pods::phase(pod) {
@@ -79,7 +79,7 @@ fn age_step(since: Option<Timestamp>, now: Timestamp) -> u32 {
 
 /// What the status says of the pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Counts {
+pub(super) struct ReplicaCounts {
     pub(super) replicas: i32,
     pub(super) labelled: i32,
     pub(super) ready: i32,
@@ -89,9 +89,14 @@ pub(super) struct Counts {
     pub(super) next_available: Option<Duration>,
 }
 
-pub(super) fn count(owned: &[Arc<Pod>], template: Option<&PodTemplateSpec>, min_ready: i32, now: Timestamp) -> Counts {
+pub(super) fn count(
+    owned: &[Arc<Pod>],
+    template: Option<&PodTemplateSpec>,
+    min_ready: i32,
+    now: Timestamp,
+) -> ReplicaCounts {
     let wanted = template.and_then(|t| t.metadata.as_ref()?.labels.as_ref());
-    let mut counts = Counts::default();
+    let mut counts = ReplicaCounts::default();
     for pod in owned.iter().filter(|pod| !pods::is_terminal(pod)) {
         if pods::is_terminating(pod) {
             counts.terminating += 1;
@@ -128,17 +133,17 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_number_asks_for_no_more_pods_than_can_be_of_use() {
+    fn huge_replica_count_is_throttled() {
         assert_eq!(plan(i32::MAX, &[], Vec::new, at(0)).create, BURST);
         let waiting: Vec<_> = (0..1_000).map(|n| Arc::new(pod(&format!("p-{n}"), "Pending"))).collect();
         let held = plan(i32::MAX, &waiting, Vec::new, at(0));
-        assert!(held.create == 0 && held.held);
+        assert!(held.create == 0 && held.throttled);
         let placed: Vec<_> = (0..2_000).map(|n| Arc::new(ready(&format!("p-{n}"), "n", 0))).collect();
         assert_eq!(plan(i32::MAX, &placed, Vec::new, at(0)).create, BURST);
     }
 
     #[test]
-    fn the_least_useful_pods_go_first() {
+    fn scale_down_deletes_least_useful_pods_first() {
         let pods: Vec<_> = [ready("old", "n1", 10), ready("young", "n2", 990), pod("unassigned", "Pending")]
             .into_iter()
             .map(Arc::new)
@@ -148,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cheaper_pod_goes_before_a_dearer_one() {
+    fn honors_pod_deletion_cost() {
         let mut cheap = ready("z-cheap", "n1", 0);
         cheap.metadata.annotations = Some([(DELETION_COST.to_owned(), "-5".to_owned())].into());
         let pods = vec![Arc::new(ready("a", "n1", 0)), Arc::new(cheap)];

@@ -1,4 +1,4 @@
-//! Claims that the pods of a group share: those of templates are made for the group, and go with it.
+//! Creates the ResourceClaims that a PodGroup's pods share. The group owns them.
 
 use client::retry::optional;
 use client::{Index, Informer, ObjectKey};
@@ -8,12 +8,12 @@ use kube::api::{Patch, PatchParams};
 use objects::devices::group_owner;
 use serde_json::json;
 
-use super::{Maker, plan};
-use crate::claim;
+use super::{ClaimCreator, plan};
 use crate::context::{Context, synced};
+use crate::controller_ref;
 use crate::error::ReconcileError;
+use crate::expectations::RECHECK_DELAY;
 use crate::runner::{Next, Reconcile};
-use crate::writes::LOOK_AGAIN;
 
 /// Groups by the templates of their claims, as `namespace/template`.
 const BY_TEMPLATE: Index<PodGroup> = Index { name: "claim templates", values: templates };
@@ -37,7 +37,7 @@ pub(super) fn start(
         let wants = group.spec.resource_claims.as_ref().is_some_and(|all| !all.is_empty());
         wants.then(|| ObjectKey::of(&**group)).into_iter().collect()
     });
-    // Groups may have come before their template, and a claim may be deleted under its group.
+    // A template may be created after its groups, and a claim may be deleted while its group exists.
     let users = groups.clone();
     context.feed(templates, &queue, move |change| {
         let template = ObjectKey::of(&**change.object()).to_string();
@@ -48,35 +48,38 @@ pub(super) fn start(
         let namespace = claim.metadata.namespace.clone().unwrap_or_default();
         group_owner(claim).map(|owner| ObjectKey::new(namespace, owner.name.clone())).into_iter().collect()
     });
-    let maker = Maker::new(context, claims.clone(), templates.clone());
-    let controller = OfGroups { context: context.clone(), groups: groups.clone(), maker };
+    let creator = ClaimCreator::new(context, claims.clone(), templates.clone());
+    let controller = GroupClaimController { context: context.clone(), groups: groups.clone(), creator };
     context.run(queue, controller, vec![synced(groups), synced(claims), synced(templates)]);
 }
 
-/// Sees to it that groups have their claims.
-struct OfGroups {
+struct GroupClaimController {
     context: Context,
     groups: Informer<PodGroup>,
-    maker: Maker,
+    creator: ClaimCreator,
 }
 
-impl Reconcile for OfGroups {
+impl Reconcile for GroupClaimController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let group = self.groups.get_key(&key).filter(|group| group.metadata.deletion_timestamp.is_none());
         let Some(group) = group else {
-            self.maker.writes.forget(&key);
+            self.creator.expectations.forget(&key);
             return Ok(Next::Done);
         };
-        // A claim that was just made must not be made again.
-        if !self.maker.writes.settled(&key, &self.maker.claims) {
-            return Ok(Next::After(LOOK_AGAIN));
+        // Wait for the informer, or a new claim would be created twice.
+        if !self.creator.expectations.satisfied(&key, &self.creator.claims) {
+            return Ok(Next::After(RECHECK_DELAY));
         }
-        let own = claim::owned(&self.maker.claims, &key.namespace, group.metadata.uid.as_deref().unwrap_or_default());
+        let own = controller_ref::owned(
+            &self.creator.claims,
+            &key.namespace,
+            group.metadata.uid.as_deref().unwrap_or_default(),
+        );
         let mut statuses = group.status.as_ref().and_then(|s| s.resource_claim_statuses.clone()).unwrap_or_default();
         let mut named = false;
         for claim in group.spec.resource_claims.iter().flatten() {
-            let step = plan::group_step(&group, claim, &own, |name| self.maker.templates.get(&key.namespace, name));
-            let Some(name) = self.maker.carry_out(&key, &*group, &claim.name, step).await? else { continue };
+            let step = plan::group_step(&group, claim, &own, |name| self.creator.templates.get(&key.namespace, name));
+            let Some(name) = self.creator.apply_step(&key, &*group, &claim.name, step).await? else { continue };
             named = true;
             statuses.retain(|status| status.name != claim.name);
             statuses.push(PodGroupResourceClaimStatus { name: claim.name.clone(), resource_claim_name: Some(name) });

@@ -1,4 +1,4 @@
-//! What a claim of a pod or of a group still lacks, and what becomes of a claim whose users have changed. Pure.
+//! Computes the next step for a pod's or PodGroup's claim, and a claim's status after its consumers change. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Resource;
 use objects::devices::{FINALIZER, POD_CLAIM, consumers, is_allocated, reference};
 
-use crate::claim::controller_reference;
+use crate::controller_ref::controller_reference;
 use crate::pods;
 
 /// The longest name before the random letters.
@@ -23,10 +23,10 @@ const MAX_BASE: usize = 57;
 pub(super) enum Step {
     Nothing,
     /// The claim is there, and the pod's status does not name it.
-    Name(String),
-    Make(Box<ResourceClaim>),
+    RecordName(String),
+    Create(Box<ResourceClaim>),
     /// There is no such template.
-    Missing(String),
+    TemplateMissing(String),
 }
 
 /// What a claim of a pod lacks. `own` are the claims that the pod owns.
@@ -43,17 +43,17 @@ pub(super) fn step(
         Ok(Some(reference)) => Some(reference.name),
         Err(_) => None,
     };
-    find_or_make(pod, (&claim.name, wanted), named, own, template)
+    find_or_create(pod, (&claim.name, wanted), named, own, template)
 }
 
-/// What a pod's claim lacks that is its group's. The group's own plan makes it.
+/// The step for a pod's claim that belongs to its group. The group's plan creates the claim.
 pub(super) fn shared_step(pod: &Pod, claim: &PodResourceClaim, group: &PodGroup) -> Step {
     if claim.resource_claim_template_name.is_none() {
         return Step::Nothing;
     }
     let named = reference(pod, claim).ok().flatten().map(|reference| reference.name);
-    match made_for(group, &claim.name) {
-        Some(made) if named.as_ref() != Some(made) => Step::Name(made.clone()),
+    match generated_name(group, &claim.name) {
+        Some(made) if named.as_ref() != Some(made) => Step::RecordName(made.clone()),
         _ => Step::Nothing,
     }
 }
@@ -66,17 +66,17 @@ pub(super) fn group_step(
     template: impl FnOnce(&str) -> Option<Arc<ResourceClaimTemplate>>,
 ) -> Step {
     let Some(wanted) = &claim.resource_claim_template_name else { return Step::Nothing };
-    find_or_make(group, (&claim.name, wanted), made_for(group, &claim.name).cloned(), own, template)
+    find_or_create(group, (&claim.name, wanted), generated_name(group, &claim.name).cloned(), own, template)
 }
 
 /// The object behind a group's claim that is made of a template.
-fn made_for<'g>(group: &'g PodGroup, claim: &str) -> Option<&'g String> {
+fn generated_name<'g>(group: &'g PodGroup, claim: &str) -> Option<&'g String> {
     let mut statuses = group.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
     statuses.find(|status| status.name == claim)?.resource_claim_name.as_ref()
 }
 
 /// `named` is what the owner's status says.
-fn find_or_make<K: Resource<DynamicType = ()>>(
+fn find_or_create<K: Resource<DynamicType = ()>>(
     owner: &K,
     (claim, wanted): (&str, &str),
     named: Option<String>,
@@ -91,10 +91,10 @@ fn find_or_make<K: Resource<DynamicType = ()>>(
     let made: Vec<String> = own.iter().filter(is_for).map(name).collect();
     match (named, made.first()) {
         (Some(named), _) if made.contains(&named) => Step::Nothing,
-        (_, Some(first)) => Step::Name(first.clone()),
+        (_, Some(first)) => Step::RecordName(first.clone()),
         (_, None) => match template(wanted) {
-            Some(template) => Step::Make(Box::new(make(owner, claim, &template))),
-            None => Step::Missing(wanted.to_owned()),
+            Some(template) => Step::Create(Box::new(make(owner, claim, &template))),
+            None => Step::TemplateMissing(wanted.to_owned()),
         },
     }
 }
@@ -124,13 +124,13 @@ fn base(owner: &str, claim: &str) -> String {
     format!("{}-{}", part(owner), part(claim))
 }
 
-/// Whether a pod runs no more and never will.
+/// Whether the pod has finished or will never run.
 pub(super) fn is_done(pod: &Pod) -> bool {
     pods::is_terminal(pod) || (pods::is_terminating(pod) && pods::node_name(pod).is_none())
 }
 
-/// The claim's status with these users left, if it is another one. The last user's end is the end of the allocation: the next one
-/// may be better off elsewhere.
+/// The claim's status with the remaining consumers, or `None` if unchanged. The claim is deallocated with its last
+/// consumer, because the next one may need other devices.
 pub(super) fn status(claim: &ResourceClaim, users: Vec<ResourceClaimConsumerReference>) -> Option<ResourceClaimStatus> {
     let mut status = claim.status.clone()?;
     let left = users.len() < consumers(claim).len();
@@ -146,8 +146,8 @@ pub(super) fn status(claim: &ResourceClaim, users: Vec<ResourceClaimConsumerRefe
     Some(status)
 }
 
-/// The finalizers of a claim that holds no devices, if they held it. Unless it was `freed` just now or is to go, the scheduler may
-/// have set them, and be about to write the allocation.
+/// The finalizers of an unallocated claim without the scheduler's, if it can be removed. That requires the claim to be
+/// just `freed` or terminating, because the scheduler adds the finalizer before it writes the allocation.
 pub(super) fn finalizers(claim: &ResourceClaim, freed: bool) -> Option<Vec<String>> {
     let held = claim.metadata.finalizers.as_ref().filter(|all| all.iter().any(|one| one == FINALIZER))?;
     let free = !is_allocated(claim) && (freed || claim.metadata.deletion_timestamp.is_some());

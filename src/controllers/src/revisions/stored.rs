@@ -1,5 +1,5 @@
-//! Stores the revision that a set lacks, for daemon sets and stateful sets. A name that another revision has is counted in the set's
-//! status, and the next name follows from that.
+//! Writes ControllerRevisions for DaemonSets and StatefulSets. A name collision increments `status.collisionCount`,
+//! which changes the next name.
 
 use client::Api;
 use client::retry::is_already_exists;
@@ -15,27 +15,27 @@ use super::{Change, History, is_same, name};
 use crate::context::Context;
 use crate::error::ReconcileError;
 
-/// A set whose status says how many names were taken.
-pub(crate) trait Counting:
+/// A workload with `status.collisionCount`.
+pub(crate) trait HasCollisionCount:
     Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Serialize + DeserializeOwned
 {
     fn collisions(&mut self) -> &mut Option<i32>;
 }
 
-impl Counting for DaemonSet {
+impl HasCollisionCount for DaemonSet {
     fn collisions(&mut self) -> &mut Option<i32> {
         &mut self.status.get_or_insert_default().collision_count
     }
 }
 
-impl Counting for StatefulSet {
+impl HasCollisionCount for StatefulSet {
     fn collisions(&mut self) -> &mut Option<i32> {
         &mut self.status.get_or_insert_default().collision_count
     }
 }
 
-/// Does what the history needs; returns the revision as it was written, if it had to be.
-pub(crate) async fn store<S: Counting>(
+/// Creates or renumbers the revision if needed, and returns the written object.
+pub(crate) async fn store<S: HasCollisionCount>(
     context: &Context,
     set: &S,
     history: &History,
@@ -58,8 +58,8 @@ pub(crate) async fn store<S: Counting>(
     }
 }
 
-/// What has the name may be the very revision, not seen yet. Any other makes the set take another name.
-async fn check_collision<S: Counting>(
+/// The existing object may be the same revision, not yet cached. Otherwise increments the collision count.
+async fn check_collision<S: HasCollisionCount>(
     context: &Context,
     set: &S,
     stored: &ControllerRevision,
@@ -89,7 +89,7 @@ mod tests {
     use crate::Config;
     use crate::revisions::current;
 
-    async fn takes_the_next_name<S: Counting>() {
+    async fn takes_the_next_name<S: HasCollisionCount>() {
         let fake = FakeApi::new();
         let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
         let context = Context::new(fake.client(), Informers::new(fake.client()), config, CancellationToken::new());
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_that_another_revision_has_is_counted_and_the_next_is_taken() {
+    async fn name_collision_increments_collision_count() {
         takes_the_next_name::<DaemonSet>().await;
         takes_the_next_name::<StatefulSet>().await;
     }

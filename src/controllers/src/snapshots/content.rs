@@ -1,4 +1,4 @@
-//! The content object of a new snapshot: what its driver's sidecar is given to work on. Pure.
+//! Builds the VolumeSnapshotContent for a new snapshot. No I/O.
 
 use k8s_openapi::Resource;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -72,8 +72,8 @@ pub(super) fn make(
     })
 }
 
-/// Name and namespace of the Secret that the class names. Whoever takes a snapshot chooses its name, which therefore says nothing of
-/// the Secret's namespace.
+/// The name and namespace of the class's Secret. The snapshot's name is user-controlled, so it must not determine the
+/// namespace.
 fn secret(
     class: &VolumeSnapshotClass,
     content: &str,
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_names_a_snapshot_does_not_choose_the_namespace_of_a_secret() {
+    fn snapshot_name_cannot_choose_secret_namespace() {
         assert!(made("key", "${volumesnapshot.name}").unwrap_err().contains("invalid tokens"));
         assert!(made("key", "").is_err() && made("$key", "ns").is_err() && made("${key", "ns").is_err());
     }

@@ -1,33 +1,33 @@
-//! What is to be done about one snapshot of a storage driver's volume: one step at a time, of which each changes an object and so brings
-//! the snapshot up again. Pure; the cases, their order and their wording are those of upstream's snapshot-controller.
+//! Decides the next step for a CSI VolumeSnapshot. Each step changes an object, which enqueues the snapshot again. No
+//! I/O. The cases, their order and their wording follow upstream's snapshot-controller.
 
 use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use objects::local_volumes::{FINALIZER, PROVISIONER, is_local, note};
+use objects::local_volumes::{FINALIZER, PROVISIONER, is_local, non_empty_value};
 use objects::quantity::{Format, Quantity};
 use objects::snapshots::{VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
 use serde_json::{Map, Value, json};
 
 use super::content;
-use super::{BEING_DELETED, DEFAULT_CLASS, HOLDS_CLAIM, HOLDS_SNAPSHOT, was_taken};
-use crate::claim::has_finalizer;
+use super::{BEING_DELETED, DEFAULT_CLASS, PVC_FINALIZER, SNAPSHOT_FINALIZERS, was_taken};
+use crate::controller_ref::has_finalizer;
 
-/// A snapshot and all that its fate depends on.
-pub(super) struct View<'a> {
+/// A snapshot and its related objects.
+pub(super) struct SnapshotState<'a> {
     pub(super) snapshot: &'a VolumeSnapshot,
-    /// The one that it names, or that is called as its own would be.
+    /// The pre-provisioned content, or the one with the generated name.
     pub(super) content: Option<&'a VolumeSnapshotContent>,
     pub(super) claim: Option<&'a PersistentVolumeClaim>,
-    /// The claim's, if the two are bound.
+    /// The PVC's bound PV.
     pub(super) volume: Option<&'a PersistentVolume>,
-    /// The only one that can have the volume.
+    /// The only node that can access the volume.
     pub(super) node: Option<&'a str>,
     pub(super) classes: &'a [Arc<VolumeSnapshotClass>],
-    /// A claim is just being filled from it.
-    pub(super) is_read: bool,
+    /// A PVC is being restored from the snapshot.
+    pub(super) is_restoring: bool,
 }
 
 #[derive(Debug, PartialEq)]
@@ -35,19 +35,19 @@ pub(super) enum Step {
     /// Until something changes.
     Nothing,
     /// Merge patches of the snapshot and of its content.
-    Amend(Value),
-    AmendContent(Value),
+    Patch(Value),
+    PatchContent(Value),
     Create(Box<VolumeSnapshotContent>),
     DeleteContent,
     /// A merge patch of the status.
-    Tell(Value),
+    UpdateStatus(Value),
     /// An error for the status, by its reason and text; the snapshot cannot be used if it is `fatal`.
     Fail {
         reason: &'static str,
         text: String,
         fatal: bool,
     },
-    /// An event is all there is to say.
+    /// Only record an event.
     Wait(&'static str, &'static str),
 }
 
@@ -68,22 +68,22 @@ fn is_local_content(content: &VolumeSnapshotContent) -> bool {
     content.spec.driver == PROVISIONER
 }
 
-pub(super) fn decide(view: &View<'_>) -> Step {
+pub(super) fn decide(view: &SnapshotState<'_>) -> Step {
     let (snapshot, source) = (view.snapshot, &view.snapshot.spec.source);
-    // Groups are for a controller that knows them, and the built-in provisioner looks after its own. What another snapshot-controller
-    // has left on them goes last.
+    // Group snapshots need another controller, and the built-in provisioner handles its own. Finalizers that another
+    // snapshot-controller left on those are removed last.
     let in_group = snapshot.status.as_ref().is_some_and(|status| status.volume_group_snapshot_name.is_some());
-    let is_going = snapshot.metadata.deletion_timestamp.is_some();
-    let is_left = is_going && !has_finalizer(&snapshot.metadata, FINALIZER);
+    let is_terminating = snapshot.metadata.deletion_timestamp.is_some();
+    let is_left = is_terminating && !has_finalizer(&snapshot.metadata, FINALIZER);
     if in_group || (view.content.is_some_and(is_local_content) && !is_left) {
         return Step::Nothing;
     }
-    if is_going {
+    if is_terminating {
         return remove(view);
     }
     match (&source.persistent_volume_claim_name, &source.volume_snapshot_content_name) {
-        (Some(claim), None) => of_claim(view, claim),
-        (None, Some(content)) => of_content(view, content),
+        (Some(claim), None) => sync_dynamic(view, claim),
+        (None, Some(content)) => sync_pre_provisioned(view, content),
         _ => fail(
             "SnapshotValidationError",
             "Exactly one of PersistentVolumeClaimName and VolumeSnapshotContentName should be specified",
@@ -91,9 +91,9 @@ pub(super) fn decide(view: &View<'_>) -> Step {
     }
 }
 
-fn of_claim(view: &View<'_>, claim: &str) -> Step {
+fn sync_dynamic(view: &SnapshotState<'_>, claim: &str) -> Step {
     let Some(content) = view.content else {
-        // One that was taken is not taken again: it would have other files under its old date.
+        // Never retake a snapshot: it would hold new data under its old timestamp.
         return match was_taken(view.snapshot) {
             true => fail("SnapshotContentMissing", "VolumeSnapshotContent is missing"),
             false => begin(view, claim),
@@ -108,14 +108,14 @@ fn of_claim(view: &View<'_>, claim: &str) -> Step {
     if !is_bound(content, view.snapshot) {
         return misbound(name);
     }
-    follow(view.snapshot, content)
+    sync_bound(view.snapshot, content)
 }
 
 fn misbound(content: &str) -> Step {
     fail("SnapshotContentMisbound", format!("VolumeSnapshotContent [{content}] is bound to a different snapshot"))
 }
 
-fn of_content(view: &View<'_>, name: &str) -> Step {
+fn sync_pre_provisioned(view: &SnapshotState<'_>, name: &str) -> Step {
     let snapshot = view.snapshot;
     let Some(content) = view.content else {
         return fail("SnapshotContentMissing", "VolumeSnapshotContent is missing");
@@ -130,33 +130,33 @@ fn of_content(view: &View<'_>, name: &str) -> Step {
     let class = snapshot.spec.volume_snapshot_class_name.as_ref();
     let lacks_class = content.spec.volume_snapshot_class_name.is_none() && class.is_some();
     if is_bound(content, snapshot) && !lacks_class {
-        return follow(snapshot, content);
+        return sync_bound(snapshot, content);
     }
     let mut spec = json!({"volumeSnapshotRef": {"uid": snapshot.metadata.uid}});
     if let Some(class) = class {
         spec["volumeSnapshotClassName"] = json!(class);
     }
-    Step::AmendContent(json!({"spec": spec}))
+    Step::PatchContent(json!({"spec": spec}))
 }
 
-/// The snapshot has its content: it is held, and says how that fares.
-fn follow(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Step {
-    if let Some(finalizers) = held(&snapshot.metadata, &content.spec.deletion_policy) {
-        return Step::Amend(json!({"metadata": {"finalizers": finalizers}}));
+/// Adds the finalizers to a bound snapshot and mirrors the content's status.
+fn sync_bound(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Step {
+    if let Some(finalizers) = with_finalizers(&snapshot.metadata, &content.spec.deletion_policy) {
+        return Step::Patch(json!({"metadata": {"finalizers": finalizers}}));
     }
-    news(snapshot, content).map_or(Step::Nothing, Step::Tell)
+    status_update(snapshot, content).map_or(Step::Nothing, Step::UpdateStatus)
 }
 
-/// The finalizers of a snapshot with those that hold it, if one is missing. The last waits for the data to go.
-fn held(meta: &ObjectMeta, policy: &str) -> Option<Vec<String>> {
-    let wanted = if policy == "Delete" { HOLDS_SNAPSHOT } else { &HOLDS_SNAPSHOT[..1] };
+/// The snapshot's finalizers with the required ones added, if any is missing.
+fn with_finalizers(meta: &ObjectMeta, policy: &str) -> Option<Vec<String>> {
+    let wanted = if policy == "Delete" { SNAPSHOT_FINALIZERS } else { &SNAPSHOT_FINALIZERS[..1] };
     let mut all = meta.finalizers.clone().unwrap_or_default();
     let known = all.len();
     all.extend(wanted.iter().filter(|name| !has_finalizer(meta, name)).map(|name| (*name).to_owned()));
     (all.len() > known).then_some(all)
 }
 
-fn begin(view: &View<'_>, claim: &str) -> Step {
+fn begin(view: &SnapshotState<'_>, claim: &str) -> Step {
     let snapshot = view.snapshot;
     let class = match class(view, claim) {
         Ok(Some(class)) => class,
@@ -174,24 +174,24 @@ fn begin(view: &View<'_>, claim: &str) -> Step {
         Ok(content) => content,
         Err(why) => return refuse(why),
     };
-    let finalizers = held(&snapshot.metadata, &class.deletion_policy);
+    let finalizers = with_finalizers(&snapshot.metadata, &class.deletion_policy);
     if finalizers.is_some() || snapshot.spec.volume_snapshot_class_name.is_none() {
         let finalizers = finalizers.or_else(|| snapshot.metadata.finalizers.clone());
         let spec = json!({"volumeSnapshotClassName": class.metadata.name});
-        return Step::Amend(json!({"metadata": {"finalizers": finalizers}, "spec": spec}));
+        return Step::Patch(json!({"metadata": {"finalizers": finalizers}, "spec": spec}));
     }
     match view.claim.map(|claim| &claim.metadata) {
-        Some(meta) if has_finalizer(meta, HOLDS_CLAIM) => Step::Create(Box::new(content)),
+        Some(meta) if has_finalizer(meta, PVC_FINALIZER) => Step::Create(Box::new(content)),
         Some(meta) if meta.deletion_timestamp.is_some() => refuse(format!(
             "snapshot controller failed to update {claim} on API server: cannot add finalizer on claim because it is being deleted"
         )),
-        // It is about to be held.
+        // The PVC is about to get its finalizer.
         _ => Step::Nothing,
     }
 }
 
 /// The volume behind the claim.
-fn source<'a>(view: &View<'a>, name: &str) -> Result<&'a PersistentVolume, String> {
+fn source<'a>(view: &SnapshotState<'a>, name: &str) -> Result<&'a PersistentVolume, String> {
     if view.claim.is_none() {
         let why = format!("persistentvolumeclaim \"{name}\" not found");
         return Err(format!("failed to retrieve PVC {name} from the lister: {why:?}"));
@@ -199,8 +199,8 @@ fn source<'a>(view: &View<'a>, name: &str) -> Result<&'a PersistentVolume, Strin
     view.volume.ok_or_else(|| format!("the PVC {name} is not yet bound to a PV, will not attempt to take a snapshot"))
 }
 
-/// The class that the snapshot names, or the default of the volume's driver. `None`: the built-in provisioner sees to it.
-fn class<'a>(view: &View<'a>, claim: &str) -> Result<Option<&'a VolumeSnapshotClass>, Step> {
+/// The snapshot's class, or the default class of the volume's driver. `None` for the built-in provisioner.
+fn class<'a>(view: &SnapshotState<'a>, claim: &str) -> Result<Option<&'a VolumeSnapshotClass>, Step> {
     let refuse = |reason: &'static str, text: String| Step::Fail { reason, text, fatal: false };
     if let Some(name) = view.snapshot.spec.volume_snapshot_class_name.as_deref() {
         let found = view.classes.iter().find(|class| class.metadata.name.as_deref() == Some(name));
@@ -223,7 +223,7 @@ fn class<'a>(view: &View<'a>, claim: &str) -> Result<Option<&'a VolumeSnapshotCl
         return Err(refuse(format!("snapshotting non-CSI volumes is not supported, snapshot:{key}")));
     };
     let is_default = |class: &&Arc<VolumeSnapshotClass>| {
-        class.driver == driver && note(&class.metadata, DEFAULT_CLASS) == Some("true")
+        class.driver == driver && non_empty_value(&class.metadata, DEFAULT_CLASS) == Some("true")
     };
     let defaults: Vec<_> = view.classes.iter().filter(is_default).collect();
     match defaults[..] {
@@ -233,32 +233,32 @@ fn class<'a>(view: &View<'a>, claim: &str) -> Result<Option<&'a VolumeSnapshotCl
     }
 }
 
-/// A snapshot goes when its data has gone, or is known to stay.
-fn remove(view: &View<'_>) -> Step {
+/// Removes the finalizers once the data is deleted or known to be retained.
+fn remove(view: &SnapshotState<'_>) -> Step {
     let meta = &view.snapshot.metadata;
-    if !HOLDS_SNAPSHOT.iter().any(|name| has_finalizer(meta, name)) {
+    if !SNAPSHOT_FINALIZERS.iter().any(|name| has_finalizer(meta, name)) {
         return Step::Nothing;
     }
     let content = view.content.filter(|content| is_bound(content, view.snapshot) && !is_local_content(content));
     if let Some(content) = content {
-        if view.is_read {
+        if view.is_restoring {
             return Step::Wait("SnapshotDeletePending", "Snapshot is being used to restore a PVC");
         }
-        // The sidecar removes nothing without it.
-        if note(&content.metadata, BEING_DELETED).is_none() {
-            return Step::AmendContent(json!({"metadata": {"annotations": {BEING_DELETED: "yes"}}}));
+        // The sidecar deletes nothing without this annotation.
+        if non_empty_value(&content.metadata, BEING_DELETED).is_none() {
+            return Step::PatchContent(json!({"metadata": {"annotations": {BEING_DELETED: "yes"}}}));
         }
         if content.spec.deletion_policy == "Delete" {
-            let is_going = content.metadata.deletion_timestamp.is_some();
-            return if is_going { Step::Nothing } else { Step::DeleteContent };
+            let is_terminating = content.metadata.deletion_timestamp.is_some();
+            return if is_terminating { Step::Nothing } else { Step::DeleteContent };
         }
     }
-    let others = meta.finalizers.iter().flatten().filter(|name| !HOLDS_SNAPSHOT.contains(&name.as_str()));
-    Step::Amend(json!({"metadata": {"finalizers": others.collect::<Vec<_>>()}}))
+    let others = meta.finalizers.iter().flatten().filter(|name| !SNAPSHOT_FINALIZERS.contains(&name.as_str()));
+    Step::Patch(json!({"metadata": {"finalizers": others.collect::<Vec<_>>()}}))
 }
 
-/// What a snapshot's status is to say beyond what it does.
-fn news(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Option<Value> {
+/// The status fields that need an update.
+fn status_update(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Option<Value> {
     let (known, found) = (snapshot.status.clone().unwrap_or_default(), content.status.clone().unwrap_or_default());
     let (mut news, is_ready) = (Map::new(), found.ready_to_use == Some(true));
     let mut tell = |field: &str, value: Value| drop(news.insert(field.to_owned(), value));
@@ -283,6 +283,139 @@ fn news(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Option<Va
     (!news.is_empty()).then_some(Value::Object(news))
 }
 
+/// Tests of the snapshot lifecycle and its errors.
 #[cfg(test)]
-#[path = "plan_tests.rs"]
-mod tests;
+mod tests {
+    use objects::patch::merge_patch;
+    use serde_json::from_value;
+
+    use super::*;
+
+    fn snapshot(more: Value) -> VolumeSnapshot {
+        let mut snapshot = json!({"metadata": {"name": "s", "namespace": "ns", "uid": "u"},
+                              "spec": {"source": {"persistentVolumeClaimName": "data"}}});
+        merge_patch(&mut snapshot, more);
+        from_value(snapshot).unwrap()
+    }
+
+    fn content(more: Value) -> VolumeSnapshotContent {
+        let owner = json!({"name": "s", "namespace": "ns", "uid": "u"});
+        let mut content = json!({"metadata": {"name": "snapcontent-u"},
+        "spec": {"driver": "d", "deletionPolicy": "Delete", "source": {"volumeHandle": "h"}, "volumeSnapshotRef": owner}});
+        merge_patch(&mut content, more);
+        from_value(content).unwrap()
+    }
+
+    fn class(name: &str, driver: &str, is_default: bool) -> Arc<VolumeSnapshotClass> {
+        let notes = json!({DEFAULT_CLASS: is_default.to_string()});
+        let class =
+            json!({"metadata": {"name": name, "annotations": notes}, "driver": driver, "deletionPolicy": "Delete"});
+        Arc::new(from_value(class).unwrap())
+    }
+
+    /// With a bound claim, and these classes.
+    fn decided(
+        snapshot: &VolumeSnapshot,
+        content: Option<&VolumeSnapshotContent>,
+        classes: &[Arc<VolumeSnapshotClass>],
+    ) -> Step {
+        let claim = from_value(json!({"metadata": {"name": "data", "finalizers": [PVC_FINALIZER]}})).unwrap();
+        let spec = json!({"csi": {"driver": "d", "volumeHandle": "h"}});
+        let volume = from_value(json!({"metadata": {"name": "pv"}, "spec": spec})).unwrap();
+        let (claim, volume) = (Some(&claim), Some(&volume));
+        decide(&SnapshotState { snapshot, content, claim, volume, node: None, classes, is_restoring: false })
+    }
+
+    fn failure(step: &Step) -> (&str, &str, bool) {
+        match step {
+            Step::Fail { reason, text, fatal } => (*reason, text.as_str(), *fatal),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn sets_default_class_then_creates_content() {
+        let classes = [class("other", "e", true), class("plain", "d", false), class("fast", "d", true)];
+        let fresh = snapshot(json!({}));
+        let Step::Patch(patch) = decided(&fresh, None, &classes) else { panic!("it is held first") };
+        assert_eq!(patch["spec"]["volumeSnapshotClassName"], "fast");
+        let held = snapshot(patch);
+        assert_eq!(held.metadata.finalizers.as_deref().unwrap(), SNAPSHOT_FINALIZERS);
+        let Step::Create(made) = decided(&held, None, &classes) else { panic!("nothing is missing") };
+        assert_eq!(made.spec.volume_snapshot_class_name.as_deref(), Some("fast"));
+        let unclear = decided(&fresh, None, &[class("a", "d", true), class("b", "d", true)]);
+        let text = "Failed to set default snapshot class with error 2 default snapshot classes were found";
+        assert_eq!(failure(&unclear), ("SetDefaultSnapshotClassFailed", text, false));
+        let named = snapshot(json!({"spec": {"volumeSnapshotClassName": "gone"}}));
+        assert_eq!(failure(&decided(&named, None, &classes)).0, "GetSnapshotClassFailed");
+    }
+
+    #[test]
+    fn mirrors_content_status_once() {
+        let held = json!({"metadata": {"finalizers": SNAPSHOT_FINALIZERS}});
+        let done = json!({"readyToUse": true, "restoreSize": 1 << 30, "creationTime": 1_700_000_000_000_000_000_i64});
+        let (mut snapshot, content) = (snapshot(held), content(json!({"status": done})));
+        let Step::UpdateStatus(status) = decided(&snapshot, Some(&content), &[]) else { panic!("there are news") };
+        assert_eq!(
+            (status["restoreSize"].as_str(), status["creationTime"].as_str()),
+            (Some("1Gi"), Some("2023-11-14T22:13:20Z"))
+        );
+        snapshot.status = from_value(status).unwrap();
+        assert_eq!(decided(&snapshot, Some(&content), &[]), Step::Nothing);
+        assert_eq!(failure(&decided(&snapshot, None, &[])).0, "SnapshotContentMissing");
+        snapshot.status.as_mut().unwrap().ready_to_use = Some(false);
+        assert_eq!(failure(&decided(&snapshot, None, &[])).0, "SnapshotContentMissing", "it is not taken again");
+    }
+
+    #[test]
+    fn pre_provisioned_content_binds_only_named_snapshot() {
+        let source =
+            json!({"spec": {"source": {"persistentVolumeClaimName": null, "volumeSnapshotContentName": "old"}}});
+        let snapshot = snapshot(source);
+        let old = |owner: Value| {
+            let source = json!({"volumeHandle": null, "snapshotHandle": "h"});
+            content(json!({"metadata": {"name": "old"}, "spec": {"source": source, "volumeSnapshotRef": owner}}))
+        };
+        let bound = json!({"spec": {"volumeSnapshotRef": {"uid": "u"}}});
+        assert_eq!(decided(&snapshot, Some(&old(json!({"uid": null}))), &[]), Step::PatchContent(bound));
+        assert_eq!(failure(&decided(&snapshot, Some(&old(json!({"uid": "v"}))), &[])).0, "SnapshotContentMisbound");
+        assert_eq!(failure(&decided(&snapshot, Some(&content(json!({}))), &[])).0, "SnapshotContentMismatch");
+        assert_eq!(failure(&decided(&snapshot, None, &[])).0, "SnapshotContentMissing");
+    }
+
+    #[test]
+    fn deletes_snapshot_after_data_unless_retained() {
+        let going =
+            json!({"metadata": {"finalizers": SNAPSHOT_FINALIZERS, "deletionTimestamp": "2026-01-01T00:00:00Z"}});
+        let going = snapshot(going);
+        let note = json!({"metadata": {"annotations": {BEING_DELETED: "yes"}}});
+        assert_eq!(decided(&going, Some(&content(json!({}))), &[]), Step::PatchContent(note.clone()));
+        assert_eq!(decided(&going, Some(&content(note.clone())), &[]), Step::DeleteContent);
+        let free = Step::Patch(json!({"metadata": {"finalizers": []}}));
+        assert_eq!(decided(&going, None, &[]), free);
+        let mut kept = content(note);
+        kept.spec.deletion_policy = "Retain".to_owned();
+        assert_eq!(decided(&going, Some(&kept), &[]), free);
+        let anothers = content(json!({"spec": {"volumeSnapshotRef": {"uid": "v"}}}));
+        assert_eq!(decided(&going, Some(&anothers), &[]), free, "it is not touched");
+    }
+
+    #[test]
+    fn ignores_snapshots_of_built_in_provisioner() {
+        let local = content(json!({"spec": {"driver": PROVISIONER}}));
+        assert_eq!(decided(&snapshot(json!({})), Some(&local), &[]), Step::Nothing);
+        let named = snapshot(json!({"spec": {"volumeSnapshotClassName": "local-path"}}));
+        assert_eq!(decided(&named, None, &[class("local-path", PROVISIONER, true)]), Step::Nothing);
+    }
+
+    #[test]
+    fn removes_foreign_finalizers_from_local_snapshot() {
+        let local = content(json!({"spec": {"driver": PROVISIONER}}));
+        let going = |finalizers: &[&str]| {
+            snapshot(json!({"metadata": {"finalizers": finalizers, "deletionTimestamp": "2026-01-01T00:00:00Z"}}))
+        };
+        assert_eq!(decided(&going(&[SNAPSHOT_FINALIZERS[0], FINALIZER]), Some(&local), &[]), Step::Nothing);
+        let free = Step::Patch(json!({"metadata": {"finalizers": []}}));
+        assert_eq!(decided(&going(SNAPSHOT_FINALIZERS), Some(&local), &[]), free, "the files are not touched");
+    }
+}

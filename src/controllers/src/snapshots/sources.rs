@@ -1,4 +1,4 @@
-//! Claims of which a snapshot is being taken stay until it is ready: a finalizer holds them.
+//! Protects a PVC with a finalizer until the snapshots being taken of it are ready.
 
 use client::{Informer, ObjectKey};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
@@ -6,27 +6,29 @@ use kube::api::{Patch, PatchParams};
 use objects::snapshots::{VolumeSnapshot, VolumeSnapshotContent};
 use serde_json::json;
 
-use super::relief::Relief;
-use super::{BEGUN, HOLDS_CLAIM, HOLDS_SNAPSHOT, content, follow, is_relieved, was_taken};
-use crate::claim::has_finalizer;
+use super::external_controller::ExternalControllerActive;
+use super::{
+    PVC_FINALIZER, SNAPSHOT_FINALIZERS, UNREADY_BY_PVC, content, is_external_active, resync_on_handover, was_taken,
+};
 use crate::context::{Context, synced};
+use crate::controller_ref::has_finalizer;
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
 
-struct Sources {
+struct SourceProtection {
     context: Context,
     claims: Informer<PersistentVolumeClaim>,
     snapshots: Informer<VolumeSnapshot>,
     contents: Informer<VolumeSnapshotContent>,
-    relief: Relief,
+    external: ExternalControllerActive,
 }
 
-pub(super) fn start(context: &Context, relief: &Relief) {
+pub(super) fn start(context: &Context, external: &ExternalControllerActive) {
     let claims = context.informers.of::<PersistentVolumeClaim>();
     let (snapshots, contents) = (context.informers.of::<VolumeSnapshot>(), context.informers.of());
     let queue = context.queue("volume-snapshot-source");
     context.feed_own(&claims, &queue);
-    follow(context, relief, &claims, &queue);
+    resync_on_handover(context, external, &claims, &queue);
     context.feed(&snapshots, &queue, |change| {
         let snapshot = change.object();
         let claim = snapshot.spec.source.persistent_volume_claim_name.clone();
@@ -34,32 +36,36 @@ pub(super) fn start(context: &Context, relief: &Relief) {
         claim.map(|claim| ObjectKey::new(namespace, claim)).into_iter().collect()
     });
     let ready = vec![synced(&claims), synced(&snapshots), synced(&contents)];
-    let relief = relief.clone();
-    context.run(queue, Sources { context: context.clone(), claims, snapshots, contents, relief }, ready);
+    let external = external.clone();
+    context.run(queue, SourceProtection { context: context.clone(), claims, snapshots, contents, external }, ready);
 }
 
-impl Sources {
-    /// Whether it was taken and its content is gone: it is never ready again, and would hold its claim for ever.
+impl SourceProtection {
+    /// Whether the snapshot was taken but its content is gone. It never becomes ready again, and must not block its
+    /// PVC.
     fn is_lost(&self, snapshot: &VolumeSnapshot) -> bool {
         was_taken(snapshot) && self.contents.get("", &content::name_for(snapshot)).is_none()
     }
 }
 
-impl Reconcile for Sources {
+impl Reconcile for SourceProtection {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(claim) = self.claims.get_key(&key) else { return Ok(Next::Done) };
         let meta = &claim.metadata;
-        // Held themselves, they are this controller's, and have a class.
-        let mut begun = self.snapshots.by_index(&BEGUN, &key.to_string());
-        begun.retain(|snapshot| has_finalizer(&snapshot.metadata, HOLDS_SNAPSHOT[0]) && !self.is_lost(snapshot));
-        let (is_source, is_held) = (!begun.is_empty(), has_finalizer(meta, HOLDS_CLAIM));
-        if is_source == is_held || (is_source && meta.deletion_timestamp.is_some()) || is_relieved(&self.relief) {
+        // Only snapshots with the finalizer are handled by this controller and have a class.
+        let mut begun = self.snapshots.by_index(&UNREADY_BY_PVC, &key.to_string());
+        begun.retain(|snapshot| has_finalizer(&snapshot.metadata, SNAPSHOT_FINALIZERS[0]) && !self.is_lost(snapshot));
+        let (is_source, is_held) = (!begun.is_empty(), has_finalizer(meta, PVC_FINALIZER));
+        if is_source == is_held
+            || (is_source && meta.deletion_timestamp.is_some())
+            || is_external_active(&self.external)
+        {
             return Ok(Next::Done);
         }
         let mut finalizers = meta.finalizers.clone().unwrap_or_default();
-        finalizers.retain(|name| name != HOLDS_CLAIM);
+        finalizers.retain(|name| name != PVC_FINALIZER);
         if is_source {
-            finalizers.push(HOLDS_CLAIM.to_owned());
+            finalizers.push(PVC_FINALIZER.to_owned());
         }
         let patch = json!({"metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version,
                                         "finalizers": finalizers}});
@@ -80,12 +86,12 @@ mod tests {
     use crate::Config;
 
     #[tokio::test]
-    async fn a_claim_is_held_for_snapshots_alone_that_are_still_to_be_taken() {
+    async fn protects_pvc_only_for_pending_snapshots() {
         let fake = FakeApi::new();
         let claim = json!({"metadata": {"name": "data", "namespace": "ns", "uid": "c"}, "spec": {}});
         fake.put(&serde_json::from_value::<PersistentVolumeClaim>(claim).unwrap()).unwrap();
         let put = |status: Value| {
-            let meta = json!({"name": "s", "namespace": "ns", "uid": "u", "finalizers": HOLDS_SNAPSHOT});
+            let meta = json!({"name": "s", "namespace": "ns", "uid": "u", "finalizers": SNAPSHOT_FINALIZERS});
             let spec = json!({"source": {"persistentVolumeClaimName": "data"}});
             let snapshot = json!({"metadata": meta, "spec": spec, "status": status});
             fake.put(&serde_json::from_value::<VolumeSnapshot>(snapshot).unwrap()).unwrap();
@@ -100,11 +106,11 @@ mod tests {
         assert!(claims.until("ns", "data", |_| true).await && snapshots.until("ns", "s", was_taken).await);
         let contents = informers.of::<VolumeSnapshotContent>();
         contents.synced().await;
-        let (_others, relief) = tokio::sync::watch::channel(false);
-        let sources = Sources { context, claims, snapshots: snapshots.clone(), contents, relief };
+        let (_others, external) = tokio::sync::watch::channel(false);
+        let sources = SourceProtection { context, claims, snapshots: snapshots.clone(), contents, external };
         let is_held = || {
             let claim = fake.get::<PersistentVolumeClaim>("ns", "data");
-            claim.is_some_and(|claim| has_finalizer(&claim.metadata, HOLDS_CLAIM))
+            claim.is_some_and(|claim| has_finalizer(&claim.metadata, PVC_FINALIZER))
         };
         sources.reconcile(ObjectKey::new("ns", "data")).await.unwrap();
         assert!(!is_held(), "its content is gone");
@@ -113,7 +119,7 @@ mod tests {
         sources.reconcile(ObjectKey::new("ns", "data")).await.unwrap();
         assert!(is_held());
         put(lost);
-        let held = |claim: &PersistentVolumeClaim| has_finalizer(&claim.metadata, HOLDS_CLAIM);
+        let held = |claim: &PersistentVolumeClaim| has_finalizer(&claim.metadata, PVC_FINALIZER);
         assert!(sources.claims.until("ns", "data", held).await && snapshots.until("ns", "s", was_taken).await);
         sources.reconcile(ObjectKey::new("ns", "data")).await.unwrap();
         assert!(!is_held(), "the content has gone meanwhile");

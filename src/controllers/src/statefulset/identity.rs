@@ -1,4 +1,4 @@
-//! What makes a pod of a stateful set that pod and no other: its ordinal, its name, its labels and its volumes. Pure.
+//! The stable identity of a StatefulSet's pod: ordinal, name, labels and volumes. No I/O.
 
 use std::collections::HashSet;
 
@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::claim::controller_reference;
+use crate::controller_ref::controller_reference;
 use crate::{pods, revisions};
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_are_told_by_name() {
+    fn parses_ordinal_from_pod_name() {
         let set = set(3);
         assert_eq!(ordinal(&set, "db-12"), Some(12));
         for other in ["db-012", "db-", "db", "other-1", "db-x"] {

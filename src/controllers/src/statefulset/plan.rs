@@ -1,8 +1,8 @@
-//! Which pods of a stateful set to create, delete or repair next. Ordered sets take one step at a time and only from
-//! a state in which every pod before is healthy; parallel sets take all steps at once; updates go from the highest
-//! ordinal down. Pure: the time is a parameter.
+//! Computes the pods to create, delete or repair for a StatefulSet. `OrderedReady` takes one step at a time, and only
+//! if all lower ordinals are healthy; `Parallel` takes all steps at once. Updates start at the highest ordinal. No I/O:
+//! the time is a parameter.
 //!
-//! Any number of pods may be asked for: a plan costs what there is and what is made next, never what is wanted.
+//! The cost of a plan depends on the existing pods and the next batch, never on `replicas`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,7 +18,7 @@ use crate::{pods, revisions};
 
 /// One revision: the name of its object and its template.
 #[derive(Clone, Debug)]
-pub(super) struct Version {
+pub(super) struct TemplateRevision {
     pub(super) name: String,
     pub(super) template: PodTemplateSpec,
 }
@@ -28,9 +28,9 @@ pub(super) enum Step<'a> {
     /// The claims first, then the pod.
     Create {
         ordinal: i32,
-        version: &'a Version,
+        version: &'a TemplateRevision,
     },
-    /// The pod has ended; a new one follows when it is gone.
+    /// Delete a terminated pod so that it is recreated.
     Replace(Arc<Pod>),
     ScaleDown {
         ordinal: i32,
@@ -43,21 +43,21 @@ pub(super) enum Step<'a> {
         ordinal: i32,
         pod: Arc<Pod>,
     },
-    /// The pod waits to be scheduled; it may be for want of claims that were deleted.
+    /// Recreate the PVCs of a pending pod, which may have been deleted.
     Claims {
         ordinal: i32,
         pod: Arc<Pod>,
     },
 }
 
-pub(super) struct View<'a> {
+pub(super) struct StatefulSetState<'a> {
     pub(super) set: &'a StatefulSet,
-    pub(super) current: &'a Version,
-    pub(super) update: &'a Version,
+    pub(super) current: &'a TemplateRevision,
+    pub(super) update: &'a TemplateRevision,
     /// The wanted ordinals.
     range: Range<i32>,
     /// The pods there are within that range, by ordinal.
-    pub(super) wanted: BTreeMap<i32, Arc<Pod>>,
+    pub(super) in_range: BTreeMap<i32, Arc<Pod>>,
     /// Pods beyond it, the highest ordinal first.
     pub(super) condemned: Vec<(i32, Arc<Pod>)>,
     pub(super) now: Timestamp,
@@ -75,7 +75,7 @@ pub(super) fn is_running_and_ready(pod: &Pod) -> bool {
     pods::phase(pod) == "Running" && pods::is_ready(pod)
 }
 
-/// Whether nothing of the pod runs, for something has failed or nothing has begun: whoever deletes it interrupts nothing.
+/// Whether no container runs, because one failed or none has started. Deleting such a pod disrupts nothing.
 fn is_stuck(pod: &Pod) -> bool {
     const BEGINNING: [&str; 2] = ["ContainerCreating", "PodInitializing"];
     let has_failed = |state: &ContainerState| {
@@ -110,10 +110,10 @@ fn is_ordered(set: &StatefulSet) -> bool {
     set.spec.pod_management_policy.as_deref() != Some("Parallel")
 }
 
-impl<'a> View<'a> {
+impl<'a> StatefulSetState<'a> {
     pub(super) fn new(
         set: &'a StatefulSet,
-        (current, update): (&'a Version, &'a Version),
+        (current, update): (&'a TemplateRevision, &'a TemplateRevision),
         all: &[Arc<Pod>],
         now: Timestamp,
     ) -> Self {
@@ -121,7 +121,7 @@ impl<'a> View<'a> {
         let ours = all.iter().filter_map(|pod| Some((identity::ordinal(set, pods::name(pod))?, pod.clone())));
         let (wanted, mut condemned): (Vec<_>, Vec<_>) = ours.partition(|(ordinal, _)| range.contains(ordinal));
         condemned.sort_by_key(|(ordinal, _)| std::cmp::Reverse(*ordinal));
-        Self { set, current, update, range, wanted: wanted.into_iter().collect(), condemned, now }
+        Self { set, current, update, range, in_range: wanted.into_iter().collect(), condemned, now }
     }
 
     fn is_available(&self, pod: &Pod) -> bool {
@@ -132,19 +132,19 @@ impl<'a> View<'a> {
         self.is_available(pod) && !pods::is_terminating(pod)
     }
 
-    /// How many wanted pods there are not.
+    /// The number of missing pods.
     fn missing(&self) -> usize {
-        self.range.len().saturating_sub(self.wanted.len())
+        self.range.len().saturating_sub(self.in_range.len())
     }
 
     /// How many of the missing pods may be made in this step.
-    fn room(&self) -> usize {
-        if is_ordered(self.set) { 1 } else { pods::room(self.wanted.values()) }
+    fn creation_budget(&self) -> usize {
+        if is_ordered(self.set) { 1 } else { pods::creation_budget(self.in_range.values()) }
     }
 
-    /// Whether more pods are wanted and have to wait until others have a node.
-    pub(super) fn is_held(&self) -> bool {
-        self.missing() > 0 && self.room() == 0
+    /// Whether more pods are needed but must wait until pending ones are scheduled.
+    pub(super) fn is_throttled(&self) -> bool {
+        self.missing() > 0 && self.creation_budget() == 0
     }
 
     /// What comes next. Nothing for a set that is being deleted.
@@ -154,22 +154,29 @@ impl<'a> View<'a> {
         }
         let ordered = is_ordered(self.set);
         let mut steps = Vec::new();
-        let missing = self.range.clone().filter(|ordinal| !self.wanted.contains_key(ordinal)).take(self.room());
-        let ordinals: BTreeSet<i32> = missing.chain(self.wanted.keys().copied()).collect();
+        let missing =
+            self.range.clone().filter(|ordinal| !self.in_range.contains_key(ordinal)).take(self.creation_budget());
+        let ordinals: BTreeSet<i32> = missing.chain(self.in_range.keys().copied()).collect();
         for ordinal in ordinals {
-            if self.fill(ordinal, self.wanted.get(&ordinal), ordered, &mut steps) {
+            if self.sync_ordinal(ordinal, self.in_range.get(&ordinal), ordered, &mut steps) {
                 return steps;
             }
         }
-        if self.shrink(ordered, &mut steps) || strategy(self.set) == "OnDelete" {
+        if self.scale_down(ordered, &mut steps) || strategy(self.set) == "OnDelete" {
             return steps;
         }
         self.update(&mut steps);
         steps
     }
 
-    /// Brings one wanted pod about. True if nothing may follow yet.
-    fn fill<'s>(&'s self, ordinal: i32, pod: Option<&Arc<Pod>>, ordered: bool, steps: &mut Vec<Step<'s>>) -> bool {
+    /// Adds the steps for one ordinal. Returns true if later ordinals must wait.
+    fn sync_ordinal<'s>(
+        &'s self,
+        ordinal: i32,
+        pod: Option<&Arc<Pod>>,
+        ordered: bool,
+        steps: &mut Vec<Step<'s>>,
+    ) -> bool {
         let Some(pod) = pod else {
             steps.push(Step::Create { ordinal, version: self.version_for(ordinal) });
             return ordered;
@@ -181,7 +188,7 @@ impl<'a> View<'a> {
             }
             return ordered;
         }
-        if ordered && !terminating && self.is_mended(pod) {
+        if ordered && !terminating && self.may_replace_stuck(pod) {
             steps.push(Step::Update(pod.clone()));
             return true;
         }
@@ -203,7 +210,7 @@ impl<'a> View<'a> {
     }
 
     /// New pods below the partition are of the current revision, all others of the new one.
-    fn version_for(&self, ordinal: i32) -> &Version {
+    fn version_for(&self, ordinal: i32) -> &TemplateRevision {
         let old = strategy(self.set) == "RollingUpdate" && ordinal < self.first_updated();
         if old { self.current } else { self.update }
     }
@@ -213,18 +220,18 @@ impl<'a> View<'a> {
         identity::ordinal(self.set, pods::name(pod)).is_some_and(|at| self.version_for(at).name != revision_of(pod))
     }
 
-    /// Whether the pod comes to nothing and has a newer template, which may mend that. It would be waited for, and never get it.
-    /// A template with which another pod is unwell mends nothing: a rollout that has come to a halt does not spread.
-    fn is_mended(&self, pod: &Pod) -> bool {
+    /// Whether a stuck pod should be replaced with the newer template, which it would otherwise never get. Not if that
+    /// template already fails on another pod, so that a stalled rollout does not spread.
+    fn may_replace_stuck(&self, pod: &Pod) -> bool {
         let fails = |other: &Arc<Pod>| revision_of(other) == self.update.name && !self.is_healthy(other);
         strategy(self.set) == "RollingUpdate"
             && self.is_outdated(pod)
             && is_stuck(pod)
-            && !self.wanted.values().any(fails)
+            && !self.in_range.values().any(fails)
     }
 
-    /// Deletes what is beyond the wanted number. True if nothing may follow yet.
-    fn shrink(&self, ordered: bool, steps: &mut Vec<Step<'_>>) -> bool {
+    /// Deletes condemned pods. Returns true if further steps must wait.
+    fn scale_down(&self, ordered: bool, steps: &mut Vec<Step<'_>>) -> bool {
         let lowest_unhealthy = self.condemned.iter().rev().find(|(_, pod)| !self.is_healthy(pod)).map(|(o, _)| *o);
         for (ordinal, pod) in &self.condemned {
             if pods::is_terminating(pod) {
@@ -246,11 +253,11 @@ impl<'a> View<'a> {
 
     fn update(&self, steps: &mut Vec<Step<'_>>) {
         let is_old = |pod: &Pod| revision_of(pod) != self.update.name;
-        let unhealthy = self.wanted.values().filter(|pod| !self.is_healthy(pod)).count();
+        let unhealthy = self.in_range.values().filter(|pod| !self.is_healthy(pod)).count();
         let most = usize::try_from(max_unavailable(self.set)).unwrap_or(1);
         let mut left = most.saturating_sub(unhealthy).saturating_sub(self.missing());
         let mut above = self.range.end;
-        for (ordinal, pod) in self.wanted.range(self.first_updated()..).rev() {
+        for (ordinal, pod) in self.in_range.range(self.first_updated()..).rev() {
             if most == 1 && ordinal.saturating_add(1) != above {
                 // One is missing in between.
                 return;
@@ -258,7 +265,7 @@ impl<'a> View<'a> {
             above = *ordinal;
             let old = is_old(pod) && !pods::is_terminating(pod);
             if most == 1 {
-                // One by one from the highest: each has to be healthy before the next goes.
+                // Update from the highest ordinal; each pod must be healthy before the next is deleted.
                 if old {
                     steps.push(Step::Update(pod.clone()));
                     return;
@@ -277,6 +284,172 @@ impl<'a> View<'a> {
     }
 }
 
+/// Tests of the order in which pods are created, deleted and updated.
 #[cfg(test)]
-#[path = "plan_tests.rs"]
-mod tests;
+mod tests {
+    use k8s_openapi::api::apps::v1::RollingUpdateStatefulSetStrategy;
+    use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+    use serde_json::{Value, json};
+
+    use super::super::fixture::{of_revision, parallel, set};
+    use super::*;
+    use crate::pods::fixture::{at, pod};
+
+    fn version(name: &str) -> TemplateRevision {
+        TemplateRevision { name: name.into(), template: PodTemplateSpec::default() }
+    }
+
+    fn steps(set: &StatefulSet, pods: Vec<Pod>) -> Vec<String> {
+        let pods: Vec<_> = pods.into_iter().map(Arc::new).collect();
+        let (current, update) = (version("old"), version("new"));
+        let view = StatefulSetState::new(set, (&current, &update), &pods, at(100));
+        let told = |step: Step<'_>| match step {
+            Step::Create { ordinal, version } => {
+                format!("create {} {}", identity::pod_name(set, ordinal), version.name)
+            }
+            Step::Replace(pod) => format!("replace {}", pods::name(&pod)),
+            Step::ScaleDown { pod, .. } => format!("delete {}", pods::name(&pod)),
+            Step::Update(pod) => format!("update {}", pods::name(&pod)),
+            Step::Repair { pod, .. } => format!("repair {}", pods::name(&pod)),
+            Step::Claims { ordinal, .. } => format!("claims {ordinal}"),
+        };
+        view.steps().into_iter().map(told).collect()
+    }
+
+    fn healthy(names: &[(&str, &str)]) -> Vec<Pod> {
+        names.iter().map(|(name, revision)| of_revision(name, revision, true)).collect()
+    }
+
+    fn rolling(mut set: StatefulSet, partition: i32, most: Option<i32>) -> StatefulSet {
+        let strategy = set.spec.update_strategy.get_or_insert_default();
+        strategy.rolling_update = Some(RollingUpdateStatefulSetStrategy {
+            partition: Some(partition),
+            max_unavailable: most.map(IntOrString::Int),
+        });
+        set
+    }
+
+    #[test]
+    fn creates_pods_in_order_after_each_is_ready() {
+        assert_eq!(steps(&set(3), vec![]), ["create db-0 new"]);
+        assert_eq!(steps(&set(3), vec![of_revision("db-0", "new", false)]), Vec::<String>::new());
+        assert_eq!(steps(&set(3), healthy(&[("db-0", "new")])), ["create db-1 new"]);
+        assert_eq!(steps(&parallel(set(3)), vec![]), ["create db-0 new", "create db-1 new", "create db-2 new"]);
+    }
+
+    #[test]
+    fn huge_replica_count_is_cheap() {
+        assert_eq!(steps(&set(i32::MAX), vec![]), ["create db-0 new"]);
+        assert_eq!(steps(&set(i32::MAX), healthy(&[("db-0", "new")])), ["create db-1 new"]);
+        let burst = steps(&parallel(set(i32::MAX)), healthy(&[("db-1", "new")]));
+        assert_eq!((burst.len(), burst[1].as_str()), (pods::BURST, "create db-2 new"));
+        let mut late = rolling(set(9), i32::MAX, None);
+        late.spec.ordinals.get_or_insert_default().start = Some(i32::MAX - 2);
+        assert_eq!(steps(&late, vec![]), ["create db-2147483645 old"]);
+    }
+
+    #[test]
+    fn waits_for_min_ready_seconds() {
+        let mut set = set(2);
+        set.spec.min_ready_seconds = Some(1_000);
+        assert!(steps(&set, healthy(&[("db-0", "new")])).is_empty());
+    }
+
+    #[test]
+    fn replaces_terminated_pod_and_creates_pvcs_for_pending() {
+        let mut ended = pod("db-0", "Failed");
+        assert_eq!(steps(&set(1), vec![ended.clone()]), ["replace db-0"]);
+        ended.metadata.deletion_timestamp = Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at(1)));
+        assert!(steps(&set(1), vec![ended]).is_empty());
+        let mut pending = of_revision("db-0", "new", false);
+        pending.status.as_mut().unwrap().phase = Some("Pending".into());
+        assert_eq!(steps(&set(1), vec![pending]), ["claims 0"]);
+    }
+
+    /// The statuses of one container.
+    fn container(state: &Value) -> Value {
+        json!([{"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": state}])
+    }
+
+    #[test]
+    fn stuck_pod_is_replaced_with_new_template() {
+        let waiting = |reason: &str| json!({"waiting": {"reason": reason}});
+        let (running, ended) = (json!({"running": {}}), json!({"terminated": {"exitCode": 0}}));
+        let next = |set: &StatefulSet, revision: &str, phase: &str, init: &Value, main: &Value| {
+            let mut pod = of_revision("db-0", revision, false);
+            let (init, main) = (container(init), container(main));
+            let status = json!({"phase": phase, "initContainerStatuses": init, "containerStatuses": main});
+            pod.status = serde_json::from_value(status).unwrap();
+            steps(set, vec![pod])
+        };
+        let (pull, crash, init) =
+            (waiting("ImagePullBackOff"), waiting("CrashLoopBackOff"), waiting("PodInitializing"));
+        assert_eq!(next(&set(1), "old", "Pending", &ended, &pull), ["update db-0"]);
+        assert_eq!(next(&set(1), "old", "Pending", &init, &init), ["update db-0"], "it waits for a volume, or a node");
+        assert_eq!(next(&set(1), "old", "Running", &ended, &crash), ["update db-0"]);
+        assert_eq!(next(&set(1), "new", "Pending", &ended, &pull), ["claims 0"], "there is nothing newer");
+        assert_eq!(next(&set(1), "old", "Pending", &running, &init), ["claims 0"], "it may be filling the volume");
+        assert_eq!(next(&set(1), "old", "Pending", &ended, &init), ["claims 0"], "it goes on in a moment");
+        assert!(next(&set(1), "old", "Running", &ended, &running).is_empty(), "it may yet be ready");
+        let mut manual = set(1);
+        manual.spec.update_strategy.get_or_insert_default().type_ = Some("OnDelete".into());
+        assert_eq!(next(&manual, "old", "Pending", &ended, &pull), ["claims 0"]);
+    }
+
+    #[test]
+    fn failing_template_does_not_spread_to_crashing_pod() {
+        let next = |is_well: bool| {
+            let mut pod = of_revision("db-0", "old", false);
+            let crashed = container(&json!({"waiting": {"reason": "CrashLoopBackOff"}}));
+            pod.status = serde_json::from_value(json!({"phase": "Running", "containerStatuses": crashed})).unwrap();
+            steps(&set(2), vec![pod, of_revision("db-1", "new", is_well)])
+        };
+        assert!(next(false).is_empty());
+        assert_eq!(next(true), ["update db-0"]);
+    }
+
+    #[test]
+    fn scale_down_starts_at_highest_ordinal() {
+        let all = || healthy(&[("db-0", "new"), ("db-1", "new"), ("db-2", "new")]);
+        assert_eq!(steps(&set(1), all()), ["delete db-2"]);
+        assert_eq!(steps(&parallel(set(1)), all()), ["delete db-2", "delete db-1"]);
+        let mut unhealthy = all();
+        unhealthy[1] = of_revision("db-1", "new", false);
+        unhealthy[2] = of_revision("db-2", "new", false);
+        assert!(steps(&set(1), unhealthy.clone()).is_empty(), "the lowest unhealthy pod blocks those above");
+        unhealthy.pop();
+        assert_eq!(steps(&set(1), unhealthy), ["delete db-1"]);
+    }
+
+    #[test]
+    fn updates_go_down_one_by_one_and_stop_at_the_partition() {
+        let all = || healthy(&[("db-0", "old"), ("db-1", "old"), ("db-2", "old")]);
+        assert_eq!(steps(&set(3), all()), ["update db-2"]);
+        assert_eq!(steps(&set(3), healthy(&[("db-0", "old"), ("db-1", "old"), ("db-2", "new")])), ["update db-1"]);
+        assert!(steps(&rolling(set(3), 3, None), all()).is_empty());
+        let partial = healthy(&[("db-0", "old"), ("db-2", "new")]);
+        assert_eq!(steps(&rolling(set(3), 2, None), partial), ["create db-1 old"]);
+        let mut manual = set(3);
+        manual.spec.update_strategy.get_or_insert_default().type_ = Some("OnDelete".into());
+        assert!(steps(&manual, all()).is_empty());
+    }
+
+    #[test]
+    fn update_honors_max_unavailable() {
+        let set = parallel(rolling(set(4), 0, Some(2)));
+        let mut all = healthy(&[("db-0", "old"), ("db-1", "old"), ("db-2", "old"), ("db-3", "old")]);
+        assert_eq!(steps(&set, all.clone()), ["update db-3", "update db-2"]);
+        all[3] = of_revision("db-3", "new", false);
+        assert_eq!(steps(&set, all.clone()), ["update db-2"]);
+        all[0] = of_revision("db-0", "old", false);
+        assert_eq!(steps(&set, all), ["update db-0"], "a pod that is down already may be replaced");
+    }
+
+    #[test]
+    fn honors_start_ordinal() {
+        let mut set = set(2);
+        set.spec.ordinals.get_or_insert_default().start = Some(5);
+        assert_eq!(steps(&set, vec![]), ["create db-5 new"]);
+        assert_eq!(steps(&set, healthy(&[("db-0", "new"), ("db-5", "new"), ("db-6", "new")])), ["delete db-0"]);
+    }
+}

@@ -1,11 +1,11 @@
-//! Who a pod's claims go with: nobody, the set, or the pod when it was scaled away. The garbage collector does the
-//! deleting; here owner references are set accordingly. Pure.
+//! Implements `persistentVolumeClaimRetentionPolicy` by making the StatefulSet, a condemned pod or nobody the owner of
+//! each PVC. The garbage collector does the deletion. No I/O.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-use crate::claim::controller_reference;
+use crate::controller_ref::controller_reference;
 
 fn deletes(set: &StatefulSet, when: impl Fn(&StatefulSet) -> Option<&str>) -> bool {
     when(set) == Some("Delete")
@@ -19,10 +19,10 @@ fn when_scaled(set: &StatefulSet) -> Option<&str> {
     set.spec.persistent_volume_claim_retention_policy.as_ref()?.when_scaled.as_deref()
 }
 
-/// The claim's owner references as they are to be; `None` if they may stay. `condemned`: the pod is scaled away.
+/// The PVC's desired owner references; `None` if unchanged. `condemned` means that the pod is being scaled down.
 ///
-/// A claim has one controller. One that somebody else looks after is left to them, whatever the policy; and one of a
-/// former set or pod of the same name is about to go with that.
+/// A PVC with another controller is left alone, whatever the policy. So is a PVC owned by an earlier set or pod of the
+/// same name, which is about to be garbage-collected.
 pub(super) fn references(
     set: &StatefulSet,
     pod: &Pod,
@@ -52,7 +52,7 @@ pub(super) fn references(
     Some(others)
 }
 
-/// Whether the claim is about to go with an earlier pod of this name: a new pod has to wait until it is gone.
+/// Whether an earlier pod of this name owns the PVC. A new pod must wait for its deletion.
 pub(super) fn is_stale(pod_name: &str, claim: &PersistentVolumeClaim) -> bool {
     claim.metadata.owner_references.iter().flatten().any(|r| r.kind == "Pod" && r.name == pod_name)
 }
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_go_with_whom_the_policy_says() {
+    fn pvc_owner_follows_retention_policy() {
         let mut claim = PersistentVolumeClaim::default();
         assert!(owners("Retain", "Retain", true, &mut claim).is_empty());
         assert_eq!(owners("Delete", "Retain", true, &mut claim), ["StatefulSet"]);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_somebody_else_looks_after_is_left_to_them() {
+    fn ignores_pvc_with_another_controller() {
         let mut managed = claim_of("ConfigMap", "other", "x", true);
         assert_eq!(owners("Delete", "Delete", true, &mut managed), ["ConfigMap"]);
         assert_eq!(owners("Delete", "Delete", false, &mut managed), ["ConfigMap"]);

@@ -1,4 +1,4 @@
-//! What a stateful set's status says of its pods. Pure.
+//! Computes a StatefulSet's status. No I/O.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use k8s_openapi::api::apps::v1::StatefulSetStatus;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::identity::replicas;
-use super::plan::{View, is_running_and_ready, min_ready, revision_of, strategy};
+use super::plan::{StatefulSetState, is_running_and_ready, min_ready, revision_of, strategy};
 use crate::pods;
 
 /// The status, and when the next ready pod becomes available.
-pub(super) fn status(view: &View<'_>, collisions: Option<i32>) -> (StatefulSetStatus, Option<Duration>) {
+pub(super) fn status(view: &StatefulSetState<'_>, collisions: Option<i32>) -> (StatefulSetStatus, Option<Duration>) {
     let set = view.set;
     let old = set.status.clone().unwrap_or_default();
     let mut status = StatefulSetStatus {
@@ -26,7 +26,7 @@ pub(super) fn status(view: &View<'_>, collisions: Option<i32>) -> (StatefulSetSt
         observed_generation: set.metadata.generation,
         conditions: old.conditions,
     };
-    let all: Vec<&Arc<Pod>> = view.wanted.values().chain(view.condemned.iter().map(|(_, pod)| pod)).collect();
+    let all: Vec<&Arc<Pod>> = view.in_range.values().chain(view.condemned.iter().map(|(_, pod)| pod)).collect();
     let mut next = None;
     for pod in all {
         status.replicas += 1;
@@ -58,8 +58,8 @@ fn bump(count: &mut Option<i32>) {
     *count.get_or_insert(0) += 1;
 }
 
-/// A rolling update that is through makes the new revision the current one.
-fn complete(view: &View<'_>, status: &mut StatefulSetStatus) {
+/// A completed rolling update makes the update revision the current one.
+fn complete(view: &StatefulSetState<'_>, status: &mut StatefulSetStatus) {
     let wanted = replicas(view.set);
     let through = status.replicas == wanted
         && status.ready_replicas == Some(wanted)
@@ -76,27 +76,27 @@ mod tests {
     use k8s_openapi::api::core::v1::PodTemplateSpec;
 
     use super::super::fixture::{of_revision, set};
-    use super::super::plan::Version;
+    use super::super::plan::TemplateRevision;
     use super::*;
     use crate::pods::fixture::at;
 
-    fn told(replicas: i32, pods: Vec<Pod>) -> StatefulSetStatus {
+    fn status_for(replicas: i32, pods: Vec<Pod>) -> StatefulSetStatus {
         let pods: Vec<_> = pods.into_iter().map(Arc::new).collect();
-        let version = |name: &str| Version { name: name.into(), template: PodTemplateSpec::default() };
+        let version = |name: &str| TemplateRevision { name: name.into(), template: PodTemplateSpec::default() };
         let (set, current, update) = (set(replicas), version("old"), version("new"));
-        status(&View::new(&set, (&current, &update), &pods, at(100)), None).0
+        status(&StatefulSetState::new(&set, (&current, &update), &pods, at(100)), None).0
     }
 
     #[test]
-    fn the_new_revision_becomes_the_current_one_when_every_pod_has_it() {
-        let midway = told(2, vec![of_revision("db-0", "old", true), of_revision("db-1", "new", true)]);
+    fn current_revision_advances_when_all_pods_are_updated() {
+        let midway = status_for(2, vec![of_revision("db-0", "old", true), of_revision("db-1", "new", true)]);
         assert_eq!((midway.current_replicas, midway.updated_replicas), (Some(1), Some(1)));
         assert_eq!(midway.current_revision.as_deref(), Some("old"));
-        let done = told(2, vec![of_revision("db-0", "new", true), of_revision("db-1", "new", true)]);
+        let done = status_for(2, vec![of_revision("db-0", "new", true), of_revision("db-1", "new", true)]);
         assert_eq!((done.current_replicas, done.current_revision.as_deref()), (Some(2), Some("new")));
-        let unready = told(2, vec![of_revision("db-0", "new", true), of_revision("db-1", "new", false)]);
+        let unready = status_for(2, vec![of_revision("db-0", "new", true), of_revision("db-1", "new", false)]);
         assert_eq!((unready.ready_replicas, unready.current_revision.as_deref()), (Some(1), Some("old")));
-        let none = told(0, vec![]);
+        let none = status_for(0, vec![]);
         assert_eq!((none.ready_replicas, none.available_replicas), (None, Some(0)));
         assert_eq!(none.current_revision.as_deref(), Some("new"));
     }

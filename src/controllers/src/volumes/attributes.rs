@@ -1,4 +1,4 @@
-//! Classes of volume attributes are not deleted while a claim or a volume names them: a finalizer holds each until then.
+//! Protects a VolumeAttributesClass with a finalizer while a PVC or PV references it.
 
 use client::{Index, Informer, ObjectKey};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -6,9 +6,9 @@ use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-use crate::claim_protection::plan;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
+use crate::pvc_protection::plan;
 use crate::runner::{Next, Reconcile};
 
 const FINALIZER: &str = "kubernetes.io/vac-protection";
@@ -16,7 +16,7 @@ const FINALIZER: &str = "kubernetes.io/vac-protection";
 const CLAIMS: Index<PersistentVolumeClaim> = Index { name: "claims by attributes", values: named_by_claim };
 const VOLUMES: Index<PersistentVolume> = Index { name: "volumes by attributes", values: named_by_volume };
 
-struct Attributes {
+struct AttributesClassProtection {
     context: Context,
     classes: Informer<VolumeAttributesClass>,
     claims: Informer<PersistentVolumeClaim>,
@@ -38,7 +38,7 @@ pub(super) fn start(context: &Context) {
         before.into_iter().chain(named_by_volume(change.object())).map(ObjectKey::cluster).collect()
     });
     let ready = vec![synced(&classes), synced(&claims), synced(&volumes)];
-    context.run(queue, Attributes { context: context.clone(), classes, claims, volumes }, ready);
+    context.run(queue, AttributesClassProtection { context: context.clone(), classes, claims, volumes }, ready);
 }
 
 /// The classes that a claim asks for, has, or is being changed to.
@@ -55,7 +55,7 @@ fn named_by_volume(volume: &PersistentVolume) -> Vec<String> {
     volume.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.clone()).into_iter().collect()
 }
 
-impl Reconcile for Attributes {
+impl Reconcile for AttributesClassProtection {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(class) = self.classes.get_key(&key) else { return Ok(Next::Done) };
         let in_use = !self.claims.by_index(&CLAIMS, &key.name).is_empty()
@@ -77,7 +77,7 @@ mod tests {
     use crate::volumes::fixture::claim;
 
     #[test]
-    fn a_claim_names_the_class_it_has_and_the_one_it_is_to_have() {
+    fn pvc_references_current_and_target_class() {
         let modified = claim(json!({
             "spec": {"volumeAttributesClassName": "gold"},
             "status": {"currentVolumeAttributesClassName": "silver",

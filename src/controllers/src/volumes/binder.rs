@@ -1,13 +1,13 @@
-//! Binds claims to volumes: to the one that its user named or that was made for it, or else to the smallest free one that
-//! suffices; without any it asks the class's provisioner for one. Claims whose class waits for the first consumer are the
-//! scheduler's to match; here they are only completed.
+//! The PV binder. It binds a PVC to the PV that it names or that was provisioned for it, or else to the smallest
+//! available PV that fits; otherwise it requests one from the class's provisioner. The scheduler matches
+//! `WaitForFirstConsumer` PVCs, and the binder only completes them.
 //!
-//! The volume is written first, at the revision that was read: it can be given to one claim only. What follows is done
-//! again until it is complete, whoever began it.
+//! The PV is written first, with a resource version precondition, so it can be bound to only one PVC. The remaining
+//! steps are idempotent and are retried until complete.
 
+mod assume_cache;
+mod event_dedup;
 mod plan;
-mod promises;
-mod told;
 
 use std::sync::Arc;
 
@@ -18,22 +18,22 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{Patch, PatchParams};
 use objects::local_volumes::{PROVISIONER, is_local};
 use objects::volumes::{
-    BIND_COMPLETED, PROVISIONERS, SELECTED_NODE, Seeker, annotation, asked_class, class_of, class_of_volume,
-    default_class, volume_of, waits_for_consumer,
+    BIND_COMPLETED, PROVISIONERS, SELECTED_NODE, VolumeMatcher, annotation, class_of, class_of_volume, default_class,
+    requested_class, volume_of, waits_for_consumer,
 };
 use serde_json::{Value, json};
 
-use self::plan::{Message, Step, View};
-use self::promises::{Promise, Promises};
-use self::told::{AGAIN, Told};
-use super::{BY_CLAIM, BY_VOLUME, SEEKING, is_free, owner};
-use crate::claim_protection::{self, claims_of};
+use self::assume_cache::{AssumeCache, Assumption};
+use self::event_dedup::{EventDedup, REPEAT_INTERVAL};
+use self::plan::{ClaimEvent, ClaimState, Step};
+use super::{BY_CLAIM, BY_VOLUME, UNBOUND, is_free, owner};
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
-use crate::local_volumes::goes_ahead;
+use crate::expectations::{Expectations, RECHECK_DELAY};
+use crate::local_volumes::provisions_early;
 use crate::pods;
+use crate::pvc_protection::{self, claims_of};
 use crate::runner::{Next, Reconcile};
-use crate::writes::{LOOK_AGAIN, Writes};
 
 /// Pods that wait for a node, by the claims they use.
 const CONSUMERS: Index<Pod> = Index { name: "consumers to come", values: consumers };
@@ -45,9 +45,9 @@ struct Binder {
     classes: Informer<StorageClass>,
     pods: Informer<Pod>,
     recorder: EventRecorder,
-    promises: Promises,
-    told: Told,
-    writes: Writes,
+    assumed: AssumeCache,
+    event_dedup: EventDedup,
+    expectations: Expectations,
 }
 
 pub(super) fn start(context: &Context) {
@@ -57,9 +57,9 @@ pub(super) fn start(context: &Context) {
     let queue = context.queue("persistentvolumeclaim-binder");
     context.feed_own(&claims, &queue);
     let of_volume = claims.clone();
-    context.feed(&volumes, &queue, move |change| concerned_by_volume(&of_volume, change));
+    context.feed(&volumes, &queue, move |change| claims_for_volume(&of_volume, change));
     let of_class = claims.clone();
-    context.feed(&classes, &queue, move |change| concerned_by_class(&of_class, change.object()));
+    context.feed(&classes, &queue, move |change| claims_for_class(&of_class, change.object()));
     context.feed(&pods, &queue, |change| match change {
         Change::Added(pod) if pods::node_name(pod).is_some() => keys_of(pod),
         _ => Vec::new(),
@@ -72,9 +72,9 @@ pub(super) fn start(context: &Context) {
         classes,
         pods,
         recorder: context.recorder("persistentvolume-controller"),
-        promises: Promises::default(),
-        told: Told::default(),
-        writes: Writes::default(),
+        assumed: AssumeCache::default(),
+        event_dedup: EventDedup::default(),
+        expectations: Expectations::default(),
     };
     context.run(queue, binder, ready);
 }
@@ -92,44 +92,45 @@ fn keys_of(pod: &Pod) -> Vec<ObjectKey> {
     claims_of(pod).into_iter().map(|claim| ObjectKey::new(namespace, claim)).collect()
 }
 
-/// The claims that a volume is or was for, those that name it, and, when it is free, all that might like it.
-fn concerned_by_volume(claims: &Informer<PersistentVolumeClaim>, change: &Change<PersistentVolume>) -> Vec<ObjectKey> {
+/// The PVCs that a PV references or referenced, those that name it and, if it is available, all unbound PVCs of its
+/// class.
+fn claims_for_volume(claims: &Informer<PersistentVolumeClaim>, change: &Change<PersistentVolume>) -> Vec<ObjectKey> {
     let volume = change.object();
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let mut keys: Vec<ObjectKey> = owner(volume).into_iter().collect();
     keys.extend(change.old().and_then(|old| owner(old)));
     keys.extend(claims.by_index(&BY_VOLUME, name).iter().map(|claim| ObjectKey::of(&**claim)));
     if is_free(volume) && !matches!(change, Change::Deleted(_)) {
-        keys.extend(claims.by_index(&SEEKING, class_of_volume(volume)).iter().map(|claim| ObjectKey::of(&**claim)));
+        keys.extend(claims.by_index(&UNBOUND, class_of_volume(volume)).iter().map(|claim| ObjectKey::of(&**claim)));
     }
     keys
 }
 
 /// The claims that wait for the class, and those without one if it is the default.
-fn concerned_by_class(claims: &Informer<PersistentVolumeClaim>, class: &StorageClass) -> Vec<ObjectKey> {
+fn claims_for_class(claims: &Informer<PersistentVolumeClaim>, class: &StorageClass) -> Vec<ObjectKey> {
     let name = class.metadata.name.as_deref().unwrap_or_default();
-    let mut seeking = claims.by_index(&SEEKING, name);
+    let mut seeking = claims.by_index(&UNBOUND, name);
     if default_class([class]).is_some() {
-        seeking.extend(claims.by_index(&SEEKING, ""));
+        seeking.extend(claims.by_index(&UNBOUND, ""));
     }
     seeking.iter().map(|claim| ObjectKey::of(&**claim)).collect()
 }
 
-/// The volume for a claim that names none.
-struct Found {
+/// The PV found for a PVC without `volumeName`.
+struct MatchedVolume {
     volume: Arc<PersistentVolume>,
-    /// Of one that others might have wanted.
-    promise: Option<Promise>,
+    /// Set for an available PV that other PVCs could also match.
+    assumption: Option<Assumption>,
 }
 
 impl Reconcile for Binder {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
-        // What is written already would be written again.
-        if !self.writes.settled(&key, &self.claims) {
-            return Ok(Next::After(LOOK_AGAIN));
+        // Wait for the informer, or the same writes would be repeated.
+        if !self.expectations.satisfied(&key, &self.claims) {
+            return Ok(Next::After(RECHECK_DELAY));
         }
         let Some(claim) = self.claims.get_key(&key) else {
-            self.told.forget(&key);
+            self.event_dedup.forget(&key);
             return Ok(Next::Done);
         };
         let named = self.named(&claim).await?;
@@ -139,27 +140,27 @@ impl Reconcile for Binder {
         match step {
             Step::Nothing => Ok(Next::Done),
             Step::Bind => {
-                let found = found.or_else(|| named.map(|volume| Found { volume, promise: None }));
+                let found = found.or_else(|| named.map(|volume| MatchedVolume { volume, assumption: None }));
                 let Some(found) = found else { return Ok(Next::Done) };
                 self.bind(&key, &claim, found).await
             }
-            Step::Lose(message) => self.lose(&key, &claim, &message).await,
+            Step::MarkLost(message) => self.mark_lost(&key, &claim, &message).await,
             Step::Wait(message) => self.wait(&key, &claim, message).await,
-            Step::GiveClass(class) => {
+            Step::SetDefaultClass(class) => {
                 let patch = json!({"metadata": {"uid": claim.metadata.uid, "resourceVersion": claim.metadata.resource_version},
                                    "spec": {"storageClassName": class}});
                 self.write(&key, &patch).await?;
                 Ok(Next::Done)
             }
-            Step::Provision(_) if self.is_seen_to(&claim, class.as_deref()) => Ok(Next::Done),
+            Step::Provision(_) if self.is_provisioned_early(&claim, class.as_deref()) => Ok(Next::Done),
             Step::Provision(by) => self.provision(&key, &claim, &by).await,
         }
     }
 }
 
 impl Binder {
-    /// The volume that the claim names. Before a bound claim is called lost, the API server is asked: the informer of
-    /// volumes may be behind that of claims.
+    /// The PV that the PVC names. Before a bound PVC is declared lost, the PV is looked up in the API server, because
+    /// its informer may lag.
     async fn named(&self, claim: &PersistentVolumeClaim) -> Result<Option<Arc<PersistentVolume>>, ReconcileError> {
         let Some(name) = volume_of(claim) else { return Ok(None) };
         let known = self.volumes.get("", name);
@@ -170,22 +171,22 @@ impl Binder {
         Ok(self.context.cluster_api::<PersistentVolume>().get_opt(name).await?.map(Arc::new))
     }
 
-    fn find(&self, claim: &PersistentVolumeClaim, class: Option<&StorageClass>) -> Option<Found> {
+    fn find(&self, claim: &PersistentVolumeClaim, class: Option<&StorageClass>) -> Option<MatchedVolume> {
         let meta = &claim.metadata;
         if volume_of(claim).is_some() || annotation(meta, BIND_COMPLETED).is_some() || meta.deletion_timestamp.is_some()
         {
             return None;
         }
-        let seeker = Seeker::new(claim);
+        let seeker = VolumeMatcher::new(claim);
         let own = self.volumes.by_index(&BY_CLAIM, &ObjectKey::of(claim).to_string());
         if let Some(volume) = own.into_iter().find(|volume| seeker.owns(volume)) {
-            return Some(Found { volume, promise: None });
+            return Some(MatchedVolume { volume, assumption: None });
         }
         if class.is_some_and(waits_for_consumer) {
             return None;
         }
-        let (volume, promise) = self.promises.best(claim, &self.volumes)?;
-        Some(Found { volume, promise: Some(promise) })
+        let (volume, promise) = self.assumed.best(claim, &self.volumes)?;
+        Some(MatchedVolume { volume, assumption: Some(promise) })
     }
 
     fn decide(
@@ -196,22 +197,23 @@ impl Binder {
         named: Option<&PersistentVolume>,
         found: bool,
     ) -> Step {
-        let classes = if asked_class(claim).is_none() { self.classes.list() } else { Vec::new() };
+        let classes = if requested_class(claim).is_none() { self.classes.list() } else { Vec::new() };
         let (mut names, mut placed) = (Vec::new(), None);
         if class.is_some_and(waits_for_consumer) && !found {
             let waiting = self.pods.by_index(&CONSUMERS, &key.to_string());
             names.extend(waiting.iter().map(|pod| pods::name(pod).to_owned()));
-            let mut users = self.pods.by_index(&claim_protection::BY_CLAIM, &key.to_string()).into_iter();
+            let mut users = self.pods.by_index(&pvc_protection::BY_CLAIM, &key.to_string()).into_iter();
             placed = users.find(|pod| pods::node_name(pod).is_some() && pods::is_active(pod));
         }
         let placed = placed.as_deref().map(pods::name);
         let default_class = default_class(classes.iter().map(AsRef::as_ref));
-        plan::decide(&View { claim, class, default_class, named, found, pods: &names, placed })
+        plan::decide(&ClaimState { claim, class, default_class, named, found, pods: &names, placed })
     }
 
     async fn write(&self, key: &ObjectKey, patch: &Value) -> Result<(), ReconcileError> {
         let api = self.context.api::<PersistentVolumeClaim>(&key.namespace);
-        self.writes.wrote(key, &api.patch(&key.name, &PatchParams::default(), &Patch::Merge(patch)).await?);
+        self.expectations
+            .expect_write(key, &api.patch(&key.name, &PatchParams::default(), &Patch::Merge(patch)).await?);
         Ok(())
     }
 
@@ -219,18 +221,24 @@ impl Binder {
     async fn write_status(&self, key: &ObjectKey, patch: Option<Value>) -> Result<bool, ReconcileError> {
         let Some(patch) = patch else { return Ok(false) };
         let api = self.context.api::<PersistentVolumeClaim>(&key.namespace);
-        self.writes.wrote(key, &api.patch_status(&key.name, &PatchParams::default(), &Patch::Merge(&patch)).await?);
+        self.expectations
+            .expect_write(key, &api.patch_status(&key.name, &PatchParams::default(), &Patch::Merge(&patch)).await?);
         Ok(true)
     }
 
-    async fn bind(&self, key: &ObjectKey, claim: &PersistentVolumeClaim, found: Found) -> Result<Next, ReconcileError> {
-        let Found { volume, promise } = found;
+    async fn bind(
+        &self,
+        key: &ObjectKey,
+        claim: &PersistentVolumeClaim,
+        found: MatchedVolume,
+    ) -> Result<Next, ReconcileError> {
+        let MatchedVolume { volume, assumption } = found;
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         if let Some(patch) = objects::volumes::binding(&volume, claim) {
             let api = self.context.cluster_api::<PersistentVolume>();
             let written = api.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
-            if let Some(promise) = promise {
-                promise.keep(revision(&written));
+            if let Some(assumption) = assumption {
+                assumption.confirm(revision(&written));
             }
         }
         if let Some(mut patch) = plan::binding(claim, name) {
@@ -243,23 +251,23 @@ impl Binder {
         let mut status = plan::bound_status(claim, &volume);
         let is_new = claim.status.as_ref().is_none_or(|status| status.conditions.iter().flatten().next().is_none());
         if let Some(patch) = status.as_mut().filter(|_| is_new) {
-            // Later it would be a write of its own.
-            let named = !self.pods.by_index(&claim_protection::BY_CLAIM, &key.to_string()).is_empty();
-            patch["status"]["conditions"] = json!([claim_protection::condition(named, Timestamp::now())]);
+            // Setting the condition now saves a separate write.
+            let named = !self.pods.by_index(&pvc_protection::BY_CLAIM, &key.to_string()).is_empty();
+            patch["status"]["conditions"] = json!([pvc_protection::condition(named, Timestamp::now())]);
         }
         self.write_status(key, status).await?;
         match plan::expansion(claim) {
-            Some(message) => self.tell(key, claim, &message),
-            None => self.told.forget(key),
+            Some(message) => self.record_event(key, claim, &message),
+            None => self.event_dedup.forget(key),
         }
         Ok(Next::Done)
     }
 
-    async fn lose(
+    async fn mark_lost(
         &self,
         key: &ObjectKey,
         claim: &PersistentVolumeClaim,
-        message: &Message,
+        message: &ClaimEvent,
     ) -> Result<Next, ReconcileError> {
         if self.write_status(key, plan::unbound_status(claim, "Lost")).await? {
             self.recorder.event(claim, message.kind, message.reason, message.text.clone());
@@ -271,17 +279,17 @@ impl Binder {
         &self,
         key: &ObjectKey,
         claim: &PersistentVolumeClaim,
-        message: Option<Message>,
+        message: Option<ClaimEvent>,
     ) -> Result<Next, ReconcileError> {
         self.write_status(key, plan::unbound_status(claim, "Pending")).await?;
         let Some(message) = message else { return Ok(Next::Done) };
-        self.tell(key, claim, &message);
-        Ok(Next::After(AGAIN))
+        self.record_event(key, claim, &message);
+        Ok(Next::After(REPEAT_INTERVAL))
     }
 
-    /// Whether the built-in provisioner makes the volume without being asked.
-    fn is_seen_to(&self, claim: &PersistentVolumeClaim, class: Option<&StorageClass>) -> bool {
-        self.context.config.local_storage.is_some() && class.is_some_and(|class| goes_ahead(claim, class))
+    /// Whether the built-in provisioner creates the PV without the binder's annotation.
+    fn is_provisioned_early(&self, claim: &PersistentVolumeClaim, class: Option<&StorageClass>) -> bool {
+        self.context.config.local_storage.is_some() && class.is_some_and(|class| provisions_early(claim, class))
     }
 
     async fn provision(
@@ -295,12 +303,12 @@ impl Binder {
             let asks: serde_json::Map<String, Value> = asks.into_iter().collect();
             self.write(key, &json!({"metadata": {"uid": claim.metadata.uid, "annotations": asks}})).await?;
         }
-        self.tell(key, claim, &plan::provisioning(by));
-        Ok(Next::After(AGAIN))
+        self.record_event(key, claim, &plan::provisioning(by));
+        Ok(Next::After(REPEAT_INTERVAL))
     }
 
-    fn tell(&self, key: &ObjectKey, claim: &PersistentVolumeClaim, message: &Message) {
-        if self.told.is_news(key, &message.text) {
+    fn record_event(&self, key: &ObjectKey, claim: &PersistentVolumeClaim, message: &ClaimEvent) {
+        if self.event_dedup.should_record(key, &message.text) {
             self.recorder.event(claim, message.kind, message.reason, message.text.clone());
         }
     }
@@ -310,5 +318,99 @@ fn revision(volume: &PersistentVolume) -> u64 {
     volume.metadata.resource_version.as_deref().and_then(|revision| revision.parse().ok()).unwrap_or(0)
 }
 
+/// The binder and the PV phase controller against the fake API server.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use client::Informers;
+    use client::testing::FakeApi;
+    use objects::volumes::{PROVISIONED_BY, is_bound};
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::Config;
+    use crate::volumes::fixture::{claim, volume};
+
+    fn started() -> (FakeApi, CancellationToken) {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
+        let context = Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone());
+        start(&context);
+        crate::volumes::release::start(&context);
+        (fake, stop)
+    }
+
+    fn claim_phase(fake: &FakeApi, name: &str) -> Option<String> {
+        fake.get::<PersistentVolumeClaim>("ns", name)?.status?.phase
+    }
+
+    fn volume_phase(fake: &FakeApi, name: &str) -> Option<String> {
+        fake.get::<PersistentVolume>("", name)?.status?.phase
+    }
+
+    #[tokio::test]
+    async fn competing_pvcs_get_one_pv_each() {
+        let (fake, stop) = started();
+        for n in 0..20 {
+            let name = format!("c{n}");
+            fake.put(&claim(json!({"metadata": {"name": name, "uid": name}}))).unwrap();
+        }
+        for n in 0..25 {
+            let new =
+                json!({"spec": {"capacity": {"storage": format!("{}Gi", n + 1)}}, "status": {"phase": "Pending"}});
+            fake.put(&volume(&format!("v{n:02}"), new)).unwrap();
+        }
+        let bound = |f: &FakeApi| {
+            let claims = f.list::<PersistentVolumeClaim>();
+            let mut names: Vec<String> =
+                claims.iter().filter(|c| is_bound(c)).filter_map(volume_of).map(Into::into).collect();
+            names.sort();
+            names.dedup();
+            (names.len() == 20).then_some(())
+        };
+        fake.wait_for(bound).await.expect("twenty claims with a volume each");
+        let phases = |f: &FakeApi| {
+            let volumes = f.list::<PersistentVolume>();
+            let count = |phase| volumes.iter().filter(|v| crate::volumes::phase(v) == phase).count();
+            (count("Bound") == 20 && count("Available") == 5).then_some(())
+        };
+        fake.wait_for(phases).await.expect("the rest is available");
+        stop.cancel();
+    }
+
+    #[tokio::test]
+    async fn provisions_binds_and_releases_volume() {
+        let (fake, stop) = started();
+        let class = json!({"metadata": {"name": "manual"}, "provisioner": "example.org/disk", "volumeBindingMode": "Immediate"});
+        fake.put(&serde_json::from_value::<StorageClass>(class).unwrap()).unwrap();
+        fake.put(&claim(json!({}))).unwrap();
+        let asked = |f: &FakeApi| {
+            let claim = f.get::<PersistentVolumeClaim>("ns", "data")?;
+            PROVISIONERS.iter().all(|key| annotation(&claim.metadata, key) == Some("example.org/disk")).then_some(())
+        };
+        fake.wait_for(asked).await.expect("the provisioner's name on the claim");
+        let made = json!({
+            "metadata": {"annotations": {PROVISIONED_BY: "example.org/disk"}},
+            "spec": {"claimRef": {"namespace": "ns", "name": "data", "uid": "c1"}, "persistentVolumeReclaimPolicy": "Delete"},
+            "status": {"phase": "Pending"},
+        });
+        fake.put(&volume("pvc-c1", made)).unwrap();
+        let is = |phase: Option<String>, wanted: &str| (phase.as_deref() == Some(wanted)).then_some(());
+        fake.wait_for(|f| is(claim_phase(f, "data"), "Bound")).await.expect("a bound claim");
+        fake.wait_for(|f| is(volume_phase(f, "pvc-c1"), "Bound")).await.expect("a bound volume");
+        fake.delete::<PersistentVolumeClaim>("ns", "data").unwrap();
+        fake.wait_for(|f| is(volume_phase(f, "pvc-c1"), "Released")).await.expect("a released volume");
+        stop.cancel();
+    }
+
+    #[tokio::test]
+    async fn a_claim_whose_volume_is_gone_is_lost() {
+        let (fake, stop) = started();
+        fake.put(&volume("v", json!({}))).unwrap();
+        fake.put(&claim(json!({}))).unwrap();
+        let is = |phase: Option<String>, wanted: &str| (phase.as_deref() == Some(wanted)).then_some(());
+        fake.wait_for(|f| is(claim_phase(f, "data"), "Bound")).await.expect("a bound claim");
+        fake.delete::<PersistentVolume>("", "v").unwrap();
+        fake.wait_for(|f| is(claim_phase(f, "data"), "Lost")).await.expect("a lost claim");
+        stop.cancel();
+    }
+}

@@ -1,18 +1,18 @@
-//! The claims of pods' `ephemeral` volumes: each is named after pod and volume, belongs to the pod and goes with it. A claim
-//! of that name that somebody else made is never used: the pod waits, and says why.
+//! Creates the PVCs of generic ephemeral volumes. Each is named after the pod and the volume, and owned by the pod. An
+//! existing PVC of that name with another owner is never used; the pod gets an event and waits.
 
 use client::{Change, EventRecorder, EventType, Informer, ObjectKey};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 
-use crate::claim::controller_reference;
 use crate::context::{Context, synced};
+use crate::controller_ref::controller_reference;
 use crate::error::ReconcileError;
 use crate::pods;
 use crate::runner::{Next, Reconcile};
 
-struct Ephemeral {
+struct EphemeralController {
     context: Context,
     pods: Informer<Pod>,
     claims: Informer<PersistentVolumeClaim>,
@@ -33,7 +33,7 @@ pub(super) fn start(context: &Context) {
     });
     let ready = vec![synced(&pods), synced(&claims)];
     let recorder = context.recorder("ephemeral_volume");
-    context.run(queue, Ephemeral { context: context.clone(), pods, claims, recorder }, ready);
+    context.run(queue, EphemeralController { context: context.clone(), pods, claims, recorder }, ready);
 }
 
 fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
@@ -41,7 +41,7 @@ fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     volumes.filter(|volume| volume.ephemeral.is_some())
 }
 
-/// The pods that a claim may have been for: its owner, and, where somebody else made it, those that its name is made of.
+/// The pods that a PVC may be for: its owner or, if it has none, the pods whose name is a prefix of its name.
 fn pods_of(claim: &PersistentVolumeClaim) -> Vec<ObjectKey> {
     let namespace = claim.metadata.namespace.clone().unwrap_or_default();
     let name = claim.metadata.name.as_deref().unwrap_or_default();
@@ -69,7 +69,7 @@ fn claim(pod: &Pod, volume: &Volume) -> Option<PersistentVolumeClaim> {
 }
 
 /// Why a claim that exists is not the pod's.
-fn foreign(pod: &Pod, claim: &PersistentVolumeClaim) -> Option<String> {
+fn ownership_error(pod: &Pod, claim: &PersistentVolumeClaim) -> Option<String> {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     if owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref()) {
         return None;
@@ -78,7 +78,7 @@ fn foreign(pod: &Pod, claim: &PersistentVolumeClaim) -> Option<String> {
     Some(format!("PVC {of_claim} was not created for pod {of_pod} (pod is not owner)"))
 }
 
-impl Reconcile for Ephemeral {
+impl Reconcile for EphemeralController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(pod) = self.pods.get_key(&key).filter(|pod| pods::is_active(pod)) else { return Ok(Next::Done) };
         for volume in volumes(&pod) {
@@ -86,8 +86,8 @@ impl Reconcile for Ephemeral {
             let name = claim.metadata.name.as_deref().unwrap_or_default();
             match self.claims.get(&key.namespace, name) {
                 Some(known) => {
-                    if let Some(why) = foreign(&pod, &known) {
-                        self.tell(&pod, volume, &why);
+                    if let Some(why) = ownership_error(&pod, &known) {
+                        self.report_failure(&pod, volume, &why);
                     }
                 }
                 None => self.create(&pod, volume, &claim).await?,
@@ -97,20 +97,20 @@ impl Reconcile for Ephemeral {
     }
 }
 
-impl Ephemeral {
+impl EphemeralController {
     async fn create(&self, pod: &Pod, volume: &Volume, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
         let api = self.context.api::<PersistentVolumeClaim>(pod.metadata.namespace.as_deref().unwrap_or_default());
         let Err(error) = api.create(&PostParams::default(), claim).await else { return Ok(()) };
-        let (why, error) = (client::chain(&error), ReconcileError::from(error));
-        // One that is there already, the informer is about to show.
+        let (why, error) = (client::format_error(&error), ReconcileError::from(error));
+        // If the PVC already exists, the informer will show it soon.
         if !error.is_expected() {
             let name = claim.metadata.name.as_deref().unwrap_or_default();
-            self.tell(pod, volume, &format!("create PVC {name}: {why}"));
+            self.report_failure(pod, volume, &format!("create PVC {name}: {why}"));
         }
         Err(error)
     }
 
-    fn tell(&self, pod: &Pod, volume: &Volume, why: &str) {
+    fn report_failure(&self, pod: &Pod, volume: &Volume, why: &str) {
         let text = format!("ephemeral volume {}: {why}", volume.name);
         self.recorder.event(pod, EventType::Warning, "FailedBinding", text);
     }
@@ -134,14 +134,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pod_gets_the_claim_of_its_volume_and_gets_it_back() {
+    async fn creates_and_recreates_ephemeral_pvc() {
         let (fake, stop) = (FakeApi::new(), CancellationToken::new());
         let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
         start(&Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone()));
         fake.put(&pod()).unwrap();
         let made = |f: &FakeApi| f.get::<PersistentVolumeClaim>("ns", "web-scratch");
         let claim = fake.wait_for(made).await.expect("a claim");
-        assert_eq!(foreign(&pod(), &claim), None);
+        assert_eq!(ownership_error(&pod(), &claim), None);
         assert_eq!(claim.metadata.labels.unwrap()["a"], "b");
         fake.delete::<PersistentVolumeClaim>("ns", "web-scratch").unwrap();
         let again = |f: &FakeApi| made(f).filter(|again| again.metadata.uid != claim.metadata.uid);
@@ -150,11 +150,11 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_somebody_else_made_is_not_the_pods() {
+    fn rejects_pvc_not_owned_by_pod() {
         let mut other = claim(&pod(), volumes(&pod()).next().unwrap()).unwrap();
         assert_eq!(pods_of(&other), [ObjectKey::new("ns", "web")]);
         other.metadata.owner_references = None;
-        let why = foreign(&pod(), &other).unwrap();
+        let why = ownership_error(&pod(), &other).unwrap();
         assert_eq!(why, "PVC ns/web-scratch was not created for pod ns/web (pod is not owner)");
         assert_eq!(pods_of(&other), [ObjectKey::new("ns", "web")]);
     }

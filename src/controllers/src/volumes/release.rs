@@ -1,7 +1,7 @@
-//! The phases of volumes, and what becomes of one whose claim is gone: kept, or left to whoever made it to delete.
+//! Maintains PV phases and applies the reclaim policy: a released PV is retained, or left to its provisioner to delete.
 //!
-//! A volume is called released only when the API server itself says that the claim is gone: provisioners delete data on
-//! that word.
+//! A PV becomes `Released` only after the API server confirms that the PVC is gone, because provisioners then delete
+//! the data.
 
 use std::sync::Arc;
 
@@ -21,18 +21,18 @@ use crate::runner::{Next, Reconcile};
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Nothing,
-    Enter(&'static str),
-    /// Nobody here can do what the reclaim policy asks: reason and text of the event.
+    SetPhase(&'static str),
+    /// The reclaim policy is not supported: the event's reason and message.
     Fail(&'static str, String),
-    /// Its claim has another volume: this one is free again, or kept as its user said.
+    /// The PVC is bound to another PV. This PV becomes available again, or stays pre-bound if a user bound it.
     Unbind,
-    /// One is a file system and the other a device.
+    /// The volume modes differ.
     Mismatch,
 }
 
 /// `claim` is the one that the volume is bound to, if it is there still.
 fn decide(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> Step {
-    let enter = |wanted: &'static str| if phase(volume) == wanted { Step::Nothing } else { Step::Enter(wanted) };
+    let enter = |wanted: &'static str| if phase(volume) == wanted { Step::Nothing } else { Step::SetPhase(wanted) };
     if bound_uid(volume).is_none() {
         return enter("Available");
     }
@@ -50,7 +50,7 @@ fn decide(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> S
     }
 }
 
-/// What has failed stays so, for people to see.
+/// A failed PV stays failed, so that an administrator notices.
 fn release(volume: &PersistentVolume) -> Step {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     match (phase(volume), policy(volume)) {
@@ -64,7 +64,7 @@ fn release(volume: &PersistentVolume) -> Step {
                 format!("error getting deleter volume plugin for volume {name:?}: no deletable volume plugin matched");
             Step::Fail("VolumeFailedDelete", text)
         }
-        _ => Step::Enter("Released"),
+        _ => Step::SetPhase("Released"),
     }
 }
 
@@ -73,7 +73,7 @@ fn policy(volume: &PersistentVolume) -> &str {
     policy.unwrap_or("Retain")
 }
 
-/// Whether somebody made the volume who also deletes it.
+/// Whether an external provisioner will delete the PV.
 fn has_deleter(volume: &PersistentVolume) -> bool {
     let meta = &volume.metadata;
     let maker = annotation(meta, PROVISIONED_BY).filter(|maker| !maker.is_empty());
@@ -82,12 +82,12 @@ fn has_deleter(volume: &PersistentVolume) -> bool {
         || volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some())
 }
 
-/// The uid of the claim that the volume is bound to; one that is only kept for a name has none.
+/// The UID of the bound PVC. A pre-bound PV has none.
 fn bound_uid(volume: &PersistentVolume) -> Option<&str> {
     volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_deref().filter(|uid| !uid.is_empty())
 }
 
-struct Release {
+struct PhaseController {
     context: Context,
     volumes: Informer<PersistentVolume>,
     claims: Informer<PersistentVolumeClaim>,
@@ -108,28 +108,28 @@ pub(super) fn start(context: &Context) {
     });
     let ready = vec![synced(&volumes), synced(&claims)];
     let recorder = context.recorder("persistentvolume-controller");
-    context.run(queue, Release { context: context.clone(), volumes, claims, recorder }, ready);
+    context.run(queue, PhaseController { context: context.clone(), volumes, claims, recorder }, ready);
 }
 
-impl Reconcile for Release {
+impl Reconcile for PhaseController {
     async fn reconcile(&self, key: ObjectKey) -> Result<Next, ReconcileError> {
         let Some(volume) = self.volumes.get_key(&key) else { return Ok(Next::Done) };
         let claim = self.claim_of(&volume).await?;
         match decide(&volume, claim.as_deref()) {
             Step::Nothing => {}
-            Step::Enter(phase) => self.enter(&volume, phase, None).await?,
+            Step::SetPhase(phase) => self.set_phase(&volume, phase, None).await?,
             Step::Fail(reason, text) => {
-                self.enter(&volume, "Failed", Some(&text)).await?;
+                self.set_phase(&volume, "Failed", Some(&text)).await?;
                 self.recorder.event(&*volume, EventType::Warning, reason, text);
             }
             Step::Unbind => self.unbind(&volume).await?,
-            Step::Mismatch => self.tell_mismatch(&volume, claim.as_deref()),
+            Step::Mismatch => self.report_mismatch(&volume, claim.as_deref()),
         }
         Ok(Next::Done)
     }
 }
 
-impl Release {
+impl PhaseController {
     async fn claim_of(&self, volume: &PersistentVolume) -> Result<Option<Arc<PersistentVolumeClaim>>, ReconcileError> {
         let (Some(key), Some(uid)) = (owner(volume), bound_uid(volume)) else { return Ok(None) };
         let is_it = |claim: &PersistentVolumeClaim| claim.metadata.uid.as_deref() == Some(uid);
@@ -141,7 +141,7 @@ impl Release {
         Ok(asked.filter(|claim| is_it(claim)).map(Arc::new))
     }
 
-    async fn enter(&self, volume: &PersistentVolume, phase: &str, why: Option<&str>) -> Result<(), ReconcileError> {
+    async fn set_phase(&self, volume: &PersistentVolume, phase: &str, why: Option<&str>) -> Result<(), ReconcileError> {
         let status = json!({"phase": phase, "message": why, "lastPhaseTransitionTime": Time(Timestamp::now())});
         let patch = Patch::Merge(json!({"metadata": revision_of(volume), "status": status}));
         let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -164,7 +164,7 @@ impl Release {
         Ok(())
     }
 
-    fn tell_mismatch(&self, volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) {
+    fn report_mismatch(&self, volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) {
         const REASON: &str = "VolumeMismatch";
         let Some(claim) = claim else { return };
         let (of_claim, of_volume) =
@@ -200,20 +200,20 @@ mod tests {
         let named = |name: &str| claim(json!({"spec": {"volumeName": name}}));
         let (ours, elsewhere, seeking) = (named("v"), named("w"), claim(json!({})));
         let pending = volume("v", json!({"status": {"phase": "Pending"}}));
-        assert_eq!(decide(&pending, None), Step::Enter("Available"));
+        assert_eq!(decide(&pending, None), Step::SetPhase("Available"));
         let kept = volume("v", json!({"spec": {"claimRef": {"namespace": "ns", "name": "data"}}}));
         assert_eq!(decide(&kept, None), Step::Nothing, "available, though for one claim only");
-        assert_eq!(decide(&bound(json!({})), Some(&ours)), Step::Enter("Bound"));
+        assert_eq!(decide(&bound(json!({})), Some(&ours)), Step::SetPhase("Bound"));
         assert_eq!(decide(&bound(json!({})), Some(&seeking)), Step::Nothing);
         assert_eq!(decide(&bound(json!({"spec": {"volumeMode": "Block"}})), Some(&seeking)), Step::Mismatch);
         assert_eq!(decide(&bound(json!({})), Some(&elsewhere)), Step::Unbind);
         let made = json!({"metadata": {"annotations": {PROVISIONED_BY: "p"}}, "spec": {"persistentVolumeReclaimPolicy": "Delete"}});
-        assert_eq!(decide(&bound(made), Some(&elsewhere)), Step::Enter("Released"), "nobody needs it");
+        assert_eq!(decide(&bound(made), Some(&elsewhere)), Step::SetPhase("Released"), "nobody needs it");
     }
 
     #[test]
-    fn a_released_volume_is_kept_or_left_to_its_maker_to_delete() {
-        assert_eq!(decide(&bound(json!({"status": {"phase": "Bound"}})), None), Step::Enter("Released"));
+    fn released_pv_is_retained_or_left_to_provisioner() {
+        assert_eq!(decide(&bound(json!({"status": {"phase": "Bound"}})), None), Step::SetPhase("Released"));
         let released = |policy: &str, maker: Option<&str>| {
             bound(json!({"metadata": {"annotations": {PROVISIONED_BY: maker}}, "status": {"phase": "Released"},
                          "spec": {"persistentVolumeReclaimPolicy": policy}}))

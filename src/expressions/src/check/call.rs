@@ -1,17 +1,17 @@
-//! Calls: which functions are meant, and what they return.
+//! Overload resolution and result types of function calls.
 
 use std::sync::Arc;
 
 use super::Checker;
 use crate::cost;
-use crate::library::{self, Form, Function, Opaque, time};
+use crate::library::{self, Function, Opaque, Signature, time};
 use crate::parser::{Ast, qualified};
 use crate::tree::{Node, Op};
 use crate::types::{ListType, MapType, Type};
 use crate::value::Value;
 
-/// The most compiled patterns that a program keeps. Each may take a megabyte.
-pub(super) const PATTERNS: usize = 32;
+/// The maximum number of compiled regular expressions per program. Each may use a megabyte.
+pub(super) const MAX_PATTERNS: usize = 32;
 
 impl Checker<'_> {
     pub(super) fn call(&mut self, ast: &Ast, target: Option<&Ast>, name: &str, args: &[Ast]) -> Node {
@@ -34,7 +34,7 @@ impl Checker<'_> {
         self.formatted |= name == "format";
         let args: Vec<_> = target.into_iter().chain(args).map(|arg| self.check(arg)).collect();
         self.formatted = outer;
-        self.choose(ast.at, name, target.is_some(), args)
+        self.resolve_overload(ast.at, name, target.is_some(), args)
     }
 
     pub(super) fn no_overload(&mut self, at: u32, name: &str, method: bool, args: &[Type]) -> Node {
@@ -43,10 +43,10 @@ impl Checker<'_> {
             [receiver, rest @ ..] if method => format!("{receiver}.({})", list(rest)),
             all => format!("({})", list(all)),
         };
-        self.wrong(at, format!("found no matching overload for '{name}' applied to '{applied}'"))
+        self.report_error(at, format!("found no matching overload for '{name}' applied to '{applied}'"))
     }
 
-    fn choose(&mut self, at: u32, name: &str, method: bool, mut args: Vec<Node>) -> Node {
+    fn resolve_overload(&mut self, at: u32, name: &str, method: bool, mut args: Vec<Node>) -> Node {
         let mut chosen: Vec<&'static Function> = Vec::new();
         let mut result: Option<Type> = None;
         for (function, forms) in library::functions(name) {
@@ -61,7 +61,7 @@ impl Checker<'_> {
                 }
             }
         }
-        // Its elements are those that the list had, and no longer.
+        // Sorting does not change the size bounds of the elements.
         if let ("sort", Some(Type::List(_))) = (name, args.first().map(|arg| &arg.of)) {
             result = result.map(|_| args[0].of.clone());
         }
@@ -70,25 +70,25 @@ impl Checker<'_> {
             return self.no_overload(at, name, method, &types);
         };
         if let Some(most) = cost::bound(name, &args) {
-            of = limited(of, most, !(name == "_+_" || is_rearranging(name)));
+            of = with_max_size(of, most, !(name == "_+_" || is_rearranging(name)));
         }
         self.literals(name, &mut args);
         Node { at, of, op: Op::Call { functions: chosen, args } }
     }
 
-    /// Literals that can be no pattern, time or duration are found here, and patterns compiled once.
+    /// Rejects invalid regex, timestamp and duration literals, and precompiles regular expressions.
     fn literals(&mut self, name: &str, args: &mut [Node]) {
         let place = usize::from(matches!(name, "matches" | "find" | "findAll"));
         let Some(Node { at, op: Op::Literal(literal), .. }) = args.get_mut(place) else { return };
         let Value::String(text) = literal else { return };
         let valid = match name {
-            // The others are compiled when they are needed, within a budget.
+            // Further patterns are compiled on demand and charged to the budget.
             "matches" | "find" | "findAll" if self.patterns == 0 => true,
             "matches" | "find" | "findAll" => {
                 self.patterns -= 1;
                 let pattern = library::pattern::Pattern::new(text).ok();
                 let valid = pattern.is_some();
-                if let Some(pattern) = pattern.filter(|_| self.keeps) {
+                if let Some(pattern) = pattern.filter(|_| self.caches_patterns) {
                     *literal = Value::Opaque(Opaque::Pattern(Arc::new(pattern)));
                 }
                 valid
@@ -122,13 +122,13 @@ impl Checker<'_> {
     }
 }
 
-/// Whether a function makes a list of another one's elements, which are as long as they were.
+/// Whether the function returns elements of its input list, so that their size bounds still hold.
 fn is_rearranging(name: &str) -> bool {
     matches!(name, "slice" | "reverse" | "lists.range" | "flatten" | "distinct" | "sort")
 }
 
-/// What a form returns for these operands, if it takes them.
-fn apply(form: &Form, args: &[Node]) -> Option<Type> {
+/// Returns the overload's result type, if it accepts these arguments.
+fn apply(form: &Signature, args: &[Node]) -> Option<Type> {
     if form.params.len() != args.len() {
         return None;
     }
@@ -170,16 +170,16 @@ fn fill(result: &Type, bound: &[Option<Type>; 26]) -> Type {
     }
 }
 
-/// The same type for values of at most this size; `parts`: elements are parts of a text, and no longer than it.
-fn limited(of: Type, most: u64, parts: bool) -> Type {
+/// Returns the type with its maximum size set. With `parts`, the elements are substrings and get the same bound.
+fn with_max_size(of: Type, most: u64, parts: bool) -> Type {
     match of {
         Type::String(_) => Type::String(most),
         Type::Bytes(_) => Type::Bytes(most),
         Type::Dyn(_) => Type::Dyn(most),
-        Type::Optional(value) => Type::optional(limited((*value).clone(), most, parts)),
+        Type::Optional(value) => Type::optional(with_max_size((*value).clone(), most, parts)),
         Type::List(list) => {
             let element = list.element.clone();
-            let element = if parts { limited(element, most, parts) } else { element };
+            let element = if parts { with_max_size(element, most, parts) } else { element };
             Type::List(Arc::new(ListType { element, most, kind: list.kind.clone() }))
         }
         other => other,

@@ -1,4 +1,4 @@
-//! Macros: calls whose operands are expressions with variables of their own.
+//! Macro expansion. A macro is a call whose arguments bind their own variables.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::types::{ListKind, ListType, MapType, Type};
 use crate::value::Value;
 
 impl Checker<'_> {
-    /// The macro of this name and number of operands, if there is one.
+    /// Expands the macro with this name and arity, if there is one.
     pub(super) fn expand(&mut self, at: u32, target: Option<&Ast>, name: &str, args: &[Ast]) -> Option<Node> {
         let Some(target) = target else {
             return if let ("has", [arg]) = (name, args) { Some(self.has(at, arg)) } else { None };
@@ -26,8 +26,8 @@ impl Checker<'_> {
             ("bind", 3) if matches!(&target.kind, Kind::Name(name) if name == "cel") => {
                 return Some(self.bind(at, args));
             }
-            ("optMap" | "optFlatMap", 2) => return Some(self.within(at, target, name == "optFlatMap", args)),
-            ("or" | "orValue", 1) => return Some(self.otherwise(at, target, name, &args[0])),
+            ("optMap" | "optFlatMap", 2) => return Some(self.opt_map(at, target, name == "optFlatMap", args)),
+            ("or" | "orValue", 1) => return Some(self.optional_or(at, target, name, &args[0])),
             _ => return None,
         };
         let two = match kind {
@@ -35,12 +35,12 @@ impl Checker<'_> {
             LoopKind::Filter | LoopKind::Sorted => false,
             _ => name != "map",
         };
-        Some(self.each(at, target, kind, two, args))
+        Some(self.comprehension(at, target, kind, two, args))
     }
 
     fn has(&mut self, at: u32, arg: &Ast) -> Node {
         let Kind::Select { of, field, optional: false } = &arg.kind else {
-            return self.wrong(at, "invalid argument to has() macro".to_owned());
+            return self.report_error(at, "invalid argument to has() macro".to_owned());
         };
         if self.variable(arg).is_some() {
             return Node { at, of: Type::Bool, op: Op::Literal(Value::Bool(true)) };
@@ -57,8 +57,8 @@ impl Checker<'_> {
         String::new()
     }
 
-    /// The expression with one more variable around it.
-    fn knowing(&mut self, variables: Vec<(String, Type)>, ast: &Ast) -> Node {
+    /// Checks the expression with additional variables in scope.
+    fn with_locals(&mut self, variables: Vec<(String, Type)>, ast: &Ast) -> Node {
         let before = self.locals.len();
         self.locals.extend(variables);
         let node = self.check(ast);
@@ -66,7 +66,7 @@ impl Checker<'_> {
         node
     }
 
-    fn each(&mut self, at: u32, target: &Ast, kind: LoopKind, two: bool, args: &[Ast]) -> Node {
+    fn comprehension(&mut self, at: u32, target: &Ast, kind: LoopKind, two_variables: bool, args: &[Ast]) -> Node {
         let range = self.check(target);
         let (key, value) = match &range.of {
             Type::List(list) => (Type::Int, list.element.clone()),
@@ -76,20 +76,20 @@ impl Checker<'_> {
                 let message = format!(
                     "expression of type '{other}' cannot be range of a comprehension (must be list, map, or dynamic)"
                 );
-                return self.wrong(target.at, message);
+                return self.report_error(target.at, message);
             }
         };
         let first = self.local_name(&args[0]);
-        let variables = if two {
+        let variables = if two_variables {
             vec![(first, key.clone()), (self.local_name(&args[1]), value.clone())]
         } else {
             vec![(first, if matches!(range.of, Type::Map(_)) { key.clone() } else { value.clone() })]
         };
         let element = variables[0].1.clone();
         let rest = &args[variables.len()..];
-        let filter = if let [filter, _] = rest { Some(self.knowing(variables.clone(), filter)) } else { None };
+        let filter = if let [filter, _] = rest { Some(self.with_locals(variables.clone(), filter)) } else { None };
         let Some(last) = rest.last() else { return self.undeclared(at, "") };
-        let step = self.knowing(variables, last);
+        let step = self.with_locals(variables, last);
         let tests = !matches!(kind, LoopKind::Map | LoopKind::Sorted | LoopKind::Values | LoopKind::Entries);
         for (test, place) in filter.iter().map(|filter| (filter, rest[0].at)).chain(tests.then_some((&step, last.at))) {
             if !test.of.fits(&Type::Bool) {
@@ -100,7 +100,7 @@ impl Checker<'_> {
             return self.no_overload(at, "@sortByAssociatedKeys", true, &[range.of, Type::list(step.of)]);
         }
         let most = match kind {
-            // As of `sort`.
+            // Same bound as for `sort`.
             LoopKind::Sorted => range.of.most().saturating_mul(range.of.most()),
             _ => range.of.most(),
         };
@@ -112,18 +112,18 @@ impl Checker<'_> {
             LoopKind::Values => Type::Map(Arc::new(MapType { key, value: step.of.clone(), most })),
             LoopKind::Entries => step.of.clone(),
         };
-        Node { at, of, op: Op::Loop(Box::new(Loop { kind, range, two, filter, step })) }
+        Node { at, of, op: Op::Loop(Box::new(Loop { kind, range, two_variables, filter, step })) }
     }
 
     fn bind(&mut self, at: u32, args: &[Ast]) -> Node {
         let name = self.local_name(&args[0]);
         let value = self.check(&args[1]);
-        let body = self.knowing(vec![(name, value.of.clone())], &args[2]);
+        let body = self.with_locals(vec![(name, value.of.clone())], &args[2]);
         Node { at, of: body.of.clone(), op: Op::Bind(Box::new([value, body])) }
     }
 
-    /// What an optional holds; `None`, with an issue, for others.
-    fn held(&mut self, at: u32, name: &str, optional: &Node, args: &[Type]) -> Option<Type> {
+    /// Returns the value type of an optional. Reports an error and returns `None` for other types.
+    fn optional_value_type(&mut self, at: u32, name: &str, optional: &Node, args: &[Type]) -> Option<Type> {
         match &optional.of {
             Type::Optional(value) => Some((**value).clone()),
             Type::Dyn(_) => Some(Type::DYN),
@@ -135,30 +135,32 @@ impl Checker<'_> {
         }
     }
 
-    fn within(&mut self, at: u32, target: &Ast, flat: bool, args: &[Ast]) -> Node {
+    fn opt_map(&mut self, at: u32, target: &Ast, flat: bool, args: &[Ast]) -> Node {
         let optional = self.check(target);
-        let held = self.held(at, if flat { "optFlatMap" } else { "optMap" }, &optional, &[]).unwrap_or(Type::DYN);
+        let held = self
+            .optional_value_type(at, if flat { "optFlatMap" } else { "optMap" }, &optional, &[])
+            .unwrap_or(Type::DYN);
         let name = self.local_name(&args[0]);
-        let body = self.knowing(vec![(name, held)], &args[1]);
+        let body = self.with_locals(vec![(name, held)], &args[1]);
         let of = if flat { body.of.clone() } else { Type::optional(body.of.clone()) };
-        Node { at, of, op: Op::Within { parts: Box::new([optional, body]), flat } }
+        Node { at, of, op: Op::OptMap { parts: Box::new([optional, body]), flat } }
     }
 
-    fn otherwise(&mut self, at: u32, target: &Ast, name: &str, arg: &Ast) -> Node {
+    fn optional_or(&mut self, at: u32, target: &Ast, name: &str, arg: &Ast) -> Node {
         let parts = [self.check(target), self.check(arg)];
         let value = name == "orValue";
-        let Some(held) = self.held(at, name, &parts[0], &[parts[1].of.clone()]) else {
+        let Some(held) = self.optional_value_type(at, name, &parts[0], &[parts[1].of.clone()]) else {
             return Node { at, of: Type::DYN, op: Op::Literal(Value::Null) };
         };
         let first = if value { held } else { Type::optional(held) };
         if !first.fits(&parts[1].of) {
             return self.no_overload(at, name, true, &parts.map(|part| part.of));
         }
-        Node { at, of: first.join(&parts[1].of), op: Op::Otherwise { parts: Box::new(parts), value } }
+        Node { at, of: first.join(&parts[1].of), op: Op::OptionalOr { parts: Box::new(parts), value } }
     }
 }
 
-/// Whether a range is a list, or may be one, and there is an order of such keys.
+/// Whether the range may be a list and the key type is ordered.
 fn is_sortable(range: &Type, key: &Type) -> bool {
     let is_ordered = matches!(
         key,

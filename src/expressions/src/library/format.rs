@@ -1,15 +1,15 @@
-//! `'%d of %s'.format([3, 'x'])`.
+//! String formatting: `'%d of %s'.format([3, 'x'])`.
 
-use super::number::padded;
+use super::number::pad_exponent;
 use super::{conversion, text};
 use crate::budget::Budget;
 use crate::error::Error;
 use crate::value::{Map, Value};
 
-/// The most digits behind the point that anybody gets.
-const PRECISION: usize = 100;
-/// How deeply lists and maps are written out.
-const DEPTH: usize = 128;
+/// The maximum number of digits after the decimal point.
+const MAX_PRECISION: usize = 100;
+/// The maximum nesting depth of formatted lists and maps.
+const MAX_DEPTH: usize = 128;
 
 pub(super) fn format<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
     let mut rest = text(&args[0])?;
@@ -25,15 +25,15 @@ pub(super) fn format<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Valu
             continue;
         }
         let precision = precision(&mut rest)?;
-        let clause = rest.chars().next().ok_or_else(|| unreadable("unexpected end of string"))?;
+        let clause = rest.chars().next().ok_or_else(|| clause_error("unexpected end of string"))?;
         rest = &rest[clause.len_utf8()..];
         if !"sdfebxXo".contains(clause) {
-            return Err(unreadable(&format!("unrecognized formatting clause \"{clause}\"")));
+            return Err(clause_error(&format!("unrecognized formatting clause \"{clause}\"")));
         }
         let value = values.get(used).ok_or_else(|| Error::new(format!("index {used} out of range")))?;
         used += 1;
         if clause == 's' {
-            written(&value, &mut out, 0, budget)?;
+            write_value(&value, &mut out, 0, budget)?;
         } else {
             append(&mut out, &number(clause, precision, &value)?, budget)?;
         }
@@ -48,7 +48,7 @@ fn append(out: &mut String, text: &str, budget: &mut Budget) -> Result<(), Error
     Ok(())
 }
 
-fn unreadable(why: &str) -> Error {
+fn clause_error(why: &str) -> Error {
     Error::new(format!("could not parse formatting clause: {why}"))
 }
 
@@ -58,8 +58,8 @@ fn precision(rest: &mut &str) -> Result<usize, Error> {
     let (digits, after) = digits.split_at(length);
     *rest = after;
     match digits.parse() {
-        Ok(precision) if precision <= PRECISION => Ok(precision),
-        _ => Err(unreadable(&format!("precision must be a number up to {PRECISION}"))),
+        Ok(precision) if precision <= MAX_PRECISION => Ok(precision),
+        _ => Err(clause_error(&format!("precision must be a number up to {MAX_PRECISION}"))),
     }
 }
 
@@ -71,7 +71,7 @@ fn special(value: f64) -> Option<String> {
     }
 }
 
-fn wrong(clause: &str, takes: &str, value: &Value) -> Error {
+fn type_error(clause: &str, takes: &str, value: &Value) -> Error {
     let found = value.type_name();
     Error::new(format!("error during formatting: {clause} clause can only be used on {takes}, was given {}", &*found))
 }
@@ -87,7 +87,7 @@ fn number(clause: char, precision: usize, value: &Value) -> Result<String, Error
     Ok(match (clause, value) {
         ('d', Value::Int(_) | Value::Uint(_)) => conversion::display(value),
         ('d', Value::Double(double)) if !double.is_finite() => special(*double).unwrap_or_default(),
-        ('d', _) => return Err(wrong("decimal", "integers", value)),
+        ('d', _) => return Err(type_error("decimal", "integers", value)),
         ('f' | 'e', _) => return real(clause, precision, value),
         ('b', Value::Bool(value)) => u8::from(*value).to_string(),
         (_, Value::Int(value)) => signed(radix(value.unsigned_abs()), *value < 0),
@@ -96,31 +96,31 @@ fn number(clause: char, precision: usize, value: &Value) -> Result<String, Error
         ('X', Value::String(text)) => text.bytes().map(|byte| format!("{byte:02X}")).collect(),
         ('x', Value::Bytes(bytes)) => bytes.iter().map(|byte| format!("{byte:02x}")).collect(),
         ('X', Value::Bytes(bytes)) => bytes.iter().map(|byte| format!("{byte:02X}")).collect(),
-        ('b', _) => return Err(wrong("binary", "integers and bools", value)),
-        ('o', _) => return Err(wrong("octal", "integers", value)),
-        _ => return Err(wrong("hex", "integers, byte buffers, and strings", value)),
+        ('b', _) => return Err(type_error("binary", "integers and bools", value)),
+        ('o', _) => return Err(type_error("octal", "integers", value)),
+        _ => return Err(type_error("hex", "integers, byte buffers, and strings", value)),
     })
 }
 
 fn real(clause: char, precision: usize, value: &Value) -> Result<String, Error> {
-    #[expect(clippy::cast_precision_loss, reason = "what the clause asks for")]
+    #[expect(clippy::cast_precision_loss, reason = "the clause formats a double")]
     let double = match value {
         Value::Double(value) => *value,
         Value::Int(value) => *value as f64,
         Value::Uint(value) => *value as f64,
         _ => {
             let clause = if clause == 'f' { "fixed-point" } else { "scientific" };
-            return Err(wrong(clause, "doubles", value));
+            return Err(type_error(clause, "doubles", value));
         }
     };
     Ok(special(double).unwrap_or_else(|| {
-        if clause == 'f' { format!("{double:.precision$}") } else { padded(&format!("{double:.precision$e}")) }
+        if clause == 'f' { format!("{double:.precision$}") } else { pad_exponent(&format!("{double:.precision$e}")) }
     }))
 }
 
-fn written(value: &Value, out: &mut String, depth: usize, budget: &mut Budget) -> Result<(), Error> {
+fn write_value(value: &Value, out: &mut String, depth: usize, budget: &mut Budget) -> Result<(), Error> {
     budget.work(1)?;
-    if depth > DEPTH {
+    if depth > MAX_DEPTH {
         return Err(Error::new("value is nested too deeply"));
     }
     match value {
@@ -133,14 +133,14 @@ fn written(value: &Value, out: &mut String, depth: usize, budget: &mut Budget) -
             out.push('[');
             for (n, value) in list.iter().enumerate() {
                 out.push_str(if n > 0 { ", " } else { "" });
-                written(&value, out, depth + 1, budget)?;
+                write_value(&value, out, depth + 1, budget)?;
             }
             append(out, "]", budget)
         }
-        Value::Map(map) => map_written(map, out, depth, budget),
+        Value::Map(map) => write_map(map, out, depth, budget),
         value => match conversion::plain(value) {
             Some(text) => append(out, &text, budget),
-            None => Err(wrong(
+            None => Err(type_error(
                 "string",
                 "strings, bools, bytes, ints, doubles, maps, lists, types, durations, and timestamps",
                 value,
@@ -149,8 +149,8 @@ fn written(value: &Value, out: &mut String, depth: usize, budget: &mut Budget) -
     }
 }
 
-/// Entries in the order of their keys' texts.
-fn map_written(map: &Map, out: &mut String, depth: usize, budget: &mut Budget) -> Result<(), Error> {
+/// Writes the entries sorted by the string form of their keys.
+fn write_map(map: &Map, out: &mut String, depth: usize, budget: &mut Budget) -> Result<(), Error> {
     budget.grow(map.len() * 2 * size_of::<Value>())?;
     let mut entries: Vec<_> = map.iter().map(|(key, value)| (conversion::display(&key), value)).collect();
     entries.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -159,7 +159,7 @@ fn map_written(map: &Map, out: &mut String, depth: usize, budget: &mut Budget) -
         out.push_str(if n > 0 { ", " } else { "" });
         append(out, key, budget)?;
         out.push_str(": ");
-        written(value, out, depth + 1, budget)?;
+        write_value(value, out, depth + 1, budget)?;
     }
     append(out, "}", budget)
 }

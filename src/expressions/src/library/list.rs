@@ -1,11 +1,11 @@
-//! Lists and, as lists without order, sets.
+//! The Kubernetes list library and the CEL sets library.
 
 use std::cmp::Ordering;
 
 use super::operator::order;
 use super::{Function, row};
 use crate::budget::Budget;
-use crate::cost::Rule;
+use crate::cost::CostRule;
 use crate::error::Error;
 use crate::value::{List, Value, contains};
 
@@ -15,33 +15,33 @@ const CHOSEN: &str = "[int].():int | [uint].():uint | [double].():double | [bool
     [timestamp].():timestamp | [string].():string | [bytes].():bytes";
 
 pub(super) const TABLE: &[Function] = &[
-    row("isSorted", COMPARED, Rule::Elements, is_sorted),
-    row("sum", "[int].():int | [uint].():uint | [double].():double | [duration].():duration", Rule::Elements, sum),
-    row("min", CHOSEN, Rule::Elements, |budget, args| choose(args, "min", Ordering::Less, budget)),
-    row("max", CHOSEN, Rule::Elements, |budget, args| choose(args, "max", Ordering::Greater, budget)),
-    row("indexOf", "[A].(A):int", Rule::Elements, |budget, args| index_of(args, false, budget)),
-    row("lastIndexOf", "[A].(A):int", Rule::Elements, |budget, args| index_of(args, true, budget)),
-    // Attributes of devices are lists or single values.
-    row("includes", "dyn.(dyn):bool", Rule::Elements, |budget, args| match &args[0] {
+    row("isSorted", COMPARED, CostRule::Elements, is_sorted),
+    row("sum", "[int].():int | [uint].():uint | [double].():double | [duration].():duration", CostRule::Elements, sum),
+    row("min", CHOSEN, CostRule::Elements, |budget, args| choose(args, "min", Ordering::Less, budget)),
+    row("max", CHOSEN, CostRule::Elements, |budget, args| choose(args, "max", Ordering::Greater, budget)),
+    row("indexOf", "[A].(A):int", CostRule::Elements, |budget, args| index_of(args, false, budget)),
+    row("lastIndexOf", "[A].(A):int", CostRule::Elements, |budget, args| index_of(args, true, budget)),
+    // A device attribute is either a list or a single value.
+    row("includes", "dyn.(dyn):bool", CostRule::Elements, |budget, args| match &args[0] {
         Value::List(list) => Ok(contains(list, &args[1], budget)?.into()),
         value => Ok(value.equals(&args[1], budget)?.into()),
     }),
-    row("sets.contains", "([A],[A]):bool", Rule::Product, |budget, args| {
-        Ok(includes(known(&args[0])?, known(&args[1])?, budget)?.into())
+    row("sets.contains", "([A],[A]):bool", CostRule::Product, |budget, args| {
+        Ok(includes(as_list(&args[0])?, as_list(&args[1])?, budget)?.into())
     }),
-    row("sets.equivalent", "([A],[A]):bool", Rule::Product, |budget, args| {
-        let (a, b) = (known(&args[0])?, known(&args[1])?);
+    row("sets.equivalent", "([A],[A]):bool", CostRule::Product, |budget, args| {
+        let (a, b) = (as_list(&args[0])?, as_list(&args[1])?);
         Ok((includes(a, b, budget)? && includes(b, a, budget)?).into())
     }),
-    row("sets.intersects", "([A],[A]):bool", Rule::Product, intersects),
+    row("sets.intersects", "([A],[A]):bool", CostRule::Product, intersects),
 ];
 
-pub(super) fn known<'v, 'a>(value: &'v Value<'a>) -> Result<&'v List<'a>, Error> {
+pub(super) fn as_list<'v, 'a>(value: &'v Value<'a>) -> Result<&'v List<'a>, Error> {
     if let Value::List(list) = value { Ok(list) } else { Err(Error::no_overload()) }
 }
 
-/// The order of two elements. Long texts take their time, which the number of elements does not tell.
-fn ranked(a: &Value, b: &Value, budget: &mut Budget) -> Result<Option<Ordering>, Error> {
+/// Compares two elements. Charges work for long strings, which the per-element cost does not cover.
+fn compare(a: &Value, b: &Value, budget: &mut Budget) -> Result<Option<Ordering>, Error> {
     let length = match (a, b) {
         (Value::String(a), Value::String(b)) => a.len().min(b.len()),
         (Value::Bytes(a), Value::Bytes(b)) => a.len().min(b.len()),
@@ -53,9 +53,9 @@ fn ranked(a: &Value, b: &Value, budget: &mut Budget) -> Result<Option<Ordering>,
 
 fn is_sorted<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
     let mut before: Option<Value> = None;
-    for value in known(&args[0])?.iter() {
+    for value in as_list(&args[0])?.iter() {
         if let Some(before) = &before
-            && ranked(before, &value, budget)? == Some(Ordering::Greater)
+            && compare(before, &value, budget)? == Some(Ordering::Greater)
         {
             return Ok(false.into());
         }
@@ -67,7 +67,7 @@ fn is_sorted<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, E
 fn sum<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
     let [add] = super::functions("_+_") else { return Err(Error::no_overload()) };
     let mut total: Option<Value> = None;
-    for value in known(&args[0])?.iter() {
+    for value in as_list(&args[0])?.iter() {
         if !matches!(value, Value::Int(_) | Value::Uint(_) | Value::Double(_) | Value::Duration(_)) {
             return Err(Error::no_overload());
         }
@@ -81,9 +81,9 @@ fn sum<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> 
 
 fn choose<'a>(args: &[Value<'a>], name: &str, wanted: Ordering, budget: &mut Budget) -> Result<Value<'a>, Error> {
     let mut chosen: Option<Value> = None;
-    for value in known(&args[0])?.iter() {
+    for value in as_list(&args[0])?.iter() {
         let better = match &chosen {
-            Some(chosen) => ranked(&value, chosen, budget)? == Some(wanted),
+            Some(chosen) => compare(&value, chosen, budget)? == Some(wanted),
             None => true,
         };
         if better {
@@ -95,7 +95,7 @@ fn choose<'a>(args: &[Value<'a>], name: &str, wanted: Ordering, budget: &mut Bud
 
 fn index_of<'a>(args: &[Value<'a>], last: bool, budget: &mut Budget) -> Result<Value<'a>, Error> {
     let mut found = -1;
-    for (index, value) in (0..).zip(known(&args[0])?.iter()) {
+    for (index, value) in (0..).zip(as_list(&args[0])?.iter()) {
         if value.equals(&args[1], budget)? {
             found = index;
             if !last {
@@ -116,7 +116,7 @@ fn includes<'a>(a: &List<'a>, b: &List<'a>, budget: &mut Budget) -> Result<bool,
 }
 
 fn intersects<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
-    let (a, b) = (known(&args[0])?, known(&args[1])?);
+    let (a, b) = (as_list(&args[0])?, as_list(&args[1])?);
     for value in a.iter() {
         if contains(b, &value, budget)? {
             return Ok(true.into());
@@ -125,7 +125,7 @@ fn intersects<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, 
     Ok(false.into())
 }
 
-/// The parts of a text as a list.
+/// Collects substrings into a list.
 pub(super) fn texts<'a>(parts: impl Iterator<Item = Value<'a>>, budget: &mut Budget) -> Result<Value<'a>, Error> {
     let mut values = Vec::new();
     for part in parts {

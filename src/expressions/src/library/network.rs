@@ -1,4 +1,4 @@
-//! Addresses and networks.
+//! The Kubernetes IP address and CIDR libraries.
 
 use std::net::IpAddr;
 
@@ -6,65 +6,70 @@ use ipnet::IpNet;
 
 use super::{Function, Opaque, row, text};
 use crate::budget::Budget;
-use crate::cost::Rule;
+use crate::cost::CostRule;
 use crate::error::Error;
 use crate::value::Value;
 
 pub(super) const TABLE: &[Function] = &[
-    row("ip", "(string):IP", Rule::Read(1), |_, args| Ok(Value::Opaque(Opaque::Ip(ip(text(&args[0])?)?)))),
-    row("ip", "CIDR.():IP", Rule::Fixed(1), |_, args| Ok(Value::Opaque(Opaque::Ip(known_cidr(&args[0])?.addr())))),
-    row("isIP", "(string):bool", Rule::Read(1), |_, args| Ok(ip(text(&args[0])?).is_ok().into())),
-    row("ip.isCanonical", "(string):bool", Rule::Read(2), |_, args| {
+    row("ip", "(string):IP", CostRule::Read(1), |_, args| Ok(Value::Opaque(Opaque::Ip(ip(text(&args[0])?)?)))),
+    row("ip", "CIDR.():IP", CostRule::Fixed(1), |_, args| Ok(Value::Opaque(Opaque::Ip(as_cidr(&args[0])?.addr())))),
+    row("isIP", "(string):bool", CostRule::Read(1), |_, args| Ok(ip(text(&args[0])?).is_ok().into())),
+    row("ip.isCanonical", "(string):bool", CostRule::Read(2), |_, args| {
         let text = text(&args[0])?;
         Ok((ip(text)?.to_string() == text).into())
     }),
-    row("family", "IP.():int", Rule::Fixed(1), |_, args| {
-        Ok(Value::Int(if known_ip(&args[0])?.is_ipv4() { 4 } else { 6 }))
+    row("family", "IP.():int", CostRule::Fixed(1), |_, args| {
+        Ok(Value::Int(if as_ip(&args[0])?.is_ipv4() { 4 } else { 6 }))
     }),
-    row("isUnspecified", "IP.():bool", Rule::Fixed(1), |_, args| Ok(known_ip(&args[0])?.is_unspecified().into())),
-    row("isLoopback", "IP.():bool", Rule::Fixed(1), |_, args| Ok(known_ip(&args[0])?.is_loopback().into())),
-    row("isLinkLocalMulticast", "IP.():bool", Rule::Fixed(1), |_, args| Ok(link_multicast(known_ip(&args[0])?).into())),
-    row("isLinkLocalUnicast", "IP.():bool", Rule::Fixed(1), |_, args| Ok(link_unicast(known_ip(&args[0])?).into())),
-    row("isGlobalUnicast", "IP.():bool", Rule::Fixed(1), |_, args| {
-        let ip = known_ip(&args[0])?;
+    row("isUnspecified", "IP.():bool", CostRule::Fixed(1), |_, args| Ok(as_ip(&args[0])?.is_unspecified().into())),
+    row("isLoopback", "IP.():bool", CostRule::Fixed(1), |_, args| Ok(as_ip(&args[0])?.is_loopback().into())),
+    row(
+        "isLinkLocalMulticast",
+        "IP.():bool",
+        CostRule::Fixed(1),
+        |_, args| Ok(link_multicast(as_ip(&args[0])?).into()),
+    ),
+    row("isLinkLocalUnicast", "IP.():bool", CostRule::Fixed(1), |_, args| Ok(link_unicast(as_ip(&args[0])?).into())),
+    row("isGlobalUnicast", "IP.():bool", CostRule::Fixed(1), |_, args| {
+        let ip = as_ip(&args[0])?;
         let broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
         Ok((!(broadcast || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || link_unicast(ip))).into())
     }),
-    row("cidr", "(string):CIDR", Rule::Read(1), |_, args| Ok(Value::Opaque(Opaque::Cidr(cidr(text(&args[0])?)?)))),
-    row("isCIDR", "(string):bool", Rule::Read(1), |_, args| Ok(cidr(text(&args[0])?).is_ok().into())),
-    row("containsIP", "CIDR.(IP):bool | CIDR.(string):bool", Rule::Address, |_, args| {
+    row("cidr", "(string):CIDR", CostRule::Read(1), |_, args| Ok(Value::Opaque(Opaque::Cidr(cidr(text(&args[0])?)?)))),
+    row("isCIDR", "(string):bool", CostRule::Read(1), |_, args| Ok(cidr(text(&args[0])?).is_ok().into())),
+    row("containsIP", "CIDR.(IP):bool | CIDR.(string):bool", CostRule::Address, |_, args| {
         let ip = match &args[1] {
             Value::Opaque(Opaque::Ip(ip)) => *ip,
             other => ip(text(other)?)?,
         };
-        Ok(known_cidr(&args[0])?.contains(&ip).into())
+        Ok(as_cidr(&args[0])?.contains(&ip).into())
     }),
-    row("containsCIDR", "CIDR.(CIDR):bool | CIDR.(string):bool", Rule::Network, |_, args| {
+    row("containsCIDR", "CIDR.(CIDR):bool | CIDR.(string):bool", CostRule::Network, |_, args| {
         let inner = match &args[1] {
             Value::Opaque(Opaque::Cidr(cidr)) => *cidr,
             other => cidr(text(other)?)?,
         };
-        Ok(known_cidr(&args[0])?.contains(&inner).into())
+        Ok(as_cidr(&args[0])?.contains(&inner).into())
     }),
-    row("prefixLength", "CIDR.():int", Rule::Fixed(1), |_, args| {
-        Ok(Value::Int(known_cidr(&args[0])?.prefix_len().into()))
+    row("prefixLength", "CIDR.():int", CostRule::Fixed(1), |_, args| {
+        Ok(Value::Int(as_cidr(&args[0])?.prefix_len().into()))
     }),
-    row("masked", "CIDR.():CIDR", Rule::Fixed(1), |_, args| {
-        Ok(Value::Opaque(Opaque::Cidr(known_cidr(&args[0])?.trunc())))
+    row("masked", "CIDR.():CIDR", CostRule::Fixed(1), |_, args| {
+        Ok(Value::Opaque(Opaque::Cidr(as_cidr(&args[0])?.trunc())))
     }),
-    row("isMask", "CIDR.():bool", Rule::Fixed(1), is_mask),
+    row("isMask", "CIDR.():bool", CostRule::Fixed(1), is_mask),
 ];
 
 fn is_mask<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
-    let cidr = known_cidr(&args[0])?;
+    let cidr = as_cidr(&args[0])?;
     Ok((cidr.trunc() == *cidr).into())
 }
 
-fn known_ip(value: &Value) -> Result<IpAddr, Error> {
+fn as_ip(value: &Value) -> Result<IpAddr, Error> {
     if let Value::Opaque(Opaque::Ip(ip)) = value { Ok(*ip) } else { Err(Error::no_overload()) }
 }
 
-fn known_cidr<'v>(value: &'v Value) -> Result<&'v IpNet, Error> {
+fn as_cidr<'v>(value: &'v Value) -> Result<&'v IpNet, Error> {
     if let Value::Opaque(Opaque::Cidr(cidr)) = value { Ok(cidr) } else { Err(Error::no_overload()) }
 }
 

@@ -1,18 +1,18 @@
-//! Numbers: comparing them across types, and writing them as upstream does.
+//! Cross-type numeric comparison, and number formatting that matches upstream.
 
 use std::cmp::Ordering;
 
 use crate::value::Value;
 
-/// The integer that a double is, if it is one.
-pub(crate) fn whole(value: f64) -> Option<i64> {
+/// Converts a double to an integer, if the conversion is exact.
+pub(crate) fn exact_integer(value: f64) -> Option<i64> {
     const END: f64 = 9_223_372_036_854_775_808.0;
     let fits = value.fract() == 0.0 && (-END..END).contains(&value);
     #[expect(clippy::cast_possible_truncation, reason = "whole and in range")]
     fits.then_some(value as i64)
 }
 
-/// Numbers by value, whatever their types.
+/// Compares numbers by value, regardless of type.
 pub(crate) fn compare(a: &Value, b: &Value) -> Option<Ordering> {
     match (a, b) {
         (Value::Double(a), Value::Double(b)) => a.partial_cmp(b),
@@ -30,19 +30,19 @@ fn integer(value: &Value) -> Option<i128> {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "as the language compares them")]
+#[expect(clippy::cast_precision_loss, reason = "CEL compares them as doubles")]
 fn with_double(a: f64, b: i128) -> Option<Ordering> {
     a.partial_cmp(&(b as f64))
 }
 
-/// The digits that say exactly this number, with an exponent when it is large or small, as Go's `%g` has it.
+/// Formats a double like Go's `%g`: the shortest exact digits, with an exponent for large and small values.
 pub(crate) fn double_text(value: f64) -> String {
     if !value.is_finite() {
         return special(value).to_owned();
     }
     let scientific = format!("{value:e}");
     let exponent: i32 = scientific.split_once('e').and_then(|(_, power)| power.parse().ok()).unwrap_or(0);
-    if (-4..6).contains(&exponent) { value.to_string() } else { padded(&scientific) }
+    if (-4..6).contains(&exponent) { value.to_string() } else { pad_exponent(&scientific) }
 }
 
 pub(super) fn special(value: f64) -> &'static str {
@@ -53,8 +53,8 @@ pub(super) fn special(value: f64) -> &'static str {
     }
 }
 
-/// Exponents with sign and two digits.
-pub(super) fn padded(scientific: &str) -> String {
+/// Gives the exponent a sign and at least two digits.
+pub(super) fn pad_exponent(scientific: &str) -> String {
     let Some((digits, power)) = scientific.split_once('e') else { return scientific.to_owned() };
     let (sign, power) = power.strip_prefix('-').map_or(('+', power), |power| ('-', power));
     format!("{digits}e{sign}{power:0>2}")

@@ -3,11 +3,11 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::number::{compare, whole};
+use super::number::{compare, exact_integer};
 use super::time;
 use super::{Function, row};
 use crate::budget::Budget;
-use crate::cost::Rule;
+use crate::cost::CostRule;
 use crate::error::Error;
 use crate::types::ListKind;
 use crate::value::{List, Text, Value, contains};
@@ -21,34 +21,34 @@ pub(super) const TABLE: &[Function] = &[
         "_+_",
         "(int,int):int | (uint,uint):uint | (double,double):double | (string,string):string | (bytes,bytes):bytes | \
          ([A],[A]):[A] | (duration,duration):duration | (timestamp,duration):timestamp | (duration,timestamp):timestamp",
-        Rule::Both,
+        CostRule::Both,
         add,
     ),
     row(
         "_-_",
         "(int,int):int | (uint,uint):uint | (double,double):double | (duration,duration):duration | \
          (timestamp,duration):timestamp | (timestamp,timestamp):duration",
-        Rule::Fixed(1),
+        CostRule::Fixed(1),
         subtract,
     ),
-    row("_*_", "(int,int):int | (uint,uint):uint | (double,double):double", Rule::Fixed(1), multiply),
-    row("_/_", "(int,int):int | (uint,uint):uint | (double,double):double", Rule::Fixed(1), divide),
-    row("_%_", "(int,int):int | (uint,uint):uint", Rule::Fixed(1), remainder),
-    row("-_", "(int):int | (double):double", Rule::Fixed(1), negate),
-    row("!_", "(bool):bool", Rule::Fixed(1), not),
-    row("_==_", "(A,A):bool", Rule::Smaller, |budget, args| Ok(args[0].equals(&args[1], budget)?.into())),
-    row("_!=_", "(A,A):bool", Rule::Smaller, |budget, args| Ok((!args[0].equals(&args[1], budget)?).into())),
-    row("_<_", ORDERED, Rule::Smaller, |_, args| ordered(args, Ordering::is_lt)),
-    row("_<=_", ORDERED, Rule::Smaller, |_, args| ordered(args, Ordering::is_le)),
-    row("_>_", ORDERED, Rule::Smaller, |_, args| ordered(args, Ordering::is_gt)),
-    row("_>=_", ORDERED, Rule::Smaller, |_, args| ordered(args, Ordering::is_ge)),
-    row("@in", "(A,[A]):bool | (A,{A:B}):bool", Rule::Among, is_in),
-    row("_[_]", "([A],int):A | ({A:B},A):B | (?[A],int):?A | (?{A:B},A):?B", Rule::Fixed(1), index),
-    row("_[?_]", "([A],int):?A | ({A:B},A):?B | (?[A],int):?A | (?{A:B},A):?B", Rule::Fixed(1), optional_index),
+    row("_*_", "(int,int):int | (uint,uint):uint | (double,double):double", CostRule::Fixed(1), multiply),
+    row("_/_", "(int,int):int | (uint,uint):uint | (double,double):double", CostRule::Fixed(1), divide),
+    row("_%_", "(int,int):int | (uint,uint):uint", CostRule::Fixed(1), remainder),
+    row("-_", "(int):int | (double):double", CostRule::Fixed(1), negate),
+    row("!_", "(bool):bool", CostRule::Fixed(1), not),
+    row("_==_", "(A,A):bool", CostRule::Smaller, |budget, args| Ok(args[0].equals(&args[1], budget)?.into())),
+    row("_!=_", "(A,A):bool", CostRule::Smaller, |budget, args| Ok((!args[0].equals(&args[1], budget)?).into())),
+    row("_<_", ORDERED, CostRule::Smaller, |_, args| ordered(args, Ordering::is_lt)),
+    row("_<=_", ORDERED, CostRule::Smaller, |_, args| ordered(args, Ordering::is_le)),
+    row("_>_", ORDERED, CostRule::Smaller, |_, args| ordered(args, Ordering::is_gt)),
+    row("_>=_", ORDERED, CostRule::Smaller, |_, args| ordered(args, Ordering::is_ge)),
+    row("@in", "(A,[A]):bool | (A,{A:B}):bool", CostRule::Among, is_in),
+    row("_[_]", "([A],int):A | ({A:B},A):B | (?[A],int):?A | (?{A:B},A):?B", CostRule::Fixed(1), index),
+    row("_[?_]", "([A],int):?A | ({A:B},A):?B | (?[A],int):?A | (?{A:B},A):?B", CostRule::Fixed(1), optional_index),
     row(
         "size",
         "(string):int | (bytes):int | ([A]):int | ({A:B}):int | string.():int | bytes.():int | [A].():int | {A:B}.():int",
-        Rule::Fixed(1),
+        CostRule::Fixed(1),
         size,
     ),
 ];
@@ -72,14 +72,15 @@ fn add<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> 
         }
         [Value::Duration(a), Value::Duration(b)] => Value::Duration(a.checked_add(*b).ok_or_else(overflow)?),
         [Value::Timestamp(at), Value::Duration(by)] | [Value::Duration(by), Value::Timestamp(at)] => {
-            time::moved(*at, *by)?
+            time::add_nanoseconds(*at, *by)?
         }
         [Value::List(a), Value::List(b)] => concat(a, b, budget)?,
         _ => return Err(Error::no_overload()),
     })
 }
 
-/// Sets keep what they have and get what is new; maps get other values for their keys. Other lists are put together.
+/// Concatenates lists. For `listType=set` this appends only new elements, and for `listType=map` it replaces elements
+/// with the same keys.
 fn concat<'a>(a: &List<'a>, b: &List<'a>, budget: &mut Budget) -> Result<Value<'a>, Error> {
     budget.grow((a.len() + b.len()) * size_of::<Value>())?;
     let mut values: Vec<_> = a.iter().collect();
@@ -134,7 +135,9 @@ fn subtract<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> 
         [Value::Timestamp(a), Value::Timestamp(b)] => {
             Value::Duration(a.duration_since(*b).as_nanos().try_into().map_err(|_| overflow())?)
         }
-        [Value::Timestamp(at), Value::Duration(by)] => time::moved(*at, by.checked_neg().ok_or_else(overflow)?)?,
+        [Value::Timestamp(at), Value::Duration(by)] => {
+            time::add_nanoseconds(*at, by.checked_neg().ok_or_else(overflow)?)?
+        }
         _ => return Err(Error::no_overload()),
     })
 }
@@ -185,7 +188,7 @@ fn ordered<'a>(args: &[Value<'a>], holds: fn(Ordering) -> bool) -> Result<Value<
     Ok(order(&args[0], &args[1])?.is_some_and(holds).into())
 }
 
-/// The order of two values of one type or of two numbers; none has one with NaN.
+/// Compares two values of the same type, or two numbers. Returns `None` if either is NaN.
 pub(super) fn order(a: &Value, b: &Value) -> Result<Option<Ordering>, Error> {
     let number = |value: &Value| matches!(value, Value::Int(_) | Value::Uint(_) | Value::Double(_));
     Ok(Some(match (a, b) {
@@ -213,7 +216,7 @@ fn find<'a>(of: &Value<'a>, key: &Value<'a>) -> Result<Option<Value<'a>>, Error>
             let index = match key {
                 Value::Int(index) => usize::try_from(*index).ok(),
                 Value::Uint(index) => usize::try_from(*index).ok(),
-                Value::Double(index) => whole(*index).and_then(|index| usize::try_from(index).ok()),
+                Value::Double(index) => exact_integer(*index).and_then(|index| usize::try_from(index).ok()),
                 _ => return Err(Error::no_overload()),
             };
             Ok(index.and_then(|index| list.get(index)))

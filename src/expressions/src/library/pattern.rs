@@ -1,7 +1,7 @@
-//! Regular expressions with RE2's meaning. They are matched in linear time, and limited in size when compiled.
+//! Regular expressions with RE2 semantics. Matching takes linear time, and the compiled size is limited.
 //!
-//! A short pattern can be a large one (`(a{50}){50}`), and takes as much longer to read by. Upstream's cost goes by its length alone, so
-//! the budget's work is charged by its size.
+//! A short pattern can compile to a large automaton (`(a{50}){50}`), which is proportionally slower to match.
+//! Upstream's cost depends only on the pattern's length, so the work budget is charged by compiled size.
 
 use std::sync::Arc;
 
@@ -10,28 +10,28 @@ use regex::{Error as RegexError, Regex, RegexBuilder};
 use super::list::texts;
 use super::{Function, Opaque, int, part, row, text};
 use crate::budget::Budget;
-use crate::cost::Rule;
+use crate::cost::CostRule;
 use crate::error::Error;
 use crate::value::Value;
 
-/// Bounds for the memory of a compiled pattern are tried one after the other, from this one on: the first that it keeps tells its size.
-const SMALLEST: usize = 4 << 10;
-/// That of patterns in expressions.
-const LARGEST: usize = 1 << 20;
+/// The first size limit tried when compiling. The limit grows until the pattern fits, which estimates its size.
+const MIN_COMPILED_BYTES: usize = 4 << 10;
+/// The size limit for patterns in expressions.
+const MAX_COMPILED_BYTES: usize = 1 << 20;
 
 pub(super) const TABLE: &[Function] = &[
-    row("matches", "string.(string):bool | (string,string):bool", Rule::Pattern, |budget, args| {
+    row("matches", "string.(string):bool | (string,string):bool", CostRule::Pattern, |budget, args| {
         let (pattern, text) = (compiled(&args[1], budget)?, text(&args[0])?);
-        budget.work(pattern.reading(text.len()))?;
+        budget.work(pattern.scan_work(text.len()))?;
         Ok(pattern.regex.is_match(text).into())
     }),
-    row("find", "string.(string):string", Rule::Pattern, |budget, args| {
+    row("find", "string.(string):string", CostRule::Pattern, |budget, args| {
         let (pattern, text) = (compiled(&args[1], budget)?, text(&args[0])?);
-        budget.work(pattern.reading(text.len()))?;
+        budget.work(pattern.scan_work(text.len()))?;
         let found = pattern.regex.find(text).map(|found| found.range());
         part(&args[0], |whole| found.clone().map_or("", |range| &whole[range]), budget)
     }),
-    row("findAll", "string.(string):[string] | string.(string,int):[string]", Rule::Pattern, find_all),
+    row("findAll", "string.(string):[string] | string.(string,int):[string]", CostRule::Pattern, find_all),
 ];
 
 /// A regular expression, compiled.
@@ -39,23 +39,23 @@ pub(super) const TABLE: &[Function] = &[
 pub struct Pattern {
     pub(crate) source: String,
     regex: Regex,
-    /// How many times larger it may be than [`SMALLEST`].
+    /// The compiled size, as a multiple of [`MIN_COMPILED_BYTES`].
     weight: u64,
 }
 
 impl Pattern {
     pub(crate) fn new(source: &str) -> Result<Self, Error> {
-        Self::within(source, LARGEST)
+        Self::within(source, MAX_COMPILED_BYTES)
     }
 
-    /// One that takes no more than `most` bytes once it is compiled.
-    pub fn within(source: &str, most: usize) -> Result<Self, Error> {
+    /// Compiles a pattern that may use at most `max_bytes` of memory.
+    pub fn within(source: &str, max_bytes: usize) -> Result<Self, Error> {
         let mut builder = RegexBuilder::new(&translate(source));
-        builder.dfa_size_limit(LARGEST).nest_limit(100);
-        let mut size = SMALLEST;
+        builder.dfa_size_limit(MAX_COMPILED_BYTES).nest_limit(100);
+        let mut size = MIN_COMPILED_BYTES;
         let mut built = builder.size_limit(size).build();
-        while matches!(built, Err(RegexError::CompiledTooBig(_))) && size < most {
-            size = size.saturating_mul(8).min(most);
+        while matches!(built, Err(RegexError::CompiledTooBig(_))) && size < max_bytes {
+            size = size.saturating_mul(8).min(max_bytes);
             built = builder.size_limit(size).build();
         }
         let regex = built.map_err(|error| {
@@ -63,26 +63,26 @@ impl Pattern {
             let reason = reason.lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned();
             Error::new(format!("error parsing regexp: {reason}: `{source}`"))
         })?;
-        Ok(Self { source: source.to_owned(), regex, weight: (size / SMALLEST) as u64 })
+        Ok(Self { source: source.to_owned(), regex, weight: (size / MIN_COMPILED_BYTES) as u64 })
     }
 
-    /// Whether it is found anywhere in a text.
+    /// Whether the pattern matches anywhere in `text`.
     pub fn is_match(&self, text: &str) -> bool {
         self.regex.is_match(text)
     }
 
-    /// No less than the memory that it takes.
+    /// An upper bound on the pattern's memory use.
     pub fn size(&self) -> usize {
-        usize::try_from(self.weight).unwrap_or(usize::MAX).saturating_mul(SMALLEST)
+        usize::try_from(self.weight).unwrap_or(usize::MAX).saturating_mul(MIN_COMPILED_BYTES)
     }
 
-    /// The work of reading a text of so many bytes, at worst.
-    fn reading(&self, bytes: usize) -> u64 {
+    /// The worst-case work of scanning this many bytes.
+    fn scan_work(&self, bytes: usize) -> u64 {
         (bytes as u64).saturating_mul(self.weight) / 2
     }
 
-    /// The work of going on behind a match, with so many bytes left: each time all of them may be read before the next is known.
-    fn going_on(&self, bytes: usize) -> u64 {
+    /// The work of finding the next match with this many bytes left. Each search may scan all of them.
+    fn rescan_work(&self, bytes: usize) -> u64 {
         (bytes as u64).saturating_mul(self.weight) / 64
     }
 }
@@ -97,17 +97,17 @@ fn compiled(value: &Value, budget: &mut Budget) -> Result<Arc<Pattern>, Error> {
 fn find_all<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
     let limit = args.get(2).map(int).transpose()?.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
     let (pattern, text) = (compiled(&args[1], budget)?, text(&args[0])?);
-    budget.work(pattern.reading(text.len()))?;
+    budget.work(pattern.scan_work(text.len()))?;
     let mut values = Vec::new();
     for found in pattern.regex.find_iter(text).take(limit) {
-        budget.work(pattern.going_on(text.len() - found.end()))?;
+        budget.work(pattern.rescan_work(text.len() - found.end()))?;
         values.push(part(&args[0], |whole| &whole[found.range()], budget)?);
     }
     texts(values.into_iter(), budget)
 }
 
-/// What RE2 understands differently: its classes are of ASCII, `[` is a letter within brackets, `{` where it repeats nothing, `\Q…\E`
-/// quotes.
+/// Translates RE2 syntax for the `regex` crate: Perl classes are ASCII-only, `[` is literal inside brackets, `{` is
+/// literal unless it starts a repetition, and `\Q…\E` quotes.
 fn translate(source: &str) -> String {
     let mut out = String::with_capacity(source.len() + 16);
     let mut rest = source;
@@ -136,11 +136,11 @@ fn translate(source: &str) -> String {
         } else if class && matches!(letter, '[' | '&' | '~') {
             out.push('\\');
             out.push(letter);
-        } else if !class && letter == '{' && !repeats(rest) {
+        } else if !class && letter == '{' && !is_repetition(rest) {
             out.push_str("\\{");
         } else if letter == '[' {
             class = true;
-            // A bracket that comes first is a letter.
+            // A bracket at the start of a class is a literal.
             let open = if rest.starts_with("[^") { "[^" } else { "[" };
             let closing = rest[open.len()..].starts_with(']');
             taken = open.len() + usize::from(closing);
@@ -156,11 +156,11 @@ fn translate(source: &str) -> String {
 }
 
 /// Whether a brace begins `{2}`, `{2,}` or `{2,3}`.
-fn repeats(rest: &str) -> bool {
+fn is_repetition(rest: &str) -> bool {
     let Some((counts, _)) = rest[1..].split_once('}') else { return false };
-    let (least, most) = counts.split_once(',').unwrap_or((counts, ""));
+    let (least, max_bytes) = counts.split_once(',').unwrap_or((counts, ""));
     let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    !least.is_empty() && is_number(least) && is_number(most)
+    !least.is_empty() && is_number(least) && is_number(max_bytes)
 }
 
 fn escape(letter: char) -> String {
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_mean_what_they_mean_to_re2() {
+    fn follows_re2_semantics() {
         let matches = |pattern: &str, text: &str| Pattern::new(pattern).unwrap().regex.is_match(text);
         assert!(!matches(r"^\d$", "٣"));
         assert!(!matches(r"^\w$", "é"));
@@ -200,14 +200,14 @@ mod tests {
     }
 
     #[test]
-    fn a_larger_pattern_says_so() {
+    fn reports_compiled_size() {
         let size = |pattern: &str| Pattern::new(pattern).unwrap().size();
-        assert!(size("a") < size("[a-z]{5000}") && size("[a-z]{5000}") <= LARGEST);
+        assert!(size("a") < size("[a-z]{5000}") && size("[a-z]{5000}") <= MAX_COMPILED_BYTES);
         assert!(Pattern::new(r"[^\s]{1,1000}").is_err() && Pattern::within(r"[^\s]{1,1000}", 8 << 20).is_ok());
     }
 
     #[test]
-    fn patterns_that_would_take_much_memory_are_refused() {
+    fn rejects_oversized_patterns() {
         for pattern in [r"(((a{100}){100}){100}){100}", r"(?=a)", "(", r"(a)\1"] {
             assert!(Pattern::new(pattern).is_err(), "{pattern}");
         }

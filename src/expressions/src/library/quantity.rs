@@ -1,51 +1,55 @@
-//! Quantities, such as `1.5Gi`: exact decimals.
+//! The Kubernetes quantity library. Quantities such as `1.5Gi` are exact decimals.
 
 use std::cmp::Ordering;
 use std::fmt;
 
 use super::{Function, Opaque, int, row, text};
 use crate::budget::Budget;
-use crate::cost::Rule;
+use crate::cost::CostRule;
 use crate::error::Error;
 use crate::value::Value;
 
 pub(super) const TABLE: &[Function] = &[
-    row("quantity", "(string):Quantity", Rule::Read(1), |_, args| Value::quantity(text(&args[0])?)),
-    row("isQuantity", "(string):bool", Rule::Read(1), |_, args| Ok(text(&args[0])?.parse::<Quantity>().is_ok().into())),
-    row("sign", "(Quantity):int | Quantity.():int", Rule::Fixed(1), |_, args| {
-        Ok(Value::Int(match known(&args[0])?.digits.cmp(&0) {
+    row("quantity", "(string):Quantity", CostRule::Read(1), |_, args| Value::quantity(text(&args[0])?)),
+    row("isQuantity", "(string):bool", CostRule::Read(1), |_, args| {
+        Ok(text(&args[0])?.parse::<Quantity>().is_ok().into())
+    }),
+    row("sign", "(Quantity):int | Quantity.():int", CostRule::Fixed(1), |_, args| {
+        Ok(Value::Int(match as_quantity(&args[0])?.digits.cmp(&0) {
             Ordering::Less => -1,
             Ordering::Equal => 0,
             Ordering::Greater => 1,
         }))
     }),
-    row("isInteger", "Quantity.():bool", Rule::Fixed(1), |_, args| Ok(known(&args[0])?.integer().is_some().into())),
-    row("asInteger", "Quantity.():int", Rule::Fixed(1), |_, args| {
-        known(&args[0])?.integer().map(Value::Int).ok_or_else(|| Error::new("cannot convert value to integer"))
+    row("isInteger", "Quantity.():bool", CostRule::Fixed(1), |_, args| {
+        Ok(as_quantity(&args[0])?.integer().is_some().into())
     }),
-    row("asApproximateFloat", "Quantity.():double", Rule::Fixed(1), |_, args| {
-        let quantity = known(&args[0])?;
+    row("asInteger", "Quantity.():int", CostRule::Fixed(1), |_, args| {
+        as_quantity(&args[0])?.integer().map(Value::Int).ok_or_else(|| Error::new("cannot convert value to integer"))
+    }),
+    row("asApproximateFloat", "Quantity.():double", CostRule::Fixed(1), |_, args| {
+        let quantity = as_quantity(&args[0])?;
         let float = format!("{}e{}", quantity.digits, quantity.power).parse();
         float.map(Value::Double).map_err(|_| Error::new("cannot convert value to double"))
     }),
-    row("isGreaterThan", "Quantity.(Quantity):bool", Rule::Fixed(1), |_, args| Ok(compare(args)?.is_gt().into())),
-    row("isLessThan", "Quantity.(Quantity):bool", Rule::Fixed(1), |_, args| Ok(compare(args)?.is_lt().into())),
-    row("compareTo", "Quantity.(Quantity):int", Rule::Fixed(1), |_, args| Ok(Value::Int(compare(args)? as i64))),
-    row("add", "Quantity.(Quantity):Quantity | Quantity.(int):Quantity", Rule::Fixed(1), |_, args| {
-        value(known(&args[0])?.plus(operand(&args[1])?))
+    row("isGreaterThan", "Quantity.(Quantity):bool", CostRule::Fixed(1), |_, args| Ok(compare(args)?.is_gt().into())),
+    row("isLessThan", "Quantity.(Quantity):bool", CostRule::Fixed(1), |_, args| Ok(compare(args)?.is_lt().into())),
+    row("compareTo", "Quantity.(Quantity):int", CostRule::Fixed(1), |_, args| Ok(Value::Int(compare(args)? as i64))),
+    row("add", "Quantity.(Quantity):Quantity | Quantity.(int):Quantity", CostRule::Fixed(1), |_, args| {
+        value(as_quantity(&args[0])?.plus(operand(&args[1])?))
     }),
-    row("sub", "Quantity.(Quantity):Quantity | Quantity.(int):Quantity", Rule::Fixed(1), |_, args| {
+    row("sub", "Quantity.(Quantity):Quantity | Quantity.(int):Quantity", CostRule::Fixed(1), |_, args| {
         let other = operand(&args[1])?;
-        value(known(&args[0])?.plus(Quantity { digits: -other.digits, ..other }))
+        value(as_quantity(&args[0])?.plus(Quantity { digits: -other.digits, ..other }))
     }),
-    row("mul", "Quantity.(int):Quantity", Rule::Fixed(1), |_, args| {
-        let quantity = known(&args[0])?;
+    row("mul", "Quantity.(int):Quantity", CostRule::Fixed(1), |_, args| {
+        let quantity = as_quantity(&args[0])?;
         let digits = quantity.digits.checked_mul(int(&args[1])?.into());
         value(digits.and_then(|digits| Quantity::new(digits, quantity.power)))
     }),
-    row("div", "Quantity.(int):Quantity | Quantity.(int,int):Quantity", Rule::Fixed(1), divide),
-    row("divInt", "Quantity.(int):Quantity", Rule::Fixed(1), |_, args| {
-        value(known(&args[0])?.over(divisor(&args[1])?, 0, false))
+    row("div", "Quantity.(int):Quantity | Quantity.(int,int):Quantity", CostRule::Fixed(1), divide),
+    row("divInt", "Quantity.(int):Quantity", CostRule::Fixed(1), |_, args| {
+        value(as_quantity(&args[0])?.divided_by(divisor(&args[1])?, 0, false))
     }),
 ];
 
@@ -56,11 +60,11 @@ pub struct Quantity {
     power: i32,
 }
 
-/// More digits than this many can't be added up exactly.
-const MOST: u128 = 10_u128.pow(38);
+/// The limit on the digits, above which addition is not exact.
+const MAX_DIGITS: u128 = 10_u128.pow(38);
 
 impl Value<'_> {
-    /// A quantity from its text, for variables whose type is [`crate::Type::QUANTITY`].
+    /// Parses a quantity, for variables of type [`crate::Type::QUANTITY`].
     pub fn quantity(text: &str) -> Result<Self, Error> {
         text.parse().map(|quantity| Self::Opaque(Opaque::Quantity(quantity)))
     }
@@ -95,7 +99,7 @@ impl std::str::FromStr for Quantity {
     }
 }
 
-/// What a suffix multiplies with: a factor and a power of ten.
+/// A suffix's multiplier, as a factor and a power of ten.
 fn suffix_of(suffix: &str) -> Option<(i128, i32)> {
     const DECIMAL: [(&str, i32); 10] =
         [("", 0), ("n", -9), ("u", -6), ("m", -3), ("k", 3), ("M", 6), ("G", 9), ("T", 12), ("P", 15), ("E", 18)];
@@ -119,11 +123,11 @@ impl Quantity {
             digits /= 10;
             power = power.checked_add(1)?;
         }
-        (digits.unsigned_abs() < MOST).then_some(Self { digits, power })
+        (digits.unsigned_abs() < MAX_DIGITS).then_some(Self { digits, power })
     }
 
-    /// The digits as if the power were this one, which is no larger.
-    fn at(self, power: i32) -> Option<i128> {
+    /// The digits rescaled to `power`, which must not exceed the quantity's own.
+    fn digits_at(self, power: i32) -> Option<i128> {
         let shift = u32::try_from(self.power.checked_sub(power)?).ok()?;
         self.digits.checked_mul(10_i128.checked_pow(shift)?)
     }
@@ -133,13 +137,13 @@ impl Quantity {
             return Some(if self.digits == 0 { other } else { self });
         }
         let power = self.power.min(other.power);
-        Self::new(self.at(power)?.checked_add(other.at(power)?)?, power)
+        Self::new(self.digits_at(power)?.checked_add(other.digits_at(power)?)?, power)
     }
 
-    /// Divided, with so many places behind the point, rounded or cut off.
-    fn over(self, by: i128, places: u32, round: bool) -> Option<Self> {
+    /// Divides, and rounds or truncates to `places` decimal places.
+    fn divided_by(self, by: i128, places: u32, round: bool) -> Option<Self> {
         let (above, below) = if self.power >= 0 {
-            (self.at(0)?, by)
+            (self.digits_at(0)?, by)
         } else {
             (self.digits, by.checked_mul(10_i128.checked_pow(self.power.unsigned_abs())?)?)
         };
@@ -156,10 +160,10 @@ impl Quantity {
     }
 
     fn integer(self) -> Option<i64> {
-        i64::try_from(self.at(0)?).ok()
+        i64::try_from(self.digits_at(0)?).ok()
     }
 
-    /// The place of the first digit.
+    /// The decimal exponent of the leading digit.
     fn magnitude(self) -> i64 {
         i64::from(self.digits.unsigned_abs().checked_ilog10().unwrap_or(0)) + i64::from(self.power)
     }
@@ -175,9 +179,9 @@ impl Ord for Quantity {
         if magnitudes.is_ne() {
             return if self.digits > 0 { magnitudes } else { magnitudes.reverse() };
         }
-        // With the same first place and fewer than 38 digits, both fit.
+        // With equal magnitude and fewer than 38 digits, neither overflows.
         let power = self.power.min(other.power);
-        self.at(power).cmp(&other.at(power))
+        self.digits_at(power).cmp(&other.digits_at(power))
     }
 }
 
@@ -189,26 +193,26 @@ impl PartialOrd for Quantity {
 
 impl fmt::Display for Quantity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.at(0) {
+        match self.digits_at(0) {
             Some(whole) => write!(f, "{whole}"),
             None => write!(f, "{}e{}", self.digits, self.power),
         }
     }
 }
 
-fn known(value: &Value) -> Result<Quantity, Error> {
+fn as_quantity(value: &Value) -> Result<Quantity, Error> {
     if let Value::Opaque(Opaque::Quantity(quantity)) = value { Ok(*quantity) } else { Err(Error::no_overload()) }
 }
 
 fn operand(value: &Value) -> Result<Quantity, Error> {
     match value {
         Value::Int(value) => Quantity::new((*value).into(), 0).ok_or_else(Error::no_overload),
-        value => known(value),
+        value => as_quantity(value),
     }
 }
 
 fn compare(args: &[Value]) -> Result<Ordering, Error> {
-    Ok(known(&args[0])?.cmp(&known(&args[1])?))
+    Ok(as_quantity(&args[0])?.cmp(&as_quantity(&args[1])?))
 }
 
 fn value<'a>(quantity: Option<Quantity>) -> Result<Value<'a>, Error> {
@@ -223,10 +227,10 @@ fn divisor(value: &Value) -> Result<i128, Error> {
 }
 
 fn divide<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
-    let (quantity, by) = (known(&args[0])?, divisor(&args[1])?);
+    let (quantity, by) = (as_quantity(&args[0])?, divisor(&args[1])?);
     let places = args.get(2).map_or(Ok(4), int)?;
     match u32::try_from(places) {
-        Ok(places) if places <= 10 => value(quantity.over(by, places, true)),
+        Ok(places) if places <= 10 => value(quantity.divided_by(by, places, true)),
         _ => Err(Error::new(format!("the valid range for roundVal is 0 to 10 but {places} was passed"))),
     }
 }

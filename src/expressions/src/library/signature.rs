@@ -1,54 +1,55 @@
-//! Signatures as the tables write them: `string.(string,int):[string]` is a method of strings, `({A:B},A):?B` a function.
-//! `[T]` is a list, `{K:V}` a map, `?T` an optional, a single capital any type, `IP` and others are types of libraries.
+//! The signature notation of the function tables. `string.(string,int):[string]` is a method on strings and
+//! `({A:B},A):?B` is a function. `[T]` is a list, `{K:V}` a map, `?T` an optional, and a single capital letter a type
+//! parameter. Names such as `IP` are opaque types.
 
 use crate::types::Type;
 
 #[derive(Debug)]
-pub(crate) struct Form {
+pub(crate) struct Signature {
     pub(crate) method: bool,
     /// The receiver first.
     pub(crate) params: Vec<Type>,
     pub(crate) result: Type,
 }
 
-pub(crate) fn forms(text: &'static str) -> Vec<Form> {
+pub(crate) fn forms(text: &'static str) -> Vec<Signature> {
     text.split(" | ").map(form).collect()
 }
 
-fn form(text: &'static str) -> Form {
+fn form(text: &'static str) -> Signature {
     let mut rest = text;
     let mut params = Vec::new();
     let method = !rest.starts_with('(');
     if method {
-        params.push(one(&mut rest));
+        params.push(parse_type(&mut rest));
         rest = rest.trim_start_matches('.');
     }
     rest = rest.trim_start_matches('(');
     while !rest.starts_with(')') && !rest.is_empty() {
-        params.push(one(&mut rest));
+        params.push(parse_type(&mut rest));
         rest = rest.trim_start_matches(',');
     }
     rest = rest.trim_start_matches("):");
-    Form { method, params, result: one(&mut rest) }
+    Signature { method, params, result: parse_type(&mut rest) }
 }
 
-fn one(rest: &mut &'static str) -> Type {
+fn parse_type(rest: &mut &'static str) -> Type {
     let text = *rest;
     if let Some(inner) = text.strip_prefix('?') {
         *rest = inner;
-        return Type::optional(one(rest));
+        return Type::optional(parse_type(rest));
     }
     if let Some(inner) = text.strip_prefix('[') {
         *rest = inner;
-        let element = one(rest);
+        let element = parse_type(rest);
         *rest = rest.trim_start_matches(']');
         return Type::list(element);
     }
     if let Some(inner) = text.strip_prefix('{') {
         *rest = inner;
-        let key = one(rest);
+        let key = parse_type(rest);
         *rest = rest.trim_start_matches(':');
-        let value = one(rest);
+        let value = parse_type(rest);
         *rest = rest.trim_start_matches('}');
         return Type::map(key, value);
     }
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signatures_say_what_they_mean() {
+    fn parses_signatures() {
         let forms = forms("{A:[B]}.(A,?string):IP | ():Quantity");
         assert!(forms[0].method && !forms[1].method);
         let params: Vec<_> = forms[0].params.iter().map(ToString::to_string).collect();

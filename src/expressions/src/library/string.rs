@@ -1,46 +1,46 @@
-//! Texts. Places and lengths are counted in characters.
+//! String functions. Indexes and lengths count characters, not bytes.
 
 use super::list::texts;
 use super::{Function, int, part, row, shared, text};
 use crate::budget::Budget;
-use crate::cost::Rule;
+use crate::cost::CostRule;
 use crate::error::Error;
 use crate::value::Value;
 
 pub(super) const TABLE: &[Function] = &[
-    row("contains", "string.(string):bool", Rule::Within, |_, args| {
+    row("contains", "string.(string):bool", CostRule::Within, |_, args| {
         Ok(text(&args[0])?.contains(text(&args[1])?).into())
     }),
-    row("startsWith", "string.(string):bool", Rule::Prefix, |_, args| {
+    row("startsWith", "string.(string):bool", CostRule::Prefix, |_, args| {
         Ok(text(&args[0])?.starts_with(text(&args[1])?).into())
     }),
-    row("endsWith", "string.(string):bool", Rule::Prefix, |_, args| {
+    row("endsWith", "string.(string):bool", CostRule::Prefix, |_, args| {
         Ok(text(&args[0])?.ends_with(text(&args[1])?).into())
     }),
-    row("charAt", "string.(int):string", Rule::Fixed(1), char_at),
-    row("indexOf", "string.(string):int | string.(string,int):int", Rule::Read(1), index_of),
-    row("lastIndexOf", "string.(string):int | string.(string,int):int", Rule::Read(1), last_index_of),
-    row("join", "[string].():string | [string].(string):string", Rule::Result, join),
-    row("lowerAscii", "string.():string", Rule::Read(1), |budget, args| {
+    row("charAt", "string.(int):string", CostRule::Fixed(1), char_at),
+    row("indexOf", "string.(string):int | string.(string,int):int", CostRule::Read(1), index_of),
+    row("lastIndexOf", "string.(string):int | string.(string,int):int", CostRule::Read(1), last_index_of),
+    row("join", "[string].():string | [string].(string):string", CostRule::Result, join),
+    row("lowerAscii", "string.():string", CostRule::Read(1), |budget, args| {
         shared(&text(&args[0])?.to_ascii_lowercase(), budget)
     }),
-    row("upperAscii", "string.():string", Rule::Read(1), |budget, args| {
+    row("upperAscii", "string.():string", CostRule::Read(1), |budget, args| {
         shared(&text(&args[0])?.to_ascii_uppercase(), budget)
     }),
-    row("trim", "string.():string", Rule::Read(1), |budget, args| part(&args[0], str::trim, budget)),
-    row("replace", "string.(string,string):string | string.(string,string,int):string", Rule::Read(2), replace),
-    row("split", "string.(string):[string] | string.(string,int):[string]", Rule::Read(2), split),
-    row("substring", "string.(int):string | string.(int,int):string", Rule::Read(1), substring),
-    row("strings.quote", "(string):string", Rule::Read(1), quote),
-    row("format", "string.([dyn]):string", Rule::Read(1), super::format::format),
+    row("trim", "string.():string", CostRule::Read(1), |budget, args| part(&args[0], str::trim, budget)),
+    row("replace", "string.(string,string):string | string.(string,string,int):string", CostRule::Read(2), replace),
+    row("split", "string.(string):[string] | string.(string,int):[string]", CostRule::Read(2), split),
+    row("substring", "string.(int):string | string.(int,int):string", CostRule::Read(1), substring),
+    row("strings.quote", "(string):string", CostRule::Read(1), quote),
+    row("format", "string.([dyn]):string", CostRule::Read(1), super::format::format),
 ];
 
 fn out_of_range(index: i64) -> Error {
     Error::new(format!("index out of range: {index}"))
 }
 
-/// Where the character begins that has this index, or the end of the text.
-fn place(text: &str, index: i64) -> Result<usize, Error> {
+/// The byte offset of the character at `index`, or of the end of the string.
+fn byte_offset(text: &str, index: i64) -> Result<usize, Error> {
     let index_ = usize::try_from(index).map_err(|_| out_of_range(index))?;
     let mut places = text.char_indices().map(|(at, _)| at).chain([text.len()]);
     places.nth(index_).ok_or_else(|| out_of_range(index))
@@ -53,31 +53,31 @@ fn characters(text: &str) -> i64 {
 fn char_at<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
     let (whole, index) = (text(&args[0])?, int(&args[1])?);
     budget.work(whole.len() as u64 / 64)?;
-    let at = place(whole, index)?;
+    let at = byte_offset(whole, index)?;
     let end = at + whole[at..].chars().next().map_or(0, char::len_utf8);
     part(&args[0], |whole| &whole[at..end], budget)
 }
 
 fn index_of<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
-    let (whole, wanted) = (text(&args[0])?, text(&args[1])?);
+    let (whole, needle) = (text(&args[0])?, text(&args[1])?);
     let from = match args.get(2) {
-        Some(from) => place(whole, int(from)?)?,
+        Some(from) => byte_offset(whole, int(from)?)?,
         None => 0,
     };
-    Ok(Value::Int(whole[from..].find(wanted).map_or(-1, |at| characters(&whole[..from + at]))))
+    Ok(Value::Int(whole[from..].find(needle).map_or(-1, |at| characters(&whole[..from + at]))))
 }
 
 fn last_index_of<'a>(_: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
-    let (whole, wanted) = (text(&args[0])?, text(&args[1])?);
+    let (whole, needle) = (text(&args[0])?, text(&args[1])?);
     let mut end = match args.get(2) {
-        // The last place where it may begin.
-        Some(from) => (place(whole, int(from)?)? + wanted.len()).min(whole.len()),
+        // `from` is the last index at which a match may start.
+        Some(from) => (byte_offset(whole, int(from)?)? + needle.len()).min(whole.len()),
         None => whole.len(),
     };
     while !whole.is_char_boundary(end) {
         end -= 1;
     }
-    let found = whole[..end].rfind(wanted);
+    let found = whole[..end].rfind(needle);
     Ok(Value::Int(found.map_or(-1, |at| characters(&whole[..at]))))
 }
 
@@ -96,7 +96,7 @@ fn join<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error>
     Ok(joined.into())
 }
 
-/// A negative limit is none.
+/// A negative limit means unlimited.
 fn limit(arg: Option<&Value>) -> Result<usize, Error> {
     Ok(arg.map(int).transpose()?.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX))
 }
@@ -118,7 +118,7 @@ fn split<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error
     let mut start = 0;
     while places.len() + 1 < limit {
         let rest = &whole[start..];
-        // An empty separator is between all characters.
+        // An empty separator splits into characters.
         let found = if separator.is_empty() {
             rest.chars().next().map(char::len_utf8).filter(|length| *length < rest.len())
         } else {
@@ -141,12 +141,12 @@ fn split<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error
 
 fn substring<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
     let (whole, start) = (text(&args[0])?, int(&args[1])?);
-    let from = place(whole, start)?;
+    let from = byte_offset(whole, start)?;
     let to = match args.get(2).map(int).transpose()? {
         Some(end) if end < start => {
             return Err(Error::new(format!("invalid substring range. start: {start}, end: {end}")));
         }
-        Some(end) => place(whole, end)?,
+        Some(end) => byte_offset(whole, end)?,
         None => whole.len(),
     };
     part(&args[0], |whole| &whole[from..to], budget)

@@ -1,4 +1,4 @@
-//! URLs as Go's `url.ParseRequestURI` takes them: with a scheme, or an absolute path.
+//! The Kubernetes URL library. Like Go's `url.ParseRequestURI`, it accepts a URL with a scheme or an absolute path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,11 +7,11 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 
 use super::{Function, Opaque, row, shared, text};
 use crate::budget::Budget;
-use crate::cost::Rule;
+use crate::cost::CostRule;
 use crate::error::Error;
 use crate::value::Value;
 
-/// What a path has in escaped form only.
+/// Characters that must be percent-encoded in a path.
 const PATH: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
@@ -29,37 +29,37 @@ const PATH: &AsciiSet = &CONTROLS
     .add(b'\\');
 
 pub(super) const TABLE: &[Function] = &[
-    row("url", "(string):URL", Rule::Read(1), |_, args| {
+    row("url", "(string):URL", CostRule::Read(1), |_, args| {
         Ok(Value::Opaque(Opaque::Url(Arc::new(parse(text(&args[0])?)?))))
     }),
-    // Upstream does not count what it reads, and definitions rely on that.
-    row("isURL", "(string):bool", Rule::Fixed(1), |_, args| Ok(parse(text(&args[0])?).is_ok().into())),
-    row("getScheme", "URL.():string", Rule::Fixed(1), |budget, args| shared(&known(&args[0])?.scheme, budget)),
-    row("getHost", "URL.():string", Rule::Fixed(1), |budget, args| shared(&known(&args[0])?.host, budget)),
-    row("getHostname", "URL.():string", Rule::Fixed(1), |budget, args| {
-        let host = split_port(&known(&args[0])?.host).0;
+    // Upstream charges a fixed cost here, and existing CRDs rely on that.
+    row("isURL", "(string):bool", CostRule::Fixed(1), |_, args| Ok(parse(text(&args[0])?).is_ok().into())),
+    row("getScheme", "URL.():string", CostRule::Fixed(1), |budget, args| shared(&as_url(&args[0])?.scheme, budget)),
+    row("getHost", "URL.():string", CostRule::Fixed(1), |budget, args| shared(&as_url(&args[0])?.host, budget)),
+    row("getHostname", "URL.():string", CostRule::Fixed(1), |budget, args| {
+        let host = split_port(&as_url(&args[0])?.host).0;
         shared(host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host), budget)
     }),
-    row("getPort", "URL.():string", Rule::Fixed(1), |budget, args| {
-        shared(split_port(&known(&args[0])?.host).1.unwrap_or_default(), budget)
+    row("getPort", "URL.():string", CostRule::Fixed(1), |budget, args| {
+        shared(split_port(&as_url(&args[0])?.host).1.unwrap_or_default(), budget)
     }),
-    row("getEscapedPath", "URL.():string", Rule::Fixed(1), |budget, args| {
-        shared(&utf8_percent_encode(&known(&args[0])?.path, PATH).to_string(), budget)
+    row("getEscapedPath", "URL.():string", CostRule::Fixed(1), |budget, args| {
+        shared(&utf8_percent_encode(&as_url(&args[0])?.path, PATH).to_string(), budget)
     }),
-    row("getQuery", "URL.():{string:[string]}", Rule::Fixed(1), query),
+    row("getQuery", "URL.():{string:[string]}", CostRule::Fixed(1), query),
 ];
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Url {
     pub(super) text: String,
     scheme: String,
-    /// With its port.
+    /// Includes the port.
     host: String,
     path: String,
     query: String,
 }
 
-fn known<'v>(value: &'v Value) -> Result<&'v Url, Error> {
+fn as_url<'v>(value: &'v Value) -> Result<&'v Url, Error> {
     if let Value::Opaque(Opaque::Url(url)) = value { Ok(url) } else { Err(Error::no_overload()) }
 }
 
@@ -78,7 +78,7 @@ fn parse(text: &str) -> Result<Url, Error> {
     if text.bytes().any(|byte| byte < 32 || byte == 127) {
         return Err(wrong("net/url: invalid control character in URL"));
     }
-    // Checked with all else, but part of neither path nor query.
+    // The fragment is validated, but belongs to neither the path nor the query.
     let whole = text.split_once('#').map_or(text, |(whole, _)| whole);
     let (scheme, rest) = match whole.split_once(':') {
         Some((scheme, rest)) if is_scheme(scheme) => (scheme.to_ascii_lowercase(), rest),
@@ -120,9 +120,9 @@ fn has_wrong_escape(text: &str) -> bool {
         .any(|after| !after.as_bytes().get(..2).is_some_and(|code| code.iter().all(u8::is_ascii_hexdigit)))
 }
 
-/// Names with all their values; what is escaped wrongly is left out.
+/// Returns each query parameter with all its values. Skips parameters with invalid escapes.
 fn query<'a>(budget: &mut Budget, args: &[Value<'a>]) -> Result<Value<'a>, Error> {
-    let query = &known(&args[0])?.query;
+    let query = &as_url(&args[0])?.query;
     budget.grow(2 * query.len())?;
     let decode = |text: &str| {
         let text = text.replace('+', " ");

@@ -6,36 +6,36 @@ use std::sync::Arc;
 use semver::Version;
 
 use super::{Function, Opaque, row, text};
-use crate::cost::Rule;
+use crate::cost::CostRule;
 use crate::error::Error;
 use crate::value::Value;
 
 pub(super) const TABLE: &[Function] = &[
-    row("semver", "(string):Semver | (string,bool):Semver", Rule::Read(1), |_, args| made(parse(args)?)),
-    row("isSemver", "(string):bool | (string,bool):bool", Rule::Read(1), |_, args| match parse(args) {
+    row("semver", "(string):Semver | (string,bool):Semver", CostRule::Read(1), |_, args| to_value(parse(args)?)),
+    row("isSemver", "(string):bool | (string,bool):bool", CostRule::Read(1), |_, args| match parse(args) {
         Err(error) if error.is_no_overload() => Err(error),
         parsed => Ok(parsed.is_ok().into()),
     }),
-    row("major", "Semver.():int", Rule::Fixed(1), |_, args| part(known(&args[0])?.major)),
-    row("minor", "Semver.():int", Rule::Fixed(1), |_, args| part(known(&args[0])?.minor)),
-    row("patch", "Semver.():int", Rule::Fixed(1), |_, args| part(known(&args[0])?.patch)),
-    row("isGreaterThan", "Semver.(Semver):bool", Rule::Fixed(1), |_, args| Ok(compare(args)?.is_gt().into())),
-    row("isLessThan", "Semver.(Semver):bool", Rule::Fixed(1), |_, args| Ok(compare(args)?.is_lt().into())),
-    row("compareTo", "Semver.(Semver):int", Rule::Fixed(1), |_, args| Ok(Value::Int(compare(args)? as i64))),
+    row("major", "Semver.():int", CostRule::Fixed(1), |_, args| part(as_version(&args[0])?.major)),
+    row("minor", "Semver.():int", CostRule::Fixed(1), |_, args| part(as_version(&args[0])?.minor)),
+    row("patch", "Semver.():int", CostRule::Fixed(1), |_, args| part(as_version(&args[0])?.patch)),
+    row("isGreaterThan", "Semver.(Semver):bool", CostRule::Fixed(1), |_, args| Ok(compare(args)?.is_gt().into())),
+    row("isLessThan", "Semver.(Semver):bool", CostRule::Fixed(1), |_, args| Ok(compare(args)?.is_lt().into())),
+    row("compareTo", "Semver.(Semver):int", CostRule::Fixed(1), |_, args| Ok(Value::Int(compare(args)? as i64))),
 ];
 
 impl Value<'_> {
-    /// A version from its text, for variables whose type is [`crate::Type::SEMVER`].
+    /// Parses a semantic version, for variables of type [`crate::Type::SEMVER`].
     pub fn semver(text: &str) -> Result<Self, Error> {
-        made(strict(text)?)
+        to_value(strict(text)?)
     }
 }
 
-fn made<'a>(version: Version) -> Result<Value<'a>, Error> {
+fn to_value<'a>(version: Version) -> Result<Value<'a>, Error> {
     Ok(Value::Opaque(Opaque::Semver(Arc::new(version))))
 }
 
-fn known<'v>(value: &'v Value) -> Result<&'v Version, Error> {
+fn as_version<'v>(value: &'v Value) -> Result<&'v Version, Error> {
     if let Value::Opaque(Opaque::Semver(version)) = value { Ok(version) } else { Err(Error::no_overload()) }
 }
 
@@ -44,7 +44,7 @@ fn part<'a>(value: u64) -> Result<Value<'a>, Error> {
 }
 
 fn compare(args: &[Value]) -> Result<Ordering, Error> {
-    Ok(known(&args[0])?.cmp_precedence(known(&args[1])?))
+    Ok(as_version(&args[0])?.cmp_precedence(as_version(&args[1])?))
 }
 
 fn strict(text: &str) -> Result<Version, Error> {
@@ -61,13 +61,13 @@ fn parse(args: &[Value]) -> Result<Version, Error> {
     let text = text(&args[0])?;
     match args.get(1) {
         None | Some(Value::Bool(false)) => strict(text),
-        Some(Value::Bool(true)) => strict(&normal(text)?),
+        Some(Value::Bool(true)) => strict(&normalize(text)?),
         Some(_) => Err(Error::no_overload()),
     }
 }
 
-/// Without `v` and leading zeros, with all three numbers.
-fn normal(text: &str) -> Result<String, Error> {
+/// Removes a leading `v` and leading zeros, and fills in missing minor and patch numbers.
+fn normalize(text: &str) -> Result<String, Error> {
     let text = text.strip_prefix('v').unwrap_or(text);
     let mut parts: Vec<_> = text.splitn(3, '.').map(str::to_owned).collect();
     for part in &mut parts {

@@ -48,7 +48,7 @@ impl<'a> List<'a> {
     }
 }
 
-/// Keys of maps that expressions make; numbers are equal whatever their type.
+/// A key of a map built by an expression. Numeric keys are equal regardless of type.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
     Bool(bool),
@@ -58,12 +58,12 @@ pub(crate) enum Key {
 }
 
 impl Key {
-    pub(crate) fn of(value: &Value) -> Option<Self> {
+    pub(crate) fn from_value(value: &Value) -> Option<Self> {
         Some(match value {
             Value::Bool(value) => Self::Bool(*value),
             Value::Int(value) => Self::Int(*value),
             Value::Uint(value) => i64::try_from(*value).map_or(Self::Uint(*value), Self::Int),
-            Value::Double(value) => Self::Int(crate::library::number::whole(*value)?),
+            Value::Double(value) => Self::Int(crate::library::number::exact_integer(*value)?),
             Value::String(text) => Self::String((**text).into()),
             _ => return None,
         })
@@ -73,9 +73,9 @@ impl Key {
 #[derive(Clone, Debug, Default)]
 pub struct Entries<'a> {
     pub(crate) by_key: BTreeMap<Key, (Value<'a>, Value<'a>)>,
-    /// The type's name, such as `Object.spec`, if it was made as an object.
+    /// The type name, such as `Object.spec`, if the map was built by an object literal.
     pub(crate) object: Option<Arc<str>>,
-    /// What absent keys have.
+    /// The value of missing keys.
     pub(crate) default: Option<Value<'a>>,
 }
 
@@ -98,18 +98,18 @@ impl<'a> Map<'a> {
         self.len() == 0
     }
 
-    /// The value of a field, which objects know by its escaped name.
+    /// Returns a field's value. Object fields are looked up by their escaped name.
     pub fn field(&self, name: &str) -> Option<Value<'a>> {
         match self {
             Self::Json(values, Type::Object(object)) => {
                 let field = object.fields.get(name)?;
-                // One that is null is as one that is absent. Of maps, whose keys are nobody's promise, that does not hold.
+                // A null field of an object counts as absent. This does not apply to maps, whose keys are not declared.
                 let value = values.get(&field.name).filter(|value| !value.is_null())?;
                 Some(Value::typed(value, &field.value))
             }
             Self::Json(values, of) => {
                 let value = values.get(name).or_else(|| {
-                    // Without a type nobody knows whether a name is escaped, unless it looks like it.
+                    // Without a type, treat the name as escaped only if it looks escaped.
                     if name.contains("__") { values.get(&crate::unescape(name)?) } else { None }
                 });
                 value.map(|value| Value::typed(value, field_type(of, name)))
@@ -125,7 +125,7 @@ impl<'a> Map<'a> {
                 _ => None,
             },
             Self::Shared(entries) => {
-                let found = Key::of(key).and_then(|key| entries.by_key.get(&key));
+                let found = Key::from_value(key).and_then(|key| entries.by_key.get(&key));
                 found.map(|(_, value)| value.clone()).or_else(|| entries.default.clone())
             }
         }

@@ -1,4 +1,4 @@
-//! No expression runs on or takes all memory, whatever it is given.
+//! Tests that evaluation time and memory are bounded for any input.
 
 use expressions::{Budget, Environment, Error, Inputs, Program, Type, Value, limits};
 use serde_json::{Value as Json, json};
@@ -9,13 +9,13 @@ fn compile(expression: &str) -> Program {
 }
 
 #[test]
-fn expensive_expressions_are_ended() {
+fn cancels_expensive_expressions() {
     let list: Json = (0..20_000).collect::<Vec<_>>().into();
     let text = json!("a".repeat(1 << 20));
     for expression in [
         "list.all(a, list.all(b, list.all(c, a + b + c >= 0)))",
         "list.map(a, list.map(b, [a, b])).size() > 0",
-        // Costs next to nothing by upstream's count.
+        // Almost free under upstream's cost model.
         "list.all(x, size(text) > 0 || text.charAt(1000000) == 'a')",
         "list.all(x, dyn(text) != x)",
         "list.all(x, !(text in []))",
@@ -25,7 +25,7 @@ fn expensive_expressions_are_ended() {
         "list.map(x, text).join().size() > 0",
         "list.map(x, text).min() == text",
         "list.all(x, 'a'.matches('(a{1,50}){1,20}' + string(x)) || true)",
-        // A short pattern that is a large one, and one that reads all the rest for each letter that it finds.
+        // A short pattern with a large automaton, and a pattern that rescans the remaining input after each match.
         "text.matches('([ab]{50}){50}c')",
         "text.findAll('.*b|a').size() > 0",
         "cel.bind(a, list + list, cel.bind(b, a + a, cel.bind(c, b + b, cel.bind(d, c + c, cel.bind(e, d + d, (e + e + e + e + e + e).size()))))) > 0",
@@ -39,7 +39,7 @@ fn expensive_expressions_are_ended() {
 }
 
 #[test]
-fn results_that_mention_much_many_times_are_not_written_out() {
+fn rejects_results_that_expand_too_much() {
     let (list, text): (Json, _) = ((0..20_000).collect::<Vec<_>>().into(), json!(["a".repeat(1 << 20)]));
     let inputs = [("list", Value::json(&list)), ("text", Value::json(&text))];
     let value = compile("list.map(x, text)").evaluate(&inputs, &mut Budget::new(limits::REQUEST)).unwrap();
@@ -47,8 +47,8 @@ fn results_that_mention_much_many_times_are_not_written_out() {
 }
 
 #[test]
-fn compiling_takes_no_longer_than_the_text_is_long() {
-    // Each level would double the type, if keys could have any.
+fn compile_time_is_linear_in_source_length() {
+    // Each level would double the size of the type if map keys could have any type.
     let names: Vec<_> = (0..60).map(|n| format!("v{n}")).collect();
     let maps: String = names.windows(2).map(|pair| format!("cel.bind({1}, {{{0}: {0}}}, ", pair[0], pair[1])).collect();
     compile(&format!("cel.bind(v0, 1, {maps}v59 == v59{})", ")".repeat(59)));
@@ -70,7 +70,7 @@ fn evaluations_share_their_budget() {
     assert_eq!(more as u64, 1000 / one - 1);
 }
 
-/// A variable that is another expression's result, computed when it is mentioned.
+/// A variable that lazily evaluates another expression.
 struct Composed<'p>(&'p Program);
 
 impl<'a> Inputs<'a> for Composed<'_> {
@@ -83,7 +83,7 @@ impl<'a> Inputs<'a> for Composed<'_> {
 }
 
 #[test]
-fn variables_may_be_expressions_and_are_asked_for_when_needed() {
+fn evaluates_composed_variables_lazily() {
     let five = Environment::new().compile("2 + 3").unwrap();
     let environment =
         Environment::new().variable("variables.five", five.result_type().clone()).variable("other", Type::Int);
@@ -93,7 +93,7 @@ fn variables_may_be_expressions_and_are_asked_for_when_needed() {
     assert!(environment.compile("variables.six == 6").is_err());
 }
 
-/// Variables of which each is the one before and one more.
+/// Variables that each add one to the previous variable.
 struct Chain(Vec<Program>);
 
 impl<'a> Inputs<'a> for Chain {
@@ -104,7 +104,7 @@ impl<'a> Inputs<'a> for Chain {
 }
 
 #[test]
-fn chains_of_variables_have_their_own_limits_and_an_end() {
+fn limits_chains_of_variables() {
     let mut environment = Environment::new();
     let mut chain = Chain(Vec::new());
     for place in 0..1000_usize {
@@ -124,8 +124,8 @@ fn chains_of_variables_have_their_own_limits_and_an_end() {
 }
 
 #[test]
-fn a_variables_cost_is_its_own() {
-    // Each takes more than half of what one evaluation may.
+fn variables_have_their_own_cost_limit() {
+    // Each uses more than half of the per-evaluation limit.
     let list: Json = (0..250).collect::<Vec<_>>().into();
     let environment = Environment::new().variable("list", Type::DYN);
     let large = environment.compile("list.all(a, list.all(b, a + b >= 0))").unwrap();

@@ -1,11 +1,11 @@
-//! The language's own conformance cases, from `tests/simple/testdata` of <https://github.com/google/cel-spec> (Copyright
-//! Google LLC, Apache License 2.0), one a line as JSON: those without protocol buffer messages and containers.
+//! The CEL conformance cases from `tests/simple/testdata` of <https://github.com/google/cel-spec> (Copyright Google
+//! LLC, Apache License 2.0), one JSON object per line. Cases with protocol buffer messages or containers are omitted.
 
 use expressions::{Budget, Environment, Text, Type, Value, limits};
 use serde_json::{Value as Json, json};
 
-/// What Kubernetes has otherwise, or not at all.
-const OTHERWISE: &[(&str, &str)] = &[("string_ext/reverse/", "Kubernetes has version 2 of the strings library")];
+/// Cases that Kubernetes handles differently or does not support.
+const SKIPPED: &[(&str, &str)] = &[("string_ext/reverse/", "Kubernetes has version 2 of the strings library")];
 
 const EPOCH: jiff::civil::DateTime = jiff::civil::DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
@@ -44,7 +44,7 @@ fn value(expected: &Json) -> Value<'static> {
     }
 }
 
-/// Types included: 1 and 1.0 are different results.
+/// Compares types too: 1 and 1.0 are different results.
 fn same(found: &Value, expected: &Json) -> bool {
     match (found, expected.as_object().and_then(|fields| fields.iter().next())) {
         (Value::List(list), Some((kind, values))) if kind == "list" => {
@@ -89,7 +89,7 @@ fn run(case: &Json) -> Result<(), String> {
     let expected_error = case.get("error").is_some();
     let program = match environment.compile(case["expr"].as_str().unwrap()) {
         Ok(program) => program,
-        // Some are about what happens without a type check, which there always is.
+        // Some cases assume no type check, but this crate always checks types.
         Err(_) if expected_error || case["unchecked"] == true => return Ok(()),
         Err(error) => return Err(error.to_string()),
     };
@@ -103,7 +103,7 @@ fn run(case: &Json) -> Result<(), String> {
 }
 
 #[test]
-fn the_languages_own_cases_hold() {
+fn passes_cel_conformance_cases() {
     let cases: Vec<Json> =
         include_str!("conformance.jsonl").lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert!(cases.len() > 1000);
@@ -111,7 +111,7 @@ fn the_languages_own_cases_hold() {
     for case in &cases {
         let name = case["name"].as_str().unwrap();
         let outcome = run(case);
-        match OTHERWISE.iter().find(|(known, _)| name.starts_with(known)) {
+        match SKIPPED.iter().find(|(known, _)| name.starts_with(known)) {
             Some((known, why)) if *known == name && outcome.is_ok() => {
                 wrong.push(format!("{name} holds, in spite of: {why}"))
             }

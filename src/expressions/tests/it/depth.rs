@@ -1,8 +1,8 @@
-//! Whatever is nested, small stacks are enough.
+//! Tests that deeply nested expressions do not overflow a small stack.
 
 use expressions::{Budget, Environment, Type, Value, limits};
 
-/// What threads have that nobody gave more.
+/// The default stack size of a thread.
 const STACK: usize = 2 << 20;
 
 fn on_a_small_stack(work: impl FnOnce() + Send) {

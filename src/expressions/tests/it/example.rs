@@ -1,4 +1,4 @@
-//! The example at the head of the crate.
+//! The example from the crate documentation.
 
 use expressions::{Budget, Environment, Type, Value, limits};
 use serde_json::json;

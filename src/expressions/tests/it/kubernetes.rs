@@ -1,11 +1,11 @@
-//! Kubernetes' libraries, by the cases that upstream's own tests have: what holds, what fails and how, what it costs.
+//! Tests of the Kubernetes CEL libraries with upstream's cases: results, errors and costs.
 
 use expressions::{Access, Authorizer, Budget, Decision, Environment, Error, Subject, Type, Value, limits};
 use serde_json::{Value as Json, json};
 
-struct Everybody;
+struct FakeAuthorizer;
 
-impl Authorizer for Everybody {
+impl Authorizer for FakeAuthorizer {
     fn decide(&self, subject: &Subject) -> Decision {
         Decision { allowed: subject.verb != "delete", reason: format!("{subject:?}"), error: None }
     }
@@ -28,10 +28,10 @@ fn run(expression: &str) -> Result<(String, u64), String> {
     let program = environment().compile(expression).map_err(|error| error.to_string())?;
     let object = object();
     let inputs = [
-        ("authorizer", Value::authorizer(&Everybody)),
+        ("authorizer", Value::authorizer(&FakeAuthorizer)),
         (
             "authorizer.requestResource",
-            Value::request_resource(&Everybody, Subject { resource: "pods".into(), ..Subject::default() }),
+            Value::request_resource(&FakeAuthorizer, Subject { resource: "pods".into(), ..Subject::default() }),
         ),
         ("object", Value::json(&object)),
     ];
@@ -47,7 +47,7 @@ fn run(expression: &str) -> Result<(String, u64), String> {
 }
 
 #[test]
-fn what_upstream_says_of_its_libraries_holds() {
+fn library_results_match_upstream() {
     let wrong: Vec<_> = include_str!("holds.txt")
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
@@ -58,7 +58,7 @@ fn what_upstream_says_of_its_libraries_holds() {
 }
 
 #[test]
-fn mistakes_are_worded_as_upstream_words_them() {
+fn error_messages_match_upstream() {
     let wrong: Vec<_> = include_str!("fails.txt")
         .lines()
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
@@ -70,7 +70,7 @@ fn mistakes_are_worded_as_upstream_words_them() {
 }
 
 #[test]
-fn costs_are_upstreams() {
+fn runtime_costs_match_upstream() {
     const TEXTS: &str = "['012345678901', '012345678901', '012345678901', '012345678901', '012345678901']";
     let cases = [
         ("[1, 2, 3, 4, 5].sum()".to_owned(), 15, 15),
@@ -92,7 +92,7 @@ fn costs_are_upstreams() {
         ("'abc 123 def 123'.findAll('123', 1)".to_owned(), 2, 2),
         ("authorizer.group('apps').resource('deployments').subresource('status').namespace('test').name('backend').check('create').allowed()".to_owned(), 350_007, 350_007),
     ];
-    // Ten for the selector, one to read it, fifty for each of five requirements, and five to get there.
+    // 10 for the selector, 1 to read it, 50 for each of five requirements, and 5 for the preceding calls.
     assert_eq!(
         run("authorizer.group('').resource('pods').labelSelector('a=b,c=defg').check('get').allowed()").unwrap().1,
         350_265
@@ -104,7 +104,7 @@ fn costs_are_upstreams() {
 }
 
 #[test]
-fn rules_see_custom_resources_by_their_schema() {
+fn rules_use_the_custom_resource_schema() {
     let schema = json!({"type": "object", "properties": {
         "my-field": {"type": "string", "maxLength": 20}, "at": {"type": "string", "format": "date-time"},
         "port": {"x-kubernetes-int-or-string": true}, "share": {"type": "number"},
@@ -134,7 +134,7 @@ fn rules_see_custom_resources_by_their_schema() {
         let result = program.evaluate(&inputs, &mut Budget::new(limits::REQUEST));
         assert_eq!(result.map(|value| value.as_bool()), Ok(Some(true)), "{rule}");
     }
-    // What is null is absent.
+    // A null field counts as absent.
     let (null, mut budget) = (json!({"my-field": null, "port": null}), Budget::new(limits::REQUEST));
     let absent = environment.compile("!has(self.my__dash__field) && !self.?port.hasValue()").unwrap();
     let result = absent.evaluate(&[("self", Value::json(&null)), ("oldSelf", Value::Null)], &mut budget);
@@ -144,7 +144,7 @@ fn rules_see_custom_resources_by_their_schema() {
 }
 
 #[test]
-fn rules_may_be_about_a_single_value() {
+fn rules_apply_to_scalar_values() {
     for (schema, value, rule) in [
         (json!({"type": "string", "format": "date-time"}), json!("2024-01-01T00:00:00Z"), "self.getFullYear() == 2024"),
         (json!({"type": "string", "format": "duration"}), json!("90s"), "self > duration('1m')"),
@@ -159,7 +159,7 @@ fn rules_may_be_about_a_single_value() {
 }
 
 #[test]
-fn limits_in_schemas_make_rules_affordable() {
+fn schema_limits_reduce_estimated_cost() {
     let cost = |schema: Json| {
         let own = Type::from_schema(&schema, false).unwrap();
         Environment::new().variable("self", own).compile("self.all(x, self.all(y, x == y))").unwrap().cost()
@@ -174,7 +174,7 @@ fn limits_in_schemas_make_rules_affordable() {
 }
 
 #[test]
-fn estimates_are_upstreams() {
+fn cost_estimates_match_upstream() {
     let list = |items: Json| json!({"type": "array", "items": items});
     let map = |values: Json| json!({"type": "object", "additionalProperties": values});
     let (number, text) = (json!({"type": "number"}), json!({"type": "string"}));
@@ -204,7 +204,7 @@ fn estimates_are_upstreams() {
 }
 
 #[test]
-fn policies_make_objects_and_patches() {
+fn policies_construct_objects_and_patches() {
     let environment = environment().objects();
     let make = |expression: &str| {
         let program = environment.compile(expression).unwrap_or_else(|error| panic!("{error}"));
@@ -229,7 +229,7 @@ fn policies_make_objects_and_patches() {
 }
 
 #[test]
-fn devices_have_attributes_of_all_domains() {
+fn device_attributes_default_for_unknown_domains() {
     let environment = Environment::new().variable(
         "device",
         Type::object([
@@ -259,7 +259,7 @@ fn devices_have_attributes_of_all_domains() {
 }
 
 #[test]
-fn errors_say_where_they_happened() {
+fn errors_include_the_position() {
     let program = environment().compile("true &&\n  object.spec.none > 1").unwrap();
     let object = object();
     let error: Error = program.evaluate(&[("object", Value::json(&object))], &mut Budget::new(1000)).unwrap_err();

@@ -1,4 +1,4 @@
-//! Expressions through the crate's public interface.
+//! Integration tests of the crate's public API.
 #![forbid(unsafe_code)]
 #![expect(clippy::unwrap_used, clippy::panic, reason = "these are tests outside of any cfg(test)")]
 

@@ -1,4 +1,4 @@
-//! Certificates by ACME (RFC 8555), with the challenges `http-01` and `tls-alpn-01` (RFC 8737).
+//! An ACME client (RFC 8555) with the `http-01` and `tls-alpn-01` (RFC 8737) challenges.
 
 use super::transport::{Transport, WithContact, describe};
 use anyhow::{Context, anyhow, bail, ensure};
@@ -18,22 +18,22 @@ use std::sync::Arc;
 use std::time::Duration;
 use url::Url;
 
-/// For the authority to come and look, and to sign.
-const LOOKS: u32 = 60;
+/// How often an authorization or order is polled before giving up.
+const MAX_POLLS: u32 = 60;
 
-/// How an authority finds out whose a host is.
+/// An ACME challenge type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
-    /// By what it answers on port 80.
+pub(crate) enum ChallengeKind {
+    /// `http-01`, on port 80.
     Http,
-    /// By a certificate on port 443.
+    /// `tls-alpn-01`, on port 443.
     Tls,
 }
 
-/// In the order in which they are tried.
-pub(crate) const WAYS: [Way; 2] = [Way::Http, Way::Tls];
+/// The challenge types, in the order in which they are tried.
+pub(crate) const CHALLENGE_TYPES: [ChallengeKind; 2] = [ChallengeKind::Http, ChallengeKind::Tls];
 
-impl Way {
+impl ChallengeKind {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Http => "http-01",
@@ -49,16 +49,16 @@ impl Way {
     }
 }
 
-/// Why one way leads to nothing, and another may.
+/// A failure of one challenge type. Another type may still succeed.
 #[derive(Debug, thiserror::Error)]
-enum Unmet {
-    #[error("the authority does not ask by {0}")]
-    NotAsked(&'static str),
-    #[error("the authority could not look by {0}: {1}")]
-    Unseen(&'static str, String),
+enum ChallengeError {
+    #[error("the ACME server does not offer the {0} challenge")]
+    NotOffered(&'static str),
+    #[error("{0} validation failed: {1}")]
+    ValidationFailed(&'static str, String),
 }
 
-/// Tells all nodes what to answer: tokens with their answers. Those for TLS have the host in front.
+/// Publishes tokens and their responses to all nodes. `tls-alpn-01` responses start with the host.
 pub(crate) type Publish<'a> = &'a (dyn Fn(Vec<(String, String)>) -> BoxFuture<'a, anyhow::Result<()>> + Send + Sync);
 
 /// The private key of an ACME account: ECDSA P-256, stored as PKCS #8.
@@ -76,15 +76,15 @@ impl AccountKey {
     }
 }
 
-/// An account with an authority.
+/// An ACME account.
 pub(crate) struct Account {
     inner: instant_acme::Account,
-    /// Between looks.
+    /// The polling interval.
     pause: Duration,
 }
 
 impl Account {
-    /// Opens the account, which may be there already.
+    /// Registers the account, or finds the existing one.
     pub(crate) async fn open(
         dialer: Dialer,
         directory: &str,
@@ -106,32 +106,37 @@ impl Account {
         Ok(Self { inner, pause })
     }
 
-    /// A certificate for hosts, and its key, both PEM. Of several ways the first is taken that the authority can go.
+    /// Returns a certificate chain for `hosts` and its key, both PEM. Tries the challenge types in order.
     pub(crate) async fn obtain(
         &mut self,
         hosts: &[String],
-        ways: &[Way],
+        ways: &[ChallengeKind],
         publish: Publish<'_>,
     ) -> anyhow::Result<(String, String)> {
         let mut unmet = Vec::new();
         for way in ways {
             match self.order(hosts, *way, publish).await {
-                Err(error) if error.is::<Unmet>() => unmet.push(error.to_string()),
+                Err(error) if error.is::<ChallengeError>() => unmet.push(error.to_string()),
                 outcome => return outcome,
             }
         }
         bail!("{}", unmet.join("; "))
     }
 
-    async fn order(&mut self, hosts: &[String], way: Way, publish: Publish<'_>) -> anyhow::Result<(String, String)> {
+    async fn order(
+        &mut self,
+        hosts: &[String],
+        way: ChallengeKind,
+        publish: Publish<'_>,
+    ) -> anyhow::Result<(String, String)> {
         let identifiers: Vec<Identifier> = hosts.iter().cloned().map(Identifier::Dns).collect();
         let mut order = self.inner.new_order(&NewOrder::new(&identifiers)).await?;
         self.authorize(&mut order, way, publish).await?;
         let (key, request) = pki::authority::host_request(hosts)?;
         order.finalize_csr(&request).await?;
-        for _ in 0..LOOKS {
+        for _ in 0..MAX_POLLS {
             let status = order.refresh().await?.status;
-            ensure!(status != OrderStatus::Invalid, "the authority refuses the order");
+            ensure!(status != OrderStatus::Invalid, "the ACME server marked the order as invalid");
             if status == OrderStatus::Valid
                 && let Some(chain) = order.certificate().await?
             {
@@ -139,28 +144,31 @@ impl Account {
             }
             tokio::time::sleep(self.pause).await;
         }
-        bail!("the authority takes too long to sign")
+        bail!("timed out waiting for the ACME server to issue the certificate")
     }
 
-    /// Shows that the hosts are ours.
-    async fn authorize(&self, order: &mut Order, way: Way, publish: Publish<'_>) -> anyhow::Result<()> {
+    /// Completes the order's authorizations.
+    async fn authorize(&self, order: &mut Order, way: ChallengeKind, publish: Publish<'_>) -> anyhow::Result<()> {
         let (mut answers, mut authorizations) = (Vec::new(), order.authorizations());
         while let Some(mut authorization) = authorizations.next().await.transpose()? {
             if authorization.status == AuthorizationStatus::Valid {
                 continue;
             }
-            let challenge = authorization.challenge(way.challenge_type()).ok_or(Unmet::NotAsked(way.name()))?;
+            let challenge =
+                authorization.challenge(way.challenge_type()).ok_or(ChallengeError::NotOffered(way.name()))?;
             let proof = challenge.key_authorization();
             let answer = match way {
-                Way::Http => proof.as_str().to_owned(),
-                Way::Tls => format!("{} {}", challenge.identifier(), BASE64_URL_SAFE_NO_PAD.encode(proof.digest())),
+                ChallengeKind::Http => proof.as_str().to_owned(),
+                ChallengeKind::Tls => {
+                    format!("{} {}", challenge.identifier(), BASE64_URL_SAFE_NO_PAD.encode(proof.digest()))
+                }
             };
             answers.push((challenge.token.clone(), answer));
         }
         if answers.is_empty() {
             return Ok(());
         }
-        publish(answers).await.context("tell the nodes what to answer")?;
+        publish(answers).await.context("publish the challenge responses to the nodes")?;
         let mut authorizations = order.authorizations();
         while let Some(mut authorization) = authorizations.next().await.transpose()? {
             if authorization.status != AuthorizationStatus::Valid
@@ -182,19 +190,19 @@ impl Account {
         Ok(())
     }
 
-    async fn wait_for(&self, mut authorization: AuthorizationHandle<'_>, way: Way) -> anyhow::Result<()> {
-        for _ in 0..LOOKS {
+    async fn wait_for(&self, mut authorization: AuthorizationHandle<'_>, way: ChallengeKind) -> anyhow::Result<()> {
+        for _ in 0..MAX_POLLS {
             let state = authorization.refresh().await?;
             match state.status {
                 AuthorizationStatus::Valid => return Ok(()),
                 AuthorizationStatus::Pending => tokio::time::sleep(self.pause).await,
                 _ => {
                     let problem = state.challenges.iter().find_map(|challenge| challenge.error.as_ref());
-                    return Err(Unmet::Unseen(way.name(), describe(problem)).into());
+                    return Err(ChallengeError::ValidationFailed(way.name(), describe(problem)).into());
                 }
             }
         }
-        bail!("the authority does not look")
+        bail!("timed out waiting for the ACME server to validate the challenge")
     }
 }
 
@@ -204,6 +212,306 @@ pub(crate) async fn catch_panic<T>(order: BoxFuture<'_, anyhow::Result<T>>) -> a
     outcome.unwrap_or_else(|_| Err(anyhow!("the ACME client panicked; the server may have sent an invalid response")))
 }
 
+/// Tests against a fake ACME server on loopback that verifies signatures, nonces and challenge responses.
 #[cfg(test)]
-#[path = "order_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use http::Request;
+    use http_body_util::{BodyExt, Full};
+    use hyper::body::Incoming;
+    use hyper::server::conn::http1 as server;
+    use hyper::service::service_fn;
+    use hyper_util::rt::TokioIo;
+    use ring::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
+    use rustls::pki_types::ServerName;
+    use serde_json::{Value, json};
+    use std::collections::{BTreeMap, BTreeSet};
+    use std::convert::Infallible;
+    use std::net::SocketAddr;
+    use std::sync::Mutex;
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio_rustls::TlsConnector;
+
+    #[derive(Default)]
+    struct FakeAcmeServer {
+        base: String,
+        nonces: BTreeSet<String>,
+        given: usize,
+        /// The account's public key.
+        account: Option<Vec<u8>>,
+        /// The challenge type that it validates.
+        asked: Option<&'static str>,
+        /// The host's challenge responses, by token.
+        host: Arc<Mutex<BTreeMap<String, String>>>,
+        /// The host's TLS address, and the certificate it presented.
+        door: Option<SocketAddr>,
+        shown: Vec<u8>,
+        request: Option<Vec<u8>>,
+        requires_contact: bool,
+        /// Replaces the path of the `newNonce` URL.
+        nonce_path: Option<&'static str>,
+        /// The public key and the contacts of the last registered account.
+        registered: Arc<Mutex<(Vec<u8>, Value)>>,
+    }
+
+    fn decode(text: &Value) -> Vec<u8> {
+        BASE64_URL_SAFE_NO_PAD.decode(text.as_str().unwrap()).unwrap()
+    }
+
+    impl FakeAcmeServer {
+        fn nonce(&mut self) -> String {
+            self.given += 1;
+            let nonce = format!("n{}", self.given);
+            self.nonces.insert(nonce.clone());
+            nonce
+        }
+
+        /// Returns the status, `Location` and body.
+        fn answer(&mut self, path: &str, body: &[u8]) -> (u16, &'static str, Value) {
+            if path == "/directory" {
+                let at = |path: &str| format!("{}{path}", self.base);
+                let all = json!({"newNonce": at(self.nonce_path.unwrap_or("/nonce")), "newAccount": at("/account"), "newOrder": at("/order")});
+                return (200, "", all);
+            }
+            if path == "/nonce" {
+                return (200, "", Value::Null);
+            }
+            let signed: Value = serde_json::from_slice(body).unwrap();
+            let protected: Value = serde_json::from_slice(&decode(&signed["protected"])).unwrap();
+            let fresh = self.nonces.remove(protected["nonce"].as_str().unwrap());
+            // Reject the first nonce as stale.
+            if !fresh || self.given <= 2 {
+                return (400, "", json!({"type": "urn:ietf:params:acme:error:badNonce"}));
+            }
+            assert_eq!(protected["url"], format!("{}{path}", self.base));
+            if let Some(key) = protected.get("jwk") {
+                self.account = Some([vec![4], decode(&key["x"]), decode(&key["y"])].concat());
+            }
+            let text = format!("{}.{}", signed["protected"].as_str().unwrap(), signed["payload"].as_str().unwrap());
+            let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.account.clone().unwrap());
+            key.verify(text.as_bytes(), &decode(&signed["signature"])).unwrap();
+            let payload: Value = serde_json::from_slice(&decode(&signed["payload"])).unwrap_or_default();
+            self.known(path, &payload)
+        }
+
+        fn known(&mut self, path: &str, payload: &Value) -> (u16, &'static str, Value) {
+            let at = |path: &str| format!("{}{path}", self.base);
+            let order = |status: &str| {
+                json!({"status": status, "authorizations": [at("/authorization")], "finalize": at("/finalize"),
+                "certificate": (status == "valid").then(|| at("/certificate"))})
+            };
+            match path {
+                "/account" if self.requires_contact && payload["contact"] == json!([]) => {
+                    (400, "", json!({"type": "urn:ietf:params:acme:error:invalidContact"}))
+                }
+                "/account" | "/accounts/1" => {
+                    *self.registered.lock().unwrap() = (self.account.clone().unwrap(), payload["contact"].clone());
+                    (if path == "/account" { 201 } else { 200 }, "/accounts/1", json!({"status": "valid"}))
+                }
+                "/order" => {
+                    self.asked = None;
+                    (201, "/orders/1", order("pending"))
+                }
+                "/authorization" => {
+                    let told = self.host.lock().unwrap().get("t0ken").cloned().unwrap_or_default();
+                    let met = match self.asked {
+                        None => None,
+                        Some("http-01") => Some(told.starts_with("t0ken.")),
+                        Some(_) => Some(is_shown(&told, &self.shown)),
+                    };
+                    let status = met.map_or("pending", |met| if met { "valid" } else { "invalid" });
+                    let error = (status == "invalid").then(|| json!({"detail": "nothing there"}));
+                    let challenges = ["http-01", "tls-alpn-01"].map(|kind| {
+                    json!({"type": kind, "url": at(&format!("/challenge/{kind}")), "token": "t0ken", "status": status,
+                        "error": error})
+                });
+                    let host = json!({"type": "dns", "value": "shop.example"});
+                    (200, "", json!({"status": status, "identifier": host, "challenges": challenges}))
+                }
+                "/challenge/http-01" | "/challenge/tls-alpn-01" => {
+                    self.asked = Some(if path.ends_with("http-01") { "http-01" } else { "tls-alpn-01" });
+                    (200, "", json!({"type": self.asked, "url": at(path), "status": "processing"}))
+                }
+                "/finalize" => {
+                    self.request = Some(decode(&payload["csr"]));
+                    (200, "", order("processing"))
+                }
+                "/orders/1" => (200, "", order(if self.request.is_some() { "valid" } else { "ready" })),
+                "/certificate" => (200, "", json!("CHAIN")),
+                _ => (404, "", json!({"detail": "no such path"})),
+            }
+        }
+    }
+
+    /// Fetches the host's challenge certificate.
+    async fn look(door: SocketAddr) -> Vec<u8> {
+        let mut config = egress::tls::Verifier::no_checks().into_config().unwrap();
+        config.alpn_protocols = vec![b"acme-tls/1".to_vec()];
+        let stream = TcpStream::connect(door).await.unwrap();
+        let name = ServerName::try_from("shop.example").unwrap();
+        let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.unwrap();
+        let (_, tls) = stream.get_ref();
+        assert_eq!(tls.alpn_protocol(), Some(&b"acme-tls/1"[..]));
+        tls.peer_certificates().unwrap()[0].to_vec()
+    }
+
+    /// Whether the certificate has the RFC 8737 extension for the published digest.
+    fn is_shown(told: &str, certificate: &[u8]) -> bool {
+        let Some(("shop.example", digest)) = told.split_once(' ') else { return false };
+        let kind = [0x06, 0x08, 0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x01, 0x1f];
+        let has = |part: &[u8]| certificate.windows(part.len()).any(|window| window == part);
+        has(&kind) && has(&decode(&json!(digest)))
+    }
+
+    /// Starts the server and returns its URL.
+    async fn start(authority: FakeAcmeServer) -> String {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let base = format!("http://{}", listener.local_addr().unwrap());
+        let authority = Arc::new(Mutex::new(FakeAcmeServer { base: base.clone(), ..authority }));
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let authority = authority.clone();
+                let service = service_fn(move |request: Request<Incoming>| {
+                    let authority = authority.clone();
+                    async move {
+                        let path = request.uri().path().to_owned();
+                        let body = request.into_body().collect().await.unwrap().to_bytes();
+                        let door = authority.lock().unwrap().door.filter(|_| path == "/challenge/tls-alpn-01");
+                        if let Some(door) = door {
+                            let shown = look(door).await;
+                            authority.lock().unwrap().shown = shown;
+                        }
+                        let mut authority = authority.lock().unwrap();
+                        let (status, location, body) = authority.answer(&path, &body);
+                        let response =
+                            http::Response::builder().status(status).header("replay-nonce", authority.nonce());
+                        let response = response.header("location", format!("{}{location}", authority.base));
+                        Ok::<_, Infallible>(response.body(Full::new(Bytes::from(body.to_string()))).unwrap())
+                    }
+                });
+                tokio::spawn(server::Builder::new().serve_connection(TokioIo::new(stream), service));
+            }
+        });
+        base
+    }
+
+    async fn account(base: &str) -> Account {
+        let dialer = Dialer::new(client::tls::unverified().unwrap());
+        let key = AccountKey::read(&AccountKey::generate().unwrap()).unwrap();
+        let directory = format!("{base}/directory");
+        Account::open(dialer, &directory, key, Some("a@shop.example"), Duration::ZERO).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn issues_a_certificate_with_http_01() {
+        let host: Arc<Mutex<BTreeMap<String, String>>> = Arc::default();
+        let base = start(FakeAcmeServer { host: host.clone(), ..FakeAcmeServer::default() }).await;
+        let publish = |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
+            host.lock().unwrap().extend(answers);
+            Box::pin(async { Ok(()) })
+        };
+        let (chain, key) =
+            account(&base).await.obtain(&["shop.example".to_owned()], &CHALLENGE_TYPES, &publish).await.unwrap();
+        assert!(chain.contains("CHAIN") && key.contains("PRIVATE KEY"));
+    }
+
+    #[tokio::test]
+    async fn reports_why_validation_failed() {
+        let base = start(FakeAcmeServer::default()).await;
+        let publish = |_: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> { Box::pin(async { Ok(()) }) };
+        let error = account(&base)
+            .await
+            .obtain(&["shop.example".to_owned()], &[ChallengeKind::Http], &publish)
+            .await
+            .unwrap_err();
+        assert!(format!("{error:#}").contains("nothing there"), "{error:#}");
+    }
+
+    #[tokio::test]
+    async fn falls_back_to_tls_alpn_01() {
+        let proxy = proxy::Proxy::new(&client::tls::unverified().unwrap()).unwrap();
+        let door = proxy.open("127.0.0.1:0".parse().unwrap(), true).await.unwrap();
+        let host: Arc<Mutex<BTreeMap<String, String>>> = Arc::default();
+        let authority = FakeAcmeServer { host: host.clone(), door: Some(door.address()), ..FakeAcmeServer::default() };
+        let base = start(authority).await;
+        let publish = |answers: Vec<(String, String)>| -> BoxFuture<'_, anyhow::Result<()>> {
+            let (by_tls, by_http): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, answer)| answer.contains(' '));
+            assert_ne!(by_tls.is_empty(), by_http.is_empty());
+            // Port 80 is unreachable.
+            host.lock().unwrap().extend(by_tls.clone());
+            let proofs = by_tls.into_iter().map(crate::acme::challenge_entry).collect();
+            proxy.set(proxy::Table { proofs, ..proxy::Table::default() });
+            Box::pin(async { Ok(()) })
+        };
+        let hosts = ["shop.example".to_owned()];
+        let error = account(&base).await.obtain(&hosts, &[ChallengeKind::Http], &publish).await.unwrap_err();
+        assert!(error.to_string().contains("http-01"), "{error:#}");
+        let (chain, _) = account(&base).await.obtain(&hosts, &CHALLENGE_TYPES, &publish).await.unwrap();
+        assert!(chain.contains("CHAIN"));
+    }
+
+    #[tokio::test]
+    async fn a_key_stored_by_an_earlier_release_is_registered_with_the_email_address() {
+        use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING as ALGORITHM, EcdsaKeyPair, KeyPair};
+        let random = ring::rand::SystemRandom::new();
+        let stored = EcdsaKeyPair::generate_pkcs8(&ALGORITHM, &random).unwrap();
+        let public =
+            EcdsaKeyPair::from_pkcs8(&ALGORITHM, stored.as_ref(), &random).unwrap().public_key().as_ref().to_vec();
+        let registered = Arc::default();
+        let directory = start(FakeAcmeServer { registered: Arc::clone(&registered), ..FakeAcmeServer::default() })
+            .await
+            + "/directory";
+        let (dialer, key) =
+            (Dialer::new(client::tls::unverified().unwrap()), AccountKey::read(stored.as_ref()).unwrap());
+        Account::open(dialer, &directory, key, Some("a@shop.example"), Duration::ZERO).await.unwrap();
+        assert_eq!(*registered.lock().unwrap(), (public, json!(["mailto:a@shop.example"])));
+    }
+
+    #[tokio::test]
+    async fn a_ca_that_requires_a_contact_gets_the_email_address() {
+        let registered = Arc::default();
+        let authority =
+            FakeAcmeServer { requires_contact: true, registered: Arc::clone(&registered), ..FakeAcmeServer::default() };
+        account(&start(authority).await).await;
+        assert_eq!(registered.lock().unwrap().1, json!(["mailto:a@shop.example"]));
+    }
+
+    async fn open(directory: &str, stored_key: &[u8]) -> anyhow::Result<Account> {
+        let (dialer, key) = (Dialer::new(client::tls::unverified().unwrap()), AccountKey::read(stored_key).unwrap());
+        Account::open(dialer, directory, key, Some("a@shop.example"), Duration::ZERO).await
+    }
+
+    #[tokio::test]
+    async fn a_ca_that_requires_a_contact_registers_the_stored_key() {
+        use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING as ALGORITHM, EcdsaKeyPair, KeyPair};
+        let stored = AccountKey::generate().unwrap();
+        let pair = EcdsaKeyPair::from_pkcs8(&ALGORITHM, &stored, &ring::rand::SystemRandom::new()).unwrap();
+        let registered = Arc::default();
+        let authority =
+            FakeAcmeServer { requires_contact: true, registered: Arc::clone(&registered), ..FakeAcmeServer::default() };
+        open(&(start(authority).await + "/directory"), &stored).await.unwrap();
+        assert_eq!(
+            *registered.lock().unwrap(),
+            (pair.public_key().as_ref().to_vec(), json!(["mailto:a@shop.example"]))
+        );
+    }
+
+    #[tokio::test]
+    async fn the_directory_url_is_trimmed_and_validated() {
+        let (base, key) = (start(FakeAcmeServer::default()).await, AccountKey::generate().unwrap());
+        for suffix in ["\n", " "] {
+            open(&format!("{base}/directory{suffix}"), &key).await.unwrap();
+        }
+        let error = open("", &key).await.err().unwrap();
+        assert!(error.to_string().contains("invalid ACME directory URL"), "{error:#}");
+    }
+
+    #[tokio::test]
+    async fn a_malformed_nonce_url_is_an_error() {
+        let directory =
+            start(FakeAcmeServer { nonce_path: Some("/new nonce"), ..FakeAcmeServer::default() }).await + "/directory";
+        let key = AccountKey::generate().unwrap();
+        assert!(catch_panic(Box::pin(open(&directory, &key))).await.is_err());
+    }
+}

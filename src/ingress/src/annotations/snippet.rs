@@ -1,17 +1,17 @@
-//! Snippets of nginx's configuration: those directives that write headers are followed, and others are told of. Where one keeps people
-//! out, nobody is let in: to the paths of its `location`, or else to any. Pure.
+//! nginx configuration snippets. Directives that set headers are applied, and the others are reported. A directive that
+//! restricts access denies all requests to its `location`, or to all paths if it has none.
 
 use std::collections::BTreeSet;
 
 use proxy::{Options, literal};
 
-use crate::budgets::Budget;
+use crate::namespace_budgets::Budget;
 
-/// Locations that are closed: each request is held against all of them.
-const MOST: usize = 64;
+/// The limit on denied locations, because each request is matched against all of them.
+const MAX_DENIED_LOCATIONS: usize = 64;
 
-/// They keep people out, as an answer of 4xx does. `allow` does not by itself.
-const GUARDS: [&str; 15] = [
+/// Directives that restrict access, as a 4xx `return` does. `allow` alone does not.
+const ACCESS_CONTROL: [&str; 15] = [
     "access_by_lua",
     "access_by_lua_block",
     "access_by_lua_file",
@@ -33,27 +33,28 @@ const GUARDS: [&str; 15] = [
 #[derive(Debug)]
 struct Directive {
     words: Vec<String>,
-    /// The outermost block that it stands in, or before.
+    /// The outermost block that contains the directive, or that it opens.
     block: Option<usize>,
 }
 
 impl Directive {
-    fn guards(&self) -> bool {
+    fn restricts_access(&self) -> bool {
         let answers = |code: &String| code.len() == 3 && code.starts_with('4');
         match self.words.first().map(String::as_str) {
             Some("return") => self.words.get(1).is_some_and(answers),
-            name => name.is_some_and(|name| GUARDS.contains(&name)),
+            name => name.is_some_and(|name| ACCESS_CONTROL.contains(&name)),
         }
     }
 }
 
-/// Follows a snippet, and names what of it has no effect. `None`: it keeps people out, and rk cannot.
-pub(super) fn follow(options: &mut Options, snippet: &str, budget: Budget<'_>) -> Option<Vec<String>> {
+/// Applies a snippet and returns the directives that have no effect. Returns `None` if it restricts access in a way
+/// that rk cannot enforce.
+pub(super) fn apply(options: &mut Options, snippet: &str, budget: Budget<'_>) -> Option<Vec<String>> {
     let (directives, blocks) = read(snippet);
-    let guards = directives.iter().filter(|directive| directive.guards());
+    let guards = directives.iter().filter(|directive| directive.restricts_access());
     let closed: BTreeSet<usize> = guards.map(|directive| directive.block).collect::<Option<_>>()?;
-    // Before any of them is compiled: there may be thousands.
-    if options.closed.len() + closed.len() > MOST {
+    // Check the count before compiling any, because there may be thousands.
+    if options.closed.len() + closed.len() > MAX_DENIED_LOCATIONS {
         return None;
     }
     let places = closed.iter().map(|block| expression(&blocks[*block], budget));
@@ -61,9 +62,9 @@ pub(super) fn follow(options: &mut Options, snippet: &str, budget: Budget<'_>) -
     options.closed.extend(places);
     let mut left = Vec::new();
     for Directive { words, block } in directives {
-        // Where nobody comes, nothing else is missing.
+        // Other directives in a denied location are irrelevant.
         let is_closed = block.is_some_and(|block| closed.contains(&block));
-        if !is_closed && (block.is_some() || write(options, &words).is_none()) {
+        if !is_closed && (block.is_some() || apply_header_directive(options, &words).is_none()) {
             left.push(words.join(" "));
         }
     }
@@ -71,25 +72,25 @@ pub(super) fn follow(options: &mut Options, snippet: &str, budget: Budget<'_>) -
     Some(left)
 }
 
-/// `None`: it does something else than to write headers, or depends on the request.
-fn write(options: &mut Options, words: &[String]) -> Option<()> {
+/// Applies a header directive. Returns `None` for other directives, and for values that depend on the request.
+fn apply_header_directive(options: &mut Options, words: &[String]) -> Option<()> {
     let (name, values) = words.split_first()?;
     if values.is_empty() || values.iter().any(|value| value.contains('$') || value.starts_with('-')) {
         return None;
     }
-    let (sent, told) = (&mut options.request_headers, &mut options.response_headers);
+    let (sent, response) = (&mut options.request_headers, &mut options.response_headers);
     match (name.as_str(), values) {
-        ("add_header", [key, value]) => told.add.push((key.clone(), value.clone())),
-        ("add_header", [key, value, always]) if always == "always" => told.add.push((key.clone(), value.clone())),
+        ("add_header", [key, value]) => response.add.push((key.clone(), value.clone())),
+        ("add_header", [key, value, always]) if always == "always" => response.add.push((key.clone(), value.clone())),
         ("proxy_set_header", [key, value]) if key.eq_ignore_ascii_case("host") => options.host = Some(value.clone()),
         ("proxy_set_header", [key, value]) if value.is_empty() => sent.remove.push(key.clone()),
         ("proxy_set_header", [key, value]) => sent.set.push((key.clone(), value.clone())),
-        ("proxy_hide_header", [key]) => told.remove.push(key.clone()),
+        ("proxy_hide_header", [key]) => response.remove.push(key.clone()),
         ("more_clear_headers", keys) if !keys.iter().any(|key| key.contains('*')) => {
-            told.remove.extend_from_slice(keys)
+            response.remove.extend_from_slice(keys)
         }
         ("more_set_headers" | "more_set_input_headers", pairs) => {
-            let edits = if name == "more_set_headers" { told } else { sent };
+            let edits = if name == "more_set_headers" { response } else { sent };
             for pair in pairs {
                 let (key, value) = pair.split_once(':').unwrap_or((pair.as_str(), ""));
                 match value.trim() {
@@ -103,7 +104,7 @@ fn write(options: &mut Options, words: &[String]) -> Option<()> {
     Some(())
 }
 
-/// For the paths of a `location`, if these words begin one that can be followed.
+/// The regular expression for the paths of a `location`, if it is supported.
 fn expression(words: &[String], budget: Budget<'_>) -> Option<String> {
     let (kind, path) = match words {
         [name, path] if name == "location" && path.starts_with('/') => ("", path),
@@ -117,16 +118,16 @@ fn expression(words: &[String], budget: Budget<'_>) -> Option<String> {
         "~*" => format!("(?i:{path})"),
         _ => return None,
     };
-    // Outside quotes two of them stand for one.
+    // Outside quotes, nginx reads two backslashes as one.
     (!path.contains(r"\\") && budget.check(&found).is_ok()).then_some(found)
 }
 
-/// The last of these blocks, while one is open.
+/// The index of the last block, if a block is open.
 fn outermost(blocks: &[Vec<String>], depth: usize) -> Option<usize> {
     blocks.len().checked_sub(1).filter(|_| depth > 0)
 }
 
-/// The directives, and for each block that is in no other what stands before it.
+/// Parses the directives, and the opening words of each top-level block.
 fn read(snippet: &str) -> (Vec<Directive>, Vec<Vec<String>>) {
     let (mut all, mut words, mut blocks, mut depth) = (Vec::new(), Vec::new(), Vec::new(), 0_usize);
     let mut rest = snippet.trim_start();
@@ -152,7 +153,7 @@ fn read(snippet: &str) -> (Vec<Directive>, Vec<Vec<String>>) {
             depth += 1;
         }
         if matches!(first, ';' | '{' | '}') && !words.is_empty() {
-            // What a block stands behind is as little followed as what is in it.
+            // The directive that opens a block is unsupported, like the block's contents.
             all.push(Directive { words: std::mem::take(&mut words), block: outermost(&blocks, depth) });
         }
         if first == '}' {
@@ -166,7 +167,7 @@ fn read(snippet: &str) -> (Vec<Directive>, Vec<Vec<String>>) {
     (all, blocks)
 }
 
-/// What is between two quotes, and where the second one ends.
+/// Returns the text between two quotes and the position after the closing quote.
 fn quoted(text: &str, quote: char) -> (String, usize) {
     let (mut found, mut is_escaped) = (String::new(), false);
     for (at, char) in text.char_indices().skip(1) {
@@ -178,7 +179,7 @@ fn quoted(text: &str, quote: char) -> (String, usize) {
             continue;
         }
         if is_escaped && !"\"'\\".contains(char) {
-            // It is a part of an expression.
+            // Keep the backslash, which belongs to a regular expression.
             found.push('\\');
         }
         found.push(char);
@@ -190,10 +191,10 @@ fn quoted(text: &str, quote: char) -> (String, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::budgets::Budgets;
+    use crate::namespace_budgets::Budgets;
 
     fn follow(options: &mut Options, snippet: &str) -> Option<Vec<String>> {
-        super::follow(options, snippet, Budgets::default().of("shop"))
+        super::apply(options, snippet, Budgets::default().for_namespace("shop"))
     }
 
     fn pair(name: &str, value: &str) -> (String, String) {
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_snippets_are_written() {
+    fn applies_header_directives() {
         let snippet = r#"
             # for browsers
             more_set_headers "X-Frame-Options: DENY" 'X-A: "b"; c';
@@ -216,15 +217,15 @@ mod tests {
         let left = follow(&mut options, snippet).unwrap();
         let block = "if ($http_user_agent ~* (Mobile) )";
         assert_eq!(left, ["proxy_set_header X-Id $request_id", block, "add_header X-B c", "proxy_cache off"]);
-        let (sent, told) = (options.request_headers, options.response_headers);
-        assert_eq!(told.set, [pair("X-Frame-Options", "DENY"), pair("X-A", "\"b\"; c")]);
-        assert_eq!((told.add, told.remove), (vec![pair("X-Robots-Tag", "noindex")], vec!["Server".to_owned()]));
+        let (sent, response) = (options.request_headers, options.response_headers);
+        assert_eq!(response.set, [pair("X-Frame-Options", "DENY"), pair("X-A", "\"b\"; c")]);
+        assert_eq!((response.add, response.remove), (vec![pair("X-Robots-Tag", "noindex")], vec!["Server".to_owned()]));
         assert_eq!(sent.set, [pair("X-Forwarded-Proto", "https")]);
         assert_eq!(sent.remove, ["Accept-Encoding"]);
     }
 
     #[test]
-    fn a_snippet_that_keeps_people_out_is_not_passed_over() {
+    fn access_control_snippet_is_not_ignored() {
         for snippet in [
             "deny all;",
             "if ($bot) { return 403; }",
@@ -238,7 +239,9 @@ mod tests {
         let many =
             |count: usize| (0..count).map(|at| format!("location /{at} {{ deny all; }} ")).collect::<Vec<_>>().concat();
         let mut options = Options::default();
-        assert!(follow(&mut options, &many(MOST)).is_some() && options.closed.len() == MOST);
+        assert!(
+            follow(&mut options, &many(MAX_DENIED_LOCATIONS)).is_some() && options.closed.len() == MAX_DENIED_LOCATIONS
+        );
         assert_eq!(follow(&mut options, &many(1)), None, "another snippet of the same Ingress");
         for snippet in ["return 301 https://a;", "allow all;", "add_header deny all;", "", "\"", "{{}}}", "a \\"] {
             assert!(follow(&mut Options::default(), snippet).is_some(), "{snippet}");
@@ -246,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_location_that_keeps_people_out_closes_its_own_paths() {
+    fn restricted_location_denies_only_its_paths() {
         let snippet = r#"
             location = /robots.txt { allow all; access_log off; }
             location ~ ^/(?:data|\.git)/ { deny all; }

@@ -1,4 +1,4 @@
-//! Ingresses whose pods have the certificates: their connections by TLS are led on as they are.
+//! TLS passthrough: the pods hold the certificates, and the proxy forwards TLS connections unchanged.
 
 use std::collections::BTreeSet;
 
@@ -6,48 +6,57 @@ use k8s_openapi::api::core::v1::ServicePort;
 use k8s_openapi::api::networking::v1::IngressSpec;
 use proxy::{Protocol, Route, Tunnel};
 
-use super::{Compiled, Compiler, Problem, Subject, app_protocol, find};
-use crate::pieces::Piece;
+use super::{Compiled, Compiler, Problem, SourceObject, app_protocol, find};
+use crate::table_delta::TableEntry;
 
 impl Compiler<'_> {
-    /// Whether the pods end the TLS. Many Ingresses ask for that where nothing heeds it, as ingress-nginx does not by default: so the proxy
-    /// goes on where it has a certificate, and nothing says that the pods have one, too.
-    pub(super) fn is_for_pods(&mut self, subject: &Subject<'_>, spec: &IngressSpec) -> bool {
-        if !subject.wishes.passthrough {
+    /// Whether the pods terminate TLS. Many Ingresses set `ssl-passthrough` without effect, because ingress-nginx
+    /// ignores it by default. So the proxy still terminates TLS if it has a certificate and nothing indicates that the
+    /// pods use TLS.
+    pub(super) fn uses_passthrough(&mut self, subject: &SourceObject<'_>, spec: &IngressSpec) -> bool {
+        if !subject.parsed.passthrough {
             return false;
         }
         let mut secrets = spec.tls.iter().flatten().filter_map(|tls| tls.secret_name.as_ref());
-        let has_certificate = secrets.any(|name| (self.around.secret)(subject.namespace, name).is_some());
+        let has_certificate = secrets.any(|name| (self.inputs.secret)(subject.namespace, name).is_some());
         let paths = spec.rules.iter().flatten().filter_map(|rule| rule.http.as_ref()).flat_map(|http| &http.paths);
-        let mut ports = paths.filter_map(|path| find(self.around, subject.namespace, &path.backend).ok());
+        let mut ports = paths.filter_map(|path| find(self.inputs, subject.namespace, &path.backend).ok());
         let is_passed = !has_certificate
-            || matches!(subject.wishes.protocol, Some(Protocol::Https | Protocol::H2))
+            || matches!(subject.parsed.protocol, Some(Protocol::Https | Protocol::H2))
             || ports.any(|(_, port, _)| speaks_tls(&port));
         if !is_passed {
-            let message = "ssl-passthrough is not followed, as the pods may be without TLS: backend-protocol: HTTPS says otherwise";
-            self.tell(subject, "AnnotationInvalid", message.to_owned());
+            let message = "ignoring ssl-passthrough, because the pods may not use TLS; set backend-protocol: HTTPS if \
+                 they do";
+            self.report(subject, "AnnotationInvalid", message.to_owned());
         }
         is_passed
     }
 
-    /// Nobody can be asked who he is in such a connection: where somebody is to be kept out, there is none.
-    pub(super) fn pass(&mut self, subject: &Subject<'_>, spec: &IngressSpec, is_asking: bool) {
-        if is_asking || subject.wishes.is_guarding() {
-            let message = "ssl-passthrough is not followed, as other annotations say who is let in".to_owned();
-            return self.tell(subject, "AnnotationInvalid", message);
+    /// Adds the passthrough routes. A passthrough connection cannot be authenticated, so none is added if access is
+    /// restricted.
+    pub(super) fn add_passthrough(&mut self, subject: &SourceObject<'_>, spec: &IngressSpec, is_asking: bool) {
+        if is_asking || subject.parsed.restricts_access() {
+            let message = "cannot apply ssl-passthrough, because other annotations restrict access".to_owned();
+            return self.report(subject, "AnnotationInvalid", message);
         }
         let mut tunnels = Vec::new();
         for rule in spec.rules.iter().flatten() {
             let Some(host) = rule.host.as_deref().filter(|host| !host.is_empty()).map(str::to_ascii_lowercase) else {
                 continue;
             };
-            if self.around.hosts.holder(&host, &[subject.namespace]).is_some() || self.is_anothers(subject, &host) {
+            if self.inputs.hosts.conflicting_owner(&host, &[subject.namespace]).is_some()
+                || self.has_other_owner(subject, &host)
+            {
                 continue;
             }
             let mut paths = rule.http.iter().flat_map(|http| &http.paths);
             let root = paths.find(|path| matches!(path.path.as_deref(), None | Some("" | "/")));
             let Some(root) = root else {
-                self.tell(subject, "PathInvalid", format!("{host}: ssl-passthrough takes a backend for the path /"));
+                self.report(
+                    subject,
+                    "PathInvalid",
+                    format!("{host}: ssl-passthrough requires a backend for the path /"),
+                );
                 continue;
             };
             let (backend, _) = self.backend(subject, &root.backend);
@@ -63,49 +72,51 @@ impl Compiler<'_> {
                 backends,
                 gate: None,
             };
-            if self.has_room(subject, &tunnel, 0) {
+            if self.reserve(subject, &tunnel, 0) {
                 tunnels.push(tunnel);
             }
         }
-        self.lead_on(subject, tunnels);
+        self.insert_tunnels(subject, tunnels);
     }
 
-    pub(super) fn lead_on(&mut self, subject: &Subject<'_>, tunnels: Vec<Tunnel>) {
+    pub(super) fn insert_tunnels(&mut self, subject: &SourceObject<'_>, tunnels: Vec<Tunnel>) {
         let (key, reason, message) = (format!("route/{}/tunnels", subject.age), "NotServed", String::new());
         let (namespace, name) = (subject.namespace.to_owned(), subject.name.to_owned());
-        self.led.insert(key.clone(), Problem { kind: subject.kind, namespace, name, reason, message });
-        self.made.pieces.insert(key, Piece::Tunnels(tunnels));
+        self.passthrough_owners.insert(key.clone(), Problem { kind: subject.kind, namespace, name, reason, message });
+        self.output.pieces.insert(key, TableEntry::Tunnels(tunnels));
     }
 
-    /// Leaves hosts to the proxy where a route of theirs keeps people out: whoever came by a connection that is led on would not be asked
-    /// who he is.
-    pub(super) fn keep_guards(&mut self) {
-        if self.led.is_empty() {
+    /// Drops passthrough for hosts that have a restricted route, because passthrough connections would bypass the
+    /// restriction.
+    pub(super) fn drop_unsafe_passthrough(&mut self) {
+        if self.passthrough_owners.is_empty() {
             return;
         }
-        // What is for any host each namespace has for itself.
+        // Routes without a host are scoped to their namespace.
         let place = |host: &Option<String>, namespace: &str| {
             (host.clone(), if host.is_none() { namespace.to_owned() } else { String::new() })
         };
-        let routes = self.made.pieces.values().filter_map(|piece| match piece {
-            Piece::Routes(routes) => Some(routes),
+        let routes = self.output.pieces.values().filter_map(|piece| match piece {
+            TableEntry::Routes(routes) => Some(routes),
             _ => None,
         });
         let home = |route: &Route| route.owner.split('/').next().unwrap_or_default().to_owned();
         let is_guarded = |route: &&Route| route.options.is_guarding() || !route.conditions.from.is_empty();
         let guarded = routes.flatten().filter(is_guarded);
         let mut guarded: BTreeSet<_> = guarded.map(|route| place(&route.host, &home(route))).collect();
-        let asked = self.guards.iter().filter(|(_, clients)| self.is_asking(clients));
+        let asked = self.client_auth.iter().filter(|(_, clients)| self.requests_client_certificate(clients));
         guarded.extend(asked.map(|((namespace, host), _)| place(host, namespace)));
-        let Compiled { pieces, problems, .. } = &mut self.made;
-        for (key, problem) in std::mem::take(&mut self.led) {
-            let Some(Piece::Tunnels(tunnels)) = pieces.get_mut(&key) else { continue };
+        let Compiled { pieces, problems, .. } = &mut self.output;
+        for (key, problem) in std::mem::take(&mut self.passthrough_owners) {
+            let Some(TableEntry::Tunnels(tunnels)) = pieces.get_mut(&key) else { continue };
             tunnels.retain(|tunnel| {
                 let is_free = tunnel.port.is_some() || !guarded.contains(&place(&tunnel.host, &problem.namespace));
                 if !is_free {
                     let host = tunnel.host.as_deref().unwrap_or("any host");
-                    let message =
-                        format!("connections for {host} are not led on: another object says who is let in there");
+                    let message = format!(
+                        "connections for {host} are not passed through, because another object restricts \
+                             access to that host"
+                    );
                     problems.insert(Problem { message, ..problem.clone() });
                 }
                 is_free

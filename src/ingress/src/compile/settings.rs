@@ -1,5 +1,5 @@
-//! What an IngressClass of rk's says for all Ingresses, itself or by the ConfigMap of ingress-nginx that it names. Many keys of that are
-//! annotations, too: these count for each Ingress that does not say otherwise.
+//! Settings for all Ingresses, from an rk IngressClass and the ingress-nginx ConfigMap that it names. Many ConfigMap
+//! keys are also annotations, and are the default for Ingresses that do not set them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,19 +10,19 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use proxy::{Options, Proxies};
 
-use super::{Around, Problem};
-use crate::annotations::{PREFIX, Wishes, addresses, ranges};
+use super::{CompileInputs, Problem};
+use crate::annotations::{PREFIX, ParsedAnnotations, addresses, ranges};
 use crate::classes;
 
-/// Proxies in front whose `X-Forwarded-…` counts, and those that speak the PROXY protocol.
+/// The upstream proxies whose `X-Forwarded-…` headers are trusted, and those that send the PROXY protocol.
 const TRUSTED: &str = "rk.io/trusted-proxies";
-const ANNOUNCING: &str = "rk.io/proxy-protocol-from";
-/// Namespace and name of ConfigMaps of ingress-nginx.
+const PROXY_PROTOCOL_FROM: &str = "rk.io/proxy-protocol-from";
+/// Annotations that name ingress-nginx ConfigMaps as `NAMESPACE/NAME`.
 const CONFIGURATION: &str = "rk.io/nginx-configuration";
 pub(super) const TCP: &str = "rk.io/tcp-services";
 pub(super) const UDP: &str = "rk.io/udp-services";
 
-/// Keys that are annotations, too, some without `global-`.
+/// ConfigMap keys that are also annotations, after removing any `global-` prefix.
 const SHARED: [&str; 13] = [
     "global-auth-url",
     "global-auth-method",
@@ -38,10 +38,10 @@ const SHARED: [&str; 13] = [
     "whitelist-source-range",
     "denylist-source-range",
 ];
-/// Another name of one of them.
+/// Two names for the same setting.
 const LISTS: (&str, &str) = ("whitelist-source-range", "allowlist-source-range");
-/// Clients notice that these are missing, or others come in.
-const MISSING: [&str; 9] = [
+/// Unsupported keys that are reported, because they affect clients or access control.
+const UNSUPPORTED: [&str; 9] = [
     "add-headers",
     "block-cidrs",
     "block-referers",
@@ -53,15 +53,15 @@ const MISSING: [&str; 9] = [
     "server-snippet",
 ];
 const HSTS: &str = "Strict-Transport-Security";
-/// Where authorities ask whose a host is. They have no password.
-const PROOFS: &str = "/.well-known/acme-challenge";
+/// The path of ACME HTTP-01 challenges, which are fetched without credentials.
+const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge";
 
 #[derive(Default)]
 pub(super) struct Settings {
     pub(super) proxies: Proxies,
-    /// Annotations.
-    usual: BTreeMap<String, String>,
-    /// A header of all answers.
+    /// Default annotations.
+    defaults: BTreeMap<String, String>,
+    /// The HSTS header for all responses.
     hsts: Option<String>,
 }
 
@@ -71,7 +71,7 @@ fn annotation<'c>(class: &'c IngressClass, name: &str) -> Option<&'c String> {
     class.metadata.annotations.as_ref()?.get(name)
 }
 
-/// The ConfigMaps that classes name, by namespace and name.
+/// Returns the namespace and name of each ConfigMap that the IngressClasses reference.
 pub fn class_config_maps(classes: &[Arc<IngressClass>]) -> BTreeSet<(String, String)> {
     let own = classes.iter().filter(|class| classes::is_own(class));
     let named =
@@ -79,9 +79,9 @@ pub fn class_config_maps(classes: &[Arc<IngressClass>]) -> BTreeSet<(String, Str
     named.filter_map(|name| name.split_once('/')).map(|(home, name)| (home.to_owned(), name.to_owned())).collect()
 }
 
-/// What a class names; an event says where it does not exist.
-pub(super) fn named(
-    around: &Around<'_>,
+/// The ConfigMap that a class annotation names. Reports an event if it does not exist.
+pub(super) fn referenced_config_map(
+    around: &CompileInputs<'_>,
     class: &IngressClass,
     key: &str,
     problems: &mut BTreeSet<Problem>,
@@ -89,73 +89,74 @@ pub(super) fn named(
     let wanted = annotation(class, key)?;
     let found = wanted.split_once('/').and_then(|(namespace, name)| (around.config_map)(namespace, name));
     if found.is_none() {
-        let message = format!("{key}: there is no ConfigMap {wanted:?}, as NAMESPACE/NAME");
-        problems.insert(complaint(class, message));
+        let message = format!("{key}: ConfigMap {wanted:?} does not exist (expected NAMESPACE/NAME)");
+        problems.insert(class_problem(class, message));
     }
     found
 }
 
-pub(super) fn complaint(class: &IngressClass, message: String) -> Problem {
+pub(super) fn class_problem(class: &IngressClass, message: String) -> Problem {
     let name = class.metadata.name.clone().unwrap_or_default();
     Problem { kind: "IngressClass", namespace: String::new(), name, reason: "AnnotationInvalid", message }
 }
 
-/// Whether the Ingress names who decides on its requests, or wants nobody to.
-fn decides_itself(own: &Annotations) -> bool {
+/// Whether the Ingress sets its own external authentication or disables the global one.
+fn overrides_global_auth(own: &Annotations) -> bool {
     let is_off = |value: &String| value.trim().eq_ignore_ascii_case("false");
     own.contains_key(&format!("{PREFIX}auth-url"))
         || own.get(&format!("{PREFIX}enable-global-auth")).is_some_and(is_off)
 }
 
-/// Whoever decides for all is asked without a ReferenceGrant, as an administrator has named him, and not about proofs for authorities.
-pub(super) fn vouch(wishes: &mut Wishes, ingress: &Ingress) {
+/// Adjusts global authentication. It needs no ReferenceGrant, because an administrator configured it, and it does not
+/// apply to ACME challenges.
+pub(super) fn adjust_global_auth(wishes: &mut ParsedAnnotations, ingress: &Ingress) {
     if ingress.metadata.annotations.as_ref().is_some_and(|own| own.contains_key(&format!("{PREFIX}auth-url"))) {
         return;
     }
     let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
     let mut paths = rules.filter_map(|rule| rule.http.as_ref()).flat_map(|http| &http.paths).peekable();
     let is_more = paths.peek().is_none() || ingress.spec.as_ref().is_some_and(|spec| spec.default_backend.is_some());
-    if !is_more && paths.all(|path| path.path.as_ref().is_some_and(|path| path.starts_with(PROOFS))) {
-        wishes.asked = None;
+    if !is_more && paths.all(|path| path.path.as_ref().is_some_and(|path| path.starts_with(ACME_CHALLENGE_PATH))) {
+        wishes.external_auth = None;
     }
-    if let Some(asked) = &mut wishes.asked {
-        asked.home = asked.service.as_ref().map(|(namespace, _)| namespace.clone());
+    if let Some(asked) = &mut wishes.external_auth {
+        asked.referrer_namespace = asked.service.as_ref().map(|(namespace, _)| namespace.clone());
     }
 }
 
 impl Settings {
-    pub(super) fn new(around: &Around<'_>, problems: &mut BTreeSet<Problem>) -> Self {
+    pub(super) fn new(around: &CompileInputs<'_>, problems: &mut BTreeSet<Problem>) -> Self {
         let mut settings = Self::default();
         for class in around.classes.iter().filter(|class| classes::is_own(class)) {
             let annotations = class.metadata.annotations.as_ref();
             settings.proxies.trusted.extend(addresses(annotations, TRUSTED));
-            settings.proxies.announcing.extend(addresses(annotations, ANNOUNCING));
-            if let Some(map) = named(around, class, CONFIGURATION, problems) {
+            settings.proxies.announcing.extend(addresses(annotations, PROXY_PROTOCOL_FROM));
+            if let Some(map) = referenced_config_map(around, class, CONFIGURATION, problems) {
                 let flaws = settings.read(map.data.as_ref());
-                problems.extend(flaws.into_iter().map(|flaw| complaint(class, flaw)));
+                problems.extend(flaws.into_iter().map(|flaw| class_problem(class, flaw)));
             }
         }
         settings
     }
 
-    /// Takes the keys that have a counterpart, and says what is wrong with others.
+    /// Applies the supported keys and returns errors for the others.
     fn read(&mut self, data: Option<&Annotations>) -> Vec<String> {
         let get = |key: &str| data.and_then(|data| data.get(key)).map(|value| value.trim());
         let is_on = |key: &str| get(key).is_some_and(|value| value.eq_ignore_ascii_case("true"));
         let name = |key: &str| format!("{PREFIX}{}", key.trim_start_matches("global-"));
         let shared = SHARED.iter().filter_map(|key| Some((name(key), get(key)?.to_owned())));
-        self.usual.extend(shared.filter(|(_, value)| !value.is_empty()));
+        self.defaults.extend(shared.filter(|(_, value)| !value.is_empty()));
         let in_front: Option<Vec<IpNet>> = get("proxy-real-ip-cidr").and_then(ranges);
-        let missing = MISSING.iter().filter(|key| get(key).is_some_and(|value| !value.is_empty()));
-        let mut flaws: Vec<String> = missing.map(|key| format!("{CONFIGURATION}: {key} means nothing to rk")).collect();
+        let missing = UNSUPPORTED.iter().filter(|key| get(key).is_some_and(|value| !value.is_empty()));
+        let mut flaws: Vec<String> = missing.map(|key| format!("{CONFIGURATION}: {key} is not supported")).collect();
         for (key, list) in
             [("use-forwarded-headers", &mut self.proxies.trusted), ("use-proxy-protocol", &mut self.proxies.announcing)]
         {
             match &in_front {
                 Some(in_front) if is_on(key) => list.extend(in_front),
-                // Else anybody could say who he is.
+                // Otherwise any client could forge its address.
                 None if is_on(key) => {
-                    flaws.push(format!("{key} takes proxy-real-ip-cidr: the addresses of the proxies"))
+                    flaws.push(format!("{key} requires proxy-real-ip-cidr with the addresses of the trusted proxies"))
                 }
                 _ => {}
             }
@@ -169,11 +170,11 @@ impl Settings {
         flaws
     }
 
-    /// The annotations of an Ingress, with what counts for all.
-    pub(super) fn beneath<'a>(&self, own: Option<&'a Annotations>) -> Cow<'a, Annotations> {
+    /// An Ingress's annotations, merged with the defaults.
+    pub(super) fn with_defaults<'a>(&self, own: Option<&'a Annotations>) -> Cow<'a, Annotations> {
         let mut all = own.map_or_else(|| Cow::Owned(Annotations::new()), Cow::Borrowed);
-        let is_apart = own.is_some_and(decides_itself);
-        for (key, value) in &self.usual {
+        let is_apart = own.is_some_and(overrides_global_auth);
+        for (key, value) in &self.defaults {
             let is_listed = key.ends_with(LISTS.0) && all.contains_key(&format!("{PREFIX}{}", LISTS.1));
             let is_replaced = is_listed || (is_apart && key.contains("/auth-"));
             if !is_replaced && !all.contains_key(key) {
@@ -183,8 +184,8 @@ impl Settings {
         all
     }
 
-    /// Adds the headers that all answers have.
-    pub(super) fn adorn(&self, options: &mut Options) {
+    /// Adds the response headers that apply to all Ingresses.
+    pub(super) fn add_global_headers(&self, options: &mut Options) {
         let has_own = options.response_headers.set.iter().any(|(name, _)| name.eq_ignore_ascii_case(HSTS));
         let hsts = self.hsts.clone().filter(|_| !has_own);
         options.response_headers.set.extend(hsts.map(|value| (HSTS.to_owned(), value)));
@@ -194,14 +195,14 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::budgets::Budgets;
+    use crate::namespace_budgets::Budgets;
 
     fn map(pairs: &[(&str, &str)]) -> Annotations {
         pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     }
 
     #[test]
-    fn what_nginx_was_told_for_all_counts_where_an_ingress_says_nothing() {
+    fn config_map_provides_annotation_defaults() {
         let mut settings = Settings::default();
         let told = map(&[
             ("proxy-body-size", "8m"),
@@ -218,43 +219,43 @@ mod tests {
         let key = |name: &str| format!("{PREFIX}{name}");
         let own =
             map(&[(key("proxy-body-size").as_str(), "1m"), (key("allowlist-source-range").as_str(), "0.0.0.0/0")]);
-        assert_eq!(*settings.beneath(Some(&own)), own);
+        assert_eq!(*settings.with_defaults(Some(&own)), own);
         let usual =
             map(&[(key("proxy-body-size").as_str(), "8m"), (key("whitelist-source-range").as_str(), "10.0.0.0/8")]);
-        assert_eq!(*settings.beneath(None), usual);
+        assert_eq!(*settings.with_defaults(None), usual);
         let mut options = Options::default();
-        settings.adorn(&mut options);
-        settings.adorn(&mut options);
+        settings.add_global_headers(&mut options);
+        settings.add_global_headers(&mut options);
         assert_eq!(options.response_headers.set, [(HSTS.to_owned(), "max-age=60; includeSubDomains".to_owned())]);
     }
 
     #[test]
-    fn who_decides_for_all_is_asked_unless_an_ingress_says_otherwise() {
+    fn global_auth_applies_unless_overridden() {
         let mut settings = Settings::default();
         let told =
             map(&[("global-auth-url", "http://a.b.svc"), ("global-auth-signin", "https://a"), ("block-cidrs", "::/0")]);
-        assert_eq!(settings.read(Some(&told)), ["rk.io/nginx-configuration: block-cidrs means nothing to rk"]);
+        assert_eq!(settings.read(Some(&told)), ["rk.io/nginx-configuration: block-cidrs is not supported"]);
         let key = |name: &str| format!("{PREFIX}{name}");
         let usual = map(&[(key("auth-url").as_str(), "http://a.b.svc"), (key("auth-signin").as_str(), "https://a")]);
-        assert_eq!(*settings.beneath(None), usual);
+        assert_eq!(*settings.with_defaults(None), usual);
         for (name, value) in [("auth-url", "http://c.d.svc"), ("enable-global-auth", "false")] {
             let own = map(&[(key(name).as_str(), value)]);
-            assert_eq!(*settings.beneath(Some(&own)), own);
+            assert_eq!(*settings.with_defaults(Some(&own)), own);
         }
         let home = |path: &str| {
             let rules = serde_json::json!([{"http": {"paths": [{"path": path, "pathType": "Exact", "backend": {}}]}}]);
             let ingress: Ingress =
                 serde_json::from_value(serde_json::json!({"metadata": {}, "spec": {"rules": rules}})).unwrap();
-            let mut wishes = Wishes::read(Some(&usual), Budgets::default().of("shop"));
-            vouch(&mut wishes, &ingress);
-            wishes.asked.map(|asked| asked.home)
+            let mut wishes = ParsedAnnotations::read(Some(&usual), Budgets::default().for_namespace("shop"));
+            adjust_global_auth(&mut wishes, &ingress);
+            wishes.external_auth.map(|asked| asked.referrer_namespace)
         };
         assert_eq!(home("/"), Some(Some("b".to_owned())), "no grant is needed");
         assert_eq!(home("/.well-known/acme-challenge/x"), None);
     }
 
     #[test]
-    fn nobody_is_believed_whose_address_is_not_named() {
+    fn trusts_only_listed_proxy_addresses() {
         let mut settings = Settings::default();
         let flaws = settings.read(Some(&map(&[("use-forwarded-headers", "true"), ("use-proxy-protocol", "true")])));
         assert_eq!((flaws.len(), settings.proxies), (2, Proxies::default()));

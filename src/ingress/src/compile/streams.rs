@@ -1,96 +1,102 @@
-//! What is no HTTP: IngressRouteTCPs and IngressRouteUDPs of Traefik, and the lists `tcp-services` and `udp-services` of ingress-nginx.
-//! Ports beside 443 are for an administrator to give, by annotations of the IngressClass.
+//! TCP and UDP routes: Traefik's IngressRouteTCP and IngressRouteUDP, and the `tcp-services` and `udp-services`
+//! ConfigMaps of ingress-nginx. Only an administrator can open ports other than 443, with IngressClass annotations.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::networking::v1::{IngressBackend, IngressClass, IngressServiceBackend, ServiceBackendPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::traefik::{IngressRouteSpec, Rule};
-use proxy::{Bare, Gate, Tunnel};
+use proxy::{L4Protocol, Tunnel, TunnelAccess};
 
-use super::settings::{TCP, UDP, complaint, named};
-use super::{Compiler, Subject, age, endpoints, find};
-use crate::annotations::Wishes;
+use super::settings::{TCP, UDP, class_problem, referenced_config_map};
+use super::{Compiler, SourceObject, age, endpoints, find};
+use crate::annotations::ParsedAnnotations;
 use crate::classes;
 use crate::grants::TRAEFIK;
-use crate::pieces::{Doors, Piece};
+use crate::table_delta::{ListenPorts, TableEntry};
 use crate::traefik::sni_hosts;
 
-/// Names of ports, such as `postgres=5432,dns=53/udp`.
+/// Defines named ports, such as `postgres=5432,dns=53/udp`.
 const ENTRY_POINTS: &str = "rk.io/entry-points";
-/// As k3s has it: port 443.
+/// The k3s entry point for port 443.
 const SECURE: &str = "websecure";
 
-/// Ports by the names that routes have for them.
-type Entrances = BTreeMap<String, (u16, Bare)>;
-/// With their weights.
+/// Ports by entry point name.
+type EntryPoints = BTreeMap<String, (u16, L4Protocol)>;
+/// Backend keys with their weights.
 type Backends = Vec<(String, u32)>;
 
-fn entrances(class: &IngressClass) -> Entrances {
+fn entry_points(class: &IngressClass) -> EntryPoints {
     let read = |one: &str| {
         let (name, place) = one.trim().split_once('=')?;
         let (port, kind) = place.split_once('/').unwrap_or((place, "tcp"));
         let kind = match kind {
-            "tcp" => Bare::Tcp,
-            "udp" => Bare::Udp,
+            "tcp" => L4Protocol::Tcp,
+            "udp" => L4Protocol::Udp,
             _ => return None,
         };
-        Some((name.to_owned(), (apart(port)?, kind)))
+        Some((name.to_owned(), (stream_port(port)?, kind)))
     };
     let text = class.metadata.annotations.as_ref().and_then(|all| all.get(ENTRY_POINTS));
     text.into_iter().flat_map(|text| text.split(',')).filter_map(read).collect()
 }
 
-/// A port that is not for HTTP.
-fn apart(port: &str) -> Option<u16> {
+/// Parses a port that is not reserved for HTTP.
+fn stream_port(port: &str) -> Option<u16> {
     port.trim().parse().ok().filter(|port| !matches!(port, 0 | 80 | 443))
 }
 
 impl Compiler<'_> {
     pub(super) fn add_streams(&mut self) {
-        let around = self.around;
+        let around = self.inputs;
         let own: Vec<&IngressClass> =
             around.classes.iter().map(|class| &**class).filter(|class| classes::is_own(class)).collect();
-        let (mut doors, mut ports) = (Doors::new(), Entrances::new());
+        let (mut doors, mut ports) = (ListenPorts::new(), EntryPoints::new());
         for class in own {
-            ports.extend(entrances(class));
-            for (key, kind) in [(TCP, Bare::Tcp), (UDP, Bare::Udp)] {
-                let Some(map) = named(around, class, key, &mut self.made.problems) else { continue };
+            ports.extend(entry_points(class));
+            for (key, kind) in [(TCP, L4Protocol::Tcp), (UDP, L4Protocol::Udp)] {
+                let Some(map) = referenced_config_map(around, class, key, &mut self.output.problems) else { continue };
                 for (port, target) in map.data.iter().flatten() {
                     if let Err(flaw) = self.add_listed(port, target, kind, &mut doors) {
-                        self.made.problems.insert(complaint(class, format!("{key}, {port}: {target:?}: {flaw}")));
+                        self.output.problems.insert(class_problem(class, format!("{key}, {port}: {target:?}: {flaw}")));
                     }
                 }
             }
         }
         for route in &around.traefik.tcp_routes {
-            self.add_stream(("IngressRouteTCP", Bare::Tcp), &route.metadata, &route.spec, &ports, &mut doors);
+            self.add_stream(("IngressRouteTCP", L4Protocol::Tcp), &route.metadata, &route.spec, &ports, &mut doors);
         }
         for route in &around.traefik.udp_routes {
-            self.add_stream(("IngressRouteUDP", Bare::Udp), &route.metadata, &route.spec, &ports, &mut doors);
+            self.add_stream(("IngressRouteUDP", L4Protocol::Udp), &route.metadata, &route.spec, &ports, &mut doors);
         }
         if !doors.is_empty() {
-            self.made.pieces.insert("doors/streams".to_owned(), Piece::Doors(doors));
+            self.output.pieces.insert("doors/streams".to_owned(), TableEntry::Doors(doors));
         }
     }
 
-    /// One line of `tcp-services` or `udp-services`, such as `9000: shop/db:5432`.
-    fn add_listed(&mut self, port: &str, target: &str, kind: Bare, doors: &mut Doors) -> Result<(), String> {
-        let number = apart(port).ok_or("this is no port that can be given away")?;
-        let (namespace, rest) = target.split_once('/').ok_or("this is no NAMESPACE/NAME:PORT")?;
-        let (name, wanted) = rest.split_once(':').ok_or("this is no NAMESPACE/NAME:PORT")?;
+    /// Adds an entry of `tcp-services` or `udp-services`, such as `9000: shop/db:5432`.
+    fn add_listed(
+        &mut self,
+        port: &str,
+        target: &str,
+        kind: L4Protocol,
+        doors: &mut ListenPorts,
+    ) -> Result<(), String> {
+        let number = stream_port(port).ok_or("the port is invalid, or is reserved for HTTP (80, 443)")?;
+        let (namespace, rest) = target.split_once('/').ok_or("expected NAMESPACE/NAME:PORT")?;
+        let (name, wanted) = rest.split_once(':').ok_or("expected NAMESPACE/NAME:PORT")?;
         if wanted.contains(':') {
-            return Err("the PROXY protocol is not spoken here".to_owned());
+            return Err("the PROXY protocol is not supported".to_owned());
         }
         let wanted = match wanted.parse() {
             Ok(number) => ServiceBackendPort { number: Some(number), name: None },
             Err(_) => ServiceBackendPort { number: None, name: Some(wanted.to_owned()) },
         };
         let service = Some(IngressServiceBackend { name: name.to_owned(), port: Some(wanted) });
-        let found = find(self.around, namespace, &IngressBackend { service, resource: None });
+        let found = find(self.inputs, namespace, &IngressBackend { service, resource: None });
         let (backend, port, service) = found.map_err(|(_, message)| message)?;
-        let places = endpoints(&self.around.slices, &service, &port);
-        self.made.pieces.insert(backend.clone(), Piece::Backend(places));
+        let places = endpoints(&self.inputs.slices, &service, &port);
+        self.output.pieces.insert(backend.clone(), TableEntry::Backend(places));
         let tunnel = Tunnel {
             port: Some(number),
             addresses: None,
@@ -101,9 +107,9 @@ impl Compiler<'_> {
             backends: vec![(backend, 1)],
             gate: None,
         };
-        // Before those of routes.
-        self.made.pieces.insert(format!("route//{kind:?}/{number}"), Piece::Tunnels(vec![tunnel]));
-        if kind == Bare::Tcp {
+        // This key sorts before those of routes.
+        self.output.pieces.insert(format!("route//{kind:?}/{number}"), TableEntry::Tunnels(vec![tunnel]));
+        if kind == L4Protocol::Tcp {
             doors.insert(number, false);
         }
         Ok(())
@@ -111,26 +117,29 @@ impl Compiler<'_> {
 
     fn add_stream(
         &mut self,
-        (kind, bare): (&'static str, Bare),
+        (kind, bare): (&'static str, L4Protocol),
         meta: &ObjectMeta,
         spec: &IngressRouteSpec,
-        ports: &Entrances,
-        doors: &mut Doors,
+        ports: &EntryPoints,
+        doors: &mut ListenPorts,
     ) {
         let age = format!("{}/{kind}", age(meta));
-        let subject = Subject {
+        let subject = SourceObject {
             kind,
             namespace: meta.namespace.as_deref().unwrap_or_default(),
             name: meta.name.as_deref().unwrap_or_default(),
             age: &age,
-            wishes: Wishes::read(None, self.around.budgets.of(meta.namespace.as_deref().unwrap_or_default())),
+            parsed: ParsedAnnotations::read(
+                None,
+                self.inputs.budgets.for_namespace(meta.namespace.as_deref().unwrap_or_default()),
+            ),
             by_acme: false,
         };
         let tunnels = match self.streams(&subject, bare, spec, ports) {
             Ok(tunnels) => tunnels,
-            Err(message) => return self.tell(&subject, "NotServed", message),
+            Err(message) => return self.report(&subject, "NotServed", message),
         };
-        for tunnel in tunnels.iter().filter(|tunnel| tunnel.bare != Some(Bare::Udp)) {
+        for tunnel in tunnels.iter().filter(|tunnel| tunnel.bare != Some(L4Protocol::Udp)) {
             doors.extend(tunnel.port.map(|port| (port, tunnel.bare.is_none())));
         }
         if tunnels.iter().any(|tunnel| tunnel.ends_tls) {
@@ -138,56 +147,59 @@ impl Compiler<'_> {
             self.read_route_certificate(&subject, spec, hosts);
         }
         if tunnels.iter().any(|tunnel| tunnel.port.is_none()) {
-            // So that port 443 is open.
-            self.made.pieces.insert(format!("route/{age}"), Piece::Routes(Vec::new()));
+            // An empty entry makes the proxy open port 443.
+            self.output.pieces.insert(format!("route/{age}"), TableEntry::Routes(Vec::new()));
         }
-        self.lead_on(&subject, tunnels);
+        self.insert_tunnels(&subject, tunnels);
     }
 
-    /// What a route does; else why it is not served.
+    /// Compiles a route's tunnels, or returns why it is not served.
     fn streams(
         &mut self,
-        subject: &Subject<'_>,
-        bare: Bare,
+        subject: &SourceObject<'_>,
+        bare: L4Protocol,
         spec: &IngressRouteSpec,
-        ports: &Entrances,
+        ports: &EntryPoints,
     ) -> Result<Vec<Tunnel>, String> {
-        let tls = spec.tls.as_ref().filter(|_| bare == Bare::Tcp);
+        let tls = spec.tls.as_ref().filter(|_| bare == L4Protocol::Tcp);
         let port = |name: &String| match ports.get(name) {
             Some((port, kind)) if *kind == bare => Ok(Some(*port)),
             None if name == SECURE && tls.is_some() => Ok(None),
-            _ => Err(format!("there is no entry point {name:?} for it: the IngressClass has them by {ENTRY_POINTS}")),
+            _ => Err(format!(
+                "no entry point {name:?} is defined for this route; define it with the IngressClass annotation \
+                 {ENTRY_POINTS}"
+            )),
         };
         let mut places: Vec<Option<u16>> = spec.entry_points.iter().map(port).collect::<Result<_, _>>()?;
         places.sort_unstable();
         places.dedup();
         if places.is_empty() {
-            places.push(if tls.is_some() { None } else { return Err("it names no entryPoints".to_owned()) });
+            places.push(if tls.is_some() { None } else { return Err("entryPoints is required".to_owned()) });
         }
         let ends_tls = tls.is_some_and(|tls| !tls.passthrough);
         if !ends_tls && tls.is_some_and(|tls| !tls.options.is_null()) {
-            return Err("tls.options cannot be followed where pods end the TLS".to_owned());
+            return Err("tls.options cannot be used with TLS passthrough".to_owned());
         }
-        let clients = if ends_tls { self.handshake(subject, spec)? } else { None };
+        let clients = if ends_tls { self.route_tls_options(subject, spec)? } else { None };
         let mut tunnels = Vec::new();
         for rule in &spec.routes {
-            let hosts = if bare == Bare::Udp {
+            let hosts = if bare == L4Protocol::Udp {
                 vec![None]
             } else {
-                sni_hosts(&rule.matches, self.around.budgets.of(subject.namespace))?
+                sni_hosts(&rule.matches, self.inputs.budgets.for_namespace(subject.namespace))?
             };
             let backends: Backends = rule
                 .services
                 .iter()
-                .map(|target| self.place(subject, target))
+                .map(|target| self.weighted_backend(subject, target))
                 .map(|one| (one.backend, one.weight))
                 .collect();
             let (backends, gate) = self.gate(subject, rule, clients.clone(), backends)?;
             for host in hosts {
                 if host.is_some() && tls.is_none() {
-                    return Err("without tls nobody says which host he wants: HostSNI(`*`) stands for all".to_owned());
+                    return Err("a host name cannot be matched without tls; use HostSNI(`*`)".to_owned());
                 }
-                if host.as_deref().is_some_and(|host| !self.may_have(subject, host)) {
+                if host.as_deref().is_some_and(|host| !self.may_use_host(subject, host)) {
                     continue;
                 }
                 tunnels.extend(places.iter().map(|port| Tunnel {
@@ -202,26 +214,73 @@ impl Compiler<'_> {
                 }));
             }
         }
-        if tunnels.iter().all(|tunnel| self.has_room(subject, tunnel, 0)) {
+        if tunnels.iter().all(|tunnel| self.reserve(subject, tunnel, 0)) {
             Ok(tunnels)
         } else {
-            Err("nodes hold no more for this namespace".to_owned())
+            Err("the namespace exceeds its limit of proxy configuration".to_owned())
         }
     }
 
-    /// The backends of a rule, or the gate before them.
+    /// Returns a rule's backends, or a gate that checks clients before forwarding to them.
     fn gate(
         &self,
-        subject: &Subject<'_>,
+        subject: &SourceObject<'_>,
         rule: &Rule,
         clients: Option<String>,
         backends: Backends,
-    ) -> Result<(Backends, Option<Gate>), String> {
+    ) -> Result<(Backends, Option<TunnelAccess>), String> {
         let from = (TRAEFIK, subject.kind, subject.namespace);
-        let allow = self.around.traefik.connecting(from, &rule.middlewares, self.around.grants)?;
+        let allow = self.inputs.traefik.allowed_sources(from, &rule.middlewares, self.inputs.grants)?;
         if allow.is_empty() && clients.is_none() {
             return Ok((backends, None));
         }
-        Ok((Backends::new(), Some(Gate { allow, clients, backends })))
+        Ok((Backends::new(), Some(TunnelAccess { allow, clients, backends })))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::compile::tests::*;
+
+    #[test]
+    fn compiles_traefik_and_nginx_stream_routes() {
+        let class = json!({"metadata": {"name": "rk", "annotations": {
+        "rk.io/entry-points": "postgres=5432, dns=53/udp, web2=80",
+        "rk.io/tcp-services": "ingress-nginx/tcp",
+    }}, "spec": {"controller": "rk.io/ingress"}});
+        let classes: [Arc<IngressClass>; 1] = [Arc::new(serde_json::from_value(class).unwrap())];
+        let route = |entry: &str, rule: &str, tls: Value| {
+            let services = json!([{"name": "web", "port": 80}]);
+            let spec = json!({"entryPoints": [entry], "routes": [{"match": rule, "services": services}], "tls": tls});
+            json!({"metadata": {"namespace": "shop", "name": entry}, "spec": spec})
+        };
+        let tcp = [
+            route("postgres", "HostSNI(`*`)", Value::Null),
+            route("websecure", "HostSNI(`db.example`)", json!({"passthrough": true})),
+            route("web2", "HostSNI(`*`)", Value::Null),
+        ];
+        let tcp = tcp.map(|route| Arc::new(serde_json::from_value(route).unwrap())).to_vec();
+        let udp = vec![Arc::new(serde_json::from_value(route("dns", "", Value::Null)).unwrap())];
+        let traefik = Traefik::default().with_streams(tcp, udp, &classes);
+        let made = compiled_beside(&[], &classes, &traefik);
+        let told: Vec<_> = made.problems.iter().map(|problem| (problem.kind, problem.name.as_str())).collect();
+        assert_eq!(
+            told,
+            [("IngressClass", "rk"), ("IngressRouteTCP", "web2")],
+            "a list and a port are not there: {made:?}"
+        );
+        let tunnels = made
+            .pieces
+            .values()
+            .filter_map(|piece| if let TableEntry::Tunnels(all) = piece { Some(all) } else { None });
+        let found: Vec<_> =
+            tunnels.flatten().map(|one| (one.port, one.host.as_deref(), one.bare, one.ends_tls)).collect();
+        let wanted = [
+            (Some(53), None, Some(L4Protocol::Udp), false),
+            (Some(5432), None, Some(L4Protocol::Tcp), false),
+            (None, Some("db.example"), None, false),
+        ];
+        assert_eq!(found, wanted);
+        assert_eq!(made.pieces.get("doors/streams"), Some(&TableEntry::Doors([(5432, false)].into())));
     }
 }

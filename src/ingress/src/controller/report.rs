@@ -1,10 +1,9 @@
-//! Tells the owners of Ingresses, Gateways and routes where they are reached and what they lack: by status and by events. On
-//! the elected server only.
+//! Writes the status and Events of Ingresses, Gateways and routes. Runs only on the leader.
 
-use super::entrances::Entrances;
-use super::{Told, World};
+use super::gateway_services::GatewayServices;
+use super::{RoutingState, StateReceiver};
 use crate::compile::Problem;
-use crate::gateways::Finding;
+use crate::gateways::StatusUpdate;
 use client::{Api, EventRecorder, EventType, Informer};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
@@ -13,8 +12,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Patch, PatchParams};
 use kube::{Client, Resource};
 use objects::gateway::{
-    BackendTLSPolicy, CLOSED, GRPCRoute, Gateway, GatewayClass, HTTPRoute, LEFT_OUT, ListenerSet, TCPRoute, TLSRoute,
-    UDPRoute,
+    BackendTLSPolicy, CLOSED_PORTS_ANNOTATION, GRPCRoute, Gateway, GatewayClass, HTTPRoute, INGRESS_DISABLED_LABEL,
+    ListenerSet, TCPRoute, TLSRoute, UDPRoute,
 };
 use objects::load_balancers::AddressPool;
 use objects::nodes::is_ready;
@@ -25,60 +24,60 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Objects of one manifest come one after another: nobody is told of what comes at once.
-const SETTLE: Duration = Duration::from_secs(3);
+/// The objects of one manifest arrive one by one, so problems are reported only after this delay.
+const REPORT_DELAY: Duration = Duration::from_secs(3);
 
-/// Tells the owners of Ingresses.
-pub(super) struct Reporter {
+/// Writes status and Events.
+pub(super) struct StatusReporter {
     client: Client,
     events: EventRecorder,
     nodes: Informer<Node>,
-    entrances: Entrances,
-    known: BTreeSet<Problem>,
-    /// What was written of Gateways, and with which addresses.
-    written: (Vec<Finding>, Value),
+    gateway_services: GatewayServices,
+    reported: BTreeSet<Problem>,
+    /// The last written Gateway API status, and the addresses in it.
+    written: (Vec<StatusUpdate>, Value),
 }
 
-impl Reporter {
+impl StatusReporter {
     pub(super) fn new(client: Client, nodes: Informer<Node>, pool: AddressPool) -> Self {
-        let entrances = Entrances::new(client.clone(), pool);
+        let gateway_services = GatewayServices::new(client.clone(), pool);
         let events = EventRecorder::new(client.clone(), "ingress", "");
-        Self { client, events, nodes, entrances, known: BTreeSet::new(), written: (Vec::new(), Value::Null) }
+        Self { client, events, nodes, gateway_services, reported: BTreeSet::new(), written: (Vec::new(), Value::Null) }
     }
 
-    pub(super) async fn run(mut self, mut told: Told) {
+    pub(super) async fn run(mut self, mut state: StateReceiver) {
         let mut changes = self.nodes.subscribe();
         self.nodes.synced().await;
         loop {
-            let world = told.borrow_and_update().clone();
+            let world = state.borrow_and_update().clone();
             if let Some(world) = &world {
-                self.tell(world);
+                self.record_events(world);
                 self.write(world).await;
             }
             let alive = tokio::select! {
-                changed = told.changed() => changed.is_ok(),
+                changed = state.changed() => changed.is_ok(),
                 change = changes.next() => change.is_some(),
             };
             if !alive {
                 return;
             }
-            self.settle(&mut told).await;
+            self.wait_before_reporting(&mut state).await;
             while changes.try_next().is_some() {}
         }
     }
 
-    /// What an Ingress lacks may be about to come. Where it is reached is known, and written at once.
-    async fn settle(&mut self, told: &mut Told) {
-        let mut settled = pin!(tokio::time::sleep(SETTLE));
+    /// Waits for missing objects to arrive. Addresses are still written immediately.
+    async fn wait_before_reporting(&mut self, state: &mut StateReceiver) {
+        let mut settled = pin!(tokio::time::sleep(REPORT_DELAY));
         loop {
-            let world = told.borrow_and_update().clone();
+            let world = state.borrow_and_update().clone();
             if let Some(world) = &world {
-                self.place(world, &places(&self.nodes.list())).await;
-                self.entrances.settle(world).await;
+                self.write_ingress_status(world, &node_addresses(&self.nodes.list())).await;
+                self.gateway_services.reconcile(world).await;
             }
             let alive = tokio::select! {
                 () = settled.as_mut() => false,
-                changed = told.changed() => changed.is_ok(),
+                changed = state.changed() => changed.is_ok(),
             };
             if !alive {
                 return;
@@ -86,22 +85,22 @@ impl Reporter {
         }
     }
 
-    /// Each problem once, until it is gone.
-    fn tell(&mut self, world: &World) {
+    /// Records one Event for each new problem.
+    fn record_events(&mut self, world: &RoutingState) {
         let (ingresses, traefik) = (&world.ingresses, &world.traefik);
-        for problem in world.compiled.problems.difference(&self.known) {
+        for problem in world.compiled.problems.difference(&self.reported) {
             match problem.kind {
-                "IngressClass" => self.tell_owner(problem, &world.classes),
-                "IngressRoute" => self.tell_owner(problem, &traefik.routes),
-                "IngressRouteTCP" => self.tell_owner(problem, &traefik.tcp_routes),
-                "IngressRouteUDP" => self.tell_owner(problem, &traefik.udp_routes),
-                _ => self.tell_owner(problem, ingresses.iter().chain(&world.strays)),
+                "IngressClass" => self.record_event(problem, &world.classes),
+                "IngressRoute" => self.record_event(problem, &traefik.routes),
+                "IngressRouteTCP" => self.record_event(problem, &traefik.tcp_routes),
+                "IngressRouteUDP" => self.record_event(problem, &traefik.udp_routes),
+                _ => self.record_event(problem, ingresses.iter().chain(&world.unknown_class)),
             }
         }
-        self.known.clone_from(&world.compiled.problems);
+        self.reported.clone_from(&world.compiled.problems);
     }
 
-    fn tell_owner<'o, K>(&self, problem: &Problem, objects: impl IntoIterator<Item = &'o Arc<K>>)
+    fn record_event<'o, K>(&self, problem: &Problem, objects: impl IntoIterator<Item = &'o Arc<K>>)
     where
         K: Resource<DynamicType = ()> + 'o,
     {
@@ -116,17 +115,18 @@ impl Reporter {
         }
     }
 
-    async fn write(&mut self, world: &World) {
+    async fn write(&mut self, world: &RoutingState) {
         let nodes = self.nodes.list();
-        let (places, closed) = (places(&nodes), closed(&nodes));
-        let findings: Vec<Finding> = world.findings.iter().map(|finding| finding.without(&closed)).collect();
+        let (places, closed) = (node_addresses(&nodes), unavailable_ports(&nodes));
+        let findings: Vec<StatusUpdate> =
+            world.findings.iter().map(|finding| finding.with_unavailable_ports(&closed)).collect();
         self.write_findings(&findings, &places).await;
-        self.place(world, &places).await;
-        self.entrances.settle(world).await;
+        self.write_ingress_status(world, &places).await;
+        self.gateway_services.reconcile(world).await;
     }
 
-    /// Writes the addresses of Ingresses that do not have them.
-    async fn place(&self, world: &World, places: &Value) {
+    /// Updates the addresses in the status of Ingresses.
+    async fn write_ingress_status(&self, world: &RoutingState, places: &Value) {
         for ingress in &world.ingresses {
             let status = serde_json::to_value(&ingress.status).unwrap_or_default();
             if *status.pointer("/loadBalancer/ingress").unwrap_or(&json!([])) == *places {
@@ -139,14 +139,14 @@ impl Reporter {
             let patch = Patch::Merge(json!({"status": {"loadBalancer": {"ingress": places}}}));
             let written = api.patch_status(name, &PatchParams::default(), &patch).await;
             if let Err(error) = client::retry::optional(written) {
-                tracing::warn!(namespace, name, error = %client::chain(&error), "the addresses of an Ingress are not written");
+                tracing::warn!(namespace, name, error = %client::format_error(&error), "cannot update the status of an Ingress");
             }
         }
     }
 }
 
-impl Reporter {
-    async fn write_findings(&mut self, findings: &[Finding], places: &Value) {
+impl StatusReporter {
+    async fn write_findings(&mut self, findings: &[StatusUpdate], places: &Value) {
         let (before, addresses) = std::mem::take(&mut self.written);
         let mut written = Vec::with_capacity(findings.len());
         for finding in findings {
@@ -157,16 +157,16 @@ impl Reporter {
             match outcome {
                 Ok(()) => written.push(finding.clone()),
                 Err(error) => {
-                    let Finding { kind, namespace, name, .. } = finding;
-                    tracing::warn!(kind, %namespace, %name, error = %client::chain(&error), "a status of the Gateway API is not written");
+                    let StatusUpdate { kind, namespace, name, .. } = finding;
+                    tracing::warn!(kind, %namespace, %name, error = %client::format_error(&error), "cannot update the status of a Gateway API object");
                 }
             }
         }
         self.written = (written, places.clone());
     }
 
-    async fn write_finding(&self, finding: &Finding, places: &Value) -> kube::Result<()> {
-        let Finding { kind, namespace, name, status, .. } = finding;
+    async fn write_finding(&self, finding: &StatusUpdate, places: &Value) -> kube::Result<()> {
+        let StatusUpdate { kind, namespace, name, status, .. } = finding;
         let client = self.client.clone();
         match *kind {
             "GatewayClass" => replace(&Api::<GatewayClass>::all(client), name, status, |one| &one.status).await,
@@ -193,14 +193,14 @@ impl Reporter {
             }
             _ => {
                 let ips = places.as_array().into_iter().flatten().filter_map(|place| place["ip"].as_str());
-                let status = finding.reached_at(&ips.collect::<Vec<_>>());
+                let status = finding.status_with_addresses(&ips.collect::<Vec<_>>());
                 replace(&Api::<Gateway>::namespaced(client, namespace), name, &status, |one| &one.status).await
             }
         }
     }
 }
 
-/// Writes a status that differs from what is there.
+/// Writes the status if it differs from the current one.
 async fn replace<K: DeserializeOwned>(
     api: &Api<K>,
     name: &str,
@@ -209,7 +209,7 @@ async fn replace<K: DeserializeOwned>(
 ) -> kube::Result<()> {
     let Some(current) = api.get_opt(name).await? else { return Ok(()) };
     let mut wanted = status.clone();
-    date(&mut wanted, of(&current), &json!(Time(Timestamp::now())));
+    set_transition_times(&mut wanted, of(&current), &json!(Time(Timestamp::now())));
     if wanted == *of(&current) {
         return Ok(());
     }
@@ -218,8 +218,8 @@ async fn replace<K: DeserializeOwned>(
     Ok(())
 }
 
-/// Gives conditions the time of their last change: that which they have where their status is the same.
-fn date(wanted: &mut Value, current: &Value, now: &Value) {
+/// Sets `lastTransitionTime`, keeping the current value for conditions whose status is unchanged.
+fn set_transition_times(wanted: &mut Value, current: &Value, now: &Value) {
     const NAMES: [&str; 4] = ["type", "name", "parentRef", "ancestorRef"];
     match wanted {
         Value::Array(items) => {
@@ -227,7 +227,7 @@ fn date(wanted: &mut Value, current: &Value, now: &Value) {
             for item in items {
                 let is_same = |one: &&Value| NAMES.iter().all(|key| one.get(*key) == item.get(*key));
                 let before = known.iter().find(is_same).cloned().unwrap_or_default();
-                date(item, &before, now);
+                set_transition_times(item, &before, now);
             }
         }
         Value::Object(fields) => {
@@ -237,17 +237,17 @@ fn date(wanted: &mut Value, current: &Value, now: &Value) {
                 fields.insert("lastTransitionTime".to_owned(), before.unwrap_or(now).clone());
             }
             for (key, value) in fields {
-                date(value, &current[key.as_str()], now);
+                set_transition_times(value, &current[key.as_str()], now);
             }
         }
         _ => {}
     }
 }
 
-/// The addresses of nodes that are ready, as status has them: those outside the cluster's network where there are any.
-fn places(nodes: &[Arc<Node>]) -> Value {
+/// The addresses of the serving nodes in status format: ExternalIPs if there are any, otherwise InternalIPs.
+fn node_addresses(nodes: &[Arc<Node>]) -> Value {
     let of = |kind: &str| -> BTreeSet<String> {
-        let ready = nodes.iter().filter(|node| is_entrance(node)).filter_map(|node| node.status.as_ref());
+        let ready = nodes.iter().filter(|node| serves_ingress(node)).filter_map(|node| node.status.as_ref());
         let addresses = ready.flat_map(|status| status.addresses.iter().flatten());
         addresses.filter(|address| address.type_ == kind).map(|address| address.address.clone()).collect()
     };
@@ -256,21 +256,21 @@ fn places(nodes: &[Arc<Node>]) -> Value {
     addresses.iter().map(|address| json!({"ip": address})).collect()
 }
 
-/// The ports that no node that serves Gateways could open.
-fn closed(nodes: &[Arc<Node>]) -> BTreeSet<i32> {
+/// The ports that none of the serving nodes could open.
+fn unavailable_ports(nodes: &[Arc<Node>]) -> BTreeSet<i32> {
     let of = |node: &Arc<Node>| -> BTreeSet<i32> {
-        let text = node.metadata.annotations.as_ref().and_then(|all| all.get(CLOSED));
+        let text = node.metadata.annotations.as_ref().and_then(|all| all.get(CLOSED_PORTS_ANNOTATION));
         text.into_iter().flat_map(|text| text.split_whitespace()).filter_map(|port| port.parse().ok()).collect()
     };
-    let ready = nodes.iter().filter(|node| is_entrance(node));
+    let ready = nodes.iter().filter(|node| serves_ingress(node));
     ready.map(of).reduce(|all, one| &all & &one).unwrap_or_default()
 }
 
-/// Whether clients are sent there.
-fn is_entrance(node: &Node) -> bool {
+/// Whether the node is Ready and not excluded from ingress traffic.
+fn serves_ingress(node: &Node) -> bool {
     let is_left_out = |labels: &BTreeMap<String, String>| {
         labels.contains_key("node.kubernetes.io/exclude-from-external-load-balancers")
-            || labels.get(LEFT_OUT.0).is_some_and(|value| value == LEFT_OUT.1)
+            || labels.get(INGRESS_DISABLED_LABEL.0).is_some_and(|value| value == INGRESS_DISABLED_LABEL.1)
     };
     is_ready(node) && !node.metadata.labels.as_ref().is_some_and(is_left_out)
 }
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ingress_is_reached_at_the_nodes_that_are_ready() {
+    fn ingress_status_has_the_addresses_of_ready_nodes() {
         let node = |ready: &str, addresses: Value| -> Arc<Node> {
             let conditions = json!([{"type": "Ready", "status": ready}]);
             let status = json!({"conditions": conditions, "addresses": addresses});
@@ -289,25 +289,25 @@ mod tests {
         let inside = |ip: &str| json!([{"type": "InternalIP", "address": ip}, {"type": "Hostname", "address": "a"}]);
         let mut nodes =
             vec![node("True", inside("10.0.0.2")), node("True", inside("10.0.0.1")), node("False", inside("10.0.0.3"))];
-        assert_eq!(places(&nodes), json!([{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}]));
+        assert_eq!(node_addresses(&nodes), json!([{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}]));
         nodes.push(node("True", json!([{"type": "ExternalIP", "address": "192.0.2.1"}])));
-        assert_eq!(places(&nodes), json!([{"ip": "192.0.2.1"}]));
+        assert_eq!(node_addresses(&nodes), json!([{"ip": "192.0.2.1"}]));
     }
 
     #[test]
-    fn a_port_is_closed_that_no_ready_node_could_open() {
+    fn port_is_unavailable_if_no_ready_node_opened_it() {
         let node = |ready: &str, ports: &str| -> Arc<Node> {
             let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
-            let meta = json!({"annotations": {CLOSED: ports}});
+            let meta = json!({"annotations": {CLOSED_PORTS_ANNOTATION: ports}});
             Arc::new(serde_json::from_value(json!({"metadata": meta, "status": status})).unwrap())
         };
         let nodes = [node("True", "80 8080"), node("True", "8080 8443"), node("False", "")];
-        assert_eq!(closed(&nodes), BTreeSet::from([8080]));
-        assert_eq!(closed(&[]), BTreeSet::new());
+        assert_eq!(unavailable_ports(&nodes), BTreeSet::from([8080]));
+        assert_eq!(unavailable_ports(&[]), BTreeSet::new());
     }
 
     #[test]
-    fn conditions_keep_the_time_of_their_last_change() {
+    fn conditions_keep_last_transition_time() {
         let condition = |kind: &str, status: &str, time: &str| json!({"type": kind, "status": status, "reason": "R", "lastTransitionTime": time});
         let current = json!({"conditions": [condition("B", "True", "1"), condition("A", "True", "1")]});
         let mut wanted = json!({"conditions": [
@@ -315,7 +315,7 @@ mod tests {
             {"type": "B", "status": "False", "reason": "R"},
             {"type": "C", "status": "True", "reason": "R"},
         ]});
-        date(&mut wanted, &current, &json!("2"));
+        set_transition_times(&mut wanted, &current, &json!("2"));
         let all = [condition("A", "True", "1"), condition("B", "False", "2"), condition("C", "True", "2")];
         assert_eq!(wanted, json!({"conditions": all}));
     }

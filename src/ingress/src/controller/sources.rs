@@ -1,23 +1,23 @@
-//! What a server watches for Ingresses and Gateways. Everybody who holds one of these is woken at each change.
+//! The informers that the Ingress controller reads. Each change wakes the given `Notify`.
 
-use super::{World, entrances};
+use super::{RoutingState, gateway_services};
 use crate::acme::{self, CHALLENGES};
-use crate::budgets::{Budgets, Patterns};
-use crate::compile::{Around, compile};
+use crate::compile::{CompileInputs, compile};
 use crate::gateways::Gateways;
 use crate::hosts::Hosts;
-use crate::pieces::Piece;
+use crate::namespace_budgets::{Budgets, Patterns};
+use crate::table_delta::TableEntry;
 use crate::traefik::Traefik;
 use client::{Informer, Informers, Observed, Scope};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use objects::endpoints::Slices;
+use objects::endpoints::SlicesByService;
 use objects::gateway::{
-    BackendTLSPolicy, GRPCRoute, Gateway, GatewayClass, HTTPRoute, LEFT_OUT, ListenerSet, ReferenceGrant, TCPRoute,
-    TLSRoute, UDPRoute,
+    BackendTLSPolicy, GRPCRoute, Gateway, GatewayClass, HTTPRoute, INGRESS_DISABLED_LABEL, ListenerSet, ReferenceGrant,
+    TCPRoute, TLSRoute, UDPRoute,
 };
-use objects::load_balancers::is_entrance;
+use objects::load_balancers::is_gateway_service;
 use objects::traefik::{
     IngressRoute, IngressRouteTCP, IngressRouteUDP, Middleware, MiddlewareTCP, TLSOption, TLSStore,
 };
@@ -27,49 +27,57 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-/// For what is watched since just now to be read.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+/// How long to wait for a new informer to sync.
+pub(super) const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What Ingresses and Gateways refer to, watched while there are any.
+/// The objects that Ingresses and Gateways reference, watched while any exist.
 pub(super) struct Sources {
     informers: Informers,
     services: Informer<Service>,
     slices: Informer<EndpointSlice>,
     namespaces: Informer<Namespace>,
-    /// What nodes answer to authorities.
+    /// The ACME challenge responses.
     challenges: Informer<ConfigMap>,
-    left_out: Informer<Node>,
-    secrets: Named<Secret>,
-    config_maps: Named<ConfigMap>,
-    /// Of the last table.
+    excluded_nodes: Informer<Node>,
+    secrets: ReferencedObjects<Secret>,
+    config_maps: ReferencedObjects<ConfigMap>,
+    /// The compiled regular expressions of the last table.
     patterns: Patterns,
     wake: Arc<Notify>,
     _followed: [AbortOnDropHandle<()>; 5],
 }
 
 /// Namespace and name of objects.
-type Names = BTreeSet<(String, String)>;
+type ObjectNames = BTreeSet<(String, String)>;
 
-/// Objects of a kind that others name.
-struct Named<K: Observed> {
-    /// Those of the namespaces that have some of `names`.
-    all: BTreeMap<String, Watched<K>>,
-    names: Arc<watch::Sender<Names>>,
+/// The referenced objects of one kind.
+struct ReferencedObjects<K: Observed> {
+    /// One watch for each namespace in `names`.
+    all: BTreeMap<String, NamespaceWatch<K>>,
+    names: Arc<watch::Sender<ObjectNames>>,
 }
 
-impl<K: Observed<DynamicType = ()>> Named<K> {
+impl<K: Observed<DynamicType = ()>> ReferencedObjects<K> {
     fn new() -> Self {
         Self { all: BTreeMap::new(), names: Arc::default() }
     }
 
-    /// Heeds these and no others.
-    fn name(&mut self, names: Names, informers: &Informers, scope: fn(String) -> Scope, wake: &Arc<Notify>) {
+    /// Replaces the set of referenced objects.
+    fn set_references(
+        &mut self,
+        names: ObjectNames,
+        informers: &Informers,
+        scope: fn(String) -> Scope,
+        wake: &Arc<Notify>,
+    ) {
         let homes: BTreeSet<String> = names.iter().map(|(namespace, _)| namespace.clone()).collect();
         self.names.send_replace(names);
         self.all.retain(|namespace, _| homes.contains(namespace));
         for home in homes {
             let names = &self.names;
-            self.all.entry(home).or_insert_with_key(|home| Watched::new(informers, scope(home.clone()), names, wake));
+            self.all
+                .entry(home)
+                .or_insert_with_key(|home| NamespaceWatch::new(informers, scope(home.clone()), names, wake));
         }
     }
 
@@ -82,16 +90,16 @@ impl<K: Observed<DynamicType = ()>> Named<K> {
     }
 }
 
-/// The objects of a namespace. Changes of those that are not named wake nobody.
-struct Watched<K: Observed> {
+/// The watch of one namespace. Only changes to referenced objects cause a wake-up.
+struct NamespaceWatch<K: Observed> {
     objects: Informer<K>,
     _followed: AbortOnDropHandle<()>,
-    /// The informer is let go with it.
+    /// Dropping this stops the informer.
     _informers: Informers,
 }
 
-impl<K: Observed<DynamicType = ()>> Watched<K> {
-    fn new(informers: &Informers, scope: Scope, named: &Arc<watch::Sender<Names>>, wake: &Arc<Notify>) -> Self {
+impl<K: Observed<DynamicType = ()>> NamespaceWatch<K> {
+    fn new(informers: &Informers, scope: Scope, named: &Arc<watch::Sender<ObjectNames>>, wake: &Arc<Notify>) -> Self {
         let informers = informers.borrowed();
         let objects: Informer<K> = informers.scoped(scope);
         let (mut changes, named, wake) = (objects.subscribe(), Arc::clone(named), Arc::clone(wake));
@@ -116,23 +124,23 @@ impl Sources {
         let fields = Some(format!("metadata.name={CHALLENGES}"));
         let scope = Scope { namespace: Some(acme::NAMESPACE.to_owned()), fields, labels: None };
         let challenges: Informer<ConfigMap> = informers.scoped(scope);
-        let labels = Some(format!("{}={}", LEFT_OUT.0, LEFT_OUT.1));
-        let left_out: Informer<Node> = informers.scoped(Scope { labels, ..Scope::default() });
+        let labels = Some(format!("{}={}", INGRESS_DISABLED_LABEL.0, INGRESS_DISABLED_LABEL.1));
+        let excluded_nodes: Informer<Node> = informers.scoped(Scope { labels, ..Scope::default() });
         let followed = [
             services.notify_on_change(wake),
             slices.notify_on_change(wake),
             namespaces.notify_on_change(wake),
             challenges.notify_on_change(wake),
-            left_out.notify_on_change(wake),
+            excluded_nodes.notify_on_change(wake),
         ];
         Self {
             services,
             slices,
             namespaces,
             challenges,
-            left_out,
-            secrets: Named::new(),
-            config_maps: Named::new(),
+            excluded_nodes,
+            secrets: ReferencedObjects::new(),
+            config_maps: ReferencedObjects::new(),
             patterns: Patterns::default(),
             wake: Arc::clone(wake),
             _followed: followed,
@@ -140,15 +148,21 @@ impl Sources {
         }
     }
 
-    /// Heeds these Secrets and ConfigMaps and no others, and waits until all is read.
-    pub(super) async fn name(&mut self, secrets: Names, config_maps: Names) {
-        self.secrets.name(secrets, &self.informers, Scope::secrets, &self.wake);
-        self.config_maps.name(config_maps, &self.informers, Scope::namespace, &self.wake);
+    /// Sets the referenced Secrets and ConfigMaps, and waits for the informers to sync.
+    pub(super) async fn set_references(&mut self, secrets: ObjectNames, config_maps: ObjectNames) {
+        self.secrets.set_references(secrets, &self.informers, Scope::secrets, &self.wake);
+        self.config_maps.set_references(config_maps, &self.informers, Scope::namespace, &self.wake);
         let (services, slices) = (self.services.synced(), self.slices.synced());
-        tokio::join!(services, slices, self.namespaces.synced(), self.challenges.synced(), self.left_out.synced());
+        tokio::join!(
+            services,
+            slices,
+            self.namespaces.synced(),
+            self.challenges.synced(),
+            self.excluded_nodes.synced()
+        );
         let named = futures::future::join(self.secrets.synced(), self.config_maps.synced());
-        // A late one wakes the work again.
-        tokio::time::timeout(PATIENCE, named).await.ok();
+        // An informer that syncs later triggers another run.
+        tokio::time::timeout(SYNC_TIMEOUT, named).await.ok();
     }
 
     pub(super) fn compile(
@@ -157,47 +171,47 @@ impl Sources {
         classes: &[Arc<IngressClass>],
         gateways: &Gateways,
         traefik: &Traefik,
-    ) -> World {
+    ) -> RoutingState {
         let slices = self.slices.list();
-        let around = Around {
+        let around = CompileInputs {
             classes,
             service: &|namespace, name| self.services.get(namespace, name),
-            slices: Slices::new(&slices),
+            slices: SlicesByService::new(&slices),
             secret: &|namespace, name| self.secrets.get(namespace, name),
             config_map: &|namespace, name| self.config_maps.get(namespace, name),
             grants: &gateways.grants,
-            hosts: &Hosts::new(served, classes, gateways).and(traefik),
+            hosts: &Hosts::new(served, classes, gateways).with_traefik(traefik),
             traefik,
-            budgets: Budgets::knowing(std::mem::take(&mut self.patterns)),
+            budgets: Budgets::with_patterns(std::mem::take(&mut self.patterns)),
         };
         let mut compiled = compile(served, &around);
         let (pieces, findings) = gateways.compile(&around);
-        self.patterns = around.budgets.known();
+        self.patterns = around.budgets.into_patterns();
         compiled.pieces.extend(pieces);
         let answers = self.challenges.get(acme::NAMESPACE, CHALLENGES).and_then(|map| map.data.clone());
         if let Some(answers) = answers.filter(|answers| !answers.is_empty()) {
-            let answers = answers.into_iter().map(acme::place).collect();
-            compiled.pieces.insert("answers".to_owned(), Piece::Answers(answers));
+            let answers = answers.into_iter().map(acme::challenge_entry).collect();
+            compiled.pieces.insert("answers".to_owned(), TableEntry::Answers(answers));
         }
-        let left_out = self.left_out.list().iter().filter_map(|node| node.metadata.name.clone()).collect();
-        let (own, entrances) = (gateways.own().into_iter().cloned().collect(), self.entrances());
-        World {
+        let excluded_nodes = self.excluded_nodes.list().iter().filter_map(|node| node.metadata.name.clone()).collect();
+        let (own, gateway_services) = (gateways.own().into_iter().cloned().collect(), self.gateway_services());
+        RoutingState {
             ingresses: served.to_vec(),
             classes: classes.to_vec(),
             traefik: traefik.clone(),
-            strays: Vec::new(),
+            unknown_class: Vec::new(),
             compiled,
             findings,
             gateways: own,
-            entrances,
-            left_out,
+            gateway_services,
+            excluded_nodes,
         }
     }
 
-    /// The Services that give Gateways addresses.
-    pub(super) fn entrances(&self) -> entrances::Names {
+    /// Returns the LoadBalancer Services that provide the Gateways' addresses.
+    pub(super) fn gateway_services(&self) -> gateway_services::ServiceNames {
         let services = self.services.list();
-        let own = services.iter().filter(|service| is_entrance(service)).map(|service| &service.metadata);
+        let own = services.iter().filter(|service| is_gateway_service(service)).map(|service| &service.metadata);
         own.map(|meta| (meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default())).collect()
     }
 
@@ -206,7 +220,7 @@ impl Sources {
     }
 }
 
-/// The objects of the Gateway API, and Traefik's, watched once their kinds are defined.
+/// The informers for the Gateway API and Traefik kinds, started once their CRDs exist.
 pub(super) struct GatewayApi {
     classes: Informer<GatewayClass>,
     gateways: Informer<Gateway>,
@@ -229,8 +243,8 @@ pub(super) struct GatewayApi {
 }
 
 impl GatewayApi {
-    /// Waits until all is read, for nodes stop serving what they are not told of. Not for ever: a cluster that came with its own
-    /// definitions may lack some of the kinds.
+    /// Waits for the informers to sync, because nodes stop serving routes that are missing from a table. The wait is
+    /// bounded, because a cluster with its own CRDs may lack some kinds.
     pub(super) async fn open(informers: &Informers, wake: &Arc<Notify>) -> Self {
         let (classes, gateways): (Informer<GatewayClass>, Informer<Gateway>) = (informers.of(), informers.of());
         let (routes, grants): (Informer<HTTPRoute>, Informer<ReferenceGrant>) = (informers.of(), informers.of());
@@ -270,7 +284,7 @@ impl GatewayApi {
             tokio::join!(ingress_routes.synced(), ingress_tcp_routes.synced(), ingress_udp_routes.synced());
             tokio::join!(middlewares.synced(), tcp_middlewares.synced(), tls_options.synced(), tls_stores.synced());
         };
-        tokio::time::timeout(PATIENCE, read).await.ok();
+        tokio::time::timeout(SYNC_TIMEOUT, read).await.ok();
         Self {
             classes,
             gateways,
@@ -324,12 +338,14 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
     #[tokio::test]
-    async fn thousands_of_secrets_take_one_watch_and_wake_where_they_are_named() {
+    async fn one_watch_per_namespace_wakes_only_for_referenced_secrets() {
         let (fake, wake) = (FakeApi::new(), Arc::new(Notify::new()));
         let informers = Informers::new(fake.client());
         let mut sources = Sources::open(&informers, &wake);
         let before = informers.count();
-        sources.name((0..5_000).map(|n| ("shop".to_owned(), format!("s{n}"))).collect(), Names::new()).await;
+        sources
+            .set_references((0..5_000).map(|n| ("shop".to_owned(), format!("s{n}"))).collect(), ObjectNames::new())
+            .await;
         assert_eq!(informers.count(), before + 1);
         let (name, namespace) = (Some("s4999".to_owned()), Some("shop".to_owned()));
         let metadata = ObjectMeta { name, namespace, ..ObjectMeta::default() };
@@ -339,7 +355,7 @@ mod tests {
             wake.notified().await;
         };
         assert!(tokio::time::timeout(Duration::from_secs(30), woken).await.is_ok());
-        sources.name(Names::new(), Names::new()).await;
+        sources.set_references(ObjectNames::new(), ObjectNames::new()).await;
         assert_eq!(informers.count(), before);
     }
 }

@@ -1,4 +1,4 @@
-//! Which listeners a route belongs to, and for which hosts.
+//! Attaches routes to listeners, and computes the hosts that they serve.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,99 +9,118 @@ use objects::gateway::{GROUP, Reference, RouteNamespaces};
 use objects::selector::Selector;
 use serde_json::{Value, json};
 
-use super::entrances::apart;
-use super::guests::{Guest, Rules};
-use super::policies::Reached;
-use super::rules::{Maker, Problem};
-use super::{CONTROLLER, Door, Finding, Gateways, HOST_TAKEN, Scene, WHOSE, condition, grpc, names};
-use crate::compile::{Around, age};
+use super::backend_tls::GatewaysByService;
+use super::listener_ports::dedicated_port;
+use super::route_view::{RouteRules, RouteView};
+use super::rules::{Problem, RuleCompiler};
+use super::{
+    CONTROLLER, Gateways, HOST_TAKEN, HOST_TAKEN_MESSAGE, ListenerIndex, ResolvedListener, StatusUpdate, condition,
+    grpc, names,
+};
+use crate::compile::{CompileInputs, age};
 use crate::hosts::Hosts;
-use crate::pieces::{Piece, Pieces};
+use crate::table_delta::{TableEntries, TableEntry};
 
-/// Where a route is served.
+/// A listener address and host on which a route is served.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
-    /// If it is one apart.
+pub(super) struct AttachmentPoint {
+    /// The port, unless it is 80 or 443.
     pub(super) port: Option<u16>,
-    /// None: those of the nodes.
+    /// `None` means the nodes' addresses.
     pub(super) addresses: Option<Vec<IpAddr>>,
-    pub(super) ends_tls: bool,
-    /// None: any.
+    pub(super) terminates_tls: bool,
+    /// `None` matches any host.
     pub(super) host: Option<String>,
-    /// Hosts within it that other listeners have.
+    /// More specific hosts that belong to other listeners.
     pub(super) except: Vec<String>,
     /// The namespace of the Gateway.
     pub(super) gateway: String,
-    /// What clients have to show, in the proxy's table.
+    /// The table key of the client certificate settings.
     pub(super) clients: Option<String>,
-    /// The Gateway, if it shows backends a certificate.
+    /// The Gateway, if it presents a client certificate to backends.
     pub(super) identity: Option<String>,
 }
 
-pub(super) type Places = BTreeSet<Place>;
+pub(super) type AttachmentPoints = BTreeSet<AttachmentPoint>;
 
-/// A listener's host is for HTTPRoutes or for GRPCRoutes, as the Gateway API has it.
-const MIXED: &str = "HostnameConflict";
-const WHICH: &str = "an older route of another kind has the host at this listener";
+/// The Gateway API allows a listener's host to have HTTPRoutes or GRPCRoutes, but not both.
+const HOSTNAME_CONFLICT: &str = "HostnameConflict";
+const HOSTNAME_CONFLICT_MESSAGE: &str = "an older route of another kind already uses this host on the listener";
 
-/// Who has entered which listener.
+/// The routes attached to each listener.
 #[derive(Default)]
-pub(super) struct Entered {
-    /// Accepted routes of each.
+pub(super) struct Attachments {
+    /// The number of accepted routes per listener.
     pub(super) counts: BTreeMap<usize, usize>,
-    /// Those that the route at hand has entered.
+    /// The listeners that the current route is attached to.
     now: BTreeSet<usize>,
-    /// The kind of routes that has a host.
+    /// The route kind that owns each host of a listener.
     kinds: BTreeMap<(usize, Option<String>), &'static str>,
-    pub(super) reached: Reached,
+    pub(super) reached: GatewaysByService,
 }
 
 impl Gateways {
-    /// Attaches a route to the listeners that it names. `None`: all of them are others'.
+    /// Attaches a route to the listeners that it names. Returns `None` if they all belong to other controllers.
     pub(super) fn attach(
         &self,
-        guest: &Guest<'_>,
-        scene: &Scene<'_>,
-        around: &Around<'_>,
-        pieces: &mut Pieces,
-        entered: &mut Entered,
-    ) -> Option<Finding> {
-        let mut places = Places::new();
+        route_view: &RouteView<'_>,
+        scene: &ListenerIndex<'_>,
+        inputs: &CompileInputs<'_>,
+        pieces: &mut TableEntries,
+        attachments: &mut Attachments,
+    ) -> Option<StatusUpdate> {
+        let mut places = AttachmentPoints::new();
         let mut parents = Vec::new();
-        for parent in guest.parents {
-            let home = parent.namespace.clone().or_else(|| guest.meta.namespace.clone()).unwrap_or_default();
-            let own = scene.of(parent.kind.as_deref().unwrap_or("Gateway"), &(home, parent.name.clone()));
+        for parent in route_view.parents {
+            let home = parent.namespace.clone().or_else(|| route_view.meta.namespace.clone()).unwrap_or_default();
+            let own = scene.listeners_of(parent.kind.as_deref().unwrap_or("Gateway"), &(home, parent.name.clone()));
             if own.is_empty() || parent.group.as_deref().is_some_and(|group| group != GROUP) {
                 continue;
             }
             let root = names(&own[0].1.root.metadata);
-            parents.push((parent, self.enter(guest, parent, &own, around.hosts, &mut places, entered), root));
+            parents.push((
+                parent,
+                self.attach_to_parent(route_view, parent, &own, inputs.hosts, &mut places, attachments),
+                root,
+            ));
         }
         if parents.is_empty() {
             return None;
         }
-        let (meta, (namespace, name)) = (guest.meta, names(guest.meta));
-        let (kind, gateways) = (guest.kind(), self);
-        let (problem, flaws, services) = (None, BTreeMap::new(), BTreeSet::new());
+        let (meta, (namespace, name)) = (route_view.meta, names(route_view.meta));
+        let (kind, gateways) = (route_view.kind(), self);
+        let (problem, unsupported_rules, services) = (None, BTreeMap::new(), BTreeSet::new());
         let made = &mut *pieces;
-        let mut maker =
-            Maker { gateways, kind, namespace, name, around, scene, pieces: made, problem, flaws, services };
-        let piece = match guest.rules {
-            Rules::Http(rules) => Piece::Routes(maker.routes(rules, &places)),
-            Rules::Grpc(rules) => {
-                Piece::Routes(maker.routes(&rules.iter().map(grpc::as_http).collect::<Vec<_>>(), &places))
-            }
-            Rules::Tls(rules) | Rules::Tcp(rules) | Rules::Udp(rules) => Piece::Tunnels(maker.tunnels(rules, &places)),
+        let mut maker = RuleCompiler {
+            gateways,
+            kind,
+            namespace,
+            name,
+            inputs,
+            scene,
+            table_entries: made,
+            problem,
+            unsupported_rules,
+            services,
         };
-        let Maker { problem: unresolved, flaws, services, .. } = maker;
+        let piece = match route_view.rules {
+            RouteRules::Http(rules) => TableEntry::Routes(maker.routes(rules, &places)),
+            RouteRules::Grpc(rules) => {
+                TableEntry::Routes(maker.routes(&rules.iter().map(grpc::as_http).collect::<Vec<_>>(), &places))
+            }
+            RouteRules::Tls(rules) | RouteRules::Tcp(rules) | RouteRules::Udp(rules) => {
+                TableEntry::Tunnels(maker.tunnels(rules, &places))
+            }
+        };
+        let RuleCompiler { problem: unresolved, unsupported_rules, services, .. } = maker;
         let through = parents.iter().filter(|(_, refusal, _)| refusal.is_none()).map(|(_, _, root)| root.clone());
         let through: Vec<_> = through.collect();
         for service in services {
-            entered.reached.entry(service).or_default().extend(through.iter().cloned());
+            attachments.reached.entry(service).or_default().extend(through.iter().cloned());
         }
-        let is_accepted = flaws.is_empty() || flaws.len() < guest.rules.count();
-        for at in std::mem::take(&mut entered.now).into_iter().filter(|_| is_accepted) {
-            *entered.counts.entry(at).or_default() += 1;
+        let is_accepted = unsupported_rules.is_empty() || unsupported_rules.len() < route_view.rules.count();
+        for at in std::mem::take(&mut attachments.now).into_iter().filter(|_| is_accepted) {
+            *attachments.counts.entry(at).or_default() += 1;
         }
         if !places.is_empty() {
             pieces.insert(format!("route/{}/{kind}", age(meta)), piece);
@@ -109,86 +128,89 @@ impl Gateways {
         let own = parents.into_iter().map(|(parent, refusal, _)| {
             let mut conditions = match refusal {
                 Some(reason) => vec![condition("Accepted", false, reason, explain(reason), meta)],
-                None => verdict(&flaws, guest.rules.count(), meta),
+                None => route_conditions(&unsupported_rules, route_view.rules.count(), meta),
             };
             let (reason, message) =
                 unresolved.as_ref().map_or(("ResolvedRefs", ""), |(reason, message)| (*reason, message.as_str()));
             conditions.push(condition("ResolvedRefs", unresolved.is_none(), reason, message, meta));
             json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": conditions})
         });
-        // What others say of their parents stays.
-        let others = guest.status["parents"].as_array().into_iter().flatten();
+        // Keep the parent statuses of other controllers.
+        let others = route_view.status["parents"].as_array().into_iter().flatten();
         let others = others.filter(|parent| parent["controllerName"] != CONTROLLER).cloned();
         let all: Vec<Value> = others.chain(own).collect();
-        Some(Finding::new(kind, meta, json!({"parents": all})))
+        Some(StatusUpdate::new(kind, meta, json!({"parents": all})))
     }
 
-    /// Says why no listener takes the route, if none does.
-    fn enter(
+    /// Attaches a route to one parent. Returns the reason if no listener accepts it.
+    fn attach_to_parent(
         &self,
-        guest: &Guest<'_>,
+        route_view: &RouteView<'_>,
         parent: &Reference,
-        doors: &[(usize, &Door<'_>)],
+        doors: &[(usize, &ResolvedListener<'_>)],
         taken: &Hosts,
-        places: &mut Places,
-        entered: &mut Entered,
+        places: &mut AttachmentPoints,
+        attachments: &mut Attachments,
     ) -> Option<&'static str> {
-        let is_named = |door: &Door<'_>| {
+        let is_named = |door: &ResolvedListener<'_>| {
             parent.section_name.as_ref().is_none_or(|name| *name == door.listener.name)
                 && parent.port.is_none_or(|port| port == door.listener.port)
                 && door.refused.is_none()
         };
         let mut refusal = Some("NoMatchingParent");
         for (at, door) in doors.iter().filter(|(_, door)| is_named(door)) {
-            if !self.lets_in(door, guest) {
+            if !self.allows_route(door, route_view) {
                 refusal = refusal.map(|_| "NotAllowedByListeners");
                 continue;
             }
-            let hosts = shared_hosts(door.listener.hostname.as_deref(), guest.hosts);
+            let hosts = shared_hosts(door.listener.hostname.as_deref(), route_view.hosts);
             if hosts.is_empty() {
                 refusal = refusal.map(|_| "NoMatchingListenerHostname");
                 continue;
             }
-            let near = [&door.gateway.metadata, guest.meta].map(|meta| meta.namespace.as_deref().unwrap_or_default());
-            if hosts.iter().flatten().any(|host| taken.holder(host, &near).is_some()) {
+            let near =
+                [&door.gateway.metadata, route_view.meta].map(|meta| meta.namespace.as_deref().unwrap_or_default());
+            if hosts.iter().flatten().any(|host| taken.conflicting_owner(host, &near).is_some()) {
                 refusal = refusal.map(|_| HOST_TAKEN);
                 continue;
             }
             let hosts: Vec<_> = hosts.into_iter().map(|host| (*at, host)).collect();
-            if hosts.iter().any(|host| entered.kinds.get(host).is_some_and(|kind| *kind != guest.kind())) {
-                refusal = refusal.map(|_| MIXED);
+            if hosts.iter().any(|host| attachments.kinds.get(host).is_some_and(|kind| *kind != route_view.kind())) {
+                refusal = refusal.map(|_| HOSTNAME_CONFLICT);
                 continue;
             }
-            let port = apart(door.listener.port);
-            let nearer = nearer(door, doors);
+            let port = dedicated_port(door.listener.port);
+            let nearer = more_specific_hosts(door, doors);
             places.extend(hosts.iter().map(|(_, host)| {
-                let except: Vec<String> = nearer.iter().filter(|other| meet(host.as_deref(), other)).cloned().collect();
-                Place {
+                let except: Vec<String> =
+                    nearer.iter().filter(|other| overlaps(host.as_deref(), other)).cloned().collect();
+                AttachmentPoint {
                     port,
-                    addresses: door.seat.addresses.clone(),
-                    ends_tls: door.ends_tls,
+                    addresses: door.binding.addresses.clone(),
+                    terminates_tls: door.terminates_tls,
                     host: host.clone(),
                     except,
                     gateway: near[0].to_owned(),
                     clients: door.clients.clone(),
-                    identity: door.seat.identity.as_ref().map(|(name, _)| name.clone()),
+                    identity: door.binding.identity.as_ref().map(|(name, _)| name.clone()),
                 }
             }));
-            entered.kinds.extend(hosts.into_iter().map(|host| (host, guest.kind())));
-            entered.now.insert(*at);
+            attachments.kinds.extend(hosts.into_iter().map(|host| (host, route_view.kind())));
+            attachments.now.insert(*at);
             refusal = None;
         }
         refusal
     }
 
-    fn lets_in(&self, door: &Door<'_>, guest: &Guest<'_>) -> bool {
+    fn allows_route(&self, door: &ResolvedListener<'_>, route_view: &RouteView<'_>) -> bool {
         let allowed = door.listener.allowed_routes.as_ref().and_then(|allowed| allowed.namespaces.as_ref());
-        let (near, home) = (door.gateway.metadata.namespace.as_deref(), guest.meta.namespace.as_deref());
-        self.welcomes(allowed, "Same", near, home) && door.kinds.contains(&guest.kind())
+        let (near, home) = (door.gateway.metadata.namespace.as_deref(), route_view.meta.namespace.as_deref());
+        self.allows_namespace(allowed, "Same", near, home) && door.kinds.contains(&route_view.kind())
     }
 
-    /// Whether something of the namespace `near` lets in what is of `home`; `usual` counts where it does not say whom.
-    pub(super) fn welcomes(
+    /// Whether an object in namespace `near` allows attachments from namespace `home`. `usual` is the default for
+    /// `from`.
+    pub(super) fn allows_namespace(
         &self,
         allowed: Option<&RouteNamespaces>,
         usual: &str,
@@ -208,28 +230,30 @@ impl Gateways {
     }
 }
 
-/// Hosts of the Gateway's other listeners at the same port that are more particular than the listener's own: who asks for them is a
-/// guest of these alone.
-fn nearer(door: &Door<'_>, doors: &[(usize, &Door<'_>)]) -> Vec<String> {
-    let host = |door: &Door<'_>| door.listener.hostname.as_deref().unwrap_or_default().to_ascii_lowercase();
+/// The more specific hosts of the Gateway's other listeners on the same port. Requests for them go only to those
+/// listeners.
+fn more_specific_hosts(door: &ResolvedListener<'_>, doors: &[(usize, &ResolvedListener<'_>)]) -> Vec<String> {
+    let host = |door: &ResolvedListener<'_>| door.listener.hostname.as_deref().unwrap_or_default().to_ascii_lowercase();
     let own = host(door);
     let beside = doors.iter().map(|(_, other)| *other).filter(|other| {
-        other.listener.port == door.listener.port && other.ends_tls == door.ends_tls && other.refused.is_none()
+        other.listener.port == door.listener.port
+            && other.terminates_tls == door.terminates_tls
+            && other.refused.is_none()
     });
     let is_nearer = |other: &String| !other.is_empty() && *other != own && (own.is_empty() || covers(&own, other));
-    beside.map(host).filter(is_nearer).map(|host| form(&host)).collect()
+    beside.map(host).filter(is_nearer).map(|host| proxy_host(&host)).collect()
 }
 
 fn explain(reason: &str) -> &'static str {
     match reason {
-        HOST_TAKEN => WHOSE,
-        MIXED => WHICH,
+        HOST_TAKEN => HOST_TAKEN_MESSAGE,
+        HOSTNAME_CONFLICT => HOSTNAME_CONFLICT_MESSAGE,
         _ => "",
     }
 }
 
-/// What a route is told whose hosts are served: it is accepted if one of its rules is as it should be.
-fn verdict(flaws: &BTreeMap<usize, Problem>, rules: usize, meta: &ObjectMeta) -> Vec<Value> {
+/// The conditions of an attached route. It is accepted if at least one rule is valid.
+fn route_conditions(flaws: &BTreeMap<usize, Problem>, rules: usize, meta: &ObjectMeta) -> Vec<Value> {
     let accepted = condition("Accepted", true, "Accepted", "", meta);
     match flaws.iter().next() {
         None => vec![accepted],
@@ -250,11 +274,12 @@ fn selects(selector: &Value, namespace: &Namespace) -> bool {
     selector.is_ok_and(|selector| selector.matches_labels(namespace.metadata.labels.as_ref()))
 }
 
-/// Hosts that both the listener and the route are for, in the proxy's form; those of the one where the other names none.
+/// The intersection of the listener's and the route's hosts, in the proxy's notation. If one names no host, the other's
+/// apply.
 fn shared_hosts(listener: Option<&str>, route: &[String]) -> Vec<Option<String>> {
     let listener = listener.filter(|host| !host.is_empty()).map(str::to_ascii_lowercase);
     if route.is_empty() {
-        return vec![listener.as_deref().map(form)];
+        return vec![listener.as_deref().map(proxy_host)];
     }
     let route = route.iter().map(|host| host.to_ascii_lowercase());
     let shared = route.filter_map(|host| match &listener {
@@ -262,16 +287,16 @@ fn shared_hosts(listener: Option<&str>, route: &[String]) -> Vec<Option<String>>
         Some(listener) if covers(listener, &host) => Some(host),
         Some(listener) => covers(&host, listener).then(|| listener.clone()),
     });
-    shared.map(|host| Some(form(&host))).collect()
+    shared.map(|host| Some(proxy_host(&host))).collect()
 }
 
-/// `*.` stands for any number of labels in Gateways.
-pub(super) fn form(host: &str) -> String {
+/// Converts a host to the proxy's notation. In Gateways, `*.` matches any number of labels.
+pub(super) fn proxy_host(host: &str) -> String {
     if host.starts_with("*.") { format!("*{host}") } else { host.to_owned() }
 }
 
-/// Whether requests can be for both hosts, which are in the proxy's form; none: any.
-fn meet(host: Option<&str>, other: &str) -> bool {
+/// Whether a request can match both hosts, which are in the proxy's notation. `None` matches any host.
+fn overlaps(host: Option<&str>, other: &str) -> bool {
     fn plain(host: &str) -> &str {
         host.strip_prefix('*').unwrap_or(host)
     }
@@ -288,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_meet_where_one_request_can_be_for_both() {
+    fn hosts_overlap_if_one_request_matches_both() {
         for (host, other, wanted) in [
             (None, "a.b", true),
             (Some("a.b"), "a.b", true),
@@ -297,12 +322,12 @@ mod tests {
             (Some("a.b"), "**.a.b", false),
             (Some("**.a.b"), "**.c.b", false),
         ] {
-            assert_eq!(meet(host, other), wanted, "{host:?} {other}");
+            assert_eq!(overlaps(host, other), wanted, "{host:?} {other}");
         }
     }
 
     #[test]
-    fn a_route_has_the_hosts_that_its_listener_has_too() {
+    fn intersects_route_and_listener_hosts() {
         let share = |listener: Option<&str>, route: &[&str]| -> Vec<Option<String>> {
             shared_hosts(listener, &route.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>())
         };

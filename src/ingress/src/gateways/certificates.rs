@@ -1,15 +1,15 @@
-//! The certificates of listeners, which are in Secrets of theirs, or of others that let them.
+//! The TLS certificates of listeners, from Secrets in their namespace or permitted by a ReferenceGrant.
 
 use objects::gateway::{Gateway, Listener, Reference};
 use proxy::Certificate;
 
 use super::rules::Problem;
 use super::{Gateways, age};
-use crate::budgets::{self, TOO_LARGE};
-use crate::compile::{Around, text};
-use crate::pieces::{Piece, Pieces};
+use crate::compile::{CompileInputs, text};
+use crate::namespace_budgets::{self, TOO_LARGE};
+use crate::table_delta::{TableEntries, TableEntry};
 
-/// The certificates that listeners name.
+/// Returns the certificate references of the Gateway's listeners.
 pub(super) fn certificates(gateway: &Gateway) -> impl Iterator<Item = Reference> {
     let tls = gateway.spec.listeners.iter().filter_map(|listener| listener.tls.as_ref());
     tls.flat_map(|tls| &tls.certificate_refs).cloned()
@@ -20,17 +20,20 @@ impl Gateways {
         &self,
         (kind, gateway): (&str, &Gateway),
         listener: &Listener,
-        around: &Around<'_>,
-        pieces: &mut Pieces,
+        inputs: &CompileInputs<'_>,
+        pieces: &mut TableEntries,
     ) -> Option<Problem> {
         let home = gateway.metadata.namespace.as_deref().unwrap_or_default();
         let tls = listener.tls.clone().unwrap_or_default();
         if tls.certificate_refs.is_empty() || tls.mode.as_deref().is_some_and(|mode| mode != "Terminate") {
-            return Some(("InvalidCertificateRef", "this takes the mode Terminate and a certificate".to_owned()));
+            return Some((
+                "InvalidCertificateRef",
+                "the listener requires tls.mode Terminate and a certificate in tls.certificateRefs".to_owned(),
+            ));
         }
         let mut problem = None;
         for to in &tls.certificate_refs {
-            let certificate = match self.certificate((kind, home), to, "InvalidCertificateRef", around) {
+            let certificate = match self.certificate((kind, home), to, "InvalidCertificateRef", inputs) {
                 Ok(certificate) => certificate,
                 Err(why) => {
                     problem = Some(why);
@@ -39,40 +42,44 @@ impl Gateways {
             };
             let hosts = listener.hostname.iter().map(|host| host.to_ascii_lowercase()).collect();
             let certificate = Certificate { hosts, ..certificate };
-            if around.budgets.take(home, &certificate, 0) {
+            if inputs.budgets.try_reserve(home, &certificate, 0) {
                 let namespace = to.namespace.as_deref().unwrap_or(home);
                 let key = format!("certificate/{}/{}/{namespace}/{}", age(&gateway.metadata), listener.name, to.name);
-                pieces.insert(key, Piece::Certificate(certificate));
+                pieces.insert(key, TableEntry::Certificate(certificate));
             } else {
-                problem = Some((TOO_LARGE, budgets::explain(home)));
+                problem = Some((TOO_LARGE, namespace_budgets::explain(home)));
             }
         }
         problem
     }
 
-    /// A certificate, for no host in particular, that a Gateway of a namespace names; `strange` is the reason where there is none.
+    /// Loads a certificate that a Gateway refers to, without assigning hosts. `invalid_reason` is reported if there is
+    /// none.
     pub(super) fn certificate(
         &self,
         (kind, home): (&str, &str),
         to: &Reference,
-        strange: &'static str,
-        around: &Around<'_>,
+        invalid_reason: &'static str,
+        inputs: &CompileInputs<'_>,
     ) -> Result<Certificate, Problem> {
         let namespace = to.namespace.as_deref().unwrap_or(home);
         if !self.permits(kind, home, "Secret", to) {
-            return Err(("RefNotPermitted", format!("no ReferenceGrant lets Secret {namespace}/{} be used", to.name)));
+            return Err((
+                "RefNotPermitted",
+                format!("no ReferenceGrant permits the reference to Secret {namespace}/{}", to.name),
+            ));
         }
         let is_secret =
             to.kind.as_deref().is_none_or(|kind| kind == "Secret") && to.group.as_deref().is_none_or(str::is_empty);
-        let secret = (around.secret)(namespace, &to.name)
-            .filter(|secret| is_secret && around.budgets.of(home).read(&secret.data).is_ok());
+        let secret = (inputs.secret)(namespace, &to.name)
+            .filter(|secret| is_secret && inputs.budgets.for_namespace(home).read(&secret.data).is_ok());
         let certificate = secret.map(|secret| Certificate {
             hosts: Vec::new(),
             chain: text(&secret, "tls.crt"),
             key: text(&secret, "tls.key"),
         });
-        certificate.filter(|certificate| certificate.strange_hosts().is_ok()).ok_or_else(|| {
-            (strange, format!("Secret {namespace}/{} does not exist, or has no usable certificate", to.name))
+        certificate.filter(|certificate| certificate.uncovered_hosts().is_ok()).ok_or_else(|| {
+            (invalid_reason, format!("Secret {namespace}/{} does not exist, or has no usable certificate", to.name))
         })
     }
 }

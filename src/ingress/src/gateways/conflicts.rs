@@ -1,36 +1,34 @@
-//! Which listeners of a Gateway and its ListenerSets cannot be told apart: the first of them is served. Pure.
+//! Detects conflicting listeners of a Gateway and its ListenerSets. The first listener wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use objects::gateway::Listener;
 
-use super::demands::Refusal;
+use super::gateway_spec::Refusal;
 
-const PROTOCOL: Refusal = (
-    "ProtocolConflict",
-    "an earlier listener of the Gateway, or of its ListenerSets, has the port for another protocol",
-);
+const PROTOCOL: Refusal =
+    ("ProtocolConflict", "an earlier listener of the Gateway or its ListenerSets uses this port with another protocol");
 const HOSTNAME: Refusal =
-    ("HostnameConflict", "an earlier listener of the Gateway, or of its ListenerSets, has the same host at this port");
+    ("HostnameConflict", "an earlier listener of the Gateway or its ListenerSets uses the same hostname on this port");
 
-/// Whether a listener is refused for the sake of another one.
+/// Whether the reason is a conflict with another listener.
 pub(super) fn is_conflict(reason: &str) -> bool {
     [PROTOCOL, HOSTNAME].iter().any(|(one, _)| *one == reason)
 }
 
-/// What listeners that are served have.
+/// The ports and hosts of the accepted listeners.
 #[derive(Default)]
-pub(super) struct Claims {
-    /// By Gateways, each by its place, and their ports.
-    ports: BTreeMap<(usize, i32, bool), Claim>,
+pub(super) struct AcceptedListeners {
+    /// Keyed by Gateway index, port, and whether it is UDP.
+    ports: BTreeMap<(usize, i32, bool), PortUse>,
 }
 
-struct Claim {
+struct PortUse {
     protocol: &'static str,
     hosts: BTreeSet<String>,
 }
 
-/// What goes by one port together, and whether that is one for datagrams.
+/// The group of protocols that can share a port, and whether it is UDP.
 fn family(listener: &Listener) -> (&'static str, bool) {
     match listener.protocol.as_str() {
         "HTTPS" | "TLS" => ("TLS", false),
@@ -44,8 +42,8 @@ fn host(listener: &Listener) -> String {
     listener.hostname.as_deref().unwrap_or_default().to_ascii_lowercase()
 }
 
-impl Claims {
-    /// Why the listener is not served beside the earlier ones.
+impl AcceptedListeners {
+    /// Why the listener conflicts with an earlier one, if it does.
     pub(super) fn refusal(&self, gateway: usize, listener: &Listener) -> Option<Refusal> {
         let (protocol, datagrams) = family(listener);
         let claim = self.ports.get(&(gateway, listener.port, datagrams))?;
@@ -55,11 +53,11 @@ impl Claims {
         claim.hosts.contains(&host(listener)).then_some(HOSTNAME)
     }
 
-    /// Notes one that is served.
-    pub(super) fn note(&mut self, gateway: usize, listener: &Listener) {
+    /// Records an accepted listener.
+    pub(super) fn record(&mut self, gateway: usize, listener: &Listener) {
         let (protocol, datagrams) = family(listener);
         let claim = self.ports.entry((gateway, listener.port, datagrams));
-        claim.or_insert_with(|| Claim { protocol, hosts: BTreeSet::new() }).hosts.insert(host(listener));
+        claim.or_insert_with(|| PortUse { protocol, hosts: BTreeSet::new() }).hosts.insert(host(listener));
     }
 }
 
@@ -68,15 +66,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_listener_has_a_port_and_a_host() {
+    fn first_listener_wins_port_and_hostname() {
         let listener = |port: i32, protocol: &str, host: &str| Listener {
             port,
             protocol: protocol.to_owned(),
             hostname: Some(host.to_owned()),
             ..Listener::default()
         };
-        let mut claims = Claims::default();
-        claims.note(0, &listener(443, "HTTPS", "A.example"));
+        let mut claims = AcceptedListeners::default();
+        claims.record(0, &listener(443, "HTTPS", "A.example"));
         for (gateway, listener, wanted) in [
             (0, listener(443, "TLS", "a.example"), Some(HOSTNAME)),
             (0, listener(443, "TLS", "b.example"), None),

@@ -1,4 +1,4 @@
-//! Rules of GRPCRoutes as those of HTTPRoutes: a call is a request for the path `/SERVICE/METHOD`.
+//! Converts GRPCRoute rules to HTTPRoute rules. A gRPC call is a request for the path `/SERVICE/METHOD`.
 
 use objects::gateway::{GRPCRouteMatch, GRPCRouteRule, HTTPRouteMatch, HTTPRouteRule, MethodMatch, TypedValue};
 
@@ -17,7 +17,7 @@ fn matching(one: &GRPCRouteMatch) -> HTTPRouteMatch {
     HTTPRouteMatch { path, headers: one.headers.clone(), ..HTTPRouteMatch::default() }
 }
 
-/// `None`: all calls.
+/// Returns `None` to match all calls.
 fn path(called: &MethodMatch) -> Option<TypedValue> {
     let given = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
     let is_pattern = called.type_.as_deref() == Some("RegularExpression");
@@ -27,7 +27,7 @@ fn path(called: &MethodMatch) -> Option<TypedValue> {
         (Some(service), None) if !is_pattern => ("PathPrefix", format!("/{service}")),
         (service, method) => {
             let any = || "[^/]+".to_owned();
-            // Names of services and methods have no other signs.
+            // Service and method names contain no other special characters.
             let method = method.map(|method| if is_pattern { method } else { method.replace('.', "\\.") });
             let (service, method) = (service.unwrap_or_else(any), method.unwrap_or_else(any));
             ("RegularExpression", format!("(?-i)/(?:{service})/(?:{method})"))
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_found_by_service_and_method() {
+    fn matches_calls_by_service_and_method() {
         for (kind, service, method, wanted) in [
             ("Exact", "shop.Cart", "Add", Some(("Exact", "/shop.Cart/Add"))),
             ("Exact", "shop.Cart", "", Some(("PathPrefix", "/shop.Cart"))),

@@ -1,4 +1,4 @@
-//! What the proxy does by the rules of a route: routes of its own for HTTPRoutes and GRPCRoutes, tunnels for TLSRoutes.
+//! Compiles route rules: proxy routes for HTTPRoutes and GRPCRoutes, and tunnels for TLSRoutes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -6,56 +6,56 @@ use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{IngressBackend, IngressServiceBackend, ServiceBackendPort};
 use objects::gateway::{BackendRef, HTTPRouteMatch, HTTPRouteRule, NamedValue, Reference, TLSRouteRule};
-use proxy::{Bare, Canary, Conditions, Options, PathRule, Protocol, Route, Secured, Tunnel, Value};
+use proxy::{BackendTlsConfig, Canary, Conditions, L4Protocol, Options, PathRule, Protocol, Route, Tunnel, Value};
 use serde::Serialize;
 
-use super::attach::{Place, Places};
-use super::filters::{limit, retry, session};
-use super::policies::Name;
-use super::{Gateways, Scene};
-use crate::budgets::{self, Budget, TOO_LARGE};
-use crate::compile::{Around, app_protocol, endpoints, find};
-use crate::pieces::{Piece, Pieces};
+use super::attach::{AttachmentPoint, AttachmentPoints};
+use super::backend_tls::Name;
+use super::filters::{apply_timeouts, retry, session};
+use super::{Gateways, ListenerIndex};
+use crate::compile::{CompileInputs, app_protocol, endpoints, find};
+use crate::namespace_budgets::{self, Budget, TOO_LARGE};
+use crate::table_delta::{TableEntries, TableEntry};
 
 /// A reason and a message.
 pub(super) type Problem = (&'static str, String);
 
 pub(super) const UNSUPPORTED: &str = "UnsupportedValue";
 
-/// Has no endpoints.
-const NOBODY: &str = "backend/none";
+/// A backend without endpoints.
+const EMPTY_BACKEND: &str = "backend/none";
 
-/// Works out the rules of one route.
-pub(super) struct Maker<'a> {
+/// Compiles the rules of one route.
+pub(super) struct RuleCompiler<'a> {
     pub(super) gateways: &'a Gateways,
-    /// Of the route, such as `HTTPRoute`.
+    /// The route's kind, such as `HTTPRoute`.
     pub(super) kind: &'static str,
     pub(super) namespace: String,
     pub(super) name: String,
-    pub(super) around: &'a Around<'a>,
-    pub(super) scene: &'a Scene<'a>,
-    /// Gets the backends.
-    pub(super) pieces: &'a mut Pieces,
-    /// The first thing that is referred to and is not to be had.
+    pub(super) inputs: &'a CompileInputs<'a>,
+    pub(super) scene: &'a ListenerIndex<'a>,
+    /// Receives the backends.
+    pub(super) table_entries: &'a mut TableEntries,
+    /// The first unresolved reference.
     pub(super) problem: Option<Problem>,
-    /// Rules that ask for what rk cannot do, by their places, with the first such thing.
-    pub(super) flaws: BTreeMap<usize, Problem>,
-    /// Those that the rules lead to.
+    /// The first unsupported feature of each rule, by rule index.
+    pub(super) unsupported_rules: BTreeMap<usize, Problem>,
+    /// The Services that the rules refer to.
     pub(super) services: BTreeSet<Name>,
 }
 
-/// A port of a Service.
-struct Found {
-    /// In the proxy's table.
+/// A resolved Service port.
+struct ResolvedBackend {
+    /// The key in the proxy's table.
     key: String,
-    /// None: they are among the pieces.
+    /// `None` if the endpoints are already in the table.
     endpoints: Option<Vec<SocketAddr>>,
     protocol: Protocol,
     service: Name,
     port: Option<String>,
 }
 
-/// Where a part of a rule's requests goes.
+/// A backend that receives a share of a rule's requests.
 pub(crate) struct Share {
     pub(crate) backend: String,
     pub(crate) protocol: Protocol,
@@ -63,38 +63,39 @@ pub(crate) struct Share {
     pub(crate) weight: u32,
 }
 
-impl Maker<'_> {
-    fn complain(&mut self, reason: &'static str, message: String) {
+impl RuleCompiler<'_> {
+    fn report_unresolved(&mut self, reason: &'static str, message: String) {
         self.problem.get_or_insert((reason, message));
     }
 
-    /// Whether nodes hold one more part for the route's namespace; the owner is told if not.
-    fn has_room(&mut self, part: &impl Serialize, patterns: usize) -> bool {
-        let fits = self.around.budgets.take(&self.namespace, part, patterns);
+    /// Reserves table space in the namespace's budget, and reports a problem if it is exhausted.
+    fn reserve(&mut self, part: &impl Serialize, patterns: usize) -> bool {
+        let fits = self.inputs.budgets.try_reserve(&self.namespace, part, patterns);
         if !fits {
-            self.problem = Some((TOO_LARGE, budgets::explain(&self.namespace)));
+            self.problem = Some((TOO_LARGE, namespace_budgets::explain(&self.namespace)));
         }
         fits
     }
 
-    pub(super) fn routes(&mut self, rules: &[HTTPRouteRule], places: &Places) -> Vec<Route> {
+    pub(super) fn routes(&mut self, rules: &[HTTPRouteRule], places: &AttachmentPoints) -> Vec<Route> {
         let (mut list, home) = (Vec::new(), self.namespace.clone());
-        let budget = self.around.budgets.of(&home);
+        let budget = self.inputs.budgets.for_namespace(&home);
         for (at, rule) in rules.iter().enumerate() {
             let (options, shares) = self.shares(rule, at);
             let whole = [HTTPRouteMatch::default()];
             let matches: &[HTTPRouteMatch] = if rule.matches.is_empty() { &whole[..] } else { &rule.matches };
             for (one, place) in matches.iter().flat_map(|one| places.iter().map(move |place| (one, place))) {
                 let Some((path, conditions)) = path(one, budget).zip(conditions(one, place, budget)) else {
-                    let message = "the pattern of a path, header or parameter is no regular expression, or too large";
-                    self.flaws.entry(at).or_insert_with(|| (UNSUPPORTED, message.to_owned()));
+                    let message = "a path, header or query parameter pattern is not a valid regular expression, or is \
+                         too large";
+                    self.unsupported_rules.entry(at).or_insert_with(|| (UNSUPPORTED, message.to_owned()));
                     continue;
                 };
                 let made = Route {
                     owner: format!("{}/{}", self.namespace, self.name),
                     host: place.host.clone(),
                     path,
-                    backend: self.nobody(),
+                    backend: self.failing_backend(),
                     protocol: Protocol::default(),
                     options: Arc::clone(&options),
                     canary: None,
@@ -102,8 +103,8 @@ impl Maker<'_> {
                     part: u32::try_from(at).ok(),
                 };
                 for mut one in split(&made, &shares) {
-                    one.backend = self.showing(one.backend, place);
-                    if !self.has_room(&one, self.around.budgets.patterns(&one)) {
+                    one.backend = self.with_client_certificate(one.backend, place);
+                    if !self.reserve(&one, self.inputs.budgets.patterns(&one)) {
                         return Vec::new();
                     }
                     list.push(one);
@@ -113,15 +114,15 @@ impl Maker<'_> {
         list
     }
 
-    /// What a rule does with requests, and where they go. Where rk cannot do what it asks for, they go nowhere.
+    /// A rule's options and backends. A rule with an unsupported feature gets no backends.
     fn shares(&mut self, rule: &HTTPRouteRule, at: usize) -> (Arc<Options>, Vec<Share>) {
         let mut options = Options::default();
         if self.kind == "GRPCRoute" {
-            // Many servers begin an answer with its first message, and clients have deadlines of their own.
+            // Many gRPC servers send headers only with their first message, and clients set their own deadlines.
             options.read_timeout = options.idle_timeout;
         }
         let wanted = self.filter(options, &rule.filters).and_then(|mut options| {
-            limit(rule, &mut options)?;
+            apply_timeouts(rule, &mut options)?;
             options.retry = retry(rule)?;
             options.affinity = session(rule)?;
             Ok(options)
@@ -133,7 +134,7 @@ impl Maker<'_> {
                 (options, shares)
             }
             Err(flaw) => {
-                self.flaws.entry(at).or_insert(flaw);
+                self.unsupported_rules.entry(at).or_insert(flaw);
                 (Arc::default(), Vec::new())
             }
         }
@@ -146,49 +147,51 @@ impl Maker<'_> {
             false => self.filter(Options::clone(options), &to.filters).map(Arc::new),
         };
         let options = own.map_err(|flaw| {
-            self.flaws.entry(at).or_insert(flaw);
+            self.unsupported_rules.entry(at).or_insert(flaw);
         });
         let found = if options.is_ok() { self.backend(&to.to) } else { None };
-        let (backend, protocol) = found.unwrap_or_else(|| (self.nobody(), Protocol::default()));
+        let (backend, protocol) = found.unwrap_or_else(|| (self.failing_backend(), Protocol::default()));
         Share { backend, protocol, options: options.unwrap_or_default(), weight }
     }
 
-    /// A name for requests that fail. Clients of gRPC are told by the status 503 that nobody is there.
-    fn nobody(&mut self) -> String {
+    /// The backend key for requests that must fail. gRPC clients get status 503, which means unavailable.
+    fn failing_backend(&mut self) -> String {
         if self.kind != "GRPCRoute" {
             return String::new();
         }
-        self.pieces.insert(NOBODY.to_owned(), Piece::Backend(Vec::new()));
-        NOBODY.to_owned()
+        self.table_entries.insert(EMPTY_BACKEND.to_owned(), TableEntry::Backend(Vec::new()));
+        EMPTY_BACKEND.to_owned()
     }
 
-    /// Connections for the hosts of a TLSRoute, or for the ports of other routes.
-    pub(super) fn tunnels(&mut self, rules: &[TLSRouteRule], places: &Places) -> Vec<Tunnel> {
+    /// Tunnels for the hosts of a TLSRoute, or for the ports of a TCPRoute or UDPRoute.
+    pub(super) fn tunnels(&mut self, rules: &[TLSRouteRule], places: &AttachmentPoints) -> Vec<Tunnel> {
         let mut backends = Vec::new();
         for to in rules.iter().flat_map(|rule| &rule.backend_refs) {
             let (backend, _) = self.backend(&to.to).unwrap_or_default();
             backends.push((backend, to.weight.unwrap_or(1)));
         }
         let bare = match self.kind {
-            "TCPRoute" => Some(Bare::Tcp),
-            "UDPRoute" => Some(Bare::Udp),
+            "TCPRoute" => Some(L4Protocol::Tcp),
+            "UDPRoute" => Some(L4Protocol::Udp),
             _ => None,
         };
         let mut list = Vec::new();
         for place in places {
-            let own =
-                backends.iter().map(|(backend, weight)| (self.showing(backend.clone(), place), *weight)).collect();
+            let own = backends
+                .iter()
+                .map(|(backend, weight)| (self.with_client_certificate(backend.clone(), place), *weight))
+                .collect();
             let tunnel = Tunnel {
                 port: place.port,
                 addresses: place.addresses.clone(),
                 host: place.host.clone(),
                 namespaces: vec![self.namespace.clone(), place.gateway.clone()],
-                ends_tls: place.ends_tls,
+                ends_tls: place.terminates_tls,
                 bare,
                 backends: own,
                 gate: None,
             };
-            if !self.has_room(&tunnel, 0) {
+            if !self.reserve(&tunnel, 0) {
                 return Vec::new();
             }
             list.push(tunnel);
@@ -196,31 +199,31 @@ impl Maker<'_> {
         list
     }
 
-    /// The name of a backend, and what it speaks; `None`, and a word for the owner, where there is none.
+    /// Returns a backend's key and protocol. Reports a problem and returns `None` if it is not found.
     pub(super) fn backend(&mut self, to: &Reference) -> Option<(String, Protocol)> {
         match self.find(to) {
-            Ok(found) => self.secure(found),
+            Ok(found) => self.with_backend_tls(found),
             Err((reason, message)) => {
-                self.complain(reason, message);
+                self.report_unresolved(reason, message);
                 None
             }
         }
     }
 
-    /// The same, where a policy says how the backend proves who it is: then it is spoken to by TLS alone.
-    fn secure(&mut self, found: Found) -> Option<(String, Protocol)> {
-        let Found { key, endpoints, protocol, service, port } = found;
-        self.pieces.extend(endpoints.map(|endpoints| (key.clone(), Piece::Backend(endpoints))));
+    /// Applies any BackendTLSPolicy to a backend, which is then reached only over TLS.
+    fn with_backend_tls(&mut self, found: ResolvedBackend) -> Option<(String, Protocol)> {
+        let ResolvedBackend { key, endpoints, protocol, service, port } = found;
+        self.table_entries.extend(endpoints.map(|endpoints| (key.clone(), TableEntry::Backend(endpoints))));
         let policy = self.scene.policies.find(&service.0, &service.1, port.as_deref());
         self.services.insert(service);
         let Some(policy) = policy else { return Some((key, protocol)) };
         let name = format!("tls/{key}");
-        if !self.pieces.contains_key(&name) {
-            let secured = self.gateways.secured(policy, &key, self.around);
-            if !self.has_room(&secured, 0) {
+        if !self.table_entries.contains_key(&name) {
+            let secured = self.gateways.secured(policy, &key, self.inputs);
+            if !self.reserve(&secured, 0) {
                 return None;
             }
-            self.pieces.insert(name.clone(), Piece::Secured(secured));
+            self.table_entries.insert(name.clone(), TableEntry::Secured(secured));
         }
         let protocol = match protocol {
             Protocol::Http | Protocol::Https => Protocol::Https,
@@ -229,50 +232,56 @@ impl Maker<'_> {
         Some((name, protocol))
     }
 
-    /// The same backend, if it is one with a policy, which is shown the certificate of a place's Gateway.
-    fn showing(&mut self, backend: String, place: &Place) -> String {
+    /// For a backend with a BackendTLSPolicy, returns a variant that presents the Gateway's client certificate.
+    fn with_client_certificate(&mut self, backend: String, place: &AttachmentPoint) -> String {
         let scene = self.scene;
         let own = place.identity.as_ref().and_then(|name| Some((name, scene.identities.get(name)?)));
         let Some((gateway, own)) = own else { return backend };
-        let Some(Piece::Secured(plain)) = self.pieces.get(&backend) else { return backend };
+        let Some(TableEntry::Secured(plain)) = self.table_entries.get(&backend) else { return backend };
         let name = format!("{backend} by {gateway}");
-        if !self.pieces.contains_key(&name) {
-            let secured = Secured { own: Some(own.clone()), ..plain.clone() };
-            if !self.has_room(&secured, 0) {
+        if !self.table_entries.contains_key(&name) {
+            let secured = BackendTlsConfig { own: Some(own.clone()), ..plain.clone() };
+            if !self.reserve(&secured, 0) {
                 return String::new();
             }
-            self.pieces.insert(name.clone(), Piece::Secured(secured));
+            self.table_entries.insert(name.clone(), TableEntry::Secured(secured));
         }
         name
     }
 
-    fn find(&self, to: &Reference) -> Result<Found, Problem> {
+    fn find(&self, to: &Reference) -> Result<ResolvedBackend, Problem> {
         let is_service = to.kind.as_deref().is_none_or(|kind| kind == "Service");
         if !is_service || to.group.as_deref().is_some_and(|group| !group.is_empty()) {
             return Err(("InvalidKind", "only Services can be backends".to_owned()));
         }
         let namespace = to.namespace.as_deref().unwrap_or(&self.namespace);
         if !self.gateways.permits(self.kind, &self.namespace, "Service", to) {
-            let message = format!("no ReferenceGrant lets Service {namespace}/{} be used", to.name);
+            let message = format!("no ReferenceGrant permits the reference to Service {namespace}/{}", to.name);
             return Err(("RefNotPermitted", message));
         }
         let port = ServiceBackendPort { number: to.port, name: None };
         let service = IngressServiceBackend { name: to.name.clone(), port: Some(port) };
         let wanted = IngressBackend { service: Some(service), resource: None };
         let (key, port, service) =
-            find(self.around, namespace, &wanted).map_err(|(_, message)| ("BackendNotFound", message))?;
+            find(self.inputs, namespace, &wanted).map_err(|(_, message)| ("BackendNotFound", message))?;
         let protocol = match (self.kind, app_protocol(port.app_protocol.as_deref())) {
             ("GRPCRoute", Protocol::Http) => Protocol::H2c,
             ("GRPCRoute", Protocol::Https) => Protocol::H2,
             (_, protocol) => protocol,
         };
-        let is_known = self.pieces.contains_key(&key);
-        let endpoints = (!is_known).then(|| endpoints(&self.around.slices, &service, &port));
-        Ok(Found { key, endpoints, protocol, service: (namespace.to_owned(), to.name.clone()), port: port.name })
+        let is_known = self.table_entries.contains_key(&key);
+        let endpoints = (!is_known).then(|| endpoints(&self.inputs.slices, &service, &port));
+        Ok(ResolvedBackend {
+            key,
+            endpoints,
+            protocol,
+            service: (namespace.to_owned(), to.name.clone()),
+            port: port.name,
+        })
     }
 }
 
-/// One route for each backend: the last takes what the others leave, and each of these what is below its mark.
+/// One route per backend. Each takes the requests below its cumulative weight, and the last takes the rest.
 pub(crate) fn split(route: &Route, shares: &[Share]) -> Vec<Route> {
     let total = shares.iter().map(|share| share.weight).fold(0, u32::saturating_add);
     let weighty: Vec<_> = shares.iter().filter(|share| share.weight > 0).collect();
@@ -306,11 +315,11 @@ fn path(one: &HTTPRouteMatch, budget: Budget<'_>) -> Option<PathRule> {
     }
 }
 
-fn conditions(one: &HTTPRouteMatch, place: &Place, budget: Budget<'_>) -> Option<Conditions> {
+fn conditions(one: &HTTPRouteMatch, place: &AttachmentPoint, budget: Budget<'_>) -> Option<Conditions> {
     Some(Conditions {
         port: place.port,
         addresses: place.addresses.clone(),
-        secure: Some(place.ends_tls),
+        secure: Some(place.terminates_tls),
         method: one.method.clone(),
         headers: values(&one.headers, budget)?,
         query: values(&one.query_params, budget)?,
@@ -321,7 +330,7 @@ fn conditions(one: &HTTPRouteMatch, place: &Place, budget: Budget<'_>) -> Option
     })
 }
 
-/// `None`: a pattern cannot be used.
+/// Returns `None` if a pattern is invalid.
 fn values(list: &[NamedValue], budget: Budget<'_>) -> Option<Vec<(String, Value)>> {
     let value = |one: &NamedValue| match one.type_.as_deref() {
         Some("RegularExpression") => {

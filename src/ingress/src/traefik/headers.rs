@@ -1,4 +1,4 @@
-//! Middlewares that write headers. A field that is not listed here cannot be followed. Pure.
+//! The `headers` Middleware. Fields that are not listed here are unsupported.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +9,9 @@ use serde_json::Value;
 
 use super::middlewares::read;
 
-/// Fields of `headers` that many still have: Traefik or browsers have given them up, or they say by which headers a proxy in front
-/// tells of TLS.
-const FORMER: [&str; 9] = [
+/// Common fields that are ignored. Traefik or browsers have deprecated them, or they name the headers by which an
+/// upstream proxy indicates TLS.
+const IGNORED: [&str; 9] = [
     "featurePolicy",
     "hostsProxyHeaders",
     "isDevelopment",
@@ -47,22 +47,22 @@ struct Headers {
     content_security_policy_report_only: String,
     referrer_policy: String,
     permissions_policy: String,
-    /// Answers to other origins always say so.
+    /// Cross-origin responses always have a Vary header.
     #[serde(rename = "addVaryHeader")]
     _vary: Option<IgnoredAny>,
-    /// It is sent by TLS alone (RFC 6797 section 7.2).
+    /// HSTS is sent only over TLS (RFC 6797 section 7.2).
     #[serde(rename = "forceSTSHeader")]
     _force: Option<IgnoredAny>,
 }
 
-/// Adds what a Middleware asks for.
+/// Applies a `headers` Middleware.
 pub(super) fn write(options: &mut Options, spec: &Value) -> Result<(), String> {
     let mut spec = spec.clone();
     if let Some(fields) = spec.as_object_mut() {
-        fields.retain(|name, _| !FORMER.contains(&name.as_str()));
+        fields.retain(|name, _| !IGNORED.contains(&name.as_str()));
     }
-    let asked: Headers = read(&spec)?;
-    for (name, value) in asked.custom_request_headers {
+    let settings: Headers = read(&spec)?;
+    for (name, value) in settings.custom_request_headers {
         if name.eq_ignore_ascii_case("host") {
             options.host = Some(value);
         } else if value.is_empty() {
@@ -71,40 +71,41 @@ pub(super) fn write(options: &mut Options, spec: &Value) -> Result<(), String> {
             options.request_headers.set.push((name, value));
         }
     }
-    let lasting = [(asked.sts_include_subdomains, "; includeSubDomains"), (asked.sts_preload, "; preload")];
+    let lasting = [(settings.sts_include_subdomains, "; includeSubDomains"), (settings.sts_preload, "; preload")];
     let lasting: String = lasting.into_iter().filter_map(|(is_wanted, text)| is_wanted.then_some(text)).collect();
     let either = |text: String, is_wanted: bool, usual: &str| {
         if text.is_empty() && is_wanted { usual.to_owned() } else { text }
     };
-    let secure = if asked.sts_seconds > 0 { format!("max-age={}{lasting}", asked.sts_seconds) } else { String::new() };
+    let secure =
+        if settings.sts_seconds > 0 { format!("max-age={}{lasting}", settings.sts_seconds) } else { String::new() };
     let told = [
         ("Strict-Transport-Security", secure),
-        ("X-Frame-Options", either(asked.custom_frame_options_value, asked.frame_deny, "DENY")),
-        ("X-Content-Type-Options", either(String::new(), asked.content_type_nosniff, "nosniff")),
-        ("X-XSS-Protection", either(asked.custom_browser_xss_value, asked.browser_xss_filter, "1; mode=block")),
-        ("Content-Security-Policy", asked.content_security_policy),
-        ("Content-Security-Policy-Report-Only", asked.content_security_policy_report_only),
-        ("Referrer-Policy", asked.referrer_policy),
-        ("Permissions-Policy", asked.permissions_policy),
+        ("X-Frame-Options", either(settings.custom_frame_options_value, settings.frame_deny, "DENY")),
+        ("X-Content-Type-Options", either(String::new(), settings.content_type_nosniff, "nosniff")),
+        ("X-XSS-Protection", either(settings.custom_browser_xss_value, settings.browser_xss_filter, "1; mode=block")),
+        ("Content-Security-Policy", settings.content_security_policy),
+        ("Content-Security-Policy-Report-Only", settings.content_security_policy_report_only),
+        ("Referrer-Policy", settings.referrer_policy),
+        ("Permissions-Policy", settings.permissions_policy),
     ];
     let told = told.into_iter().filter(|(_, value)| !value.is_empty());
     options.response_headers.set.extend(told.map(|(name, value)| (name.to_owned(), value)));
-    for (name, value) in asked.custom_response_headers {
+    for (name, value) in settings.custom_response_headers {
         if value.is_empty() {
             options.response_headers.remove.push(name);
         } else {
             options.response_headers.set.push((name, value));
         }
     }
-    if !asked.access_control_allow_origin_list.is_empty() {
-        let expose = asked.access_control_expose_headers;
+    if !settings.access_control_allow_origin_list.is_empty() {
+        let expose = settings.access_control_expose_headers;
         options.cors = Some(Cors {
-            origins: asked.access_control_allow_origin_list,
-            methods: asked.access_control_allow_methods.join(", "),
-            headers: asked.access_control_allow_headers.join(", "),
+            origins: settings.access_control_allow_origin_list,
+            methods: settings.access_control_allow_methods.join(", "),
+            headers: settings.access_control_allow_headers.join(", "),
             expose: (!expose.is_empty()).then(|| expose.join(", ")),
-            credentials: asked.access_control_allow_credentials,
-            max_age: asked.access_control_max_age.unwrap_or(5),
+            credentials: settings.access_control_allow_credentials,
+            max_age: settings.access_control_max_age.unwrap_or(5),
         });
     }
     Ok(())
@@ -116,11 +117,11 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn headers_for_browsers_have_their_names() {
-        let asked = json!({"contentSecurityPolicyReportOnly": "default-src 'self'", "browserXssFilter": true,
+    fn sets_security_headers() {
+        let settings = json!({"contentSecurityPolicyReportOnly": "default-src 'self'", "browserXssFilter": true,
             "customBrowserXSSValue": "0", "isDevelopment": true, "referrerPolicy": "no-referrer"});
         let mut options = Options::default();
-        write(&mut options, &asked).unwrap();
+        write(&mut options, &settings).unwrap();
         let told: Vec<_> =
             options.response_headers.set.iter().map(|(name, value)| format!("{name}: {value}")).collect();
         let wanted = [

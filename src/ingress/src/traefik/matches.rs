@@ -1,49 +1,50 @@
-//! Traefik's rules, such as ``Host(`a`) && (Path(`/b`) || PathPrefix(`/c`))``, as alternatives of what a request must have. Pure.
+//! Parses Traefik rules, such as ``Host(`a`) && (Path(`/b`) || PathPrefix(`/c`))``, into a list of alternative request
+//! matches.
 
 use proxy::{CLIENT, Conditions, HOST, PathRule, Value, literal};
 
 use crate::annotations::ranges;
-use crate::budgets::Budget;
 use crate::hosts;
+use crate::namespace_budgets::Budget;
 
-/// Alternatives of one rule: each is a route of its own.
-const MOST: usize = 64;
-/// Of brackets within brackets.
-const DEEPEST: usize = 8;
-/// Bytes of a rule.
-const LONGEST: usize = 64 << 10;
-/// How often one alternative is joined with another: `&&` may do that for each byte of a rule, however few are left of them.
-const MOST_JOINED: usize = 16 * MOST;
+/// The limit on a rule's alternatives, because each becomes a route.
+const MAX_ALTERNATIVES: usize = 64;
+/// The limit on nested parentheses.
+const MAX_DEPTH: usize = 8;
+const MAX_RULE_BYTES: usize = 64 << 10;
+/// The limit on combining alternatives. `&&` can combine them many times, even if few remain.
+const MAX_JOINS: usize = 16 * MAX_ALTERNATIVES;
 
-/// What a request must have.
+/// The conditions that a request must meet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Match {
-    /// None: any.
+    /// `None` matches any host.
     pub(crate) host: Option<String>,
-    /// None: any.
+    /// `None` matches any path.
     pub(crate) path: Option<PathRule>,
-    /// Of these its method, headers and query.
+    /// The method, header and query conditions.
     pub(crate) conditions: Conditions,
 }
 
-/// The alternatives of a rule; else what of it cannot be followed.
+/// Returns the alternatives of a rule, or an error for its unsupported part.
 pub(crate) fn parse(rule: &str, budget: Budget<'_>) -> Result<Vec<Match>, String> {
-    if rule.len() > LONGEST {
-        return Err(format!("it is longer than {LONGEST} bytes"));
+    if rule.len() > MAX_RULE_BYTES {
+        return Err(format!("the rule is longer than {MAX_RULE_BYTES} bytes"));
     }
-    budget.left()?;
+    budget.check_remaining()?;
     let mut parser = Parser { reader: Reader { rest: rule.trim_start() }, joined: 0, budget };
     let alternatives = parser.any(0);
-    // An alternative is written anew each time that it is joined.
+    // An alternative is copied each time it is combined.
     budget.spend(rule.len().saturating_mul(parser.joined + 1));
     let (alternatives, rest) = (alternatives?, parser.reader.rest);
-    if rest.is_empty() { Ok(alternatives) } else { Err(format!("{:?} is not expected", start(rest))) }
+    if rest.is_empty() { Ok(alternatives) } else { Err(format!("unexpected {:?}", start(rest))) }
 }
 
-/// The hosts that a rule names, whatever else it asks for: nothing is joined or compiled for it. One with `!` may name whom it is not for.
+/// The hosts that a rule names, without combining or compiling anything. A rule with `!` may name hosts that it
+/// excludes.
 pub(super) fn named_hosts(rule: &str) -> Vec<String> {
     let (mut reader, mut hosts) = (Reader { rest: rule.trim_start() }, Vec::new());
-    while !reader.rest.is_empty() && rule.len() <= LONGEST {
+    while !reader.rest.is_empty() && rule.len() <= MAX_RULE_BYTES {
         if ["(", ")", "&&", "||"].iter().any(|token| reader.eat(token)) {
             continue;
         }
@@ -58,7 +59,7 @@ pub(super) fn named_hosts(rule: &str) -> Vec<String> {
     hosts
 }
 
-/// For messages.
+/// The start of a text, for error messages.
 fn start(text: &str) -> String {
     text.chars().take(20).collect()
 }
@@ -80,7 +81,7 @@ impl<'a> Reader<'a> {
         if self.eat(token) { Ok(()) } else { Err(format!("{token:?} is missing before {:?}", start(self.rest))) }
     }
 
-    /// Its name and values.
+    /// Parses a matcher's name and values.
     fn matcher(&mut self) -> Result<(&'a str, Vec<&'a str>), String> {
         let end = self.rest.find(|char: char| !char.is_ascii_alphanumeric()).unwrap_or(self.rest.len());
         let (name, rest) = self.rest.split_at(end);
@@ -89,20 +90,20 @@ impl<'a> Reader<'a> {
         let mut values = vec![self.text()?];
         while self.eat(",") {
             values.push(self.text()?);
-            if values.len() > MOST {
-                return Err(format!("{name} has more than {MOST} values"));
+            if values.len() > MAX_ALTERNATIVES {
+                return Err(format!("{name} has more than {MAX_ALTERNATIVES} values"));
             }
         }
         self.expect(")")?;
         Ok((name, values))
     }
 
-    /// In backticks or quotes.
+    /// Parses a string in backticks or quotes.
     fn text(&mut self) -> Result<&'a str, String> {
         let given = self.rest;
         let quote = ['`', '"', '\''].into_iter().find(|quote| given.starts_with(*quote));
         let found = quote.and_then(|quote| given[1..].split_once(quote));
-        let (text, rest) = found.ok_or_else(|| format!("{:?} is no text in backticks", start(given)))?;
+        let (text, rest) = found.ok_or_else(|| format!("expected a string in backticks at {:?}", start(given)))?;
         self.rest = rest.trim_start();
         Ok(text)
     }
@@ -129,8 +130,8 @@ impl Parser<'_> {
         while self.reader.eat("&&") {
             let others = self.one(depth)?;
             self.joined += alternatives.len() * others.len();
-            if self.joined > MOST_JOINED {
-                return Err("it joins too many alternatives by &&".to_owned());
+            if self.joined > MAX_JOINS {
+                return Err("the rule combines too many alternatives with &&".to_owned());
             }
             let mut both = Vec::new();
             for (one, other) in alternatives.iter().flat_map(|one| others.iter().map(move |other| (one, other))) {
@@ -144,28 +145,32 @@ impl Parser<'_> {
 
     fn one(&mut self, depth: usize) -> Result<Vec<Match>, String> {
         if self.reader.eat("!") {
-            return Err("\"!\" is not known to rk".to_owned());
+            return Err("the \"!\" operator is not supported".to_owned());
         }
         if self.reader.eat("(") {
-            if depth == DEEPEST {
-                return Err("there are too many brackets within brackets".to_owned());
+            if depth == MAX_DEPTH {
+                return Err("parentheses are nested too deeply".to_owned());
             }
             let alternatives = self.any(depth + 1)?;
             self.reader.expect(")")?;
             return Ok(alternatives);
         }
         let (name, values) = self.reader.matcher()?;
-        let found = meaning(name, &values, self.budget)?;
+        let found = translate_matcher(name, &values, self.budget)?;
         bounded(&found)?;
         Ok(found)
     }
 }
 
 fn bounded(alternatives: &[Match]) -> Result<(), String> {
-    if alternatives.len() <= MOST { Ok(()) } else { Err(format!("it has more than {MOST} alternatives")) }
+    if alternatives.len() <= MAX_ALTERNATIVES {
+        Ok(())
+    } else {
+        Err(format!("the rule has more than {MAX_ALTERNATIVES} alternatives"))
+    }
 }
 
-/// What fits both; nothing where no request can.
+/// The intersection of two matches, or `None` if no request can meet both.
 fn joined(one: &Match, other: &Match) -> Result<Option<Match>, String> {
     let host = match (&one.host, &other.host) {
         (Some(one), Some(other)) if one != other => return Ok(None),
@@ -173,7 +178,7 @@ fn joined(one: &Match, other: &Match) -> Result<Option<Match>, String> {
     };
     let path = match (&one.path, &other.path) {
         (Some(one), Some(other)) if one != other => {
-            return Err("of a request's paths one alone can be named".to_owned());
+            return Err("different path matchers cannot be combined with &&".to_owned());
         }
         (one, other) => one.clone().or_else(|| other.clone()),
     };
@@ -182,21 +187,21 @@ fn joined(one: &Match, other: &Match) -> Result<Option<Match>, String> {
         return Ok(None);
     }
     if !known.from.is_empty() && !more.from.is_empty() {
-        return Err("of clients' addresses one list alone can be named".to_owned());
+        return Err("several ClientIP matchers cannot be combined with &&".to_owned());
     }
     let (mut conditions, more) = (known.clone(), more.clone());
     conditions.from.extend(more.from);
     conditions.method = conditions.method.or(more.method);
     conditions.headers.extend(more.headers);
     conditions.query.extend(more.query);
-    if conditions.headers.len() + conditions.query.len() > MOST {
-        return Err(format!("it has more than {MOST} conditions"));
+    if conditions.headers.len() + conditions.query.len() > MAX_ALTERNATIVES {
+        return Err(format!("the rule has more than {MAX_ALTERNATIVES} conditions"));
     }
     Ok(Some(Match { host, path, conditions }))
 }
 
-/// Earlier versions of Traefik take several values for one of them, and have some other names.
-fn meaning(name: &str, values: &[&str], budget: Budget<'_>) -> Result<Vec<Match>, String> {
+/// Translates a matcher. Older Traefik versions allow several values and use some other names.
+fn translate_matcher(name: &str, values: &[&str], budget: Budget<'_>) -> Result<Vec<Match>, String> {
     let each = |make: &dyn Fn(&str) -> Result<Match, String>| values.iter().map(|value| make(value)).collect();
     let pair = || match values {
         [key, value] => Ok(((*key).to_owned(), *value)),
@@ -204,7 +209,7 @@ fn meaning(name: &str, values: &[&str], budget: Budget<'_>) -> Result<Vec<Match>
             let (key, value) = both.split_once('=').unwrap_or((*both, ""));
             Ok((key.to_owned(), value))
         }
-        _ => Err(format!("{name} takes a name and a value")),
+        _ => Err(format!("{name} requires a name and a value")),
     };
     let of = |conditions| Ok(vec![Match { conditions, ..Match::default() }]);
     match name {
@@ -213,21 +218,22 @@ fn meaning(name: &str, values: &[&str], budget: Budget<'_>) -> Result<Vec<Match>
             Ok(vec![Match::default()])
         }
         "HostRegexp" => each(&|host| {
-            let headers = vec![(HOST.to_owned(), anywhere(&of_hosts(host)?, budget)?)];
+            let headers = vec![(HOST.to_owned(), unanchored(&host_regex(host)?, budget)?)];
             Ok(Match { conditions: Conditions { headers, ..Conditions::default() }, ..Match::default() })
         }),
-        "Path" => each(&|path| of_path(PathRule::Exact(absolute(path)?))),
-        "PathPrefix" => each(&|path| of_path(PathRule::Prefix(absolute(path)?))),
+        "Path" => each(&|path| path_match(PathRule::Exact(absolute(path)?))),
+        "PathPrefix" => each(&|path| path_match(PathRule::Prefix(absolute(path)?))),
         "PathRegexp" => each(&|path| {
             let pattern = path.strip_prefix('^').map_or_else(|| format!(".*(?:{path})"), str::to_owned);
-            of_path(PathRule::Pattern(checked(format!("(?-i:{pattern})"), budget)?))
+            path_match(PathRule::Pattern(checked(format!("(?-i:{pattern})"), budget)?))
         }),
         "Method" => each(&|method| {
             let conditions = Conditions { method: Some(method.to_ascii_uppercase()), ..Conditions::default() };
             Ok(Match { conditions, ..Match::default() })
         }),
         "ClientIP" => {
-            let from = ranges(&values.join(",")).ok_or_else(|| format!("{:?} is no address", start(values[0])))?;
+            let from = ranges(&values.join(","))
+                .ok_or_else(|| format!("{:?} is not a valid IP address or CIDR", start(values[0])))?;
             let headers = vec![(CLIENT.to_owned(), Value::Exact(String::new()))];
             of(Conditions { from, headers, ..Conditions::default() })
         }
@@ -237,7 +243,7 @@ fn meaning(name: &str, values: &[&str], budget: Budget<'_>) -> Result<Vec<Match>
         }
         "HeaderRegexp" | "HeadersRegexp" => {
             let (key, value) = pair()?;
-            of(Conditions { headers: vec![(key, anywhere(value, budget)?)], ..Conditions::default() })
+            of(Conditions { headers: vec![(key, unanchored(value, budget)?)], ..Conditions::default() })
         }
         "Query" => {
             let (key, value) = pair()?;
@@ -245,24 +251,25 @@ fn meaning(name: &str, values: &[&str], budget: Budget<'_>) -> Result<Vec<Match>
         }
         "QueryRegexp" => {
             let (key, value) = pair()?;
-            of(Conditions { query: vec![(key, anywhere(value, budget)?)], ..Conditions::default() })
+            of(Conditions { query: vec![(key, unanchored(value, budget)?)], ..Conditions::default() })
         }
-        _ => Err(format!("{name}({}) is not known to rk", start(&values.join(", ")))),
+        _ => Err(format!("the matcher {name}({}) is not supported", start(&values.join(", ")))),
     }
 }
 
-/// None: any.
+/// Returns `None` for any host.
 fn host(text: &str) -> Result<Option<String>, String> {
     let host = text.trim_end_matches('.').to_ascii_lowercase();
     match host.len() {
-        0 => Err("a host has no name".to_owned()),
-        length if length > hosts::LONGEST => Err(format!("{:?} is too long for a host", start(&host))),
+        0 => Err("the host name is empty".to_owned()),
+        length if length > hosts::MAX_HOST_LENGTH => Err(format!("the host name {:?} is too long", start(&host))),
         _ => Ok(Some(host).filter(|host| host != "*")),
     }
 }
 
-/// An expression for hosts. Earlier versions have a text with some in it, as `{name:[a-z]+}.example.com`; `{name}` stands for a label.
-fn of_hosts(text: &str) -> Result<String, String> {
+/// The regular expression for a host. Older Traefik versions use templates such as `{name:[a-z]+}.example.com`, where
+/// `{name}` matches one label.
+fn host_regex(text: &str) -> Result<String, String> {
     let names = |at: usize| text[at + 1..].starts_with(|char: char| char.is_ascii_alphabetic());
     if !text.match_indices('{').any(|(at, _)| names(at)) {
         return Ok(text.to_owned());
@@ -287,7 +294,7 @@ fn of_hosts(text: &str) -> Result<String, String> {
     Ok(format!("{made}{}$", literal(rest)))
 }
 
-fn of_path(path: PathRule) -> Result<Match, String> {
+fn path_match(path: PathRule) -> Result<Match, String> {
     Ok(Match { path: Some(path), ..Match::default() })
 }
 
@@ -299,28 +306,28 @@ fn checked(pattern: String, budget: Budget<'_>) -> Result<String, String> {
     budget.check(&pattern).map(|()| pattern)
 }
 
-/// Traefik's expressions may begin and end within a value.
-fn anywhere(pattern: &str, budget: Budget<'_>) -> Result<Value, String> {
+/// Traefik's regular expressions are unanchored.
+fn unanchored(pattern: &str, budget: Budget<'_>) -> Result<Value, String> {
     checked(format!(".*(?:{pattern}).*"), budget).map(Value::Pattern)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::budgets::Budgets;
+    use crate::namespace_budgets::Budgets;
 
     fn parse(rule: &str) -> Result<Vec<Match>, String> {
-        super::parse(rule, Budgets::default().of("shop"))
+        super::parse(rule, Budgets::default().for_namespace("shop"))
     }
 
-    /// Host and path of each alternative.
+    /// The host and path of each alternative.
     fn read(rule: &str) -> Vec<String> {
         let text = |one: Match| format!("{}{:?}", one.host.unwrap_or_default(), one.path.unwrap_or(PathRule::Rest));
         parse(rule).unwrap_or_else(|error| panic!("{rule}: {error}")).into_iter().map(text).collect()
     }
 
     #[test]
-    fn a_rule_becomes_its_alternatives() {
+    fn expands_a_rule_into_alternatives() {
         assert_eq!(read("Host(`Shop.example`)"), ["shop.exampleRest"]);
         assert_eq!(read("Host(`a`) && PathPrefix(`/b`)"), ["aPrefix(\"/b\")"]);
         assert_eq!(read("(Host(`a`)||Host(\"b\")) && Path(`/`)"), ["aExact(\"/\")", "bExact(\"/\")"]);
@@ -344,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_names_hosts_whatever_it_asks_for() {
+    fn extracts_hosts_from_any_rule() {
         let rule = "(Host(`A.`, `b`) || HostSNI(`c`)) && Method(`GET`) && PathRegexp(`(`) && Host(`*`)";
         assert_eq!(named_hosts(rule), ["a", "b", "c"]);
         assert!(named_hosts("PathPrefix(`/`) && !Host(`a`)").is_empty());
@@ -352,19 +359,19 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_gets_no_more_rules_read_than_its_share() {
+    fn rule_parsing_is_limited_by_namespace_budget() {
         let budgets = Budgets::default();
         let list = ["`a`"; 8].join(",");
         // Eight by eight alternatives, each with a long value.
         let rule = format!("Host({list}) && Method({list}) && Header(`b`, `{}`)", "c".repeat(32 << 10));
-        let many = (0..1_000).take_while(|_| super::parse(&rule, budgets.of("greedy")).is_ok()).count();
+        let many = (0..1_000).take_while(|_| super::parse(&rule, budgets.for_namespace("greedy")).is_ok()).count();
         assert!((1..100).contains(&many), "{many}");
-        assert!(super::parse("Host(`a`)", budgets.of("greedy")).unwrap_err().contains("greedy"));
-        assert!(super::parse(&rule, budgets.of("other")).is_ok());
+        assert!(super::parse("Host(`a`)", budgets.for_namespace("greedy")).unwrap_err().contains("greedy"));
+        assert!(super::parse(&rule, budgets.for_namespace("other")).is_ok());
     }
 
     #[test]
-    fn what_cannot_be_followed_is_named() {
+    fn errors_name_the_unsupported_part() {
         let deep = "(".repeat(10_000);
         let long = vec!["Host(`a`)"; 65].join(" || ");
         let methods = format!("Method({})", vec!["`a`"; 64].join(","));
@@ -373,22 +380,22 @@ mod tests {
         let dots = format!("Host(`{}`)", "a.".repeat(10_000));
         for (rule, wanted) in [
             ("", "\"(\" is missing"),
-            ("Host(a)", "no text in backticks"),
-            ("Host(`.`)", "has no name"),
+            ("Host(a)", "expected a string in backticks"),
+            ("Host(`.`)", "host name is empty"),
             ("Host(`a`", "\")\" is missing"),
-            ("Host(`a`) Path(`/`)", "is not expected"),
-            ("!Host(`a`)", "\"!\" is not known"),
-            ("ClientIP(`home`)", "is no address"),
-            ("ClientIP(`::1`) && ClientIP(`::2`)", "one list alone"),
+            ("Host(`a`) Path(`/`)", "unexpected"),
+            ("!Host(`a`)", "\"!\" operator is not supported"),
+            ("ClientIP(`home`)", "is not a valid IP address"),
+            ("ClientIP(`::1`) && ClientIP(`::2`)", "several ClientIP matchers"),
             ("Magic(`a`)", "Magic"),
             ("PathPrefix(`api`)", "begin with /"),
-            ("PathRegexp(`(`)", "no regular expression"),
+            ("PathRegexp(`(`)", "not a valid regular expression"),
             ("HostRegexp(`{a:b`)", "is missing in"),
-            (deep.as_str(), "brackets"),
+            (deep.as_str(), "parentheses"),
             (long.as_str(), "alternatives"),
             (costly.as_str(), "alternatives"),
             (endless.as_str(), "is longer than"),
-            (dots.as_str(), "too long for a host"),
+            (dots.as_str(), "is too long"),
         ] {
             let error = parse(rule).unwrap_err();
             assert!(error.contains(wanted), "{}: {error}", start(rule));

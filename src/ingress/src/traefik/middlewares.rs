@@ -1,26 +1,26 @@
-//! Middlewares as options of the proxy. A field that is not listed here cannot be followed, and shuts the door.
+//! Translates Middlewares into proxy options. A field that is not listed here is unsupported, and denies all requests.
 
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use objects::gateway::ReferenceGrant;
 use objects::traefik::{Middleware, Named};
-use proxy::{Move, SignIn, has_known_variables};
+use proxy::{BasicAuthConfig, RegexRedirect, has_known_variables};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
-use super::{PROVIDER, Traefik, errors, headers, listed, paths, traffic};
-use crate::annotations::{Asked, Wishes, is_token, ranges};
-use crate::budgets::Budget;
+use super::{PROVIDER, Traefik, error_pages, headers, paths, rate_limit, resolve_reference};
+use crate::annotations::{ExternalAuthService, ParsedAnnotations, is_token, ranges};
 use crate::grants::{INGRESSES, Referrer, TRAEFIK, permit};
+use crate::namespace_budgets::Budget;
 
-/// Of one route: each request pays for all of them.
-const MOST: usize = 64;
-/// Chains within chains.
-const DEEPEST: usize = 8;
-/// They change how much is sent, and how often, but not who gets what.
-const NEEDLESS: [&str; 4] = ["circuitBreaker", "compress", "contentType", "grpcWeb"];
+/// The limit on Middlewares per route, because every request runs all of them.
+const MAX_MIDDLEWARES: usize = 64;
+/// The limit on nested chains.
+const MAX_CHAIN_DEPTH: usize = 8;
+/// Middlewares that are ignored, because they do not affect access or routing.
+const IGNORED: [&str; 4] = ["circuitBreaker", "compress", "contentType", "grpcWeb"];
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -46,12 +46,12 @@ struct IpAllowList {
     source_range: Vec<String>,
     #[serde(default)]
     ip_strategy: IpStrategy,
-    /// Others are told by 403.
+    /// Rejected clients always get status 403.
     #[serde(rename = "rejectStatusCode")]
     _status: Option<IgnoredAny>,
 }
 
-/// Which of the addresses that proxies tell of is the client's.
+/// Selects the client's address among those that proxies report.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct IpStrategy {
@@ -104,10 +104,10 @@ pub(super) fn read<T: DeserializeOwned>(spec: &Value) -> Result<T, String> {
 }
 
 impl Traefik {
-    /// Adds what the middlewares ask for that an Ingress of the namespace `home` names: `shop-strip@kubernetescrd, …`.
+    /// Applies the Middlewares that an Ingress in namespace `home` lists: `shop-strip@kubernetescrd, …`.
     pub(crate) fn apply_listed(
         &self,
-        wishes: &mut Wishes,
+        parsed: &mut ParsedAnnotations,
         home: &str,
         list: &str,
         grants: &[Arc<ReferenceGrant>],
@@ -115,24 +115,24 @@ impl Traefik {
     ) {
         let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
         let names: Vec<Named> = names.map(|name| Named { name: name.to_owned(), namespace: None }).collect();
-        self.apply(wishes, (INGRESSES, "Ingress", home), &names, grants, budget);
+        self.apply(parsed, (INGRESSES, "Ingress", home), &names, grants, budget);
     }
 
-    /// Adds what middlewares ask for, one after another. Those of other namespaces may have passwords in them, and have to be granted.
+    /// Applies Middlewares in order. One in another namespace needs a ReferenceGrant, because it may contain passwords.
     pub(crate) fn apply(
         &self,
-        wishes: &mut Wishes,
+        parsed: &mut ParsedAnnotations,
         from: Referrer<'_>,
         names: &[Named],
         grants: &[Arc<ReferenceGrant>],
         budget: Budget<'_>,
     ) {
         let mut all = Vec::new();
-        let found = if names.is_empty() { Ok(()) } else { budget.left() };
+        let found = if names.is_empty() { Ok(()) } else { budget.check_remaining() };
         let found = found.and_then(|()| self.gather(from, grants, names, 0, &mut all));
         let mut flaws: Vec<String> = found.err().into_iter().collect();
         for middleware in all {
-            // However many routes have it, it is read for each.
+            // A Middleware is read again for each route that uses it.
             if let Err(flaw) = budget.read(&middleware.spec) {
                 flaws.push(flaw);
                 break;
@@ -140,20 +140,20 @@ impl Traefik {
             let (namespace, name) = (&middleware.metadata.namespace, &middleware.metadata.name);
             let (namespace, name) = (namespace.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default());
             for (kind, spec) in &middleware.spec {
-                if NEEDLESS.contains(&kind.as_str()) {
-                    wishes.unknown.push(format!("{kind} of Middleware {namespace}/{name}"));
-                } else if let Err(flaw) = follow(wishes, namespace, kind, spec, budget) {
-                    flaws.push(format!("{kind} of Middleware {namespace}/{name} cannot be followed: {flaw}"));
+                if IGNORED.contains(&kind.as_str()) {
+                    parsed.unknown.push(format!("{kind} of Middleware {namespace}/{name}"));
+                } else if let Err(flaw) = apply_middleware(parsed, namespace, kind, spec, budget) {
+                    flaws.push(format!("cannot apply {kind} of Middleware {namespace}/{name}: {flaw}"));
                 }
             }
         }
         if !flaws.is_empty() {
-            wishes.wrong.extend(flaws.into_iter().map(|flaw| format!("{flaw}. Nobody is let in")));
-            wishes.shut();
+            parsed.invalid.extend(flaws.into_iter().map(|flaw| format!("{flaw}; all requests are denied")));
+            parsed.deny_all();
         }
     }
 
-    /// Those that are named, and what their chains name.
+    /// Collects the named Middlewares, with chains expanded.
     fn gather<'a>(
         &'a self,
         from: Referrer<'_>,
@@ -167,15 +167,15 @@ impl Traefik {
             let permits = |home: &str, name: &str| permit(grants, from, (TRAEFIK, "Middleware", home, name));
             let name = &named.name;
             let found = if name.ends_with(PROVIDER) {
-                listed(&self.middlewares, name, permits)
+                resolve_reference(&self.middlewares, name, permits)
             } else {
                 self.middlewares.get(&format!("{namespace}/{name}")).filter(|_| permits(namespace, name))
             };
-            let missing = || format!("there is no Middleware {name}, or no ReferenceGrant lets it be used");
+            let missing = || format!("Middleware {name} does not exist, or no ReferenceGrant permits the reference");
             let found = found.ok_or_else(missing)?;
             all.push(found);
-            if all.len() > MOST || depth > DEEPEST {
-                return Err(format!("{name} is one Middleware too many"));
+            if all.len() > MAX_MIDDLEWARES || depth > MAX_CHAIN_DEPTH {
+                return Err(format!("Middleware {name} exceeds the limit on the number or nesting of Middlewares"));
             }
             if let Some(chain) = found.spec.get("chain") {
                 let names: Vec<Named> = read(&chain["middlewares"])?;
@@ -187,77 +187,87 @@ impl Traefik {
     }
 }
 
-/// `home`: the namespace of the Middleware.
-fn follow(wishes: &mut Wishes, home: &str, kind: &str, spec: &Value, budget: Budget<'_>) -> Result<(), String> {
-    let options = &mut wishes.options;
+/// Applies one Middleware, whose namespace is `home`.
+fn apply_middleware(
+    parsed: &mut ParsedAnnotations,
+    home: &str,
+    kind: &str,
+    spec: &Value,
+    budget: Budget<'_>,
+) -> Result<(), String> {
+    let options = &mut parsed.options;
     if let Some(step) = paths::step(kind, spec, budget) {
         options.steps.push(step?);
         return Ok(());
     }
     match kind {
-        // Its parts are there already.
+        // The chain's members were already collected.
         "chain" => {}
         "redirectScheme" => {
             let RedirectScheme { scheme, port, permanent } = read(spec)?;
             if scheme != "https" || port.is_some_and(|port| !matches!(port.as_str(), "" | "443")) {
-                return Err("people are sent to https alone, on port 443".to_owned());
+                return Err("only redirects to https on port 443 are supported".to_owned());
             }
-            (wishes.force_redirect, options.lasting) = (true, Some(permanent));
+            (parsed.force_redirect, options.lasting) = (true, Some(permanent));
         }
         "redirectRegex" => {
             let RedirectRegex { regex: pattern, replacement: to, permanent } = read(spec)?;
             budget.check(&pattern)?;
-            paths::affordable(&to)?;
-            options.moves.push(Move { pattern, to, permanent });
+            paths::check_replacement(&to)?;
+            options.moves.push(RegexRedirect { pattern, to, permanent });
         }
         "ipAllowList" | "ipWhiteList" => {
             let allowed = listed_addresses(spec)?;
             if !options.allow.is_empty() {
-                return Err("there is another list of addresses".to_owned());
+                return Err("the route already has an IP allowlist".to_owned());
             }
             options.allow = allowed;
         }
         "basicAuth" => {
             let BasicAuth { secret, realm, remove_header, header_field: told } = read(spec)?;
             if options.sign_in.is_some() {
-                return Err("there are other passwords".to_owned());
+                return Err("the route already has basic authentication".to_owned());
             }
             let told = told.filter(|name| !name.is_empty());
             if !told.as_deref().is_none_or(is_token) {
-                return Err("headerField is no name of a header".to_owned());
+                return Err("headerField is not a valid header name".to_owned());
             }
             let realm = realm.unwrap_or_else(|| "traefik".to_owned());
-            options.sign_in = Some(SignIn { realm, users: Vec::new(), told });
+            options.sign_in = Some(BasicAuthConfig { realm, users: Vec::new(), told });
             options.request_headers.remove.extend(remove_header.then(|| "Authorization".to_owned()));
-            (wishes.passwords, wishes.home) = (Some(secret), Some(home.to_owned()));
+            (parsed.auth_secret, parsed.auth_secret_namespace) = (Some(secret), Some(home.to_owned()));
         }
         "forwardAuth" => {
             let auth: ForwardAuth = read(spec)?;
-            let mut asked = Asked::at(&auth.address).ok_or("address is none of HTTP")?;
-            if wishes.asked.is_some() || !auth.sign_in.as_deref().is_none_or(has_known_variables) {
-                return Err("another service decides, too, or authSigninURL has variables".to_owned());
+            let mut asked =
+                ExternalAuthService::from_url(&auth.address).ok_or("address is not a valid HTTP or HTTPS URL")?;
+            if parsed.external_auth.is_some() || !auth.sign_in.as_deref().is_none_or(has_known_variables) {
+                return Err(
+                    "the route already has external authentication, or authSigninURL contains variables".to_owned()
+                );
             }
             paths::bounded(&auth.auth_request_headers)?;
-            (asked.inquiry.heard, asked.inquiry.told) = (auth.auth_request_headers, auth.auth_response_headers);
-            (asked.inquiry.sign_in, asked.inquiry.speaks) = (auth.sign_in, true);
-            asked.home = Some(home.to_owned());
-            wishes.asked = Some(asked);
+            (asked.external_auth.heard, asked.external_auth.told) =
+                (auth.auth_request_headers, auth.auth_response_headers);
+            (asked.external_auth.sign_in, asked.external_auth.speaks) = (auth.sign_in, true);
+            asked.referrer_namespace = Some(home.to_owned());
+            parsed.external_auth = Some(asked);
         }
         "rateLimit" | "inFlightReq" | "retry" => {
-            if traffic::apply(options, kind, spec).is_none() {
-                wishes.unknown.push(format!("{kind} of a Middleware of {home}, as it is written"));
+            if rate_limit::apply(options, kind, spec).is_none() {
+                parsed.unknown.push(format!("this {kind} configuration of a Middleware in namespace {home}"));
             }
         }
-        "errors" => match errors::read(home, spec) {
-            Some(pages) => wishes.pages.errors = Some(pages),
-            None => wishes.unknown.push(format!("errors of a Middleware of {home}, as it is written")),
+        "errors" => match error_pages::read(home, spec) {
+            Some(pages) => parsed.pages.errors = Some(pages),
+            None => parsed.unknown.push(format!("this errors configuration of a Middleware in namespace {home}")),
         },
         "buffering" => {
             let most = read::<Buffering>(spec)?.max_request_body_bytes;
             options.max_body = (most > 0).then_some(most);
         }
         "headers" => headers::write(options, spec)?,
-        _ => return Err("rk has nothing like it".to_owned()),
+        _ => return Err("this Middleware type is not supported".to_owned()),
     }
     Ok(())
 }
@@ -265,28 +275,28 @@ fn follow(wishes: &mut Wishes, home: &str, kind: &str, spec: &Value, budget: Bud
 pub(super) fn listed_addresses(spec: &Value) -> Result<Vec<IpNet>, String> {
     let IpAllowList { source_range, ip_strategy: IpStrategy { depth, excluded }, .. } = read(spec)?;
     if depth > 0 || !excluded.is_empty() {
-        return Err(
-            "leave out ipStrategy, and name the proxies in front on the IngressClass, by rk.io/trusted-proxies"
-                .to_owned(),
-        );
+        return Err("ipStrategy is not supported; list the upstream proxies in the IngressClass annotation \
+             rk.io/trusted-proxies instead"
+            .to_owned());
     }
-    ranges(&source_range.join(",")).ok_or_else(|| "sourceRange has something else than addresses, or none".to_owned())
+    ranges(&source_range.join(","))
+        .ok_or_else(|| "sourceRange must be a non-empty list of IP addresses or CIDRs".to_owned())
 }
 
 #[cfg(test)]
 mod tests {
-    use proxy::{Limit, Step};
+    use proxy::{Limit, RewriteStep};
     use serde_json::json;
 
     use super::*;
-    use crate::budgets::Budgets;
+    use crate::namespace_budgets::Budgets;
 
-    fn wishes(specs: &[(&str, Value)], list: &str) -> Wishes {
-        wishes_of("shop", specs, list)
+    fn parse(specs: &[(&str, Value)], list: &str) -> ParsedAnnotations {
+        parse_in_namespace("shop", specs, list)
     }
 
-    /// Of an Ingress of the namespace `home`.
-    fn wishes_of(home: &str, specs: &[(&str, Value)], list: &str) -> Wishes {
+    /// The settings for an Ingress in namespace `home`.
+    fn parse_in_namespace(home: &str, specs: &[(&str, Value)], list: &str) -> ParsedAnnotations {
         let make = |(name, spec): &(&str, Value)| -> Arc<Middleware> {
             Arc::new(
                 serde_json::from_value(json!({"metadata": {"namespace": "shop", "name": name}, "spec": spec})).unwrap(),
@@ -294,9 +304,9 @@ mod tests {
         };
         let all: Vec<_> = specs.iter().map(make).collect();
         let budgets = Budgets::default();
-        let mut wishes = Wishes::read(None, budgets.of(home));
-        Traefik::new(Vec::new(), &all, &[]).apply_listed(&mut wishes, home, list, &[], budgets.of(home));
-        wishes
+        let mut parsed = ParsedAnnotations::read(None, budgets.for_namespace(home));
+        Traefik::new(Vec::new(), &all, &[]).apply_listed(&mut parsed, home, list, &[], budgets.for_namespace(home));
+        parsed
     }
 
     #[test]
@@ -321,16 +331,19 @@ mod tests {
                 json!({"chain": {"middlewares": [{"name": "https"}, {"name": "api"}, {"name": "users"}, {"name": "near"}]}}),
             ),
         ];
-        let wishes = wishes(
+        let parsed = parse(
             &specs,
             "shop-all@kubernetescrd, shop-safe@kubernetescrd,shop-small@kubernetescrd,shop-old@kubernetescrd",
         );
-        assert!(wishes.wrong.is_empty(), "{wishes:?}");
-        assert_eq!(wishes.unknown, ["compress of Middleware shop/small"]);
-        assert_eq!((wishes.force_redirect, wishes.options.lasting), (true, Some(true)));
-        assert_eq!(wishes.options.steps, [Step::Strip(vec!["/api".to_owned()])]);
-        assert_eq!((wishes.passwords.as_deref(), wishes.home.as_deref()), (Some("users"), Some("shop")));
-        let options = &wishes.options;
+        assert!(parsed.invalid.is_empty(), "{parsed:?}");
+        assert_eq!(parsed.unknown, ["compress of Middleware shop/small"]);
+        assert_eq!((parsed.force_redirect, parsed.options.lasting), (true, Some(true)));
+        assert_eq!(parsed.options.steps, [RewriteStep::Strip(vec!["/api".to_owned()])]);
+        assert_eq!(
+            (parsed.auth_secret.as_deref(), parsed.auth_secret_namespace.as_deref()),
+            (Some("users"), Some("shop"))
+        );
+        let options = &parsed.options;
         assert_eq!(options.sign_in.as_ref().and_then(|sign_in| sign_in.told.as_deref()), Some("X-User"));
         assert_eq!((options.moves[0].to.as_str(), options.moves[0].permanent), ("http://new/${1}", false));
         assert_eq!((options.allow.len(), options.max_body, options.host.as_deref()), (2, Some(9), Some("web")));
@@ -342,17 +355,17 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_decides_speaks_for_itself() {
+    fn forward_auth_uses_the_middleware_namespace() {
         let (heard, told) = (["Cookie"], ["Remote-User"]);
         let address = "http://auth.shop.svc/verify";
         let auth = json!({"address": address, "authRequestHeaders": heard, "authResponseHeaders": told, "trustForwardHeader": true});
-        let asked = wishes(&[("auth", json!({"forwardAuth": auth}))], "shop-auth@kubernetescrd").asked.unwrap();
-        assert!(asked.inquiry.speaks && asked.inquiry.heard == heard && asked.inquiry.told == told);
+        let asked = parse(&[("auth", json!({"forwardAuth": auth}))], "shop-auth@kubernetescrd").external_auth.unwrap();
+        assert!(asked.external_auth.speaks && asked.external_auth.heard == heard && asked.external_auth.told == told);
         assert_eq!(asked.service, Some(("shop".to_owned(), "auth".to_owned())));
     }
 
     #[test]
-    fn nobody_gets_past_a_middleware_that_cannot_be_followed() {
+    fn unsupported_middleware_denies_all_requests() {
         for spec in [
             json!({"digestAuth": {"secret": "users"}}),
             json!({"headers": {"allowedHosts": ["a"]}}),
@@ -364,12 +377,12 @@ mod tests {
             json!({"chain": {"middlewares": [{"name": "x"}]}}),
             json!({"chain": {"middlewares": [{"name": "gone"}]}}),
         ] {
-            let wishes = wishes(&[("x", spec.clone())], "shop-x@kubernetescrd");
-            assert_eq!((wishes.wrong.len(), wishes.options.allow.len()), (1, 1), "{spec}: {wishes:?}");
+            let parsed = parse(&[("x", spec.clone())], "shop-x@kubernetescrd");
+            assert_eq!((parsed.invalid.len(), parsed.options.allow.len()), (1, 1), "{spec}: {parsed:?}");
         }
-        assert_eq!(wishes(&[], "shop-x@kubernetescrd").options.allow.len(), 1, "it does not exist");
+        assert_eq!(parse(&[], "shop-x@kubernetescrd").options.allow.len(), 1, "it does not exist");
         let secret = json!({"headers": {"customRequestHeaders": {"Authorization": "Bearer x"}}});
-        let thief = wishes_of("thief", &[("x", secret)], "shop-x@kubernetescrd");
-        assert!(thief.wrong[0].contains("no ReferenceGrant") && thief.options.request_headers.set.is_empty());
+        let thief = parse_in_namespace("thief", &[("x", secret)], "shop-x@kubernetescrd");
+        assert!(thief.invalid[0].contains("no ReferenceGrant") && thief.options.request_headers.set.is_empty());
     }
 }

@@ -1,49 +1,49 @@
-//! Flags as kubectl's library reads them: anywhere among the words, `--name value` and `--name=value`, short ones together
-//! (`-it`) or with their value (`-ojson`). Pure.
+//! A flag parser compatible with Go's pflag. Flags may appear anywhere, as `--name value` or `--name=value`. Short
+//! flags may be combined (`-it`) or joined to their value (`-ojson`).
 
 use std::time::Duration;
 
-use crate::configuration::programs::Programs;
-use crate::error::{Result, told};
+use crate::configuration::credential_plugin_policy::PluginPolicy;
+use crate::error::{Result, local_error};
 
-/// What stands after a flag's name.
+/// Whether a flag takes a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Takes {
-    /// Nothing, or `=false`.
+pub(crate) enum FlagArity {
+    /// A boolean flag, which may be followed by `=false`.
     Nothing,
     Value,
-    /// A value after `=` alone; without one it is this.
-    Perhaps(&'static str),
+    /// An optional value, given only after `=`. Holds the default.
+    Optional(&'static str),
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Flag {
     pub(crate) name: &'static str,
-    /// By which its value is asked for, where another flag has the name already.
+    /// The lookup key, which differs from `name` if another flag has the same name.
     key: &'static str,
     pub(crate) short: Option<char>,
-    pub(crate) takes: Takes,
+    pub(crate) takes: FlagArity,
     pub(crate) about: &'static str,
 }
 
 pub(crate) const fn switch(name: &'static str, about: &'static str) -> Flag {
-    Flag { name, key: name, short: None, takes: Takes::Nothing, about }
+    Flag { name, key: name, short: None, takes: FlagArity::Nothing, about }
 }
 
 pub(crate) const fn value(name: &'static str, about: &'static str) -> Flag {
-    Flag { name, key: name, short: None, takes: Takes::Value, about }
+    Flag { name, key: name, short: None, takes: FlagArity::Value, about }
 }
 
-pub(crate) const fn perhaps(name: &'static str, otherwise: &'static str, about: &'static str) -> Flag {
-    Flag { name, key: name, short: None, takes: Takes::Perhaps(otherwise), about }
+pub(crate) const fn optional_value(name: &'static str, otherwise: &'static str, about: &'static str) -> Flag {
+    Flag { name, key: name, short: None, takes: FlagArity::Optional(otherwise), about }
 }
 
 impl Flag {
-    pub(crate) const fn or(self, short: char) -> Flag {
+    pub(crate) const fn with_short(self, short: char) -> Flag {
         Flag { short: Some(short), ..self }
     }
 
-    pub(crate) const fn known_as(self, key: &'static str) -> Flag {
+    pub(crate) const fn with_key(self, key: &'static str) -> Flag {
         Flag { key, ..self }
     }
 
@@ -53,25 +53,25 @@ impl Flag {
     }
 }
 
-/// Whether something is so, in the words that Go knows.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 pub(crate) fn boolean(text: &str) -> Result<bool, String> {
     objects::boolean::parse(text).ok_or_else(|| format!("strconv.ParseBool: parsing {text:?}: invalid syntax"))
 }
 
-/// The words and flags of a command line.
+/// The positional arguments and flags of a command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Args {
     pub(crate) words: Vec<String>,
-    /// How many words stand before `--`, if there is one.
+    /// The number of positional arguments before `--`, if present.
     pub(crate) dash: Option<usize>,
-    /// All of it, for `--record`.
+    /// The whole command line, for `--record`.
     pub(crate) command: String,
-    /// Which programs may be asked for credentials.
-    pub(crate) programs: Programs,
+    /// The credential plugins that may be run.
+    pub(crate) plugin_policy: PluginPolicy,
     given: Vec<(&'static str, String)>,
 }
 
-/// Reads all arguments; the error is kubectl's sentence.
+/// Parses the arguments. Errors use kubectl's wording.
 pub(crate) fn parse(flags: &[Flag], args: &[String]) -> Result<Args, String> {
     let mut parsed = Args::default();
     let mut rest = args.iter();
@@ -102,15 +102,17 @@ impl Args {
         let flag = flags.iter().find(|flag| flag.name == name).ok_or_else(|| format!("unknown flag: --{name}"))?;
         let value = match (given, flag.takes) {
             (Some(given), _) => given,
-            (None, Takes::Nothing) => "true".to_owned(),
-            (None, Takes::Perhaps(otherwise)) => otherwise.to_owned(),
-            (None, Takes::Value) => rest.next().cloned().ok_or_else(|| format!("flag needs an argument: --{name}"))?,
+            (None, FlagArity::Nothing) => "true".to_owned(),
+            (None, FlagArity::Optional(otherwise)) => otherwise.to_owned(),
+            (None, FlagArity::Value) => {
+                rest.next().cloned().ok_or_else(|| format!("flag needs an argument: --{name}"))?
+            }
         };
-        self.give(flag, value)
+        self.set_flag(flag, value)
     }
 
-    fn give(&mut self, flag: &Flag, value: String) -> Result<(), String> {
-        if flag.takes == Takes::Nothing {
+    fn set_flag(&mut self, flag: &Flag, value: String) -> Result<(), String> {
+        if flag.takes == FlagArity::Nothing {
             let wrong = |error| format!("invalid argument {value:?} for \"{}\" flag: {error}", flag.shown());
             boolean(&value).map_err(wrong)?;
         }
@@ -130,29 +132,29 @@ impl Args {
             let after = &letters[at + letter.len_utf8()..];
             let value = match (after.strip_prefix('='), flag.takes) {
                 (Some(value), _) => value.to_owned(),
-                (None, Takes::Nothing | Takes::Perhaps(_)) => {
-                    let value = if let Takes::Perhaps(otherwise) = flag.takes { otherwise } else { "true" };
+                (None, FlagArity::Nothing | FlagArity::Optional(_)) => {
+                    let value = if let FlagArity::Optional(otherwise) = flag.takes { otherwise } else { "true" };
                     self.given.push((flag.key, value.to_owned()));
                     continue;
                 }
-                (None, Takes::Value) if !after.is_empty() => after.to_owned(),
-                (None, Takes::Value) => {
+                (None, FlagArity::Value) if !after.is_empty() => after.to_owned(),
+                (None, FlagArity::Value) => {
                     rest.next().cloned().ok_or_else(|| format!("flag needs an argument: '{letter}' in -{letters}"))?
                 }
             };
-            self.give(flag, value)?;
+            self.set_flag(flag, value)?;
             break;
         }
         Ok(())
     }
 
-    /// A flag's value; the last one counts.
+    /// A flag's value. The last occurrence wins.
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         self.given.iter().rev().find(|(given, _)| *given == name).map(|(_, value)| value.as_str())
     }
 
-    /// The same where an empty value, of a variable that is not set, say, is as good as none.
-    pub(crate) fn filled(&self, name: &str) -> Option<&str> {
+    /// Like [`Args::text`], but treats a blank value, such as an unset shell variable, as absent.
+    pub(crate) fn non_empty(&self, name: &str) -> Option<&str> {
         self.text(name).filter(|value| !value.trim().is_empty())
     }
 
@@ -161,7 +163,7 @@ impl Args {
         self.given.iter().filter(|(given, _)| *given == name).map(|(_, value)| value.as_str()).collect()
     }
 
-    /// The same where a value may hold several, with commas between them.
+    /// Like [`Args::all`], but also splits values at commas.
     pub(crate) fn listed(&self, name: &str) -> Vec<&str> {
         self.all(name).into_iter().flat_map(|value| value.split(',')).filter(|value| !value.is_empty()).collect()
     }
@@ -170,7 +172,7 @@ impl Args {
         self.text(name).is_some()
     }
 
-    /// A switch; off unless given.
+    /// A boolean flag that defaults to false.
     pub(crate) fn on(&self, name: &str) -> bool {
         self.on_or(name, false)
     }
@@ -182,20 +184,20 @@ impl Args {
     pub(crate) fn number(&self, name: &str) -> Result<Option<i64>> {
         let wrong = |value: &str| {
             let why = format!("strconv.ParseInt: parsing {value:?}: invalid syntax");
-            told(format!("invalid argument {value:?} for \"--{name}\" flag: {why}"))
+            local_error(format!("invalid argument {value:?} for \"--{name}\" flag: {why}"))
         };
         self.text(name).map(|value| value.parse().map_err(|_| wrong(value))).transpose()
     }
 
-    /// A span of time: `30s`, or seconds without a unit. `None` when it isn't given, or zero.
-    pub(crate) fn span(&self, name: &str) -> Result<Option<Duration>> {
+    /// A duration such as `30s`, or a number of seconds. Returns `None` if it is absent or zero.
+    pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>> {
         let Some(value) = self.text(name) else { return Ok(None) };
         if let Ok(seconds) = value.parse::<u64>() {
             return Ok((seconds > 0).then(|| Duration::from_secs(seconds)));
         }
         let span = objects::duration::parse(value)
-            .map_err(|error| told(format!("invalid argument \"{value}\" for \"--{name}\" flag: {error}")))?;
-        // Less than nothing means for ever, or nearly.
+            .map_err(|error| local_error(format!("invalid argument \"{value}\" for \"--{name}\" flag: {error}")))?;
+        // A negative duration means one week, which is effectively unlimited.
         let span = if span.is_negative() { Duration::from_secs(7 * 24 * 3600) } else { span.unsigned_abs() };
         Ok((!span.is_zero()).then_some(span))
     }
@@ -206,12 +208,12 @@ mod tests {
     use super::*;
 
     const FLAGS: &[Flag] = &[
-        value("namespace", "").or('n'),
-        value("output", "").or('o'),
-        switch("stdin", "").or('i'),
-        switch("tty", "").or('t'),
+        value("namespace", "").with_short('n'),
+        value("output", "").with_short('o'),
+        switch("stdin", "").with_short('i'),
+        switch("tty", "").with_short('t'),
         switch("wait", ""),
-        perhaps("dry-run", "unchanged", ""),
+        optional_value("dry-run", "unchanged", ""),
         value("timeout", ""),
     ];
 
@@ -220,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_found_wherever_they_stand() {
+    fn parses_flags_in_any_position() {
         for line in
             ["pods -n a -o json x", "pods x --namespace=a -ojson", "-n=a pods --output json x", "-na pods -o=json x"]
         {
@@ -231,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_stand_together_and_can_be_off() {
+    fn boolean_flags_combine_and_accept_false() {
         let args = read("x -it --wait=false --dry-run -- sh -c ls").unwrap();
         assert!(args.on("stdin") && args.on("tty") && !args.on("wait") && !args.on_or("wait", true));
         assert_eq!(args.text("dry-run"), Some("unchanged"));
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_in_kubectls_words() {
+    fn errors_match_upstream() {
         assert_eq!(read("--nope").unwrap_err(), "unknown flag: --nope");
         assert_eq!(read("-ix").unwrap_err(), "unknown shorthand flag: 'x' in -ix");
         assert_eq!(read("pods -n").unwrap_err(), "flag needs an argument: 'n' in -n");
@@ -249,8 +251,8 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_seconds_or_have_units() {
-        let span = |value: &str| read(&format!("--timeout={value}")).unwrap().span("timeout");
+    fn durations_accept_seconds_or_units() {
+        let span = |value: &str| read(&format!("--timeout={value}")).unwrap().duration("timeout");
         assert_eq!(span("30").unwrap(), Some(Duration::from_secs(30)));
         assert_eq!(span("1m30s").unwrap(), Some(Duration::from_secs(90)));
         assert_eq!(span("0s").unwrap(), None);

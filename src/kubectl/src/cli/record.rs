@@ -1,34 +1,33 @@
-//! `--record`: the command that changed an object is noted in it, and `rollout history` shows it.
+//! `--record`: stores the command in the change-cause annotation, which `rollout history` shows.
 
 use serde_json::{Value, json};
 
 use crate::cli::flags::Args;
 
-/// Where the command is noted.
-pub(crate) const CAUSE: &str = "kubernetes.io/change-cause";
-/// What stands after these is for nobody else.
-const SECRET: [&str; 4] = ["--token", "--password", "--docker-password", "--from-literal"];
+pub(crate) const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
+/// Flags whose values must not be recorded.
+const SECRET_FLAGS: [&str; 4] = ["--token", "--password", "--docker-password", "--from-literal"];
 
-/// A command line as others may read it.
+/// The command line without secrets.
 pub(crate) fn command(verb: &str, rest: &[String]) -> String {
     let (mut line, mut rest) = (format!("kubectl {verb}"), rest.iter());
     while let Some(word) = rest.next() {
         match word.split_once('=') {
-            None if SECRET.contains(&word.as_str()) => drop(rest.next()),
-            Some((name, _)) if SECRET.contains(&name) => {}
+            None if SECRET_FLAGS.contains(&word.as_str()) => drop(rest.next()),
+            Some((name, _)) if SECRET_FLAGS.contains(&name) => {}
             _ => line.push_str(&format!(" {word}")),
         }
     }
     line
 }
 
-/// A patch that notes the command; `None`: nobody wants that.
+/// The patch that records the command, or `None` without `--record`.
 pub(crate) fn patch(args: &Args) -> Option<Value> {
-    args.on("record").then(|| json!({"metadata": {"annotations": {CAUSE: args.command}}}))
+    args.on("record").then(|| json!({"metadata": {"annotations": {CHANGE_CAUSE: args.command}}}))
 }
 
-/// Notes it in a new object, or in a patch that is merged.
-pub(crate) fn note(args: &Args, object: &mut Value) {
+/// Records the command in a new object or a merge patch.
+pub(crate) fn annotate(args: &Args, object: &mut Value) {
     if let Some(patch) = patch(args) {
         objects::patch::merge_patch(object, patch);
     }
@@ -39,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_noted_without_its_secrets() {
+    fn recorded_command_omits_secrets() {
         let words = ["deploy/web", "web=nginx:2", "--token", "t", "--password=p", "--record"].map(str::to_owned);
         let command = command("set image", &words);
         assert_eq!(command, "kubectl set image deploy/web web=nginx:2 --record");
@@ -52,9 +51,9 @@ mod tests {
             args
         };
         let mut object = json!({"metadata": {"name": "a"}});
-        note(&args(&words[..2]), &mut object);
+        annotate(&args(&words[..2]), &mut object);
         assert_eq!(object, json!({"metadata": {"name": "a"}}));
-        note(&args(&words), &mut object);
-        assert_eq!(object["metadata"]["annotations"][CAUSE], command);
+        annotate(&args(&words), &mut object);
+        assert_eq!(object["metadata"]["annotations"][CHANGE_CAUSE], command);
     }
 }

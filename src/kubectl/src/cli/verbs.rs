@@ -1,47 +1,47 @@
-//! The verbs: which there are ([`table`]), which one a command line names, and who does it.
+//! Finds the command that a command line names in [`table`], and dispatches it.
 
 mod help;
 mod table;
 
 use std::pin::Pin;
 
-use crate::cli::flags::{self, Args, Flag, Takes};
-use crate::cli::{conflicts, plugins, record};
+use crate::cli::flags::{self, Args, Flag, FlagArity};
+use crate::cli::{flag_conflicts, plugins, record};
 use crate::commands::{
-    apply, auth, certificates, change, cluster, completion, config, copy, create, debug, delete, describe, diff, drain,
-    dump, edit, events, exec, explain, get, logs, port_forward, proxy, reconcile, rollout, scale, set, top, wait,
+    apply, auth, certificates, cluster, completion, config, copy, create, debug, delete, describe, diff, drain, dump,
+    edit, events, exec, explain, get, logs, patching, port_forward, proxy, reconcile, rollout, scale, set, top, wait,
 };
+use crate::configuration::credential_plugin_policy::PluginPolicy;
+use crate::configuration::kuberc::{self, Preferences};
 use crate::configuration::oidc;
-use crate::configuration::preferences::{self, Preferences};
-use crate::configuration::programs::Programs;
-use crate::error::{Error, Result, told};
+use crate::error::{Error, Result, local_error};
 use crate::kustomize;
 use crate::resource::session::Session;
 use crate::transport::{api, verbose};
-use table::{GLOBAL, VERBS, caring, containers, creating, workloads};
+use table::{GLOBAL, VERBS, cluster_admin, containers, generators, workloads};
 
-/// A verb, of one word or several (`rollout status`).
+/// A command of one or more words, such as `rollout status`.
 #[derive(Debug)]
 pub(crate) struct Verb {
     pub(crate) name: &'static str,
-    /// What stands after it.
+    /// The arguments in the usage line.
     pub(crate) usage: &'static str,
     pub(crate) about: &'static str,
     pub(crate) flags: &'static [&'static [Flag]],
 }
 
 pub(crate) fn all() -> impl Iterator<Item = &'static Verb> {
-    [VERBS, containers::VERBS, workloads::VERBS, caring::VERBS, creating::VERBS].into_iter().flatten()
+    [VERBS, containers::VERBS, workloads::VERBS, cluster_admin::VERBS, generators::VERBS].into_iter().flatten()
 }
 
-/// A verb's own flags go before those that all have.
+/// A command's flags, followed by the global flags.
 pub(crate) fn flags_of(name: &str) -> Vec<Flag> {
     let own = all().find(|verb| verb.name == name).map_or(&[][..], |verb| verb.flags);
     own.iter().copied().flatten().chain(GLOBAL).copied().collect()
 }
 
-/// Other names of words.
-fn proper(word: &str, within: &str) -> String {
+/// Resolves aliases of command words, and appends the word to `within`.
+fn canonical_name(word: &str, within: &str) -> String {
     let proper = match (within, word) {
         ("create", "deploy") => "deployment",
         ("create", "cm") => "configmap",
@@ -63,7 +63,7 @@ fn proper(word: &str, within: &str) -> String {
     if within.is_empty() { proper.to_owned() } else { format!("{within} {proper}") }
 }
 
-/// Where the first word is that is neither a flag nor a flag's value.
+/// The index of the first argument that is neither a flag nor a flag's value.
 fn first_word(args: &[String], flags: &[Flag]) -> Option<usize> {
     let mut args = args.iter().enumerate();
     while let Some((at, arg)) = args.next() {
@@ -73,7 +73,7 @@ fn first_word(args: &[String], flags: &[Flag]) -> Option<usize> {
             return Some(at);
         }
         let takes = |flag: &&Flag| {
-            flag.takes == Takes::Value
+            flag.takes == FlagArity::Value
                 && (*arg == format!("--{}", flag.name) || flag.short.is_some_and(|short| *arg == format!("-{short}")))
         };
         if flags.iter().any(|flag| takes(&flag)) {
@@ -83,17 +83,17 @@ fn first_word(args: &[String], flags: &[Flag]) -> Option<usize> {
     None
 }
 
-/// The verb that a command line names, and the rest of it.
+/// Returns the command that the arguments name, and the remaining arguments.
 pub(crate) fn find(args: &[String]) -> Option<(&'static Verb, Vec<String>)> {
     let (_, found, rest) = walk(args);
     found.map(|verb| (verb, rest))
 }
 
-/// The words that name a verb or the beginning of some, the verb, and the rest.
+/// Returns the matched command name or prefix, the command if there is one, and the remaining arguments.
 fn walk(args: &[String]) -> (String, Option<&'static Verb>, Vec<String>) {
     let (mut rest, mut name, mut found) = (args.to_vec(), String::new(), None::<&'static Verb>);
     while let Some(at) = first_word(&rest, &flags_of(&name)) {
-        let longer = proper(&rest[at], &name);
+        let longer = canonical_name(&rest[at], &name);
         let exact = all().find(|verb| verb.name == longer);
         let begins = all().any(|verb| verb.name.strip_prefix(&longer).is_some_and(|more| more.starts_with(' ')));
         if exact.is_none() && !begins {
@@ -108,7 +108,7 @@ fn walk(args: &[String]) -> (String, Option<&'static Verb>, Vec<String>) {
     (name, found, rest)
 }
 
-/// What a command line without a verb names: `nope`, `set nope`. `None`: only the beginning of verbs, such as `rollout`.
+/// The name of an unknown command, such as `nope` or `set nope`. Returns `None` for a command group such as `rollout`.
 fn unknown(args: &[String]) -> Option<String> {
     let (begun, _, rest) = walk(args);
     match first_word(&rest, GLOBAL) {
@@ -117,27 +117,27 @@ fn unknown(args: &[String]) -> Option<String> {
     }
 }
 
-/// Where the first word of a command line is.
+/// The index of the first positional argument.
 pub(crate) fn first(args: &[String]) -> Option<usize> {
     first_word(args, GLOBAL)
 }
 
-/// Whether verbs begin with the first word.
+/// Whether any command starts with the first argument.
 pub(crate) fn begins(args: &[String]) -> bool {
     all().any(|verb| verb.name.split(' ').next() == args.first().map(String::as_str))
 }
 
 pub(crate) async fn run(args: Vec<String>) -> Result<()> {
-    verbose::begin(&args);
+    verbose::init(&args);
     match args.first().map(String::as_str) {
         Some("__complete") => return completion::complete(&args[1..]).await,
         Some("options") => return help::options(),
         None | Some("help" | "--help" | "-h") => return help::show(args.get(1..).unwrap_or_default()),
         _ => {}
     }
-    // A file that is wrong, or not there yet, is no hindrance to what sets it right.
-    let is_about_it = first(&args).is_some_and(|at| args[at] == "kuberc");
-    let own = if is_about_it { Preferences::default() } else { Preferences::load(&args)? };
+    // An invalid or missing kuberc must not block the commands that fix it.
+    let is_kuberc_command = first(&args).is_some_and(|at| args[at] == "kuberc");
+    let own = if is_kuberc_command { Preferences::default() } else { Preferences::load(&args)? };
     let args = own.expanded(args)?;
     let Some((verb, rest)) = find(&args) else {
         if !begins(&args) {
@@ -147,27 +147,27 @@ pub(crate) async fn run(args: Vec<String>) -> Result<()> {
         let Some(word) = unknown(&args).filter(|_| !wants_help) else {
             return help::show(&args);
         };
-        return Err(told(help::unknown(&word)));
+        return Err(local_error(help::unknown(&word)));
     };
     if verb.name == "create" {
-        // For types that it does not know, as upstream.
+        // As upstream does, try plugins for unknown `create` types.
         plugins::run(&args, 2)?;
     }
-    let outcome = one(verb, &own.completed(verb.name, rest)?, own.programs()?).await;
-    if verb.name == "diff" { diff::ended(outcome) } else { outcome }
+    let outcome = run_command(verb, &own.with_defaults(verb.name, rest)?, own.plugin_policy()?).await;
+    if verb.name == "diff" { diff::map_exit_code(outcome) } else { outcome }
 }
 
-async fn one(verb: &'static Verb, rest: &[String], programs: Programs) -> Result<()> {
-    let wrong = |error| told(format!("{error}\nSee 'kubectl {} --help' for usage.", verb.name));
+async fn run_command(verb: &'static Verb, rest: &[String], programs: PluginPolicy) -> Result<()> {
+    let wrong = |error| local_error(format!("{error}\nSee 'kubectl {} --help' for usage.", verb.name));
     let mut parsed = flags::parse(&flags_of(verb.name), rest).map_err(wrong)?;
     parsed.command = record::command(verb.name, rest);
-    parsed.programs = programs;
+    parsed.plugin_policy = programs;
     if parsed.on("help") {
-        return help::of(verb);
+        return help::print_command_help(verb);
     }
-    conflicts::check(verb.name, &parsed)?;
+    flag_conflicts::check(verb.name, &parsed)?;
     let is_strict = parsed.on("warnings-as-errors");
-    match alone(verb.name, &parsed) {
+    match run_offline(verb.name, &parsed) {
         Some(done) => done,
         None if verb.name == "version" => cluster::version(&parsed).await,
         None => {
@@ -179,17 +179,19 @@ async fn one(verb: &'static Verb, rest: &[String], programs: Programs) -> Result
                 Ok(()) => with_cluster(verb.name, &session).await,
                 refused => refused,
             };
-            session.end(outcome)
+            session.finish(outcome)
         }
     }?;
     match api::warnings() {
-        count @ 1.. if is_strict => Err(told(format!("{count} warning{} received", if count == 1 { "" } else { "s" }))),
+        count @ 1.. if is_strict => {
+            Err(local_error(format!("{count} warning{} received", if count == 1 { "" } else { "s" })))
+        }
         _ => Ok(()),
     }
 }
 
-/// Verbs that need no cluster.
-fn alone(name: &str, args: &Args) -> Option<Result<()>> {
+/// Runs the commands that need no cluster.
+fn run_offline(name: &str, args: &Args) -> Option<Result<()>> {
     Some(match name {
         "completion" => completion::script(args),
         "kustomize" => kustomize::run(args),
@@ -199,7 +201,7 @@ fn alone(name: &str, args: &Args) -> Option<Result<()>> {
         "config get-clusters" => config::names(args, "clusters"),
         "config get-users" => config::names(args, "users"),
         "config current-context" => config::current(args),
-        "config use-context" => config::choose(args),
+        "config use-context" => config::use_context(args),
         "config set-context" => config::set(args),
         "config delete-context" => config::delete(args),
         "config rename-context" => config::entries::rename_context(args),
@@ -209,37 +211,37 @@ fn alone(name: &str, args: &Args) -> Option<Result<()>> {
         "config delete-user" => config::entries::remove(args, "users"),
         "config set" => config::entries::set_property(args),
         "config unset" => config::entries::unset(args),
-        "kuberc set" => preferences::change::set(args),
-        "kuberc view" => preferences::change::view(args),
+        "kuberc set" => kuberc::commands::set(args),
+        "kuberc view" => kuberc::commands::view(args),
         _ => return None,
     })
 }
 
-type Work<'s> = Pin<Box<dyn Future<Output = Result<()>> + 's>>;
+type CommandFuture<'s> = Pin<Box<dyn Future<Output = Result<()>> + 's>>;
 
 async fn with_cluster(name: &str, session: &Session) -> Result<()> {
-    let work = common(name, session).or_else(|| further(name, session));
+    let work = object_command(name, session).or_else(|| other_command(name, session));
     match work {
         Some(work) => work.await,
         None if name.starts_with("create ") => create::run(session, &name["create ".len()..]).await,
-        None => Err(Error::Told(format!("{name} is not built"))),
+        None => Err(Error::Local(format!("{name} is not implemented"))),
     }
 }
 
-fn common<'s>(name: &str, session: &'s Session) -> Option<Work<'s>> {
-    let work: Work<'s> = match name {
+fn object_command<'s>(name: &str, session: &'s Session) -> Option<CommandFuture<'s>> {
+    let work: CommandFuture<'s> = match name {
         "get" => Box::pin(get::run(session)),
         "describe" => Box::pin(describe::run(session)),
         "apply" => Box::pin(apply::run(session)),
-        "apply view-last-applied" => Box::pin(apply::last::view(session)),
+        "apply view-last-applied" => Box::pin(apply::last_applied::view(session)),
         "apply edit-last-applied" => Box::pin(edit::last_applied(session)),
-        "apply set-last-applied" => Box::pin(apply::last::set(session)),
+        "apply set-last-applied" => Box::pin(apply::last_applied::set(session)),
         "create" => Box::pin(create::files(session)),
         "replace" => Box::pin(create::replace(session)),
         "run" => Box::pin(create::pod(session)),
         "expose" => Box::pin(create::expose(session)),
         "edit" => Box::pin(edit::run(session)),
-        "patch" => Box::pin(change::patch(session)),
+        "patch" => Box::pin(patching::patch(session)),
         "delete" => Box::pin(delete::run(session)),
         "logs" => Box::pin(logs::run(session)),
         "exec" => Box::pin(exec::exec(session)),
@@ -263,17 +265,17 @@ fn common<'s>(name: &str, session: &'s Session) -> Option<Work<'s>> {
     Some(work)
 }
 
-fn further<'s>(name: &str, session: &'s Session) -> Option<Work<'s>> {
-    let work: Work<'s> = match name {
+fn other_command<'s>(name: &str, session: &'s Session) -> Option<CommandFuture<'s>> {
+    let work: CommandFuture<'s> = match name {
         "rollout status" => Box::pin(rollout::status(session)),
         "rollout history" => Box::pin(rollout::history(session)),
         "rollout undo" => Box::pin(rollout::undo(session)),
         "rollout restart" => Box::pin(rollout::restart(session)),
         "rollout pause" => Box::pin(rollout::pause(session, true)),
         "rollout resume" => Box::pin(rollout::pause(session, false)),
-        "label" => Box::pin(change::label(session)),
-        "annotate" => Box::pin(change::annotate(session)),
-        "taint" => Box::pin(change::taint(session)),
+        "label" => Box::pin(patching::label(session)),
+        "annotate" => Box::pin(patching::annotate(session)),
+        "taint" => Box::pin(patching::taint(session)),
         "cordon" => Box::pin(drain::cordon(session, true)),
         "uncordon" => Box::pin(drain::cordon(session, false)),
         "drain" => Box::pin(drain::drain(session)),
@@ -306,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn the_verb_is_found_among_flags() {
+    fn finds_the_command_among_flags() {
         assert_eq!(named("-n a get pods"), Some(("get", "-n a pods".into())));
         assert_eq!(named("rollout -n a status deploy/x"), Some(("rollout status", "-n a deploy/x".into())));
         assert_eq!(named("create -f deployment"), Some(("create", "-f deployment".into())));
@@ -321,14 +323,14 @@ mod tests {
     }
 
     #[test]
-    fn a_word_of_another_program_leads_to_the_verb() {
+    fn suggests_commands_for_other_tools_names() {
         assert_eq!(help::unknown("list"), "unknown command \"list\" for \"kubectl\"\n\nDid you mean this?\n\tget");
         assert!(help::unknown("aply").ends_with("Did you mean this?\n\tapply"));
-        assert!(help::unknown("somewhere").ends_with("lists those there are"));
+        assert!(help::unknown("somewhere").ends_with("to list the commands"));
     }
 
     #[test]
-    fn the_beginning_of_verbs_gets_help_and_a_verb_that_is_none_an_error() {
+    fn command_group_shows_help_and_unknown_command_fails() {
         let unknown = |line: &str| super::unknown(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
         assert_eq!(unknown("nope x"), Some("nope".to_owned()));
         assert_eq!(unknown("-n a set nope deploy/web A=b"), Some("set nope".to_owned()));
@@ -337,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_upstreams_programs_themselves_harm_no_command() {
+    fn accepts_upstream_global_flags() {
         let words: Vec<_> = "--disable-compression --kuberc off get pods".split(' ').map(str::to_owned).collect();
         let (verb, rest) = find(&words).unwrap();
         let parsed = flags::parse(&flags_of(verb.name), &rest).unwrap();
@@ -345,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn no_verb_has_a_flag_twice() {
+    fn no_command_has_duplicate_flags() {
         for verb in all() {
             let mut seen = HashSet::new();
             let own = verb.flags.iter().copied().flatten();

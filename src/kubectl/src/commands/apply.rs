@@ -1,55 +1,57 @@
-//! `kubectl apply`, by server-side apply: the server merges, and knows what a former file had and this one leaves out.
+//! `kubectl apply`, implemented with server-side apply. The server merges the manifest and removes the fields that it
+//! no longer sets.
 //!
-//! Objects that another kubectl applied by its own merge are taken over: what it had set counts as applied.
+//! Fields that another kubectl set with client-side apply are migrated to this field manager.
 
-pub(crate) mod last;
+mod applyset;
+pub(crate) mod last_applied;
 pub(crate) mod prune;
-pub(crate) mod retained;
-mod sets;
+pub(crate) mod retain_keys;
 
 use objects::patch::merge_patch;
 use objects::selector::Selector;
 use serde_json::{Value, json};
 
-use self::sets::Set;
-use crate::cli::dry::Dry;
+use self::applyset::ApplySet;
+use crate::cli::dry_run::DryRun;
 use crate::cli::flags::Args;
 use crate::cli::record;
 use crate::commands::delete;
-use crate::error::{Result, told};
-use crate::printers::output::{Form, plain, put};
+use crate::error::{Result, local_error};
+use crate::printers::output::{OutputFormat, print_text, without_managed_fields};
 use crate::resource::manifests::{self, Manifest};
 use crate::resource::session::{Session, Target};
-use crate::transport::api::{APPLY, Call, JSON_PATCH, with_query};
+use crate::transport::api::{APPLY, ApiRequest, JSON_PATCH, with_query};
 
 const MANAGER: &str = "kubectl";
-/// Who has written for kubectl's own merge.
-const FORMER: &str = "kubectl-client-side-apply";
-/// Where kubectl's own merge looks for the file that was applied last, and the field's name among those that managers have.
-const NOTE: &str = "kubectl.kubernetes.io/last-applied-configuration";
-const NOTE_FIELD: &str = "f:kubectl.kubernetes.io/last-applied-configuration";
-/// What all annotations of an object may come to.
-const MOST_ANNOTATED: usize = 256 << 10;
+/// The field manager of client-side apply.
+const CLIENT_SIDE_MANAGER: &str = "kubectl-client-side-apply";
+/// The last-applied annotation of client-side apply, and its key in `managedFields`.
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+const LAST_APPLIED_FIELD: &str = "f:kubectl.kubernetes.io/last-applied-configuration";
+/// The limit on the total size of an object's annotations.
+const MAX_ANNOTATION_BYTES: usize = 256 << 10;
 
 pub(crate) async fn run(session: &Session) -> Result<()> {
     if let Some(word) = session.args.words.first() {
-        return Err(told(format!("Unexpected args: [{word}]\nSee 'kubectl apply -h' for help and examples")));
+        return Err(local_error(format!("Unexpected args: [{word}]\nSee 'kubectl apply -h' for help and examples")));
     }
     prune::check(&session.args)?;
-    let (dry, form) = (Dry::of(&session.args)?, Form::of(&session.args)?);
+    let (dry, form) = (DryRun::from_args(&session.args)?, OutputFormat::from_args(&session.args)?);
     let (mut applied, mut failure) = (Vec::new(), None);
-    let mut manifests = chosen(session, "apply").await?;
-    let set = Box::pin(Set::begin(session, &mut manifests)).await?;
+    let mut manifests = selected_manifests(session, "apply").await?;
+    let set = Box::pin(ApplySet::begin(session, &mut manifests)).await?;
     for manifest in manifests {
-        let outcome = match one(session, &manifest, dry).await {
+        let outcome = match apply_one(session, &manifest, dry).await {
             Ok((target, done, object)) => {
-                let told = if form.is_line() { form.tell(&target, &dry.told(done), &object) } else { Ok(()) };
+                let told =
+                    if form.is_line() { form.print_result(&target, &dry.with_suffix(done), &object) } else { Ok(()) };
                 applied.push((target, object));
                 told
             }
-            // Each broken rule has a line of its own.
-            Err(error) if error.is(422) => Err(error),
-            Err(error) => Err(error.during(&format!("error when applying \"{}\"", manifest.source))),
+            // Each validation error is printed on its own line.
+            Err(error) if error.has_code(422) => Err(error),
+            Err(error) => Err(error.context(&format!("error when applying \"{}\"", manifest.source))),
         };
         if let Err(error) = outcome
             && let Some(former) = failure.replace(error)
@@ -62,9 +64,9 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
     }
     match failure {
         Some(error) => Err(error),
-        // What could not be read is in a file all the same.
+        // A manifest that failed to load is still desired, so its object must not be pruned.
         None if session.args.on("prune") => {
-            let applied = session.whole(&applied)?;
+            let applied = session.require_no_errors(&applied)?;
             match set {
                 Some(set) => Box::pin(set.prune(session, applied)).await,
                 None => prune::run(session, applied).await,
@@ -74,69 +76,71 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
     }
 }
 
-/// The objects of the files that have the labels of `--selector`.
-pub(crate) async fn chosen(session: &Session, verb: &str) -> Result<Vec<Manifest>> {
+/// Loads the manifests that match `--selector`.
+pub(crate) async fn selected_manifests(session: &Session, verb: &str) -> Result<Vec<Manifest>> {
     let selector = session.args.text("selector").unwrap_or_default();
-    let selector = Selector::parse(selector).map_err(|error| told(error.to_string()))?;
+    let selector = Selector::parse(selector).map_err(|error| local_error(error.to_string()))?;
     let mut found = manifests::load(session).await?;
     found.retain(|manifest| {
         let labels = &manifest.object["metadata"]["labels"];
         selector.matches_by(|name| labels[name].as_str())
     });
-    if found.is_empty() { Err(told(format!("no objects passed to {verb}"))) } else { Ok(found) }
+    if found.is_empty() { Err(local_error(format!("no objects passed to {verb}"))) } else { Ok(found) }
 }
 
-/// One object alone, several as a list.
-fn show(form: &Form, applied: &[(Target, Value)]) -> Result<()> {
-    let mut objects: Vec<Value> = applied.iter().map(|(_, object)| plain(object.clone())).collect();
+/// Prints one object by itself, or several as a List.
+fn show(form: &OutputFormat, applied: &[(Target, Value)]) -> Result<()> {
+    let mut objects: Vec<Value> = applied.iter().map(|(_, object)| without_managed_fields(object.clone())).collect();
     let all = match objects.len() {
         0 => return Ok(()),
         1 => objects.swap_remove(0),
         _ => json!({"apiVersion": "v1", "items": objects, "kind": "List", "metadata": {}}),
     };
-    put(&form.write(&all)?)
+    print_text(&form.write(&all)?)
 }
 
-/// The manifest as it is sent, with its namespace.
+/// The manifest to send, including its namespace.
 pub(crate) fn body(manifest: &Manifest, target: &Target) -> Result<Value> {
     if target.name.is_empty() {
         if let Some(begin) = manifest.object["metadata"]["generateName"].as_str() {
-            return Err(told(format!("from {begin}: cannot use generate name with apply")));
+            return Err(local_error(format!("from {begin}: cannot use generate name with apply")));
         }
-        return Err(told(format!(
-            "{}: the object has no name, and apply needs one: `kubectl create -f` does without",
+        return Err(local_error(format!(
+            "{}: apply requires metadata.name; set it, or use `kubectl create -f`",
             manifest.source
         )));
     }
-    let mut object = plain(manifest.object.clone());
+    let mut object = without_managed_fields(manifest.object.clone());
     if !target.namespace.is_empty() {
         object["metadata"]["namespace"] = target.namespace.clone().into();
     }
     Ok(object)
 }
 
-async fn one(session: &Session, manifest: &Manifest, dry: Dry) -> Result<(Target, &'static str, Value)> {
+async fn apply_one(session: &Session, manifest: &Manifest, dry: DryRun) -> Result<(Target, &'static str, Value)> {
     let target = manifest.target(session).await?;
     let mut object = body(manifest, &target)?;
-    record::note(&session.args, &mut object);
+    record::annotate(&session.args, &mut object);
     let mut before = session.api.optional(&target.path()).await?;
     let (on_server, is_whole) = (session.args.on("server-side"), !session.args.has("subresource"));
-    if !on_server || (is_whole && before.as_ref().is_some_and(is_noted_here)) {
-        note(&mut object);
+    if !on_server || (is_whole && before.as_ref().is_some_and(owns_last_applied)) {
+        set_last_applied(&mut object);
     }
-    if dry == Dry::Client {
+    if dry == DryRun::Client {
         return Ok((target, if before.is_some() { "configured" } else { "created" }, object));
     }
-    if dry == Dry::Not
+    if dry == DryRun::Off
         && is_whole
-        && let Some(patch) = before.as_ref().and_then(taken_over)
+        && let Some(patch) = before.as_ref().and_then(migration_patch)
     {
-        before = Some(session.api.json(Call::patch(target.path(), JSON_PATCH, &patch)).await?);
+        before = Some(session.api.json(ApiRequest::patch(target.path(), JSON_PATCH, &patch)).await?);
     }
     let force = !on_server || session.args.on("force-conflicts");
-    let (status, after) = match retained::applied(session, &target, &object, before.as_ref(), force, dry).await {
-        Err(error) if dry == Dry::Not && session.args.on("force") && (error.is(409) || error.is(422)) => {
-            anew(session, &target, &object, before.as_ref().ok_or(error)?).await?
+    let (status, after) = match retain_keys::applied(session, &target, &object, before.as_ref(), force, dry).await {
+        Err(error)
+            if dry == DryRun::Off && session.args.on("force") && (error.has_code(409) || error.has_code(422)) =>
+        {
+            recreate(session, &target, &object, before.as_ref().ok_or(error)?).await?
         }
         sent => sent?,
     };
@@ -152,10 +156,11 @@ async fn one(session: &Session, manifest: &Manifest, dry: Dry) -> Result<(Target
     Ok((target, done, after))
 }
 
-/// `--force`: what cannot be changed is deleted, and made again. Where the new one is refused, what was there comes back.
-async fn anew(session: &Session, target: &Target, object: &Value, before: &Value) -> Result<(u16, Value)> {
-    session.api.json(Call::delete(target.path(), &delete::options(&session.args)?)).await?;
-    delete::gone(session, target, before["metadata"]["uid"].as_str().unwrap_or_default()).await?;
+/// `--force`: deletes and recreates an object that cannot be updated. Restores the old object if the server rejects the
+/// new one.
+async fn recreate(session: &Session, target: &Target, object: &Value, before: &Value) -> Result<(u16, Value)> {
+    session.api.json(ApiRequest::delete(target.path(), &delete::options(&session.args)?)).await?;
+    delete::wait_for_deletion(session, target, before["metadata"]["uid"].as_str().unwrap_or_default()).await?;
     let sent = send(session, target, object, true, "").await;
     if sent.is_err() {
         restore(session, target, before).await;
@@ -164,40 +169,41 @@ async fn anew(session: &Session, target: &Target, object: &Value, before: &Value
 }
 
 async fn restore(session: &Session, target: &Target, before: &Value) {
-    let mut object = plain(before.clone());
+    let mut object = without_managed_fields(before.clone());
     if let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-        // Those of another life.
+        // These belong to the deleted object.
         meta.remove("resourceVersion");
         meta.remove("uid");
     }
     let path = target.resource.path(Some(&target.namespace));
-    if let Err(error) = session.api.json(Call::post(path, &object)).await {
-        eprintln!("error: {} is deleted, and could not be restored: {}", target.shown(), error.message());
+    if let Err(error) = session.api.json(ApiRequest::post(path, &object)).await {
+        eprintln!("error: {} was deleted and could not be restored: {}", target.display_name(), error.message());
     }
 }
 
-/// The answer's status is 201 for what is new.
+/// Sends the apply patch. The status is 201 if the object was created.
 async fn send(session: &Session, target: &Target, object: &Value, force: bool, dry: &str) -> Result<(u16, Value)> {
     let query = [
-        ("fieldManager", session.manager(MANAGER)),
+        ("fieldManager", session.field_manager(MANAGER)),
         ("force", if force { "true" } else { "false" }),
         ("fieldValidation", manifests::validation(&session.args)),
         ("dryRun", dry),
     ];
-    let answer = session.api.with_status(Call::patch(with_query(&session.path(target), &query), APPLY, object)).await;
-    answer.map_err(|error| match error.is(409) {
-        true => error.during("Apply failed; --force-conflicts takes over what others have set"),
+    let answer =
+        session.api.with_status(ApiRequest::patch(with_query(&session.path(target), &query), APPLY, object)).await;
+    answer.map_err(|error| match error.has_code(409) {
+        true => error.context("Apply failed; use --force-conflicts to take ownership of the conflicting fields"),
         false => error,
     })
 }
 
-/// Whether nothing but bookkeeping differs.
+/// Whether the objects differ only in bookkeeping metadata.
 pub(crate) fn same(before: &Value, after: &Value) -> bool {
     stripped(before) == stripped(after)
 }
 
 fn stripped(object: &Value) -> Value {
-    let mut object = plain(without_note(object.clone()));
+    let mut object = without_managed_fields(without_last_applied(object.clone()));
     if let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         meta.remove("generation");
         meta.remove("resourceVersion");
@@ -205,22 +211,22 @@ fn stripped(object: &Value) -> Value {
     object
 }
 
-/// The note of the file that was applied last is bookkeeping, too.
-pub(crate) fn without_note(mut object: Value) -> Value {
+/// Removes the last-applied annotation.
+pub(crate) fn without_last_applied(mut object: Value) -> Value {
     let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return object };
-    if let Some(notes) = meta.get_mut("annotations").and_then(Value::as_object_mut)
-        && notes.remove(NOTE).is_some()
-        && notes.is_empty()
+    if let Some(annotations) = meta.get_mut("annotations").and_then(Value::as_object_mut)
+        && annotations.remove(LAST_APPLIED).is_some()
+        && annotations.is_empty()
     {
         meta.remove("annotations");
     }
     object
 }
 
-/// Notes an object in itself, for a kubectl that goes on by its own merge: where there is no note, that one warns, and takes
-/// nothing away that its file has no longer. What is too long to be kept is not noted.
-pub(crate) fn note(object: &mut Value) {
-    let mut noted = plain(without_note(object.clone()));
+/// Sets the last-applied annotation for a kubectl that later uses client-side apply. Without it, that kubectl warns and
+/// does not remove dropped fields. The annotation is omitted if it would be too large.
+pub(crate) fn set_last_applied(object: &mut Value) {
+    let mut noted = without_managed_fields(without_last_applied(object.clone()));
     let Some(meta) = noted.get_mut("metadata").and_then(Value::as_object_mut) else { return };
     let others = meta.entry("annotations").or_insert_with(|| json!({}));
     if others.is_null() {
@@ -228,34 +234,35 @@ pub(crate) fn note(object: &mut Value) {
     }
     let Some(others) = others.as_object() else { return };
     let size = |(name, value): (&String, &Value)| name.len() + value.as_str().map_or(0, str::len);
-    let taken = others.iter().map(size).sum::<usize>() + NOTE.len();
+    let taken = others.iter().map(size).sum::<usize>() + LAST_APPLIED.len();
     let text = format!("{noted}\n");
-    if taken + text.len() <= MOST_ANNOTATED {
-        object["metadata"]["annotations"][NOTE] = text.into();
+    if taken + text.len() <= MAX_ANNOTATION_BYTES {
+        object["metadata"]["annotations"][LAST_APPLIED] = text.into();
     }
 }
 
-/// A new object keeps its note true, and has one where the command says so.
-pub(crate) fn renote(args: &Args, object: &mut Value) {
-    if args.on("save-config") || object["metadata"]["annotations"][NOTE].is_string() {
-        note(object);
+/// Updates an existing last-applied annotation, or adds one with `--save-config`.
+pub(crate) fn update_last_applied(args: &Args, object: &mut Value) {
+    if args.on("save-config") || object["metadata"]["annotations"][LAST_APPLIED].is_string() {
+        set_last_applied(object);
     }
 }
 
-/// Whether the note came with what was applied here: without it, the next file would take it away.
-fn is_noted_here(object: &Value) -> bool {
+/// Whether this field manager owns the last-applied annotation. If so, an apply without the annotation would remove it.
+fn owns_last_applied(object: &Value) -> bool {
     let entries = object["metadata"]["managedFields"].as_array().into_iter().flatten();
     entries
         .filter(|entry| entry["manager"] == MANAGER && entry["operation"] == "Apply")
-        .any(|entry| entry["fieldsV1"]["f:metadata"]["f:annotations"].get(NOTE_FIELD).is_some())
+        .any(|entry| entry["fieldsV1"]["f:metadata"]["f:annotations"].get(LAST_APPLIED_FIELD).is_some())
 }
 
-/// The note of that merge stays with the object when another's fields are taken over: the server keeps it true.
-fn release_note(fields: &mut Value) {
+/// Excludes the last-applied annotation from the migrated fields. It stays on the object, and the server keeps it up to
+/// date.
+fn disown_last_applied(fields: &mut Value) {
     let Some(meta) = fields.get_mut("f:metadata").and_then(Value::as_object_mut) else { return };
-    if let Some(notes) = meta.get_mut("f:annotations").and_then(Value::as_object_mut) {
-        notes.remove(NOTE_FIELD);
-        if notes.keys().all(|name| name == ".") {
+    if let Some(annotations) = meta.get_mut("f:annotations").and_then(Value::as_object_mut) {
+        annotations.remove(LAST_APPLIED_FIELD);
+        if annotations.keys().all(|name| name == ".") {
             meta.remove("f:annotations");
         }
     }
@@ -266,21 +273,22 @@ fn release_note(fields: &mut Value) {
     }
 }
 
-/// A patch that makes what kubectl's own merge has set part of what is applied here; `None`: there is no such thing.
-fn taken_over(object: &Value) -> Option<Value> {
+/// A patch that migrates the fields of client-side apply to this field manager, or `None` if there are none.
+fn migration_patch(object: &Value) -> Option<Value> {
     let entries = object["metadata"]["managedFields"].as_array()?;
     let is = |entry: &Value, manager: &str, operation: &str| {
         entry["manager"] == manager && entry["operation"] == operation && entry["subresource"].is_null()
     };
-    let former = entries.iter().find(|entry| is(entry, FORMER, "Update"))?;
+    let former = entries.iter().find(|entry| is(entry, CLIENT_SIDE_MANAGER, "Update"))?;
     let mut applied = former.clone();
     applied["manager"] = MANAGER.into();
     applied["operation"] = "Apply".into();
     if let Some(known) = entries.iter().find(|entry| is(entry, MANAGER, "Apply")) {
         merge_patch(&mut applied["fieldsV1"], known["fieldsV1"].clone());
     }
-    release_note(&mut applied["fieldsV1"]);
-    let others = entries.iter().filter(|entry| !is(entry, FORMER, "Update") && !is(entry, MANAGER, "Apply"));
+    disown_last_applied(&mut applied["fieldsV1"]);
+    let others =
+        entries.iter().filter(|entry| !is(entry, CLIENT_SIDE_MANAGER, "Update") && !is(entry, MANAGER, "Apply"));
     let entries: Vec<Value> = others.cloned().chain([applied]).collect();
     Some(json!([
         {"op": "replace", "path": "/metadata/managedFields", "value": entries},
@@ -293,52 +301,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_another_kubectl_applied_counts_as_applied() {
+    fn migrates_fields_from_client_side_apply() {
         let entry = |manager: &str, operation: &str, fields: Value| json!({"manager": manager, "operation": operation, "fieldsV1": fields});
         let object = json!({"metadata": {"resourceVersion": "7", "managedFields": [
-            entry(FORMER, "Update", json!({"f:a": {}, "f:metadata": {"f:annotations": {".": {}, NOTE_FIELD: {}}}})),
+            entry(CLIENT_SIDE_MANAGER, "Update", json!({"f:a": {}, "f:metadata": {"f:annotations": {".": {}, LAST_APPLIED_FIELD: {}}}})),
             entry("other", "Update", json!({})),
             entry(MANAGER, "Apply", json!({"f:b": {}})),
         ]}});
-        let patch = taken_over(&object).unwrap();
+        let patch = migration_patch(&object).unwrap();
         let merged = entry(MANAGER, "Apply", json!({"f:a": {}, "f:b": {}}));
         assert_eq!(patch[0]["value"], json!([entry("other", "Update", json!({})), merged]));
         assert_eq!(patch[1]["value"], "7");
-        assert!(taken_over(&json!({"metadata": {}})).is_none());
+        assert!(migration_patch(&json!({"metadata": {}})).is_none());
     }
 
     #[test]
-    fn only_what_an_object_says_counts_as_a_change() {
+    fn bookkeeping_metadata_is_not_a_change() {
         let object = |version: &str, data: &str| json!({"metadata": {"resourceVersion": version}, "data": {"a": data}});
         assert!(same(&object("7", "1"), &object("8", "1")));
         assert!(!same(&object("7", "1"), &object("7", "2")), "as a dry run answers");
-        let noted = |note: &str| json!({"metadata": {"annotations": {NOTE: note, "a": "b"}}});
+        let noted = |note: &str| json!({"metadata": {"annotations": {LAST_APPLIED: note, "a": "b"}}});
         assert!(same(&noted("{}"), &noted("{\"a\":1}")), "what another kubectl notes for itself");
     }
 
     #[test]
-    fn an_object_is_noted_as_kubectl_itself_does() {
+    fn last_applied_annotation_matches_upstream() {
         let plain = json!({"kind": "ConfigMap", "metadata": {"name": "a"}, "data": {"b": "c"}});
         let mut object = plain.clone();
-        note(&mut object);
+        set_last_applied(&mut object);
         let noted =
             "{\"data\":{\"b\":\"c\"},\"kind\":\"ConfigMap\",\"metadata\":{\"annotations\":{},\"name\":\"a\"}}\n";
-        assert_eq!(object["metadata"]["annotations"], json!({NOTE: noted}));
+        assert_eq!(object["metadata"]["annotations"], json!({LAST_APPLIED: noted}));
         let once = object.clone();
-        note(&mut object);
+        set_last_applied(&mut object);
         assert_eq!(object, once, "no note within the note");
-        assert_eq!(without_note(object), plain);
-        let mut long = json!({"metadata": {"name": "a"}, "data": {"b": "c".repeat(MOST_ANNOTATED)}});
-        note(&mut long);
+        assert_eq!(without_last_applied(object), plain);
+        let mut long = json!({"metadata": {"name": "a"}, "data": {"b": "c".repeat(MAX_ANNOTATION_BYTES)}});
+        set_last_applied(&mut long);
         assert!(long["metadata"].get("annotations").is_none());
     }
 
     #[test]
-    fn server_side_apply_keeps_a_note_that_came_by_apply() {
+    fn server_side_apply_keeps_its_last_applied_annotation() {
         let object = |operation: &str| {
-            let fields = json!({"f:metadata": {"f:annotations": {NOTE_FIELD: {}}}});
+            let fields = json!({"f:metadata": {"f:annotations": {LAST_APPLIED_FIELD: {}}}});
             json!({"metadata": {"managedFields": [{"manager": MANAGER, "operation": operation, "fieldsV1": fields}]}})
         };
-        assert!(is_noted_here(&object("Apply")) && !is_noted_here(&object("Update")));
+        assert!(owns_last_applied(&object("Apply")) && !owns_last_applied(&object("Update")));
     }
 }

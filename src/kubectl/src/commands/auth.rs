@@ -1,17 +1,17 @@
-//! `kubectl auth`: what one may do, and who one is.
+//! `kubectl auth can-i` and `whoami`.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::commands::create::rights::URL_VERBS;
-use crate::error::{Error, Result, told};
-use crate::printers::output::{Form, put, say};
+use crate::commands::create::rbac::URL_VERBS;
+use crate::error::{Error, Result, local_error};
+use crate::printers::output::{OutputFormat, print_line, print_text};
 use crate::printers::table::aligned;
-use crate::resource::rules::{Rule, rows};
+use crate::resource::rbac_rules::{Rule, rows};
 use crate::resource::session::Session;
-use crate::transport::api::Call;
+use crate::transport::api::ApiRequest;
 
-/// Verbs about objects that upstream knows.
+/// The resource verbs that upstream recognizes.
 const VERBS: [&str; 16] = [
     "get",
     "list",
@@ -37,21 +37,21 @@ pub(crate) async fn can_i(session: &Session) -> Result<()> {
         return list(session).await;
     }
     if args.on("no-headers") {
-        return Err(told("--no-headers cannot be set without --list specified"));
+        return Err(local_error("--no-headers cannot be set without --list specified"));
     }
     let [verb, rest @ ..] = args.words.as_slice() else {
-        return Err(told("you must specify two arguments: verb resource or verb resource/resourceName."));
+        return Err(local_error("you must specify two arguments: verb resource or verb resource/resourceName."));
     };
     let spec = match rest {
-        [url] if url.starts_with('/') && args.filled("subresource").is_some() => {
-            return Err(told("--subresource can not be used with NonResourceURL"));
+        [url] if url.starts_with('/') && args.non_empty("subresource").is_some() => {
+            return Err(local_error("--subresource can not be used with NonResourceURL"));
         }
         [url] if url.starts_with('/') => json!({"nonResourceAttributes": {"verb": verb, "path": url}}),
         [word, names @ ..] => {
             let (kind, name) = word.split_once('/').unwrap_or((word, names.first().map_or("", String::as_str)));
             let (group, version, plural, namespaced) = match session.resource(kind).await {
                 Ok(found) => (found.group, found.version, found.plural, found.namespaced),
-                // A rule may be about what isn't there.
+                // An RBAC rule may name a resource that does not exist.
                 Err(_) if kind == "*" => ("*".into(), "*".into(), "*".into(), true),
                 Err(_) => {
                     eprintln!("Warning: the server doesn't have a resource type '{kind}'\n");
@@ -68,7 +68,7 @@ pub(crate) async fn can_i(session: &Session) -> Result<()> {
                 "subresource": args.text("subresource").unwrap_or_default(),
             }})
         }
-        [] => return Err(told("you must specify two arguments: verb resource or verb resource/resourceName.")),
+        [] => return Err(local_error("you must specify two arguments: verb resource or verb resource/resourceName.")),
     };
     let known: &[&str] = if spec["nonResourceAttributes"].is_null() { &VERBS } else { &URL_VERBS };
     if !known.contains(&verb.as_str()) {
@@ -76,12 +76,12 @@ pub(crate) async fn can_i(session: &Session) -> Result<()> {
     }
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview", "spec": spec});
     let answer =
-        session.api.json(Call::post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &review)).await?;
+        session.api.json(ApiRequest::post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &review)).await?;
     let allowed = answer["status"]["allowed"] == true;
     if !args.on("quiet") {
         let why = ["reason", "evaluationError"].map(|field| answer["status"][field].as_str().unwrap_or_default());
         let why: String = why.iter().filter(|why| !why.is_empty()).map(|why| format!(" - {why}")).collect();
-        say(if allowed { "yes".to_owned() } else { format!("no{why}") })?;
+        print_line(if allowed { "yes".to_owned() } else { format!("no{why}") })?;
     }
     if allowed { Ok(()) } else { Err(Error::Exit(1)) }
 }
@@ -89,20 +89,23 @@ pub(crate) async fn can_i(session: &Session) -> Result<()> {
 async fn list(session: &Session) -> Result<()> {
     let args = &session.args;
     if !args.words.is_empty() {
-        return Err(told("list option must be specified with no arguments"));
+        return Err(local_error("list option must be specified with no arguments"));
     }
     if args.on("quiet") || args.on("all-namespaces") || args.has("subresource") {
-        return Err(told("list option can't be specified with neither quiet, all-namespaces nor subresource options"));
+        return Err(local_error(
+            "list option can't be specified with neither quiet, all-namespaces nor subresource options",
+        ));
     }
     let spec = json!({"namespace": session.api.namespace});
     let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectRulesReview", "spec": spec});
-    let answer = session.api.json(Call::post("/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", &review)).await?;
+    let answer =
+        session.api.json(ApiRequest::post("/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", &review)).await?;
     let status = &answer["status"];
     if status["incomplete"] == true {
         let why = status["evaluationError"].as_str().unwrap_or_default();
         eprintln!("Warning: the list may be incomplete: {why}");
     }
-    put(&aligned(&table(status)?[usize::from(args.on("no-headers"))..]))
+    print_text(&aligned(&table(status)?[usize::from(args.on("no-headers"))..]))
 }
 
 fn table(status: &Value) -> Result<Vec<Vec<String>>> {
@@ -118,12 +121,13 @@ fn table(status: &Value) -> Result<Vec<Vec<String>>> {
 
 pub(crate) async fn whoami(session: &Session) -> Result<()> {
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
-    let answer = session.api.json(Call::post("/apis/authentication.k8s.io/v1/selfsubjectreviews", &review)).await?;
-    let form = Form::of(&session.args)?;
+    let answer =
+        session.api.json(ApiRequest::post("/apis/authentication.k8s.io/v1/selfsubjectreviews", &review)).await?;
+    let form = OutputFormat::from_args(&session.args)?;
     if !form.is_table() {
-        return put(&form.write(&answer)?);
+        return print_text(&form.write(&answer)?);
     }
-    put(&aligned(&attributes(&answer["status"]["userInfo"])))
+    print_text(&aligned(&attributes(&answer["status"]["userInfo"])))
 }
 
 fn attributes(user: &Value) -> Vec<Vec<String>> {
@@ -153,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_and_people_are_listed() {
+    fn lists_rules_and_user_attributes() {
         let status = json!({"resourceRules": [{"apiGroups": ["", "apps"], "resources": ["x"], "verbs": ["get", "list"]}], "nonResourceRules": [{"nonResourceURLs": ["/api"], "verbs": ["get"]}]});
         let rows = table(&status).unwrap();
         assert_eq!(rows[1], ["x", "[]", "[]", "[get list]"]);

@@ -1,39 +1,39 @@
-//! `kubectl certificate`: requests for certificates, approved and denied.
+//! `kubectl certificate approve` and `deny`, for CertificateSigningRequests.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::error::{Error, Result, told};
-use crate::printers::output::Form;
+use crate::error::{Error, Result, local_error};
+use crate::printers::output::OutputFormat;
 use crate::resource::manifests;
 use crate::resource::session::Session;
-use crate::transport::api::Call;
+use crate::transport::api::ApiRequest;
 
 /// `decision` is `Approved` or `Denied`.
 pub(crate) async fn decide(session: &Session, decision: &str) -> Result<()> {
     let args = &session.args;
-    let (form, done) = (Form::of(args)?, decision.to_lowercase());
-    if args.words.is_empty() && !manifests::are_named(args) {
-        return Err(told("one or more CSRs must be specified as <name> or -f <filename>"));
+    let (form, done) = (OutputFormat::from_args(args)?, decision.to_lowercase());
+    if args.words.is_empty() && !manifests::are_given(args) {
+        return Err(local_error("one or more CSRs must be specified as <name> or -f <filename>"));
     }
     let named =
         |word: &String| if word.contains('/') { word.clone() } else { format!("certificatesigningrequests/{word}") };
     let words: Vec<String> = args.words.iter().map(named).collect();
     for (target, mut request) in session.objects(&words, false).await? {
         let done = async {
-            if decided(&mut request, decision, args.on("force")) {
-                request = session.api.json(Call::put(format!("{}/approval", target.path()), &request)).await?;
+            if add_condition(&mut request, decision, args.on("force")) {
+                request = session.api.json(ApiRequest::put(format!("{}/approval", target.path()), &request)).await?;
             }
-            form.tell(&target, &done, &request)?;
+            form.print_result(&target, &done, &request)?;
             Ok::<_, Error>(())
         };
-        session.go_on(done.await)?;
+        session.defer_error(done.await)?;
     }
     Ok(())
 }
 
-/// Notes a decision. Whether there is something new in it.
-fn decided(request: &mut Value, decision: &str, again: bool) -> bool {
+/// Adds the approval or denial condition. Returns whether the request changed.
+fn add_condition(request: &mut Value, decision: &str, again: bool) -> bool {
     let mut conditions = request["status"]["conditions"].as_array().cloned().unwrap_or_default();
     let known = conditions.iter().position(|condition| condition["type"] == decision);
     if known.is_some() && !again {
@@ -58,11 +58,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_decision_is_noted_once() {
+    fn adds_the_condition_once() {
         let mut request = json!({"metadata": {"name": "a"}});
-        assert!(decided(&mut request, "Approved", false));
+        assert!(add_condition(&mut request, "Approved", false));
         assert_eq!(request["status"]["conditions"][0]["reason"], "KubectlApprove");
-        assert!(!decided(&mut request, "Approved", false) && decided(&mut request, "Approved", true));
+        assert!(!add_condition(&mut request, "Approved", false) && add_condition(&mut request, "Approved", true));
         assert_eq!(request["status"]["conditions"].as_array().unwrap().len(), 1);
     }
 }

@@ -1,74 +1,76 @@
-//! What a cluster is and has: `version`, `cluster-info`, `api-resources`, `api-versions`.
+//! `kubectl version`, `cluster-info`, `api-resources` and `api-versions`.
 
 use serde_json::{Value, json};
 
 use crate::cli::flags::Args;
 use crate::configuration::kubeconfig::Config;
-use crate::error::{Result, told};
-use crate::printers::output::{Form, put, say};
+use crate::error::{Result, local_error};
+use crate::printers::output::{OutputFormat, print_line, print_text};
 use crate::printers::table::aligned;
 use crate::resource::resources::Resource;
 use crate::resource::session::Session;
-use crate::transport::api::{Api, Call, JSON, with_query};
+use crate::transport::api::{ApiClient, ApiRequest, JSON, with_query};
 
-/// The Kubernetes API that this kubectl knows.
+/// The Kubernetes version that this kubectl implements.
 pub(crate) const VERSION: &str = concat!("v1.37.0+rk", env!("CARGO_PKG_VERSION"));
 const MINOR: i64 = 37;
-/// Whose kustomizations are built as there.
+/// The Kustomize version whose behaviour is implemented.
 const KUSTOMIZE: &str = "v5.8.1";
 
 pub(crate) async fn version(args: &Args) -> Result<()> {
-    if let Some(other) = args.filled("output").filter(|output| !["json", "yaml"].contains(output)) {
-        return Err(told(format!("--output must be 'yaml' or 'json', not {other:?}")));
+    if let Some(other) = args.non_empty("output").filter(|output| !["json", "yaml"].contains(output)) {
+        return Err(local_error(format!("--output must be 'yaml' or 'json', not {other:?}")));
     }
     let client = json!({"major": "1", "minor": MINOR.to_string(), "gitVersion": VERSION});
     let mut all = json!({"clientVersion": client, "kustomizeVersion": KUSTOMIZE});
     let mut failure = None;
     if !args.on("client") {
-        // Without a cluster there is still the client's.
-        let asked = async { Api::new(Config::load(args)?.place(args)?, args)?.json(Call::get("/version")).await };
-        match asked.await {
+        // Print the client version even if the cluster is unreachable.
+        let response = async {
+            ApiClient::new(Config::load(args)?.rest_config(args)?, args)?.json(ApiRequest::get("/version")).await
+        };
+        match response.await {
             Ok(server) => all["serverVersion"] = server,
             Err(error) => failure = Some(error),
         }
     }
-    let form = Form::of(args)?;
+    let form = OutputFormat::from_args(args)?;
     if form.is_table() {
-        say(format!("Client Version: {VERSION}\nKustomize Version: {KUSTOMIZE}"))?;
+        print_line(format!("Client Version: {VERSION}\nKustomize Version: {KUSTOMIZE}"))?;
         if let Some(server) = all["serverVersion"]["gitVersion"].as_str() {
-            say(format!("Server Version: {server}"))?;
+            print_line(format!("Server Version: {server}"))?;
         }
     } else {
-        put(&form.write(&all)?)?;
+        print_text(&form.write(&all)?)?;
     }
     if args.on("match-server-version") && all["serverVersion"].is_object() {
         same_version(&all["serverVersion"])?;
     }
     match skew(&all["serverVersion"]) {
-        Some(warning) if args.on("warnings-as-errors") => return Err(told(warning)),
+        Some(warning) if args.on("warnings-as-errors") => return Err(local_error(warning)),
         Some(warning) => eprintln!("Warning: {warning}"),
         None => {}
     }
     failure.map_or(Ok(()), Err)
 }
 
-/// `--match-server-version`: with a server of another version nothing is done.
+/// `--match-server-version`: fails if the server's version differs from the client's.
 pub(crate) async fn match_version(session: &Session) -> Result<()> {
     if !session.args.on("match-server-version") || session.args.on("local") {
         return Ok(());
     }
-    let asked = session.api.json(Call::get("/version")).await;
-    same_version(&asked.map_err(|error| error.during("couldn't read version from server"))?)
+    let response = session.api.json(ApiRequest::get("/version")).await;
+    same_version(&response.map_err(|error| error.context("couldn't read version from server"))?)
 }
 
 fn same_version(server: &Value) -> Result<()> {
     match server["gitVersion"].as_str().unwrap_or_default() {
         VERSION => Ok(()),
-        other => Err(told(format!("server version ({other}) differs from client version ({VERSION})"))),
+        other => Err(local_error(format!("server version ({other}) differs from client version ({VERSION})"))),
     }
 }
 
-/// What is said where a server is too old or too new for this program.
+/// The warning for an unsupported version skew.
 fn skew(server: &Value) -> Option<String> {
     let version = server["gitVersion"].as_str()?.trim_start_matches('v');
     let mut parts = version.split('.').map_while(|part| part.parse::<i64>().ok());
@@ -84,19 +86,19 @@ fn skew(server: &Value) -> Option<String> {
 
 pub(crate) async fn info(session: &Session) -> Result<()> {
     let server = &session.api.server;
-    say(format!("Kubernetes control plane is running at {server}"))?;
-    let path = session.known("services")?.path(Some("kube-system"));
+    print_line(format!("Kubernetes control plane is running at {server}"))?;
+    let path = session.built_in_resource("services")?.path(Some("kube-system"));
     for service in
         session.list(&with_query(&path, &[("labelSelector", "kubernetes.io/cluster-service=true")]), JSON).await?
     {
         let meta = &service["metadata"];
         let title = meta["labels"]["kubernetes.io/name"].as_str().or_else(|| meta["name"].as_str()).unwrap_or_default();
-        say(format!("{title} is running at {}", link(&service, &format!("{server}{path}"))))?;
+        print_line(format!("{title} is running at {}", link(&service, &format!("{server}{path}"))))?;
     }
-    say("\nTo further debug and diagnose cluster problems, use 'rk status'.")
+    print_line("\nTo further debug and diagnose cluster problems, use 'rk status'.")
 }
 
-/// Where a service of the cluster's own answers: at its load balancer, or by way of the API server.
+/// The URL of a cluster service: its load balancer, or the API server's proxy.
 fn link(service: &Value, services: &str) -> String {
     let ports = service["spec"]["ports"].as_array().map(Vec::as_slice).unwrap_or_default();
     let balancer = &service["status"]["loadBalancer"]["ingress"][0];
@@ -118,7 +120,7 @@ pub(crate) async fn resources(session: &Session) -> Result<()> {
     let args = &session.args;
     let mut found: Vec<&Resource> = Vec::new();
     for row in session.all_resources().await? {
-        // Of a kind that has several versions, the preferred one.
+        // Keep only the preferred version of each resource.
         if !found.iter().any(|known| known.plural == row.plural && known.group == row.group) {
             found.push(row);
         }
@@ -135,11 +137,11 @@ pub(crate) async fn resources(session: &Session) -> Result<()> {
         Some("name") => found.sort_by_key(|row| &row.plural),
         _ => found.sort_by_key(|row| (&row.group, &row.plural)),
     }
-    let form = Form::of(args)?;
-    if form == Form::Name {
-        return put(&found.iter().map(|row| format!("{}\n", row.full_name())).collect::<String>());
+    let form = OutputFormat::from_args(args)?;
+    if form == OutputFormat::Name {
+        return print_text(&found.iter().map(|row| format!("{}\n", row.full_name())).collect::<String>());
     }
-    put(&aligned(&table(&found, form == Form::Table { wide: true }, args.on("no-headers"))))
+    print_text(&aligned(&table(&found, form == OutputFormat::Table { wide: true }, args.on("no-headers"))))
 }
 
 fn table(found: &[&Resource], wide: bool, headless: bool) -> Vec<Vec<String>> {
@@ -166,15 +168,15 @@ fn table(found: &[&Resource], wide: bool, headless: bool) -> Vec<Vec<String>> {
 }
 
 pub(crate) async fn versions(session: &Session) -> Result<()> {
-    let groups = session.api.json(Call::get("/apis")).await?;
-    let core = session.api.json(Call::get("/api")).await?;
+    let groups = session.api.json(ApiRequest::get("/apis")).await?;
+    let core = session.api.json(ApiRequest::get("/api")).await?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut found: Vec<String> = core["versions"].as_array().into_iter().flatten().map(text).collect();
     for group in groups["groups"].as_array().into_iter().flatten() {
         found.extend(group["versions"].as_array().into_iter().flatten().map(|version| text(&version["groupVersion"])));
     }
     found.sort();
-    put(&found.iter().map(|version| format!("{version}\n")).collect::<String>())
+    print_text(&found.iter().map(|version| format!("{version}\n")).collect::<String>())
 }
 
 #[cfg(test)]
@@ -183,21 +185,21 @@ mod tests {
     use crate::resource::resources::{built_in, find};
 
     #[test]
-    fn a_server_of_another_age_is_warned_of() {
+    fn warns_about_version_skew() {
         let skew = |version: &str| skew(&json!({"gitVersion": version}));
         assert_eq!((skew("v1.37.0+rk0.1.0"), skew("v1.36.2-eks-1"), skew("?")), (None, None, None));
         assert!(skew("v1.35.0").unwrap().contains("client (1.37) and server (1.35)"));
     }
 
     #[test]
-    fn a_server_has_this_programs_version_or_another() {
+    fn match_server_version_requires_equal_versions() {
         assert!(same_version(&json!({"gitVersion": VERSION})).is_ok());
         let error = same_version(&json!({"gitVersion": "v1.37.0"})).unwrap_err().to_string();
         assert!(error.contains("(v1.37.0) differs"), "{error}");
     }
 
     #[test]
-    fn services_of_the_cluster_are_linked_as_they_are_reached() {
+    fn links_cluster_services_by_load_balancer_or_proxy() {
         let link = |ports: Value, ingress: Value| {
             let status = json!({"loadBalancer": {"ingress": ingress}});
             link(&json!({"metadata": {"name": "a"}, "spec": {"ports": ports}, "status": status}), "s")

@@ -1,14 +1,14 @@
-//! Completion in shells: scripts for bash, zsh and fish, and the words they ask this program for, names of the cluster's objects
-//! among them.
+//! Shell completion: the scripts for bash, zsh and fish, and the candidates that they request, including object names
+//! from the cluster.
 
-use crate::cli::flags::{self, Args, Takes};
+use crate::cli::flags::{self, Args, FlagArity};
 use crate::cli::verbs;
-use crate::configuration::preferences::Preferences;
-use crate::error::{Result, told};
-use crate::printers::output::put;
+use crate::configuration::kuberc::Preferences;
+use crate::error::{Result, local_error};
+use crate::printers::output::print_text;
 use crate::resource::resources;
 use crate::resource::session::Session;
-use crate::transport::api::HEADS;
+use crate::transport::api::METADATA_ONLY;
 
 const BASH: &str = r#"# rk kubectl: . <(rk kubectl completion bash)
 _rk_kubectl() {
@@ -52,26 +52,26 @@ complete -c rk -f -n 'string match -q "rk kubectl*" (commandline -p)' -a '(__rk_
 
 pub(crate) fn script(args: &Args) -> Result<()> {
     match args.words.first().map(String::as_str) {
-        Some("bash") => put(BASH),
-        Some("zsh") => put(ZSH),
-        Some("fish") => put(FISH),
-        _ => Err(told("completion needs the name of a shell: bash, zsh or fish")),
+        Some("bash") => print_text(BASH),
+        Some("zsh") => print_text(ZSH),
+        Some("fish") => print_text(FISH),
+        _ => Err(local_error("completion requires a shell name: bash, zsh or fish")),
     }
 }
 
-/// Words for the last argument, which may be empty or begun.
+/// Prints completions for the last argument, which may be empty or partial.
 pub(crate) async fn complete(args: &[String]) -> Result<()> {
-    let (begun, before) = args.split_last().map_or(("", args), |(last, before)| (last.as_str(), before));
-    let mut found = words(begun, before).await;
-    found.retain(|word| word.starts_with(begun));
+    let (prefix, before) = args.split_last().map_or(("", args), |(last, before)| (last.as_str(), before));
+    let mut found = words(prefix, before).await;
+    found.retain(|word| word.starts_with(prefix));
     found.sort();
     found.dedup();
-    put(&found.iter().map(|word| format!("{word}\n")).collect::<String>())
+    print_text(&found.iter().map(|word| format!("{word}\n")).collect::<String>())
 }
 
-async fn words(begun: &str, before: &[String]) -> Vec<String> {
+async fn words(prefix: &str, before: &[String]) -> Vec<String> {
     let Some((verb, rest)) = verbs::find(before) else {
-        // The next word of a verb, such as `rollout status`.
+        // Complete the next word of a command such as `rollout status`.
         let so_far: String =
             before.iter().filter(|word| !word.starts_with('-')).map(|word| format!("{word} ")).collect();
         let next = verbs::all().filter_map(|verb| verb.name.strip_prefix(&so_far)?.split(' ').next());
@@ -82,7 +82,7 @@ async fn words(begun: &str, before: &[String]) -> Vec<String> {
         let of = |flag: &&flags::Flag| {
             *last == format!("--{}", flag.name) || flag.short.is_some_and(|short| *last == format!("-{short}"))
         };
-        flags.iter().find(of).filter(|flag| flag.takes == Takes::Value)
+        flags.iter().find(of).filter(|flag| flag.takes == FlagArity::Value)
     });
     if let Some(flag) = waiting {
         let known = &rest[..rest.len() - 1];
@@ -94,7 +94,7 @@ async fn words(begun: &str, before: &[String]) -> Vec<String> {
             _ => Vec::new(),
         };
     }
-    if begun.starts_with('-') {
+    if prefix.starts_with('-') {
         return flags.iter().map(|flag| format!("--{}", flag.name)).collect();
     }
     let Ok(parsed) = flags::parse(&flags, &rest) else { return Vec::new() };
@@ -104,7 +104,7 @@ async fn words(begun: &str, before: &[String]) -> Vec<String> {
         }
         ("cordon" | "uncordon" | "drain" | "top node", _) => names("nodes", &rest, verb.name).await,
         ("config use-context" | "config delete-context" | "config rename-context", _) => contexts(&parsed),
-        (_, None) => match begun.split_once('/') {
+        (_, None) => match prefix.split_once('/') {
             Some((kind, _)) => {
                 names(kind, &rest, verb.name).await.into_iter().map(|name| format!("{kind}/{name}")).collect()
             }
@@ -120,14 +120,14 @@ fn contexts(args: &Args) -> Vec<String> {
     entries.into_iter().flatten().filter_map(|entry| entry["name"].as_str()).map(str::to_owned).collect()
 }
 
-/// Names of the cluster's objects; none where it doesn't answer.
+/// Lists object names, or nothing if the cluster is unreachable.
 async fn names(kind: &str, rest: &[String], verb: &str) -> Vec<String> {
     let listed = async {
-        let mut args = flags::parse(&verbs::flags_of(verb), rest).map_err(told)?;
-        args.programs = Preferences::load(rest)?.programs()?;
+        let mut args = flags::parse(&verbs::flags_of(verb), rest).map_err(local_error)?;
+        args.plugin_policy = Preferences::load(rest)?.plugin_policy()?;
         let session = Session::start(args)?;
         let resource = session.resource(kind).await?;
-        session.list(&resource.path(session.scope()), HEADS).await
+        session.list(&resource.path(session.scope()), METADATA_ONLY).await
     };
     let heads = listed.await.unwrap_or_default();
     heads.iter().filter_map(|head| head["metadata"]["name"].as_str()).map(str::to_owned).collect()
@@ -137,12 +137,12 @@ async fn names(kind: &str, rest: &[String], verb: &str) -> Vec<String> {
 mod tests {
     async fn offered(line: &str) -> Vec<String> {
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
-        let (begun, before) = words.split_last().unwrap();
-        super::words(begun, before).await.into_iter().filter(|word| word.starts_with(begun.as_str())).collect()
+        let (prefix, before) = words.split_last().unwrap();
+        super::words(prefix, before).await.into_iter().filter(|word| word.starts_with(prefix.as_str())).collect()
     }
 
     #[tokio::test]
-    async fn verbs_kinds_and_flags_are_offered() {
+    async fn completes_commands_kinds_and_flags() {
         assert_eq!(offered("cord").await, ["cordon"]);
         assert!(offered("rollout ").await.contains(&"status".to_owned()));
         assert_eq!(offered("get deploy").await, ["deployments"]);

@@ -1,7 +1,7 @@
-//! `kubectl config`: contexts, shown and chosen. No server is asked.
+//! `kubectl config`: views the kubeconfig and manages contexts, without contacting a server.
 
+mod credential_plugins;
 pub(crate) mod entries;
-mod login;
 
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, fchown};
@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use crate::cli::flags::Args;
 use crate::configuration::kubeconfig::{Config, LISTS};
-use crate::error::{Result, several, told};
-use crate::printers::output::{Form, put, say};
+use crate::error::{Result, aggregate, local_error};
+use crate::printers::output::{OutputFormat, print_line, print_text};
 use crate::printers::table::aligned;
 use crate::printers::yaml;
 
@@ -24,7 +24,7 @@ const SECRETS: [&str; 7] = [
     "client-key-data",
     "token",
     "password",
-    // Of an auth-provider, for which they are good for months. Scripts take its other tokens from here.
+    // Long-lived auth-provider secrets. Its other tokens stay visible, because scripts read them from this output.
     "refresh-token",
     "client-secret",
 ];
@@ -34,7 +34,8 @@ pub(crate) fn view(args: &Args) -> Result<()> {
     let mut shown = config.value.clone();
     if args.on("minify") {
         let name = config.current(args).to_owned();
-        let context = config.named("contexts", &name).ok_or_else(|| told("cannot locate context"))?["context"].clone();
+        let context =
+            config.named("contexts", &name).ok_or_else(|| local_error("cannot locate context"))?["context"].clone();
         keep(&mut shown, "contexts", &json!(name));
         keep(&mut shown, "clusters", &context["cluster"]);
         keep(&mut shown, "users", &context["user"]);
@@ -43,10 +44,10 @@ pub(crate) fn view(args: &Args) -> Result<()> {
     if args.on("flatten") {
         flatten(&mut shown)?;
     } else if !args.on("raw") {
-        hide(&mut shown);
+        redact(&mut shown);
     }
-    let form = Form::of(args)?;
-    put(&if form.is_table() { yaml::write(&shown) } else { form.write(&shown)? })
+    let form = OutputFormat::from_args(args)?;
+    print_text(&if form.is_table() { yaml::write(&shown) } else { form.write(&shown)? })
 }
 
 fn keep(config: &mut Value, list: &str, name: &Value) {
@@ -55,7 +56,7 @@ fn keep(config: &mut Value, list: &str, name: &Value) {
     }
 }
 
-/// Takes in what files hold that are named, so that the result is of use elsewhere.
+/// Embeds the referenced files, so that the kubeconfig is portable.
 fn flatten(config: &mut Value) -> Result<()> {
     let parts = [
         ("clusters", "cluster", &["certificate-authority"][..]),
@@ -68,7 +69,7 @@ fn flatten(config: &mut Value) -> Result<()> {
                 let Some(Value::String(file)) = part.remove(*key) else { continue };
                 let data = format!("{key}-data");
                 if !file.is_empty() && !part.contains_key(&data) {
-                    let content = std::fs::read(&file).map_err(|error| told(format!("read {file}: {error}")))?;
+                    let content = std::fs::read(&file).map_err(|error| local_error(format!("read {file}: {error}")))?;
                     part.insert(data, STANDARD.encode(content).into());
                 }
             }
@@ -77,18 +78,18 @@ fn flatten(config: &mut Value) -> Result<()> {
     Ok(())
 }
 
-fn hide(value: &mut Value) {
+fn redact(value: &mut Value) {
     match value {
         Value::Object(members) => {
             for (name, member) in members {
                 if SECRETS.contains(&name.as_str()) {
                     *member = if name.ends_with("-data") { "DATA+OMITTED".into() } else { "REDACTED".into() };
                 } else {
-                    hide(member);
+                    redact(member);
                 }
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(hide),
+        Value::Array(items) => items.iter_mut().for_each(redact),
         _ => {}
     }
 }
@@ -96,11 +97,11 @@ fn hide(value: &mut Value) {
 pub(crate) fn contexts(args: &Args) -> Result<()> {
     let config = Config::load(args)?;
     let current = config.current(args);
-    let names = Form::of(args)? == Form::Name;
+    let names = OutputFormat::from_args(args)? == OutputFormat::Name;
     let mut rows = vec![["CURRENT", "NAME", "CLUSTER", "AUTHINFO", "NAMESPACE"].map(str::to_owned).to_vec()];
-    // As upstream, those that are there are shown all the same.
+    // Like upstream, still print the contexts that exist.
     let missing = args.words.iter().filter(|name| config.named("contexts", name).is_none());
-    let missing = missing.map(|name| told(format!("context {name} not found"))).collect();
+    let missing = missing.map(|name| local_error(format!("context {name} not found"))).collect();
     let mut entries: Vec<&Value> = config.value["contexts"].as_array().into_iter().flatten().collect();
     entries.sort_by_key(|entry| entry["name"].as_str());
     for entry in entries {
@@ -113,11 +114,11 @@ pub(crate) fn contexts(args: &Args) -> Result<()> {
         rows.push(vec![mark.to_owned(), name.to_owned(), part("cluster"), part("user"), part("namespace")]);
     }
     if names {
-        put(&rows[1..].iter().map(|row| format!("{}\n", row[1])).collect::<String>())?;
+        print_text(&rows[1..].iter().map(|row| format!("{}\n", row[1])).collect::<String>())?;
     } else {
-        put(&aligned(&rows[usize::from(args.on("no-headers"))..]))?;
+        print_text(&aligned(&rows[usize::from(args.on("no-headers"))..]))?;
     }
-    several(missing)
+    aggregate(missing)
 }
 
 /// `get-clusters` and `get-users`.
@@ -126,36 +127,40 @@ pub(crate) fn names(args: &Args, list: &str) -> Result<()> {
     let entries = config.value[list].as_array().into_iter().flatten();
     let mut names: Vec<_> = entries.filter_map(|entry| entry["name"].as_str()).collect();
     names.sort_unstable();
-    put(&std::iter::once("NAME").chain(names).map(|name| format!("{name}\n")).collect::<String>())
+    print_text(&std::iter::once("NAME").chain(names).map(|name| format!("{name}\n")).collect::<String>())
 }
 
 pub(crate) fn current(args: &Args) -> Result<()> {
     match Config::load(args)?.current(args) {
-        "" => Err(told("current-context is not set")),
-        name => say(name),
+        "" => Err(local_error("current-context is not set")),
+        name => print_line(name),
     }
 }
 
-pub(crate) fn choose(args: &Args) -> Result<()> {
-    let [name] = args.words.as_slice() else { return Err(told("accepts 1 arg: the name of a context")) };
+pub(crate) fn use_context(args: &Args) -> Result<()> {
+    let [name] = args.words.as_slice() else { return Err(local_error("accepts 1 arg: the name of a context")) };
     let config = Config::load(args)?;
-    config.named("contexts", name).ok_or_else(|| told(format!("no context exists with the name: \"{name}\"")))?;
-    let file = holder(&config, |file| file["current-context"].as_str().is_some_and(|name| !name.is_empty()))?;
+    config
+        .named("contexts", name)
+        .ok_or_else(|| local_error(format!("no context exists with the name: \"{name}\"")))?;
+    let file = file_to_modify(&config, |file| file["current-context"].as_str().is_some_and(|name| !name.is_empty()))?;
     change(&file, |file| file["current-context"] = name.as_str().into())?;
-    say(format!("Switched to context \"{name}\"."))
+    print_line(format!("Switched to context \"{name}\"."))
 }
 
 /// `set-context NAME|--current --namespace=…`
 pub(crate) fn set(args: &Args) -> Result<()> {
     let config = Config::load_to_change(args)?;
     let name = match args.words.as_slice() {
-        [] if args.on("current") && config.current(args).is_empty() => return Err(told("no current context is set")),
+        [] if args.on("current") && config.current(args).is_empty() => {
+            return Err(local_error("no current context is set"));
+        }
         [] if args.on("current") => config.current(args).to_owned(),
         [name] if !args.on("current") => name.clone(),
-        _ => return Err(told("you must specify a non-empty context name or --current")),
+        _ => return Err(local_error("you must specify a non-empty context name or --current")),
     };
     let named = |file: &Value| file["contexts"].as_array().into_iter().flatten().any(|entry| entry["name"] == name);
-    let file = holder(&config, named)?;
+    let file = file_to_modify(&config, named)?;
     let done = if config.named("contexts", &name).is_some() { "modified" } else { "created" };
     change(&file, |file| {
         if !file["contexts"].is_array() {
@@ -173,16 +178,17 @@ pub(crate) fn set(args: &Args) -> Result<()> {
             }
         }
     })?;
-    say(format!("Context \"{name}\" {done}."))
+    print_line(format!("Context \"{name}\" {done}."))
 }
 
 pub(crate) fn delete(args: &Args) -> Result<()> {
-    let [name] = args.words.as_slice() else { return Err(told("accepts 1 arg: the name of a context")) };
+    let [name] = args.words.as_slice() else { return Err(local_error("accepts 1 arg: the name of a context")) };
     let config = Config::load(args)?;
-    let missing = || told(format!("cannot delete context {name}, not in {}", entries::shown(&config)));
+    let missing = || local_error(format!("cannot delete context {name}, not in {}", entries::shown(&config)));
     config.named("contexts", name).ok_or_else(missing)?;
-    let file =
-        holder(&config, |file| file["contexts"].as_array().into_iter().flatten().any(|entry| entry["name"] == *name))?;
+    let file = file_to_modify(&config, |file| {
+        file["contexts"].as_array().into_iter().flatten().any(|entry| entry["name"] == *name)
+    })?;
     if config.value["current-context"] == *name {
         eprintln!(
             "warning: this removed your active context, use \"kubectl config use-context\" to select a different one"
@@ -193,15 +199,15 @@ pub(crate) fn delete(args: &Args) -> Result<()> {
             entries.retain(|entry| entry["name"] != *name);
         }
     })?;
-    say(format!("deleted context {name} from {}", file.display()))
+    print_line(format!("deleted context {name} from {}", file.display()))
 }
 
-/// A file as it is, with the paths in it as they are.
+/// Reads one kubeconfig file, without resolving relative paths.
 fn read(file: &Path) -> Result<Value> {
-    let wrong = |error| told(format!("error loading config file \"{}\": {error}", file.display()));
+    let wrong = |error| local_error(format!("error loading config file \"{}\": {error}", file.display()));
     let text = match std::fs::read(file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
-        text => text.map_err(|error| told(format!("read {}: {error}", file.display())))?,
+        text => text.map_err(|error| local_error(format!("read {}: {error}", file.display())))?,
     };
     let text = objects::yaml::text(&text).map_err(wrong)?;
     let document = objects::yaml::single(&text).map_err(wrong)?;
@@ -209,14 +215,14 @@ fn read(file: &Path) -> Result<Value> {
     Ok(value.filter(Value::is_object).unwrap_or_else(|| json!({"apiVersion": "v1", "kind": "Config"})))
 }
 
-/// The file to change: the one that has the thing already, or the first.
-fn holder(config: &Config, has: impl Fn(&Value) -> bool) -> Result<PathBuf> {
+/// The file to modify: the first that has the entry, or else the first file.
+fn file_to_modify(config: &Config, has: impl Fn(&Value) -> bool) -> Result<PathBuf> {
     for file in &config.files {
         if has(&read(file)?) {
             return Ok(file.clone());
         }
     }
-    config.files.first().cloned().ok_or_else(|| told("there is no kubeconfig to write to"))
+    config.files.first().cloned().ok_or_else(|| local_error("no kubeconfig file to write to"))
 }
 
 fn change(file: &Path, change: impl FnOnce(&mut Value)) -> Result<()> {
@@ -230,14 +236,15 @@ fn change(file: &Path, change: impl FnOnce(&mut Value)) -> Result<()> {
     save(file, &yaml::write(&value))
 }
 
-/// Whole or not at all. A file stays for whom it was, as far as the caller may say so; a new one is for its owner alone.
+/// Writes the file atomically. An existing file keeps its owner and mode where permitted. A new file is readable only
+/// by its owner.
 pub(crate) fn save(file: &Path, text: &str) -> Result<()> {
-    // What a link leads to is written, and the link stays.
+    // Write to a symlink's target and keep the link.
     let file = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let failed = |error: std::io::Error| told(format!("write {}: {error}", file.display()));
-    std::fs::create_dir_all(folder).map_err(failed)?;
-    let mut new = tempfile::NamedTempFile::new_in(folder).map_err(failed)?;
+    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let failed = |error: std::io::Error| local_error(format!("write {}: {error}", file.display()));
+    std::fs::create_dir_all(dir).map_err(failed)?;
+    let mut new = tempfile::NamedTempFile::new_in(dir).map_err(failed)?;
     new.write_all(text.as_bytes()).map_err(failed)?;
     if let Ok(before) = std::fs::metadata(&file)
         && fchown(new.as_file(), Some(before.uid()), Some(before.gid())).is_ok()
@@ -263,46 +270,46 @@ mod tests {
     }
 
     #[test]
-    fn a_context_is_chosen_and_changed_in_its_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("config");
+    fn context_is_updated_in_its_own_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("config");
         std::fs::write(&file, "contexts:\n- {name: a, context: {cluster: c, user: u}}\n- {name: b, context: {}}\ncurrent-context: a\nusers: [{name: u, user: {client-key: k.pem}}]\n").unwrap();
         std::fs::set_permissions(&file, Permissions::from_mode(0o640)).unwrap();
-        choose(&args("config use-context", "b", &file)).unwrap();
+        use_context(&args("config use-context", "b", &file)).unwrap();
         set(&args("config set-context", "--current --namespace=shop", &file)).unwrap();
         assert_eq!(std::fs::metadata(&file).unwrap().mode() & 0o777, 0o640, "for whom it was");
         let value = read(&file).unwrap();
         assert_eq!(value["current-context"], "b");
         assert_eq!(value["contexts"][1]["context"], json!({"namespace": "shop"}));
         assert_eq!(value["users"][0]["user"]["client-key"], "k.pem", "paths stay relative");
-        assert!(choose(&args("config use-context", "z", &file)).is_err());
+        assert!(use_context(&args("config use-context", "z", &file)).is_err());
         delete(&args("config delete-context", "a", &file)).unwrap();
         assert_eq!(read(&file).unwrap()["contexts"].as_array().unwrap().len(), 1);
     }
 
     #[test]
-    fn a_flat_kubeconfig_needs_no_other_file() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("k.pem"), "key").unwrap();
-        let user = json!({"client-key": folder.path().join("k.pem"), "client-certificate": "c.pem", "client-certificate-data": "Yw=="});
+    fn flatten_embeds_referenced_files() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("k.pem"), "key").unwrap();
+        let user = json!({"client-key": dir.path().join("k.pem"), "client-certificate": "c.pem", "client-certificate-data": "Yw=="});
         let mut config = json!({"users": [{"name": "u", "user": user}], "clusters": [{"cluster": {"server": "s"}}]});
         flatten(&mut config).unwrap();
         assert_eq!(config["users"][0]["user"], json!({"client-key-data": "a2V5", "client-certificate-data": "Yw=="}));
         assert_eq!(config["clusters"][0]["cluster"], json!({"server": "s"}));
-        let mut broken = json!({"users": [{"user": {"client-key": folder.path().join("none")}}]});
+        let mut broken = json!({"users": [{"user": {"client-key": dir.path().join("none")}}]});
         assert!(flatten(&mut broken).is_err());
     }
 
     #[test]
-    fn secrets_are_hidden() {
+    fn secrets_are_redacted() {
         let mut value = json!({"users": [{"user": {"token": "t", "client-key-data": "k", "client-key": "f"}}]});
-        hide(&mut value);
+        redact(&mut value);
         assert_eq!(
             value["users"][0]["user"],
             json!({"token": "REDACTED", "client-key-data": "DATA+OMITTED", "client-key": "f"})
         );
         let mut provider = json!({"config": {"id-token": "i", "refresh-token": "r", "client-secret": "s"}});
-        hide(&mut provider);
+        redact(&mut provider);
         let shown = json!({"id-token": "i", "refresh-token": "REDACTED", "client-secret": "REDACTED"});
         assert_eq!(provider["config"], shown);
     }

@@ -1,4 +1,5 @@
-//! `kubectl debug`: tools of another image beside a pod that runs, in a copy of a pod, or in a pod that sees a whole node.
+//! `kubectl debug`: runs a debug container as an ephemeral container, in a copy of a pod, or in a pod with access to a
+//! node.
 
 use objects::names::suffix;
 use objects::patch::{merge_patch, strategic_merge};
@@ -7,14 +8,14 @@ use serde_json::{Value, json};
 
 use crate::cli::flags::Args;
 use crate::commands::exec;
-use crate::error::{Error, Result, told};
-use crate::printers::output::{put_bytes, say};
+use crate::error::{Error, Result, local_error};
+use crate::printers::output::{print_bytes, print_line};
 use crate::resource::pods;
 use crate::resource::session::{Session, Target};
 use crate::resource::watch::follow;
-use crate::transport::api::{Call, STRATEGIC, with_query};
+use crate::transport::api::{ApiRequest, STRATEGIC, with_query};
 
-/// What a profile lets the tools do.
+/// A debug profile, which sets the debug container's privileges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Profile {
     Legacy,
@@ -26,7 +27,7 @@ enum Profile {
 }
 
 impl Profile {
-    fn of(args: &Args) -> Result<Self> {
+    fn from_args(args: &Args) -> Result<Self> {
         Ok(match args.text("profile").unwrap_or("general") {
             "legacy" => Self::Legacy,
             "general" => Self::General,
@@ -35,15 +36,16 @@ impl Profile {
             "netadmin" => Self::Netadmin,
             "sysadmin" => Self::Sysadmin,
             other => {
-                return Err(told(format!(
-                    "unknown profile: {other}: there are general, baseline, restricted, netadmin, sysadmin and legacy"
+                return Err(local_error(format!(
+                    "unknown profile: {other}: valid profiles are general, baseline, restricted, netadmin, \
+                     sysadmin and legacy"
                 )));
             }
         })
     }
 
-    /// The container's `securityContext`. On a node, tools see all processes as they are.
-    fn rights(self, on_node: bool) -> Value {
+    /// The container's `securityContext`. On a node, the container already shares the host's PID namespace.
+    fn security_context(self, on_node: bool) -> Value {
         match self {
             Self::General if !on_node => json!({"capabilities": {"add": ["SYS_PTRACE"]}}),
             Self::Legacy | Self::General | Self::Baseline => Value::Null,
@@ -57,7 +59,7 @@ impl Profile {
     }
 }
 
-/// What cannot be meant together.
+/// Rejects incompatible flags.
 fn check(args: &Args, has_command: bool) -> Result<()> {
     let (copies, has) = (args.has("copy-to"), |flag: &str| args.has(flag));
     let broken = [
@@ -76,11 +78,11 @@ fn check(args: &Args, has_command: bool) -> Result<()> {
         (!copies && !has("image"), "you must specify --image when not using --copy-to."),
         (args.on("tty") && !args.on("stdin"), "-i/--stdin is required for containers with -t/--tty=true"),
     ];
-    broken.iter().find(|(is_so, _)| *is_so).map_or(Ok(()), |(_, why)| Err(told(*why)))
+    broken.iter().find(|(is_so, _)| *is_so).map_or(Ok(()), |(_, why)| Err(local_error(*why)))
 }
 
-/// The container as the flags describe it; what they leave out is not there.
-fn container(args: &Args, name: &str, command: &[String], rights: Value) -> Result<Value> {
+/// Builds the container fields that the flags set, and no others.
+fn container(args: &Args, name: &str, command: &[String], security: Value) -> Result<Value> {
     let mut made = json!({"name": name, "stdin": args.on("stdin"), "tty": args.on("tty")});
     for (field, flag) in [("image", "image"), ("imagePullPolicy", "image-pull-policy")] {
         if let Some(value) = args.text(flag) {
@@ -90,75 +92,79 @@ fn container(args: &Args, name: &str, command: &[String], rights: Value) -> Resu
     if !command.is_empty() {
         let (field, other) = if args.on("arguments-only") { ("args", None) } else { ("command", Some("args")) };
         made[field] = json!(command);
-        // The arguments of a former command mean nothing to this one.
+        // The previous command's arguments do not apply to the new command.
         other.into_iter().for_each(|other| made[other] = Value::Null);
     }
     let mut env = Vec::new();
     for variable in args.all("env") {
-        let (name, value) = variable.split_once('=').ok_or_else(|| told(format!("invalid env: {variable}")))?;
+        let (name, value) = variable.split_once('=').ok_or_else(|| local_error(format!("invalid env: {variable}")))?;
         env.push(json!({"name": name, "value": value}));
     }
     if !env.is_empty() {
         made["env"] = env.into();
     }
-    if !rights.is_null() {
-        made["securityContext"] = rights;
+    if !security.is_null() {
+        made["securityContext"] = security;
     }
     Ok(made)
 }
 
-/// The same as a whole new one.
-fn fresh(args: &Args, name: &str, command: &[String], rights: Value) -> Result<Value> {
+/// Builds a complete new container from the flags.
+fn new_container(args: &Args, name: &str, command: &[String], security: Value) -> Result<Value> {
     let mut made = json!({"terminationMessagePolicy": "File"});
-    merge_patch(&mut made, container(args, name, command, rights)?);
+    merge_patch(&mut made, container(args, name, command, security)?);
     Ok(made)
 }
 
-/// `--custom`: a part of a container in a file, which adds to what a profile says.
+/// `--custom`: merges a partial container spec from a file into the profile's settings.
 fn customize(args: &Args, container: &mut Value) -> Result<()> {
-    let Some(file) = args.filled("custom") else { return Ok(()) };
+    let Some(file) = args.non_empty("custom") else { return Ok(()) };
     let wrong =
-        |error: &dyn std::fmt::Display| told(format!("{file} does not contain a valid container spec: {error}"));
+        |error: &dyn std::fmt::Display| local_error(format!("{file} does not contain a valid container spec: {error}"));
     let text = std::fs::read(file);
     let text =
-        text.map_err(|error| told(format!("must pass a container spec json file for custom profile: {error}")))?;
+        text.map_err(|error| local_error(format!("must pass a container spec json file for custom profile: {error}")))?;
     let text = yaml::text(&text).map_err(|error| wrong(&error))?;
-    let document = yaml::single(&text).map_err(|error| wrong(&error))?.ok_or_else(|| wrong(&"it is empty"))?;
+    let document = yaml::single(&text).map_err(|error| wrong(&error))?.ok_or_else(|| wrong(&"the file is empty"))?;
     let mut custom = document.value(None).map_err(|error| wrong(&error))?;
-    let Some(fields) = custom.as_object() else { return Err(wrong(&"it is no object")) };
+    let Some(fields) = custom.as_object() else { return Err(wrong(&"expected an object")) };
     if ["name", "command", "image", "lifecycle", "volumeDevices"].iter().any(|field| fields.contains_key(*field)) {
-        return Err(told("name, command, image, lifecycle and volume devices are not modifiable via custom profile"));
+        return Err(local_error(
+            "name, command, image, lifecycle and volume devices are not modifiable via custom profile",
+        ));
     }
     custom["name"] = container["name"].clone();
     let pod = |container: Value| json!({"spec": {"containers": [container]}});
     let mut whole = pod(container.take());
-    let schema = kinds::find_object("v1", "Pod").and_then(schema::of).ok_or_else(|| wrong(&"there are no pods"))?;
+    let schema =
+        kinds::find_object("v1", "Pod").and_then(schema::of).ok_or_else(|| wrong(&"the Pod schema is unavailable"))?;
     strategic_merge(&mut whole, pod(custom), schema).map_err(|error| wrong(&error))?;
     *container = whole["spec"]["containers"][0].take();
     Ok(())
 }
 
-/// A pod that sees the node: its processes and network, and its files below `/host`.
-fn of_node(args: &Args, node: &str, name: &str, command: &[String]) -> Result<Value> {
-    let profile = Profile::of(args)?;
-    let mut tools = fresh(args, args.text("container").unwrap_or("debugger"), command, profile.rights(true))?;
+/// Builds a node debugging pod, with the host's PID and network namespaces and its file system at `/host`.
+fn node_debug_pod(args: &Args, node: &str, name: &str, command: &[String]) -> Result<Value> {
+    let profile = Profile::from_args(args)?;
+    let mut debug_container =
+        new_container(args, args.text("container").unwrap_or("debugger"), command, profile.security_context(true))?;
     let mut spec = json!({"nodeName": node, "restartPolicy": "Never", "tolerations": [{"operator": "Exists"}]});
     if !matches!(profile, Profile::Baseline | Profile::Restricted) {
         ["hostNetwork", "hostPID", "hostIPC"].iter().for_each(|field| spec[*field] = true.into());
     }
     if matches!(profile, Profile::Legacy | Profile::General | Profile::Sysadmin) {
-        tools["volumeMounts"] = json!([{"name": "host-root", "mountPath": "/host"}]);
+        debug_container["volumeMounts"] = json!([{"name": "host-root", "mountPath": "/host"}]);
         spec["volumes"] = json!([{"name": "host-root", "hostPath": {"path": "/"}}]);
     }
-    customize(args, &mut tools)?;
-    spec["containers"] = json!([tools]);
+    customize(args, &mut debug_container)?;
+    spec["containers"] = json!([debug_container]);
     let meta = json!({"name": name, "labels": {"app.kubernetes.io/managed-by": "kubectl-debug"}});
     Ok(json!({"apiVersion": "v1", "kind": "Pod", "metadata": meta, "spec": spec}))
 }
 
-/// A copy of a pod, and which of its containers is the one to look into; `None`: images alone are others.
+/// Builds a copy of a pod and names the container to attach to, or `None` if only images change.
 fn copy(args: &Args, pod: &Value, new: &str, command: &[String]) -> Result<(Value, Option<String>)> {
-    let (profile, mut spec) = (Profile::of(args)?, pod["spec"].clone());
+    let (profile, mut spec) = (Profile::from_args(args)?, pod["spec"].clone());
     let gone = [("nodeName", !args.on("same-node")), ("initContainers", !args.on_or("keep-init-containers", true))];
     for (field, _) in gone.into_iter().chain([("ephemeralContainers", true)]).filter(|(_, goes)| *goes) {
         spec.as_object_mut().into_iter().for_each(|spec| drop(spec.remove(field)));
@@ -177,28 +183,28 @@ fn copy(args: &Args, pod: &Value, new: &str, command: &[String]) -> Result<(Valu
             container.as_object_mut().into_iter().for_each(|it| drop(it.remove(&format!("{probe}Probe"))));
         }
     }
-    let (name, rights) = (args.text("container").unwrap_or(new), profile.rights(false));
+    let (name, security) = (args.text("container").unwrap_or(new), profile.security_context(false));
     let known = containers.iter_mut().find(|container| container["name"] == name);
     let chosen = match known {
         Some(known) => {
-            merge_patch(known, container(args, name, command, rights)?);
+            merge_patch(known, container(args, name, command, security)?);
             Some(name.to_owned())
         }
         None if args.has("image") => {
-            containers.push(fresh(args, name, command, rights)?);
+            containers.push(new_container(args, name, command, security)?);
             Some(name.to_owned())
         }
         None if args.has("set-image") => None,
-        None => return Err(told("you must specify image when creating new container")),
+        None => return Err(local_error("you must specify image when creating new container")),
     };
-    if let Some(tools) =
+    if let Some(debug_container) =
         containers.iter_mut().find(|container| chosen.as_deref().is_some_and(|name| container["name"] == name))
     {
-        customize(args, tools)?;
+        customize(args, debug_container)?;
     }
     spec["containers"] = containers.into();
     let mut meta = json!({"name": args.text("copy-to")});
-    // By its labels, Services would lead to the copy, and controllers take it for theirs.
+    // Drop labels by default, or Services would route to the copy and controllers would adopt it.
     for part in ["labels", "annotations"].iter().filter(|part| args.on(&format!("keep-{part}"))) {
         meta[*part] = pod["metadata"][*part].clone();
     }
@@ -210,18 +216,19 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
     let (objects, command) = args.words.split_at(args.dash.unwrap_or(args.words.len()));
     check(args, !command.is_empty())?;
     let target = match objects {
-        [word] => Some(pods::meant(session, word).await?),
+        [word] => Some(pods::resolve(session, word).await?),
         [] if args.has("filename") => session.targets(&[], true).await?.into_iter().next(),
         _ => None,
     };
-    let target = target.ok_or_else(|| told("NAME or filename is required for debug: one pod, or node/NAME"))?;
-    let object = session.api.json(Call::get(target.path())).await?;
-    let tell = |text: String| if args.on("quiet") { Ok(()) } else { say(text) };
-    if let Some(seen) = args.filled("target") {
+    let target =
+        target.ok_or_else(|| local_error("NAME or filename is required for debug: specify one pod or node/NAME"))?;
+    let object = session.api.json(ApiRequest::get(target.path())).await?;
+    let tell = |text: String| if args.on("quiet") { Ok(()) } else { print_line(text) };
+    if let Some(seen) = args.non_empty("target") {
         let hint = "If you don't see processes from this container it may be because the container runtime doesn't support this feature.";
         tell(format!("Targeting container {seen:?}. {hint}"))?;
     }
-    if Profile::of(args)? == Profile::Legacy {
+    if Profile::from_args(args)? == Profile::Legacy {
         eprintln!(
             "--profile=legacy is deprecated and planned to be removed in v1.39. It is recommended to specify other profile, for \
              example \"--profile=general\"."
@@ -229,13 +236,13 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
     }
     let (pod, container) = match target.resource.kind.as_str() {
         "Node" => {
-            let (name, tools) =
+            let (name, debug_container) =
                 (format!("node-debugger-{}-{}", target.name, suffix(rand::random())), args.text("container"));
-            let tools = tools.unwrap_or("debugger");
-            tell(format!("Creating debugging pod {name} with container {tools} on node {}.", target.name))?;
-            let pod = session.target(session.known("pods")?, &name);
-            create(session, &pod, &of_node(args, &target.name, &name, command)?).await?;
-            (pod, Some(tools.to_owned()))
+            let debug_container = debug_container.unwrap_or("debugger");
+            tell(format!("Creating debugging pod {name} with container {debug_container} on node {}.", target.name))?;
+            let pod = session.target(session.built_in_resource("pods")?, &name);
+            create(session, &pod, &node_debug_pod(args, &target.name, &name, command)?).await?;
+            (pod, Some(debug_container.to_owned()))
         }
         "Pod" => {
             let new = format!("debugger-{}", suffix(rand::random()));
@@ -243,26 +250,26 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
                 tell(format!("Defaulting debug container name to {new}."))?;
             }
             if args.has("copy-to") {
-                copied(session, &target, &object, &new, command).await?
+                create_copy(session, &target, &object, &new, command).await?
             } else {
                 let name = args.text("container").unwrap_or(&new);
-                (target.clone(), Some(beside(session, &target, &object, name, command).await?))
+                (target.clone(), Some(add_ephemeral_container(session, &target, &object, name, command).await?))
             }
         }
-        _ => return Err(told(format!("{} cannot be debugged: name a pod, or node/NAME", target.shown()))),
+        _ => return Err(local_error(format!("cannot debug {}: specify a pod or node/NAME", target.display_name()))),
     };
     match container.filter(|_| args.on_or("attach", args.on("stdin"))) {
-        Some(container) => accompany(session, &pod, &container).await,
+        Some(container) => attach_or_print_logs(session, &pod, &container).await,
         None => Ok(()),
     }
 }
 
 async fn create(session: &Session, pod: &Target, object: &Value) -> Result<()> {
     let path = with_query(&pod.resource.path(Some(&pod.namespace)), &[("fieldManager", "kubectl-debug")]);
-    session.api.json(Call::post(path, object)).await.map(drop)
+    session.api.json(ApiRequest::post(path, object)).await.map(drop)
 }
 
-async fn copied(
+async fn create_copy(
     session: &Session,
     target: &Target,
     pod: &Value,
@@ -271,28 +278,28 @@ async fn copied(
 ) -> Result<(Target, Option<String>)> {
     let (object, container) = copy(&session.args, pod, new, command)?;
     let mut containers = object["spec"]["containers"].as_array().into_iter().flatten();
-    if let Some(tools) = containers.find(|it| it["name"].as_str() == container.as_deref()) {
-        warn(pod, tools);
+    if let Some(debug_container) = containers.find(|it| it["name"].as_str() == container.as_deref()) {
+        warn(pod, debug_container);
     }
     let name = session.args.text("copy-to").unwrap_or_default().to_owned();
     let copy = Target { name, ..target.clone() };
     create(session, &copy, &object).await?;
     if session.args.on("replace") {
-        session.api.json(Call::delete(target.path(), &json!({"gracePeriodSeconds": 0}))).await?;
+        session.api.json(ApiRequest::delete(target.path(), &json!({"gracePeriodSeconds": 0}))).await?;
     }
     Ok((copy, container))
 }
 
-/// What a profile allows is root's alone, and the pod's user may be another.
-fn is_hampered(pod: &Value, container: &Value) -> bool {
-    let rights = &container["securityContext"];
+/// Whether the profile grants privileges that need root, while the pod runs as another user.
+fn needs_root(pod: &Value, container: &Value) -> bool {
+    let security = &container["securityContext"];
     let is_other = pod["spec"]["securityContext"]["runAsUser"].as_i64().is_some_and(|user| user != 0);
-    let adds = rights["capabilities"]["add"].as_array().is_some_and(|added| !added.is_empty());
-    is_other && rights["runAsUser"].as_i64() != Some(0) && (rights["privileged"] == true || adds)
+    let adds = security["capabilities"]["add"].as_array().is_some_and(|added| !added.is_empty());
+    is_other && security["runAsUser"].as_i64() != Some(0) && (security["privileged"] == true || adds)
 }
 
 fn warn(pod: &Value, container: &Value) {
-    if is_hampered(pod, container) {
+    if needs_root(pod, container) {
         eprintln!(
             "Warning: Non-root user is configured for the entire target Pod, and some capabilities granted by debug profile may not \
              work. Please consider using \"--custom\" with a custom profile that specifies \"securityContext.runAsUser: 0\"."
@@ -300,36 +307,43 @@ fn warn(pod: &Value, container: &Value) {
     }
 }
 
-/// A further container in a pod that runs. Returns its name.
-async fn beside(session: &Session, target: &Target, pod: &Value, name: &str, command: &[String]) -> Result<String> {
+/// Adds an ephemeral container to a running pod and returns its name.
+async fn add_ephemeral_container(
+    session: &Session,
+    target: &Target,
+    pod: &Value,
+    name: &str,
+    command: &[String],
+) -> Result<String> {
     let args = &session.args;
-    let mut tools = fresh(args, name, command, Profile::of(args)?.rights(false))?;
-    customize(args, &mut tools)?;
+    let mut debug_container = new_container(args, name, command, Profile::from_args(args)?.security_context(false))?;
+    customize(args, &mut debug_container)?;
     if let Some(seen) = args.text("target") {
-        tools["targetContainerName"] = seen.into();
+        debug_container["targetContainerName"] = seen.into();
     }
     let path = with_query(&format!("{}/ephemeralcontainers", target.path()), &[("fieldManager", "kubectl-debug")]);
-    warn(pod, &tools);
-    // It follows those that are there.
+    warn(pod, &debug_container);
+    // Order it after the existing ephemeral containers.
     let known = pods::containers(pod, &["ephemeralContainers"]).into_iter().filter(|known| *known != name);
     let order: Vec<Value> = known.chain([name]).map(|name| json!({"name": name})).collect();
-    let patch = json!({"spec": {"ephemeralContainers": [tools], "$setElementOrder/ephemeralContainers": order}});
-    session.api.json(Call::patch(path, STRATEGIC, &patch)).await?;
+    let patch =
+        json!({"spec": {"ephemeralContainers": [debug_container], "$setElementOrder/ephemeralContainers": order}});
+    session.api.json(ApiRequest::patch(path, STRATEGIC, &patch)).await?;
     Ok(name.to_owned())
 }
 
-/// What is known of a container: `waiting`, `running` or `terminated`.
+/// A container's state: `waiting`, `running` or `terminated`.
 fn state<'p>(pod: &'p Value, container: &str) -> &'p Value {
     let lists = ["containerStatuses", "ephemeralContainerStatuses", "initContainerStatuses"];
     let mut all = lists.iter().flat_map(|list| pod["status"][*list].as_array().into_iter().flatten());
     all.find(|status| status["name"] == container).map_or(&Value::Null, |status| &status["state"])
 }
 
-/// Connects with a container once it runs; of one that has ended already the log is shown.
-async fn accompany(session: &Session, target: &Target, container: &str) -> Result<()> {
+/// Attaches to a container once it runs, or prints its logs if it has already terminated.
+async fn attach_or_print_logs(session: &Session, target: &Target, container: &str) -> Result<()> {
     let mut known = String::new();
     let judge = |pod: Option<&Value>| {
-        let pod = pod.ok_or_else(|| told("the pod was deleted"))?;
+        let pod = pod.ok_or_else(|| local_error("the pod was deleted"))?;
         let state = state(pod, container);
         let why = state["waiting"]["message"].as_str().unwrap_or_default();
         if !why.is_empty() && why != known {
@@ -341,15 +355,15 @@ async fn accompany(session: &Session, target: &Target, container: &str) -> Resul
     let pod = follow(&session.api, target, judge).await?;
     if !state(&pod, container)["running"].is_null() {
         let outcome = exec::connect(session, &pod, container, &[]).await;
-        let Some(why) = missed(&outcome) else { return outcome };
+        let Some(why) = attach_failure(&outcome) else { return outcome };
         eprintln!("warning: couldn't attach to pod/{}, falling back to streaming logs: {why}", target.name);
     }
     let path = with_query(&format!("{}/log", target.path()), &[("container", container)]);
-    put_bytes(&session.api.bytes(Call::get(path).accept("*/*")).await?)
+    print_bytes(&session.api.bytes(ApiRequest::get(path).accept("*/*")).await?)
 }
 
-/// Why nobody was connected with a container: it may have ended just before.
-fn missed(outcome: &Result<()>) -> Option<String> {
+/// Why the attach failed, if it did. The container may have terminated just before.
+fn attach_failure(outcome: &Result<()>) -> Option<String> {
     outcome.as_ref().err().filter(|error| !matches!(error, Error::Exit(_))).map(Error::message)
 }
 
@@ -364,51 +378,63 @@ mod tests {
     }
 
     #[test]
-    fn rights_of_root_are_little_to_another_user() {
+    fn detects_root_privileges_in_non_root_pod() {
         let pod = |user: i64| json!({"spec": {"securityContext": {"runAsUser": user}}});
-        let tools = json!({"securityContext": Profile::Netadmin.rights(false)});
-        assert!(is_hampered(&pod(1000), &tools) && !is_hampered(&pod(0), &tools) && !is_hampered(&json!({}), &tools));
-        assert!(!is_hampered(&pod(1000), &json!({"securityContext": Profile::Restricted.rights(false)})));
+        let debug_container = json!({"securityContext": Profile::Netadmin.security_context(false)});
+        assert!(
+            needs_root(&pod(1000), &debug_container)
+                && !needs_root(&pod(0), &debug_container)
+                && !needs_root(&json!({}), &debug_container)
+        );
+        assert!(!needs_root(&pod(1000), &json!({"securityContext": Profile::Restricted.security_context(false)})));
         let root = json!({"securityContext": {"privileged": true, "runAsUser": 0}});
-        assert!(!is_hampered(&pod(1000), &root));
+        assert!(!needs_root(&pod(1000), &root));
     }
 
     #[test]
-    fn only_who_was_not_connected_gets_the_log() {
-        assert_eq!(missed(&Err(told("container not found"))).as_deref(), Some("container not found"));
-        assert!(missed(&Err(Error::Exit(3))).is_none() && missed(&Ok(())).is_none());
+    fn falls_back_to_logs_only_if_attach_failed() {
+        assert_eq!(attach_failure(&Err(local_error("container not found"))).as_deref(), Some("container not found"));
+        assert!(attach_failure(&Err(Error::Exit(3))).is_none() && attach_failure(&Ok(())).is_none());
     }
 
     #[test]
-    fn a_pod_on_a_node_sees_all_of_it_or_less() {
-        let pod = of_node(&args("node/n -it --image=busybox"), "n", "x", &[]).unwrap();
+    fn node_pod_host_access_depends_on_profile() {
+        let pod = node_debug_pod(&args("node/n -it --image=busybox"), "n", "x", &[]).unwrap();
         let spec = &pod["spec"];
         assert_eq!((&spec["hostPID"], &spec["nodeName"]), (&json!(true), &json!("n")));
         assert_eq!(spec["containers"][0]["volumeMounts"][0]["mountPath"], "/host");
         assert!(spec["containers"][0]["securityContext"].is_null());
-        let pod = of_node(&args("node/n --image=busybox --profile=restricted"), "n", "x", &[]).unwrap();
+        let pod = node_debug_pod(&args("node/n --image=busybox --profile=restricted"), "n", "x", &[]).unwrap();
         assert!(pod["spec"]["hostPID"].is_null() && pod["spec"]["volumes"].is_null());
         assert_eq!(pod["spec"]["containers"][0]["securityContext"]["runAsNonRoot"], true);
-        assert!(of_node(&args("node/n --image=busybox --profile=all"), "n", "x", &[]).is_err());
+        assert!(node_debug_pod(&args("node/n --image=busybox --profile=all"), "n", "x", &[]).is_err());
     }
 
     #[test]
-    fn a_file_says_more_of_the_tools() {
+    fn custom_profile_extends_the_container() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("custom.yaml");
         let made = |text: &str| {
             std::fs::write(&file, text).unwrap();
-            of_node(&args(&format!("node/n --image=busybox --env=A=1 --custom={}", file.display())), "n", "x", &[])
+            node_debug_pod(
+                &args(&format!("node/n --image=busybox --env=A=1 --custom={}", file.display())),
+                "n",
+                "x",
+                &[],
+            )
         };
         let pod = made("{env: [{name: B, value: '2'}], securityContext: {runAsUser: 0}}").unwrap();
-        let tools = &pod["spec"]["containers"][0];
-        assert_eq!((tools["env"].as_array().unwrap().len(), &tools["securityContext"]["runAsUser"]), (2, &json!(0)));
-        assert_eq!((&tools["image"], &tools["name"]), (&json!("busybox"), &json!("debugger")));
+        let debug_container = &pod["spec"]["containers"][0];
+        assert_eq!(
+            (debug_container["env"].as_array().unwrap().len(), &debug_container["securityContext"]["runAsUser"]),
+            (2, &json!(0))
+        );
+        assert_eq!((&debug_container["image"], &debug_container["name"]), (&json!("busybox"), &json!("debugger")));
         assert!(made("{image: other}").is_err() && made("[]").is_err());
     }
 
     #[test]
-    fn a_copy_is_nobody_elses_and_has_the_tools() {
+    fn copy_has_debug_container_and_no_owner() {
         let pod = json!({"metadata": {"name": "web", "labels": {"app": "web"}}, "spec": {"nodeName": "n", "containers": [
             {"name": "main", "image": "web:1", "args": ["serve"], "livenessProbe": {"exec": {}}}]}});
         let (made, chosen) = copy(&args("web --copy-to=try --image=busybox"), &pod, "debugger-x", &[]).unwrap();
@@ -433,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_told_before_anything_is_made() {
+    fn rejects_incompatible_flags() {
         let check = |line: &str| check(&args(line), false);
         assert!(check("web --image=busybox").is_ok() && check("web --copy-to=x --set-image=*=y").is_ok());
         for wrong in ["web", "web --copy-to=x", "web --image=i --replace", "web --image=i -t"] {
@@ -442,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_containers_state_is_found_in_each_list() {
+    fn finds_container_state_in_every_status_list() {
         let pod = json!({"status": {"ephemeralContainerStatuses": [{"name": "d", "state": {"running": {}}}]}});
         assert!(state(&pod, "d")["running"].is_object() && state(&pod, "e").is_null());
     }

@@ -1,60 +1,62 @@
-//! `kubectl delete`, which waits until what it deleted is gone.
+//! `kubectl delete`, which waits until the objects no longer exist.
 
 use serde_json::{Value, json};
 
-use crate::cli::dry::Dry;
+use crate::cli::dry_run::DryRun;
 use crate::cli::flags::Args;
-use crate::error::{Error, Result, told};
-use crate::printers::output::{Form, put, say};
+use crate::error::{Error, Result, local_error};
+use crate::printers::output::{OutputFormat, print_line, print_text};
 use crate::resource::session::{Session, Target};
-use crate::resource::watch::{follow, within};
-use crate::transport::api::{Call, with_query};
+use crate::resource::watch::{follow, with_timeout};
+use crate::transport::api::{ApiRequest, with_query};
 
-async fn chosen(session: &Session) -> Result<Vec<Target>> {
+async fn selected_targets(session: &Session) -> Result<Vec<Target>> {
     session.names_or_selector(&session.args.words)?;
     let (args, targets) = (&session.args, session.targets(&session.args.words, false).await?);
     let is_elsewhere = |target: &Target| !target.resource.namespaced;
-    if args.filled("namespace").is_some() && !args.on("all-namespaces") && targets.iter().any(is_elsewhere) {
+    if args.non_empty("namespace").is_some() && !args.on("all-namespaces") && targets.iter().any(is_elsewhere) {
         eprintln!("Warning: deleting cluster-scoped resources, not scoped to the provided namespace");
     }
     Ok(targets)
 }
 
-/// What cannot be meant, or not together.
+/// Rejects invalid and incompatible flags.
 fn check(args: &Args) -> Result<()> {
     let (all, grace) = (args.on("all"), args.number("grace-period")?.unwrap_or(-1));
     let broken = [
         (args.on("now") && grace != -1, "--now and --grace-period cannot be specified together"),
-        (all && args.filled("selector").is_some(), "cannot set --all and --selector at the same time"),
-        (all && args.filled("field-selector").is_some(), "cannot set --all and --field-selector at the same time"),
+        (all && args.non_empty("selector").is_some(), "cannot set --all and --selector at the same time"),
+        (all && args.non_empty("field-selector").is_some(), "cannot set --all and --field-selector at the same time"),
         (args.on("force") && grace > 0, "--force and --grace-period greater than 0 cannot be specified together"),
     ];
-    if let Some(output) = args.filled("output").filter(|output| *output != "name") {
-        return Err(told(format!("unexpected -o output mode: {output}. We only support '-o name'")));
+    if let Some(output) = args.non_empty("output").filter(|output| *output != "name") {
+        return Err(local_error(format!("unexpected -o output mode: {output}. We only support '-o name'")));
     }
-    broken.iter().find(|(is_so, _)| *is_so).map_or(Ok(()), |(_, why)| Err(told(*why)))
+    broken.iter().find(|(is_so, _)| *is_so).map_or(Ok(()), |(_, why)| Err(local_error(*why)))
 }
 
-/// Whether what is gone already is no error: a selector may have meant it.
-fn forgives(args: &Args) -> bool {
+/// Whether NotFound is ignored. That is the default with `--all` or a selector.
+fn ignores_not_found(args: &Args) -> bool {
     args.on_or("ignore-not-found", args.on("all") || args.has("selector") || args.has("field-selector"))
 }
 
 /// `pod "web" deleted from shop namespace`
-pub(crate) fn line(target: &Target, force: bool, dry: Dry) -> String {
+pub(crate) fn line(target: &Target, force: bool, dry: DryRun) -> String {
     let place =
         if target.resource.namespaced { format!(" from {} namespace", target.namespace) } else { String::new() };
     let done = format!("{}deleted{place}", if force { "force " } else { "" });
-    format!("{} \"{}\" {}", target.resource.word(), target.name, dry.told(&done))
+    format!("{} \"{}\" {}", target.resource.qualified_kind(), target.name, dry.with_suffix(&done))
 }
 
 pub(crate) async fn run(session: &Session) -> Result<()> {
     let args = &session.args;
     check(args)?;
     if let Some(path) = args.text("raw") {
-        return put(&String::from_utf8_lossy(&session.api.bytes(Call::delete(path, &options(args)?)).await?));
+        return print_text(&String::from_utf8_lossy(
+            &session.api.bytes(ApiRequest::delete(path, &options(args)?)).await?,
+        ));
     }
-    let (dry, form, options) = (Dry::of(args)?, Form::of(args)?, options(args)?);
+    let (dry, form, options) = (DryRun::from_args(args)?, OutputFormat::from_args(args)?, options(args)?);
     let force = options["gracePeriodSeconds"] == 0;
     if force {
         eprintln!(
@@ -62,25 +64,25 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
              The resource may continue to run on the cluster indefinitely."
         );
     }
-    let targets = chosen(session).await?;
+    let targets = selected_targets(session).await?;
     if targets.is_empty() {
-        session.whole(())?;
-        return say("No resources found");
+        session.require_no_errors(())?;
+        return print_line("No resources found");
     }
     if args.on("interactive") && !is_confirmed(&targets)? {
-        return say("deletion is cancelled");
+        return print_line("deletion is cancelled");
     }
     let (mut leaving, mut failure) = (Vec::new(), None::<Error>);
     for target in targets {
-        match ask(session, &target, &options, dry).await {
+        match delete_one(session, &target, &options, dry).await {
             Ok(uid) => {
                 match form {
-                    Form::Name => say(target.shown())?,
-                    _ => say(line(&target, force, dry))?,
+                    OutputFormat::Name => print_line(target.display_name())?,
+                    _ => print_line(line(&target, force, dry))?,
                 }
                 leaving.push((target, uid));
             }
-            Err(error) if error.is(404) && forgives(args) => {}
+            Err(error) if error.has_code(404) && ignores_not_found(args) => {}
             Err(error) => {
                 if let Some(former) = failure.replace(error) {
                     eprintln!("{former}");
@@ -88,11 +90,11 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
             }
         }
     }
-    if dry == Dry::Not && args.on_or("wait", true) {
+    if dry == DryRun::Off && args.on_or("wait", true) {
         for (target, uid) in &leaving {
-            match gone(session, target, uid).await {
-                // Who may delete an object need not be one who may see it.
-                Err(error) if error.is(403) || error.is(405) => break,
+            match wait_for_deletion(session, target, uid).await {
+                // A user who may delete an object may lack permission to watch it.
+                Err(error) if error.has_code(403) || error.has_code(405) => break,
                 ended => ended?,
             }
         }
@@ -100,11 +102,11 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
     failure.map_or(Ok(()), Err)
 }
 
-/// Asks whoever sits there.
+/// Prompts for confirmation.
 fn is_confirmed(targets: &[Target]) -> Result<bool> {
-    let names: String = targets.iter().map(|target| format!("{}\n", target.shown())).collect();
+    let names: String = targets.iter().map(|target| format!("{}\n", target.display_name())).collect();
     let count = targets.len();
-    put(&format!(
+    print_text(&format!(
         "You are about to delete the following {count} resource(s):\n{names}Do you want to continue? (y/N): "
     ))?;
     let mut answer = String::new();
@@ -112,7 +114,7 @@ fn is_confirmed(targets: &[Target]) -> Result<bool> {
     Ok(answer.trim().eq_ignore_ascii_case("y"))
 }
 
-/// How an object goes, by the flags of the command.
+/// Builds the DeleteOptions from the flags.
 pub(crate) fn options(args: &Args) -> Result<Value> {
     let mut options = json!({"apiVersion": "v1", "kind": "DeleteOptions"});
     let cascade = match args.text("cascade").unwrap_or("background") {
@@ -120,7 +122,7 @@ pub(crate) fn options(args: &Args) -> Result<Value> {
         "foreground" => "Foreground",
         "orphan" | "false" => "Orphan",
         other => {
-            return Err(told(format!(
+            return Err(local_error(format!(
                 "invalid cascade value ({other}). Must be \"background\", \"foreground\", or \"orphan\""
             )));
         }
@@ -130,7 +132,7 @@ pub(crate) fn options(args: &Args) -> Result<Value> {
     let grace = match args.number("grace-period")?.filter(|grace| *grace >= 0) {
         _ if args.on("now") => Some(1),
         None if force => Some(0),
-        // Killing at once may lose data: that takes --force.
+        // Immediate deletion can lose data, so it requires --force.
         Some(0) if !force => Some(1),
         grace => grace,
     };
@@ -140,25 +142,26 @@ pub(crate) fn options(args: &Args) -> Result<Value> {
     Ok(options)
 }
 
-/// Returns the UID of what goes.
-async fn ask(session: &Session, target: &Target, options: &Value, dry: Dry) -> Result<String> {
-    let answer = if dry == Dry::Client {
-        session.api.json(Call::get(target.path())).await?
+/// Deletes an object and returns its UID.
+async fn delete_one(session: &Session, target: &Target, options: &Value, dry: DryRun) -> Result<String> {
+    let answer = if dry == DryRun::Client {
+        session.api.json(ApiRequest::get(target.path())).await?
     } else {
-        session.api.json(Call::delete(with_query(&target.path(), &[("dryRun", dry.query())]), options)).await?
+        session.api.json(ApiRequest::delete(with_query(&target.path(), &[("dryRun", dry.query())]), options)).await?
     };
     let uid = if answer["kind"] == "Status" { &answer["details"]["uid"] } else { &answer["metadata"]["uid"] };
     Ok(uid.as_str().unwrap_or_default().to_owned())
 }
 
-/// Waits until an object is no more; another one of its name doesn't count.
-pub(crate) async fn gone(session: &Session, target: &Target, uid: &str) -> Result<()> {
-    let judge = |object: Option<&Value>| {
+/// Waits until the object with this UID is deleted. A new object with the same name does not count.
+pub(crate) async fn wait_for_deletion(session: &Session, target: &Target, uid: &str) -> Result<()> {
+    let condition = |object: Option<&Value>| {
         Ok(object.is_none_or(|object| !uid.is_empty() && object["metadata"]["uid"] != uid).then_some(()))
     };
-    let limit = session.args.span("timeout")?;
-    let late = || told(format!("timed out waiting for the condition on {}/{}", target.resource.plural, target.name));
-    within(limit, follow(&session.api, target, judge)).await?.ok_or_else(late)
+    let limit = session.args.duration("timeout")?;
+    let late =
+        || local_error(format!("timed out waiting for the condition on {}/{}", target.resource.plural, target.name));
+    with_timeout(limit, follow(&session.api, target, condition)).await?.ok_or_else(late)
 }
 
 #[cfg(test)]
@@ -177,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_deletes_nothing() {
+    fn rejects_incompatible_flags() {
         let wrong = [
             "pod a --now --grace-period=3",
             "pod a --force --grace-period=5",
@@ -188,24 +191,24 @@ mod tests {
         wrong.iter().for_each(|line| assert!(check(&args(line)).is_err(), "{line}"));
         let right = ["pod a --force --grace-period=0", "pod a --now", "pods --all -o name", "pod a --grace-period=-1"];
         right.iter().for_each(|line| assert!(check(&args(line)).is_ok(), "{line}"));
-        assert!(forgives(&args("pods --field-selector=a=b")) && !forgives(&args("pod a")));
+        assert!(ignores_not_found(&args("pods --field-selector=a=b")) && !ignores_not_found(&args("pod a")));
     }
 
     #[test]
-    fn it_says_where_an_object_was() {
+    fn output_names_the_namespace() {
         let target = |word: &str, namespaced: bool| Target {
             resource: Resource { kind: word.into(), singular: word.into(), namespaced, ..Resource::default() },
             namespace: if namespaced { "shop".into() } else { String::new() },
             name: "a".into(),
         };
-        assert_eq!(line(&target("pod", true), false, Dry::Not), "pod \"a\" deleted from shop namespace");
-        let told = line(&target("pod", true), true, Dry::Server);
+        assert_eq!(line(&target("pod", true), false, DryRun::Off), "pod \"a\" deleted from shop namespace");
+        let told = line(&target("pod", true), true, DryRun::Server);
         assert_eq!(told, "pod \"a\" force deleted from shop namespace (server dry run)");
-        assert_eq!(line(&target("node", false), false, Dry::Not), "node \"a\" deleted");
+        assert_eq!(line(&target("node", false), false, DryRun::Off), "node \"a\" deleted");
     }
 
     #[test]
-    fn only_force_kills_at_once() {
+    fn zero_grace_period_requires_force() {
         assert_eq!(grace("pod a"), Value::Null);
         assert_eq!(grace("pod a --grace-period=0"), 1);
         assert_eq!(grace("pod a --force"), 0);

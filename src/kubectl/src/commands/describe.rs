@@ -1,20 +1,20 @@
-//! `kubectl describe`: an object for people, with what belongs to it and its events.
+//! `kubectl describe`: prints an object in human-readable form, with related objects and events.
 //!
-//! Each kind's module writes lines whose cells end with tabs; they are aligned at the end, all together.
+//! The module for each kind writes lines of tab-separated cells, which are aligned together at the end.
 
 mod addresses;
 mod autoscaler;
 mod cluster;
 mod configuration;
 mod container;
+mod field_labels;
 mod ingress;
 mod job;
 mod limits;
-mod names;
 mod network;
+mod network_policy;
 mod pod;
-mod policies;
-mod rights;
+mod rbac;
 mod volumes;
 mod workload;
 
@@ -23,26 +23,26 @@ use jiff::tz::TimeZone;
 use serde_json::Value;
 
 use crate::commands::events;
-use crate::error::{Error, Result, several};
-use crate::printers::output::{plain, put};
+use crate::error::{Error, Result, aggregate};
+use crate::printers::output::{print_text, without_managed_fields};
 use crate::printers::table::{escaped, tabbed};
 use crate::resource::pods::terms;
 use crate::resource::session::{Session, Target};
-use crate::transport::api::{Call, HEADS};
+use crate::transport::api::{ApiRequest, METADATA_ONLY};
 
-use names::readable;
+use field_labels::readable;
 pub(crate) use pod::template;
 
-/// Written by kubectl itself, and longer than all else.
+/// Hidden from the output, because kubectl writes it and it is very long.
 const APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// Longer notes have lines of their own.
-const LONG: usize = 140;
+/// Annotations longer than this are printed on separate lines.
+const MAX_ANNOTATION_WIDTH: usize = 140;
 
 pub(crate) async fn run(session: &Session) -> Result<()> {
     let (mut texts, mut failures) = (Vec::new(), Vec::new());
     for target in session.targets(&session.args.words, true).await? {
-        let described = match one(session, &target).await {
-            Err(error) if error.is(404) => beginning_so(session, &target, error).await,
+        let described = match describe_one(session, &target).await {
+            Err(error) if error.has_code(404) => describe_by_prefix(session, &target, error).await,
             described => described.map(|text| vec![text]),
         };
         match described {
@@ -56,23 +56,23 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
             None => eprintln!("No resources found"),
         }
     }
-    put(&texts.join("\n\n"))?;
-    several(failures)
+    print_text(&texts.join("\n\n"))?;
+    aggregate(failures)
 }
 
-/// A name may be the beginning of others.
-async fn beginning_so(session: &Session, target: &Target, missing: Error) -> Result<Vec<String>> {
-    let heads = session.list(&target.resource.path(Some(&target.namespace)), HEADS).await?;
+/// Describes the objects whose names start with the given name.
+async fn describe_by_prefix(session: &Session, target: &Target, missing: Error) -> Result<Vec<String>> {
+    let heads = session.list(&target.resource.path(Some(&target.namespace)), METADATA_ONLY).await?;
     let names = heads.iter().filter_map(|head| head["metadata"]["name"].as_str());
     let mut texts = Vec::new();
     for name in names.filter(|name| name.starts_with(&target.name)) {
-        texts.push(one(session, &Target { name: name.to_owned(), ..target.clone() }).await?);
+        texts.push(describe_one(session, &Target { name: name.to_owned(), ..target.clone() }).await?);
     }
     if texts.is_empty() { Err(missing) } else { Ok(texts) }
 }
 
-async fn one(session: &Session, target: &Target) -> Result<String> {
-    let object = session.api.json(Call::get(target.path())).await?;
+async fn describe_one(session: &Session, target: &Target) -> Result<String> {
+    let object = session.api.json(ApiRequest::get(target.path())).await?;
     let kind = (target.resource.group.as_str(), target.resource.kind.as_str());
     let mut text = match kind {
         ("", "Node") => cluster::node(session, &object).await?,
@@ -84,7 +84,7 @@ async fn one(session: &Session, target: &Target) -> Result<String> {
         ("", "ReplicationController") | ("apps", "ReplicaSet" | "StatefulSet" | "DaemonSet") => {
             workload::other(session, &object).await?
         }
-        _ => alone(kind, &object)?,
+        _ => describe_standalone(kind, &object)?,
     };
     let silent = match kind {
         ("rbac.authorization.k8s.io", _) | ("networking.k8s.io", "NetworkPolicy") => true,
@@ -92,21 +92,21 @@ async fn one(session: &Session, target: &Target) -> Result<String> {
         _ => false,
     };
     if !silent && session.args.on_or("show-events", true) {
-        // Of a pod that its node has of a file, events name what the node knows it by.
-        let mirrored = word(&object["metadata"]["annotations"]["kubernetes.io/config.mirror"]);
-        let uid = if mirrored.is_empty() { word(&object["metadata"]["uid"]) } else { mirrored };
-        text.push_str(&events::about(session, target, uid).await?);
+        // The events of a mirror pod refer to the UID of its static pod.
+        let mirrored = str_or_empty(&object["metadata"]["annotations"]["kubernetes.io/config.mirror"]);
+        let uid = if mirrored.is_empty() { str_or_empty(&object["metadata"]["uid"]) } else { mirrored };
+        text.push_str(&events::describe_events(session, target, uid).await?);
     }
     Ok(tabbed(&escaped(&text), 2))
 }
 
-/// Kinds of which the object itself tells everything. Others may have kinds of the same name in groups of their own.
-fn alone(kind: (&str, &str), object: &Value) -> Result<String> {
+/// Describes kinds that need no related objects. It matches the group too, because a CRD may reuse a kind's name.
+fn describe_standalone(kind: (&str, &str), object: &Value) -> Result<String> {
     Ok(match kind {
         ("", "Pod") => pod::describe(object),
         ("", "ConfigMap") => configuration::config_map(object),
         ("", "Secret") => configuration::secret(object),
-        ("", "ServiceAccount") => rights::account(object),
+        ("", "ServiceAccount") => rbac::account(object),
         ("", "Endpoints") => addresses::endpoints(object),
         ("", "LimitRange") => limits::range(object),
         ("", "ResourceQuota") => limits::quota(object),
@@ -118,24 +118,24 @@ fn alone(kind: (&str, &str), object: &Value) -> Result<String> {
         ("scheduling.k8s.io", "PriorityClass") => limits::priority(object),
         ("discovery.k8s.io", "EndpointSlice") => addresses::slice(object),
         ("networking.k8s.io", "IngressClass") => addresses::ingress_class(object),
-        ("networking.k8s.io", "ServiceCIDR") => addresses::service_range(object),
+        ("networking.k8s.io", "ServiceCIDR") => addresses::service_cidr(object),
         ("networking.k8s.io", "IPAddress") => addresses::ip(object),
-        ("networking.k8s.io", "NetworkPolicy") => policies::describe(object),
+        ("networking.k8s.io", "NetworkPolicy") => network_policy::describe(object),
         ("storage.k8s.io", "StorageClass") => volumes::storage_class(object),
         ("storage.k8s.io", "VolumeAttributesClass") => volumes::attributes_class(object),
         ("storage.k8s.io", "CSINode") => volumes::drivers(object),
-        ("rbac.authorization.k8s.io", "Role" | "ClusterRole") => rights::role(object)?,
-        ("rbac.authorization.k8s.io", "RoleBinding" | "ClusterRoleBinding") => rights::binding(object),
-        ("certificates.k8s.io", "CertificateSigningRequest") => rights::request(object)?,
+        ("rbac.authorization.k8s.io", "Role" | "ClusterRole") => rbac::role(object)?,
+        ("rbac.authorization.k8s.io", "RoleBinding" | "ClusterRoleBinding") => rbac::binding(object),
+        ("certificates.k8s.io", "CertificateSigningRequest") => rbac::request(object)?,
         _ => generic(object),
     })
 }
 
-fn word(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// A text, a number, or nothing.
+/// Formats a scalar. Null becomes the empty string.
 fn plain_text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -144,17 +144,17 @@ fn plain_text(value: &Value) -> String {
     }
 }
 
-/// The same, where nothing has a word of its own.
-fn or(value: &Value, otherwise: &str) -> String {
+/// Formats a scalar, or returns `otherwise` for null.
+fn text_or(value: &Value, otherwise: &str) -> String {
     if value.is_null() { otherwise.to_owned() } else { plain_text(value) }
 }
 
-/// As Go prints a list.
+/// Formats a list as Go does.
 fn list(value: &Value) -> String {
     format!("[{}]", items(value).map(plain_text).collect::<Vec<_>>().join(" "))
 }
 
-fn whether(value: &Value) -> &'static str {
+fn bool_text(value: &Value) -> &'static str {
     match value.as_bool() {
         Some(true) => "True",
         Some(false) => "False",
@@ -166,7 +166,7 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> + Clone {
     value.as_array().into_iter().flatten()
 }
 
-/// Go's time for people, in the time zone of this machine.
+/// Formats a timestamp as RFC 1123 with a numeric offset, in the local time zone.
 fn time(value: &Value) -> String {
     let Some(time) = value.as_str().and_then(|time| time.parse::<Timestamp>().ok()) else {
         return "<unset>".to_owned();
@@ -174,37 +174,38 @@ fn time(value: &Value) -> String {
     time.to_zoned(TimeZone::system()).strftime("%a, %d %b %Y %H:%M:%S %z").to_string()
 }
 
-/// How long something goes on already.
+/// The time elapsed since a timestamp.
 fn since(value: &Value) -> String {
     let time = value.as_str().and_then(|time| time.parse::<Timestamp>().ok());
     time.map_or_else(|| "<unknown>".to_owned(), |time| objects::duration::age(time, Timestamp::now()))
 }
 
-/// An object's phase, unless it is on its way out.
+/// An object's phase, or `Terminating` if it is being deleted.
 fn phase(object: &Value) -> String {
     match &object["metadata"]["deletionTimestamp"] {
-        Value::Null => word(&object["status"]["phase"]).to_owned(),
+        Value::Null => str_or_empty(&object["status"]["phase"]).to_owned(),
         time => format!("Terminating (lasts {})", since(time)),
     }
 }
 
-/// Who controls an object, in a line.
+/// The `Controlled By` line.
 fn controller(object: &Value) -> String {
     let owner = items(&object["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true);
     owner
-        .map(|owner| format!("Controlled By:\t{}/{}\n", word(&owner["kind"]), word(&owner["name"])))
+        .map(|owner| format!("Controlled By:\t{}/{}\n", str_or_empty(&owner["kind"]), str_or_empty(&owner["name"])))
         .unwrap_or_default()
 }
 
-/// The labels that a selector wants.
-fn chosen(selector: &Value) -> String {
+/// Formats a label selector.
+fn format_selector(selector: &Value) -> String {
     match terms(selector) {
         none if none.is_empty() => "<none>".to_owned(),
         terms => terms,
     }
 }
 
-/// These fields of all conditions, if there are any. What stands behind a field's name ends its cells.
+/// A table of these condition fields, if there are conditions. Trailing spaces in a field name are appended to its
+/// cells.
 fn conditions(status: &Value, fields: &[&str]) -> String {
     if items(&status["conditions"]).next().is_none() {
         return String::new();
@@ -226,7 +227,7 @@ fn conditions(status: &Value, fields: &[&str]) -> String {
     format!("Conditions:\n  {}\n  {}\n{rows}", titles.join("\t"), lines.join("\t"))
 }
 
-/// `Labels:` and the like, a line for each. `sign` stands between name and value.
+/// Formats `Labels:` and similar maps, one entry per line. `sign` separates key and value.
 fn pairs(title: &str, pairs: &Value, sign: &str) -> String {
     let shown = pairs.as_object().into_iter().flatten().filter(|(name, _)| *name != APPLIED);
     let mut text = String::new();
@@ -234,7 +235,7 @@ fn pairs(title: &str, pairs: &Value, sign: &str) -> String {
         text.push_str(if text.is_empty() { title } else { "" });
         let value = plain_text(value);
         let value = value.strip_suffix('\n').unwrap_or(&value);
-        if sign == "=" || (name.len() + value.len() + 2 <= LONG && !value.contains('\n')) {
+        if sign == "=" || (name.len() + value.len() + 2 <= MAX_ANNOTATION_WIDTH && !value.contains('\n')) {
             text.push_str(&format!("\t{name}{sign}{value}\n"));
         } else {
             text.push_str(&format!("\t{name}:\n"));
@@ -245,60 +246,64 @@ fn pairs(title: &str, pairs: &Value, sign: &str) -> String {
 }
 
 fn shortened(line: &str) -> String {
-    match line.char_indices().nth(LONG - 2) {
+    match line.char_indices().nth(MAX_ANNOTATION_WIDTH - 2) {
         Some((end, _)) => format!("{}...", &line[..end]),
         None => line.to_owned(),
     }
 }
 
-/// What all descriptions begin with.
+/// The name and namespace lines that start every description.
 fn head(object: &Value) -> String {
     let meta = &object["metadata"];
-    let mut text = format!("Name:\t{}\n", word(&meta["name"]));
-    if !word(&meta["namespace"]).is_empty() {
-        text.push_str(&format!("Namespace:\t{}\n", word(&meta["namespace"])));
+    let mut text = format!("Name:\t{}\n", str_or_empty(&meta["name"]));
+    if !str_or_empty(&meta["namespace"]).is_empty() {
+        text.push_str(&format!("Namespace:\t{}\n", str_or_empty(&meta["namespace"])));
     }
     text
 }
 
-fn marks(object: &Value) -> String {
+fn labels_and_annotations(object: &Value) -> String {
     let meta = &object["metadata"];
     format!("{}{}", pairs("Labels:", &meta["labels"], "="), pairs("Annotations:", &meta["annotations"], ": "))
 }
 
-/// Kinds without a description of their own: all fields, with readable names.
+/// The fallback for kinds without a describer: prints all fields with readable names.
 fn generic(object: &Value) -> String {
-    let mut rest = plain(object.clone());
+    let mut rest = without_managed_fields(object.clone());
     if let Some(meta) = rest.get_mut("metadata").and_then(Value::as_object_mut) {
-        // These have lines of their own.
+        // These are printed separately.
         ["name", "namespace", "labels", "annotations"].iter().for_each(|field| drop(meta.remove(*field)));
     }
     let meta = &object["metadata"];
-    let mut text =
-        format!("Name:\t{}\nNamespace:\t{}\n{}", word(&meta["name"]), word(&meta["namespace"]), marks(object));
+    let mut text = format!(
+        "Name:\t{}\nNamespace:\t{}\n{}",
+        str_or_empty(&meta["name"]),
+        str_or_empty(&meta["namespace"]),
+        labels_and_annotations(object)
+    );
     fields(&rest, 0, &mut text);
     text
 }
 
 fn fields(object: &Value, depth: usize, text: &mut String) {
-    let blanks = "  ".repeat(depth);
+    let indent = "  ".repeat(depth);
     for (name, value) in object.as_object().into_iter().flatten() {
         let name = readable(name);
         match value {
             Value::Object(_) => {
-                text.push_str(&format!("{blanks}{name}:\n"));
+                text.push_str(&format!("{indent}{name}:\n"));
                 fields(value, depth + 1, text);
             }
             Value::Array(items) => {
-                text.push_str(&format!("{blanks}{name}:\n"));
+                text.push_str(&format!("{indent}{name}:\n"));
                 for item in items {
                     match item {
                         Value::Object(_) => fields(item, depth + 1, text),
-                        other => text.push_str(&format!("{blanks}  {}\n", plain_text(other))),
+                        other => text.push_str(&format!("{indent}  {}\n", plain_text(other))),
                     }
                 }
             }
-            other => text.push_str(&format!("{blanks}{name}:\t{}\n", or(other, "<nil>"))),
+            other => text.push_str(&format!("{indent}{name}:\t{}\n", text_or(other, "<nil>"))),
         }
     }
 }
@@ -309,7 +314,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_kind_without_a_description_of_its_own_shows_its_fields() {
+    fn generic_describer_prints_all_fields() {
         let object = json!({"kind": "Foo", "metadata": {"name": "a", "labels": {"x": "1", "y": "2"}}, "spec": {"maxSize": 3, "list": ["b"], "none": {}}});
         let text = tabbed(&generic(&object), 2);
         assert!(
@@ -322,10 +327,16 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_of_another_group_is_not_taken_for_kubernetes_own() {
+    fn same_kind_in_another_group_uses_generic_describer() {
         let service = json!({"metadata": {"name": "s", "uid": "u"}, "spec": {"provisioner": "x"}});
-        assert!(alone(("example.com", "StorageClass"), &service).unwrap().contains("Metadata:\n  UID:\tu\n"));
-        assert!(alone(("storage.k8s.io", "StorageClass"), &service).unwrap().contains("IsDefaultClass:\tNo\n"));
+        assert!(
+            describe_standalone(("example.com", "StorageClass"), &service).unwrap().contains("Metadata:\n  UID:\tu\n")
+        );
+        assert!(
+            describe_standalone(("storage.k8s.io", "StorageClass"), &service)
+                .unwrap()
+                .contains("IsDefaultClass:\tNo\n")
+        );
     }
 
     #[test]
@@ -337,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn long_notes_have_lines_of_their_own() {
+    fn long_annotations_get_their_own_lines() {
         let notes = json!({APPLIED: "{}", "a": "1\n2", "b": "c"});
         assert_eq!(pairs("Annotations:", &notes, ": "), "Annotations:\ta:\n\t  1\n\t  2\n\tb: c\n");
     }

@@ -1,21 +1,21 @@
-//! `kubectl diff`: what `apply` would change, by the machine's `diff`. Ends with 1 where there is a difference, and with 2 where
-//! something went wrong.
+//! `kubectl diff`: shows what `apply` would change, using the host's `diff`. Exits with 1 if there are differences, and
+//! with 2 on errors.
 
 use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
 
-use crate::cli::dry::Dry;
+use crate::cli::dry_run::DryRun;
 use crate::cli::flags::Args;
-use crate::commands::apply::{self, prune, retained};
-use crate::error::{Error, Result, told};
-use crate::printers::output::plain;
+use crate::commands::apply::{self, prune, retain_keys};
+use crate::error::{Error, Result, local_error};
+use crate::printers::output::without_managed_fields;
 use crate::printers::yaml;
 use crate::resource::session::{Session, Target};
 
 pub(crate) async fn run(session: &Session) -> Result<()> {
-    match differs(session).await.and_then(|found| session.whole(found)) {
+    match differs(session).await.and_then(|found| session.require_no_errors(found)) {
         Ok(false) => Ok(()),
         Ok(true) => Err(Error::Exit(1)),
         Err(Error::Exit(_)) => Err(Error::Exit(2)),
@@ -26,12 +26,12 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
 async fn differs(session: &Session) -> Result<bool> {
     let args = &session.args;
     let (force, mut known) = (forces(args)?, Vec::new());
-    let (live, merged) = (folder("LIVE-")?, folder("MERGED-")?);
-    for manifest in apply::chosen(session, "diff").await? {
+    let (live, merged) = (temp_dir("LIVE-")?, temp_dir("MERGED-")?);
+    for manifest in apply::selected_manifests(session, "diff").await? {
         let target = manifest.target(session).await?;
         let body = apply::body(&manifest, &target)?;
         let before = session.api.optional(&target.path()).await?;
-        let (_, after) = retained::applied(session, &target, &body, before.as_ref(), force, Dry::Server).await?;
+        let (_, after) = retain_keys::applied(session, &target, &body, before.as_ref(), force, DryRun::Server).await?;
         if !before.as_ref().is_some_and(|before| apply::same(before, &after)) {
             let (mut before, mut after) = (before.map(|before| shown(args, before)), shown(args, after.clone()));
             if hides(args, &target) {
@@ -45,7 +45,7 @@ async fn differs(session: &Session) -> Result<bool> {
         known.push((target, after));
     }
     if args.on("prune") {
-        for (target, object) in prune::left(session, session.whole(&known)?).await? {
+        for (target, object) in prune::candidates(session, session.require_no_errors(&known)?).await? {
             let mut object = shown(args, object);
             object["apiVersion"] = target.resource.api_version().into();
             object["kind"] = target.resource.kind.as_str().into();
@@ -58,10 +58,10 @@ async fn differs(session: &Session) -> Result<bool> {
     compare(live.path(), merged.path())
 }
 
-/// The status 1 says that there are changes, and no more than that.
-pub(crate) fn ended(outcome: Result<()>) -> Result<()> {
+/// Maps errors to exit code 2, because 1 means only that there are differences.
+pub(crate) fn map_exit_code(outcome: Result<()>) -> Result<()> {
     match outcome {
-        Err(error @ (Error::Told(_) | Error::Server { .. })) => {
+        Err(error @ (Error::Local(_) | Error::Server { .. })) => {
             eprintln!("{error}");
             Err(Error::Exit(2))
         }
@@ -69,13 +69,13 @@ pub(crate) fn ended(outcome: Result<()>) -> Result<()> {
     }
 }
 
-/// Whether what others have set is taken over.
+/// Whether to force field ownership conflicts.
 fn forces(args: &Args) -> Result<bool> {
     if let Some(word) = args.words.first() {
-        return Err(told(format!("Unexpected args: [{word}]\nSee 'kubectl diff -h' for help and examples")));
+        return Err(local_error(format!("Unexpected args: [{word}]\nSee 'kubectl diff -h' for help and examples")));
     }
     match (args.on("server-side"), args.on("force-conflicts")) {
-        (false, true) => Err(told("--force-conflicts only works with --server-side")),
+        (false, true) => Err(local_error("--force-conflicts only works with --server-side")),
         (on_server, force) => Ok(force || !on_server),
     }
 }
@@ -86,15 +86,15 @@ fn file_name(target: &Target) -> String {
 }
 
 fn shown(args: &Args, object: Value) -> Value {
-    let object = apply::without_note(object);
-    if args.on("show-managed-fields") { object } else { plain(object) }
+    let object = apply::without_last_applied(object);
+    if args.on("show-managed-fields") { object } else { without_managed_fields(object) }
 }
 
 fn hides(args: &Args, target: &Target) -> bool {
     target.resource.group.is_empty() && target.resource.kind == "Secret" && !args.on("show-secrets")
 }
 
-/// A secret's values are for nobody's screen: all that is told of them is which differ.
+/// Masks a Secret's values, showing only which of them differ.
 fn mask(mut before: Option<&mut Value>, after: &mut Value) {
     let old = before.as_ref().map(|before| before["data"].clone()).unwrap_or_default();
     let new = after["data"].clone();
@@ -110,8 +110,8 @@ fn mask(mut before: Option<&mut Value>, after: &mut Value) {
     hide(after, &old, "after");
 }
 
-fn folder(prefix: &str) -> Result<tempfile::TempDir> {
-    // Secrets may be among them: the folder is its owner's alone.
+fn temp_dir(prefix: &str) -> Result<tempfile::TempDir> {
+    // The files may contain Secrets, so only the owner can read the directory.
     Ok(tempfile::Builder::new().prefix(prefix).tempdir()?)
 }
 
@@ -121,10 +121,10 @@ fn compare(live: &Path, merged: &Path) -> Result<bool> {
     let mut words = program.split_whitespace();
     let mut command = Command::new(words.next().unwrap_or("diff"));
     let status = command.args(words).arg(live).arg(merged).status();
-    match status.map_err(|error| told(format!("failed to run \"{program}\": {error}")))?.code() {
+    match status.map_err(|error| local_error(format!("failed to run \"{program}\": {error}")))?.code() {
         Some(0) => Ok(false),
         Some(1) => Ok(true),
-        _ => Err(told(format!("failed to run \"{program}\""))),
+        _ => Err(local_error(format!("failed to run \"{program}\""))),
     }
 }
 
@@ -135,14 +135,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_goes_wrong_is_no_difference() {
-        assert!(matches!(ended(Err(told("no such file"))), Err(Error::Exit(2))));
-        assert!(matches!(ended(Err(Error::Exit(1))), Err(Error::Exit(1))));
-        assert!(ended(Ok(())).is_ok());
+    fn errors_exit_with_code_2() {
+        assert!(matches!(map_exit_code(Err(local_error("no such file"))), Err(Error::Exit(2))));
+        assert!(matches!(map_exit_code(Err(Error::Exit(1))), Err(Error::Exit(1))));
+        assert!(map_exit_code(Ok(())).is_ok());
     }
 
     #[test]
-    fn the_server_tells_of_conflicts_where_it_is_asked_to() {
+    fn server_side_diff_reports_conflicts() {
         let forces = |line: &str| {
             let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
             super::forces(&flags::parse(&verbs::flags_of("diff"), &words).unwrap()).ok()

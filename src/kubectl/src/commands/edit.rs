@@ -1,18 +1,18 @@
-//! `kubectl edit`: an editor with the objects as YAML or JSON; what was changed there is sent as patches, and the editor opens
-//! again with what the server has against them, until it takes them or nothing is changed any more.
+//! `kubectl edit`: opens objects in an editor as YAML or JSON and sends the changes as patches. If the server rejects
+//! them, the editor reopens with the errors, until the changes are accepted or the file is left unchanged.
 
-mod difference;
+mod create_patch;
 mod editor;
 
 use serde_json::{Value, json};
 
 use crate::cli::record;
 use crate::commands::apply;
-use crate::error::{Error, Result, told};
-use crate::printers::output::{Form, plain, put, say};
+use crate::error::{Error, Result, local_error};
+use crate::printers::output::{OutputFormat, print_line, print_text, without_managed_fields};
 use crate::resource::manifests::{self, Manifest, validation};
 use crate::resource::session::{Session, Target};
-use crate::transport::api::{Call, MERGE, STRATEGIC, with_query};
+use crate::transport::api::{ApiRequest, MERGE, STRATEGIC, with_query};
 use editor::{Draft, Editor};
 
 /// An object as it was when the editor opened.
@@ -20,18 +20,18 @@ struct Original {
     target: Target,
     path: String,
     object: Value,
-    /// It is the file that was applied last, as the object has it noted.
-    is_note: bool,
+    /// Whether `object` is the last-applied configuration instead of the live object.
+    is_last_applied: bool,
 }
 
-/// What became of one round.
+/// The result of one round of editing.
 #[derive(Default)]
-struct Round {
-    /// Comments for the file that opens again: what the server has against it.
+struct EditResult {
+    /// The server's validation errors, as comments for the reopened file.
     reasons: String,
-    /// Objects that have gone meanwhile.
-    gone: bool,
-    /// What another try may do.
+    /// An object was deleted during the edit.
+    deleted: bool,
+    /// A patch failed for a reason that a retry may fix.
     failed: bool,
 }
 
@@ -43,31 +43,31 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
 pub(crate) async fn last_applied(session: &Session) -> Result<()> {
     let mut originals = originals(session).await?;
     for original in &mut originals {
-        (original.object, original.is_note) = (apply::last::noted(&original.object)?, true);
+        (original.object, original.is_last_applied) = (apply::last_applied::configuration(&original.object)?, true);
     }
     edit(session, originals).await
 }
 
-/// `create --edit`: what files have, as somebody leaves it. Nothing is made of what stays as it is.
-pub(crate) fn before(session: &Session, manifests: &[Manifest]) -> Result<Vec<Manifest>> {
-    let editor = Editor::of(&session.args);
-    let content = editor.written(&list(&manifests.iter().map(|manifest| &manifest.object).collect::<Vec<_>>()))?;
+/// `create --edit`: lets the user edit the manifests first. Nothing is created if the file is unchanged.
+pub(crate) fn edit_before_create(session: &Session, manifests: &[Manifest]) -> Result<Vec<Manifest>> {
+    let editor = Editor::from_args(&session.args);
+    let content = editor.serialize(&list(&manifests.iter().map(|manifest| &manifest.object).collect::<Vec<_>>()))?;
     let draft = editor.open("", &content)?;
     if draft.text == content {
         return cancelled("no changes made").map(|()| Vec::new());
     }
-    manifests::read(draft.text.as_bytes(), "edited-file").map_err(|error| kept(draft, error))
+    manifests::read(draft.text.as_bytes(), "edited-file").map_err(|error| preserve_draft(draft, error))
 }
 
 async fn edit(session: &Session, originals: Vec<Original>) -> Result<()> {
-    let (form, editor) = (Form::of(&session.args)?, Editor::of(&session.args));
-    let (mut content, mut reasons) = (editor.written(&together(&originals))?, String::new());
+    let (form, editor) = (OutputFormat::from_args(&session.args)?, Editor::from_args(&session.args));
+    let (mut content, mut reasons) = (editor.serialize(&together(&originals))?, String::new());
     loop {
         let draft = editor.open(&reasons, &content)?;
         if draft.text == content {
             return match reasons.as_str() {
                 "" => cancelled("no changes made"),
-                _ => Err(kept(draft, told("Edit cancelled, no valid changes were saved."))),
+                _ => Err(preserve_draft(draft, local_error("Edit cancelled, no valid changes were saved."))),
             };
         }
         if draft.text.trim().is_empty() {
@@ -76,10 +76,10 @@ async fn edit(session: &Session, originals: Vec<Original>) -> Result<()> {
         let round = match round(session, &form, &originals, &draft.text).await {
             Ok(Some(round)) => round,
             Ok(None) => return cancelled("no changes made"),
-            Err(error) => return Err(kept(draft, error)),
+            Err(error) => return Err(preserve_draft(draft, error)),
         };
-        if round.gone || round.failed {
-            return Err(left(draft, &round));
+        if round.deleted || round.failed {
+            return Err(preserve_with_hint(draft, &round));
         }
         if round.reasons.is_empty() {
             return Ok(());
@@ -93,14 +93,19 @@ fn cancelled(why: &str) -> Result<()> {
     Ok(())
 }
 
-/// Sends what an edited file changes; `None`: nothing.
-async fn round(session: &Session, form: &Form, originals: &[Original], text: &str) -> Result<Option<Round>> {
+/// Sends the changes in an edited file. Returns `None` if there are none.
+async fn round(
+    session: &Session,
+    form: &OutputFormat,
+    originals: &[Original],
+    text: &str,
+) -> Result<Option<EditResult>> {
     let edited = match manifests::read(text.as_bytes(), "edited-file") {
         Ok(edited) => edited,
         Err(error) => {
             eprintln!("{error}");
             let reasons = commented(&format!("The edited file had a syntax error: {}", error.message()), &[]);
-            return Ok(Some(Round { reasons, ..Round::default() }));
+            return Ok(Some(EditResult { reasons, ..EditResult::default() }));
         }
     };
     let pairs = paired(originals, &edited)?;
@@ -112,19 +117,19 @@ async fn round(session: &Session, form: &Form, originals: &[Original], text: &st
 
 async fn originals(session: &Session) -> Result<Vec<Original>> {
     let mut originals = Vec::new();
-    for target in session.whole(session.targets(&session.args.words, true).await?)? {
+    for target in session.require_no_errors(session.targets(&session.args.words, true).await?)? {
         let path = session.path(&target);
-        let object = plain(session.api.json(Call::get(path.as_str())).await?);
-        originals.push(Original { target, path, object, is_note: false });
+        let object = without_managed_fields(session.api.json(ApiRequest::get(path.as_str())).await?);
+        originals.push(Original { target, path, object, is_last_applied: false });
     }
-    if originals.is_empty() { Err(told("edit cancelled, no objects found")) } else { Ok(originals) }
+    if originals.is_empty() { Err(local_error("edit cancelled, no objects found")) } else { Ok(originals) }
 }
 
 fn together(originals: &[Original]) -> Value {
     list(&originals.iter().map(|original| &original.object).collect::<Vec<_>>())
 }
 
-/// One object alone, several as a list.
+/// Returns one object by itself, or several as a List.
 fn list(objects: &[&Value]) -> Value {
     match objects {
         [only] => (*only).clone(),
@@ -132,13 +137,13 @@ fn list(objects: &[&Value]) -> Value {
     }
 }
 
-/// Each edited object with what it was. One that is left out of the file stays as it is.
+/// Pairs each edited object with its original. Objects removed from the file are left unchanged.
 fn paired<'o>(originals: &'o [Original], edited: &'o [Manifest]) -> Result<Vec<(&'o Original, &'o Value)>> {
     let pair = |manifest: &'o Manifest| {
         let after = &manifest.object;
         let same = |original: &&Original| {
             let of_note = ["/kind", "/metadata/namespace", "/metadata/name"];
-            let fields = if original.is_note { &of_note[..] } else { &["/metadata/uid"] };
+            let fields = if original.is_last_applied { &of_note[..] } else { &["/metadata/uid"] };
             fields.iter().all(|field| original.object.pointer(field) == after.pointer(field))
         };
         let original = match originals {
@@ -146,61 +151,62 @@ fn paired<'o>(originals: &'o [Original], edited: &'o [Manifest]) -> Result<Vec<(
             several => several.iter().find(same),
         };
         let name = after["metadata"]["name"].as_str().unwrap_or_default();
-        let original = original.ok_or_else(|| told(format!("no original object found for \"{name}\"")))?;
+        let original = original.ok_or_else(|| local_error(format!("no original object found for \"{name}\"")))?;
         let differs = |path: &str| original.object.pointer(path) != after.pointer(path);
         if ["/apiVersion", "/kind", "/metadata/name", "/metadata/namespace"].into_iter().any(differs) {
-            return Err(told("At least one of apiVersion, kind, name and namespace was changed"));
+            return Err(local_error("At least one of apiVersion, kind, name and namespace was changed"));
         }
         Ok((original, after))
     };
     edited.iter().map(pair).collect()
 }
 
-async fn save(session: &Session, form: &Form, pairs: &[(&Original, &Value)]) -> Result<Round> {
-    let mut round = Round::default();
+async fn save(session: &Session, form: &OutputFormat, pairs: &[(&Original, &Value)]) -> Result<EditResult> {
+    let mut round = EditResult::default();
     for (original, after) in pairs {
         let (target, mut after) = (&original.target, (*after).clone());
         if after != original.object {
-            record::note(&session.args, &mut after);
+            record::annotate(&session.args, &mut after);
         }
         if session.args.on("save-config") {
-            apply::note(&mut after);
+            apply::set_last_applied(&mut after);
         }
         let Some((kind, patch)) = patch(original, &after) else {
-            say(format!("{} skipped", target.shown()))?;
+            print_line(format!("{} skipped", target.display_name()))?;
             continue;
         };
         if session.args.on("output-patch") {
-            put(&format!("Patch: {patch}\n"))?;
+            print_text(&format!("Patch: {patch}\n"))?;
         }
-        let query = [("fieldManager", session.manager("kubectl-edit")), ("fieldValidation", validation(&session.args))];
-        match session.api.json(Call::patch(with_query(&original.path, &query), kind, &patch)).await {
-            Ok(object) => form.tell(target, "edited", &object)?,
+        let query =
+            [("fieldManager", session.field_manager("kubectl-edit")), ("fieldValidation", validation(&session.args))];
+        match session.api.json(ApiRequest::patch(with_query(&original.path, &query), kind, &patch)).await {
+            Ok(object) => form.print_result(target, "edited", &object)?,
             Err(error) => eprintln!("error: {}", round.add(&error, target)),
         }
     }
     Ok(round)
 }
 
-/// Custom kinds and parts of objects have no strategic merge.
+/// Builds the patch. Custom resources and subresources do not support strategic merge patches.
 fn patch(original: &Original, after: &Value) -> Option<(&'static str, Value)> {
     let before = &original.object;
-    let merge = difference::merge(before, after)?;
-    if original.is_note {
-        return Some((MERGE, apply::last::patch(after.clone())?));
+    let merge = create_patch::merge(before, after)?;
+    if original.is_last_applied {
+        return Some((MERGE, apply::last_applied::patch(after.clone())?));
     }
     let resource = &original.target.resource;
     let schema = objects::kinds::find_kind(&resource.group, &resource.version, &resource.kind)
         .filter(|_| original.path == original.target.path())
         .and_then(objects::schema::of);
-    match schema.and_then(|schema| difference::strategic(before, after, schema)) {
+    match schema.and_then(|schema| create_patch::strategic(before, after, schema)) {
         Some(strategic) => Some((STRATEGIC, strategic)),
         None => Some((MERGE, merge)),
     }
 }
 
-impl Round {
-    /// Takes a refusal in, and returns what is said of it at once.
+impl EditResult {
+    /// Records a failed patch and returns the message to print.
     fn add(&mut self, error: &Error, target: &Target) -> String {
         let what = format!("{} \"{}\"", target.resource.full_name(), target.name);
         match error {
@@ -216,7 +222,7 @@ impl Round {
                 format!("{what} is invalid")
             }
             Error::Server { code: 404, .. } => {
-                self.gone = true;
+                self.deleted = true;
                 format!("{what} could not be found on the server")
             }
             other => {
@@ -227,7 +233,7 @@ impl Round {
     }
 }
 
-/// A reason as comments, with what belongs to it below.
+/// Formats an error and its causes as comments.
 fn commented(head: &str, causes: &[String]) -> String {
     let lines = |text: &str| text.trim_end().replace('\n', "\n# ");
     let end = if causes.is_empty() { "" } else { ":" };
@@ -235,8 +241,8 @@ fn commented(head: &str, causes: &[String]) -> String {
     format!("# {}{end}\n{causes}#\n", lines(head))
 }
 
-/// Says where the changes are, before the error that ends it.
-fn kept(draft: Draft, error: Error) -> Error {
+/// Preserves the edited file, prints its path and returns the error.
+fn preserve_draft(draft: Draft, error: Error) -> Error {
     match draft.keep() {
         Ok(path) => eprintln!("A copy of your changes has been stored to \"{}\"", path.display()),
         Err(failure) => eprintln!("{failure}"),
@@ -244,8 +250,8 @@ fn kept(draft: Draft, error: Error) -> Error {
     error
 }
 
-/// The same where all is said but what can be done with them.
-fn left(draft: Draft, round: &Round) -> Error {
+/// Preserves the edited file after the errors were printed, and explains how to use it.
+fn preserve_with_hint(draft: Draft, round: &EditResult) -> Error {
     match draft.keep() {
         Ok(path) if round.failed => {
             eprintln!("You can run `kubectl replace -f {}` to try this update again.", path.display());
@@ -266,7 +272,7 @@ mod tests {
             Resource { version: "v1".into(), kind: "Pod".into(), plural: "pods".into(), ..Resource::default() };
         let target = Target { resource, namespace: "a".into(), name: name.into() };
         let object = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "uid": name}});
-        Original { path: target.path(), target, object, is_note: false }
+        Original { path: target.path(), target, object, is_last_applied: false }
     }
 
     fn edited(text: &str) -> Vec<Manifest> {
@@ -274,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn several_objects_are_one_list_and_come_back_by_their_uids() {
+    fn edits_several_objects_as_a_list_matched_by_uid() {
         let originals = [original("a"), original("b")];
         let mut list = together(&originals);
         list["items"][1]["metadata"]["labels"] = json!({"x": "y"});
@@ -285,10 +291,10 @@ mod tests {
     }
 
     #[test]
-    fn of_an_applied_file_only_the_note_changes() {
+    fn edit_last_applied_changes_only_the_annotation() {
         let originals = ["a", "b"].map(|name| {
             let object = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}});
-            Original { object, is_note: true, ..original(name) }
+            Original { object, is_last_applied: true, ..original(name) }
         });
         let mut list = together(&originals);
         list["items"][1]["spec"] = json!({"x": "y"});
@@ -301,22 +307,22 @@ mod tests {
     }
 
     #[test]
-    fn an_object_keeps_its_name() {
+    fn rejects_changing_the_name() {
         let edited = edited("{apiVersion: v1, kind: Pod, metadata: {name: b, uid: a}}");
         let error = paired(&[original("a")], &edited).err().unwrap().to_string();
         assert!(error.ends_with("name and namespace was changed"), "{error}");
     }
 
     #[test]
-    fn refusals_stand_in_the_file_and_other_failures_end_the_edit() {
-        let (mut round, target) = (Round::default(), original("a").target);
+    fn validation_errors_reopen_and_other_errors_abort() {
+        let (mut round, target) = (EditResult::default(), original("a").target);
         let details = json!({"causes": [{"field": "spec.x", "message": "Required\nvalue"}]});
         let refused = json!({"reason": "Invalid", "message": "m", "details": details}).to_string();
-        assert_eq!(round.add(&Error::of(422, refused.as_bytes()), &target), "pods \"a\" is invalid");
+        assert_eq!(round.add(&Error::from_response(422, refused.as_bytes()), &target), "pods \"a\" is invalid");
         assert_eq!(round.reasons, "# pods \"a\" was not valid:\n# * spec.x: Required\n# value\n#\n");
-        assert!(!round.gone && !round.failed);
-        round.add(&Error::of(404, b"{}"), &target);
-        round.add(&Error::of(409, b"{}"), &target);
-        assert!(round.gone && round.failed);
+        assert!(!round.deleted && !round.failed);
+        round.add(&Error::from_response(404, b"{}"), &target);
+        round.add(&Error::from_response(409, b"{}"), &target);
+        assert!(round.deleted && round.failed);
     }
 }

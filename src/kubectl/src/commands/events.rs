@@ -1,131 +1,134 @@
-//! `kubectl events`, and the events below a description.
+//! `kubectl events`, and the events section of `kubectl describe`.
 
 use jiff::Timestamp;
 use objects::duration;
 use serde_json::{Value, json};
 
-use crate::commands::get::named;
-use crate::error::{Result, told};
-use crate::printers::output::{Form, plain, put, say};
+use crate::commands::get::with_type_meta;
+use crate::error::{Result, local_error};
+use crate::printers::output::{OutputFormat, print_line, print_text, without_managed_fields};
 use crate::printers::table::{Columns, one_line};
 use crate::resource::resources::Resource;
-use crate::resource::session::{Choice, Session, Target};
-use crate::resource::watch::{Event, Watch, within};
+use crate::resource::session::{Selection, Session, Target};
+use crate::resource::watch::{Event, Watch, with_timeout};
 use crate::transport::api::{JSON, with_query};
 
 pub(crate) async fn run(session: &Session) -> Result<()> {
     let args = &session.args;
-    let mut screen = Screen::of(session)?;
-    let path = screen.resource.path(session.scope());
+    let mut printer = EventPrinter::new(session)?;
+    let path = printer.resource.path(session.scope());
     let path = with_query(&path, &[("fieldSelector", &selector(session).await?)]);
     let (mut events, version) = session.list_at(&path, JSON).await?;
-    events.retain(|event| screen.wants(event));
+    events.retain(|event| printer.matches_type(event));
     events.sort_by_key(last_seen);
     if args.on("watch") {
-        screen.each(&events)?;
-        let work = follow(session, &path, version, &mut screen);
-        return within(args.span("request-timeout")?, work).await.map(drop);
+        printer.each(&events)?;
+        let work = follow(session, &path, version, &mut printer);
+        return with_timeout(args.duration("request-timeout")?, work).await.map(drop);
     }
-    if events.is_empty() && screen.form.is_table() {
+    if events.is_empty() && printer.form.is_table() {
         match session.scope() {
             Some(namespace) => eprintln!("No events found in {namespace} namespace."),
             None => eprintln!("No events found."),
         }
         return Ok(());
     }
-    screen.all(events)
+    printer.all(events)
 }
 
-/// Only what is about one object: `--for`.
+/// The field selector for `--for`.
 async fn selector(session: &Session) -> Result<String> {
     let Some(about) = session.args.text("for") else { return Ok(String::new()) };
-    let chosen = session.choices(&[about.to_owned()]).await?;
-    let [Choice::One(target)] = chosen.as_slice() else {
-        return Err(told("--for must be in resource/name form"));
+    let chosen = session.parse_selections(&[about.to_owned()]).await?;
+    let [Selection::One(target)] = chosen.as_slice() else {
+        return Err(local_error("--for must be in resource/name form"));
     };
     Ok(format!("involvedObject.kind={},involvedObject.name={}", target.resource.kind, target.name))
 }
 
-/// Each event as it comes, for as long as somebody looks: where the server ends the watch, another goes on.
-async fn follow(session: &Session, path: &str, mut version: String, screen: &mut Screen<'_>) -> Result<()> {
+/// Prints events until interrupted, restarting the watch when the server closes it.
+async fn follow(session: &Session, path: &str, mut version: String, printer: &mut EventPrinter<'_>) -> Result<()> {
     loop {
-        match changes(session, path, &mut version, screen).await {
-            // Forgotten, after a long time without events.
-            Err(error) if error.is(410) => version = session.list_at(path, JSON).await?.1,
+        match changes(session, path, &mut version, printer).await {
+            // The resourceVersion expired after a long time without events.
+            Err(error) if error.has_code(410) => version = session.list_at(path, JSON).await?.1,
             ended => ended?,
         }
     }
 }
 
-async fn changes(session: &Session, path: &str, version: &mut String, screen: &mut Screen<'_>) -> Result<()> {
+async fn changes(session: &Session, path: &str, version: &mut String, printer: &mut EventPrinter<'_>) -> Result<()> {
     let mut watch = Watch::open(&session.api, path, version, JSON).await?;
     while let Some(Event { kind, object }) = watch.next().await? {
         if let Some(newer) = object["metadata"]["resourceVersion"].as_str() {
             newer.clone_into(version);
         }
-        if kind != "DELETED" && screen.wants(&object) {
-            screen.each(&[object])?;
+        if kind != "DELETED" && printer.matches_type(&object) {
+            printer.each(&[object])?;
         }
     }
     Ok(())
 }
 
-/// Where events are written.
-struct Screen<'s> {
+/// Filters and prints events.
+struct EventPrinter<'s> {
     resource: Resource,
-    form: Form,
+    form: OutputFormat,
     types: Vec<&'s str>,
-    everywhere: bool,
-    /// The names of columns are still to come.
-    unnamed: bool,
+    all_namespaces: bool,
+    /// Whether the header row is still to be printed.
+    header_pending: bool,
     columns: Columns,
 }
 
-impl<'s> Screen<'s> {
-    fn of(session: &'s Session) -> Result<Self> {
+impl<'s> EventPrinter<'s> {
+    fn new(session: &'s Session) -> Result<Self> {
         let args = &session.args;
         let types = args.listed("types");
         if types.iter().any(|kind| !["normal", "warning"].contains(&kind.to_lowercase().as_str())) {
-            return Err(told("valid --types are Normal or Warning"));
+            return Err(local_error("valid --types are Normal or Warning"));
         }
         Ok(Self {
-            resource: session.known("events")?,
-            form: Form::of(args)?,
+            resource: session.built_in_resource("events")?,
+            form: OutputFormat::from_args(args)?,
             types,
-            everywhere: args.on("all-namespaces"),
-            unnamed: !args.on("no-headers"),
+            all_namespaces: args.on("all-namespaces"),
+            header_pending: !args.on("no-headers"),
             columns: Columns::default(),
         })
     }
 
-    fn wants(&self, event: &Value) -> bool {
+    fn matches_type(&self, event: &Value) -> bool {
         let kind = event["type"].as_str().unwrap_or_default();
         self.types.is_empty() || self.types.iter().any(|wanted| wanted.eq_ignore_ascii_case(kind))
     }
 
-    /// All there are, in one answer.
+    /// Prints the events as one list.
     fn all(&mut self, events: Vec<Value>) -> Result<()> {
         if self.form.is_line() {
             return self.each(&events);
         }
-        let events: Vec<Value> = events.into_iter().map(|event| named(plain(event), &self.resource)).collect();
-        put(&self.form.write(&json!({"apiVersion": "v1", "kind": "EventList", "metadata": {}, "items": events}))?)
+        let events: Vec<Value> =
+            events.into_iter().map(|event| with_type_meta(without_managed_fields(event), &self.resource)).collect();
+        print_text(
+            &self.form.write(&json!({"apiVersion": "v1", "kind": "EventList", "metadata": {}, "items": events}))?,
+        )
     }
 
-    /// One after the other.
+    /// Prints the events individually.
     fn each(&mut self, events: &[Value]) -> Result<()> {
         if self.form.is_table() {
             return self.rows(events);
         }
         for event in events {
-            let event = named(plain(event.clone()), &self.resource);
+            let event = with_type_meta(without_managed_fields(event.clone()), &self.resource);
             match &self.form {
-                Form::Name => {
+                OutputFormat::Name => {
                     let name = event["metadata"]["name"].as_str().unwrap_or_default();
-                    say(format!("{}/{name}", self.resource.word()))?;
+                    print_line(format!("{}/{name}", self.resource.qualified_kind()))?;
                 }
-                Form::Yaml => put(&format!("---\n{}", self.form.write(&event)?))?,
-                form => put(&form.write(&event)?)?,
+                OutputFormat::Yaml => print_text(&format!("---\n{}", self.form.write(&event)?))?,
+                form => print_text(&form.write(&event)?)?,
             }
         }
         Ok(())
@@ -135,22 +138,22 @@ impl<'s> Screen<'s> {
         if events.is_empty() {
             return Ok(());
         }
-        let (now, everywhere) = (Timestamp::now(), self.everywhere);
-        let mut rows = if std::mem::take(&mut self.unnamed) { vec![header(everywhere)] } else { Vec::new() };
-        rows.extend(events.iter().map(|event| row(event, everywhere, now)));
-        put(&self.columns.lines(&rows))
+        let (now, all_namespaces) = (Timestamp::now(), self.all_namespaces);
+        let mut rows = if std::mem::take(&mut self.header_pending) { vec![header(all_namespaces)] } else { Vec::new() };
+        rows.extend(events.iter().map(|event| row(event, all_namespaces, now)));
+        print_text(&self.columns.lines(&rows))
     }
 }
 
-fn header(everywhere: bool) -> Vec<String> {
+fn header(all_namespaces: bool) -> Vec<String> {
     let names = ["NAMESPACE", "LAST SEEN", "TYPE", "REASON", "OBJECT", "MESSAGE"];
-    names.iter().skip(usize::from(!everywhere)).map(|name| (*name).to_owned()).collect()
+    names.iter().skip(usize::from(!all_namespaces)).map(|name| (*name).to_owned()).collect()
 }
 
-fn row(event: &Value, everywhere: bool, now: Timestamp) -> Vec<String> {
+fn row(event: &Value, all_namespaces: bool, now: Timestamp) -> Vec<String> {
     let text = |value: &Value| one_line(value.as_str().unwrap_or_default().trim());
     let about = &event["involvedObject"];
-    let mut row = if everywhere { vec![text(&event["metadata"]["namespace"])] } else { Vec::new() };
+    let mut row = if all_namespaces { vec![text(&event["metadata"]["namespace"])] } else { Vec::new() };
     row.extend([
         seen(event, now),
         text(&event["type"]),
@@ -175,7 +178,7 @@ fn last_seen(event: &Value) -> Option<Timestamp> {
     times.into_iter().find_map(time)
 }
 
-/// `12s (x3 over 5m)`
+/// Formats the LAST SEEN cell: `12s (x3 over 5m)`.
 fn seen(event: &Value, now: Timestamp) -> String {
     let Some(last) = last_seen(event) else { return "<unknown>".to_owned() };
     let count = event["series"]["count"].as_i64().or_else(|| event["count"].as_i64()).unwrap_or(1);
@@ -186,19 +189,19 @@ fn seen(event: &Value, now: Timestamp) -> String {
     }
 }
 
-/// The events of an object, as they end its description.
-pub(crate) async fn about(session: &Session, target: &Target, uid: &str) -> Result<String> {
-    // Nodes' events lie in the namespace default, with the node's name in place of its UID at times.
+/// The events section of an object's description.
+pub(crate) async fn describe_events(session: &Session, target: &Target, uid: &str) -> Result<String> {
+    // Node events are in the `default` namespace, and may have the node's name in place of its UID.
     let namespace = if target.namespace.is_empty() { "default" } else { &target.namespace };
     let mut selector = format!("involvedObject.name={},involvedObject.kind={}", target.name, target.resource.kind);
     if !uid.is_empty() && target.resource.kind != "Node" {
         selector.push_str(&format!(",involvedObject.uid={uid}"));
     }
-    let path = with_query(&session.known("events")?.path(Some(namespace)), &[("fieldSelector", &selector)]);
+    let path = with_query(&session.built_in_resource("events")?.path(Some(namespace)), &[("fieldSelector", &selector)]);
     let mut events = match session.list(&path, JSON).await {
         Ok(events) => events,
-        // Who may not see them sees the rest all the same.
-        Err(error) if error.is(403) => Vec::new(),
+        // Describe the object even if the user may not list events.
+        Err(error) if error.has_code(403) => Vec::new(),
         Err(error) => return Err(error),
     };
     events.sort_by_key(last_seen);
@@ -217,7 +220,7 @@ fn described(events: &[Value], now: Timestamp) -> String {
             .map(word)
             .find(|from| !from.is_empty());
         let (kind, reason, message) = (word(&event["type"]), word(&event["reason"]), word(&event["message"]));
-        // Such as the container: `spec.containers{web}`.
+        // The part of the object, such as `spec.containers{web}`.
         let place = word(&event["involvedObject"]["fieldPath"]);
         let message = if place.is_empty() { message } else { format!("{place}: {message}") };
         text.push_str(&format!("  {kind}\t{reason}\t{}\t{}\t{message}\n", seen(event, now), from.unwrap_or_default()));
@@ -230,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_events_say_how_often_and_how_long() {
+    fn repeated_events_show_count_and_duration() {
         let now: Timestamp = "2026-06-01T00:10:00Z".parse().unwrap();
         let event = json!({"type": "Warning", "reason": "BackOff", "message": "m\n", "count": 3,
             "firstTimestamp": "2026-06-01T00:05:00Z", "lastTimestamp": "2026-06-01T00:09:48Z",

@@ -1,4 +1,4 @@
-//! `kubectl exec` and `attach`, and commands that other verbs run in containers.
+//! `kubectl exec` and `attach`, and remote command execution for other commands.
 
 use std::pin::pin;
 
@@ -8,11 +8,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::error::{Error, Result, told};
-use crate::printers::output::say;
+use crate::error::{Error, Result, local_error};
+use crate::printers::output::print_line;
 use crate::resource::pods;
 use crate::resource::session::Session;
-use crate::terminal::{self, Keys, Raw};
+use crate::terminal::{self, DetachKeys, RawMode};
 use crate::transport::api::{segment, with_query};
 use crate::transport::websocket::{self, Sender};
 
@@ -22,20 +22,20 @@ const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
-const BLOCK: usize = 32 << 10;
-/// Keys that leave a container to itself.
-const LEAVE: &str = "ctrl-p,ctrl-q";
+const BUFFER_BYTES: usize = 32 << 10;
+/// The default detach keys.
+const DETACH_KEYS: &str = "ctrl-p,ctrl-q";
 
-/// Where a command's streams lead. Without an input it has none.
+/// The standard streams of a remote command. `input` is `None` without stdin.
 pub(crate) struct Streams<I, O, E> {
     pub(crate) input: Option<I>,
     pub(crate) output: O,
     pub(crate) errors: E,
-    /// This terminal is the container's until these keys are typed.
-    pub(crate) terminal: Option<Keys>,
+    /// If set, the terminal is attached to the container until these detach keys are typed.
+    pub(crate) terminal: Option<DetachKeys>,
 }
 
-/// The path of a command in a container.
+/// The request path for `exec`, or for `attach` if the command is empty.
 pub(crate) fn path(
     session: &Session,
     pod: &Value,
@@ -47,27 +47,27 @@ pub(crate) fn path(
     let switch = |on: bool| if on { "true" } else { "" };
     let namespace = pod["metadata"]["namespace"].as_str().unwrap_or(&session.api.namespace);
     let kind = if command.is_empty() { "attach" } else { "exec" };
-    let pods = session.known("pods")?.path(Some(namespace));
-    // Words may be empty, and count all the same.
+    let pods = session.built_in_resource("pods")?.path(Some(namespace));
+    // Empty arguments must be preserved.
     let words: Vec<_> = command.iter().map(|word| format!("command={}", segment(word))).collect();
     let path = format!("{pods}/{}/{kind}?{}", segment(pods::name(pod)), words.join("&"));
-    // A terminal has one stream for both.
+    // A TTY merges stdout and stderr.
     let streams = [("stdin", switch(input)), ("stdout", "true"), ("stderr", switch(!tty)), ("tty", switch(tty))];
     Ok(with_query(&with_query(&path, &[("container", container)]), &streams))
 }
 
-/// Runs until the other side says how it ended, or somebody leaves it.
+/// Streams until the server sends the exit status or the user detaches.
 pub(crate) async fn stream<I, O, E>(session: &Session, path: &str, streams: Streams<I, O, E>) -> Result<()>
 where
     I: AsyncRead + Unpin + Send + 'static,
     O: AsyncWrite + Unpin,
     E: AsyncWrite + Unpin,
 {
-    converse(session.api.upgrade(path, PROTOCOL).await?, streams).await
+    stream_over(session.api.upgrade(path, PROTOCOL).await?, streams).await
 }
 
-/// The same by a WebSocket that is open.
-pub(crate) async fn converse<C, I, O, E>(connection: C, streams: Streams<I, O, E>) -> Result<()>
+/// Like [`stream`], on an open WebSocket.
+pub(crate) async fn stream_over<C, I, O, E>(connection: C, streams: Streams<I, O, E>) -> Result<()>
 where
     C: AsyncRead + AsyncWrite + Send + 'static,
     I: AsyncRead + Unpin + Send + 'static,
@@ -76,18 +76,18 @@ where
 {
     let Streams { input, mut output, mut errors, terminal } = streams;
     let (mut messages, sender) = websocket::open(connection).await;
-    let _raw = if terminal.is_some() { Some(Raw::enter()?) } else { None };
+    let _raw = if terminal.is_some() { Some(RawMode::enter()?) } else { None };
     let _resizing = terminal.is_some().then(|| AbortOnDropHandle::new(tokio::spawn(resize(sender.clone()))));
     let (leave, left) = oneshot::channel();
     let typing = input.map(|input| forward(input, sender.clone(), terminal.unwrap_or_default(), leave));
     let _typing = typing.map(|typing| AbortOnDropHandle::new(tokio::spawn(typing)));
     let mut left = pin!(async {
         if left.await.is_err() {
-            // Nobody types any more.
+            // Stdin is closed, so the user can no longer detach.
             std::future::pending::<()>().await;
         }
     });
-    let mut verdict = None;
+    let mut exit_status = None;
     loop {
         let message = tokio::select! {
             message = messages.next() => message?,
@@ -106,16 +106,16 @@ where
                 errors.write_all(&data).await?;
                 errors.flush().await?;
             }
-            ERROR => verdict = serde_json::from_slice::<Value>(&data).ok(),
+            ERROR => exit_status = serde_json::from_slice::<Value>(&data).ok(),
             _ => {}
         }
     }
     sender.close().await;
-    ended(&verdict.ok_or_else(|| told("the connection to the container was lost"))?)
+    exit_result(&exit_status.ok_or_else(|| local_error("the connection to the container was lost"))?)
 }
 
-async fn forward(mut input: impl AsyncRead + Unpin, sender: Sender, mut keys: Keys, leave: oneshot::Sender<()>) {
-    let mut block = vec![0; BLOCK];
+async fn forward(mut input: impl AsyncRead + Unpin, sender: Sender, mut keys: DetachKeys, leave: oneshot::Sender<()>) {
+    let mut block = vec![0; BUFFER_BYTES];
     while let Ok(length @ 1..) = input.read(&mut block).await {
         let (typed, is_over) = keys.pass(&block[..length]);
         if !typed.is_empty() && !sender.send(STDIN, &typed).await {
@@ -128,7 +128,7 @@ async fn forward(mut input: impl AsyncRead + Unpin, sender: Sender, mut keys: Ke
     sender.end(STDIN).await;
 }
 
-/// Tells the size of the terminal, now and whenever it changes.
+/// Sends the terminal size, initially and on every change.
 async fn resize(sender: Sender) {
     let Ok(mut changes) = signal(SignalKind::window_change()) else { return };
     loop {
@@ -141,8 +141,8 @@ async fn resize(sender: Sender) {
     }
 }
 
-/// The command's status is this program's.
-fn ended(status: &Value) -> Result<()> {
+/// Maps the remote command's status to this program's exit code.
+fn exit_result(status: &Value) -> Result<()> {
     if status["status"] == "Success" {
         return Ok(());
     }
@@ -155,7 +155,7 @@ fn ended(status: &Value) -> Result<()> {
             eprintln!("command terminated with exit code {code}");
             Err(Error::Exit(u8::try_from(code).unwrap_or(1)))
         }
-        None => Err(told(status["message"].as_str().unwrap_or("the command failed"))),
+        None => Err(local_error(status["message"].as_str().unwrap_or("the command failed"))),
     }
 }
 
@@ -167,26 +167,28 @@ pub(crate) async fn exec(session: &Session) -> Result<()> {
         [word] if !command.is_empty() => word,
         [] if !command.is_empty() && args.has("filename") => {
             let targets = session.targets(&[], true).await?;
-            let [target] = targets.as_slice() else { return Err(told("cannot exec into multiple objects at a time")) };
-            return inside(session, &pods::one_of(session, target).await?, command).await;
+            let [target] = targets.as_slice() else {
+                return Err(local_error("cannot exec into multiple objects at a time"));
+            };
+            return run_in_pod(session, &pods::one_of(session, target).await?, command).await;
         }
-        [_] => return Err(told("you must specify at least one command for the container")),
+        [_] => return Err(local_error("you must specify at least one command for the container")),
         [_, _, ..] if command.is_empty() => {
-            return Err(told(
+            return Err(local_error(
                 "exec [POD] [COMMAND] is not supported anymore. Use exec [POD] -- [COMMAND] instead\nSee 'kubectl exec -h' for help and examples",
             ));
         }
-        _ => return Err(told("pod, type/name or --filename must be specified")),
+        _ => return Err(local_error("pod, type/name or --filename must be specified")),
     };
     run(session, word, command).await
 }
 
 pub(crate) async fn attach(session: &Session) -> Result<()> {
     match session.args.words.as_slice() {
-        [] => Err(told("at least 1 argument is required for attach")),
+        [] => Err(local_error("at least 1 argument is required for attach")),
         [word] => run(session, word, &[]).await,
         [kind, name] => run(session, &format!("{kind}/{name}"), &[]).await,
-        more => Err(told(format!(
+        more => Err(local_error(format!(
             "expected POD, TYPE/NAME, or TYPE NAME, (at most 2 arguments) saw {}: [{}]",
             more.len(),
             more.join(" ")
@@ -194,48 +196,52 @@ pub(crate) async fn attach(session: &Session) -> Result<()> {
     }
 }
 
-/// A command with this terminal's streams, or what runs in the container already.
+/// Runs a command with the local streams, or attaches if the command is empty.
 pub(crate) async fn run(session: &Session, word: &str, command: &[String]) -> Result<()> {
-    inside(session, &pods::one(session, word).await?, command).await
+    run_in_pod(session, &pods::one(session, word).await?, command).await
 }
 
-async fn inside(session: &Session, pod: &Value, command: &[String]) -> Result<()> {
+async fn run_in_pod(session: &Session, pod: &Value, command: &[String]) -> Result<()> {
     let args = &session.args;
     if matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")) {
         let phase = pod["status"]["phase"].as_str().unwrap_or_default();
         let what = if command.is_empty() { "attach" } else { "exec into" };
-        return Err(told(format!("cannot {what} a container in a completed pod; current phase is {phase}")));
+        return Err(local_error(format!("cannot {what} a container in a completed pod; current phase is {phase}")));
     }
     let container = pods::container(pod, args.text("container"), args.on("quiet"))?;
     connect(session, pod, &container, command).await
 }
 
-/// The same in a container that is known.
+/// Like [`run`], for a known container.
 pub(crate) async fn connect(session: &Session, pod: &Value, container: &str, command: &[String]) -> Result<()> {
     let args = &session.args;
-    let (input, talks, attaches) = (args.on("stdin"), !args.on("quiet"), command.is_empty());
+    let (input, verbose, attaches) = (args.on("stdin"), !args.on("quiet"), command.is_empty());
     let mut tty = args.on("tty");
     if attaches && let Some(has_one) = has_terminal(pod, container) {
-        if tty && !has_one && talks {
+        if tty && !has_one && verbose {
             eprintln!("error: Unable to use a TTY - container {container} did not allocate one");
         }
         tty = has_one;
     }
     tty &= input;
-    if tty && !terminal::is_there() {
-        if talks {
+    if tty && !terminal::stdin_is_tty() {
+        if verbose {
             eprintln!("Unable to use a TTY - input is not a terminal or the right kind of file");
         }
         tty = false;
     }
     let path = path(session, pod, container, command, input, tty)?;
-    if attaches && talks {
+    if attaches && verbose {
         eprintln!(
             "All commands and output from this session will be recorded in container logs, including credentials and sensitive \
              information passed through the command prompt.\nIf you don't see a command prompt, try pressing enter."
         );
     }
-    let keys = if attaches { Keys::of(args.filled("detach-keys").unwrap_or(LEAVE))? } else { Keys::default() };
+    let keys = if attaches {
+        DetachKeys::parse(args.non_empty("detach-keys").unwrap_or(DETACH_KEYS))?
+    } else {
+        DetachKeys::default()
+    };
     let streams = Streams {
         input: input.then(tokio::io::stdin),
         output: tokio::io::stdout(),
@@ -243,15 +249,15 @@ pub(crate) async fn connect(session: &Session, pod: &Value, container: &str, com
         terminal: tty.then_some(keys),
     };
     stream(session, &path, streams).await?;
-    if attaches && tty && talks {
+    if attaches && tty && verbose {
         let (name, namespace) = (pods::name(pod), pod["metadata"]["namespace"].as_str().unwrap_or_default());
         let again = format!("kubectl attach {name} -c {container} -n {namespace} -i -t");
-        say(format!("Session ended, resume using '{again}' command"))?;
+        print_line(format!("Session ended, resume using '{again}' command"))?;
     }
     Ok(())
 }
 
-/// Whether a container has a terminal of its own; `None`: the pod has no such container yet.
+/// Whether the container has a TTY, or `None` if the pod has no such container yet.
 fn has_terminal(pod: &Value, container: &str) -> Option<bool> {
     let lists = ["containers", "initContainers", "ephemeralContainers"];
     let mut all = lists.iter().flat_map(|list| pod["spec"][*list].as_array().into_iter().flatten());
@@ -264,17 +270,17 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_terminal_is_the_containers() {
+    fn attach_uses_the_container_tty_setting() {
         let pod = json!({"spec": {"containers": [{"name": "a", "tty": true}], "initContainers": [{"name": "b"}]}});
         assert_eq!(["a", "b", "c"].map(|name| has_terminal(&pod, name)), [Some(true), Some(false), None]);
     }
 
     #[test]
-    fn the_status_of_a_command_is_handed_on() {
-        assert!(ended(&json!({"status": "Success"})).is_ok());
+    fn propagates_the_exit_code() {
+        assert!(exit_result(&json!({"status": "Success"})).is_ok());
         let exit = json!({"status": "Failure", "reason": "NonZeroExitCode", "details": {"causes": [{"reason": "ExitCode", "message": "5"}]}});
-        assert!(matches!(ended(&exit), Err(Error::Exit(5))));
+        assert!(matches!(exit_result(&exit), Err(Error::Exit(5))));
         let broken = json!({"status": "Failure", "message": "Internal error occurred: no such file"});
-        assert_eq!(ended(&broken).unwrap_err().to_string(), "error: Internal error occurred: no such file");
+        assert_eq!(exit_result(&broken).unwrap_err().to_string(), "error: Internal error occurred: no such file");
     }
 }

@@ -1,60 +1,63 @@
-//! `kubectl explain`: what a field is for, by the server's own description of it (OpenAPI v3).
+//! `kubectl explain`: prints field documentation from the server's OpenAPI v3 schema.
 
-mod fold;
-mod former;
+mod openapi_v2;
 mod schema;
+mod word_wrap;
 
 use crate::cli::flags::Args;
-use crate::error::{Result, told};
-use crate::printers::output::put;
+use crate::error::{Result, local_error};
+use crate::printers::output::print_text;
 use crate::resource::resources::Resource;
 use crate::resource::session::Session;
-use crate::transport::api::Call;
-pub use fold::folded;
+use crate::transport::api::ApiRequest;
 use schema::{Document, Levels};
+pub use word_wrap::wrap_text;
 
 pub(crate) async fn run(session: &Session) -> Result<()> {
     let args = &session.args;
     let word = match args.words.as_slice() {
         [word] => word,
         [] => {
-            return Err(told(
+            return Err(local_error(
                 "You must specify the type of resource to explain. Use \"kubectl api-resources\" for a complete list of supported resources.",
             ));
         }
-        _ => return Err(told("We accept only this format: explain RESOURCE")),
+        _ => return Err(local_error("We accept only this format: explain RESOURCE")),
     };
     let form = args.text("output").unwrap_or("plaintext");
     if !["plaintext", "plaintext-openapiv2"].contains(&form) {
-        return Err(told(format!("unrecognized format: {form}: there are plaintext and plaintext-openapiv2")));
+        return Err(local_error(format!(
+            "unrecognized format: {form}: valid formats are plaintext and plaintext-openapiv2"
+        )));
     }
     let levels = levels(args)?;
-    let (mut resource, fields) = meant(session, word).await?;
+    let (mut resource, fields) = split_resource(session, word).await?;
     if let Some(wanted) = args.text("api-version") {
         let (group, version) = objects::kinds::split_api_version(wanted);
         (resource.group, resource.version) = (group.to_owned(), version.to_owned());
     }
     let path: Vec<&str> = fields.split('.').filter(|field| !field.is_empty()).collect();
     let root = if resource.group.is_empty() { "api" } else { "apis" };
-    let missing = || told(format!("couldn't find resource for \"{}, Kind={}\"", resource.api_version(), resource.kind));
-    let document = session.api.json(Call::get(format!("/openapi/v3/{root}/{}", resource.api_version()))).await;
-    let document = document.map_err(|error| if error.is(404) { missing() } else { error })?;
+    let missing =
+        || local_error(format!("couldn't find resource for \"{}, Kind={}\"", resource.api_version(), resource.kind));
+    let document = session.api.json(ApiRequest::get(format!("/openapi/v3/{root}/{}", resource.api_version()))).await;
+    let document = document.map_err(|error| if error.has_code(404) { missing() } else { error })?;
     let document = Document::new(&document);
     let schema = document.of_kind(&resource.group, &resource.version, &resource.kind).ok_or_else(missing)?;
     let text = match form {
         "plaintext" => document.explained(schema, &path, levels).map(|text| format!("{}{text}\n", head(&resource))),
-        _ => former::explained(&document, &resource, schema, &path, levels),
+        _ => openapi_v2::explained(&document, &resource, schema, &path, levels),
     };
-    let unknown = || told(format!("field \"{}\" does not exist", path.last().copied().unwrap_or_default()));
-    put(&text.ok_or_else(unknown)?)
+    let unknown = || local_error(format!("field \"{}\" does not exist", path.last().copied().unwrap_or_default()));
+    print_text(&text.ok_or_else(unknown)?)
 }
 
 /// `--recursive` and `--max-depth`.
 fn levels(args: &Args) -> Result<Levels> {
     let depth = args.number("max-depth")?.unwrap_or(0);
     match usize::try_from(depth) {
-        Err(_) => Err(told("--max-depth must be non-negative")),
-        Ok(1..) if !args.on("recursive") => Err(told("--max-depth requires --recursive")),
+        Err(_) => Err(local_error("--max-depth must be non-negative")),
+        Ok(1..) if !args.on("recursive") => Err(local_error("--max-depth requires --recursive")),
         Ok(depth) => Ok(args.on("recursive").then_some(if depth == 0 { usize::MAX } else { depth })),
     }
 }
@@ -64,17 +67,17 @@ fn head(resource: &Resource) -> String {
     format!("{group}KIND:       {}\nVERSION:    {}\n\n", resource.kind, resource.version)
 }
 
-/// The type that a word begins with, and the fields after it: `pods.spec`, `widgets.example.com.spec`.
-async fn meant<'w>(session: &Session, word: &'w str) -> Result<(Resource, &'w str)> {
+/// Splits an argument into a resource and a field path: `pods.spec`, `widgets.example.com.spec`.
+async fn split_resource<'w>(session: &Session, word: &'w str) -> Result<(Resource, &'w str)> {
     let Some((first, fields)) = word.split_once('.') else { return Ok((session.resource(word).await?, "")) };
-    // A group looks like fields: only the server knows all groups.
+    // A group name looks like a field path, so discovery is needed to distinguish them.
     match with_group(session.all_resources().await?, word) {
         Some((resource, fields)) => Ok((resource.clone(), fields)),
         None => Ok((session.resource(first).await?, fields)),
     }
 }
 
-/// The type whose name with its group is the longest beginning of a word.
+/// Finds the resource whose group-qualified name is the longest prefix of `word`.
 fn with_group<'r, 'w>(resources: &'r [Resource], word: &'w str) -> Option<(&'r Resource, &'w str)> {
     let grouped = resources.iter().filter(|resource| !resource.group.is_empty());
     let begins = grouped.filter_map(|resource| {
@@ -90,7 +93,7 @@ mod tests {
     use crate::cli::{flags, verbs};
 
     #[test]
-    fn a_depth_is_for_recursion() {
+    fn max_depth_requires_recursive() {
         let levels = |line: &str| {
             let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
             levels(&flags::parse(&verbs::flags_of("explain"), &words).unwrap()).ok()
@@ -101,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_told_from_fields() {
+    fn distinguishes_group_from_field_path() {
         let resource = |plural: &str, group: &str, version: &str| Resource {
             plural: plural.into(),
             group: group.into(),

@@ -4,20 +4,20 @@ use futures::future::try_join_all;
 use serde_json::Value;
 
 use crate::cli::flags::Args;
-use crate::error::{Error, Result, told};
-use crate::printers::output::put_bytes;
+use crate::error::{Error, Result, local_error};
+use crate::printers::output::print_bytes;
 use crate::resource::pods;
 use crate::resource::session::Session;
-use crate::transport::api::{Call, JSON, segment, with_query};
+use crate::transport::api::{ApiRequest, JSON, segment, with_query};
 
-/// Followed at once, unless `--max-log-requests` says otherwise.
-const FOLLOWED: i64 = 5;
+/// The default of `--max-log-requests`.
+const DEFAULT_MAX_LOG_REQUESTS: i64 = 5;
 
 /// One container's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Source {
+struct LogSource {
     path: String,
-    /// Before each line.
+    /// Printed before each line.
     prefix: String,
 }
 
@@ -33,24 +33,25 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
     }
     if !args.on("follow") {
         for source in &sources {
-            forgiven(args, show(session, source).await)?;
+            ignore_error_if_requested(args, show(session, source).await)?;
         }
         return Ok(());
     }
-    let most = args.number("max-log-requests")?.unwrap_or(FOLLOWED);
+    let most = args.number("max-log-requests")?.unwrap_or(DEFAULT_MAX_LOG_REQUESTS);
     if sources.len() > 1 && i64::try_from(sources.len()).unwrap_or(i64::MAX) > most {
-        return Err(told(format!(
+        return Err(local_error(format!(
             "you are attempting to follow {} log streams, but maximum allowed concurrency is {most}, use --max-log-requests to \
              increase the limit",
             sources.len()
         )));
     }
-    let followed = sources.iter().map(|source| async move { forgiven(args, show(session, source).await) });
+    let followed =
+        sources.iter().map(|source| async move { ignore_error_if_requested(args, show(session, source).await) });
     try_join_all(followed).await.map(drop)
 }
 
-/// `--ignore-errors`: the others go on where one log cannot be had.
-fn forgiven(args: &Args, outcome: Result<()>) -> Result<()> {
+/// With `--ignore-errors`, prints an error and continues with the other logs.
+fn ignore_error_if_requested(args: &Args, outcome: Result<()>) -> Result<()> {
     match outcome {
         Err(error) if args.on("ignore-errors") => {
             eprintln!("{error}");
@@ -60,28 +61,28 @@ fn forgiven(args: &Args, outcome: Result<()>) -> Result<()> {
     }
 }
 
-/// What cannot be meant together.
+/// Rejects incompatible flags.
 fn check(args: &Args) -> Result<()> {
     let inline = args.words.get(1).filter(|_| args.dash.is_none()).map(String::as_str);
     let below = |name: &str, least: i64| Ok::<_, Error>(args.number(name)?.is_some_and(|given| given < least));
-    if args.has("since-time") && args.span("since")?.is_some() {
-        return Err(told("at most one of `sinceTime` or `sinceSeconds` may be specified"));
-    } else if let Some(name) = inline.or_else(|| args.filled("container")).filter(|_| args.on("all-containers")) {
-        return Err(told(format!("--all-containers=true should not be specified with container name {name}")));
+    if args.has("since-time") && args.duration("since")?.is_some() {
+        return Err(local_error("at most one of `sinceTime` or `sinceSeconds` may be specified"));
+    } else if let Some(name) = inline.or_else(|| args.non_empty("container")).filter(|_| args.on("all-containers")) {
+        return Err(local_error(format!("--all-containers=true should not be specified with container name {name}")));
     } else if inline.is_some() && args.has("container") {
-        return Err(told("only one of -c or an inline [CONTAINER] arg is allowed"));
+        return Err(local_error("only one of -c or an inline [CONTAINER] arg is allowed"));
     } else if below("limit-bytes", 0)? {
-        return Err(told("--limit-bytes must be greater than 0"));
+        return Err(local_error("--limit-bytes must be greater than 0"));
     } else if below("tail", -1)? {
-        return Err(told("--tail must be greater than or equal to -1"));
+        return Err(local_error("--tail must be greater than or equal to -1"));
     }
     Ok(())
 }
 
 async fn pods(session: &Session) -> Result<Vec<Value>> {
     let args = &session.args;
-    let pods = session.known("pods")?;
-    match (args.words.as_slice(), args.filled("selector")) {
+    let pods = session.built_in_resource("pods")?;
+    match (args.words.as_slice(), args.non_empty("selector")) {
         ([], Some(_)) => {
             let found = session.list(&session.list_path(&pods), JSON).await?;
             if found.is_empty() {
@@ -89,11 +90,11 @@ async fn pods(session: &Session) -> Result<Vec<Value>> {
             }
             Ok(found)
         }
-        ([_, ..], Some(_)) => Err(told("only a selector (-l) or a POD name is allowed")),
+        ([_, ..], Some(_)) => Err(local_error("only a selector (-l) or a POD name is allowed")),
         ([word, ..], None) => {
-            let target = pods::meant(session, word).await?;
-            let mut found = pods::of(session, &target).await.map_err(|error| match error.is(404) {
-                true => told(format!(
+            let target = pods::resolve(session, word).await?;
+            let mut found = pods::for_target(session, &target).await.map_err(|error| match error.has_code(404) {
+                true => local_error(format!(
                     "error from server (NotFound): {} in namespace \"{}\"",
                     error.message(),
                     target.namespace
@@ -105,11 +106,11 @@ async fn pods(session: &Session) -> Result<Vec<Value>> {
                 found.truncate(1);
             }
             if found.is_empty() {
-                return Err(told(format!("no pod of {} is there", target.shown())));
+                return Err(local_error(format!("no pods found for {}", target.display_name())));
             }
             Ok(found)
         }
-        ([], None) => Err(told(
+        ([], None) => Err(local_error(
             "expected 'logs [-f] [-p] (POD | TYPE/NAME) [-c CONTAINER]'.\nPOD or TYPE/NAME is a required argument for the logs command\nSee 'kubectl logs -h' for help and examples",
         )),
     }
@@ -126,14 +127,14 @@ fn containers(session: &Session, pod: &Value) -> Result<Vec<String>> {
     Ok(vec![pods::container(pod, named, false)?])
 }
 
-fn source(session: &Session, pod: &Value, container: &str) -> Result<Source> {
+fn source(session: &Session, pod: &Value, container: &str) -> Result<LogSource> {
     let args = &session.args;
     let name = pods::name(pod);
     let namespace = pod["metadata"]["namespace"].as_str().unwrap_or(&session.api.namespace);
     let switch = |name: &str| if args.on(name) { "true" } else { "" };
-    let since = args.span("since")?.map(|span| span.as_secs().max(1).to_string()).unwrap_or_default();
-    // Many logs at once would be a flood.
-    let tail = args.number("tail")?.or_else(|| args.filled("selector").map(|_| 10)).filter(|tail| *tail >= 0);
+    let since = args.duration("since")?.map(|span| span.as_secs().max(1).to_string()).unwrap_or_default();
+    // With a selector, default to the last 10 lines to avoid flooding the output.
+    let tail = args.number("tail")?.or_else(|| args.non_empty("selector").map(|_| 10)).filter(|tail| *tail >= 0);
     let query: [(&str, &str); 9] = [
         ("container", container),
         ("follow", switch("follow")),
@@ -145,24 +146,24 @@ fn source(session: &Session, pod: &Value, container: &str) -> Result<Source> {
         ("tailLines", &tail.map(|tail| tail.to_string()).unwrap_or_default()),
         ("limitBytes", args.text("limit-bytes").filter(|limit| *limit != "0").unwrap_or_default()),
     ];
-    let path = format!("{}/{}/log", session.known("pods")?.path(Some(namespace)), segment(name));
+    let path = format!("{}/{}/log", session.built_in_resource("pods")?.path(Some(namespace)), segment(name));
     let prefix =
         if args.on("prefix") || args.on("all-pods") { format!("[pod/{name}/{container}] ") } else { String::new() };
-    Ok(Source { path: with_query(&path, &query), prefix })
+    Ok(LogSource { path: with_query(&path, &query), prefix })
 }
 
-async fn show(session: &Session, source: &Source) -> Result<()> {
-    let mut stream = session.api.stream(Call::get(source.path.as_str()).accept("*/*")).await?;
-    if source.prefix.is_empty() && session.args.filled("selector").is_none() {
+async fn show(session: &Session, source: &LogSource) -> Result<()> {
+    let mut stream = session.api.stream(ApiRequest::get(source.path.as_str()).accept("*/*")).await?;
+    if source.prefix.is_empty() && session.args.non_empty("selector").is_none() {
         while let Some(bytes) = stream.next().await? {
-            put_bytes(&bytes)?;
+            print_bytes(&bytes)?;
         }
         return Ok(());
     }
-    // Of several that write at once, lines stay whole.
+    // Write whole lines, so that concurrent streams do not interleave within a line.
     let mut lines = stream.lines();
     while let Some(line) = lines.next().await? {
-        put_bytes(&[source.prefix.as_bytes(), &line].concat())?;
+        print_bytes(&[source.prefix.as_bytes(), &line].concat())?;
     }
     Ok(())
 }
@@ -178,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_is_refused() {
+    fn rejects_incompatible_flags() {
         let wrong = [
             "web --since=1m --since-time=2026-01-01T00:00:00Z",
             "web --all-containers -c app",
@@ -193,8 +194,8 @@ mod tests {
     }
 
     #[test]
-    fn one_log_that_is_not_there_ends_the_others_unless_errors_are_ignored() {
-        assert!(forgiven(&args("-f -l a=b"), Err(told("gone"))).is_err());
-        assert!(forgiven(&args("-f -l a=b --ignore-errors"), Err(told("gone"))).is_ok());
+    fn failed_log_aborts_unless_errors_are_ignored() {
+        assert!(ignore_error_if_requested(&args("-f -l a=b"), Err(local_error("gone"))).is_err());
+        assert!(ignore_error_if_requested(&args("-f -l a=b --ignore-errors"), Err(local_error("gone"))).is_ok());
     }
 }

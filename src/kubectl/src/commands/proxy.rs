@@ -1,7 +1,8 @@
-//! `kubectl proxy`: the API at a port of this machine. Whoever reaches the port acts as this user, so it is open to this machine alone,
-//! and to no web pages of others: what they ask for bears another host's name, or the browser says whose it is.
+//! `kubectl proxy`: serves the API on a local port. Anyone who reaches the port acts as the current user, so by default
+//! it listens only on localhost. It also rejects requests from foreign web pages, which it recognizes by their Host
+//! header or by the browser's `Sec-Fetch-Site`.
 
-mod files;
+mod static_files;
 
 use std::convert::Infallible;
 use std::io;
@@ -25,42 +26,42 @@ use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Mutex;
 
-use self::files::Files;
+use self::static_files::StaticFiles;
 use crate::cli::flags::Args;
-use crate::error::{Error, Result, told};
-use crate::printers::output::say;
+use crate::error::{Error, Result, local_error};
+use crate::printers::output::print_line;
 use crate::resource::session::Session;
-use crate::transport::api::{Api, Relay};
+use crate::transport::api::{ApiClient, Relay};
 use crate::transport::listen;
 
 const PORT: i64 = 8001;
 const ADDRESS: &str = "127.0.0.1";
-/// Upstream's: shells in pods are not for whoever finds the port.
+/// Upstream's default filters, which keep exec and attach from anyone who finds the port.
 const HOSTS: &str = r"^localhost$,^127\.0\.0\.1$,^\[::1\]$";
 const PATHS: &str = "^.*";
-const NO_PATHS: &str =
+const REJECTED_PATHS: &str =
     "^/api/.*/pods/.*/exec,^/api/.*/pods/.*/attach,^/api/.*/nodes/.*/proxy/(exec|attach|portForward|run)(/|$)";
-const NO_METHODS: &str = "^$";
+const REJECTED_METHODS: &str = "^$";
 
 type Reply = Either<Incoming, UnsyncBoxBody<Bytes, io::Error>>;
 
-/// Which requests are passed on.
+/// Decides which requests are proxied.
 struct Filter {
     hosts: Vec<Regex>,
     paths: Vec<Regex>,
-    no_paths: Vec<Regex>,
-    no_methods: Vec<Regex>,
+    rejected_paths: Vec<Regex>,
+    rejected_methods: Vec<Regex>,
 }
 
-/// Expressions with commas between them.
+/// Parses a flag with comma-separated regular expressions.
 fn expressions(args: &Args, flag: &str, otherwise: &str) -> Result<Vec<Regex>> {
     let text = args.text(flag).unwrap_or(otherwise);
-    let wrong = |error| told(format!("--{flag}: {error}"));
+    let wrong = |error| local_error(format!("--{flag}: {error}"));
     text.split(',').filter(|text| !text.is_empty()).map(|text| Regex::new(text).map_err(wrong)).collect()
 }
 
 impl Filter {
-    fn of(args: &Args) -> Result<Option<Self>> {
+    fn from_args(args: &Args) -> Result<Option<Self>> {
         if args.on("disable-filter") {
             eprintln!("Request filter disabled, your proxy is vulnerable to XSRF attacks, please be cautious");
             return Ok(None);
@@ -68,22 +69,22 @@ impl Filter {
         Ok(Some(Self {
             hosts: expressions(args, "accept-hosts", HOSTS)?,
             paths: expressions(args, "accept-paths", PATHS)?,
-            no_paths: expressions(args, "reject-paths", NO_PATHS)?,
-            no_methods: expressions(args, "reject-methods", NO_METHODS)?,
+            rejected_paths: expressions(args, "reject-paths", REJECTED_PATHS)?,
+            rejected_methods: expressions(args, "reject-methods", REJECTED_METHODS)?,
         }))
     }
 
     fn accepts(&self, method: &Method, path: &str, headers: &HeaderMap) -> bool {
         self.trusts(method, headers)
-            && !any(&self.no_paths, path)
-            && !any(&self.no_methods, method.as_str())
+            && !any(&self.rejected_paths, path)
+            && !any(&self.rejected_methods, method.as_str())
             && any(&self.paths, path)
     }
 
-    /// Whether no page of others asks.
+    /// Whether the request does not come from a foreign web page.
     fn trusts(&self, method: &Method, headers: &HeaderMap) -> bool {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        // Links are followed all the same: they read, and their answer stays with the browser.
+        // Allow navigation by links: it only reads, and the linking page cannot see the response.
         let is_link = method == Method::GET && text("sec-fetch-mode") == "navigate";
         (is_link || text("sec-fetch-site") != "cross-site") && any(&self.hosts, without_port(text("host")))
     }
@@ -99,36 +100,37 @@ fn without_port(host: &str) -> &str {
 }
 
 struct Proxy<'s> {
-    api: &'s Api,
+    api: &'s ApiClient,
     filter: Option<Filter>,
     /// Begins and ends with a slash.
     prefix: String,
-    files: Option<Files>,
+    files: Option<StaticFiles>,
 }
 
 pub(crate) async fn run(session: &Session) -> Result<()> {
     let args = &session.args;
     let prefix = format!("/{}/", args.text("api-prefix").unwrap_or_default().trim_matches('/')).replace("//", "/");
-    let proxy = Proxy { api: &session.api, filter: Filter::of(args)?, prefix, files: Files::of(args) };
-    if let Some(path) = args.filled("unix-socket") {
+    let proxy =
+        Proxy { api: &session.api, filter: Filter::from_args(args)?, prefix, files: StaticFiles::from_args(args) };
+    if let Some(path) = args.non_empty("unix-socket") {
         if args.has("port") {
-            return Err(told("cannot set --unix-socket and --port at the same time"));
+            return Err(local_error("cannot set --unix-socket and --port at the same time"));
         }
-        let listener = bind(Path::new(path)).map_err(|error| told(format!("listen unix {path}: {error}")))?;
-        say(format!("Starting to serve on {path}"))?;
+        let listener = bind(Path::new(path)).map_err(|error| local_error(format!("listen unix {path}: {error}")))?;
+        print_line(format!("Starting to serve on {path}"))?;
         return proxy.serve(|| async { listener.accept().await.map(|(stream, _)| (stream, None)) }).await;
     }
-    let address = args.filled("address").unwrap_or(ADDRESS);
+    let address = args.non_empty("address").unwrap_or(ADDRESS);
     let port = args.number("port")?.unwrap_or(PORT);
-    let wrong = || told(format!("{address}:{port} is no address to listen on"));
+    let wrong = || local_error(format!("invalid listen address {address}:{port}"));
     let place = (address.parse::<IpAddr>().map_err(|_| wrong())?, u16::try_from(port).map_err(|_| wrong())?);
     let listener = TcpListener::bind(place).await;
-    let listener = listener.map_err(|error| told(format!("listen tcp {address}:{port}: {error}")))?;
-    say(format!("Starting to serve on {}", listener.local_addr()?))?;
+    let listener = listener.map_err(|error| local_error(format!("listen tcp {address}:{port}: {error}")))?;
+    print_line(format!("Starting to serve on {}", listener.local_addr()?))?;
     proxy.serve(|| async { listener.accept().await.map(|(stream, from)| (stream, Some(from.ip()))) }).await
 }
 
-/// Nobody else may use the socket, not even at first. One that is left of another time goes.
+/// Binds a socket that only the owner can use, from the moment it is created. Removes a stale socket first.
 fn bind(path: &Path) -> io::Result<UnixListener> {
     use std::os::unix::fs::FileTypeExt;
     if std::fs::symlink_metadata(path).is_ok_and(|there| there.file_type().is_socket()) {
@@ -160,34 +162,34 @@ impl Proxy<'_> {
         let line = &line;
         let service = service_fn(move |request| async move {
             let mut line = line.lock().await;
-            Ok::<_, Infallible>(self.answer(&mut line, from, request).await)
+            Ok::<_, Infallible>(self.handle(&mut line, from, request).await)
         });
-        // Whoever called may hang up when he likes.
+        // The client may disconnect at any time.
         drop(http1::Builder::new().serve_connection(TokioIo::new(stream), service).with_upgrades().await);
     }
 
-    /// The request's path at the server, with its query; `None`: there is nothing here.
-    fn place(&self, request: &Request<Incoming>) -> Option<String> {
+    /// The path and query to request from the server, or `None` if the path is outside the API prefix.
+    fn upstream_path(&self, request: &Request<Incoming>) -> Option<String> {
         let path = request.uri().path_and_query()?.as_str();
         let rest = path.strip_prefix(&self.prefix)?;
-        // As upstream: what begins like the API's own paths stays what it is.
+        // As upstream does, keep a prefix that starts with `/api`.
         Some(if self.prefix.starts_with("/api") { path.to_owned() } else { format!("/{rest}") })
     }
 
-    /// What `--www` has at the request's path. Which paths of the API are open is no matter of files.
+    /// Serves a file from `--www`. The API path filters do not apply to files.
     fn file(&self, request: &Request<Incoming>) -> Option<Response<Reply>> {
         let path = decoded(request.uri().path());
-        let files = self.files.as_ref().filter(|files| files.has(&path, &self.prefix))?;
-        Some(if wanders(&path) {
-            plain(StatusCode::BAD_REQUEST, "400 Bad Request")
+        let files = self.files.as_ref().filter(|files| files.handles(&path, &self.prefix))?;
+        Some(if has_dot_segments(&path) {
+            text_response(StatusCode::BAD_REQUEST, "400 Bad Request")
         } else if self.filter.as_ref().is_some_and(|filter| !filter.trusts(request.method(), request.headers())) {
-            plain(StatusCode::FORBIDDEN, "Forbidden")
+            text_response(StatusCode::FORBIDDEN, "Forbidden")
         } else {
-            files.answer(request.method(), &path)
+            files.respond(request.method(), &path)
         })
     }
 
-    async fn answer(
+    async fn handle(
         &self,
         line: &mut Option<Relay>,
         from: Option<IpAddr>,
@@ -196,14 +198,16 @@ impl Proxy<'_> {
         if let Some(answer) = self.file(&request) {
             return answer;
         }
-        let Some(place) = self.place(&request) else { return plain(StatusCode::NOT_FOUND, "404 page not found") };
+        let Some(place) = self.upstream_path(&request) else {
+            return text_response(StatusCode::NOT_FOUND, "404 page not found");
+        };
         let path = decoded(place.split('?').next().unwrap_or_default());
-        // The server could take them for another place than the filter does.
-        if wanders(&path) {
-            return plain(StatusCode::BAD_REQUEST, "400 Bad Request");
+        // The server could resolve dot segments to a path that the filter did not check.
+        if has_dot_segments(&path) {
+            return text_response(StatusCode::BAD_REQUEST, "400 Bad Request");
         }
         if self.filter.as_ref().is_some_and(|filter| !filter.accepts(request.method(), &path, request.headers())) {
-            return plain(StatusCode::FORBIDDEN, "Forbidden");
+            return text_response(StatusCode::FORBIDDEN, "Forbidden");
         }
         if let Some(from) = from.and_then(|from| HeaderValue::try_from(from.to_string()).ok()) {
             request.headers_mut().append("x-forwarded-for", from);
@@ -223,9 +227,9 @@ impl Proxy<'_> {
                 }
                 response.map(Either::Left)
             }
-            // Who cannot be reached at all is named on standard error already.
-            Err(Error::Exit(_)) => plain(StatusCode::BAD_GATEWAY, "the server cannot be reached"),
-            Err(error) => plain(StatusCode::BAD_GATEWAY, &error.to_string()),
+            // The connection error was already printed to standard error.
+            Err(Error::Exit(_)) => text_response(StatusCode::BAD_GATEWAY, "the server cannot be reached"),
+            Err(error) => text_response(StatusCode::BAD_GATEWAY, &error.to_string()),
         }
     }
 }
@@ -234,12 +238,12 @@ fn decoded(path: &str) -> String {
     percent_decode_str(path).decode_utf8_lossy().into_owned()
 }
 
-/// Whether a path has steps to elsewhere.
-fn wanders(path: &str) -> bool {
+/// Whether a path contains `.` or `..` segments.
+fn has_dot_segments(path: &str) -> bool {
     path.split('/').any(|part| part == "." || part == "..")
 }
 
-fn plain(status: StatusCode, text: &str) -> Response<Reply> {
+fn text_response(status: StatusCode, text: &str) -> Response<Reply> {
     let body = Full::new(Bytes::from(format!("{text}\n"))).map_err(|never| -> io::Error { match never {} });
     let mut response = Response::new(Either::Right(body.boxed_unsync()));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
@@ -250,7 +254,7 @@ fn plain(status: StatusCode, text: &str) -> Response<Reply> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::configuration::kubeconfig::Place;
+    use crate::configuration::kubeconfig::RestConfig;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
 
@@ -260,10 +264,10 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_others_and_shells_are_kept_out() {
+    fn rejects_cross_site_requests_and_exec() {
         let accepts = |words: &[&str], path: &str, headers: &[(&'static str, &'static str)]| {
             let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-            Filter::of(&args(words)).unwrap().unwrap().accepts(&Method::GET, path, &headers)
+            Filter::from_args(&args(words)).unwrap().unwrap().accepts(&Method::GET, path, &headers)
         };
         let (pods, local) = ("/api/v1/pods", ("host", "localhost:8001"));
         assert!(accepts(&[], pods, &[local]) && accepts(&[], pods, &[("host", "[::1]:8001")]));
@@ -272,7 +276,7 @@ mod tests {
         assert!(!accepts(&[], "/api/v1/namespaces/a/pods/b/exec", &[local]));
         assert!(accepts(&["--reject-paths=^/apis"], "/api/v1/namespaces/a/pods/b/exec", &[local]));
         assert!(!accepts(&["--reject-methods=GET,PUT"], pods, &[local]));
-        assert!(Filter::of(&args(&["--accept-paths=("])).is_err());
+        assert!(Filter::from_args(&args(&["--accept-paths=("])).is_err());
     }
 
     async fn head(stream: &mut TcpStream) -> String {
@@ -284,13 +288,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_are_passed_on_in_the_users_name_over_one_connection() {
+    async fn proxies_with_user_credentials_over_one_connection() {
         let behind = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = format!("http://{}", behind.local_addr().unwrap());
-        let place = Place { server, authorization: Some("Bearer t".into()), ..Place::default() };
-        let api = Api::new(place, &Args::default()).unwrap();
-        let proxy =
-            Proxy { api: &api, filter: Filter::of(&args(&[])).unwrap(), prefix: "/k8s/".to_owned(), files: None };
+        let place = RestConfig { server, authorization: Some("Bearer t".into()), ..RestConfig::default() };
+        let api = ApiClient::new(place, &Args::default()).unwrap();
+        let proxy = Proxy {
+            api: &api,
+            filter: Filter::from_args(&args(&[])).unwrap(),
+            prefix: "/k8s/".to_owned(),
+            files: None,
+        };
         let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = front.local_addr().unwrap();
         let serving = proxy.serve(|| async { front.accept().await.map(|(stream, from)| (stream, Some(from.ip()))) });

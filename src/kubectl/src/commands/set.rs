@@ -1,17 +1,17 @@
-//! `kubectl set`: images, variables and resources of the containers in an object's pods.
+//! `kubectl set`: updates images, environment variables, resources, service accounts, selectors and subjects.
 
 pub(crate) mod env;
 
 use serde_json::{Map, Value, json};
 
-use crate::cli::dry::Dry;
-use crate::commands::change::{send, template_path};
-use crate::commands::create::rights::subjects;
-use crate::error::{Result, told};
-use crate::printers::output::Form;
+use crate::cli::dry_run::DryRun;
+use crate::commands::create::rbac::subjects;
+use crate::commands::patching::{send, template_path};
+use crate::error::{Result, local_error};
+use crate::printers::output::OutputFormat;
 use crate::resource::session::{Session, Target};
 
-/// Where containers are, within a pod's specification.
+/// The container lists of a pod spec.
 const LISTS: [&str; 2] = ["initContainers", "containers"];
 
 fn containers<'o>(target: &Target, object: &'o Value, list: &str) -> impl Iterator<Item = &'o Value> + use<'o> {
@@ -19,7 +19,7 @@ fn containers<'o>(target: &Target, object: &'o Value, list: &str) -> impl Iterat
     object.pointer(&place).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// The patch of an object in which each container changes as `change` says; `None`: no container does.
+/// Builds the patch that applies `change` to each container, or `None` if no container changes.
 fn patch(target: &Target, object: &Value, change: impl Fn(&Value) -> Option<Value>) -> Option<Value> {
     let mut lists = Map::new();
     for list in LISTS {
@@ -33,31 +33,31 @@ fn patch(target: &Target, object: &Value, change: impl Fn(&Value) -> Option<Valu
             lists.insert(list.to_owned(), changed.into());
         }
     }
-    (!lists.is_empty()).then(|| of_template(target, &json!(lists)))
+    (!lists.is_empty()).then(|| template_patch(target, &json!(lists)))
 }
 
-/// The patch of an object by which its pods' specification changes so.
-fn of_template(target: &Target, spec: &Value) -> Value {
+/// Wraps a pod spec patch in the path of the object's pod template.
+fn template_patch(target: &Target, spec: &Value) -> Value {
     let place = template_path(&target.resource.kind).rsplit('/').filter(|part| !part.is_empty());
     place.fold(json!({"spec": spec}), |inner, part| json!({part: inner}))
 }
 
 async fn save(session: &Session, target: &Target, object: &Value, patch: &Value, done: &str) -> Result<()> {
-    let (dry, form) = (Dry::of(&session.args)?, Form::of(&session.args)?);
+    let (dry, form) = (DryRun::from_args(&session.args)?, OutputFormat::from_args(&session.args)?);
     let after = send(session, target, "kubectl-set", object, patch).await?;
-    let is_sent = dry == Dry::Not && !session.args.on("local");
+    let is_sent = dry == DryRun::Off && !session.args.on("local");
     let idle = is_sent && after["metadata"]["resourceVersion"] == object["metadata"]["resourceVersion"];
-    if idle { Ok(()) } else { form.tell(target, &dry.told(done), &after) }
+    if idle { Ok(()) } else { form.print_result(target, &dry.with_suffix(done), &after) }
 }
 
-/// Whether `--containers` means this one.
-fn is_chosen(session: &Session, container: &Value) -> bool {
+/// Whether `--containers` selects this container.
+fn is_selected(session: &Session, container: &Value) -> bool {
     let name = container["name"].as_str().unwrap_or_default();
-    session.args.text("containers").is_none_or(|pattern| fits(name, pattern))
+    session.args.text("containers").is_none_or(|pattern| matches_wildcard(name, pattern))
 }
 
-/// Whether a name is what a pattern says, in which `*` stands for anything.
-fn fits(name: &str, pattern: &str) -> bool {
+/// Matches a name against a pattern in which `*` is a wildcard.
+fn matches_wildcard(name: &str, pattern: &str) -> bool {
     let Some((begin, rest)) = pattern.split_once('*') else { return name == pattern };
     let Some(mut name) = name.strip_prefix(begin) else { return false };
     let mut parts: Vec<&str> = rest.split('*').collect();
@@ -69,9 +69,9 @@ fn fits(name: &str, pattern: &str) -> bool {
     name.ends_with(end)
 }
 
-fn none_chosen(session: &Session, target: &Target) -> crate::error::Error {
+fn no_containers_error(session: &Session, target: &Target) -> crate::error::Error {
     let wanted = session.args.text("containers").unwrap_or("*");
-    told(format!("{} does not have any containers matching \"{wanted}\"", target.shown()))
+    local_error(format!("{} does not have any containers matching \"{wanted}\"", target.display_name()))
 }
 
 /// `set image deploy/web main=nginx:2`
@@ -80,19 +80,19 @@ pub(crate) async fn image(session: &Session) -> Result<()> {
     let begin = words.iter().position(|word| word.contains('=')).unwrap_or(words.len());
     let images: Vec<_> = words[begin..].iter().filter_map(|word| word.split_once('=')).collect();
     if images.is_empty() {
-        return Err(told("one or more images must be specified as CONTAINER=IMAGE"));
+        return Err(local_error("one or more images must be specified as CONTAINER=IMAGE"));
     }
     let change = |container: &Value| {
         let image = images.iter().find(|(wanted, _)| *wanted == "*" || container["name"] == *wanted);
         image.map(|(_, image)| json!({"image": image}))
     };
-    for (target, object) in session.whole(session.objects(&words[..begin], false).await?)? {
+    for (target, object) in session.require_no_errors(session.objects(&words[..begin], false).await?)? {
         let is_missing = |(wanted, _): &&(&str, &str)| {
             let mut all = LISTS.iter().flat_map(|list| containers(&target, &object, list));
             !all.any(|container| *wanted == "*" || container["name"] == *wanted)
         };
         if let Some((wanted, _)) = images.iter().find(is_missing) {
-            return Err(told(format!("unable to find container named \"{wanted}\"")));
+            return Err(local_error(format!("unable to find container named \"{wanted}\"")));
         }
         if let Some(patch) = patch(&target, &object, change) {
             save(session, &target, &object, &patch, "image updated").await?;
@@ -107,35 +107,37 @@ pub(crate) async fn resources(session: &Session) -> Result<()> {
     let mut wanted = json!({});
     for part in ["limits", "requests"] {
         for word in args.listed(part) {
-            let wrong = || told(format!("invalid argument syntax {word}, expected <resource>=<value>"));
+            let wrong = || local_error(format!("invalid argument syntax {word}, expected <resource>=<value>"));
             let (name, amount) = word.split_once('=').ok_or_else(wrong)?;
             wanted[part][name] = amount.into();
         }
     }
     if wanted == json!({}) {
-        return Err(told("you must specify an update to requests or limits (in the form of --requests/--limits)"));
+        return Err(local_error(
+            "you must specify an update to requests or limits (in the form of --requests/--limits)",
+        ));
     }
-    for (target, object) in session.whole(session.objects(&args.words, false).await?)? {
-        let change = |container: &Value| is_chosen(session, container).then(|| json!({"resources": wanted}));
-        let patch = patch(&target, &object, change).ok_or_else(|| none_chosen(session, &target))?;
+    for (target, object) in session.require_no_errors(session.objects(&args.words, false).await?)? {
+        let change = |container: &Value| is_selected(session, container).then(|| json!({"resources": wanted}));
+        let patch = patch(&target, &object, change).ok_or_else(|| no_containers_error(session, &target))?;
         save(session, &target, &object, &patch, "resource requirements updated").await?;
     }
     Ok(())
 }
 
-/// The last word, and those before it, which name objects.
+/// Splits the last argument from the object arguments before it.
 fn last_word<'s>(session: &'s Session, what: &str) -> Result<(&'s String, &'s [String])> {
-    session.args.words.split_last().ok_or_else(|| told(format!("{what} is required")))
+    session.args.words.split_last().ok_or_else(|| local_error(format!("{what} is required")))
 }
 
 /// `set serviceaccount deploy/web robot`
 pub(crate) async fn service_account(session: &Session) -> Result<()> {
     let (account, objects) = last_word(session, "serviceaccount")?;
-    for (target, object) in session.whole(session.objects(objects, false).await?)? {
+    for (target, object) in session.require_no_errors(session.objects(objects, false).await?)? {
         if object.pointer(&format!("{}/spec/containers", template_path(&target.resource.kind))).is_none() {
-            return Err(told(format!("{} has no pods", target.shown())));
+            return Err(local_error(format!("{} has no pod template", target.display_name())));
         }
-        let patch = of_template(&target, &json!({"serviceAccountName": account}));
+        let patch = template_patch(&target, &json!({"serviceAccountName": account}));
         save(session, &target, &object, &patch, "serviceaccount updated").await?;
     }
     Ok(())
@@ -145,12 +147,12 @@ pub(crate) async fn service_account(session: &Session) -> Result<()> {
 pub(crate) async fn selector(session: &Session) -> Result<()> {
     let (text, objects) = last_word(session, "a selector")?;
     let selector = labels(text)?;
-    for (target, object) in session.whole(session.objects(objects, false).await?)? {
+    for (target, object) in session.require_no_errors(session.objects(objects, false).await?)? {
         if target.resource.kind != "Service" {
-            return Err(told("setting a selector is only supported for Services"));
+            return Err(local_error("setting a selector is only supported for Services"));
         }
         let mut patch = json!({"spec": {"selector": selector}});
-        if let Some(version) = session.args.filled("resource-version") {
+        if let Some(version) = session.args.non_empty("resource-version") {
             patch["metadata"]["resourceVersion"] = version.into();
         }
         save(session, &target, &object, &patch, "selector updated").await?;
@@ -158,11 +160,11 @@ pub(crate) async fn selector(session: &Session) -> Result<()> {
     Ok(())
 }
 
-/// Labels that take the place of all that were there.
+/// Parses labels into a patch that replaces all existing ones.
 fn labels(text: &str) -> Result<Value> {
     let mut labels = Map::from_iter([("$patch".to_owned(), "replace".into())]);
     for term in text.split(',') {
-        let wrong = || told(format!("{term:?} must be NAME=VALUE"));
+        let wrong = || local_error(format!("{term:?} must be NAME=VALUE"));
         let (name, value) = term.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(wrong)?;
         labels.insert(name.to_owned(), value.trim_start_matches('=').into());
     }
@@ -173,11 +175,11 @@ fn labels(text: &str) -> Result<Value> {
 pub(crate) async fn subject(session: &Session) -> Result<()> {
     let new = subjects(&session.args)?;
     if new.is_empty() {
-        return Err(told("you must specify at least one value of user, group or serviceaccount"));
+        return Err(local_error("you must specify at least one value of user, group or serviceaccount"));
     }
-    for (target, object) in session.whole(session.objects(&session.args.words, false).await?)? {
+    for (target, object) in session.require_no_errors(session.objects(&session.args.words, false).await?)? {
         if !["RoleBinding", "ClusterRoleBinding"].contains(&target.resource.kind.as_str()) {
-            return Err(told("setting subjects is only supported for RoleBinding/ClusterRoleBinding"));
+            return Err(local_error("setting subjects is only supported for RoleBinding/ClusterRoleBinding"));
         }
         let known = object["subjects"].as_array().cloned().unwrap_or_default();
         let missing: Vec<Value> = new.iter().filter(|subject| !known.contains(subject)).cloned().collect();
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_change_where_the_pods_template_is() {
+    fn patches_containers_in_the_pod_template() {
         let pod = json!({"spec": {"containers": [{"name": "a"}, {"name": "b"}], "initContainers": [{"name": "i"}]}});
         let only_b = |container: &Value| (container["name"] == "b").then(|| json!({"image": "x"}));
         let changed = json!({"spec": {"containers": [{"name": "b", "image": "x"}]}});
@@ -211,17 +213,19 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_means_several_containers() {
-        let fits = |pattern: &str| ["web", "web-proxy", "db"].into_iter().filter(|name| fits(name, pattern)).count();
+    fn wildcard_selects_several_containers() {
+        let fits = |pattern: &str| {
+            ["web", "web-proxy", "db"].into_iter().filter(|name| matches_wildcard(name, pattern)).count()
+        };
         assert_eq!([fits("*"), fits("web"), fits("web*"), fits("*b"), fits("w*-*y"), fits("x*")], [3, 1, 2, 2, 1, 0]);
     }
 
     #[test]
-    fn a_selector_takes_the_place_of_the_former_one() {
+    fn selector_replaces_the_previous_one() {
         let new = json!({"$patch": "replace", "app": "web", "tier": "front"});
         assert_eq!(labels("app=web,tier=front").unwrap(), new);
         assert!(labels("web").is_err() && labels("=web").is_err());
-        let account = of_template(&target("deployments"), &json!({"serviceAccountName": "robot"}));
+        let account = template_patch(&target("deployments"), &json!({"serviceAccountName": "robot"}));
         assert_eq!(account, json!({"spec": {"template": {"spec": {"serviceAccountName": "robot"}}}}));
     }
 }

@@ -1,4 +1,4 @@
-//! `kubectl top`: by the metrics API where somebody serves it, and else by the nodes themselves, looked at twice.
+//! `kubectl top`. It uses the metrics API if it is available, and otherwise samples each node's stats summary twice.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,27 +8,27 @@ use objects::quantity::Quantity;
 use serde_json::Value;
 
 use crate::cli::flags::Args;
-use crate::error::{Result, told};
-use crate::printers::output::put;
+use crate::error::{Result, local_error};
+use crate::printers::output::print_text;
 use crate::printers::table::aligned;
 use crate::resource::session::Session;
-use crate::transport::api::{Call, JSON, segment};
+use crate::transport::api::{ApiRequest, JSON, segment};
 
-/// Between two looks at a node, whose counters only grow.
-const SPAN: Duration = Duration::from_secs(1);
+/// The time between the two samples of a node's cumulative counters.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const UNKNOWN: &str = "<unknown>";
 const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
 
-/// What something uses: thousandths of a processor, bytes.
+/// Resource usage, in millicores and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Use {
+struct Usage {
     cpu: i64,
     memory: i64,
-    /// Of memory that lies on disks.
+    /// Swap usage in bytes.
     swap: i64,
 }
 
-impl std::ops::Add for Use {
+impl std::ops::Add for Usage {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -37,61 +37,65 @@ impl std::ops::Add for Use {
 }
 
 /// Namespace, pod, container.
-type Key = (String, String, String);
+type ContainerKey = (String, String, String);
 
 fn word(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-fn of_metrics(usage: &Value) -> Use {
+fn parse_usage(usage: &Value) -> Usage {
     let amount =
         |name: &str| usage[name].as_str().and_then(|text| text.parse::<Quantity>().ok()).unwrap_or(Quantity::ZERO);
-    Use { cpu: amount("cpu").millis(), memory: amount("memory").value(), swap: amount("swap").value() }
+    Usage { cpu: amount("cpu").millis(), memory: amount("memory").value(), swap: amount("swap").value() }
 }
 
-fn sorted<K: Ord>(session: &Session, mut rows: Vec<(K, Use)>) -> Result<Vec<(K, Use)>> {
+fn sorted<K: Ord>(session: &Session, mut rows: Vec<(K, Usage)>) -> Result<Vec<(K, Usage)>> {
     match session.args.text("sort-by").unwrap_or_default() {
         "cpu" => rows.sort_by_key(|(_, used)| -used.cpu),
         "memory" => rows.sort_by_key(|(_, used)| -used.memory),
         "" => rows.sort_by(|(a, _), (b, _)| a.cmp(b)),
-        _ => return Err(told("--sort-by accepts only cpu or memory")),
+        _ => return Err(local_error("--sort-by accepts only cpu or memory")),
     }
     Ok(rows)
 }
 
-fn shown(used: Use) -> [String; 3] {
+fn shown(used: Usage) -> [String; 3] {
     [format!("{}m", used.cpu), format!("{}Mi", used.memory >> 20), format!("{}Mi", used.swap >> 20)]
 }
 
-/// A name and a selector mean different things.
+/// Rejects a name combined with a selector.
 fn check(args: &Args) -> Result<()> {
-    let selects = ["selector", "field-selector"].into_iter().any(|flag| args.filled(flag).is_some());
-    if selects && !args.words.is_empty() { Err(told("only one of NAME or selector can be provided")) } else { Ok(()) }
+    let selects = ["selector", "field-selector"].into_iter().any(|flag| args.non_empty(flag).is_some());
+    if selects && !args.words.is_empty() {
+        Err(local_error("only one of NAME or selector can be provided"))
+    } else {
+        Ok(())
+    }
 }
 
-/// Nodes that nobody has figures of.
-fn unknown(names: &[String], known: &BTreeMap<String, Use>, columns: usize) -> impl Iterator<Item = Vec<String>> {
+/// Rows for the nodes that have no metrics.
+fn unknown(names: &[String], known: &BTreeMap<String, Usage>, columns: usize) -> impl Iterator<Item = Vec<String>> {
     let missing = names.iter().filter(move |name| !known.contains_key(*name));
     missing.map(move |name| [vec![name.clone()], vec![UNKNOWN.to_owned(); columns]].concat())
 }
 
 pub(crate) async fn nodes(session: &Session) -> Result<()> {
     check(&session.args)?;
-    let resource = session.known("nodes")?;
+    let resource = session.built_in_resource("nodes")?;
     let mut nodes = session.list(&session.list_path(&resource), JSON).await?;
     if let Some(name) = session.args.words.first() {
         nodes.retain(|node| node["metadata"]["name"] == *name);
         if nodes.is_empty() {
-            return Err(told(format!("node \"{name}\" not found")));
+            return Err(local_error(format!("node \"{name}\" not found")));
         }
     }
     let names: Vec<String> = nodes.iter().map(|node| word(&node["metadata"]["name"])).collect();
-    let used: BTreeMap<String, Use> = match session.api.optional(&format!("{METRICS}/nodes")).await? {
+    let used: BTreeMap<String, Usage> = match session.api.optional(&format!("{METRICS}/nodes")).await? {
         Some(list) => {
             let items = list["items"].as_array().cloned().unwrap_or_default();
-            items.iter().map(|item| (word(&item["metadata"]["name"]), of_metrics(&item["usage"]))).collect()
+            items.iter().map(|item| (word(&item["metadata"]["name"]), parse_usage(&item["usage"]))).collect()
         }
-        None => looked_at_twice(session, &names, node_counters).await?,
+        None => usage_from_summaries(session, &names, node_counters).await?,
     };
     let part = if session.args.on("show-capacity") { "capacity" } else { "allocatable" };
     let whole = |name: &str, resource: &str| {
@@ -120,7 +124,7 @@ pub(crate) async fn nodes(session: &Session) -> Result<()> {
         rows.push(row);
     }
     rows.extend(missing);
-    put(&aligned(&rows))
+    print_text(&aligned(&rows))
 }
 
 fn header(session: &Session, names: &[&str]) -> Vec<Vec<String>> {
@@ -129,19 +133,19 @@ fn header(session: &Session, names: &[&str]) -> Vec<Vec<String>> {
 
 pub(crate) async fn pods(session: &Session) -> Result<()> {
     check(&session.args)?;
-    let resource = session.known("pods")?;
+    let resource = session.built_in_resource("pods")?;
     let found = session.list(&session.list_path(&resource), JSON).await?;
     let wanted = session.args.words.first();
     let pods: Vec<&Value> =
         found.iter().filter(|pod| wanted.is_none_or(|name| pod["metadata"]["name"] == *name)).collect();
     if let (Some(name), true) = (wanted, pods.is_empty()) {
-        return Err(told(format!("pods \"{name}\" not found")));
+        return Err(local_error(format!("pods \"{name}\" not found")));
     }
     let place = |object: &Value| (word(&object["metadata"]["namespace"]), word(&object["metadata"]["name"]));
     let path = session
         .scope()
         .map_or_else(|| format!("{METRICS}/pods"), |name| format!("{METRICS}/namespaces/{}/pods", segment(name)));
-    let used: BTreeMap<Key, Use> = match session.api.optional(&path).await? {
+    let used: BTreeMap<ContainerKey, Usage> = match session.api.optional(&path).await? {
         Some(list) => {
             let mut used = BTreeMap::new();
             for item in list["items"].as_array().into_iter().flatten() {
@@ -149,7 +153,7 @@ pub(crate) async fn pods(session: &Session) -> Result<()> {
                 for container in item["containers"].as_array().into_iter().flatten() {
                     used.insert(
                         (namespace.clone(), pod.clone(), word(&container["name"])),
-                        of_metrics(&container["usage"]),
+                        parse_usage(&container["usage"]),
                     );
                 }
             }
@@ -160,23 +164,23 @@ pub(crate) async fn pods(session: &Session) -> Result<()> {
                 pods.iter().map(|pod| word(&pod["spec"]["nodeName"])).filter(|node| !node.is_empty()).collect();
             nodes.sort();
             nodes.dedup();
-            looked_at_twice(session, &nodes, container_counters).await?
+            usage_from_summaries(session, &nodes, container_counters).await?
         }
     };
     let chosen: Vec<_> = pods.iter().map(|pod| place(pod)).collect();
     let used =
         used.into_iter().filter(|((namespace, pod, _), _)| chosen.iter().any(|(a, b)| a == namespace && b == pod));
     let used: Vec<_> = used.collect();
-    // Scripts ask until there are some.
+    // Fail, because scripts retry until metrics are available.
     if used.is_empty() && !chosen.is_empty() {
-        return Err(told("metrics not available yet"));
+        return Err(local_error("metrics not available yet"));
     }
     table(session, used)
 }
 
-fn table(session: &Session, used: Vec<(Key, Use)>) -> Result<()> {
+fn table(session: &Session, used: Vec<(ContainerKey, Usage)>) -> Result<()> {
     let (each, everywhere) = (session.args.on("containers"), session.args.on("all-namespaces"));
-    let mut sums: BTreeMap<Key, Use> = BTreeMap::new();
+    let mut sums: BTreeMap<ContainerKey, Usage> = BTreeMap::new();
     for ((namespace, pod, container), used) in used {
         let sum = sums.entry((namespace, pod, if each { container } else { String::new() })).or_default();
         *sum = *sum + used;
@@ -191,8 +195,8 @@ fn table(session: &Session, used: Vec<(Key, Use)>) -> Result<()> {
     let figures = if session.args.on("show-swap") { 3 } else { 2 };
     names.extend(&["CPU(cores)", "MEMORY(bytes)", "SWAP(bytes)"][..figures]);
     let mut rows = header(session, &names);
-    let all = sums.values().fold(Use::default(), |all, used| all + *used);
-    let mut pods: BTreeMap<(String, String), Use> = BTreeMap::new();
+    let all = sums.values().fold(Usage::default(), |all, used| all + *used);
+    let mut pods: BTreeMap<(String, String), Usage> = BTreeMap::new();
     for ((namespace, pod, _), used) in &sums {
         let sum = pods.entry((namespace.clone(), pod.clone())).or_default();
         *sum = *sum + *used;
@@ -211,17 +215,17 @@ fn table(session: &Session, used: Vec<(Key, Use)>) -> Result<()> {
         rows.push([blanks(), vec!["________".to_owned(); figures]].concat());
         rows.push([blanks(), shown(all)[..figures].to_vec()].concat());
     }
-    put(&aligned(&rows))
+    print_text(&aligned(&rows))
 }
 
-/// Containers follow the order of their pods, and their own within each.
-fn keep_together(containers: &mut [(Key, Use)], pods: &[((String, String), Use)]) {
+/// Groups containers by the order of their pods, keeping their order within each pod.
+fn keep_together(containers: &mut [(ContainerKey, Usage)], pods: &[((String, String), Usage)]) {
     let pods = pods.iter().map(|((namespace, pod), _)| (namespace.as_str(), pod.as_str()));
     let ranks: BTreeMap<(&str, &str), usize> = pods.zip(0..).collect();
     containers.sort_by_key(|((namespace, pod, _), _)| ranks.get(&(namespace.as_str(), pod.as_str())).copied());
 }
 
-/// Nanoseconds of processors and when they were counted; bytes of memory.
+/// A sample: cumulative CPU nanoseconds, their timestamp, and memory bytes.
 #[derive(Clone, Copy, Debug)]
 struct Counter {
     cpu: i64,
@@ -244,7 +248,7 @@ fn node_counters(summary: &Value) -> Vec<(String, Counter)> {
     counter(&summary["node"]).map(|counter| (word(&summary["node"]["nodeName"]), counter)).into_iter().collect()
 }
 
-fn container_counters(summary: &Value) -> Vec<(Key, Counter)> {
+fn container_counters(summary: &Value) -> Vec<(ContainerKey, Counter)> {
     let pods = summary["pods"].as_array().into_iter().flatten();
     let containers = pods.flat_map(|pod| {
         let place = &pod["podRef"];
@@ -256,41 +260,41 @@ fn container_counters(summary: &Value) -> Vec<(Key, Counter)> {
     containers.collect()
 }
 
-async fn looked_at_twice<K: Ord>(
+async fn usage_from_summaries<K: Ord>(
     session: &Session,
     nodes: &[String],
     read: fn(&Value) -> Vec<(K, Counter)>,
-) -> Result<BTreeMap<K, Use>> {
-    let first = look(session, nodes, read).await?;
-    tokio::time::sleep(SPAN).await;
-    let second = look(session, nodes, read).await?;
+) -> Result<BTreeMap<K, Usage>> {
+    let first = sample_counters(session, nodes, read).await?;
+    tokio::time::sleep(SAMPLE_INTERVAL).await;
+    let second = sample_counters(session, nodes, read).await?;
     Ok(second
         .into_iter()
         .filter_map(|(key, now)| first.get(&key).map(|before| between(*before, now)).map(|used| (key, used)))
         .collect())
 }
 
-async fn look<K: Ord>(
+async fn sample_counters<K: Ord>(
     session: &Session,
     nodes: &[String],
     read: fn(&Value) -> Vec<(K, Counter)>,
 ) -> Result<BTreeMap<K, Counter>> {
     let mut counters = BTreeMap::new();
     for node in nodes {
-        match session.api.json(Call::get(format!("/api/v1/nodes/{}/proxy/stats/summary", segment(node)))).await {
+        match session.api.json(ApiRequest::get(format!("/api/v1/nodes/{}/proxy/stats/summary", segment(node)))).await {
             Ok(summary) => counters.extend(read(&summary)),
-            // One node that is away hides none of the others.
+            // An unreachable node does not hide the others.
             Err(error) => eprintln!("node {node}: {}", error.message()),
         }
     }
     Ok(counters)
 }
 
-fn between(before: Counter, now: Counter) -> Use {
+fn between(before: Counter, now: Counter) -> Usage {
     let nanos = now.at.duration_since(before.at).as_nanos();
     let used = i128::from(now.cpu - before.cpu) * 1000;
     let cpu = used.checked_div(nanos).and_then(|cpu| i64::try_from(cpu).ok()).unwrap_or(0);
-    Use { cpu: cpu.max(0), memory: now.memory, swap: now.swap }
+    Usage { cpu: cpu.max(0), memory: now.memory, swap: now.swap }
 }
 
 #[cfg(test)]
@@ -299,15 +303,15 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_node_without_figures_is_shown_all_the_same() {
-        let known = BTreeMap::from([("a".to_owned(), Use::default())]);
+    fn shows_nodes_without_metrics() {
+        let known = BTreeMap::from([("a".to_owned(), Usage::default())]);
         let rows: Vec<_> = unknown(&["a".to_owned(), "b".to_owned()], &known, 2).collect();
         assert_eq!(rows, [["b", "<unknown>", "<unknown>"]]);
     }
 
     #[test]
-    fn containers_stay_with_their_pod() {
-        let of = |cpu: i64| Use { cpu, ..Use::default() };
+    fn containers_stay_grouped_by_pod() {
+        let of = |cpu: i64| Usage { cpu, ..Usage::default() };
         let pod = |name: &str| ("n".to_owned(), name.to_owned());
         let container = |pod: &str, name: &str, cpu: i64| (("n".to_owned(), pod.to_owned(), name.to_owned()), of(cpu));
         let mut containers =
@@ -317,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn two_looks_make_a_rate() {
+    fn computes_cpu_rate_from_two_samples() {
         let summary = |nanos: i64, second: u8| {
             let part = json!({"name": "c", "cpu": {"time": format!("2026-06-01T00:00:0{second}Z"), "usageCoreNanoSeconds": nanos}, "memory": {"workingSetBytes": 3 << 20}, "swap": {"swapUsageBytes": 1 << 20}});
             json!({"pods": [{"podRef": {"name": "p", "namespace": "n"}, "containers": [part]}]})

@@ -1,38 +1,38 @@
-//! `kubectl wait`: for a condition, a value, an object's beginning or end.
+//! `kubectl wait`: waits for a condition, a JSONPath value, or the creation or deletion of an object.
 
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use crate::cli::flags::Args;
-use crate::error::{Error, Result, several, told};
+use crate::error::{Error, Result, aggregate, local_error};
 use crate::printers::jsonpath::{Template, shown};
-use crate::printers::output::Form;
+use crate::printers::output::OutputFormat;
 use crate::resource::manifests;
 use crate::resource::resources::Resource;
-use crate::resource::session::{Choice, Session, Target};
-use crate::resource::watch::{Watch, follow, within};
+use crate::resource::session::{Selection, Session, Target};
+use crate::resource::watch::{Watch, follow, with_timeout};
 use crate::transport::api::JSON;
 
-/// As upstream's.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a single look may take where no time is left: each object gets one.
-const LOOK: Duration = Duration::from_secs(5);
+/// The same default as upstream.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The minimum time for the first request. Every object is checked once, even after the deadline.
+const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq)]
-enum Wish {
+enum WaitCondition {
     Create,
     Delete,
     Condition {
         name: String,
         status: String,
     },
-    /// Without a value: that there is one.
+    /// Without a value, waits until the path exists.
     Path(Template, Option<String>),
 }
 
-impl Wish {
-    fn of(text: &str) -> Result<Self> {
+impl WaitCondition {
+    fn parse(text: &str) -> Result<Self> {
         match text.split_once('=') {
             None if text.eq_ignore_ascii_case("delete") => Ok(Self::Delete),
             None if text.eq_ignore_ascii_case("create") => Ok(Self::Create),
@@ -41,7 +41,7 @@ impl Wish {
                 Ok(Self::Condition { name: name.to_lowercase(), status: status.to_lowercase() })
             }
             Some(("jsonpath", rest)) => Self::path(rest),
-            _ => Err(told(format!("unrecognized condition: \"{text}\""))),
+            _ => Err(local_error(format!("unrecognized condition: \"{text}\""))),
         }
     }
 
@@ -52,14 +52,14 @@ impl Wish {
             None => (text, None),
         };
         if value.as_ref().is_some_and(String::is_empty) {
-            return Err(told(
+            return Err(local_error(
                 "jsonpath wait has to have a value after equal sign, like --for=jsonpath='{.status.readyReplicas}'=3",
             ));
         }
-        Ok(Self::Path(Template::relaxed(&bare(path)).map_err(told)?, value))
+        Ok(Self::Path(Template::relaxed(&bare(path)).map_err(local_error)?, value))
     }
 
-    fn holds(&self, object: Option<&Value>) -> Result<bool> {
+    fn is_met(&self, object: Option<&Value>) -> Result<bool> {
         let Some(object) = object else { return Ok(*self == Self::Delete) };
         match self {
             Self::Create => Ok(true),
@@ -69,16 +69,16 @@ impl Wish {
                 ([], _) => Ok(false),
                 ([_], None) => Ok(true),
                 ([Value::Object(_) | Value::Array(_)], Some(_)) => {
-                    Err(told("jsonpath leads to a nested object or list which is not supported"))
+                    Err(local_error("jsonpath leads to a nested object or list which is not supported"))
                 }
                 ([one], Some(value)) => Ok(shown(one).trim() == *value),
-                _ => Err(told("given jsonpath expression matches more than one value")),
+                _ => Err(local_error("given jsonpath expression matches more than one value")),
             },
         }
     }
 }
 
-/// Where the sign stands that parts a path from its value: filters have others, such as `==` and `!=`.
+/// Finds the `=` between path and value, skipping filter operators such as `==` and `!=`.
 fn assignment(text: &str) -> Option<usize> {
     let signs = text.as_bytes();
     let alone = |at: usize| {
@@ -88,7 +88,7 @@ fn assignment(text: &str) -> Option<usize> {
     (0..signs.len()).find(|at| alone(*at))
 }
 
-/// The first condition of that name counts, unless it is about a former generation of the object.
+/// Checks the first condition with this name, unless it describes an older generation.
 fn has_condition(object: &Value, name: &str, status: &str) -> bool {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_lowercase();
     let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
@@ -98,56 +98,57 @@ fn has_condition(object: &Value, name: &str, status: &str) -> bool {
     !outdated && text(&condition["status"]) == status
 }
 
-/// How long all objects together are waited for.
-struct Patience {
+/// The deadline shared by all objects.
+struct Deadline {
     limit: Duration,
     begun: Instant,
 }
 
-impl Patience {
-    fn of(args: &Args) -> Result<Self> {
-        // Zero means to look once, and not to wait.
-        let limit = if args.has("timeout") { args.span("timeout")?.unwrap_or_default() } else { PATIENCE };
+impl Deadline {
+    fn from_args(args: &Args) -> Result<Self> {
+        // Zero means to check once without waiting.
+        let limit = if args.has("timeout") { args.duration("timeout")?.unwrap_or_default() } else { DEFAULT_TIMEOUT };
         Ok(Self { limit, begun: Instant::now() })
     }
 
-    fn left(&self) -> Duration {
+    fn remaining(&self) -> Duration {
         self.limit.saturating_sub(self.begun.elapsed())
     }
 
-    fn late(&self, target: &Target) -> Error {
+    fn timeout_error(&self, target: &Target) -> Error {
         let what =
             if self.limit.is_zero() { "condition not met for" } else { "timed out waiting for the condition on" };
-        told(format!("{what} {}/{}", target.resource.plural, target.name))
+        local_error(format!("{what} {}/{}", target.resource.plural, target.name))
     }
 }
 
-/// All that is waited for, one after the other. What is not there yet can meet no other condition.
-fn wishes(args: &Args) -> Result<Vec<Wish>> {
-    let mut wishes = args.all("for").into_iter().map(Wish::of).collect::<Result<Vec<_>>>()?;
-    wishes.sort_by_key(|wish| *wish != Wish::Create);
-    if wishes.is_empty() { Err(told("must specify --for")) } else { Ok(wishes) }
+/// The conditions from `--for`, in order. `create` comes first, because a missing object cannot meet the others.
+fn parse_conditions(args: &Args) -> Result<Vec<WaitCondition>> {
+    let mut wait_conditions = args.all("for").into_iter().map(WaitCondition::parse).collect::<Result<Vec<_>>>()?;
+    wait_conditions.sort_by_key(|wait_for| *wait_for != WaitCondition::Create);
+    if wait_conditions.is_empty() { Err(local_error("must specify --for")) } else { Ok(wait_conditions) }
 }
 
 pub(crate) async fn run(session: &Session) -> Result<()> {
     let args = &session.args;
-    let (wishes, form, patience) = (wishes(args)?, Form::of(args)?, Patience::of(args)?);
+    let (wait_conditions, form, deadline) =
+        (parse_conditions(args)?, OutputFormat::from_args(args)?, Deadline::from_args(args)?);
     if args.on("local") {
-        return at_once(session, &wishes, &form).await;
+        return check_local(session, &wait_conditions, &form).await;
     }
-    let targets = if wishes.contains(&Wish::Create) {
-        expected(session, &patience).await?
+    let targets = if wait_conditions.contains(&WaitCondition::Create) {
+        expected(session, &deadline).await?
     } else {
         session.targets(&args.words, false).await?
     };
-    if targets.is_empty() && !wishes.contains(&Wish::Delete) {
-        return Err(told("no matching resources found"));
+    if targets.is_empty() && !wait_conditions.contains(&WaitCondition::Delete) {
+        return Err(local_error("no matching resources found"));
     }
     let mut failures = Vec::new();
     for target in &targets {
-        for wish in &wishes {
-            match one(session, target, wish, &patience).await {
-                Ok(Some(object)) => form.tell(target, "condition met", &object)?,
+        for wait_for in &wait_conditions {
+            match wait_for_one(session, target, wait_for, &deadline).await {
+                Ok(Some(object)) => form.print_result(target, "condition met", &object)?,
                 Ok(None) => {}
                 Err(error) => {
                     failures.push(error);
@@ -156,63 +157,70 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
             }
         }
     }
-    several(failures)
+    aggregate(failures)
 }
 
-/// `--local`: what files say is all there is, and nothing comes of waiting.
-async fn at_once(session: &Session, wishes: &[Wish], form: &Form) -> Result<()> {
-    let patience = Patience { limit: Duration::ZERO, begun: Instant::now() };
+/// `--local`: checks the manifests once, since they cannot change.
+async fn check_local(session: &Session, wait_conditions: &[WaitCondition], form: &OutputFormat) -> Result<()> {
+    let deadline = Deadline { limit: Duration::ZERO, begun: Instant::now() };
     for (target, object) in session.objects(&session.args.words, false).await? {
-        for wish in wishes {
-            let done = match wish.holds(Some(&object)) {
-                Ok(true) => form.tell(&target, "condition met", &object),
-                Ok(false) => Err(patience.late(&target)),
+        for wait_for in wait_conditions {
+            let done = match wait_for.is_met(Some(&object)) {
+                Ok(true) => form.print_result(&target, "condition met", &object),
+                Ok(false) => Err(deadline.timeout_error(&target)),
                 Err(error) => Err(error),
             };
-            session.go_on(done)?;
+            session.defer_error(done)?;
         }
     }
     Ok(())
 }
 
-/// Waits for one object, and returns its last state; `None`: it was gone before anybody waited for that.
-async fn one(session: &Session, target: &Target, wish: &Wish, patience: &Patience) -> Result<Option<Value>> {
-    let look = within(Some(patience.left().max(LOOK)), session.api.optional(&target.path())).await?;
-    let mut last = look.ok_or_else(|| patience.late(target))?;
-    if last.is_none() && !matches!(wish, Wish::Create | Wish::Delete) {
+/// Waits for one object and returns its last state, or `None` if it was already deleted.
+async fn wait_for_one(
+    session: &Session,
+    target: &Target,
+    wait_for: &WaitCondition,
+    deadline: &Deadline,
+) -> Result<Option<Value>> {
+    let look =
+        with_timeout(Some(deadline.remaining().max(MIN_CHECK_TIMEOUT)), session.api.optional(&target.path())).await?;
+    let mut last = look.ok_or_else(|| deadline.timeout_error(target))?;
+    if last.is_none() && !matches!(wait_for, WaitCondition::Create | WaitCondition::Delete) {
         let message = format!("{} \"{}\" not found", target.resource.full_name(), target.name);
         return Err(Error::Server { code: 404, reason: "NotFound".into(), message, details: Value::Null });
     }
-    if wish.holds(last.as_ref())? {
+    if wait_for.is_met(last.as_ref())? {
         return Ok(last);
     }
-    // One that goes and comes again meanwhile is waited for all the same.
+    // Keep waiting if the object is deleted and recreated.
     let judge = |object: Option<&Value>| {
         if let Some(object) = object {
             last = Some(object.clone());
         }
-        Ok(wish.holds(object)?.then_some(()))
+        Ok(wait_for.is_met(object)?.then_some(()))
     };
-    let left = patience.left();
-    let held = if left.is_zero() { None } else { within(Some(left), follow(&session.api, target, judge)).await? };
-    held.ok_or_else(|| patience.late(target))?;
+    let left = deadline.remaining();
+    let held =
+        if left.is_zero() { None } else { with_timeout(Some(left), follow(&session.api, target, judge)).await? };
+    held.ok_or_else(|| deadline.timeout_error(target))?;
     Ok(last)
 }
 
-/// The objects that are to be there: of those that a selector means, the first are waited for here.
-async fn expected(session: &Session, patience: &Patience) -> Result<Vec<Target>> {
-    if manifests::are_named(&session.args) {
+/// The objects to wait for with `--for=create`. For a selector, waits until the first objects match.
+async fn expected(session: &Session, deadline: &Deadline) -> Result<Vec<Target>> {
+    if manifests::are_given(&session.args) {
         return manifests::targets(session).await;
     }
     let mut targets = Vec::new();
-    for choice in session.choices(&session.args.words).await? {
+    for choice in session.parse_selections(&session.args.words).await? {
         match choice {
-            Choice::One(target) => targets.push(target),
-            Choice::All(resource) => {
+            Selection::One(target) => targets.push(target),
+            Selection::All(resource) => {
                 let mut found = session.selected(&resource).await?;
                 if found.is_empty() {
-                    let some = within(Some(patience.left()), some(session, &resource)).await?;
-                    found = some.ok_or_else(|| told("timed out waiting for the condition"))?;
+                    let some = with_timeout(Some(deadline.remaining()), first_matches(session, &resource)).await?;
+                    found = some.ok_or_else(|| local_error("timed out waiting for the condition"))?;
                 }
                 targets.append(&mut found);
             }
@@ -221,10 +229,10 @@ async fn expected(session: &Session, patience: &Patience) -> Result<Vec<Target>>
     Ok(targets)
 }
 
-/// The selected objects of a kind, as soon as there are any.
-async fn some(session: &Session, resource: &Resource) -> Result<Vec<Target>> {
+/// Waits until the selector matches objects, and returns them.
+async fn first_matches(session: &Session, resource: &Resource) -> Result<Vec<Target>> {
     loop {
-        // Begins with what there is: whatever comes, it is time to look again.
+        // The watch starts with existing objects, so any event is a reason to list again.
         Watch::open(&session.api, &session.list_path(resource), "", JSON).await?.next().await?;
         let found = session.selected(resource).await?;
         if !found.is_empty() {
@@ -238,14 +246,14 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn holds(wish: &str, object: &Value) -> bool {
-        Wish::of(wish).unwrap().holds(Some(object)).unwrap()
+    fn holds(wait_for: &str, object: &Value) -> bool {
+        WaitCondition::parse(wait_for).unwrap().is_met(Some(object)).unwrap()
     }
 
     #[test]
-    fn conditions_hold_by_name_and_status() {
+    fn conditions_match_by_name_and_status() {
         let pod = json!({"status": {"phase": "Running", "n": 3, "conditions": [{"type": "Ready", "status": "True"}]}});
-        for wish in [
+        for wait_for in [
             "condition=Ready",
             "condition=ready=true",
             "jsonpath={.status.phase}=Running",
@@ -255,42 +263,42 @@ mod tests {
             "jsonpath={.status.conditions[?(@.type!='Other')].status}",
             "create",
         ] {
-            assert!(holds(wish, &pod), "{wish}");
+            assert!(holds(wait_for, &pod), "{wait_for}");
         }
-        for wish in [
+        for wait_for in [
             "condition=Ready=False",
             "condition=Other",
             "jsonpath={.status.phase}=Failed",
             "jsonpath={.nope}",
             "delete",
         ] {
-            assert!(!holds(wish, &pod), "{wish}");
+            assert!(!holds(wait_for, &pod), "{wait_for}");
         }
-        assert!(Wish::of("delete").unwrap().holds(None).unwrap());
-        assert!(Wish::of("soon").is_err() && Wish::of("jsonpath={.status.phase}=").is_err());
-        let nested = Wish::of("jsonpath={.status}=x").unwrap().holds(Some(&pod)).unwrap_err().to_string();
+        assert!(WaitCondition::parse("delete").unwrap().is_met(None).unwrap());
+        assert!(WaitCondition::parse("soon").is_err() && WaitCondition::parse("jsonpath={.status.phase}=").is_err());
+        let nested = WaitCondition::parse("jsonpath={.status}=x").unwrap().is_met(Some(&pod)).unwrap_err().to_string();
         assert!(nested.ends_with("nested object or list which is not supported"), "{nested}");
     }
 
     #[test]
-    fn an_object_is_there_before_anything_else_is_waited_for() {
+    fn waits_for_creation_before_other_conditions() {
         let words = ["--for=condition=Ready", "--for=create"].map(str::to_owned);
         let args = |words: &[String]| crate::cli::flags::parse(&crate::cli::verbs::flags_of("wait"), words).unwrap();
-        let ready = Wish::of("condition=Ready").unwrap();
-        assert_eq!(wishes(&args(&words)).unwrap(), [Wish::Create, ready]);
-        assert!(wishes(&args(&[])).is_err());
+        let ready = WaitCondition::parse("condition=Ready").unwrap();
+        assert_eq!(parse_conditions(&args(&words)).unwrap(), [WaitCondition::Create, ready]);
+        assert!(parse_conditions(&args(&[])).is_err());
     }
 
     #[tokio::test]
-    async fn without_a_server_files_say_what_is_so() {
+    async fn local_mode_checks_the_manifests() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("pod.yaml");
         std::fs::write(&file, "{apiVersion: v1, kind: Pod, metadata: {name: a}, status: {phase: Running}}").unwrap();
-        let ended = async |wish: &str| {
-            let words = [format!("--filename={}", file.display()), format!("--for={wish}"), "--local".to_owned()];
+        let ended = async |wait_for: &str| {
+            let words = [format!("--filename={}", file.display()), format!("--for={wait_for}"), "--local".to_owned()];
             let args = crate::cli::flags::parse(&crate::cli::verbs::flags_of("wait"), &words).unwrap();
             let session = Session::start(args).unwrap();
-            session.end(run(&session).await)
+            session.finish(run(&session).await)
         };
         assert!(ended("jsonpath={.status.phase}=Running").await.is_ok());
         let error = ended("condition=Ready").await.unwrap_err().to_string();
@@ -298,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_of_a_former_generation_says_nothing() {
+    fn ignores_condition_of_older_generation() {
         let ready = json!({"type": "Ready", "status": "True"});
         let mut object = json!({"metadata": {"generation": 2}, "status": {"conditions": [ready]}});
         assert!(holds("condition=Ready", &object));
@@ -309,15 +317,15 @@ mod tests {
     }
 
     #[test]
-    fn no_time_means_one_look() {
+    fn zero_timeout_checks_once() {
         let flags = [crate::cli::flags::value("timeout", "")];
-        let patience =
-            |line: &str| Patience::of(&crate::cli::flags::parse(&flags, &[line.to_owned()]).unwrap()).unwrap();
-        assert_eq!(patience("pod/a").limit, PATIENCE);
+        let deadline =
+            |line: &str| Deadline::from_args(&crate::cli::flags::parse(&flags, &[line.to_owned()]).unwrap()).unwrap();
+        assert_eq!(deadline("pod/a").limit, DEFAULT_TIMEOUT);
         let resource = Resource { plural: "pods".into(), ..Resource::default() };
         let target = Target { resource, namespace: String::new(), name: "a".into() };
-        assert_eq!(patience("--timeout=0").late(&target).to_string(), "error: condition not met for pods/a");
-        let late = patience("--timeout=1s").late(&target).to_string();
+        assert_eq!(deadline("--timeout=0").timeout_error(&target).to_string(), "error: condition not met for pods/a");
+        let late = deadline("--timeout=1s").timeout_error(&target).to_string();
         assert_eq!(late, "error: timed out waiting for the condition on pods/a");
     }
 }

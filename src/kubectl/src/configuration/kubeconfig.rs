@@ -1,5 +1,5 @@
-//! Which cluster, and who one is to it: the files of `KUBECONFIG`, `~/.kube/config`, or the one that the server on this
-//! machine has written.
+//! Loads the cluster address and credentials from the files in `KUBECONFIG`, from `~/.kube/config`, or from the
+//! kubeconfig that the local rk server wrote.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -13,64 +13,64 @@ use serde_json::{Value, json};
 
 use crate::cli::flags::Args;
 use crate::cli::plugins;
-use crate::error::{Result, told};
+use crate::error::{Result, local_error};
 use crate::terminal;
 use crate::transport::api::segment;
 
-const OWN: &str = "/etc/rk/rk.yaml";
-/// What the files list by name.
+const RK_KUBECONFIG: &str = "/etc/rk/rk.yaml";
+/// The kubeconfig's lists of named entries.
 pub(crate) const LISTS: [&str; 3] = ["clusters", "contexts", "users"];
 
-/// All files as one.
+/// The merged contents of all kubeconfig files.
 #[derive(Debug)]
 pub(crate) struct Config {
-    /// The first is written to.
+    /// New entries are written to the first file.
     pub(crate) files: Vec<PathBuf>,
     pub(crate) value: Value,
 }
 
-/// Where requests go, and with what they are signed.
+/// The server address, TLS settings and credentials for requests.
 #[derive(Default)]
-pub(crate) struct Place {
+pub(crate) struct RestConfig {
     pub(crate) server: String,
     pub(crate) ca: Option<Vec<u8>>,
-    pub(crate) any_server: bool,
-    /// Whom the server's certificate must be for, if not for its host.
+    pub(crate) insecure_skip_tls_verify: bool,
+    /// The name to verify in the server's certificate, if it differs from the host.
     pub(crate) server_name: Option<String>,
-    /// URL of the proxy on the way there; without one the environment may name one.
+    /// The proxy URL. If unset, the environment's proxy applies.
     pub(crate) proxy: Option<String>,
-    /// Certificate and key, PEM.
+    /// The client certificate and key in PEM format.
     pub(crate) identity: Option<(Vec<u8>, Vec<u8>)>,
     pub(crate) authorization: Option<String>,
-    /// Headers that say in whose name requests are made.
-    pub(crate) acts_as: Vec<(String, String)>,
+    /// The impersonation headers.
+    pub(crate) impersonation: Vec<(String, String)>,
     pub(crate) namespace: String,
 }
 
 impl Config {
     pub(crate) fn load(args: &Args) -> Result<Self> {
-        Self::of(files(args.filled("kubeconfig")), args)
+        Self::from_files(files(args.non_empty("kubeconfig")), args)
     }
 
-    /// The same for a command that makes the file where there is none.
+    /// Like [`Config::load`], for commands that create the file if it is missing.
     pub(crate) fn load_to_change(args: &Args) -> Result<Self> {
-        let mut files = files(args.filled("kubeconfig"));
+        let mut files = files(args.non_empty("kubeconfig"));
         if files.iter().any(|file| file.exists()) {
-            return Self::of(files, args);
+            return Self::from_files(files, args);
         }
-        if let Some(home) = std::env::var_os("HOME").filter(|_| !is_chosen(args)) {
+        if let Some(home) = std::env::var_os("HOME").filter(|_| !is_explicit(args)) {
             files = vec![Path::new(&home).join(".kube/config")];
         }
         Ok(Self { files, value: empty() })
     }
 
-    fn of(files: Vec<PathBuf>, args: &Args) -> Result<Self> {
+    fn from_files(files: Vec<PathBuf>, args: &Args) -> Result<Self> {
         let mut value = empty();
         for file in &files {
             match std::fs::read(file) {
                 Ok(text) => merge(&mut value, read(&text, file)?),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound && files.len() > 1 => {}
-                Err(error) => return Err(told(unreadable(file, &error, is_chosen(args)))),
+                Err(error) => return Err(local_error(read_error_message(file, &error, is_explicit(args)))),
             }
         }
         Ok(Self { files, value })
@@ -82,52 +82,55 @@ impl Config {
     }
 
     pub(crate) fn current<'a>(&'a self, args: &'a Args) -> &'a str {
-        args.filled("context").or_else(|| self.value["current-context"].as_str()).unwrap_or_default()
+        args.non_empty("context").or_else(|| self.value["current-context"].as_str()).unwrap_or_default()
     }
 
-    pub(crate) fn place(&self, args: &Args) -> Result<Place> {
+    pub(crate) fn rest_config(&self, args: &Args) -> Result<RestConfig> {
         let context: Context = kubeconfig::entry(match self.current(args) {
             "" => &Value::Null,
             name => {
-                let missing = || told(format!("context was not found for specified context: {name}"));
+                let missing = || local_error(format!("context was not found for specified context: {name}"));
                 &self.named("contexts", name).ok_or_else(missing)?["context"]
             }
         });
         let part = |list: &str, key: &str, default: &str| -> Result<&Value> {
             let Some(name) = flag_or(args, key, default) else { return Ok(&Value::Null) };
             let missing = || match key {
-                "cluster" => told(format!("no server found for cluster \"{name}\"")),
-                _ => told(format!("auth info \"{name}\" does not exist")),
+                "cluster" => local_error(format!("no server found for cluster \"{name}\"")),
+                _ => local_error(format!("auth info \"{name}\" does not exist")),
             };
             Ok(&self.named(list, &name).ok_or_else(missing)?[key])
         };
         let cluster: Cluster = kubeconfig::entry(part("clusters", "cluster", &context.cluster)?);
         let user: User = kubeconfig::entry(part("users", "user", &context.user)?);
         let server = flag_or(args, "server", &cluster.server).ok_or_else(|| {
-            told("no cluster is named: set KUBECONFIG to its kubeconfig, or name one with --context or --server")
+            local_error(
+                "no cluster is configured: set KUBECONFIG to the cluster's kubeconfig, or use --context or \
+                 --server",
+            )
         })?;
         let server = if server.contains("://") { server } else { format!("https://{server}") };
-        let mut place = Place { server, ..Place::default() };
-        place.any_server = args.on_or("insecure-skip-tls-verify", cluster.insecure_skip_tls_verify);
-        place.proxy = non_empty(&cluster.proxy_url);
+        let mut rest = RestConfig { server, ..RestConfig::default() };
+        rest.insecure_skip_tls_verify = args.on_or("insecure-skip-tls-verify", cluster.insecure_skip_tls_verify);
+        rest.proxy = non_empty(&cluster.proxy_url);
         let (data, file) = (cluster.certificate_authority_data.as_deref(), cluster.certificate_authority.as_deref());
-        place.ca = content(data, file, "certificate-authority", args)?;
-        place.server_name = flag_or(args, "tls-server-name", &cluster.tls_server_name);
-        place.namespace = flag_or(args, "namespace", &context.namespace).unwrap_or_else(|| "default".to_owned());
-        place.sign(&cluster, &user, args)?;
-        Ok(place)
+        rest.ca = content(data, file, "certificate-authority", args)?;
+        rest.server_name = flag_or(args, "tls-server-name", &cluster.tls_server_name);
+        rest.namespace = flag_or(args, "namespace", &context.namespace).unwrap_or_else(|| "default".to_owned());
+        rest.load_credentials(&cluster, &user, args)?;
+        Ok(rest)
     }
 }
 
-impl Place {
-    /// For what is done without a server.
-    pub(crate) fn nowhere(args: &Args) -> Self {
-        let namespace = args.filled("namespace").unwrap_or("default").to_owned();
+impl RestConfig {
+    /// A placeholder for commands that do not contact a server.
+    pub(crate) fn offline(args: &Args) -> Self {
+        let namespace = args.non_empty("namespace").unwrap_or("default").to_owned();
         Self { server: "http://localhost".to_owned(), namespace, ..Self::default() }
     }
 
-    fn sign(&mut self, cluster: &Cluster, user: &User, args: &Args) -> Result<()> {
-        self.acts_as = acts_as(user, args);
+    fn load_credentials(&mut self, cluster: &Cluster, user: &User, args: &Args) -> Result<()> {
+        self.impersonation = impersonation_headers(user, args);
         let certificate = content(
             user.client_certificate_data.as_deref(),
             user.client_certificate.as_deref(),
@@ -151,23 +154,25 @@ impl Place {
             self.authorization = token.map(|token| format!("Bearer {token}"));
         }
         if self.authorization.is_none() && user.exec.is_object() {
-            args.programs.check(user.exec["command"].as_str().unwrap_or_default(), plugins::program)?;
-            // What comes by standard input is no answer to a question.
-            let can_answer = terminal::is_there() && !args.all("filename").contains(&"-");
-            let question = self.question(&user.exec, cluster, can_answer)?;
-            self.ask(&user.exec, &question)?;
+            args.plugin_policy.check(user.exec["command"].as_str().unwrap_or_default(), plugins::program)?;
+            // The plugin cannot prompt if standard input carries a manifest.
+            let can_prompt = terminal::stdin_is_tty() && !args.all("filename").contains(&"-");
+            let request = self.exec_credential_request(&user.exec, cluster, can_prompt)?;
+            self.run_exec_plugin(&user.exec, &request)?;
         }
         Ok(())
     }
 
-    /// What a program is told that is asked for credentials.
-    fn question(&self, exec: &Value, cluster: &Cluster, can_answer: bool) -> Result<Value> {
+    /// Builds the ExecCredential request for a credential plugin.
+    fn exec_credential_request(&self, exec: &Value, cluster: &Cluster, can_prompt: bool) -> Result<Value> {
         let interactive = match exec["interactiveMode"].as_str() {
             Some("Never") => false,
-            Some("Always") if !can_answer => {
-                return Err(told("exec plugin cannot support interactive mode: standard input is not a terminal"));
+            Some("Always") if !can_prompt => {
+                return Err(local_error(
+                    "exec plugin cannot support interactive mode: standard input is not a terminal",
+                ));
             }
-            _ => can_answer,
+            _ => can_prompt,
         };
         let mut spec = json!({"interactive": interactive});
         if exec["provideClusterInfo"] == true {
@@ -178,7 +183,7 @@ impl Place {
             if let Some(name) = &self.server_name {
                 about["tls-server-name"] = name.as_str().into();
             }
-            if self.any_server {
+            if self.insecure_skip_tls_verify {
                 about["insecure-skip-tls-verify"] = true.into();
             }
             let mut extensions = cluster.extensions.as_array().into_iter().flatten();
@@ -190,24 +195,24 @@ impl Place {
         Ok(json!({"apiVersion": exec["apiVersion"], "kind": "ExecCredential", "spec": spec}))
     }
 
-    /// Credentials by a program of the cloud's, say.
-    fn ask(&mut self, exec: &Value, question: &Value) -> Result<()> {
+    /// Runs an exec credential plugin.
+    fn run_exec_plugin(&mut self, exec: &Value, request: &Value) -> Result<()> {
         let program = exec["command"].as_str().unwrap_or_default();
         let mut command = Command::new(program);
         command.args(exec["args"].as_array().into_iter().flatten().filter_map(Value::as_str));
         for variable in exec["env"].as_array().into_iter().flatten() {
             command.env(variable["name"].as_str().unwrap_or_default(), variable["value"].as_str().unwrap_or_default());
         }
-        if question["spec"]["interactive"] == true {
+        if request["spec"]["interactive"] == true {
             command.stdin(Stdio::inherit());
         }
-        let output = command.env("KUBERNETES_EXEC_INFO", question.to_string()).stderr(Stdio::inherit()).output();
-        let output = output.map_err(|error| told(format!("getting credentials: exec: {program}: {error}")))?;
+        let output = command.env("KUBERNETES_EXEC_INFO", request.to_string()).stderr(Stdio::inherit()).output();
+        let output = output.map_err(|error| local_error(format!("getting credentials: exec: {program}: {error}")))?;
         if !output.status.success() {
-            return Err(told(format!("getting credentials: exec: {program} failed: {}", output.status)));
+            return Err(local_error(format!("getting credentials: exec: {program} failed: {}", output.status)));
         }
         let answer: Value = serde_json::from_slice(&output.stdout)
-            .map_err(|_| told(format!("getting credentials: {program} wrote no ExecCredential")))?;
+            .map_err(|_| local_error(format!("getting credentials: {program} did not print a valid ExecCredential")))?;
         let text = |field: &str| answer["status"][field].as_str().map(str::to_owned);
         self.authorization = text("token").map(|token| format!("Bearer {token}"));
         let pem = |field| text(field).map(String::into_bytes);
@@ -216,8 +221,8 @@ impl Place {
     }
 }
 
-/// In whose name requests are made: as flags say, or the user of the kubeconfig.
-fn acts_as(user: &User, args: &Args) -> Vec<(String, String)> {
+/// The impersonation headers, from the flags or else from the kubeconfig user.
+fn impersonation_headers(user: &User, args: &Args) -> Vec<(String, String)> {
     let texts = |list: &Value| list.as_array().into_iter().flatten().filter_map(word).collect::<Vec<_>>();
     let mut headers = Vec::new();
     headers.extend(flag_or(args, "as", &user.as_user).map(|name| ("impersonate-user".to_owned(), name)));
@@ -242,7 +247,7 @@ fn non_empty(field: &str) -> Option<String> {
 
 /// The value of a flag, or else of the kubeconfig's field. An empty value counts as unset.
 fn flag_or(args: &Args, flag: &str, field: &str) -> Option<String> {
-    non_empty(args.filled(flag).unwrap_or(field))
+    non_empty(args.non_empty(flag).unwrap_or(field))
 }
 
 fn empty() -> Value {
@@ -258,21 +263,22 @@ fn files(flag: Option<&str>) -> Vec<PathBuf> {
         return std::env::split_paths(&listed).filter(|file| !file.as_os_str().is_empty()).collect();
     }
     let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".kube/config"));
-    let own = std::env::var_os("RK_WRITE_KUBECONFIG").map_or_else(|| PathBuf::from(OWN), PathBuf::from);
+    let own = std::env::var_os("RK_WRITE_KUBECONFIG").map_or_else(|| PathBuf::from(RK_KUBECONFIG), PathBuf::from);
     vec![home.filter(|file| file.exists()).unwrap_or(own)]
 }
 
-/// Whether somebody has named the file.
-fn is_chosen(args: &Args) -> bool {
-    args.filled("kubeconfig").is_some() || std::env::var_os("KUBECONFIG").is_some_and(|value| !value.is_empty())
+/// Whether the kubeconfig was set explicitly.
+fn is_explicit(args: &Args) -> bool {
+    args.non_empty("kubeconfig").is_some() || std::env::var_os("KUBECONFIG").is_some_and(|value| !value.is_empty())
 }
 
-fn unreadable(file: &Path, error: &std::io::Error, is_chosen: bool) -> String {
-    let way = match error.kind() {
-        std::io::ErrorKind::NotFound if is_chosen => ": --kubeconfig or KUBECONFIG names this file",
+fn read_error_message(file: &Path, error: &std::io::Error, explicit: bool) -> String {
+    let hint = match error.kind() {
+        std::io::ErrorKind::NotFound if explicit => ": check the path in --kubeconfig or KUBECONFIG",
         std::io::ErrorKind::PermissionDenied => ": run this as root, or copy the file to ~/.kube/config",
         std::io::ErrorKind::NotFound => {
-            ": no server of a cluster runs here, and there is no ~/.kube/config: set KUBECONFIG to a cluster's kubeconfig"
+            ": no rk server runs on this host and ~/.kube/config does not exist; set KUBECONFIG to the \
+             cluster's kubeconfig"
         }
         _ => "",
     };
@@ -280,18 +286,18 @@ fn unreadable(file: &Path, error: &std::io::Error, is_chosen: bool) -> String {
         std::io::ErrorKind::NotFound => "no such file or directory".to_owned(),
         _ => error.to_string(),
     };
-    format!("read {}: {why}{way}", file.display())
+    format!("read {}: {why}{hint}", file.display())
 }
 
 pub(crate) fn read(text: &[u8], file: &Path) -> Result<Value> {
-    let wrong = |error: yaml::Error| told(format!("error loading config file \"{}\": {error}", file.display()));
+    let wrong = |error: yaml::Error| local_error(format!("error loading config file \"{}\": {error}", file.display()));
     let Some(mut value) = kubeconfig::document(text).map_err(wrong)? else { return Ok(Value::Null) };
     if !value.is_object() {
-        return Err(told(format!("error loading config file \"{}\": this is no kubeconfig", file.display())));
+        return Err(local_error(format!("error loading config file \"{}\": not a valid kubeconfig", file.display())));
     }
     if let Some(version) = value["apiVersion"].as_str().filter(|version| !["", "v1"].contains(version)) {
         let why = format!("no kind \"Config\" is registered for version \"{version}\"");
-        return Err(told(format!("error loading config file \"{}\": {why}", file.display())));
+        return Err(local_error(format!("error loading config file \"{}\": {why}", file.display())));
     }
     let folder = file.parent().unwrap_or(Path::new(""));
     for (list, part, keys) in [
@@ -311,7 +317,7 @@ pub(crate) fn read(text: &[u8], file: &Path) -> Result<Value> {
     Ok(value)
 }
 
-/// Of entries with one name the first counts, and so does the first current context.
+/// Merges another file. The first entry with a given name wins, as does the first current context.
 fn merge(all: &mut Value, mut more: Value) {
     for list in LISTS {
         let Some(known) = all[list].as_array_mut() else { continue };
@@ -324,7 +330,7 @@ fn merge(all: &mut Value, mut more: Value) {
     }
 }
 
-/// A text, also where it looks like a number.
+/// Reads a string, even if YAML parsed it as a number.
 fn word(value: &Value) -> Option<String> {
     match value {
         Value::String(text) if !text.is_empty() => Some(text.clone()),
@@ -333,17 +339,18 @@ fn word(value: &Value) -> Option<String> {
     }
 }
 
-/// What a file or `…-data` holds; a flag goes first.
+/// Reads a value from its flag, its `…-data` field or its file, in that order.
 fn content(data: Option<&str>, file: Option<&Path>, key: &str, args: &Args) -> Result<Option<Vec<u8>>> {
-    let read =
-        |file: &Path| std::fs::read(file).map(Some).map_err(|error| told(format!("read {}: {error}", file.display())));
+    let read = |file: &Path| {
+        std::fs::read(file).map(Some).map_err(|error| local_error(format!("read {}: {error}", file.display())))
+    };
     if let Some(file) = args.text(key) {
         return read(Path::new(file));
     }
     if let Some(data) = data {
         return kubeconfig::decode(data)
             .map(Some)
-            .map_err(|_| told(format!("{key}-data of the kubeconfig is no base64")));
+            .map_err(|_| local_error(format!("{key}-data in the kubeconfig is not valid base64")));
     }
     file.map_or(Ok(None), read)
 }
@@ -363,7 +370,7 @@ current-context: one
 ";
 
     #[test]
-    fn the_first_file_counts_and_paths_are_relative_to_theirs() {
+    fn first_file_wins_and_paths_are_relative_to_their_file() {
         let mut all = json!({"clusters": [], "contexts": [], "users": [], "current-context": ""});
         merge(&mut all, read(FILE.as_bytes(), Path::new("/one/config")).unwrap());
         merge(&mut all, read(FILE.replace("10.0.0.1", "10.0.0.2").as_bytes(), Path::new("/two/config")).unwrap());
@@ -374,41 +381,43 @@ current-context: one
     }
 
     #[test]
-    fn a_file_of_another_version_is_refused() {
+    fn rejects_unknown_api_version() {
         let error = read(b"apiVersion: v-1\nkind: Config\n", Path::new("c")).unwrap_err().to_string();
         assert!(error.starts_with("error: error loading config file \"c\": no kind"), "{error}");
         assert!(read(b"apiVersion: v1\nkind: Config\n", Path::new("c")).is_ok());
     }
 
     #[test]
-    fn a_missing_file_that_somebody_named_is_not_taken_for_that_of_the_server_here() {
+    fn missing_explicit_file_does_not_mention_local_server() {
         let gone = std::io::Error::from(std::io::ErrorKind::NotFound);
-        let named = unreadable(Path::new("/a"), &gone, true);
+        let named = read_error_message(Path::new("/a"), &gone, true);
         assert!(
-            named.starts_with("read /a: no such file or directory") && named.ends_with("names this file"),
+            named.starts_with("read /a: no such file or directory")
+                && named.ends_with("check the path in --kubeconfig or KUBECONFIG"),
             "{named}"
         );
-        assert!(unreadable(Path::new("/a"), &gone, false).contains("no server of a cluster runs here"));
+        assert!(read_error_message(Path::new("/a"), &gone, false).contains("no rk server runs on this host"));
     }
 
     #[test]
-    fn a_token_that_looks_like_a_number_is_one_all_the_same() {
-        let mut place = Place::default();
-        place.sign(&Cluster::default(), &kubeconfig::entry(&json!({"token": 123})), &Args::default()).unwrap();
-        assert_eq!(place.authorization.as_deref(), Some("Bearer 123"));
+    fn accepts_numeric_token() {
+        let mut rest = RestConfig::default();
+        rest.load_credentials(&Cluster::default(), &kubeconfig::entry(&json!({"token": 123})), &Args::default())
+            .unwrap();
+        assert_eq!(rest.authorization.as_deref(), Some("Bearer 123"));
         let user = json!({"auth-provider": {"name": "oidc", "config": {"id-token": "a.b.c"}}});
-        let mut place = Place::default();
-        place.sign(&Cluster::default(), &kubeconfig::entry(&user), &Args::default()).unwrap();
-        assert_eq!(place.authorization.as_deref(), Some("Bearer a.b.c"));
+        let mut rest = RestConfig::default();
+        rest.load_credentials(&Cluster::default(), &kubeconfig::entry(&user), &Args::default()).unwrap();
+        assert_eq!(rest.authorization.as_deref(), Some("Bearer a.b.c"));
     }
 
     #[test]
-    fn who_acts_as_another_in_the_kubeconfig_does_so() {
+    fn impersonates_as_configured_in_kubeconfig() {
         let user = json!({"as": "ann", "as-groups": ["ops", "dev"], "as-user-extra": {"acme.com/Team": ["blue"]}});
         let headers = |words: &[&str]| {
             let words: Vec<_> = words.iter().map(|word| (*word).to_owned()).collect();
             let args = crate::cli::flags::parse(&crate::cli::verbs::flags_of("get"), &words).unwrap();
-            acts_as(&kubeconfig::entry(&user), &args)
+            impersonation_headers(&kubeconfig::entry(&user), &args)
                 .into_iter()
                 .map(|(name, value)| format!("{name}: {value}"))
                 .collect::<Vec<_>>()
@@ -421,12 +430,13 @@ current-context: one
     }
 
     #[test]
-    fn a_program_for_credentials_is_told_of_the_cluster_where_it_wants_to_know() {
-        let place = Place { server: "https://a".into(), ca: Some(b"ca".to_vec()), ..Place::default() };
+    fn exec_plugin_receives_cluster_info_on_request() {
+        let rest = RestConfig { server: "https://a".into(), ca: Some(b"ca".to_vec()), ..RestConfig::default() };
         let extension = json!({"name": "client.authentication.k8s.io/exec", "extension": {"audience": "x"}});
         let cluster: Cluster = kubeconfig::entry(&json!({"extensions": [extension]}));
-        let spec =
-            |exec: Value, can_answer| place.question(&exec, &cluster, can_answer).map(|told| told["spec"].clone());
+        let spec = |exec: Value, can_prompt| {
+            rest.exec_credential_request(&exec, &cluster, can_prompt).map(|told| told["spec"].clone())
+        };
         assert_eq!(spec(json!({}), false).unwrap(), json!({"interactive": false}));
         assert_eq!(spec(json!({"interactiveMode": "Never"}), true).unwrap(), json!({"interactive": false}));
         assert!(spec(json!({"interactiveMode": "Always"}), false).is_err());
@@ -436,15 +446,15 @@ current-context: one
     }
 
     #[test]
-    fn a_certificate_may_be_for_another_name_than_the_host() {
+    fn supports_tls_server_name() {
         let text = FILE.replace("certificate-authority: ca.crt", "tls-server-name: api.lab.example");
         let config = Config { files: vec![], value: read(text.as_bytes(), Path::new("config")).unwrap() };
         let named = |words: &[&str]| {
             let words: Vec<_> =
                 words.iter().chain(&["--insecure-skip-tls-verify"]).map(|word| (*word).to_owned()).collect();
             let args = crate::cli::flags::parse(&crate::cli::verbs::flags_of("get"), &words).unwrap();
-            let place = config.place(&args).unwrap();
-            (place.server_name.clone(), crate::transport::api::Api::new(place, &args).is_ok())
+            let rest = config.rest_config(&args).unwrap();
+            (rest.server_name.clone(), crate::transport::api::ApiClient::new(rest, &args).is_ok())
         };
         assert_eq!(named(&[]), (Some("api.lab.example".to_owned()), true));
         assert_eq!(named(&["--tls-server-name=other.example"]), (Some("other.example".to_owned()), true));
@@ -452,15 +462,15 @@ current-context: one
     }
 
     #[test]
-    fn the_context_names_cluster_user_and_namespace() {
+    fn context_selects_cluster_user_and_namespace() {
         let text = FILE.replace(", certificate-authority: ca.crt", "");
         let config = Config { files: vec![], value: read(text.as_bytes(), Path::new("config")).unwrap() };
-        let place = config.place(&Args::default()).unwrap();
-        assert_eq!((place.server.as_str(), place.namespace.as_str()), ("https://10.0.0.1:6443", "shop"));
-        assert_eq!(place.server_name, None);
+        let rest = config.rest_config(&Args::default()).unwrap();
+        assert_eq!((rest.server.as_str(), rest.namespace.as_str()), ("https://10.0.0.1:6443", "shop"));
+        assert_eq!(rest.server_name, None);
         assert!(config.named("contexts", "two").is_none());
         let words = ["--namespace=", "--context="].map(str::to_owned);
         let unset = crate::cli::flags::parse(&crate::cli::verbs::flags_of("get"), &words).unwrap();
-        assert_eq!(config.place(&unset).unwrap().namespace, "shop", "an empty flag says nothing");
+        assert_eq!(config.rest_config(&unset).unwrap().namespace, "shop", "an empty flag says nothing");
     }
 }

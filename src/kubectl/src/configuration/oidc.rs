@@ -1,5 +1,5 @@
-//! Users of a kubeconfig with `auth-provider: oidc`: an `id-token` that is over is renewed by the `refresh-token`, and noted in the
-//! kubeconfig, as upstream does.
+//! The `oidc` auth provider. Like upstream, it renews an expired `id-token` with the `refresh-token` and saves it in
+//! the kubeconfig.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -7,56 +7,58 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::cli::flags::Args;
-use crate::commands::config::entries::put_in;
+use crate::commands::config::entries::upsert;
 use crate::configuration::kubeconfig::Config;
-use crate::error::{Result, told};
+use crate::error::{Result, local_error};
 use crate::transport::api::segment;
-use crate::transport::fetch::{Form, call};
+use crate::transport::fetch::{FormPost, call};
 
-/// Seconds before its end from which on a token counts as over: clocks differ.
-const MARGIN: i64 = 10;
+/// A token counts as expired this many seconds early, to allow for clock skew.
+const EXPIRY_MARGIN_SECONDS: i64 = 10;
 
-/// To be called before the kubeconfig is read for a request.
+/// Renews the token if needed. Call this before loading the kubeconfig for a request.
 pub(crate) async fn renew(args: &Args) -> Result<()> {
-    // What is wrong with the kubeconfig is told by who needs it.
+    // Kubeconfig errors are reported later, by the code that needs the kubeconfig.
     let Ok(config) = Config::load(args) else { return Ok(()) };
     let context = config.named("contexts", config.current(args));
-    let name = args.filled("user").or_else(|| context?["context"]["user"].as_str());
-    let Some(name) = name.filter(|_| args.filled("token").is_none()) else { return Ok(()) };
+    let name = args.non_empty("user").or_else(|| context?["context"]["user"].as_str());
+    let Some(name) = name.filter(|_| args.non_empty("token").is_none()) else { return Ok(()) };
     let provider = config.named("users", name).map(|entry| &entry["user"]["auth-provider"]);
     let Some(provider) = provider.filter(|provider| provider["name"] == "oidc") else { return Ok(()) };
     let known = &provider["config"];
     if let Some(token) = known["id-token"].as_str().filter(|token| !token.is_empty())
-        && !is_over(token, Timestamp::now())?
+        && !is_expired(token, Timestamp::now())?
     {
         return Ok(());
     }
     let provider = json!({"config": renewed(known).await?});
-    put_in(args, ("users", "user"), name, &Map::from_iter([("auth-provider".to_owned(), provider)]))
+    upsert(args, ("users", "user"), name, &Map::from_iter([("auth-provider".to_owned(), provider)]))
 }
 
-fn is_over(token: &str, now: Timestamp) -> Result<bool> {
+fn is_expired(token: &str, now: Timestamp) -> Result<bool> {
     let claims = token.split('.').nth(1).and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
     let claims = claims.and_then(|claims| serde_json::from_slice::<Value>(&claims).ok());
-    let claims = claims.ok_or_else(|| told("ID Token is not a valid JWT"))?;
-    Ok(claims["exp"].as_f64().is_none_or(|end| end <= (now.as_second() + MARGIN) as f64))
+    let claims = claims.ok_or_else(|| local_error("ID Token is not a valid JWT"))?;
+    Ok(claims["exp"].as_f64().is_none_or(|end| end <= (now.as_second() + EXPIRY_MARGIN_SECONDS) as f64))
 }
 
-/// What the kubeconfig is to say from now on.
+/// Refreshes the token and returns the new provider configuration.
 async fn renewed(known: &Value) -> Result<Value> {
     let text = |name: &str| known[name].as_str().unwrap_or_default();
     if text("refresh-token").is_empty() {
-        return Err(told("No valid id-token, and cannot refresh without refresh-token"));
+        return Err(local_error("No valid id-token, and cannot refresh without refresh-token"));
     }
-    let authority = authority(known)?;
-    let about = format!("{}/.well-known/openid-configuration", text("idp-issuer-url").trim_end_matches('/'));
-    let about: Value = serde_json::from_slice(&call(&about, authority.as_deref(), None).await?)?;
-    let endpoint = about["token_endpoint"].as_str();
-    let endpoint = endpoint.ok_or_else(|| told("oidc: discovery object doesn't contain a token_endpoint"))?;
-    let answer = call(endpoint, authority.as_deref(), Some(&question(&about, known))).await;
-    let answer: Value = serde_json::from_slice(&answer.map_err(|error| error.during("failed to refresh token"))?)?;
+    let authority = provider_ca(known)?;
+    let discovery = format!("{}/.well-known/openid-configuration", text("idp-issuer-url").trim_end_matches('/'));
+    let discovery: Value = serde_json::from_slice(&call(&discovery, authority.as_deref(), None).await?)?;
+    let endpoint = discovery["token_endpoint"].as_str();
+    let endpoint = endpoint.ok_or_else(|| local_error("oidc: discovery object doesn't contain a token_endpoint"))?;
+    let answer = call(endpoint, authority.as_deref(), Some(&refresh_request(&discovery, known))).await;
+    let answer: Value = serde_json::from_slice(&answer.map_err(|error| error.context("failed to refresh token"))?)?;
     let Some(token) = answer["id_token"].as_str() else {
-        return Err(told("token response did not contain an id_token: log in again, and ask for the scope openid"));
+        return Err(local_error(
+            "token response did not contain an id_token: log in again and request the openid scope",
+        ));
     };
     let mut renewed = json!({"id-token": token});
     if let Some(next) = answer["refresh_token"].as_str().filter(|next| !next.is_empty()) {
@@ -65,29 +67,30 @@ async fn renewed(known: &Value) -> Result<Value> {
     Ok(renewed)
 }
 
-/// Of whom the provider's certificate is, PEM.
-fn authority(known: &Value) -> Result<Option<Vec<u8>>> {
+/// The identity provider's CA certificate in PEM format.
+fn provider_ca(known: &Value) -> Result<Option<Vec<u8>>> {
     let text = |name: &str| known[name].as_str().filter(|text| !text.is_empty());
     if let Some(data) = text("idp-certificate-authority-data") {
-        let wrong = |error| told(format!("idp-certificate-authority-data: {error}"));
+        let wrong = |error| local_error(format!("idp-certificate-authority-data: {error}"));
         return STANDARD.decode(data).map(Some).map_err(wrong);
     }
-    let read = |file: &str| std::fs::read(file).map_err(|error| told(format!("read {file}: {error}")));
+    let read = |file: &str| std::fs::read(file).map_err(|error| local_error(format!("read {file}: {error}")));
     text("idp-certificate-authority").map(read).transpose()
 }
 
-/// Who asks is said in a header, unless the provider takes it among the rest or there is no secret.
-fn question(about: &Value, known: &Value) -> Form {
+/// Builds the refresh request. Client credentials go in a header, unless the provider accepts them in the body or there
+/// is no secret.
+fn refresh_request(discovery: &Value, known: &Value) -> FormPost {
     let [client, secret, refresh] =
         ["client-id", "client-secret", "refresh-token"].map(|name| segment(known[name].as_str().unwrap_or_default()));
     let content = format!("grant_type=refresh_token&refresh_token={refresh}");
-    let mut ways = about["token_endpoint_auth_methods_supported"].as_array().into_iter().flatten();
+    let mut ways = discovery["token_endpoint_auth_methods_supported"].as_array().into_iter().flatten();
     if secret.is_empty() {
-        Form { content: format!("{content}&client_id={client}"), authorization: None }
+        FormPost { content: format!("{content}&client_id={client}"), authorization: None }
     } else if ways.any(|way| way == "client_secret_post") {
-        Form { content: format!("{content}&client_id={client}&client_secret={secret}"), authorization: None }
+        FormPost { content: format!("{content}&client_id={client}&client_secret={secret}"), authorization: None }
     } else {
-        Form { content, authorization: Some(format!("Basic {}", STANDARD.encode(format!("{client}:{secret}")))) }
+        FormPost { content, authorization: Some(format!("Basic {}", STANDARD.encode(format!("{client}:{secret}")))) }
     }
 }
 
@@ -98,36 +101,36 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[test]
-    fn a_token_is_over_a_little_before_its_end() {
+    fn token_expires_early_by_the_margin() {
         let token = format!("a.{}.c", URL_SAFE_NO_PAD.encode(r#"{"exp": 1000}"#));
-        let is_over = |second: i64| is_over(&token, Timestamp::from_second(second).unwrap()).unwrap();
+        let is_over = |second: i64| is_expired(&token, Timestamp::from_second(second).unwrap()).unwrap();
         assert!(!is_over(980) && is_over(990) && is_over(2000));
-        assert!(super::is_over("opaque", Timestamp::UNIX_EPOCH).is_err());
+        assert!(super::is_expired("opaque", Timestamp::UNIX_EPOCH).is_err());
     }
 
     #[test]
-    fn a_provider_is_told_who_asks_as_it_wants_it() {
+    fn uses_the_provider_client_auth_method() {
         let known = json!({"client-id": "rk", "client-secret": "a/b", "refresh-token": "r"});
-        let by_header = question(&json!({}), &known);
+        let by_header = refresh_request(&json!({}), &known);
         assert_eq!(by_header.content, "grant_type=refresh_token&refresh_token=r");
         assert_eq!(by_header.authorization, Some(format!("Basic {}", STANDARD.encode("rk:a%2Fb"))));
         let among_the_rest =
-            question(&json!({"token_endpoint_auth_methods_supported": ["client_secret_post"]}), &known);
+            refresh_request(&json!({"token_endpoint_auth_methods_supported": ["client_secret_post"]}), &known);
         assert!(among_the_rest.content.ends_with("&client_id=rk&client_secret=a%2Fb"));
         assert_eq!(among_the_rest.authorization, None);
     }
 
     #[tokio::test]
-    async fn a_refresh_token_gets_a_new_token() {
+    async fn refresh_token_renews_id_token() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let issuer = format!("http://{}", listener.local_addr().unwrap());
-        let about = json!({"token_endpoint": format!("{issuer}/token")}).to_string();
+        let discovery = json!({"token_endpoint": format!("{issuer}/token")}).to_string();
         let serving = tokio::spawn(async move {
             let mut asked = Vec::new();
-            for body in [about, json!({"id_token": "new", "refresh_token": "next"}).to_string()] {
+            for body in [discovery, json!({"id_token": "new", "refresh_token": "next"}).to_string()] {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut request = Vec::new();
-                // The second has a form behind its head.
+                // The second request has a form body.
                 while !request.ends_with(if asked.is_empty() { b"\r\n\r\n".as_slice() } else { b"client_id=rk" }) {
                     request.push(stream.read_u8().await.unwrap());
                 }

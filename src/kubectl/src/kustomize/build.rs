@@ -1,4 +1,4 @@
-//! From a kustomization's folder to its objects: what it names is gathered, then changed step by step, in kustomize's order.
+//! Builds a kustomization: accumulates its resources, then runs the generators and transformers in Kustomize's order.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -7,153 +7,158 @@ use std::rc::Rc;
 use objects::yaml;
 use serde_json::{Map, Value};
 
-use super::fields::{Place, written};
-use super::file::{Kustomization, Label, Replicas, Texts, Variable};
-use super::folders::{Folder, is_remote, refused};
-use super::names::{self, End};
-use super::patches::{self, Setting};
+use super::field_spec::{FieldSpec, scalar_text};
+use super::kustomization::{Kustomization, Label, Replicas, StringMap, Variable};
+use super::loader::{KustomizationDir, is_remote, remote_error};
+use super::names::{self, Affix};
+use super::patches::{self, PatchContext};
 use super::resource::{Behavior, Resource, check};
-use super::rules::{Rules, add, add_all};
-use super::{definitions, generate, images, read, replacements, variables};
-use crate::error::{Result, told};
+use super::transformer_config::{TransformerConfig, add, add_all};
+use super::{crds, generate, images, read, replacements, variables};
+use crate::error::{Result, local_error};
 
-/// What kustomizations have made so far.
-pub(super) struct Gathered {
+/// The resources, field specs and variables accumulated so far.
+pub(super) struct Accumulator {
     pub(super) resources: Vec<Resource>,
-    pub(super) rules: Cow<'static, Rules>,
+    pub(super) rules: Cow<'static, TransformerConfig>,
     pub(super) variables: Vec<Variable>,
 }
 
-impl Gathered {
-    pub(super) fn nothing() -> Self {
-        Self { resources: Vec::new(), rules: Rules::built_in(), variables: Vec::new() }
+impl Accumulator {
+    pub(super) fn empty() -> Self {
+        Self { resources: Vec::new(), rules: TransformerConfig::built_in(), variables: Vec::new() }
     }
 }
 
 pub(super) struct Build {
-    /// Whether anybody wants to know what comes from where.
-    is_noted: bool,
-    /// Schemas of custom kinds: the last file that was named counts.
+    /// Whether to record origin and transformer annotations.
+    track_origin: bool,
+    /// The OpenAPI schemas of custom resources. The last file specified wins.
     schemas: RefCell<Option<Rc<Value>>>,
 }
 
 /// A kustomization that is being built.
-struct Work<'w> {
-    folder: &'w Folder<'w>,
+struct BuildTarget<'w> {
+    folder: &'w KustomizationDir<'w>,
     file: &'w Kustomization,
-    /// The name of its file, for people.
+    /// The path of the kustomization file, for messages.
     shown: String,
-    /// The same as seen from where the build began.
+    /// The same path, relative to the root of the build.
     origin: String,
 }
 
 impl Build {
-    pub(super) fn new(is_noted: bool) -> Self {
-        Self { is_noted, schemas: RefCell::new(None) }
+    pub(super) fn new(track_origin: bool) -> Self {
+        Self { track_origin, schemas: RefCell::new(None) }
     }
 
-    /// `place` is the folder as seen from where the build began. A component changes what was `gathered` before.
+    /// `place` is the directory relative to the root of the build. A component transforms what is already in
+    /// `accumulator`.
     pub(super) fn run(
         &self,
-        folder: &Folder<'_>,
+        folder: &KustomizationDir<'_>,
         file: &Kustomization,
         name: &str,
         place: &str,
-        mut gathered: Gathered,
-    ) -> Result<Gathered> {
-        let work = Work { folder, file, shown: folder.shown(name), origin: joined(place, name) };
+        mut accumulator: Accumulator,
+    ) -> Result<Accumulator> {
+        let work = BuildTarget { folder, file, shown: folder.shown(name), origin: joined(place, name) };
         if let Some(path) = file.openapi.get("path") {
             let values = read::values(&folder.load(path)?, &folder.shown(path))?;
             *self.schemas.borrow_mut() = values.into_iter().next().map(Rc::new);
         }
         for path in &file.resources {
-            self.resource(&work, path, place, &mut gathered)?;
+            self.resource(&work, path, place, &mut accumulator)?;
         }
-        check(&gathered.resources).map_err(|error| error.during(&work.shown))?;
+        check(&accumulator.resources).map_err(|error| error.context(&work.shown))?;
         for path in &file.configurations {
-            let wrong = |error: yaml::Error| told(format!("{}: {error}", folder.shown(path)));
-            let more: Rules = yaml::configuration(&yaml::text(&folder.load(path)?).map_err(wrong)?).map_err(wrong)?;
-            gathered.rules.to_mut().merge(&more).map_err(|error| error.during(&folder.shown(path)))?;
+            let wrong = |error: yaml::Error| local_error(format!("{}: {error}", folder.shown(path)));
+            let more: TransformerConfig =
+                yaml::configuration(&yaml::text(&folder.load(path)?).map_err(wrong)?).map_err(wrong)?;
+            accumulator.rules.to_mut().merge(&more).map_err(|error| error.context(&folder.shown(path)))?;
         }
         for path in &file.crds {
             for definitions in read::values(&folder.load(path)?, &folder.shown(path))? {
-                gathered.rules.to_mut().merge(&definitions::rules(&definitions))?;
+                accumulator.rules.to_mut().merge(&crds::rules(&definitions))?;
             }
         }
-        self.generate(&work, &mut gathered.resources)?;
+        self.generate(&work, &mut accumulator.resources)?;
         for path in &file.components {
-            gathered = self.below(&work, path, place, true, gathered)?;
+            accumulator = self.build_nested(&work, path, place, true, accumulator)?;
         }
-        self.change(&work, &mut gathered).map_err(|error| error.during(&work.shown))?;
-        variables::declare(&mut gathered.variables, &mut gathered.resources, file.vars.clone())?;
-        Ok(gathered)
+        self.transform(&work, &mut accumulator).map_err(|error| error.context(&work.shown))?;
+        variables::declare(&mut accumulator.variables, &mut accumulator.resources, file.vars.clone())?;
+        Ok(accumulator)
     }
 
-    fn resource(&self, work: &Work<'_>, path: &str, place: &str, gathered: &mut Gathered) -> Result<()> {
-        if work.folder.has_folder(path) {
-            let mut below = self.below(work, path, place, false, Gathered::nothing())?;
-            gathered.resources.append(&mut below.resources);
-            // What is built in is known already.
+    fn resource(&self, work: &BuildTarget<'_>, path: &str, place: &str, accumulator: &mut Accumulator) -> Result<()> {
+        if work.folder.has_dir(path) {
+            let mut below = self.build_nested(work, path, place, false, Accumulator::empty())?;
+            accumulator.resources.append(&mut below.resources);
+            // The built-in field specs are already present.
             if let Cow::Owned(rules) = &below.rules {
-                gathered.rules.to_mut().merge(rules)?;
+                accumulator.rules.to_mut().merge(rules)?;
             }
-            return variables::add(&mut gathered.variables, below.variables);
+            return variables::add(&mut accumulator.variables, below.variables);
         }
         for object in read::objects(&work.folder.load(path)?, &work.folder.shown(path))? {
             let mut resource = Resource::new(object);
-            if self.is_noted {
+            if self.track_origin {
                 resource.origin = format!("path: {}\n", joined(place, path));
             }
-            gathered.resources.push(resource);
+            accumulator.resources.push(resource);
         }
         Ok(())
     }
 
-    /// Another kustomization's folder.
-    fn below(
+    /// Builds a nested kustomization.
+    fn build_nested(
         &self,
-        work: &Work<'_>,
+        work: &BuildTarget<'_>,
         path: &str,
         place: &str,
         is_component: bool,
-        gathered: Gathered,
-    ) -> Result<Gathered> {
-        if !work.folder.has_folder(path) && is_remote(path) {
-            return Err(refused(path));
+        accumulator: Accumulator,
+    ) -> Result<Accumulator> {
+        if !work.folder.has_dir(path) && is_remote(path) {
+            return Err(remote_error(path));
         }
-        let folder = work.folder.enter(path).map_err(|error| error.during(&work.shown))?;
+        let folder = work.folder.enter(path).map_err(|error| error.context(&work.shown))?;
         let (text, name) = folder.kustomization()?;
         let file = Kustomization::read(&text, &folder.shown(name))?;
         match (is_component, file.is_component()) {
-            (true, false) => Err(told(format!("{}: expected kind 'Component'", folder.shown(name)))),
-            (false, true) => {
-                Err(told(format!("{}: expected kind != 'Component': name it under components", folder.shown(name))))
-            }
-            _ => self.run(&folder, &file, name, &joined(place, path), gathered),
+            (true, false) => Err(local_error(format!("{}: expected kind 'Component'", folder.shown(name)))),
+            (false, true) => Err(local_error(format!(
+                "{}: expected kind != 'Component': list it under components instead",
+                folder.shown(name)
+            ))),
+            _ => self.run(&folder, &file, name, &joined(place, path), accumulator),
         }
     }
 
-    fn generate(&self, work: &Work<'_>, resources: &mut Vec<Resource>) -> Result<()> {
+    fn generate(&self, work: &BuildTarget<'_>, resources: &mut Vec<Resource>) -> Result<()> {
         let Kustomization { config_map_generator, secret_generator, generator_options, .. } = work.file;
         for (kind, generators) in [("ConfigMap", config_map_generator), ("Secret", secret_generator)] {
             for generator in generators {
                 let mut made = generate::make(kind, generator, generator_options, work.folder)
-                    .map_err(|error| error.during(&work.shown))?;
-                if self.is_noted {
-                    made.origin = by(&work.origin, &format!("{kind}Generator"));
+                    .map_err(|error| error.context(&work.shown))?;
+                if self.track_origin {
+                    made.origin = origin_entry(&work.origin, &format!("{kind}Generator"));
                 }
-                absorb(resources, made).map_err(|error| error.during(&work.shown))?;
+                absorb(resources, made).map_err(|error| error.context(&work.shown))?;
             }
         }
         Ok(())
     }
 
-    fn change(&self, work: &Work<'_>, gathered: &mut Gathered) -> Result<()> {
-        let Gathered { resources, rules, .. } = gathered;
+    fn transform(&self, work: &BuildTarget<'_>, accumulator: &mut Accumulator) -> Result<()> {
+        let Accumulator { resources, rules, .. } = accumulator;
         let file = work.file;
         let schemas = self.schemas.borrow().clone();
-        let setting = Setting { folder: work.folder, schemas: schemas.as_deref() };
-        let done = |resources: &mut [Resource], by_whom: &str| self.note(resources, &work.origin, by_whom);
+        let setting = PatchContext { folder: work.folder, schemas: schemas.as_deref() };
+        let done = |resources: &mut [Resource], transformer: &str| {
+            self.record_transformer(resources, &work.origin, transformer)
+        };
         for patch in &file.patches_strategic_merge {
             patches::apply_merge(resources, patch, &setting)?;
         }
@@ -169,31 +174,39 @@ impl Build {
             done(resources, "NamespaceTransformer");
         }
         if !file.name_prefix.is_empty() {
-            names::rename(resources, End::Prefix, &file.name_prefix, &rules.name_prefix)?;
+            names::rename(resources, Affix::Prefix, &file.name_prefix, &rules.name_prefix)?;
             done(resources, "PrefixTransformer");
         }
         if !file.name_suffix.is_empty() {
-            names::rename(resources, End::Suffix, &file.name_suffix, &rules.name_suffix)?;
+            names::rename(resources, Affix::Suffix, &file.name_suffix, &rules.name_suffix)?;
             done(resources, "SuffixTransformer");
         }
         for label in &file.labels {
-            set_notes(resources, &label.pairs, &places_of(label, rules)?)?;
+            set_metadata_map(resources, &label.pairs, &label_field_specs(label, rules)?)?;
             done(resources, "LabelTransformer");
         }
         if !(file.labels.is_empty() && file.common_labels.is_empty()) {
-            set_notes(resources, &file.common_labels, &rules.common_labels)?;
+            set_metadata_map(resources, &file.common_labels, &rules.common_labels)?;
             done(resources, "LabelTransformer");
         }
         if !file.common_annotations.is_empty() {
-            set_notes(resources, &file.common_annotations, &rules.common_annotations)?;
+            set_metadata_map(resources, &file.common_annotations, &rules.common_annotations)?;
             done(resources, "AnnotationsTransformer");
         }
         self.finish(work, resources, rules, &setting)
     }
 
-    /// The rest of the steps.
-    fn finish(&self, work: &Work<'_>, resources: &mut [Resource], rules: &Rules, setting: &Setting<'_>) -> Result<()> {
-        let done = |resources: &mut [Resource], by_whom: &str| self.note(resources, &work.origin, by_whom);
+    /// Runs the remaining transformers.
+    fn finish(
+        &self,
+        work: &BuildTarget<'_>,
+        resources: &mut [Resource],
+        rules: &TransformerConfig,
+        setting: &PatchContext<'_>,
+    ) -> Result<()> {
+        let done = |resources: &mut [Resource], transformer: &str| {
+            self.record_transformer(resources, &work.origin, transformer)
+        };
         for patch in &work.file.patches_json6902 {
             patches::apply_json(resources, patch, setting)?;
             done(resources, "PatchJson6902Transformer");
@@ -215,9 +228,9 @@ impl Build {
         Ok(())
     }
 
-    fn note(&self, resources: &mut [Resource], origin: &str, by_whom: &str) {
-        if self.is_noted {
-            let entry = by(origin, by_whom).replace('\n', "\n  ");
+    fn record_transformer(&self, resources: &mut [Resource], origin: &str, transformer: &str) {
+        if self.track_origin {
+            let entry = origin_entry(origin, transformer).replace('\n', "\n  ");
             resources.iter_mut().for_each(|resource| {
                 resource.changes.push_str("- ");
                 resource.changes.push_str(entry.trim_end());
@@ -227,12 +240,12 @@ impl Build {
     }
 }
 
-/// Which of kustomize's parts did something, in its own words.
-fn by(origin: &str, part: &str) -> String {
+/// The origin annotation for a built-in generator or transformer, in Kustomize's format.
+fn origin_entry(origin: &str, part: &str) -> String {
     format!("configuredIn: {origin}\nconfiguredBy:\n  apiVersion: builtin\n  kind: {part}\n")
 }
 
-/// A path from another one, without detours.
+/// Joins two paths and resolves `.` and `..`.
 fn joined(place: &str, path: &str) -> String {
     let mut steps: Vec<&str> = Vec::new();
     for step in place.split('/').chain(path.split('/')).filter(|step| !["", "."].contains(step)) {
@@ -245,22 +258,22 @@ fn joined(place: &str, path: &str) -> String {
     steps.join("/")
 }
 
-/// A generated object comes to the others, or to the one that has its name.
+/// Adds a generated object, or merges it into or replaces the object with the same ID.
 fn absorb(resources: &mut Vec<Resource>, mut made: Resource) -> Result<()> {
     let id = made.id();
     let is_it = |(place, resource): (usize, &Resource)| resource.all_ids().contains(&id).then_some(place);
     let found: Vec<usize> = resources.iter().enumerate().filter_map(is_it).collect();
     match (found.as_slice(), made.behavior) {
         ([], Behavior::Create) => resources.push(made),
-        ([], _) => return Err(told(format!("id {id} does not exist; cannot merge or replace"))),
+        ([], _) => return Err(local_error(format!("id {id} does not exist; cannot merge or replace"))),
         ([_], Behavior::Create) => {
-            return Err(told(format!(
+            return Err(local_error(format!(
                 "id {id} exists; can not use behavior: 'create', behavior must be merge or replace"
             )));
         }
         ([place], behavior) => {
             let old = &resources[*place];
-            made.succeed(old);
+            made.inherit_from(old);
             if behavior == Behavior::Merge {
                 made.origin.clone_from(&old.origin);
                 for field in ["data", "binaryData"] {
@@ -269,15 +282,16 @@ fn absorb(resources: &mut Vec<Resource>, mut made: Resource) -> Result<()> {
             }
             resources[*place] = made;
         }
-        _ => return Err(told(format!("found multiple objects that could accept merge of {id}"))),
+        _ => return Err(local_error(format!("found multiple objects that could accept merge of {id}"))),
     }
     Ok(())
 }
 
-/// What the older object has there comes to the newer one, as texts.
+/// Merges the old object's entries in `field` into the new object, as strings.
 fn merge_texts(new: &mut Value, old: &Value, field: &str) {
-    let text =
-        |(name, value): (&String, &Value)| (name.clone(), written(value).map_or_else(|| value.clone(), Value::from));
+    let text = |(name, value): (&String, &Value)| {
+        (name.clone(), scalar_text(value).map_or_else(|| value.clone(), Value::from))
+    };
     let mut merged: Map<String, Value> = old[field].as_object().into_iter().flatten().map(text).collect();
     merged.extend(new[field].as_object().cloned().unwrap_or_default());
     if !merged.is_empty() {
@@ -285,54 +299,54 @@ fn merge_texts(new: &mut Value, old: &Value, field: &str) {
     }
 }
 
-/// Where one of `labels` goes.
-fn places_of(label: &Label, rules: &Rules) -> Result<Vec<Place>> {
-    let mut places = label.fields.clone();
-    add_all(&mut places, &rules.labels)?;
+/// The field specs for one entry of `labels`.
+fn label_field_specs(label: &Label, rules: &TransformerConfig) -> Result<Vec<FieldSpec>> {
+    let mut specs = label.fields.clone();
+    add_all(&mut specs, &rules.labels)?;
     if label.include_selectors {
-        add_all(&mut places, &rules.common_labels)?;
-        return Ok(places);
+        add_all(&mut specs, &rules.common_labels)?;
+        return Ok(specs);
     }
     if label.include_templates {
-        add_all(&mut places, &rules.template_labels)?;
+        add_all(&mut specs, &rules.template_labels)?;
     }
     if label.include_volume_claim_templates {
-        add_all(&mut places, &rules.volume_claim_template_labels)?;
+        add_all(&mut specs, &rules.volume_claim_template_labels)?;
     }
-    add(&mut places, &Place { path: "metadata/labels".to_owned(), is_made: true, ..Place::default() })?;
-    Ok(places)
+    add(&mut specs, &FieldSpec { path: "metadata/labels".to_owned(), create_missing: true, ..FieldSpec::default() })?;
+    Ok(specs)
 }
 
 /// Sets labels or annotations.
-fn set_notes(resources: &mut [Resource], notes: &Texts, places: &[Place]) -> Result<()> {
-    if notes.is_empty() {
+fn set_metadata_map(resources: &mut [Resource], entries: &StringMap, specs: &[FieldSpec]) -> Result<()> {
+    if entries.is_empty() {
         return Ok(());
     }
     let fresh = Value::Object(Map::new());
     let mut set = |value: &mut Value| {
         match value {
             Value::Object(members) => {
-                members.extend(notes.iter().map(|(name, text)| (name.clone(), text.as_str().into())));
+                members.extend(entries.iter().map(|(name, text)| (name.clone(), text.as_str().into())));
             }
             Value::Null => {}
-            _ => return Err(told("there is no mapping")),
+            _ => return Err(local_error("expected a mapping")),
         }
         Ok(())
     };
     for resource in resources {
         let id = resource.id();
-        for place in places.iter().filter(|place| place.is_of(&id)) {
+        for place in specs.iter().filter(|place| place.matches(&id)) {
             place.change(&mut resource.object, Some(&fresh), &mut set)?;
         }
     }
     Ok(())
 }
 
-fn scale(resources: &mut [Resource], replicas: &Replicas, places: &[Place]) -> Result<()> {
+fn scale(resources: &mut [Resource], replicas: &Replicas, specs: &[FieldSpec]) -> Result<()> {
     let mut is_found = false;
-    for place in places {
+    for place in specs {
         for resource in resources.iter_mut() {
-            if resource.all_ids().iter().any(|id| id.name == replicas.name && place.is_of(id)) {
+            if resource.all_ids().iter().any(|id| id.name == replicas.name && place.matches(id)) {
                 is_found = true;
                 let mut set = |value: &mut Value| {
                     *value = replicas.count.into();
@@ -342,5 +356,9 @@ fn scale(resources: &mut [Resource], replicas: &Replicas, places: &[Place]) -> R
             }
         }
     }
-    if is_found { Ok(()) } else { Err(told(format!("replicas: nothing that has replicas is named {}", replicas.name))) }
+    if is_found {
+        Ok(())
+    } else {
+        Err(local_error(format!("replicas: no scalable resource is named {}", replicas.name)))
+    }
 }

@@ -1,29 +1,29 @@
-//! ConfigMaps and Secrets that are made of files and words.
+//! The ConfigMap and Secret generators.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 
-use super::file::{Generator, GeneratorOptions};
-use super::folders::Folder;
+use super::kustomization::{Generator, GeneratorOptions};
+use super::loader::KustomizationDir;
 use super::resource::{Behavior, Resource};
-use crate::error::{Result, told};
+use crate::error::{Result, local_error};
 
-/// Base64 of more is broken into lines of this.
-const LINE: usize = 70;
+/// The line length of wrapped base64.
+const BASE64_LINE_LENGTH: usize = 70;
 
 type Pairs = Vec<(String, Vec<u8>)>;
 
-/// `general` are the options of all generators of the kustomization.
+/// `general` holds the kustomization's `generatorOptions`.
 pub(super) fn make(
     kind: &str,
     generator: &Generator,
     general: &GeneratorOptions,
-    folder: &Folder<'_>,
+    folder: &KustomizationDir<'_>,
 ) -> Result<Resource> {
     let name = &generator.name;
     if name.is_empty() {
-        return Err(told(format!("a generated {kind} must have a name")));
+        return Err(local_error(format!("a generated {kind} must have a name")));
     }
     let is_secret = kind == "Secret";
     let mut object = json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}});
@@ -32,9 +32,9 @@ pub(super) fn make(
         object["type"] = of_type.unwrap_or("Opaque").into();
         object["data"] = json!({});
     }
-    for (key, value) in pairs(generator, folder).map_err(|error| error.during(&format!("{kind} {name}")))? {
+    for (key, value) in pairs(generator, folder).map_err(|error| error.context(&format!("{kind} {name}")))? {
         if object["data"].get(&key).or_else(|| object["binaryData"].get(&key)).is_some() {
-            return Err(told(format!("{kind} {name} illegally repeats the key `{key}`")));
+            return Err(local_error(format!("{kind} {name} illegally repeats the key `{key}`")));
         }
         match String::from_utf8(value) {
             Ok(text) if !is_secret => object["data"][key] = text.into(),
@@ -71,13 +71,13 @@ pub(super) fn make(
     Ok(resource)
 }
 
-fn pairs(generator: &Generator, folder: &Folder<'_>) -> Result<Pairs> {
+fn pairs(generator: &Generator, folder: &KustomizationDir<'_>) -> Result<Pairs> {
     let mut found = Pairs::new();
     for path in &generator.envs {
-        found.append(&mut lines(&folder.load(path)?).map_err(|error| error.during(path))?);
+        found.append(&mut lines(&folder.load(path)?).map_err(|error| error.context(path))?);
     }
     for literal in &generator.literals {
-        let wrong = || told(format!("invalid literal source {literal}, expected key=value"));
+        let wrong = || local_error(format!("invalid literal source {literal}, expected key=value"));
         let (key, value) = literal.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or_else(wrong)?;
         found.push((key.to_owned(), unquoted(value).into()));
     }
@@ -85,13 +85,13 @@ fn pairs(generator: &Generator, folder: &Folder<'_>) -> Result<Pairs> {
         let (key, path) = match source.split_once('=') {
             None => (source.rsplit('/').next().unwrap_or(source), source.as_str()),
             Some(("", path)) => {
-                return Err(told(format!("missing key name for file path \"{path}\" in source \"{source}\"")));
+                return Err(local_error(format!("missing key name for file path \"{path}\" in source \"{source}\"")));
             }
             Some((key, "")) => {
-                return Err(told(format!("missing file path for key name \"{key}\" in source \"{source}\"")));
+                return Err(local_error(format!("missing file path for key name \"{key}\" in source \"{source}\"")));
             }
             Some((_, path)) if path.contains('=') => {
-                return Err(told(format!("source \"{source}\" key name or file path contains '='")));
+                return Err(local_error(format!("source \"{source}\" key name or file path contains '='")));
             }
             Some(named) => named,
         };
@@ -100,9 +100,9 @@ fn pairs(generator: &Generator, folder: &Folder<'_>) -> Result<Pairs> {
     Ok(found)
 }
 
-/// `KEY=value` in each line; one without a sign has no value, and comments begin with #.
+/// Parses an env file. A line without `=` has an empty value, and `#` starts a comment.
 fn lines(file: &[u8]) -> Result<Pairs> {
-    let text = std::str::from_utf8(file).map_err(|error| told(error.to_string()))?;
+    let text = std::str::from_utf8(file).map_err(|error| local_error(error.to_string()))?;
     let pair = |line: &str| {
         let (key, value) = line.split_once('=').unwrap_or((line, ""));
         (!key.is_empty() && !key.starts_with('#')).then(|| (key.to_owned(), value.into()))
@@ -117,12 +117,13 @@ fn unquoted(text: &str) -> &str {
 
 fn encoded(bytes: &[u8]) -> String {
     let whole = STANDARD.encode(bytes);
-    if whole.len() < LINE {
+    if whole.len() < BASE64_LINE_LENGTH {
         return whole;
     }
-    let (mut text, mut rest) = (String::with_capacity(whole.len() + whole.len() / LINE + 1), whole.as_str());
+    let (mut text, mut rest) =
+        (String::with_capacity(whole.len() + whole.len() / BASE64_LINE_LENGTH + 1), whole.as_str());
     while !rest.is_empty() {
-        let (line, more) = rest.split_at(rest.len().min(LINE));
+        let (line, more) = rest.split_at(rest.len().min(BASE64_LINE_LENGTH));
         text.push_str(line);
         text.push('\n');
         rest = more;
@@ -135,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_files_are_keys_and_values() {
+    fn parses_env_files() {
         let file = "\u{feff}A=1\r\n # c\r\n B = x=y \nC\n\n";
         let found: Vec<_> = lines(file.as_bytes())
             .unwrap()
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn long_base64_has_lines() {
+    fn wraps_long_base64() {
         assert_eq!(encoded(b"1"), "MQ==");
         let long = encoded(&[b'a'; 60]);
         assert_eq!(long.lines().map(str::len).collect::<Vec<_>>(), [70, 10]);

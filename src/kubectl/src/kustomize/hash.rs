@@ -1,10 +1,10 @@
-//! The ending of generated names: a hash of what is in them, so that whoever uses them starts anew when it changes. Pure.
+//! The content hash suffix of generated names, which makes workloads roll out when the content changes.
 
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-/// As kustomize makes it of a ConfigMap or Secret. The name counts for nothing.
-pub(super) fn of(object: &Value) -> String {
+/// Hashes a ConfigMap or Secret as Kustomize does, ignoring its name.
+pub(super) fn content_hash(object: &Value) -> String {
     let or_empty = |field: &str| match &object[field] {
         Value::Null => json!(""),
         value => value.clone(),
@@ -20,7 +20,7 @@ pub(super) fn of(object: &Value) -> String {
     shortened(&counted)
 }
 
-/// As kubectl makes it for `--append-hash`, where the name counts.
+/// Hashes as `kubectl create --append-hash` does, including the name.
 pub(crate) fn with_name(object: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let data = if object["data"].is_object() { object["data"].clone() } else { json!({}) };
@@ -35,9 +35,9 @@ pub(crate) fn with_name(object: &Value) -> String {
 }
 
 fn shortened(counted: &Value) -> String {
-    let digest = Sha256::digest(as_go_writes(&counted.to_string()));
+    let digest = Sha256::digest(escape_like_go(&counted.to_string()));
     let hex: String = digest.iter().take(5).map(|byte| format!("{byte:02x}")).collect();
-    // No vowels, and nothing that looks like one: no bad words.
+    // Replace vowels and digits that resemble them, to avoid offensive words.
     hex.chars()
         .map(|digit| match digit {
             '0' => 'g',
@@ -50,8 +50,8 @@ fn shortened(counted: &Value) -> String {
         .collect()
 }
 
-/// Go's JSON has no characters that mean something in HTML or JavaScript.
-pub(super) fn as_go_writes(json: &str) -> String {
+/// Escapes the characters that Go's JSON encoder escapes for HTML and JavaScript.
+pub(super) fn escape_like_go(json: &str) -> String {
     let mut text = String::new();
     for character in json.chars() {
         match character {
@@ -70,9 +70,9 @@ pub(super) fn as_go_writes(json: &str) -> String {
 mod tests {
     use super::*;
 
-    /// What kubectl itself makes of these.
+    /// The expected values come from upstream kubectl.
     #[test]
-    fn hashes_with_names_are_those_of_kubectl() {
+    fn append_hash_matches_kubectl() {
         for (object, hash) in [
             (json!({"kind": "ConfigMap"}), "42745tchd9"),
             (json!({"kind": "ConfigMap", "data": {"two": "2", "one": "", "three": "3"}}), "f5h7t85m9b"),
@@ -85,9 +85,9 @@ mod tests {
         }
     }
 
-    /// What kustomize itself makes of these.
+    /// The expected values come from upstream Kustomize.
     #[test]
-    fn hashes_are_those_of_kustomize() {
+    fn hash_matches_kustomize() {
         for (object, hash) in [
             (json!({"kind": "ConfigMap"}), "6ct58987ht"),
             (json!({"kind": "ConfigMap", "data": {"one": ""}}), "9g67k2htb6"),
@@ -102,7 +102,7 @@ mod tests {
             (json!({"kind": "Secret", "type": "Opaque", "data": {"a": "MQ=="}}), "25khgmg44c"),
             (json!({"kind": "Secret", "type": "Opaque", "data": {}}), "46f8b28mk5"),
         ] {
-            assert_eq!(of(&object), hash, "{object}");
+            assert_eq!(content_hash(&object), hash, "{object}");
         }
     }
 }

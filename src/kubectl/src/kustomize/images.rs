@@ -1,15 +1,15 @@
-//! Other names, tags and digests for images, wherever objects have containers. Pure.
+//! The image transformer, which replaces the names, tags and digests of container images.
 
 use regex_lite::Regex;
 use serde_json::Value;
 
-use super::fields::Place;
-use super::file::Image;
+use super::field_spec::FieldSpec;
+use super::kustomization::Image;
 use super::resource::{Resource, text};
 use crate::error::Result;
 
-pub(super) fn change(resources: &mut [Resource], image: &Image, places: &[Place]) -> Result<()> {
-    // The name is an expression to kustomize too. One that is none fits nothing.
+pub(super) fn change(resources: &mut [Resource], image: &Image, places: &[FieldSpec]) -> Result<()> {
+    // Like Kustomize, treat the name as a regular expression. An invalid one matches nothing.
     let pattern =
         format!("^{}(:[a-zA-Z0-9_.{{}}-]*)?(@[a-zA-Z0-9]+([.+_-][a-zA-Z0-9]+)*:[a-zA-Z0-9_.{{}}-]*)?$", image.name);
     let Ok(pattern) = Regex::new(&pattern) else { return Ok(()) };
@@ -25,14 +25,14 @@ pub(super) fn change(resources: &mut [Resource], image: &Image, places: &[Place]
         }
         containers(&mut resource.object, &mut set)?;
         let id = resource.id();
-        for place in places.iter().filter(|place| place.is_of(&id)) {
+        for place in places.iter().filter(|place| place.matches(&id)) {
             place.change(&mut resource.object, None, &mut set)?;
         }
     }
     Ok(())
 }
 
-/// The images of all lists `containers` and `initContainers`, however deep they are.
+/// Visits the images in all `containers` and `initContainers` lists, at any depth.
 fn containers(value: &mut Value, set: &mut dyn FnMut(&mut Value) -> Result<()>) -> Result<()> {
     match value {
         Value::Array(items) => items.iter_mut().try_for_each(|item| containers(item, set)),
@@ -69,7 +69,7 @@ fn changed(old: &str, image: &Image) -> String {
     whole
 }
 
-/// Name, tag and digest. A colon before the first slash is that of a port.
+/// Splits an image into name, tag and digest. A colon before the first slash starts a port.
 fn parts(image: &str) -> (&str, &str, &str) {
     let (rest, digest) = image.split_once('@').unwrap_or((image, ""));
     let host = rest.find('/').unwrap_or(0);

@@ -1,15 +1,15 @@
-//! Strategic merge as kustomize does it, which isn't quite the API server's: what a patch names comes first in its list, lists of
-//! unknown kinds are replaced, and `$patch` is the one directive. Pure.
+//! Kustomize's strategic merge, which differs from the API server's: patched items move to the front of their list,
+//! lists of unknown kinds are replaced, and `$patch` is the only directive.
 
 use serde_json::{Map, Value};
 
-use super::fields::written;
-use super::shape::Shape;
+use super::field_spec::scalar_text;
+use super::merge_schema::MergeSchema;
 
 const DIRECTIVE: &str = "$patch";
 
-/// The value after the patch; `None`: it is gone. An error says where in the object it is.
-pub(super) fn merged(current: Option<Value>, patch: Value, shape: Shape<'_>) -> Result<Option<Value>, String> {
+/// Returns the patched value, or `None` if it is deleted. Errors include the path in the object.
+pub(super) fn merged(current: Option<Value>, patch: Value, shape: MergeSchema<'_>) -> Result<Option<Value>, String> {
     let current = current.filter(|current| !current.is_null());
     match (current, patch) {
         (_, Value::Null) => Ok(None),
@@ -28,14 +28,14 @@ fn kind(value: &Value) -> &'static str {
     match value {
         Value::Object(_) => "a mapping",
         Value::Array(_) => "a list",
-        _ => "a single value",
+        _ => "a scalar",
     }
 }
 
 fn mapping(
     mut current: Map<String, Value>,
     mut patch: Map<String, Value>,
-    shape: Shape<'_>,
+    shape: MergeSchema<'_>,
 ) -> Result<Option<Value>, String> {
     match patch.remove(DIRECTIVE).as_ref().map(Value::as_str) {
         None | Some(Some("merge")) => {}
@@ -53,9 +53,9 @@ fn mapping(
     Ok(Some(Value::Object(current)))
 }
 
-fn list(mut current: Vec<Value>, mut patch: Vec<Value>, shape: Shape<'_>) -> Result<Option<Value>, String> {
+fn list(mut current: Vec<Value>, mut patch: Vec<Value>, shape: MergeSchema<'_>) -> Result<Option<Value>, String> {
     let Some(keys) = shape.keys() else { return Ok(Some(Value::Array(patch))) };
-    // An item that is nothing but a directive is meant for the whole list.
+    // An item with only a directive applies to the whole list.
     let directive =
         |item: &Value| item.as_object().filter(|item| item.len() == 1)?.get(DIRECTIVE)?.as_str().map(str::to_owned);
     match patch.iter().find_map(directive).as_deref() {
@@ -66,7 +66,7 @@ fn list(mut current: Vec<Value>, mut patch: Vec<Value>, shape: Shape<'_>) -> Res
     patch.retain(|item| directive(item).is_none());
     let mut items = Vec::with_capacity(current.len() + patch.len());
     for item in patch {
-        let place = place(&current, &item, &keys);
+        let place = find_item(&current, &item, &keys);
         let before = place.map(|place| current.remove(place));
         let after = merged(before, item, shape.items()).map_err(|error| format!("[]{error}"))?;
         items.extend(after.filter(|after| after.as_object().is_none_or(|after| !after.is_empty())));
@@ -75,19 +75,20 @@ fn list(mut current: Vec<Value>, mut patch: Vec<Value>, shape: Shape<'_>) -> Res
     Ok(Some(Value::Array(items)))
 }
 
-/// Where the item is that one of a patch means. A port without a protocol is that of any, if there is none without.
-fn place(current: &[Value], item: &Value, keys: &[&str]) -> Option<usize> {
+/// Finds the item that a patch item refers to. A port without a protocol matches any protocol, unless there is an exact
+/// match.
+fn find_item(current: &[Value], item: &Value, keys: &[&str]) -> Option<usize> {
     if keys.is_empty() {
         return current.iter().position(|known| known == item);
     }
-    let says = |item: &Value, key: &str| item.get(key).and_then(written);
+    let says = |item: &Value, key: &str| item.get(key).and_then(scalar_text);
     let is_same = |known: &Value| keys.iter().all(|key| says(known, key) == says(item, key));
     let is_like = |known: &Value| {
         let (one, other) = (|key: &&str| says(known, key), |key: &&str| says(item, key));
         keys.iter().all(|key| one(key).is_none() || other(key).is_none() || one(key) == other(key))
             && keys.iter().any(|key| one(key).is_some() && one(key) == other(key))
     };
-    // What has none of the keys is nobody's.
+    // An item without any merge key matches nothing.
     if keys.iter().all(|key| says(item, key).is_none()) {
         return None;
     }
@@ -102,12 +103,12 @@ mod tests {
 
     fn patched(current: Value, patch: Value) -> Value {
         let schema = kinds::find_object("v1", "Pod").and_then(schema::of).and_then(|pod| pod.field("spec"));
-        merged(Some(current), patch, Shape::Built(schema.unwrap())).unwrap().unwrap_or_default()
+        merged(Some(current), patch, MergeSchema::BuiltIn(schema.unwrap())).unwrap().unwrap_or_default()
     }
 
-    /// As kustomize itself answers.
+    /// The expected values come from upstream Kustomize.
     #[test]
-    fn what_a_patch_names_comes_first() {
+    fn patched_items_come_first() {
         let pod = json!({"containers": [{"name": "a", "image": "i"}, {"name": "b", "args": ["x", "y"], "env": [
             {"name": "A", "value": "a"}, {"name": "B", "value": "b"}, {"name": "C", "value": "c"}]}]});
         let patch = json!({"containers": [{"name": "side", "resources": null}, {"name": "b", "args": ["n"], "env": [
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_known_by_number_and_protocol() {
+    fn ports_merge_by_number_and_protocol() {
         let ports = |ports: Value| json!({"containers": [{"name": "a", "ports": ports}]});
         let before = ports(json!([{"containerPort": 80, "protocol": "TCP"}, {"containerPort": 81}]));
         let named = patched(before.clone(), ports(json!([{"containerPort": 80, "name": "web"}])));
@@ -136,15 +137,15 @@ mod tests {
             "volumes": [{"$patch": "replace"}, {"name": "w", "configMap": {"name": "c", "items": null}}]});
         let expected = json!({"nodeSelector": {"k": "v"}, "volumes": [{"name": "w", "configMap": {"name": "c"}}]});
         assert_eq!(patched(pod, patch), expected);
-        assert_eq!(merged(Some(json!({"a": 1})), json!({"$patch": "delete"}), Shape::Unknown), Ok(None));
+        assert_eq!(merged(Some(json!({"a": 1})), json!({"$patch": "delete"}), MergeSchema::Unknown), Ok(None));
     }
 
     #[test]
     fn lists_of_unknown_kinds_are_replaced() {
         let patch = json!({"l": [{"name": "b"}], "m": {"a": null}});
-        let got = merged(Some(json!({"l": [{"name": "a"}], "m": {"a": 1, "c": 2}})), patch, Shape::Unknown);
+        let got = merged(Some(json!({"l": [{"name": "a"}], "m": {"a": 1, "c": 2}})), patch, MergeSchema::Unknown);
         assert_eq!(got, Ok(Some(json!({"l": [{"name": "b"}], "m": {"c": 2}}))));
-        let wrong = merged(Some(json!({"a": {"b": [1]}})), json!({"a": {"b": {}}}), Shape::Unknown);
+        let wrong = merged(Some(json!({"a": {"b": [1]}})), json!({"a": {"b": {}}}), MergeSchema::Unknown);
         assert_eq!(wrong, Err("/a/b: the patch has a mapping where the object has a list".to_owned()));
     }
 }

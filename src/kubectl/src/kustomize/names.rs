@@ -1,35 +1,36 @@
-//! New namespaces and names. What refers to renamed objects follows at the end of a build ([`super::references`]). Pure.
+//! The namespace, name prefix and name suffix transformers. [`super::references`] updates references to renamed objects
+//! at the end of the build.
 
 use serde_json::{Value, json};
 
-use super::fields::{Place, written};
+use super::field_spec::{FieldSpec, scalar_text};
 use super::resource::{Resource, check};
 use crate::error::Result;
 
 const BINDINGS: [&str; 2] = ["RoleBinding", "ClusterRoleBinding"];
 
-/// Puts all objects into a namespace that can be in one.
-pub(super) fn move_to(resources: &mut [Resource], namespace: &str, places: &[Place]) -> Result<()> {
+/// Sets the namespace of all namespaced objects.
+pub(super) fn move_to(resources: &mut [Resource], namespace: &str, places: &[FieldSpec]) -> Result<()> {
     let mut set = |value: &mut Value| {
         *value = namespace.into();
         Ok(())
     };
     for resource in resources.iter_mut() {
-        resource.remember();
+        resource.record_id();
         let id = resource.id();
         if !id.is_cluster_wide() {
             resource.set("namespace", namespace);
         }
         let is_binding = BINDINGS.contains(&id.kind.as_str());
         if is_binding {
-            // Accounts of other names are those of other namespaces, unless the build has them.
+            // ServiceAccounts with other names are assumed to be in other namespaces, unless the build contains them.
             let subjects = resource.object.get_mut("subjects").and_then(Value::as_array_mut);
             for subject in subjects.into_iter().flatten().filter(|subject| subject["name"] == "default") {
                 subject["namespace"] = namespace.into();
             }
         }
         let is_core = id.group.is_empty() && id.version == "v1";
-        for place in places.iter().filter(|place| place.is_of(&id)) {
+        for place in places.iter().filter(|place| place.matches(&id)) {
             let is_done = match place.path.as_str() {
                 "metadata/namespace" => true,
                 "metadata/name" => !is_core,
@@ -45,13 +46,13 @@ pub(super) fn move_to(resources: &mut [Resource], namespace: &str, places: &[Pla
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum Affix {
     Prefix,
     Suffix,
 }
 
-/// Puts `affix` before or behind names.
-pub(super) fn rename(resources: &mut [Resource], end: End, affix: &str, places: &[Place]) -> Result<()> {
+/// Adds `affix` to names as a prefix or suffix.
+pub(super) fn rename(resources: &mut [Resource], end: Affix, affix: &str, places: &[FieldSpec]) -> Result<()> {
     for resource in resources {
         let first = resource.first_id();
         let is_fixed = ["CustomResourceDefinition", "Namespace"].contains(&first.kind.as_str())
@@ -59,15 +60,15 @@ pub(super) fn rename(resources: &mut [Resource], end: End, affix: &str, places: 
         if is_fixed {
             continue;
         }
-        for place in places.iter().filter(|place| place.is_of(&first)) {
+        for place in places.iter().filter(|place| place.matches(&first)) {
             if place.path == "metadata/name" {
-                let affixes = if end == End::Prefix { &mut resource.prefixes } else { &mut resource.suffixes };
+                let affixes = if end == Affix::Prefix { &mut resource.prefixes } else { &mut resource.suffixes };
                 affixes.push(affix.to_owned());
-                resource.remember();
+                resource.record_id();
             }
             let mut change = |value: &mut Value| {
-                let name = written(value).unwrap_or_default();
-                *value = if end == End::Prefix { format!("{affix}{name}") } else { format!("{name}{affix}") }.into();
+                let name = scalar_text(value).unwrap_or_default();
+                *value = if end == Affix::Prefix { format!("{affix}{name}") } else { format!("{name}{affix}") }.into();
                 Ok(())
             };
             place.change(&mut resource.object, Some(&json!("")), &mut change)?;

@@ -1,8 +1,8 @@
-//! The order of objects in the output: what others need comes first, and webhooks last. Pure.
+//! The output order: dependencies first and webhook configurations last.
 
-use super::file::{Ranks, SortOptions};
-use super::resource::{Id, Resource};
-use crate::error::{Result, told};
+use super::kustomization::{LegacySortOptions, SortOptions};
+use super::resource::{Resource, ResourceId};
+use crate::error::{Result, local_error};
 
 const FIRST: &[&str] = &[
     "Namespace",
@@ -30,20 +30,20 @@ const FIRST: &[&str] = &[
 ];
 const LAST: &[&str] = &["MutatingWebhookConfiguration", "ValidatingWebhookConfiguration"];
 
-/// By `sortOptions`; without them as kubectl does, unless `is_kept`.
-pub(super) fn sort(resources: &mut [Resource], options: Option<&SortOptions>, is_kept: bool) -> Result<()> {
+/// Sorts by `sortOptions`. Without them, uses the legacy order unless `keep_order` is set.
+pub(super) fn sort(resources: &mut [Resource], options: Option<&SortOptions>, keep_order: bool) -> Result<()> {
     let own = match options {
-        None if is_kept => return Ok(()),
+        None if keep_order => return Ok(()),
         None => None,
         Some(SortOptions { order, legacy_sort_options }) => match (order.as_str(), legacy_sort_options) {
             ("fifo", None) => return Ok(()),
             ("fifo", Some(_)) => {
-                return Err(told(
+                return Err(local_error(
                     "the field 'sortOptions.legacySortOptions' is set but the selected sort order is 'fifo', not 'legacy'",
                 ));
             }
             ("legacy", ranks) => ranks.as_ref(),
-            _ => return Err(told("the field 'sortOptions.order' must be one of [fifo, legacy]")),
+            _ => return Err(local_error("the field 'sortOptions.order' must be one of [fifo, legacy]")),
         },
     };
     resources.sort_by_cached_key(|resource| {
@@ -53,10 +53,10 @@ pub(super) fn sort(resources: &mut [Resource], options: Option<&SortOptions>, is
     Ok(())
 }
 
-fn rank(kind: &str, own: Option<&Ranks>) -> isize {
+fn rank(kind: &str, own: Option<&LegacySortOptions>) -> isize {
     let place = |place: Option<usize>| place.and_then(|place| isize::try_from(place).ok());
     let (first, last, length) = match own {
-        Some(Ranks { order_first, order_last }) => (
+        Some(LegacySortOptions { order_first, order_last }) => (
             order_first.iter().rposition(|known| known == kind),
             order_last.iter().rposition(|known| known == kind),
             order_first.len(),
@@ -72,8 +72,8 @@ fn rank(kind: &str, own: Option<&Ranks>) -> isize {
     }
 }
 
-/// Group, version and kind, then namespace and name. What is missing comes after what is there.
-fn key(id: &Id, namespace: &str) -> (String, String) {
+/// The sort key: group, version and kind, then namespace and name. Empty values sort last.
+fn key(id: &ResourceId, namespace: &str) -> (String, String) {
     let or = |text: &str, otherwise: &str| if text.is_empty() { otherwise.to_owned() } else { text.to_owned() };
     let group = if id.kind == "Namespace" { id.group.clone() } else { or(&id.group, "~G") };
     (format!("{group}_{}_{}", or(&id.version, "~V"), id.kind), format!("{}|{}", or(namespace, "~X"), id.name))
@@ -101,11 +101,11 @@ mod tests {
     }
 
     #[test]
-    fn what_others_need_comes_first() {
+    fn sorts_dependencies_first() {
         assert_eq!(sorted(None), "nabfpw");
         let fifo = SortOptions { order: "fifo".into(), legacy_sort_options: None };
         assert_eq!(sorted(Some(&fifo)), "wpfban");
-        let ranks = Ranks { order_first: vec!["Pod".into()], order_last: vec!["Namespace".into()] };
+        let ranks = LegacySortOptions { order_first: vec!["Pod".into()], order_last: vec!["Namespace".into()] };
         let own = SortOptions { order: "legacy".into(), legacy_sort_options: Some(ranks) };
         assert_eq!(sorted(Some(&own)), "pwabfn");
     }

@@ -1,12 +1,13 @@
-//! Paths with dots, as replacements and variables have them: `spec.containers.[name=web].image`, `metadata.annotations.[a.b/c]`. Pure.
+//! Dotted field paths, as replacements and variables use them: `spec.containers.[name=web].image`,
+//! `metadata.annotations.[a.b/c]`.
 
 use regex_lite::Regex;
 use serde_json::{Value, json};
 
-use super::fields::{split, written};
-use crate::error::{Result, told};
+use super::field_spec::{scalar_text, split};
+use crate::error::{Result, local_error};
 
-/// Parts a path. What stands in brackets stays together; they go where no item is meant by them.
+/// Splits a path into steps. Text in brackets is one step, and the brackets are removed unless they select a list item.
 pub(super) fn steps(path: &str) -> Vec<String> {
     let mut steps = Vec::new();
     let mut open: Option<String> = None;
@@ -29,7 +30,7 @@ pub(super) fn steps(path: &str) -> Vec<String> {
     steps
 }
 
-/// `[name=web]`: the name and the value.
+/// Splits `[name=web]` into name and value.
 fn item(step: &str) -> Option<(&str, &str)> {
     step.strip_prefix('[')?.strip_suffix(']')?.split_once('=')
 }
@@ -38,14 +39,14 @@ fn is_item(step: &str) -> bool {
     item(step).is_some() || step.parse::<usize>().is_ok()
 }
 
-/// The value at the end of a path.
+/// Returns the value at a path.
 pub(super) fn find<'v>(object: &'v Value, steps: &[String]) -> Option<&'v Value> {
     steps.iter().try_fold(object, |value, step| match (value, item(step)) {
         (Value::Array(items), Some(("", wanted))) => {
-            items.iter().find(|item| written(item).is_some_and(|text| text == wanted))
+            items.iter().find(|item| scalar_text(item).is_some_and(|text| text == wanted))
         }
         (Value::Array(items), Some((name, wanted))) => {
-            items.iter().find(|item| item.get(name).and_then(written).is_some_and(|text| text == wanted))
+            items.iter().find(|item| item.get(name).and_then(scalar_text).is_some_and(|text| text == wanted))
         }
         (Value::Array(items), None) if step == "-" => items.last(),
         (Value::Array(items), None) => items.get(step.parse::<usize>().ok()?),
@@ -53,8 +54,9 @@ pub(super) fn find<'v>(object: &'v Value, steps: &[String]) -> Option<&'v Value>
     })
 }
 
-/// Changes all values that a path leads to, and returns how many there are. `fresh` is what is made at its end where it leads
-/// nowhere. As for kustomize, the value of an item is an expression that is found anywhere in it: `[name=web]` is `web-2` too.
+/// Changes all values that a path matches and returns their number. `fresh` is the value to create if the path is
+/// missing. As in Kustomize, an item selector is an unanchored regular expression, so `[name=web]` also matches
+/// `web-2`.
 pub(super) fn change(
     value: &mut Value,
     steps: &[String],
@@ -63,20 +65,21 @@ pub(super) fn change(
 ) -> Result<usize> {
     let Some((step, rest)) = steps.split_first() else { return set(value).map(|()| 1) };
     if let Ok(index) = step.parse::<usize>() {
-        let Value::Array(items) = value else { return Err(told(format!("{step}: there is no list"))) };
+        let Value::Array(items) = value else { return Err(local_error(format!("{step}: expected a list"))) };
         if index == items.len() && fresh.is_some() {
-            items.push(beginning(rest, fresh));
+            items.push(initial_value(rest, fresh));
         }
         let count = items.len();
         let item = items.get_mut(index);
-        let item = item.ok_or_else(|| told(format!("index {index} specified but only {count} elements found")))?;
+        let item =
+            item.ok_or_else(|| local_error(format!("index {index} specified but only {count} elements found")))?;
         return change(item, rest, fresh, set);
     }
     if let Some((name, wanted)) = item(step) {
-        let Value::Array(items) = value else { return Err(told(format!("{step}: there is no list"))) };
-        let pattern = Regex::new(wanted).map_err(|error| told(format!("{step}: {error}")))?;
+        let Value::Array(items) = value else { return Err(local_error(format!("{step}: expected a list"))) };
+        let pattern = Regex::new(wanted).map_err(|error| local_error(format!("{step}: {error}")))?;
         let is_it = |item: &Value| {
-            let said = if name.is_empty() { written(item) } else { item.get(name).and_then(written) };
+            let said = if name.is_empty() { scalar_text(item) } else { item.get(name).and_then(scalar_text) };
             said.is_some_and(|said| pattern.is_match(&said))
         };
         if fresh.is_some() && !items.iter().any(is_it) {
@@ -92,12 +95,12 @@ pub(super) fn change(
             }
             let next = members.entry(step.as_str()).or_insert(Value::Null);
             if next.is_null() && fresh.is_some() {
-                *next = beginning(rest, fresh);
+                *next = initial_value(rest, fresh);
             }
             change(next, rest, fresh, set)
         }
         Value::Null => Ok(0),
-        _ => Err(told(format!("{step}: there is no mapping"))),
+        _ => Err(local_error(format!("{step}: expected a mapping"))),
     }
 }
 
@@ -114,8 +117,8 @@ fn sum<'v>(
     Ok(count)
 }
 
-/// What a new field begins with, by the steps that follow.
-fn beginning(rest: &[String], fresh: Option<&Value>) -> Value {
+/// The initial value of a new field, which depends on the remaining steps.
+fn initial_value(rest: &[String], fresh: Option<&Value>) -> Value {
     match rest.first() {
         None => fresh.cloned().unwrap_or_default(),
         Some(next) if is_item(next) => json!([]),
@@ -141,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_made_on_demand() {
+    fn creates_missing_fields_on_request() {
         let set = |path: &str, fresh: Option<&Value>| {
             let mut object = json!({"a": [{"n": "web"}, {"n": "web2"}]});
             let count = change(&mut object, &steps(path), fresh, &mut |value: &mut Value| {

@@ -1,25 +1,25 @@
-//! Names of renamed objects, wherever others use them. Who is meant by an old name is found by kind, namespace, and by what was put
-//! before and behind the names of both: two copies of a base refer to their own. Pure.
+//! Updates references to renamed objects. The referent of an old name is found by kind, namespace, and the name
+//! prefixes and suffixes of both objects, so that two copies of a base each refer to their own objects.
 
 use serde_json::Value;
 
-use super::fields::written;
-use super::resource::{Id, Resource, text};
-use super::rules::Named;
-use crate::error::{Result, told};
+use super::field_spec::scalar_text;
+use super::resource::{Resource, ResourceId, text};
+use super::transformer_config::NameReference;
+use crate::error::{Result, local_error};
 
-/// An object as others see it. Nothing of it changes while references do.
-struct Seen {
-    id: Id,
-    former: Vec<Id>,
-    /// The one that it says.
+/// A snapshot of an object's identity, which stays fixed while references are updated.
+struct Candidate {
+    id: ResourceId,
+    former: Vec<ResourceId>,
+    /// The namespace as written in the object.
     namespace: String,
     prefixes: Vec<String>,
     suffixes: Vec<String>,
 }
 
-impl Seen {
-    fn of(resource: &Resource) -> Self {
+impl Candidate {
+    fn from_resource(resource: &Resource) -> Self {
         Self {
             id: resource.id(),
             former: resource.former_ids(),
@@ -29,35 +29,35 @@ impl Seen {
         }
     }
 
-    fn first(&self) -> &Id {
+    fn first(&self) -> &ResourceId {
         self.former.first().unwrap_or(&self.id)
     }
 }
 
-/// Who asks, and for which kind.
-struct Search<'s> {
-    all: &'s [Seen],
-    from: &'s Seen,
-    /// Namespaces of the accounts that a binding names.
+/// A lookup: the referring object and the kind that it refers to.
+struct ReferenceSearch<'s> {
+    all: &'s [Candidate],
+    from: &'s Candidate,
+    /// The namespaces of the ServiceAccounts in a binding's subjects.
     accounts: &'s [String],
-    /// Group and kind of a binding's role.
+    /// The group and kind of a binding's `roleRef`.
     role: Option<(String, String)>,
-    named: &'s Named,
+    named: &'s NameReference,
 }
 
-pub(super) fn update(resources: &mut [Resource], names: &[Named]) -> Result<()> {
-    let all: Vec<Seen> = resources.iter().map(Seen::of).collect();
+pub(super) fn update(resources: &mut [Resource], names: &[NameReference]) -> Result<()> {
+    let all: Vec<Candidate> = resources.iter().map(Candidate::from_resource).collect();
     for (resource, from) in resources.iter_mut().zip(&all) {
         let accounts = accounts(&resource.object);
         for named in names {
-            for place in named.field_specs.iter().filter(|place| place.is_of(from.first())) {
+            for place in named.field_specs.iter().filter(|place| place.matches(from.first())) {
                 let is_role = place.path.ends_with("roleRef/name");
                 let role = if is_role { role(&resource.object) } else { None };
-                let search = Search { all: &all, from, accounts: &accounts, role, named };
+                let search = ReferenceSearch { all: &all, from, accounts: &accounts, role, named };
                 let mut set = |value: &mut Value| search.update(value);
                 place
                     .change(&mut resource.object, None, &mut set)
-                    .map_err(|error| error.during(&format!("updating name reference of {}", from.id)))?;
+                    .map_err(|error| error.context(&format!("updating name reference of {}", from.id)))?;
             }
         }
     }
@@ -78,14 +78,14 @@ fn role(object: &Value) -> Option<(String, String)> {
     Some((of("apiGroup")?, of("kind")?))
 }
 
-impl Search<'_> {
+impl ReferenceSearch<'_> {
     fn update(&self, value: &mut Value) -> Result<()> {
         match value {
             Value::Null => Ok(()),
             Value::Object(_) => self.with_namespace(value),
             Value::Array(items) => items.iter_mut().try_for_each(|item| match item {
                 Value::Object(_) => self.with_namespace(item),
-                Value::Array(_) => Err(told("is expected to be either a string or a map of string")),
+                Value::Array(_) => Err(local_error("is expected to be either a string or a map of string")),
                 _ => self.name(item),
             }),
             _ => self.name(value),
@@ -93,7 +93,7 @@ impl Search<'_> {
     }
 
     fn name(&self, value: &mut Value) -> Result<()> {
-        let old = written(value).unwrap_or_default();
+        let old = scalar_text(value).unwrap_or_default();
         let found = self.find(&old, self.all.iter().collect(), |one, other| one.id.name == other.id.name)?;
         if let Some(found) = found.filter(|found| found.id.name != old) {
             *value = found.id.name.as_str().into();
@@ -101,19 +101,23 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// A mapping with a name, and perhaps a namespace: that of the object now goes with it.
+    /// Updates a reference with a name and an optional namespace, setting both to the referent's current values.
     fn with_namespace(&self, value: &mut Value) -> Result<()> {
-        let old =
-            value.get("name").and_then(written).ok_or_else(|| told("path config error; no 'name' field in node"))?;
-        let within: Vec<&Seen> = match value.get("namespace").and_then(written) {
+        let old = value
+            .get("name")
+            .and_then(scalar_text)
+            .ok_or_else(|| local_error("path config error; no 'name' field in node"))?;
+        let within: Vec<&Candidate> = match value.get("namespace").and_then(scalar_text) {
             None => self.all.iter().collect(),
             Some(namespace) => {
-                let first: Vec<_> = self.all.iter().filter(|seen| seen.first().namespace == namespace).collect();
-                let now = || self.all.iter().filter(|seen| seen.id.namespace == namespace).collect();
-                if first.iter().any(|seen| self.is_in_reach(seen)) { first } else { now() }
+                let first: Vec<_> =
+                    self.all.iter().filter(|candidate| candidate.first().namespace == namespace).collect();
+                let now = || self.all.iter().filter(|candidate| candidate.id.namespace == namespace).collect();
+                if first.iter().any(|candidate| self.can_refer_to(candidate)) { first } else { now() }
             }
         };
-        let is_same = |one: &Seen, other: &Seen| one.id.name == other.id.name && one.namespace == other.namespace;
+        let is_same =
+            |one: &Candidate, other: &Candidate| one.id.name == other.id.name && one.namespace == other.namespace;
         let Some(found) = self.find(&old, within, is_same)? else { return Ok(()) };
         value["name"] = found.id.name.as_str().into();
         if !found.namespace.is_empty() {
@@ -122,58 +126,62 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Whether the one who asks can name it at all.
-    fn is_in_reach(&self, seen: &Seen) -> bool {
+    /// Whether the referring object can refer to the candidate's namespace.
+    fn can_refer_to(&self, candidate: &Candidate) -> bool {
         self.from.id.is_cluster_wide()
-            || seen.id.is_cluster_wide()
-            || seen.id.namespace == self.from.id.namespace
-            || self.accounts.contains(&seen.namespace)
+            || candidate.id.is_cluster_wide()
+            || candidate.id.namespace == self.from.id.namespace
+            || self.accounts.contains(&candidate.namespace)
     }
 
-    fn is_meant(&self, seen: &Seen, old: &str) -> bool {
-        let Named { group, version, kind, .. } = self.named;
-        let is_role = |(group, kind): &(String, String)| seen.former.iter().any(|id| id.is_of(group, "", kind));
+    fn is_referent(&self, candidate: &Candidate, old: &str) -> bool {
+        let NameReference { group, version, kind, .. } = self.named;
+        let is_role = |(group, kind): &(String, String)| candidate.former.iter().any(|id| id.has_gvk(group, "", kind));
         let is_near = self.from.id.is_cluster_wide()
-            || seen.id.is_cluster_wide()
-            || seen.id.kind == "ServiceAccount"
-            || seen.id.namespace == self.from.id.namespace;
+            || candidate.id.is_cluster_wide()
+            || candidate.id.kind == "ServiceAccount"
+            || candidate.id.namespace == self.from.id.namespace;
         is_near
-            && self.is_in_reach(seen)
-            && seen.former.iter().any(|id| id.name == old)
-            && seen.former.iter().any(|id| id.is_of(group, version, kind))
+            && self.can_refer_to(candidate)
+            && candidate.former.iter().any(|id| id.name == old)
+            && candidate.former.iter().any(|id| id.has_gvk(group, version, kind))
             && self.role.as_ref().is_none_or(is_role)
     }
 
-    /// The renamed object that is meant by an old name. Several are one to who can't tell them apart.
+    /// Finds the renamed object that an old name refers to. Candidates that `is_same` considers equal count as one.
     fn find<'a>(
         &self,
         old: &str,
-        mut found: Vec<&'a Seen>,
-        is_same: impl Fn(&Seen, &Seen) -> bool,
-    ) -> Result<Option<&'a Seen>> {
-        found.retain(|seen| self.is_meant(seen, old));
+        mut found: Vec<&'a Candidate>,
+        is_same: impl Fn(&Candidate, &Candidate) -> bool,
+    ) -> Result<Option<&'a Candidate>> {
+        found.retain(|candidate| self.is_referent(candidate, old));
         if found.len() > 1 {
-            let like = |one: &[String], other: &[String]| one.is_empty() || other.is_empty() || ends_alike(one, other);
-            found.retain(|seen| like(&seen.prefixes, &self.from.prefixes) && like(&seen.suffixes, &self.from.suffixes));
+            let like =
+                |one: &[String], other: &[String]| one.is_empty() || other.is_empty() || have_same_suffix(one, other);
+            found.retain(|candidate| {
+                like(&candidate.prefixes, &self.from.prefixes) && like(&candidate.suffixes, &self.from.suffixes)
+            });
         }
         if found.len() > 1 {
-            found.retain(|seen| {
-                ends_alike(&seen.prefixes, &self.from.prefixes) && ends_alike(&seen.suffixes, &self.from.suffixes)
+            found.retain(|candidate| {
+                have_same_suffix(&candidate.prefixes, &self.from.prefixes)
+                    && have_same_suffix(&candidate.suffixes, &self.from.suffixes)
             });
         }
         match found.as_slice() {
             [] => Ok(None),
             [first, others @ ..] if others.iter().all(|other| is_same(first, other)) => Ok(Some(*first)),
             several => {
-                let ids: Vec<String> = several.iter().map(|seen| seen.id.to_string()).collect();
-                Err(told(format!("found multiple possible referrals: {}", ids.join(", "))))
+                let ids: Vec<String> = several.iter().map(|candidate| candidate.id.to_string()).collect();
+                Err(local_error(format!("found multiple possible referrals: {}", ids.join(", "))))
             }
         }
     }
 }
 
-/// Whether the shorter list is the end of the longer one.
-fn ends_alike(one: &[String], other: &[String]) -> bool {
+/// Whether the shorter list is a suffix of the longer one.
+fn have_same_suffix(one: &[String], other: &[String]) -> bool {
     let (short, long) = if one.len() < other.len() { (one, other) } else { (other, one) };
     if short.is_empty() { long.is_empty() } else { long.ends_with(short) }
 }

@@ -1,4 +1,4 @@
-//! An object on its way through a build, with what it was called before: others may name it by any of these. Pure.
+//! An object during a build, with its previous IDs. Other objects may refer to it by any of them.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -6,48 +6,48 @@ use std::fmt;
 use objects::kinds::{self, KINDS};
 use serde_json::{Map, Value};
 
-use crate::error::{Result, told};
+use crate::error::{Result, local_error};
 
-/// Stands for the namespace of what has none.
-const NOWHERE: &str = "_non_namespaceable_";
+/// The placeholder namespace of cluster-scoped objects.
+const CLUSTER_SCOPED: &str = "_non_namespaceable_";
 const DEFAULT: &str = "default";
 
-/// Which object it is.
+/// An object's identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Id {
+pub(super) struct ResourceId {
     pub(super) group: String,
     pub(super) version: String,
     pub(super) kind: String,
     pub(super) name: String,
-    /// Never empty: what says none is in `default`.
+    /// Never empty: an unset namespace is `default`.
     pub(super) namespace: String,
 }
 
-impl Id {
-    /// Whether it is of this kind; what is empty is left open.
-    pub(super) fn is_of(&self, group: &str, version: &str, kind: &str) -> bool {
+impl ResourceId {
+    /// Whether the object has this group, version and kind. Empty arguments match any.
+    pub(super) fn has_gvk(&self, group: &str, version: &str, kind: &str) -> bool {
         let fits = |wanted: &str, own: &str| wanted.is_empty() || wanted == own;
         fits(group, &self.group) && fits(version, &self.version) && fits(kind, &self.kind)
     }
 
     pub(super) fn is_cluster_wide(&self) -> bool {
-        self.namespace == NOWHERE
+        self.namespace == CLUSTER_SCOPED
     }
 }
 
-/// As kustomize writes it: `Deployment.v1.apps/web.[noNs]`.
-impl fmt::Display for Id {
+/// Kustomize's format: `Deployment.v1.apps/web.[noNs]`.
+impl fmt::Display for ResourceId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let group = if self.group.is_empty() { "[noGrp]" } else { self.group.as_str() };
         let namespace = match self.namespace.as_str() {
-            NOWHERE | DEFAULT => "[noNs]",
+            CLUSTER_SCOPED | DEFAULT => "[noNs]",
             own => own,
         };
         write!(out, "{}.{}.{group}/{}.{namespace}", self.kind, self.version, self.name)
     }
 }
 
-/// What is done with a generated object where there is one of its name.
+/// What a generator does if an object with the same name exists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Behavior {
     #[default]
@@ -57,7 +57,7 @@ pub(super) enum Behavior {
 }
 
 #[derive(Clone, Debug)]
-struct Former {
+struct PreviousId {
     kind: String,
     name: String,
     namespace: String,
@@ -66,22 +66,23 @@ struct Former {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Resource {
     pub(super) object: Value,
-    /// The oldest first.
-    former: Vec<Former>,
-    /// What was put before and behind its name, the innermost first: who got the same belongs together.
+    /// Oldest first.
+    former: Vec<PreviousId>,
+    /// The prefixes and suffixes added to the name, innermost first. Objects with the same affixes come from the same
+    /// overlay.
     pub(super) prefixes: Vec<String>,
     pub(super) suffixes: Vec<String>,
-    /// Whether a hash of its content ends its name.
+    /// Whether the name gets a content hash suffix.
     pub(super) hashed: bool,
     pub(super) behavior: Behavior,
-    /// Variables whose value is in it.
+    /// The variables that take their value from this object.
     pub(super) variables: Vec<String>,
-    /// Where it comes from and what changed it, for those who ask (`buildMetadata`).
+    /// The origin and transformer annotations, if `buildMetadata` requests them.
     pub(super) origin: String,
     pub(super) changes: String,
 }
 
-/// The text at a JSON pointer; empty where there is none.
+/// The string at a JSON pointer, or the empty string.
 pub(super) fn text<'v>(object: &'v Value, pointer: &str) -> &'v str {
     object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
@@ -99,20 +100,20 @@ impl Resource {
         text(&self.object, "/metadata/name")
     }
 
-    /// The one that it says.
+    /// The namespace as written in the object.
     pub(super) fn namespace(&self) -> &str {
         text(&self.object, "/metadata/namespace")
     }
 
-    pub(super) fn id(&self) -> Id {
+    pub(super) fn id(&self) -> ResourceId {
         let (group, version) = kinds::split_api_version(text(&self.object, "/apiVersion"));
         let kind = text(&self.object, "/kind");
         let namespace = match self.namespace() {
-            _ if is_cluster_wide(group, kind) => NOWHERE,
+            _ if is_cluster_wide(group, kind) => CLUSTER_SCOPED,
             "" => DEFAULT,
             own => own,
         };
-        Id {
+        ResourceId {
             group: group.to_owned(),
             version: version.to_owned(),
             kind: kind.to_owned(),
@@ -121,10 +122,10 @@ impl Resource {
         }
     }
 
-    /// Who it was, the oldest first; none where it was never renamed.
-    pub(super) fn former_ids(&self) -> Vec<Id> {
+    /// The previous IDs, oldest first. Empty if the object was never renamed.
+    pub(super) fn former_ids(&self) -> Vec<ResourceId> {
         let (group, version) = kinds::split_api_version(text(&self.object, "/apiVersion"));
-        let id = |former: &Former| Id {
+        let id = |former: &PreviousId| ResourceId {
             group: group.to_owned(),
             version: version.to_owned(),
             kind: former.kind.clone(),
@@ -134,21 +135,21 @@ impl Resource {
         self.former.iter().map(id).collect()
     }
 
-    pub(super) fn all_ids(&self) -> Vec<Id> {
+    pub(super) fn all_ids(&self) -> Vec<ResourceId> {
         let mut ids = self.former_ids();
         ids.push(self.id());
         ids
     }
 
-    /// Who it was in its file.
-    pub(super) fn first_id(&self) -> Id {
+    /// The ID that the object had in its file.
+    pub(super) fn first_id(&self) -> ResourceId {
         self.former_ids().into_iter().next().unwrap_or_else(|| self.id())
     }
 
-    /// To be called before anything changes its name.
-    pub(super) fn remember(&mut self) {
-        let Id { kind, name, namespace, .. } = self.id();
-        self.former.push(Former { kind, name, namespace });
+    /// Records the current ID. Call this before changing the name.
+    pub(super) fn record_id(&mut self) {
+        let ResourceId { kind, name, namespace, .. } = self.id();
+        self.former.push(PreviousId { kind, name, namespace });
     }
 
     pub(super) fn metadata(&mut self) -> Option<&mut Map<String, Value>> {
@@ -161,8 +162,9 @@ impl Resource {
         }
     }
 
-    /// Takes the place of `old`: its name with all that it was called, its labels and annotations where this has none.
-    pub(super) fn succeed(&mut self, old: &Self) {
+    /// Replaces `old`, inheriting its name, its previous IDs, and any labels and annotations that this object does not
+    /// set.
+    pub(super) fn inherit_from(&mut self, old: &Self) {
         for field in ["labels", "annotations"] {
             let own = self.object["metadata"][field].as_object().cloned().unwrap_or_default();
             let mut members = old.object["metadata"][field].as_object().cloned().unwrap_or_default();
@@ -184,12 +186,12 @@ impl Resource {
     }
 }
 
-/// No two may be the same object.
+/// Rejects duplicate IDs.
 pub(super) fn check(resources: &[Resource]) -> Result<()> {
     let mut seen = HashSet::with_capacity(resources.len());
     for id in resources.iter().map(Resource::id) {
         if let Some(id) = seen.replace(id) {
-            return Err(told(format!("may not add resource with an already registered id: {id}")));
+            return Err(local_error(format!("may not add resource with an already registered id: {id}")));
         }
     }
     Ok(())

@@ -1,11 +1,12 @@
-//! Which objects a `target` or `select` means: regular expressions for what they are called, selectors for labels and annotations. Pure.
+//! Matches objects for `target` and `select`, with regular expressions for the ID and selectors for labels and
+//! annotations.
 
 use objects::selector::Selector as Notes;
 use regex_lite::Regex;
 
-use super::file::Selector;
-use super::resource::{Id, Resource};
-use crate::error::{Result, told};
+use super::kustomization::Selector;
+use super::resource::{Resource, ResourceId};
+use crate::error::{Result, local_error};
 
 pub(super) struct Pattern {
     group: Option<Regex>,
@@ -17,12 +18,12 @@ pub(super) struct Pattern {
     annotations: Notes,
 }
 
-/// `None`: anything.
-fn whole(pattern: &str) -> Result<Option<Regex>> {
+/// Compiles an anchored regular expression. `None` matches everything.
+fn anchored(pattern: &str) -> Result<Option<Regex>> {
     if pattern.is_empty() {
         return Ok(None);
     }
-    Regex::new(&format!("^(?:{pattern})$")).map(Some).map_err(|error| told(format!("\"{pattern}\": {error}")))
+    Regex::new(&format!("^(?:{pattern})$")).map(Some).map_err(|error| local_error(format!("\"{pattern}\": {error}")))
 }
 
 fn fits(pattern: Option<&Regex>, text: &str) -> bool {
@@ -31,47 +32,47 @@ fn fits(pattern: Option<&Regex>, text: &str) -> bool {
 
 impl Pattern {
     pub(super) fn new(selector: &Selector) -> Result<Self> {
-        let notes = |text: &str| Notes::parse(text).map_err(|error| told(error.to_string()));
+        let notes = |text: &str| Notes::parse(text).map_err(|error| local_error(error.to_string()));
         Ok(Self {
-            group: whole(&selector.group)?,
-            version: whole(&selector.version)?,
-            kind: whole(&selector.kind)?,
-            name: whole(&selector.name)?,
-            namespace: whole(&selector.namespace)?,
+            group: anchored(&selector.group)?,
+            version: anchored(&selector.version)?,
+            kind: anchored(&selector.kind)?,
+            name: anchored(&selector.name)?,
+            namespace: anchored(&selector.namespace)?,
             labels: notes(&selector.label_selector)?,
             annotations: notes(&selector.annotation_selector)?,
         })
     }
 
-    fn is_kind(&self, id: &Id) -> bool {
+    fn is_kind(&self, id: &ResourceId) -> bool {
         fits(self.group.as_ref(), &id.group)
             && fits(self.version.as_ref(), &id.version)
             && fits(self.kind.as_ref(), &id.kind)
     }
 
-    fn is_named(&self, id: &Id) -> bool {
+    fn is_named(&self, id: &ResourceId) -> bool {
         fits(self.name.as_ref(), &id.name)
     }
 
-    fn is_in(&self, id: &Id) -> bool {
+    fn is_in(&self, id: &ResourceId) -> bool {
         fits(self.namespace.as_ref(), &id.namespace)
     }
 
-    pub(super) fn is(&self, id: &Id) -> bool {
+    pub(super) fn matches_id(&self, id: &ResourceId) -> bool {
         self.is_kind(id) && self.is_named(id) && self.is_in(id)
     }
 
-    /// Whether nothing is said of what it is called.
-    pub(super) fn is_open(&self) -> bool {
+    /// Whether no part of the ID is constrained.
+    pub(super) fn matches_any_id(&self) -> bool {
         [&self.group, &self.version, &self.kind, &self.name, &self.namespace].into_iter().all(Option::is_none)
     }
 
-    pub(super) fn has_notes(&self) -> bool {
+    pub(super) fn has_selectors(&self) -> bool {
         !(self.labels.is_everything() && self.annotations.is_everything())
     }
 
-    /// Whether labels and annotations are as wanted.
-    pub(super) fn is_noted(&self, resource: &Resource) -> bool {
+    /// Whether the label and annotation selectors match.
+    pub(super) fn matches_selectors(&self, resource: &Resource) -> bool {
         let notes = |selector: &Notes, field: &str| {
             let notes = &resource.object["metadata"][field];
             selector.matches_by(|name| notes[name].as_str())
@@ -79,12 +80,12 @@ impl Pattern {
         notes(&self.labels, "labels") && notes(&self.annotations, "annotations")
     }
 
-    /// As `patches` chooses: by the name and namespace of the file, or those of now.
-    pub(super) fn chooses(&self, resource: &Resource) -> bool {
+    /// Matches as `patches` does: by the original or the current name and namespace.
+    pub(super) fn matches_resource(&self, resource: &Resource) -> bool {
         let (first, now) = (resource.first_id(), resource.id());
         self.is_kind(&now)
             && (self.is_named(&first) || self.is_named(&now))
             && (self.is_in(&first) || self.is_in(&now))
-            && self.is_noted(resource)
+            && self.matches_selectors(resource)
     }
 }

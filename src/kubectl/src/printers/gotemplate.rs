@@ -1,5 +1,5 @@
-//! Templates of Go, as `-o go-template=…` takes them: text with `{{.fields}}`, `{{range}}`, `{{if}}`, `{{with}}`, variables and
-//! functions. Pure.
+//! Go templates for `-o go-template=…`: text with `{{.fields}}`, `{{range}}`, `{{if}}`, `{{with}}`, variables and
+//! functions.
 
 mod functions;
 mod parse;
@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use serde_json::Value;
 
-/// A template, ready for use.
+/// A parsed template.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Template {
     nodes: Vec<Node>,
@@ -30,7 +30,7 @@ enum Node {
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Pipeline {
     names: Vec<String>,
-    /// `=`: the variable is there already.
+    /// True for `=`, which assigns to an existing variable.
     assigns: bool,
     commands: Vec<Vec<Operand>>,
 }
@@ -39,32 +39,32 @@ struct Pipeline {
 enum Operand {
     Function(String),
     Literal(Value),
-    /// Fields of something: `.a.b`, `$x.a`, `(…).a`.
+    /// A field path: `.a.b`, `$x.a`, `(…).a`.
     Path(Base, Vec<String>),
 }
 
 #[derive(Clone, Debug, PartialEq)]
 enum Base {
     Dot,
-    /// Without a name: the whole document.
+    /// The empty name refers to the whole document.
     Variable(String),
     Group(Pipeline),
 }
 
-type Found<'v> = Cow<'v, Value>;
+type TemplateValue<'v> = Cow<'v, Value>;
 
-/// What a part of a template ends with.
+/// The control flow after executing a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flow {
-    On,
+    Next,
     Break,
     Continue,
 }
 
-struct Run<'v> {
+struct Execution<'v> {
     text: String,
-    variables: Vec<(String, Found<'v>)>,
-    /// A field that is not there is an error.
+    variables: Vec<(String, TemplateValue<'v>)>,
+    /// Whether a missing field is an error.
     strict: bool,
 }
 
@@ -73,20 +73,20 @@ impl Template {
         parse::template(text).map(|nodes| Self { nodes, strict: false })
     }
 
-    /// Whether a field that is not there is an error.
-    pub(crate) fn strictly(self, strict: bool) -> Self {
+    /// Sets whether a missing field is an error.
+    pub(crate) fn with_strict(self, strict: bool) -> Self {
         Self { strict, ..self }
     }
 
     pub(crate) fn render(&self, value: &Value) -> Result<String, String> {
         let root = (String::new(), Cow::Borrowed(value));
-        let mut run = Run { text: String::new(), variables: vec![root], strict: self.strict };
+        let mut run = Execution { text: String::new(), variables: vec![root], strict: self.strict };
         run.nodes(&self.nodes, &Cow::Borrowed(value))?;
         Ok(run.text)
     }
 }
 
-/// What counts as nothing: `{{if}}` goes past it.
+/// Go's truthiness, as `{{if}}` uses it.
 fn is_true(value: &Value) -> bool {
     match value {
         Value::Null => false,
@@ -98,31 +98,31 @@ fn is_true(value: &Value) -> bool {
     }
 }
 
-impl<'v> Run<'v> {
-    fn nodes(&mut self, nodes: &[Node], dot: &Found<'v>) -> Result<Flow, String> {
+impl<'v> Execution<'v> {
+    fn nodes(&mut self, nodes: &[Node], dot: &TemplateValue<'v>) -> Result<Flow, String> {
         for node in nodes {
             let flow = self.node(node, dot)?;
-            if flow != Flow::On {
+            if flow != Flow::Next {
                 return Ok(flow);
             }
         }
-        Ok(Flow::On)
+        Ok(Flow::Next)
     }
 
-    fn node(&mut self, node: &Node, dot: &Found<'v>) -> Result<Flow, String> {
+    fn node(&mut self, node: &Node, dot: &TemplateValue<'v>) -> Result<Flow, String> {
         let known = self.variables.len();
         let flow = match node {
             Node::Text(text) => {
                 self.text.push_str(text);
-                Flow::On
+                Flow::Next
             }
             Node::Print(pipeline) => {
                 let value = self.pipeline(pipeline, dot)?;
                 if pipeline.names.is_empty() {
                     self.text.push_str(&functions::printed(&value));
                 }
-                // A variable holds on to the end of the part that it is in.
-                return Ok(Flow::On);
+                // A variable stays in scope until the end of its block.
+                return Ok(Flow::Next);
             }
             Node::If(pipeline, then, otherwise) => {
                 let value = self.pipeline(pipeline, dot)?;
@@ -145,7 +145,7 @@ impl<'v> Run<'v> {
         pipeline: &Pipeline,
         body: &[Node],
         otherwise: &[Node],
-        dot: &Found<'v>,
+        dot: &TemplateValue<'v>,
     ) -> Result<Flow, String> {
         let plain = Pipeline { names: Vec::new(), ..pipeline.clone() };
         let items = items(self.pipeline(&plain, dot)?)?;
@@ -168,10 +168,10 @@ impl<'v> Run<'v> {
                 break;
             }
         }
-        Ok(Flow::On)
+        Ok(Flow::Next)
     }
 
-    fn pipeline(&mut self, pipeline: &Pipeline, dot: &Found<'v>) -> Result<Found<'v>, String> {
+    fn pipeline(&mut self, pipeline: &Pipeline, dot: &TemplateValue<'v>) -> Result<TemplateValue<'v>, String> {
         let mut last = None;
         for command in &pipeline.commands {
             last = Some(self.command(command, last, dot)?);
@@ -188,7 +188,12 @@ impl<'v> Run<'v> {
         Ok(value)
     }
 
-    fn command(&mut self, operands: &[Operand], last: Option<Found<'v>>, dot: &Found<'v>) -> Result<Found<'v>, String> {
+    fn command(
+        &mut self,
+        operands: &[Operand],
+        last: Option<TemplateValue<'v>>,
+        dot: &TemplateValue<'v>,
+    ) -> Result<TemplateValue<'v>, String> {
         let Some((first, rest)) = operands.split_first() else { return Err("empty command".to_owned()) };
         let Operand::Function(name) = first else {
             if !rest.is_empty() || last.is_some() {
@@ -207,14 +212,14 @@ impl<'v> Run<'v> {
         functions::call(name, &values).map(Cow::Owned).map_err(|error| format!("error calling {name}: {error}"))
     }
 
-    /// `and` and `or` look no further than they have to: what comes later may not be there.
+    /// `and` and `or` short-circuit, because later operands may not exist.
     fn logic(
         &mut self,
         all: bool,
         operands: &[Operand],
-        last: Option<Found<'v>>,
-        dot: &Found<'v>,
-    ) -> Result<Found<'v>, String> {
+        last: Option<TemplateValue<'v>>,
+        dot: &TemplateValue<'v>,
+    ) -> Result<TemplateValue<'v>, String> {
         let mut value = None;
         for operand in operands {
             let next = self.operand(operand, dot)?;
@@ -226,7 +231,7 @@ impl<'v> Run<'v> {
         last.or(value).ok_or_else(|| "wrong number of args: want at least 1 got 0".to_owned())
     }
 
-    fn operand(&mut self, operand: &Operand, dot: &Found<'v>) -> Result<Found<'v>, String> {
+    fn operand(&mut self, operand: &Operand, dot: &TemplateValue<'v>) -> Result<TemplateValue<'v>, String> {
         let (base, fields) = match operand {
             Operand::Literal(value) => return Ok(Cow::Owned(value.clone())),
             Operand::Function(_) => return self.command(std::slice::from_ref(operand), None, dot),
@@ -247,8 +252,9 @@ impl<'v> Run<'v> {
     }
 }
 
-/// What isn't there is nothing, unless that is an error, and so is all that would be in it; to look into a null is a mistake.
-fn field<'v>(value: Found<'v>, name: &str, strict: bool) -> Result<Found<'v>, String> {
+/// A missing field yields no value, as do its subfields, unless `strict` is set. Selecting from an explicit null is an
+/// error.
+fn field<'v>(value: TemplateValue<'v>, name: &str, strict: bool) -> Result<TemplateValue<'v>, String> {
     if strict && matches!(&*value, Value::Object(members) if !members.contains_key(name)) {
         return Err(format!("map has no entry for key \"{name}\""));
     }
@@ -261,8 +267,8 @@ fn field<'v>(value: Found<'v>, name: &str, strict: bool) -> Result<Found<'v>, St
     }
 }
 
-/// Each item with its place or name.
-fn items(value: Found<'_>) -> Result<Vec<(Value, Found<'_>)>, String> {
+/// The items of a list or map, each with its index or key.
+fn items(value: TemplateValue<'_>) -> Result<Vec<(Value, TemplateValue<'_>)>, String> {
     match value {
         Cow::Borrowed(Value::Array(items)) => {
             Ok(items.iter().enumerate().map(|(at, item)| (at.into(), Cow::Borrowed(item))).collect())
@@ -321,20 +327,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_can_be_an_error() {
-        let strict = |text: &str| Template::parse(text).unwrap().strictly(true).render(&json!({"a": {"b": 1}}));
+    fn strict_mode_rejects_missing_fields() {
+        let strict = |text: &str| Template::parse(text).unwrap().with_strict(true).render(&json!({"a": {"b": 1}}));
         assert_eq!(strict("{{.a.b}}").unwrap(), "1");
         assert_eq!(strict("{{.a.nope}}").unwrap_err(), "map has no entry for key \"nope\"");
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn reports_template_errors() {
         assert_eq!(render("{{.null.more}}"), "! nil pointer evaluating interface {}.more");
         assert_eq!(render("{{.kind.more}}"), "! can't evaluate field more in type interface {}");
         assert_eq!(render("{{range .items}}"), "! unexpected EOF: {{end}} is missing");
         assert_eq!(render("{{.kind"), "! unclosed action");
         assert_eq!(render("{{nope .kind}}"), "! function \"nope\" not defined");
-        assert_eq!(render("{{if .kind}}a{{else range .items}}b{{end}}"), "! unexpected words in {{else}}");
+        assert_eq!(render("{{if .kind}}a{{else range .items}}b{{end}}"), "! unexpected arguments in {{else}}");
         assert!(render("{{index .items 9}}").contains("index out of range: 9"));
     }
 }

@@ -1,4 +1,4 @@
-//! JSONPath templates as `-o jsonpath=…` takes them: text, `{.paths}`, `{range …}…{end}`, filters. Pure.
+//! JSONPath templates for `-o jsonpath=…`: text, `{.paths}`, `{range …}…{end}` and filters.
 
 mod parse;
 
@@ -6,18 +6,18 @@ use std::cmp::Ordering;
 
 use serde_json::Value;
 
-/// A template, ready for use.
+/// A parsed template.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Template {
     parts: Vec<Part>,
     strict: bool,
 }
 
-/// What all steps know.
+/// The state shared by all steps of an evaluation.
 #[derive(Clone, Copy)]
-struct Scene<'v> {
+struct EvalContext<'v> {
     root: &'v Value,
-    /// A field that nothing has is an error.
+    /// Whether a missing field is an error.
     strict: bool,
 }
 
@@ -30,14 +30,14 @@ enum Part {
 
 #[derive(Clone, Debug, PartialEq)]
 enum Step {
-    /// Back to the whole document.
+    /// `$`: the whole document.
     Root,
     Field(String),
-    /// Of quotes: one name with all its points, or else a path.
+    /// A quoted key. It is tried as one name containing dots, then as a path.
     Quoted(String, Vec<Step>),
-    Every,
-    /// All that is below, at any depth.
-    Deep,
+    Wildcard,
+    /// Recursive descent.
+    Recursive,
     Index(i64),
     Slice {
         from: Option<i64>,
@@ -45,7 +45,7 @@ enum Step {
         step: usize,
     },
     Union(Vec<Step>),
-    Filter(Operand, Option<(Test, Operand)>),
+    Filter(Operand, Option<(Comparison, Operand)>),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -55,32 +55,32 @@ enum Operand {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Test {
+enum Comparison {
     Equal,
-    Different,
+    NotEqual,
     Less,
     LessOrEqual,
     Greater,
     GreaterOrEqual,
 }
 
-type Found<'v> = Vec<&'v Value>;
+type Matches<'v> = Vec<&'v Value>;
 
 impl Template {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         parse::template(text).map(|parts| Self { parts, strict: false })
     }
 
-    /// Whether a field that is not there is an error.
-    pub(crate) fn strictly(self, strict: bool) -> Self {
+    /// Sets whether a missing field is an error.
+    pub(crate) fn with_strict(self, strict: bool) -> Self {
         Self { strict, ..self }
     }
 
-    fn scene<'v>(&self, root: &'v Value) -> Scene<'v> {
-        Scene { root, strict: self.strict }
+    fn context<'v>(&self, root: &'v Value) -> EvalContext<'v> {
+        EvalContext { root, strict: self.strict }
     }
 
-    /// A path alone, with or without braces and the first point, as columns and sorting have it.
+    /// Parses a single path with optional braces and leading dot, as custom columns and `--sort-by` accept.
     pub(crate) fn relaxed(text: &str) -> Result<Self, String> {
         let inner = text.trim();
         let inner = inner.strip_prefix('{').and_then(|inner| inner.strip_suffix('}')).unwrap_or(inner);
@@ -95,33 +95,33 @@ impl Template {
 
     pub(crate) fn render(&self, value: &Value) -> Result<String, String> {
         let mut text = String::new();
-        render(&self.parts, self.scene(value), value, &mut text)?;
+        render(&self.parts, self.context(value), value, &mut text)?;
         Ok(text)
     }
 
-    /// The values that the template's paths lead to.
-    pub(crate) fn find<'v>(&self, value: &'v Value) -> Result<Found<'v>, String> {
+    /// Returns the values that the template's paths match.
+    pub(crate) fn find<'v>(&self, value: &'v Value) -> Result<Matches<'v>, String> {
         let mut found = Vec::new();
         for part in &self.parts {
             if let Part::Path(steps) = part {
-                found.append(&mut walk(steps, self.scene(value), value)?);
+                found.append(&mut walk(steps, self.context(value), value)?);
             }
         }
         Ok(found)
     }
 }
 
-fn render(parts: &[Part], scene: Scene<'_>, here: &Value, text: &mut String) -> Result<(), String> {
+fn render(parts: &[Part], context: EvalContext<'_>, current: &Value, text: &mut String) -> Result<(), String> {
     for part in parts {
         match part {
             Part::Text(plain) => text.push_str(plain),
             Part::Path(steps) => {
-                let found: Vec<_> = walk(steps, scene, here)?.into_iter().map(shown).collect();
+                let found: Vec<_> = walk(steps, context, current)?.into_iter().map(shown).collect();
                 text.push_str(&found.join(" "));
             }
             Part::Range(steps, inner) => {
-                for item in walk(steps, scene, here)? {
-                    render(inner, scene, item, text)?;
+                for item in walk(steps, context, current)? {
+                    render(inner, context, item, text)?;
                 }
             }
         }
@@ -129,7 +129,7 @@ fn render(parts: &[Part], scene: Scene<'_>, here: &Value, text: &mut String) -> 
     Ok(())
 }
 
-/// A text as it is, anything else as JSON.
+/// Formats a string unchanged, and any other value as JSON.
 pub(crate) fn shown(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -138,16 +138,16 @@ pub(crate) fn shown(value: &Value) -> String {
     }
 }
 
-fn walk<'v>(steps: &[Step], scene: Scene<'v>, here: &'v Value) -> Result<Found<'v>, String> {
-    let mut found = vec![here];
+fn walk<'v>(steps: &[Step], context: EvalContext<'v>, current: &'v Value) -> Result<Matches<'v>, String> {
+    let mut found = vec![current];
     for step in steps {
         let mut next = Vec::new();
         let several = if let Step::Union(steps) = step { steps.as_slice() } else { std::slice::from_ref(step) };
         for step in several {
-            found.iter().try_for_each(|value| take(step, scene, value, &mut next))?;
+            found.iter().try_for_each(|value| take(step, context, value, &mut next))?;
         }
         if let Step::Field(name) | Step::Quoted(name, _) = step
-            && scene.strict
+            && context.strict
             && next.is_empty()
         {
             return Err(format!("{name} is not found"));
@@ -157,27 +157,27 @@ fn walk<'v>(steps: &[Step], scene: Scene<'v>, here: &'v Value) -> Result<Found<'
     Ok(found)
 }
 
-fn take<'v>(step: &Step, scene: Scene<'v>, value: &'v Value, next: &mut Found<'v>) -> Result<(), String> {
+fn take<'v>(step: &Step, context: EvalContext<'v>, value: &'v Value, next: &mut Matches<'v>) -> Result<(), String> {
     match step {
-        Step::Root => next.push(scene.root),
+        Step::Root => next.push(context.root),
         Step::Field(name) => next.extend(value.get(name)),
         Step::Quoted(name, path) => match value.get(name) {
             Some(member) => next.push(member),
-            None => next.append(&mut walk(path, Scene { strict: false, ..scene }, value)?),
+            None => next.append(&mut walk(path, EvalContext { strict: false, ..context }, value)?),
         },
-        Step::Every => next.extend(children(value)),
-        Step::Deep => deep(value, next),
-        Step::Union(steps) => steps.iter().try_for_each(|step| take(step, scene, value, next))?,
+        Step::Wildcard => next.extend(children(value)),
+        Step::Recursive => deep(value, next),
+        Step::Union(steps) => steps.iter().try_for_each(|step| take(step, context, value, next))?,
         Step::Index(index) => {
             if let Value::Array(items) = value {
                 let out = || format!("array index out of bounds: index {index}, length {}", items.len());
-                next.push(place(*index, items.len()).and_then(|at| items.get(at)).ok_or_else(out)?);
+                next.push(resolve_index(*index, items.len()).and_then(|at| items.get(at)).ok_or_else(out)?);
             }
         }
         Step::Slice { from, to, step } => {
             if let Value::Array(items) = value {
                 let bound = |bound: Option<i64>, open| {
-                    bound.map_or(open, |at| place(at, items.len()).unwrap_or(0).min(items.len()))
+                    bound.map_or(open, |at| resolve_index(at, items.len()).unwrap_or(0).min(items.len()))
                 };
                 let (from, to) = (bound(*from, 0), bound(*to, items.len()));
                 next.extend(items.get(from..to).into_iter().flatten().step_by(*step));
@@ -185,7 +185,7 @@ fn take<'v>(step: &Step, scene: Scene<'v>, value: &'v Value, next: &mut Found<'v
         }
         Step::Filter(left, test) => {
             for child in children(value) {
-                if passes(left, test.as_ref(), scene, child)? {
+                if passes(left, test.as_ref(), context, child)? {
                     next.push(child);
                 }
             }
@@ -194,12 +194,12 @@ fn take<'v>(step: &Step, scene: Scene<'v>, value: &'v Value, next: &mut Found<'v
     Ok(())
 }
 
-/// Negative ones count from the end.
-fn place(index: i64, length: usize) -> Option<usize> {
+/// Negative indexes count from the end.
+fn resolve_index(index: i64, length: usize) -> Option<usize> {
     if index < 0 { length.checked_sub(usize::try_from(-index).ok()?) } else { usize::try_from(index).ok() }
 }
 
-fn children(value: &Value) -> Found<'_> {
+fn children(value: &Value) -> Matches<'_> {
     match value {
         Value::Array(items) => items.iter().collect(),
         Value::Object(members) => members.values().collect(),
@@ -207,20 +207,25 @@ fn children(value: &Value) -> Found<'_> {
     }
 }
 
-fn deep<'v>(value: &'v Value, next: &mut Found<'v>) {
+fn deep<'v>(value: &'v Value, next: &mut Matches<'v>) {
     next.push(value);
     for child in children(value) {
         deep(child, next);
     }
 }
 
-fn passes(left: &Operand, test: Option<&(Test, Operand)>, scene: Scene<'_>, here: &Value) -> Result<bool, String> {
-    // Whether something is there may be asked at any rate.
-    let scene = Scene { strict: scene.strict && test.is_some(), ..scene };
+fn passes(
+    left: &Operand,
+    test: Option<&(Comparison, Operand)>,
+    context: EvalContext<'_>,
+    current: &Value,
+) -> Result<bool, String> {
+    // An existence test is allowed even in strict mode.
+    let context = EvalContext { strict: context.strict && test.is_some(), ..context };
     let value = |operand: &Operand| -> Result<Option<Value>, String> {
         match operand {
             Operand::Literal(value) => Ok(Some(value.clone())),
-            Operand::Path(steps) => match walk(steps, scene, here)?.as_slice() {
+            Operand::Path(steps) => match walk(steps, context, current)?.as_slice() {
                 [] => Ok(None),
                 [one] => Ok(Some((*one).clone())),
                 _ => Err("can only compare one element at a time".to_owned()),
@@ -232,12 +237,12 @@ fn passes(left: &Operand, test: Option<&(Test, Operand)>, scene: Scene<'_>, here
     let Some(right) = value(right)? else { return Ok(false) };
     let order = compare(&left, &right);
     Ok(match test {
-        Test::Equal => left == right || order == Some(Ordering::Equal),
-        Test::Different => !(left == right || order == Some(Ordering::Equal)),
-        Test::Less => order == Some(Ordering::Less),
-        Test::LessOrEqual => matches!(order, Some(Ordering::Less | Ordering::Equal)),
-        Test::Greater => order == Some(Ordering::Greater),
-        Test::GreaterOrEqual => matches!(order, Some(Ordering::Greater | Ordering::Equal)),
+        Comparison::Equal => left == right || order == Some(Ordering::Equal),
+        Comparison::NotEqual => !(left == right || order == Some(Ordering::Equal)),
+        Comparison::Less => order == Some(Ordering::Less),
+        Comparison::LessOrEqual => matches!(order, Some(Ordering::Less | Ordering::Equal)),
+        Comparison::Greater => order == Some(Ordering::Greater),
+        Comparison::GreaterOrEqual => matches!(order, Some(Ordering::Greater | Ordering::Equal)),
     })
 }
 
@@ -267,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_lead_to_values() {
+    fn paths_select_values() {
         for (template, text) in [
             ("{.kind}", "List"),
             ("{.items[*].metadata.name}", "a b"),
@@ -286,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_and_filters_choose() {
+    fn ranges_and_filters_select_items() {
         let line = r#"{range .items[*]}{.metadata.name}{"\t"}{.status.phase}{"\n"}{end}"#;
         assert_eq!(render(line), "a\tRunning\nb\tPending\n");
         assert_eq!(render(r#"{.items[?(@.status.phase=="Running")].metadata.name}"#), "a");
@@ -296,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn reports_template_errors() {
         assert_eq!(render("{.items[9]}"), "! array index out of bounds: index 9, length 2");
         assert_eq!(render("{.items"), "! unclosed action");
         assert_eq!(render("{range .items[*]}x"), "! range without {end}");
@@ -304,8 +309,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_can_be_an_error() {
-        let strict = |text: &str| Template::parse(text).unwrap().strictly(true).render(&pods());
+    fn strict_mode_rejects_missing_fields() {
+        let strict = |text: &str| Template::parse(text).unwrap().with_strict(true).render(&pods());
         assert_eq!(strict("{.kind}").unwrap(), "List");
         assert_eq!(strict("{.items[*].metadata.labels}").unwrap(), r#"{"app.io/x":"1"}"#);
         assert_eq!(strict("{.items[?(@.metadata.labels)].metadata.name}").unwrap(), "a");
@@ -314,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_may_leave_out_braces_and_points() {
+    fn relaxed_paths_may_omit_braces_and_dot() {
         for path in ["kind", ".kind", "{kind}", "{.kind}"] {
             assert_eq!(Template::relaxed(path).unwrap().find(&pods()).unwrap(), [&json!("List")], "{path}");
         }

@@ -1,4 +1,4 @@
-//! What `-o` asks for, and writing to standard output.
+//! The output formats of `-o`, and writing to standard output.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,20 +6,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::{Value, json};
 
 use crate::cli::flags::Args;
-use crate::error::{Error, Result, told};
+use crate::error::{Error, Result, local_error};
 use crate::printers::gotemplate;
 use crate::printers::jsonpath::{self, Template};
 use crate::printers::table::aligned;
 use crate::printers::yaml;
 use crate::resource::session::Target;
 
-/// Whether an object has been written already.
-static FOLLOWS: AtomicBool = AtomicBool::new(false);
-/// Status of a program whose reader has gone (`kubectl get pods | head -1`).
-const READER_GONE: u8 = 141;
+/// Whether an object has already been printed.
+static PRINTED_DOCUMENT: AtomicBool = AtomicBool::new(false);
+/// The exit code for a closed pipe, as in `kubectl get pods | head -1`.
+const BROKEN_PIPE_EXIT_CODE: u8 = 141;
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Form {
+pub(crate) enum OutputFormat {
     Table {
         wide: bool,
     },
@@ -27,43 +27,43 @@ pub(crate) enum Form {
     Json,
     Yaml,
     Kyaml,
-    /// The template as it was written, for messages.
-    Path(String, Template),
-    PathAsJson(Template),
-    Go(gotemplate::Template),
+    /// Includes the template's source, for error messages.
+    JsonPath(String, Template),
+    JsonPathAsJson(Template),
+    GoTemplate(gotemplate::Template),
     Columns {
         columns: Vec<(String, Template)>,
         headless: bool,
     },
 }
 
-pub(crate) fn put(text: &str) -> Result<()> {
-    put_bytes(text.as_bytes())
+pub(crate) fn print_text(text: &str) -> Result<()> {
+    print_bytes(text.as_bytes())
 }
 
-pub(crate) fn put_bytes(bytes: &[u8]) -> Result<()> {
+pub(crate) fn print_bytes(bytes: &[u8]) -> Result<()> {
     let mut output = io::stdout().lock();
     match output.write_all(bytes).and_then(|()| output.flush()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Error::Exit(READER_GONE)),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(Error::Exit(BROKEN_PIPE_EXIT_CODE)),
         written => Ok(written?),
     }
 }
 
-/// A line.
-pub(crate) fn say(line: impl AsRef<str>) -> Result<()> {
-    put(&format!("{}\n", line.as_ref()))
+/// Prints a line.
+pub(crate) fn print_line(line: impl AsRef<str>) -> Result<()> {
+    print_text(&format!("{}\n", line.as_ref()))
 }
 
-impl Form {
-    pub(crate) fn of(args: &Args) -> Result<Self> {
+impl OutputFormat {
+    pub(crate) fn from_args(args: &Args) -> Result<Self> {
         let otherwise = if args.has("template") { "go-template" } else { "" };
         let output = args.text("output").filter(|output| !output.is_empty()).unwrap_or(otherwise);
         let (form, rest) = output.split_once('=').unwrap_or((output, ""));
         let strict = !args.on_or("allow-missing-template-keys", true);
         let template = |wrap: fn(String, Template) -> Self| -> Result<Self> {
             let text = if rest.is_empty() { args.text("template").unwrap_or_default() } else { rest };
-            let wrong = |error| told(format!("error parsing jsonpath {text}, {error}"));
-            Ok(wrap(text.to_owned(), Template::parse(text).map_err(wrong)?.strictly(strict)))
+            let wrong = |error| local_error(format!("error parsing jsonpath {text}, {error}"));
+            Ok(wrap(text.to_owned(), Template::parse(text).map_err(wrong)?.with_strict(strict)))
         };
         let headless = args.on("no-headers");
         match form {
@@ -73,24 +73,26 @@ impl Form {
             "json" => Ok(Self::Json),
             "yaml" => Ok(Self::Yaml),
             "kyaml" => Ok(Self::Kyaml),
-            "jsonpath" => template(Self::Path),
-            "jsonpath-as-json" => template(|_, template| Self::PathAsJson(template)),
+            "jsonpath" => template(Self::JsonPath),
+            "jsonpath-as-json" => template(|_, template| Self::JsonPathAsJson(template)),
             "jsonpath-file" => {
-                let text = std::fs::read_to_string(rest).map_err(|error| told(format!("read {rest}: {error}")))?;
-                let template =
-                    Template::parse(&text).map_err(|error| told(format!("error parsing jsonpath {text}, {error}")))?;
-                Ok(Self::Path(text, template.strictly(strict)))
+                let text =
+                    std::fs::read_to_string(rest).map_err(|error| local_error(format!("read {rest}: {error}")))?;
+                let template = Template::parse(&text)
+                    .map_err(|error| local_error(format!("error parsing jsonpath {text}, {error}")))?;
+                Ok(Self::JsonPath(text, template.with_strict(strict)))
             }
             "go-template" | "template" | "go-template-file" | "templatefile" => {
                 let text = if rest.is_empty() { args.text("template").unwrap_or_default() } else { rest };
-                Ok(Self::Go(go_template(text, form.ends_with("file"))?.strictly(strict)))
+                Ok(Self::GoTemplate(go_template(text, form.ends_with("file"))?.with_strict(strict)))
             }
             "custom-columns" => Ok(Self::Columns { columns: columns(rest)?, headless }),
             "custom-columns-file" => {
-                let text = std::fs::read_to_string(rest).map_err(|error| told(format!("read {rest}: {error}")))?;
+                let text =
+                    std::fs::read_to_string(rest).map_err(|error| local_error(format!("read {rest}: {error}")))?;
                 Ok(Self::Columns { columns: columns_of_file(&text)?, headless })
             }
-            _ => Err(told(format!(
+            _ => Err(local_error(format!(
                 "unable to match a printer suitable for the output format \"{form}\", allowed formats are: \
                  custom-columns,custom-columns-file,go-template,go-template-file,json,jsonpath,jsonpath-as-json,\
                  jsonpath-file,kyaml,name,template,templatefile,wide,yaml"
@@ -107,20 +109,20 @@ impl Form {
         matches!(self, Self::Table { .. } | Self::Name)
     }
 
-    /// One object, or a `List`.
+    /// Formats one object or a `List`.
     pub(crate) fn write(&self, value: &Value) -> Result<String> {
         let failed = |template: &str, error: String| {
-            told(format!("error executing jsonpath \"{template}\": Error executing template: {error}"))
+            local_error(format!("error executing jsonpath \"{template}\": Error executing template: {error}"))
         };
         match self {
             Self::Json => Ok(format!("{}\n", json_text(value)?)),
             Self::Yaml => Ok(yaml::write(value)),
             Self::Kyaml => Ok(yaml::kyaml::write(value)),
-            Self::Path(text, template) => template.render(value).map_err(|error| failed(text, error)),
-            Self::Go(template) => {
-                template.render(value).map_err(|error| told(format!("error executing template: {error}")))
+            Self::JsonPath(text, template) => template.render(value).map_err(|error| failed(text, error)),
+            Self::GoTemplate(template) => {
+                template.render(value).map_err(|error| local_error(format!("error executing template: {error}")))
             }
-            Self::PathAsJson(template) => {
+            Self::JsonPathAsJson(template) => {
                 let found = template.find(value).map_err(|error| failed("", error))?;
                 Ok(format!("{}\n", json_text(&json!(found))?))
             }
@@ -138,45 +140,45 @@ impl Form {
         }
     }
 
-    /// What became of an object: `pod/a created`, or the object where a form is asked for.
-    pub(crate) fn tell(&self, target: &Target, done: &str, object: &Value) -> Result<()> {
+    /// Prints the result of an operation: `pod/a created`, or the object if an output format is set.
+    pub(crate) fn print_result(&self, target: &Target, done: &str, object: &Value) -> Result<()> {
         match self {
-            Self::Table { .. } => say(format!("{} {done}", target.shown())),
-            Self::Name => say(target.shown()),
-            form => put(&form.document(object)?),
+            Self::Table { .. } => print_line(format!("{} {done}", target.display_name())),
+            Self::Name => print_line(target.display_name()),
+            form => print_text(&form.document(object)?),
         }
     }
 
-    /// One object after others. Documents of one stream have to be told from each other.
+    /// Formats one of several objects, with a separator between YAML documents.
     pub(crate) fn document(&self, object: &Value) -> Result<String> {
-        let first = !FOLLOWS.swap(true, Ordering::Relaxed);
+        let first = !PRINTED_DOCUMENT.swap(true, Ordering::Relaxed);
         let between = if first || *self != Self::Yaml { "" } else { "---\n" };
-        Ok(format!("{between}{}", self.write(&plain(object.clone()))?))
+        Ok(format!("{between}{}", self.write(&without_managed_fields(object.clone()))?))
     }
 }
 
-/// A value in one of the forms of `-o`, such as `yaml` or `go-template={{.a}}`, for rk's other commands.
+/// Formats a value in an `-o` format, such as `yaml` or `go-template={{.a}}`, for other rk commands.
 ///
 /// # Errors
-/// There is no such form, or the template fails.
-pub fn written(value: &Value, form: &str) -> std::result::Result<String, String> {
+/// The format is unknown, or the template fails.
+pub fn format_value(value: &Value, form: &str) -> std::result::Result<String, String> {
     let flags = [crate::cli::flags::value("output", "")];
     let args = crate::cli::flags::parse(&flags, &[format!("--output={form}")])?;
-    Form::of(&args).and_then(|form| form.write(value)).map_err(|error| error.message())
+    OutputFormat::from_args(&args).and_then(|form| form.write(value)).map_err(|error| error.message())
 }
 
-/// `text`: the template, or the file that holds it.
+/// `text` is the template, or its path if `is_file` is set.
 fn go_template(text: &str, is_file: bool) -> Result<gotemplate::Template> {
     if text.is_empty() {
-        return Err(told("template format specified but no template given"));
+        return Err(local_error("template format specified but no template given"));
     }
-    let failed = |error| told(format!("error reading --template {text}, {error}"));
+    let failed = |error| local_error(format!("error reading --template {text}, {error}"));
     let template = if is_file { std::fs::read_to_string(text).map_err(failed)? } else { text.to_owned() };
-    let wrong = |error| told(format!("error parsing template {template}, {error}"));
+    let wrong = |error| local_error(format!("error parsing template {template}, {error}"));
     gotemplate::Template::parse(&template).map_err(wrong)
 }
 
-/// The objects of a list; of anything else itself.
+/// The items of a List, or else the value itself.
 pub(crate) fn items(value: &Value) -> &[Value] {
     match &value["items"] {
         Value::Array(items) if value["kind"].as_str().is_some_and(|kind| kind.ends_with("List")) => items,
@@ -184,15 +186,15 @@ pub(crate) fn items(value: &Value) -> &[Value] {
     }
 }
 
-/// Without what only the server's own bookkeeping needs.
-pub(crate) fn plain(mut object: Value) -> Value {
+/// Removes `metadata.managedFields`.
+pub(crate) fn without_managed_fields(mut object: Value) -> Value {
     if let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         meta.remove("managedFields");
     }
     object
 }
 
-/// Four blanks for each level, and no characters that would mean something in HTML, as Go writes it.
+/// Serializes JSON as Go does, with four-space indentation and HTML characters escaped.
 pub(crate) fn json_text(value: &Value) -> Result<String> {
     use serde_json::ser::{PrettyFormatter, Serializer};
     let mut text = Vec::new();
@@ -204,25 +206,27 @@ pub(crate) fn json_text(value: &Value) -> Result<String> {
 
 fn columns(text: &str) -> Result<Vec<(String, Template)>> {
     if text.is_empty() {
-        return Err(told("custom-columns format specified but no custom columns given"));
+        return Err(local_error("custom-columns format specified but no custom columns given"));
     }
     let column = |column: &str| -> Result<(String, Template)> {
         let (name, path) = column.split_once(':').ok_or_else(|| {
-            told(format!("unexpected custom-columns spec: {column}, expected <header>:<json-path-expr>"))
+            local_error(format!("unexpected custom-columns spec: {column}, expected <header>:<json-path-expr>"))
         })?;
-        Ok((name.to_owned(), Template::relaxed(path).map_err(told)?))
+        Ok((name.to_owned(), Template::relaxed(path).map_err(local_error)?))
     };
     text.split(',').map(column).collect()
 }
 
-/// Names in one line, paths in the next.
+/// Parses a custom columns file: headers on the first line and paths on the second.
 fn columns_of_file(text: &str) -> Result<Vec<(String, Template)>> {
     let mut lines = text.lines().map(str::split_whitespace);
-    let (names, paths) =
-        lines.next().zip(lines.next()).ok_or_else(|| told("the file of custom columns needs two lines"))?;
+    let (names, paths) = lines
+        .next()
+        .zip(lines.next())
+        .ok_or_else(|| local_error("the custom columns file must have two lines: headers and JSONPath expressions"))?;
     names
         .zip(paths)
-        .map(|(name, path)| Template::relaxed(path).map(|path| (name.to_owned(), path)).map_err(told))
+        .map(|(name, path)| Template::relaxed(path).map(|path| (name.to_owned(), path)).map_err(local_error))
         .collect()
 }
 
@@ -232,7 +236,7 @@ fn cell(path: &Template, object: &Value) -> String {
     if found.is_empty() { "<none>".to_owned() } else { found.join(",") }
 }
 
-/// As Go prints values: `map[a:b]`, `[a b]`.
+/// Formats a value as Go does: `map[a:b]`, `[a b]`.
 fn go(value: &Value) -> String {
     match value {
         Value::Object(members) => {
@@ -249,13 +253,13 @@ mod tests {
     use super::*;
     use crate::cli::flags;
 
-    fn form(output: &str) -> Result<Form> {
-        let flags = [flags::value("output", "").or('o')];
-        Form::of(&flags::parse(&flags, &[format!("-o={output}")]).unwrap())
+    fn form(output: &str) -> Result<OutputFormat> {
+        let flags = [flags::value("output", "").with_short('o')];
+        OutputFormat::from_args(&flags::parse(&flags, &[format!("-o={output}")]).unwrap())
     }
 
     #[test]
-    fn columns_of_ones_own_are_filled() {
+    fn prints_custom_columns() {
         let pod = |name: &str| json!({"metadata": {"name": name, "labels": {"a": "b", "c": "d"}}, "spec": {"c": [{"i": 1}, {"i": 2}]}});
         let list = json!({"kind": "List", "items": [pod("one"), pod("two-three")]});
         let text = form("custom-columns=N:.metadata.name,X:.nope,I:spec.c[*].i,L:.metadata.labels")
@@ -270,13 +274,13 @@ mod tests {
     }
 
     #[test]
-    fn json_is_indented_as_by_kubectl() {
+    fn json_indentation_matches_kubectl() {
         let text = form("json").unwrap().write(&json!({"a": ["<b>"], "c": {}})).unwrap();
         assert_eq!(text, "{\n    \"a\": [\n        \"\\u003cb\\u003e\"\n    ],\n    \"c\": {}\n}\n");
     }
 
     #[test]
-    fn an_unknown_form_is_refused_with_those_there_are() {
+    fn unknown_format_error_lists_valid_formats() {
         assert!(form("xml").unwrap_err().to_string().contains("\"xml\", allowed formats are: custom-columns"));
     }
 }

@@ -1,11 +1,11 @@
-//! The order of `--sort-by`: quantities by amount, and texts as people count (`pod-2` before `pod-10`). Pure.
+//! The order of `--sort-by`: quantities by value, and strings in natural order (`pod-2` before `pod-10`).
 
 use std::cmp::Ordering;
 
 use objects::quantity::Quantity;
 use serde_json::Value;
 
-/// What is not there comes first.
+/// Missing values sort first.
 pub(crate) fn order(left: Option<&Value>, right: Option<&Value>) -> Ordering {
     let (Some(left), Some(right)) = (left, right) else { return left.is_some().cmp(&right.is_some()) };
     match (left, right) {
@@ -18,7 +18,7 @@ pub(crate) fn order(left: Option<&Value>, right: Option<&Value>) -> Ordering {
     }
 }
 
-/// Digits in a row are a number.
+/// Compares runs of digits as numbers.
 fn natural(left: &str, right: &str) -> Ordering {
     let (mut left, mut right) = (left, right);
     loop {
@@ -47,14 +47,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn numbers_in_names_count_as_numbers() {
+    fn sorts_names_in_natural_order() {
         let mut names = ["pod-10", "pod-2", "pod-1", "pod", "a"];
         names.sort_by(|a, b| natural(a, b));
         assert_eq!(names, ["a", "pod", "pod-1", "pod-2", "pod-10"]);
     }
 
     #[test]
-    fn amounts_are_compared_by_size_and_nothing_comes_first() {
+    fn sorts_quantities_by_value_and_missing_first() {
         let mut values = [Some(json!("1Gi")), Some(json!("900Mi")), None, Some(json!("2Ki"))];
         values.sort_by(|a, b| order(a.as_ref(), b.as_ref()));
         assert_eq!(values, [None, Some(json!("2Ki")), Some(json!("900Mi")), Some(json!("1Gi"))]);

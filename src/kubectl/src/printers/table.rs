@@ -1,13 +1,13 @@
-//! Lines with columns, three blanks apart, as kubectl aligns them; and tables of the server made into such. Pure.
+//! Column alignment as kubectl does it, and rendering of server-side tables.
 
 use serde_json::Value;
 
-/// Between columns.
+/// The number of spaces between columns.
 const GAP: usize = 3;
-/// With what stands between.
-const NARROWEST: usize = 6;
+/// The minimum column width, including the gap.
+const MIN_COLUMN_WIDTH: usize = 6;
 
-/// Columns that are as wide as their widest cell so far: what a watch adds stands below what was there.
+/// Columns that grow to their widest cell so far, so that rows added by a watch stay aligned.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Columns {
     widths: Vec<usize>,
@@ -29,7 +29,7 @@ impl Columns {
             for (at, cell) in row.iter().enumerate() {
                 text.push_str(cell);
                 if at + 1 < row.len() {
-                    let width = (self.widths[at] + GAP).max(NARROWEST) - cell.chars().count();
+                    let width = (self.widths[at] + GAP).max(MIN_COLUMN_WIDTH) - cell.chars().count();
                     text.extend(std::iter::repeat_n(' ', width));
                 }
             }
@@ -39,12 +39,12 @@ impl Columns {
     }
 }
 
-/// The same for rows that are all there is.
+/// Aligns a complete set of rows.
 pub(crate) fn aligned(rows: &[Vec<String>]) -> String {
     Columns::default().lines(rows)
 }
 
-/// Aligns cells that end with tabs, as Go's `tabwriter` does: a column lasts as long as lines in a row have it.
+/// Aligns tab-terminated cells like Go's `tabwriter`: a column spans the consecutive lines that have it.
 pub(crate) fn tabbed(text: &str, gap: usize) -> String {
     let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split('\t').collect()).collect();
     let mut aligned = String::with_capacity(text.len() * 2);
@@ -56,7 +56,7 @@ fn block(lines: &[Vec<&str>], gap: usize, widths: &mut Vec<usize>, aligned: &mut
     let column = widths.len();
     let mut rest = lines;
     while let Some(begin) = rest.iter().position(|line| line.len() > column + 1) {
-        written(&rest[..begin], widths, aligned);
+        write_lines(&rest[..begin], widths, aligned);
         rest = &rest[begin..];
         let length = rest.iter().position(|line| line.len() <= column + 1).unwrap_or(rest.len());
         let widest = rest[..length].iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
@@ -65,10 +65,10 @@ fn block(lines: &[Vec<&str>], gap: usize, widths: &mut Vec<usize>, aligned: &mut
         widths.pop();
         rest = &rest[length..];
     }
-    written(rest, widths, aligned);
+    write_lines(rest, widths, aligned);
 }
 
-fn written(lines: &[Vec<&str>], widths: &[usize], aligned: &mut String) {
+fn write_lines(lines: &[Vec<&str>], widths: &[usize], aligned: &mut String) {
     for line in lines {
         for (at, cell) in line.iter().enumerate() {
             aligned.push_str(cell);
@@ -80,20 +80,20 @@ fn written(lines: &[Vec<&str>], widths: &[usize], aligned: &mut String) {
     }
 }
 
-/// Which columns people want to see.
+/// Which columns a table shows.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Look {
+pub(crate) struct TableOptions {
     pub(crate) wide: bool,
-    pub(crate) headless: bool,
+    pub(crate) no_headers: bool,
     pub(crate) namespaces: bool,
-    /// Before each name, such as `pod/`.
+    /// The prefix of each name, such as `pod/`.
     pub(crate) prefix: String,
     pub(crate) all_labels: bool,
-    /// Labels that have columns of their own.
+    /// Labels shown as columns.
     pub(crate) labels: Vec<String>,
 }
 
-/// A `Table` of the server's: names of columns, and which of them are shown.
+/// The column names of a server-side `Table`, and which of them are shown.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Header {
     names: Vec<String>,
@@ -101,43 +101,43 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// `None`: the table goes on with the columns of the former.
-    pub(crate) fn of(table: &Value, wide: bool) -> Option<Self> {
+    /// Returns `None` if the table has no column definitions and continues the previous table.
+    pub(crate) fn from_table(table: &Value, wide: bool) -> Option<Self> {
         let columns = table["columnDefinitions"].as_array().filter(|columns| !columns.is_empty())?;
         let name = |column: &Value| column["name"].as_str().unwrap_or_default().to_uppercase();
         let shown = |column: &Value| wide || column["priority"].as_i64().unwrap_or(0) == 0;
         Some(Self { names: columns.iter().map(name).collect(), shown: columns.iter().map(shown).collect() })
     }
 
-    pub(crate) fn line(&self, look: &Look) -> Vec<String> {
+    pub(crate) fn line(&self, options: &TableOptions) -> Vec<String> {
         let mut line = Vec::new();
-        if look.namespaces {
+        if options.namespaces {
             line.push("NAMESPACE".to_owned());
         }
         line.extend(self.names.iter().zip(&self.shown).filter(|(_, shown)| **shown).map(|(name, _)| name.clone()));
         let label = |label: &String| label.rsplit('/').next().unwrap_or_default().to_uppercase();
-        line.extend(look.labels.iter().map(label));
-        if look.all_labels {
+        line.extend(options.labels.iter().map(label));
+        if options.all_labels {
             line.push("LABELS".to_owned());
         }
         line
     }
 
-    /// A row of the table, as text.
-    pub(crate) fn row(&self, row: &Value, look: &Look) -> Vec<String> {
+    /// Formats a row's cells.
+    pub(crate) fn row(&self, row: &Value, options: &TableOptions) -> Vec<String> {
         let meta = &row["object"]["metadata"];
         let mut line = Vec::new();
-        if look.namespaces {
+        if options.namespaces {
             line.push(meta["namespace"].as_str().unwrap_or_default().to_owned());
         }
         let cells = row["cells"].as_array().into_iter().flatten().zip(&self.shown).enumerate();
         for (at, (cell, _)) in cells.filter(|(_, (_, shown))| **shown) {
-            let prefix = if at == 0 { look.prefix.as_str() } else { "" };
+            let prefix = if at == 0 { options.prefix.as_str() } else { "" };
             line.push(format!("{prefix}{}", text(cell)));
         }
         let value = |label: &String| meta["labels"][label.as_str()].as_str().unwrap_or_default().to_owned();
-        line.extend(look.labels.iter().map(value));
-        if look.all_labels {
+        line.extend(options.labels.iter().map(value));
+        if options.all_labels {
             line.push(labels(&meta["labels"]));
         }
         line
@@ -152,7 +152,7 @@ fn text(cell: &Value) -> String {
     }
 }
 
-/// The first line of a text, without what a terminal would take for a command.
+/// The first line of a string, with terminal control characters escaped.
 pub(crate) fn one_line(text: &str) -> String {
     let (line, more) = match text.find(['\n', '\r', '\u{c}']) {
         Some(end) => (&text[..end], "..."),
@@ -161,13 +161,13 @@ pub(crate) fn one_line(text: &str) -> String {
     format!("{}{more}", escaped(line))
 }
 
-/// Without what a terminal would take for a command: the usual ones as kubectl shows them, and a sign for each of the others.
+/// Escapes terminal control characters: the common ones as kubectl does, and the rest as U+FFFD.
 pub(crate) fn escaped(text: &str) -> String {
     let text = text.replace('\u{1b}', "^[").replace('\r', "\\r");
     text.replace(|sign: char| sign.is_control() && !['\n', '\t'].contains(&sign), "\u{fffd}")
 }
 
-/// `a=b,c=d`
+/// Formats labels as `a=b,c=d`.
 pub(crate) fn labels(labels: &Value) -> String {
     let pairs = labels.as_object().into_iter().flatten();
     let pairs: Vec<_> = pairs.map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default())).collect();
@@ -186,23 +186,23 @@ mod tests {
         })
     }
 
-    fn shown(look: &Look) -> String {
+    fn shown(options: &TableOptions) -> String {
         let table = table();
-        let header = Header::of(&table, look.wide).unwrap();
-        aligned(&[header.line(look), header.row(&table["rows"][0], look)])
+        let header = Header::from_table(&table, options.wide).unwrap();
+        aligned(&[header.line(options), header.row(&table["rows"][0], options)])
     }
 
     #[test]
-    fn columns_are_shown_as_asked() {
-        assert_eq!(shown(&Look::default()), "NAME   AGE\na      1m\n");
-        let look = Look { wide: true, namespaces: true, prefix: "pod/".into(), ..Look::default() };
-        assert_eq!(shown(&look), "NAMESPACE   NAME    AGE   IP\nx           pod/a   1m    \n");
-        let look = Look { all_labels: true, labels: vec!["app.io/n".into()], ..Look::default() };
-        assert_eq!(shown(&look), "NAME   AGE   N     LABELS\na      1m    v     app.io/n=v\n");
+    fn shows_the_requested_columns() {
+        assert_eq!(shown(&TableOptions::default()), "NAME   AGE\na      1m\n");
+        let options = TableOptions { wide: true, namespaces: true, prefix: "pod/".into(), ..TableOptions::default() };
+        assert_eq!(shown(&options), "NAMESPACE   NAME    AGE   IP\nx           pod/a   1m    \n");
+        let options = TableOptions { all_labels: true, labels: vec!["app.io/n".into()], ..TableOptions::default() };
+        assert_eq!(shown(&options), "NAME   AGE   N     LABELS\na      1m    v     app.io/n=v\n");
     }
 
     #[test]
-    fn a_cell_is_one_line_and_commands_nothing() {
+    fn cells_are_single_lines_without_control_characters() {
         assert_eq!(one_line("a\u{1b}[2J\nb"), "a^[[2J...");
         assert_eq!(one_line("a b"), "a b");
         assert_eq!(escaped("a\u{1b}[2J\r\nb"), "a^[[2J\\r\nb");
@@ -210,13 +210,13 @@ mod tests {
     }
 
     #[test]
-    fn columns_of_tabs_last_while_lines_have_them() {
+    fn tab_columns_span_consecutive_lines() {
         let text = "Name:\ta\nLonger name:\tb\nEvents:\n  Type\tReason\n  x\ty\n";
         assert_eq!(tabbed(text, 2), "Name:         a\nLonger name:  b\nEvents:\n  Type  Reason\n  x     y\n");
     }
 
     #[test]
-    fn later_lines_stand_below_the_former_ones() {
+    fn later_rows_align_with_earlier_ones() {
         let mut columns = Columns::default();
         let row = |name: &str| vec![name.to_owned(), "x".to_owned()];
         assert_eq!(columns.lines(&[row("long")]), "long   x\n");

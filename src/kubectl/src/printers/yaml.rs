@@ -1,10 +1,11 @@
-//! YAML as kubectl writes it: the same quotes, folds and indents as Go's library, so that files compare. Pure.
+//! A YAML emitter with the same quoting, line folding and indentation as Go's library, so that the output matches
+//! kubectl's.
 
 pub(crate) mod kyaml;
 
 use serde_json::{Map, Value};
 
-/// Where long texts are folded.
+/// The column after which long strings are folded.
 const WIDTH: usize = 80;
 
 pub(crate) fn write(value: &Value) -> String {
@@ -20,7 +21,7 @@ pub(crate) fn write(value: &Value) -> String {
 
 struct Writer {
     text: String,
-    /// Characters of the line that is being written.
+    /// The number of characters on the current line.
     column: usize,
 }
 
@@ -44,7 +45,7 @@ impl Writer {
         self.column = indent;
     }
 
-    /// `inline`: the first member goes on in this line.
+    /// With `inline`, the first entry continues the current line.
     fn mapping(&mut self, members: &Map<String, Value>, indent: usize, mut inline: bool) {
         for (name, value) in ordered(members) {
             if !std::mem::take(&mut inline) {
@@ -87,7 +88,7 @@ impl Writer {
 
     fn scalar(&mut self, value: &Value, indent: usize) {
         let Value::String(text) = value else {
-            // What is left is written as in JSON: null, true, 1.5, {}, [].
+            // Other values are written as in JSON: null, true, 1.5, {}, [].
             return self.put(&value.to_string());
         };
         match style(text) {
@@ -102,7 +103,7 @@ impl Writer {
         }
     }
 
-    /// A single blank far to the right becomes the end of a line.
+    /// Writes a string, breaking lines at single spaces after the fold column.
     fn folded(&mut self, text: &str, indent: usize) {
         let mut blank_before = false;
         let mut characters = text.chars().peekable();
@@ -120,7 +121,7 @@ impl Writer {
         }
     }
 
-    /// `indent`: of folded lines; names are never folded.
+    /// Writes a double-quoted string. `indent` applies to folded lines, and is `None` for keys, which are never folded.
     fn double(&mut self, text: &str, indent: Option<usize>) {
         self.put("\"");
         let mut blank_before = false;
@@ -159,11 +160,11 @@ impl Writer {
     }
 }
 
-/// In the order of Go's library, which counts in names: `a2` comes before `a10`, and signs before letters.
+/// Sorts keys like Go's library: `a2` before `a10`, and punctuation before letters.
 fn ordered(members: &Map<String, Value>) -> Vec<(&String, &Value)> {
     let mut sorted: Vec<(&String, &Value)> = Vec::with_capacity(members.len());
     for member in members {
-        // By insertion, which takes it as it is: nobody has shown that this order has no circles.
+        // Use insertion, because this comparison is not known to be a total order.
         let place = sorted.partition_point(|known| !comes_before(member.0, known.0));
         sorted.insert(place, member);
     }
@@ -181,7 +182,7 @@ fn comes_before(one: &str, other: &str) -> bool {
         (false, false) => {}
         (_, is_letter) => return is_letter,
     }
-    // A nought behind another digit is none in front of a number.
+    // A zero after another digit is not a leading zero.
     let mut digits = one[..at].bytes().rev().take_while(u8::is_ascii_digit);
     let begun = i64::from([first, second].contains(&'0') && digits.any(|digit| digit != b'0'));
     let number = |text: &str| {
@@ -225,7 +226,7 @@ fn is_printable(character: char) -> bool {
 }
 
 fn style(text: &str) -> Style {
-    let signs = Signs::of(text);
+    let signs = ScalarAnalysis::analyze(text);
     if text.contains('\n') {
         return if signs.special || signs.blank_before_end || text.ends_with(' ') {
             Style::Double
@@ -233,7 +234,7 @@ fn style(text: &str) -> Style {
             Style::Literal
         };
     }
-    if means_something_else(text) || signs.special {
+    if resolves_to_non_string(text) || signs.special {
         Style::Double
     } else if signs.indicator || text.starts_with(' ') || text.ends_with(' ') {
         Style::Single
@@ -242,17 +243,17 @@ fn style(text: &str) -> Style {
     }
 }
 
-/// What a text has in it that decides on its quotes.
-struct Signs {
+/// The properties of a string that determine its quoting.
+struct ScalarAnalysis {
     special: bool,
-    /// A blank at the end of a line.
+    /// A line ends with a space.
     blank_before_end: bool,
-    /// Begins or goes on like something that is no text.
+    /// The string contains a YAML indicator.
     indicator: bool,
 }
 
-impl Signs {
-    fn of(text: &str) -> Self {
+impl ScalarAnalysis {
+    fn analyze(text: &str) -> Self {
         let characters: Vec<char> = text.chars().collect();
         let blank =
             |at: usize| characters.get(at).is_none_or(|character| matches!(character, ' ' | '\t' | '\n' | '\r'));
@@ -273,8 +274,8 @@ impl Signs {
     }
 }
 
-/// Whether YAML 1.1 would read a number, a boolean, a time or nothing where this stands without quotes.
-fn means_something_else(text: &str) -> bool {
+/// Whether YAML 1.1 would read the unquoted string as a number, boolean, timestamp or null.
+fn resolves_to_non_string(text: &str) -> bool {
     const WORDS: &[&str] = &[
         "", "~", "null", "Null", "NULL", "y", "Y", "yes", "Yes", "YES", "n", "N", "no", "No", "NO", "true", "True",
         "TRUE", "false", "False", "FALSE", "on", "On", "ON", "off", "Off", "OFF", ".nan", ".NaN", ".NAN", ".inf",
@@ -301,7 +302,7 @@ fn is_number(text: &str) -> bool {
         && exponent.is_none_or(|exponent| digits(exponent.strip_prefix(['+', '-']).unwrap_or(exponent), 10))
 }
 
-/// `10:30` is 630 to YAML 1.1.
+/// YAML 1.1 reads `10:30` as 630.
 fn is_sexagesimal(text: &str) -> bool {
     let mut parts = text.strip_prefix(['+', '-']).unwrap_or(text).split(':');
     let number = |part: &str| !part.is_empty() && part.chars().all(|digit| digit.is_ascii_digit());
@@ -328,9 +329,9 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// What kubectl itself has written for these.
+    /// The expected values come from upstream kubectl.
     #[test]
-    fn texts_have_the_quotes_that_kubectl_gives_them() {
+    fn quoting_matches_kubectl() {
         for (text, written) in [
             ("1", "\"1\""),
             ("{a", "'{a'"),
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_stay_lines_and_long_ones_are_folded() {
+    fn keeps_line_breaks_and_folds_long_lines() {
         let long = "a long text with many words that goes on and on until the line is far longer than eighty columns are, and then some";
         let value = json!({"data": {"l": long, "m": "l1\nl2\n", "n": "l1\nl2", "o": "a\n\n"}});
         let written = "data:\n  l: a long text with many words that goes on and on until the line is far longer\n    than eighty \
@@ -374,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn names_have_the_order_that_kubectl_gives_them() {
+    fn key_order_matches_kubectl() {
         let names =
             ["_x", "9-b", "10-a", "A", "a", "a-b", "a.b", "a_b", "a0", "a1", "a01", "a2", "a10", "aB", "b", "é"];
         let members: Map<String, Value> = names.iter().map(|name| ((*name).to_owned(), Value::Null)).collect();
@@ -383,13 +384,13 @@ mod tests {
     }
 
     #[test]
-    fn lists_stand_below_their_names() {
+    fn lists_are_not_indented_under_their_key() {
         let value = json!({"a": [{"b": 1, "c": [true, []]}, [1, 2], {}], "true": null});
         assert_eq!(write(&value), "a:\n- b: 1\n  c:\n  - true\n  - []\n- - 1\n  - 2\n- {}\n\"true\": null\n");
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn output_round_trips() {
         let value = json!({"a": ["x\ny ", " \n z", "\u{1}", "'", "# no", "a: b", "-", "- ", "0x1f", "...", "a\\b \"c\"", "? x"]});
         let text = write(&value);
         assert_eq!(objects::yaml::single(&text).unwrap().unwrap().value(None).unwrap(), value, "{text}");

@@ -1,4 +1,4 @@
-//! Objects in files: `-f` with files, folders, URLs and `-`; YAML and JSON as rk reads them everywhere. And those of `-k`.
+//! Loads manifests for `-f` (files, directories, URLs and `-`) and `-k`, with rk's common YAML and JSON parser.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -7,10 +7,10 @@ use objects::{boolean, kinds, schema, yaml};
 use serde_json::Value;
 
 use crate::cli::flags::Args;
-use crate::error::{Result, told};
+use crate::error::{Result, local_error};
 use crate::kustomize;
 use crate::resource::session::{Session, Target};
-use crate::transport::api::nameless;
+use crate::transport::api::empty_name_error;
 use crate::transport::fetch::fetch;
 
 /// An object and the file it comes from.
@@ -25,11 +25,11 @@ impl Manifest {
         self.object.pointer(path).and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// Which object it is. Its namespace is the file's; that of the command must be the same.
+    /// Resolves the object's resource and namespace. An explicit `--namespace` must match the manifest's namespace.
     pub(crate) async fn target(&self, session: &Session) -> Result<Target> {
         let (api_version, kind, name) = (self.text("/apiVersion"), self.text("/kind"), self.text("/metadata/name"));
         let mapped = |error: crate::error::Error| {
-            told(format!(
+            local_error(format!(
                 "resource mapping not found for name: \"{name}\" namespace: \"{}\" from \"{}\": {}",
                 self.text("/metadata/namespace"),
                 self.source,
@@ -40,8 +40,8 @@ impl Manifest {
         let mut target = session.target(resource, name);
         let own = self.text("/metadata/namespace");
         if target.resource.namespaced && !own.is_empty() {
-            if session.args.filled("namespace").is_some() && own != session.api.namespace {
-                return Err(told(format!(
+            if session.args.non_empty("namespace").is_some() && own != session.api.namespace {
+                return Err(local_error(format!(
                     "the namespace from the provided object \"{own}\" does not match the namespace \"{}\". You must pass \
                      '--namespace={own}' to perform this operation.",
                     session.api.namespace
@@ -53,7 +53,7 @@ impl Manifest {
     }
 }
 
-/// What the server is to do about fields that it does not know, by `--validate`.
+/// The `fieldValidation` query parameter for `--validate`.
 pub(crate) fn validation(args: &Args) -> &'static str {
     match args.text("validate").unwrap_or("strict") {
         "ignore" => "Ignore",
@@ -67,50 +67,50 @@ fn check_validation(args: &Args) -> Result<()> {
     let is_known = |option: &str| matches!(option, "strict" | "warn" | "ignore") || boolean::parse(option).is_some();
     match args.text("validate").filter(|option| !is_known(option)) {
         None => Ok(()),
-        Some(option) => Err(told(format!(
+        Some(option) => Err(local_error(format!(
             "invalid - validate option \"{option}\"; must be one of: strict (or true), warn, ignore (or false)"
         ))),
     }
 }
 
-/// Whether the command checks what files say before it sends it, which has other words for what is missing.
+/// Whether the command validates manifests before sending them. This changes the error for a missing field.
 fn validates(args: &Args) -> bool {
     matches!(args.command.split_whitespace().nth(1), Some("apply" | "create" | "replace"))
 }
 
-/// Whether the command's objects are those of files.
-pub(crate) fn are_named(args: &Args) -> bool {
+/// Whether `-f` or `-k` is set.
+pub(crate) fn are_given(args: &Args) -> bool {
     args.has("filename") || args.has("kustomize")
 }
 
-/// All objects of all files of the command. A file that cannot be read is told at the end, and keeps back no other.
+/// Loads all manifests. An unreadable file is reported at the end and does not block the others.
 pub(crate) async fn load(session: &Session) -> Result<Vec<Manifest>> {
     let args = &session.args;
     check_validation(args)?;
     let sources = args.listed("filename");
-    if let Some(folder) = args.text("kustomize") {
+    if let Some(dir) = args.text("kustomize") {
         if !sources.is_empty() {
-            return Err(told("only one of -f or -k can be specified"));
+            return Err(local_error("only one of -f or -k can be specified"));
         }
-        let found = kustomize::objects(folder, kustomize::Wishes::default())?;
-        let found: Vec<_> = found.into_iter().map(|object| Manifest { object, source: folder.to_owned() }).collect();
-        return if found.is_empty() { Err(told("no objects passed to apply")) } else { Ok(found) };
+        let found = kustomize::objects(dir, kustomize::BuildOptions::default())?;
+        let found: Vec<_> = found.into_iter().map(|object| Manifest { object, source: dir.to_owned() }).collect();
+        return if found.is_empty() { Err(local_error("no objects passed to apply")) } else { Ok(found) };
     }
     if sources.is_empty() {
-        return Err(told("must specify one of -f and -k"));
+        return Err(local_error("must specify one of -f and -k"));
     }
     let mut found = Vec::new();
     for source in sources {
-        of_source(session, source, &mut found).await?;
+        load_source(session, source, &mut found).await?;
     }
     if !found.is_empty() {
         return Ok(found);
     }
-    session.whole(())?;
-    Err(told("no objects passed to apply"))
+    session.require_no_errors(())?;
+    Err(local_error("no objects passed to apply"))
 }
 
-async fn of_source(session: &Session, source: &str, found: &mut Vec<Manifest>) -> Result<()> {
+async fn load_source(session: &Session, source: &str, found: &mut Vec<Manifest>) -> Result<()> {
     let read = |text: &[u8], source: &str| read_for(validates(&session.args), text, source);
     if source.starts_with("https://") || source.starts_with("http://") {
         return take(session, fetch(source).await.and_then(|text| read(&text, source)), found);
@@ -121,31 +121,33 @@ async fn of_source(session: &Session, source: &str, found: &mut Vec<Manifest>) -
         return take(session, read(&text, "STDIN"), found);
     }
     for file in files(Path::new(source), session.args.on("recursive"))? {
-        let text = std::fs::read(&file).map_err(|error| told(format!("read {}: {error}", file.display())));
+        let text = std::fs::read(&file).map_err(|error| local_error(format!("read {}: {error}", file.display())));
         take(session, text.and_then(|text| read(&text, &file.display().to_string())), found)?;
     }
     Ok(())
 }
 
 fn take(session: &Session, read: Result<Vec<Manifest>>, found: &mut Vec<Manifest>) -> Result<()> {
-    session.go_on(read.map(|mut read| found.append(&mut read)))
+    session.defer_error(read.map(|mut read| found.append(&mut read)))
 }
 
 pub(crate) async fn targets(session: &Session) -> Result<Vec<Target>> {
     let mut targets = Vec::new();
     for manifest in load(session).await? {
         match manifest.target(session).await {
-            Ok(target) if target.name.is_empty() => session.go_on(Err(nameless().during(&manifest.source)))?,
+            Ok(target) if target.name.is_empty() => {
+                session.defer_error(Err(empty_name_error().context(&manifest.source)))?
+            }
             Ok(target) => targets.push(target),
-            Err(error) => session.go_on(Err(error))?,
+            Err(error) => session.defer_error(Err(error))?,
         }
     }
     Ok(targets)
 }
 
-/// The file itself, or what a folder holds.
-fn files(path: &Path, deep: bool) -> Result<Vec<PathBuf>> {
-    let missing = |_| told(format!("the path \"{}\" does not exist", path.display()));
+/// Returns the file itself, or the manifest files in a directory.
+fn files(path: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
+    let missing = |_| local_error(format!("the path \"{}\" does not exist", path.display()));
     if !std::fs::metadata(path).map_err(missing)?.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
@@ -155,8 +157,8 @@ fn files(path: &Path, deep: bool) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in entries {
         if entry.is_dir() {
-            if deep {
-                found.append(&mut files(&entry, deep)?);
+            if recursive {
+                found.append(&mut files(&entry, recursive)?);
             }
         } else if entry
             .extension()
@@ -168,13 +170,13 @@ fn files(path: &Path, deep: bool) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The objects of one file; lists are taken apart.
+/// Parses the objects in one file, with Lists expanded.
 pub(crate) fn read(text: &[u8], source: &str) -> Result<Vec<Manifest>> {
     read_for(true, text, source)
 }
 
 fn read_for(validation: bool, text: &[u8], source: &str) -> Result<Vec<Manifest>> {
-    let wrong = |error: yaml::Error| told(format!("error parsing {source}: {error}"));
+    let wrong = |error: yaml::Error| local_error(format!("error parsing {source}: {error}"));
     let text = yaml::text(text).map_err(wrong)?;
     let mut found = Vec::new();
     for part in yaml::documents(&text) {
@@ -196,7 +198,7 @@ fn unfold(mut object: Value, source: &str, validation: bool, found: &mut Vec<Man
     let text = |field: &str| object.get(field).and_then(Value::as_str).unwrap_or_default();
     for (field, name) in [("apiVersion", "apiVersion"), ("kind", "Kind")] {
         if text(field).is_empty() {
-            return Err(told(if validation {
+            return Err(local_error(if validation {
                 format!("error validating \"{source}\": error validating data: {field} not set")
             } else {
                 format!("unable to decode \"{source}\": Object '{name}' is missing in '{source}'")
@@ -218,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_and_documents_are_taken_apart() {
+    fn splits_lists_and_documents() {
         let text = "\u{feff}apiVersion: v1\r\nkind: List\r\nitems:\r\n- {apiVersion: v1, kind: Pod, metadata: {name: a}}\r\n---\n# none\n---\n{apiVersion: v1, kind: ConfigMap, metadata: {name: b}, data: {on: yes}}\n";
         let found = read(text.as_bytes(), "f").unwrap();
         let names: Vec<_> = found.iter().map(|found| found.text("/metadata/name")).collect();
@@ -227,39 +229,39 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_object_is_refused_with_the_files_name() {
+    fn non_object_error_names_the_file() {
         assert!(read(b"a: [", "f.yaml").unwrap_err().to_string().contains("f.yaml: line"));
         let error = read(b"metadata: {name: a}", "f.yaml").unwrap_err().to_string();
         assert_eq!(error, "error: error validating \"f.yaml\": error validating data: apiVersion not set");
     }
 
     #[tokio::test]
-    async fn a_broken_file_keeps_back_no_other() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("a.yaml"), "metadata: {name: a}").unwrap();
-        std::fs::write(folder.path().join("b.yaml"), "{apiVersion: v1, kind: ConfigMap, metadata: {name: b}}").unwrap();
+    async fn invalid_file_does_not_block_others() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("a.yaml"), "metadata: {name: a}").unwrap();
+        std::fs::write(dir.path().join("b.yaml"), "{apiVersion: v1, kind: ConfigMap, metadata: {name: b}}").unwrap();
         let session = |file: &Path| {
             let words = [format!("--filename={}", file.display()), "--local".to_owned()];
             Session::start(crate::cli::flags::parse(&crate::cli::verbs::flags_of("label"), &words).unwrap()).unwrap()
         };
-        let both = session(folder.path());
+        let both = session(dir.path());
         let found = load(&both).await.unwrap();
         assert_eq!((found.len(), found[0].text("/metadata/name")), (1, "b"));
-        assert!(both.end(Ok(())).unwrap_err().to_string().contains("Object 'apiVersion' is missing in"));
-        let broken = session(&folder.path().join("a.yaml"));
+        assert!(both.finish(Ok(())).unwrap_err().to_string().contains("Object 'apiVersion' is missing in"));
+        let broken = session(&dir.path().join("a.yaml"));
         let outcome = load(&broken).await.map(drop);
-        assert!(matches!(broken.end(outcome), Err(crate::error::Error::Exit(1))), "it is told once");
+        assert!(matches!(broken.finish(outcome), Err(crate::error::Error::Exit(1))), "it is told once");
     }
 
     #[test]
-    fn a_folder_gives_its_manifests_in_order() {
-        let folder = tempfile::tempdir().unwrap();
+    fn directory_manifests_are_sorted() {
+        let dir = tempfile::tempdir().unwrap();
         for name in ["b.yaml", "a.JSON", "notes.txt"] {
-            std::fs::write(folder.path().join(name), "").unwrap();
+            std::fs::write(dir.path().join(name), "").unwrap();
         }
-        let found = files(folder.path(), false).unwrap();
+        let found = files(dir.path(), false).unwrap();
         let names: Vec<_> = found.iter().map(|file| file.file_name().unwrap().to_str().unwrap()).collect();
         assert_eq!(names, ["a.JSON", "b.yaml"]);
-        assert!(files(&folder.path().join("none"), false).is_err());
+        assert!(files(&dir.path().join("none"), false).is_err());
     }
 }

@@ -1,19 +1,19 @@
-//! Which pods belong to a workload or a service, and which of their containers is meant.
+//! Finds the pods of a workload or Service, and selects a container.
 
 use serde_json::Value;
 
-use crate::error::{Result, told};
-use crate::resource::session::{Choice, Session, Target};
-use crate::resource::watch::{Watch, within};
-use crate::transport::api::{Call, HEADS, JSON, nameless, with_query};
+use crate::error::{Result, local_error};
+use crate::resource::session::{Selection, Session, Target};
+use crate::resource::watch::{Watch, with_timeout};
+use crate::transport::api::{ApiRequest, JSON, METADATA_ONLY, empty_name_error, with_query};
 
-/// A selector as requests have it; `None`: the object selects no pods.
+/// An object's selector in query syntax, or `None` if it has none.
 pub(crate) fn selector(object: &Value) -> Option<String> {
     let selector = &object["spec"]["selector"];
     selector.as_object().filter(|selector| !selector.is_empty()).map(|_| terms(selector))
 }
 
-/// The same of a selector alone; nothing where it wants nothing.
+/// Formats a selector in query syntax. An empty selector gives the empty string.
 pub(crate) fn terms(selector: &Value) -> String {
     let Some(selector) = selector.as_object() else { return String::new() };
     let plain = |labels: &serde_json::Map<String, Value>| {
@@ -37,7 +37,7 @@ pub(crate) fn terms(selector: &Value) -> String {
     parts.join(",")
 }
 
-/// Those that run and are ready come first, the oldest of them before others.
+/// Sorts running and ready pods first, then by age, oldest first.
 fn rank(pod: &Value) -> (bool, bool, String) {
     let ready = pod["status"]["conditions"]
         .as_array()
@@ -48,9 +48,9 @@ fn rank(pod: &Value) -> (bool, bool, String) {
     (pod["status"]["phase"] != "Running", !ready, born)
 }
 
-/// The pods of an object, which may be a pod itself.
-pub(crate) async fn of(session: &Session, target: &Target) -> Result<Vec<Value>> {
-    let object = session.api.json(Call::get(target.path())).await?;
+/// The pods of an object, which may itself be a pod.
+pub(crate) async fn for_target(session: &Session, target: &Target) -> Result<Vec<Value>> {
+    let object = session.api.json(ApiRequest::get(target.path())).await?;
     if target.resource.kind == "Pod" {
         return Ok(vec![object]);
     }
@@ -59,53 +59,53 @@ pub(crate) async fn of(session: &Session, target: &Target) -> Result<Vec<Value>>
             "Service" => String::new(),
             kind => format!(": selector for {kind} not implemented"),
         };
-        told(format!("{} selects no pods{why}", target.shown()))
+        local_error(format!("{} selects no pods{why}", target.display_name()))
     })?;
-    let path = session.known("pods")?.path(Some(&target.namespace));
+    let path = session.built_in_resource("pods")?.path(Some(&target.namespace));
     let mut pods = session.list(&with_query(&path, &[("labelSelector", &selector)]), JSON).await?;
     pods.sort_by_cached_key(rank);
     Ok(pods)
 }
 
-/// What a word means where a pod is asked for: `web-0`, `deploy/web`, `svc/web`.
-pub(crate) async fn meant(session: &Session, word: &str) -> Result<Target> {
+/// Resolves a pod argument: `web-0`, `deploy/web`, `svc/web`.
+pub(crate) async fn resolve(session: &Session, word: &str) -> Result<Target> {
     if word.contains('/') {
-        match session.choices(&[word.to_owned()]).await?.pop() {
-            Some(Choice::One(target)) => return Ok(target),
-            _ => return Err(told(format!("{word:?} names no pod"))),
+        match session.parse_selections(&[word.to_owned()]).await?.pop() {
+            Some(Selection::One(target)) => return Ok(target),
+            _ => return Err(local_error(format!("{word:?} does not refer to a pod"))),
         }
     }
     if word.is_empty() {
-        return Err(nameless());
+        return Err(empty_name_error());
     }
-    Ok(session.target(session.known("pods")?, word))
+    Ok(session.target(session.built_in_resource("pods")?, word))
 }
 
-/// One pod of those that a word means.
+/// Picks one pod for a pod argument.
 pub(crate) async fn one(session: &Session, word: &str) -> Result<Value> {
-    one_of(session, &meant(session, word).await?).await
+    one_of(session, &resolve(session, word).await?).await
 }
 
-/// The same of an object. Who says for how long waits until one runs.
+/// Picks one pod of an object. With `--pod-running-timeout`, waits until one is running.
 pub(crate) async fn one_of(session: &Session, target: &Target) -> Result<Value> {
-    let missing = || told(format!("no pod of {} is there", target.shown()));
-    let late = || told("timed out waiting for the condition");
-    match session.args.span("pod-running-timeout")? {
-        None => of(session, target).await?.into_iter().next().ok_or_else(missing),
-        limit => within(limit, running(session, target)).await?.ok_or_else(late),
+    let missing = || local_error(format!("no pods found for {}", target.display_name()));
+    let late = || local_error("timed out waiting for the condition");
+    match session.args.duration("pod-running-timeout")? {
+        None => for_target(session, target).await?.into_iter().next().ok_or_else(missing),
+        limit => with_timeout(limit, running(session, target)).await?.ok_or_else(late),
     }
 }
 
-/// The first pod of an object that runs, as soon as there is one.
+/// Waits for the object's first running pod.
 async fn running(session: &Session, target: &Target) -> Result<Value> {
-    let pods = session.known("pods")?.path(Some(&target.namespace));
+    let pods = session.built_in_resource("pods")?.path(Some(&target.namespace));
     loop {
-        let (_, version) = session.list_at(&pods, HEADS).await?;
-        let found = of(session, target).await?.into_iter().next();
+        let (_, version) = session.list_at(&pods, METADATA_ONLY).await?;
+        let found = for_target(session, target).await?.into_iter().next();
         if let Some(pod) = found.filter(|pod| pod["status"]["phase"] != "Pending") {
             return Ok(pod);
         }
-        // Whatever changes since, it is time to look again.
+        // Check again after any change.
         Watch::open(&session.api, &pods, &version, JSON).await?.next().await?;
     }
 }
@@ -114,18 +114,19 @@ pub(crate) fn name(pod: &Value) -> &str {
     pod["metadata"]["name"].as_str().unwrap_or_default()
 }
 
-/// Names of containers, in the order of the pod.
+/// The container names in these lists, in spec order.
 pub(crate) fn containers<'p>(pod: &'p Value, lists: &[&str]) -> Vec<&'p str> {
     let of = |list: &&str| pod["spec"][*list].as_array().into_iter().flatten();
     lists.iter().flat_map(of).filter_map(|container| container["name"].as_str()).collect()
 }
 
-/// The container that is meant where none is named; who has several is told which, unless `quietly`.
+/// Returns the named container or the default one. If there are several, prints which was chosen, unless `quietly` is
+/// set.
 pub(crate) fn container(pod: &Value, named: Option<&str>, quietly: bool) -> Result<String> {
     let all = containers(pod, &["containers", "initContainers", "ephemeralContainers"]);
     if let Some(named) = named {
         let missing =
-            || told(format!("container {named} is not valid for pod {} out of: {}", name(pod), with_kinds(pod)));
+            || local_error(format!("container {named} is not valid for pod {} out of: {}", name(pod), with_kinds(pod)));
         return all.iter().find(|container| **container == named).map(|name| (*name).to_owned()).ok_or_else(missing);
     }
     if let Some(chosen) = pod["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"].as_str()
@@ -133,14 +134,14 @@ pub(crate) fn container(pod: &Value, named: Option<&str>, quietly: bool) -> Resu
     {
         return Ok(chosen.to_owned());
     }
-    let first = all.first().ok_or_else(|| told("the pod has no containers"))?;
+    let first = all.first().ok_or_else(|| local_error("the pod has no containers"))?;
     if all.len() > 1 && !quietly {
         eprintln!("Defaulted container \"{first}\" out of: {}", with_kinds(pod));
     }
     Ok((*first).to_owned())
 }
 
-/// `app, debugger-x (ephem), setup (init)`
+/// Lists the pod's containers with their types: `app, debugger-x (ephem), setup (init)`.
 fn with_kinds(pod: &Value) -> String {
     let kinds = [("containers", ""), ("ephemeralContainers", " (ephem)"), ("initContainers", " (init)")];
     let named = |(list, kind): (&str, &'static str)| {
@@ -155,7 +156,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn selectors_are_written_as_requests_take_them() {
+    fn formats_selectors_in_query_syntax() {
         let of = |terms: Value| selector(&json!({"spec": {"selector": terms}}));
         assert_eq!(of(json!({"app": "a", "b": "c"})).as_deref(), Some("app=a,b=c"));
         let terms = json!({"matchLabels": {"app": "a"}, "matchExpressions": [{"key": "x", "operator": "In", "values": ["1", "2"]}, {"key": "y", "operator": "DoesNotExist"}]});
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_container_is_named_annotated_or_the_first() {
+    fn selects_container_by_name_annotation_or_position() {
         let mut pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}, {"name": "b"}], "initContainers": [{"name": "i"}]}});
         assert_eq!(container(&pod, None, false).unwrap(), "a");
         assert_eq!(container(&pod, Some("i"), false).unwrap(), "i");

@@ -1,4 +1,4 @@
-//! Kinds by all the names that people give them: `pods`, `po`, `Pod`, `deployments.apps`, `deploy.v1.apps`. Pure.
+//! Resolves resource names in all their forms: `pods`, `po`, `Pod`, `deployments.apps`, `deploy.v1.apps`.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::transport::api::segment;
 
-/// One kind of objects, as discovery tells of it.
+/// A resource type, as discovery describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Resource {
     pub(crate) group: String,
@@ -48,13 +48,13 @@ impl Resource {
         if self.group.is_empty() { self.plural.clone() } else { format!("{}.{}", self.plural, self.group) }
     }
 
-    /// `pod`, `deployment.apps`: as names of objects begin in answers.
-    pub(crate) fn word(&self) -> String {
+    /// The lower-case kind and group that prefix object names in output: `pod`, `deployment.apps`.
+    pub(crate) fn qualified_kind(&self) -> String {
         let kind = self.kind.to_lowercase();
         if self.group.is_empty() { kind } else { format!("{kind}.{}", self.group) }
     }
 
-    /// Where its objects are; `None` for those of all namespaces.
+    /// The collection path. `None` means all namespaces.
     pub(crate) fn path(&self, namespace: Option<&str>) -> String {
         let root = if self.group.is_empty() { "/api" } else { "/apis" };
         match namespace.filter(|_| self.namespaced) {
@@ -65,8 +65,8 @@ impl Resource {
         }
     }
 
-    /// `loosely`: the name of the group may be begun alone.
-    fn is_called(&self, name: &str, loosely: bool) -> bool {
+    /// With `loosely`, a prefix of the group name is enough.
+    fn matches_name(&self, name: &str, loosely: bool) -> bool {
         let (base, group) = name.split_once('.').unwrap_or((name, ""));
         let named = base == self.plural
             || base == self.singular
@@ -82,20 +82,20 @@ impl Resource {
     }
 }
 
-/// The kinds that every server has, the preferred group and version of each first.
+/// The built-in resources, with the preferred group and version of each first.
 pub(crate) fn built_in() -> Vec<Resource> {
     Catalog::new(std::iter::empty::<&Kind>()).rows().iter().map(|kind| Resource::from(*kind)).collect()
 }
 
-/// The first that is meant by a name.
+/// The first resource that matches a name.
 pub(crate) fn find<'r>(resources: &'r [Resource], name: &str) -> Option<&'r Resource> {
     let name = name.to_lowercase();
-    let called = |loosely: bool| resources.iter().find(|resource| resource.is_called(&name, loosely));
+    let called = |loosely: bool| resources.iter().find(|resource| resource.matches_name(&name, loosely));
     called(false).or_else(|| called(true))
 }
 
-/// Others that a short name means as well: `examples.test.com`.
-pub(crate) fn namesakes(resources: &[Resource], chosen: &Resource, name: &str) -> BTreeSet<String> {
+/// Other resources with the same short name, such as `examples.test.com`.
+pub(crate) fn short_name_conflicts(resources: &[Resource], chosen: &Resource, name: &str) -> BTreeSet<String> {
     let name = name.to_lowercase();
     if !chosen.short.contains(&name) {
         return BTreeSet::new();
@@ -104,7 +104,7 @@ pub(crate) fn namesakes(resources: &[Resource], chosen: &Resource, name: &str) -
     others.filter(|other| *other != chosen.full_name()).collect()
 }
 
-/// What a server lists in one document of aggregated discovery, the preferred version of each group first.
+/// Parses an aggregated discovery document. The preferred version of each group comes first.
 pub(crate) fn discovered(list: &Value) -> Vec<Resource> {
     let mut found = Vec::new();
     for group in list["items"].as_array().into_iter().flatten() {
@@ -141,12 +141,15 @@ mod tests {
     fn a_kind_is_found_by_each_of_its_names() {
         let all = built_in();
         for name in ["pod", "pods", "po", "Pod", "PODS", "pods.v1"] {
-            assert_eq!(find(&all, name).map(Resource::word).as_deref(), Some("pod"), "{name}");
+            assert_eq!(find(&all, name).map(Resource::qualified_kind).as_deref(), Some("pod"), "{name}");
         }
         for name in ["deploy", "deployment", "Deployments", "deploy.apps", "deployments.v1.apps"] {
             assert_eq!(find(&all, name).map(Resource::full_name).as_deref(), Some("deployments.apps"), "{name}");
         }
-        assert_eq!(find(&all, "ing.networking").map(Resource::word).as_deref(), Some("ingress.networking.k8s.io"));
+        assert_eq!(
+            find(&all, "ing.networking").map(Resource::qualified_kind).as_deref(),
+            Some("ingress.networking.k8s.io")
+        );
         assert_eq!(find(&all, "events").map(Resource::api_version).as_deref(), Some("v1"));
         assert_eq!(find(&all, "hpa").map(Resource::api_version).as_deref(), Some("autoscaling/v2"));
         assert_eq!(find(&all, "hpa.autoscal").map(Resource::api_version).as_deref(), Some("autoscaling/v2"));
@@ -154,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_name_the_namespace_where_there_is_one() {
+    fn paths_include_the_namespace_if_namespaced() {
         let all = built_in();
         let path = |name: &str, namespace| find(&all, name).unwrap().path(namespace);
         assert_eq!(path("pods", Some("a")), "/api/v1/namespaces/a/pods");
@@ -163,14 +166,14 @@ mod tests {
     }
 
     #[test]
-    fn a_short_name_may_mean_several() {
+    fn detects_ambiguous_short_names() {
         let of = |group: &str, version: &str| {
             let short = vec!["ex".to_owned()];
             Resource { group: group.into(), version: version.into(), plural: "xs".into(), short, ..Resource::default() }
         };
         let all = [of("a.io", "v1"), of("a.io", "v2"), of("b.io", "v1")];
-        assert_eq!(namesakes(&all, &all[0], "EX"), BTreeSet::from(["xs.b.io".to_owned()]));
-        assert!(namesakes(&all, &all[0], "xs").is_empty());
+        assert_eq!(short_name_conflicts(&all, &all[0], "EX"), BTreeSet::from(["xs.b.io".to_owned()]));
+        assert!(short_name_conflicts(&all, &all[0], "xs").is_empty());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! One command under way: its arguments, the cluster, and the objects that its words mean.
+//! The state of a running command: its arguments, its API client, and the resolution of arguments to objects.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -6,37 +6,37 @@ use serde_json::Value;
 use tokio::sync::OnceCell;
 
 use crate::cli::flags::Args;
-use crate::configuration::kubeconfig::{Config, Place};
-use crate::error::{Error, Result, several, told};
+use crate::configuration::kubeconfig::{Config, RestConfig};
+use crate::error::{Error, Result, aggregate, local_error};
 use crate::resource::manifests;
 use crate::resource::resources::{self, Resource};
-use crate::transport::api::{Api, Call, DISCOVERY, HEADS, nameless, segment, with_query};
+use crate::transport::api::{ApiClient, ApiRequest, DISCOVERY, METADATA_ONLY, empty_name_error, segment, with_query};
 
-/// Objects of a long list that are asked for at once.
-const PAGE: &str = "500";
+/// The default page size for lists.
+const DEFAULT_CHUNK_SIZE: &str = "500";
 
 pub(crate) struct Session {
     pub(crate) args: Args,
-    pub(crate) api: Api,
+    pub(crate) api: ApiClient,
     built_in: Vec<Resource>,
-    /// All kinds, once somebody had to ask for them.
+    /// All resources from discovery, fetched on first use.
     all: OnceCell<Vec<Resource>>,
-    /// What went wrong, and kept nothing else from being done.
-    skipped: Mutex<Vec<Error>>,
+    /// Errors that did not stop the command.
+    deferred_errors: Mutex<Vec<Error>>,
 }
 
-/// One object by its name.
+/// A reference to one object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) resource: Resource,
-    /// Empty for objects without one.
+    /// Empty for cluster-scoped objects.
     pub(crate) namespace: String,
     pub(crate) name: String,
 }
 
-/// What words mean: objects by name, or all of a kind.
+/// What the arguments select: one object, or all objects of a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Choice {
+pub(crate) enum Selection {
     One(Target),
     All(Resource),
 }
@@ -46,40 +46,42 @@ impl Target {
         format!("{}/{}", self.resource.path(Some(&self.namespace)), segment(&self.name))
     }
 
-    /// `deployment.apps/web`. Some objects, such as reviews, have no name.
-    pub(crate) fn shown(&self) -> String {
+    /// Formats as `deployment.apps/web`. Some objects, such as reviews, have no name.
+    pub(crate) fn display_name(&self) -> String {
         let name = if self.name.is_empty() { "<unknown>" } else { &self.name };
-        format!("{}/{name}", self.resource.word())
+        format!("{}/{name}", self.resource.qualified_kind())
     }
 }
 
 impl Session {
     pub(crate) fn start(args: Args) -> Result<Self> {
-        let place = if args.on("local") { Place::nowhere(&args) } else { Config::load(&args)?.place(&args)? };
-        let api = Api::new(place, &args)?;
-        Ok(Self { args, api, built_in: resources::built_in(), all: OnceCell::new(), skipped: Mutex::default() })
+        let rest_config =
+            if args.on("local") { RestConfig::offline(&args) } else { Config::load(&args)?.rest_config(&args)? };
+        let api = ApiClient::new(rest_config, &args)?;
+        Ok(Self { args, api, built_in: resources::built_in(), all: OnceCell::new(), deferred_errors: Mutex::default() })
     }
 
-    /// A failure with one object keeps no other from its turn, and is told at the end. Where the output has no reader, all ends.
-    pub(crate) fn go_on(&self, done: Result<()>) -> Result<()> {
+    /// Defers an error for one object to the end, so that the other objects are still processed. A closed output pipe
+    /// aborts at once.
+    pub(crate) fn defer_error(&self, done: Result<()>) -> Result<()> {
         match done {
-            Err(error @ (Error::Told(_) | Error::Server { .. })) => {
-                self.skipped.lock().unwrap_or_else(PoisonError::into_inner).push(error);
+            Err(error @ (Error::Local(_) | Error::Server { .. })) => {
+                self.deferred_errors.lock().unwrap_or_else(PoisonError::into_inner).push(error);
                 Ok(())
             }
             other => other,
         }
     }
 
-    /// What is found, for work that is done to all or to none.
-    pub(crate) fn whole<T>(&self, found: T) -> Result<T> {
-        let is_whole = self.skipped.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
+    /// Fails if any error was deferred. For operations that apply to all objects or none.
+    pub(crate) fn require_no_errors<T>(&self, found: T) -> Result<T> {
+        let is_whole = self.deferred_errors.lock().unwrap_or_else(PoisonError::into_inner).is_empty();
         if is_whole { Ok(found) } else { Err(Error::Exit(1)) }
     }
 
-    /// How the command ends, with all that went wrong on the way.
-    pub(crate) fn end(&self, outcome: Result<()>) -> Result<()> {
-        let mut failures = std::mem::take(&mut *self.skipped.lock().unwrap_or_else(PoisonError::into_inner));
+    /// The command's final result, including deferred errors.
+    pub(crate) fn finish(&self, outcome: Result<()>) -> Result<()> {
+        let mut failures = std::mem::take(&mut *self.deferred_errors.lock().unwrap_or_else(PoisonError::into_inner));
         let status = match outcome {
             Err(Error::Exit(status)) => Some(status),
             Err(error) => {
@@ -88,10 +90,10 @@ impl Session {
             }
             Ok(()) => None,
         };
-        match (several(failures), status) {
+        match (aggregate(failures), status) {
             (told, None) => told,
             (told, Some(status)) => {
-                if let Err(error @ (Error::Told(_) | Error::Server { .. })) = told {
+                if let Err(error @ (Error::Local(_) | Error::Server { .. })) = told {
                     eprintln!("{error}");
                 }
                 Err(Error::Exit(status))
@@ -99,21 +101,21 @@ impl Session {
         }
     }
 
-    /// Names mean something in one namespace only.
-    pub(crate) fn in_one_namespace(&self, choices: Vec<Choice>) -> Result<Vec<Choice>> {
-        let is_named = |choice: &Choice| matches!(choice, Choice::One(target) if target.resource.namespaced);
+    /// Rejects object names combined with `--all-namespaces`.
+    pub(crate) fn in_one_namespace(&self, choices: Vec<Selection>) -> Result<Vec<Selection>> {
+        let is_named = |choice: &Selection| matches!(choice, Selection::One(target) if target.resource.namespaced);
         if self.args.on("all-namespaces") && choices.iter().any(is_named) {
-            return Err(told("a resource cannot be retrieved by name across all namespaces"));
+            return Err(local_error("a resource cannot be retrieved by name across all namespaces"));
         }
         Ok(choices)
     }
 
-    /// What the server lists.
+    /// All resources from discovery.
     pub(crate) async fn all_resources(&self) -> Result<&[Resource]> {
         let ask = async {
             let mut found = Vec::new();
             for path in ["/api", "/apis"] {
-                found.extend(resources::discovered(&self.api.json(Call::get(path).accept(DISCOVERY)).await?));
+                found.extend(resources::discovered(&self.api.json(ApiRequest::get(path).accept(DISCOVERY)).await?));
             }
             Ok::<_, Error>(found)
         };
@@ -125,20 +127,22 @@ impl Session {
             return Ok(known.clone());
         }
         let all = self.all_resources().await?;
-        let missing = || told(format!("the server doesn't have a resource type \"{name}\""));
+        let missing = || local_error(format!("the server doesn't have a resource type \"{name}\""));
         let found = resources::find(all, name).ok_or_else(missing)?;
-        for other in resources::namesakes(all, found, name) {
+        for other in resources::short_name_conflicts(all, found, name) {
             eprintln!("Warning: short name \"{name}\" could also match lower priority resource {other}");
         }
         Ok(found.clone())
     }
 
-    /// A kind that every server has.
-    pub(crate) fn known(&self, name: &str) -> Result<Resource> {
-        resources::find(&self.built_in, name).cloned().ok_or_else(|| told(format!("unknown resource type \"{name}\"")))
+    /// Looks up a built-in resource.
+    pub(crate) fn built_in_resource(&self, name: &str) -> Result<Resource> {
+        resources::find(&self.built_in, name)
+            .cloned()
+            .ok_or_else(|| local_error(format!("unknown resource type \"{name}\"")))
     }
 
-    /// Of an object that a file holds.
+    /// Looks up the resource for a manifest's apiVersion and kind.
     pub(crate) async fn resource_of(&self, api_version: &str, kind: &str) -> Result<Resource> {
         let (group, version) = objects::kinds::split_api_version(api_version);
         let fits = |row: &&Resource| row.group == group && row.version == version && row.kind == kind;
@@ -157,14 +161,14 @@ impl Session {
         }
         let found = self.all_resources().await?.iter().find(fits).cloned();
         let missing = || {
-            told(format!(
+            local_error(format!(
                 "no matches for kind \"{kind}\" in version \"{api_version}\"\nensure CRDs are installed first"
             ))
         };
         found.ok_or_else(missing)
     }
 
-    /// Types of one word: several with commas, and categories such as `all`.
+    /// Resolves a type argument, which may be a comma-separated list or a category such as `all`.
     async fn types(&self, word: &str) -> Result<Vec<Resource>> {
         let mut types = Vec::new();
         for name in word.split(',').filter(|name| !name.is_empty()) {
@@ -177,7 +181,7 @@ impl Session {
                 |row: &&Resource| row.categories.contains(&lower) && row.verbs.iter().any(|verb| verb == "list");
             let mut members: Vec<Resource> = Vec::new();
             for row in self.all_resources().await?.iter().filter(in_category) {
-                // Of a kind that has several versions, the preferred one.
+                // Keep only the preferred version of each resource.
                 if !members.iter().any(|member| member.plural == row.plural && member.group == row.group) {
                     members.push(row.clone());
                 }
@@ -195,27 +199,27 @@ impl Session {
         Target { resource, namespace, name: name.to_owned() }
     }
 
-    /// Where the object is, or that of its subresources which the command names.
+    /// The path of the object, or of the subresource in `--subresource`.
     pub(crate) fn path(&self, target: &Target) -> String {
         let part = self.args.text("subresource").map(|part| format!("/{part}")).unwrap_or_default();
         format!("{}{part}", target.path())
     }
 
-    /// Under which name fields are set: by `--field-manager`, or else that of the verb.
-    pub(crate) fn manager<'s>(&'s self, verb: &'s str) -> &'s str {
+    /// The field manager: `--field-manager`, or else the command's default.
+    pub(crate) fn field_manager<'s>(&'s self, verb: &'s str) -> &'s str {
         self.args.text("field-manager").unwrap_or(verb)
     }
 
-    /// Names beside a selector are refused: the selector would count for nothing.
+    /// Rejects names combined with a selector, which would be ignored.
     pub(crate) fn names_or_selector(&self, words: &[String]) -> Result<()> {
         if selects(&self.args) && has_names(words) {
-            return Err(told("name cannot be provided when a selector is specified"));
+            return Err(local_error("name cannot be provided when a selector is specified"));
         }
         Ok(())
     }
 
-    /// `TYPE[,TYPE] [NAME…]`, or `TYPE/NAME…`.
-    pub(crate) async fn choices(&self, words: &[String]) -> Result<Vec<Choice>> {
+    /// Parses `TYPE[,TYPE] [NAME…]` or `TYPE/NAME…`.
+    pub(crate) async fn parse_selections(&self, words: &[String]) -> Result<Vec<Selection>> {
         let Some(first) = words.first() else { return Ok(Vec::new()) };
         let mut choices = Vec::new();
         if first.contains('/') {
@@ -223,58 +227,59 @@ impl Session {
                 let Some((kind, name)) =
                     word.split_once('/').filter(|(kind, name)| !kind.is_empty() && !name.is_empty())
                 else {
-                    return Err(told(format!(
+                    return Err(local_error(format!(
                         "there is no need to specify a resource type as a separate argument when passing arguments in resource/name form: {word:?} has no name"
                     )));
                 };
-                choices.push(Choice::One(self.target(self.resource(kind).await?, name)));
+                choices.push(Selection::One(self.target(self.resource(kind).await?, name)));
             }
             return Ok(choices);
         }
         if words.iter().any(|word| word.contains('/')) {
-            return Err(told(
+            return Err(local_error(
                 "there is no need to specify a resource type as a separate argument when passing arguments in \
                 resource/name form (e.g. 'kubectl get resource/<resource_name>' instead of 'kubectl get resource \
                 resource/<resource_name>'",
             ));
         }
         if words[1..].iter().any(String::is_empty) {
-            return Err(nameless());
+            return Err(empty_name_error());
         }
         for resource in self.types(first).await? {
             if words.len() == 1 {
-                choices.push(Choice::All(resource));
+                choices.push(Selection::All(resource));
             } else {
-                choices.extend(words[1..].iter().map(|name| Choice::One(self.target(resource.clone(), name))));
+                choices.extend(words[1..].iter().map(|name| Selection::One(self.target(resource.clone(), name))));
             }
         }
         Ok(choices)
     }
 
-    /// The namespace that lists are of; `None` for all of them.
+    /// The namespace for lists, or `None` for all namespaces.
     pub(crate) fn scope(&self) -> Option<&str> {
         (!self.args.on("all-namespaces")).then_some(self.api.namespace.as_str())
     }
 
-    /// Where a list is, with the selectors that are given.
+    /// The list path, with the selectors from the flags.
     pub(crate) fn list_path(&self, resource: &Resource) -> String {
         let selector = |name| self.args.text(name).unwrap_or_default();
         let pairs = [("labelSelector", selector("selector")), ("fieldSelector", selector("field-selector"))];
         with_query(&resource.path(self.scope()), &pairs)
     }
 
-    /// Whole lists, page by page.
+    /// Lists all objects, page by page.
     pub(crate) async fn list(&self, path: &str, accept: &'static str) -> Result<Vec<Value>> {
         self.list_at(path, accept).await.map(|(items, _)| items)
     }
 
-    /// The same with the list's version, from which a watch goes on. That of its newest object may be forgotten already.
+    /// Also returns the list's resourceVersion, for starting a watch. The newest object's resourceVersion may already
+    /// be compacted.
     pub(crate) async fn list_at(&self, path: &str, accept: &'static str) -> Result<(Vec<Value>, String)> {
         let (mut items, mut next) = (Vec::new(), String::new());
-        let size = self.args.text("chunk-size").map_or(PAGE, |size| if size == "0" { "" } else { size });
+        let size = self.args.text("chunk-size").map_or(DEFAULT_CHUNK_SIZE, |size| if size == "0" { "" } else { size });
         loop {
             let page = with_query(path, &[("limit", size), ("continue", &next)]);
-            let mut answer = self.api.json(Call::get(page).accept(accept)).await?;
+            let mut answer = self.api.json(ApiRequest::get(page).accept(accept)).await?;
             if let Value::Array(mut more) = answer["items"].take() {
                 items.append(&mut more);
             }
@@ -288,38 +293,39 @@ impl Session {
         }
     }
 
-    /// The objects that words or files mean, by name. Lists need a selector or `--all`, unless `freely`.
-    pub(crate) async fn targets(&self, words: &[String], freely: bool) -> Result<Vec<Target>> {
-        if manifests::are_named(&self.args) {
+    /// Resolves arguments or manifests to objects. A type without names needs a selector or `--all`, unless `allow_all`
+    /// is set.
+    pub(crate) async fn targets(&self, words: &[String], allow_all: bool) -> Result<Vec<Target>> {
+        if manifests::are_given(&self.args) {
             return manifests::targets(self).await;
         }
         let mut targets = Vec::new();
-        for choice in self.in_one_namespace(self.choices(words).await?)? {
+        for choice in self.in_one_namespace(self.parse_selections(words).await?)? {
             match choice {
-                Choice::One(target) => targets.push(target),
-                Choice::All(resource) if freely => targets.append(&mut self.members(&resource).await?),
-                Choice::All(resource) => targets.append(&mut self.selected(&resource).await?),
+                Selection::One(target) => targets.push(target),
+                Selection::All(resource) if allow_all => targets.append(&mut self.members(&resource).await?),
+                Selection::All(resource) => targets.append(&mut self.selected(&resource).await?),
             }
         }
         if words.is_empty() {
-            return Err(told(
+            return Err(local_error(
                 "You must provide one or more resources by argument or filename.\nExample resource specifications include:\n   '-f rsrc.yaml'\n   '--filename=rsrc.json'\n   '<resource> <name>'\n   '<resource>'",
             ));
         }
         Ok(targets)
     }
 
-    /// Those that a selector or `--all` means: without either it is an error.
+    /// The objects that a selector or `--all` selects. Fails if neither is set.
     pub(crate) async fn selected(&self, resource: &Resource) -> Result<Vec<Target>> {
         if !selects(&self.args) && !self.args.on("all") {
-            return Err(told("resource(s) were provided, but no name was specified"));
+            return Err(local_error("resource(s) were provided, but no name was specified"));
         }
         self.members(resource).await
     }
 
-    /// All objects of a kind that are selected.
+    /// All objects of a resource that match the selectors.
     async fn members(&self, resource: &Resource) -> Result<Vec<Target>> {
-        let heads = self.list(&self.list_path(resource), HEADS).await?;
+        let heads = self.list(&self.list_path(resource), METADATA_ONLY).await?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let target = |head: &Value| Target {
             resource: resource.clone(),
@@ -329,31 +335,33 @@ impl Session {
         Ok(heads.iter().map(target).collect())
     }
 
-    /// The objects themselves. Those that are not there are told at the end. With `--local` they are those of files, and no server is asked.
-    pub(crate) async fn objects(&self, words: &[String], freely: bool) -> Result<Vec<(Target, Value)>> {
+    /// Fetches the objects, deferring errors for missing ones. With `--local`, returns the manifests without contacting
+    /// a server.
+    pub(crate) async fn objects(&self, words: &[String], allow_all: bool) -> Result<Vec<(Target, Value)>> {
         let mut objects = Vec::new();
         if self.args.on("local") {
             if !words.is_empty() {
-                return Err(told("with --local no server is asked: name files with -f"));
+                return Err(local_error("--local does not contact a server: specify the objects with -f"));
             }
             for manifest in manifests::load(self).await? {
                 objects.push((manifest.target(self).await?, manifest.object));
             }
             return Ok(objects);
         }
-        for target in self.targets(words, freely).await? {
-            match self.api.json(Call::get(target.path())).await {
+        for target in self.targets(words, allow_all).await? {
+            match self.api.json(ApiRequest::get(target.path())).await {
                 Ok(object) => objects.push((target, object)),
-                Err(error) => self.go_on(Err(error))?,
+                Err(error) => self.defer_error(Err(error))?,
             }
         }
         Ok(objects)
     }
 }
 
-/// Whether there is a selector. An empty one, of a variable that is not set, say, would mean every object, and counts for none.
+/// Whether a selector is set. An empty one, such as an unset shell variable, does not count, because it would match
+/// every object.
 fn selects(args: &Args) -> bool {
-    ["selector", "field-selector"].iter().any(|name| args.filled(name).is_some())
+    ["selector", "field-selector"].iter().any(|name| args.non_empty(name).is_some())
 }
 
 fn has_names(words: &[String]) -> bool {
@@ -365,30 +373,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_type_alone_names_nothing() {
+    fn type_without_name_is_rejected() {
         let named = |line: &str| has_names(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>());
         assert!(named("pod a") && named("pod/a"));
         assert!(!named("pods,services") && !named(""));
     }
 
     #[test]
-    fn one_failure_keeps_nothing_else_from_being_done() {
+    fn one_error_does_not_stop_other_objects() {
         let flags = crate::cli::verbs::flags_of("label");
         let args = |line: &str| crate::cli::flags::parse(&flags, &[line.to_owned(), "-A".to_owned()]).unwrap();
         let session = || Session::start(args("--local")).unwrap();
-        assert!(session().end(Ok(())).is_ok());
+        assert!(session().finish(Ok(())).is_ok());
         let failing = session();
-        failing.go_on(Err(told("first"))).unwrap();
-        assert!(failing.whole(()).is_err(), "what is done to all or none is not done");
-        assert_eq!(failing.end(Ok(())).unwrap_err().to_string(), "error: first");
-        failing.go_on(Err(told("second"))).unwrap();
-        assert!(matches!(failing.end(Err(Error::Exit(2))), Err(Error::Exit(2))));
-        assert!(matches!(failing.go_on(Err(Error::Exit(141))), Err(Error::Exit(141))), "nobody reads on");
-        let pod = failing.target(failing.known("pods").unwrap(), "a");
-        assert!(failing.in_one_namespace(vec![Choice::One(pod)]).is_err());
-        let node = failing.target(failing.known("nodes").unwrap(), "");
-        assert_eq!(node.shown(), "node/<unknown>");
-        assert!(failing.in_one_namespace(vec![Choice::One(node)]).is_ok());
+        failing.defer_error(Err(local_error("first"))).unwrap();
+        assert!(failing.require_no_errors(()).is_err(), "what is done to all or none is not done");
+        assert_eq!(failing.finish(Ok(())).unwrap_err().to_string(), "error: first");
+        failing.defer_error(Err(local_error("second"))).unwrap();
+        assert!(matches!(failing.finish(Err(Error::Exit(2))), Err(Error::Exit(2))));
+        assert!(matches!(failing.defer_error(Err(Error::Exit(141))), Err(Error::Exit(141))), "nobody reads on");
+        let pod = failing.target(failing.built_in_resource("pods").unwrap(), "a");
+        assert!(failing.in_one_namespace(vec![Selection::One(pod)]).is_err());
+        let node = failing.target(failing.built_in_resource("nodes").unwrap(), "");
+        assert_eq!(node.display_name(), "node/<unknown>");
+        assert!(failing.in_one_namespace(vec![Selection::One(node)]).is_ok());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Changes as they happen: of a list, line by line, and of one object until it is as somebody wants it. Nothing is polled.
+//! Watches: of a list, event by event, and of one object until it meets a condition. Nothing is polled.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use crate::error::{Error, Result};
 use crate::resource::session::Target;
-use crate::transport::api::{Api, Call, Lines, with_query};
+use crate::transport::api::{ApiClient, ApiRequest, Lines, with_query};
 
-/// A watch under way.
+/// An open watch.
 pub(crate) struct Watch(Lines);
 
 /// `ADDED`, `MODIFIED`, `DELETED`, and the object.
@@ -18,13 +18,13 @@ pub(crate) struct Event {
 }
 
 impl Watch {
-    /// `version`: what is known already; without one it begins with what there is.
-    pub(crate) async fn open(api: &Api, path: &str, version: &str, accept: &'static str) -> Result<Self> {
+    /// Starts after resourceVersion `version`. If it is empty, the watch starts with the existing objects.
+    pub(crate) async fn open(api: &ApiClient, path: &str, version: &str, accept: &'static str) -> Result<Self> {
         let path = with_query(path, &[("watch", "true"), ("resourceVersion", version)]);
-        Ok(Self(api.stream(Call::get(path).accept(accept)).await?.lines()))
+        Ok(Self(api.stream(ApiRequest::get(path).accept(accept)).await?.lines()))
     }
 
-    /// `None` when the server has ended it, as it does now and then.
+    /// Returns `None` when the server closes the watch, which it does periodically.
     pub(crate) async fn next(&mut self) -> Result<Option<Event>> {
         while let Some(line) = self.0.next().await? {
             let mut event: Value = serde_json::from_slice(&line)?;
@@ -33,7 +33,7 @@ impl Watch {
                 "BOOKMARK" => {}
                 "ERROR" => {
                     let code = object["code"].as_u64().and_then(|code| u16::try_from(code).ok()).unwrap_or(500);
-                    return Err(Error::of(code, object.to_string().as_bytes()));
+                    return Err(Error::from_response(code, object.to_string().as_bytes()));
                 }
                 kind => return Ok(Some(Event { kind: kind.to_owned(), object })),
             }
@@ -42,51 +42,57 @@ impl Watch {
     }
 }
 
-/// The object alone, in its collection.
+/// The collection path with a field selector for one object.
 pub(crate) fn path_of_one(target: &Target) -> String {
     let selector = format!("metadata.name={}", target.name);
     with_query(&target.resource.path(Some(&target.namespace)), &[("fieldSelector", &selector)])
 }
 
-/// Shows each state of an object to `judge`, `None` where it isn't there, until that says something.
+/// Calls `condition` with each state of an object, or `None` if it does not exist, until it returns a value.
 pub(crate) async fn follow<T>(
-    api: &Api,
+    api: &ApiClient,
     target: &Target,
-    mut judge: impl FnMut(Option<&Value>) -> Result<Option<T>>,
+    mut condition: impl FnMut(Option<&Value>) -> Result<Option<T>>,
 ) -> Result<T> {
     loop {
         let object = api.optional(&target.path()).await?;
-        if let Some(end) = judge(object.as_ref())? {
+        if let Some(end) = condition(object.as_ref())? {
             return Ok(end);
         }
         let version =
             object.as_ref().and_then(|object| object["metadata"]["resourceVersion"].as_str()).unwrap_or_default();
         let mut watch = match Watch::open(api, &path_of_one(target), version, crate::transport::api::JSON).await {
-            // Forgotten already: what there is now counts.
-            Err(error) if error.is(410) => continue,
+            // The resourceVersion has expired, so fetch the object again.
+            Err(error) if error.has_code(410) => continue,
             watch => watch?,
         };
-        if let Some(end) = until(&mut watch, &mut judge).await? {
+        if let Some(end) = until(&mut watch, &mut condition).await? {
             return Ok(end);
         }
     }
 }
 
-async fn until<T>(watch: &mut Watch, judge: &mut impl FnMut(Option<&Value>) -> Result<Option<T>>) -> Result<Option<T>> {
+async fn until<T>(
+    watch: &mut Watch,
+    condition: &mut impl FnMut(Option<&Value>) -> Result<Option<T>>,
+) -> Result<Option<T>> {
     loop {
         let event = match watch.next().await {
-            Err(error) if error.is(410) => return Ok(None),
+            Err(error) if error.has_code(410) => return Ok(None),
             event => event?,
         };
         let Some(Event { kind, object }) = event else { return Ok(None) };
-        if let Some(end) = judge((kind != "DELETED").then_some(&object))? {
+        if let Some(end) = condition((kind != "DELETED").then_some(&object))? {
             return Ok(Some(end));
         }
     }
 }
 
-/// `None` when it takes longer than that; without a limit it may take for ever.
-pub(crate) async fn within<T>(limit: Option<Duration>, work: impl Future<Output = Result<T>>) -> Result<Option<T>> {
+/// Runs `work` with an optional timeout. Returns `None` if it times out.
+pub(crate) async fn with_timeout<T>(
+    limit: Option<Duration>,
+    work: impl Future<Output = Result<T>>,
+) -> Result<Option<T>> {
     match limit {
         None => work.await.map(Some),
         Some(limit) => tokio::time::timeout(limit, work).await.ok().transpose(),

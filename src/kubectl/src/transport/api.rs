@@ -1,5 +1,5 @@
-//! Requests to the API server: one HTTP/1.1 connection, used again for each request that has its answer; what streams (logs,
-//! watches, terminals) has one of its own.
+//! The HTTP client for the API server. It reuses one HTTP/1.1 connection for ordinary requests. Each stream (logs,
+//! watches, terminals) gets its own connection.
 
 mod address;
 mod stream;
@@ -24,12 +24,12 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use self::address::Address;
+use self::address::ServerUrl;
 use self::stream::Stream;
 use crate::cli::flags::Args;
-use crate::configuration::kubeconfig::Place;
-use crate::error::{Error, Result, told};
-use crate::transport::verbose::requests::Asked;
+use crate::configuration::kubeconfig::RestConfig;
+use crate::error::{Error, Result, local_error};
+use crate::transport::verbose::requests::RequestTrace;
 use crate::transport::websocket;
 
 pub(crate) use stream::Lines;
@@ -40,36 +40,37 @@ pub(crate) const STRATEGIC: &str = "application/strategic-merge-patch+json";
 pub(crate) const JSON_PATCH: &str = "application/json-patch+json";
 pub(crate) const APPLY: &str = "application/apply-patch+yaml";
 pub(crate) const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
-/// Names and labels alone.
-pub(crate) const HEADS: &str = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io,application/json";
+/// Requests object metadata only.
+pub(crate) const METADATA_ONLY: &str =
+    "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io,application/json";
 pub(crate) const DISCOVERY: &str =
     "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json";
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-const WRONG_PATIENCE: &str = "Invalid timeout value. Timeout must be a single integer in seconds, or an integer followed by a \
+const INVALID_TIMEOUT: &str = "Invalid timeout value. Timeout must be a single integer in seconds, or an integer followed by a \
                               corresponding time unit (e.g. 1s | 2m | 3h)";
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const PERCENT_ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 type Sender = SendRequest<Full<Bytes>>;
-/// A connection for requests of others, whose bodies are passed on as they come.
+/// A connection for proxied requests, whose bodies are streamed.
 pub(crate) type Relay = SendRequest<Incoming>;
 
-/// A cluster, as one user sees it.
-pub(crate) struct Api {
+/// A client for one cluster, with one user's credentials.
+pub(crate) struct ApiClient {
     pub(crate) namespace: String,
     /// Scheme, host and port.
     pub(crate) server: String,
-    /// Before all paths: clusters behind others have one.
+    /// The path prefix of every request, for clusters behind a reverse proxy.
     prefix: String,
     dialer: Dialer,
     headers: HeaderMap,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
     idle: Mutex<Option<Sender>>,
 }
 
-/// One request.
-pub(crate) struct Call {
+/// A request to the API server.
+pub(crate) struct ApiRequest {
     method: Method,
     path: String,
     accept: &'static str,
@@ -77,7 +78,7 @@ pub(crate) struct Call {
     body: Bytes,
 }
 
-impl Call {
+impl ApiRequest {
     pub(crate) fn get(path: impl Into<String>) -> Self {
         Self { method: Method::GET, path: path.into(), accept: JSON, content: JSON, body: Bytes::new() }
     }
@@ -98,7 +99,7 @@ impl Call {
         Self::with(Method::DELETE, path, body)
     }
 
-    /// `form` is one of the content types above.
+    /// `form` is one of the patch content types above.
     pub(crate) fn patch(path: impl Into<String>, form: &'static str, body: &Value) -> Self {
         Self { content: form, ..Self::with(Method::PATCH, path, body) }
     }
@@ -108,70 +109,71 @@ impl Call {
     }
 }
 
-/// Adds what has a value to a path. Names come in order, as in requests of programs in Go.
+/// Appends the non-empty query parameters to a path, sorted by name as Go clients do.
 pub(crate) fn with_query(path: &str, pairs: &[(&str, &str)]) -> String {
     let (path, known) = path.split_once('?').unwrap_or((path, ""));
     let mut all: Vec<String> = known.split('&').filter(|pair| !pair.is_empty()).map(str::to_owned).collect();
     let given = pairs.iter().filter(|(_, value)| !value.is_empty());
-    all.extend(given.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, PLAIN))));
+    all.extend(given.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, PERCENT_ENCODED))));
     all.sort_by(|a, b| a.split('=').next().cmp(&b.split('=').next()));
     if all.is_empty() { path.to_owned() } else { format!("{path}?{}", all.join("&")) }
 }
 
-/// Whether somebody would change an object without a name: its path is that of all objects of the kind.
+/// Whether a write has an empty object name, so that its path would address the whole collection.
 fn is_nameless(method: &Method, path: &str) -> bool {
     *method != Method::GET && path.split('?').next().is_some_and(|path| path.ends_with('/'))
 }
 
-pub(crate) fn nameless() -> Error {
-    told("resource name may not be empty")
+pub(crate) fn empty_name_error() -> Error {
+    local_error("resource name may not be empty")
 }
 
-/// One segment of a path.
+/// Percent-encodes one path segment.
 pub(crate) fn segment(name: &str) -> String {
-    utf8_percent_encode(name, PLAIN).to_string()
+    utf8_percent_encode(name, PERCENT_ENCODED).to_string()
 }
 
-impl Api {
-    pub(crate) fn new(place: Place, args: &Args) -> Result<Self> {
-        let Address { server, host, prefix, authorization } = Address::of(&place.server)?;
+impl ApiClient {
+    pub(crate) fn new(rest_config: RestConfig, args: &Args) -> Result<Self> {
+        let ServerUrl { server, host, prefix, authorization } = ServerUrl::parse(&rest_config.server)?;
         let mut headers = HeaderMap::new();
         let mut add = |name: &'static str, value: &str| -> Result<()> {
-            let mut value = HeaderValue::try_from(value).map_err(|_| told(format!("{name} cannot have this value")))?;
+            let mut value =
+                HeaderValue::try_from(value).map_err(|_| local_error(format!("invalid value for header {name}")))?;
             value.set_sensitive(name == "authorization");
             headers.append(name, value);
             Ok(())
         };
         add("host", &host)?;
         add("user-agent", concat!("kubectl/rk-", env!("CARGO_PKG_VERSION")))?;
-        if let Some(authorization) = authorization.as_ref().or(place.authorization.as_ref()) {
+        if let Some(authorization) = authorization.as_ref().or(rest_config.authorization.as_ref()) {
             add("authorization", authorization)?;
         }
-        for (name, value) in &place.acts_as {
-            let wrong = || told(format!("{name} cannot have this value"));
+        for (name, value) in &rest_config.impersonation {
+            let wrong = || local_error(format!("invalid value for header {name}"));
             let value = HeaderValue::try_from(value.as_str()).map_err(|_| wrong())?;
             headers.append(HeaderName::try_from(name.as_str()).map_err(|_| wrong())?, value);
         }
-        let mut dialer = Dialer::new(trust(&place)?).or_by_proxy();
-        if let Some(proxy) = place.proxy.as_ref().filter(|_| server.starts_with("https://")) {
+        let mut dialer = Dialer::new(tls_config(&rest_config)?).or_by_proxy();
+        if let Some(proxy) = rest_config.proxy.as_ref().filter(|_| server.starts_with("https://")) {
             dialer = dialer.by(proxy);
         }
-        if let Some(name) = &place.server_name {
-            dialer = dialer.to(name).ok_or_else(|| told(format!("{name:?} is no name of a server")))?;
+        if let Some(name) = &rest_config.server_name {
+            dialer = dialer.to(name).ok_or_else(|| local_error(format!("invalid TLS server name {name:?}")))?;
         }
         Ok(Self {
             prefix,
             server,
             dialer,
             headers,
-            patience: args.span("request-timeout").map_err(|_| told(WRONG_PATIENCE))?,
+            timeout: args.duration("request-timeout").map_err(|_| local_error(INVALID_TIMEOUT))?,
             idle: Mutex::default(),
-            namespace: place.namespace,
+            namespace: rest_config.namespace,
         })
     }
 
-    async fn connect<B: Sent>(&self) -> Result<SendRequest<B>> {
-        // Ways by proxies make these large.
+    async fn connect<B: RequestBody>(&self) -> Result<SendRequest<B>> {
+        // Box the futures, because proxy support makes them large.
         if self.server.starts_with("http://") {
             let dialing = Box::pin(self.dialer.dial_plain(&self.server));
             return open(dialing.await.map_err(|error| self.unreachable(&error))?).await;
@@ -187,12 +189,12 @@ impl Api {
                 eprintln!("The connection to the server {host} was refused - did you specify the right host or port?");
                 Error::Exit(1)
             }
-            DialError::Io(cause) => told(format!("Unable to connect to the server {host}: {cause}")),
-            other => told(format!("Unable to connect to the server {host}: {other}")),
+            DialError::Io(cause) => local_error(format!("Unable to connect to the server {host}: {cause}")),
+            other => local_error(format!("Unable to connect to the server {host}: {other}")),
         }
     }
 
-    /// The connection that waits, or a new one.
+    /// Returns the idle connection, or opens a new one.
     async fn sender(&self) -> Result<Sender> {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(mut idle) = idle
@@ -201,11 +203,11 @@ impl Api {
             return Ok(idle);
         }
         let mut sender = self.connect().await?;
-        sender.ready().await.map_err(broken)?;
+        sender.ready().await.map_err(connection_error)?;
         Ok(sender)
     }
 
-    /// Asks at `path` what somebody else wants to know, in this user's name. `line` is used again as long as it holds.
+    /// Proxies a request to `path` with this user's credentials. Reuses the connection in `line` while it is open.
     pub(crate) async fn relay(
         &self,
         line: &mut Option<Relay>,
@@ -217,7 +219,7 @@ impl Api {
         let given = std::mem::take(request.headers_mut());
         request.headers_mut().extend(self.headers.clone());
         for (name, value) in &given {
-            // Who says who he is, or by which program he asks, is taken at his word.
+            // The client's own Authorization and User-Agent headers take precedence.
             if [header::AUTHORIZATION, header::USER_AGENT].contains(name) {
                 request.headers_mut().insert(name, value.clone());
             } else if !self.headers.contains_key(name) {
@@ -231,8 +233,8 @@ impl Api {
             },
             None => self.connect().await?,
         };
-        sender.ready().await.map_err(broken)?;
-        let response = sender.send_request(request).await.map_err(broken)?;
+        sender.ready().await.map_err(connection_error)?;
+        let response = sender.send_request(request).await.map_err(connection_error)?;
         *line = Some(sender);
         Ok(response)
     }
@@ -242,31 +244,32 @@ impl Api {
     }
 
     async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<(Response<Incoming>, Sender)> {
-        let asked = Asked::begin(&self.server, &request);
-        let answered = self.answer(request).await;
-        asked.end(answered.as_ref().ok().map(|(response, _)| response));
+        let trace = RequestTrace::begin(&self.server, &request);
+        let answered = self.send_with_timeout(request).await;
+        trace.end(answered.as_ref().ok().map(|(response, _)| response));
         let (response, sender) = answered?;
         warn(response.headers());
         Ok((response, sender))
     }
 
-    async fn answer(&self, request: Request<Full<Bytes>>) -> Result<(Response<Incoming>, Sender)> {
+    async fn send_with_timeout(&self, request: Request<Full<Bytes>>) -> Result<(Response<Incoming>, Sender)> {
         let mut sender = self.sender().await?;
         let answer = sender.send_request(request);
-        let response = match self.patience {
-            Some(patience) => {
-                let late = |_| told(format!("the server has not answered within {patience:?} (--request-timeout)"));
-                tokio::time::timeout(patience, answer).await.map_err(late)?
+        let response = match self.timeout {
+            Some(timeout) => {
+                let late =
+                    |_| local_error(format!("the server did not respond within {timeout:?} (--request-timeout)"));
+                tokio::time::timeout(timeout, answer).await.map_err(late)?
             }
             None => answer.await,
         };
-        Ok((response.map_err(broken)?, sender))
+        Ok((response.map_err(connection_error)?, sender))
     }
 
-    async fn send(&self, call: Call) -> Result<(Response<Incoming>, Sender)> {
-        let Call { method, path, accept, content, body } = call;
+    async fn send(&self, call: ApiRequest) -> Result<(Response<Incoming>, Sender)> {
+        let ApiRequest { method, path, accept, content, body } = call;
         if is_nameless(&method, &path) {
-            return Err(nameless());
+            return Err(empty_name_error());
         }
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = method;
@@ -278,97 +281,97 @@ impl Api {
         if response.status().is_success() {
             return Ok((response, sender));
         }
-        Err(self.refused(response, sender).await)
+        Err(self.response_error(response, sender).await)
     }
 
     fn uri(&self, path: &str) -> Result<Uri> {
-        format!("{}{path}", self.prefix).parse().map_err(|_| told(format!("{path:?} is no path of the API")))
+        format!("{}{path}", self.prefix).parse().map_err(|_| local_error(format!("invalid API path {path:?}")))
     }
 
-    async fn refused(&self, response: Response<Incoming>, sender: Sender) -> Error {
+    async fn response_error(&self, response: Response<Incoming>, sender: Sender) -> Error {
         let code = response.status().as_u16();
         match response.into_body().collect().await {
             Ok(body) => {
                 self.keep(sender);
-                Error::of(code, &body.to_bytes())
+                Error::from_response(code, &body.to_bytes())
             }
-            Err(error) => broken(error),
+            Err(error) => connection_error(error),
         }
     }
 
-    /// The whole answer.
-    pub(crate) async fn bytes(&self, call: Call) -> Result<Bytes> {
+    /// Returns the whole response body.
+    pub(crate) async fn bytes(&self, call: ApiRequest) -> Result<Bytes> {
         let (response, sender) = self.send(call).await?;
-        let body = response.into_body().collect().await.map_err(broken)?.to_bytes();
+        let body = response.into_body().collect().await.map_err(connection_error)?.to_bytes();
         self.keep(sender);
         Ok(body)
     }
 
-    pub(crate) async fn json(&self, call: Call) -> Result<Value> {
+    pub(crate) async fn json(&self, call: ApiRequest) -> Result<Value> {
         self.with_status(call).await.map(|(_, answer)| answer)
     }
 
-    /// With the status, which says whether an object is new.
-    pub(crate) async fn with_status(&self, call: Call) -> Result<(u16, Value)> {
+    /// Also returns the status code, which shows whether the object was created.
+    pub(crate) async fn with_status(&self, call: ApiRequest) -> Result<(u16, Value)> {
         let (response, sender) = self.send(call).await?;
         let status = response.status().as_u16();
-        let body = response.into_body().collect().await.map_err(broken)?.to_bytes();
+        let body = response.into_body().collect().await.map_err(connection_error)?.to_bytes();
         self.keep(sender);
         Ok((status, serde_json::from_slice(&body)?))
     }
 
-    /// `None`: there is no such object.
+    /// Returns `None` if the object does not exist.
     pub(crate) async fn optional(&self, path: &str) -> Result<Option<Value>> {
-        match self.json(Call::get(path)).await {
+        match self.json(ApiRequest::get(path)).await {
             Ok(object) => Ok(Some(object)),
-            Err(error) if error.is(404) => Ok(None),
+            Err(error) if error.has_code(404) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// An answer that comes little by little.
-    pub(crate) async fn stream(&self, call: Call) -> Result<Stream> {
+    /// Returns the response body as a stream.
+    pub(crate) async fn stream(&self, call: ApiRequest) -> Result<Stream> {
         let (response, sender) = self.send(call).await?;
         Ok(Stream { body: response.into_body(), _sender: sender })
     }
 
-    /// A WebSocket with one of these protocols.
+    /// Opens a WebSocket with one of these subprotocols.
     pub(crate) async fn upgrade(&self, path: &str, protocols: &'static str) -> Result<TokioIo<Upgraded>> {
         let mut request = Request::new(Full::new(Bytes::new()));
         *request.uri_mut() = self.uri(path)?;
         request.headers_mut().extend(self.headers.clone());
-        websocket::ask(request.headers_mut(), protocols)?;
+        websocket::add_upgrade_headers(request.headers_mut(), protocols)?;
         let (response, sender) = self.exchange(request).await?;
         if response.status() != http::StatusCode::SWITCHING_PROTOCOLS {
-            return Err(self.refused(response, sender).await);
+            return Err(self.response_error(response, sender).await);
         }
-        hyper::upgrade::on(response).await.map(TokioIo::new).map_err(broken)
+        hyper::upgrade::on(response).await.map(TokioIo::new).map_err(connection_error)
     }
 }
 
-/// Bodies of requests.
-pub(crate) trait Sent: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static {}
+/// The bounds on request bodies.
+pub(crate) trait RequestBody: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static {}
 
-impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> Sent for B {}
+impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> RequestBody for B {}
 
-pub(crate) async fn open<B: Sent>(
+pub(crate) async fn open<B: RequestBody>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> Result<SendRequest<B>> {
-    http1::open(stream).await.map_err(broken)
+    http1::open(stream).await.map_err(connection_error)
 }
 
-pub(crate) fn broken(error: hyper::Error) -> Error {
-    told(format!("the connection to the server broke off: {}", client::chain(&error)))
+pub(crate) fn connection_error(error: hyper::Error) -> Error {
+    local_error(format!("lost connection to the server: {}", client::format_error(&error)))
 }
 
 static WARNINGS: AtomicUsize = AtomicUsize::new(0);
 
-/// How many the server has sent.
+/// The number of warnings that the server has sent.
 pub(crate) fn warnings() -> usize {
     WARNINGS.load(Ordering::Relaxed)
 }
 
-/// `299 - "text"`.
+/// Prints `Warning` headers, which have the form `299 - "text"`.
 fn warn(headers: &HeaderMap) {
     for warning in
         headers.get_all(header::WARNING).iter().filter_map(|value| std::str::from_utf8(value.as_bytes()).ok())
@@ -379,14 +382,15 @@ fn warn(headers: &HeaderMap) {
     }
 }
 
-fn trust(place: &Place) -> Result<ClientConfig> {
-    let wrong =
-        |error: &dyn std::error::Error| told(format!("the kubeconfig's certificates: {}", client::chain(error)));
-    let identity = place.identity.as_ref().map(|(cert_pem, key_pem)| tls::Identity { cert_pem, key_pem });
-    let mut config = match &place.ca {
-        _ if place.any_server => tls::unverified().map_err(|error| wrong(&error))?,
+fn tls_config(rest_config: &RestConfig) -> Result<ClientConfig> {
+    let wrong = |error: &dyn std::error::Error| {
+        local_error(format!("invalid certificates in the kubeconfig: {}", client::format_error(error)))
+    };
+    let identity = rest_config.identity.as_ref().map(|(cert_pem, key_pem)| tls::Identity { cert_pem, key_pem });
+    let mut config = match &rest_config.ca {
+        _ if rest_config.insecure_skip_tls_verify => tls::unverified().map_err(|error| wrong(&error))?,
         Some(ca) => return Ok(with_http1(tls::trusting(ca, identity).map_err(|error| wrong(&error))?)),
-        None if place.server.starts_with("http://") => tls::unverified().map_err(|error| wrong(&error))?,
+        None if rest_config.server.starts_with("http://") => tls::unverified().map_err(|error| wrong(&error))?,
         None => tls::public(None).map_err(|error| wrong(&error))?,
     };
     if let Some(tls::Identity { cert_pem, key_pem }) = identity {
@@ -412,7 +416,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[test]
-    fn queries_hold_what_has_a_value() {
+    fn query_omits_empty_values() {
         assert_eq!(
             with_query("/api/v1/pods", &[("limit", ""), ("labelSelector", "a=b,c")]),
             "/api/v1/pods?labelSelector=a%3Db%2Cc"
@@ -422,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_changed_without_a_name() {
+    fn rejects_writes_without_a_name() {
         assert!(is_nameless(&Method::DELETE, "/api/v1/namespaces/a/pods/?dryRun=All"));
         assert!(!is_nameless(&Method::DELETE, "/api/v1/namespaces/a/pods/b"));
         assert!(
@@ -431,15 +435,15 @@ mod tests {
     }
 
     #[test]
-    fn a_server_below_a_path_is_called_there() {
-        let place = Place { server: "http://127.0.0.1:9/clusters/one/".into(), ..Place::default() };
-        let api = Api::new(place, &Args::default()).unwrap();
+    fn prepends_the_server_path_prefix() {
+        let rest_config = RestConfig { server: "http://127.0.0.1:9/clusters/one/".into(), ..RestConfig::default() };
+        let api = ApiClient::new(rest_config, &Args::default()).unwrap();
         assert_eq!(api.server, "http://127.0.0.1:9");
         assert_eq!(api.uri("/api/v1/pods").unwrap(), "/clusters/one/api/v1/pods");
     }
 
     #[tokio::test]
-    async fn a_clusters_proxy_is_asked_for_the_way() {
+    async fn uses_the_cluster_proxy_url() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let proxy = Some(format!("http://{}", listener.local_addr().unwrap()));
         let serving = tokio::spawn(async move {
@@ -450,36 +454,41 @@ mod tests {
             }
             String::from_utf8(head).unwrap()
         });
-        let place = Place { server: "https://api.invalid:6443".into(), any_server: true, proxy, ..Place::default() };
-        assert!(Api::new(place, &Args::default()).unwrap().json(Call::get("/a")).await.is_err());
+        let rest_config = RestConfig {
+            server: "https://api.invalid:6443".into(),
+            insecure_skip_tls_verify: true,
+            proxy,
+            ..RestConfig::default()
+        };
+        assert!(ApiClient::new(rest_config, &Args::default()).unwrap().json(ApiRequest::get("/a")).await.is_err());
         assert_eq!(serving.await.unwrap(), "CONNECT api.invalid:6443 HTTP/1.1\r\n");
     }
 
     #[tokio::test]
-    async fn one_connection_serves_request_after_request() {
+    async fn reuses_one_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = format!("http://{}", listener.local_addr().unwrap());
         let gone = r#"{"kind":"Status","reason":"NotFound","message":"gone"}"#;
         let serving = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let mut asked = Vec::new();
+            let mut trace = Vec::new();
             for (status, body) in [("200 OK", r#"{"a":1}"#), ("404 Not Found", gone)] {
                 let mut head = Vec::new();
                 while !head.ends_with(b"\r\n\r\n") {
                     head.push(stream.read_u8().await.unwrap());
                 }
-                asked.push(String::from_utf8(head).unwrap());
+                trace.push(String::from_utf8(head).unwrap());
                 let answer = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
                 stream.write_all(answer.as_bytes()).await.unwrap();
             }
-            asked
+            trace
         });
-        let place = Place { server, authorization: Some("Bearer t".into()), ..Place::default() };
-        let api = Api::new(place, &Args::default()).unwrap();
-        assert_eq!(api.json(Call::get("/a")).await.unwrap()["a"], 1);
+        let rest_config = RestConfig { server, authorization: Some("Bearer t".into()), ..RestConfig::default() };
+        let api = ApiClient::new(rest_config, &Args::default()).unwrap();
+        assert_eq!(api.json(ApiRequest::get("/a")).await.unwrap()["a"], 1);
         assert_eq!(api.optional("/b").await.unwrap(), None);
-        let asked = serving.await.unwrap();
-        assert!(asked[0].starts_with("GET /a HTTP/1.1\r\n") && asked[1].starts_with("GET /b HTTP/1.1\r\n"));
-        assert!(asked.iter().all(|head| head.contains("authorization: Bearer t\r\n")), "{asked:?}");
+        let trace = serving.await.unwrap();
+        assert!(trace[0].starts_with("GET /a HTTP/1.1\r\n") && trace[1].starts_with("GET /b HTTP/1.1\r\n"));
+        assert!(trace.iter().all(|head| head.contains("authorization: Bearer t\r\n")), "{trace:?}");
     }
 }

@@ -1,5 +1,5 @@
-//! A manifest by its URL, as `apply -f https://…` wants it: by the environment's proxy, and after redirections. And calls of
-//! others' services.
+//! An HTTP client for manifest URLs (`apply -f https://…`) and other external services. It uses the proxy from the
+//! environment, and follows redirects for manifests.
 
 use bytes::Bytes;
 use client::{Dialer, tls};
@@ -8,59 +8,62 @@ use http::{Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full, Limited};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::error::{Result, told};
+use crate::error::{Result, local_error};
 
-/// Manifests are small; a wrong URL may lead to an image of a disk.
-const LONGEST: usize = 64 << 20;
-const REDIRECTIONS: usize = 10;
+/// The response size limit. Manifests are small, but a wrong URL could point to a disk image.
+const MAX_BODY_BYTES: usize = 64 << 20;
+const MAX_REDIRECTS: usize = 10;
 
-enum Answer {
-    Text(Bytes),
-    Elsewhere(String),
+enum FetchResponse {
+    Body(Bytes),
+    Redirect(String),
 }
 
-/// What is sent as web pages send it, and who sends it.
+/// A URL-encoded form body and its Authorization header.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Form {
+pub(crate) struct FormPost {
     pub(crate) content: String,
     pub(crate) authorization: Option<String>,
 }
 
-/// What a service answers, whose certificate may be of `authority` (PEM).
-pub(crate) async fn call(url: &str, authority: Option<&[u8]>, form: Option<&Form>) -> Result<Bytes> {
-    match ask(url, authority, form).await.map_err(|error| error.during(&format!("ask {url}")))? {
-        Answer::Text(text) => Ok(text),
-        Answer::Elsewhere(next) => Err(told(format!("{url} leads on to {next}"))),
+/// Calls an external service. `authority` is an optional CA certificate in PEM format.
+pub(crate) async fn call(url: &str, authority: Option<&[u8]>, form: Option<&FormPost>) -> Result<Bytes> {
+    match request_once(url, authority, form)
+        .await
+        .map_err(|error| error.context(&format!("request to {url} failed")))?
+    {
+        FetchResponse::Body(text) => Ok(text),
+        FetchResponse::Redirect(next) => Err(local_error(format!("unexpected redirect from {url} to {next}"))),
     }
 }
 
 pub(crate) async fn fetch(url: &str) -> Result<Bytes> {
-    let mut place = url.to_owned();
-    for _ in 0..=REDIRECTIONS {
-        match ask(&place, None, None).await.map_err(|error| error.during(&format!("read {url}")))? {
-            Answer::Text(text) => return Ok(text),
-            Answer::Elsewhere(next) => place = next,
+    let mut location = url.to_owned();
+    for _ in 0..=MAX_REDIRECTS {
+        match request_once(&location, None, None).await.map_err(|error| error.context(&format!("read {url}")))? {
+            FetchResponse::Body(text) => return Ok(text),
+            FetchResponse::Redirect(next) => location = next,
         }
     }
-    Err(told(format!("read {url}: more than {REDIRECTIONS} redirections")))
+    Err(local_error(format!("read {url}: more than {MAX_REDIRECTS} redirects")))
 }
 
-async fn ask(url: &str, authority: Option<&[u8]>, form: Option<&Form>) -> Result<Answer> {
-    let uri: Uri = url.parse().map_err(|_| told("that is no URL"))?;
-    let dialer = Dialer::new(tls::public(authority).map_err(|error| told(error.to_string()))?).by_proxy();
+async fn request_once(url: &str, authority: Option<&[u8]>, form: Option<&FormPost>) -> Result<FetchResponse> {
+    let uri: Uri = url.parse().map_err(|_| local_error("invalid URL"))?;
+    let dialer = Dialer::new(tls::public(authority).map_err(|error| local_error(error.to_string()))?).by_proxy();
     if uri.scheme_str() == Some("http") {
-        exchange(dialer.dial_plain(url).await.map_err(|error| told(error.to_string()))?, &uri, form).await
+        exchange(dialer.dial_plain(url).await.map_err(|error| local_error(error.to_string()))?, &uri, form).await
     } else {
-        exchange(dialer.dial(url).await.map_err(|error| told(error.to_string()))?, &uri, form).await
+        exchange(dialer.dial(url).await.map_err(|error| local_error(error.to_string()))?, &uri, form).await
     }
 }
 
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     uri: &Uri,
-    form: Option<&Form>,
-) -> Result<Answer> {
-    let broken = |error: hyper::Error| told(error.to_string());
+    form: Option<&FormPost>,
+) -> Result<FetchResponse> {
+    let broken = |error: hyper::Error| local_error(error.to_string());
     let authority = uri.authority().map(ToString::to_string).unwrap_or_default();
     let mut request = Request::builder()
         .method(if form.is_some() { Method::POST } else { Method::GET })
@@ -74,21 +77,23 @@ async fn exchange(
         request = request.header(header::AUTHORIZATION, credentials);
     }
     let content = form.map(|form| Bytes::from(form.content.clone())).unwrap_or_default();
-    let request = request.body(Full::new(content)).map_err(|error| told(error.to_string()))?;
+    let request = request.body(Full::new(content)).map_err(|error| local_error(error.to_string()))?;
     let response = http1::send(stream, request).await.map_err(broken)?;
     let status = response.status();
     if status.is_redirection() {
         let next = response.headers().get(header::LOCATION).and_then(|value| value.to_str().ok());
-        return next.map(|next| Answer::Elsewhere(resolved(uri, next))).ok_or_else(|| told("a redirection to nowhere"));
+        return next
+            .map(|next| FetchResponse::Redirect(resolved(uri, next)))
+            .ok_or_else(|| local_error("the redirect has no Location header"));
     }
     if !status.is_success() {
-        return Err(told(format!("the server answered {status}")));
+        return Err(local_error(format!("the server responded with {status}")));
     }
-    let body = Limited::new(response.into_body(), LONGEST).collect().await;
-    Ok(Answer::Text(body.map_err(|error| told(error.to_string()))?.to_bytes()))
+    let body = Limited::new(response.into_body(), MAX_BODY_BYTES).collect().await;
+    Ok(FetchResponse::Body(body.map_err(|error| local_error(error.to_string()))?.to_bytes()))
 }
 
-/// Where a redirection leads from here.
+/// Resolves a redirect's location against the request URL.
 fn resolved(from: &Uri, to: &str) -> String {
     if to.contains("://") {
         return to.to_owned();
@@ -107,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn redirections_are_relative_to_where_they_stand() {
+    fn resolves_relative_redirects() {
         let from: Uri = "https://a.example/b/c?d".parse().unwrap();
         let lead = |to: &str| resolved(&from, to);
         assert_eq!(lead("https://x.example/y"), "https://x.example/y");

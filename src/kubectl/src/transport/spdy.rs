@@ -1,7 +1,7 @@
-//! As much of SPDY/3.1 as a client of port-forwards needs. Pure.
+//! The subset of SPDY/3.1 that a port-forward client needs.
 //!
-//! Headers go out as zlib's stored blocks, which every decoder takes, with the agreed dictionary or without; those that come back
-//! say nothing that is not known, and are not read.
+//! Headers are sent as zlib stored blocks, which decode with or without the SPDY dictionary. Response headers carry no
+//! new information and are not parsed.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -10,8 +10,8 @@ const SYN_STREAM: u16 = 1;
 const RST_STREAM: u16 = 3;
 const PING: u16 = 6;
 const FIN: u8 = 1;
-/// Kind or stream, flags, length.
-const HEAD: usize = 8;
+/// The size of a frame header: type or stream ID, flags and length.
+const HEADER_BYTES: usize = 8;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Frame {
@@ -23,18 +23,18 @@ pub(crate) enum Frame {
     Reset {
         id: u32,
     },
-    /// To be sent back as it is.
+    /// Must be echoed unchanged.
     Ping(Bytes),
     Other,
 }
 
 fn length(out: &mut Vec<u8>, flags: u8, length: usize) {
-    // Blocks are far shorter than the three bytes can say.
+    // Frames are far below the 24-bit length limit.
     let length = u32::try_from(length).unwrap_or(0).to_be_bytes();
     out.extend([flags, length[1], length[2], length[3]]);
 }
 
-/// Adds a stream to the connection. The first one, which has the number 1, begins the stream of zlib, too.
+/// Opens a stream. The first stream, with ID 1, also starts the zlib stream.
 pub(crate) fn open(out: &mut Vec<u8>, id: u32, headers: &[(&str, &str)]) {
     let number = |text: usize| u32::try_from(text).unwrap_or(0).to_be_bytes();
     let mut block = number(headers.len()).to_vec();
@@ -44,7 +44,7 @@ pub(crate) fn open(out: &mut Vec<u8>, id: u32, headers: &[(&str, &str)]) {
     }
     let stored = u16::try_from(block.len()).unwrap_or(0);
     let mut payload = id.to_be_bytes().to_vec();
-    // No stream it belongs to, the highest priority, no slot.
+    // No associated stream, highest priority, no credential slot.
     payload.extend([0; 6]);
     payload.extend(if id == 1 { &[0x78, 0x01][..] } else { &[] });
     payload.push(0);
@@ -63,21 +63,21 @@ pub(crate) fn data(out: &mut Vec<u8>, id: u32, data: &[u8], last: bool) {
     out.extend_from_slice(data);
 }
 
-/// The next whole frame of what has come.
+/// Takes the next complete frame from the buffer.
 pub(crate) fn take(wire: &mut BytesMut) -> Option<Frame> {
-    let head: [u8; HEAD] = wire.get(..HEAD)?.try_into().ok()?;
+    let head: [u8; HEADER_BYTES] = wire.get(..HEADER_BYTES)?.try_into().ok()?;
     let [a, b, c, d, flags, long, middle, short] = head;
     let length = u32::from_be_bytes([0, long, middle, short]) as usize;
-    if wire.len() < HEAD + length {
+    if wire.len() < HEADER_BYTES + length {
         return None;
     }
-    let frame = wire.split_to(HEAD + length).freeze();
+    let frame = wire.split_to(HEADER_BYTES + length).freeze();
     if a & 0x80 == 0 {
         let id = u32::from_be_bytes([a, b, c, d]);
-        return Some(Frame::Data { id, data: frame.slice(HEAD..), last: flags & FIN != 0 });
+        return Some(Frame::Data { id, data: frame.slice(HEADER_BYTES..), last: flags & FIN != 0 });
     }
     match u16::from_be_bytes([c, d]) {
-        RST_STREAM if length >= 4 => Some(Frame::Reset { id: frame.slice(HEAD..).get_u32() }),
+        RST_STREAM if length >= 4 => Some(Frame::Reset { id: frame.slice(HEADER_BYTES..).get_u32() }),
         PING => Some(Frame::Ping(frame)),
         _ => Some(Frame::Other),
     }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_taken_when_they_are_whole() {
+    fn parses_only_complete_frames() {
         let mut out = Vec::new();
         data(&mut out, 3, b"text", false);
         data(&mut out, 3, b"", true);

@@ -1,5 +1,5 @@
-//! A WebSocket as a client sees it after the handshake (RFC 6455), with the channels of `channel.k8s.io`: the first byte of each
-//! message is the number of its channel.
+//! A WebSocket client (RFC 6455) for upgraded connections, with `channel.k8s.io` channels: the first byte of each
+//! message is its channel number.
 
 use std::io;
 
@@ -8,30 +8,29 @@ use egress::websocket::{self, Message, Outgoing, Receiver, Role, close};
 use http::{HeaderMap, HeaderValue, header};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::error::{Result, told};
+use crate::error::{Result, local_error};
 
-/// The longest message taken.
-const LONGEST: usize = 16 << 20;
+const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
-/// Version 5: the channel named by the next byte has ended.
-const ENDED: u8 = 255;
+/// In version 5, closes the channel named by the next byte.
+const CLOSE_CHANNEL: u8 = 255;
 
-/// What a request says that wants a WebSocket with one of these protocols.
-pub(crate) fn ask(headers: &mut HeaderMap, protocols: &'static str) -> Result<()> {
+/// Adds the headers that request a WebSocket with one of these subprotocols.
+pub(crate) fn add_upgrade_headers(headers: &mut HeaderMap, protocols: &'static str) -> Result<()> {
     let key = HeaderValue::try_from(websocket::generate_key());
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
     headers.insert(header::SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
-    headers.insert(header::SEC_WEBSOCKET_KEY, key.map_err(|error| told(error.to_string()))?);
+    headers.insert(header::SEC_WEBSOCKET_KEY, key.map_err(|error| local_error(error.to_string()))?);
     headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocols));
     Ok(())
 }
 
-/// The writing end; any number of tasks may have it.
+/// The sending half, which tasks may share.
 #[derive(Clone)]
 pub(crate) struct Sender(websocket::Sender);
 
-/// The reading end.
+/// The receiving half.
 pub(crate) struct Messages<I>(Receiver<I>);
 
 pub(crate) async fn open<I>(io: I) -> (Messages<I>, Sender)
@@ -39,27 +38,27 @@ where
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
     // The writer task runs detached: the receiver notices a lost connection too.
-    let (receiver, sender, _writer) = websocket::open(io, Role::Client, LONGEST).await;
+    let (receiver, sender, _writer) = websocket::open(io, Role::Client, MAX_MESSAGE_BYTES).await;
     (Messages(receiver), Sender(sender))
 }
 
 impl Sender {
-    /// False when the connection has ended.
+    /// Returns false if the connection is closed.
     pub(crate) async fn send(&self, channel: u8, data: &[u8]) -> bool {
         let mut payload = Vec::with_capacity(data.len() + 1);
         payload.push(channel);
         payload.extend_from_slice(data);
-        self.whole(payload).await
+        self.send_raw(payload).await
     }
 
-    /// A message without a channel.
-    pub(crate) async fn whole(&self, payload: Vec<u8>) -> bool {
+    /// Sends a message without a channel number.
+    pub(crate) async fn send_raw(&self, payload: Vec<u8>) -> bool {
         self.0.send(Outgoing::Data(Message::Binary(payload.into()))).await.is_ok()
     }
 
-    /// No more comes on a channel.
+    /// Closes a channel.
     pub(crate) async fn end(&self, channel: u8) -> bool {
-        self.send(ENDED, &[channel]).await
+        self.send(CLOSE_CHANNEL, &[channel]).await
     }
 
     pub(crate) async fn close(&self) -> bool {
@@ -68,13 +67,13 @@ impl Sender {
 }
 
 impl<I: AsyncRead + AsyncWrite> Messages<I> {
-    /// Channel and data; `None` at the end.
+    /// Returns the next channel number and data, or `None` when the connection closes.
     pub(crate) async fn next(&mut self) -> io::Result<Option<(u8, Bytes)>> {
-        Ok(self.whole().await?.map(|message| (message[0], message.slice(1..))))
+        Ok(self.next_raw().await?.map(|message| (message[0], message.slice(1..))))
     }
 
-    /// The next message as it is, which is never empty; `None` at the end.
-    pub(crate) async fn whole(&mut self) -> io::Result<Option<Bytes>> {
+    /// Returns the next non-empty message unchanged, or `None` when the connection closes.
+    pub(crate) async fn next_raw(&mut self) -> io::Result<Option<Bytes>> {
         while let Some(Message::Binary(data) | Message::Text(data)) = self.0.try_next().await? {
             if !data.is_empty() {
                 return Ok(Some(data));
@@ -91,7 +90,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn parts_of_a_message_are_put_together_and_pings_answered() {
+    async fn reassembles_fragments_and_answers_pings() {
         let (client, mut server) = tokio::io::duplex(1 << 10);
         let (mut messages, sender) = open(client).await;
         server.write_all(&[0x02, 2, 1, b'a', 0x89, 0, 0x80, 1, b'b']).await.unwrap();

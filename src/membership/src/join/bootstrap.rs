@@ -1,7 +1,7 @@
-//! Tokens that expire, as Secrets in kube-system: what `rk token create` writes, and `kubeadm token create` as well. A Secret
-//! is one by upstream's rules: its type, its id, its usage, its end and its groups must all be right. Pure.
+//! Validates bootstrap tokens: the Secrets in kube-system that `rk token create` and `kubeadm token create` write. As
+//! upstream, the type, ID, usage, expiration and groups must all be valid.
 
-use super::server::Refusal;
+use super::server::JoinError;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use objects::secrets;
@@ -10,26 +10,26 @@ use sha2::{Digest, Sha256};
 const TYPE: &str = "bootstrap.kubernetes.io/token";
 const GROUPS: &str = "system:bootstrappers:";
 
-/// Checks that a Secret is the token `id` with this secret, and lets somebody in now.
-pub(super) fn check(stored: &Secret, id: &str, secret: &str, now: Timestamp) -> Result<(), Refusal> {
+/// Checks that the Secret is a currently valid token with this `id` and `secret`.
+pub(super) fn check(stored: &Secret, id: &str, secret: &str, now: Timestamp) -> Result<(), JoinError> {
     let text = |key: &str| secrets::text(stored, key).unwrap_or_default();
     let right = text("token-secret");
-    // The first: one without a secret would let everybody in.
+    // An empty secret would let anyone join.
     let known = !right.is_empty() && Sha256::digest(right) == Sha256::digest(secret);
     let is_token = stored.type_.as_deref() == Some(TYPE) && stored.metadata.deletion_timestamp.is_none();
     if !known || !is_token || text("token-id") != id {
-        return Err(Refusal::Token);
+        return Err(JoinError::Token);
     }
     let expiration = text("expiration");
     if !expiration.is_empty() && expiration.parse::<Timestamp>().map_or(true, |at| at <= now) {
-        return Err(Refusal::Expired(expiration.to_owned()));
+        return Err(JoinError::Expired(expiration.to_owned()));
     }
     let groups = text("auth-extra-groups");
     let well_named = groups.is_empty() || groups.split(',').all(is_group);
-    if text("usage-bootstrap-authentication") == "true" && well_named { Ok(()) } else { Err(Refusal::Token) }
+    if text("usage-bootstrap-authentication") == "true" && well_named { Ok(()) } else { Err(JoinError::Token) }
 }
 
-/// Whether tokens may put somebody into that group.
+/// Whether this is a valid extra group for a bootstrap token.
 fn is_group(name: &str) -> bool {
     let rest = name.strip_prefix(GROUPS).unwrap_or_default();
     let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b':' | b'-');
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_that_is_no_token_lets_nobody_in() {
+    fn rejects_a_secret_that_is_not_a_valid_token() {
         assert_eq!(lets_in(&secret(TYPE, &[])), Ok(()));
         assert_eq!(lets_in(&secret(TYPE, &[("auth-extra-groups", "system:bootstrappers:kubeadm:x")])), Ok(()));
         let others = [
@@ -74,14 +74,14 @@ mod tests {
             secret(TYPE, &[("auth-extra-groups", "system:masters")]),
         ];
         for other in others {
-            assert!(lets_in(&other).unwrap_err().contains("is not this cluster's"), "{other:?}");
+            assert!(lets_in(&other).unwrap_err().contains("is not valid for this cluster"), "{other:?}");
         }
         let empty = secret(TYPE, &[("token-secret", "")]);
         assert!(check(&empty, "abcdef", "", Timestamp::UNIX_EPOCH).is_err());
     }
 
     #[test]
-    fn a_token_has_an_end_that_can_be_read() {
+    fn checks_the_token_expiration() {
         for end in ["2026-05-30T00:00:00Z", "soon"] {
             assert!(lets_in(&secret(TYPE, &[("expiration", end)])).unwrap_err().contains("expired at"), "{end}");
         }

@@ -1,9 +1,9 @@
-//! The agent's side of a join: verify the server by the token's CA hash, then have fresh keys certified.
+//! The agent's side of a join: verifies the server against the token's CA hash and requests certificates for new keys.
 
-use super::former;
+use super::previous_cas;
 use super::{CA_PATH, JOIN_PATH, JoinRequest, JoinResponse};
-use crate::https::{Https, Refused};
-use crate::join::identity::{Presented, certified_key};
+use crate::https::{ErrorResponse, HttpsClient};
+use crate::join::identity::{RotatingClientCert, certified_key};
 use crate::network::ClusterNetwork;
 use crate::options::AgentOptions;
 use crate::tunnel;
@@ -25,13 +25,13 @@ use std::time::{Duration, Instant};
 
 const FIRST_RETRY: Duration = Duration::from_millis(500);
 const LAST_RETRY: Duration = Duration::from_secs(10);
-/// Whoever can start without a server waits for one no longer.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// A node whose certificate counts has registered by then.
-const FIRST_LOOK: Duration = Duration::from_secs(2);
-const LAST_LOOK: Duration = Duration::from_secs(300);
+/// How long an agent that can start offline waits for a server.
+const OFFLINE_START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Back-off between revocation checks. A node with a valid certificate has registered before the first.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
-/// What a joined agent holds.
+/// The credentials and cluster settings of a joined agent.
 #[derive(Debug, Clone)]
 pub struct Membership {
     pub ca_pem: String,
@@ -40,24 +40,23 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Whether its certificate holds no more.
-    fn is_over(&self) -> bool {
+    fn is_expired(&self) -> bool {
         pki::leaf::expired(&self.client.cert_pem, Timestamp::now())
     }
 }
 
-/// The membership kept on disk when it is still good; else joins, waiting for a server as long as it takes: by the
-/// certificate, if this machine was only away for longer than that held, or by the token. A refusal (token, name, other
-/// cluster) is final. One that is over will do where pods can start without a server.
+/// Returns the stored membership if it is valid. Otherwise joins with the expired certificate or the token, retrying
+/// until a server responds. A rejection (token, name, different cluster) is fatal. With offline start, an expired
+/// membership is used if no server responds.
 pub async fn membership(config: &AgentOptions, servers: &ServerList) -> anyhow::Result<Membership> {
-    let kept = Files::of(config).load(&config.name, config.token.as_ref())?;
+    let kept = AgentPki::new(config).load(&config.name, config.token.as_ref())?;
     let kept = match kept {
-        Some(kept) if !kept.is_over() => return Ok(kept),
-        Some(kept) => Some((Presented::new(&kept.client)?, kept)),
+        Some(kept) if !kept.is_expired() => return Ok(kept),
+        Some(kept) => Some((RotatingClientCert::new(&kept.client)?, kept)),
         None => None,
     };
     let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
-    let mut told = false;
+    let mut warned = false;
     let can_wait = config.offline_cache.as_deref().is_some_and(node::offline::Store::has_objects);
     let began = Instant::now();
     loop {
@@ -65,18 +64,19 @@ pub async fn membership(config: &AgentOptions, servers: &ServerList) -> anyhow::
             Some((presented, kept)) => renew(config, servers, kept, presented).await,
             None => {
                 let token = config.token.as_ref().ok_or(NoToken)?;
-                certified(config, servers, Shown::Token(token, None)).await
+                join_any_server(config, servers, JoinCredential::Token(token, None)).await
             }
         };
         match joined {
             Ok(membership) => return Ok(membership),
             Err(error) if is_final(&error) => return Err(error),
             Err(error) => {
-                if !std::mem::replace(&mut told, true) {
-                    tell_of_silence(servers, &error);
+                if !std::mem::replace(&mut warned, true) {
+                    warn_unreachable(servers, &error);
                 }
-                // It is renewed as soon as there is a server; the pods need none.
-                if let Some((_, kept)) = kept.as_ref().filter(|_| can_wait && began.elapsed() >= PATIENCE) {
+                // Pods do not need the certificate. It is renewed once a server is reachable.
+                if let Some((_, kept)) = kept.as_ref().filter(|_| can_wait && began.elapsed() >= OFFLINE_START_TIMEOUT)
+                {
                     return Ok(kept.clone());
                 }
                 tokio::time::sleep(backoff.next_delay()).await;
@@ -85,131 +85,139 @@ pub async fn membership(config: &AgentOptions, servers: &ServerList) -> anyhow::
     }
 }
 
-fn tell_of_silence(servers: &ServerList, error: &anyhow::Error) {
+fn warn_unreachable(servers: &ServerList, error: &anyhow::Error) {
     let servers = servers.candidates().join(" ");
-    tracing::warn!(%servers, error = format!("{error:#}"), "server not reachable; trying until it is");
+    tracing::warn!(%servers, error = format!("{error:#}"), "cannot reach any server to join; retrying");
 }
 
-/// The secret that this machine made at its first join.
+/// The secret generated at this machine's first join.
 pub fn machine_secret(config: &AgentOptions) -> anyhow::Result<String> {
-    Files::of(config).machine_secret()
+    AgentPki::new(config).machine_secret()
 }
 
-/// The server answered, and said no.
+/// The server's CA does not match the token.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the server at {0} is another cluster than the token's, or has another certificate authority since (the CA hash differs): \
-     run `rk token` on that server to see its token, or correct --server"
+    "the CA of the server at {0} does not match the token: the server belongs to another cluster, or its CA \
+     was rotated; run `rk token` on that server to get the current token, or correct --server"
 )]
 struct OtherCluster(String);
 
-/// Nothing else lets this machine in.
+/// The agent has neither a usable certificate nor a token.
 #[derive(Debug, thiserror::Error)]
 #[error("an agent needs --token-file (or RK_TOKEN): run `rk token` on the server to see the token")]
 struct NoToken;
 
-/// Whether the cluster has refused: every server of it would.
+/// Whether the cluster rejected the request, so that trying another server is pointless.
 fn is_refusal(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<Refused>().is_some_and(|refused| refused.status != StatusCode::SERVICE_UNAVAILABLE)
+    error.downcast_ref::<ErrorResponse>().is_some_and(|refused| refused.status != StatusCode::SERVICE_UNAVAILABLE)
 }
 
 pub(crate) fn is_final(error: &anyhow::Error) -> bool {
     error.is::<OtherCluster>() || is_refusal(error)
 }
 
-/// The Authorization header that shows a token.
+/// The Authorization header for a token.
 pub(crate) fn basic(token: &JoinToken) -> String {
     format!("Basic {}", STANDARD.encode(format!("{}:{}", token.user(), token.secret())))
 }
 
-/// What a machine is let in for.
+/// What the agent authenticates with.
 #[derive(Clone, Copy)]
-enum Shown<'a> {
-    /// The cluster's CA is known by the token's hash, or from before: then the token may name one that is no more.
+enum JoinCredential<'a> {
+    /// The CA is verified by the token's hash or is already stored. In the latter case the token may name a previous
+    /// CA.
     Token(&'a JoinToken, Option<&'a Membership>),
-    Certificate(&'a Membership, &'a Arc<Presented>),
+    Certificate(&'a Membership, &'a Arc<RotatingClientCert>),
 }
 
-/// New keys and certificates for a member, who shows the certificate it has. Where that is refused, or is over, the token
-/// lets it in once more.
+/// Renews keys and certificates using the current certificate. Falls back to the token if that is rejected or expired.
 pub async fn renew(
     config: &AgentOptions,
     servers: &ServerList,
     membership: &Membership,
-    presented: &Arc<Presented>,
+    presented: &Arc<RotatingClientCert>,
 ) -> anyhow::Result<Membership> {
-    match certified(config, servers, Shown::Certificate(membership, presented)).await {
-        Err(error) if is_final(&error) || membership.is_over() => {
-            // Whether this is final is said by what was refused.
+    match join_any_server(config, servers, JoinCredential::Certificate(membership, presented)).await {
+        Err(error) if is_final(&error) || membership.is_expired() => {
+            // The underlying error decides whether this is fatal.
             let Some(token) = &config.token else { return Err(error.context(NoToken)) };
-            tracing::debug!(reason = format!("{error:#}"), "the certificate is not renewed; showing the token");
-            certified(config, servers, Shown::Token(token, Some(membership))).await
+            tracing::debug!(
+                reason = format!("{error:#}"),
+                "cannot renew with the current certificate; using the join token"
+            );
+            join_any_server(config, servers, JoinCredential::Token(token, Some(membership))).await
         }
         renewed => renewed,
     }
 }
 
-/// The pauses between looks whether a certificate still counts.
-pub fn looks() -> Backoff {
-    Backoff::new(FIRST_LOOK, LAST_LOOK)
+/// The back-off between checks that the certificate is still accepted.
+pub fn check_backoff() -> Backoff {
+    Backoff::new(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
 }
 
-/// Waits until this member's certificate counts no more: its authority was dropped while this machine was off or not
-/// reached, or the node was shut out. Then the token lets it in once more, if it may come.
-pub async fn readmitted(
+/// Waits until the servers reject this node's certificate, because its CA was removed while the node was away or the
+/// node was excluded. Then tries to rejoin with the token.
+pub async fn rejoin_when_rejected(
     config: &AgentOptions,
     servers: &ServerList,
     membership: &Membership,
-    looks: &mut Backoff,
+    check_backoff: &mut Backoff,
 ) -> anyhow::Result<Membership> {
-    let presented = Presented::new(&membership.client)?;
+    let presented = RotatingClientCert::new(&membership.client)?;
     loop {
-        tokio::time::sleep(looks.next_delay()).await;
+        tokio::time::sleep(check_backoff.next_delay()).await;
         for server in servers.candidates() {
-            if is_disbelieved(&server, membership, &presented).await
-                && is_disbelieved(&server, membership, &presented).await
+            if is_certificate_rejected(&server, membership, &presented).await
+                && is_certificate_rejected(&server, membership, &presented).await
             {
                 let joined = match &config.token {
-                    Some(token) => certified(config, servers, Shown::Token(token, Some(membership))).await,
+                    Some(token) => {
+                        join_any_server(config, servers, JoinCredential::Token(token, Some(membership))).await
+                    }
                     None => Err(NoToken.into()),
                 };
-                return joined.with_context(|| format!("this node's certificate counts no more at {server}"));
+                return joined.with_context(|| format!("{server} no longer accepts this node's certificate"));
             }
         }
     }
 }
 
-/// Whether a server hangs up on whoever shows the certificate, and talks to others, or takes him for nobody.
-async fn is_disbelieved(server: &str, membership: &Membership, presented: &Arc<Presented>) -> bool {
-    // A node is told that this takes an upgrade.
-    let Err(error) = ask(server, tunnel::PATH, membership, Some(presented)).await else { return false };
-    match error.downcast_ref::<Refused>() {
-        // One that is over is renewed as long as the node may stay.
-        Some(refused) => refused.status == StatusCode::FORBIDDEN && !membership.is_over(),
-        None => ask(server, CA_PATH, membership, None).await.is_ok(),
+/// Whether the server is reachable but rejects the certificate, in the handshake or with 403.
+async fn is_certificate_rejected(server: &str, membership: &Membership, presented: &Arc<RotatingClientCert>) -> bool {
+    // A valid node gets an error that asks for an upgrade.
+    let Err(error) = get(server, tunnel::PATH, membership, Some(presented)).await else { return false };
+    match error.downcast_ref::<ErrorResponse>() {
+        // An expired certificate can still be renewed while the Node exists.
+        Some(refused) => refused.status == StatusCode::FORBIDDEN && !membership.is_expired(),
+        None => get(server, CA_PATH, membership, None).await.is_ok(),
     }
 }
 
-async fn ask(
+async fn get(
     server: &str,
     path: &str,
     membership: &Membership,
-    identity: Option<&Arc<Presented>>,
+    identity: Option<&Arc<RotatingClientCert>>,
 ) -> anyhow::Result<()> {
-    let https = Https::new(server, verified_tls(&membership.ca_pem, identity)?).by_name();
+    let https = HttpsClient::new(server, verified_tls(&membership.ca_pem, identity)?).by_name();
     https.send(Request::get(path).body(Bytes::new())?).await.map(drop)
 }
 
-/// Asks one server after another until one answers. Of the errors, one that may pass is told rather than that some
-/// server is another cluster's.
-async fn certified(config: &AgentOptions, servers: &ServerList, shown: Shown<'_>) -> anyhow::Result<Membership> {
+/// Tries each server until one responds. Prefers reporting a transient error over a CA mismatch.
+async fn join_any_server(
+    config: &AgentOptions,
+    servers: &ServerList,
+    credential: JoinCredential<'_>,
+) -> anyhow::Result<Membership> {
     let mut last: Option<anyhow::Error> = None;
     for server in servers.candidates() {
-        match certified_by(&server, config, servers, shown).await {
+        match join_server(&server, config, servers, credential).await {
             Ok(membership) => return Ok(membership),
             Err(error) if is_refusal(&error) => return Err(error),
             Err(error) => {
-                servers.failed(&server);
+                servers.mark_failed(&server);
                 if !error.is::<OtherCluster>() || last.is_none() {
                     last = Some(error);
                 }
@@ -219,36 +227,36 @@ async fn certified(config: &AgentOptions, servers: &ServerList, shown: Shown<'_>
     Err(last.unwrap_or_else(|| anyhow::anyhow!("the list of servers is empty")))
 }
 
-async fn certified_by(
+async fn join_server(
     server: &str,
     config: &AgentOptions,
     servers: &ServerList,
-    shown: Shown<'_>,
+    credential: JoinCredential<'_>,
 ) -> anyhow::Result<Membership> {
-    let (ca_pem, identity, authorization) = match shown {
-        Shown::Token(token, known) => {
+    let (ca_pem, identity, authorization) = match credential {
+        JoinCredential::Token(token, known) => {
             let ca_pem = match known {
                 Some(membership) => membership.ca_pem.clone(),
                 None => trusted_ca(server, token).await?,
             };
             (ca_pem, None, Some(basic(token)))
         }
-        Shown::Certificate(membership, presented) => (membership.ca_pem.clone(), Some(presented), None),
+        JoinCredential::Certificate(membership, presented) => (membership.ca_pem.clone(), Some(presented), None),
     };
-    let https = Https::new(server, verified_tls(&ca_pem, identity)?).by_name();
+    let https = HttpsClient::new(server, verified_tls(&ca_pem, identity)?).by_name();
     let (membership, known) = certify(config, ca_pem, &https, authorization).await?;
     servers.learn(known);
     Ok(membership)
 }
 
-/// Has fresh keys certified. Also says which servers the one that answered knows.
+/// Requests certificates for new keys. Also returns the server URLs from the response.
 async fn certify(
     config: &AgentOptions,
     ca_pem: String,
-    https: &Https,
+    https: &HttpsClient,
     authorization: Option<String>,
 ) -> anyhow::Result<(Membership, Vec<String>)> {
-    let files = Files::of(config);
+    let files = AgentPki::new(config);
     let (client_key, client_request) = pki::authority::signing_request()?;
     let (serving_key, serving_request) = pki::authority::signing_request()?;
     let request = JoinRequest {
@@ -263,7 +271,7 @@ async fn certify(
         http = http.header(header::AUTHORIZATION, authorization);
     }
     let answer = https.send(http.body(Bytes::from(serde_json::to_vec(&request)?))?).await?;
-    let answer: JoinResponse = serde_json::from_slice(&answer).context("the server's answer is malformed")?;
+    let answer: JoinResponse = serde_json::from_slice(&answer).context("cannot parse the server's join response")?;
     let client = KeyCert { key_pem: client_key, cert_pem: answer.client_cert };
     let serving = KeyCert { key_pem: serving_key, cert_pem: answer.serving_cert };
     let membership = Membership { ca_pem: answer.ca.unwrap_or(ca_pem), client, network: answer.network };
@@ -271,25 +279,25 @@ async fn certify(
     Ok((membership, answer.servers))
 }
 
-/// Fetches the CA certificate, and trusts it only when the token's hash says so.
+/// Fetches the CA certificate and accepts it only if it matches the token's hash.
 pub(crate) async fn trusted_ca(server: &str, token: &JoinToken) -> anyhow::Result<String> {
-    let https = Https::new(server, tls::unverified()?);
+    let https = HttpsClient::new(server, tls::unverified()?);
     let pem = https.send(Request::get(CA_PATH).body(Bytes::new())?).await?;
-    match vouched(&pem, token)? {
+    match ca_matching_token(&pem, token)? {
         Some(ca_pem) => Ok(ca_pem),
         None => bail!(OtherCluster(server.to_owned())),
     }
 }
 
-/// The certificate that the token's hash is of, and no other: whoever answers may have put his own beside it.
-fn vouched(sent: &[u8], token: &JoinToken) -> anyhow::Result<Option<String>> {
+/// Returns only the certificate that matches the token's hash. An attacker could have added others to the bundle.
+fn ca_matching_token(sent: &[u8], token: &JoinToken) -> anyhow::Result<Option<String>> {
     let sent = CertificateDer::pem_slice_iter(sent).collect::<Result<Vec<_>, _>>();
     let sent = sent.ok().filter(|sent| !sent.is_empty()).context("the server sent no CA certificate")?;
     Ok(sent.iter().find(|der| token.is_for(der)).map(|der| pki::leaf::pem(der)))
 }
 
-/// TLS that trusts the cluster's CA alone, and shows `identity` when there is one.
-pub fn verified_tls(ca_pem: &str, identity: Option<&Arc<Presented>>) -> anyhow::Result<ClientConfig> {
+/// A TLS configuration that trusts only the cluster CA and presents `identity`, if given.
+pub fn verified_tls(ca_pem: &str, identity: Option<&Arc<RotatingClientCert>>) -> anyhow::Result<ClientConfig> {
     let mut tls = tls::trusting(ca_pem.as_bytes(), None)?;
     if let Some(identity) = identity {
         tls.client_auth_cert_resolver = identity.clone();
@@ -297,21 +305,21 @@ pub fn verified_tls(ca_pem: &str, identity: Option<&Arc<Presented>>) -> anyhow::
     Ok(tls)
 }
 
-/// The agent's folder of keys and certificates.
-struct Files {
-    folder: PathBuf,
+/// The agent's key and certificate directory.
+struct AgentPki {
+    dir: PathBuf,
 }
 
-impl Files {
-    fn of(config: &AgentOptions) -> Self {
-        Self { folder: config.data_dir.join("agent/pki") }
+impl AgentPki {
+    fn new(config: &AgentOptions) -> Self {
+        Self { dir: config.data_dir.join("agent/pki") }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+        self.dir.join(name)
     }
 
-    /// The secret that ties the node's name to this machine; made once.
+    /// Loads or generates the secret that binds the node name to this machine.
     fn machine_secret(&self) -> anyhow::Result<String> {
         let path = self.path("machine-secret");
         if let Some(secret) = files::read_if_present(&path)? {
@@ -327,29 +335,30 @@ impl Files {
         if let Some(known) = files::read_if_present(&self.path("ca.crt"))?
             && let Ok(known) = CertificateDer::from_pem_slice(known.as_bytes())
         {
-            former::remember(&known, &self.folder)?;
+            previous_cas::remember(&known, &self.dir)?;
         }
         write("serving.key", serving.key_pem.as_bytes())?;
         write("serving.crt", serving.cert_pem.as_bytes())?;
         write("client.key", membership.client.key_pem.as_bytes())?;
         write("network.json", &serde_json::to_vec(&membership.network)?)?;
         write("ca.crt", membership.ca_pem.as_bytes())?;
-        // Last: its presence says that all the others are whole.
+        // Written last, so its presence means that the other files are complete.
         write("client.crt", membership.client.cert_pem.as_bytes())?;
         Ok(())
     }
 
-    /// Whether the token is for the cluster whose authorities (PEM) are kept.
+    /// Whether the token belongs to the cluster of the stored CA bundle (PEM).
     fn is_of_cluster(&self, token: &JoinToken, ca_pem: &str) -> anyhow::Result<bool> {
         for der in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
-            if former::is_ours(token, &der.context("read the kept CA certificate")?, &self.folder)? {
+            if previous_cas::is_for_this_cluster(token, &der.context("parse the stored CA certificate")?, &self.dir)? {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// What an earlier join left, when it is for this node's name. It may be over. A token must be of its cluster.
+    /// Loads the result of an earlier join under this node name, even if expired. A given token must belong to the same
+    /// cluster.
     fn load(&self, node: &str, token: Option<&JoinToken>) -> anyhow::Result<Option<Membership>> {
         let read = |name: &str| files::read_if_present(&self.path(name));
         let Some(cert_pem) = read("client.crt")? else { return Ok(None) };
@@ -363,7 +372,7 @@ impl Files {
         {
             bail!(
                 "this machine joined another cluster before; to join this one, remove {}",
-                Path::new(&self.folder).parent().unwrap_or(&self.folder).display()
+                Path::new(&self.dir).parent().unwrap_or(&self.dir).display()
             );
         }
         let certificate = CertificateDer::from_pem_slice(cert_pem.as_bytes()).context("read client.crt")?;
@@ -371,7 +380,7 @@ impl Files {
             return Ok(None);
         }
         let client = KeyCert { key_pem, cert_pem };
-        // A renewal that was cut short: the key is new, its certificate never came.
+        // An interrupted renewal left a new key without its certificate.
         if certified_key(&client).is_ok_and(|pair| pair.keys_match().is_err()) {
             return Ok(None);
         }
@@ -387,21 +396,21 @@ mod tests {
     use pki::{Ca, Leaf};
 
     #[test]
-    fn a_tokens_hash_vouches_for_one_certificate_only() {
+    fn token_hash_selects_exactly_one_certificate() {
         let ca = |name| Ca::from_pem(&Ca::generate(name, Timestamp::now()).unwrap()).unwrap();
         let (ours, theirs) = (ca("ours"), ca("theirs"));
         let token = JoinToken::new(ours.cert_der(), "node", "secret");
         for sent in [[ours.cert_pem(), theirs.cert_pem()].concat(), [theirs.cert_pem(), ours.cert_pem()].concat()] {
-            assert_eq!(vouched(sent.as_bytes(), &token).unwrap().as_deref(), Some(ours.cert_pem()));
+            assert_eq!(ca_matching_token(sent.as_bytes(), &token).unwrap().as_deref(), Some(ours.cert_pem()));
         }
-        assert_eq!(vouched(theirs.cert_pem().as_bytes(), &token).unwrap(), None);
-        assert!(vouched(b"nothing", &token).is_err());
+        assert_eq!(ca_matching_token(theirs.cert_pem().as_bytes(), &token).unwrap(), None);
+        assert!(ca_matching_token(b"nothing", &token).is_err());
     }
 
     #[test]
-    fn a_membership_is_kept_for_its_cluster_and_node_name_alone() {
+    fn stored_membership_is_bound_to_cluster_and_node_name() {
         let folder = std::env::temp_dir().join(format!("rk-join-files-{}", std::process::id()));
-        let files = Files { folder: folder.join("agent/pki") };
+        let files = AgentPki { dir: folder.join("agent/pki") };
         let now = Timestamp::now();
         let ca = Ca::from_pem(&Ca::generate("rk-test", now).unwrap()).unwrap();
         let client = ca.issue(&Leaf::Client(Identity::node("edge-1")), now).unwrap();

@@ -1,7 +1,7 @@
-//! Nodes that are shut out for good, and let in again: the server's side of `rk node`. The list is the API server's, which
-//! refuses their certificates ([`apiserver::Exclusions`]); here they are kept from joining anew.
+//! The server's side of `rk node`: permanently excludes nodes and admits them again. The API server rejects their
+//! certificates ([`apiserver::Exclusions`]), and this module stops them from rejoining.
 
-use super::server::{Joins, Refusal, claim_of, hash, machine_of};
+use super::server::{JoinError, JoinService, hash, password_secret_name, stored_hash};
 use client::Api;
 use client::retry::optional;
 use jiff::Timestamp;
@@ -16,48 +16,49 @@ pub struct Excluded {
     pub since: Timestamp,
 }
 
-impl Joins {
-    /// Refuses names that are shut out, and machines, whatever they call themselves.
-    pub(super) async fn check_excluded(&self, node: &str, machine_secret: &str) -> Result<(), Refusal> {
-        let list = self.exclusions.current().await.map_err(Refusal::List)?;
+impl JoinService {
+    /// Rejects an excluded node name, and an excluded machine under any name.
+    pub(super) async fn check_excluded(&self, node: &str, machine_secret: &str) -> Result<(), JoinError> {
+        let list = self.exclusions.current().await.map_err(JoinError::List)?;
         let machine = hash(machine_secret);
         let of_machine = list.iter().find(|(_, found)| found.machine.as_ref() == Some(&machine));
         let of_name = list.get_key_value(node).filter(|(_, found)| !found.lifted);
         match of_name.or(of_machine) {
-            Some((name, _)) => Err(Refusal::Excluded(name.clone())),
+            Some((name, _)) => Err(JoinError::Excluded(name.clone())),
             None => Ok(()),
         }
     }
 
-    pub async fn excluded(&self) -> Result<Vec<Excluded>, Refusal> {
-        let list = self.exclusions.current().await.map_err(Refusal::List)?;
+    pub async fn excluded(&self) -> Result<Vec<Excluded>, JoinError> {
+        let list = self.exclusions.current().await.map_err(JoinError::List)?;
         let out = list.into_iter().filter(|(_, found)| !found.lifted);
         Ok(out.map(|(name, found)| Excluded { name, since: found.at }).collect())
     }
 
-    /// Refuses the node's certificate from now on, keeps its machine from joining, and deletes its Node object.
-    pub async fn exclude(&self, node: &str) -> Result<Excluded, Refusal> {
+    /// Revokes the node's certificate, blocks its machine from joining, and deletes its Node object.
+    pub async fn exclude(&self, node: &str) -> Result<Excluded, JoinError> {
         if self.store.members().iter().any(|known| known.member.name == node) {
-            return Err(Refusal::IsServer(node.to_owned()));
+            return Err(JoinError::IsServer(node.to_owned()));
         }
-        let claim = self.secrets().get_opt(&claim_of(node)).await.map_err(Refusal::Store)?;
+        let claim = self.secrets().get_opt(&password_secret_name(node)).await.map_err(JoinError::Store)?;
         if claim.is_none() && !self.node_exists(node).await? {
-            return Err(Refusal::NoSuchNode(node.to_owned()));
+            return Err(JoinError::NoSuchNode(node.to_owned()));
         }
         let since = Timestamp::now();
-        self.exclusions.exclude(node, claim.as_ref().and_then(machine_of), since).await.map_err(Refusal::List)?;
+        self.exclusions.exclude(node, claim.as_ref().and_then(stored_hash), since).await.map_err(JoinError::List)?;
         let nodes: Api<Node> = Api::all(self.client.clone());
-        optional(nodes.delete(node, &DeleteParams::default()).await).map_err(Refusal::Store)?;
-        tracing::info!(%node, "node is shut out of the cluster");
+        optional(nodes.delete(node, &DeleteParams::default()).await).map_err(JoinError::Store)?;
+        tracing::info!(%node, "node excluded from the cluster");
         Ok(Excluded { name: node.to_owned(), since })
     }
 
-    /// Lets a machine join under the name again, this one or another. Certificates from before stay refused.
-    pub async fn admit(&self, node: &str) -> Result<(), Refusal> {
-        if !self.exclusions.lift(node).await.map_err(Refusal::List)? {
-            return Err(Refusal::NotExcluded(node.to_owned()));
+    /// Allows any machine to join under this name again. Earlier certificates stay revoked.
+    pub async fn admit(&self, node: &str) -> Result<(), JoinError> {
+        if !self.exclusions.lift(node).await.map_err(JoinError::List)? {
+            return Err(JoinError::NotExcluded(node.to_owned()));
         }
-        optional(self.secrets().delete(&claim_of(node), &DeleteParams::default()).await).map_err(Refusal::Store)?;
+        optional(self.secrets().delete(&password_secret_name(node), &DeleteParams::default()).await)
+            .map_err(JoinError::Store)?;
         tracing::info!(%node, "node may join again");
         Ok(())
     }

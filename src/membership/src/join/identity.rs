@@ -1,5 +1,5 @@
-//! The agent's client certificate as its connections show it: it is renewed while they go on, and a new connection
-//! shows the newest. Used by the tunnel and by the agent's API client.
+//! The agent's rotating client certificate. Each new connection of the tunnel and the API client presents the current
+//! one.
 
 use anyhow::Context;
 use pki::KeyCert;
@@ -11,11 +11,11 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use std::sync::{Arc, PoisonError, RwLock};
 
 #[derive(Debug)]
-pub struct Presented {
+pub struct RotatingClientCert {
     current: RwLock<Arc<CertifiedKey>>,
 }
 
-impl Presented {
+impl RotatingClientCert {
     pub fn new(pair: &KeyCert) -> anyhow::Result<Arc<Self>> {
         Ok(Arc::new(Self { current: RwLock::new(Arc::new(certified_key(pair)?)) }))
     }
@@ -26,7 +26,7 @@ impl Presented {
     }
 }
 
-impl ResolvesClientCert for Presented {
+impl ResolvesClientCert for RotatingClientCert {
     fn resolve(&self, _authorities: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.current.read().unwrap_or_else(PoisonError::into_inner).clone())
     }
@@ -39,7 +39,7 @@ impl ResolvesClientCert for Presented {
 /// A key and its certificate chain in rustls' form.
 pub fn certified_key(pair: &KeyCert) -> anyhow::Result<CertifiedKey> {
     let chain = CertificateDer::pem_slice_iter(pair.cert_pem.as_bytes()).collect::<Result<Vec<_>, _>>();
-    let key = PrivateKeyDer::from_pem_slice(pair.key_pem.as_bytes()).context("the private key is damaged")?;
+    let key = PrivateKeyDer::from_pem_slice(pair.key_pem.as_bytes()).context("cannot parse the private key")?;
     let key = rustls::crypto::ring::sign::any_supported_type(&key)?;
-    Ok(CertifiedKey::new(chain.context("the certificate is damaged")?, key))
+    Ok(CertifiedKey::new(chain.context("cannot parse the certificate")?, key))
 }

@@ -1,17 +1,16 @@
-//! Keeps a running agent's certificates fresh: by their life, and when the cluster wants new ones. Where they count no more, the
-//! token may let the machine in again, as a node that begins anew.
+//! Renews a running agent's certificates, by age or at the cluster's request. If they are rejected, the agent rejoins
+//! with its token and restarts.
 //!
-//! With new certificates comes what the cluster's network is. So a node that gets a range of a second address family, and does not know that
-//! the cluster has one, asks for new ones, and begins anew with what it is told. So does one whose servers have gone over to WireGuard, or
-//! back.
+//! A renewal also returns the cluster's network settings. A node therefore renews and restarts when it sees that the
+//! cluster has become dual-stack or has switched to or from WireGuard.
 
-use super::certificates::WANTED;
-use super::client::{Membership, looks, readmitted, renew};
-use super::identity::Presented;
+use super::certificates::RENEW_ANNOTATION;
+use super::client::{Membership, check_backoff, rejoin_when_rejected, renew};
+use super::identity::RotatingClientCert;
 use crate::network::{ClusterNetwork, PodNetwork};
 use crate::options::AgentOptions;
-use client::{Informer, Informers, Kept, ServerList, Subscription};
-use host::Next;
+use client::{Informer, Informers, OfflineCache, ServerList, Subscription};
+use host::ExitAction;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Node;
 use rustls_pki_types::CertificateDer;
@@ -21,89 +20,89 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// The time between two looks: a third of what is left of the certificate's life, within these bounds.
-const SHORTEST: SignedDuration = SignedDuration::from_secs(2);
-const LONGEST: SignedDuration = SignedDuration::from_hours(1);
-/// No node gives itself this label.
-pub(super) const SERVER: &str = "node-role.kubernetes.io/control-plane";
-/// Until the next attempt to learn of the cluster's network.
-const SOON: Duration = Duration::from_secs(10);
+/// Bounds of the check interval, which is a third of the certificate's remaining lifetime.
+const MIN_CHECK_INTERVAL: SignedDuration = SignedDuration::from_secs(2);
+const MAX_CHECK_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
+/// Nodes cannot set this label on themselves.
+pub(super) const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
+/// Delay before fetching changed network settings again.
+const NETWORK_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Renews at two thirds of a certificate's life, until `stop`, or until this machine is to start anew: it was let in again, or the
-/// cluster has a second address family since.
-/// What fails is tried again at the next look.
-pub async fn keep_fresh(
+/// Renews at two thirds of the certificate's lifetime. Returns on `stop`, or when the agent must restart after a rejoin
+/// or a network change. Failures are retried at the next check.
+pub async fn run_renewal(
     config: AgentOptions,
     servers: ServerList,
     mut membership: Membership,
-    presented: Arc<Presented>,
+    presented: Arc<RotatingClientCert>,
     informers: Informers,
     node: node::Node,
     stop: CancellationToken,
-) -> Next {
+) -> ExitAction {
     let nodes: Informer<Node> = informers.of();
     let name = config.name.clone();
     let mut changes = nodes.subscribe();
     loop {
-        let asked = Asked::of(&nodes, &name);
-        let mut is_behind = asked.is_news_to(&membership.network);
-        if (is_behind || is_due(&membership.client.cert_pem, asked.renewed, Timestamp::now()))
-            && let Some(renewed) = fresh(&config, &servers, &membership, &presented, &node).await
+        let triggers = RenewalTriggers::from_nodes(&nodes, &name);
+        let mut is_behind = triggers.network_differs_from(&membership.network);
+        if (is_behind || is_due(&membership.client.cert_pem, triggers.renewed, Timestamp::now()))
+            && let Some(renewed) = try_renew(&config, &servers, &membership, &presented, &node).await
         {
             if (renewed.network.second, renewed.network.pods) != (membership.network.second, membership.network.pods) {
-                tracing::info!("the cluster's network is another since: this node starts anew");
-                return Next::Again;
+                tracing::info!("the cluster's network settings changed; restarting the agent");
+                return ExitAction::Restart;
             }
             (membership, is_behind) = (renewed, false);
         }
-        let pause = if is_behind { SOON } else { pause(&membership.client.cert_pem, Timestamp::now()) };
+        let pause =
+            if is_behind { NETWORK_RETRY_DELAY } else { check_interval(&membership.client.cert_pem, Timestamp::now()) };
         tokio::select! {
-            () = stop.cancelled() => return Next::End,
+            () = stop.cancelled() => return ExitAction::Success,
             () = tokio::time::sleep(pause) => {}
-            () = until(&mut changes, || Asked::of(&nodes, &name) != asked) => {}
-            () = let_in_again(&config, &servers, &membership, informers.kept()) => return Next::Again,
+            () = until(&mut changes, || RenewalTriggers::from_nodes(&nodes, &name) != triggers) => {}
+            () = wait_for_rejoin(&config, &servers, &membership, informers.offline_cache()) => return ExitAction::Restart,
         }
     }
 }
 
-/// What this node's object says that takes new certificates.
+/// The state in Node objects that can trigger a renewal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Asked {
-    /// From when on the cluster wants them to be.
+struct RenewalTriggers {
+    /// Certificates issued before this time must be renewed.
     renewed: Option<Timestamp>,
-    /// The node has a range of each address family.
-    second: bool,
-    /// All servers say that they have a key for WireGuard, or none does. While they go over to it, one says this and another that.
+    /// The node has a pod CIDR of each IP family.
+    dual_stack: bool,
+    /// Whether the servers have WireGuard keys. `None` while they disagree during a switch.
     wireguard: Option<bool>,
 }
 
-impl Asked {
-    fn of(nodes: &Informer<Node>, name: &str) -> Self {
-        let own = nodes.get("", name).map(|node| Self::by(&node)).unwrap_or_default();
+impl RenewalTriggers {
+    fn from_nodes(nodes: &Informer<Node>, name: &str) -> Self {
+        let own = nodes.get("", name).map(|node| Self::from_node(&node)).unwrap_or_default();
         Self { wireguard: wireguard(nodes.list().iter().map(|node| &**node)), ..own }
     }
 
-    fn is_news_to(self, network: &ClusterNetwork) -> bool {
+    fn network_differs_from(self, network: &ClusterNetwork) -> bool {
         let is_wired = network.pods == PodNetwork::Wireguard;
-        let is_other = network.pods.is_own() && self.wireguard.is_some_and(|wireguard| wireguard != is_wired);
-        is_other || self.second && network.second.is_none()
+        let is_other = network.pods.is_built_in() && self.wireguard.is_some_and(|wireguard| wireguard != is_wired);
+        is_other || self.dual_stack && network.second.is_none()
     }
 
-    fn by(node: &Node) -> Self {
+    fn from_node(node: &Node) -> Self {
         let annotations = node.metadata.annotations.as_ref();
         let ranges = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
         Self {
-            renewed: annotations.and_then(|all| all.get(WANTED)?.parse().ok()),
-            second: ranges.count() > 1,
+            renewed: annotations.and_then(|all| all.get(RENEW_ANNOTATION)?.parse().ok()),
+            dual_stack: ranges.count() > 1,
             wireguard: None,
         }
     }
 }
 
-/// Whether the servers among the nodes have keys for it, if they are of one mind.
+/// Whether the control plane nodes have WireGuard keys, if they all agree.
 fn wireguard<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<bool> {
     let has = |all: Option<&BTreeMap<String, String>>, name: &str| all.is_some_and(|all| all.contains_key(name));
-    let servers = nodes.filter(|node| has(node.metadata.labels.as_ref(), SERVER));
+    let servers = nodes.filter(|node| has(node.metadata.labels.as_ref(), CONTROL_PLANE_LABEL));
     let mut keys = servers.map(|node| has(node.metadata.annotations.as_ref(), objects::nodes::WIREGUARD));
     let first = keys.next()?;
     keys.all(|key| key == first).then_some(first)
@@ -111,12 +110,12 @@ fn wireguard<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<bool> {
 
 fn is_due(cert_pem: &str, wanted: Option<Timestamp>, now: Timestamp) -> bool {
     let issued = CertificateDer::from_pem_slice(cert_pem.as_bytes()).ok().and_then(|der| pki::leaf::issued(&der));
-    // To the second, as certificates have it.
+    // Compare whole seconds, as stored in certificates.
     let older = wanted.is_some_and(|at| issued.is_none_or(|issued| issued.as_second() < at.as_second()));
     older || pki::leaf::due_for_renewal(cert_pem, now)
 }
 
-/// Waits for a change after which that is so.
+/// Waits until the condition holds, rechecking after each change.
 async fn until(changes: &mut Subscription<Node>, is_so: impl Fn() -> bool) {
     while !is_so() {
         if changes.next().await.is_none() {
@@ -125,48 +124,54 @@ async fn until(changes: &mut Subscription<Node>, is_so: impl Fn() -> bool) {
     }
 }
 
-/// `None`: it failed.
-async fn fresh(
+/// Returns `None` on failure.
+async fn try_renew(
     config: &AgentOptions,
     servers: &ServerList,
     membership: &Membership,
-    presented: &Arc<Presented>,
+    presented: &Arc<RotatingClientCert>,
     node: &node::Node,
 ) -> Option<Membership> {
     let renewed = renew(config, servers, membership, presented).await;
-    // Connections have the new certificate from now on.
+    // New connections use the new certificate.
     match renewed.and_then(|renewed| presented.set(&renewed.client).map(|()| renewed)) {
         Ok(renewed) => {
             tracing::info!("certificates renewed");
             Some(renewed)
         }
         Err(error) => {
-            tracing::warn!(error = format!("{error:#}"), "certificates not renewed; trying again");
+            tracing::warn!(error = format!("{error:#}"), "cannot renew the node's certificates; retrying");
             node.certificate_refused();
             None
         }
     }
 }
 
-/// Waits until that was necessary, and done. Why it is not is told once. Who is shut out has no use for what was kept.
-async fn let_in_again(config: &AgentOptions, servers: &ServerList, membership: &Membership, kept: Option<&Kept>) {
-    let (mut looks, mut told) = (looks(), String::new());
-    while let Err(error) = readmitted(config, servers, membership, &mut looks).await {
+/// Returns once the node was rejected and has rejoined. Logs each distinct error once, and wipes the offline cache of a
+/// rejected node.
+async fn wait_for_rejoin(
+    config: &AgentOptions,
+    servers: &ServerList,
+    membership: &Membership,
+    kept: Option<&OfflineCache>,
+) {
+    let (mut backoff, mut last_error) = (check_backoff(), String::new());
+    while let Err(error) = rejoin_when_rejected(config, servers, membership, &mut backoff).await {
         if let Some(kept) = kept {
             kept.keeper().wipe();
         }
         let error = format!("{error:#}");
-        if error != told {
-            tracing::warn!(%error, "the cluster does not let this node in; trying again");
-            told = error;
+        if error != last_error {
+            tracing::warn!(%error, "the cluster rejected this node; retrying");
+            last_error = error;
         }
     }
-    tracing::info!("this node was let in again, and starts anew");
+    tracing::info!("the node rejoined the cluster; restarting the agent");
 }
 
-fn pause(cert_pem: &str, now: Timestamp) -> Duration {
+fn check_interval(cert_pem: &str, now: Timestamp) -> Duration {
     let left = pki::leaf::validity(cert_pem).map_or(SignedDuration::ZERO, |(_, end)| end.duration_since(now));
-    (left / 3).clamp(SHORTEST, LONGEST).unsigned_abs()
+    (left / 3).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL).unsigned_abs()
 }
 
 #[cfg(test)]
@@ -175,7 +180,7 @@ mod tests {
     use pki::{Ca, Identity, Leaf};
 
     #[test]
-    fn certificates_are_due_when_the_cluster_wants_newer_ones() {
+    fn renews_when_the_cluster_requests_it() {
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().unwrap();
         let ca = Ca::from_pem(&Ca::generate("rk-test", now).unwrap()).unwrap();
         let pem = ca.issue(&Leaf::Client(Identity::node("edge")), now).unwrap().cert_pem;
@@ -186,22 +191,22 @@ mod tests {
     }
 
     #[test]
-    fn a_node_hears_of_the_second_family_by_its_own_range() {
-        let asked = |ranges: &[&str]| {
+    fn detects_dual_stack_from_its_pod_cidrs() {
+        let triggers = |ranges: &[&str]| {
             let node = serde_json::json!({"metadata": {"name": "edge"}, "spec": {"podCIDRs": ranges}});
-            Asked::by(&serde_json::from_value(node).unwrap())
+            RenewalTriggers::from_node(&serde_json::from_value(node).unwrap())
         };
-        assert_eq!(asked(&["10.42.0.0/24"]), Asked::default());
-        assert!(asked(&["10.42.0.0/24", "fd42::/64"]).second);
+        assert_eq!(triggers(&["10.42.0.0/24"]), RenewalTriggers::default());
+        assert!(triggers(&["10.42.0.0/24", "fd42::/64"]).dual_stack);
     }
 
     #[test]
-    fn a_node_follows_its_servers_once_they_are_of_one_mind() {
+    fn switches_backend_once_all_servers_agree() {
         let mind = |keys: &[bool]| {
             let node = |key: &bool| {
                 let annotations =
                     if *key { serde_json::json!({"rk.io/wireguard": "key:1"}) } else { serde_json::json!({}) };
-                serde_json::json!({"metadata": {"labels": {SERVER: "true"}, "annotations": annotations}})
+                serde_json::json!({"metadata": {"labels": {CONTROL_PLANE_LABEL: "true"}, "annotations": annotations}})
             };
             let mut nodes: Vec<Node> = keys.iter().map(|key| serde_json::from_value(node(key)).unwrap()).collect();
             nodes.push(Node::default());
@@ -218,24 +223,27 @@ mod tests {
             pods: PodNetwork::Rk,
             no_kube_proxy: false,
         };
-        let asked = |wireguard| Asked { wireguard, ..Asked::default() };
-        assert!(asked(Some(true)).is_news_to(&network) && !asked(Some(false)).is_news_to(&network));
+        let triggers = |wireguard| RenewalTriggers { wireguard, ..RenewalTriggers::default() };
+        assert!(
+            triggers(Some(true)).network_differs_from(&network)
+                && !triggers(Some(false)).network_differs_from(&network)
+        );
         network.pods = PodNetwork::Wireguard;
-        assert!(asked(Some(false)).is_news_to(&network) && !asked(None).is_news_to(&network));
+        assert!(triggers(Some(false)).network_differs_from(&network) && !triggers(None).network_differs_from(&network));
         network.pods = PodNetwork::Cni;
-        assert!(!asked(Some(true)).is_news_to(&network));
+        assert!(!triggers(Some(true)).network_differs_from(&network));
     }
 
     #[test]
-    fn looks_are_closer_together_the_less_is_left() {
+    fn check_interval_shrinks_towards_expiry() {
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().unwrap();
         let ca = Ca::from_pem(&Ca::generate("rk-test", now).unwrap()).unwrap();
         let (_, request) = pki::authority::signing_request().unwrap();
         let minute = SignedDuration::from_mins(1);
         let leaf = Leaf::Client(Identity::node("edge"));
         let pem = ca.sign_request(&request, &leaf, now, minute).unwrap();
-        assert_eq!(pause(&pem, now), Duration::from_secs(20));
-        assert_eq!(pause(&pem, now + minute * 2), Duration::from_secs(2));
-        assert_eq!(pause(&ca.issue(&leaf, now).unwrap().cert_pem, now), Duration::from_secs(3600));
+        assert_eq!(check_interval(&pem, now), Duration::from_secs(20));
+        assert_eq!(check_interval(&pem, now + minute * 2), Duration::from_secs(2));
+        assert_eq!(check_interval(&ca.issue(&leaf, now).unwrap().cert_pem, now), Duration::from_secs(3600));
     }
 }

@@ -1,84 +1,89 @@
-//! The server's side of `rk certificate`: what is held by whom, and the steps from one authority to the next
-//! ([`super::authority`]).
+//! The server's side of `rk certificate`: lists certificates and performs rotation steps ([`super::cluster_ca`]).
 
-use super::authority::Step;
-use super::gate::{Gate, Refusal};
-use super::{CERTIFICATES_PATH, others};
-use crate::join::certificates::{Held, short};
+use super::cluster_ca::RotationStep;
+use super::join_api::{MembershipApi, MembershipError};
+use super::{CERTIFICATES_PATH, peer_requests};
+use crate::join::certificates::{CertificateInfo, short_ca_hash};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Advance {
-    pub step: Step,
-    /// Also if somebody is left behind.
+pub struct RotationRequest {
+    pub step: RotationStep,
+    /// Proceed even if some certificates are still from the old CA.
     #[serde(default)]
     pub force: bool,
 }
 
-/// All that `rk certificate check` shows.
+/// The data that `rk certificate check` shows.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Certificates {
-    /// Those that are trusted, the one that signs last.
-    pub authorities: Vec<Held>,
-    pub leaves: Vec<Held>,
+pub struct CertificateList {
+    /// The trusted CAs. The signing CA is last.
+    pub authorities: Vec<CertificateInfo>,
+    pub leaves: Vec<CertificateInfo>,
 }
 
-impl Gate {
-    /// Of this server alone, or of the whole cluster.
-    pub async fn certificates(&self, here: bool) -> Result<Certificates, Refusal> {
+impl MembershipApi {
+    /// Lists this server's certificates if `here`, otherwise the whole cluster's.
+    pub async fn certificates(&self, here: bool) -> Result<CertificateList, MembershipError> {
         let mut leaves = (self.own_leaves)();
         if !here {
-            leaves.extend(self.of_others().await.into_iter().flat_map(|(name, told)| match told {
+            leaves.extend(self.peer_certificates().await.into_iter().flat_map(|(name, response)| match response {
                 Ok(leaves) => leaves,
                 Err(error) => {
-                    tracing::debug!(server = %name, error = format!("{error:#}"), "a server does not tell of its certificates");
-                    // A line of its own.
-                    vec![Held { holder: format!("server {name}: does not answer"), end: None, authority: None }]
+                    tracing::debug!(server = %name, error = format!("{error:#}"), "cannot get the certificates of a server");
+                    // Show the failure as a row.
+                    vec![CertificateInfo { holder: format!("server {name}: not responding"), end: None, authority: None }]
                 }
             }));
-            leaves.extend(self.joins.held_by_nodes().await.map_err(Refusal::Joins)?);
+            leaves.extend(self.joins.node_certificates().await.map_err(MembershipError::Joins)?);
         }
         let trusted = self.ca.trusted();
-        let authorities = trusted.iter().map(|der| Held::of("authority".to_owned(), &pki::leaf::pem(der), &self.ca));
-        Ok(Certificates { authorities: authorities.collect(), leaves })
+        let authorities =
+            trusted.iter().map(|der| CertificateInfo::from_pem("authority".to_owned(), &pki::leaf::pem(der), &self.ca));
+        Ok(CertificateList { authorities: authorities.collect(), leaves })
     }
 
-    /// What the other servers hold, by name.
-    async fn of_others(&self) -> Vec<(String, anyhow::Result<Vec<Held>>)> {
-        let question = format!("{CERTIFICATES_PATH}?here");
-        let told = others::ask::<Certificates>(&self.store, &self.credentials, &question).await.into_iter();
-        told.map(|(name, told)| (name, told.map(|told| told.leaves))).collect()
+    /// The certificates of the other servers, by server name.
+    async fn peer_certificates(&self) -> Vec<(String, anyhow::Result<Vec<CertificateInfo>>)> {
+        let path = format!("{CERTIFICATES_PATH}?here");
+        let response =
+            peer_requests::get_from_all::<CertificateList>(&self.store, &self.credentials, &path).await.into_iter();
+        response.map(|(name, response)| (name, response.map(|response| response.leaves))).collect()
     }
 
-    /// Takes a step. The former authority is not dropped while somebody depends on it.
-    pub async fn advance(&self, body: &[u8]) -> Result<(), Refusal> {
-        let Advance { step, force } =
-            serde_json::from_slice(body).map_err(|_| Refusal::Malformed("the request is malformed"))?;
-        if step == Step::Successor {
-            // One of a version that knows of one authority alone could let nobody in any more.
-            let told = self.of_others().await.into_iter();
-            let is_older = |told: &anyhow::Result<_>| told.as_ref().err().is_some_and(others::is_older);
-            let older: Vec<_> = told.filter(|(_, told)| is_older(told)).map(|(name, _)| name).collect();
+    /// Performs a rotation step. The old CA is not removed while certificates depend on it.
+    pub async fn advance(&self, body: &[u8]) -> Result<(), MembershipError> {
+        let RotationRequest { step, force } =
+            serde_json::from_slice(body).map_err(|_| MembershipError::Malformed("the request is malformed"))?;
+        if step == RotationStep::Successor {
+            // A server whose version supports only one CA could no longer authenticate anyone.
+            let response = self.peer_certificates().await.into_iter();
+            let is_older =
+                |response: &anyhow::Result<_>| response.as_ref().err().is_some_and(peer_requests::is_unsupported);
+            let older: Vec<_> = response.filter(|(_, response)| is_older(response)).map(|(name, _)| name).collect();
             if !older.is_empty() {
-                return Err(Refusal::Older(older.join(", ")));
+                return Err(MembershipError::OutdatedServers(older.join(", ")));
             }
         }
-        if step == Step::Alone && !force {
-            let newest = Some(short(self.ca.signer()));
+        if step == RotationStep::Alone && !force {
+            let newest = Some(short_ca_hash(self.ca.signer()));
             let leaves = self.certificates(false).await?.leaves.into_iter();
             let behind: Vec<_> = leaves.filter(|held| held.authority != newest).map(|held| held.holder).collect();
             if !behind.is_empty() {
-                // Perhaps they were not asked: the server that was to do so may have been cut off.
-                self.joins.ask_for_renewal(Timestamp::now(), newest.as_deref()).await.map_err(Refusal::Joins)?;
-                return Err(Refusal::Behind(behind.join(", ")));
+                // Request renewal again, in case the server that started the rotation was interrupted.
+                self.joins
+                    .request_renewal(Timestamp::now(), newest.as_deref())
+                    .await
+                    .map_err(MembershipError::Joins)?;
+                return Err(MembershipError::OldCaInUse(behind.join(", ")));
             }
         }
         let now = Timestamp::now();
         self.authority.advance(step, &self.tokens, &self.keys, now).await?;
-        tracing::info!(?step, "the cluster's authority takes a step");
-        if step != Step::Alone {
-            self.joins.ask_for_renewal(now, None).await.map_err(Refusal::Joins)?;
+        tracing::info!(?step, "performed a certificate rotation step");
+        if step != RotationStep::Alone {
+            self.joins.request_renewal(now, None).await.map_err(MembershipError::Joins)?;
         }
         Ok(())
     }

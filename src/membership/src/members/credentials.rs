@@ -1,30 +1,30 @@
-//! What a server shows to the others: a client certificate that it issues to itself with the cluster's CA, and renews
-//! when a connection is made and it is due.
+//! A server's client certificate for connections to other servers. The server issues it with the cluster CA and renews
+//! it, when due, before connecting.
 
 use crate::join::client::verified_tls;
-use crate::join::identity::Presented;
+use crate::join::identity::RotatingClientCert;
 use jiff::Timestamp;
 use pki::{Ca, Identity, Leaf};
 use rustls::ClientConfig;
 use std::sync::{Arc, Mutex, PoisonError};
 
-pub struct Credentials {
+pub struct PeerCredentials {
     ca: Ca,
     leaf: Leaf,
-    presented: Arc<Presented>,
+    presented: Arc<RotatingClientCert>,
     /// The certificate that is presented, PEM.
     certificate: Mutex<String>,
 }
 
-impl Credentials {
+impl PeerCredentials {
     pub fn issue(ca: &Ca, name: &str) -> anyhow::Result<Arc<Self>> {
         let leaf = Leaf::Client(Identity::server(name));
         let pair = ca.issue(&leaf, Timestamp::now())?;
-        let presented = Presented::new(&pair)?;
+        let presented = RotatingClientCert::new(&pair)?;
         Ok(Arc::new(Self { ca: ca.clone(), leaf, presented, certificate: Mutex::new(pair.cert_pem) }))
     }
 
-    /// To be called before a connection is made.
+    /// Renews the certificate if it is due. Call before connecting.
     pub fn refresh(&self) -> anyhow::Result<()> {
         self.refresh_at(Timestamp::now())
     }
@@ -39,7 +39,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// TLS that trusts the cluster's CA alone and shows this certificate.
+    /// A TLS configuration that trusts only the cluster CA and presents this certificate.
     pub(crate) fn client_tls(&self) -> anyhow::Result<ClientConfig> {
         verified_tls(self.ca.cert_pem(), Some(&self.presented))
     }
@@ -52,10 +52,10 @@ mod tests {
     use rustls::client::ResolvesClientCert;
 
     #[test]
-    fn a_connection_shows_a_certificate_that_holds_when_it_is_made() {
+    fn renews_the_certificate_before_connecting() {
         let now = Timestamp::now();
         let ca = Ca::from_pem(&Ca::generate("rk-test", now).unwrap()).unwrap();
-        let credentials = Credentials::issue(&ca, "a").unwrap();
+        let credentials = PeerCredentials::issue(&ca, "a").unwrap();
         let shown = || credentials.presented.resolve(&[], &[]).unwrap().cert[0].clone();
         let first = shown();
         credentials.refresh_at(now + SignedDuration::from_hours(24 * 200)).unwrap();

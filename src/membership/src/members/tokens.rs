@@ -1,20 +1,20 @@
-//! The two tokens of a cluster. The server token gives the whole cluster away, so it is for servers; the node token lets
-//! agents in. A secret that the first server is started with is good for both, unless agents are given one of their own.
+//! The cluster's two join tokens. The server token grants full access to the cluster. The node token only lets agents
+//! join. The first server's `--token` serves as both, unless `--agent-token` is set.
 //!
-//! They are one thing of the cluster: the store has them ([`shared`]), sealed with the CA's key ([`super::sealed`]); each server
-//! keeps a copy in two files, for `rk token` and for snapshots. What flags say of them counts where a cluster begins and
-//! on a server that is alone; among several it must agree ([`state`]).
+//! The tokens live in the datastore ([`replicated`]), encrypted with the CA key ([`super::seal`]). Each server copies
+//! them to two files, for `rk token` and for snapshots. Flags can set the tokens of a new cluster or a single server.
+//! With several servers they must match ([`state`]).
 
-pub mod shared;
+pub mod replicated;
 mod state;
 
-pub use state::Rotation;
+pub use state::TokenRotation;
 
-use crate::join::former;
+use crate::join::previous_cas;
 use crate::options::ServerOptions;
 use anyhow::Context;
 use pki::{JoinToken, files};
-use runtime::apart;
+use runtime::block_in_place;
 use std::path::{Path, PathBuf};
 
 pub const SERVER: &str = "server";
@@ -30,47 +30,47 @@ impl Tokens {
     pub fn store(&self, data_dir: &Path) -> anyhow::Result<()> {
         for (path, token) in [(server_token_path(data_dir), &self.server), (node_token_path(data_dir), &self.node)] {
             let text = format!("{token}\n");
-            // Spares the disk what it has already.
+            // Skip the write if the file is up to date.
             if files::read_if_present(&path)?.as_deref() != Some(text.as_str()) {
-                apart::run(|| files::write_private(&path, text.as_bytes()))?;
+                block_in_place::run(|| files::write_private(&path, text.as_bytes()))?;
             }
         }
         Ok(())
     }
 }
 
-/// What the files hold.
+/// The tokens in the local files.
 #[derive(Debug, Default, Clone)]
-struct Kept {
+struct TokenFiles {
     server: Option<JoinToken>,
     node: Option<JoinToken>,
 }
 
-impl Kept {
+impl TokenFiles {
     fn load(data_dir: &Path) -> anyhow::Result<Self> {
         Ok(Self { server: read(&server_token_path(data_dir))?, node: read(&node_token_path(data_dir))? })
     }
 }
 
-/// A token that a flag gives.
+/// A token and the flag that set it.
 #[derive(Debug, Clone)]
-struct Flagged {
+struct FlagToken {
     flag: &'static str,
     token: JoinToken,
 }
 
-/// What the flags say.
+/// The tokens set by flags.
 #[derive(Debug, Default, Clone)]
-pub struct Given {
-    server: Option<Flagged>,
-    node: Option<Flagged>,
+pub struct TokenFlags {
+    server: Option<FlagToken>,
+    node: Option<FlagToken>,
 }
 
-impl Given {
-    /// With `--server`, `--token` is for joining and says nothing of what the tokens are to be.
-    pub fn of(config: &ServerOptions, ca_der: &[u8]) -> anyhow::Result<Self> {
+impl TokenFlags {
+    /// With `--server`, `--token` is only a join credential and does not set the tokens.
+    pub fn from_config(config: &ServerOptions, ca_der: &[u8]) -> anyhow::Result<Self> {
         let folder = config.data_dir.join("server/tls");
-        let present = |text: &String| present(text, ca_der, &folder);
+        let present = |text: &String| with_current_ca(text, ca_der, &folder);
         let token = config.token.as_ref().filter(|_| config.servers.is_empty()).map(present).transpose()?;
         let for_agents = config.agent_token.as_ref().map(present).transpose()?;
         Self::read(token.as_deref(), for_agents.as_deref(), ca_der)
@@ -79,8 +79,8 @@ impl Given {
     fn read(token: Option<&str>, for_agents: Option<&str>, ca_der: &[u8]) -> anyhow::Result<Self> {
         let token = token.map(|text| parse(text, SERVER, ca_der).context("--token")).transpose()?;
         let for_agents = for_agents.map(|text| parse(text, NODE, ca_der).context("--agent-token")).transpose()?;
-        let by_token = |token| Flagged { flag: "--token", token };
-        // A whole token of agents lets no servers in, now as before.
+        let by_token = |token| FlagToken { flag: "--token", token };
+        // A full agent token never becomes the server token.
         let (server, node) = match token {
             Some(token) if token.user() == NODE => (None, Some(token)),
             Some(token) => {
@@ -89,16 +89,16 @@ impl Given {
             }
             None => (None, None),
         };
-        let for_agents = for_agents.map(|token| Flagged { flag: "--agent-token", token });
+        let for_agents = for_agents.map(|token| FlagToken { flag: "--agent-token", token });
         Ok(Self { server: server.map(by_token), node: for_agents.or(node.map(by_token)) })
     }
 }
 
-/// A token from before the cluster had its present authority, as it is now; any other as it was given.
-fn present(text: &str, ca_der: &[u8], folder: &Path) -> anyhow::Result<String> {
+/// Updates a token of a previous CA to the current CA's hash. Other text is returned unchanged.
+fn with_current_ca(text: &str, ca_der: &[u8], folder: &Path) -> anyhow::Result<String> {
     let token: Option<JoinToken> = text.parse().ok();
     Ok(match token {
-        Some(token) if former::is_ours(&token, ca_der, folder)? => {
+        Some(token) if previous_cas::is_for_this_cluster(&token, ca_der, folder)? => {
             JoinToken::new(ca_der, token.user(), token.secret()).to_string()
         }
         _ => text.to_owned(),
@@ -110,22 +110,22 @@ fn read(path: &Path) -> anyhow::Result<Option<JoinToken>> {
     text.parse().map(Some).with_context(|| format!("read {}", path.display()))
 }
 
-/// A whole join token of this cluster, or a bare secret.
+/// Parses a full join token of this cluster, or a bare secret.
 pub fn parse(given: &str, user: &str, ca_der: &[u8]) -> anyhow::Result<JoinToken> {
     if !given.starts_with("K10") {
         return Ok(JoinToken::new(ca_der, user, given));
     }
     let token: JoinToken = given.parse()?;
-    anyhow::ensure!(token.is_for(ca_der), "it is another cluster's: this one has its own CA");
+    anyhow::ensure!(token.is_for(ca_der), "the token belongs to another cluster: its CA hash does not match");
     Ok(token)
 }
 
-/// Where a server keeps the token that agents join with.
+/// Returns the path of the token that agents join with.
 pub fn node_token_path(data_dir: &Path) -> PathBuf {
     data_dir.join("server/node-token")
 }
 
-/// Where a server keeps the token that servers join with.
+/// Returns the path of the token that servers join with.
 pub fn server_token_path(data_dir: &Path) -> PathBuf {
     data_dir.join("server/token")
 }
@@ -137,13 +137,13 @@ mod tests {
     const CA: &[u8] = b"a certificate";
 
     fn secrets(token: Option<&str>, for_agents: Option<&str>) -> (Option<String>, Option<String>) {
-        let given = Given::read(token, for_agents, CA).unwrap();
-        let secret = |flagged: Option<Flagged>| flagged.map(|flagged| flagged.token.secret().to_owned());
+        let given = TokenFlags::read(token, for_agents, CA).unwrap();
+        let secret = |flagged: Option<FlagToken>| flagged.map(|flagged| flagged.token.secret().to_owned());
         (secret(given.server), secret(given.node))
     }
 
     #[test]
-    fn a_given_secret_is_good_for_both_unless_agents_have_their_own() {
+    fn token_flag_sets_both_unless_agent_token_is_set() {
         let some = |text: &str| Some(text.to_owned());
         assert_eq!(secrets(Some("s3cret"), None), (some("s3cret"), some("s3cret")));
         assert_eq!(secrets(Some("s3cret"), Some("0ther")), (some("s3cret"), some("0ther")));
@@ -151,11 +151,11 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_token_of_agents_leaves_the_servers_alone() {
+    fn full_agent_token_does_not_set_the_server_token() {
         let whole = JoinToken::new(CA, "node", "agents").to_string();
         assert_eq!(secrets(Some(&whole), None), (None, Some("agents".to_owned())));
         let foreign = JoinToken::new(b"another", "server", "s").to_string();
-        let error = Given::read(Some(&foreign), None, CA).unwrap_err();
-        assert!(format!("{error:#}").contains("another cluster's"), "{error:#}");
+        let error = TokenFlags::read(Some(&foreign), None, CA).unwrap_err();
+        assert!(format!("{error:#}").contains("belongs to another cluster"), "{error:#}");
     }
 }

@@ -1,24 +1,24 @@
-//! The agent's end: answers every stream the server opens.
+//! The agent's end of a tunnel: accepts the streams that the server opens.
 
-use super::{multiplexing, pulse, relief};
+use super::{deadlock_guard, keepalive, yamux_config};
 use std::future::poll_fn;
 use std::task::Poll;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt, TokioAsyncReadCompatExt};
 
-/// Hands each stream to `handle` until the connection ends, or the server is silent for too long.
+/// Passes each stream to `handle` until the connection closes or times out.
 pub(crate) async fn accept(
     connection: impl AsyncRead + AsyncWrite + Unpin + Send,
     mut handle: impl FnMut(Compat<yamux::Stream>) + Send,
 ) -> Result<(), yamux::ConnectionError> {
-    let (connection, mut pulse) = pulse::listen(connection.compat());
-    let (connection, relief) = relief::relieve(connection);
-    let mut connection = yamux::Connection::new(connection, multiplexing(), yamux::Mode::Server);
+    let (connection, mut pulse) = keepalive::monitor(connection.compat());
+    let (connection, relief) = deadlock_guard::guard(connection);
+    let mut connection = yamux::Connection::new(connection, yamux_config(), yamux::Mode::Server);
     loop {
         let next = poll_fn(|context| {
             loop {
                 match connection.poll_next_inbound(context) {
-                    Poll::Pending if relief.is_given() => {}
+                    Poll::Pending if relief.unblock_if_stalled() => {}
                     Poll::Pending => return pulse.poll_lost(context).map(|silent| Some(Err(silent.into()))),
                     ready => return ready,
                 }

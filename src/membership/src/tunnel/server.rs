@@ -1,9 +1,9 @@
-//! The server's end: keeps one tunnel per node and opens streams through it.
+//! The server's end: tracks one tunnel for each node and opens streams through it.
 
-use super::multiplexing;
-use super::pulse::{self, Pulse};
-use super::relief::{self, Relief};
-use super::room::{Place, Room};
+use super::deadlock_guard::{self, DeadlockGuard};
+use super::keepalive::{self, IdleMonitor};
+use super::stream_limits::{StreamLimiter, StreamPermit};
+use super::yamux_config;
 use apiserver::User;
 use futures::channel::oneshot;
 use std::collections::HashMap;
@@ -22,24 +22,27 @@ type Reply = oneshot::Sender<Result<yamux::Stream, yamux::ConnectionError>>;
 /// Why no stream could be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum TunnelError {
-    #[error("the tunnel of node {0:?} to this server is not up: rk does not run there, or cannot reach this server")]
+    #[error(
+        "the tunnel of node {0:?} to this server is not connected: rk is not running on the node, or the node \
+         cannot reach this server"
+    )]
     NotConnected(String),
     #[error("the tunnel of node {0:?} to this server was lost")]
     Lost(String),
-    #[error("node {0:?} has too many streams open, and none left for this user")]
+    #[error("node {0:?} has too many open streams for this user: close some logs, exec or port-forward sessions")]
     Busy(String),
 }
 
-/// One node's tunnel, as those see it who want streams.
+/// The handle for opening streams to one node.
 #[derive(Debug, Clone)]
 struct Tunnel {
     requests: mpsc::Sender<Reply>,
-    room: Arc<Room>,
-    /// Ends the tunnel: the node has opened another.
+    limiter: Arc<StreamLimiter>,
+    /// Cancelled when the node opens a new tunnel.
     replaced: CancellationToken,
 }
 
-/// All nodes' tunnels. A node that connects again replaces its former tunnel.
+/// The tunnels of all nodes. When a node reconnects, its new tunnel replaces the old one.
 #[derive(Debug, Clone, Default)]
 pub struct Tunnels {
     nodes: Arc<Mutex<HashMap<String, Tunnel>>>,
@@ -56,14 +59,14 @@ impl Tunnels {
     }
 
     /// Opens a stream to `node` for `user`.
-    pub async fn open(&self, node: &str, user: &User) -> Result<Stream, TunnelError> {
+    pub async fn open(&self, node: &str, user: &User) -> Result<TunnelStream, TunnelError> {
         let tunnel = self.nodes().get(node).cloned().ok_or_else(|| TunnelError::NotConnected(node.to_owned()))?;
-        let place = tunnel.room.place_for(user).ok_or_else(|| TunnelError::Busy(node.to_owned()))?;
+        let place = tunnel.limiter.try_acquire(user).ok_or_else(|| TunnelError::Busy(node.to_owned()))?;
         let (reply, stream) = oneshot::channel();
         let lost = || TunnelError::Lost(node.to_owned());
         tunnel.requests.send(reply).await.map_err(|_| lost())?;
         match stream.await {
-            Ok(Ok(stream)) => Ok(Stream { inner: stream.compat(), _place: place }),
+            Ok(Ok(stream)) => Ok(TunnelStream { inner: stream.compat(), _permit: place }),
             Ok(Err(_)) | Err(_) => Err(lost()),
         }
     }
@@ -72,21 +75,21 @@ impl Tunnels {
     pub async fn serve(&self, node: String, connection: impl AsyncRead + AsyncWrite + Unpin + Send) {
         let (sender, requests) = mpsc::channel(16);
         let replaced = CancellationToken::new();
-        let tunnel = Tunnel { requests: sender.clone(), room: Arc::default(), replaced: replaced.clone() };
-        // What still waits for the former connection would wait for nothing.
+        let tunnel = Tunnel { requests: sender.clone(), limiter: Arc::default(), replaced: replaced.clone() };
+        // Close the previous tunnel, so that its pending requests fail instead of hanging.
         if let Some(former) = self.nodes().insert(node.clone(), tunnel) {
             former.replaced.cancel();
         }
         tracing::info!(%node, "node connected");
-        let (connection, pulse) = pulse::listen(connection.compat());
-        let (connection, relief) = relief::relieve(connection);
-        let connection = yamux::Connection::new(connection, multiplexing(), yamux::Mode::Client);
+        let (connection, pulse) = keepalive::monitor(connection.compat());
+        let (connection, relief) = deadlock_guard::guard(connection);
+        let connection = yamux::Connection::new(connection, yamux_config(), yamux::Mode::Client);
         let ended = replaced.run_until_cancelled(drive(connection, (pulse, relief), requests)).await.unwrap_or(Ok(()));
         self.forget(&node, &sender);
         tracing::info!(%node, error = ended.err().map(tracing::field::display), "node disconnected");
     }
 
-    /// Unless another tunnel has taken its place.
+    /// Removes the tunnel unless it was replaced.
     fn forget(&self, node: &str, tunnel: &mpsc::Sender<Reply>) {
         let mut nodes = self.nodes();
         if nodes.get(node).is_some_and(|current| current.requests.same_channel(tunnel)) {
@@ -95,11 +98,11 @@ impl Tunnels {
     }
 }
 
-/// Opens a stream per request. yamux makes progress only while polled for inbound streams, which this side never
-/// accepts: an agent has no business opening any.
+/// Opens a stream for each request. yamux only makes progress while polled for inbound streams, which this end never
+/// accepts.
 async fn drive<T>(
     mut connection: yamux::Connection<T>,
-    (mut pulse, relief): (Pulse, Relief),
+    (mut pulse, relief): (IdleMonitor, DeadlockGuard),
     mut requests: mpsc::Receiver<Reply>,
 ) -> Result<(), yamux::ConnectionError>
 where
@@ -117,9 +120,9 @@ where
                 break;
             }
             let Poll::Ready(opened) = connection.poll_new_outbound(context) else { break };
-            // Whoever asked may have given up: the stream closes with the drop.
+            // If the requester is gone, dropping the stream closes it.
             if asked.take().is_some_and(|reply| reply.send(opened).is_err()) {
-                tracing::trace!("nobody waits for the stream any more");
+                tracing::trace!("the stream's requester is gone");
             }
         }
         loop {
@@ -127,7 +130,7 @@ where
                 Poll::Ready(Some(Ok(stream))) => drop(stream),
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(error)),
                 Poll::Ready(None) => return Poll::Ready(Ok(())),
-                Poll::Pending if relief.is_given() => {}
+                Poll::Pending if relief.unblock_if_stalled() => {}
                 Poll::Pending => return pulse.poll_lost(context).map(|silent| Err(silent.into())),
             }
         }
@@ -136,18 +139,18 @@ where
 }
 
 /// A stream to a node's HTTP API; counts against the tunnel's limit until it is dropped.
-pub struct Stream {
+pub struct TunnelStream {
     inner: Compat<yamux::Stream>,
-    _place: Place,
+    _permit: StreamPermit,
 }
 
-impl AsyncRead for Stream {
+impl AsyncRead for TunnelStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().inner).poll_read(context, buffer)
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for TunnelStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.get_mut().inner).poll_write(context, data)
     }

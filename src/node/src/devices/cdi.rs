@@ -1,33 +1,33 @@
-//! The Container Device Interface: vendors describe devices in files, and a container that is given one by its full name
-//! (`vendor.com/class=name`) gets what the file says.
+//! The Container Device Interface (CDI). Vendors describe devices in spec files, and a container that requests a device
+//! by its qualified name (`vendor.com/class=name`) gets the edits from that file.
 //!
-//! Files are read when a container needs them, and only then. Of two folders the later one has precedence; two files of
-//! one folder must not describe the same device.
+//! The files are read only when a container needs them. Later directories take precedence. Two files in one directory
+//! must not describe the same device.
 
-mod file;
+mod spec_file;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::edits::Edits;
-use file::{File, ParseError};
+use super::container_edits::DeviceEdits;
+use spec_file::{CdiSpec, ParseError};
 
-/// Longer files describe no devices.
-const MAX_FILE: u64 = 16 << 20;
+/// Larger spec files are not read.
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CdiError {
     #[error("unresolvable CDI device {0}: no file describes it")]
     Unknown(String),
-    #[error("unresolvable CDI device {name}: {} can't be read", path.display())]
+    #[error("unresolvable CDI device {name}: cannot read {}", path.display())]
     Unreadable { name: String, path: PathBuf, source: ReadError },
     #[error("CDI device {name} is described by {} and by {}", first.display(), second.display())]
     Conflict { name: String, first: PathBuf, second: PathBuf },
-    #[error("CDI device {name} of {} needs {what}, which rk does not do", path.display())]
+    #[error("CDI device {name} in {} requires {what}, which rk does not support", path.display())]
     Unsupported { name: String, path: PathBuf, what: String },
-    #[error("CDI device {name} needs the program {}, which this machine does not have", program.display())]
+    #[error("CDI device {name} requires the hook program {}, which does not exist on this node", program.display())]
     NoProgram { name: String, program: PathBuf },
 }
 
@@ -39,17 +39,17 @@ pub(crate) enum ReadError {
     Parse(#[from] ParseError),
 }
 
-struct Found {
+struct LoadedSpec {
     path: PathBuf,
-    file: Result<File, ReadError>,
+    file: Result<CdiSpec, ReadError>,
 }
 
-/// What a container gets with the named devices. What a file says for all its devices comes once.
-pub(super) fn resolve(folders: &[PathBuf], names: &[String]) -> Result<Edits, CdiError> {
-    let folders: Vec<Vec<Found>> = folders.iter().rev().map(|folder| read_folder(folder)).collect();
-    merge(&folders, names).map_err(|error| match error {
+/// The container edits for the named devices. A file's common edits are applied once.
+pub(super) fn resolve(dirs: &[PathBuf], names: &[String]) -> Result<DeviceEdits, CdiError> {
+    let dirs: Vec<Vec<LoadedSpec>> = dirs.iter().rev().map(|dir| read_directory(dir)).collect();
+    merge(&dirs, names).map_err(|error| match error {
         CdiError::Unknown(name) => {
-            let mut broken = folders.into_iter().flatten().filter_map(|found| Some((found.path, found.file.err()?)));
+            let mut broken = dirs.into_iter().flatten().filter_map(|found| Some((found.path, found.file.err()?)));
             match broken.next() {
                 Some((path, source)) => CdiError::Unreadable { name, path, source },
                 None => CdiError::Unknown(name),
@@ -59,12 +59,12 @@ pub(super) fn resolve(folders: &[PathBuf], names: &[String]) -> Result<Edits, Cd
     })
 }
 
-fn merge(folders: &[Vec<Found>], names: &[String]) -> Result<Edits, CdiError> {
-    let (mut edits, mut begun) = (Edits::default(), BTreeSet::new());
+fn merge(dirs: &[Vec<LoadedSpec>], names: &[String]) -> Result<DeviceEdits, CdiError> {
+    let (mut edits, mut seen) = (DeviceEdits::default(), BTreeSet::new());
     for name in names {
-        let (path, file) = find(folders, name)?;
+        let (path, file) = find(dirs, name)?;
         let unsupported = |what| CdiError::Unsupported { name: name.clone(), path: path.to_owned(), what };
-        let common = Some(&file.container_edits).filter(|_| begun.insert(path));
+        let common = Some(&file.container_edits).filter(|_| seen.insert(path));
         for part in common.into_iter().chain(file.device(name)) {
             edits.extend(part.edits().map_err(unsupported)?);
         }
@@ -75,9 +75,9 @@ fn merge(folders: &[Vec<Found>], names: &[String]) -> Result<Edits, CdiError> {
     Ok(edits)
 }
 
-fn find<'a>(folders: &'a [Vec<Found>], name: &str) -> Result<(&'a Path, &'a File), CdiError> {
-    for folder in folders {
-        let mut fitting = folder.iter().filter_map(|found| Some((found.path.as_path(), found.file.as_ref().ok()?)));
+fn find<'a>(dirs: &'a [Vec<LoadedSpec>], name: &str) -> Result<(&'a Path, &'a CdiSpec), CdiError> {
+    for dir in dirs {
+        let mut fitting = dir.iter().filter_map(|found| Some((found.path.as_path(), found.file.as_ref().ok()?)));
         let mut fitting = fitting.by_ref().filter(|(_, file)| file.device(name).is_some());
         match (fitting.next(), fitting.next()) {
             (None, _) => {}
@@ -91,18 +91,18 @@ fn find<'a>(folders: &'a [Vec<Found>], name: &str) -> Result<(&'a Path, &'a File
     Err(CdiError::Unknown(name.to_owned()))
 }
 
-fn read_folder(folder: &Path) -> Vec<Found> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut paths: Vec<PathBuf> = entries.filter(|path| file::is_one(path)).collect();
+fn read_directory(dir: &Path) -> Vec<LoadedSpec> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut paths: Vec<PathBuf> = entries.filter(|path| spec_file::is_spec_file(path)).collect();
     paths.sort();
-    paths.into_iter().map(|path| Found { file: read(&path), path }).collect()
+    paths.into_iter().map(|path| LoadedSpec { file: read(&path), path }).collect()
 }
 
-fn read(path: &Path) -> Result<File, ReadError> {
-    if fs::metadata(path)?.len() > MAX_FILE {
+fn read(path: &Path) -> Result<CdiSpec, ReadError> {
+    if fs::metadata(path)?.len() > MAX_FILE_BYTES {
         return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
     }
-    Ok(File::parse(path, &fs::read(path)?)?)
+    Ok(CdiSpec::parse(path, &fs::read(path)?)?)
 }
 
 #[cfg(test)]
@@ -121,31 +121,31 @@ mod tests {
         names.iter().map(|&name| name.to_owned()).collect()
     }
 
-    struct Folders(tempfile::TempDir);
+    struct SpecDirs(tempfile::TempDir);
 
-    impl Folders {
-        fn with(files: &[(&str, &str)]) -> Folders {
-            let folders = Folders(tempfile::tempdir().unwrap());
-            for folder in folders.paths() {
-                fs::create_dir(folder).unwrap();
+    impl SpecDirs {
+        fn with(files: &[(&str, &str)]) -> SpecDirs {
+            let dirs = SpecDirs(tempfile::tempdir().unwrap());
+            for dir in dirs.paths() {
+                fs::create_dir(dir).unwrap();
             }
-            files.iter().for_each(|(path, text)| fs::write(folders.0.path().join(path), text).unwrap());
-            folders
+            files.iter().for_each(|(path, text)| fs::write(dirs.0.path().join(path), text).unwrap());
+            dirs
         }
 
         fn paths(&self) -> [PathBuf; 2] {
             ["etc", "run"].map(|name| self.0.path().join(name))
         }
 
-        fn resolve(&self, wanted: &[&str]) -> Result<Edits, CdiError> {
+        fn resolve(&self, wanted: &[&str]) -> Result<DeviceEdits, CdiError> {
             resolve(&self.paths(), &names(wanted))
         }
     }
 
     #[test]
-    fn a_container_gets_its_devices_and_what_they_share() {
+    fn container_gets_device_edits_and_common_edits() {
         let edits =
-            Folders::with(&[("etc/gpu.json", GPUS)]).resolve(&["vendor.com/gpu=0", "vendor.com/gpu=1"]).unwrap();
+            SpecDirs::with(&[("etc/gpu.json", GPUS)]).resolve(&["vendor.com/gpu=0", "vendor.com/gpu=1"]).unwrap();
         assert_eq!((edits.mounts.len(), &edits.groups[..], edits.env["ONE"].as_str()), (1, &[44][..], "1"));
         assert!(edits.mounts[0].readonly);
         let [first, second] = &edits.devices[..] else { panic!("{:?}", edits.devices) };
@@ -154,17 +154,17 @@ mod tests {
     }
 
     #[test]
-    fn the_later_folder_wins_and_within_one_nobody_does() {
+    fn later_directory_wins_and_duplicates_within_one_conflict() {
         let other = "cdiVersion: \"1.0.0\"\nkind: vendor.com/gpu\ndevices:\n- name: \"0\"\n  containerEdits:\n    env: [\"ONE=2\"]\n";
-        let folders = Folders::with(&[("etc/gpu.json", GPUS), ("run/gpu.yaml", other)]);
-        assert_eq!(folders.resolve(&["vendor.com/gpu=0"]).unwrap().env["ONE"], "2");
-        assert_eq!(folders.resolve(&["vendor.com/gpu=1"]).unwrap().devices.len(), 1);
-        fs::write(folders.paths()[1].join("again.yaml"), other).unwrap();
-        assert!(matches!(folders.resolve(&["vendor.com/gpu=0"]), Err(CdiError::Conflict { .. })));
+        let dirs = SpecDirs::with(&[("etc/gpu.json", GPUS), ("run/gpu.yaml", other)]);
+        assert_eq!(dirs.resolve(&["vendor.com/gpu=0"]).unwrap().env["ONE"], "2");
+        assert_eq!(dirs.resolve(&["vendor.com/gpu=1"]).unwrap().devices.len(), 1);
+        fs::write(dirs.paths()[1].join("again.yaml"), other).unwrap();
+        assert!(matches!(dirs.resolve(&["vendor.com/gpu=0"]), Err(CdiError::Conflict { .. })));
     }
 
     #[test]
-    fn what_cannot_be_done_is_named() {
+    fn errors_name_the_unsupported_feature() {
         let hook = |name: &str, path: &str| {
             format!(
                 r#"{{"cdiVersion": "0.5.0", "kind": "v.com/a", "devices": [{{"name": "x", "containerEdits":
@@ -172,13 +172,13 @@ mod tests {
             )
         };
         let error =
-            |text: &str| Folders::with(&[("etc/a.json", text)]).resolve(&["v.com/a=x"]).unwrap_err().to_string();
-        assert!(error(&hook("poststop", "/bin/sh")).contains("needs poststop hooks"));
-        assert!(error(&hook("createContainer", "/no/such-ctk")).contains("needs the program /no/such-ctk"));
-        assert!(error("{}").ends_with("a.json can't be read"));
+            |text: &str| SpecDirs::with(&[("etc/a.json", text)]).resolve(&["v.com/a=x"]).unwrap_err().to_string();
+        assert!(error(&hook("poststop", "/bin/sh")).contains("requires poststop hooks"));
+        assert!(error(&hook("createContainer", "/no/such-ctk")).contains("requires the hook program /no/such-ctk"));
+        assert!(error("{}").split_once(": cannot read ").is_some_and(|(_, path)| path.ends_with("a.json")));
         assert_eq!(error(GPUS), "unresolvable CDI device v.com/a=x: no file describes it");
         let done =
-            Folders::with(&[("etc/a.json", &hook("createContainer", "/bin/sh"))]).resolve(&["v.com/a=x"]).unwrap();
+            SpecDirs::with(&[("etc/a.json", &hook("createContainer", "/bin/sh"))]).resolve(&["v.com/a=x"]).unwrap();
         assert_eq!(done.hooks.len(), 1);
     }
 }

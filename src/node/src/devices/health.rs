@@ -1,50 +1,51 @@
-//! How the devices of containers are, for the statuses of their pods.
+//! Reports device health in pod statuses (`allocatedResourcesStatus`).
 
 use k8s_openapi::api::core::v1::{PodStatus, ResourceHealth, ResourceStatus};
 
-use super::Devices;
-use super::ledger::Ledger;
+use super::DeviceManager;
+use super::allocations::Allocations;
 
-/// Some plugins have a unit for each MiB: so many say nothing to anybody, and would fill the store.
-const MAX_TOLD: usize = 64;
+/// Some plugins have one unit per MiB. Listing them all would be useless and would bloat the datastore.
+const MAX_REPORTED_DEVICES: usize = 64;
 
-impl Devices {
+impl DeviceManager {
     /// The pods that have devices.
     pub(crate) fn holders(&self) -> Vec<String> {
-        self.lock().ledger.holders().cloned().collect()
+        self.lock().allocations.holders().cloned().collect()
     }
 
-    /// Completes a status. Of a device whose source says nothing, what the status before said still holds.
-    pub(crate) fn describe(&self, uid: &str, status: &mut PodStatus, former: &PodStatus) {
-        describe(&self.lock().ledger, uid, status, former);
+    /// Adds device health to a pod status. A device whose provider reports nothing keeps its previous health.
+    pub(crate) fn add_health_to_status(&self, uid: &str, status: &mut PodStatus, previous: &PodStatus) {
+        add_health_to_status(&self.lock().allocations, uid, status, previous);
     }
 }
 
-fn describe(ledger: &Ledger, uid: &str, status: &mut PodStatus, former: &PodStatus) {
+fn add_health_to_status(allocations: &Allocations, uid: &str, status: &mut PodStatus, previous: &PodStatus) {
     for container in status.container_statuses.iter_mut().flatten() {
-        let old = former.container_statuses.iter().flatten().find(|old| old.name == container.name);
+        let old = previous.container_statuses.iter().flatten().find(|old| old.name == container.name);
         let old = old.and_then(|old| old.allocated_resources_status.as_ref());
-        let said = |resource: &String, id: &String| {
+        let previous_health = |resource: &String, id: &String| {
             let of = old?.iter().find(|one| one.name == *resource)?.resources.as_ref()?;
             of.iter().find(|one| one.resource_id == *id)?.health.clone()
         };
-        let given = ledger.given(uid, &container.name);
-        let told = given.iter().filter(|(_, grant)| grant.units.len() <= MAX_TOLD).map(|(resource, grant)| {
-            let health = |id: &String| match ledger.unit(resource, id) {
-                Some(unit) if unit.healthy => "Healthy".to_owned(),
-                Some(_) => "Unhealthy".to_owned(),
-                None => said(resource, id).unwrap_or_else(|| "Unknown".to_owned()),
-            };
-            let one = |id: &String| ResourceHealth {
-                resource_id: id.clone(),
-                health: Some(health(id)),
-                ..ResourceHealth::default()
-            };
-            ResourceStatus { name: resource.clone(), resources: Some(grant.units.iter().map(one).collect()) }
-        });
-        let told: Vec<_> = told.collect();
-        // One that has ended has given its devices back.
-        container.allocated_resources_status = if told.is_empty() { old.cloned() } else { Some(told) };
+        let allocated = allocations.container_allocations(uid, &container.name);
+        let reported =
+            allocated.iter().filter(|(_, grant)| grant.units.len() <= MAX_REPORTED_DEVICES).map(|(resource, grant)| {
+                let health = |id: &String| match allocations.unit(resource, id) {
+                    Some(unit) if unit.healthy => "Healthy".to_owned(),
+                    Some(_) => "Unhealthy".to_owned(),
+                    None => previous_health(resource, id).unwrap_or_else(|| "Unknown".to_owned()),
+                };
+                let one = |id: &String| ResourceHealth {
+                    resource_id: id.clone(),
+                    health: Some(health(id)),
+                    ..ResourceHealth::default()
+                };
+                ResourceStatus { name: resource.clone(), resources: Some(grant.units.iter().map(one).collect()) }
+            });
+        let reported: Vec<_> = reported.collect();
+        // A terminated container has released its devices.
+        container.allocated_resources_status = if reported.is_empty() { old.cloned() } else { Some(reported) };
     }
 }
 
@@ -54,22 +55,22 @@ mod tests {
 
     use serde_json::json;
 
-    use super::super::ledger::Unit;
+    use super::super::allocations::DeviceUnit;
     use super::*;
 
     const GPU: &str = "example.com/gpu";
 
     #[test]
-    fn a_container_tells_how_its_devices_are() {
-        let unit = |id: &str, healthy| Unit { id: id.to_owned(), healthy, numa: Vec::new() };
-        let mut ledger = Ledger::default();
-        ledger.announce(GPU, vec![unit("a", true), unit("b", true)]);
-        ledger.take("pod", "c", GPU, 2, &BTreeSet::new(), &[]).unwrap();
+    fn container_status_reports_device_health() {
+        let unit = |id: &str, healthy| DeviceUnit { id: id.to_owned(), healthy, numa: Vec::new() };
+        let mut allocations = Allocations::default();
+        allocations.set_units(GPU, vec![unit("a", true), unit("b", true)]);
+        allocations.allocate("pod", "c", GPU, 2, &BTreeSet::new(), &[]).unwrap();
         let mut last = PodStatus::default();
-        let mut told = |ledger: &Ledger| {
+        let mut reported = |allocations: &Allocations| {
             let statuses = json!({"containerStatuses": [{"name": "c"}, {"name": "other"}]});
             let mut status: PodStatus = serde_json::from_value(statuses).unwrap();
-            describe(ledger, "pod", &mut status, &last);
+            add_health_to_status(allocations, "pod", &mut status, &last);
             let all = status.container_statuses.clone().unwrap();
             last = status;
             assert_eq!(all[1].allocated_resources_status, None);
@@ -79,12 +80,12 @@ mod tests {
             let one = |one: ResourceHealth| format!("{} {}", one.resource_id, one.health.unwrap());
             resources.unwrap().into_iter().map(one).collect::<Vec<_>>()
         };
-        assert_eq!(told(&ledger), ["a Healthy", "b Healthy"]);
-        ledger.announce(GPU, vec![unit("a", true), unit("b", false)]);
-        assert_eq!(told(&ledger), ["a Healthy", "b Unhealthy"]);
-        ledger.forget(GPU);
-        assert_eq!(told(&ledger), ["a Healthy", "b Unhealthy"], "the source is away");
-        ledger.retain(|_| false);
-        assert_eq!(told(&ledger), ["a Healthy", "b Unhealthy"], "the pod has ended");
+        assert_eq!(reported(&allocations), ["a Healthy", "b Healthy"]);
+        allocations.set_units(GPU, vec![unit("a", true), unit("b", false)]);
+        assert_eq!(reported(&allocations), ["a Healthy", "b Unhealthy"]);
+        allocations.forget(GPU);
+        assert_eq!(reported(&allocations), ["a Healthy", "b Unhealthy"], "the source is away");
+        allocations.retain(|_| false);
+        assert_eq!(reported(&allocations), ["a Healthy", "b Unhealthy"], "the pod has ended");
     }
 }

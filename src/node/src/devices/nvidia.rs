@@ -1,73 +1,73 @@
-//! NVIDIA's GPUs, which need no plugin: rk's own crate knows them, and is one more source of devices.
+//! The built-in device provider for NVIDIA GPUs, based on the `gpu` crate. No device plugin is needed.
 //!
-//! What a container gets is made anew at each of its starts, for the driver may have been upgraded since the last one. Nothing
-//! here looks at `NVIDIA_VISIBLE_DEVICES`: who wants a GPU asks for it as a resource.
+//! The container edits are computed at each container start, because the driver may have been upgraded since the last
+//! one. `NVIDIA_VISIBLE_DEVICES` is ignored: a pod must request a GPU as a resource.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use client::{Api, chain};
+use client::{Api, format_error};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use gpu::{Gpus, Inventory, Sample};
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::api::{Patch, PatchParams};
-use runtime::spec::{Device, Mount, MountKind, Propagation, StatedNode};
+use runtime::spec::{Device, DeviceOverrides, Mount, MountKind, Propagation};
 use serde_json::json;
 
-use super::edits::Edits;
-use super::ledger::Unit;
-use super::usage::{self, GpuHolder};
-use super::{Source, SourceError};
+use super::allocations::DeviceUnit;
+use super::container_edits::DeviceEdits;
+use super::gpu_usage::{self, GpuHolder};
+use super::{DeviceProvider, ProviderError};
 use crate::devices::DeviceContext;
 
-/// Says which parts of the driver a container wants.
+/// Selects the driver components that a container gets.
 const CAPABILITIES: &str = "NVIDIA_DRIVER_CAPABILITIES";
-/// Until the API is told again what it did not take.
-const RETRY: Duration = Duration::from_secs(10);
-/// Whoever collects metrics waits no longer.
-pub(super) const PATIENCE: Duration = Duration::from_secs(8);
+/// The delay before a failed label update is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// A metrics scraper does not wait longer than this.
+pub(super) const METRICS_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Offers the machine's GPUs for ever.
+/// Offers the host's GPUs as resources. Never returns.
 pub(crate) fn task(context: &Arc<DeviceContext>) -> BoxFuture<'static, ()> {
     run(context.clone()).boxed()
 }
 
 async fn run(context: Arc<DeviceContext>) {
     let mut changes = context.gpus.changes();
-    let mut offered: BTreeMap<String, Arc<dyn Source>> = BTreeMap::new();
+    let mut offered: BTreeMap<String, Arc<dyn DeviceProvider>> = BTreeMap::new();
     loop {
         let inventory = changes.borrow_and_update().clone();
         offer(&context, &inventory, &mut offered);
-        let labelled = label(&context, &inventory).await;
+        let labelled = update_labels(&context, &inventory).await;
         if let Err(error) = &labelled {
-            tracing::debug!(error = %chain(error), "the node's labels do not describe its GPUs yet");
+            tracing::debug!(error = %format_error(error), "cannot update the node's GPU labels; retrying");
         }
         tokio::select! {
             changed = changes.changed() => if changed.is_err() {
                 return std::future::pending().await;
             },
-            () = tokio::time::sleep(RETRY), if labelled.is_err() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if labelled.is_err() => {}
         }
     }
 }
 
-fn offer(context: &DeviceContext, inventory: &Inventory, offered: &mut BTreeMap<String, Arc<dyn Source>>) {
+fn offer(context: &DeviceContext, inventory: &Inventory, offered: &mut BTreeMap<String, Arc<dyn DeviceProvider>>) {
     for resource in &inventory.resources {
         let source = offered.entry(resource.name.clone()).or_insert_with(|| {
-            let source: Arc<dyn Source> =
-                Arc::new(Nvidia { gpus: context.gpus.clone(), resource: resource.name.clone() });
+            let source: Arc<dyn DeviceProvider> =
+                Arc::new(NvidiaProvider { gpus: context.gpus.clone(), resource: resource.name.clone() });
             context.devices.connect(&resource.name, &source);
             source
         });
-        let unit = |unit: &gpu::Unit| Unit {
+        let unit = |unit: &gpu::Unit| DeviceUnit {
             id: unit.id.clone(),
             healthy: unit.healthy,
             numa: unit.numa.into_iter().map(i64::from).collect(),
         };
-        context.devices.announce(&resource.name, source, resource.units.iter().map(unit).collect());
+        context.devices.update_units(&resource.name, source, resource.units.iter().map(unit).collect());
     }
     offered.retain(|name, source| {
         let stays = inventory.resources.iter().any(|resource| resource.name == *name);
@@ -79,71 +79,71 @@ fn offer(context: &DeviceContext, inventory: &Inventory, offered: &mut BTreeMap<
     });
 }
 
-/// Describes the GPUs by labels, and takes back those that hold no more, also when the driver is gone. While it is silent
-/// there is nothing to say.
-async fn label(context: &DeviceContext, inventory: &Inventory) -> Result<(), kube::Error> {
+/// Sets the GPU labels and removes outdated ones, also after the driver is uninstalled. Does nothing while the driver
+/// is unresponsive.
+async fn update_labels(context: &DeviceContext, inventory: &Inventory) -> Result<(), kube::Error> {
     if !inventory.is_settled {
         return Ok(());
     }
-    let former = context.devices.labels();
-    let gone = former.iter().filter(|name| !inventory.labels.contains_key(*name)).map(|name| (name, None));
+    let previous = context.devices.labels();
+    let gone = previous.iter().filter(|name| !inventory.labels.contains_key(*name)).map(|name| (name, None));
     let labels: BTreeMap<_, _> = inventory.labels.iter().map(|(name, value)| (name, Some(value))).chain(gone).collect();
     let node = context.own_node();
     let stored = node.as_ref().and_then(|node| node.metadata.labels.as_ref());
-    // At the start this node's own object may not be known yet.
+    // At startup, the informer may not have the Node yet.
     let differ = labels.iter().any(|(name, value)| stored.and_then(|stored| stored.get(*name)) != *value);
     if differ || (node.is_none() && !labels.is_empty()) {
         let api: Api<NodeObject> = Api::all(context.client.clone());
         let patch = Patch::Merge(json!({"metadata": {"labels": labels}}));
         api.patch(&context.config.name, &PatchParams::default(), &patch).await?;
     }
-    context.devices.keep_labels(inventory.labels.keys().cloned().collect());
+    context.devices.save_labels(inventory.labels.keys().cloned().collect());
     Ok(())
 }
 
-struct Nvidia {
+struct NvidiaProvider {
     gpus: Gpus,
     resource: String,
 }
 
 #[async_trait]
-impl Source for Nvidia {
-    fn is_own(&self) -> bool {
+impl DeviceProvider for NvidiaProvider {
+    fn is_builtin(&self) -> bool {
         true
     }
 
-    async fn prefer(&self, free: &[String], must: &[String], count: usize) -> Vec<String> {
+    async fn preferred_allocation(&self, free: &[String], must: &[String], count: usize) -> Vec<String> {
         self.gpus.current().prefer(&self.resource, free, must, count)
     }
 
-    async fn allocate(&self, units: &[String]) -> Result<Edits, SourceError> {
+    async fn allocate(&self, units: &[String]) -> Result<DeviceEdits, ProviderError> {
         let inventory = self.gpus.current();
         let resource = inventory.resources.iter().find(|resource| resource.name == self.resource);
         if units.len() > 1 && resource.is_some_and(|resource| resource.fails_above_one) {
             let text = "request for '{}: {}' too large: maximum request size for shared resources is 1";
             return Err(text.replacen("{}", &self.resource, 1).replacen("{}", &units.len().to_string(), 1).into());
         }
-        Ok(Edits { incomplete: true, ..Edits::default() })
+        Ok(DeviceEdits { incomplete: true, ..DeviceEdits::default() })
     }
 
-    async fn prepare(&self, units: &[String], env: &[String]) -> Result<Edits, SourceError> {
-        edits_of(&self.gpus, units, env)
+    async fn prepare(&self, units: &[String], env: &[String]) -> Result<DeviceEdits, ProviderError> {
+        gpu_edits(&self.gpus, units, env)
     }
 }
 
-/// What a container gets with these GPUs, and with these variables of image and pod.
-pub(super) fn edits_of(gpus: &Gpus, units: &[String], env: &[String]) -> Result<Edits, SourceError> {
+/// The container edits for these GPUs, given the environment variables of the image and the pod.
+pub(super) fn gpu_edits(gpus: &Gpus, units: &[String], env: &[String]) -> Result<DeviceEdits, ProviderError> {
     let said = env.iter().rev().filter_map(|variable| variable.split_once('='));
     let capabilities = said.clone().find(|(name, _)| *name == CAPABILITIES).map(|(_, value)| value);
     Ok(edits(gpus.current().edits(units, capabilities)?))
 }
 
-fn edits(said: gpu::Edits) -> Edits {
+fn edits(said: gpu::Edits) -> DeviceEdits {
     let devices = said.device_nodes.into_iter().map(|node| Device {
         host_path: node.path.clone(),
         container_path: node.path,
         permissions: "rw".to_owned(),
-        stated: StatedNode { numbers: Some(('c', node.major, node.minor)), ..StatedNode::default() },
+        stated: DeviceOverrides { numbers: Some(('c', node.major, node.minor)), ..DeviceOverrides::default() },
     });
     let mounts = said.mounts.into_iter().map(|mount| Mount {
         destination: mount.container,
@@ -151,31 +151,31 @@ fn edits(said: gpu::Edits) -> Edits {
         readonly: true,
         propagation: Propagation::Private,
     });
-    Edits {
+    DeviceEdits {
         env: said.env.into_iter().collect(),
         devices: devices.collect(),
         mounts: mounts.collect(),
         library_folders: said.library_folders,
-        ..Edits::default()
+        ..DeviceEdits::default()
     }
 }
 
-/// Figures of the GPUs now, with the containers that have them.
+/// The current GPU metrics, with the containers that use each GPU.
 pub(crate) async fn samples(context: &DeviceContext) -> Vec<Sample> {
     if context.gpus.current().driver.is_none() {
         return Vec::new();
     }
-    let samples = match tokio::time::timeout(PATIENCE, context.gpus.samples()).await {
+    let samples = match tokio::time::timeout(METRICS_TIMEOUT, context.gpus.samples()).await {
         Ok(Ok(samples)) => samples,
         Ok(Err(error)) => {
-            tracing::debug!(error = %chain(&error), "the GPUs have no figures");
+            tracing::debug!(error = %format_error(&error), "cannot read GPU metrics");
             return Vec::new();
         }
         Err(_) => return Vec::new(),
     };
     let pods = context.pods.list();
     let of_sample = |sample: Sample| {
-        let mut holders = usage::holders(context, &pods, &sample.device);
+        let mut holders = gpu_usage::holders(context, &pods, &sample.device);
         if holders.is_empty() {
             holders.push(GpuHolder::default());
         }

@@ -1,5 +1,5 @@
-//! `CONNECT address:port`: a TCP connection as seen from this node's network, for the API server's proxies to pods and
-//! services.
+//! `CONNECT address:port`: opens a TCP connection from this node's network, for the API server's pod and Service
+//! proxies.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,18 +11,18 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 use super::Api;
-use super::answer::{self, Body};
+use super::responses::{self, Body};
 
-const CONNECT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn relay(api: &Arc<Api>, target: SocketAddr, request: Request<Incoming>) -> Response<Body> {
-    let mut stream = match tokio::time::timeout(CONNECT, TcpStream::connect(target)).await {
+    let mut stream = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return answer::text(StatusCode::BAD_GATEWAY, format!("dial tcp {target}: {error}")),
-        Err(_) => return answer::text(StatusCode::GATEWAY_TIMEOUT, format!("dial tcp {target}: i/o timeout")),
+        Ok(Err(error)) => return responses::text(StatusCode::BAD_GATEWAY, format!("dial tcp {target}: {error}")),
+        Err(_) => return responses::text(StatusCode::GATEWAY_TIMEOUT, format!("dial tcp {target}: i/o timeout")),
     };
     if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "relayed connection keeps its delay");
+        tracing::debug!(%error, "cannot set TCP_NODELAY on a proxied connection");
     }
     let upgraded = hyper::upgrade::on(request);
     api.spawn(async move {
@@ -31,8 +31,8 @@ pub(super) async fn relay(api: &Arc<Api>, target: SocketAddr, request: Request<I
             Err(error) => return tracing::debug!(%error, "connection was not upgraded"),
         };
         if let Err(error) = copied {
-            tracing::debug!(%target, %error, "relayed connection broke off");
+            tracing::debug!(%target, %error, "proxied connection failed");
         }
     });
-    Response::new(answer::full(""))
+    Response::new(responses::full(""))
 }

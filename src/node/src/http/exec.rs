@@ -1,5 +1,5 @@
-//! Exec, attach, run and port-forward: what a request asks for is looked up and negotiated here; the conversation on
-//! the upgraded connection is [`crate::http::streaming`]'s.
+//! The handlers for exec, attach, run and port-forward. They look up the target and negotiate the protocol;
+//! [`crate::streaming`] runs the session on the upgraded connection.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -14,32 +14,32 @@ use runtime::spec::AttachSpec;
 use tokio::io::AsyncReadExt;
 
 use super::Api;
-use super::answer::{self, Body};
 use super::query::{self, QueryError, StreamQuery};
-use super::route::{PodPath, Target};
-use crate::http::streaming::command::{Command, Kind, Wanted};
-use crate::http::streaming::idle::Idle;
-use crate::http::streaming::port_forward::{self, Destination};
+use super::responses::{self, Body};
+use super::route::{ContainerPath, PodPath};
+use crate::http::streaming::command::{RemoteCommand, RequestedStreams, SessionKind};
+use crate::http::streaming::idle::IdleTimeout;
+use crate::http::streaming::port_forward::{self, ForwardTarget};
 use crate::http::streaming::protocol::{self, Upgrade, UpgradeError};
 use crate::http::streaming::{channels, spdy_command};
 use crate::{ContainerHandle, LookupError};
 
-/// The most that `/run` answers.
-const MAX_RUN: u64 = 4 << 20;
+/// The maximum output that `/run` returns.
+const MAX_RUN_OUTPUT_BYTES: u64 = 4 << 20;
 
-type Refused = (StatusCode, String);
+type HttpError = (StatusCode, String);
 
-fn refuse((status, text): Refused) -> Response<Body> {
-    answer::text(status, text)
+fn error_response((status, text): HttpError) -> Response<Body> {
+    responses::text(status, text)
 }
 
-fn bad_request(error: impl Display) -> Refused {
+fn bad_request(error: impl Display) -> HttpError {
     (StatusCode::BAD_REQUEST, error.to_string())
 }
 
-/// The container, which must be running. The words are the kubelet's.
-fn running(api: &Api, target: &Target) -> Result<ContainerHandle, Refused> {
-    let Target { pod, container } = target;
+/// Looks up a running container. The error messages are the kubelet's.
+fn running_container(api: &Api, target: &ContainerPath) -> Result<ContainerHandle, HttpError> {
+    let ContainerPath { pod, container } = target;
     let found = api.host.container(&pod.namespace, &pod.name, pod.uid.as_deref(), container, false);
     let not_running = || (StatusCode::INTERNAL_SERVER_ERROR, format!("container not found (\"{container}\")"));
     match found {
@@ -49,37 +49,37 @@ fn running(api: &Api, target: &Target) -> Result<ContainerHandle, Refused> {
     }
 }
 
-fn wanted(query: &StreamQuery) -> Wanted {
-    Wanted { stdin: query.stdin, stdout: query.stdout, stderr: query.stderr, tty: query.tty }
+fn requested_streams(query: &StreamQuery) -> RequestedStreams {
+    RequestedStreams { stdin: query.stdin, stdout: query.stdout, stderr: query.stderr, tty: query.tty }
 }
 
-fn parse<T>(request: &Request<Incoming>, parse: impl Fn(&str) -> Result<T, QueryError>) -> Result<T, Refused> {
+fn parse<T>(request: &Request<Incoming>, parse: impl Fn(&str) -> Result<T, QueryError>) -> Result<T, HttpError> {
     parse(request.uri().query().unwrap_or_default()).map_err(bad_request)
 }
 
-pub(super) fn exec(api: &Arc<Api>, target: &Target, request: Request<Incoming>) -> Response<Body> {
-    let prepared = parse(&request, StreamQuery::with_command).and_then(|q| Ok((running(api, target)?, q)));
+pub(super) fn exec(api: &Arc<Api>, target: &ContainerPath, request: Request<Incoming>) -> Response<Body> {
+    let prepared = parse(&request, StreamQuery::with_command).and_then(|q| Ok((running_container(api, target)?, q)));
     let (container, query) = match prepared {
         Ok(prepared) => prepared,
-        Err(refused) => return refuse(refused),
+        Err(error) => return error_response(error),
     };
     let host = api.host.clone();
-    let wanted = wanted(&query);
+    let requested = requested_streams(&query);
     let spec = ExecSpec { args: query.command.clone(), tty: query.tty, stdin: query.stdin, ..ExecSpec::default() };
     let start = Box::pin(async move { host.exec(&container.id, spec).await });
-    command(api, request, Command { kind: Kind::Exec(query.command), wanted, start })
+    command(api, request, RemoteCommand { kind: SessionKind::Exec(query.command), requested, start })
 }
 
-pub(super) fn attach(api: &Arc<Api>, target: &Target, request: Request<Incoming>) -> Response<Body> {
-    let prepared = parse(&request, StreamQuery::parse).and_then(|q| Ok((running(api, target)?, q)));
+pub(super) fn attach(api: &Arc<Api>, target: &ContainerPath, request: Request<Incoming>) -> Response<Body> {
+    let prepared = parse(&request, StreamQuery::parse).and_then(|q| Ok((running_container(api, target)?, q)));
     let (container, query) = match prepared {
         Ok(prepared) => prepared,
-        Err(refused) => return refuse(refused),
+        Err(error) => return error_response(error),
     };
     let host = api.host.clone();
-    let wanted = wanted(&query);
-    let lasting = !query.stdin || !container.stdin || (container.stdin_once && !container.tty);
-    // Whether there is a terminal was decided when the container was made.
+    let requested = requested_streams(&query);
+    let outlives_stdin = !query.stdin || !container.stdin || (container.stdin_once && !container.tty);
+    // Whether the container has a TTY was fixed when it was created.
     let spec = AttachSpec {
         stdin: query.stdin && container.stdin,
         stdout: query.stdout,
@@ -87,24 +87,24 @@ pub(super) fn attach(api: &Arc<Api>, target: &Target, request: Request<Incoming>
         size: None,
     };
     let start = Box::pin(async move { host.attach(&container.id, spec).await });
-    command(api, request, Command { kind: Kind::Attach { lasting }, wanted, start })
+    command(api, request, RemoteCommand { kind: SessionKind::Attach { outlives_stdin }, requested, start })
 }
 
-/// Runs a command without input and answers with what it printed.
-pub(super) async fn run(api: &Arc<Api>, target: &Target, request: &Request<Incoming>) -> Response<Body> {
-    let prepared = parse(request, query::run_command).and_then(|c| Ok((running(api, target)?, c)));
+/// Runs a command without stdin and responds with its output.
+pub(super) async fn run(api: &Arc<Api>, target: &ContainerPath, request: &Request<Incoming>) -> Response<Body> {
+    let prepared = parse(request, query::run_command).and_then(|c| Ok((running_container(api, target)?, c)));
     let (container, args) = match prepared {
         Ok(prepared) => prepared,
-        Err(refused) => return refuse(refused),
+        Err(refused) => return error_response(refused),
     };
-    let failed = |error: &dyn Error| answer::text(StatusCode::INTERNAL_SERVER_ERROR, client::chain(error));
+    let failed = |error: &dyn Error| responses::text(StatusCode::INTERNAL_SERVER_ERROR, client::format_error(error));
     let process = match api.host.exec(&container.id, ExecSpec { args, ..ExecSpec::default() }).await {
         Ok(process) => process,
         Err(error) => return failed(&error),
     };
     let (mut out, mut err) = (Vec::new(), Vec::new());
-    let read = async |stream: Option<super::host::Output>, into: &mut Vec<u8>| match stream {
-        Some(stream) => stream.take(MAX_RUN).read_to_end(into).await.map(drop),
+    let read = async |stream: Option<super::backend::Output>, into: &mut Vec<u8>| match stream {
+        Some(stream) => stream.take(MAX_RUN_OUTPUT_BYTES).read_to_end(into).await.map(drop),
         None => Ok(()),
     };
     match tokio::try_join!(read(process.stdout, &mut out), read(process.stderr, &mut err)) {
@@ -113,10 +113,10 @@ pub(super) async fn run(api: &Arc<Api>, target: &Target, request: &Request<Incom
     }
     out.append(&mut err);
     match process.exit.await {
-        Ok(0) => answer::typed(StatusCode::OK, "text/plain; charset=utf-8", out),
+        Ok(0) => responses::with_content_type(StatusCode::OK, "text/plain; charset=utf-8", out),
         Ok(code) => {
             let text = format!("command terminated with exit code {code}: {}", String::from_utf8_lossy(&out));
-            answer::text(StatusCode::INTERNAL_SERVER_ERROR, text)
+            responses::text(StatusCode::INTERNAL_SERVER_ERROR, text)
         }
         Err(error) => failed(&error),
     }
@@ -125,11 +125,11 @@ pub(super) async fn run(api: &Arc<Api>, target: &Target, request: &Request<Incom
 pub(super) fn port_forward(api: &Arc<Api>, pod: &PodPath, request: Request<Incoming>) -> Response<Body> {
     match destination(api, pod) {
         Ok(destination) => forward(api, request, destination),
-        Err(refused) => refuse(refused),
+        Err(error) => error_response(error),
     }
 }
 
-fn destination(api: &Api, path: &PodPath) -> Result<Destination, Refused> {
+fn destination(api: &Api, path: &PodPath) -> Result<ForwardTarget, HttpError> {
     let found = api.host.pod(&path.namespace, &path.name, path.uid.as_deref());
     let pod = found.map_err(|_| (StatusCode::NOT_FOUND, "pod does not exist".to_owned()))?;
     let uid = pod.metadata.uid.clone().unwrap_or_default();
@@ -137,11 +137,11 @@ fn destination(api: &Api, path: &PodPath) -> Result<Destination, Refused> {
         let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or("Unknown");
         bad_request(format!("unable to forward port because pod is not running. Current status={phase}"))
     })?;
-    Ok(Destination { pod: path.name.clone(), uid, netns })
+    Ok(ForwardTarget { pod: path.name.clone(), uid, netns })
 }
 
-fn command(api: &Api, request: Request<Incoming>, command: Command) -> Response<Body> {
-    let negotiated = Upgrade::of(request.headers()).and_then(|upgrade| {
+fn command(api: &Api, request: Request<Incoming>, command: RemoteCommand) -> Response<Body> {
+    let negotiated = Upgrade::from_headers(request.headers()).and_then(|upgrade| {
         let (name, offered) = match upgrade {
             Upgrade::Spdy => (protocol::STREAM_PROTOCOL, protocol::SPDY_COMMAND),
             Upgrade::WebSocket { .. } => (header::SEC_WEBSOCKET_PROTOCOL, protocol::WEBSOCKET_COMMAND),
@@ -161,13 +161,13 @@ fn command(api: &Api, request: Request<Incoming>, command: Command) -> Response<
     }
 }
 
-fn forward(api: &Api, request: Request<Incoming>, destination: Destination) -> Response<Body> {
+fn forward(api: &Api, request: Request<Incoming>, destination: ForwardTarget) -> Response<Body> {
     let headers = request.headers();
     let websocket = |accept: String| {
         let chosen = protocol::choose(headers, header::SEC_WEBSOCKET_PROTOCOL, protocol::WEBSOCKET_PORT_FORWARD)?;
         Ok((accept, chosen.unwrap_or("v4.channel.k8s.io")))
     };
-    match Upgrade::of(headers) {
+    match Upgrade::from_headers(headers) {
         Ok(Upgrade::Spdy) => match protocol::choose(headers, protocol::STREAM_PROTOCOL, &[protocol::PORT_FORWARD]) {
             Ok(chosen) => upgrade(api, request, switch_to_spdy(chosen), |io| port_forward::serve(io, destination)),
             Err(error) => not_upgraded(error),
@@ -184,8 +184,8 @@ fn forward(api: &Api, request: Request<Incoming>, destination: Destination) -> R
                         port_forward::serve_channels(io, chosen, ports, destination)
                     })
                 }
-                Ok(_) => refuse(bad_request("query parameter \"ports\" is required")),
-                Err(refused) => refuse(refused),
+                Ok(_) => error_response(bad_request("query parameter \"ports\" is required")),
+                Err(refused) => error_response(refused),
             },
             Err(error) => not_upgraded(error),
         },
@@ -198,11 +198,11 @@ fn not_upgraded(error: UpgradeError) -> Response<Body> {
         UpgradeError::Missing | UpgradeError::Version => StatusCode::BAD_REQUEST,
         UpgradeError::Protocol => StatusCode::FORBIDDEN,
     };
-    answer::text(status, error)
+    responses::text(status, error)
 }
 
 fn switch_to_spdy(protocol: Option<&'static str>) -> Response<Body> {
-    let mut response = answer::switching("SPDY/3.1");
+    let mut response = responses::switching_protocols("SPDY/3.1");
     if let Some(protocol) = protocol {
         response.headers_mut().insert(protocol::STREAM_PROTOCOL, HeaderValue::from_static(protocol));
     }
@@ -210,7 +210,7 @@ fn switch_to_spdy(protocol: Option<&'static str>) -> Response<Body> {
 }
 
 fn switch_to_websocket(accept: &str, protocol: Option<&'static str>) -> Response<Body> {
-    let mut response = answer::switching("websocket");
+    let mut response = responses::switching_protocols("websocket");
     let headers = response.headers_mut();
     if let Ok(accept) = HeaderValue::from_str(accept) {
         headers.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
@@ -221,16 +221,16 @@ fn switch_to_websocket(accept: &str, protocol: Option<&'static str>) -> Response
     response
 }
 
-/// Answers with the switch, and runs the conversation once the connection is free for it.
-fn upgrade<F, C>(api: &Api, request: Request<Incoming>, response: Response<Body>, conversation: F) -> Response<Body>
+/// Responds with 101 and runs the session once the connection is upgraded.
+fn upgrade<F, C>(api: &Api, request: Request<Incoming>, response: Response<Body>, session: F) -> Response<Body>
 where
-    F: FnOnce(Idle<TokioIo<Upgraded>>) -> C + Send + 'static,
+    F: FnOnce(IdleTimeout<TokioIo<Upgraded>>) -> C + Send + 'static,
     C: Future<Output = ()> + Send + 'static,
 {
     let upgraded = hyper::upgrade::on(request);
     api.spawn(async move {
         match upgraded.await {
-            Ok(io) => conversation(Idle::new(TokioIo::new(io))).await,
+            Ok(io) => session(IdleTimeout::new(TokioIo::new(io))).await,
             Err(error) => tracing::debug!(%error, "connection was not upgraded"),
         }
     });

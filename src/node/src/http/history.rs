@@ -1,19 +1,19 @@
-//! `/history`: what the node and its pods used, for `rk top` and the dashboard. The API server asks for its users, and says whose
-//! pods they may see.
+//! `/history`: the usage history of the node and its pods, for `rk top` and the dashboard. The API server calls it on
+//! behalf of users, and sets the filter to the pods that they may see.
 
 use http::{Response, StatusCode};
 
-use super::answer::{self, Body};
-use super::host::Host;
+use super::backend::Host;
 use super::query;
+use super::responses::{self, Body};
 
 pub(super) async fn serve(host: &dyn Host, query: &str) -> Response<Body> {
-    let wish = match query::history(query) {
-        Ok(wish) => wish,
-        Err(error) => return answer::text(StatusCode::BAD_REQUEST, error),
+    let history_query = match query::history(query) {
+        Ok(history_query) => history_query,
+        Err(error) => return responses::text(StatusCode::BAD_REQUEST, error),
     };
-    match host.history(wish).await {
-        Ok(history) => answer::json(&history),
-        Err(error) => answer::text(StatusCode::NOT_FOUND, error),
+    match host.history(history_query).await {
+        Ok(history) => responses::json(&history),
+        Err(error) => responses::text(StatusCode::NOT_FOUND, error),
     }
 }

@@ -1,4 +1,5 @@
-//! Parts of this node's images for the others, by the protocol of registries: a server asks for them, on behalf of a node.
+//! Serves this node's image manifests and blobs over the registry protocol. A server requests them on behalf of another
+//! node.
 
 use std::io::{self, SeekFrom};
 
@@ -12,10 +13,10 @@ use tokio::fs::File;
 use tokio::io::AsyncSeekExt;
 use tokio_util::io::ReaderStream;
 
-use super::answer::{self, Body};
-use super::host::Host;
+use super::backend::Host;
+use super::responses::{self, Body};
 
-const CHUNK: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// `part`: `manifests/<tag or digest>` or `blobs/<digest>`.
 pub(super) async fn serve(
@@ -27,25 +28,28 @@ pub(super) async fn serve(
     let shown = request.headers().get(MARKS).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let proofs: Vec<&str> = shown.split(',').filter(|proof| !proof.is_empty()).collect();
     let Some(part) = host.image_part(repository, part, &proofs) else {
-        return answer::text(StatusCode::NOT_FOUND, "this node does not share it");
+        return responses::text(StatusCode::NOT_FOUND, "this node does not share the requested manifest or blob");
     };
     let range = request.headers().get(header::RANGE).and_then(|value| value.to_str().ok());
     let from = range.and_then(|range| range.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok()).unwrap_or(0);
-    let answered = open(&part, from, request.method() == Method::HEAD).await;
-    answered.unwrap_or_else(|error| answer::text(StatusCode::INTERNAL_SERVER_ERROR, error))
+    let response = open(&part, from, request.method() == Method::HEAD).await;
+    response.unwrap_or_else(|error| responses::text(StatusCode::INTERNAL_SERVER_ERROR, error))
 }
 
 async fn open(part: &SharedPart, from: u64, head: bool) -> io::Result<Response<Body>> {
     let mut file = File::open(&part.file).await?;
     let size = file.metadata().await?.len();
     if from > 0 && from >= size {
-        return Ok(answer::text(StatusCode::RANGE_NOT_SATISFIABLE, "it ends before that"));
+        return Ok(responses::text(
+            StatusCode::RANGE_NOT_SATISFIABLE,
+            "the range starts beyond the end of the content",
+        ));
     }
     let body = if head {
-        answer::full(Bytes::new())
+        responses::full(Bytes::new())
     } else {
         file.seek(SeekFrom::Start(from)).await?;
-        StreamBody::new(ReaderStream::with_capacity(file, CHUNK).map_ok(Frame::data)).boxed()
+        StreamBody::new(ReaderStream::with_capacity(file, CHUNK_BYTES).map_ok(Frame::data)).boxed()
     };
     let mut response = Response::new(body);
     let headers = response.headers_mut();
@@ -65,7 +69,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_part_is_given_whole_or_from_where_it_broke_off() {
+    async fn serves_whole_blob_or_resumes_from_offset() {
         let dir = tempfile::tempdir().unwrap();
         let part = SharedPart { digest: "sha256:1".into(), file: dir.path().join("blob") };
         std::fs::write(&part.file, "0123456789").unwrap();
@@ -73,7 +77,7 @@ mod tests {
             (0, false, 200, "0123456789"),
             (4, false, 206, "456789"),
             (0, true, 200, ""),
-            (10, false, 416, "it ends before that"),
+            (10, false, 416, "the range starts beyond the end of the content"),
         ] {
             let answer = open(&part, from, head).await.unwrap();
             assert_eq!(answer.status().as_u16(), status, "{from}");

@@ -1,5 +1,5 @@
-//! `/metrics` and the paths below it, in the Prometheus text format. The samples of others
-//! (containers, the machine) are taken when asked for; nothing is collected between.
+//! `/metrics` and the paths below it, in the Prometheus text format. Container and host statistics are read on each
+//! scrape; nothing is collected in between.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,12 +8,12 @@ use exposition::{CONTENT_TYPE, Exposition};
 use http::{Response, StatusCode};
 use runtime::{ContainerState, ContainerStats, ContainerStatus, IoStats, PodStats, PodStatus};
 
-use super::answer::{self, Body};
-use super::host::{DiskStats, Host, VolumeStats};
-use super::traffic::{self, Traffic};
+use super::backend::{DiskStats, Host, VolumeStats};
+use super::interface_counters::{self, InterfaceCounters};
+use super::responses::{self, Body};
 
 fn response(text: String) -> Response<Body> {
-    answer::typed(StatusCode::OK, CONTENT_TYPE, text)
+    responses::with_content_type(StatusCode::OK, CONTENT_TYPE, text)
 }
 
 #[expect(clippy::cast_precision_loss, reason = "samples are floating point in this format")]
@@ -25,8 +25,8 @@ fn seconds(nanoseconds: u64) -> f64 {
     number(nanoseconds) / 1e9
 }
 
-/// One running container with its figures.
-struct Measured<'a> {
+/// A running container with its statistics.
+struct MeasuredContainer<'a> {
     pod: &'a PodStatus,
     container: &'a ContainerStatus,
     stats: &'a ContainerStats,
@@ -43,27 +43,31 @@ async fn measure(host: &dyn Host) -> Vec<(PodStatus, PodStats)> {
     measured
 }
 
-fn containers(pods: &[(PodStatus, PodStats)], disk: Option<DiskStats>) -> Vec<Measured<'_>> {
+fn containers(pods: &[(PodStatus, PodStats)], disk: Option<DiskStats>) -> Vec<MeasuredContainer<'_>> {
     pods.iter().flat_map(|(pod, stats)| running(pod, stats, disk)).collect()
 }
 
-fn running<'a>(pod: &'a PodStatus, stats: &'a PodStats, disk: Option<DiskStats>) -> impl Iterator<Item = Measured<'a>> {
+fn running<'a>(
+    pod: &'a PodStatus,
+    stats: &'a PodStats,
+    disk: Option<DiskStats>,
+) -> impl Iterator<Item = MeasuredContainer<'a>> {
     stats.containers.iter().filter_map(move |(id, stats)| {
         let container = pod.containers.iter().find(|c| c.id == *id && c.state == ContainerState::Running)?;
-        Some(Measured { pod, container, stats, disk })
+        Some(MeasuredContainer { pod, container, stats, disk })
     })
 }
 
-/// Name, kind, help, and the value where there is one.
-type Figure = (&'static str, &'static str, &'static str, fn(&Measured<'_>) -> Option<f64>);
-type PodFigure = (&'static str, &'static str, &'static str, fn(&PodStats) -> f64);
+/// The name, type, help text, and a function that returns the value if there is one.
+type ContainerMetric = (&'static str, &'static str, &'static str, fn(&MeasuredContainer<'_>) -> Option<f64>);
+type PodMetric = (&'static str, &'static str, &'static str, fn(&PodStats) -> f64);
 
 fn started(container: &ContainerStatus) -> Option<f64> {
     let at = container.started_at?;
     Some(std::time::Duration::try_from(at.duration_since(jiff::Timestamp::UNIX_EPOCH)).ok()?.as_secs_f64())
 }
 
-const RESOURCE_CONTAINER: &[Figure] = &[
+const RESOURCE_CONTAINER: &[ContainerMetric] = &[
     (
         "container_cpu_usage_seconds_total",
         "counter",
@@ -81,7 +85,7 @@ const RESOURCE_CONTAINER: &[Figure] = &[
     ),
 ];
 
-const RESOURCE_POD: &[PodFigure] = &[
+const RESOURCE_POD: &[PodMetric] = &[
     (
         "pod_cpu_usage_seconds_total",
         "counter",
@@ -126,7 +130,7 @@ pub(super) async fn resource(host: &dyn Host) -> Response<Body> {
     response(text)
 }
 
-const CADVISOR: &[Figure] = &[
+const CADVISOR: &[ContainerMetric] = &[
     ("container_cpu_usage_seconds_total", "counter", "Cumulative cpu time consumed in seconds.", |m| {
         Some(seconds(m.stats.cpu.usage_ns))
     }),
@@ -191,7 +195,7 @@ pub(super) async fn cadvisor(host: &dyn Host) -> Response<Body> {
         for m in &containers {
             value(m).into_iter().for_each(|v| text.sample(name, &labels(m, &id(m)), v));
         }
-        // Dashboards for whole clusters add up the machines.
+        // Cluster-wide dashboards sum the series of the nodes' root cgroups.
         let whole = match *name {
             "container_cpu_usage_seconds_total" => Some(seconds(machine.cpu_ns)),
             "container_memory_working_set_bytes" => {
@@ -208,11 +212,11 @@ pub(super) async fn cadvisor(host: &dyn Host) -> Response<Body> {
     response(text)
 }
 
-fn id(m: &Measured<'_>) -> String {
+fn id(m: &MeasuredContainer<'_>) -> String {
     format!("{}/{}", m.pod.cgroup_path, m.container.id)
 }
 
-fn labels<'m>(m: &'m Measured<'_>, id: &'m str) -> [(&'static str, &'m str); 6] {
+fn labels<'m>(m: &'m MeasuredContainer<'_>, id: &'m str) -> [(&'static str, &'m str); 6] {
     [
         ("container", m.container.spec.name.as_str()),
         ("id", id),
@@ -224,17 +228,17 @@ fn labels<'m>(m: &'m Measured<'_>, id: &'m str) -> [(&'static str, &'m str); 6] 
 }
 
 /// Name, help and value.
-type DiskFigure = (&'static str, &'static str, fn(&IoStats) -> u64);
+type DiskMetric = (&'static str, &'static str, fn(&IoStats) -> u64);
 
-const DISK: &[DiskFigure] = &[
+const DISK: &[DiskMetric] = &[
     ("container_fs_reads_total", "Cumulative count of reads completed", |io| io.reads),
     ("container_fs_reads_bytes_total", "Cumulative count of bytes read", |io| io.read_bytes),
     ("container_fs_writes_total", "Cumulative count of writes completed", |io| io.writes),
     ("container_fs_writes_bytes_total", "Cumulative count of bytes written", |io| io.written_bytes),
 ];
 
-/// By disk: dashboards leave out series without the name of one.
-fn disks(containers: &[Measured<'_>], text: &mut String) {
+/// One series per device, because dashboards filter out series without a `device` label.
+fn disks(containers: &[MeasuredContainer<'_>], text: &mut String) {
     for (name, help, value) in DISK {
         text.family(name, "counter", help);
         for m in containers {
@@ -248,17 +252,17 @@ fn disks(containers: &[Measured<'_>], text: &mut String) {
     }
 }
 
-/// `8:0` as `/dev/sda`.
+/// Maps device numbers such as `8:0` to a path such as `/dev/sda`.
 fn device(numbers: &str) -> String {
-    let place = std::fs::read_link(Path::new("/sys/dev/block").join(numbers)).unwrap_or_default();
-    let name = place.file_name().and_then(|name| name.to_str()).unwrap_or(numbers);
+    let target = std::fs::read_link(Path::new("/sys/dev/block").join(numbers)).unwrap_or_default();
+    let name = target.file_name().and_then(|name| name.to_str()).unwrap_or(numbers);
     format!("/dev/{name}")
 }
 
 /// Name, help and value.
-type NetworkFigure = (&'static str, &'static str, fn(&Traffic) -> u64);
+type NetworkMetric = (&'static str, &'static str, fn(&InterfaceCounters) -> u64);
 
-const NETWORK: &[NetworkFigure] = &[
+const NETWORK: &[NetworkMetric] = &[
     ("container_network_receive_bytes_total", "Cumulative count of bytes received", |t| t.received.bytes),
     ("container_network_receive_packets_total", "Cumulative count of packets received", |t| t.received.packets),
     ("container_network_receive_errors_total", "Cumulative count of errors encountered while receiving", |t| {
@@ -279,9 +283,10 @@ const NETWORK: &[NetworkFigure] = &[
     ),
 ];
 
-/// Of pods: their containers share the network.
+/// Network metrics are per pod, because its containers share the network namespace.
 fn network(pods: &[(PodStatus, PodStats)], text: &mut String) {
-    let pods: Vec<(&PodStatus, Vec<Traffic>)> = pods.iter().map(|(pod, _)| (pod, traffic::of(pod))).collect();
+    let pods: Vec<(&PodStatus, Vec<InterfaceCounters>)> =
+        pods.iter().map(|(pod, _)| (pod, interface_counters::for_pod(pod))).collect();
     for (name, help, value) in NETWORK {
         text.family(name, "counter", help);
         for (pod, traffic) in pods.iter().flat_map(|(pod, all)| all.iter().map(move |traffic| (pod, traffic))) {
@@ -296,10 +301,10 @@ fn network(pods: &[(PodStatus, PodStats)], text: &mut String) {
     }
 }
 
-/// Name, help, and the value where the driver tells it.
-type VolumeFigure = (&'static str, &'static str, fn(&VolumeStats) -> Option<u64>);
+/// The name, help text, and the value if the driver reports it.
+type VolumeMetric = (&'static str, &'static str, fn(&VolumeStats) -> Option<u64>);
 
-const VOLUME: &[VolumeFigure] = &[
+const VOLUME: &[VolumeMetric] = &[
     ("kubelet_volume_stats_capacity_bytes", "[ALPHA] Capacity in bytes of the volume", |v| v.bytes.total),
     ("kubelet_volume_stats_available_bytes", "[ALPHA] Number of available bytes in the volume", |v| v.bytes.available),
     ("kubelet_volume_stats_used_bytes", "[ALPHA] Number of used bytes in the volume", |v| v.bytes.used),
@@ -313,7 +318,7 @@ const VOLUME: &[VolumeFigure] = &[
     ),
 ];
 
-/// How full claims are; one that several pods have counts once.
+/// The usage of PersistentVolumeClaims. A claim that several pods use is reported once.
 async fn volumes(host: &dyn Host, pods: &[PodStatus], text: &mut String) {
     let mut claims = BTreeMap::new();
     for pod in pods {
@@ -336,7 +341,7 @@ pub(super) fn probes(host: &dyn Host) -> Response<Body> {
     response(host.probes())
 }
 
-/// What `/healthz` says: whoever answers is well.
+/// The result of `/healthz` as a metric. A node that responds is healthy.
 pub(super) fn health() -> Response<Body> {
     let mut text = String::new();
     let name = "kubernetes_healthcheck";
@@ -345,16 +350,16 @@ pub(super) fn health() -> Response<Body> {
     response(text)
 }
 
-/// What a process took of processors, by its `/proc/PID/stat`: in hundredths of a second, on all of Linux' architectures.
+/// The CPU time of a process from its `/proc/PID/stat`, which counts hundredths of a second on all Linux architectures.
 fn cpu_seconds(stat: &str) -> Option<f64> {
-    // Behind the program's name, which may have anything in it.
+    // Skip the command name, which may contain any character.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
     let (user, system) = (fields.next()?.parse::<u64>().ok()?, fields.next()?.parse::<u64>().ok()?);
     Some(number(user + system) / 100.0)
 }
 
-/// The node's own.
-pub(super) async fn own(host: &dyn Host) -> Response<Body> {
+/// The kubelet's own metrics (`/metrics`).
+pub(super) async fn kubelet(host: &dyn Host) -> Response<Body> {
     let pods = host.running();
     let mut text = String::new();
     text.family("kubelet_node_name", "gauge", "[ALPHA] The node's name. The count is always 1.");
@@ -391,7 +396,7 @@ pub(super) async fn own(host: &dyn Host) -> Response<Body> {
         let labels: Vec<_> = labels.iter().map(|(name, value)| (*name, value.as_str())).collect();
         text.sample(metric, &labels, value);
     }
-    text.extend([host.deeds(), host.ingresses(), host.names(), host.services(), client::requests::metrics()]);
+    text.extend([host.deeds(), host.ingresses(), host.names(), host.services(), client::request_metrics::metrics()]);
     response(text)
 }
 
@@ -400,14 +405,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_of_processors_is_found_behind_any_name() {
+    fn cpu_time_is_parsed_after_any_command_name() {
         let stat = "7 (a) b (c) S 1 7 7 0 -1 4194560 100 0 0 0 150 50 0 0 20 0 9 0 1000 2000000 300";
         assert_eq!(cpu_seconds(stat), Some(2.0));
         assert_eq!(cpu_seconds(""), None);
     }
 
     #[test]
-    fn disks_have_names_that_dashboards_know() {
+    fn disks_are_labelled_with_device_paths() {
         assert_eq!(device("no-such-disk"), "/dev/no-such-disk");
         for disk in std::fs::read_dir("/sys/block").into_iter().flatten().flatten() {
             let numbers = std::fs::read_to_string(disk.path().join("dev")).unwrap_or_default();

@@ -1,11 +1,11 @@
-//! The node itself as the API's [`Host`].
+//! The implementation of [`Host`] for the real node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
 use async_trait::async_trait;
-use client::chain;
+use client::format_error;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -17,30 +17,30 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
 use super::Api;
-use super::host::{DiskStats, Host, Input, MachineStats, Output, Process, VolumeStats};
-use super::usage::Meter;
+use super::backend::{DiskStats, Host, Input, MachineStats, Output, Process, VolumeStats};
+use super::cpu_rates::CpuMeter;
 use crate::images::access;
 use crate::node_status::machine::{self, meminfo};
-use crate::pods::ended::Ends;
-use crate::volumes::local::leftovers;
-use crate::volumes::standing;
-use crate::{ContainerHandle, GpuUse, HistoryWish, KeptFolder, LookupError, Node, NodeHistory};
+use crate::pods::termination_metrics::TerminationCounts;
+use crate::volumes::local::inventory;
+use crate::volumes::volume_stats;
+use crate::{ContainerHandle, GpuUse, HistoryQuery, KeptFolder, LookupError, Node, NodeHistory};
 
 impl Api {
     /// The API of a node.
-    pub fn of(node: &Node) -> Arc<Api> {
+    pub fn for_node(node: &Node) -> Arc<Api> {
         Api::new(Arc::new(node.clone()), node.tasks().clone(), node.stopping().clone())
     }
 }
 
 impl Node {
-    /// Serves the node's HTTP API on a connection that somebody else has authenticated, until it ends.
+    /// Serves the kubelet API on an already authenticated connection until it closes.
     pub async fn serve<I>(&self, io: I)
     where
         I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        if let Err(error) = super::serve(io, Api::of(self)).await {
-            tracing::debug!(%error, "connection to the node API broke off");
+        if let Err(error) = super::serve(io, Api::for_node(self)).await {
+            tracing::debug!(%error, "kubelet API connection failed");
         }
     }
 }
@@ -107,11 +107,11 @@ impl Host for Node {
     }
 
     fn running(&self) -> Vec<PodStatus> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut pods = self.runtime().list_pods();
-        let took = begun.elapsed();
-        self.subsystems.pods.deeds.lists.observe(took);
-        self.subsystems.pods.deeds.runtime.observe(("list_podsandbox", true), took);
+        let took = started_at.elapsed();
+        self.subsystems.pods.metrics.relist_duration.observe(took);
+        self.subsystems.pods.metrics.runtime.observe(("list_podsandbox", true), took);
         pods.retain(|p| p.phase == PodPhase::Ready);
         pods
     }
@@ -144,17 +144,17 @@ impl Host for Node {
     }
 
     async fn kept_folders(&self, places: Vec<PathBuf>) -> Result<Vec<KeptFolder>, String> {
-        leftovers::kept(&self.subsystems.volumes, places).await.map_err(|error| chain(&error))
+        inventory::list_directories(&self.subsystems.volumes, places).await.map_err(|error| format_error(&error))
     }
 
     async fn remove_folder(&self, path: PathBuf) -> Result<(), String> {
-        leftovers::remove_leftover(&self.subsystems.volumes, path).await.map_err(|error| chain(&error))
+        inventory::remove_orphan(&self.subsystems.volumes, path).await.map_err(|error| format_error(&error))
     }
 
     fn next_start(&self) -> BoxFuture<'static, ()> {
         let mut events = self.runtime().events();
         Box::pin(async move {
-            // A subscriber that lags has missed something: that is reason enough to look again.
+            // A lagging subscriber may have missed a start, so it also returns.
             while let Ok(event) = events.recv().await {
                 if matches!(event, Event::ContainerStarted { .. } | Event::Resync) {
                     break;
@@ -165,7 +165,7 @@ impl Host for Node {
 
     async fn ended(&self, id: &ContainerId) {
         if let Err(error) = self.runtime().wait_container(id).await {
-            tracing::debug!(container = %id, %error, "container is not there to be waited for");
+            tracing::debug!(container = %id, %error, "cannot wait for container");
         }
     }
 
@@ -177,19 +177,19 @@ impl Host for Node {
         self.runtime().attach(id, spec).await.map(process)
     }
 
-    fn ends(&self) -> Ends {
-        self.subsystems.pods.ended.all()
+    fn ends(&self) -> TerminationCounts {
+        self.subsystems.pods.terminations.all()
     }
 
     fn deeds(&self) -> String {
         let config = self.config();
         let pem = config.client_certificate.as_ref().and_then(|file| std::fs::read_to_string(file).ok());
         let end = pem.and_then(|pem| pki::leaf::validity(&pem)).map(|(_, end)| end);
-        self.subsystems.pods.deeds.text(&config.version, end, Timestamp::now())
+        self.subsystems.pods.metrics.render(&config.version, end, Timestamp::now())
     }
 
     fn probes(&self) -> String {
-        self.subsystems.pods.deeds.probes.text()
+        self.subsystems.pods.metrics.probes.render()
     }
 
     fn ingresses(&self) -> String {
@@ -197,11 +197,11 @@ impl Host for Node {
     }
 
     fn names(&self) -> String {
-        self.subsystems.dns.answered.metrics()
+        self.subsystems.dns.dns_metrics.metrics()
     }
 
     fn services(&self) -> String {
-        self.subsystems.services.upkeep.metrics()
+        self.subsystems.services.proxy_status.metrics()
     }
 
     async fn gpus(&self) -> Vec<gpu::Sample> {
@@ -213,18 +213,18 @@ impl Host for Node {
     }
 
     async fn held_gpus(&self) -> Vec<GpuUse> {
-        crate::devices::usage::held(&self.subsystems.devices).await
+        crate::devices::gpu_usage::usage_if_allocated(&self.subsystems.devices).await
     }
 
-    async fn history(&self, wish: HistoryWish) -> Result<NodeHistory, String> {
+    async fn history(&self, query: HistoryQuery) -> Result<NodeHistory, String> {
         if !self.config().history {
-            return Err("this node keeps no history: it runs with --history=false".to_owned());
+            return Err("this node does not record usage history: it runs with --history=false".to_owned());
         }
-        self.subsystems.history.history.look(&wish).await.map_err(|error| chain(&error))
+        self.subsystems.history.history.query(&query).await.map_err(|error| format_error(&error))
     }
 
     async fn volumes(&self, uid: &str) -> Vec<VolumeStats> {
-        let mut all = standing::measure(&self.subsystems.volumes, uid).await;
+        let mut all = volume_stats::measure(&self.subsystems.volumes, uid).await;
         all.extend(self.subsystems.pods.csi.usage(uid).await);
         all
     }
@@ -237,7 +237,7 @@ impl Host for Node {
         self.runtime().pod_usage(&PodId::new(uid)).ok()
     }
 
-    fn meter(&self) -> &Meter {
+    fn meter(&self) -> &CpuMeter {
         &self.subsystems.meter
     }
 }

@@ -1,4 +1,4 @@
-//! `/pods` and `/runningpods/`: the node's pods as the API has them, and as the runtime has them.
+//! `/pods` and `/runningpods/`: the node's pods according to the API and according to the container runtime.
 
 use http::Response;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
@@ -6,8 +6,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use runtime::{ContainerState, PodStatus};
 use serde::Serialize;
 
-use super::answer::{self, Body};
-use super::host::Host;
+use super::backend::Host;
+use super::responses::{self, Body};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -21,19 +21,19 @@ struct List<T> {
 #[derive(Serialize)]
 struct Empty {}
 
-fn answer<T: Serialize>(items: Vec<T>) -> Response<Body> {
-    answer::json(&List { kind: "PodList", api_version: "v1", metadata: Empty {}, items })
+fn pod_list_response<T: Serialize>(items: Vec<T>) -> Response<Body> {
+    responses::json(&List { kind: "PodList", api_version: "v1", metadata: Empty {}, items })
 }
 
 pub(super) fn list(host: &dyn Host) -> Response<Body> {
-    answer(host.pods())
+    pod_list_response(host.pods())
 }
 
 pub(super) fn running(host: &dyn Host) -> Response<Body> {
-    answer(host.running().iter().map(from_runtime).collect())
+    pod_list_response(host.running().iter().map(from_runtime).collect())
 }
 
-/// As much of a pod as the runtime knows.
+/// A Pod object with only the fields that the runtime knows.
 fn from_runtime(status: &PodStatus) -> Pod {
     let running = status.containers.iter().filter(|c| c.state == ContainerState::Running);
     let container = |c: &runtime::ContainerStatus| Container {

@@ -6,14 +6,14 @@ use jiff::{SignedDuration, Timestamp};
 use objects::boolean;
 use percent_encoding::percent_decode_str;
 
-use crate::HistoryWish;
+use crate::HistoryQuery;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum QueryError {
     #[error("unable to decode the request's query: {name}: {value:?} is not valid")]
     Value { name: &'static str, value: String },
-    #[error("Invalid value: {value}: {name}: must be greater than or equal to {least}")]
-    Range { name: &'static str, value: i64, least: i64 },
+    #[error("Invalid value: {value}: {name}: must be greater than or equal to {min}")]
+    Range { name: &'static str, value: i64, min: i64 },
     #[error("Forbidden: at most one of `sinceTime` or `sinceSeconds` may be specified")]
     BothSince,
     #[error("you must specify at least 1 of stdin, stdout, stderr")]
@@ -22,9 +22,9 @@ pub(super) enum QueryError {
     NoCommand,
 }
 
-/// Which of the container's outputs a log reader wants.
+/// Which of the container's output streams to return.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Which {
+pub(super) enum LogStream {
     #[default]
     All,
     Stdout,
@@ -40,14 +40,14 @@ pub(super) struct LogQuery {
     pub(super) since: Option<Timestamp>,
     pub(super) tail: Option<usize>,
     pub(super) limit: Option<u64>,
-    pub(super) which: Which,
+    pub(super) stream: LogStream,
 }
 
 impl LogQuery {
     pub(super) fn parse(query: &str, now: Timestamp) -> Result<LogQuery, QueryError> {
-        let query = Query(query);
-        let at_least = |name, least| match query.number(name)? {
-            Some(value) if value < least => Err(QueryError::Range { name, value, least }),
+        let query = QueryString(query);
+        let at_least = |name, min| match query.number(name)? {
+            Some(value) if value < min => Err(QueryError::Range { name, value, min }),
             other => Ok(other),
         };
         let seconds = at_least("sinceSeconds", 1)?;
@@ -56,10 +56,10 @@ impl LogQuery {
             return Err(QueryError::BothSince);
         }
         let ago = |seconds| now.checked_sub(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MIN);
-        let which = match query.get("stream").as_deref() {
-            None | Some("" | "All") => Which::All,
-            Some("Stdout") => Which::Stdout,
-            Some("Stderr") => Which::Stderr,
+        let stream = match query.get("stream").as_deref() {
+            None | Some("" | "All") => LogStream::All,
+            Some("Stdout") => LogStream::Stdout,
+            Some("Stderr") => LogStream::Stderr,
             Some(other) => return Err(QueryError::Value { name: "stream", value: other.to_owned() }),
         };
         let positive = |value: Option<i64>| value.and_then(|v| u64::try_from(v).ok());
@@ -70,26 +70,26 @@ impl LogQuery {
             since: time.or(seconds.map(ago)),
             tail: positive(at_least("tailLines", 0)?).map(|n| usize::try_from(n).unwrap_or(usize::MAX)),
             limit: positive(at_least("limitBytes", 1)?),
-            which,
+            stream,
         })
     }
 }
 
-/// What an exec or attach connects. Both families of names are understood: the kubelet's (`input`, `output`,
-/// `error`) and the API server's (`stdin`, `stdout`, `stderr`).
+/// The streams of an exec or attach request. Both the kubelet's parameter names (`input`, `output`, `error`) and the
+/// API server's (`stdin`, `stdout`, `stderr`) are accepted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct StreamQuery {
     pub(super) command: Vec<String>,
     pub(super) stdin: bool,
     pub(super) stdout: bool,
-    /// Never with a terminal, where both outputs are one.
+    /// Always false with a TTY, which merges both outputs.
     pub(super) stderr: bool,
     pub(super) tty: bool,
 }
 
 impl StreamQuery {
     pub(super) fn parse(query: &str) -> Result<StreamQuery, QueryError> {
-        let query = Query(query);
+        let query = QueryString(query);
         let either = |a, b| Ok(query.flag(a)? || query.flag(b)?);
         let tty = query.flag("tty")?;
         let parsed = StreamQuery {
@@ -102,7 +102,7 @@ impl StreamQuery {
         if parsed.stdin || parsed.stdout || parsed.stderr { Ok(parsed) } else { Err(QueryError::NoStream) }
     }
 
-    /// For exec, which needs a command.
+    /// Parses the query of an exec request, which requires a command.
     pub(super) fn with_command(query: &str) -> Result<StreamQuery, QueryError> {
         let parsed = Self::parse(query)?;
         if parsed.command.is_empty() { Err(QueryError::NoCommand) } else { Ok(parsed) }
@@ -111,25 +111,25 @@ impl StreamQuery {
 
 /// The ports in a port-forward's query: repeated, or separated by commas.
 pub(super) fn ports(query: &str) -> Result<Vec<u16>, QueryError> {
-    let values = Query(query).all("ports");
+    let values = QueryString(query).all("ports");
     let words = values.iter().flat_map(|v| v.split(','));
     let port = |word: &str| word.parse().map_err(|_| QueryError::Value { name: "ports", value: word.to_owned() });
     words.map(port).collect()
 }
 
-/// The folders that `rk volume` asks for.
-pub(super) fn folders(query: &str) -> Vec<std::path::PathBuf> {
-    Query(query).all("folder").into_iter().map(Into::into).collect()
+/// The directories that `rk volume` requests.
+pub(super) fn directories(query: &str) -> Vec<std::path::PathBuf> {
+    QueryString(query).all("folder").into_iter().map(Into::into).collect()
 }
 
-/// Whether statistics are to be of processors and memory alone.
-pub(super) fn is_brief(query: &str) -> bool {
-    Query(query).flag("only_cpu_and_memory").unwrap_or(false)
+/// Whether `only_cpu_and_memory` is set.
+pub(super) fn is_cpu_and_memory_only(query: &str) -> bool {
+    QueryString(query).flag("only_cpu_and_memory").unwrap_or(false)
 }
 
 /// The words of `cmd`, for `/run`.
 pub(super) fn run_command(query: &str) -> Result<Vec<String>, QueryError> {
-    let words: Vec<String> = Query(query)
+    let words: Vec<String> = QueryString(query)
         .all("cmd")
         .iter()
         .flat_map(|v| v.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
@@ -137,12 +137,12 @@ pub(super) fn run_command(query: &str) -> Result<Vec<String>, QueryError> {
     if words.is_empty() { Err(QueryError::NoCommand) } else { Ok(words) }
 }
 
-/// Whose history, and of how long. Without `of` it is that of the machine and its pods.
-pub(super) fn history(query: &str) -> Result<HistoryWish, QueryError> {
-    let query = Query(query);
-    let number = |name, usual: u64| match query.number(name)? {
-        None => Ok(usual),
-        Some(value) => u64::try_from(value).map_err(|_| QueryError::Range { name, value, least: 0 }),
+/// Parses a history query. Without `of`, it covers the node and its pods.
+pub(super) fn history(query: &str) -> Result<HistoryQuery, QueryError> {
+    let query = QueryString(query);
+    let number = |name, default: u64| match query.number(name)? {
+        None => Ok(default),
+        Some(value) => u64::try_from(value).map_err(|_| QueryError::Range { name, value, min: 0 }),
     };
     let text = |name| query.get(name).filter(|text| !text.is_empty()).map(Cow::into_owned);
     let of = text("of");
@@ -153,12 +153,12 @@ pub(super) fn history(query: &str) -> Result<HistoryWish, QueryError> {
         Some(other) => return Err(QueryError::Value { name: "of", value: other.to_owned() }),
     };
     let (seconds, points) = (number("seconds", 24 * 3600)?, number("points", 48)?);
-    Ok(HistoryWish { seconds, points, namespace: text("namespace"), pod: text("pod"), machine, pods })
+    Ok(HistoryQuery { seconds, points, namespace: text("namespace"), pod: text("pod"), machine, pods })
 }
 
-struct Query<'a>(&'a str);
+struct QueryString<'a>(&'a str);
 
-impl<'a> Query<'a> {
+impl<'a> QueryString<'a> {
     fn pairs(&self) -> impl Iterator<Item = (Cow<'a, str>, Cow<'a, str>)> + use<'a> {
         self.0.split('&').filter(|p| !p.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_history_is_of_all_unless_something_is_named() {
+    fn history_query_defaults_to_node_and_all_pods() {
         let all = history("").unwrap();
         assert_eq!((all.seconds, all.machine, all.pods, all.namespace), (86_400, true, true, None));
         let some = history("seconds=60&of=pods&namespace=a%26b&pod=").unwrap();
@@ -225,15 +225,15 @@ mod tests {
             since: Some("2026-01-02T03:03:05Z".parse().unwrap()),
             tail: Some(10),
             limit: Some(5),
-            which: Which::Stderr,
+            stream: LogStream::Stderr,
         };
         assert_eq!(LogQuery::parse(query, now()), Ok(expected));
         assert_eq!(LogQuery::parse("insecureSkipTLSVerifyBackend=true", now()), Ok(LogQuery::default()));
     }
 
     #[test]
-    fn log_options_out_of_range_are_refused() {
-        let range = |name, value, least| Err(QueryError::Range { name, value, least });
+    fn rejects_log_options_out_of_range() {
+        let range = |name, value, min| Err(QueryError::Range { name, value, min });
         assert_eq!(LogQuery::parse("tailLines=-1", now()), range("tailLines", -1, 0));
         assert_eq!(LogQuery::parse("limitBytes=0", now()), range("limitBytes", 0, 1));
         let both = "sinceSeconds=1&sinceTime=2026-01-01T00:00:00Z";
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn both_families_of_stream_names_are_understood() {
+    fn accepts_kubelet_and_api_server_stream_names() {
         let expected = StreamQuery {
             command: vec!["sh".into(), "-c".into(), "echo a&b".into()],
             stdin: true,
@@ -257,14 +257,14 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_has_no_stderr_and_something_must_be_connected() {
+    fn tty_disables_stderr_and_one_stream_is_required() {
         assert!(!StreamQuery::parse("tty=1&output=1&error=1").unwrap().stderr);
         assert_eq!(StreamQuery::parse("tty=1"), Err(QueryError::NoStream));
         assert_eq!(StreamQuery::with_command("output=1"), Err(QueryError::NoCommand));
     }
 
     #[test]
-    fn ports_come_repeated_or_with_commas() {
+    fn ports_are_repeated_or_comma_separated() {
         assert_eq!(ports("ports=80&ports=81,82"), Ok(vec![80, 81, 82]));
         assert!(ports("ports=http").is_err());
     }

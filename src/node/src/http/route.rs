@@ -1,4 +1,4 @@
-//! Request line → what is wanted. Pure.
+//! Maps a request's method and path to a route. Pure.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use http::{Method, StatusCode, Uri};
 use percent_encoding::percent_decode_str;
 
-/// A container in a path. An empty `uid` in the path's place is no UID.
+/// The container that a path names. An empty `uid` segment means no UID.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Target {
+pub(super) struct ContainerPath {
     pub(super) pod: PodPath,
     pub(super) container: String,
 }
@@ -20,16 +20,16 @@ pub(super) struct PodPath {
     pub(super) uid: Option<String>,
 }
 
-/// All the API offers.
+/// The endpoints of the kubelet API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Route {
     Healthz,
     Pods,
     RunningPods,
-    Logs(Target),
-    Exec(Target),
-    Attach(Target),
-    Run(Target),
+    Logs(ContainerPath),
+    Exec(ContainerPath),
+    Attach(ContainerPath),
+    Run(ContainerPath),
     PortForward(PodPath),
     StatsSummary,
     Metrics,
@@ -38,32 +38,32 @@ pub(super) enum Route {
     ProbeMetrics,
     HealthMetrics,
     Configz,
-    /// Who has each GPU; rk's own.
+    /// The users of each GPU. Specific to rk.
     Gpus,
-    /// What the node and its pods used, for `rk top`.
+    /// The usage history of the node and its pods, for `rk top`.
     History,
-    /// Folders of volumes, for `rk volume`.
+    /// Local volume directories, for `rk volume`.
     Volumes,
-    /// A part of an image, for another node.
+    /// An image manifest or blob, for another node.
     Image {
         repository: String,
         part: String,
     },
-    /// A place in the machine's log folder.
+    /// A path in the host's log directory.
     SystemLogs(String),
-    /// A byte stream to an address as seen from this node.
+    /// A TCP connection from this node to an address.
     Connect(SocketAddr),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum RouteError {
     NotFound,
     Method,
-    /// CONNECT takes an address and a port: names are resolved by who asks.
+    /// CONNECT requires an IP address and a port. The caller resolves names.
     Authority,
 }
 
-impl Refusal {
+impl RouteError {
     pub(super) fn status(self) -> StatusCode {
         match self {
             Self::NotFound => StatusCode::NOT_FOUND,
@@ -73,31 +73,31 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for RouteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NotFound => "404 page not found",
             Self::Method => "405: Method Not Allowed",
-            Self::Authority => "CONNECT takes ADDRESS:PORT",
+            Self::Authority => "CONNECT requires ADDRESS:PORT",
         })
     }
 }
 
 impl Route {
-    pub(super) fn of(method: &Method, uri: &Uri) -> Result<Route, Refusal> {
+    pub(super) fn parse(method: &Method, uri: &Uri) -> Result<Route, RouteError> {
         if method == Method::CONNECT {
             let address = uri.authority().and_then(|a| a.as_str().parse().ok());
-            return address.map(Route::Connect).ok_or(Refusal::Authority);
+            return address.map(Route::Connect).ok_or(RouteError::Authority);
         }
         let segments: Vec<String> = uri.path().split('/').filter(|s| !s.is_empty()).map(decode).collect();
-        let route = Self::by_path(&segments).ok_or(Refusal::NotFound)?;
+        let route = Self::by_path(&segments).ok_or(RouteError::NotFound)?;
         let allowed = match route {
             Route::Exec(_) | Route::Attach(_) | Route::PortForward(_) => matches!(*method, Method::GET | Method::POST),
             Route::Run(_) => *method == Method::POST,
             Route::Volumes => matches!(*method, Method::GET | Method::DELETE),
             _ => matches!(*method, Method::GET | Method::HEAD),
         };
-        if allowed { Ok(route) } else { Err(Refusal::Method) }
+        if allowed { Ok(route) } else { Err(RouteError::Method) }
     }
 
     fn by_path(segments: &[String]) -> Option<Route> {
@@ -131,7 +131,7 @@ impl Route {
     }
 }
 
-fn container_path(words: &[&str]) -> Option<Target> {
+fn container_path(words: &[&str]) -> Option<ContainerPath> {
     match words {
         [namespace, pod, container] => Some(target(namespace, pod, None, container)),
         [namespace, pod, uid, container] => Some(target(namespace, pod, Some(uid), container)),
@@ -139,8 +139,8 @@ fn container_path(words: &[&str]) -> Option<Target> {
     }
 }
 
-fn target(namespace: &str, pod: &str, uid: Option<&str>, container: &str) -> Target {
-    Target { pod: pod_path(namespace, pod, uid), container: container.to_owned() }
+fn target(namespace: &str, pod: &str, uid: Option<&str>, container: &str) -> ContainerPath {
+    ContainerPath { pod: pod_path(namespace, pod, uid), container: container.to_owned() }
 }
 
 fn pod_path(namespace: &str, name: &str, uid: Option<&str>) -> PodPath {
@@ -155,45 +155,46 @@ fn decode(segment: &str) -> String {
 mod tests {
     use super::*;
 
-    fn route(method: Method, uri: &str) -> Result<Route, Refusal> {
-        Route::of(&method, &uri.parse().unwrap())
+    fn route(method: Method, uri: &str) -> Result<Route, RouteError> {
+        Route::parse(&method, &uri.parse().unwrap())
     }
 
     #[test]
-    fn containers_are_named_with_and_without_a_uid() {
+    fn container_paths_parse_with_and_without_uid() {
         let short = route(Method::GET, "/exec/default/web/app?command=id").unwrap();
         assert_eq!(short, Route::Exec(target("default", "web", None, "app")));
         let long = route(Method::POST, "/attach/default/web/4f-1/app").unwrap();
         assert_eq!(long, Route::Attach(target("default", "web", Some("4f-1"), "app")));
-        assert_eq!(route(Method::GET, "/exec/default/web"), Err(Refusal::NotFound));
+        assert_eq!(route(Method::GET, "/exec/default/web"), Err(RouteError::NotFound));
     }
 
     #[test]
-    fn images_are_asked_for_as_of_registries() {
+    fn image_paths_follow_the_registry_protocol() {
         let found = route(Method::GET, "/images/127.0.0.1%3A5000/team/app/manifests/1");
         let (repository, part) = ("127.0.0.1:5000/team/app".to_owned(), "manifests/1".to_owned());
         assert_eq!(found, Ok(Route::Image { repository, part }));
     }
 
     #[test]
-    fn slashes_at_the_end_and_escapes_do_not_matter() {
+    fn trailing_slashes_and_escapes_are_accepted() {
         assert_eq!(route(Method::GET, "/runningpods/"), Ok(Route::RunningPods));
         let logs = route(Method::GET, "/containerLogs/default/a%2Db/c").unwrap();
         assert_eq!(logs, Route::Logs(target("default", "a-b", None, "c")));
     }
 
     #[test]
-    fn connect_takes_addresses_only() {
-        let to = |authority: &str| Route::of(&Method::CONNECT, &Uri::builder().authority(authority).build().unwrap());
+    fn connect_accepts_only_ip_addresses() {
+        let to =
+            |authority: &str| Route::parse(&Method::CONNECT, &Uri::builder().authority(authority).build().unwrap());
         assert_eq!(to("10.42.0.7:8080"), Ok(Route::Connect("10.42.0.7:8080".parse().unwrap())));
         assert_eq!(to("[::1]:80"), Ok(Route::Connect("[::1]:80".parse().unwrap())));
-        assert_eq!(to("example.org:80"), Err(Refusal::Authority));
+        assert_eq!(to("example.org:80"), Err(RouteError::Authority));
     }
 
     #[test]
-    fn a_wrong_method_is_told_from_a_wrong_path() {
-        assert_eq!(route(Method::DELETE, "/pods"), Err(Refusal::Method));
-        assert_eq!(route(Method::GET, "/run/default/web/app"), Err(Refusal::Method));
-        assert_eq!(route(Method::GET, "/nothing"), Err(Refusal::NotFound));
+    fn wrong_method_is_distinguished_from_wrong_path() {
+        assert_eq!(route(Method::DELETE, "/pods"), Err(RouteError::Method));
+        assert_eq!(route(Method::GET, "/run/default/web/app"), Err(RouteError::Method));
+        assert_eq!(route(Method::GET, "/nothing"), Err(RouteError::NotFound));
     }
 }

@@ -1,8 +1,8 @@
-//! `/stats/summary`: use of the node and its pods, in the shape of the kubelet's `stats/v1alpha1` Summary. What is not
-//! known is left out. With `only_cpu_and_memory` no file is looked at, and rates are there at the first time of asking, after a
-//! second: so the API server asks for `metrics.k8s.io`.
+//! `/stats/summary`: the resource usage of the node and its pods, as the kubelet's `stats/v1alpha1` Summary. Unknown
+//! values are omitted. With `only_cpu_and_memory`, which the API server uses for `metrics.k8s.io`, no file is read, and
+//! the first request waits a second so that it can report CPU rates.
 
-mod files;
+mod filesystem;
 mod network;
 
 use std::collections::{BTreeMap, HashMap};
@@ -14,20 +14,20 @@ use http::Response;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use runtime::status::MemoryStats;
-use runtime::{ContainerState, PodStats, PodStatus, apart};
+use runtime::{ContainerState, PodStats, PodStatus, block_in_place};
 use serde::Serialize;
 
-use self::files::Used;
-use self::network::Network;
+use self::filesystem::FsStats;
+use self::network::NetworkStats;
 
-use super::answer::{self, Body};
-use super::host::{DiskStats, Host, MachineStats, VolumeStats};
+use super::backend::{DiskStats, Host, MachineStats, VolumeStats};
+use super::cpu_rates::{CpuRate, CpuRates, NODE_KEY};
+use super::interface_counters;
 use super::query;
-use super::traffic;
-use super::usage::{MACHINE, Rate, Rates};
+use super::responses::{self, Body};
 
-/// Pods whose files are counted at a time: one with millions takes seconds.
-const AT_ONCE: usize = 8;
+/// The number of pods whose files are measured concurrently. A pod with millions of files takes seconds.
+const MAX_CONCURRENT_PODS: usize = 8;
 
 #[derive(Serialize)]
 struct Summary {
@@ -41,27 +41,27 @@ struct NodeSummary {
     node_name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     start_time: Option<Timestamp>,
-    cpu: Cpu,
-    memory: Memory,
+    cpu: CpuSummary,
+    memory: MemorySummary,
     #[serde(skip_serializing_if = "Option::is_none")]
-    network: Option<Network>,
+    network: Option<NetworkStats>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    fs: Option<Used>,
+    fs: Option<FsStats>,
     #[serde(skip_serializing_if = "Option::is_none")]
     runtime: Option<RuntimeSummary>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    rlimit: Option<Numbers>,
+    rlimit: Option<RlimitStats>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct RuntimeSummary {
-    image_fs: Used,
+    image_fs: FsStats,
 }
 
 /// Processes and threads.
 #[derive(Serialize)]
-struct Numbers {
+struct RlimitStats {
     time: Timestamp,
     maxpid: u64,
     curproc: u64,
@@ -73,14 +73,14 @@ struct PodSummary {
     pod_ref: PodReference,
     start_time: Timestamp,
     containers: Vec<ContainerSummary>,
-    cpu: Cpu,
-    memory: Memory,
+    cpu: CpuSummary,
+    memory: MemorySummary,
     #[serde(skip_serializing_if = "Option::is_none")]
-    network: Option<Network>,
+    network: Option<NetworkStats>,
     #[serde(rename = "ephemeral-storage", skip_serializing_if = "Option::is_none")]
-    ephemeral_storage: Option<Used>,
+    ephemeral_storage: Option<FsStats>,
     #[serde(rename = "process_stats", skip_serializing_if = "Option::is_none")]
-    process_stats: Option<Processes>,
+    process_stats: Option<ProcessStats>,
     #[serde(rename = "volume", skip_serializing_if = "Vec::is_empty")]
     volumes: Vec<VolumeSummary>,
 }
@@ -97,21 +97,21 @@ struct PodReference {
 struct ContainerSummary {
     name: String,
     start_time: Timestamp,
-    cpu: Cpu,
-    memory: Memory,
+    cpu: CpuSummary,
+    memory: MemorySummary,
     #[serde(skip_serializing_if = "Option::is_none")]
-    rootfs: Option<Used>,
+    rootfs: Option<FsStats>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    logs: Option<Used>,
+    logs: Option<FsStats>,
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Cpu {
+struct CpuSummary {
     time: Timestamp,
     #[serde(skip_serializing_if = "Option::is_none")]
     usage_nano_cores: Option<u64>,
-    /// The time over which that is the average: rk's own.
+    /// The averaging window of the rate. Specific to rk.
     #[serde(skip_serializing_if = "Option::is_none")]
     window_milliseconds: Option<u64>,
     usage_core_nano_seconds: u64,
@@ -119,7 +119,7 @@ struct Cpu {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Memory {
+struct MemorySummary {
     time: Timestamp,
     #[serde(skip_serializing_if = "Option::is_none")]
     available_bytes: Option<u64>,
@@ -141,9 +141,9 @@ struct VolumeSummary {
     #[serde(skip_serializing_if = "Option::is_none")]
     pvc_ref: Option<ClaimReference>,
     #[serde(flatten)]
-    figures: BTreeMap<&'static str, u64>,
+    usage: BTreeMap<&'static str, u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    volume_health_stats: Option<Health>,
+    volume_health_stats: Option<VolumeHealthStats>,
 }
 
 #[derive(Serialize)]
@@ -153,22 +153,22 @@ struct ClaimReference {
 }
 
 #[derive(Serialize)]
-struct Health {
+struct VolumeHealthStats {
     abnormal: bool,
 }
 
 #[derive(Serialize)]
-struct Processes {
+struct ProcessStats {
     process_count: u64,
 }
 
 pub(super) async fn summary(host: &dyn Host, query: &str) -> Response<Body> {
-    let brief = query::is_brief(query);
+    let brief = query::is_cpu_and_memory_only(query);
     let rates = host.meter().rates(host, brief).await;
     let machine = host.machine();
-    let mut node = node(host.node_name(), &machine, rates.of(MACHINE, None), Timestamp::now());
+    let mut node = node(host.node_name(), &machine, rates.rate_for(NODE_KEY, None), Timestamp::now());
     if !brief {
-        complete(&mut node, host, &machine, Timestamp::now());
+        add_node_details(&mut node, host, &machine, Timestamp::now());
     }
     let specified = if brief { Vec::new() } else { host.pods() };
     let specified: HashMap<&str, &Pod> =
@@ -176,31 +176,32 @@ pub(super) async fn summary(host: &dyn Host, query: &str) -> Response<Body> {
     let (rates, specified, disk) = (&rates, &specified, machine.disk);
     let of_pod = |status: PodStatus| async move {
         let id = status.spec.id.as_str();
-        // A pod that has just ended has no statistics, and no place here.
+        // A pod that has just terminated has no statistics and is omitted.
         if brief {
             return Some(pod(&status, &host.pod_usage(id)?, rates, Timestamp::now()));
         }
         let (stats, volumes) = join(host.pod_stats(id), host.volumes(id)).await;
         let (stats, now) = (stats?, Timestamp::now());
         let mut summary = pod(&status, &stats, rates, now);
-        apart::run(|| add_files(&mut summary, &status, &stats, disk, now));
-        summary.ephemeral_storage = Some(files::of_pod(&summary, specified.get(id).copied(), &volumes, disk, now));
+        block_in_place::run(|| add_files(&mut summary, &status, &stats, disk, now));
+        summary.ephemeral_storage =
+            Some(filesystem::ephemeral_storage(&summary, specified.get(id).copied(), &volumes, disk, now));
         summary.volumes = volumes.into_iter().map(|stats| volume(stats, now)).collect();
-        summary.network = Network::of(traffic::of(&status), now);
-        summary.process_stats = Some(Processes { process_count: stats.pids });
+        summary.network = NetworkStats::from_counters(interface_counters::for_pod(&status), now);
+        summary.process_stats = Some(ProcessStats { process_count: stats.pids });
         Some(summary)
     };
-    let pods = stream::iter(host.running()).map(of_pod).buffered(AT_ONCE).filter_map(ready).collect().await;
-    answer::json(&Summary { node, pods })
+    let pods = stream::iter(host.running()).map(of_pod).buffered(MAX_CONCURRENT_PODS).filter_map(ready).collect().await;
+    responses::json(&Summary { node, pods })
 }
 
-fn node(name: &str, machine: &MachineStats, rate: Option<Rate>, time: Timestamp) -> NodeSummary {
+fn node(name: &str, machine: &MachineStats, rate: Option<CpuRate>, time: Timestamp) -> NodeSummary {
     let used = machine.memory.saturating_sub(machine.memory_available);
     NodeSummary {
         node_name: name.to_owned(),
         start_time: machine.started_at,
         cpu: cpu(machine.cpu_ns, rate, time),
-        memory: Memory {
+        memory: MemorySummary {
             time,
             available_bytes: Some(machine.memory_available),
             usage_bytes: used,
@@ -216,38 +217,39 @@ fn node(name: &str, machine: &MachineStats, rate: Option<Rate>, time: Timestamp)
     }
 }
 
-/// Adds what is beside processors and memory.
-fn complete(node: &mut NodeSummary, host: &dyn Host, machine: &MachineStats, time: Timestamp) {
+/// Adds the statistics other than CPU and memory usage.
+fn add_node_details(node: &mut NodeSummary, host: &dyn Host, machine: &MachineStats, time: Timestamp) {
     let text = |path| fs::read_to_string(path).unwrap_or_default();
     add_paging(&mut node.memory, &text("/proc/meminfo"), &text("/proc/vmstat"));
-    node.fs = machine.disk.map(|disk| Used::whole(disk, time));
-    node.network = Network::of(traffic::of_machine(), time);
-    node.runtime = apart::run(|| host.image_disk()).map(|disk| RuntimeSummary { image_fs: Used::images(disk, time) });
-    let most = fs::read_to_string("/proc/sys/kernel/pid_max").ok().and_then(|text| text.trim().parse().ok());
-    // `0.01 0.02 0.03 1/234 5678`: so many of so many run.
+    node.fs = machine.disk.map(|disk| FsStats::for_file_system(disk, time));
+    node.network = NetworkStats::from_counters(interface_counters::for_host(), time);
+    node.runtime =
+        block_in_place::run(|| host.image_disk()).map(|disk| RuntimeSummary { image_fs: FsStats::images(disk, time) });
+    let max_pid = fs::read_to_string("/proc/sys/kernel/pid_max").ok().and_then(|text| text.trim().parse().ok());
+    // The format is `0.01 0.02 0.03 1/234 5678`, where `1/234` are the running and total tasks.
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let now = load.split(['/', ' ']).nth(4).and_then(|text| text.parse().ok());
-    node.rlimit = most.zip(now).map(|(maxpid, curproc)| Numbers { time, maxpid, curproc });
+    node.rlimit = max_pid.zip(now).map(|(maxpid, curproc)| RlimitStats { time, maxpid, curproc });
 }
 
-/// Clients count on these for a node as for its pods.
-fn add_paging(memory: &mut Memory, meminfo: &str, vmstat: &str) {
-    let figure = |text: &str, name: &str| -> Option<u64> {
+/// Clients expect these fields for nodes as well as for pods.
+fn add_paging(memory: &mut MemorySummary, meminfo: &str, vmstat: &str) {
+    let field = |text: &str, name: &str| -> Option<u64> {
         text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
     };
-    memory.rss_bytes = figure(meminfo, "AnonPages:").map(|kibibytes| kibibytes.saturating_mul(1024));
-    memory.page_faults = figure(vmstat, "pgfault ");
-    memory.major_page_faults = figure(vmstat, "pgmajfault ");
+    memory.rss_bytes = field(meminfo, "AnonPages:").map(|kibibytes| kibibytes.saturating_mul(1024));
+    memory.page_faults = field(vmstat, "pgfault ");
+    memory.major_page_faults = field(vmstat, "pgmajfault ");
 }
 
-fn pod(status: &PodStatus, stats: &PodStats, rates: &Rates, time: Timestamp) -> PodSummary {
+fn pod(status: &PodStatus, stats: &PodStats, rates: &CpuRates, time: Timestamp) -> PodSummary {
     let container = |(id, stats): &(runtime::ContainerId, runtime::ContainerStats)| {
         let known = status.containers.iter().find(|c| c.id == *id && c.state == ContainerState::Running)?;
         let started = known.started_at.unwrap_or(known.created_at);
         Some(ContainerSummary {
             name: known.spec.name.clone(),
             start_time: started,
-            cpu: cpu(stats.cpu.usage_ns, rates.of(id.as_str(), Some(started)), time),
+            cpu: cpu(stats.cpu.usage_ns, rates.rate_for(id.as_str(), Some(started)), time),
             memory: memory(stats.memory, time),
             rootfs: None,
             logs: None,
@@ -261,7 +263,7 @@ fn pod(status: &PodStatus, stats: &PodStats, rates: &Rates, time: Timestamp) -> 
         },
         start_time: status.created_at,
         containers: stats.containers.iter().filter_map(container).collect(),
-        cpu: cpu(stats.cpu.usage_ns, rates.of(status.spec.id.as_str(), Some(status.created_at)), time),
+        cpu: cpu(stats.cpu.usage_ns, rates.rate_for(status.spec.id.as_str(), Some(status.created_at)), time),
         memory: memory(stats.memory, time),
         network: None,
         ephemeral_storage: None,
@@ -270,21 +272,22 @@ fn pod(status: &PodStatus, stats: &PodStats, rates: &Rates, time: Timestamp) -> 
     }
 }
 
-/// Adds what the containers wrote and logged.
+/// Adds the usage of the containers' writable layers and logs.
 fn add_files(summary: &mut PodSummary, status: &PodStatus, stats: &PodStats, disk: Option<DiskStats>, time: Timestamp) {
     for container in &mut summary.containers {
         let running =
             |c: &&runtime::ContainerStatus| c.spec.name == container.name && c.state == ContainerState::Running;
         let Some(known) = status.containers.iter().find(running) else { continue };
         let written = stats.containers.iter().find(|(id, _)| *id == known.id).map(|(_, stats)| stats.filesystem);
-        container.rootfs = written.map(|files| Used::part(files.used_bytes, Some(files.inodes_used), disk, time));
-        container.logs = known.spec.log_path.as_deref().and_then(|newest| files::logs(newest, disk, time));
+        container.rootfs =
+            written.map(|files| FsStats::for_consumer(files.used_bytes, Some(files.inodes_used), disk, time));
+        container.logs = known.spec.log_path.as_deref().and_then(|newest| filesystem::logs(newest, disk, time));
     }
 }
 
 fn volume(stats: VolumeStats, time: Timestamp) -> VolumeSummary {
     let (bytes, inodes) = (stats.bytes, stats.inodes);
-    let figures = [
+    let usage = [
         ("capacityBytes", bytes.total),
         ("availableBytes", bytes.available),
         ("usedBytes", bytes.used),
@@ -296,19 +299,19 @@ fn volume(stats: VolumeStats, time: Timestamp) -> VolumeSummary {
         time,
         name: stats.name,
         pvc_ref: stats.claim.map(|(namespace, name)| ClaimReference { name, namespace }),
-        figures: figures.into_iter().filter_map(|(name, figure)| Some((name, figure?))).collect(),
-        volume_health_stats: stats.abnormal.map(|abnormal| Health { abnormal }),
+        usage: usage.into_iter().filter_map(|(name, field)| Some((name, field?))).collect(),
+        volume_health_stats: stats.abnormal.map(|abnormal| VolumeHealthStats { abnormal }),
     }
 }
 
-fn cpu(usage_core_nano_seconds: u64, rate: Option<Rate>, time: Timestamp) -> Cpu {
+fn cpu(usage_core_nano_seconds: u64, rate: Option<CpuRate>, time: Timestamp) -> CpuSummary {
     let window = rate.and_then(|rate| u64::try_from(rate.window.as_millis()).ok());
     let usage_nano_cores = rate.map(|rate| rate.nano_cores);
-    Cpu { time, usage_nano_cores, window_milliseconds: window, usage_core_nano_seconds }
+    CpuSummary { time, usage_nano_cores, window_milliseconds: window, usage_core_nano_seconds }
 }
 
-fn memory(stats: MemoryStats, time: Timestamp) -> Memory {
-    Memory {
+fn memory(stats: MemoryStats, time: Timestamp) -> MemorySummary {
+    MemorySummary {
         time,
         available_bytes: stats.limit.map(|limit| limit.saturating_sub(stats.working_set)),
         usage_bytes: stats.usage,
@@ -324,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_nodes_memory_has_what_that_of_pods_has() {
+    fn node_memory_has_the_same_fields_as_pod_memory() {
         let mut node = memory(MemoryStats::default(), Timestamp::UNIX_EPOCH);
         add_paging(&mut node, "MemTotal: 9 kB\nAnonPages:      3 kB\n", "pgfault 7\npgmajfault 2\n");
         assert_eq!((node.rss_bytes, node.page_faults, node.major_page_faults), (Some(3072), Some(7), Some(2)));
@@ -333,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_spelled_as_upstream_does() {
+    fn json_keys_match_upstream() {
         let time = Timestamp::UNIX_EPOCH;
         let summary = PodSummary {
             pod_ref: PodReference { name: "p".into(), namespace: "n".into(), uid: "u".into() },
@@ -342,8 +345,8 @@ mod tests {
             cpu: cpu(0, None, time),
             memory: memory(MemoryStats::default(), time),
             network: None,
-            ephemeral_storage: Some(Used::part(5, None, None, time)),
-            process_stats: Some(Processes { process_count: 3 }),
+            ephemeral_storage: Some(FsStats::for_consumer(5, None, None, time)),
+            process_stats: Some(ProcessStats { process_count: 3 }),
             volumes: Vec::new(),
         };
         let told = serde_json::to_value(summary).unwrap();

@@ -1,14 +1,15 @@
-//! Remote commands and port-forwards, in every protocol that clients of the API server speak.
+//! Exec, attach and port-forward sessions, in every protocol that API server clients use.
 //!
-//! Two wires: WebSocket ([`websocket`], RFC 6455) with one channel byte per message, and SPDY/3.1 ([`spdy`]), bare or
-//! tunnelled in a WebSocket. Above them, wire-independent: [`command`] (a process and its client's streams) and
-//! [`port_forward`] (connections into a pod's network namespace). [`crate::http`] negotiates and hands over the
-//! upgraded connection.
+//! There are two transports: WebSocket ([`websocket`], RFC 6455) with one channel byte per message, and SPDY/3.1
+//! ([`spdy`]), either bare or tunnelled in a WebSocket. The transport-independent parts are [`command`] (a process and
+//! its client's streams) and [`port_forward`] (connections into a pod's network namespace). [`crate::http`] negotiates
+//! the protocol and hands over the upgraded connection.
 //!
-//! Everything that comes in is bounded: frames, headers, streams and what waits to be read; and so is silence ([`idle`]).
+//! All input is bounded: frames, headers, streams and unread data. Idle connections time out ([`idle`]).
 
 pub(crate) mod channels;
 pub(crate) mod command;
+pub(crate) mod exit_status;
 pub(crate) mod idle;
 pub(crate) mod netns;
 pub(crate) mod port_forward;
@@ -17,7 +18,6 @@ pub(crate) mod resize;
 pub(crate) mod spdy;
 pub(crate) mod spdy_command;
 pub(crate) mod tunnel;
-pub(crate) mod verdict;
 
 /// The size limit for a WebSocket message from a client, in bytes.
 const MAX_WEBSOCKET_MESSAGE: usize = 4 << 20;

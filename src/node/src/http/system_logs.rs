@@ -1,5 +1,5 @@
-//! `/logs/`: the files below the machine's log folder, as `kubectl get --raw /api/v1/nodes/NAME/proxy/logs/` shows them. Links
-//! lead to other places in the folder and nowhere else.
+//! `/logs/`: serves the files in the host's log directory, for `kubectl get --raw /api/v1/nodes/NAME/proxy/logs/`.
+//! Symbolic links are followed only within that directory.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,22 +11,24 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use tokio_util::io::ReaderStream;
 
-use super::answer::{self, Body};
+use super::responses::{self, Body};
 use crate::volumes::subpath;
 
-enum Found {
+enum LogTarget {
     File(File, u64),
-    /// Names; those of folders end with a slash.
-    Folder(Vec<String>),
+    /// The entry names. Directories end with a slash.
+    Directory(Vec<String>),
 }
 
-/// Answers with a file, or the names in a folder.
+/// Responds with a file or a directory listing.
 pub(super) async fn serve(root: PathBuf, path: String) -> Response<Body> {
     let found = tokio::task::spawn_blocking(move || find(&root, &path)).await;
     match found.unwrap_or_else(|error| Err(io::Error::other(error))) {
-        Ok(Found::Folder(names)) => answer::typed(StatusCode::OK, "text/html; charset=utf-8", page(&names)),
-        Ok(Found::File(file, size)) => {
-            // What is written meanwhile belongs to the next answer.
+        Ok(LogTarget::Directory(names)) => {
+            responses::with_content_type(StatusCode::OK, "text/html; charset=utf-8", page(&names))
+        }
+        Ok(LogTarget::File(file, size)) => {
+            // Data that is appended from now on is not part of this response.
             let bytes = ReaderStream::new(tokio::io::AsyncReadExt::take(tokio::fs::File::from_std(file), size));
             let mut response = Response::new(StreamBody::new(bytes.map_ok(Frame::data)).boxed());
             let kind = header::HeaderValue::from_static("text/plain; charset=utf-8");
@@ -34,29 +36,29 @@ pub(super) async fn serve(root: PathBuf, path: String) -> Response<Body> {
             response
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            answer::text(StatusCode::NOT_FOUND, "404 page not found")
+            responses::text(StatusCode::NOT_FOUND, "404 page not found")
         }
-        Err(error) => answer::text(StatusCode::FORBIDDEN, error),
+        Err(error) => responses::text(StatusCode::FORBIDDEN, error),
     }
 }
 
-fn find(root: &Path, path: &str) -> io::Result<Found> {
+fn find(root: &Path, path: &str) -> io::Result<LogTarget> {
     let root = root.canonicalize()?;
-    let place = root.join(path.trim_matches('/')).canonicalize()?;
-    let within = place.strip_prefix(&root).map_err(|_| io::Error::from(io::ErrorKind::NotFound))?;
+    let resolved = root.join(path.trim_matches('/')).canonicalize()?;
+    let within = resolved.strip_prefix(&root).map_err(|_| io::Error::from(io::ErrorKind::NotFound))?;
     let file = subpath::open(&root, within)?;
     let found = file.metadata()?;
     if !found.is_dir() {
-        return Ok(Found::File(file, found.len()));
+        return Ok(LogTarget::File(file, found.len()));
     }
     let mut names = Vec::new();
-    for entry in fs::read_dir(&place)? {
+    for entry in fs::read_dir(&resolved)? {
         let entry = entry?;
         let slash = if entry.path().is_dir() { "/" } else { "" };
         names.push(format!("{}{slash}", entry.file_name().to_string_lossy()));
     }
     names.sort_unstable();
-    Ok(Found::Folder(names))
+    Ok(LogTarget::Directory(names))
 }
 
 fn page(names: &[String]) -> String {
@@ -77,7 +79,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[tokio::test]
-    async fn logs_are_shown_and_nothing_else() {
+    async fn serves_only_files_inside_the_log_directory() {
         let machine = tempfile::tempdir().unwrap();
         let logs = machine.path().join("log");
         fs::create_dir_all(logs.join("pods")).unwrap();

@@ -1,4 +1,4 @@
-//! A node that behaves, without containers: its processes are tasks.
+//! A fake node for tests. It has no containers: its processes are tasks.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -18,19 +18,19 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::host::{Host, MachineStats, Process};
-use super::usage::Meter;
+use super::backend::{Host, MachineStats, Process};
+use super::cpu_rates::CpuMeter;
 use super::{Api, serve};
 use crate::{ContainerHandle, LookupError};
 
 pub(super) struct FakeNode {
     pub(super) logs: tempfile::TempDir,
-    /// The container's state: `None` while it waits to start, then whether it runs.
+    /// The container's state: `None` while it is waiting to start, otherwise whether it is running.
     pub(super) running: watch::Sender<Option<bool>>,
 
     pub(super) attached: Mutex<Option<AttachSpec>>,
 
-    meter: Meter,
+    meter: CpuMeter,
 }
 
 impl FakeNode {
@@ -40,7 +40,7 @@ impl FakeNode {
             running: watch::Sender::new(Some(true)),
 
             attached: Mutex::default(),
-            meter: Meter::default(),
+            meter: CpuMeter::default(),
         })
     }
 
@@ -55,8 +55,8 @@ impl FakeNode {
     }
 }
 
-/// Runs a command the fake knows: `cat`, `warn` (to stderr), `exit N`, `size` (waits for one), `none` (not there). With the
-/// last word `later` it waits for the end of its input first.
+/// Runs one of the fake commands: `cat`, `warn` (writes to stderr), `exit N`, `size` (waits for a resize) or `none`
+/// (not found). With `later` as the last argument, the command first waits for the end of stdin.
 fn run(args: &[String], tty: bool) -> Result<Process, RuntimeError> {
     let (stdin, mut input) = tokio::io::duplex(1 << 10);
     let (mut output, stdout) = tokio::io::duplex(1 << 10);
@@ -89,7 +89,7 @@ fn run(args: &[String], tty: bool) -> Result<Process, RuntimeError> {
     Ok(Process {
         stdin: Some(Box::new(stdin)),
         stdout: Some(Box::new(stdout)),
-        stderr: (!tty).then(|| Box::new(stderr) as super::host::Output),
+        stderr: (!tty).then(|| Box::new(stderr) as super::backend::Output),
         resize,
         exit: Box::pin(async move { Ok(process.await.unwrap()) }),
         resizing: Box::pin(std::future::pending()),
@@ -180,12 +180,12 @@ impl Host for FakeNode {
         None
     }
 
-    fn meter(&self) -> &Meter {
+    fn meter(&self) -> &CpuMeter {
         &self.meter
     }
 }
 
-/// Sends one request to the API on a connection of its own.
+/// Sends one request to the API on a new connection.
 pub(super) async fn send(node: &Arc<FakeNode>, request: Request<Empty<&'static [u8]>>) -> Response<Incoming> {
     let api = Api::new(node.clone(), TaskTracker::new(), CancellationToken::new());
     let (ours, theirs) = tokio::io::duplex(16 << 10);

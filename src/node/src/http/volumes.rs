@@ -1,25 +1,25 @@
-//! `/volumes`: which folders of volumes this node has, and the end of those that nobody knows any more. For `rk volume`.
+//! `/volumes`: lists this node's local volume directories, and deletes orphaned ones. Used by `rk volume`.
 
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 
-use super::answer::{self, Body};
-use super::host::Host;
+use super::backend::Host;
 use super::query;
+use super::responses::{self, Body};
 
 pub(super) async fn serve(host: &dyn Host, request: &Request<Incoming>) -> Response<Body> {
-    let mut folders = query::folders(request.uri().query().unwrap_or_default());
+    let mut dirs = query::directories(request.uri().query().unwrap_or_default());
     if request.method() != Method::DELETE {
-        return match host.kept_folders(folders).await {
-            Ok(kept) => answer::json(&kept),
-            Err(error) => answer::text(StatusCode::INTERNAL_SERVER_ERROR, error),
+        return match host.kept_folders(dirs).await {
+            Ok(found) => responses::json(&found),
+            Err(error) => responses::text(StatusCode::INTERNAL_SERVER_ERROR, error),
         };
     }
-    match folders.pop() {
-        Some(folder) if folders.is_empty() => match host.remove_folder(folder).await {
-            Ok(()) => answer::json(&true),
-            Err(error) => answer::text(StatusCode::CONFLICT, error),
+    match dirs.pop() {
+        Some(dir) if dirs.is_empty() => match host.remove_folder(dir).await {
+            Ok(()) => responses::json(&true),
+            Err(error) => responses::text(StatusCode::CONFLICT, error),
         },
-        _ => answer::text(StatusCode::BAD_REQUEST, "one folder is to be given"),
+        _ => responses::text(StatusCode::BAD_REQUEST, "exactly one directory must be specified"),
     }
 }

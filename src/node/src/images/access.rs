@@ -1,9 +1,9 @@
-//! Whether a pod may have an image that is here already, though its registry might refuse it. Pure.
+//! Decides whether a pod may use an image that is already present but that its registry might refuse. Pure.
 //!
-//! The runtime keeps with each image the marks of those for whom it was pulled: a pull secret by its place, which stays
-//! when its credentials are renewed, and the credentials by their digest, which are the same in a copy of the secret. An
-//! image without any was there before a pod asked for it: imported, made here, pulled by hand, or by an rk that kept no
-//! marks. That is what upstream calls preloaded.
+//! The runtime stores grants with each image that identify who it was pulled for: the pull secret's UID and name, which
+//! survive credential rotation, and a digest of the credentials, which also matches a copy of the secret. An image
+//! without grants was present before any pod requested it: it was imported, built here, pulled by hand, or pulled by an
+//! older rk. Upstream calls such an image preloaded.
 
 use k8s_openapi::api::core::v1::Secret;
 use runtime::{Auth, ImageRecord, ImageRef};
@@ -11,24 +11,24 @@ use sha2::{Digest, Sha256};
 
 use crate::config::ImageVerification;
 
-/// The mark of a pull without a pod's credentials: every pod of the node could do the same.
-const ANYBODY: &str = "*";
+/// The grant for a pull without pod credentials, which any pod on the node could repeat.
+const ANONYMOUS_GRANT: &str = "*";
 
-/// The marks of a pull with these credentials, from that secret.
-pub(super) fn marks(auth: &Auth, secret: Option<&Secret>) -> Vec<String> {
-    let (Some(secret), false) = (secret, *auth == Auth::Anonymous) else { return vec![ANYBODY.to_owned()] };
+/// The grants for a pull with these credentials from this secret.
+pub(super) fn grants_for(auth: &Auth, secret: Option<&Secret>) -> Vec<String> {
+    let (Some(secret), false) = (secret, *auth == Auth::Anonymous) else { return vec![ANONYMOUS_GRANT.to_owned()] };
     let meta = &secret.metadata;
     let [uid, namespace, name] =
         [&meta.uid, &meta.namespace, &meta.name].map(|text| text.as_deref().unwrap_or_default());
     vec![format!("secret {uid} {namespace}/{name}"), format!("credentials {}", digest(auth))]
 }
 
-/// What is shown to a node in the place of a mark: it is of no use at another one.
-pub fn proof(node: &str, mark: &str) -> String {
-    hash(&[node, mark])
+/// The proof of a grant that is sent to one node. It is useless on any other node.
+pub fn proof(node: &str, grant: &str) -> String {
+    hash(&[node, grant])
 }
 
-/// Whether a pod of another node may have an image of this one, `node`, by its marks' `proofs`.
+/// Whether a pod on another node may get an image from this node (`node`), given the `proofs` of its grants.
 pub(crate) fn may_share(
     verification: &ImageVerification,
     image: &ImageRecord,
@@ -36,7 +36,7 @@ pub(crate) fn may_share(
     (node, proofs): (&str, &[&str]),
 ) -> bool {
     let granted = image.grants.get(&name.repository()).into_iter().flatten();
-    let own: Vec<String> = granted.filter(|mark| proofs.contains(&proof(node, mark).as_str())).cloned().collect();
+    let own: Vec<String> = granted.filter(|grant| proofs.contains(&proof(node, grant).as_str())).cloned().collect();
     may_use(verification, image, name, &own)
 }
 
@@ -53,16 +53,17 @@ fn digest(auth: &Auth) -> String {
 fn hash(parts: &[&str]) -> String {
     let mut hasher = Sha256::new();
     for part in parts {
-        // With its length, so that no two pairs are written alike.
+        // The length prefix keeps different inputs from hashing alike.
         hasher.update((part.len() as u64).to_le_bytes());
         hasher.update(part);
     }
     hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Whether the registry need not be asked. `own`: the marks of all credentials that the pod has for the image.
+/// Whether the pod may use the image without asking the registry. `own` has the grants of all of the pod's credentials
+/// for the image.
 pub(super) fn may_use(verification: &ImageVerification, image: &ImageRecord, name: &ImageRef, own: &[String]) -> bool {
-    let preloaded = image.grants.is_empty() || was_brought(image, name);
+    let preloaded = image.grants.is_empty() || is_preloaded_name(image, name);
     let trusted = match verification {
         ImageVerification::Never => true,
         ImageVerification::NotPreloaded => preloaded,
@@ -72,19 +73,19 @@ pub(super) fn may_use(verification: &ImageVerification, image: &ImageRecord, nam
         ImageVerification::Always => false,
     };
     let granted = image.grants.get(&name.repository());
-    trusted || granted.into_iter().flatten().any(|mark| mark == ANYBODY || own.contains(mark))
+    trusted || granted.into_iter().flatten().any(|grant| grant == ANONYMOUS_GRANT || own.contains(grant))
 }
 
-/// Whether the image has names of this repository, and from an archive or the machine's owner: no pod has pulled it from there, though
-/// perhaps from another registry, which has the same.
-fn was_brought(image: &ImageRecord, name: &ImageRef) -> bool {
+/// Whether the image was imported or pulled by hand under this repository name. No pod pulled it from that repository,
+/// though one may have pulled the same image from another registry.
+fn is_preloaded_name(image: &ImageRecord, name: &ImageRef) -> bool {
     let repository = name.repository();
     let mut known = image.names.iter().chain(&image.repo_digests);
     !image.grants.contains_key(&repository)
         && known.any(|one| one.strip_prefix(&repository).is_some_and(|rest| rest.starts_with([':', '@'])))
 }
 
-/// An entry is a repository, or ends in `/*` for all below it.
+/// An entry is a repository, or a prefix followed by `/*`.
 fn is_listed(entry: &str, repository: &str) -> bool {
     match entry.strip_suffix("/*") {
         Some(above) => repository.strip_prefix(above).is_some_and(|rest| rest.starts_with('/')),
@@ -122,23 +123,23 @@ mod tests {
     }
 
     #[test]
-    fn a_private_image_is_for_those_whose_secret_or_credentials_opened_it() {
+    fn private_image_requires_the_same_secret_or_credentials() {
         let name: ImageRef = "reg.lab/team/app:1".parse().unwrap();
-        let private = image(&[("reg.lab/team/app", &marks(&basic("p"), Some(&secret("1"))))]);
+        let private = image(&[("reg.lab/team/app", &grants_for(&basic("p"), Some(&secret("1"))))]);
         let may = |own: &[String]| may_use(&ImageVerification::NotPreloaded, &private, &name, own);
         assert!(!may(&[]), "a pod without secrets");
-        assert!(may(&marks(&basic("renewed"), Some(&secret("1")))), "the same secret");
-        assert!(may(&marks(&basic("p"), Some(&secret("2")))), "a copy of it");
-        assert!(!may(&marks(&basic("other"), Some(&secret("2")))));
+        assert!(may(&grants_for(&basic("renewed"), Some(&secret("1")))), "the same secret");
+        assert!(may(&grants_for(&basic("p"), Some(&secret("2")))), "a copy of it");
+        assert!(!may(&grants_for(&basic("other"), Some(&secret("2")))));
         let elsewhere = "reg.lab/other/app:1".parse().unwrap();
-        assert!(!may_use(&ImageVerification::NotPreloaded, &private, &elsewhere, &marks(&basic("p"), None)));
+        assert!(!may_use(&ImageVerification::NotPreloaded, &private, &elsewhere, &grants_for(&basic("p"), None)));
         assert!(may_use(&ImageVerification::Never, &private, &name, &[]));
     }
 
     #[test]
-    fn another_nodes_pod_shows_what_is_good_here_alone() {
+    fn proof_is_valid_only_on_one_node() {
         let name: ImageRef = "reg.lab/team/app:1".parse().unwrap();
-        let own = marks(&basic("p"), Some(&secret("1")));
+        let own = grants_for(&basic("p"), Some(&secret("1")));
         let private = image(&[("reg.lab/team/app", &own)]);
         let may = |proofs: &[String]| {
             let proofs: Vec<&str> = proofs.iter().map(String::as_str).collect();
@@ -151,14 +152,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_pulled_without_a_pods_credentials_is_for_all() {
-        let public = image(&[("reg.lab/app", &marks(&Auth::Anonymous, None))]);
+    fn anonymously_pulled_image_is_available_to_all_pods() {
+        let public = image(&[("reg.lab/app", &grants_for(&Auth::Anonymous, None))]);
         assert!(may_use(&ImageVerification::Always, &public, &"reg.lab/app:2".parse().unwrap(), &[]));
     }
 
     #[test]
-    fn an_imported_name_stays_free_when_another_registry_gives_the_same_image() {
-        let private = image(&[("reg.lab/app", &marks(&basic("p"), Some(&secret("1"))))]);
+    fn imported_name_stays_preloaded_after_pull_from_another_registry() {
+        let private = image(&[("reg.lab/app", &grants_for(&basic("p"), Some(&secret("1"))))]);
         let both = ImageRecord { names: vec!["docker.io/library/a:1".into(), "reg.lab/app:1".into()], ..private };
         let may = |verification, name: &str| may_use(&verification, &both, &name.parse().unwrap(), &[]);
         assert!(may(ImageVerification::NotPreloaded, "a:1"));
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn preloaded_images_are_free_as_the_policy_has_it() {
+    fn preloaded_images_follow_the_verification_policy() {
         let name: ImageRef = "reg.lab/team/app:1".parse().unwrap();
         let may = |verification: ImageVerification| may_use(&verification, &image(&[]), &name, &[]);
         let listed = |entry: &str| ImageVerification::NotListed(vec![entry.to_owned()]);

@@ -10,11 +10,11 @@ use serde::Deserialize;
 #[derive(Deserialize)]
 struct DockerConfig {
     #[serde(default)]
-    auths: BTreeMap<String, Entry>,
+    auths: BTreeMap<String, DockerAuthEntry>,
 }
 
 #[derive(Deserialize)]
-struct Entry {
+struct DockerAuthEntry {
     #[serde(default)]
     username: String,
     #[serde(default)]
@@ -26,12 +26,12 @@ struct Entry {
     identity_token: String,
 }
 
-/// The credentials for `image` (a canonical name) with the secrets they are from, most specific first.
+/// Returns the credentials that match `image` (a canonical name), each with its Secret, most specific first.
 pub(super) fn matching<'a>(image: &str, secrets: &'a [Arc<Secret>]) -> Vec<(Auth, &'a Secret)> {
     let mut found: Vec<(usize, Auth, &Secret)> = Vec::new();
     for secret in secrets {
         for (registry, entry) in entries(secret) {
-            if let (Some(weight), Some(auth)) = (fits(&registry, image), auth(&entry)) {
+            if let (Some(weight), Some(auth)) = (match_specificity(&registry, image), auth(&entry)) {
                 found.push((weight, auth, secret));
             }
         }
@@ -40,7 +40,7 @@ pub(super) fn matching<'a>(image: &str, secrets: &'a [Arc<Secret>]) -> Vec<(Auth
     found.into_iter().map(|(_, auth, secret)| (auth, secret)).collect()
 }
 
-fn entries(secret: &Secret) -> BTreeMap<String, Entry> {
+fn entries(secret: &Secret) -> BTreeMap<String, DockerAuthEntry> {
     let data = |key: &str| secret.data.as_ref().and_then(|d| d.get(key)).map(|b| b.0.as_slice());
     if let Some(json) = data(".dockerconfigjson") {
         return serde_json::from_slice::<DockerConfig>(json).map(|c| c.auths).unwrap_or_default();
@@ -48,7 +48,7 @@ fn entries(secret: &Secret) -> BTreeMap<String, Entry> {
     data(".dockercfg").and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default()
 }
 
-fn auth(entry: &Entry) -> Option<Auth> {
+fn auth(entry: &DockerAuthEntry) -> Option<Auth> {
     if !entry.identity_token.is_empty() {
         return Some(Auth::IdentityToken(entry.identity_token.clone()));
     }
@@ -58,16 +58,17 @@ fn auth(entry: &Entry) -> Option<Auth> {
     Auth::from_docker(&entry.auth)
 }
 
-/// How well `registry`, a key of the configuration, fits the image; `None`: not at all.
+/// How specifically `registry`, a key of the Docker configuration, matches the image. `None` if it does not match.
 ///
-/// Keys may carry a scheme, a path (which must be a prefix of the image's) and `*` as a whole label part of the host.
-fn fits(registry: &str, image: &str) -> Option<usize> {
+/// A key may have a scheme, a path that must be a prefix of the image's path, and `*` wildcards in the labels of the
+/// host name.
+fn match_specificity(registry: &str, image: &str) -> Option<usize> {
     let key = registry.trim_start_matches("https://").trim_start_matches("http://");
     let key = key.trim_end_matches('/');
     let (key_host, key_path) = key.split_once('/').unwrap_or((key, ""));
     let (host, path) = image.split_once('/')?;
     let docker = |h: &str| matches!(h, "docker.io" | "index.docker.io" | "registry-1.docker.io");
-    // The protocol's version is no part of a repository's name.
+    // The API version is not part of the repository name.
     let key_path = match key_path.split_once('/') {
         Some(("v1" | "v2", rest)) => rest,
         None if matches!(key_path, "v1" | "v2") => "",
@@ -123,17 +124,17 @@ mod tests {
     }
 
     #[test]
-    fn docker_hub_goes_by_many_names() {
+    fn docker_hub_aliases_match() {
         let secrets = secret(r#"{"auths": {"https://index.docker.io/v1/": {"username": "u", "password": "p"}}}"#);
         assert_eq!(matching("docker.io/library/busybox:latest", &secrets).len(), 1);
     }
 
     #[test]
-    fn a_registrys_address_may_have_the_protocols_version() {
+    fn registry_key_may_include_api_version() {
         for (registry, fitting) in [("https://reg.lab/v2/", 0), ("reg.lab/v2/team", 4), ("reg.lab/v1/team/", 4)] {
-            assert_eq!(fits(registry, "reg.lab/team/app:1"), Some(fitting), "{registry}");
+            assert_eq!(match_specificity(registry, "reg.lab/team/app:1"), Some(fitting), "{registry}");
         }
-        assert_eq!(fits("reg.lab/v2/other", "reg.lab/team/app:1"), None);
+        assert_eq!(match_specificity("reg.lab/v2/other", "reg.lab/team/app:1"), None);
     }
 
     #[test]
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_secrets_give_nothing() {
+    fn malformed_secrets_yield_no_credentials() {
         assert!(matching("docker.io/library/x:1", &secret("{nonsense")).is_empty());
     }
 }

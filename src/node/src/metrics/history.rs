@@ -1,111 +1,113 @@
-//! What this node and its pods used in the last week, for `rk top` and the dashboard: a cluster has that without Prometheus.
+//! The resource usage history of this node and its pods over the last week. It lets `rk top` and the dashboard work
+//! without Prometheus.
 //!
 //! ```text
-//! every minute: sampler ─► recorder ── every quarter of an hour ─► files (block by block; in longer steps after a day)
-//! a question:   view ◄─ grid ◄─ recorder, files
+//! every minute: sampler ─► recorder ── every 15 minutes ─► files (downsampled after a day)
+//! a query:      query ◄─ downsample ◄─ recorder, files
 //! ```
 //!
-//! Invariants: a write in a quarter of an hour, none flushed; disk and memory have limits that no number of pods exceeds; what is
-//! damaged is passed over, and named to whoever asks ([ADR 0050](../../../../docs/internals/adr/0050-usage-history.md)).
+//! Invariants: there is one write per 15 minutes, without fsync. Disk and memory use are bounded for any number of
+//! pods. Corrupt data is skipped and reported in the query result (ADR
+//! 0050).
 
 mod block;
-mod cards;
-mod figures;
+mod disk_and_nic_io;
+mod downsample;
 mod files;
-mod grid;
+mod query;
 mod recorder;
 mod sampler;
-mod view;
+mod series;
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use client::persist::persist;
+use client::restart_on_panic::run_with_restart;
 use jiff::Timestamp;
-use runtime::apart;
+use runtime::block_in_place;
 use tokio::time::MissedTickBehavior;
 
-use self::block::Block;
-use self::files::Files;
-use self::recorder::{Moment, Recorder, STEP};
+use self::block::HistoryBlock;
+use self::files::HistoryFiles;
+pub use self::query::{HistoryQuery, NodeHistory, PodHistory, UsageSeries};
+use self::recorder::{ClockReading, Recorder, STEP_SECS};
 use self::sampler::Sampler;
-pub use self::view::{Figures, HistoryWish, NodeHistory, PodHistory};
 use crate::context::{Context, deref_to_base};
-use crate::http::host::Host;
+use crate::http::backend::Host;
 
 /// The handles that the usage history needs.
 pub(crate) struct HistoryContext {
     pub(crate) base: Arc<Context>,
-    pub(crate) history: History,
+    pub(crate) history: UsageHistory,
 }
 
 deref_to_base!(HistoryContext);
 
-/// What is known, and where it is written.
+/// The recent samples in memory and the history files.
 #[derive(Debug)]
-pub(crate) struct History {
-    born: Instant,
+pub(crate) struct UsageHistory {
+    started_at: Instant,
     recorder: Mutex<Recorder>,
-    /// One reads or writes at a time, so that many questions take no more memory than one.
-    files: tokio::sync::Mutex<Files>,
+    /// One reader or writer at a time, so that concurrent queries use no more memory than one.
+    files: tokio::sync::Mutex<HistoryFiles>,
 }
 
-impl History {
-    pub(crate) fn new(folder: PathBuf) -> History {
-        let files = tokio::sync::Mutex::new(Files::new(folder));
-        History { born: Instant::now(), recorder: Mutex::default(), files }
+impl UsageHistory {
+    pub(crate) fn new(dir: PathBuf) -> UsageHistory {
+        let files = tokio::sync::Mutex::new(HistoryFiles::new(dir));
+        UsageHistory { started_at: Instant::now(), recorder: Mutex::default(), files }
     }
 
-    fn now(&self) -> Moment {
+    fn now(&self) -> ClockReading {
         let wall = u64::try_from(Timestamp::now().as_second()).unwrap_or_default();
-        Moment { wall, up: self.born.elapsed().as_secs() }
+        ClockReading { wall, monotonic: self.started_at.elapsed().as_secs() }
     }
 
     fn recorder(&self) -> MutexGuard<'_, Recorder> {
         self.recorder.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) async fn look(&self, wish: &HistoryWish) -> io::Result<NodeHistory> {
+    pub(crate) async fn query(&self, query: &HistoryQuery) -> io::Result<NodeHistory> {
         let files = self.files.lock().await;
         let (now, current) = {
             let recorder = self.recorder();
             (recorder.date(self.now()), recorder.current())
         };
-        apart::run(|| wish.look(now, current, &files))
+        block_in_place::run(|| query.execute(now, current, &files))
     }
 
-    async fn write(&self, block: Block) {
+    async fn write(&self, block: HistoryBlock) {
         let files = self.files.lock().await;
-        if let Err(error) = apart::run(|| files.append(&block)) {
-            tracing::warn!(%error, "a quarter of an hour is missing in the node's history");
+        if let Err(error) = block_in_place::run(|| files.append(&block)) {
+            tracing::warn!(%error, "cannot write the node's usage history; 15 minutes of samples are lost");
         }
     }
 }
 
-/// Records until the node stops, and writes what there is then.
+/// Records samples until the node stops, then writes the last block.
 pub(crate) fn start(context: &Arc<HistoryContext>, node: Arc<dyn Host>) {
     if context.config.history {
         let own = context.clone();
-        context.tasks.spawn(async move { persist("history", || record(&own, &*node)).await });
+        context.tasks.spawn(async move { run_with_restart("history", || record(&own, &*node)).await });
     }
 }
 
 async fn record(context: &HistoryContext, node: &dyn Host) {
     let (history, stop) = (&context.history, &context.stop);
-    let mut ticks = tokio::time::interval(Duration::from_secs(STEP));
+    let mut ticks = tokio::time::interval(Duration::from_secs(STEP_SECS));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut sampler = Sampler::default();
     let files = history.files.lock().await;
-    let end = apart::run(|| files.end());
+    let end = block_in_place::run(|| files.end());
     drop(files);
     *history.recorder() = Recorder::new(end, history.now());
-    // The first look, at once, is what the next one is compared with.
+    // The first sample is taken at once, as the baseline for the next.
     ticks.tick().await;
-    stop.run_until_cancelled(sampler.look(node)).await;
+    stop.run_until_cancelled(sampler.sample(node)).await;
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        let Some(rows) = stop.run_until_cancelled(sampler.look(node)).await else { break };
+        let Some(rows) = stop.run_until_cancelled(sampler.sample(node)).await else { break };
         let whole = history.recorder().add(history.now(), rows);
         if let Some(block) = whole {
             history.write(block).await;

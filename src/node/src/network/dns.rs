@@ -1,10 +1,10 @@
-//! Cluster DNS on this node: the server on the pods' gateway address, its zone from Services and EndpointSlices, and
-//! the redirection of the cluster's DNS address to it. Every node answers for itself; no pod is involved. While rk is not
-//! running on a node, pods' resolvers turn to the second address that they have, which leads to the servers' nodes.
+//! Cluster DNS on this node: a server on the pods' gateway address, its zone built from Services and EndpointSlices,
+//! and the redirect from the cluster DNS address to it. Every node serves its own pods, without a DNS pod. While rk is
+//! not running on a node, pods fall back to their second nameserver, which leads to the server nodes.
 
+mod coredns_custom;
 mod corefile;
-mod custom;
-mod extras;
+mod extra_records;
 pub mod zone;
 
 use std::collections::BTreeSet;
@@ -13,37 +13,37 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use client::backoff::Backoff;
-use client::chain;
-use net::dns::{Custom, Dns, DnsConfig, DnsError, Figures, Zone};
+use client::format_error;
+use net::dns::{Custom, Dns, DnsConfig, DnsError, DnsMetrics, Zone};
 use net::{DnsRedirect, Net, NetError};
 use tokio::sync::watch;
 
-use self::extras::Extras;
-pub(crate) use self::extras::collection;
+use self::extra_records::ExtraRecords;
+pub(crate) use self::extra_records::collection;
 pub use crate::compat::dns::*;
 use crate::context::{Context, deref_to_base};
-use crate::network::family::Family;
-use crate::network::services::Sources;
-use crate::node_status::health::Health;
+use crate::network::ip_family::Family;
+use crate::network::services::ServiceInformers;
+use crate::node_status::health::NodeHealth;
 
 const PORT: u16 = 53;
-/// Where nobody listens.
-const NOBODY: u16 = 1;
-const RETRY: Duration = Duration::from_secs(1);
-const SLOWEST_RETRY: Duration = Duration::from_secs(30);
+/// A port on which nothing listens.
+const CLOSED_PORT: u16 = 1;
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The handles that cluster DNS needs.
 pub(crate) struct DnsContext {
     pub(crate) base: Arc<Context>,
     pub(crate) net: Net,
-    pub(crate) health: watch::Sender<Health>,
-    pub(crate) answered: Answered,
+    pub(crate) health: watch::Sender<NodeHealth>,
+    pub(crate) dns_metrics: DnsServerMetrics,
 }
 
 deref_to_base!(DnsContext);
 
 #[derive(Debug, thiserror::Error)]
-enum OpenError {
+enum DnsStartError {
     #[error("the pod network has no gateway yet")]
     NoGateway,
     #[error(transparent)]
@@ -52,47 +52,47 @@ enum OpenError {
     Net(#[from] NetError),
 }
 
-/// What the node's DNS server did, once there is one.
+/// The metrics of the node's DNS server, once it has started.
 #[derive(Default)]
-pub(crate) struct Answered(OnceLock<Figures>);
+pub(crate) struct DnsServerMetrics(OnceLock<DnsMetrics>);
 
-impl Answered {
-    /// In the Prometheus text format.
+impl DnsServerMetrics {
+    /// Returns the metrics in the Prometheus text format.
     pub(crate) fn metrics(&self) -> String {
-        self.0.get().map(Figures::text).unwrap_or_default()
+        self.0.get().map(DnsMetrics::text).unwrap_or_default()
     }
 }
 
-struct Settings {
+struct DnsSettings {
     domain: String,
     vip: IpAddr,
-    elsewhere: Option<IpAddr>,
+    fallback: Option<IpAddr>,
     resolv_conf: std::path::PathBuf,
 }
 
-/// Serves names from the time the pod network is up until the node stops. Without a DNS address there is nothing to do.
+/// Serves DNS from the time the pod network is up until the node stops. Does nothing without a cluster DNS address.
 pub(crate) fn spawn(context: &Arc<DnsContext>) {
     let config = &context.config;
     let Some(vip) = config.cluster_dns.first().copied() else { return };
-    let settings = Settings {
+    let settings = DnsSettings {
         domain: config.cluster_domain.clone(),
         vip,
-        elsewhere: config.dns_elsewhere,
+        fallback: config.dns_elsewhere,
         resolv_conf: config.resolv_conf.clone(),
     };
     let (tasks, context) = (&context.tasks, Arc::clone(context));
     let mut health = context.health.subscribe();
     let stop = context.stop.clone();
     let task = async move {
-        if health.wait_for(|health| health.network).await.is_ok() {
+        if health.wait_for(|health| health.network_ready).await.is_ok() {
             run(&context, settings).await;
         }
     };
     tasks.spawn(async move { stop.run_until_cancelled(task).await });
 }
 
-/// Where this node's server is, of the family that the cluster's DNS address is of.
-pub(crate) fn place(context: &Context, net: &Net) -> Option<IpAddr> {
+/// The address of this node's DNS server, in the family of the cluster DNS address.
+pub(crate) fn server_ip(context: &Context, net: &Net) -> Option<IpAddr> {
     gateway(net, *context.config.cluster_dns.first()?)
 }
 
@@ -103,8 +103,13 @@ fn gateway(net: &Net, vip: IpAddr) -> Option<IpAddr> {
     }
 }
 
-/// Leads questions to the server; `None`: they find it by themselves.
-async fn lead(net: &Net, vip: IpAddr, server: Option<SocketAddr>, elsewhere: Option<IpAddr>) -> Result<(), NetError> {
+/// Redirects DNS queries to the server. `None`: they reach it without a redirect.
+async fn redirect_queries(
+    net: &Net,
+    vip: IpAddr,
+    server: Option<SocketAddr>,
+    elsewhere: Option<IpAddr>,
+) -> Result<(), NetError> {
     match (vip, server) {
         (IpAddr::V4(vip), Some(SocketAddr::V4(server))) => {
             let elsewhere = elsewhere.and_then(Ipv4Addr::from_ip);
@@ -119,46 +124,49 @@ async fn lead(net: &Net, vip: IpAddr, server: Option<SocketAddr>, elsewhere: Opt
     }
 }
 
-/// Until the server answers, whoever asks is refused at once and turns to the next one: a question that went nowhere would
-/// cost him seconds.
-pub(crate) async fn announce(context: &Context, net: &Net) {
-    let (Some(vip), Some(own)) = (context.config.cluster_dns.first().copied(), place(context, net)) else { return };
-    let server = SocketAddr::new(own, NOBODY);
-    if let Err(error) = lead(net, vip, Some(server), context.config.dns_elsewhere).await {
-        tracing::debug!(error = %chain(&error), "questions get lost until the DNS server is up");
+/// Until the server is up, rejects queries at once so that clients try their next nameserver. A dropped query would
+/// cost them seconds.
+pub(crate) async fn reject_queries_until_started(context: &Context, net: &Net) {
+    let (Some(vip), Some(own)) = (context.config.cluster_dns.first().copied(), server_ip(context, net)) else { return };
+    let server = SocketAddr::new(own, CLOSED_PORT);
+    if let Err(error) = redirect_queries(net, vip, Some(server), context.config.dns_elsewhere).await {
+        tracing::debug!(error = %format_error(&error), "cannot reject DNS queries during startup; they are dropped until the DNS server is up");
     }
 }
 
-async fn run(context: &DnsContext, settings: Settings) {
-    let sources = Sources::of(&context.informers);
+async fn run(context: &DnsContext, settings: DnsSettings) {
+    let sources = ServiceInformers::new(&context.informers);
     let mut changes = sources.subscribe();
     sources.synced().await;
-    let own = [Some(settings.vip), settings.elsewhere, place(context, &context.net)];
-    let mut extras = Extras::open(context, own.into_iter().flatten().collect()).await;
-    let mut told = BTreeSet::new();
-    let mut zone = |extras: &Extras<'_>| {
+    let own = [Some(settings.vip), settings.fallback, server_ip(context, &context.net)];
+    let mut extras = ExtraRecords::open(context, own.into_iter().flatten().collect()).await;
+    let mut logged = BTreeSet::new();
+    let mut zone = |extras: &ExtraRecords<'_>| {
         let (services, slices) = (sources.services.list(), sources.slices.list());
         let (mut zone, full) = zone::build_within_bounds(&settings.domain, &services, &slices);
-        for namespace in full.difference(&told) {
-            tracing::warn!(namespace, "too many names of services: the others of this namespace are not resolved");
+        for namespace in full.difference(&logged) {
+            tracing::warn!(
+                namespace,
+                "namespace exceeds the limit of DNS records; its remaining Service names are not resolved"
+            );
         }
-        told = full;
+        logged = full;
         extras.add_to(&mut zone);
         zone
     };
-    let mut backoff = Backoff::new(RETRY, SLOWEST_RETRY);
+    let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     let dns = loop {
         match open(&context.net, &settings, zone(&extras), extras.custom()).await {
             Ok(dns) => break dns,
             Err(error) => {
                 let delay = backoff.next_delay();
-                tracing::warn!(error = %chain(&error), ?delay, "cannot start the DNS server; trying again");
+                tracing::warn!(error = %format_error(&error), ?delay, "cannot start the DNS server; retrying");
                 tokio::time::sleep(delay).await;
             }
         }
     };
     tracing::info!(address = %dns.addr(), vip = %settings.vip, domain = %settings.domain, "cluster DNS is up");
-    context.answered.0.set(dns.figures()).unwrap_or_default();
+    context.dns_metrics.0.set(dns.metrics()).unwrap_or_default();
     loop {
         let mut are_others = false;
         let other = async {
@@ -176,22 +184,23 @@ async fn run(context: &DnsContext, settings: Settings) {
     }
 }
 
-/// Starts the server with all names, then leads questions to it.
-async fn open(net: &Net, settings: &Settings, zone: Zone, custom: Custom) -> Result<Dns, OpenError> {
-    let own = gateway(net, settings.vip).ok_or(OpenError::NoGateway)?;
+/// Starts the server with the complete zone, then redirects queries to it.
+async fn open(net: &Net, settings: &DnsSettings, zone: Zone, custom: Custom) -> Result<Dns, DnsStartError> {
+    let own = gateway(net, settings.vip).ok_or(DnsStartError::NoGateway)?;
     let config = |port| DnsConfig { listen: SocketAddr::new(own, port), resolv_conf: settings.resolv_conf.clone() };
     let dns = match Dns::start(config(PORT)).await {
         Ok(dns) => dns,
-        // A resolver of the host has the port on all addresses: any other will do, packets are redirected.
+        // A host resolver has bound the port on all addresses. Any other port works, because packets are redirected.
         Err(error) => {
-            tracing::debug!(error = %chain(&error), "DNS takes another port");
+            tracing::debug!(error = %format_error(&error), "cannot bind DNS port 53; using another port");
             Dns::start(config(0)).await?
         }
     };
     dns.set_custom(custom);
     dns.set_zone(zone);
     let (server, vip) = (SocketAddr::new(own, dns.addr().port()), settings.vip);
-    // Pods may ask the server itself.
-    lead(net, vip, Some(server).filter(|server| *server != SocketAddr::new(vip, PORT)), settings.elsewhere).await?;
+    // Pods may query the server directly.
+    redirect_queries(net, vip, Some(server).filter(|server| *server != SocketAddr::new(vip, PORT)), settings.fallback)
+        .await?;
     Ok(dns)
 }

@@ -1,53 +1,54 @@
-//! Tells the node's owner of firewalls of the host that refuse pods' traffic, where `net` cannot have it pass: a warning
-//! event for each, and a condition while there are any.
+//! Reports host firewalls that block pod traffic and to which `net` cannot add exceptions. Each gets a warning event,
+//! and the node has a condition while any exists.
 
 use std::sync::Arc;
 
 use client::EventType;
-use net::{Hindrance, Net};
+use net::{FirewallConflict, Net};
 
 use crate::network::NetworkContext;
 
 pub(crate) const CONDITION: &str = "PodTrafficRefused";
-const REFUSED: &str = "HostFirewall";
-const PASSES: &str = "HostFirewallLetsPass";
+const REASON_BLOCKED: &str = "HostFirewall";
+const REASON_ALLOWED: &str = "HostFirewallLetsPass";
 
-/// Tells until the node stops.
+/// Starts the task, which runs until the node stops.
 pub(crate) fn start(context: &Arc<NetworkContext>) {
     let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
     tasks.spawn(async move { stop.run_until_cancelled(run(&context)).await });
 }
 
 async fn run(context: &NetworkContext) {
-    let mut hindrances = context.net.hindrances();
-    let mut known: Vec<Hindrance> = Vec::new();
+    let mut blockers = context.net.firewall_conflicts();
+    let mut known: Vec<FirewallConflict> = Vec::new();
     loop {
-        let now = hindrances.borrow_and_update().clone();
-        for hindrance in now.iter().filter(|one| !known.contains(one)) {
-            context.node_event(EventType::Warning, CONDITION, hindrance.to_string());
+        let now = blockers.borrow_and_update().clone();
+        for blocker in now.iter().filter(|one| !known.contains(one)) {
+            context.node_event(EventType::Warning, CONDITION, blocker.to_string());
         }
         if now != known {
-            // Whoever writes the node's status looks again.
+            // Trigger an update of the node status.
             context.health.send_modify(|_| ());
         }
         known = now;
-        if hindrances.changed().await.is_err() {
+        if blockers.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Whether the condition holds, with its reason and message. A node that never had it (`known`) is not told of it.
+/// The condition's status, reason and message. `None` if nothing blocks traffic and the node never had the condition
+/// (`known`).
 pub(crate) fn condition(net: &Net, known: bool) -> Option<(bool, &'static str, String)> {
-    say(&net.hindrances().borrow(), known)
+    build_condition(&net.firewall_conflicts().borrow(), known)
 }
 
-fn say(hindrances: &[Hindrance], known: bool) -> Option<(bool, &'static str, String)> {
-    if hindrances.is_empty() {
-        return known.then(|| (false, PASSES, "the host's firewalls let the traffic of pods pass".to_owned()));
+fn build_condition(blockers: &[FirewallConflict], known: bool) -> Option<(bool, &'static str, String)> {
+    if blockers.is_empty() {
+        return known.then(|| (false, REASON_ALLOWED, "no host firewall blocks pod traffic".to_owned()));
     }
-    let all: Vec<String> = hindrances.iter().map(ToString::to_string).collect();
-    Some((true, REFUSED, all.join("; ")))
+    let all: Vec<String> = blockers.iter().map(ToString::to_string).collect();
+    Some((true, REASON_BLOCKED, all.join("; ")))
 }
 
 #[cfg(test)]
@@ -55,16 +56,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_condition_names_what_to_do_and_goes_once_it_was_done() {
-        let hindrance = Hindrance {
+    fn condition_names_the_fix_and_clears_afterwards() {
+        let blocker = FirewallConflict {
             place: "table inet firewalld, chain filter_FORWARD".to_owned(),
             rule: "the rule with handle 7".to_owned(),
             reason: "only its owner may change it".to_owned(),
             fix: "firewall-cmd --reload".to_owned(),
         };
-        assert_eq!(say(&[], false), None);
-        let (holds, _, message) = say(&[hindrance], false).unwrap();
+        assert_eq!(build_condition(&[], false), None);
+        let (holds, _, message) = build_condition(&[blocker], false).unwrap();
         assert!(holds && message.contains("filter_FORWARD") && message.ends_with("firewall-cmd --reload"), "{message}");
-        assert!(!say(&[], true).unwrap().0);
+        assert!(!build_condition(&[], true).unwrap().0);
     }
 }

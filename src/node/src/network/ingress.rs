@@ -1,12 +1,12 @@
-//! Ingresses, served by every node: the proxy listens on the ports 80 and 443 while there is one that is rk's to serve, and
-//! on those that Gateways ask for.
+//! Serves Ingresses on every node. The proxy listens on ports 80 and 443 while any Ingress belongs to rk, and on the
+//! ports that Gateways request.
 //!
 //! ```text
-//! on servers:  Ingresses, Services, Secrets ─► compile ─► pieces ─┐ (/rk/v1/ingress)
-//! on nodes:                                      proxy::Proxy ◄┘
+//! on servers:  Ingresses, Services, Secrets ─► compile ─► table_delta ─┐ (/rk/v1/ingress)
+//! on nodes:                                           net::ingress::Proxy ◄┘
 //! ```
 //!
-//! What Ingresses mean is worked out by the servers, so that nodes see the certificates that they need and no other Secret.
+//! Servers compile the Ingresses, so that nodes receive the certificates that they need and no other Secrets.
 
 mod ports;
 
@@ -14,17 +14,17 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
-use client::{Informer, chain};
+use client::{Informer, format_error};
 use futures::StreamExt as _;
-use ingress::pieces::{self, Addresses, Datagrams, Doors, Line, PATH, Pieces};
+use ingress::table_delta::{self, Addresses, Line, ListenPorts, PATH, TableEntries, UdpPorts};
 use k8s_openapi::api::core::v1::Service;
 use net::Net;
 use proxy::Proxy;
 use tokio::sync::watch;
 
 use crate::context::{Context, deref_to_base};
-use crate::network::endless::{self, BrokenOff};
-use crate::network::services::moved;
+use crate::network::server_stream::{self, ServerStreamError};
+use crate::network::services::nodes_changed;
 
 /// The handles that the Ingress proxy needs.
 pub(crate) struct IngressContext {
@@ -36,35 +36,35 @@ pub(crate) struct IngressContext {
 
 deref_to_base!(IngressContext);
 
-/// The node's proxy, and what the network leads to it.
+/// The node's proxy, and the traffic that the network redirects to it.
 #[derive(Default)]
 pub(crate) struct Ingresses {
-    /// Once it has had something to do.
+    /// Created on first use.
     proxy: OnceLock<Arc<Proxy>>,
-    led: watch::Sender<Led>,
+    redirects: watch::Sender<ProxyRedirects>,
 }
 
-/// What comes to addresses of Gateways, and is the proxy's.
+/// The traffic to Gateway addresses that is redirected to the proxy.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Led {
-    /// The ports that are open for connections.
+pub(crate) struct ProxyRedirects {
+    /// The ports that accept TCP connections.
     pub(crate) addresses: Addresses,
-    /// Ports for datagrams, each with that of the node where they are taken.
+    /// The UDP addresses, each with the node port that receives its datagrams.
     pub(crate) datagrams: BTreeMap<SocketAddr, u16>,
 }
 
 impl Ingresses {
-    /// In the Prometheus text format.
+    /// The proxy's metrics in Prometheus text format.
     pub(crate) fn metrics(&self) -> String {
         self.proxy.get().map(|proxy| proxy.metrics()).unwrap_or_default()
     }
 
-    pub(crate) fn led(&self) -> watch::Receiver<Led> {
-        self.led.subscribe()
+    pub(crate) fn subscribe_redirects(&self) -> watch::Receiver<ProxyRedirects> {
+        self.redirects.subscribe()
     }
 
-    fn lead(&self, change: impl FnOnce(&mut Led)) {
-        self.led.send_if_modified(|known| {
+    fn update_redirects(&self, change: impl FnOnce(&mut ProxyRedirects)) {
+        self.redirects.send_if_modified(|known| {
             let before = known.clone();
             change(known);
             *known != before
@@ -72,11 +72,11 @@ impl Ingresses {
     }
 }
 
-/// What the proxy is to be reached by.
+/// The ports and addresses that the proxy should listen on.
 #[derive(Clone, Default, PartialEq, Eq)]
-struct Wanted {
-    doors: Doors,
-    datagrams: Datagrams,
+struct DesiredListeners {
+    listeners: ListenPorts,
+    datagrams: UdpPorts,
     addresses: Addresses,
 }
 
@@ -87,58 +87,64 @@ pub(crate) fn start(context: &Arc<IngressContext>) {
 }
 
 async fn run(context: &IngressContext) {
-    let wanted = watch::Sender::new(Wanted::default());
+    let desired = watch::Sender::new(DesiredListeners::default());
     context.node.synced().await;
-    let (doors, datagrams) = (wanted.subscribe(), wanted.subscribe());
-    tokio::join!(follow(context, &wanted), ports::keep(context, doors), ports::keep_datagrams(context, datagrams));
+    let (doors, datagrams) = (desired.subscribe(), desired.subscribe());
+    tokio::join!(
+        follow(context, &desired),
+        ports::sync_tcp_ports(context, doors),
+        ports::sync_udp_ports(context, datagrams)
+    );
 }
 
-/// The proxy, made when it is first needed.
+/// Returns the proxy, creating it on first use.
 fn proxy(context: &IngressContext) -> Option<&Arc<Proxy>> {
     let slot = &context.ingresses.proxy;
     if slot.get().is_none() {
-        let tls = egress::tls::Verifier::no_checks().into_config().map_err(|error| chain(&error));
-        match tls.and_then(|tls| Proxy::new(&tls).map_err(|error| chain(&error))) {
-            Ok(proxy) => drop(slot.set(Arc::new(proxy.believing(egress::authorities)))),
-            Err(error) => tracing::error!(%error, "Ingresses are not served"),
+        let tls = egress::tls::Verifier::no_checks().into_config().map_err(|error| format_error(&error));
+        match tls.and_then(|tls| Proxy::new(&tls).map_err(|error| format_error(&error))) {
+            Ok(proxy) => drop(slot.set(Arc::new(proxy.with_system_roots(egress::system_roots)))),
+            Err(error) => {
+                tracing::error!(%error, "cannot create the Ingress proxy; Ingresses are not served on this node")
+            }
         }
     }
     slot.get()
 }
 
-async fn follow(context: &IngressContext, wanted: &watch::Sender<Wanted>) {
-    let mut backoff = endless::backoff();
+async fn follow(context: &IngressContext, desired: &watch::Sender<DesiredListeners>) {
+    let mut backoff = server_stream::backoff();
     loop {
-        let mut told = false;
-        let Err(error) = read(context, wanted, &mut told).await;
-        if told {
+        let mut received = false;
+        let Err(error) = read(context, desired, &mut received).await;
+        if received {
             backoff.reset();
         }
-        // What was told last goes on being served.
-        tracing::debug!(error = %chain(&error), "what servers tell of Ingresses begins anew");
+        // Keep serving the last table that was received.
+        tracing::debug!(error = %format_error(&error), "Ingress configuration stream ended; reconnecting");
         tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
 async fn read(
     context: &IngressContext,
-    wanted: &watch::Sender<Wanted>,
-    told: &mut bool,
-) -> Result<std::convert::Infallible, BrokenOff> {
-    let mut lines = endless::lines(&context.client, PATH).await?;
-    let (mut pieces, mut is_whole) = (Pieces::new(), false);
-    let (mut nodes, mut here) = (context.node.subscribe(), places(context));
+    desired: &watch::Sender<DesiredListeners>,
+    received: &mut bool,
+) -> Result<std::convert::Infallible, ServerStreamError> {
+    let mut lines = server_stream::lines(&context.client, PATH).await?;
+    let (mut pieces, mut is_whole) = (TableEntries::new(), false);
+    let (mut nodes, mut here) = (context.node.subscribe(), node_addresses(context));
     loop {
         let line = tokio::select! {
-            line = lines.next() => line.ok_or(BrokenOff::Ended)??,
-            // A cloud's controller may tell of an address long after the node has come.
-            is_alive = moved(&mut nodes, || places(context) != here) => {
+            line = lines.next() => line.ok_or(ServerStreamError::Ended)??,
+            // A cloud controller may report an address long after the node has joined.
+            is_alive = nodes_changed(&mut nodes, || node_addresses(context) != here) => {
                 if !is_alive {
-                    return Err(BrokenOff::Ended);
+                    return Err(ServerStreamError::Ended);
                 }
-                here = places(context);
+                here = node_addresses(context);
                 if is_whole {
-                    set(context, &pieces, wanted);
+                    set(context, &pieces, desired);
                 }
                 continue;
             }
@@ -159,33 +165,33 @@ async fn read(
             }
         };
         if is_whole {
-            set(context, &pieces, wanted);
+            set(context, &pieces, desired);
         }
-        *told = true;
+        *received = true;
     }
 }
 
-fn set(context: &IngressContext, pieces: &Pieces, wanted: &watch::Sender<Wanted>) {
-    let mut table = pieces::table(pieces);
-    let (outside, inside) = places(context);
-    pieces::lead_in(&mut table, &outside, &inside);
-    let (doors, datagrams) = (pieces::doors(pieces), pieces::datagrams(pieces));
-    // None is made to serve nothing.
-    let is_needed = !doors.is_empty() || !datagrams.is_empty() || context.ingresses.proxy.get().is_some();
+fn set(context: &IngressContext, pieces: &TableEntries, desired: &watch::Sender<DesiredListeners>) {
+    let mut table = table_delta::table(pieces);
+    let (outside, inside) = node_addresses(context);
+    table_delta::add_local_addresses(&mut table, &outside, &inside);
+    let (listeners, datagrams) = (table_delta::listen_ports(pieces), table_delta::datagrams(pieces));
+    // Do not create a proxy if there is nothing to serve.
+    let is_needed = !listeners.is_empty() || !datagrams.is_empty() || context.ingresses.proxy.get().is_some();
     if is_needed && let Some(proxy) = proxy(context) {
-        tracing::debug!(routes = table.routes.len(), "routes of Ingresses set");
+        tracing::debug!(routes = table.routes.len(), "updated Ingress routes");
         proxy.set(table);
     }
-    let now = Wanted { doors, datagrams, addresses: pieces::addresses(pieces) };
-    wanted.send_if_modified(|before| {
+    let now = DesiredListeners { listeners, datagrams, addresses: table_delta::addresses(pieces) };
+    desired.send_if_modified(|before| {
         let differs = *before != now;
         *before = now;
         differs
     });
 }
 
-/// The addresses by which the world outside knows this node, and those at which packets arrive here.
-fn places(context: &IngressContext) -> (Vec<IpAddr>, Vec<IpAddr>) {
+/// The node's external addresses, and the local addresses at which packets arrive.
+fn node_addresses(context: &IngressContext) -> (Vec<IpAddr>, Vec<IpAddr>) {
     let node = context.own_node();
     let addresses = node.iter().filter_map(|node| node.status.as_ref()).flat_map(|one| one.addresses.iter().flatten());
     let outside = addresses.filter(|one| one.type_ == "ExternalIP").filter_map(|one| one.address.parse().ok());

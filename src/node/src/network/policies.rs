@@ -1,100 +1,103 @@
-//! Feeds the node network what NetworkPolicies and those of administrators say of this node's pods.
+//! Enforces NetworkPolicies and admin network policies for this node's pods, by passing compiled tables to the `net`
+//! crate.
 //!
 //! ```text
-//! policies, namespaces, pods of the cluster ─► model::World ─► compile::table ─► Net::set_policies, for each address family
+//! policies, namespaces, cluster pods ─► model::PolicyModel ─► compile::table ─► Net::set_policies, per IP family
 //! ```
 //!
-//! Level-triggered, as the services are. A pod gets its network only after its policies were looked at ([`Covered`]), and `net`
-//! has the rules in force before the pod's address. While there is no policy, nothing is watched but that.
+//! The loop is level-triggered, like the one for Services. A pod gets its network only after its policies have been
+//! evaluated ([`PolicyCoverage`]), and `net` installs the rules before the pod's address. While no policy exists, only
+//! policies are watched.
 
+pub mod admin_policies;
+pub mod admin_policy_stream;
 pub mod compile;
-pub mod decrees;
-pub mod directory;
-pub mod facts;
 pub mod model;
-pub mod told;
+pub mod peer_info;
+pub mod pod_index;
 
+pub use crate::compat::in_network_policies::*;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::backoff::Backoff;
-use client::{EventType, Informer, Informers, Observed, Subscription, chain};
+use client::{EventType, Informer, Informers, Observed, Subscription, format_error};
 use k8s_openapi::api::core::v1::{Namespace, Node as NodeObject, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use net::{Net, NetError, PolicyTable};
 use tokio::sync::watch;
 
+use self::admin_policies::ClusterPolicy;
+use self::admin_policy_stream::AdminPolicyStream;
 use self::compile::PolicyName;
-use self::decrees::ClusterPolicy;
-use self::directory::{Directory, Memory};
-use self::facts::{NodeFacts, PodFacts};
-use self::model::World;
-use self::told::Told;
+use self::model::PolicyModel;
+use self::peer_info::{NodePeerInfo, PodPeerInfo};
+use self::pod_index::{PodIndex, PodIndexCache};
 use crate::context::{Context, deref_to_base};
-use crate::network::pace::Pace;
 use crate::network::sleep;
+use crate::network::throttle::RebuildThrottle;
 
-const RETRY: Duration = Duration::from_millis(500);
-const SLOWEST_RETRY: Duration = Duration::from_secs(30);
-/// For a pod to wait until its policies are known.
-const PATIENCE: Duration = Duration::from_secs(30);
-const TOO_LARGE: &str = "its rules have more ports times peers than this node can take, or there are too many policies beside it, \
-                         and they let nobody through: write ranges of ports, fewer and wider peers, and fewer policies";
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// How long a pod waits for its policies to be evaluated.
+const COVERAGE_TIMEOUT: Duration = Duration::from_secs(30);
+const TOO_LARGE_MESSAGE: &str = "the policy exceeds this node's limits (too many ports times peers, or too many policies), so the affected \
+     rules allow no traffic: use port ranges, fewer and broader peers, and fewer policies";
 
 /// The handles that NetworkPolicy enforcement needs.
 pub(crate) struct PolicyContext {
     pub(crate) base: Arc<Context>,
     pub(crate) net: Net,
-    pub(crate) policies: Arc<Covered>,
+    pub(crate) policies: Arc<PolicyCoverage>,
 }
 
 deref_to_base!(PolicyContext);
 
-/// The pods whose policies are in force, or will be with their address.
-pub(crate) struct Covered(watch::Sender<Pods>);
+/// The pods whose policies are enforced, or will be as soon as they have an address.
+pub(crate) struct PolicyCoverage(watch::Sender<CoveredPods>);
 
-enum Pods {
+enum CoveredPods {
     None,
-    /// By their UIDs.
+    /// The UIDs of the covered pods.
     Some(BTreeSet<String>),
-    /// There are no policies.
+    /// All pods are covered, because there are no policies.
     All,
 }
 
-impl Default for Covered {
+impl Default for PolicyCoverage {
     fn default() -> Self {
-        Self(watch::Sender::new(Pods::None))
+        Self(watch::Sender::new(CoveredPods::None))
     }
 }
 
-impl Covered {
-    /// Whether the rules for the pods that run are in force.
-    pub(crate) fn is_known(&self) -> bool {
-        !matches!(*self.0.borrow(), Pods::None)
+impl PolicyCoverage {
+    /// Whether the rules for the running pods are enforced.
+    pub(crate) fn is_synced(&self) -> bool {
+        !matches!(*self.0.borrow(), CoveredPods::None)
     }
 
-    /// Waits until they are.
-    pub(crate) async fn known(&self) {
-        if self.0.subscribe().wait_for(|pods| !matches!(pods, Pods::None)).await.is_err() {
+    /// Waits until the rules for the running pods are enforced.
+    pub(crate) async fn synced(&self) {
+        if self.0.subscribe().wait_for(|pods| !matches!(pods, CoveredPods::None)).await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// Waits until the pod is among them; false when that takes too long.
-    pub(crate) async fn includes(&self, uid: &str) -> bool {
+    /// Waits until the pod is covered. Returns false after a timeout.
+    pub(crate) async fn wait_for_pod(&self, uid: &str) -> bool {
         let mut pods = self.0.subscribe();
         let included = pods.wait_for(|pods| match pods {
-            Pods::None => false,
-            Pods::Some(uids) => uids.contains(uid),
-            Pods::All => true,
+            CoveredPods::None => false,
+            CoveredPods::Some(uids) => uids.contains(uid),
+            CoveredPods::All => true,
         });
-        matches!(tokio::time::timeout(PATIENCE, included).await, Ok(Ok(_)))
+        matches!(tokio::time::timeout(COVERAGE_TIMEOUT, included).await, Ok(Ok(_)))
     }
 }
 
-/// Keeps the policies in force until the node stops; they stay so afterwards.
+/// Enforces the policies until the node stops. The rules stay in the kernel afterwards.
 pub(crate) fn start(context: &Arc<PolicyContext>) {
     let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
     tasks.spawn(async move { stop.run_until_cancelled(run(&context)).await });
@@ -105,37 +108,37 @@ async fn run(context: &PolicyContext) {
     let mut changes = policies.subscribe();
     policies.synced().await;
     context.pods.synced().await;
-    let mut told = Told::follow(context);
-    told.known().await;
-    let mut around: Option<Around> = None;
-    let mut set = Tables::default();
-    let (mut backoff, mut pace) = (Backoff::new(RETRY, SLOWEST_RETRY), Pace::default());
+    let mut admin_stream = AdminPolicyStream::follow(context);
+    admin_stream.synced().await;
+    let mut inputs: Option<PolicyInputs> = None;
+    let mut set = PolicyTables::default();
+    let (mut backoff, mut pace) = (Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY), RebuildThrottle::default());
     loop {
-        let (list, decrees) = (policies.list(), told.look());
-        if list.is_empty() && decrees.is_empty() {
-            around = None;
-        } else if around.is_none() {
-            around = Some(Around::open(context).await);
+        let (list, admin_policies) = (policies.list(), admin_stream.snapshot());
+        if list.is_empty() && admin_policies.is_empty() {
+            inputs = None;
+        } else if inputs.is_none() {
+            inputs = Some(PolicyInputs::open(context).await);
         }
-        let (wanted, covered) = match &mut around {
-            Some(around) => around.look(context, &list, &decrees),
-            None => (Tables::none(context), Pods::All),
+        let (desired, covered) = match &mut inputs {
+            Some(inputs) => inputs.compute_tables(context, &list, &admin_policies),
+            None => (PolicyTables::unrestricted(context), CoveredPods::All),
         };
-        let retry = match wanted.put(context, &mut set).await {
+        let retry = match desired.apply(context, &mut set).await {
             Ok(()) => {
                 backoff.reset();
                 context.policies.0.send_replace(covered);
                 None
             }
             Err(error) => {
-                tracing::warn!(error = %chain(&error), "cannot enforce network policies; trying again");
+                tracing::warn!(error = %format_error(&error), "cannot enforce network policies; retrying");
                 Some(backoff.next_delay())
             }
         };
         let change = async {
             tokio::select! {
-                alive = written(&mut changes, &mut told) => alive,
-                alive = moved(&mut around, context) => alive,
+                alive = policies_changed(&mut changes, &mut admin_stream) => alive,
+                alive = inputs_changed(&mut inputs, context) => alive,
                 () = sleep(retry) => true,
             }
         };
@@ -146,108 +149,114 @@ async fn run(context: &PolicyContext) {
     }
 }
 
-/// What the network has, or is to have. `None`: it was not told yet, or there is no such family.
+/// The applied or desired table of each IP family. `None`: not applied yet, or the cluster lacks that family.
 #[derive(Default)]
-struct Tables {
-    first: Option<PolicyTable>,
-    second: Option<PolicyTable<Ipv6Addr>>,
+struct PolicyTables {
+    ipv4: Option<PolicyTable>,
+    ipv6: Option<PolicyTable<Ipv6Addr>>,
 }
 
-impl Tables {
-    /// All pods are open.
-    fn none(context: &PolicyContext) -> Self {
-        let second = context.net.config().second.as_ref().map(|_| PolicyTable::default());
-        Self { first: Some(PolicyTable::default()), second }
+impl PolicyTables {
+    /// Tables that restrict no pod.
+    fn unrestricted(context: &PolicyContext) -> Self {
+        let ipv6 = context.net.config().second.as_ref().map(|_| PolicyTable::default());
+        Self { ipv4: Some(PolicyTable::default()), ipv6 }
     }
 
-    /// With the policies that are too large.
-    fn of(context: &PolicyContext, world: &World, own: &[(&str, PodFacts)]) -> (Self, BTreeSet<PolicyName>) {
+    /// Compiles the tables, and also returns the policies that are too large.
+    fn build(
+        context: &PolicyContext,
+        model: &PolicyModel,
+        own: &[(&str, PodPeerInfo)],
+    ) -> (Self, BTreeSet<PolicyName>) {
         let own = || own.iter().map(|(uid, pod)| (*uid, pod));
-        let (first, mut too_large) = compile::table_within_budgets(world, own());
-        let second = context.net.config().second.as_ref().map(|_| {
-            let (second, too) = compile::table_within_budgets(world, own());
+        let (first, mut too_large) = compile::table_within_budgets(model, own());
+        let ipv6 = context.net.config().second.as_ref().map(|_| {
+            let (ipv6, too) = compile::table_within_budgets(model, own());
             too_large.extend(too);
-            second
+            ipv6
         });
-        (Self { first: Some(first), second }, too_large)
+        (Self { ipv4: Some(first), ipv6 }, too_large)
     }
 
-    /// Hands over what is another table than `set` has.
-    async fn put(self, context: &PolicyContext, set: &mut Tables) -> Result<(), NetError> {
-        if let Some(wanted) = self.first.filter(|wanted| set.first.as_ref() != Some(wanted)) {
-            // Whatever comes of it, the former table is not to be relied on.
-            set.first = None;
-            context.net.set_policies(wanted.clone()).await?;
-            tracing::debug!(pods = wanted.pods.len(), "network policies set");
-            set.first = Some(wanted);
+    /// Applies the tables that differ from those in `set`.
+    async fn apply(self, context: &PolicyContext, set: &mut PolicyTables) -> Result<(), NetError> {
+        if let Some(desired) = self.ipv4.filter(|desired| set.ipv4.as_ref() != Some(desired)) {
+            // After a failure, the previous table cannot be relied on either.
+            set.ipv4 = None;
+            context.net.set_policies(desired.clone()).await?;
+            tracing::debug!(pods = desired.pods.len(), "network policies set");
+            set.ipv4 = Some(desired);
         }
-        if let Some(wanted) = self.second.filter(|wanted| set.second.as_ref() != Some(wanted)) {
-            set.second = None;
-            context.net.set_policies6(wanted.clone()).await?;
-            tracing::debug!(pods = wanted.pods.len(), "network policies for IPv6 set");
-            set.second = Some(wanted);
+        if let Some(desired) = self.ipv6.filter(|desired| set.ipv6.as_ref() != Some(desired)) {
+            set.ipv6 = None;
+            context.net.set_policies6(desired.clone()).await?;
+            tracing::debug!(pods = desired.pods.len(), "network policies for IPv6 set");
+            set.ipv6 = Some(desired);
         }
         Ok(())
     }
 }
 
-/// What policies are about, watched while there are any.
-struct Around {
+/// The objects that policies refer to. They are watched only while a policy exists.
+struct PolicyInputs {
     namespaces: Informer<Namespace>,
-    of_namespaces: Subscription<Namespace>,
-    of_own: Subscription<Pod>,
-    of_nodes: Subscription<NodeObject>,
+    namespace_changes: Subscription<Namespace>,
+    local_pod_changes: Subscription<Pod>,
+    node_changes: Subscription<NodeObject>,
     gateways: Vec<IpAddr>,
-    /// `None`: no rule goes by them.
-    nodes: Option<Vec<NodeFacts>>,
-    directory: Directory,
-    /// Policies that are too large, whose owners know.
+    /// `None` if no rule selects nodes.
+    nodes: Option<Vec<NodePeerInfo>>,
+    pod_index: PodIndex,
+    /// The oversized policies that have already been reported.
     too_large: BTreeSet<PolicyName>,
-    /// The namespaces are let go with it.
+    /// Dropping this stops the Namespace informer.
     _informers: Informers,
 }
 
-impl Around {
-    async fn open(context: &PolicyContext) -> Around {
+impl PolicyInputs {
+    async fn open(context: &PolicyContext) -> PolicyInputs {
         let informers = context.informers.borrowed();
         let namespaces: Informer<Namespace> = informers.of();
         tokio::join!(namespaces.synced(), context.pods.synced(), context.node.synced());
-        let memory = Memory::new(context.informers.kept().map(|kept| kept.keeper().clone()));
-        let mut directory = Directory::open(context.client.clone(), memory, context.is_offline());
-        directory.complete().await;
-        Around {
-            of_namespaces: namespaces.subscribe(),
+        let cache = PodIndexCache::new(context.informers.offline_cache().map(|kept| kept.keeper().clone()));
+        let mut pod_index = PodIndex::open(context.client.clone(), cache, context.is_offline());
+        pod_index.synced().await;
+        PolicyInputs {
+            namespace_changes: namespaces.subscribe(),
             namespaces,
-            of_own: context.pods.subscribe(),
-            of_nodes: context.node.subscribe(),
+            local_pod_changes: context.pods.subscribe(),
+            node_changes: context.node.subscribe(),
             gateways: Vec::new(),
             nodes: None,
-            directory,
+            pod_index,
             too_large: BTreeSet::new(),
             _informers: informers,
         }
     }
 
-    /// The table for what there is now, and the pods that it was made for.
-    fn look(
+    /// The tables for the current state, and the pods that they cover.
+    fn compute_tables(
         &mut self,
         context: &PolicyContext,
         policies: &[Arc<NetworkPolicy>],
-        decrees: &[ClusterPolicy],
-    ) -> (Tables, Pods) {
-        drain(&mut self.of_namespaces);
-        drain(&mut self.of_own);
-        drain(&mut self.of_nodes);
+        admin_policies: &[ClusterPolicy],
+    ) -> (PolicyTables, CoveredPods) {
+        drain(&mut self.namespace_changes);
+        drain(&mut self.local_pod_changes);
+        drain(&mut self.node_changes);
         self.gateways = gateways(context);
-        self.nodes = decrees.iter().any(ClusterPolicy::names_nodes).then(|| nodes(context));
-        let Some(mut pods) = self.directory.look() else { return (Tables::none(context), Pods::All) };
+        self.nodes = admin_policies.iter().any(ClusterPolicy::selects_nodes).then(|| nodes(context));
+        let Some(mut pods) = self.pod_index.snapshot() else {
+            return (PolicyTables::unrestricted(context), CoveredPods::All);
+        };
         let mut own = context.pods.list();
-        own.retain(|pod| context.is_mine(pod));
+        own.retain(|pod| context.is_bound_here(pod));
         let uids: BTreeSet<String> = own.iter().filter_map(|pod| pod.metadata.uid.clone()).collect();
-        let own: Vec<(&str, PodFacts)> =
-            own.iter().filter_map(|pod| Some((pod.metadata.uid.as_deref()?, PodFacts::of(pod)?))).collect();
-        if !self.directory.is_complete() {
-            // Those of other nodes are let in once a server tells of them.
+        let own: Vec<(&str, PodPeerInfo)> =
+            own.iter().filter_map(|pod| Some((pod.metadata.uid.as_deref()?, PodPeerInfo::from_pod(pod)?))).collect();
+        if !self.pod_index.is_synced() {
+            // Pods on other nodes are allowed once a server has listed them.
             pods = own.iter().map(|(_, pod)| Arc::new(pod.clone())).collect();
         }
         let namespaces = self.namespaces.list();
@@ -255,80 +264,82 @@ impl Around {
             let meta = &namespace.metadata;
             (meta.name.clone().unwrap_or_default(), meta.labels.clone().unwrap_or_default())
         });
-        // Policies of namespaces that have no pod here cost this node nothing.
-        let homes: BTreeSet<&str> = own.iter().map(|(_, pod)| pod.namespace.as_str()).collect();
-        let is_here = |policy: &&Arc<NetworkPolicy>| homes.contains(policy.metadata.namespace.as_deref().unwrap_or(""));
+        // Skip the policies of namespaces that have no pod on this node.
+        let local_namespaces: BTreeSet<&str> = own.iter().map(|(_, pod)| pod.namespace.as_str()).collect();
+        let is_here = |policy: &&Arc<NetworkPolicy>| {
+            local_namespaces.contains(policy.metadata.namespace.as_deref().unwrap_or(""))
+        };
         let here: Vec<Arc<NetworkPolicy>> = policies.iter().filter(is_here).cloned().collect();
-        let dns = self.gateways.iter().map(|gateway| Arc::new(PodFacts::dns(*gateway)));
-        let world = World::new(namespaces, pods.into_iter().chain(dns), &here);
-        let world = world.ruled_by(decrees, self.nodes.as_deref().unwrap_or_default());
-        let (tables, too_large) = Tables::of(context, &world, &own);
-        self.tell(context, policies, decrees, too_large);
-        (tables, Pods::Some(uids))
+        let dns = self.gateways.iter().map(|gateway| Arc::new(PodPeerInfo::dns(*gateway)));
+        let model = PolicyModel::new(namespaces, pods.into_iter().chain(dns), &here);
+        let model = model.with_admin_policies(admin_policies, self.nodes.as_deref().unwrap_or_default());
+        let (tables, too_large) = PolicyTables::build(context, &model, &own);
+        self.report_too_large(context, policies, admin_policies, too_large);
+        (tables, CoveredPods::Some(uids))
     }
 
-    /// Tells the owners of policies that have become too large.
-    fn tell(
+    /// Records an event for each policy that has become too large.
+    fn report_too_large(
         &mut self,
         context: &PolicyContext,
         policies: &[Arc<NetworkPolicy>],
-        decrees: &[ClusterPolicy],
+        admin_policies: &[ClusterPolicy],
         too_large: BTreeSet<PolicyName>,
     ) {
         for (namespace, name) in too_large.difference(&self.too_large) {
             if namespace.is_empty() {
-                let policy = decrees.iter().find(|policy| policy.title() == *name);
+                let policy = admin_policies.iter().find(|policy| policy.title() == *name);
                 let Some(policy) = policy.map(ClusterPolicy::reference) else { continue };
-                context.events.event_for(policy, EventType::Warning, "PolicyTooLarge", TOO_LARGE);
+                context.events.event_for(policy, EventType::Warning, "PolicyTooLarge", TOO_LARGE_MESSAGE);
                 continue;
             }
             let is_it = |policy: &&Arc<NetworkPolicy>| {
                 policy.metadata.namespace.as_ref() == Some(namespace) && policy.metadata.name.as_ref() == Some(name)
             };
             let Some(policy) = policies.iter().find(is_it) else { continue };
-            context.events.event(&**policy, EventType::Warning, "PolicyTooLarge", TOO_LARGE);
+            context.events.event(&**policy, EventType::Warning, "PolicyTooLarge", TOO_LARGE_MESSAGE);
         }
         self.too_large = too_large;
     }
 }
 
-/// Where the nodes answer pods' questions for names.
+/// The addresses of the nodes' DNS servers.
 fn gateways(context: &PolicyContext) -> Vec<IpAddr> {
-    let mut all: Vec<IpAddr> = context.node.list().iter().filter_map(|node| facts::name_server(node)).collect();
-    all.extend(crate::network::dns::place(context, &context.net));
+    let mut all: Vec<IpAddr> = context.node.list().iter().filter_map(|node| peer_info::name_server(node)).collect();
+    all.extend(crate::network::dns::server_ip(context, &context.net));
     all.sort_unstable();
     all.dedup();
     all
 }
 
-fn nodes(context: &PolicyContext) -> Vec<NodeFacts> {
-    context.node.list().iter().map(|node| NodeFacts::of(node)).collect()
+fn nodes(context: &PolicyContext) -> Vec<NodePeerInfo> {
+    context.node.list().iter().map(|node| NodePeerInfo::from_node(node)).collect()
 }
 
-/// Waits for a change of the policies themselves.
-async fn written(changes: &mut Subscription<NetworkPolicy>, told: &mut Told) -> bool {
+/// Waits for a change to the policies.
+async fn policies_changed(changes: &mut Subscription<NetworkPolicy>, admin_stream: &mut AdminPolicyStream) -> bool {
     tokio::select! {
         alive = next(changes) => alive,
-        () = told.changed() => true,
+        () = admin_stream.changed() => true,
     }
 }
 
-/// Waits for a change of what policies are about; for ever while there are none.
-async fn moved(around: &mut Option<Around>, context: &PolicyContext) -> bool {
-    let Some(around) = around else { return std::future::pending().await };
+/// Waits for a change to the objects that policies refer to. Never resolves while there is no policy.
+async fn inputs_changed(inputs: &mut Option<PolicyInputs>, context: &PolicyContext) -> bool {
+    let Some(inputs) = inputs else { return std::future::pending().await };
     loop {
         tokio::select! {
-            () = around.directory.changed() => return true,
-            alive = next(&mut around.of_namespaces) => return alive,
-            change = around.of_own.next() => match change {
+            () = inputs.pod_index.changed() => return true,
+            alive = next(&mut inputs.namespace_changes) => return alive,
+            change = inputs.local_pod_changes.next() => match change {
                 None => return false,
-                Some(change) if context.is_mine(change.object()) => return true,
+                Some(change) if context.is_bound_here(change.object()) => return true,
                 Some(_) => {}
             },
-            alive = next(&mut around.of_nodes) => {
-                // Nodes change often, and their ranges and labels seldom.
-                let others = around.nodes.as_ref().is_some_and(|known| nodes(context) != *known);
-                if !alive || others || gateways(context) != around.gateways {
+            alive = next(&mut inputs.node_changes) => {
+                // Nodes change often, but their CIDRs and labels rarely do.
+                let others = inputs.nodes.as_ref().is_some_and(|known| nodes(context) != *known);
+                if !alive || others || gateways(context) != inputs.gateways {
                     return alive;
                 }
             }

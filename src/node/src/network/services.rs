@@ -1,13 +1,14 @@
-//! Feeds the node network what the API says of services: [`table`] makes the whole table from Services, EndpointSlices
-//! and the node's zone, and it is set whenever it differs from the one before. A cluster of two address families has two.
+//! The Service proxy, rk's counterpart of kube-proxy. [`table`] builds the whole service table from Services,
+//! EndpointSlices and the node's zone, and it is passed to the `net` crate whenever it changes. A dual-stack cluster
+//! has two tables.
 //!
-//! Level-triggered: no single event matters, only what the informers hold after it.
+//! The loop is level-triggered: only the informers' contents matter, not individual events.
 
 pub mod endpoints;
-mod follower;
-mod health;
-pub(crate) mod own;
-mod stand_in;
+mod health_check_node_port;
+mod kube_proxy_compat;
+pub(crate) mod kubelet_port;
+mod programming_latency;
 pub mod table;
 
 use std::collections::BTreeSet;
@@ -16,46 +17,46 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use client::backoff::Backoff;
-use client::{EventType, Informer, Informers, ObjectKey, Observed, Subscription, chain};
+use client::{EventType, Informer, Informers, ObjectKey, Observed, Subscription, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node as NodeObject, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use net::{Net, NetError, Protocol, ServiceTable};
 
-use self::follower::Follower;
-pub(crate) use self::stand_in::Upkeep;
-use self::table::{Place, Skip};
+pub(crate) use self::kube_proxy_compat::ProxyStatus;
+use self::programming_latency::LatencyTracker;
+use self::table::{NodeTopology, SkippedServices};
 pub use crate::compat::services::*;
 use crate::context::{Context, deref_to_base};
-use crate::network::family::Family;
-use crate::network::ingress::{Ingresses, Led};
-use crate::network::pace::Pace;
-use crate::network::{second, sleep};
+use crate::network::ingress::{Ingresses, ProxyRedirects};
+use crate::network::ip_family::Family;
+use crate::network::throttle::RebuildThrottle;
+use crate::network::{dual_stack, sleep};
 
-const TOO_LARGE: &str = "not all of its ports are served, if any: those of this namespace's services, times the addresses that each \
-                         leads to, are too many";
-/// Told of; the others come when these are mended.
-const MOST_TOLD: usize = 20;
-const RETRY: Duration = Duration::from_millis(500);
-const SLOWEST_RETRY: Duration = Duration::from_secs(30);
+const TOO_LARGE_MESSAGE: &str = "some or all ports of this Service are not served: the Services of this namespace exceed the limit on \
+     ports times endpoints";
+/// The maximum number of omitted Services that are reported. The rest appear once these are fixed.
+const MAX_REPORTED_SERVICES: usize = 20;
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The handles that the Service proxy needs.
 pub(crate) struct ServiceContext {
     pub(crate) base: Arc<Context>,
     pub(crate) net: Net,
     pub(crate) ingresses: Arc<Ingresses>,
-    pub(crate) upkeep: Arc<Upkeep>,
+    pub(crate) proxy_status: Arc<ProxyStatus>,
 }
 
 deref_to_base!(ServiceContext);
 
-/// Keeps the node's service table until the node stops.
+/// Keeps the service table up to date until the node stops.
 pub(crate) fn spawn(context: &Arc<ServiceContext>) {
     let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
     let work = async move {
-        // Without rk's Services the ports are kube-proxy's, or its successor's.
+        // If rk's Service proxy is disabled, these ports belong to kube-proxy or its replacement.
         if context.net.config().services {
-            tokio::join!(run(&context), stand_in::run(&context));
+            tokio::join!(run(&context), kube_proxy_compat::run(&context));
         } else {
             run(&context).await;
         }
@@ -63,27 +64,27 @@ pub(crate) fn spawn(context: &Arc<ServiceContext>) {
     tasks.spawn(async move { stop.run_until_cancelled(work).await });
 }
 
-/// Services and their endpoints, as both the service table and the DNS zone are made from.
-pub(crate) struct Sources {
+/// The Services and EndpointSlices from which the service table and the DNS zone are built.
+pub(crate) struct ServiceInformers {
     pub(crate) services: Informer<Service>,
     pub(crate) slices: Informer<EndpointSlice>,
 }
 
-/// Tells when the sources have changed.
-pub(crate) struct Changes {
+/// A throttled subscription to changes of Services and EndpointSlices.
+pub(crate) struct ServiceChanges {
     services: Subscription<Service>,
     slices: Subscription<EndpointSlice>,
-    pace: Pace,
+    throttle: RebuildThrottle,
 }
 
-impl Sources {
-    pub(crate) fn of(informers: &Informers) -> Sources {
-        Sources { services: informers.of(), slices: informers.of() }
+impl ServiceInformers {
+    pub(crate) fn new(informers: &Informers) -> ServiceInformers {
+        ServiceInformers { services: informers.of(), slices: informers.of() }
     }
 
-    pub(crate) fn subscribe(&self) -> Changes {
+    pub(crate) fn subscribe(&self) -> ServiceChanges {
         let (services, slices) = (self.services.subscribe(), self.slices.subscribe());
-        Changes { services, slices, pace: Pace::default() }
+        ServiceChanges { services, slices, throttle: RebuildThrottle::default() }
     }
 
     pub(crate) async fn synced(&self) {
@@ -91,15 +92,15 @@ impl Sources {
     }
 }
 
-impl Changes {
-    /// Waits for a change and takes those that come with it. False: the informers have stopped.
+impl ServiceChanges {
+    /// Waits for a change and drains those that follow it. Returns false if the informers have stopped.
     pub(crate) async fn next(&mut self) -> bool {
         self.next_or(std::future::pending()).await
     }
 
-    /// The same, or waits for something else, which tells whether to go on.
+    /// Like `next`, but also resolves with `other`, whose result says whether to continue.
     pub(crate) async fn next_or(&mut self, other: impl Future<Output = bool>) -> bool {
-        let Changes { services, slices, pace } = self;
+        let ServiceChanges { services, slices, throttle } = self;
         let change = async {
             tokio::select! {
                 change = services.next() => change.is_some(),
@@ -107,7 +108,7 @@ impl Changes {
                 alive = other => alive,
             }
         };
-        let alive = pace.after(change).await;
+        let alive = throttle.after(change).await;
         drain(services);
         drain(slices);
         alive
@@ -118,157 +119,169 @@ fn drain<K: Observed>(changes: &mut Subscription<K>) {
     while changes.try_next().is_some() {}
 }
 
-/// What the tables depend on beside services, as it is now.
+/// The current inputs of the tables, other than Services and EndpointSlices.
 #[derive(PartialEq, Eq)]
-struct Around {
+struct NodeInputs {
     zone: Option<String>,
-    first: Side<Ipv4Addr>,
-    /// `None`: the cluster has IPv4 alone.
-    second: Option<Side<Ipv6Addr>>,
+    ipv4: FamilyInputs<Ipv4Addr>,
+    /// `None` in an IPv4-only cluster.
+    ipv6: Option<FamilyInputs<Ipv6Addr>>,
 }
 
-/// The same for one address family.
+/// The inputs for one IP family.
 #[derive(PartialEq, Eq)]
-struct Side<A: Family> {
+struct FamilyInputs<A: Family> {
     gateway: Option<A>,
     /// The node's own address, which may change.
-    own: Option<A>,
-    inside: Vec<A::Net>,
-    outside: own::Outside<A>,
-    /// Addresses and ports of Gateways, with the port of the node's proxy, whose they are.
-    led: Vec<(A, Protocol, u16, u16)>,
+    node_ip: Option<A>,
+    cluster_cidrs: Vec<A::Net>,
+    nat_addresses: kubelet_port::NatAddresses<A>,
+    /// The address, protocol and port of each Gateway listener, and the port of the node's proxy that serves it.
+    gateway_listeners: Vec<(A, Protocol, u16, u16)>,
 }
 
-impl Around {
-    fn of(context: &ServiceContext) -> Around {
+impl NodeInputs {
+    fn current(context: &ServiceContext) -> NodeInputs {
         let (config, node, nodes) = (context.net.config(), context.own_node(), context.node.list());
         let (own, gateway) = (Ipv4Addr::from_ip(context.net.node_ip()), context.net.gateway());
-        let led = context.ingresses.led().borrow().clone();
-        let second = config.second.as_ref().map(|second| {
-            let here = *context.second.borrow();
-            Side::of(&nodes, node.as_deref(), second.cluster_cidr, here.ip, here.gateway()).leading(&led)
+        let led = context.ingresses.subscribe_redirects().borrow().clone();
+        let ipv6 = config.second.as_ref().map(|ipv6| {
+            let here = *context.dual_stack.borrow();
+            FamilyInputs::new(&nodes, node.as_deref(), ipv6.cluster_cidr, here.ip, here.gateway())
+                .with_gateway_listeners(&led)
         });
-        Around {
+        NodeInputs {
             zone: node.as_deref().and_then(zone_of),
-            first: Side::of(&nodes, node.as_deref(), config.cluster_cidr, own, gateway).leading(&led),
-            second,
+            ipv4: FamilyInputs::new(&nodes, node.as_deref(), config.cluster_cidr, own, gateway)
+                .with_gateway_listeners(&led),
+            ipv6,
         }
     }
 }
 
-impl<A: Family> Side<A> {
-    fn of(
+impl<A: Family> FamilyInputs<A> {
+    fn new(
         nodes: &[Arc<NodeObject>],
         node: Option<&NodeObject>,
         pods: A::Net,
-        own: Option<A>,
+        node_ip: Option<A>,
         gateway: Option<A>,
     ) -> Self {
-        let outside = node.map(own::Outside::of).unwrap_or_default();
-        Self { gateway, own, inside: own::inside(nodes, pods, own), outside, led: Vec::new() }
+        let nat_addresses = node.map(kubelet_port::NatAddresses::from_node).unwrap_or_default();
+        Self {
+            gateway,
+            node_ip,
+            cluster_cidrs: kubelet_port::cluster_cidrs(nodes, pods, node_ip),
+            nat_addresses,
+            gateway_listeners: Vec::new(),
+        }
     }
 
-    fn leading(self, led: &Led) -> Self {
+    fn with_gateway_listeners(self, led: &ProxyRedirects) -> Self {
         let all = led.addresses.iter().filter_map(|(ip, ports)| Some((A::from_ip(*ip)?, ports)));
         let connections = all.flat_map(|(ip, ports)| ports.iter().map(move |port| (ip, Protocol::Tcp, *port, *port)));
         let datagrams = led.datagrams.iter();
         let datagrams = datagrams.filter_map(|(at, own)| Some((A::from_ip(at.ip())?, Protocol::Udp, at.port(), *own)));
-        Self { led: connections.chain(datagrams).collect(), ..self }
+        Self { gateway_listeners: connections.chain(datagrams).collect(), ..self }
     }
 
-    /// Adds what is the node's own; `port` is its port, or 0.
-    fn complete(&self, mut table: ServiceTable<A>, port: u16) -> ServiceTable<A> {
-        self.outside.lead_in(&mut table);
-        if let Some(own) = self.own {
-            // Before the Services whose addresses these are, which have no endpoints.
-            table.ports.splice(0..0, self.led.iter().map(|one| own::entrance(own, *one)));
+    /// Adds the node's own entries. `port` is the kubelet port, or 0.
+    fn add_node_entries(&self, mut table: ServiceTable<A>, port: u16) -> ServiceTable<A> {
+        self.nat_addresses.add_internal_ips(&mut table);
+        if let Some(own) = self.node_ip {
+            // They must precede the Services that own these addresses, which have no endpoints.
+            table.ports.splice(0..0, self.gateway_listeners.iter().map(|one| kubelet_port::gateway_entry(own, *one)));
         }
-        if let (Some(own), Some(gateway)) = (self.own, self.gateway)
+        if let (Some(own), Some(gateway)) = (self.node_ip, self.gateway)
             && port != 0
         {
-            // Before all others, who would take the port from it.
-            table.ports.insert(0, own::row(own, gateway, port, self.inside.clone()));
+            // It comes first, so that no Service can take the port.
+            table.ports.insert(0, kubelet_port::kubelet_entry(own, gateway, port, self.cluster_cidrs.clone()));
         }
         table
     }
 }
 
-/// The tables that the network has.
+/// The tables that have been applied.
 #[derive(Default)]
-struct Set {
-    first: Option<ServiceTable>,
-    second: Option<ServiceTable<Ipv6Addr>>,
+struct AppliedTables {
+    ipv4: Option<ServiceTable>,
+    ipv6: Option<ServiceTable<Ipv6Addr>>,
 }
 
-impl Set {
-    /// Hands over what is another table than before.
-    async fn put(
+impl AppliedTables {
+    /// Applies the tables that have changed.
+    async fn apply(
         &mut self,
         net: &Net,
         first: ServiceTable,
         second: Option<ServiceTable<Ipv6Addr>>,
     ) -> Result<(), NetError> {
-        if self.first.as_ref() != Some(&first) {
+        if self.ipv4.as_ref() != Some(&first) {
             net.set_services(first.clone()).await?;
             tracing::debug!(ports = first.ports.len(), "service table set");
-            self.first = Some(first);
+            self.ipv4 = Some(first);
         }
-        if let Some(second) = second.filter(|wanted| self.second.as_ref() != Some(wanted)) {
+        if let Some(second) = second.filter(|wanted| self.ipv6.as_ref() != Some(wanted)) {
             net.set_services6(second.clone()).await?;
             tracing::debug!(ports = second.ports.len(), "service table for IPv6 set");
-            self.second = Some(second);
+            self.ipv6 = Some(second);
         }
         Ok(())
     }
 }
 
 async fn run(context: &ServiceContext) {
-    let (config, sources) = (&context.config, Sources::of(&context.informers));
+    let (config, sources) = (&context.config, ServiceInformers::new(&context.informers));
     let (mut changes, mut nodes) = (sources.subscribe(), context.node.subscribe());
-    let (mut here, mut led) = (context.second.subscribe(), context.ingresses.led());
+    let (mut here, mut led) = (context.dual_stack.subscribe(), context.ingresses.subscribe_redirects());
     tokio::join!(sources.synced(), context.node.synced());
-    let mut place = Place { node: config.name.clone(), zone: None };
-    let skip = Skip { dns: config.cluster_dns.clone() };
-    let (mut set, mut follower) = (Set::default(), Follower::new(Timestamp::now()));
-    let (mut checks, mut told) = (health::Servers::new(Arc::clone(&context.upkeep)), BTreeSet::new());
-    let mut backoff = Backoff::new(RETRY, SLOWEST_RETRY);
+    let mut place = NodeTopology { node: config.name.clone(), zone: None };
+    let skip = SkippedServices { dns: config.cluster_dns.clone() };
+    let (mut set, mut latency) = (AppliedTables::default(), LatencyTracker::new(Timestamp::now()));
+    let (mut checks, mut reported) =
+        (health_check_node_port::HealthCheckServers::new(Arc::clone(&context.proxy_status)), BTreeSet::new());
+    let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         here.mark_unchanged();
         let began = Instant::now();
-        context.upkeep.begins(began);
+        context.proxy_status.sync_started(began);
         led.mark_unchanged();
-        let around = Around::of(context);
-        place.zone.clone_from(&around.zone);
+        let inputs = NodeInputs::current(context);
+        place.zone.clone_from(&inputs.zone);
         let (mut services, slices) = (sources.services.list(), sources.slices.list());
         if !context.net.config().services {
             services.clear();
         }
-        checks.set(health::answers(&services, &slices, &place.node), second::any(&context.net));
-        let (first, mut left_out) = table::build_within_bounds(&services, &slices, &place, &skip);
-        let first = around.first.complete(first, config.kubelet_port);
-        let second = around.second.as_ref().map(|side| {
+        checks.set(
+            health_check_node_port::health_by_port(&services, &slices, &place.node),
+            dual_stack::wildcard_address(&context.net),
+        );
+        let (first, mut omitted) = table::build_within_bounds(&services, &slices, &place, &skip);
+        let first = inputs.ipv4.add_node_entries(first, config.kubelet_port);
+        let second = inputs.ipv6.as_ref().map(|side| {
             let (second, more) = table::build_within_bounds(&services, &slices, &place, &skip);
-            left_out.extend(more);
-            side.complete(second, config.kubelet_port)
+            omitted.extend(more);
+            side.add_node_entries(second, config.kubelet_port)
         });
-        tell(context, &services, &told, &left_out);
-        told = left_out;
-        let retry = match set.put(&context.net, first, second).await {
+        report_omitted(context, &services, &reported, &omitted);
+        reported = omitted;
+        let retry = match set.apply(&context.net, first, second).await {
             Ok(()) => {
                 backoff.reset();
-                context.upkeep.followed(&follower.reach(&slices, Timestamp::now()));
+                context.proxy_status.record_latencies(&latency.record_applied(&slices, Timestamp::now()));
                 None
             }
             Err(error) => {
                 let delay = backoff.next_delay();
-                tracing::warn!(error = %chain(&error), ?delay, "cannot set the service table; trying again");
+                tracing::warn!(error = %format_error(&error), ?delay, "cannot apply the service table; retrying");
                 Some(delay)
             }
         };
-        context.upkeep.ends(began.elapsed(), retry.is_none());
+        context.proxy_status.sync_finished(began.elapsed(), retry.is_none());
         let other = async {
             tokio::select! {
-                alive = moved(&mut nodes, || Around::of(context) != around) => alive,
+                alive = nodes_changed(&mut nodes, || NodeInputs::current(context) != inputs) => alive,
                 Ok(()) = here.changed() => true,
                 Ok(()) = led.changed() => true,
                 () = sleep(retry) => true,
@@ -280,31 +293,32 @@ async fn run(context: &ServiceContext) {
     }
 }
 
-/// Says which services are left out that were not before. All nodes leave out the same: one of them tells the owners.
-fn tell(
+/// Reports the Services that are newly omitted. All nodes omit the same ones, so only one node records the events.
+fn report_omitted(
     context: &ServiceContext,
     services: &[Arc<Service>],
-    told: &BTreeSet<ObjectKey>,
-    left_out: &BTreeSet<ObjectKey>,
+    reported: &BTreeSet<ObjectKey>,
+    omitted: &BTreeSet<ObjectKey>,
 ) {
-    if left_out.is_subset(told) {
+    if omitted.is_subset(reported) {
         return;
     }
     let first = context.node.list().iter().filter_map(|node| node.metadata.name.clone()).min();
-    let is_news = |service: &&Arc<Service>| {
+    let is_new = |service: &&Arc<Service>| {
         let key = ObjectKey::of(&***service);
-        left_out.contains(&key) && !told.contains(&key)
+        omitted.contains(&key) && !reported.contains(&key)
     };
-    for service in services.iter().filter(is_news).take(MOST_TOLD) {
-        tracing::warn!(service = %ObjectKey::of(&**service), "{TOO_LARGE}");
+    for service in services.iter().filter(is_new).take(MAX_REPORTED_SERVICES) {
+        tracing::warn!(service = %ObjectKey::of(&**service), "{TOO_LARGE_MESSAGE}");
         if first.as_ref() == Some(&context.config.name) {
-            context.events.event(&**service, EventType::Warning, "ServiceTooLarge", TOO_LARGE);
+            context.events.event(&**service, EventType::Warning, "ServiceTooLarge", TOO_LARGE_MESSAGE);
         }
     }
 }
 
-/// Waits until nodes differ in what matters: they change often, and little of that does. False: the informers have stopped.
-pub(crate) async fn moved(changes: &mut Subscription<NodeObject>, differs: impl Fn() -> bool) -> bool {
+/// Waits until `differs` is true after a Node change; most changes are irrelevant. Returns false if the informers have
+/// stopped.
+pub(crate) async fn nodes_changed(changes: &mut Subscription<NodeObject>, differs: impl Fn() -> bool) -> bool {
     while changes.next().await.is_some() {
         if differs() {
             return true;

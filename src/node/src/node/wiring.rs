@@ -11,36 +11,36 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::config::NodeConfig;
-use crate::context::{Context, Second};
-use crate::devices::claims::Claims;
-use crate::devices::{DeviceContext, Devices};
-use crate::eviction::pressure::EvictionContext;
-use crate::http::port::PortContext;
-use crate::http::usage::Meter;
-use crate::images::{ImageContext, Puller};
-use crate::metrics::deeds::Deeds;
-use crate::metrics::history::{History, HistoryContext};
+use crate::context::{Context, Ipv6State};
+use crate::devices::dra::DraManager;
+use crate::devices::{DeviceContext, DeviceManager};
+use crate::eviction::node_pressure::EvictionContext;
+use crate::http::cpu_rates::CpuMeter;
+use crate::http::kubelet_port::PortContext;
+use crate::images::{ImageContext, ImagePuller};
+use crate::metrics::history::{HistoryContext, UsageHistory};
+use crate::metrics::kubelet_metrics::KubeletMetrics;
 use crate::network::NetworkContext;
-use crate::network::balancers::LoadBalancerContext;
-use crate::network::dns::{Answered, DnsContext};
+use crate::network::cni_networks::CniNetworks;
+use crate::network::dns::{DnsContext, DnsServerMetrics};
 use crate::network::ingress::IngressContext;
+use crate::network::load_balancers::LoadBalancerContext;
 use crate::network::policies::PolicyContext;
+use crate::network::self_test::RuntimeReadiness;
 use crate::network::services::ServiceContext;
-use crate::network::trial::Trial;
-use crate::network::wires::Wires;
 use crate::node_status::NodeStatusContext;
 use crate::node_status::heartbeat::HeartbeatContext;
-use crate::node_status::machine::Machine;
-use crate::plugins::PluginContext;
-use crate::pods::admit::Admission;
-use crate::pods::ended::Ended;
+use crate::node_status::machine::MachineInfo;
+use crate::plugin_watcher::PluginContext;
+use crate::pods::admission::PodAdmission;
 use crate::pods::probes::ProbeContext;
-use crate::pods::statics::{StaticPodContext, Statics};
+use crate::pods::static_pods::{PodSources, StaticPodContext};
+use crate::pods::termination_metrics::TerminationCounter;
 use crate::pods::{PodContext, cleanup};
 use crate::volumes::VolumeContext;
-use crate::volumes::csi::Csi;
-use crate::volumes::local::Local;
-use crate::volumes::references::References;
+use crate::volumes::csi::CsiManager;
+use crate::volumes::local::LocalVolumes;
+use crate::volumes::referenced_objects::ReferenceCache;
 
 /// The contexts of all subsystems. Only [`crate::Node`] holds this.
 pub(crate) struct Subsystems {
@@ -61,7 +61,7 @@ pub(crate) struct Subsystems {
     pub(crate) dns: Arc<DnsContext>,
     pub(crate) kubelet_port: Arc<PortContext>,
     pub(crate) history: Arc<HistoryContext>,
-    pub(crate) meter: Meter,
+    pub(crate) meter: CpuMeter,
 }
 
 impl Subsystems {
@@ -74,10 +74,10 @@ impl Subsystems {
         stop: CancellationToken,
     ) -> Self {
         let own_pods = Scope::fields(format!("spec.nodeName={}", config.name));
-        let (statics, pods) = Statics::new(informers.scoped(config.pods.clone().unwrap_or(own_pods)));
+        let (statics, pods) = PodSources::new(informers.scoped(config.pods.clone().unwrap_or(own_pods)));
         let base = Arc::new(Context {
             ip: watch::Sender::new(config.ip),
-            second: watch::Sender::new(Second::of(&net)),
+            dual_stack: watch::Sender::new(Ipv6State::initial(&net)),
             events: EventRecorder::new(client.clone(), "kubelet", &config.name),
             pods,
             node: informers.of(),
@@ -91,7 +91,7 @@ impl Subsystems {
         let network = network_context(&base, net);
         let pods = pod_context(&base, runtime, statics, &devices, &network);
         let (net, health) = (&network.net, &network.health);
-        let (ingresses, in_touch) = (Arc::default(), watch::Sender::new(false));
+        let (ingresses, lease_fresh) = (Arc::default(), watch::Sender::new(false));
         Self {
             static_pods: static_pod_context(&pods),
             volumes: pods.volume_context.clone(),
@@ -105,16 +105,16 @@ impl Subsystems {
             node_status: node_status_context(&pods),
             heartbeat: Arc::new(HeartbeatContext {
                 base: base.clone(),
-                in_touch: in_touch.clone(),
-                copied: CancellationToken::new(),
+                lease_fresh: lease_fresh.clone(),
+                duplicate_detected: CancellationToken::new(),
             }),
             services: Arc::new(ServiceContext {
                 base: base.clone(),
                 net: net.clone(),
                 ingresses: Arc::clone(&ingresses),
-                upkeep: Arc::default(),
+                proxy_status: Arc::default(),
             }),
-            load_balancers: Arc::new(LoadBalancerContext { base: base.clone(), net: net.clone(), in_touch }),
+            load_balancers: Arc::new(LoadBalancerContext { base: base.clone(), net: net.clone(), lease_fresh }),
             policies: Arc::new(PolicyContext {
                 base: base.clone(),
                 net: net.clone(),
@@ -130,19 +130,19 @@ impl Subsystems {
                 base: base.clone(),
                 net: net.clone(),
                 health: health.clone(),
-                answered: Answered::default(),
+                dns_metrics: DnsServerMetrics::default(),
             }),
             kubelet_port: Arc::new(PortContext {
                 base: base.clone(),
                 net: net.clone(),
                 health: health.clone(),
-                deeds: pods.deeds.clone(),
+                metrics: pods.metrics.clone(),
             }),
             history: Arc::new(HistoryContext {
                 base: base.clone(),
-                history: History::new(base.config.root.join("history")),
+                history: UsageHistory::new(base.config.root.join("history")),
             }),
-            meter: Meter::default(),
+            meter: CpuMeter::default(),
             base,
             pods,
             devices,
@@ -153,15 +153,15 @@ impl Subsystems {
 
 fn device_context(base: &Arc<Context>) -> Arc<DeviceContext> {
     let config = &base.config;
-    let devices = Arc::new(Devices::open(config));
+    let devices = Arc::new(DeviceManager::open(config));
     let assigned = Some(config.root.join(crate::GPU_CONFIG));
     let gpus = Gpus::watch(gpu::Settings { assigned, ..config.gpus.clone() });
     Arc::new(DeviceContext {
         base: base.clone(),
-        claims: Claims::open(config, base.client.clone(), devices.clone(), gpus.clone()),
+        claims: DraManager::open(config, base.client.clone(), devices.clone(), gpus.clone()),
         devices,
         gpus,
-        machine: Arc::new(Machine::probe(config.hostname.clone())),
+        machine: Arc::new(MachineInfo::probe(config.hostname.clone())),
     })
 }
 
@@ -170,8 +170,8 @@ fn network_context(base: &Arc<Context>, net: Net) -> Arc<NetworkContext> {
         base: base.clone(),
         net,
         health: watch::Sender::default(),
-        trial: Trial::new(&base.config),
-        wires: Arc::new(Wires::new(&base.config)),
+        runtime_readiness: RuntimeReadiness::new(&base.config),
+        cni_networks: Arc::new(CniNetworks::new(&base.config)),
         policies: Arc::default(),
         workers: Arc::default(),
     })
@@ -179,15 +179,22 @@ fn network_context(base: &Arc<Context>, net: Net) -> Arc<NetworkContext> {
 
 fn volume_context(images: &Arc<ImageContext>) -> Arc<VolumeContext> {
     let Context { config, client, informers, events, stop, .. } = &*images.base;
-    let deeds = images.deeds.clone();
+    let metrics = images.metrics.clone();
     Arc::new(VolumeContext {
         base: images.base.clone(),
         runtime: images.runtime.clone(),
-        references: References::new(client.clone(), informers.kept().cloned(), stop.clone()),
+        references: ReferenceCache::new(client.clone(), informers.offline_cache().cloned(), stop.clone()),
         volumes: Arc::default(),
-        local: Local::new(informers, &config.name),
-        csi: Csi::open(client.clone(), events.clone(), informers, &config.name, &config.kubelet_root, deeds.clone()),
-        deeds,
+        local: LocalVolumes::new(informers, &config.name),
+        csi: CsiManager::open(
+            client.clone(),
+            events.clone(),
+            informers,
+            &config.name,
+            &config.kubelet_root,
+            metrics.clone(),
+        ),
+        metrics,
         image_context: images.clone(),
     })
 }
@@ -195,19 +202,20 @@ fn volume_context(images: &Arc<ImageContext>) -> Arc<VolumeContext> {
 fn pod_context(
     base: &Arc<Context>,
     runtime: Runtime,
-    statics: Statics,
+    statics: PodSources,
     devices: &DeviceContext,
     network: &Arc<NetworkContext>,
 ) -> Arc<PodContext> {
-    let deeds = Arc::new(Deeds::default());
-    let puller = Arc::new(Puller::new(base.config.parallel_pulls));
+    let metrics = Arc::new(KubeletMetrics::default());
+    let puller = Arc::new(ImagePuller::new(base.config.parallel_pulls));
     let image_context = Arc::new(ImageContext {
         base: base.clone(),
         runtime: runtime.clone(),
         puller: puller.clone(),
-        deeds: deeds.clone(),
+        metrics: metrics.clone(),
     });
-    let probe_context = Arc::new(ProbeContext { base: base.clone(), runtime: runtime.clone(), deeds: deeds.clone() });
+    let probe_context =
+        Arc::new(ProbeContext { base: base.clone(), runtime: runtime.clone(), metrics: metrics.clone() });
     let volume_context = volume_context(&image_context);
     Arc::new(PodContext {
         base: base.clone(),
@@ -216,16 +224,16 @@ fn pod_context(
         services: base.informers.of(),
         machine: devices.machine.clone(),
         health: network.health.clone(),
-        deeds,
-        statics: Arc::new(statics),
-        admission: Admission::default(),
+        metrics,
+        static_pods: Arc::new(statics),
+        admission: PodAdmission::default(),
         workers: network.workers.clone(),
-        ended: Ended::default(),
+        terminations: TerminationCounter::default(),
         devices: devices.devices.clone(),
         claims: devices.claims.clone(),
         csi: volume_context.csi.clone(),
         puller,
-        wires: network.wires.clone(),
+        cni_networks: network.cni_networks.clone(),
         policies: network.policies.clone(),
         image_context,
         volume_context,
@@ -239,9 +247,9 @@ fn static_pod_context(pods: &Arc<PodContext>) -> Arc<StaticPodContext> {
     Arc::new(StaticPodContext {
         base: pods.base.clone(),
         runtime: pods.runtime.clone(),
-        statics: pods.statics.clone(),
+        static_pods: pods.static_pods.clone(),
         workers: pods.workers.clone(),
-        end_pods: Box::new(move |matches| cleanup::end_former(&pod_context, matches)),
+        end_pods: Box::new(move |matches| cleanup::stop_orphans(&pod_context, matches)),
     })
 }
 
@@ -253,7 +261,7 @@ fn eviction_context(pods: &PodContext) -> Arc<EvictionContext> {
         health: pods.health.clone(),
         volumes: pods.volume_context.volumes.clone(),
         puller: pods.puller.clone(),
-        deeds: pods.deeds.clone(),
+        metrics: pods.metrics.clone(),
         workers: pods.workers.clone(),
     })
 }

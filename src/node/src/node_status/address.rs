@@ -1,5 +1,5 @@
-//! The node's address: it may change while the node runs, and no two nodes can have the same one. Whoever is the younger of two
-//! says so in its status: to the others there is only one of them.
+//! The node's IP address: changing it at run time, and detecting that two nodes have the same one. The newer of the two
+//! nodes reports the conflict in its status, because the other nodes can reach only one of them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,34 +11,34 @@ use objects::nodes::is_ready;
 
 use crate::node_status::NodeStatusContext;
 
-/// The condition, and its event. Not upstream's NetworkUnavailable, which keeps pods away: boxes behind routers of their own may well
-/// have one address, and run pods that need no others.
+/// The condition type and event reason. Upstream's NetworkUnavailable is not used because it prevents scheduling: hosts
+/// behind separate routers can share an address and still run pods that need no other node.
 pub(crate) const CONFLICT: &str = "AddressConflict";
 
-/// What to say of a living node that had this node's address before it did.
+/// The condition message if an older, ready node has the same address.
 pub(crate) fn conflict(context: &NodeStatusContext) -> Option<String> {
-    // By WireGuard, nodes are told apart by their keys.
+    // WireGuard identifies nodes by their keys.
     if context.net.config().backend == Backend::Wireguard {
         return None;
     }
     let nodes = context.node.list();
-    let found = |ip| Some((ip, elder(&nodes, &context.config.name, ip)?));
-    let (ip, elder) = context.ips().into_iter().find_map(found)?;
+    let found = |ip| Some((ip, older_node_with_ip(&nodes, &context.config.name, ip)?));
+    let (ip, older) = context.ips().into_iter().find_map(found)?;
     Some(format!(
-        "address {ip} is that of node {elder} as well: start rk on one of them with --node-ip or --iface, for an address by which \
-         the others reach it"
+        "address {ip} is also used by node {older}: start rk on one of the two nodes with --node-ip or --iface \
+         to choose an address that the other nodes can reach"
     ))
 }
 
-/// Whether the status that was written says something else of the node's address than holds now.
-pub(crate) fn is_news(context: &NodeStatusContext, written: &NodeStatus) -> bool {
-    conflict(context).is_some() != holds(written)
+/// Whether the address conflict condition in the written status is out of date.
+pub(crate) fn is_condition_stale(context: &NodeStatusContext, written: &NodeStatus) -> bool {
+    conflict(context).is_some() != has_conflict_condition(written)
 }
 
-/// Tells of a conflict that has come.
-pub(crate) fn announce(context: &NodeStatusContext, old: Option<&NodeStatus>, new: &NodeStatus) {
-    if holds(new)
-        && !old.is_some_and(holds)
+/// Logs a new conflict and records an event for it.
+pub(crate) fn report_conflict(context: &NodeStatusContext, old: Option<&NodeStatus>, new: &NodeStatus) {
+    if has_conflict_condition(new)
+        && !old.is_some_and(has_conflict_condition)
         && let Some(message) = conflict(context)
     {
         tracing::warn!("{message}");
@@ -46,21 +46,21 @@ pub(crate) fn announce(context: &NodeStatusContext, old: Option<&NodeStatus>, ne
     }
 }
 
-fn holds(status: &NodeStatus) -> bool {
+fn has_conflict_condition(status: &NodeStatus) -> bool {
     status.conditions.iter().flatten().any(|one| one.type_ == CONFLICT && one.status == "True")
 }
 
-fn elder(nodes: &[Arc<NodeObject>], own: &str, ip: IpAddr) -> Option<String> {
+fn older_node_with_ip(nodes: &[Arc<NodeObject>], own: &str, ip: IpAddr) -> Option<String> {
     let age = |node: &NodeObject| {
         let made = node.metadata.creation_timestamp.as_ref().map(|at| at.0);
         (made, node.metadata.name.clone().unwrap_or_default())
     };
     let me = nodes.iter().map(|node| age(node)).find(|(_, name)| name == own)?;
-    let rivals = nodes.iter().filter(|node| is_at(node, ip) && is_ready(node)).map(|node| age(node));
-    rivals.filter(|rival| *rival < me).min().map(|(_, name)| name)
+    let conflicting = nodes.iter().filter(|node| has_internal_ip(node, ip) && is_ready(node)).map(|node| age(node));
+    conflicting.filter(|rival| *rival < me).min().map(|(_, name)| name)
 }
 
-fn is_at(node: &NodeObject, ip: IpAddr) -> bool {
+fn has_internal_ip(node: &NodeObject, ip: IpAddr) -> bool {
     let mut addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
     addresses.any(|one| one.type_ == "InternalIP" && one.address.parse() == Ok(ip))
 }
@@ -79,18 +79,18 @@ mod tests {
     }
 
     #[test]
-    fn of_two_nodes_with_one_address_the_younger_is_told() {
+    fn newer_node_reports_address_conflict() {
         let ip = "10.0.2.15".parse().unwrap();
         let nodes = [node("b", 1, "10.0.2.15", "True"), node("a", 2, "10.0.2.15", "True")];
-        assert_eq!(elder(&nodes, "a", ip).as_deref(), Some("b"));
-        assert_eq!(elder(&nodes, "b", ip), None);
-        assert_eq!(elder(&nodes, "a", "10.0.2.16".parse().unwrap()), None);
-        assert_eq!(elder(&nodes, "not there yet", ip), None);
+        assert_eq!(older_node_with_ip(&nodes, "a", ip).as_deref(), Some("b"));
+        assert_eq!(older_node_with_ip(&nodes, "b", ip), None);
+        assert_eq!(older_node_with_ip(&nodes, "a", "10.0.2.16".parse().unwrap()), None);
+        assert_eq!(older_node_with_ip(&nodes, "not there yet", ip), None);
     }
 
     #[test]
-    fn a_machine_that_is_gone_keeps_no_address() {
+    fn node_that_is_not_ready_causes_no_conflict() {
         let nodes = [node("b", 1, "10.0.2.15", "Unknown"), node("a", 2, "10.0.2.15", "True")];
-        assert_eq!(elder(&nodes, "a", "10.0.2.15".parse().unwrap()), None);
+        assert_eq!(older_node_with_ip(&nodes, "a", "10.0.2.15".parse().unwrap()), None);
     }
 }

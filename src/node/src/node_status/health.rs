@@ -1,13 +1,13 @@
 //! The state behind the node's conditions. The eviction manager, the network and node shutdown write it.
 
-/// What the node's conditions are made of.
+/// The inputs of the node's conditions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Health {
-    pub(crate) memory: bool,
-    pub(crate) disk: bool,
-    pub(crate) pids: bool,
-    /// The pods' network can be used.
-    pub(crate) network: bool,
-    /// The machine goes down.
-    pub(crate) leaving: bool,
+pub(crate) struct NodeHealth {
+    pub(crate) memory_pressure: bool,
+    pub(crate) disk_pressure: bool,
+    pub(crate) pid_pressure: bool,
+    /// The pod network is ready.
+    pub(crate) network_ready: bool,
+    /// The host is shutting down.
+    pub(crate) shutting_down: bool,
 }

@@ -1,13 +1,13 @@
-//! The node's Lease, renewed on a task of its own: nothing else the node does can delay it. Who finds that another machine renews
-//! it as well, and did so before, is a copy of that one ([`claim`]).
+//! Renews the node's Lease on a dedicated task, so that no other work can delay it. If another machine renews the same
+//! Lease and did so first, this machine is a clone of it ([`duplicate_node`]).
 
-mod claim;
+mod duplicate_node;
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Api, chain};
+use client::{Api, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::Node as NodeObject;
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::claim::{ANNOTATION, Claim};
+use self::duplicate_node::{ANNOTATION, DuplicateDetector};
 use crate::context::{Context, deref_to_base};
 
 const NAMESPACE: &str = "kube-node-lease";
@@ -25,15 +25,15 @@ const NAMESPACE: &str = "kube-node-lease";
 /// The handles that the node Lease needs.
 pub(crate) struct HeartbeatContext {
     pub(crate) base: Arc<Context>,
-    /// Whether the node's lease was renewed lately.
-    pub(crate) in_touch: watch::Sender<bool>,
-    /// Cancelled when another machine turns out to be this node.
-    pub(crate) copied: CancellationToken,
+    /// Whether the node's Lease was renewed recently.
+    pub(crate) lease_fresh: watch::Sender<bool>,
+    /// Cancelled when another machine turns out to use this node's identity.
+    pub(crate) duplicate_detected: CancellationToken,
 }
 
 deref_to_base!(HeartbeatContext);
 
-/// Renews for ever.
+/// Renews the Lease periodically. Never returns.
 pub(crate) fn task(context: &Arc<HeartbeatContext>) -> futures::future::BoxFuture<'static, ()> {
     let context = context.clone();
     Box::pin(run(context))
@@ -42,48 +42,52 @@ pub(crate) fn task(context: &Arc<HeartbeatContext>) -> futures::future::BoxFutur
 async fn run(context: Arc<HeartbeatContext>) {
     let api: Api<Lease> = Api::namespaced(context.client.clone(), NAMESPACE);
     let mut current: Option<Lease> = None;
-    let mut pause = Duration::from_millis(200);
-    let mut claim = Claim::new(format!("{:016x}", rand::random::<u64>()));
+    let mut backoff = Duration::from_millis(200);
+    let mut detector = DuplicateDetector::new(format!("{:016x}", rand::random::<u64>()));
     let mut renewed: Option<Instant> = None;
     loop {
-        let asked = async {
+        let request = async {
             match current.take() {
                 Some(lease) => renew(&context, &api, lease).await,
-                None => acquire(&context, &api, &mut claim).await,
+                None => acquire(&context, &api, &mut detector).await,
             }
         };
         let until = renewed.map(|at| at + context.config.timing.lease_duration);
-        let result = answer(Box::pin(asked), until, &context.in_touch).await;
+        let result = await_with_lease_expiry(Box::pin(request), until, &context.lease_fresh).await;
         let rest = match result {
             Ok(lease) => {
                 current = Some(lease);
                 renewed = Some(Instant::now());
-                pause = Duration::from_millis(200);
+                backoff = Duration::from_millis(200);
                 context.config.timing.lease_renewal
             }
-            // Without the current revision the next round reads the lease again.
+            // Without the current resource version, the next iteration reads the Lease again.
             Err(error) => {
-                tracing::debug!(error = %chain(&error), "cannot renew the node's lease");
-                pause = (pause * 2).min(Duration::from_secs(7));
-                pause
+                tracing::debug!(error = %format_error(&error), "cannot renew the node's lease");
+                backoff = (backoff * 2).min(Duration::from_secs(7));
+                backoff
             }
         };
-        let in_touch = renewed.is_some_and(|at| at.elapsed() < context.config.timing.lease_duration);
-        context.in_touch.send_if_modified(|before| std::mem::replace(before, in_touch) != in_touch);
+        let lease_fresh = renewed.is_some_and(|at| at.elapsed() < context.config.timing.lease_duration);
+        context.lease_fresh.send_if_modified(|before| std::mem::replace(before, lease_fresh) != lease_fresh);
         tokio::time::sleep(rest).await;
     }
 }
 
-/// Waits for a server's word for as long as it takes, which may be minutes where none can be reached; the lease runs out meanwhile.
-async fn answer<T>(asked: impl Future<Output = T>, until: Option<Instant>, in_touch: &watch::Sender<bool>) -> T {
-    let mut asked = std::pin::pin!(asked);
+/// Waits for the request, which can take minutes if no server is reachable, and marks the Lease as expired at `until`.
+async fn await_with_lease_expiry<T>(
+    request: impl Future<Output = T>,
+    until: Option<Instant>,
+    lease_fresh: &watch::Sender<bool>,
+) -> T {
+    let mut request = std::pin::pin!(request);
     if let Some(until) = until
-        && let Ok(answer) = tokio::time::timeout_at(until, &mut asked).await
+        && let Ok(response) = tokio::time::timeout_at(until, &mut request).await
     {
-        return answer;
+        return response;
     }
-    in_touch.send_if_modified(std::mem::take);
-    asked.await
+    lease_fresh.send_if_modified(std::mem::take);
+    request.await
 }
 
 fn renew<'a>(
@@ -104,29 +108,37 @@ fn spec(context: &HeartbeatContext, old: Option<LeaseSpec>) -> LeaseSpec {
     }
 }
 
-async fn acquire(context: &HeartbeatContext, api: &Api<Lease>, claim: &mut Claim) -> Result<Lease, kube::Error> {
+async fn acquire(
+    context: &HeartbeatContext,
+    api: &Api<Lease>,
+    detector: &mut DuplicateDetector,
+) -> Result<Lease, kube::Error> {
     let known = api.get_opt(&context.config.name).await?;
     let annotations = known.as_ref().and_then(|lease| lease.metadata.annotations.as_ref());
     let found = annotations.and_then(|all| all.get(ANNOTATION)).map(String::as_str);
-    let Ok(holder) = claim.over(found, Instant::now()) else {
-        tracing::error!(node = %context.config.name, "another machine is this node, and was so before: its lease is left to that one");
-        context.copied.cancel();
+    let Ok(holder) = detector.next_holder(found, Instant::now()) else {
+        tracing::error!(node = %context.config.name, "another machine already runs as this node (was its disk cloned?); no longer renewing the node's Lease");
+        context.duplicate_detected.cancel();
         return std::future::pending().await;
     };
-    let note = (ANNOTATION.to_owned(), holder.to_string());
+    let annotation = (ANNOTATION.to_owned(), holder.to_string());
     let lease = match known {
         Some(mut lease) => {
-            lease.metadata.annotations.get_or_insert_default().extend([note]);
+            lease.metadata.annotations.get_or_insert_default().extend([annotation]);
             renew(context, api, lease).await?
         }
-        None => create(context, api, note).await?,
+        None => create(context, api, annotation).await?,
     };
-    claim.written(holder);
+    detector.written(holder);
     Ok(lease)
 }
 
-async fn create(context: &HeartbeatContext, api: &Api<Lease>, note: (String, String)) -> Result<Lease, kube::Error> {
-    // Owned by the node, so that it goes with it.
+async fn create(
+    context: &HeartbeatContext,
+    api: &Api<Lease>,
+    annotation: (String, String),
+) -> Result<Lease, kube::Error> {
+    // The Node owns the Lease, so that they are deleted together.
     let nodes: Api<NodeObject> = Api::all(context.client.clone());
     let owner = nodes.get_opt(&context.config.name).await?.and_then(|n| n.metadata.uid);
     let owners = owner.map(|uid| {
@@ -143,7 +155,7 @@ async fn create(context: &HeartbeatContext, api: &Api<Lease>, note: (String, Str
             name: Some(context.config.name.clone()),
             namespace: Some(NAMESPACE.to_owned()),
             owner_references: owners,
-            annotations: Some([note].into()),
+            annotations: Some([annotation].into()),
             ..ObjectMeta::default()
         },
         spec: Some(spec(context, None)),
@@ -156,13 +168,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_knows_that_its_lease_has_run_out_while_it_waits_for_a_server() {
-        let in_touch = watch::Sender::new(true);
+    async fn lease_expires_while_waiting_for_a_server() {
+        let lease_fresh = watch::Sender::new(true);
         let until = Some(Instant::now() + Duration::from_secs(40));
-        answer(std::future::ready(()), until, &in_touch).await;
-        assert!(*in_touch.borrow());
-        let silent = answer(std::future::pending::<()>(), until, &in_touch);
+        await_with_lease_expiry(std::future::ready(()), until, &lease_fresh).await;
+        assert!(*lease_fresh.borrow());
+        let silent = await_with_lease_expiry(std::future::pending::<()>(), until, &lease_fresh);
         assert!(tokio::time::timeout(Duration::from_secs(41), silent).await.is_err());
-        assert!(!*in_touch.borrow());
+        assert!(!*lease_fresh.borrow());
     }
 }

@@ -1,28 +1,28 @@
-//! Facts about the machine, read once at the start.
+//! Information about the host, read once at startup.
 
 use std::fs;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::NodeSystemInfo;
 
-/// What does not change while the machine is up.
+/// The properties of the host that do not change until it reboots.
 #[derive(Clone, Debug)]
-pub(crate) struct Machine {
+pub(crate) struct MachineInfo {
     pub(crate) hostname: String,
     pub(crate) cpus: u32,
-    /// Bytes.
+    /// Total memory in bytes.
     pub(crate) memory: u64,
-    /// Processes and threads, whichever the kernel runs out of first.
+    /// The kernel's limit on processes or on threads, whichever is lower.
     pub(crate) max_pids: u64,
     /// Architecture as Go and image indexes name it.
     pub(crate) architecture: &'static str,
-    /// Bytes of huge pages by size in KiB.
+    /// The bytes of huge pages for each page size in KiB.
     pub(crate) huge_pages: Vec<(u64, u64)>,
     pub(crate) info: NodeSystemInfo,
 }
 
-impl Machine {
-    pub(crate) fn probe(hostname: Option<String>) -> Machine {
+impl MachineInfo {
+    pub(crate) fn probe(hostname: Option<String>) -> MachineInfo {
         let (kernel, node_name) = match nix::sys::utsname::uname() {
             Ok(uts) => (uts.release().to_string_lossy().into_owned(), uts.nodename().to_string_lossy().into_owned()),
             Err(_) => (String::new(), String::new()),
@@ -39,7 +39,7 @@ impl Machine {
             system_uuid: first_line(&["/sys/class/dmi/id/product_uuid", "/etc/machine-id"]),
             ..NodeSystemInfo::default()
         };
-        Machine {
+        MachineInfo {
             hostname: hostname.unwrap_or(node_name).to_ascii_lowercase(),
             cpus: count_cpus(&line("/sys/devices/system/cpu/online")),
             memory: meminfo(&fs::read_to_string("/proc/meminfo").unwrap_or_default(), "MemTotal").unwrap_or(0),
@@ -110,7 +110,7 @@ fn huge_pages(root: &Path) -> Vec<(u64, u64)> {
     sizes
 }
 
-/// Capacity and room of the file system under `path`: (capacity, available, inodes, inodes free).
+/// The (capacity, available bytes, inodes, free inodes) of the file system that contains `path`.
 pub(crate) fn file_system(path: &Path) -> Option<(u64, u64, u64, u64)> {
     let stat = nix::sys::statvfs::statvfs(path).ok()?;
     let block = stat.fragment_size();
@@ -129,10 +129,10 @@ mod tests {
     }
 
     #[test]
-    fn facts_are_parsed() {
+    fn parses_meminfo_and_os_release() {
         assert_eq!(meminfo("MemTotal:       100 kB\nMemFree: 5 kB\n", "MemTotal"), Some(102_400));
         assert_eq!(os_image("NAME=\"x\"\nPRETTY_NAME=\"Debian GNU/Linux 12\"\n"), "Debian GNU/Linux 12");
-        let machine = Machine::probe(None);
+        let machine = MachineInfo::probe(None);
         assert!(machine.memory > 0 && !machine.info.kernel_version.is_empty());
     }
 }

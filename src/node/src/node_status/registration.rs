@@ -1,11 +1,11 @@
-//! The node's own object: made at the first start, taken over at later ones.
+//! Registers the Node object: creates it at the first start, and updates it at later starts.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Api, chain};
+use client::{Api, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     DaemonEndpoint, Node as NodeObject, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeSpec, NodeStatus, Taint,
@@ -16,59 +16,60 @@ use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use serde_json::json;
 
 use crate::config::NodeConfig;
-use crate::eviction::reserve;
+use crate::eviction::reserved_memory;
 use crate::node_status::NodeStatusContext;
-use crate::node_status::machine::{self, Machine};
-use crate::spec::amounts;
+use crate::node_status::machine::{self, MachineInfo};
+use crate::spec::quantities;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RegistrationError {
-    #[error("the API server refuses node {name}")]
+    #[error("the API server rejected the registration of node {name}")]
     Refused { name: String, source: Box<kube::Error> },
     #[error("stopped before the node was registered")]
     Stopped,
 }
 
-/// How often a server is asked again that refuses a node which runs its pods already.
-const REFUSED: Duration = Duration::from_secs(30);
+/// The retry delay after a rejection, for a node that is already running its pods.
+const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Makes the node object or brings its labels up to date. Where no API server answers, and this node and its pods were kept, that
-/// is done later.
+/// Creates the Node or updates its labels. If no API server responds and the offline cache has the node and its pods,
+/// registration continues in the background.
 pub(crate) async fn register(context: &Arc<NodeStatusContext>) -> Result<(), RegistrationError> {
     tokio::select! {
-        registered = until_answered(context, false) => return registered,
-        () = kept(context) => {}
+        registered = register_with_retry(context, false) => return registered,
+        () = loaded_from_cache(context) => {}
     }
-    tracing::warn!(node = %context.config.name, "no server answers: this node goes on with the pods that it had");
+    tracing::warn!(node = %context.config.name, "no server is reachable; starting pods from the offline cache");
     let own = context.clone();
-    context.tasks.spawn(async move { later(&own).await });
+    context.tasks.spawn(async move { register_in_background(&own).await });
     Ok(())
 }
 
-/// Waits until the node's own object is there without a server.
-async fn kept(context: &NodeStatusContext) {
+/// Resolves if the Node was loaded from the offline cache.
+async fn loaded_from_cache(context: &NodeStatusContext) {
     context.node.synced().await;
-    if context.node.is_told() || context.own_node().is_none() {
+    if context.node.is_synced_from_server() || context.own_node().is_none() {
         std::future::pending().await
     }
 }
 
-/// A node that is refused is let in again by its certificate or not at all: that is not decided here.
-async fn later(context: &Arc<NodeStatusContext>) {
-    let mut told = false;
-    while let Err(error @ RegistrationError::Refused { .. }) = until_answered(context, true).await {
-        if !std::mem::replace(&mut told, true) {
-            tracing::warn!(error = %chain(&error), "this node is not registered; trying again");
+/// Retries in the background. Whether a rejected node is accepted again depends on its certificate, which is handled
+/// elsewhere.
+async fn register_in_background(context: &Arc<NodeStatusContext>) {
+    let mut logged = false;
+    while let Err(error @ RegistrationError::Refused { .. }) = register_with_retry(context, true).await {
+        if !std::mem::replace(&mut logged, true) {
+            tracing::warn!(error = %format_error(&error), "cannot register this node; retrying");
         }
-        if context.stop.run_until_cancelled(tokio::time::sleep(REFUSED)).await.is_none() {
+        if context.stop.run_until_cancelled(tokio::time::sleep(REJECTED_RETRY_DELAY)).await.is_none() {
             return;
         }
     }
 }
 
-/// Retries until the API server answers. `told`: the log says already that it does not.
-async fn until_answered(context: &Arc<NodeStatusContext>, mut told: bool) -> Result<(), RegistrationError> {
-    let mut pause = Duration::from_millis(20);
+/// Retries until the API server responds. `logged` is true if the failure has already been logged.
+async fn register_with_retry(context: &Arc<NodeStatusContext>, mut logged: bool) -> Result<(), RegistrationError> {
+    let mut backoff = Duration::from_millis(20);
     loop {
         match attempt(context).await {
             Ok(()) => return Ok(()),
@@ -76,49 +77,57 @@ async fn until_answered(context: &Arc<NodeStatusContext>, mut told: bool) -> Res
                 let source = Box::new(kube::Error::Api(status));
                 return Err(RegistrationError::Refused { name: context.config.name.clone(), source });
             }
-            Err(error) if !told => {
-                told = true;
-                tracing::warn!(node = %context.config.name, error = %chain(&error), "cannot register yet, trying again");
+            Err(error) if !logged => {
+                logged = true;
+                tracing::warn!(node = %context.config.name, error = %format_error(&error), "cannot register this node; retrying");
             }
-            Err(error) => tracing::debug!(error = %chain(&error), "cannot register yet"),
+            Err(error) => tracing::debug!(error = %format_error(&error), "cannot register this node"),
         }
-        let sleep = tokio::time::sleep(pause);
+        let sleep = tokio::time::sleep(backoff);
         if context.stop.run_until_cancelled(sleep).await.is_none() {
             return Err(RegistrationError::Stopped);
         }
-        pause = (pause * 2).min(Duration::from_secs(5));
+        backoff = (backoff * 2).min(Duration::from_secs(5));
     }
 }
 
 async fn attempt(context: &NodeStatusContext) -> Result<(), kube::Error> {
     let api: Api<NodeObject> = Api::all(context.client.clone());
-    let node = object(&context.config, &context.ips(), &context.machine);
+    let node = initial_node(&context.config, &context.ips(), &context.machine);
     match api.create(&PostParams::default(), &node).await {
         Ok(_) => {
             tracing::info!(node = %context.config.name, "node registered");
             Ok(())
         }
-        Err(kube::Error::Api(status)) if status.is_already_exists() => take_over(context, &api, &node).await,
+        Err(kube::Error::Api(status)) if status.is_already_exists() => update_existing(context, &api, &node).await,
         Err(error) => Err(error),
     }
 }
 
-async fn take_over(context: &NodeStatusContext, api: &Api<NodeObject>, node: &NodeObject) -> Result<(), kube::Error> {
+async fn update_existing(
+    context: &NodeStatusContext,
+    api: &Api<NodeObject>,
+    node: &NodeObject,
+) -> Result<(), kube::Error> {
     let patch = json!({"metadata": {
         "labels": node.metadata.labels,
         "annotations": node.metadata.annotations,
     }});
     let known = api.patch(&context.config.name, &PatchParams::default(), &Patch::Merge(patch)).await?;
-    tracing::info!(node = %context.config.name, "node taken over");
+    tracing::info!(node = %context.config.name, "node was already registered; updated its labels and annotations");
     let missing = missing_taints(&context.config, &known);
     if !missing.is_empty() {
         let taints = missing.join(" ");
-        tracing::info!(taints, "--node-taint is for new nodes: `kubectl taint node` gives this one what it lacks");
+        tracing::info!(
+            taints,
+            "--node-taint applies only when a node first registers; add the missing taints with `kubectl taint \
+             node`"
+        );
     }
     Ok(())
 }
 
-/// Taints that came into the configuration after the node was made, or that somebody has taken away since.
+/// The configured taints that the Node lacks, because they were added to the configuration later or were removed.
 fn missing_taints(config: &NodeConfig, node: &NodeObject) -> Vec<String> {
     let known = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let is_missing = |taint: &&Taint| !known.iter().any(|one| one.key == taint.key && one.effect == taint.effect);
@@ -129,11 +138,11 @@ fn missing_taints(config: &NodeConfig, node: &NodeObject) -> Vec<String> {
     config.taints.iter().filter(is_missing).map(shown).collect()
 }
 
-fn object(config: &NodeConfig, ips: &[IpAddr], machine: &Machine) -> NodeObject {
+fn initial_node(config: &NodeConfig, ips: &[IpAddr], machine: &MachineInfo) -> NodeObject {
     let status = NodeStatus {
         addresses: Some(addresses(config, ips, machine)),
         node_info: Some(node_info(config, machine)),
-        conditions: Some(vec![starting(Time(Timestamp::now()))]),
+        conditions: Some(vec![not_ready_condition(Time(Timestamp::now()))]),
         ..resources(config, machine)
     };
     let mut annotations =
@@ -165,8 +174,9 @@ fn object(config: &NodeConfig, ips: &[IpAddr], machine: &Machine) -> NodeObject 
     }
 }
 
-/// What holds until the node's first status. Where nothing is said of it, the control plane opens the node to pods at once.
-fn starting(now: Time) -> NodeCondition {
+/// The Ready condition until the first status update. Without it, the control plane would schedule pods on the node at
+/// once.
+fn not_ready_condition(now: Time) -> NodeCondition {
     NodeCondition {
         type_: "Ready".to_owned(),
         status: "False".to_owned(),
@@ -177,7 +187,7 @@ fn starting(now: Time) -> NodeCondition {
     }
 }
 
-fn labels(config: &NodeConfig, machine: &Machine) -> BTreeMap<String, String> {
+fn labels(config: &NodeConfig, machine: &MachineInfo) -> BTreeMap<String, String> {
     let own = [
         ("kubernetes.io/os", "linux"),
         ("kubernetes.io/arch", machine.architecture),
@@ -191,8 +201,8 @@ fn labels(config: &NodeConfig, machine: &Machine) -> BTreeMap<String, String> {
     labels
 }
 
-/// How the node is reached.
-pub(crate) fn addresses(config: &NodeConfig, ips: &[IpAddr], machine: &Machine) -> Vec<NodeAddress> {
+/// The node's addresses for its status.
+pub(crate) fn addresses(config: &NodeConfig, ips: &[IpAddr], machine: &MachineInfo) -> Vec<NodeAddress> {
     let address = |type_: &str, address: String| NodeAddress { type_: type_.to_owned(), address };
     let mut all: Vec<_> = ips.iter().map(|ip| address("InternalIP", ip.to_string())).collect();
     all.extend(config.external_ips().map(|ip| address("ExternalIP", ip.to_string())));
@@ -200,27 +210,27 @@ pub(crate) fn addresses(config: &NodeConfig, ips: &[IpAddr], machine: &Machine) 
     all
 }
 
-/// Whether the API has addresses of the node, and those by which it is reached are among them.
-pub(crate) fn are_told(ips: &[IpAddr], stored: Option<&NodeStatus>) -> bool {
+/// Whether the stored status lists all of these addresses.
+pub(crate) fn has_addresses(ips: &[IpAddr], stored: Option<&NodeStatus>) -> bool {
     let stored = stored.and_then(|status| status.addresses.as_deref()).unwrap_or_default();
     ips.iter().all(|ip| stored.iter().any(|one| one.address == ip.to_string()))
 }
 
-pub(crate) fn node_info(config: &NodeConfig, machine: &Machine) -> k8s_openapi::api::core::v1::NodeSystemInfo {
+pub(crate) fn node_info(config: &NodeConfig, machine: &MachineInfo) -> k8s_openapi::api::core::v1::NodeSystemInfo {
     let mut info = machine.info.clone();
     info.kubelet_version.clone_from(&config.version);
     info
 }
 
-/// A status with capacity, allocatable and the daemon's port.
-pub(crate) fn resources(config: &NodeConfig, machine: &Machine) -> NodeStatus {
+/// A status with capacity, allocatable and the kubelet port.
+pub(crate) fn resources(config: &NodeConfig, machine: &MachineInfo) -> NodeStatus {
     let mut capacity = BTreeMap::from([
         ("cpu".to_owned(), Quantity(machine.cpus.to_string())),
-        ("memory".to_owned(), amounts::bytes(machine.memory)),
+        ("memory".to_owned(), quantities::bytes(machine.memory)),
         ("pods".to_owned(), Quantity(config.max_pods.to_string())),
     ]);
     if let Some((size, ..)) = machine::file_system(&config.root) {
-        capacity.insert("ephemeral-storage".to_owned(), amounts::bytes(size));
+        capacity.insert("ephemeral-storage".to_owned(), quantities::bytes(size));
     }
     for (kilobytes, bytes) in &machine.huge_pages {
         let size = if kilobytes % (1024 * 1024) == 0 {
@@ -228,15 +238,17 @@ pub(crate) fn resources(config: &NodeConfig, machine: &Machine) -> NodeStatus {
         } else {
             format!("{}Mi", kilobytes / 1024)
         };
-        capacity.insert(format!("hugepages-{size}"), amounts::bytes(*bytes));
+        capacity.insert(format!("hugepages-{size}"), quantities::bytes(*bytes));
     }
-    let mut allocatable: BTreeMap<_, _> =
-        capacity.iter().map(|(name, total)| (name.clone(), less(total, config.reserved.get(name)))).collect();
-    allocatable.insert("memory".to_owned(), amounts::bytes(reserve::allocatable_memory(config, machine)));
-    // Pods are evicted before the rest is gone.
-    if let Some(disk) = capacity.get("ephemeral-storage").and_then(amounts::whole) {
+    let mut allocatable: BTreeMap<_, _> = capacity
+        .iter()
+        .map(|(name, total)| (name.clone(), subtract_reserved(total, config.reserved.get(name))))
+        .collect();
+    allocatable.insert("memory".to_owned(), quantities::bytes(reserved_memory::allocatable_memory(config, machine)));
+    // The eviction threshold is not allocatable.
+    if let Some(disk) = capacity.get("ephemeral-storage").and_then(quantities::whole) {
         let kept = disk / 100 * i64::from(config.eviction.nodefs_available_percent);
-        let left = allocatable.get("ephemeral-storage").and_then(amounts::whole).unwrap_or(0) - kept;
+        let left = allocatable.get("ephemeral-storage").and_then(quantities::whole).unwrap_or(0) - kept;
         allocatable.insert("ephemeral-storage".to_owned(), Quantity(left.max(0).to_string()));
     }
     NodeStatus {
@@ -249,9 +261,9 @@ pub(crate) fn resources(config: &NodeConfig, machine: &Machine) -> NodeStatus {
     }
 }
 
-fn less(total: &Quantity, reserved: Option<&Quantity>) -> Quantity {
-    let Some(reserved) = reserved.and_then(amounts::millis).filter(|r| *r > 0) else { return total.clone() };
-    let left = (amounts::millis(total).unwrap_or(0) - reserved).max(0);
+fn subtract_reserved(total: &Quantity, reserved: Option<&Quantity>) -> Quantity {
+    let Some(reserved) = reserved.and_then(quantities::millis).filter(|r| *r > 0) else { return total.clone() };
+    let left = (quantities::millis(total).unwrap_or(0) - reserved).max(0);
     if left % 1000 == 0 { Quantity((left / 1000).to_string()) } else { Quantity(format!("{left}m")) }
 }
 
@@ -261,16 +273,19 @@ mod tests {
 
     #[test]
     fn reserved_resources_are_not_allocatable() {
-        assert_eq!(less(&Quantity("2".into()), Some(&Quantity("250m".into()))).0, "1750m");
-        assert_eq!(less(&Quantity("4Gi".into()), Some(&Quantity("1Gi".into()))).0, (3u64 << 30).to_string());
-        assert_eq!(less(&Quantity("2".into()), None).0, "2");
+        assert_eq!(subtract_reserved(&Quantity("2".into()), Some(&Quantity("250m".into()))).0, "1750m");
+        assert_eq!(
+            subtract_reserved(&Quantity("4Gi".into()), Some(&Quantity("1Gi".into()))).0,
+            (3u64 << 30).to_string()
+        );
+        assert_eq!(subtract_reserved(&Quantity("2".into()), None).0, "2");
     }
 
     #[test]
     fn the_object_has_the_well_known_labels() {
         let config = NodeConfig { name: "n1".into(), hostname: Some("Box".into()), ..NodeConfig::default() };
         let ips: [IpAddr; 2] = ["192.0.2.1", "2001:db8::1"].map(|ip| ip.parse().unwrap());
-        let node = object(&config, &ips, &Machine::probe(config.hostname.clone()));
+        let node = initial_node(&config, &ips, &MachineInfo::probe(config.hostname.clone()));
         let labels = node.metadata.labels.unwrap();
         assert_eq!(labels["kubernetes.io/hostname"], "box");
         assert_eq!(labels["kubernetes.io/os"], "linux");
@@ -278,12 +293,12 @@ mod tests {
         assert_eq!(status.capacity.unwrap()["pods"].0, "110");
         assert_eq!(status.conditions.unwrap()[0].status, "False", "no pod is to come yet");
         let addresses = status.addresses.unwrap();
-        let told: Vec<_> = addresses.iter().map(|one| (one.type_.as_str(), one.address.as_str())).collect();
-        assert_eq!(told, [("InternalIP", "192.0.2.1"), ("InternalIP", "2001:db8::1"), ("Hostname", "box")]);
+        let logged: Vec<_> = addresses.iter().map(|one| (one.type_.as_str(), one.address.as_str())).collect();
+        assert_eq!(logged, [("InternalIP", "192.0.2.1"), ("InternalIP", "2001:db8::1"), ("Hostname", "box")]);
     }
 
     #[test]
-    fn taints_that_a_known_node_lacks_are_told() {
+    fn reports_taints_missing_on_an_existing_node() {
         let taint = |key: &str, value: Option<&str>| Taint {
             key: key.into(),
             value: value.map(Into::into),
@@ -301,23 +316,23 @@ mod tests {
     fn a_node_has_an_external_address_of_each_family() {
         let [four, six] = ["203.0.113.1", "2001:db8::1"].map(|ip| ip.parse().ok());
         let config = NodeConfig { external_ip: four, second_external_ip: six, ..NodeConfig::default() };
-        let all = addresses(&config, &[], &Machine::probe(Some("box".into())));
+        let all = addresses(&config, &[], &MachineInfo::probe(Some("box".into())));
         let external = all.iter().filter(|one| one.type_ == "ExternalIP").map(|one| one.address.as_str());
         assert_eq!(external.collect::<Vec<_>>(), ["203.0.113.1", "2001:db8::1"]);
     }
 
     #[test]
-    fn a_node_of_a_cloud_waits_for_its_controller_and_keeps_the_addresses_that_it_writes() {
+    fn cloud_node_waits_for_its_controller_and_keeps_its_addresses() {
         let config = NodeConfig { name: "n1".into(), cloud: true, ..NodeConfig::default() };
         let ips: [IpAddr; 1] = ["192.0.2.1".parse().unwrap()];
-        let node = object(&config, &ips, &Machine::probe(Some("box".into())));
+        let node = initial_node(&config, &ips, &MachineInfo::probe(Some("box".into())));
         assert_eq!(node.metadata.annotations.unwrap()["alpha.kubernetes.io/provided-node-ip"], "192.0.2.1");
         assert_eq!(node.spec.unwrap().taints.unwrap()[0].key, "node.cloudprovider.kubernetes.io/uninitialized");
         let external = NodeAddress { type_: "ExternalIP".into(), address: "203.0.113.1".into() };
         let mut status = node.status.unwrap();
         status.addresses.as_mut().unwrap().push(external);
-        assert!(are_told(&ips, Some(&status)));
-        assert!(!are_told(&["192.0.2.2".parse().unwrap()], Some(&status)), "the node has moved");
-        assert!(!are_told(&ips, None));
+        assert!(has_addresses(&ips, Some(&status)));
+        assert!(!has_addresses(&["192.0.2.2".parse().unwrap()], Some(&status)), "the node has moved");
+        assert!(!has_addresses(&ips, None));
     }
 }

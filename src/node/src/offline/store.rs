@@ -1,8 +1,9 @@
-//! The kept objects on disk: a folder for each collection, a sealed file for each object, written when it differs from what is there.
+//! The offline cache on disk: one directory per collection and one encrypted file per object, written only when it
+//! changes.
 //!
-//! A file is replaced whole and flushed, so that a power cut costs what came in the last second at most. What cannot be read is
-//! removed: the next server that answers gives it again. Writing is gathered and done beside the runtime's threads; while nothing
-//! changes there is no task, no thread and no object in memory.
+//! Files are replaced atomically with fsync, so a power failure loses at most the last second. Unreadable files are
+//! deleted, and fetched again from the next server that responds. Writes are batched and run off the async threads.
+//! While nothing changes, there is no task, no thread and no object in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
@@ -13,80 +14,80 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use client::{Keeper, ObjectKey, chain};
+use client::{ObjectCacheBackend, ObjectKey, format_error};
 use serde_json::Value;
 
-use super::seal::Seal;
+use super::encryption::CacheCipher;
 
-/// Changes that come together are written together, and of one object only the last.
-const GATHER: Duration = Duration::from_secs(1);
-/// Collections within one namespace are there for pods; the others, for the node.
-const OF_PODS: &str = "/api/v1/namespaces/";
+/// Changes within this time are written as one batch, with only the last version of each object.
+const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// Namespaced collections are cached for pods, and the others for the node.
+const NAMESPACED_PREFIX: &str = "/api/v1/namespaces/";
 const NODES: &str = "/api/v1/nodes";
-/// Can be read by whoever can read the rest.
-const MARK: &str = "mark";
+/// A file that decrypts only with the same key as the rest of the cache.
+const KEY_CHECK_FILE: &str = "mark";
 
-/// What nodes write at every heartbeat, and of others nobody needs without a server.
-const RESTLESS: [&str; 2] = ["conditions", "images"];
+/// Node status fields that change with every heartbeat and are not needed offline.
+const VOLATILE_NODE_FIELDS: [&str; 2] = ["conditions", "images"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("cannot use {} for a start without a server", path.display())]
+    #[error("cannot use directory {} for the offline cache", path.display())]
     Folder { path: PathBuf, source: io::Error },
-    #[error("this node's secret makes no key")]
+    #[error("cannot derive the offline cache's key from this node's secret")]
     Secret,
 }
 
-/// Cheap to clone; all clones are the same store. To be changed within a tokio runtime.
+/// The offline cache. Clones are cheap and share the same store. Changes must be made inside a tokio runtime.
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<Shared>,
 }
 
 struct Shared {
-    folder: PathBuf,
-    seal: Seal,
-    pending: Mutex<Pending>,
-    /// Held by whoever is at the files.
+    dir: PathBuf,
+    cipher: CacheCipher,
+    pending: Mutex<PendingWrites>,
+    /// Held while the files are accessed.
     disk: Mutex<()>,
-    complained: AtomicBool,
+    error_logged: AtomicBool,
 }
 
 #[derive(Default)]
-struct Pending {
-    work: Work,
-    /// A task will write it.
-    under_way: bool,
+struct PendingWrites {
+    batch: WriteBatch,
+    /// Whether a task is scheduled to write the batch.
+    write_scheduled: bool,
     closed: bool,
 }
 
-/// What is to be done to the files. In this order.
+/// A batch of changes to the files, applied in the order of the fields.
 #[derive(Default)]
-struct Work {
-    /// Folders of pods that stay.
+struct WriteBatch {
+    /// The pod directories to keep.
     needed: Option<BTreeSet<String>>,
-    /// All the files of a folder.
+    /// The complete list of files per directory.
     lists: BTreeMap<String, BTreeSet<String>>,
-    /// New content by folder and file; `None`: the file goes.
+    /// The new contents by directory and file. `None` deletes the file.
     files: BTreeMap<(String, String), Option<Vec<u8>>>,
 }
 
 impl Store {
-    /// What is in `folder` is taken over if it was written with the same secret, and else removed.
-    pub fn open(folder: PathBuf, secret: &[u8]) -> Result<Store, OpenError> {
-        let seal = Seal::new(secret).ok_or(OpenError::Secret)?;
-        prepare(&folder, &seal).map_err(|source| OpenError::Folder { path: folder.clone(), source })?;
+    /// Opens the cache in `folder`. Existing contents are deleted unless they were written with the same secret.
+    pub fn open(dir: PathBuf, secret: &[u8]) -> Result<Store, OpenError> {
+        let cipher = CacheCipher::new(secret).ok_or(OpenError::Secret)?;
+        prepare(&dir, &cipher).map_err(|source| OpenError::Folder { path: dir.clone(), source })?;
         let shared = Shared {
-            folder,
-            seal,
+            dir,
+            cipher,
             pending: Mutex::default(),
             disk: Mutex::default(),
-            complained: AtomicBool::new(false),
+            error_logged: AtomicBool::new(false),
         };
         Ok(Store { shared: Arc::new(shared) })
     }
 
-    /// Removes what an earlier life kept in `folder`.
+    /// Deletes the cache in `folder`.
     pub fn remove(folder: &Path) -> io::Result<()> {
         match fs::remove_dir_all(folder) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -94,101 +95,101 @@ impl Store {
         }
     }
 
-    /// Whether there is more in `folder` than its mark.
+    /// Whether `folder` contains any cached objects.
     pub fn has_objects(folder: &Path) -> bool {
         fs::read_dir(folder).is_ok_and(|entries| entries.count() > 1)
     }
 
-    /// Writes what has come since the last time; for the end of the process.
+    /// Writes the pending changes. Call this before the process exits.
     pub fn flush(&self) {
         self.shared.write();
     }
 
-    /// Notes a change, and has it written soon.
-    fn change(&self, change: impl FnOnce(&mut Work)) {
+    /// Queues a change and schedules a write.
+    fn change(&self, change: impl FnOnce(&mut WriteBatch)) {
         let mut pending = self.shared.pending();
         if pending.closed {
             return;
         }
-        change(&mut pending.work);
-        if std::mem::replace(&mut pending.under_way, true) {
+        change(&mut pending.batch);
+        if std::mem::replace(&mut pending.write_scheduled, true) {
             return;
         }
         drop(pending);
         let shared = self.shared.clone();
         tokio::spawn(async move {
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(BATCH_DELAY).await;
             if let Err(error) = tokio::task::spawn_blocking(move || shared.write()).await {
-                tracing::debug!(%error, "kept objects are not written");
+                tracing::debug!(%error, "cannot write the offline cache");
             }
         });
     }
 }
 
-impl Keeper for Store {
+impl ObjectCacheBackend for Store {
     fn recall(&self, collection: &str) -> Option<Vec<Vec<u8>>> {
         let shared = &self.shared;
-        let folder = shared.folder_name(collection);
-        let _turn = lock(&shared.disk);
-        let entries = fs::read_dir(shared.folder.join(&folder)).ok()?;
+        let folder = shared.dir_name(collection);
+        let _guard = lock(&shared.disk);
+        let entries = fs::read_dir(shared.dir.join(&folder)).ok()?;
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         Some(names.filter_map(|file| shared.read(&folder, &file)).collect())
     }
 
     fn recall_one(&self, collection: &str, key: &ObjectKey) -> Option<Vec<u8>> {
-        let (folder, file) = self.shared.place(collection, key);
-        // Whole at any time: nobody waits here until others have written.
-        self.shared.look(&folder, &file)
+        let (folder, file) = self.shared.location(collection, key);
+        // Files are replaced atomically, so this needs no lock.
+        self.shared.try_read(&folder, &file)
     }
 
     fn keep(&self, collection: &str, key: &ObjectKey, object: &[u8]) {
-        let Some(content) = essence(collection, object) else { return };
-        let (folder, file) = self.shared.place(collection, key);
-        self.change(|work| {
-            if let Some(list) = work.lists.get_mut(&folder) {
+        let Some(content) = strip_object(collection, object) else { return };
+        let (folder, file) = self.shared.location(collection, key);
+        self.change(|batch| {
+            if let Some(list) = batch.lists.get_mut(&folder) {
                 list.insert(file.clone());
             }
-            work.files.insert((folder, file), Some(content));
+            batch.files.insert((folder, file), Some(content));
         });
     }
 
     fn forget(&self, collection: &str, key: &ObjectKey) {
-        let place = self.shared.place(collection, key);
-        self.change(|work| drop(work.files.insert(place, None)));
+        let location = self.shared.location(collection, key);
+        self.change(|batch| drop(batch.files.insert(location, None)));
     }
 
     fn complete(&self, collection: &str, keys: &BTreeSet<ObjectKey>) {
-        let folder = self.shared.folder_name(collection);
+        let folder = self.shared.dir_name(collection);
         let files: BTreeSet<String> = keys.iter().map(|key| self.shared.file_name(key)).collect();
-        self.change(|work| {
-            work.files.retain(|(of, file), _| *of != folder || files.contains(file));
-            work.lists.insert(folder, files);
+        self.change(|batch| {
+            batch.files.retain(|(of, file), _| *of != folder || files.contains(file));
+            batch.lists.insert(folder, files);
         });
     }
 
     fn retain(&self, collections: &BTreeSet<String>) {
-        let folders = collections.iter().map(|collection| self.shared.folder_name(collection)).collect();
-        self.change(|work| work.needed = Some(folders));
+        let folders = collections.iter().map(|collection| self.shared.dir_name(collection)).collect();
+        self.change(|batch| batch.needed = Some(folders));
     }
 
     fn wipe(&self) {
-        *self.shared.pending() = Pending { closed: true, ..Pending::default() };
-        let _turn = lock(&self.shared.disk);
-        if let Err(error) = Store::remove(&self.shared.folder) {
-            tracing::warn!(folder = %self.shared.folder.display(), %error, "what was kept of the cluster is not removed");
+        *self.shared.pending() = PendingWrites { closed: true, ..PendingWrites::default() };
+        let _guard = lock(&self.shared.disk);
+        if let Err(error) = Store::remove(&self.shared.dir) {
+            tracing::warn!(folder = %self.shared.dir.display(), %error, "cannot remove the offline cache");
         }
     }
 }
 
-fn prepare(folder: &Path, seal: &Seal) -> io::Result<()> {
-    let mark = folder.join(MARK);
-    if fs::read(&mark).is_ok_and(|mark| seal.open(MARK, &mark).is_some()) {
+fn prepare(folder: &Path, cipher: &CacheCipher) -> io::Result<()> {
+    let mark = folder.join(KEY_CHECK_FILE);
+    if fs::read(&mark).is_ok_and(|mark| cipher.decrypt(KEY_CHECK_FILE, &mark).is_some()) {
         return Ok(());
     }
     Store::remove(folder)?;
     fs::create_dir_all(folder)?;
     fs::set_permissions(folder, Permissions::from_mode(0o700))?;
-    let sealed = seal.close(MARK, b"").unwrap_or_default();
+    let sealed = cipher.encrypt(KEY_CHECK_FILE, b"").unwrap_or_default();
     pki::files::write_private(&mark, &sealed).map_err(io::Error::other)
 }
 
@@ -197,96 +198,97 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Shared {
-    fn pending(&self) -> MutexGuard<'_, Pending> {
+    fn pending(&self) -> MutexGuard<'_, PendingWrites> {
         lock(&self.pending)
     }
 
-    fn folder_name(&self, collection: &str) -> String {
-        let class = if collection.starts_with(OF_PODS) { "pod" } else { "node" };
-        format!("{class}-{}", self.seal.name(collection))
+    fn dir_name(&self, collection: &str) -> String {
+        let class = if collection.starts_with(NAMESPACED_PREFIX) { "pod" } else { "node" };
+        format!("{class}-{}", self.cipher.name(collection))
     }
 
     fn file_name(&self, key: &ObjectKey) -> String {
-        self.seal.name(&key.to_string())
+        self.cipher.name(&key.to_string())
     }
 
-    fn place(&self, collection: &str, key: &ObjectKey) -> (String, String) {
-        (self.folder_name(collection), self.file_name(key))
+    fn location(&self, collection: &str, key: &ObjectKey) -> (String, String) {
+        (self.dir_name(collection), self.file_name(key))
     }
 
-    /// What cannot be read is of no use: torn, of another node, or the rest of a file that was being written.
+    /// Reads a file, and deletes it if it is unreadable: torn, of another node, or left over from an interrupted write.
     fn read(&self, folder: &str, file: &str) -> Option<Vec<u8>> {
-        let content = self.look(folder, file);
+        let content = self.try_read(folder, file);
         if content.is_none() {
-            drop(fs::remove_file(self.folder.join(folder).join(file)));
+            drop(fs::remove_file(self.dir.join(folder).join(file)));
         }
         content
     }
 
-    fn look(&self, folder: &str, file: &str) -> Option<Vec<u8>> {
-        let sealed = fs::read(self.folder.join(folder).join(file)).ok()?;
-        self.seal.open(&format!("{folder}/{file}"), &sealed)
+    fn try_read(&self, folder: &str, file: &str) -> Option<Vec<u8>> {
+        let sealed = fs::read(self.dir.join(folder).join(file)).ok()?;
+        self.cipher.decrypt(&format!("{folder}/{file}"), &sealed)
     }
 
     fn write(&self) {
-        let _turn = lock(&self.disk);
-        let work = {
+        let _guard = lock(&self.disk);
+        let batch = {
             let mut pending = self.pending();
-            pending.under_way = false;
-            std::mem::take(&mut pending.work)
+            pending.write_scheduled = false;
+            std::mem::take(&mut pending.batch)
         };
-        match self.work_off(work) {
-            Ok(()) => self.complained.store(false, Ordering::Relaxed),
-            Err(error) if !self.complained.swap(true, Ordering::Relaxed) => {
-                tracing::warn!(error = %chain(&*error), "what pods need is not kept: a start without a server would not have all of it");
+        match self.apply_batch(batch) {
+            Ok(()) => self.error_logged.store(false, Ordering::Relaxed),
+            Err(error) if !self.error_logged.swap(true, Ordering::Relaxed) => {
+                tracing::warn!(error = %format_error(&*error), "cannot write the offline cache; pods may not start after a restart while no server is \
+                     reachable");
             }
             Err(_) => {}
         }
     }
 
-    /// Does all that can be done; the error is the last one.
-    fn work_off(&self, work: Work) -> Result<(), Box<dyn std::error::Error>> {
+    /// Applies as much of the batch as possible and returns the last error.
+    fn apply_batch(&self, batch: WriteBatch) -> Result<(), Box<dyn std::error::Error>> {
         let mut outcome = Ok(());
-        if let Some(needed) = &work.needed {
-            outcome = outcome.and(self.clear(&self.folder, |name| !name.starts_with("pod-") || needed.contains(name)));
+        if let Some(needed) = &batch.needed {
+            outcome = outcome.and(self.clear(&self.dir, |name| !name.starts_with("pod-") || needed.contains(name)));
         }
-        for (folder, files) in &work.lists {
-            outcome = outcome.and(self.list(folder, files));
+        for (folder, files) in &batch.lists {
+            outcome = outcome.and(self.prune_collection(folder, files));
         }
-        for ((folder, file), content) in work.files {
+        for ((folder, file), content) in batch.files {
             let written = match content {
                 Some(content) => self.put(&folder, &file, &content),
-                None => gone(fs::remove_file(self.folder.join(folder).join(file))).map_err(Into::into),
+                None => ignore_not_found(fs::remove_file(self.dir.join(folder).join(file))).map_err(Into::into),
             };
             outcome = written.and(outcome);
         }
         outcome
     }
 
-    /// An empty folder says as much as a full one: there is no such object.
-    fn list(&self, folder: &str, files: &BTreeSet<String>) -> Result<(), Box<dyn std::error::Error>> {
-        let path = self.made(folder)?;
+    /// An empty directory is meaningful: it records that the collection has no objects.
+    fn prune_collection(&self, folder: &str, files: &BTreeSet<String>) -> Result<(), Box<dyn std::error::Error>> {
+        let path = self.ensure_dir(folder)?;
         self.clear(&path, |name| files.contains(name))
     }
 
-    /// The folder of a collection, there after a power cut as well.
-    fn made(&self, folder: &str) -> io::Result<PathBuf> {
-        let path = self.folder.join(folder);
+    /// Creates a collection's directory durably.
+    fn ensure_dir(&self, folder: &str) -> io::Result<PathBuf> {
+        let path = self.dir.join(folder);
         if !path.is_dir() {
             fs::create_dir_all(&path)?;
-            File::open(&self.folder)?.sync_all()?;
+            File::open(&self.dir)?.sync_all()?;
         }
         Ok(path)
     }
 
-    /// Removes what does not stay.
+    /// Removes the entries for which `stays` is false.
     fn clear(&self, folder: &Path, stays: impl Fn(&str) -> bool) -> Result<(), Box<dyn std::error::Error>> {
         for entry in fs::read_dir(folder)? {
             let path = entry?.path();
             if path.file_name().and_then(|name| name.to_str()).is_some_and(&stays) {
                 continue;
             }
-            gone(if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) })?;
+            ignore_not_found(if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) })?;
         }
         Ok(())
     }
@@ -295,20 +297,20 @@ impl Shared {
         if self.read(folder, file).is_some_and(|there| there == content) {
             return Ok(());
         }
-        let Some(sealed) = self.seal.close(&format!("{folder}/{file}"), content) else { return Ok(()) };
-        Ok(pki::files::write_private(&self.made(folder)?.join(file), &sealed)?)
+        let Some(sealed) = self.cipher.encrypt(&format!("{folder}/{file}"), content) else { return Ok(()) };
+        Ok(pki::files::write_private(&self.ensure_dir(folder)?.join(file), &sealed)?)
     }
 }
 
-fn gone(removed: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
-/// The object without what changes all the time or is nobody's business here. `None`: it is no object.
-fn essence(collection: &str, object: &[u8]) -> Option<Vec<u8>> {
+/// Strips the fields that change constantly or are not needed. `None` if the input is not a JSON object.
+fn strip_object(collection: &str, object: &[u8]) -> Option<Vec<u8>> {
     let mut object: Value = serde_json::from_slice(object).ok()?;
     let fields = object.as_object_mut()?;
-    // Lists leave them out, watches do not.
+    // Lists omit these fields, but watches include them.
     fields.remove("kind");
     fields.remove("apiVersion");
     let mut metadata = fields.get_mut("metadata").and_then(Value::as_object_mut);
@@ -320,7 +322,7 @@ fn essence(collection: &str, object: &[u8]) -> Option<Vec<u8>> {
             metadata.remove("resourceVersion");
         }
         if let Some(status) = fields.get_mut("status").and_then(Value::as_object_mut) {
-            RESTLESS.iter().for_each(|field| drop(status.remove(*field)));
+            VOLATILE_NODE_FIELDS.iter().for_each(|field| drop(status.remove(*field)));
         }
     }
     serde_json::to_vec(&object).ok()
@@ -353,7 +355,7 @@ mod tests {
         String::from_utf8(object(name, text)).unwrap()
     }
 
-    /// All files below a folder, with the time of their last change.
+    /// All files below a directory, with their modification times.
     fn files(folder: &Path) -> Vec<(PathBuf, SystemTime)> {
         let folders = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
         let files = folders.flat_map(|folder| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap()));
@@ -363,7 +365,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_kept_is_there_after_a_restart_and_written_only_when_it_changes() {
+    async fn objects_survive_restart_and_are_written_only_on_change() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path().join("kept"), b"secret").unwrap();
         assert_eq!(recalled(&store, PODS), None, "never seen");
@@ -391,14 +393,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_torn_file_costs_its_object_alone_and_another_key_everything() {
+    async fn torn_file_loses_one_object_and_wrong_key_loses_all() {
         let folder = tempfile::tempdir().unwrap();
         let open = |secret: &[u8]| Store::open(folder.path().join("kept"), secret).unwrap();
         let store = open(b"secret");
         store.keep(PODS, &key("a"), &object("a", "one"));
         store.keep(PODS, &key("b"), &object("b", "one"));
         store.flush();
-        let torn = store.shared.place(PODS, &key("a"));
+        let torn = store.shared.location(PODS, &key("a"));
         let torn = folder.path().join("kept").join(torn.0).join(torn.1);
         File::options().write(true).open(&torn).unwrap().set_len(20).unwrap();
         fs::write(torn.with_extension("tmp7-0"), "half").unwrap();
@@ -412,10 +414,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disk_that_takes_nothing_costs_the_copy_and_not_the_node() {
+    async fn write_errors_do_not_stop_the_node() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path().join("kept"), b"secret").unwrap();
-        let in_the_way = folder.path().join("kept").join(store.shared.folder_name(PODS));
+        let in_the_way = folder.path().join("kept").join(store.shared.dir_name(PODS));
         fs::write(&in_the_way, "").unwrap();
         store.keep(PODS, &key("a"), &object("a", "one"));
         store.keep("/api/v1/services", &key("s"), &object("s", "one"));
@@ -429,7 +431,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn secrets_go_with_the_pods_that_need_them_and_all_with_the_node() {
+    async fn secrets_are_removed_with_their_pods_and_all_with_the_node() {
         let folder = tempfile::tempdir().unwrap();
         let store = Store::open(folder.path().join("kept"), b"secret").unwrap();
         let secrets =
@@ -449,14 +451,14 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_of_nodes_are_no_change() {
+    fn node_heartbeats_cause_no_writes() {
         let node = |revision: &str, at: &str| {
             let node = serde_json::json!({"kind": "Node", "metadata": {"name": "n", "resourceVersion": revision},
                 "spec": {"podCIDR": "10.42.1.0/24"}, "status": {"conditions": [{"lastHeartbeatTime": at}]}});
-            essence(NODES, node.to_string().as_bytes()).unwrap()
+            strip_object(NODES, node.to_string().as_bytes()).unwrap()
         };
         assert_eq!(node("1", "now"), node("2", "later"));
         assert!(String::from_utf8(node("1", "now")).unwrap().contains("10.42.1.0/24"));
-        assert_eq!(essence(PODS, b"[]"), None);
+        assert_eq!(strip_object(PODS, b"[]"), None);
     }
 }

@@ -1,13 +1,13 @@
-//! Growing pauses between attempts: restarts of a crashing container, pulls of an image. Pure.
+//! Exponential back-off for container restarts and image pulls. Pure.
 
 use jiff::{SignedDuration, Timestamp};
 
-/// The first pause.
+/// The first delay.
 pub const INITIAL: SignedDuration = SignedDuration::from_secs(10);
-/// The longest one.
+/// The longest delay.
 pub const MAX: SignedDuration = SignedDuration::from_secs(300);
 
-/// One thing that keeps failing.
+/// The back-off state of one container or image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
     pub pause: SignedDuration,
@@ -15,24 +15,24 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// When the next attempt may be made after a failure at `failed_at`; `None`: at once.
+    /// Returns the earliest time of the next attempt after a failure at `failed_at`, or `None` if it may start now.
     pub fn until(entry: Option<&Backoff>, failed_at: Timestamp, now: Timestamp) -> Option<Timestamp> {
-        let entry = entry.filter(|e| !e.forgotten(failed_at))?;
+        let entry = entry.filter(|e| !e.has_expired(failed_at))?;
         let until = failed_at.checked_add(entry.pause).ok()?;
         (until > now).then_some(until)
     }
 
-    /// The entry after another attempt, made for a failure at `failed_at`.
+    /// Returns the back-off entry after retrying a failure at `failed_at`.
     pub fn next(entry: Option<&Backoff>, failed_at: Timestamp, now: Timestamp) -> Backoff {
-        let pause = match entry.filter(|e| !e.forgotten(failed_at)) {
+        let pause = match entry.filter(|e| !e.has_expired(failed_at)) {
             Some(entry) => (entry.pause * 2).min(MAX),
             None => INITIAL,
         };
         Backoff { pause, updated: now }
     }
 
-    /// A thing that held for twice the longest pause starts over.
-    fn forgotten(&self, at: Timestamp) -> bool {
+    /// The back-off resets after twice the maximum delay without a failure.
+    fn has_expired(&self, at: Timestamp) -> bool {
         at.duration_since(self.updated) > MAX * 2
     }
 }
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_five_minutes() {
+    fn delay_doubles_up_to_five_minutes() {
         assert_eq!(Backoff::until(None, at(0), at(0)), None, "the first restart is immediate");
         let mut entry = None;
         let mut pauses = Vec::new();
@@ -59,14 +59,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_ends() {
+    fn delay_expires() {
         let entry = Backoff { pause: INITIAL, updated: at(100) };
         assert_eq!(Backoff::until(Some(&entry), at(101), at(105)), Some(at(111)));
         assert_eq!(Backoff::until(Some(&entry), at(101), at(111)), None);
     }
 
     #[test]
-    fn ten_good_minutes_start_over() {
+    fn back_off_resets_after_ten_minutes() {
         let entry = Backoff { pause: MAX, updated: at(0) };
         assert_eq!(Backoff::until(Some(&entry), at(601), at(601)), None);
         assert_eq!(Backoff::next(Some(&entry), at(601), at(601)).pause, INITIAL);

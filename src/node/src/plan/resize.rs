@@ -1,9 +1,11 @@
-//! Changes of a running pod's requests and limits: what it asks for, what the node has granted it, and what holds. Pure.
+//! The state of an in-place pod resize: the desired resources in the spec, those that the node has allocated, and the
+//! actual ones. Pure.
 //!
 //! ```text
-//! asked ─► granted, or pending (Deferred, Infeasible) ─► in progress ─► holds
+//! desired ─► allocated, or pending (Deferred, Infeasible) ─► in progress ─► actual
 //! ```
 
+pub use crate::compat::in_plan_resize::*;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,114 +15,115 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, PodSpec, PodStatu
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Serialize;
 
-use crate::spec::amounts;
+use crate::spec::quantities;
 
 pub const PENDING: &str = "PodResizePending";
 pub const IN_PROGRESS: &str = "PodResizeInProgress";
 
-/// Stands for the pod as a whole, which may have resources of its own, among its containers.
-pub const WHOLE: &str = "";
+/// The key for pod-level resources, next to the container names.
+pub const POD_LEVEL: &str = "";
 
-/// What one container may use.
+/// A container's allocated (`granted`) and actual resources.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Held {
+pub struct ResourceAllocation {
     pub granted: ResourceRequirements,
     pub actual: ResourceRequirements,
 }
 
-/// Why a change does not hold yet.
+/// Why a resize is not complete yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Note {
+pub struct ResizeCondition {
     pub reason: Option<&'static str>,
     pub message: Option<String>,
     pub generation: Option<i64>,
 }
 
-/// The resources of a pod's containers. Empty until the pod runs: what it asks for then is what it has.
+/// The resources of a pod's containers. Empty until the pod runs; it starts with the resources in its spec.
 #[derive(Clone, Debug, Default)]
-pub struct Resize {
-    pub held: BTreeMap<String, Held>,
-    pub pending: Option<Note>,
-    pub progress: Option<Note>,
+pub struct ResizeState {
+    pub held: BTreeMap<String, ResourceAllocation>,
+    pub pending: Option<ResizeCondition>,
+    pub progress: Option<ResizeCondition>,
 }
 
-/// What the pod asks for each of its containers, and as a whole. Debuggers have no resources.
-fn asked(pod: &Pod) -> impl Iterator<Item = (&str, Option<&ResourceRequirements>)> {
+/// The desired resources of each container and of the pod. Ephemeral containers have none.
+fn desired_resources(pod: &Pod) -> impl Iterator<Item = (&str, Option<&ResourceRequirements>)> {
     pod.spec.iter().flat_map(|spec| {
         let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
         let containers = containers.map(|one| (one.name.as_str(), one.resources.as_ref()));
-        containers.chain([(WHOLE, spec.resources.as_ref())])
+        containers.chain([(POD_LEVEL, spec.resources.as_ref())])
     })
 }
 
-impl Resize {
-    /// Begins with what the last status tells of containers that ran before rk did.
-    pub fn begin(pod: &Pod, status: &PodStatus) -> Resize {
+impl ResizeState {
+    /// Initializes the state from the last status, for containers that were running before rk started.
+    pub fn from_status(pod: &Pod, status: &PodStatus) -> ResizeState {
         let lists = [&status.container_statuses, &status.init_container_statuses];
-        let told = |name: &str| {
-            if name == WHOLE {
-                // Of a pod that asks for nothing as a whole, the status has its containers' sums.
+        let reported = |name: &str| {
+            if name == POD_LEVEL {
+                // Without pod-level resources, the status has the sums of the containers.
                 pod.spec.as_ref()?.resources.as_ref()?;
                 return status.resources.clone();
             }
             let mut all = lists.into_iter().flat_map(|list| list.iter().flatten());
             all.find(|one| one.name == name && one.container_id.is_some())?.resources.clone()
         };
-        let held = asked(pod).map(|(name, asked)| {
-            let asked = asked.cloned().unwrap_or_default();
-            let actual = match told(name) {
-                Some(told) => ResourceRequirements { claims: asked.claims, ..told },
-                None => asked,
+        let held = desired_resources(pod).map(|(name, desired)| {
+            let desired = desired.cloned().unwrap_or_default();
+            let actual = match reported(name) {
+                Some(reported) => ResourceRequirements { claims: desired.claims, ..reported },
+                None => desired,
             };
-            (name.to_owned(), Held { granted: actual.clone(), actual })
+            (name.to_owned(), ResourceAllocation { granted: actual.clone(), actual })
         });
-        Resize { held: held.collect(), pending: None, progress: None }
+        ResizeState { held: held.collect(), pending: None, progress: None }
     }
 
-    /// Whether the pod asks for something else than it was granted.
-    pub fn is_asked(&self, pod: &Pod) -> bool {
+    /// Whether the desired resources differ from the allocated ones.
+    pub fn is_resize_requested(&self, pod: &Pod) -> bool {
         let none = ResourceRequirements::default();
-        asked(pod).any(|(name, asked)| self.held.get(name).is_some_and(|held| held.granted != *asked.unwrap_or(&none)))
+        desired_resources(pod)
+            .any(|(name, desired)| self.held.get(name).is_some_and(|held| held.granted != *desired.unwrap_or(&none)))
     }
 
     pub fn grant(&mut self, pod: &Pod) {
-        for (name, asked) in asked(pod) {
+        for (name, desired) in desired_resources(pod) {
             if let Some(held) = self.held.get_mut(name) {
-                held.granted = asked.cloned().unwrap_or_default();
+                held.granted = desired.cloned().unwrap_or_default();
             }
         }
         self.pending = None;
-        self.progress = Some(Note { reason: None, message: None, generation: pod.metadata.generation });
+        self.progress = Some(ResizeCondition { reason: None, message: None, generation: pod.metadata.generation });
     }
 
-    /// The container has what it was granted.
-    pub fn settle(&mut self, name: &str) {
+    /// Records that the container's allocated resources have been applied.
+    pub fn mark_applied(&mut self, name: &str) {
         if let Some(held) = self.held.get_mut(name) {
             held.actual.clone_from(&held.granted);
         }
     }
 
-    pub fn is_settled(&self) -> bool {
-        self.held.keys().all(|name| self.holds(name))
+    pub fn is_fully_applied(&self) -> bool {
+        self.held.keys().all(|name| self.is_applied(name))
     }
 
-    /// Whether the container has what it was granted already.
-    pub fn holds(&self, name: &str) -> bool {
+    /// Whether the container's allocated resources have been applied.
+    pub fn is_applied(&self, name: &str) -> bool {
         self.held.get(name).is_none_or(|held| held.actual == held.granted)
     }
 
-    /// Whether what the container may use is about to change: its own resources, or those of the pod as a whole.
+    /// Whether the container's resources or the pod-level resources are about to change.
     pub fn changes(&self, name: &str) -> bool {
-        !(self.holds(name) && self.holds(WHOLE))
+        !(self.is_applied(name) && self.is_applied(POD_LEVEL))
     }
 
-    /// Whether the container is to begin anew for another request. What it asks for of memory shows in no cgroup.
+    /// Whether a changed request requires a restart of the container. A memory request is not visible in any cgroup.
     pub fn restarts(&self, container: &Container) -> bool {
         let Some(held) = self.held.get(&container.name) else { return false };
-        // An earlier version may have told of the limit alone, which is the request as well then.
+        // An older version may have reported only the limit, which is then also the request.
         let request = |of: &ResourceRequirements, name: &str| {
             let given = of.requests.as_ref().and_then(|all| all.get(name));
-            given.or_else(|| of.limits.as_ref()?.get(name)).and_then(amounts::millis)
+            given.or_else(|| of.limits.as_ref()?.get(name)).and_then(quantities::millis)
         };
         let mut rules = container.resize_policy.iter().flatten();
         rules.any(|rule| {
@@ -129,21 +132,25 @@ impl Resize {
         })
     }
 
-    /// The pod with what it was granted in the place of what it asks for.
+    /// The pod with its allocated resources in place of the desired ones.
     pub fn granted(&self, pod: &Arc<Pod>) -> Arc<Pod> {
-        if !self.is_asked(pod) {
+        if !self.is_resize_requested(pod) {
             return pod.clone();
         }
         let mut granted = Pod::clone(pod);
         let spec = granted.spec.get_or_insert_default();
         self.fill(spec, |held| &held.granted);
-        let whole = self.held.get(WHOLE).map(|held| held.granted.clone());
+        let whole = self.held.get(POD_LEVEL).map(|held| held.granted.clone());
         spec.resources = whole.filter(|whole| *whole != ResourceRequirements::default());
         Arc::new(granted)
     }
 
-    /// The specification with what `of` tells of its containers in the place of what they ask for.
-    pub fn with<'s>(&self, spec: &'s PodSpec, of: fn(&Held) -> &ResourceRequirements) -> Cow<'s, PodSpec> {
+    /// The spec with the resources that `of` selects in place of the desired ones.
+    pub fn with<'s>(
+        &self,
+        spec: &'s PodSpec,
+        of: fn(&ResourceAllocation) -> &ResourceRequirements,
+    ) -> Cow<'s, PodSpec> {
         let none = ResourceRequirements::default();
         let differs = |one: &Container| {
             self.held.get(&one.name).is_some_and(|held| of(held) != one.resources.as_ref().unwrap_or(&none))
@@ -151,12 +158,12 @@ impl Resize {
         if !spec.containers.iter().chain(spec.init_containers.iter().flatten()).any(differs) {
             return Cow::Borrowed(spec);
         }
-        let mut told = spec.clone();
-        self.fill(&mut told, of);
-        Cow::Owned(told)
+        let mut reported = spec.clone();
+        self.fill(&mut reported, of);
+        Cow::Owned(reported)
     }
 
-    fn fill(&self, spec: &mut PodSpec, of: fn(&Held) -> &ResourceRequirements) {
+    fn fill(&self, spec: &mut PodSpec, of: fn(&ResourceAllocation) -> &ResourceRequirements) {
         for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
             if let Some(held) = self.held.get(&container.name) {
                 container.resources = Some(of(held).clone());
@@ -164,12 +171,12 @@ impl Resize {
         }
     }
 
-    /// The conditions that say so.
+    /// The PodResizePending and PodResizeInProgress conditions.
     pub fn conditions(&self, old: &PodStatus, now: Timestamp) -> Vec<PodCondition> {
         let notes = [(PENDING, &self.pending), (IN_PROGRESS, &self.progress)];
         let known = |kind: &str| old.conditions.iter().flatten().find(|c| c.type_ == kind && c.status == "True");
-        let told = notes.into_iter().filter_map(|(kind, note)| {
-            let Note { reason, message, generation } = note.clone()?;
+        let reported = notes.into_iter().filter_map(|(kind, note)| {
+            let ResizeCondition { reason, message, generation } = note.clone()?;
             Some(PodCondition {
                 type_: kind.to_owned(),
                 status: "True".to_owned(),
@@ -180,41 +187,45 @@ impl Resize {
                 observed_generation: generation,
             })
         });
-        told.collect()
+        reported.collect()
     }
 }
 
-/// In the order that upstream has.
+/// The field order is upstream's.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Summary<'a> {
+struct ResizeSummary<'a> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    init_containers: Vec<One<'a>>,
+    init_containers: Vec<ContainerAllocation<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    containers: Vec<One<'a>>,
+    containers: Vec<ContainerAllocation<'a>>,
     generation: i64,
     #[serde(skip_serializing_if = "str::is_empty")]
     error: &'a str,
 }
 
 #[derive(Serialize)]
-struct One<'a> {
+struct ContainerAllocation<'a> {
     name: &'a str,
     resources: ResourceRequirements,
 }
 
-impl<'a> One<'a> {
-    fn of(container: &'a Container) -> One<'a> {
-        One { name: &container.name, resources: container.resources.clone().unwrap_or_default() }
+impl<'a> ContainerAllocation<'a> {
+    fn from_container(container: &'a Container) -> ContainerAllocation<'a> {
+        ContainerAllocation { name: &container.name, resources: container.resources.clone().unwrap_or_default() }
     }
 }
 
-/// An event's message, in upstream's form: what is asked for, as JSON behind `what`.
+/// An event message in upstream's format: `what`, followed by the desired resources as JSON.
 pub fn message(what: &str, pod: &Pod, error: &str) -> String {
     let spec = pod.spec.as_ref();
-    let summary = Summary {
-        init_containers: spec.iter().flat_map(|s| s.init_containers.iter().flatten()).map(One::of).collect(),
-        containers: spec.iter().flat_map(|s| &s.containers).map(One::of).collect(),
+    let summary = ResizeSummary {
+        init_containers: spec
+            .iter()
+            .flat_map(|s| s.init_containers.iter().flatten())
+            .map(ContainerAllocation::from_container)
+            .collect(),
+        containers: spec.iter().flat_map(|s| &s.containers).map(ContainerAllocation::from_container).collect(),
         generation: pod.metadata.generation.unwrap_or(0),
         error,
     };
@@ -240,24 +251,27 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_holds_once_it_was_granted_and_put_into_force() {
-        let mut resize = Resize::begin(&pod("1", 1), &PodStatus::default());
-        assert!(!resize.is_asked(&pod("1", 1)) && resize.is_settled());
+    fn resize_is_complete_once_allocated_and_applied() {
+        let mut resize = ResizeState::from_status(&pod("1", 1), &PodStatus::default());
+        assert!(!resize.is_resize_requested(&pod("1", 1)) && resize.is_fully_applied());
         let wanted = pod("2", 2);
-        assert!(resize.is_asked(&wanted));
+        assert!(resize.is_resize_requested(&wanted));
         let granted = resize.granted(&wanted);
         assert_eq!(cpu(granted.spec.as_ref().unwrap().containers[0].resources.as_ref().unwrap()), "1");
         resize.grant(&wanted);
-        assert!(!resize.is_asked(&wanted) && !resize.is_settled());
+        assert!(!resize.is_resize_requested(&wanted) && !resize.is_fully_applied());
         assert_eq!((cpu(&resize.held["c"].granted), cpu(&resize.held["c"].actual)), ("2", "1"));
-        let told = resize.conditions(&PodStatus::default(), Timestamp::UNIX_EPOCH);
-        assert_eq!((told.len(), told[0].type_.as_str(), told[0].observed_generation), (1, IN_PROGRESS, Some(2)));
-        resize.settle("c");
-        assert!(resize.is_settled());
+        let reported = resize.conditions(&PodStatus::default(), Timestamp::UNIX_EPOCH);
+        assert_eq!(
+            (reported.len(), reported[0].type_.as_str(), reported[0].observed_generation),
+            (1, IN_PROGRESS, Some(2))
+        );
+        resize.mark_applied("c");
+        assert!(resize.is_fully_applied());
     }
 
     #[test]
-    fn a_container_begins_anew_for_the_request_that_its_policy_names() {
+    fn container_restarts_for_the_resource_in_its_resize_policy() {
         let pod = |memory: &str, cpu: &str| -> Arc<Pod> {
             let policy = json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"},
                 {"resourceName": "cpu", "restartPolicy": "NotRequired"}]);
@@ -266,7 +280,7 @@ mod tests {
             Arc::new(serde_json::from_value(json!({"metadata": {}, "spec": {"containers": [container]}})).unwrap())
         };
         let restarts = |wanted: &Pod| {
-            let mut resize = Resize::begin(&pod("1Mi", "1"), &PodStatus::default());
+            let mut resize = ResizeState::from_status(&pod("1Mi", "1"), &PodStatus::default());
             resize.grant(wanted);
             resize.restarts(&wanted.spec.as_ref().unwrap().containers[0])
         };
@@ -275,56 +289,56 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_was_left_to_the_limit_is_no_other_one() {
+    fn request_defaulted_to_limit_is_not_a_change() {
         let list = json!({"memory": "1Gi"});
-        let told = json!({"name": "c", "image": "i", "imageID": "", "ready": true, "restartCount": 0,
+        let reported = json!({"name": "c", "image": "i", "imageID": "", "ready": true, "restartCount": 0,
             "containerID": "rk://c", "resources": {"limits": list}});
-        let status: PodStatus = serde_json::from_value(json!({"containerStatuses": [told]})).unwrap();
+        let status: PodStatus = serde_json::from_value(json!({"containerStatuses": [reported]})).unwrap();
         let policy = json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
         let container = json!({"name": "c", "resizePolicy": policy, "resources": {"limits": list, "requests": list}});
         let pod: Pod = serde_json::from_value(json!({"metadata": {}, "spec": {"containers": [container]}})).unwrap();
-        let mut resize = Resize::begin(&pod, &status);
+        let mut resize = ResizeState::from_status(&pod, &status);
         resize.grant(&pod);
         assert!(!resize.restarts(&pod.spec.as_ref().unwrap().containers[0]));
     }
 
     #[test]
-    fn a_change_that_was_made_while_rk_was_away_is_seen() {
+    fn detects_resize_requested_while_rk_was_down() {
         let status = json!({"containerStatuses": [{"name": "c", "image": "i", "imageID": "", "ready": true,
             "restartCount": 0, "containerID": "rk://x", "resources": {"requests": {"cpu": "1"}}}]});
-        let resize = Resize::begin(&pod("2", 2), &serde_json::from_value(status).unwrap());
-        assert!(resize.is_asked(&pod("2", 2)));
+        let resize = ResizeState::from_status(&pod("2", 2), &serde_json::from_value(status).unwrap());
+        assert!(resize.is_resize_requested(&pod("2", 2)));
     }
 
     #[test]
-    fn what_the_containers_have_together_is_no_wish_of_the_pod() {
+    fn container_sums_are_not_pod_level_resources() {
         let status = json!({"resources": {"requests": {"cpu": "1"}}});
-        let resize = Resize::begin(&pod("1", 1), &serde_json::from_value(status).unwrap());
-        assert!(!resize.is_asked(&pod("1", 1)));
+        let resize = ResizeState::from_status(&pod("1", 1), &serde_json::from_value(status).unwrap());
+        assert!(!resize.is_resize_requested(&pod("1", 1)));
     }
 
     #[test]
-    fn a_pod_may_grow_as_a_whole() {
+    fn pod_level_resources_can_be_resized() {
         let pod = |memory: &str| -> Arc<Pod> {
             let whole = json!({"limits": {"memory": memory}});
             let spec = json!({"resources": whole, "initContainers": [{"name": "i"}], "containers": [{"name": "c"}]});
             Arc::new(serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap())
         };
         let memory = |pod: &Pod| pod.spec.as_ref()?.resources.as_ref()?.limits.as_ref()?.get("memory").cloned();
-        let mut resize = Resize::begin(&pod("1Gi"), &PodStatus::default());
+        let mut resize = ResizeState::from_status(&pod("1Gi"), &PodStatus::default());
         let wanted = pod("2Gi");
-        assert!(resize.is_asked(&wanted));
+        assert!(resize.is_resize_requested(&wanted));
         assert_eq!(memory(&resize.granted(&wanted)).unwrap().0, "1Gi");
         resize.grant(&wanted);
-        assert!(!resize.holds(WHOLE) && resize.holds("c") && !resize.is_settled());
+        assert!(!resize.is_applied(POD_LEVEL) && resize.is_applied("c") && !resize.is_fully_applied());
         assert!(resize.changes("c"), "it may have more as well");
         assert_eq!(memory(&resize.granted(&wanted)).unwrap().0, "2Gi");
-        resize.settle(WHOLE);
-        assert!(resize.is_settled() && !resize.changes("c"));
+        resize.mark_applied(POD_LEVEL);
+        assert!(resize.is_fully_applied() && !resize.changes("c"));
     }
 
     #[test]
-    fn events_say_what_is_asked_for() {
+    fn events_contain_the_desired_resources() {
         let text = message("Pod resize started", &pod("2", 3), "");
         let wanted =
             r#"Pod resize started: {"containers":[{"name":"c","resources":{"requests":{"cpu":"2"}}}],"generation":3}"#;

@@ -1,24 +1,25 @@
-//! What the runtime says of one pod, reduced to what decisions need. Pure.
+//! The runtime's state of one pod, reduced to what the sync logic needs. Pure.
 
+pub use crate::compat::in_plan_view::*;
 use jiff::Timestamp;
 use runtime::{ContainerState, ContainerStatus, PodPhase, PodStatus};
 
 use crate::spec::pod::labels;
 
-/// The pod's namespaces.
+/// The state of the pod sandbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Sandbox {
+pub enum SandboxState {
     /// The runtime does not know the pod.
     #[default]
     Absent,
-    /// It was stopped or its shim is gone; only records are left.
+    /// The sandbox was stopped or its shim died. Only its records remain.
     Dead,
     Ready,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct PodView {
-    pub sandbox: Sandbox,
+    pub sandbox: SandboxState,
     /// All instances known, oldest attempt first.
     pub containers: Vec<ContainerView>,
 }
@@ -29,25 +30,25 @@ pub struct ContainerView {
     pub id: String,
     pub name: String,
     pub attempt: u32,
-    pub state: State,
-    /// As the pod spelled it when the instance was made.
+    pub state: InstanceState,
+    /// The image as written in the pod spec when the instance was created.
     pub image: String,
     pub image_id: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum State {
-    /// Made, never started.
+pub enum InstanceState {
+    /// Created but never started.
     Created,
     Running {
         started_at: Timestamp,
     },
-    Exited(Exit),
+    Exited(ContainerExit),
 }
 
 /// How an instance ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exit {
+pub struct ContainerExit {
     pub code: i32,
     pub reason: String,
     pub message: Option<String>,
@@ -56,11 +57,12 @@ pub struct Exit {
 }
 
 impl PodView {
-    /// Reduces the runtime's report. `message` gives an ended instance's termination message.
-    pub fn of(status: Option<&PodStatus>, message: impl Fn(&ContainerStatus) -> Option<String>) -> PodView {
+    /// Converts the runtime's status. `message` returns the termination message of an exited instance.
+    pub fn from_status(status: Option<&PodStatus>, message: impl Fn(&ContainerStatus) -> Option<String>) -> PodView {
         let Some(status) = status else { return PodView::default() };
-        let sandbox = if status.phase == PodPhase::Ready { Sandbox::Ready } else { Sandbox::Dead };
-        let mut containers: Vec<_> = status.containers.iter().map(|c| ContainerView::of(c, &message)).collect();
+        let sandbox = if status.phase == PodPhase::Ready { SandboxState::Ready } else { SandboxState::Dead };
+        let mut containers: Vec<_> =
+            status.containers.iter().map(|c| ContainerView::from_status(c, &message)).collect();
         containers.sort_by_key(|c| c.attempt);
         PodView { sandbox, containers }
     }
@@ -75,29 +77,31 @@ impl PodView {
         self.containers
             .iter()
             .rev()
-            .find(|c| c.name == name && c.attempt < attempt && matches!(c.state, State::Exited(_)))
+            .find(|c| c.name == name && c.attempt < attempt && matches!(c.state, InstanceState::Exited(_)))
     }
 
     pub fn any_alive(&self) -> bool {
-        self.containers.iter().any(|c| !matches!(c.state, State::Exited(_)))
+        self.containers.iter().any(|c| !matches!(c.state, InstanceState::Exited(_)))
     }
 }
 
 impl ContainerView {
-    fn of(status: &ContainerStatus, message: &impl Fn(&ContainerStatus) -> Option<String>) -> ContainerView {
+    fn from_status(status: &ContainerStatus, message: &impl Fn(&ContainerStatus) -> Option<String>) -> ContainerView {
         let state = match (status.state, &status.exit) {
-            (ContainerState::Exited, Some(exit)) => State::Exited(Exit {
+            (ContainerState::Exited, Some(exit)) => InstanceState::Exited(ContainerExit {
                 code: exit.code,
                 reason: exit.reason.clone(),
                 message: message(status).or_else(|| Some(exit.message.clone()).filter(|m| !m.is_empty())),
                 started_at: status.started_at,
                 finished_at: Some(exit.finished_at),
             }),
-            (ContainerState::Exited, None) => State::Exited(Exit::unknown("The container's exit was not recorded")),
-            (ContainerState::Running, _) => {
-                State::Running { started_at: status.started_at.unwrap_or(status.created_at) }
+            (ContainerState::Exited, None) => {
+                InstanceState::Exited(ContainerExit::unknown("The container's exit was not recorded"))
             }
-            (ContainerState::Created, _) => State::Created,
+            (ContainerState::Running, _) => {
+                InstanceState::Running { started_at: status.started_at.unwrap_or(status.created_at) }
+            }
+            (ContainerState::Created, _) => InstanceState::Created,
         };
         ContainerView {
             id: status.id.to_string(),
@@ -110,14 +114,14 @@ impl ContainerView {
     }
 
     pub fn is_running(&self) -> bool {
-        matches!(self.state, State::Running { .. })
+        matches!(self.state, InstanceState::Running { .. })
     }
 }
 
-impl Exit {
-    /// An end nobody saw.
-    pub fn unknown(message: &str) -> Exit {
-        Exit {
+impl ContainerExit {
+    /// An exit that was not observed.
+    pub fn unknown(message: &str) -> ContainerExit {
+        ContainerExit {
             code: 137,
             reason: "ContainerStatusUnknown".to_owned(),
             message: Some(message.to_owned()),

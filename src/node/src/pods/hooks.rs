@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
 use runtime::ContainerId;
 
 use crate::pods::probes::ProbeContext;
-use crate::pods::probes::action::{self, Action, ActionError};
+use crate::pods::probes::action::{self, ActionError, ProbeAction};
 use crate::pods::probes::http::Purpose;
 
 #[derive(Debug, thiserror::Error)]
@@ -19,10 +19,10 @@ pub(super) enum HookError {
     Invalid,
 }
 
-/// Hooks end by themselves or with the container's grace period; this only bounds a single connection.
-const LIMIT: Duration = Duration::from_secs(24 * 3600);
+/// A hook ends by itself or with the container's grace period. This only limits a single connection.
+const MAX_HOOK_DURATION: Duration = Duration::from_secs(24 * 3600);
 
-/// Runs the hook to its end. The caller bounds the time.
+/// Runs the hook to completion. The caller sets the timeout.
 pub(super) async fn run(
     context: &ProbeContext,
     container: &Container,
@@ -35,14 +35,14 @@ pub(super) async fn run(
         return Ok(());
     }
     let action = if let Some(exec) = &hook.exec {
-        Action::exec(exec)
+        ProbeAction::exec(exec)
     } else if let Some(http) = &hook.http_get {
-        Action::http(http, container, pod_ips, Purpose::Hook)?
+        ProbeAction::http(http, container, pod_ips, Purpose::Hook)?
     } else if let Some(tcp) = &hook.tcp_socket {
-        Action::tcp(tcp, container, pod_ips)?
+        ProbeAction::tcp(tcp, container, pod_ips)?
     } else {
         return Err(HookError::Invalid);
     };
-    let outcome = action::perform(context, id, &action, LIMIT).await;
+    let outcome = action::perform(context, id, &action, MAX_HOOK_DURATION).await;
     if outcome.success { Ok(()) } else { Err(HookError::Failed(outcome.output)) }
 }

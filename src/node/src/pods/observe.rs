@@ -1,4 +1,4 @@
-//! What the runtime says of a pod, with the messages its containers left.
+//! Reads a pod's state from the runtime, together with its containers' termination messages.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -8,57 +8,57 @@ use std::path::Path;
 use jiff::Timestamp;
 use runtime::{ContainerSpec, ContainerStatus, PodId};
 
-use super::users::Users;
-use crate::plan::view::{ContainerView, Exit, PodView, State};
+use super::users::ContainerUsers;
+use crate::plan::view::{ContainerExit, ContainerView, InstanceState, PodView};
 use crate::pods::PodContext;
 use crate::spec::pod::labels;
 
-/// Bytes of a termination message, from its file and from the log.
-const MAX_MESSAGE: u64 = 4096;
-const MAX_LOG_MESSAGE: u64 = 2048;
+/// The maximum size of a termination message from its file and from the log.
+const MAX_MESSAGE_BYTES: u64 = 4096;
+const MAX_LOG_MESSAGE_BYTES: u64 = 2048;
 const MAX_LOG_LINES: usize = 80;
 /// The exit code of a container that could not be run.
 const CANNOT_RUN: i32 = 128;
 
-/// Termination messages read once, by container id.
+/// Caches termination messages by container ID, so that each is read once.
 #[derive(Default)]
-pub(super) struct Messages {
+pub(super) struct PodObserver {
     read: HashMap<String, Option<String>>,
-    /// Instances whose program could not be run: they ended before the runtime had anything to record.
-    stillborn: Vec<ContainerView>,
-    /// How images are told to the API, by id.
+    /// Instances whose command could not be run. They failed before the runtime recorded anything.
+    failed_starts: Vec<ContainerView>,
+    /// The image IDs as they are reported to the API, by runtime image ID.
     images: HashMap<String, String>,
-    pub(super) users: Users,
+    pub(super) users: ContainerUsers,
 }
 
-impl Messages {
-    /// Records an instance that could not even begin.
-    pub(super) fn note_stillborn(&mut self, spec: &ContainerSpec, image: &str, message: &str) {
+impl PodObserver {
+    /// Records an instance that failed to start.
+    pub(super) fn record_failed_start(&mut self, spec: &ContainerSpec, image: &str, message: &str) {
         let now = Timestamp::now();
-        let exit = Exit {
+        let exit = ContainerExit {
             code: CANNOT_RUN,
             reason: "StartError".to_owned(),
             message: Some(message.to_owned()),
             started_at: Some(now),
             finished_at: Some(now),
         };
-        self.stillborn.retain(|s| s.name != spec.name || s.attempt + 1 >= spec.attempt);
-        self.stillborn.push(ContainerView {
+        self.failed_starts.retain(|s| s.name != spec.name || s.attempt + 1 >= spec.attempt);
+        self.failed_starts.push(ContainerView {
             id: format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>()),
             name: spec.name.clone(),
             attempt: spec.attempt,
-            state: State::Exited(exit),
+            state: InstanceState::Exited(exit),
             image: spec.annotations.get(labels::IMAGE).cloned().unwrap_or_default(),
             image_id: image.to_owned(),
         });
     }
 
-    /// The pod as it is now.
+    /// The pod's current state.
     pub(super) fn view(&mut self, context: &PodContext, uid: &str) -> PodView {
         let status = context.runtime.pod_status(&PodId::new(uid)).ok();
-        self.users.note(status.as_ref().map(|status| status.containers.as_slice()).unwrap_or_default());
+        self.users.refresh(status.as_ref().map(|status| status.containers.as_slice()).unwrap_or_default());
         let read = std::cell::RefCell::new(std::mem::take(&mut self.read));
-        let mut view = PodView::of(status.as_ref(), |container| {
+        let mut view = PodView::from_status(status.as_ref(), |container| {
             let id = container.id.to_string();
             read.borrow_mut().entry(id).or_insert_with(|| message(container)).clone()
         });
@@ -70,34 +70,34 @@ impl Messages {
             container.image_id.clone_from(known);
         }
         self.read.retain(|id, _| view.containers.iter().any(|c| c.id == *id));
-        self.stillborn.retain(|s| view.latest(&s.name).is_none_or(|latest| latest.attempt <= s.attempt + 1));
-        view.containers.extend(self.stillborn.iter().cloned());
+        self.failed_starts.retain(|s| view.latest(&s.name).is_none_or(|latest| latest.attempt <= s.attempt + 1));
+        view.containers.extend(self.failed_starts.iter().cloned());
         view.containers.sort_by_key(|c| c.attempt);
         view
     }
 }
 
-/// `name@sha256:…` where the image came from a registry, else its id.
+/// Returns `name@sha256:…` if the image came from a registry, and otherwise its ID.
 fn digest(context: &PodContext, id: &str) -> String {
     let record = context.runtime.images().get(id);
     record.and_then(|r| r.repo_digests.first().cloned()).unwrap_or_else(|| id.to_owned())
 }
 
 fn message(container: &ContainerStatus) -> Option<String> {
-    let notes = &container.spec.annotations;
-    let from_file = notes.get(labels::TERMINATION_LOG).and_then(|path| head(Path::new(path)).ok());
+    let annotations = &container.spec.annotations;
+    let from_file = annotations.get(labels::TERMINATION_LOG).and_then(|path| head(Path::new(path)).ok());
     if let Some(text) = from_file.filter(|t| !t.is_empty()) {
         return Some(text);
     }
     let failed = container.exit.as_ref().is_some_and(|e| e.code != 0);
-    let from_log = notes.get(labels::TERMINATION_POLICY).is_some_and(|p| p == "FallbackToLogsOnError");
+    let from_log = annotations.get(labels::TERMINATION_POLICY).is_some_and(|p| p == "FallbackToLogsOnError");
     let log = container.spec.log_path.as_deref().filter(|_| failed && from_log)?;
     tail(log).ok().filter(|t| !t.is_empty())
 }
 
 fn head(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_MESSAGE).read_to_end(&mut bytes)?;
+    File::open(path)?.take(MAX_MESSAGE_BYTES).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -105,8 +105,8 @@ fn head(path: &Path) -> io::Result<String> {
 fn tail(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let size = file.metadata()?.len();
-    // The prefixes take about as much again as short lines do.
-    file.seek(SeekFrom::Start(size.saturating_sub(MAX_LOG_MESSAGE * 4)))?;
+    // The prefixes are about as long as short lines.
+    file.seek(SeekFrom::Start(size.saturating_sub(MAX_LOG_MESSAGE_BYTES * 4)))?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
     Ok(last_lines(&String::from_utf8_lossy(&bytes)))
@@ -118,11 +118,11 @@ fn last_lines(log: &str) -> String {
     for entry in log.lines().rev() {
         let mut fields = entry.splitn(4, ' ').skip(2);
         let (Some(tags), Some(text)) = (fields.next(), fields.next()) else { continue };
-        // A line that goes on, or that the container did not end, has no line feed.
+        // A partial entry has no newline.
         let end = if tags.starts_with('P') { "" } else { "\n" };
         lines += end.len();
         size += (text.len() + end.len()) as u64;
-        if lines > MAX_LOG_LINES || size > MAX_LOG_MESSAGE {
+        if lines > MAX_LOG_LINES || size > MAX_LOG_MESSAGE_BYTES {
             break;
         }
         pieces.extend([end, text]);
@@ -135,20 +135,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_prefixes_are_taken_off() {
+    fn log_prefixes_are_stripped() {
         let log = "2026-01-01T00:00:00Z stdout F one two\n2026-01-01T00:00:01Z stderr F three\n";
         assert_eq!(last_lines(log), "one two\nthree\n");
         assert_eq!(last_lines(""), "");
     }
 
     #[test]
-    fn a_line_that_was_not_ended_gets_no_line_feed() {
+    fn partial_line_gets_no_newline() {
         assert_eq!(last_lines("t stdout F one\nt stdout P DONE\n"), "one\nDONE");
         assert_eq!(last_lines("t stdout P long \nt stdout F line\n"), "long line\n");
     }
 
     #[test]
-    fn only_the_end_of_a_long_log_is_taken() {
+    fn reads_only_the_tail_of_a_long_log() {
         let log: String = (0..200).map(|n| format!("t stdout F line {n:04} {}\n", "x".repeat(40))).collect();
         let text = last_lines(&log);
         assert!(text.len() <= 2048 && text.contains("line 0199") && !text.contains("line 0100"));

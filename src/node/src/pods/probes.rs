@@ -1,13 +1,13 @@
-//! Probes of a pod's running containers: one task per probe, whose results wake the pod's worker when they change.
+//! Runs the probes of a pod's containers: one task per probe, which wakes the pod's worker when its result changes.
 //!
-//! Liveness and readiness wait for the startup probe. An adopted container keeps the readiness the API knows of it
-//! until its probe says otherwise, so that a restart of rk takes no pod out of its services.
+//! Liveness and readiness probes wait for the startup probe. An adopted container keeps the readiness from its status
+//! in the API until its probe says otherwise, so that a restart of rk removes no pod from its Services.
 
 pub(crate) mod action;
-pub(crate) mod counts;
 mod dial;
 mod grpc;
 pub(crate) mod http;
+pub(crate) mod metrics;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -22,93 +22,94 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::context::{Context, deref_to_base};
-use crate::metrics::deeds::Deeds;
+use crate::metrics::kubelet_metrics::KubeletMetrics;
 use crate::plan::ProbeState;
-use crate::plan::view::{PodView, State};
-use crate::spec::{self, Role};
+use crate::plan::view::{InstanceState, PodView};
+use crate::spec::{self, ContainerRole};
 use crate::status::containers::container_id;
-use action::{Action, Outcome};
-use counts::PodCounts;
+use action::{ProbeAction, ProbeOutcome};
+use metrics::PodProbeMetrics;
 
 /// The handles that probes and lifecycle hooks need.
 pub(crate) struct ProbeContext {
     pub(crate) base: Arc<Context>,
     pub(crate) runtime: Runtime,
-    pub(crate) deeds: Arc<Deeds>,
+    pub(crate) metrics: Arc<KubeletMetrics>,
 }
 
 deref_to_base!(ProbeContext);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum ProbeKind {
     Startup,
     Liveness,
     Readiness,
 }
 
-impl Kind {
+impl ProbeKind {
     fn name(self) -> &'static str {
         match self {
-            Kind::Startup => "Startup",
-            Kind::Liveness => "Liveness",
-            Kind::Readiness => "Readiness",
+            ProbeKind::Startup => "Startup",
+            ProbeKind::Liveness => "Liveness",
+            ProbeKind::Readiness => "Readiness",
         }
     }
 
-    /// How long a program that is `age` old may fail without being counted: it has a period to begin. Readiness is told at once.
+    /// How long the failures of a container of this `age` are ignored: it gets one period to start. Readiness failures
+    /// count at once.
     fn grace(self, period: Duration, age: Duration) -> Duration {
-        if self == Kind::Readiness { Duration::ZERO } else { period.saturating_sub(age) }
+        if self == ProbeKind::Readiness { Duration::ZERO } else { period.saturating_sub(age) }
     }
 
-    /// A result after which this instance is not probed again: it has started, or is to be killed.
-    fn ends_with(self, settled: bool) -> bool {
+    /// Whether probing of this instance ends with this result, because it has started or is to be killed.
+    fn is_final_result(self, settled: bool) -> bool {
         match self {
-            Kind::Startup => true,
-            Kind::Liveness => !settled,
-            Kind::Readiness => false,
+            ProbeKind::Startup => true,
+            ProbeKind::Liveness => !settled,
+            ProbeKind::Readiness => false,
         }
     }
 }
 
-type States = Arc<Mutex<BTreeMap<String, ProbeState>>>;
+type ProbeStates = Arc<Mutex<BTreeMap<String, ProbeState>>>;
 
 /// The probes of one pod.
-pub(crate) struct Probes {
+pub(crate) struct PodProbes {
     context: Weak<ProbeContext>,
-    /// By container name, about the instance named in it.
-    states: States,
-    running: BTreeMap<String, Running>,
-    /// What the API said when rk came back, by container id: whether it had started, whether it was ready.
+    /// The results by container name. Each entry names the instance that it is about.
+    states: ProbeStates,
+    running: BTreeMap<String, ProbeTasks>,
+    /// The started and ready flags from the API at the time rk restarted, by container ID.
     seeds: BTreeMap<String, (bool, bool)>,
-    /// The pod's addresses. On the host's network they change with the node's.
+    /// The pod's addresses. For a host-network pod they change with the node's.
     ips: watch::Sender<Vec<String>>,
     wake: Arc<Notify>,
-    counts: Arc<PodCounts>,
+    counts: Arc<PodProbeMetrics>,
 }
 
-/// The tasks of one instance.
-struct Running {
+/// The probe tasks of one container instance.
+struct ProbeTasks {
     _all: DropGuard,
-    /// Ends those that may restart the container.
+    /// Cancels the probes that can restart the container.
     restarts: CancellationToken,
     started: watch::Sender<bool>,
 }
 
-impl Probes {
-    pub(crate) fn new(context: &Arc<ProbeContext>, pod: &Pod, wake: Arc<Notify>) -> Probes {
-        Probes {
+impl PodProbes {
+    pub(crate) fn new(context: &Arc<ProbeContext>, pod: &Pod, wake: Arc<Notify>) -> PodProbes {
+        PodProbes {
             context: Arc::downgrade(context),
-            states: States::default(),
+            states: ProbeStates::default(),
             running: BTreeMap::new(),
             seeds: BTreeMap::new(),
             ips: watch::Sender::default(),
             wake,
-            counts: context.deeds.probes.begin(pod),
+            counts: context.metrics.probes.register_pod(pod),
         }
     }
 
-    /// Remembers what the API knows of containers that are about to be adopted. Of those that rk started just before its end it may
-    /// know nothing.
+    /// Records the API's status of the containers that are about to be adopted. Containers that started just before rk
+    /// exited may have none.
     pub(crate) fn seed(&mut self, status: Option<&PodStatus>, adopted: &[ContainerStatus]) {
         self.seeds.extend(adopted.iter().map(|container| (container_id(container.id.as_str()), (false, false))));
         let Some(status) = status else { return };
@@ -124,7 +125,7 @@ impl Probes {
         self.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts probes of containers that run, ends those of others, and tells the results so far.
+    /// Starts the probes of running containers, stops the others, and returns the results so far.
     pub(crate) fn sync(&mut self, pod: &Arc<Pod>, view: &PodView, ips: &[String]) -> BTreeMap<String, ProbeState> {
         if *self.ips.borrow() != ips {
             self.ips.send_replace(ips.to_vec());
@@ -134,9 +135,9 @@ impl Probes {
         self.lock().retain(|_, state| alive.iter().any(|c| c.id == state.container_id));
         for container in alive {
             let Some((role, spec)) = spec::find(pod, &container.name) else { continue };
-            let State::Running { started_at } = container.state else { continue };
+            let InstanceState::Running { started_at } = container.state else { continue };
             if !self.running.contains_key(&container.id) {
-                self.begin(pod, role, &spec, &container.id, started_at);
+                self.start_probes(pod, role, &spec, &container.id, started_at);
             }
         }
         let states = self.lock().clone();
@@ -148,7 +149,7 @@ impl Probes {
         states
     }
 
-    fn begin(&mut self, pod: &Arc<Pod>, role: Role, container: &Container, id: &str, began: Timestamp) {
+    fn start_probes(&mut self, pod: &Arc<Pod>, role: ContainerRole, container: &Container, id: &str, began: Timestamp) {
         let Some(context) = self.context.upgrade() else { return };
         let seed = self.seeds.remove(&container_id(id));
         let no_hook = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref()).is_none();
@@ -158,7 +159,7 @@ impl Probes {
             startup: has_started.then_some(true),
             liveness: None,
             readiness: seed.map(|(_, ready)| ready),
-            // rk was away while an adopted container's hook ran or did not: it is not run twice.
+            // It is unknown whether an adopted container's hook finished while rk was down, so it is not run again.
             post_start_done: no_hook || seed.is_some(),
         };
         {
@@ -170,11 +171,11 @@ impl Probes {
         let all = context.stop.child_token();
         let restarts = all.child_token();
         let (started, waiting) = watch::channel(has_started);
-        if role != Role::Init {
+        if role != ContainerRole::Init {
             let table = [
-                (Kind::Startup, container.startup_probe.as_ref().filter(|_| !has_started), &restarts),
-                (Kind::Liveness, container.liveness_probe.as_ref(), &restarts),
-                (Kind::Readiness, container.readiness_probe.as_ref(), &all),
+                (ProbeKind::Startup, container.startup_probe.as_ref().filter(|_| !has_started), &restarts),
+                (ProbeKind::Liveness, container.liveness_probe.as_ref(), &restarts),
+                (ProbeKind::Readiness, container.readiness_probe.as_ref(), &all),
             ];
             for (kind, probe, stop) in table {
                 let Some(probe) = probe else { continue };
@@ -196,22 +197,22 @@ impl Probes {
                     .spawn(async move { stop.run_until_cancelled(Box::pin(prober.run(waiting, began))).await });
             }
         }
-        self.running.insert(id.to_owned(), Running { _all: all.drop_guard(), restarts, started });
+        self.running.insert(id.to_owned(), ProbeTasks { _all: all.drop_guard(), restarts, started });
     }
 
-    /// The postStart hook of this instance has run.
+    /// Records that this instance's postStart hook has finished.
     pub(crate) fn post_start_done(&self, name: &str, id: &str) {
         if let Some(state) = self.lock().get_mut(name).filter(|s| s.container_id == id) {
             state.post_start_done = true;
         } else {
-            // The worker has not looked yet; it will find this entry.
+            // The worker has not synced the probes yet. It will find this entry.
             let state = ProbeState { container_id: id.to_owned(), post_start_done: true, ..ProbeState::default() };
             self.lock().insert(name.to_owned(), state);
         }
     }
 
-    /// The pod is ending: nothing is to be restarted any more.
-    pub(crate) fn end_restarts(&self) {
+    /// Stops the probes that can restart containers, because the pod is terminating.
+    pub(crate) fn stop_restart_probes(&self) {
         self.running.values().for_each(|running| running.restarts.cancel());
     }
 }
@@ -222,17 +223,17 @@ struct Prober {
     container: Container,
     id: ContainerId,
     ips: watch::Receiver<Vec<String>>,
-    kind: Kind,
+    kind: ProbeKind,
     probe: Probe,
-    states: States,
+    states: ProbeStates,
     wake: Arc<Notify>,
-    counts: Arc<PodCounts>,
+    counts: Arc<PodProbeMetrics>,
 }
 
 impl Prober {
-    /// Probes until it is stopped, or has a result after which there is nothing to ask.
+    /// Probes until it is cancelled or has a final result.
     async fn run(self, mut started: watch::Receiver<bool>, began: Timestamp) {
-        if self.kind != Kind::Startup && started.wait_for(|s| *s).await.is_err() {
+        if self.kind != ProbeKind::Startup && started.wait_for(|s| *s).await.is_err() {
             return;
         }
         let seconds = |value: Option<i32>, default: i32| {
@@ -245,60 +246,60 @@ impl Prober {
         let mut ticks = tokio::time::interval(period);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let timeout = seconds(self.probe.timeout_seconds, 1).max(Duration::from_secs(1));
-        let mut tally = Tally::default();
+        let mut streak = ResultStreak::default();
         loop {
             ticks.tick().await;
-            let asked = Instant::now();
-            let counts = asked >= counted_from;
-            let action = Action::of_probe(&self.probe, &self.container, &self.ips.borrow());
+            let started_at = Instant::now();
+            let counts = started_at >= counted_from;
+            let action = ProbeAction::from_probe(&self.probe, &self.container, &self.ips.borrow());
             let outcome = match action {
                 Ok(action) => Box::pin(action::perform(&self.context, &self.id, &action, timeout)).await,
-                Err(error) => Outcome::failed(error.to_string()),
+                Err(error) => ProbeOutcome::failed(error.to_string()),
             };
             if !outcome.success {
-                // That a container has ended is for the worker to notice, and no word about its health.
+                // An exit is for the worker to handle, and is not a probe result.
                 if !self.is_running() {
                     return;
                 }
                 if !counts {
                     continue;
                 }
-                self.note(false, asked);
+                self.record_metrics(false, started_at);
                 let text = format!("{} probe failed: {}", self.kind.name(), outcome.output);
                 self.context.container_event(&self.pod, &self.container.name, EventType::Warning, "Unhealthy", text);
             }
             if outcome.success {
-                self.note(true, asked);
+                self.record_metrics(true, started_at);
             }
             if outcome.warning {
                 let text = format!("{} probe warning: {}", self.kind.name(), outcome.output);
                 self.context.container_event(&self.pod, &self.container.name, EventType::Warning, "ProbeWarning", text);
             }
-            let Some(settled) = tally.add(outcome.success, &self.probe) else { continue };
-            self.tell(settled);
-            if self.kind.ends_with(settled) {
+            let Some(settled) = streak.record(outcome.success, &self.probe) else { continue };
+            self.publish_result(settled);
+            if self.kind.is_final_result(settled) {
                 return;
             }
         }
     }
 
-    fn note(&self, success: bool, asked: Instant) {
-        self.counts.note(self.kind.name(), &self.container.name, success, asked.elapsed());
+    fn record_metrics(&self, success: bool, started_at: Instant) {
+        self.counts.record(self.kind.name(), &self.container.name, success, started_at.elapsed());
     }
 
     fn is_running(&self) -> bool {
         self.context.runtime.container_status(&self.id).is_ok_and(|status| status.state == ContainerState::Running)
     }
 
-    fn tell(&self, result: bool) {
+    fn publish_result(&self, result: bool) {
         let mut states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(state) = states.get_mut(&self.container.name).filter(|s| s.container_id == self.id.as_str()) else {
             return;
         };
         let slot = match self.kind {
-            Kind::Startup => &mut state.startup,
-            Kind::Liveness => &mut state.liveness,
-            Kind::Readiness => &mut state.readiness,
+            ProbeKind::Startup => &mut state.startup,
+            ProbeKind::Liveness => &mut state.liveness,
+            ProbeKind::Readiness => &mut state.readiness,
         };
         if *slot != Some(result) {
             *slot = Some(result);
@@ -308,16 +309,16 @@ impl Prober {
     }
 }
 
-/// Counts equal results in a row.
+/// Counts consecutive equal results.
 #[derive(Default)]
-struct Tally {
+struct ResultStreak {
     last: Option<bool>,
     count: i32,
 }
 
-impl Tally {
-    /// The result, once it has come often enough to count.
-    fn add(&mut self, success: bool, probe: &Probe) -> Option<bool> {
+impl ResultStreak {
+    /// Returns the result once it has reached its threshold.
+    fn record(&mut self, success: bool, probe: &Probe) -> Option<bool> {
         self.count = if self.last == Some(success) { self.count.saturating_add(1) } else { 1 };
         self.last = Some(success);
         let needed = if success { probe.success_threshold.unwrap_or(1) } else { probe.failure_threshold.unwrap_or(3) };
@@ -330,31 +331,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_instance_that_is_to_be_killed_is_not_probed_on() {
-        assert!(Kind::Liveness.ends_with(false) && !Kind::Liveness.ends_with(true));
-        assert!(Kind::Startup.ends_with(false) && Kind::Startup.ends_with(true));
-        assert!(!Kind::Readiness.ends_with(false) && !Kind::Readiness.ends_with(true));
+    fn probing_stops_for_an_instance_that_is_to_be_killed() {
+        assert!(ProbeKind::Liveness.is_final_result(false) && !ProbeKind::Liveness.is_final_result(true));
+        assert!(ProbeKind::Startup.is_final_result(false) && ProbeKind::Startup.is_final_result(true));
+        assert!(!ProbeKind::Readiness.is_final_result(false) && !ProbeKind::Readiness.is_final_result(true));
     }
 
     #[test]
-    fn a_program_has_a_period_to_begin_before_it_is_restarted() {
+    fn container_has_one_period_to_start_before_failures_count() {
         let seconds = Duration::from_secs;
-        for kind in [Kind::Startup, Kind::Liveness] {
+        for kind in [ProbeKind::Startup, ProbeKind::Liveness] {
             assert_eq!(
                 (kind.grace(seconds(10), seconds(1)), kind.grace(seconds(10), seconds(60))),
                 (seconds(9), seconds(0))
             );
         }
-        assert_eq!(Kind::Readiness.grace(seconds(10), seconds(1)), seconds(0));
+        assert_eq!(ProbeKind::Readiness.grace(seconds(10), seconds(1)), seconds(0));
     }
 
     #[test]
-    fn results_count_from_their_threshold_on() {
+    fn results_apply_at_their_threshold() {
         let probe = Probe { success_threshold: Some(2), failure_threshold: Some(3), ..Probe::default() };
-        let mut tally = Tally::default();
+        let mut streak = ResultStreak::default();
         let got: Vec<_> = [true, true, false, false, true, false, false, false, false]
             .into_iter()
-            .map(|success| tally.add(success, &probe))
+            .map(|success| streak.record(success, &probe))
             .collect();
         let (yes, no) = (Some(true), Some(false));
         assert_eq!(got, [None, yes, None, None, None, None, None, no, no]);

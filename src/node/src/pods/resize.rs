@@ -1,53 +1,54 @@
-//! Changes of a running pod's requests and limits, put into force without a restart where the container allows it. What is
-//! granted and what holds is [`crate::plan::resize`]'s. Part of the worker.
+//! The worker's steps for in-place pod resize: applies changed requests and limits, without a restart if the resize
+//! policy allows it. [`crate::plan::resize`] tracks the allocated and actual resources.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use client::{EventType, chain};
+use client::{EventType, format_error};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use runtime::spec::Resources;
 use runtime::{ContainerId, ContainerState, ContainerStatus, PodStatus};
 
-use super::worker::Worker;
-use crate::plan::actions::{Kill, KillCause};
-use crate::plan::resize::{Note, Resize, WHOLE, message};
-use crate::spec::{self, Role, resources};
+use super::worker::PodWorker;
+use crate::plan::actions::{ContainerToKill, KillCause};
+use crate::plan::resize::{POD_LEVEL, ResizeCondition, ResizeState, message};
+use crate::spec::{self, ContainerRole, resources};
 
-/// When the kernel is asked again.
-const RETRY: SignedDuration = SignedDuration::from_secs(10);
+/// The delay before a change that the kernel rejected is retried.
+const RETRY_DELAY: SignedDuration = SignedDuration::from_secs(10);
 
-/// What is in force, by container id.
+/// The applied cgroup settings, by container ID.
 #[derive(Default)]
-pub(super) struct InForce {
+pub(super) struct AppliedResources {
     applied: HashMap<String, Resources>,
-    /// Containers that an earlier life of this process has started. It may have changed their limits since, and been killed before it
-    /// told anybody: they are set once more.
-    unsure: BTreeSet<String>,
-    /// A change was refused, and is tried again then.
+    /// Containers that were started before rk restarted. The previous process may have changed their limits without
+    /// reporting it, so they are applied again.
+    unverified: BTreeSet<String>,
+    /// When to retry a failed change.
     pub(super) retry_at: Option<Timestamp>,
 }
 
-impl InForce {
+impl AppliedResources {
     /// Forgets containers that do not run any more.
     fn retain(&mut self, containers: &[ContainerStatus]) {
         let runs = |id: &String| running(containers).any(|one| one.id.as_str() == id);
         self.applied.retain(|id, _| runs(id));
-        self.unsure.retain(runs);
+        self.unverified.retain(runs);
     }
 
-    /// What the container has, as far as it is known.
-    fn of<'a>(&'a self, status: &'a ContainerStatus) -> &'a Resources {
+    /// The container's current settings, as far as they are known.
+    fn current<'a>(&'a self, status: &'a ContainerStatus) -> &'a Resources {
         self.applied.get(status.id.as_str()).unwrap_or(&status.spec.resources)
     }
 
-    fn differs(&self, status: &ContainerStatus, wanted: &Resources) -> bool {
-        self.unsure.contains(status.id.as_str()) || strip(self.of(status)) != strip(wanted)
+    fn differs(&self, status: &ContainerStatus, desired: &Resources) -> bool {
+        self.unverified.contains(status.id.as_str())
+            || without_oom_score(self.current(status)) != without_oom_score(desired)
     }
 
-    fn note(&mut self, id: &ContainerId, applied: Resources) {
-        self.unsure.remove(id.as_str());
+    fn record(&mut self, id: &ContainerId, applied: Resources) {
+        self.unverified.remove(id.as_str());
         self.applied.insert(id.to_string(), applied);
     }
 }
@@ -56,137 +57,138 @@ fn running(containers: &[ContainerStatus]) -> impl Iterator<Item = &ContainerSta
     containers.iter().filter(|one| one.state == ContainerState::Running)
 }
 
-/// A container whose values differ.
-struct Change {
+/// A container whose settings must change.
+struct ContainerResize {
     id: ContainerId,
     name: String,
-    wanted: Resources,
+    desired: Resources,
     restart: bool,
 }
 
-impl Worker {
-    /// Takes note of what the pod's containers have. Of a pod that ran before rk did, the API's last status says it, until the next one
-    /// is told.
-    pub(super) fn begin_resizes(&mut self, pod: &Pod, status: &PodStatus) {
-        self.memory.resize = Resize::begin(pod, &self.memory.last_status);
-        let found = running(&status.containers).filter(|one| self.memory.resize.held.contains_key(&one.spec.name));
-        self.in_force.unsure = found.map(|one| one.id.to_string()).collect();
-        // An older rk may have weighed the pod otherwise.
+impl PodWorker {
+    /// Initializes the resize state. For a pod that was running before rk started, it comes from the last status in the
+    /// API.
+    pub(super) fn init_resize_state(&mut self, pod: &Pod, status: &PodStatus) {
+        self.sync_state.resize = ResizeState::from_status(pod, &self.sync_state.last_status);
+        let found = running(&status.containers).filter(|one| self.sync_state.resize.held.contains_key(&one.spec.name));
+        self.applied_resources.unverified = found.map(|one| one.id.to_string()).collect();
+        // An older rk may have computed different CPU shares for the pod.
         let cpu_shares = resources::pod(pod).cpu_shares;
         drop(self.limit_pod(&status.cgroup_path, &Resources { cpu_shares, ..Resources::default() }));
     }
 
-    /// Asks the node for what the pod wants by now. Before its status is told: who reads there that the node has seen a change, and of no
-    /// resize, takes it for done.
-    pub(super) fn weigh(&mut self, pod: &Arc<Pod>) {
+    /// Requests admission for the pod's desired resources. This must precede the status update: a client that sees the
+    /// new observed generation without a resize condition assumes that the resize is complete.
+    pub(super) fn admit_pending_resize(&mut self, pod: &Arc<Pod>) {
         let Ok(status) = self.context.runtime.pod_status(&self.pod_id()) else { return };
-        if self.memory.resize.held.is_empty() {
-            self.begin_resizes(pod, &status);
+        if self.sync_state.resize.held.is_empty() {
+            self.init_resize_state(pod, &status);
         }
-        if self.memory.resize.is_asked(pod) {
-            self.ask(pod);
-        } else if self.memory.resize.pending.take().is_some() {
-            self.prompt(&self.context.admission.withdraw(&self.uid));
+        if self.sync_state.resize.is_resize_requested(pod) {
+            self.request_resize(pod);
+        } else if self.sync_state.resize.pending.take().is_some() {
+            self.wake_pods(&self.context.admission.cancel_resize(&self.uid));
         }
     }
 
-    /// Brings the cgroups in line with what the pod was granted.
+    /// Updates the cgroups to the pod's allocated resources.
     pub(super) async fn resize(&mut self, pod: &Arc<Pod>) {
         let Ok(status) = self.context.runtime.pod_status(&self.pod_id()) else {
-            // A moment that has passed would wake the worker without end.
-            self.in_force.retry_at = None;
+            // A retry time in the past would wake the worker continuously.
+            self.applied_resources.retry_at = None;
             return;
         };
-        if !self.holds() && self.in_force.retry_at.is_none_or(|at| at <= Timestamp::now()) {
-            self.in_force.retry_at = None;
-            let granted = self.memory.resize.granted(pod);
-            self.put_into_force(&granted, status).await;
+        if !self.is_resize_applied() && self.applied_resources.retry_at.is_none_or(|at| at <= Timestamp::now()) {
+            self.applied_resources.retry_at = None;
+            let granted = self.sync_state.resize.granted(pod);
+            self.apply_resize(&granted, status).await;
         }
-        if self.holds() {
-            self.in_force.retry_at = None;
-            if self.memory.resize.progress.take().is_some() {
-                let text = message("Pod resize completed", &self.memory.resize.granted(pod), "");
+        if self.is_resize_applied() {
+            self.applied_resources.retry_at = None;
+            if self.sync_state.resize.progress.take().is_some() {
+                let text = message("Pod resize completed", &self.sync_state.resize.granted(pod), "");
                 self.context.pod_event(pod, EventType::Normal, "ResizeCompleted", text);
             }
         }
     }
 
-    /// Whether all containers have what they were granted.
-    fn holds(&self) -> bool {
-        self.memory.resize.is_settled() && self.in_force.unsure.is_empty()
+    /// Whether the allocated resources of all containers have been applied.
+    fn is_resize_applied(&self) -> bool {
+        self.sync_state.resize.is_fully_applied() && self.applied_resources.unverified.is_empty()
     }
 
-    /// Has other pods ask again for what they want.
-    fn prompt(&self, pods: &[String]) {
+    /// Wakes other pods so that they retry their resizes.
+    fn wake_pods(&self, pods: &[String]) {
         pods.iter().for_each(|uid| self.context.workers.wake(uid));
     }
 
-    /// Asks the node for what the pod wants.
-    fn ask(&mut self, pod: &Arc<Pod>) {
-        let node = self.context.node_to_fit();
+    /// Requests admission for the resize.
+    fn request_resize(&mut self, pod: &Arc<Pod>) {
+        let node = self.context.node_for_admission();
         let generation = pod.metadata.generation;
-        let refused = match self.context.admission.refit(node.as_deref(), pod) {
+        let refused = match self.context.admission.admit_resize(node.as_deref(), pod) {
             Ok(others) => {
-                self.prompt(&others);
-                self.memory.resize.grant(pod);
-                self.in_force.retry_at = None;
+                self.wake_pods(&others);
+                self.sync_state.resize.grant(pod);
+                self.applied_resources.retry_at = None;
                 let text = message("Pod resize started", pod, "");
                 return self.context.pod_event(pod, EventType::Normal, "ResizeStarted", text);
             }
             Err(refused) => refused,
         };
-        self.prompt(&refused.after);
+        self.wake_pods(&refused.retry_pods);
         let (reason, event) =
-            if refused.never { ("Infeasible", "ResizeInfeasible") } else { ("Deferred", "ResizeDeferred") };
-        let note = Note { reason: Some(reason), message: Some(refused.message.clone()), generation };
-        // How much others use changes all the time, and is no news.
-        let known = self.memory.resize.pending.as_ref();
+            if refused.infeasible { ("Infeasible", "ResizeInfeasible") } else { ("Deferred", "ResizeDeferred") };
+        let note = ResizeCondition { reason: Some(reason), message: Some(refused.message.clone()), generation };
+        // Other pods' usage changes constantly, which is no reason for a new event.
+        let known = self.sync_state.resize.pending.as_ref();
         if known.is_none_or(|known| (known.reason, known.generation) != (note.reason, note.generation)) {
             let text = message(&format!("Pod resize {reason}"), pod, &refused.message);
             self.context.pod_event(pod, EventType::Warning, event, text);
-            self.memory.resize.pending = Some(note);
+            self.sync_state.resize.pending = Some(note);
         }
     }
 
-    async fn put_into_force(&mut self, granted: &Arc<Pod>, status: PodStatus) {
-        self.in_force.retain(&status.containers);
-        // Growing needs room in the pod first, shrinking afterwards: the second time settles either.
-        // The limit on processes stays as it is: a pod that an older rk has made has none, and may be beyond it by now.
+    async fn apply_resize(&mut self, granted: &Arc<Pod>, status: PodStatus) {
+        self.applied_resources.retain(&status.containers);
+        // Growing needs the pod's limit raised first, and shrinking needs it lowered afterwards, so it is set twice.
+        // The PID limit is unchanged: a pod from an older rk has none and may already exceed it.
         let whole = resources::pod(granted);
         drop(self.limit_pod(&status.cgroup_path, &whole));
-        let names: Vec<String> = self.memory.resize.held.keys().filter(|name| *name != WHOLE).cloned().collect();
+        let names: Vec<String> =
+            self.sync_state.resize.held.keys().filter(|name| *name != POD_LEVEL).cloned().collect();
         for name in names {
             let running = running(&status.containers).find(|one| one.spec.name == name);
             match running.and_then(|running| self.change(granted, running)) {
                 Some(change) => self.apply(granted, change).await,
-                // It has it already, or gets it when it starts.
-                None => self.memory.resize.settle(&name),
+                // The container already has these settings, or gets them when it starts.
+                None => self.sync_state.resize.mark_applied(&name),
             }
         }
         match self.limit_pod(&status.cgroup_path, &whole) {
-            Err(why) if !self.memory.resize.holds(WHOLE) => self.note_refusal(granted, why),
-            _ => self.memory.resize.settle(WHOLE),
+            Err(why) if !self.sync_state.resize.is_applied(POD_LEVEL) => self.record_resize_error(granted, why),
+            _ => self.sync_state.resize.mark_applied(POD_LEVEL),
         }
     }
 
-    fn change(&self, pod: &Pod, status: &ContainerStatus) -> Option<Change> {
+    fn change(&self, pod: &Pod, status: &ContainerStatus) -> Option<ContainerResize> {
         let (role, container) = spec::find(pod, &status.spec.name)?;
-        let wanted = resources::container(pod, &container, self.context.machine.memory);
-        // What a container does that runs once is not begun anew for this. Nor is one that nobody has resized: an older rk gave it
-        // other limits for the same resources, and they are put right while it runs.
-        let resize = &self.memory.resize;
-        let is_limited_anew =
-            resize.changes(&container.name) && needs_restart(&container, self.in_force.of(status), &wanted);
-        let restart = role != Role::Init && (is_limited_anew || resize.restarts(&container));
-        (restart || self.in_force.differs(status, &wanted)).then(|| Change {
+        let desired = resources::container(pod, &container, self.context.machine.memory);
+        // An init container is not restarted for a resize. Neither is a container that was not resized: an older rk
+        // computed other limits for the same resources, and those are corrected in place.
+        let resize = &self.sync_state.resize;
+        let limits_need_restart = resize.changes(&container.name)
+            && needs_restart(&container, self.applied_resources.current(status), &desired);
+        let restart = role != ContainerRole::Init && (limits_need_restart || resize.restarts(&container));
+        (restart || self.applied_resources.differs(status, &desired)).then(|| ContainerResize {
             id: status.id.clone(),
             name: container.name.clone(),
-            wanted,
+            desired,
             restart,
         })
     }
 
-    /// Limits the pod as a whole, but for memory that is in use. The error says why not all of it holds.
+    /// Sets the pod-level limits, except a memory limit below the current usage. The error says what was not applied.
     fn limit_pod(&self, path: &str, resources: &Resources) -> Result<(), String> {
         let limit = resources.memory_limit.and_then(|limit| u64::try_from(limit).ok());
         let usage = limit.and_then(|_| self.context.runtime.pod_usage(&self.pod_id()).ok());
@@ -197,40 +199,41 @@ impl Worker {
             (resources.memory_limit, resources.memory_swap_limit) = (None, None);
         }
         if let Err(error) = self.context.runtime.ensure_cgroup(path, &resources) {
-            tracing::debug!(uid = %self.uid, error = %chain(&error), "cannot change the pod's limits yet");
-            return Err(chain(&error));
+            tracing::debug!(uid = %self.uid, error = %format_error(&error), "cannot update the pod's cgroup limits; retrying");
+            return Err(format_error(&error));
         }
         let why = |limit: u64| format!("attempting to set pod memory limit ({limit}) below current usage ({used})");
         beyond.map_or(Ok(()), |limit| Err(why(limit)))
     }
 
-    async fn apply(&mut self, pod: &Arc<Pod>, change: Change) {
+    async fn apply(&mut self, pod: &Arc<Pod>, change: ContainerResize) {
         if change.restart {
             let message = format!("Container {} resize requires restart", change.name);
-            let kill = Kill { id: change.id.to_string(), name: change.name, cause: KillCause::Changed, message };
+            let kill =
+                ContainerToKill { id: change.id.to_string(), name: change.name, cause: KillCause::Changed, message };
             self.kill(pod, &[kill]).await;
             return;
         }
-        let applied = match self.is_in_use(&change) {
+        let applied = match self.memory_below_usage(&change) {
             Some(why) => Err(why),
             None => {
-                let update = self.context.runtime.update_resources(&change.id, &change.wanted);
-                let updated = self.context.deeds.asked("update_container", update).await;
-                updated.map_err(|error| chain(&error))
+                let update = self.context.runtime.update_resources(&change.id, &change.desired);
+                let updated = self.context.metrics.runtime_operation("update_container", update).await;
+                updated.map_err(|error| format_error(&error))
             }
         };
         match applied {
             Ok(()) => {
-                self.in_force.note(&change.id, change.wanted);
-                self.memory.resize.settle(&change.name);
+                self.applied_resources.record(&change.id, change.desired);
+                self.sync_state.resize.mark_applied(&change.name);
             }
-            Err(why) => self.note_refusal(pod, why),
+            Err(why) => self.record_resize_error(pod, why),
         }
     }
 
-    /// Why memory cannot be taken away: what is in use, the kernel would get by ending processes.
-    fn is_in_use(&self, change: &Change) -> Option<String> {
-        let limit = u64::try_from(change.wanted.memory_limit?).ok()?;
+    /// Why the memory limit cannot be lowered: below the current usage, the kernel would kill processes.
+    fn memory_below_usage(&self, change: &ContainerResize) -> Option<String> {
+        let limit = u64::try_from(change.desired.memory_limit?).ok()?;
         let usage = self.context.runtime.pod_usage(&self.pod_id()).ok()?;
         let used = usage.containers.iter().find(|(id, _)| *id == change.id)?.1.memory.working_set;
         (used > limit).then(|| {
@@ -238,29 +241,30 @@ impl Worker {
         })
     }
 
-    fn note_refusal(&mut self, pod: &Arc<Pod>, why: String) {
-        self.in_force.retry_at = Timestamp::now().checked_add(RETRY).ok();
-        let known = self.memory.resize.progress.as_ref().is_some_and(|note| note.reason == Some("Error"));
+    fn record_resize_error(&mut self, pod: &Arc<Pod>, why: String) {
+        self.applied_resources.retry_at = Timestamp::now().checked_add(RETRY_DELAY).ok();
+        let known = self.sync_state.resize.progress.as_ref().is_some_and(|note| note.reason == Some("Error"));
         if !known {
             self.context.pod_event(pod, EventType::Warning, "ResizeError", message("Pod resize error", pod, &why));
         }
         let generation = pod.metadata.generation;
-        self.memory.resize.progress = Some(Note { reason: Some("Error"), message: Some(why), generation });
+        self.sync_state.resize.progress =
+            Some(ResizeCondition { reason: Some("Error"), message: Some(why), generation });
     }
 }
 
-/// The score of a living process is not changed.
-fn strip(resources: &Resources) -> Resources {
+/// The OOM score of a running process is not changed.
+fn without_oom_score(resources: &Resources) -> Resources {
     Resources { oom_score_adj: None, ..resources.clone() }
 }
 
-fn needs_restart(container: &Container, current: &Resources, wanted: &Resources) -> bool {
+fn needs_restart(container: &Container, current: &Resources, desired: &Resources) -> bool {
     let policy = |resource: &str| {
         let rules = container.resize_policy.iter().flatten();
         rules.clone().any(|r| r.resource_name == resource && r.restart_policy == "RestartContainer")
     };
-    let cpu = (current.cpu_shares, current.cpu_quota) != (wanted.cpu_shares, wanted.cpu_quota);
-    let memory = current.memory_limit != wanted.memory_limit;
+    let cpu = (current.cpu_shares, current.cpu_quota) != (desired.cpu_shares, desired.cpu_quota);
+    let memory = current.memory_limit != desired.memory_limit;
     (cpu && policy("cpu")) || (memory && policy("memory"))
 }
 
@@ -269,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_earlier_life_has_set_is_set_once_more() {
+    fn limits_from_before_a_restart_are_applied_again() {
         let limit = |bytes| Resources { memory_limit: Some(bytes), ..Resources::default() };
         let status = ContainerStatus {
             id: ContainerId::new("a"),
@@ -282,18 +286,20 @@ mod tests {
             started_at: None,
             exit: None,
         };
-        let mut in_force =
-            InForce { unsure: BTreeSet::from(["a".to_owned(), "gone".to_owned()]), ..InForce::default() };
-        // It was started with one, and has had two since.
-        assert!(in_force.differs(&status, &limit(1)));
-        in_force.note(&status.id, limit(1));
-        assert!(!in_force.differs(&status, &limit(1)) && in_force.differs(&status, &limit(2)));
-        in_force.retain(&[status]);
-        assert!(in_force.unsure.is_empty() && in_force.applied.len() == 1);
+        let mut applied_resources = AppliedResources {
+            unverified: BTreeSet::from(["a".to_owned(), "gone".to_owned()]),
+            ..AppliedResources::default()
+        };
+        // It started with a limit of one, and has had two since.
+        assert!(applied_resources.differs(&status, &limit(1)));
+        applied_resources.record(&status.id, limit(1));
+        assert!(!applied_resources.differs(&status, &limit(1)) && applied_resources.differs(&status, &limit(2)));
+        applied_resources.retain(&[status]);
+        assert!(applied_resources.unverified.is_empty() && applied_resources.applied.len() == 1);
     }
 
     #[test]
-    fn only_the_named_resource_restarts() {
+    fn restarts_only_for_resource_named_in_resize_policy() {
         let container: Container = serde_json::from_value(serde_json::json!({"name": "c", "resizePolicy": [
             {"resourceName": "memory", "restartPolicy": "RestartContainer"},
             {"resourceName": "cpu", "restartPolicy": "NotRequired"}]}))

@@ -1,10 +1,10 @@
-//! Ends containers and pods: preStop, signal, grace, kill; then the final status and the clearing up. Part of the
-//! worker.
+//! The worker's steps for stopping containers and pods: preStop hook, stop signal, grace period, kill, and then the
+//! final status and cleanup.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{EventType, chain};
+use client::{EventType, format_error};
 use futures::future::join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -15,40 +15,41 @@ use tokio_util::sync::CancellationToken;
 
 use super::cleanup;
 use super::hooks::{self, HookError};
-use super::worker::Worker;
-use crate::plan::Verdict;
-use crate::plan::actions::{Kill, KillCause};
+use super::worker::PodWorker;
+use crate::plan::PodFailure;
+use crate::plan::actions::{ContainerToKill, KillCause};
 use crate::plan::view::ContainerView;
 use crate::pods::PodContext;
-use crate::spec::{self, Role, container as container_spec};
+use crate::spec::{self, ContainerRole, container as container_spec};
 use crate::status;
 use crate::volumes::tear_down;
 
-/// What a container gets after its preStop hook took all of the grace period.
-const LAST_MOMENTS: Duration = Duration::from_secs(2);
-/// What a pod gets that has to go for the node's sake.
-const AT_ONCE: Duration = Duration::from_secs(1);
+/// The minimum time after the stop signal, even if the preStop hook used the whole grace period.
+const MIN_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// The grace period of an evicted pod.
+const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 const SIGKILL: i32 = 9;
 
-/// One container to be ended.
-struct Ending {
+/// A container that is to be stopped.
+struct ContainerStop {
     context: Arc<PodContext>,
     pod: Arc<Pod>,
     container: Container,
     id: ContainerId,
     pod_ips: Vec<String>,
-    /// For the event.
+    /// The message of the event.
     message: String,
     reason: &'static str,
 }
 
-impl Ending {
-    /// Ends it by `deadline`, which may be moved nearer meanwhile. Its hook runs at once, its signal comes when `before` have ended.
+impl ContainerStop {
+    /// Stops the container by `deadline`, which may be shortened in the meantime. Its hook runs at once, and its signal
+    /// is sent when the containers in `before` have stopped.
     async fn run(self, deadline: watch::Receiver<Instant>, before: Vec<CancellationToken>) {
-        let Ending { context, pod, container, .. } = &self;
+        let ContainerStop { context, pod, container, .. } = &self;
         let event = |kind, reason, text: String| context.container_event(pod, &container.name, kind, reason, text);
         event(EventType::Normal, self.reason, self.message.clone());
-        // What a hook says may be secret, and events are for many eyes.
+        // The hook's output may contain secrets, and events are widely readable.
         let failed = || {
             let why = if Instant::now() < *deadline.borrow() { "" } else { ": it took longer than the grace period" };
             event(EventType::Warning, "FailedPreStopHook", format!("PreStopHook failed{why}"));
@@ -62,11 +63,11 @@ impl Ending {
             std::future::pending::<()>().await;
         };
         let end = async {
-            turn(vec![has_run.clone()], deadline.clone()).await;
-            turn(before, deadline.clone()).await;
+            wait_for_dependents(vec![has_run.clone()], deadline.clone()).await;
+            wait_for_dependents(before, deadline.clone()).await;
             self.stop(deadline.clone()).await;
         };
-        // A hook that takes too long goes on until its container has ended.
+        // A hook that overruns continues until its container has stopped.
         tokio::select! {
             () = hook => {}
             () = end => {}
@@ -77,35 +78,36 @@ impl Ending {
     }
 
     async fn stop(&self, mut deadline: watch::Receiver<Instant>) {
-        let Ending { context, container, id, .. } = self;
-        let grace = deadline.borrow_and_update().saturating_duration_since(Instant::now()).max(LAST_MOMENTS);
+        let ContainerStop { context, container, id, .. } = self;
+        let grace = deadline.borrow_and_update().saturating_duration_since(Instant::now()).max(MIN_GRACE_PERIOD);
         let signal = container.lifecycle.as_ref().and_then(|l| l.stop_signal.as_deref()).and_then(signal_number);
-        let stop = context.deeds.asked("stop_container", context.runtime.stop_container(id, signal, grace));
+        let stop =
+            context.metrics.runtime_operation("stop_container", context.runtime.stop_container(id, signal, grace));
         tokio::pin!(stop);
         let result = tokio::select! {
             result = &mut stop => result,
-            () = shortened(deadline) => {
+            () = deadline_shortened(deadline) => {
                 if let Err(error) = context.runtime.kill(id, SIGKILL).await {
-                    tracing::debug!(container = %id, error = %chain(&error), "cannot kill a container early");
+                    tracing::debug!(container = %id, error = %format_error(&error), "cannot kill container after its grace period was shortened");
                 }
                 stop.await
             }
         };
         if let Err(error) = result {
-            tracing::warn!(container = %id, error = %chain(&error), "container did not stop");
+            tracing::warn!(container = %id, error = %format_error(&error), "cannot stop container");
         }
     }
 
     async fn pre_stop(&self, deadline: &watch::Receiver<Instant>) -> Result<(), HookError> {
-        let Ending { context, container, id, .. } = self;
+        let ContainerStop { context, container, id, .. } = self;
         let hook = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref());
         let Some(hook) = hook.filter(|_| *deadline.borrow() > Instant::now()) else { return Ok(()) };
         hooks::run(&context.probe_context, container, id, hook, &self.pod_ips).await
     }
 }
 
-/// Resolves when all of `before` have ended, or nobody may wait for them any longer.
-async fn turn(before: Vec<CancellationToken>, deadline: watch::Receiver<Instant>) {
+/// Resolves when all containers in `before` have stopped or the deadline has passed.
+async fn wait_for_dependents(before: Vec<CancellationToken>, deadline: watch::Receiver<Instant>) {
     let ended = async {
         for end in before {
             end.cancelled().await;
@@ -113,18 +115,19 @@ async fn turn(before: Vec<CancellationToken>, deadline: watch::Receiver<Instant>
     };
     tokio::select! {
         () = ended => {}
-        () = passed(deadline) => {}
+        () = deadline_passed(deadline) => {}
     }
 }
 
-/// Whose end the container at `at` waits for: a sidecar serves all that started after it. Nobody tells a debugger to end.
-fn served(roles: &[Role], at: usize) -> Vec<usize> {
-    let serves = |other: &usize| roles[at] == Role::Sidecar && roles[*other] != Role::Ephemeral;
+/// The containers that must stop before the one at `at`. A sidecar waits for all that started after it, except
+/// ephemeral containers.
+fn dependents(roles: &[ContainerRole], at: usize) -> Vec<usize> {
+    let serves = |other: &usize| roles[at] == ContainerRole::Sidecar && roles[*other] != ContainerRole::Ephemeral;
     (at + 1..roles.len()).filter(serves).collect()
 }
 
-/// Resolves when the deadline, wherever it moves to, has passed.
-async fn passed(mut deadline: watch::Receiver<Instant>) {
+/// Resolves when the deadline has passed, following any changes to it.
+async fn deadline_passed(mut deadline: watch::Receiver<Instant>) {
     loop {
         let at = *deadline.borrow_and_update();
         tokio::select! {
@@ -137,15 +140,15 @@ async fn passed(mut deadline: watch::Receiver<Instant>) {
     }
 }
 
-/// Resolves when the deadline was moved and has passed.
-async fn shortened(mut deadline: watch::Receiver<Instant>) {
+/// Resolves when the deadline has been changed and has passed.
+async fn deadline_shortened(mut deadline: watch::Receiver<Instant>) {
     if deadline.changed().await.is_err() {
         std::future::pending::<()>().await;
     }
-    passed(deadline).await;
+    deadline_passed(deadline).await;
 }
 
-/// `SIGTERM` → 15, and the real-time ones as `SIGRTMIN+3`.
+/// Converts a signal name, such as `SIGTERM` or `SIGRTMIN+3`, to its number.
 fn signal_number(name: &str) -> Option<i32> {
     if let Some(offset) = name.strip_prefix("SIGRTMIN") {
         let offset = if offset.is_empty() { Some(0) } else { offset.trim_start_matches('+').parse().ok() };
@@ -154,28 +157,28 @@ fn signal_number(name: &str) -> Option<i32> {
     name.parse::<nix::sys::signal::Signal>().ok().map(|s| s as i32)
 }
 
-impl Worker {
-    fn ending_of(
+impl PodWorker {
+    fn container_stop(
         &self,
         pod: &Arc<Pod>,
         container: Container,
         id: &str,
         reason: &'static str,
         message: String,
-    ) -> Ending {
-        Ending {
+    ) -> ContainerStop {
+        ContainerStop {
             context: self.context.clone(),
             pod: pod.clone(),
             container,
             id: ContainerId::new(id),
-            pod_ips: self.memory.pod_ips.clone(),
+            pod_ips: self.sync_state.pod_ips.clone(),
             message,
             reason,
         }
     }
 
-    /// Ends containers of a pod that goes on, all at the same time.
-    pub(super) async fn kill(&mut self, pod: &Arc<Pod>, kills: &[Kill]) {
+    /// Stops containers concurrently while the pod keeps running.
+    pub(super) async fn kill(&mut self, pod: &Arc<Pod>, kills: &[ContainerToKill]) {
         let (mut deadlines, mut runs) = (Vec::new(), Vec::new());
         for kill in kills {
             let Some((_, container)) = spec::find(pod, &kill.name) else { continue };
@@ -186,17 +189,17 @@ impl Worker {
                 KillCause::Changed | KillCause::Hook => None,
             };
             if kill.cause == KillCause::Changed {
-                self.memory.replaced.insert(kill.name.clone());
+                self.sync_state.replaced.insert(kill.name.clone());
             }
             let own = probe.and_then(|p| p.termination_grace_period_seconds);
             let grace = own.unwrap_or_else(|| container_spec::grace_seconds(pod));
-            let grace = grace.clamp(1, container_spec::LONGEST_GRACE).unsigned_abs();
-            let ending = self.ending_of(pod, container, &kill.id, "Killing", kill.message.clone());
+            let grace = grace.clamp(1, container_spec::MAX_GRACE_SECONDS).unsigned_abs();
+            let ending = self.container_stop(pod, container, &kill.id, "Killing", kill.message.clone());
             let (sender, deadline) = watch::channel(Instant::now() + Duration::from_secs(grace));
             deadlines.push(sender);
             runs.push(ending.run(deadline, Vec::new()));
         }
-        // The pod's own end may come while they take their time.
+        // The pod may be terminated while they are stopping.
         let mut desired = self.desired.clone();
         let runs = async {
             join_all(runs).await;
@@ -209,8 +212,8 @@ impl Worker {
                     let now = desired.borrow_and_update().clone();
                     let is_deleted = now.pod.metadata.deletion_timestamp.is_some();
                     let deleted = is_deleted.then(|| Instant::now() + pod_grace(&now.pod, now.gone));
-                    let evicted = now.verdict.as_ref().is_some_and(is_eviction).then(|| Instant::now() + AT_ONCE);
-                    if let Some(by) = [deleted, evicted, now.rest_by].into_iter().flatten().min() {
+                    let evicted = now.failure.as_ref().is_some_and(is_eviction).then(|| Instant::now() + EVICTION_GRACE_PERIOD);
+                    if let Some(by) = [deleted, evicted, now.shutdown_deadline].into_iter().flatten().min() {
                         deadlines.iter().for_each(|deadline| shorten(deadline, by));
                     }
                 }
@@ -218,10 +221,10 @@ impl Worker {
         }
     }
 
-    /// Ends the pod: its containers, its surroundings, and, when it was deleted, its object.
+    /// Terminates the pod: stops its containers, tears down its sandbox and, if it was deleted, removes its object.
     pub(super) async fn terminate(mut self) {
         let pod = self.pod();
-        self.probes.end_restarts();
+        self.probes.stop_restart_probes();
         self.stop_all(&pod).await;
         self.context.devices.release(&self.uid);
         self.release_claims().await;
@@ -230,10 +233,10 @@ impl Worker {
         if self.context.admission.release(&self.uid) {
             self.context.workers.wake_all();
         }
-        self.dismantle().await;
+        self.tear_down_sandbox().await;
         let mut known = tokio::select! {
             known = self.reporter.flush() => known,
-            () = gone(self.desired.clone()) => false,
+            () = object_deleted(self.desired.clone()) => false,
         };
         if known {
             known = self.await_deletion().await;
@@ -244,12 +247,12 @@ impl Worker {
         }
         self.context.puller.forget(&self.uid);
         self.context.workers.remove(&self.uid);
-        tracing::debug!(uid = %self.uid, "pod is gone");
+        tracing::debug!(uid = %self.uid, "pod terminated and cleaned up");
     }
 
-    /// Ends the containers before the machine goes down, and keeps still until it does.
-    pub(super) async fn rest(&mut self) {
-        self.probes.end_restarts();
+    /// Stops the containers for a host shutdown, and then does nothing more.
+    pub(super) async fn stop_for_shutdown(&mut self) {
+        self.probes.stop_restart_probes();
         let pod = self.pod();
         self.stop_all(&pod).await;
         std::future::pending().await
@@ -260,20 +263,20 @@ impl Worker {
         let started = Instant::now();
         let grace = self.total_grace(pod);
         let (sender, deadline) = watch::channel(started + grace);
-        let alive = |c: &&ContainerView| c.is_running() || c.state == crate::plan::view::State::Created;
+        let alive = |c: &&ContainerView| c.is_running() || c.state == crate::plan::view::InstanceState::Created;
         let order = spec::containers(pod);
         let place = |name: &str| order.iter().position(|(_, container)| container.name == name);
         let mut running: Vec<_> = view.containers.iter().filter(alive).map(|one| (place(&one.name), one)).collect();
         running.sort_by_key(|(place, _)| place.unwrap_or(usize::MAX));
-        let role = |place: &Option<usize>| place.map_or(Role::Ephemeral, |at| order[at].0);
-        let roles: Vec<Role> = running.iter().map(|(place, _)| role(place)).collect();
+        let role = |place: &Option<usize>| place.map_or(ContainerRole::Ephemeral, |at| order[at].0);
+        let roles: Vec<ContainerRole> = running.iter().map(|(place, _)| role(place)).collect();
         let ends: Vec<CancellationToken> = roles.iter().map(|_| CancellationToken::new()).collect();
         let mut work = Vec::new();
         for (at, (place, one)) in running.into_iter().enumerate() {
             let container = place.map(|at| Container::clone(&order[at].1)).unwrap_or_default();
             let message = format!("Stopping container {}", one.name);
-            let ending = self.ending_of(pod, container, &one.id, "Killing", message);
-            let before: Vec<_> = served(&roles, at).into_iter().map(|other| ends[other].clone()).collect();
+            let ending = self.container_stop(pod, container, &one.id, "Killing", message);
+            let before: Vec<_> = dependents(&roles, at).into_iter().map(|other| ends[other].clone()).collect();
             let (deadline, end) = (deadline.clone(), ends[at].clone());
             work.push(async move {
                 ending.run(deadline, before).await;
@@ -291,15 +294,16 @@ impl Worker {
                 Ok(()) = self.desired.changed() => {
                     let now = self.desired.borrow_and_update().clone();
                     shorten(&sender, started + pod_grace(&now.pod, now.gone));
-                    if now.verdict.as_ref().is_some_and(is_eviction) {
-                        shorten(&sender, Instant::now() + AT_ONCE);
+                    if now.failure.as_ref().is_some_and(is_eviction) {
+                        shorten(&sender, Instant::now() + EVICTION_GRACE_PERIOD);
                     }
-                    if let Some(by) = now.rest_by {
+                    if let Some(by) = now.shutdown_deadline {
                         shorten(&sender, by);
                     }
                 }
-                // A container has ended, or is not ready any more: services are to know. Of a pod that only rests it says nothing.
-                () = wake.notified(), if self.desired.borrow().rest_by.is_none() => {
+                // Report containers that exit or become unready, so that Services see it. During a host shutdown,
+                // nothing is reported.
+                () = wake.notified(), if self.desired.borrow().shutdown_deadline.is_none() => {
                     let pod = self.pod();
                     self.observe(&pod, Timestamp::now());
                 }
@@ -308,42 +312,46 @@ impl Worker {
     }
 
     fn total_grace(&self, pod: &Pod) -> Duration {
-        let evicted = self.memory.verdict.as_ref().is_some_and(is_eviction);
+        let evicted = self.sync_state.verdict.as_ref().is_some_and(is_eviction);
         let desired = self.desired.borrow();
-        let grace = if evicted { AT_ONCE } else { pod_grace(pod, desired.gone) };
-        desired.rest_by.map_or(grace, |by| grace.min(by.saturating_duration_since(Instant::now())))
+        let grace = if evicted { EVICTION_GRACE_PERIOD } else { pod_grace(pod, desired.gone) };
+        desired.shutdown_deadline.map_or(grace, |by| grace.min(by.saturating_duration_since(Instant::now())))
     }
 
     fn finish_status(&mut self, pod: &Arc<Pod>) {
         let view = self.view();
-        self.memory.probes.clear();
-        let status = status::compute(pod, &view, &self.memory, &self.host_ips(), true, Timestamp::now());
+        self.sync_state.probes.clear();
+        let status = status::compute(pod, &view, &self.sync_state, &self.host_ips(), true, Timestamp::now());
         self.publish(pod, status);
     }
 
-    /// Gives back namespaces, address, volumes and what containers wrote; their records and logs stay.
-    async fn dismantle(&mut self) {
+    /// Releases the namespaces, addresses, volumes and writable layers. Container records and logs are kept.
+    async fn tear_down_sandbox(&mut self) {
         let id = self.pod_id();
-        // While the pod's namespaces are there.
-        self.note("pod did not leave all of its networks", self.context.wires.leave(&self.uid).await);
+        // This needs the pod's namespaces to still exist.
+        self.warn_on_error(
+            "cannot detach the pod from its CNI networks",
+            self.context.cni_networks.detach(&self.uid).await,
+        );
         if Self::has_sandbox(&self.view()) {
-            let stopped = self.context.deeds.asked("stop_podsandbox", self.context.runtime.stop_pod(&id)).await;
-            self.note("pod did not stop cleanly", stopped);
+            let stopped =
+                self.context.metrics.runtime_operation("stop_podsandbox", self.context.runtime.stop_pod(&id)).await;
+            self.warn_on_error("cannot stop the pod sandbox", stopped);
         }
-        self.note("pod did not leave the network", self.context.net.detach(&self.uid).await);
+        self.warn_on_error("cannot detach the pod from the pod network", self.context.net.detach(&self.uid).await);
         self.volumes_ready = false;
-        cleanup::shed_files(&self.context.runtime, &id).await;
+        cleanup::remove_exited_container_files(&self.context.runtime, &id).await;
         tear_down::volumes(&self.context.volume_context, &self.uid).await;
         self.context.csi.tear_down(&self.uid).await;
     }
 
-    fn note<E: std::error::Error>(&self, problem: &str, outcome: Result<(), E>) {
+    fn warn_on_error<E: std::error::Error>(&self, problem: &str, outcome: Result<(), E>) {
         if let Err(error) = outcome {
-            tracing::warn!(uid = %self.uid, error = %chain(&error), "{problem}");
+            tracing::warn!(uid = %self.uid, error = %format_error(&error), "{problem}");
         }
     }
 
-    /// A finished pod stays until somebody deletes it; false when the API has forgotten it.
+    /// Waits until the finished pod is deleted. Returns false if its object no longer exists.
     async fn await_deletion(&mut self) -> bool {
         let waited = self.desired.wait_for(|d| d.gone || d.pod.metadata.deletion_timestamp.is_some()).await;
         let known = waited.map(|desired| !desired.gone);
@@ -354,7 +362,7 @@ impl Worker {
     }
 }
 
-async fn gone(mut desired: watch::Receiver<super::workers::Desired>) {
+async fn object_deleted(mut desired: watch::Receiver<super::workers::DesiredPodState>) {
     if desired.wait_for(|d| d.gone).await.is_err() {
         std::future::pending::<()>().await;
     }
@@ -370,11 +378,11 @@ fn shorten(deadline: &watch::Sender<Instant>, to: Instant) {
     });
 }
 
-fn is_eviction(verdict: &Verdict) -> bool {
-    verdict.reason == "Evicted"
+fn is_eviction(failure: &PodFailure) -> bool {
+    failure.reason == "Evicted"
 }
 
-/// The pod's grace period, a second at the least: every process may see its signal.
+/// The pod's grace period. It is at least a second, so that every process can handle its signal.
 fn pod_grace(pod: &Pod, gone: bool) -> Duration {
     let seconds = container_spec::grace_seconds(pod).max(1).unsigned_abs();
     let forced = gone && pod.metadata.deletion_grace_period_seconds == Some(0);
@@ -386,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signals_have_numbers() {
+    fn parses_signal_names() {
         assert_eq!(signal_number("SIGTERM"), Some(15));
         assert_eq!(signal_number("SIGUSR1"), Some(10));
         assert_eq!(signal_number("SIGRTMIN+3"), Some(37));
@@ -397,31 +405,37 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_ends_after_all_that_it_serves() {
-        let roles = [Role::Sidecar, Role::Init, Role::Sidecar, Role::Main, Role::Ephemeral];
+    fn sidecar_stops_after_its_dependents() {
+        let roles = [
+            ContainerRole::Sidecar,
+            ContainerRole::Init,
+            ContainerRole::Sidecar,
+            ContainerRole::Main,
+            ContainerRole::Ephemeral,
+        ];
         let expected: [Vec<usize>; 5] = [vec![1, 2, 3], Vec::new(), vec![3], Vec::new(), Vec::new()];
         for (at, expected) in expected.into_iter().enumerate() {
-            assert_eq!(served(&roles, at), expected, "{at}");
+            assert_eq!(dependents(&roles, at), expected, "{at}");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_others_beyond_the_deadline() {
+    async fn waiting_for_dependents_ends_at_the_deadline() {
         let began = Instant::now();
         let (_sender, deadline) = watch::channel(began + Duration::from_secs(30));
         let (ended, deaf) = (CancellationToken::new(), CancellationToken::new());
         ended.cancel();
-        turn(vec![ended.clone()], deadline.clone()).await;
+        wait_for_dependents(vec![ended.clone()], deadline.clone()).await;
         assert_eq!(began.elapsed().as_secs(), 0);
-        turn(vec![ended, deaf], deadline).await;
+        wait_for_dependents(vec![ended, deaf], deadline).await;
         assert_eq!(began.elapsed().as_secs(), 30);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_shortened_deadline_is_met_at_its_new_time() {
+    async fn shortened_grace_period_moves_the_deadline() {
         let began = Instant::now();
         let (sender, receiver) = watch::channel(began + Duration::from_secs(30));
-        let waiting = tokio::spawn(shortened(receiver));
+        let waiting = tokio::spawn(deadline_shortened(receiver));
         tokio::task::yield_now().await;
         shorten(&sender, began + Duration::from_secs(5));
         shorten(&sender, began + Duration::from_secs(20));

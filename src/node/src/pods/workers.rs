@@ -1,4 +1,4 @@
-//! The registry of pod workers: who looks after which pod, and how to reach them.
+//! The registry of pod workers, with the channels that reach each of them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,55 +8,54 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::plan::Verdict;
+use crate::plan::PodFailure;
 
-/// What a worker is to bring about.
+/// The desired state that a worker reconciles.
 #[derive(Clone)]
-pub(crate) struct Desired {
+pub(crate) struct DesiredPodState {
     pub(crate) pod: Arc<Pod>,
-    /// The API has forgotten the pod.
+    /// The pod no longer exists in the API.
     pub(crate) gone: bool,
-    /// The node has decided against the pod.
-    pub(crate) verdict: Option<Verdict>,
-    /// The machine goes down: the containers end by then, and the pod begins anew with it.
-    pub(crate) rest_by: Option<Instant>,
+    /// Set when the node fails the pod.
+    pub(crate) failure: Option<PodFailure>,
+    /// The host is shutting down: the containers must stop by then, and the pod starts again after the reboot.
+    pub(crate) shutdown_deadline: Option<Instant>,
 }
 
-impl Desired {
-    /// Whether the pod's containers are to end, for whatever reason.
-    pub(crate) fn ends(&self) -> bool {
+impl DesiredPodState {
+    /// Whether the pod's containers must stop, for any reason.
+    pub(crate) fn should_stop(&self) -> bool {
         let deleted = self.gone || self.pod.metadata.deletion_timestamp.is_some();
-        deleted || self.verdict.is_some() || self.rest_by.is_some()
+        deleted || self.failure.is_some() || self.shutdown_deadline.is_some()
     }
 }
 
 #[derive(Clone)]
-struct Handle {
-    desired: watch::Sender<Desired>,
+struct WorkerHandle {
+    desired: watch::Sender<DesiredPodState>,
     wake: Arc<Notify>,
 }
 
 /// By pod UID.
 #[derive(Default)]
-pub(crate) struct Workers {
-    handles: Mutex<HashMap<String, Handle>>,
-    /// Some pod has left nothing behind.
-    ends: watch::Sender<()>,
+pub(crate) struct PodWorkers {
+    handles: Mutex<HashMap<String, WorkerHandle>>,
+    /// Notifies waiters that a pod has been cleaned up.
+    removals: watch::Sender<()>,
 }
 
-impl Workers {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Handle>> {
+impl PodWorkers {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, WorkerHandle>> {
         self.handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hands the pod's newest state to its worker, and whether the API has forgotten it. Without one, what a new worker needs is
-    /// given back.
+    /// Sends the pod's latest state to its worker. If the pod has no worker, returns the channels for a new one.
     pub(crate) fn update(
         &self,
         uid: &str,
         pod: &Arc<Pod>,
         gone: bool,
-    ) -> Option<(watch::Receiver<Desired>, Arc<Notify>)> {
+    ) -> Option<(watch::Receiver<DesiredPodState>, Arc<Notify>)> {
         let mut handles = self.lock();
         if let Some(handle) = handles.get(uid) {
             handle.desired.send_modify(|desired| {
@@ -65,9 +64,10 @@ impl Workers {
             });
             return None;
         }
-        let (sender, receiver) = watch::channel(Desired { pod: pod.clone(), gone, verdict: None, rest_by: None });
+        let (sender, receiver) =
+            watch::channel(DesiredPodState { pod: pod.clone(), gone, failure: None, shutdown_deadline: None });
         let wake = Arc::new(Notify::new());
-        handles.insert(uid.to_owned(), Handle { desired: sender, wake: wake.clone() });
+        handles.insert(uid.to_owned(), WorkerHandle { desired: sender, wake: wake.clone() });
         Some((receiver, wake))
     }
 
@@ -80,19 +80,19 @@ impl Workers {
         self.lock().get(uid).map(|handle| handle.desired.borrow().pod.clone())
     }
 
-    /// Ends the pod by the node's decision.
-    pub(crate) fn condemn(&self, uid: &str, verdict: Verdict) {
+    /// Terminates the pod with a failure, as for an eviction.
+    pub(crate) fn fail_pod(&self, uid: &str, failure: PodFailure) {
         if let Some(handle) = self.lock().get(uid) {
             handle.desired.send_modify(|desired| {
-                desired.verdict.get_or_insert(verdict);
+                desired.failure.get_or_insert(failure);
             });
         }
     }
 
-    /// Has the pod's containers end before the machine does.
-    pub(crate) fn rest(&self, uid: &str, by: Instant) {
+    /// Makes the pod's containers stop before the host shuts down.
+    pub(crate) fn stop_for_shutdown(&self, uid: &str, by: Instant) {
         if let Some(handle) = self.lock().get(uid) {
-            handle.desired.send_modify(|desired| desired.rest_by = Some(by));
+            handle.desired.send_modify(|desired| desired.shutdown_deadline = Some(by));
         }
     }
 
@@ -108,15 +108,15 @@ impl Workers {
 
     pub(crate) fn remove(&self, uid: &str) {
         self.lock().remove(uid);
-        self.ends.send_replace(());
+        self.removals.send_replace(());
     }
 
-    /// Told whenever a pod has gone from this machine.
-    pub(crate) fn ends(&self) -> watch::Receiver<()> {
-        self.ends.subscribe()
+    /// Notifies the receiver whenever a pod has been removed from this node.
+    pub(crate) fn removals(&self) -> watch::Receiver<()> {
+        self.removals.subscribe()
     }
 
-    /// Whether somebody looks after a pod of this name, which may be about to end.
+    /// Whether a worker exists for a pod of this name, which may be terminating.
     pub(crate) fn has_named(&self, key: &ObjectKey) -> bool {
         self.lock().values().any(|handle| ObjectKey::of(&*handle.desired.borrow().pod) == *key)
     }

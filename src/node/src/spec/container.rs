@@ -1,5 +1,6 @@
-//! One container as [`runtime::Runtime::create_container`] is told of it. Pure.
+//! Builds the spec of one container for [`runtime::Runtime::create_container`]. Pure.
 
+pub use crate::compat::in_spec_container::*;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -12,7 +13,7 @@ use super::pod::labels;
 use super::security::{self, SecurityError};
 use super::{env, resources};
 
-/// Everything a container is made of, already fetched.
+/// The inputs of a container's spec, already fetched.
 pub struct ContainerInput<'a> {
     pub pod: &'a Pod,
     pub container: &'a Container,
@@ -29,7 +30,7 @@ pub struct ContainerInput<'a> {
     pub node_memory: u64,
 }
 
-/// The usual home of the message a container leaves.
+/// The default `terminationMessagePath`.
 pub const TERMINATION_LOG: &str = "/dev/termination-log";
 
 /// Builds the specification.
@@ -94,22 +95,22 @@ pub fn bind(source: impl Into<PathBuf>, destination: impl Into<PathBuf>, readonl
     }
 }
 
-/// The pod's grace period: what the deletion asked for, else what its spec says.
+/// The pod's grace period: the one from its deletion, or else the one in its spec.
 pub fn grace_seconds(pod: &Pod) -> i64 {
     const DEFAULT: i64 = 30;
     let spec = pod.spec.as_ref().and_then(|s| s.termination_grace_period_seconds);
-    pod.metadata.deletion_grace_period_seconds.or(spec).unwrap_or(DEFAULT).clamp(0, LONGEST_GRACE)
+    pod.metadata.deletion_grace_period_seconds.or(spec).unwrap_or(DEFAULT).clamp(0, MAX_GRACE_SECONDS)
 }
 
-/// Longer than this means for ever, and no clock counts that far.
-pub const LONGEST_GRACE: i64 = u32::MAX as i64;
+/// Longer grace periods are clamped to this, which is effectively forever and cannot overflow a clock.
+pub const MAX_GRACE_SECONDS: i64 = u32::MAX as i64;
 
-/// Where a container's log of an attempt is.
+/// The log file of one attempt of a container.
 pub fn log_path(root: &Path, pod: &Pod, container: &str, attempt: u32) -> PathBuf {
     log_directory(root, pod).join(container).join(format!("{attempt}.log"))
 }
 
-/// The folder of all the pod's logs.
+/// The directory of all of the pod's logs.
 pub fn log_directory(root: &Path, pod: &Pod) -> PathBuf {
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let meta = &pod.metadata;
@@ -122,7 +123,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_container_carries_what_a_restarted_node_needs() {
+    fn container_spec_has_what_adoption_after_a_restart_needs() {
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"name": "p", "namespace": "n", "uid": "u"},
             "spec": {"terminationGracePeriodSeconds": 5, "containers": [

@@ -1,18 +1,19 @@
 //! A container's environment: `env`, `envFrom`, service variables, and the expanded command. Pure.
 
+pub use crate::compat::in_spec_env::*;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVarSource, FileKeySelector, Pod, Secret, Service};
 
+use super::downward_api::{self, Allocatable, FieldError, PodAddresses};
 use super::env_file;
 use super::expand::expand;
-use super::fields::{self, Addresses, Allocatable, FieldError};
 
-/// What Linux takes of arguments and variables together, at most.
-const MOST: usize = 6 << 20;
+/// Linux's limit on the total size of arguments and environment variables.
+const MAX_ENV_BYTES: usize = 6 << 20;
 
-/// Why the environment can't be made; the container waits with `CreateContainerConfigError`.
+/// Why the environment cannot be built. The container waits with `CreateContainerConfigError`.
 #[derive(Debug, thiserror::Error)]
 pub enum EnvError {
     #[error("configmap \"{0}\" not found")]
@@ -23,7 +24,7 @@ pub enum EnvError {
     NoConfigMapKey { namespace: String, name: String, key: String },
     #[error("couldn't find key {key} in Secret {namespace}/{name}")]
     NoSecretKey { namespace: String, name: String, key: String },
-    #[error("key {key} of Secret {namespace}/{name} is not valid UTF-8, which a variable must be")]
+    #[error("key {key} of Secret {namespace}/{name} is not valid UTF-8 and cannot be used as an environment variable")]
     NotText { namespace: String, name: String, key: String },
     #[error(transparent)]
     Field(#[from] FieldError),
@@ -31,18 +32,18 @@ pub enum EnvError {
     NoFileKey { path: String, key: String },
     #[error("couldn't parse env file \"{path}\": {why}")]
     File { path: String, why: String },
-    #[error("variable {0} has a source this node does not support")]
+    #[error("environment variable {0} has a source that this node does not support")]
     Unsupported(String),
-    #[error("the variables are larger than the 6 MiB that a program can be given")]
+    #[error("the container's environment variables exceed the kernel's limit of 6 MiB")]
     TooLarge,
 }
 
-/// The objects a pod's containers may take variables from, fetched beforehand; absent ones do not exist.
+/// The prefetched objects that a pod's variables can refer to. An object that is absent here does not exist.
 #[derive(Default)]
-pub struct Sources {
+pub struct EnvSources {
     pub config_maps: BTreeMap<String, std::sync::Arc<ConfigMap>>,
     pub secrets: BTreeMap<String, std::sync::Arc<Secret>>,
-    /// By volume and path, the files of variables that are there, or why they cannot be read.
+    /// The contents or read errors of the existing env files, by volume and path.
     pub files: BTreeMap<(String, String), Result<String, String>>,
 }
 
@@ -50,9 +51,9 @@ pub struct Sources {
 pub struct EnvInput<'a> {
     pub pod: &'a Pod,
     pub container: &'a Container,
-    pub sources: &'a Sources,
+    pub sources: &'a EnvSources,
     pub service_env: &'a BTreeMap<String, String>,
-    pub addresses: &'a Addresses,
+    pub addresses: &'a PodAddresses,
     pub allocatable: &'a Allocatable,
 }
 
@@ -82,7 +83,7 @@ pub fn environment(input: &EnvInput<'_>) -> Result<BTreeMap<String, String>, Env
             (None, Some(source)) => value_from(input, &variable.name, source)?,
             (None, None) => Some(String::new()),
         };
-        // An optional source that is absent leaves the name as the earlier sources have it.
+        // A missing optional source keeps the value from earlier sources.
         if let Some(value) = value {
             grow(&mut size, &value)?;
             own.insert(variable.name.clone(), value);
@@ -96,7 +97,7 @@ pub fn environment(input: &EnvInput<'_>) -> Result<BTreeMap<String, String>, Env
 
 fn grow(size: &mut usize, value: &str) -> Result<(), EnvError> {
     *size += value.len();
-    if *size > MOST { Err(EnvError::TooLarge) } else { Ok(()) }
+    if *size > MAX_ENV_BYTES { Err(EnvError::TooLarge) } else { Ok(()) }
 }
 
 fn namespace(input: &EnvInput<'_>) -> String {
@@ -151,10 +152,10 @@ fn text(input: &EnvInput<'_>, name: &str, key: &str, bytes: &[u8]) -> Result<Str
 
 fn value_from(input: &EnvInput<'_>, variable: &str, source: &EnvVarSource) -> Result<Option<String>, EnvError> {
     if let Some(reference) = &source.field_ref {
-        return Ok(Some(fields::field(input.pod, input.addresses, &reference.field_path)?));
+        return Ok(Some(downward_api::field(input.pod, input.addresses, &reference.field_path)?));
     }
     if let Some(reference) = &source.resource_field_ref {
-        return Ok(Some(fields::resource(input.pod, Some(input.container), reference, input.allocatable)?));
+        return Ok(Some(downward_api::resource(input.pod, Some(input.container), reference, input.allocatable)?));
     }
     if let Some(reference) = &source.config_map_key_ref {
         let map = input.sources.config_maps.get(&reference.name);
@@ -190,7 +191,7 @@ fn value_from(input: &EnvInput<'_>, variable: &str, source: &EnvVarSource) -> Re
     Err(EnvError::Unsupported(variable.to_owned()))
 }
 
-fn from_file(sources: &Sources, reference: &FileKeySelector) -> Result<Option<String>, EnvError> {
+fn from_file(sources: &EnvSources, reference: &FileKeySelector) -> Result<Option<String>, EnvError> {
     let FileKeySelector { key, path, volume_name, optional } = reference;
     let wrong = |why: String| EnvError::File { path: path.clone(), why };
     let found = match sources.files.get(&(volume_name.clone(), path.clone())) {
@@ -204,9 +205,9 @@ fn from_file(sources: &Sources, reference: &FileKeySelector) -> Result<Option<St
     Ok(found)
 }
 
-/// Command and arguments, expanded, laid over the image's entrypoint and command.
+/// Returns the expanded command and arguments, with the image's entrypoint and command as defaults.
 ///
-/// `command` replaces both of the image's; `args` alone replaces the image's command.
+/// `command` replaces both the image's entrypoint and its command. `args` alone replaces only the image's command.
 pub fn arguments(
     container: &Container,
     env: &BTreeMap<String, String>,
@@ -216,8 +217,8 @@ pub fn arguments(
     let mut size = 0;
     let mut expanded = |list: &Option<Vec<String>>| -> Vec<String> {
         let one = |argument: &String| {
-            // The kernel refuses all of them then, expanded or not.
-            if size > MOST {
+            // The kernel will reject the arguments anyway, so stop expanding them.
+            if size > MAX_ENV_BYTES {
                 return argument.clone();
             }
             let text = expand(argument, |name| env.get(name).map(String::as_str));
@@ -235,8 +236,8 @@ pub fn arguments(
     }
 }
 
-/// Docker-link style variables for the services a pod can see: those of its namespace when it wants them, and
-/// always the API server's.
+/// The Docker-link style variables for Services: those of the pod's namespace if `enableServiceLinks` is set, and
+/// always the `kubernetes` Service.
 pub fn service_variables<'a>(
     services: impl IntoIterator<Item = &'a Service>,
     pod_namespace: &str,
@@ -296,10 +297,10 @@ mod tests {
         .unwrap()
     }
 
-    fn sources() -> Sources {
+    fn sources() -> EnvSources {
         let map: ConfigMap = serde_json::from_value(json!({"data": {"k": "v", "bad=": "x"}})).unwrap();
         let secret: Secret = serde_json::from_value(json!({"data": {"s": "czNjcmV0"}})).unwrap();
-        Sources {
+        EnvSources {
             config_maps: [("cm".to_owned(), std::sync::Arc::new(map))].into(),
             secrets: [("sec".to_owned(), std::sync::Arc::new(secret))].into(),
             files: [(("v".to_owned(), "a.env".to_owned()), Ok("A='1'".to_owned()))].into(),
@@ -313,13 +314,13 @@ mod tests {
             container: &pod.spec.as_ref().unwrap().containers[0],
             sources: &sources(),
             service_env: &service.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect(),
-            addresses: &Addresses::default(),
+            addresses: &PodAddresses::default(),
             allocatable: &Allocatable::default(),
         })
     }
 
     #[test]
-    fn variables_come_out_of_files_that_other_containers_left() {
+    fn variables_are_read_from_env_files() {
         let from = |path: &str, key: &str, optional: bool| {
             let reference = json!({"volumeName": "v", "path": path, "key": key, "optional": optional});
             compute(json!({"name": "c", "env": [{"name": "X", "valueFrom": {"fileKeyRef": reference}}]}), &[])
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_that_multiply_are_refused_before_they_fill_the_memory() {
+    fn exponential_expansion_is_rejected() {
         let mut variables = vec![json!({"name": "A0", "value": "0123456789abcdef"})];
         variables
             .extend((1..100).map(|n| json!({"name": format!("A{n}"), "value": format!("$(A{})", n - 1).repeat(8)})));
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_sources_are_named_as_upstream_words_it() {
+    fn missing_sources_have_upstream_messages() {
         let message = |source: serde_json::Value| {
             compute(json!({"name": "c", "env": [{"name": "A", "valueFrom": source}]}), &[]).unwrap_err().to_string()
         };

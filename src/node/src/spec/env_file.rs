@@ -1,5 +1,5 @@
-//! Files of variables that a container leaves for others in a volume (`fileKeyRef`), in the part of a shell's syntax that
-//! upstream reads: `NAME='value'`, over several lines if need be, with comments. Pure.
+//! Parses the env files that one container writes to a volume for another (`fileKeyRef`). As upstream does, it supports
+//! a subset of shell syntax: `NAME='value'`, multi-line values and comments. Pure.
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid environment variable format at line {line}: {what}")]
@@ -10,7 +10,7 @@ pub struct FormatError {
 
 const BLANK: [char; 2] = [' ', '\t'];
 
-/// The value of `key`, if the file has one. What follows it is not looked at.
+/// The value of `key`, if the file has one. The rest of the file is not parsed.
 pub fn value(text: &str, key: &str) -> Result<Option<String>, FormatError> {
     let mut lines = text.strip_prefix('\u{feff}').unwrap_or(text).lines().enumerate();
     while let Some((number, line)) = lines.next() {
@@ -27,8 +27,8 @@ pub fn value(text: &str, key: &str) -> Result<Option<String>, FormatError> {
             return Err(wrong("whitespace before '=' is not allowed"));
         }
         let value = if rest.starts_with(BLANK) {
-            // A shell takes what follows for a command.
-            if !is_over(rest) {
+            // A shell would run what follows as a command.
+            if !is_blank_or_comment(rest) {
                 return Err(wrong("unexpected content after whitespace following '='"));
             }
             String::new()
@@ -38,7 +38,7 @@ pub fn value(text: &str, key: &str) -> Result<Option<String>, FormatError> {
             loop {
                 if let Some((last, after)) = open.split_once('\'') {
                     value.push_str(last);
-                    if !is_over(after) {
+                    if !is_blank_or_comment(after) {
                         return Err(wrong("unexpected content after closing quote"));
                     }
                     break value;
@@ -55,8 +55,8 @@ pub fn value(text: &str, key: &str) -> Result<Option<String>, FormatError> {
     Ok(None)
 }
 
-/// Nothing, or a comment behind a blank.
-fn is_over(rest: &str) -> bool {
+/// Whether the rest of the line is empty or a comment after whitespace.
+fn is_blank_or_comment(rest: &str) -> bool {
     let after = rest.trim_start_matches(BLANK);
     after.is_empty() || (after.len() < rest.len() && after.starts_with('#'))
 }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_read_as_a_shell_reads_them() {
+    fn values_are_parsed_as_in_a_shell() {
         let text = "# made by init\r\n\n  A='one'  # first\r\nB='two\n  lines'\nNONE= # nothing\n";
         let of = |key| value(text, key).unwrap();
         assert_eq!(of("A").as_deref(), Some("one"));
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_shell_takes_otherwise_is_refused_with_its_line() {
+    fn ambiguous_shell_syntax_is_rejected_with_line_number() {
         for (text, line, what) in [
             ("A='1'\nB", 2, "missing '='"),
             ("='1'", 1, "empty variable name"),

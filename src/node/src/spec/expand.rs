@@ -2,18 +2,18 @@
 //!
 //! `$$` is a literal dollar; a reference to an unknown name stays as it is written, as the API documents.
 
-/// The longest string that Linux hands to a program (`MAX_ARG_STRLEN`). A variable that names others many times, which do so
-/// too, would soon fill all memory.
-const LONGEST: usize = 128 << 10;
+/// The longest string that Linux passes to a program (`MAX_ARG_STRLEN`). Without a limit, nested references could grow
+/// exponentially and exhaust memory.
+const MAX_ARG_STRLEN: usize = 128 << 10;
 
-/// Expands `input`, asking `lookup` for each name. What gets longer than any program can be given ends there: still too long,
-/// so the kernel refuses it as it would the whole.
+/// Expands `input`, calling `lookup` for each name. Expansion stops beyond the kernel's limit; the result is still too
+/// long, so the kernel rejects it as it would the full string.
 pub fn expand<'a>(input: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> String {
     let mut out = String::with_capacity(input.len());
     let mut rest = input;
     while let Some(dollar) = rest.find('$') {
         out.push_str(&rest[..dollar]);
-        if out.len() > LONGEST {
+        if out.len() > MAX_ARG_STRLEN {
             return out;
         }
         let after = &rest[dollar + 1..];
@@ -60,7 +60,7 @@ pub fn first_unknown<'a>(input: &str, lookup: impl Fn(&str) -> Option<&'a str>) 
 
 #[cfg(test)]
 mod tests {
-    use super::{LONGEST, expand, first_unknown};
+    use super::{MAX_ARG_STRLEN, expand, first_unknown};
 
     fn vars(name: &str) -> Option<&'static str> {
         match name {
@@ -88,14 +88,14 @@ mod tests {
     }
 
     #[test]
-    fn what_no_program_can_be_given_is_not_made() {
-        let long = "x".repeat(LONGEST);
+    fn expansion_stops_at_the_kernel_limit() {
+        let long = "x".repeat(MAX_ARG_STRLEN);
         let made = expand(&"$(LONG)".repeat(1_000), |_| Some(&long));
-        assert!(made.len() > LONGEST && made.len() <= 2 * LONGEST, "{}", made.len());
+        assert!(made.len() > MAX_ARG_STRLEN && made.len() <= 2 * MAX_ARG_STRLEN, "{}", made.len());
     }
 
     #[test]
-    fn names_the_first_unknown_reference() {
+    fn reports_first_unknown_reference() {
         assert_eq!(first_unknown("$(A)/$(B)/$(C)", vars).as_deref(), Some("B"));
         assert_eq!(first_unknown("$(A)/$$(B)", vars), None);
     }

@@ -1,5 +1,6 @@
-//! The pod as the runtime and the network see it. Pure.
+//! Builds the pod-level specs for the runtime and the network. Pure.
 
+pub use crate::compat::in_spec_pod::*;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -7,20 +8,20 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use net::{Bandwidth, HostPort, Protocol};
 use runtime::{PodId, PodSpec};
 
-use super::amounts;
-use super::files::Hostname;
+use super::hosts_and_dns::Hostname;
+use super::quantities;
 use super::resources::QosClass;
-use crate::network::family::Family;
+use crate::network::ip_family::Family;
 
-/// Labels rk puts on what it gives the runtime, so that a restarted rk knows what it finds.
+/// The labels and annotations that rk sets on runtime objects, so that it can identify them after a restart.
 pub mod labels {
     pub const POD_NAME: &str = "io.kubernetes.pod.name";
     pub const POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
     pub const POD_UID: &str = "io.kubernetes.pod.uid";
     pub const CONTAINER_NAME: &str = "io.kubernetes.container.name";
-    /// The image as the pod spells it: a change of it restarts the container.
+    /// The image as written in the pod spec. A change restarts the container.
     pub const IMAGE: &str = "rk.io/image";
-    /// Seconds the container gets to end when its pod is no longer known.
+    /// The container's grace period in seconds, for when its Pod object no longer exists.
     pub const GRACE: &str = "rk.io/grace-seconds";
     pub const TERMINATION_LOG: &str = "rk.io/termination-log";
     pub const TERMINATION_POLICY: &str = "rk.io/termination-message-policy";
@@ -35,12 +36,12 @@ pub fn cgroup_path(pod: &Pod, parent: &str) -> String {
     }
 }
 
-/// Whether the pod's users are not those of the node.
-pub fn has_own_users(pod: &Pod) -> bool {
+/// Whether the pod runs in its own user namespace (`hostUsers: false`).
+pub fn has_user_namespace(pod: &Pod) -> bool {
     pod.spec.as_ref().is_some_and(|spec| spec.host_users == Some(false))
 }
 
-/// What [`runtime::Runtime::run_pod`] is told.
+/// The spec for [`runtime::Runtime::run_pod`].
 pub fn runtime_spec(pod: &Pod, hostname: &Hostname, node_name: &str, cgroup_parent: &str) -> PodSpec {
     let empty = k8s_openapi::api::core::v1::PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&empty);
@@ -55,7 +56,7 @@ pub fn runtime_spec(pod: &Pod, hostname: &Hostname, node_name: &str, cgroup_pare
         host_pid: spec.host_pid == Some(true),
         host_ipc: spec.host_ipc == Some(true),
         share_process_namespace: spec.share_process_namespace == Some(true),
-        own_users: has_own_users(pod),
+        own_users: has_user_namespace(pod),
         sysctls: sysctls.into_iter().flatten().map(|s| (s.name.replace('/', "."), s.value.clone())).collect(),
         cgroup_path: cgroup_path(pod, cgroup_parent),
         labels: [
@@ -70,12 +71,12 @@ pub fn runtime_spec(pod: &Pod, hostname: &Hostname, node_name: &str, cgroup_pare
     }
 }
 
-/// The host ports of the pod's containers, those that the scheduler counts: init containers have theirs where they stay. On the host's
-/// network they are simply bound.
+/// The host ports of the pod's regular and sidecar containers, as the scheduler counts them. A host-network pod binds
+/// its ports directly and needs none.
 pub fn host_ports(pod: &Pod) -> Vec<HostPort> {
     let Some(spec) = pod.spec.as_ref().filter(|s| s.host_network != Some(true)) else { return Vec::new() };
-    let stays = |container: &&Container| container.restart_policy.as_deref() == Some("Always");
-    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten().filter(stays));
+    let is_sidecar = |container: &&Container| container.restart_policy.as_deref() == Some("Always");
+    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten().filter(is_sidecar));
     let ports = containers.flat_map(|c| c.ports.iter().flatten()).filter_map(|port| {
         let protocol = match port.protocol.as_deref() {
             None | Some("TCP") => Protocol::Tcp,
@@ -96,28 +97,28 @@ pub fn host_ports(pod: &Pod) -> Vec<HostPort> {
     ports.collect()
 }
 
-/// What the pod's annotations let it receive and send, and what is wrong with them. Where one says nothing, the other holds.
+/// The limits from the pod's bandwidth annotations, and the problems with them. Ingress and egress are independent.
 pub fn bandwidth(pod: &Pod) -> (Bandwidth, Vec<String>) {
     // Upstream's bounds.
-    let sensible = 1_000..=1_000_000_000_000_000;
+    let valid_range = 1_000..=1_000_000_000_000_000;
     let on_host = pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     let mut rate = |way: &str| {
         let name = format!("kubernetes.io/{way}-bandwidth");
         let text = pod.metadata.annotations.as_ref()?.get(&name)?;
         if on_host {
-            wrong.push(format!("{name}: a pod on the host's network has no interface of its own to be limited"));
+            problems.push(format!("{name}: ignored, because a host-network pod has no interface of its own to limit"));
             return None;
         }
-        let rate = amounts::whole(&Quantity(text.clone())).and_then(|rate| u64::try_from(rate).ok());
-        let rate = rate.filter(|rate| sensible.contains(rate));
+        let rate = quantities::whole(&Quantity(text.clone())).and_then(|rate| u64::try_from(rate).ok());
+        let rate = rate.filter(|rate| valid_range.contains(rate));
         if rate.is_none() {
-            wrong.push(format!("{name}: {text:?} is no number of bits a second between 1k and 1P"));
+            problems.push(format!("{name}: {text:?} is not a rate in bits per second between 1k and 1P"));
         }
         rate
     };
     let limits = Bandwidth { ingress: rate("ingress"), egress: rate("egress") };
-    (limits, wrong)
+    (limits, problems)
 }
 
 #[cfg(test)]
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_bandwidth_are_bits_a_second() {
+    fn bandwidth_limits_are_bits_per_second() {
         let of = |annotations: serde_json::Value| {
             bandwidth(&serde_json::from_value::<Pod>(json!({"metadata": {"annotations": annotations}})).unwrap())
         };
@@ -153,16 +154,16 @@ mod tests {
         let both = json!({"kubernetes.io/ingress-bandwidth": "1G", "kubernetes.io/egress-bandwidth": "10M"});
         let limits = Bandwidth { ingress: Some(1_000_000_000), egress: Some(10_000_000) };
         assert_eq!(of(both), (limits, Vec::new()));
-        for wrong in ["much", "10", "-1M", "2E"] {
-            let one = json!({"kubernetes.io/egress-bandwidth": wrong, "kubernetes.io/ingress-bandwidth": "1G"});
+        for problems in ["much", "10", "-1M", "2E"] {
+            let one = json!({"kubernetes.io/egress-bandwidth": problems, "kubernetes.io/ingress-bandwidth": "1G"});
             let (left, told) = of(one);
             assert_eq!(left, Bandwidth { egress: None, ..limits }, "the other one holds");
-            assert!(told[0].starts_with("kubernetes.io/egress-bandwidth: ") && told[0].contains(wrong), "{told:?}");
+            assert!(told[0].starts_with("kubernetes.io/egress-bandwidth: ") && told[0].contains(problems), "{told:?}");
         }
     }
 
     #[test]
-    fn a_limit_for_a_pod_on_the_hosts_network_is_told_to_be_none() {
+    fn bandwidth_limit_on_host_network_pod_is_reported_as_ignored() {
         let pod = |annotations: serde_json::Value| -> Pod {
             let spec = json!({"hostNetwork": true, "containers": []});
             serde_json::from_value(json!({"metadata": {"annotations": annotations}, "spec": spec})).unwrap()
@@ -174,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cgroup_follows_the_class() {
+    fn cgroup_path_follows_the_qos_class() {
         let pod: Pod =
             serde_json::from_value(json!({"metadata": {"uid": "u1"}, "spec": {"containers": [{"name": "c"}]}}))
                 .unwrap();

@@ -1,5 +1,6 @@
 //! Requests and limits as cgroup values, the QoS class, and the kernel's out-of-memory score. Pure.
 
+pub use crate::compat::in_spec_resources::*;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -7,17 +8,17 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use runtime::spec::Resources;
 
-use super::amounts;
+use super::quantities;
 
 /// CFS period in microseconds; the kernel's default and upstream's.
-const PERIOD: i64 = 100_000;
+const CFS_PERIOD_MICROS: i64 = 100_000;
 /// The kernel refuses quotas below a millisecond.
 const MIN_QUOTA: i64 = 1_000;
 const MIN_SHARES: u64 = 2;
 const MAX_SHARES: u64 = 262_144;
-/// Pods at or above this priority (`system-cluster-critical`) are not evicted when the machine lacks something.
+/// Pods at or above this priority (`system-cluster-critical`) are exempt from node-pressure eviction.
 pub(crate) const CRITICAL_PRIORITY: i32 = 2_000_000_000;
-/// Pods of this class are killed last of all.
+/// The OOM killer chooses pods of this priority class last.
 const NODE_CRITICAL: &str = "system-node-critical";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,14 +31,14 @@ pub enum QosClass {
 impl QosClass {
     pub fn of(pod: &Pod) -> QosClass {
         let Some(spec) = &pod.spec else { return QosClass::BestEffort };
-        if let Some(whole) = spec.resources.as_ref().filter(|r| names_compute(r)) {
+        if let Some(whole) = spec.resources.as_ref().filter(|r| has_cpu_or_memory(r)) {
             return class([whole].into_iter().map(Some));
         }
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         class(containers.map(|c| c.resources.as_ref()))
     }
 
-    /// The name of the cgroup that holds pods of this class; guaranteed ones need none.
+    /// Returns the name of the cgroup for pods of this class. Guaranteed pods have none.
     pub fn cgroup(self) -> Option<&'static str> {
         match self {
             QosClass::BestEffort => Some("besteffort"),
@@ -59,7 +60,7 @@ impl fmt::Display for QosClass {
 
 type List = BTreeMap<String, Quantity>;
 
-fn names_compute(resources: &ResourceRequirements) -> bool {
+fn has_cpu_or_memory(resources: &ResourceRequirements) -> bool {
     let has = |list: &Option<List>| list.as_ref().is_some_and(|l| l.contains_key("cpu") || l.contains_key("memory"));
     has(&resources.limits) || has(&resources.requests)
 }
@@ -83,7 +84,7 @@ fn class<'a>(all: impl Iterator<Item = Option<&'a ResourceRequirements>>) -> Qos
 }
 
 fn positive(list: Option<&List>, name: &str) -> Option<i128> {
-    list?.get(name).and_then(amounts::millis).filter(|v| *v > 0)
+    list?.get(name).and_then(quantities::millis).filter(|v| *v > 0)
 }
 
 fn milli_cpu(list: Option<&List>) -> Option<i64> {
@@ -91,22 +92,22 @@ fn milli_cpu(list: Option<&List>) -> Option<i64> {
 }
 
 fn whole(list: Option<&List>, name: &str) -> Option<i64> {
-    i64::try_from(amounts::ceil(positive(list, name)?, 1000)).ok()
+    i64::try_from(quantities::ceil(positive(list, name)?, 1000)).ok()
 }
 
-/// CPU weight for a request in thousandths.
+/// Converts a CPU request in millicores to CPU shares.
 pub fn shares(milli: i64) -> u64 {
     let milli = u64::try_from(milli).unwrap_or(0);
     if milli == 0 { MIN_SHARES } else { (milli * 1024 / 1000).clamp(MIN_SHARES, MAX_SHARES) }
 }
 
 fn quota(milli: i64) -> i64 {
-    (milli * PERIOD / 1000).max(MIN_QUOTA)
+    (milli * CFS_PERIOD_MICROS / 1000).max(MIN_QUOTA)
 }
 
-/// The cgroup values of one container. `node_memory` is the machine's, in bytes.
+/// The cgroup values of one container. `node_memory` is the host's memory in bytes.
 ///
-/// Programs look no further than their container's limits: one without any has the pod's.
+/// Programs read only their own container's limits, so a container without limits gets those of the pod.
 pub fn container(pod: &Pod, container: &Container, node_memory: u64) -> Resources {
     let limits = container.resources.as_ref().and_then(|r| r.limits.as_ref());
     let requests = container.resources.as_ref().and_then(|r| r.requests.as_ref());
@@ -116,12 +117,12 @@ pub fn container(pod: &Pod, container: &Container, node_memory: u64) -> Resource
     Resources {
         cpu_shares: Some(shares(milli_cpu(requests).or(cpu_limit).unwrap_or(0))),
         cpu_quota: cpu_limit.map(quota),
-        cpu_period: cpu_limit.map(|_| PERIOD.unsigned_abs()),
+        cpu_period: cpu_limit.map(|_| CFS_PERIOD_MICROS.unsigned_abs()),
         memory_limit,
-        // Swap is not for pods: a limit on memory alone would let them page out without end.
+        // Pods do not get swap. With only a memory limit, they could swap without bound.
         memory_swap_limit: memory_limit,
         forbid_swap: true,
-        // A container that lost one of its processes is no longer what its image's author wrote.
+        // Kill all processes on OOM, because a container that has lost one is in an undefined state.
         kill_together: true,
         hugepage_limits: huge_pages(limits),
         oom_score_adj: Some(oom_score(pod, container, node_memory)),
@@ -135,13 +136,13 @@ pub fn pod(pod: &Pod) -> Resources {
     let spec = pod.spec.as_ref().unwrap_or(&empty);
     let own_limits = spec.resources.as_ref().and_then(|r| r.limits.as_ref());
     let own_requests = spec.resources.as_ref().and_then(|r| r.requests.as_ref());
-    let request =
-        milli_cpu(own_requests).unwrap_or_else(|| i64::try_from(effective(spec, "cpu", Side::Request).0).unwrap_or(0));
+    let request = milli_cpu(own_requests)
+        .unwrap_or_else(|| i64::try_from(effective(spec, "cpu", RequestOrLimit::Request).0).unwrap_or(0));
     let overhead = spec.overhead.as_ref();
     let limit = |name: &str| -> Option<i64> {
         let base = match positive(own_limits, name) {
             Some(own) => own,
-            None => match effective(spec, name, Side::Limit) {
+            None => match effective(spec, name, RequestOrLimit::Limit) {
                 (sum, true) if sum > 0 => sum,
                 _ => return None,
             },
@@ -149,38 +150,40 @@ pub fn pod(pod: &Pod) -> Resources {
         i64::try_from(base + positive(overhead, name).unwrap_or(0)).ok()
     };
     let cpu_limit = limit("cpu");
-    let memory_limit = limit("memory").and_then(|millis| i64::try_from(amounts::ceil(i128::from(millis), 1000)).ok());
+    let memory_limit =
+        limit("memory").and_then(|millis| i64::try_from(quantities::ceil(i128::from(millis), 1000)).ok());
     Resources {
         cpu_shares: Some(shares(request + milli_cpu(overhead).unwrap_or(0))),
         cpu_quota: cpu_limit.map(quota),
-        cpu_period: cpu_limit.map(|_| PERIOD.unsigned_abs()),
+        cpu_period: cpu_limit.map(|_| CFS_PERIOD_MICROS.unsigned_abs()),
         memory_limit,
         memory_swap_limit: memory_limit,
         ..Resources::default()
     }
 }
 
-/// The same, with a limit on processes and threads; 0: none.
-pub fn pod_within(whole: &Pod, pids_limit: u32) -> Resources {
+/// Like [`pod`], with a limit on processes and threads. 0 means no limit.
+pub fn pod_with_pids_limit(whole: &Pod, pids_limit: u32) -> Resources {
     Resources { pids_limit: (pids_limit > 0).then(|| i64::from(pids_limit)), ..pod(whole) }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Side {
+pub enum RequestOrLimit {
     Request,
     Limit,
 }
 
-/// What the pod may use at its peak of `name`, in thousandths, and whether every container states it.
+/// Returns the pod's peak request or limit of resource `name` in milli-units, and whether every container specifies it.
 ///
-/// Ordinary init containers run alone (with the sidecars started before them); sidecars and main containers together.
-pub fn effective(spec: &PodSpec, name: &str, side: Side) -> (i128, bool) {
+/// An ordinary init container runs together with the sidecars that started before it. Sidecars and main containers run
+/// together.
+pub fn effective(spec: &PodSpec, name: &str, side: RequestOrLimit) -> (i128, bool) {
     let of = |c: &Container| {
         let resources = c.resources.as_ref();
         let limit = positive(resources.and_then(|r| r.limits.as_ref()), name);
         match side {
-            Side::Limit => limit,
-            Side::Request => positive(resources.and_then(|r| r.requests.as_ref()), name).or(limit),
+            RequestOrLimit::Limit => limit,
+            RequestOrLimit::Request => positive(resources.and_then(|r| r.requests.as_ref()), name).or(limit),
         }
     };
     let mut complete = true;
@@ -203,10 +206,12 @@ pub fn effective(spec: &PodSpec, name: &str, side: Side) -> (i128, bool) {
     (peak.max(main + sidecars), complete)
 }
 
-/// What the scheduler counts for the pod, in thousandths: its own request or its containers' peak, and overhead.
+/// Returns the request that the scheduler counts, in milli-units: the pod-level request or the containers' peak, plus
+/// overhead.
 pub fn request(spec: &PodSpec, name: &str) -> i128 {
     let own = positive(spec.resources.as_ref().and_then(|r| r.requests.as_ref()), name);
-    own.unwrap_or_else(|| effective(spec, name, Side::Request).0) + positive(spec.overhead.as_ref(), name).unwrap_or(0)
+    own.unwrap_or_else(|| effective(spec, name, RequestOrLimit::Request).0)
+        + positive(spec.overhead.as_ref(), name).unwrap_or(0)
 }
 
 fn huge_pages(limits: Option<&List>) -> BTreeMap<String, u64> {
@@ -219,8 +224,8 @@ fn huge_pages(limits: Option<&List>) -> BTreeMap<String, u64> {
     sizes.collect()
 }
 
-/// Bytes that the container asks for, with its share of what the pod asks for beyond its containers. A sidecar counts as much as the
-/// least of those that it serves.
+/// The container's memory request, plus its share of the pod-level request beyond the containers' total. A sidecar
+/// counts at least as much as the smallest regular container.
 fn requested_memory(pod: &Pod, container: &Container) -> i64 {
     let own = |container: &Container| {
         let resources = container.resources.as_ref();
@@ -232,13 +237,14 @@ fn requested_memory(pod: &Pod, container: &Container) -> i64 {
     let is_sidecar = container.restart_policy.as_deref() == Some("Always") && init.any(|c| c.name == container.name);
     let served = spec.containers.iter().map(own).min().filter(|_| is_sidecar).unwrap_or(0);
     let of_pod = positive(spec.resources.as_ref().and_then(|r| r.requests.as_ref()), "memory").unwrap_or(0);
-    let spare = (of_pod - effective(spec, "memory", Side::Request).0).max(0) / 1000;
+    let spare = (of_pod - effective(spec, "memory", RequestOrLimit::Request).0).max(0) / 1000;
     let containers = spec.containers.len() + spec.init_containers.as_ref().map_or(0, Vec::len);
     let share = i64::try_from(spare).unwrap_or(i64::MAX) / i64::try_from(containers.max(1)).unwrap_or(i64::MAX);
     own(container).max(served).saturating_add(share)
 }
 
-/// -997 for guaranteed pods and those that the node needs, 1000 for best-effort ones, by share of memory requested in between.
+/// The `oom_score_adj`: -997 for Guaranteed and node-critical pods, 1000 for BestEffort pods, and in between by the
+/// share of memory requested.
 fn oom_score(pod: &Pod, container: &Container, node_memory: u64) -> i32 {
     const GUARANTEED: i32 = -997;
     if pod.spec.as_ref().and_then(|s| s.priority_class_name.as_deref()) == Some(NODE_CRITICAL) {
@@ -251,7 +257,7 @@ fn oom_score(pod: &Pod, container: &Container, node_memory: u64) -> i32 {
             let request = requested_memory(pod, container);
             let capacity = i64::try_from(node_memory.max(1)).unwrap_or(i64::MAX);
             let score = 1000 - i32::try_from(request.saturating_mul(1000) / capacity).unwrap_or(1000);
-            // Above the guaranteed ones, below the best-effort ones.
+            // Burstable pods score above Guaranteed pods and below BestEffort pods.
             score.clamp(1000 + GUARANTEED, 999)
         }
     }
@@ -307,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_node_needs_is_killed_last() {
+    fn only_node_critical_pods_get_the_guaranteed_oom_score() {
         let score = |class: &str| {
             let mut pod = pod_of(json!([{"name": "c"}]));
             let spec = pod.spec.as_mut().unwrap();
@@ -318,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_without_limits_shows_those_of_its_pod() {
+    fn container_without_limits_inherits_pod_limits() {
         let mut pod = pod_of(json!([{"name": "a"}, {"name": "b", "resources": {"limits": {"memory": "1Mi"}}}]));
         let whole = json!({"requests": {"memory": "512Mi"}, "limits": {"cpu": "2", "memory": "1Gi"}});
         pod.spec.as_mut().unwrap().resources = serde_json::from_value(whole).unwrap();
@@ -329,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_is_not_killed_before_those_that_it_serves() {
+    fn sidecar_is_not_oom_killed_before_regular_containers() {
         let ask = |memory: &str| json!({"requests": {"memory": memory}});
         let mut pod =
             pod_of(json!([{"name": "a", "resources": ask("512Mi")}, {"name": "b", "resources": ask("256Mi")}]));
@@ -341,13 +347,13 @@ mod tests {
     }
 
     #[test]
-    fn tiny_cpu_limits_meet_the_kernel_minimum() {
+    fn small_cpu_limits_are_raised_to_kernel_minimum() {
         let pod = with(json!({"cpu": "1m"}), json!({}));
         assert_eq!(container(&pod, &pod.spec.as_ref().unwrap().containers[0], 1).cpu_quota, Some(1_000));
     }
 
     #[test]
-    fn pod_limits_need_every_container_to_have_one() {
+    fn pod_limit_requires_limit_on_every_container() {
         let half =
             pod_of(json!([{"name": "a", "resources": {"limits": {"memory": "1Mi", "cpu": "1"}}}, {"name": "b"}]));
         assert_eq!(pod(&half).memory_limit, None);
@@ -361,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn init_containers_count_by_their_peak_and_sidecars_throughout() {
+    fn init_containers_count_at_peak_and_sidecars_always() {
         let spec: PodSpec = serde_json::from_value(json!({
             "initContainers": [
                 {"name": "side", "restartPolicy": "Always", "resources": {"requests": {"cpu": "100m"}}},

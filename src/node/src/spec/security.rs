@@ -1,4 +1,4 @@
-//! Pod and container security contexts merged into what the runtime is told. Pure.
+//! Merges the pod's and the container's security contexts into the runtime's settings. Pure.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +25,7 @@ pub enum SecurityError {
     BadId(i64),
 }
 
-/// What the runtime is told about privilege.
+/// The security settings of a container for the runtime.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Privileges {
     pub user: UserSpec,
@@ -39,7 +39,7 @@ pub struct Privileges {
     pub unmasked: bool,
 }
 
-/// Merges the contexts; what the container sets wins.
+/// Merges the security contexts. The container's settings take precedence.
 pub fn privileges(
     pod: &Pod,
     container: &Container,
@@ -88,7 +88,7 @@ pub fn privileges(
     })
 }
 
-/// Who says nothing gets the default, unlike with seccomp.
+/// Unlike seccomp, AppArmor defaults to the runtime's default profile.
 fn apparmor(pod: &Pod, container: &Container) -> Result<AppArmorProfile, SecurityError> {
     let Some(profile) = objects::app_armor::profile(pod, container) else { return Ok(AppArmorProfile::RuntimeDefault) };
     match profile.type_.as_str() {
@@ -118,7 +118,7 @@ fn verify_non_root(pod: &Pod, container: &Container, uid: Option<i64>, image_use
     }
 }
 
-/// Sysctls that are namespaced and harmless to neighbours; all others must be allowed by the node's owner.
+/// The sysctls that are namespaced and cannot affect other pods. The node's administrator must allow any others.
 const SAFE_SYSCTLS: &[&str] = &[
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
@@ -139,7 +139,7 @@ pub fn forbidden_sysctl<'a>(pod: &'a Pod, allowed: &[String]) -> Option<&'a str>
     let spec = pod.spec.as_ref()?;
     let sysctls = spec.security_context.as_ref()?.sysctls.as_ref()?;
     let permitted = |name: &str| {
-        // Host namespaces make any sysctl the host's.
+        // In a host namespace, any sysctl would change the host.
         let host = (name.starts_with("net.") && spec.host_network == Some(true))
             || (name.starts_with("kernel.") && spec.host_ipc == Some(true));
         let listed = allowed.iter().any(|a| match a.strip_suffix('*') {
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn the_container_wins_over_the_pod() {
+    fn container_context_overrides_pod_context() {
         let got = merged(
             json!({"runAsUser": 1, "runAsGroup": 2, "fsGroup": 9, "supplementalGroups": [7],
                 "seccompProfile": {"type": "RuntimeDefault"}}),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn privileged_is_never_filtered() {
+    fn privileged_container_has_no_seccomp_filter() {
         let got =
             merged(json!({"seccompProfile": {"type": "RuntimeDefault"}}), json!({"privileged": true}), "").unwrap();
         assert_eq!(got.seccomp, SeccompProfile::Unconfined);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn who_says_nothing_of_apparmor_has_the_default() {
+    fn apparmor_defaults_to_runtime_default() {
         let got = |of_pod: serde_json::Value, own: serde_json::Value| {
             merged(json!({"appArmorProfile": of_pod}), json!({"appArmorProfile": own}), "")
         };

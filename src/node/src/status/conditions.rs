@@ -1,96 +1,100 @@
-//! The pod's conditions. Pure; conditions the node does not own pass through.
+//! Computes the pod's conditions. Conditions that the node does not own are preserved. Pure.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::plan::view::{PodView, Sandbox};
-use crate::plan::{self, anew, resize};
-use crate::spec::Role;
+use crate::plan::view::{PodView, SandboxState};
+use crate::plan::{self, resize, restart_all};
+use crate::spec::ContainerRole;
 use crate::status::phase;
 
-/// What the node itself answers for, in the order upstream lists them.
-const OWNED: [&str; 5] = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
+/// The conditions that the kubelet owns, in upstream's order.
+const OWNED_CONDITIONS: [&str; 5] =
+    ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
 
-/// The node's own too, and there only as long as there is something to say.
+/// The resize conditions. The kubelet owns them too, but they are present only during a resize.
 pub const RESIZE: [&str; 2] = [resize::PENDING, resize::IN_PROGRESS];
 
-struct Verdict {
-    holds: bool,
+struct ConditionValue {
+    is_true: bool,
     reason: Option<&'static str>,
     message: Option<String>,
 }
 
-impl Verdict {
-    const YES: Verdict = Verdict { holds: true, reason: None, message: None };
+impl ConditionValue {
+    const YES: ConditionValue = ConditionValue { is_true: true, reason: None, message: None };
 
-    fn no(reason: &'static str, message: Option<String>) -> Verdict {
-        Verdict { holds: false, reason: Some(reason), message }
+    fn no(reason: &'static str, message: Option<String>) -> ConditionValue {
+        ConditionValue { is_true: false, reason: Some(reason), message }
     }
 }
 
-/// All conditions: the node's own, then others' as `old` has them. `verdict`: by which the node has ended the pod.
+/// All conditions: the kubelet's own, then the others from `old`. `failure` is set if the node has failed the pod.
 pub fn all(
     pod: &Pod,
     status: &PodStatus,
     view: &PodView,
-    verdict: Option<&plan::Verdict>,
+    verdict: Option<&plan::PodFailure>,
     old: &PodStatus,
     now: Timestamp,
 ) -> Vec<PodCondition> {
     let phase = status.phase.as_deref().unwrap_or_default();
     let containers_ready = containers_ready(pod, status, phase);
     let ready = ready(pod, old, &containers_ready);
-    let sandbox =
-        Verdict { holds: view.sandbox == Sandbox::Ready && status.pod_ip.is_some(), reason: None, message: None };
-    let verdicts = [sandbox, initialized(pod, status, phase), ready, containers_ready, Verdict::YES];
+    let sandbox = ConditionValue {
+        is_true: view.sandbox == SandboxState::Ready && status.pod_ip.is_some(),
+        reason: None,
+        message: None,
+    };
+    let verdicts = [sandbox, initialized(pod, status, phase), ready, containers_ready, ConditionValue::YES];
     let mut out: Vec<_> =
-        OWNED.iter().zip(verdicts).map(|(kind, verdict)| condition(pod, kind, verdict, old, now)).collect();
+        OWNED_CONDITIONS.iter().zip(verdicts).map(|(kind, verdict)| condition(pod, kind, verdict, old, now)).collect();
     out.extend(restarting(pod, phase, view).map(|verdict| condition(pod, RESTARTING, verdict, old, now)));
-    out.extend(verdict.and_then(|verdict| eviction(pod, verdict, old, now)));
+    out.extend(verdict.and_then(|verdict| disruption_target(pod, verdict, old, now)));
     let others = old.conditions.iter().flatten().filter(|c| !RESIZE.contains(&c.type_.as_str()));
     let others = others.filter(|c| out.iter().all(|own| own.type_ != c.type_));
     out.extend(others.cloned().collect::<Vec<_>>());
     out
 }
 
-/// Of pods with a container whose end may make all of them begin anew.
+/// The condition of pods that have a `RestartAllContainers` rule.
 const RESTARTING: &str = "AllContainersRestarting";
 
-fn restarting(pod: &Pod, phase: &str, view: &PodView) -> Option<Verdict> {
-    let ends = anew::ends(pod, view)?;
+fn restarting(pod: &Pod, phase: &str, view: &PodView) -> Option<ConditionValue> {
+    let ends = restart_all::is_restarting_all(pod, view)?;
     let message = Some("container exited with restart policy rule".to_owned());
     Some(match phase {
-        "Succeeded" => Verdict::no("PodCompleted", None),
-        "Failed" => Verdict::no("PodFailed", None),
-        _ if ends => Verdict { holds: true, reason: Some("RestartAllContainersStarted"), message },
-        _ => Verdict { holds: false, reason: None, message: None },
+        "Succeeded" => ConditionValue::no("PodCompleted", None),
+        "Failed" => ConditionValue::no("PodFailed", None),
+        _ if ends => ConditionValue { is_true: true, reason: Some("RestartAllContainersStarted"), message },
+        _ => ConditionValue { is_true: false, reason: None, message: None },
     })
 }
 
-/// How the message of a pod begins that had to go for the node's sake, not for what it did itself.
+/// The start of the message of a pod that was evicted for node pressure, and not for its own usage.
 pub const NODE_WAS_LOW: &str = "The node was low on resource: ";
 const DISRUPTION: &str = "DisruptionTarget";
-const BY_NODE: &str = "TerminationByKubelet";
+const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
 
-/// Why a pod had to go that was in the way of one that the node cannot do without.
+/// The reason of a pod that was preempted for a critical pod.
 pub const PREEMPTING: &str = "Preempting";
 
-/// Tells controllers that the pod did not fail by itself.
-fn eviction(pod: &Pod, verdict: &plan::Verdict, old: &PodStatus, now: Timestamp) -> Option<PodCondition> {
+/// The DisruptionTarget condition, which tells controllers that the pod did not fail by itself.
+fn disruption_target(pod: &Pod, verdict: &plan::PodFailure, old: &PodStatus, now: Timestamp) -> Option<PodCondition> {
     let message = match verdict.reason.as_str() {
         "Evicted" if verdict.message.starts_with(NODE_WAS_LOW) => verdict.message.clone(),
         PREEMPTING => "Pod was preempted by Kubelet to accommodate a critical pod.".to_owned(),
         _ => return None,
     };
-    let verdict = Verdict { holds: true, reason: Some(BY_NODE), message: Some(message) };
+    let verdict = ConditionValue { is_true: true, reason: Some(TERMINATION_BY_KUBELET), message: Some(message) };
     Some(condition(pod, DISRUPTION, verdict, old, now))
 }
 
-/// Whether the node answers for a condition of this type and reason.
+/// Whether the kubelet owns a condition of this type and reason.
 pub fn is_own(kind: &str, reason: Option<&str>) -> bool {
-    let is_always = OWNED.contains(&kind) || RESIZE.contains(&kind) || kind == RESTARTING;
-    is_always || (kind == DISRUPTION && reason == Some(BY_NODE))
+    let is_always = OWNED_CONDITIONS.contains(&kind) || RESIZE.contains(&kind) || kind == RESTARTING;
+    is_always || (kind == DISRUPTION && reason == Some(TERMINATION_BY_KUBELET))
 }
 
 /// The condition called `kind`, if it is there.
@@ -103,15 +107,15 @@ pub fn pass_through<'a>(status: &mut PodStatus, others: impl Iterator<Item = &'a
     let list = status.conditions.get_or_insert_default();
     list.retain(|c| is_own(&c.type_, c.reason.as_deref()));
     for other in others {
-        let own = OWNED.contains(&other.type_.as_str()) || RESIZE.contains(&other.type_.as_str());
+        let own = OWNED_CONDITIONS.contains(&other.type_.as_str()) || RESIZE.contains(&other.type_.as_str());
         if !own && list.iter().all(|own| own.type_ != other.type_) {
             list.push(other.clone());
         }
     }
 }
 
-fn condition(pod: &Pod, kind: &str, verdict: Verdict, old: &PodStatus, now: Timestamp) -> PodCondition {
-    let status = if verdict.holds { "True" } else { "False" };
+fn condition(pod: &Pod, kind: &str, verdict: ConditionValue, old: &PodStatus, now: Timestamp) -> PodCondition {
+    let status = if verdict.is_true { "True" } else { "False" };
     let unchanged = find(old, kind).filter(|c| c.status == status).and_then(|c| c.last_transition_time.clone());
     PodCondition {
         type_: kind.to_owned(),
@@ -124,55 +128,56 @@ fn condition(pod: &Pod, kind: &str, verdict: Verdict, old: &PodStatus, now: Time
     }
 }
 
-fn initialized(pod: &Pod, status: &PodStatus, phase: &str) -> Verdict {
+fn initialized(pod: &Pod, status: &PodStatus, phase: &str) -> ConditionValue {
     let began = status.container_statuses.iter().flatten().any(|s| {
         let ran = |s: &k8s_openapi::api::core::v1::ContainerState| s.running.is_some() || s.terminated.is_some();
         s.state.as_ref().is_some_and(ran) || s.last_state.as_ref().is_some_and(ran)
     });
-    let done = |s: &ContainerStatus, role: Role| match role {
-        Role::Sidecar => s.started == Some(true),
+    let done = |s: &ContainerStatus, role: ContainerRole| match role {
+        ContainerRole::Sidecar => s.started == Some(true),
         _ => s.ready,
     };
-    let open = names(pod, &[Role::Init, Role::Sidecar], status.init_container_statuses.as_deref(), done);
+    let pending =
+        names(pod, &[ContainerRole::Init, ContainerRole::Sidecar], status.init_container_statuses.as_deref(), done);
     if phase == "Succeeded" {
-        return Verdict { holds: true, reason: Some("PodCompleted"), message: None };
+        return ConditionValue { is_true: true, reason: Some("PodCompleted"), message: None };
     }
-    if open.is_empty() || (began && !phase::initializes(pod, status)) {
-        return Verdict::YES;
+    if pending.is_empty() || (began && !phase::initializes(pod, status)) {
+        return ConditionValue::YES;
     }
-    let message = format!("containers with incomplete status: [{}]", open.join(" "));
-    Verdict::no("ContainersNotInitialized", Some(message))
+    let message = format!("containers with incomplete status: [{}]", pending.join(" "));
+    ConditionValue::no("ContainersNotInitialized", Some(message))
 }
 
-fn containers_ready(pod: &Pod, status: &PodStatus, phase: &str) -> Verdict {
+fn containers_ready(pod: &Pod, status: &PodStatus, phase: &str) -> ConditionValue {
     match phase {
-        "Succeeded" => return Verdict::no("PodCompleted", None),
-        "Failed" => return Verdict::no("PodFailed", None),
+        "Succeeded" => return ConditionValue::no("PodCompleted", None),
+        "Failed" => return ConditionValue::no("PodFailed", None),
         _ => {}
     }
-    let ready = |s: &ContainerStatus, _: Role| s.ready;
-    let mut open = names(pod, &[Role::Sidecar], status.init_container_statuses.as_deref(), ready);
-    open.extend(names(pod, &[Role::Main], status.container_statuses.as_deref(), ready));
-    if open.is_empty() {
-        return Verdict::YES;
+    let ready = |s: &ContainerStatus, _: ContainerRole| s.ready;
+    let mut pending = names(pod, &[ContainerRole::Sidecar], status.init_container_statuses.as_deref(), ready);
+    pending.extend(names(pod, &[ContainerRole::Main], status.container_statuses.as_deref(), ready));
+    if pending.is_empty() {
+        return ConditionValue::YES;
     }
-    Verdict::no("ContainersNotReady", Some(format!("containers with unready status: [{}]", open.join(" "))))
+    ConditionValue::no("ContainersNotReady", Some(format!("containers with unready status: [{}]", pending.join(" "))))
 }
 
-fn ready(pod: &Pod, old: &PodStatus, containers: &Verdict) -> Verdict {
-    if !containers.holds {
-        return Verdict::no(containers.reason.unwrap_or("ContainersNotReady"), containers.message.clone());
+fn ready(pod: &Pod, old: &PodStatus, containers: &ConditionValue) -> ConditionValue {
+    if !containers.is_true {
+        return ConditionValue::no(containers.reason.unwrap_or("ContainersNotReady"), containers.message.clone());
     }
     let gates = pod.spec.as_ref().and_then(|s| s.readiness_gates.as_deref()).unwrap_or_default();
-    let mut open = Vec::new();
+    let mut pending = Vec::new();
     for gate in gates {
         match find(old, &gate.condition_type) {
-            None => open.push(format!(
+            None => pending.push(format!(
                 "corresponding condition of pod readiness gate \"{}\" does not exist.",
                 gate.condition_type
             )),
             Some(c) if c.status != "True" => {
-                open.push(format!(
+                pending.push(format!(
                     "the status of pod readiness gate \"{}\" is not \"True\", but {}",
                     gate.condition_type, c.status
                 ));
@@ -180,15 +185,19 @@ fn ready(pod: &Pod, old: &PodStatus, containers: &Verdict) -> Verdict {
             Some(_) => {}
         }
     }
-    if open.is_empty() { Verdict::YES } else { Verdict::no("ReadinessGatesNotReady", Some(open.join(", "))) }
+    if pending.is_empty() {
+        ConditionValue::YES
+    } else {
+        ConditionValue::no("ReadinessGatesNotReady", Some(pending.join(", ")))
+    }
 }
 
 /// Names of the pod's containers in `roles` whose status does not satisfy `done`.
 fn names(
     pod: &Pod,
-    roles: &[Role],
+    roles: &[ContainerRole],
     statuses: Option<&[ContainerStatus]>,
-    done: impl Fn(&ContainerStatus, Role) -> bool,
+    done: impl Fn(&ContainerStatus, ContainerRole) -> bool,
 ) -> Vec<String> {
     let mut out = Vec::new();
     for (role, container) in crate::spec::containers(pod) {

@@ -8,23 +8,23 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::plan::actions::{is_started, old_status};
 use crate::plan::restart::should_restart;
-use crate::plan::view::{ContainerView, Exit, PodView, State};
-use crate::plan::{Memory, Waiting};
-use crate::spec::Role;
+use crate::plan::view::{ContainerExit, ContainerView, InstanceState, PodView};
+use crate::plan::{PodSyncState, WaitingState};
+use crate::spec::ContainerRole;
 
-/// Said of a container that ran and of which the runtime knows nothing any more.
+/// The message for a container that ran but is no longer known to the runtime.
 pub const LOST: &str = "The container could not be located when the pod was terminated";
 
-/// Computes it. `finished`: the pod will not run anything again.
+/// Computes a container's status. `finished` means that the pod will not run anything again.
 pub fn status(
     pod: &Pod,
-    role: Role,
+    role: ContainerRole,
     container: &Container,
     view: &PodView,
-    memory: &Memory,
+    sync_state: &PodSyncState,
     finished: bool,
 ) -> ContainerStatus {
-    let old = old_status(memory, &container.name);
+    let old = old_status(sync_state, &container.name);
     let mut status = ContainerStatus {
         name: container.name.clone(),
         image: container.image.clone().unwrap_or_default(),
@@ -47,60 +47,60 @@ pub fn status(
         status.last_state.clone_from(&old.last_state);
     }
     let waiting = || {
-        let waiting = memory.waiting.get(&container.name).cloned().unwrap_or_else(|| default_waiting(pod, role));
+        let waiting = sync_state.waiting.get(&container.name).cloned().unwrap_or_else(|| default_waiting(pod, role));
         ContainerState { waiting: Some(waiting_state(waiting)), ..ContainerState::default() }
     };
     let mut state = match latest.map(|l| &l.state) {
-        Some(State::Running { started_at }) => {
+        Some(InstanceState::Running { started_at }) => {
             let running = ContainerStateRunning { started_at: Some(Time(*started_at)) };
             ContainerState { running: Some(running), ..ContainerState::default() }
         }
-        Some(State::Exited(exit)) => terminated_state(exit, status.container_id.clone()),
-        Some(State::Created) => waiting(),
-        None => forgotten(old, &mut status.last_state).unwrap_or_else(waiting),
+        Some(InstanceState::Exited(exit)) => terminated_state(exit, status.container_id.clone()),
+        Some(InstanceState::Created) => waiting(),
+        None => state_from_old_status(old, &mut status.last_state).unwrap_or_else(waiting),
     };
-    // A container that will be tried again and waits for it says why; its end moves to the last state.
+    // A container that is waiting for a restart reports why, and its termination moves to `lastState`.
     if let Some(ended) = &state.terminated
         && !finished
-        && memory.waiting.contains_key(&container.name)
+        && sync_state.waiting.contains_key(&container.name)
         && should_restart(pod, role, container, ended.exit_code)
     {
         let waiting = waiting();
         status.last_state = Some(std::mem::replace(&mut state, waiting));
     }
     if finished && state.waiting.is_some() && status.container_id.is_some() {
-        // It ran once and never will again: its last end is its end.
+        // It ran once and will not run again, so its last termination becomes its state.
         state = status.last_state.take().filter(|s| s.terminated.is_some()).unwrap_or(state);
     }
-    readiness(&mut status, role, container, latest, memory, &state);
+    readiness(&mut status, role, container, latest, sync_state, &state);
     status.state = Some(state);
     describe_mounts(&mut status, container);
     if status.container_id.is_some() {
-        describe_resources(&mut status, container, memory);
+        describe_resources(&mut status, container, sync_state);
     }
     status
 }
 
-/// The end of a container that should have run and of which nobody knows anything.
+/// The terminated state of a container that should have run but left no record.
 pub(super) fn lost() -> ContainerState {
-    terminated_state(&Exit::unknown(LOST), None)
+    terminated_state(&ContainerExit::unknown(LOST), None)
 }
 
 pub fn container_id(id: &str) -> String {
     format!("rk://{id}")
 }
 
-fn default_waiting(pod: &Pod, role: Role) -> Waiting {
+fn default_waiting(pod: &Pod, role: ContainerRole) -> WaitingState {
     let has_init = pod.spec.as_ref().and_then(|s| s.init_containers.as_ref()).is_some_and(|i| !i.is_empty());
-    let reason = if has_init && role != Role::Ephemeral { "PodInitializing" } else { "ContainerCreating" };
-    Waiting { reason: reason.to_owned(), message: None }
+    let reason = if has_init && role != ContainerRole::Ephemeral { "PodInitializing" } else { "ContainerCreating" };
+    WaitingState { reason: reason.to_owned(), message: None }
 }
 
-fn waiting_state(waiting: Waiting) -> ContainerStateWaiting {
+fn waiting_state(waiting: WaitingState) -> ContainerStateWaiting {
     ContainerStateWaiting { reason: Some(waiting.reason), message: waiting.message }
 }
 
-fn terminated_state(exit: &Exit, container_id: Option<String>) -> ContainerState {
+fn terminated_state(exit: &ContainerExit, container_id: Option<String>) -> ContainerState {
     let terminated = ContainerStateTerminated {
         container_id,
         exit_code: exit.code,
@@ -113,10 +113,10 @@ fn terminated_state(exit: &Exit, container_id: Option<String>) -> ContainerState
     ContainerState { terminated: Some(terminated), ..ContainerState::default() }
 }
 
-/// The state before the latest instance: an older instance's end, or what the former status remembers.
+/// The state before the latest instance: an older instance's termination, or the one in the previous status.
 fn last_state(latest: &ContainerView, view: &PodView, old: Option<&ContainerStatus>) -> Option<ContainerState> {
     if let Some(before) = view.before(&latest.name, latest.attempt)
-        && let State::Exited(exit) = &before.state
+        && let InstanceState::Exited(exit) = &before.state
     {
         return Some(terminated_state(exit, Some(container_id(&before.id))));
     }
@@ -128,7 +128,7 @@ fn last_state(latest: &ContainerView, view: &PodView, old: Option<&ContainerStat
     }
     let ended = |s: &&ContainerState| s.terminated.is_some();
     if own_id {
-        // While it waited, this very instance's end was the last state.
+        // While the container was waiting, this same instance's termination was the last state.
         let own = |s: &&ContainerState| {
             s.terminated.as_ref().is_some_and(|t| t.container_id.as_deref() != old.container_id.as_deref())
         };
@@ -137,38 +137,38 @@ fn last_state(latest: &ContainerView, view: &PodView, old: Option<&ContainerStat
     state.filter(ended).or(old.last_state.as_ref()).cloned()
 }
 
-/// What the former status says of a container that the runtime does not know.
-fn forgotten(old: Option<&ContainerStatus>, last: &mut Option<ContainerState>) -> Option<ContainerState> {
+/// The state, from the previous status, of a container that the runtime does not know.
+fn state_from_old_status(old: Option<&ContainerStatus>, last: &mut Option<ContainerState>) -> Option<ContainerState> {
     let state = old?.state.as_ref()?;
     if state.terminated.is_some() {
         return Some(state.clone());
     }
     if state.running.is_some() {
         let id = old.and_then(|o| o.container_id.clone());
-        *last = Some(terminated_state(&Exit::unknown(LOST), id));
+        *last = Some(terminated_state(&ContainerExit::unknown(LOST), id));
     }
     None
 }
 
 fn readiness(
     status: &mut ContainerStatus,
-    role: Role,
+    role: ContainerRole,
     container: &Container,
     latest: Option<&ContainerView>,
-    memory: &Memory,
+    sync_state: &PodSyncState,
     state: &ContainerState,
 ) {
-    if role == Role::Init {
+    if role == ContainerRole::Init {
         status.ready = state.terminated.as_ref().is_some_and(|t| t.exit_code == 0);
         status.started = Some(state.running.is_some());
         return;
     }
     let Some(running) = latest.filter(|l| l.is_running()) else { return };
-    let started = is_started(container, running, memory);
+    let started = is_started(container, running, sync_state);
     status.started = Some(started);
-    let probes = memory.probes.get(&container.name).filter(|p| p.container_id == running.id);
-    let answer = probes.and_then(|p| p.readiness).unwrap_or(false);
-    status.ready = started && (container.readiness_probe.is_none() || answer);
+    let probes = sync_state.probes.get(&container.name).filter(|p| p.container_id == running.id);
+    let is_ready = probes.and_then(|p| p.readiness).unwrap_or(false);
+    status.ready = started && (container.readiness_probe.is_none() || is_ready);
 }
 
 fn describe_mounts(status: &mut ContainerStatus, container: &Container) {
@@ -190,7 +190,7 @@ fn describe_mounts(status: &mut ContainerStatus, container: &Container) {
     status.volume_mounts = (!mounts.is_empty()).then_some(mounts);
 }
 
-/// What is in force: kernels on which containers start at all can do it.
+/// The effective mode. Every kernel that can run rk's containers supports recursive read-only mounts.
 fn recursive_read_only(mount: &VolumeMount) -> &'static str {
     match mount.recursive_read_only.as_deref() {
         Some("Enabled" | "IfPossible") => "Enabled",
@@ -198,12 +198,12 @@ fn recursive_read_only(mount: &VolumeMount) -> &'static str {
     }
 }
 
-/// What the node has granted, and what holds: not what the pod may ask for meanwhile.
-fn describe_resources(status: &mut ContainerStatus, container: &Container, memory: &Memory) {
+/// Sets the allocated and actual resources, which may differ from those in the spec.
+fn describe_resources(status: &mut ContainerStatus, container: &Container, sync_state: &PodSyncState) {
     let none = ResourceRequirements::default();
-    let asked = container.resources.as_ref().unwrap_or(&none);
-    let held = memory.resize.held.get(&container.name);
-    let (granted, actual) = held.map_or((asked, asked), |held| (&held.granted, &held.actual));
+    let desired = container.resources.as_ref().unwrap_or(&none);
+    let held = sync_state.resize.held.get(&container.name);
+    let (granted, actual) = held.map_or((desired, desired), |held| (&held.granted, &held.actual));
     status.allocated_resources.clone_from(&granted.requests);
     status.resources = Some(ResourceRequirements { claims: None, ..actual.clone() });
 }

@@ -1,109 +1,110 @@
 //! The pod's phase from its containers' statuses. Pure.
 
+pub use crate::compat::in_status_phase::*;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 
-use crate::plan::Memory;
+use crate::plan::PodSyncState;
 use crate::plan::restart::should_restart;
-use crate::spec::Role;
+use crate::spec::ContainerRole;
 use crate::status::conditions::PREEMPTING;
 
-/// A phase that a pod never leaves.
+/// Whether the phase is terminal.
 pub fn is_final(phase: &str) -> bool {
     matches!(phase, "Succeeded" | "Failed")
 }
 
-/// Whether an ordinary init container runs: also that of a pod which begins anew, because its machine did.
+/// Whether a regular init container is running, including when the pod starts again after a reboot.
 pub fn initializes(pod: &Pod, status: &PodStatus) -> bool {
     let runs = |name: &str| {
         let mut statuses = status.init_container_statuses.iter().flatten();
         statuses.any(|one| one.name == name && one.state.as_ref().is_some_and(|state| state.running.is_some()))
     };
-    crate::spec::containers(pod).iter().any(|(role, container)| *role == Role::Init && runs(&container.name))
+    crate::spec::containers(pod).iter().any(|(role, container)| *role == ContainerRole::Init && runs(&container.name))
 }
 
-/// The phase these container statuses amount to. `finished`: nothing will run again, whatever the policy.
-pub fn of(pod: &Pod, status: &PodStatus, memory: &Memory, finished: bool) -> &'static str {
-    // Whom the node has asked to make room for another is judged by how its containers end, as upstream does it.
-    let makes_room = memory.verdict.as_ref().is_some_and(|verdict| verdict.reason == PREEMPTING);
-    if memory.verdict.is_some() && !makes_room {
+/// The phase for these container statuses. `finished` means that nothing will run again, whatever the restart policy.
+pub fn compute(pod: &Pod, status: &PodStatus, sync_state: &PodSyncState, finished: bool) -> &'static str {
+    // As upstream does, derive the phase of a preempted pod from how its containers exited.
+    let is_preempted = sync_state.verdict.as_ref().is_some_and(|failure| failure.reason == PREEMPTING);
+    if sync_state.verdict.is_some() && !is_preempted {
         return "Failed";
     }
-    let main = Tally::of(pod, Role::Main, status.container_statuses.as_deref());
-    let init = Tally::of(pod, Role::Init, status.init_container_statuses.as_deref());
-    let main_began = main.running + main.ended > 0;
-    if finished || makes_room {
-        let clean = main.ended > 0 && main.failed == 0 && main.open == 0 && main.running == 0;
+    let main = ContainerCounts::count(pod, ContainerRole::Main, status.container_statuses.as_deref());
+    let init = ContainerCounts::count(pod, ContainerRole::Init, status.init_container_statuses.as_deref());
+    let main_began = main.running + main.terminated > 0;
+    if finished || is_preempted {
+        let clean = main.terminated > 0 && main.failed == 0 && main.waiting == 0 && main.running == 0;
         return if clean { "Succeeded" } else { "Failed" };
     }
-    if init.lost > 0 && !main_began {
+    if init.failed_permanently > 0 && !main_began {
         return "Failed";
     }
-    if initializes(pod, status) || (init.open > 0 && !main_began) || main.open > 0 {
+    if initializes(pod, status) || (init.waiting > 0 && !main_began) || main.waiting > 0 {
         return "Pending";
     }
-    if main.running > 0 || main.again > 0 || !memory.replaced.is_empty() {
+    if main.running > 0 || main.restarting > 0 || !sync_state.replaced.is_empty() {
         return "Running";
     }
-    if main.ended == 0 {
+    if main.terminated == 0 {
         return "Pending";
     }
-    if main.lost > 0 { "Failed" } else { "Succeeded" }
+    if main.failed_permanently > 0 { "Failed" } else { "Succeeded" }
 }
 
-/// How many containers of one role are in which condition.
+/// The number of containers of one role in each state.
 #[derive(Default)]
-struct Tally {
-    /// Never ran to an end and not running now (for init containers: anything but success).
-    open: usize,
+struct ContainerCounts {
+    /// Not running and never terminated. For init containers: anything but success.
+    waiting: usize,
     running: usize,
-    /// Ended at least once; not running.
-    ended: usize,
-    /// Of those: will run again.
-    again: usize,
-    /// Of those: failed for good.
-    lost: usize,
-    /// Of those: failed, for good or not.
+    /// Not running, and terminated at least once.
+    terminated: usize,
+    /// Terminated containers that will restart.
+    restarting: usize,
+    /// Terminated containers that have failed permanently.
+    failed_permanently: usize,
+    /// Terminated containers that have failed, permanently or not.
     failed: usize,
 }
 
-impl Tally {
-    fn of(pod: &Pod, wanted: Role, statuses: Option<&[ContainerStatus]>) -> Tally {
-        let mut tally = Tally::default();
+impl ContainerCounts {
+    fn count(pod: &Pod, wanted: ContainerRole, statuses: Option<&[ContainerStatus]>) -> ContainerCounts {
+        let mut counts = ContainerCounts::default();
         for (role, container) in crate::spec::containers(pod) {
-            let matches = role == wanted || (wanted == Role::Init && role == Role::Sidecar);
+            let matches = role == wanted || (wanted == ContainerRole::Init && role == ContainerRole::Sidecar);
             if !matches {
                 continue;
             }
             let status = statuses.into_iter().flatten().find(|s| s.name == container.name);
-            tally.add(pod, role, &container, status);
+            counts.record(pod, role, &container, status);
         }
-        tally
+        counts
     }
 
-    fn add(
+    fn record(
         &mut self,
         pod: &Pod,
-        role: Role,
+        role: ContainerRole,
         container: &k8s_openapi::api::core::v1::Container,
         status: Option<&ContainerStatus>,
     ) {
         let Some(status) = status else {
-            self.open += 1;
+            self.waiting += 1;
             return;
         };
         let state = status.state.as_ref();
         let last = status.last_state.as_ref().and_then(|s| s.terminated.as_ref());
         let terminated = state.and_then(|s| s.terminated.as_ref());
         let code = terminated.or(last).map(|t| t.exit_code);
-        if role == Role::Sidecar {
-            self.open += usize::from(status.started != Some(true));
+        if role == ContainerRole::Sidecar {
+            self.waiting += usize::from(status.started != Some(true));
             return;
         }
-        if role == Role::Init {
+        if role == ContainerRole::Init {
             match terminated.map(|t| t.exit_code) {
                 Some(0) => {}
-                Some(code) if !should_restart(pod, role, container, code) => self.lost += 1,
-                _ => self.open += 1,
+                Some(code) if !should_restart(pod, role, container, code) => self.failed_permanently += 1,
+                _ => self.waiting += 1,
             }
             return;
         }
@@ -112,15 +113,15 @@ impl Tally {
             return;
         }
         let Some(code) = code else {
-            self.open += 1;
+            self.waiting += 1;
             return;
         };
-        self.ended += 1;
+        self.terminated += 1;
         self.failed += usize::from(code != 0);
         if should_restart(pod, role, container, code) {
-            self.again += 1;
+            self.restarting += 1;
         } else if code != 0 {
-            self.lost += 1;
+            self.failed_permanently += 1;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! hostPath volumes: what their `type` demands of the path.
+//! hostPath volumes, and the checks that their `type` requires.
 
 use std::fs;
 use std::io;
@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::HostPathVolumeSource;
 
-use super::kinds::Place;
-use super::{Mounted, VolumeError, aside, at};
+use super::volume_plugins::VolumeTarget;
+use super::{MountedVolume, VolumeError, hung_io, io_error};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HostPathError {
@@ -16,25 +16,27 @@ pub(crate) enum HostPathError {
     Mismatch { path: String, wanted: &'static str },
     #[error("unknown hostPath type {0:?}")]
     UnknownType(String),
-    #[error("cannot make {path}")]
-    Make { path: String, source: io::Error },
+    #[error("cannot create {path}")]
+    Create { path: String, source: io::Error },
 }
 
-/// The path itself is the volume. It may be on a file server that does not answer.
-pub(super) async fn set_up(source: &HostPathVolumeSource, place: &Place) -> Result<Mounted, VolumeError> {
+/// The path itself is the volume. It may be on an unresponsive file server.
+pub(super) async fn set_up(source: &HostPathVolumeSource, target: &VolumeTarget) -> Result<MountedVolume, VolumeError> {
     let path = PathBuf::from(&source.path);
     let (looked, kind) = (path.clone(), source.type_.clone().unwrap_or_default());
-    aside::run(&place.work("look"), aside::LOOK, move || check(&looked, &kind)).await.map_err(at(&path))??;
-    Ok(Mounted::at(path))
+    hung_io::run(&target.operation_key("look"), hung_io::STAT_TIMEOUT, move || check(&looked, &kind))
+        .await
+        .map_err(io_error(&path))??;
+    Ok(MountedVolume::at(path))
 }
 
-/// Checks the path, making it where the type says so. Without a type a missing path becomes a folder.
+/// Checks the path, and creates it if the type says so. Without a type, a missing path is created as a directory.
 fn check(path: &Path, kind: &str) -> Result<(), HostPathError> {
     let meta = fs::metadata(path).ok();
     let text = || path.display().to_string();
     let need = |holds: bool, wanted| if holds { Ok(()) } else { Err(HostPathError::Mismatch { path: text(), wanted }) };
     let is = |test: fn(&fs::Metadata) -> bool| meta.as_ref().is_some_and(test);
-    let make = |result: io::Result<()>| result.map_err(|source| HostPathError::Make { path: text(), source });
+    let make = |result: io::Result<()>| result.map_err(|source| HostPathError::Create { path: text(), source });
     match kind {
         "" if meta.is_some() => Ok(()),
         "" => make(fs::create_dir_all(path)),
@@ -51,11 +53,11 @@ fn check(path: &Path, kind: &str) -> Result<(), HostPathError> {
     }
 }
 
-/// Makes an empty file. One that is there after all, for another pod has just made it, keeps what is in it.
+/// Creates an empty file. If another pod has just created it, its contents are preserved.
 fn make_file(path: &Path) -> io::Result<()> {
     match fs::OpenOptions::new().write(true).create_new(true).open(path) {
         Ok(file) => file.set_permissions(fs::Permissions::from_mode(0o644)),
-        // A link may lead to what is still to be made.
+        // A symlink may point to a file that does not exist yet.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             fs::OpenOptions::new().append(true).create(true).mode(0o644).open(path).map(drop)
         }
@@ -84,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_another_pod_has_just_made_keeps_what_is_in_it() {
+    fn file_created_concurrently_keeps_its_contents() {
         let folder = tempfile::tempdir().unwrap();
         let (file, link) = (folder.path().join("file"), folder.path().join("link"));
         make_file(&file).unwrap();

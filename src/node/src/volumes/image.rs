@@ -1,7 +1,7 @@
-//! Image volumes: the content of an image as a read-only folder, from which nothing can be run.
+//! Image volumes: an image's contents as a read-only, noexec directory.
 //!
-//! They are fetched when a container that mounts them starts, as upstream does: one that nobody mounts need not exist. The
-//! image's layers stay for as long as they are mounted; the runtime sees to that.
+//! As upstream does, the image is pulled when a container that mounts it starts, so an unmounted image need not exist.
+//! The runtime keeps the image's layers for as long as they are mounted.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,38 +11,38 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use runtime::ImageRecord;
 
-use super::{Mounted, aside, make_folder, table};
-use crate::images::{self, NoImage};
-use crate::plan::Waiting;
+use super::{MountedVolume, create_dir, hung_io, mountinfo};
+use crate::images::{self, ImageUnavailable};
+use crate::plan::WaitingState;
 use crate::volumes::VolumeContext;
 
-/// Digits of an image's id in the name of a folder.
-const DIGITS: usize = 16;
+/// The number of digits of the image ID in the directory name.
+const ID_DIGITS: usize = 16;
 
-/// Puts up the image volumes that `container` mounts, by the volumes' names.
+/// Mounts the image volumes that `container` uses, and returns them by name.
 pub(crate) async fn set_up(
     context: &VolumeContext,
     pod: &Pod,
     container: &Container,
     secrets: &[Arc<Secret>],
-) -> Result<BTreeMap<String, Mounted>, NoImage> {
+) -> Result<BTreeMap<String, MountedVolume>, ImageUnavailable> {
     let mut all = BTreeMap::new();
     for (name, wanted) in mounted_by(pod, container) {
         let image = images::ensure(&context.image_context, pod, &wanted, secrets).await?;
         let root = context.config.pod_root(pod.metadata.uid.as_deref().unwrap_or_default());
-        let folder = place(&root, &name, &image);
-        put_up(context, &image, &folder).await.map_err(|error| {
+        let dir = mount_path(&root, &name, &image);
+        mount_image(context, &image, &dir).await.map_err(|error| {
             let now = Timestamp::now();
             let text = format!("failed to mount image volume {name:?}: {error}");
             let retry_at = now.checked_add(SignedDuration::from_secs(10)).unwrap_or(now);
-            NoImage { waiting: Waiting::new("CreateContainerError", text), retry_at }
+            ImageUnavailable { waiting: WaitingState::new("CreateContainerError", text), retry_at }
         })?;
-        all.insert(name, Mounted { read_only: true, image: Some(image.id), ..Mounted::at(folder) });
+        all.insert(name, MountedVolume { read_only: true, image: Some(image.id), ..MountedVolume::at(dir) });
     }
     Ok(all)
 }
 
-/// Names of image volumes, each with a container that stands for its image: so they are pulled alike.
+/// The container's image volumes, each with a synthetic container so that its image is pulled like any other.
 fn mounted_by(pod: &Pod, container: &Container) -> Vec<(String, Container)> {
     let mounts = container.volume_mounts.as_deref().unwrap_or_default();
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
@@ -60,22 +60,22 @@ fn mounted_by(pod: &Pod, container: &Container) -> Vec<(String, Container)> {
     images.collect()
 }
 
-/// Another image under the same name gets another place: containers keep what they have.
-fn place(root: &Path, name: &str, image: &ImageRecord) -> PathBuf {
-    let id: String = image.id.trim_start_matches("sha256:").chars().take(DIGITS).collect();
+/// A different image under the same name gets a different path, so running containers keep theirs.
+fn mount_path(root: &Path, name: &str, image: &ImageRecord) -> PathBuf {
+    let id: String = image.id.trim_start_matches("sha256:").chars().take(ID_DIGITS).collect();
     root.join("volumes/kubernetes.io~image").join(name).join(id)
 }
 
-async fn put_up(context: &VolumeContext, image: &ImageRecord, folder: &Path) -> std::io::Result<()> {
-    let (images, image, at) = (context.runtime.images().clone(), image.clone(), folder.to_owned());
+async fn mount_image(context: &VolumeContext, image: &ImageRecord, dir: &Path) -> std::io::Result<()> {
+    let (images, image, at) = (context.runtime.images().clone(), image.clone(), dir.to_owned());
     let work = move || -> std::io::Result<()> {
-        if table::is_listed(&at)? {
+        if mountinfo::is_listed(&at)? {
             return Ok(());
         }
-        make_folder(&at, 0o755)?;
+        create_dir(&at, 0o755)?;
         images.mount(&image, &at)
     };
-    aside::run(folder, aside::LOOK, work).await?
+    hung_io::run(dir, hung_io::STAT_TIMEOUT, work).await?
 }
 
 #[cfg(test)]

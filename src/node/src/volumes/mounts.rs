@@ -1,4 +1,4 @@
-//! A container's `volumeMounts` as the runtime's mounts, its `volumeDevices` as devices.
+//! Converts a container's `volumeMounts` to runtime mounts, and its `volumeDevices` to devices.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,21 +6,21 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeDevice, VolumeMount};
 use nix::mount::MsFlags;
-use runtime::apart;
+use runtime::block_in_place;
 use runtime::spec::{Device, Mount, MountKind, Propagation};
 
-use super::{Mounted, VolumeError, aside, at, subpath, table};
+use super::{MountedVolume, VolumeError, hung_io, io_error, mountinfo, subpath};
 use crate::config::NodeConfig;
 use crate::spec::container::bind;
 use crate::spec::containers;
 use crate::spec::expand::{expand, first_unknown};
 
-/// Fails with a volume that is a device, and that a container takes for a folder, or the other way round. No container is to start then.
-pub(super) fn check(pod: &Pod, volumes: &BTreeMap<String, Mounted>) -> Result<(), (String, VolumeError)> {
+/// Fails if a container uses a block volume as a file system or the reverse. No container may start then.
+pub(super) fn check(pod: &Pod, volumes: &BTreeMap<String, MountedVolume>) -> Result<(), (String, VolumeError)> {
     for (_, container) in containers(pod) {
-        let folders = container.volume_mounts.iter().flatten().map(|mount| (&mount.name, false));
+        let mounts = container.volume_mounts.iter().flatten().map(|mount| (&mount.name, false));
         let devices = container.volume_devices.iter().flatten().map(|device| (&device.name, true));
-        for (name, block) in folders.chain(devices) {
+        for (name, block) in mounts.chain(devices) {
             if let Err(error @ VolumeError::Mode { .. }) = find(volumes, name, block) {
                 return Err((name.clone(), error));
             }
@@ -29,8 +29,12 @@ pub(super) fn check(pod: &Pod, volumes: &BTreeMap<String, Mounted>) -> Result<()
     Ok(())
 }
 
-fn find<'a>(volumes: &'a BTreeMap<String, Mounted>, name: &str, block: bool) -> Result<&'a Mounted, VolumeError> {
-    let volume = volumes.get(name).ok_or_else(|| VolumeError::Unknown(name.to_owned()))?;
+fn find<'a>(
+    volumes: &'a BTreeMap<String, MountedVolume>,
+    name: &str,
+    block: bool,
+) -> Result<&'a MountedVolume, VolumeError> {
+    let volume = volumes.get(name).ok_or_else(|| VolumeError::NotInSpec(name.to_owned()))?;
     if volume.block == block {
         return Ok(volume);
     }
@@ -38,13 +42,13 @@ fn find<'a>(volumes: &'a BTreeMap<String, Mounted>, name: &str, block: bool) -> 
     Err(VolumeError::Mode { volume: name.to_owned(), mode, list })
 }
 
-/// All mounts of the container: its volumes, and the files every container gets.
-pub(crate) async fn of_container(
+/// Returns all mounts of the container: its volumes and the files that every container gets.
+pub(crate) async fn container_mounts(
     config: &NodeConfig,
     pod: &Pod,
     container: &Container,
     env: &BTreeMap<String, String>,
-    volumes: &BTreeMap<String, Mounted>,
+    volumes: &BTreeMap<String, MountedVolume>,
 ) -> Result<Vec<Mount>, VolumeError> {
     let root = config.pod_root(pod.metadata.uid.as_deref().unwrap_or_default());
     let mut mounts = Vec::new();
@@ -54,11 +58,11 @@ pub(crate) async fn of_container(
             None => volume.path.clone(),
             Some(sub) => {
                 let at = root.join("volume-subpaths").join(&wanted.name).join(&container.name).join(index.to_string());
-                bind_part(wanted, volume, sub, at).await?
+                bind_sub_path(wanted, volume, sub, at).await?
             }
         };
-        if is_shared(wanted) {
-            apart::run(|| share(&source)).map_err(at(&source))?;
+        if is_bidirectional(wanted) {
+            block_in_place::run(|| make_shared(&source)).map_err(io_error(&source))?;
         }
         mounts.push(mount(wanted, volume, source));
     }
@@ -75,7 +79,10 @@ pub(crate) async fn of_container(
 }
 
 /// The container's `volumeDevices`; the device cgroup allows them.
-pub(crate) fn devices(container: &Container, volumes: &BTreeMap<String, Mounted>) -> Result<Vec<Device>, VolumeError> {
+pub(crate) fn devices(
+    container: &Container,
+    volumes: &BTreeMap<String, MountedVolume>,
+) -> Result<Vec<Device>, VolumeError> {
     let device = |wanted: &VolumeDevice| {
         let volume = find(volumes, &wanted.name, true)?;
         Ok(Device {
@@ -88,33 +95,39 @@ pub(crate) fn devices(container: &Container, volumes: &BTreeMap<String, Mounted>
     container.volume_devices.iter().flatten().map(device).collect()
 }
 
-/// `subPath`, off the async threads: the volume may be on a file server that does not answer.
-async fn bind_part(wanted: &VolumeMount, volume: &Mounted, sub: String, at: PathBuf) -> Result<PathBuf, VolumeError> {
-    let (root, part, place, shared) = (volume.path.clone(), sub.clone(), at.clone(), is_shared(wanted));
+/// Binds a `subPath` on its own thread, because the volume may be on an unresponsive file server.
+async fn bind_sub_path(
+    wanted: &VolumeMount,
+    volume: &MountedVolume,
+    sub: String,
+    at: PathBuf,
+) -> Result<PathBuf, VolumeError> {
+    let (root, part, target, shared) = (volume.path.clone(), sub.clone(), at.clone(), is_bidirectional(wanted));
     let bind = move || -> io::Result<PathBuf> {
-        let bound = subpath::bind(&root, &part, &place)?;
+        let bound = subpath::bind(&root, &part, &target)?;
         if !shared {
-            subpath::spare(&bound)?;
+            subpath::make_slave(&bound)?;
         }
         Ok(bound)
     };
-    let bound = aside::run(&at, aside::LOOK, bind).await;
+    let bound = hung_io::run(&at, hung_io::STAT_TIMEOUT, bind).await;
     bound.and_then(|bound| bound).map_err(|source| match &volume.image {
         Some(_) => VolumeError::NotInImage { volume: wanted.name.clone(), sub },
         None => VolumeError::SubPath { volume: wanted.name.clone(), sub, source },
     })
 }
 
-/// Whether what the container mounts there is to be seen by the host.
-fn is_shared(wanted: &VolumeMount) -> bool {
+/// Whether the container's mounts below this one propagate to the host.
+fn is_bidirectional(wanted: &VolumeMount) -> bool {
     wanted.mount_propagation.as_deref() == Some("Bidirectional")
 }
 
-/// For that, the mount below has to be a shared one. Most systems begin with all of them shared; on others this one becomes so.
-fn share(source: &Path) -> io::Result<()> {
-    let Some((point, shared)) = table::sharing(source)? else { return Ok(()) };
+/// Bidirectional propagation requires the host's mount to be shared. On most systems all mounts are; otherwise this one
+/// is made shared.
+fn make_shared(source: &Path) -> io::Result<()> {
+    let Some((point, shared)) = mountinfo::propagation(source)? else { return Ok(()) };
     if !shared {
-        tracing::info!(mount = %point.display(), "shared from now on, for a volume with mountPropagation Bidirectional");
+        tracing::info!(mount = %point.display(), "making mount shared for a volume with mountPropagation Bidirectional");
         nix::mount::mount(None::<&str>, &point, None::<&str>, MsFlags::MS_SHARED, None::<&str>)?;
     }
     Ok(())
@@ -131,7 +144,7 @@ fn sub_path(mount: &VolumeMount, env: &BTreeMap<String, String>) -> Result<Optio
     Ok(mount.sub_path.clone().filter(|s| !s.is_empty()))
 }
 
-fn mount(wanted: &VolumeMount, volume: &Mounted, source: PathBuf) -> Mount {
+fn mount(wanted: &VolumeMount, volume: &MountedVolume, source: PathBuf) -> Mount {
     let recursive = matches!(wanted.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible"));
     Mount {
         destination: PathBuf::from(&wanted.mount_path),
@@ -158,12 +171,12 @@ mod tests {
     }
 
     #[test]
-    fn devices_and_folders_are_not_taken_for_each_other() {
+    fn block_and_filesystem_volumes_are_not_interchangeable() {
         let container: Container = serde_json::from_value(serde_json::json!(
             {"name": "c", "volumeDevices": [{"name": "disk", "devicePath": "/dev/data"}]}))
         .unwrap();
         let volumes = |block| {
-            let volume = Mounted { block, read_only: true, ..Mounted::at("/dev/sdb".into()) };
+            let volume = MountedVolume { block, read_only: true, ..MountedVolume::at("/dev/sdb".into()) };
             BTreeMap::from([("disk".to_owned(), volume)])
         };
         let device = devices(&container, &volumes(true)).unwrap().remove(0);
@@ -177,6 +190,6 @@ mod tests {
         let (name, error) = check(&pod, &volumes(false)).unwrap_err();
         let text = "Unable to attach or mount volumes: unmounted volumes=[disk], unattached volumes=[], \
             failed to process volumes=[disk]: volume disk has volumeMode Filesystem, but is specified in volumeDevices";
-        assert_eq!(error.told(&name), text);
+        assert_eq!(error.event_message(&name), text);
     }
 }

@@ -1,7 +1,7 @@
-//! NFS exports, mounted by the kernel alone: `mount.nfs`, which small hosts lack, does nothing that it could not.
+//! NFS volumes, mounted directly through the kernel. `mount.nfs` is not needed, and small hosts often lack it.
 //!
-//! What that program adds is done here: the server's address, the newest version that both sides speak, and a quick answer when
-//! the server is not there.
+//! This module does what that helper would add: it resolves the server's address, negotiates the newest common version,
+//! and fails quickly if the server is unreachable.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,65 +13,65 @@ use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use tokio::net::TcpStream;
 
-use super::kinds::Place;
-use super::{Mounted, Size, VolumeError, aside, at, make_folder, options, table};
+use super::volume_plugins::VolumeTarget;
+use super::{MountedVolume, UsageSource, VolumeError, create_dir, hung_io, io_error, mount_options, mountinfo};
 
-const PORT: u16 = 2049;
-const PORTMAPPER: u16 = 111;
-/// How long a server may take to accept a connection.
-const ANSWER: Duration = Duration::from_secs(5);
-const MOUNT: Duration = Duration::from_secs(60);
+const NFS_PORT: u16 = 2049;
+const PORTMAPPER_PORT: u16 = 111;
+/// The timeout for connecting to the NFS server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NfsError {
-    #[error("cannot find the NFS server {server}")]
+    #[error("cannot resolve the NFS server {server}")]
     Name { server: String, source: Box<egress::ResolveError> },
-    #[error("the NFS server {server} does not answer on port {port}")]
-    Silent { server: String, port: u16, source: io::Error },
-    #[error("cannot mount {export}: this machine's kernel has no NFS client (module nfs)")]
+    #[error("the NFS server {server} is not reachable on port {port}")]
+    Unreachable { server: String, port: u16, source: io::Error },
+    #[error("cannot mount {export}: this node's kernel has no NFS client (module nfs)")]
     NoClient { export: String },
     #[error("cannot mount {export}")]
     Mount { export: String, source: io::Error },
 }
 
-/// One mount(2) to be made, but for the version.
+/// The arguments of mount(2), except the NFS version.
 #[derive(Clone)]
-struct Wanted {
+struct NfsMount {
     export: String,
-    folder: PathBuf,
+    dir: PathBuf,
     flags: MsFlags,
     address: IpAddr,
     data: Vec<String>,
 }
 
-pub(super) async fn set_up(source: &NFSVolumeSource, place: &Place) -> Result<Mounted, VolumeError> {
-    let folder = place.folder("nfs");
-    let read_only = place.read_only || source.read_only == Some(true);
-    let mounted = Mounted { read_only, size: Size::Told, ..Mounted::at(folder.clone()) };
-    if table::is_listed(&folder).map_err(at(&folder))? {
+pub(super) async fn set_up(source: &NFSVolumeSource, target: &VolumeTarget) -> Result<MountedVolume, VolumeError> {
+    let dir = target.dir("nfs");
+    let read_only = target.read_only || source.read_only == Some(true);
+    let mounted = MountedVolume { read_only, usage_source: UsageSource::FileSystem, ..MountedVolume::at(dir.clone()) };
+    if mountinfo::is_listed(&dir).map_err(io_error(&dir))? {
         return Ok(mounted);
     }
-    make_folder(&folder, 0o750).map_err(at(&folder))?;
-    let options = options::parse(&place.options, read_only);
+    create_dir(&dir, 0o750).map_err(io_error(&dir))?;
+    let options = mount_options::parse(&target.options, read_only);
     let (versions, data) = versions(options.data);
-    let address = reach(&source.server, &data).await?;
+    let address = reachable_address(&source.server, &data).await?;
     let export = export(&source.server, &source.path);
-    let wanted = Wanted { export, folder, flags: options.flags, address, data };
-    negotiate(&wanted, &versions).await?;
+    let nfs_mount = NfsMount { export, dir, flags: options.flags, address, data };
+    negotiate(&nfs_mount, &versions).await?;
     Ok(mounted)
 }
 
-/// As the kernel reads it, and `mount` shows it.
+/// The export in the form that the kernel expects and `mount` shows.
 fn export(server: &str, path: &str) -> String {
     let bare = server.contains(':') && !server.starts_with('[');
     if bare { format!("[{server}]:{path}") } else { format!("{server}:{path}") }
 }
 
-/// The address of the server that answers first.
-async fn reach(server: &str, data: &[String]) -> Result<IpAddr, NfsError> {
+/// The server's first reachable address.
+async fn reachable_address(server: &str, data: &[String]) -> Result<IpAddr, NfsError> {
     let found = egress::resolve(server).await;
     let addresses = found.map_err(|source| NfsError::Name { server: server.to_owned(), source: Box::new(source) })?;
-    let port = data.iter().find_map(|option| option.strip_prefix("port=")?.parse().ok()).unwrap_or(PORT);
+    let port = data.iter().find_map(|option| option.strip_prefix("port=")?.parse().ok()).unwrap_or(NFS_PORT);
     let by_tcp = !data
         .iter()
         .any(|option| matches!(option.as_str(), "udp" | "proto=udp" | "proto=udp6" | "rdma" | "proto=rdma"));
@@ -79,15 +79,15 @@ async fn reach(server: &str, data: &[String]) -> Result<IpAddr, NfsError> {
         return Ok(*first);
     }
     let call = |address: SocketAddr| async move { TcpStream::connect(address).await.map(|_| address.ip()) };
-    let asked = egress::first(addresses.into_iter().map(|ip| SocketAddr::new(ip, port)), call);
-    let answer = match tokio::time::timeout(ANSWER, asked).await {
+    let asked = egress::connect_first(addresses.into_iter().map(|ip| SocketAddr::new(ip, port)), call);
+    let answer = match tokio::time::timeout(CONNECT_TIMEOUT, asked).await {
         Ok(answer) => answer.unwrap_or_else(|| Err(io::ErrorKind::NotFound.into())),
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     };
-    answer.map_err(|source| NfsError::Silent { server: server.to_owned(), port, source })
+    answer.map_err(|source| NfsError::Unreachable { server: server.to_owned(), port, source })
 }
 
-/// Versions to try in turn, and the options that say nothing of them.
+/// The versions to try in order, and the options other than the version.
 fn versions(data: Vec<String>) -> (Vec<String>, Vec<String>) {
     let (mut major, mut minor, mut rest) = (None, None, Vec::new());
     for option in data {
@@ -111,59 +111,59 @@ fn versions(data: Vec<String>) -> (Vec<String>, Vec<String>) {
     (versions, rest)
 }
 
-/// Tries the versions until the server takes one.
-async fn negotiate(wanted: &Wanted, versions: &[String]) -> Result<(), NfsError> {
-    let mut told: Option<io::Error> = None;
+/// Tries each version until the server accepts one.
+async fn negotiate(nfs_mount: &NfsMount, versions: &[String]) -> Result<(), NfsError> {
+    let mut best_error: Option<io::Error> = None;
     for version in versions {
-        // Version 3 is asked for by way of the portmapper: without one the kernel would ask for minutes.
-        if version == "3" && versions.len() > 1 && !has_portmapper(wanted.address).await {
+        // Version 3 needs the portmapper. Without one, the kernel would retry for minutes.
+        if version == "3" && versions.len() > 1 && !has_portmapper(nfs_mount.address).await {
             break;
         }
-        let attempt = (wanted.clone(), version.clone());
-        let tried = aside::run(&wanted.folder, MOUNT, move || try_version(&attempt.0, &attempt.1)).await;
+        let attempt = (nfs_mount.clone(), version.clone());
+        let tried = hung_io::run(&nfs_mount.dir, MOUNT_TIMEOUT, move || try_version(&attempt.0, &attempt.1)).await;
         let Err(error) = tried.and_then(|result| result) else { return Ok(()) };
         let errno = error.raw_os_error().map(Errno::from_raw);
         if errno == Some(Errno::ENODEV) {
-            return Err(NfsError::NoClient { export: wanted.export.clone() });
+            return Err(NfsError::NoClient { export: nfs_mount.export.clone() });
         }
-        let done = !is_of_version(&error) && errno != Some(Errno::ENOENT);
-        // That a server lacks a version says less than that it lacks the folder.
-        if told.as_ref().is_none_or(is_of_version) {
-            told = Some(error);
+        let done = !is_version_error(&error) && errno != Some(Errno::ENOENT);
+        // Prefer any other error, such as a missing export, to an unsupported version.
+        if best_error.as_ref().is_none_or(is_version_error) {
+            best_error = Some(error);
         }
         if done {
             break;
         }
     }
-    let source = told.unwrap_or_else(|| Errno::EPROTONOSUPPORT.into());
-    Err(NfsError::Mount { export: wanted.export.clone(), source })
+    let source = best_error.unwrap_or_else(|| Errno::EPROTONOSUPPORT.into());
+    Err(NfsError::Mount { export: nfs_mount.export.clone(), source })
 }
 
-/// Another version may be spoken.
-fn is_of_version(error: &io::Error) -> bool {
+/// Whether another version might work.
+fn is_version_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EPROTONOSUPPORT | Errno::EINVAL))
 }
 
 async fn has_portmapper(address: IpAddr) -> bool {
-    let call = TcpStream::connect(SocketAddr::new(address, PORTMAPPER));
-    matches!(tokio::time::timeout(ANSWER, call).await, Ok(Ok(_)))
+    let call = TcpStream::connect(SocketAddr::new(address, PORTMAPPER_PORT));
+    matches!(tokio::time::timeout(CONNECT_TIMEOUT, call).await, Ok(Ok(_)))
 }
 
-/// Blocks for as long as the server takes.
-fn try_version(wanted: &Wanted, version: &str) -> io::Result<()> {
-    // An earlier attempt may have come through after all.
-    if table::is_listed(&wanted.folder)? {
+/// Blocks until the server responds.
+fn try_version(nfs_mount: &NfsMount, version: &str) -> io::Result<()> {
+    // An earlier attempt may have succeeded after its timeout.
+    if mountinfo::is_listed(&nfs_mount.dir)? {
         return Ok(());
     }
-    let options = data(wanted, version);
-    let (export, folder): (&str, &Path) = (&wanted.export, &wanted.folder);
-    mount(Some(export), folder, Some("nfs"), wanted.flags, Some(options.as_str()))?;
+    let options = data(nfs_mount, version);
+    let (export, dir): (&str, &Path) = (&nfs_mount.export, &nfs_mount.dir);
+    mount(Some(export), dir, Some("nfs"), nfs_mount.flags, Some(options.as_str()))?;
     Ok(())
 }
 
-fn data(wanted: &Wanted, version: &str) -> String {
-    let own = [format!("vers={version}"), format!("addr={}", wanted.address)];
-    own.iter().chain(&wanted.data).map(String::as_str).collect::<Vec<_>>().join(",")
+fn data(nfs_mount: &NfsMount, version: &str) -> String {
+    let own = [format!("vers={version}"), format!("addr={}", nfs_mount.address)];
+    own.iter().chain(&nfs_mount.data).map(String::as_str).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_version_is_tried_first_unless_one_is_asked_for() {
+    fn newest_version_is_tried_first_unless_one_is_specified() {
         assert_eq!(tried(&["hard"]), (vec!["4.2".into(), "4.1".into(), "4.0".into(), "3".into()], vec!["hard".into()]));
         assert_eq!(tried(&["nfsvers=4"]).0, ["4.2", "4.1", "4.0"]);
         assert_eq!(tried(&["vers=4", "minorversion=1"]).0, ["4.1"]);
@@ -183,16 +183,16 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_gets_an_address_beside_the_name() {
-        let wanted = Wanted {
+    fn mount_options_include_the_server_address() {
+        let nfs_mount = NfsMount {
             export: export("fd00::5", "/srv"),
-            folder: PathBuf::new(),
+            dir: PathBuf::new(),
             flags: MsFlags::empty(),
             address: "fd00::5".parse().unwrap(),
             data: vec!["soft".into()],
         };
-        assert_eq!(wanted.export, "[fd00::5]:/srv");
+        assert_eq!(nfs_mount.export, "[fd00::5]:/srv");
         assert_eq!(export("files.lab", "/srv"), "files.lab:/srv");
-        assert_eq!(data(&wanted, "4.2"), "vers=4.2,addr=fd00::5,soft");
+        assert_eq!(data(&nfs_mount, "4.2"), "vers=4.2,addr=fd00::5,soft");
     }
 }

@@ -7,15 +7,15 @@ use k8s_openapi::api::core::v1::{
     ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, PodCertificateProjection, Secret, Volume, VolumeProjection,
 };
 
-use super::certificates::Credentials;
-use super::trust;
-use crate::spec::fields::{self, Addresses, Allocatable, FieldError};
+use super::pod_certificates::Credentials;
+use super::trust_bundles;
+use crate::spec::downward_api::{self, Allocatable, FieldError, PodAddresses};
 
-/// Bytes of one volume's files. One key may be asked for under any number of paths.
-const MOST: usize = 32 << 20;
-/// What a file takes in memory beside its content: the rest of its last page, and the kernel's notes.
-const FILE: usize = 4 << 10;
-/// What files get when the volume says nothing.
+/// The maximum total size of one volume's files. A key can be projected to any number of paths.
+const MAX_PAYLOAD_BYTES: usize = 32 << 20;
+/// The memory that a file uses beyond its content: the rest of its last page, and kernel metadata.
+const FILE_OVERHEAD_BYTES: usize = 4 << 10;
+/// The file mode if the volume sets no `defaultMode`.
 const DEFAULT_MODE: i32 = 0o644;
 
 #[derive(Debug, thiserror::Error)]
@@ -38,66 +38,70 @@ pub(crate) enum PayloadError {
     NoToken(String),
     #[error("credential bundle is not issued yet")]
     NoCertificate,
-    #[error("the files of this volume are larger than 32 MiB in all")]
+    #[error("the files of this volume exceed the limit of 32 MiB in total")]
     TooLarge,
-    #[error("the files that this pod's volumes keep in memory take more than 32 MiB in all")]
+    #[error(
+        "the files of this pod's memory-backed secret, downwardAPI and projected volumes exceed the limit of \
+         32 MiB in total"
+    )]
     TooMuchMemory,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct File {
+pub(crate) struct PayloadFile {
     pub(crate) content: Vec<u8>,
     pub(crate) mode: u32,
-    /// Owner, where it must not be root.
+    /// The owner, if it is not root.
     pub(crate) owner: Option<u32>,
 }
 
 /// Relative path → file.
-pub(crate) type Payload = BTreeMap<String, File>;
+pub(crate) type Payload = BTreeMap<String, PayloadFile>;
 
-/// What the volumes of one pod keep in memory: the node writes it, so no limit of the pod counts it.
+/// The memory that a pod's tmpfs-backed projected files use. The node writes them, so no limit of the pod accounts for
+/// them.
 #[derive(Debug, Default)]
-pub(crate) struct InMemory {
+pub(crate) struct TmpfsUsage {
     volumes: BTreeMap<String, usize>,
-    all: usize,
+    total: usize,
 }
 
-impl InMemory {
-    /// Makes room for a volume's files, in the place of those that it had.
-    pub(crate) fn take(&mut self, volume: &str, files: &Payload) -> Result<(), PayloadError> {
-        let wanted: usize = files.values().map(|file| file.content.len() + FILE).sum();
-        let all = self.all - self.volumes.get(volume).copied().unwrap_or(0) + wanted;
-        if all > MOST {
+impl TmpfsUsage {
+    /// Accounts for a volume's new files in place of its previous ones.
+    pub(crate) fn reserve(&mut self, volume: &str, files: &Payload) -> Result<(), PayloadError> {
+        let wanted: usize = files.values().map(|file| file.content.len() + FILE_OVERHEAD_BYTES).sum();
+        let all = self.total - self.volumes.get(volume).copied().unwrap_or(0) + wanted;
+        if all > MAX_PAYLOAD_BYTES {
             return Err(PayloadError::TooMuchMemory);
         }
-        self.all = all;
+        self.total = all;
         self.volumes.insert(volume.to_owned(), wanted);
         Ok(())
     }
 }
 
-/// Files that are being put together, and their bytes.
+/// The files collected so far, and their total size.
 #[derive(Default)]
-struct Growing {
+struct PayloadBuilder {
     files: Payload,
     bytes: usize,
 }
 
-/// What the files are made of.
+/// The inputs of a volume's files.
 pub(crate) struct PayloadInput<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) config_map: &'a dyn Fn(&str) -> Option<std::sync::Arc<ConfigMap>>,
     pub(crate) secret: &'a dyn Fn(&str) -> Option<std::sync::Arc<Secret>>,
-    /// All of the cluster, where the pod asks for any.
+    /// All ClusterTrustBundles, if the pod uses any.
     pub(crate) trust_bundles: &'a dyn Fn() -> Vec<std::sync::Arc<ClusterTrustBundle>>,
-    /// The token to be put at this path of this volume.
+    /// The token for this path of the volume.
     pub(crate) token: &'a dyn Fn(&str) -> Option<String>,
     pub(crate) certificate: &'a dyn Fn(&PodCertificateProjection) -> Option<Credentials>,
-    pub(crate) addresses: &'a Addresses,
+    pub(crate) addresses: &'a PodAddresses,
     pub(crate) allocatable: &'a Allocatable,
 }
 
-/// Whether a volume's files are made here.
+/// Whether this module computes the volume's files.
 pub(crate) fn is_data(volume: &Volume) -> bool {
     volume.config_map.is_some()
         || volume.secret.is_some()
@@ -107,7 +111,7 @@ pub(crate) fn is_data(volume: &Volume) -> bool {
 
 /// Computes the files of `volume`.
 pub(crate) fn payload(input: &PayloadInput<'_>, volume: &Volume) -> Result<Payload, PayloadError> {
-    let mut out = Growing::default();
+    let mut out = PayloadBuilder::default();
     if let Some(source) = &volume.config_map {
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
         let optional = source.optional == Some(true);
@@ -131,7 +135,7 @@ pub(crate) fn payload(input: &PayloadInput<'_>, volume: &Volume) -> Result<Paylo
 }
 
 fn projected(
-    out: &mut Growing,
+    out: &mut PayloadBuilder,
     input: &PayloadInput<'_>,
     source: &VolumeProjection,
     mode: i32,
@@ -147,16 +151,16 @@ fn projected(
     }
     if let Some(token) = &source.service_account_token {
         let text = (input.token)(&token.path).ok_or_else(|| PayloadError::NoToken(token.path.clone()))?;
-        let (mode, owner) = private(input.pod, mode);
+        let (mode, owner) = credential_permissions(input.pod, mode);
         add(out, &token.path, text.into_bytes(), mode, owner)?;
     }
     if let Some(wanted) = &source.cluster_trust_bundle {
-        let file = trust::anchors(wanted, &(input.trust_bundles)())?;
+        let file = trust_bundles::anchors(wanted, &(input.trust_bundles)())?;
         add(out, &wanted.path, file.into_bytes(), mode, None)?;
     }
     if let Some(wanted) = &source.pod_certificate {
         let credentials = (input.certificate)(wanted).ok_or(PayloadError::NoCertificate)?;
-        let (mode, owner) = private(input.pod, mode);
+        let (mode, owner) = credential_permissions(input.pod, mode);
         for (path, text) in credentials.files(wanted) {
             add(out, path, text.into_bytes(), mode, owner)?;
         }
@@ -164,20 +168,21 @@ fn projected(
     Ok(())
 }
 
-/// Mode and owner of what proves who the pod is. Someone beside root must read it, and as few as possible.
-fn private(pod: &Pod, mode: i32) -> (i32, Option<u32>) {
+/// The mode and owner of credential files. They must be readable by the pod's non-root user, and by as few others as
+/// possible.
+fn credential_permissions(pod: &Pod, mode: i32) -> (i32, Option<u32>) {
     let owner = common_user(pod);
     let mode = if owner.is_some() || fs_group(pod).is_some() { 0o600 } else { mode };
     (mode, owner)
 }
 
-/// The group the pod's volumes belong to.
+/// The pod's fsGroup.
 pub(crate) fn fs_group(pod: &Pod) -> Option<u32> {
     let context = pod.spec.as_ref()?.security_context.as_ref()?;
     u32::try_from(context.fs_group?).ok()
 }
 
-/// The user all containers run as, when the specification says so of each.
+/// The user that all containers run as, if the spec sets the same one for each.
 fn common_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
     let whole = spec.security_context.as_ref().and_then(|c| c.run_as_user);
@@ -191,7 +196,7 @@ fn common_user(pod: &Pod) -> Option<u32> {
 }
 
 fn config_map(
-    out: &mut Growing,
+    out: &mut PayloadBuilder,
     input: &PayloadInput<'_>,
     name: &str,
     items: Option<&[KeyToPath]>,
@@ -208,7 +213,7 @@ fn config_map(
 }
 
 fn secret(
-    out: &mut Growing,
+    out: &mut PayloadBuilder,
     input: &PayloadInput<'_>,
     name: &str,
     items: Option<&[KeyToPath]>,
@@ -222,9 +227,9 @@ fn secret(
     pick(out, &entries, items, mode, optional, PayloadError::NoSecretKey)
 }
 
-/// All entries, or the chosen ones under their paths.
+/// Adds all entries, or only the selected items under their paths.
 fn pick(
-    out: &mut Growing,
+    out: &mut PayloadBuilder,
     entries: &BTreeMap<&str, &[u8]>,
     items: Option<&[KeyToPath]>,
     mode: i32,
@@ -245,15 +250,15 @@ fn pick(
 }
 
 fn downward(
-    out: &mut Growing,
+    out: &mut PayloadBuilder,
     input: &PayloadInput<'_>,
     items: Option<&[DownwardAPIVolumeFile]>,
     mode: i32,
 ) -> Result<(), PayloadError> {
     for item in items.unwrap_or_default() {
         let text = match (&item.field_ref, &item.resource_field_ref) {
-            (Some(field), _) => fields::field(input.pod, input.addresses, &field.field_path)?,
-            (None, Some(resource)) => fields::resource(input.pod, None, resource, input.allocatable)?,
+            (Some(field), _) => downward_api::field(input.pod, input.addresses, &field.field_path)?,
+            (None, Some(resource)) => downward_api::resource(input.pod, None, resource, input.allocatable)?,
             (None, None) => continue,
         };
         add(out, &item.path, text.into_bytes(), item.mode.unwrap_or(mode), None)?;
@@ -261,7 +266,13 @@ fn downward(
     Ok(())
 }
 
-fn add(out: &mut Growing, path: &str, content: Vec<u8>, mode: i32, owner: Option<u32>) -> Result<(), PayloadError> {
+fn add(
+    out: &mut PayloadBuilder,
+    path: &str,
+    content: Vec<u8>,
+    mode: i32,
+    owner: Option<u32>,
+) -> Result<(), PayloadError> {
     let bad = path.is_empty()
         || path.starts_with('/')
         || path.starts_with("..")
@@ -270,11 +281,11 @@ fn add(out: &mut Growing, path: &str, content: Vec<u8>, mode: i32, owner: Option
         return Err(PayloadError::BadPath(path.to_owned()));
     }
     out.bytes += content.len();
-    if out.bytes > MOST {
+    if out.bytes > MAX_PAYLOAD_BYTES {
         return Err(PayloadError::TooLarge);
     }
     let mode = u32::try_from(mode).unwrap_or(0o644) & 0o777;
-    out.files.insert(path.to_owned(), File { content, mode, owner });
+    out.files.insert(path.to_owned(), PayloadFile { content, mode, owner });
     Ok(())
 }
 
@@ -307,7 +318,7 @@ mod tests {
                 trust_bundles: &Vec::new,
                 token: &|path| (path == "token").then(|| "jwt".to_owned()),
                 certificate: &|_| Some(Credentials::default()),
-                addresses: &Addresses::default(),
+                addresses: &PodAddresses::default(),
                 allocatable: &Allocatable::default(),
             },
             &serde_json::from_value(volume).unwrap(),
@@ -315,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_config_map_gives_its_keys() {
+    fn config_map_keys_become_files() {
         let got = files(json!({"configMap": {"name": "cm", "defaultMode": 0o600}})).unwrap();
         assert_eq!(got.keys().collect::<Vec<_>>(), ["b", "k", "k2"]);
         assert_eq!((got["b"].content.as_slice(), got["k"].mode), ([0, 1].as_slice(), 0o600));
@@ -325,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_said_unless_optional() {
+    fn missing_source_is_an_error_unless_optional() {
         let message = |v: serde_json::Value| files(v).unwrap_err().to_string();
         assert_eq!(message(json!({"configMap": {"name": "x"}})), "configmap \"x\" not found");
         assert_eq!(message(json!({"secret": {"secretName": "x"}})), "secret \"x\" not found");
@@ -339,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn projected_sources_are_laid_together() {
+    fn projected_sources_are_combined() {
         let volume = json!({"projected": {"sources": [
             {"serviceAccountToken": {"path": "token"}}, {"configMap": {"name": "cm", "items": [{"key": "k", "path": "ca.crt"}]}},
             {"secret": {"name": "sec"}},
@@ -354,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_key_is_for_its_user_alone() {
+    fn private_key_is_readable_only_by_the_pod_user() {
         let wanted =
             json!({"signerName": "e.com/ca", "keyType": "ED25519", "keyPath": "key", "certificateChainPath": "chain"});
         let volume = json!({"projected": {"sources": [{"podCertificate": wanted}]}});
@@ -365,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_under_many_paths_does_not_fill_the_memory() {
+    fn key_projected_to_many_paths_is_limited() {
         let labels = json!({"a": "x".repeat(1 << 20)});
         let pod = json!({"metadata": {"labels": labels}});
         let items: Vec<_> =
@@ -378,7 +389,7 @@ mod tests {
             trust_bundles: &Vec::new,
             token: &|_| None,
             certificate: &|_| None,
-            addresses: &Addresses::default(),
+            addresses: &PodAddresses::default(),
             allocatable: &Allocatable::default(),
         };
         let made = payload(&input, &serde_json::from_value(volume).unwrap());
@@ -386,17 +397,20 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_volumes_share_the_memory_that_one_may_take() {
+    fn pod_volumes_share_one_memory_limit() {
         let files = |number: usize, bytes: usize| -> Payload {
-            let file = File { content: vec![0; bytes], mode: 0o644, owner: None };
+            let file = PayloadFile { content: vec![0; bytes], mode: 0o644, owner: None };
             (0..number).map(|n| (n.to_string(), file.clone())).collect()
         };
-        let mut memory = InMemory::default();
-        memory.take("a", &files(1, 20 << 20)).unwrap();
-        assert!(matches!(memory.take("b", &files(1, 20 << 20)), Err(PayloadError::TooMuchMemory)));
-        memory.take("a", &files(1, 10 << 20)).unwrap();
-        memory.take("b", &files(1, 20 << 20)).unwrap();
-        assert!(matches!(memory.take("c", &files(1_000, 1)), Err(PayloadError::TooMuchMemory)), "small ones count too");
+        let mut memory = TmpfsUsage::default();
+        memory.reserve("a", &files(1, 20 << 20)).unwrap();
+        assert!(matches!(memory.reserve("b", &files(1, 20 << 20)), Err(PayloadError::TooMuchMemory)));
+        memory.reserve("a", &files(1, 10 << 20)).unwrap();
+        memory.reserve("b", &files(1, 20 << 20)).unwrap();
+        assert!(
+            matches!(memory.reserve("c", &files(1_000, 1)), Err(PayloadError::TooMuchMemory)),
+            "small ones count too"
+        );
     }
 
     #[test]

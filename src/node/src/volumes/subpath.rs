@@ -1,7 +1,7 @@
-//! `subPath`: a place inside a volume, which no symlink may lead out of.
+//! `subPath` mounts: a path inside a volume, which no symlink may escape.
 //!
-//! The place is opened with the kernel's own confinement (openat2, RESOLVE_BENEATH) and bind-mounted by its
-//! descriptor, so that nothing done in the volume afterwards can redirect the mount.
+//! The path is opened with the kernel's confinement (openat2 with RESOLVE_BENEATH) and bind-mounted through its file
+//! descriptor, so later changes in the volume cannot redirect the mount.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -14,19 +14,19 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, mkdirat};
 
-use super::table;
+use super::mountinfo;
 
-/// Binds `sub` of the volume at `root` to `at`, making folders that are missing. What is bound there already stays if
-/// it is still what `sub` names: a ConfigMap that has changed since the last container gives the next one a new file.
+/// Bind-mounts `sub` of the volume at `root` on `at`, creating missing directories. An existing mount is kept if it is
+/// still the file that `sub` names; after a ConfigMap update, the next container gets the new file.
 pub(crate) fn bind(root: &Path, sub: &str, at: &Path) -> io::Result<PathBuf> {
-    let place = Place::open(root, Path::new(sub))?;
-    let source = PathBuf::from(format!("/proc/self/fd/{}", place.fd()));
+    let handle = PathHandle::open(root, Path::new(sub))?;
+    let source = PathBuf::from(format!("/proc/self/fd/{}", handle.fd()));
     let wanted = fs::metadata(&source)?;
-    while table::is_mounted(at) || is_dead(at) {
+    while mountinfo::is_mounted(at) || is_stale(at) {
         if fs::metadata(at).is_ok_and(|bound| (bound.dev(), bound.ino()) == (wanted.dev(), wanted.ino())) {
             return Ok(at.to_owned());
         }
-        // Containers have mounts of their own; only the way to this one goes.
+        // Running containers have their own mounts, so only this path is affected.
         umount2(at, MntFlags::MNT_DETACH)?;
     }
     if let Some(parent) = at.parent() {
@@ -51,8 +51,8 @@ pub(crate) fn bind(root: &Path, sub: &str, at: &Path) -> io::Result<PathBuf> {
     Ok(at.to_owned())
 }
 
-/// Whether what is mounted at `at` was deleted on its file server: the name is there, and says nothing but an error.
-fn is_dead(at: &Path) -> bool {
+/// Whether the file mounted at `at` was deleted on its file server: the name exists, but stat fails.
+fn is_stale(at: &Path) -> bool {
     if fs::symlink_metadata(at).is_ok() {
         return false;
     }
@@ -60,58 +60,59 @@ fn is_dead(at: &Path) -> bool {
     there.any(|entry| Some(entry.file_name().as_os_str()) == at.file_name())
 }
 
-/// Has what is unmounted at `at`, as all is when the pod ends, stay mounted in the volume itself.
-pub(super) fn spare(at: &Path) -> io::Result<()> {
+/// Makes the mount a slave, so that unmounting below `at` during teardown does not propagate into the volume itself.
+pub(super) fn make_slave(at: &Path) -> io::Result<()> {
     mount(None::<&str>, at, None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>)?;
     Ok(())
 }
 
-/// Binds the folder at `root` to `at` without what is mounted in it, now or later.
-pub(super) fn show(root: &Path, at: &Path) -> io::Result<()> {
+/// Bind-mounts the directory `root` on `at`, without its current or future submounts.
+pub(super) fn bind_private(root: &Path, at: &Path) -> io::Result<()> {
     fs::create_dir_all(at)?;
     mount(Some(root), at, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
     mount(None::<&str>, at, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?;
     Ok(())
 }
 
-/// A file or folder of the volume at `root`, for reading. Whoever writes there cannot lead out of it, nor keep the reader waiting.
+/// Opens a file or directory of the volume at `root` for reading. A writer in the volume can neither escape it with a
+/// symlink nor block the reader.
 pub(crate) fn open(root: &Path, sub: &Path) -> io::Result<fs::File> {
-    let top = Place::top(root)?;
-    let place = if sub.as_os_str().is_empty() { top } else { top.beneath(sub)? };
-    let path = format!("/proc/self/fd/{}", place.fd());
+    let top = PathHandle::open_root(root)?;
+    let handle = if sub.as_os_str().is_empty() { top } else { top.beneath(sub)? };
+    let path = format!("/proc/self/fd/{}", handle.fd());
     let found = fs::metadata(&path)?;
     if !found.is_file() && !found.is_dir() {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "neither a file nor a folder"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a regular file or directory"));
     }
     fs::File::open(path)
 }
 
-/// The text of a small file there.
+/// Reads a small text file in the volume.
 pub(crate) fn read(root: &Path, file: &str) -> io::Result<String> {
-    const MOST: u64 = 1 << 20;
+    const MAX_FILE_BYTES: u64 = 1 << 20;
     let file = open(root, Path::new(file))?;
-    if file.metadata()?.len() > MOST {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "larger than 1 MiB"));
+    if file.metadata()?.len() > MAX_FILE_BYTES {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the file is larger than 1 MiB"));
     }
     let mut text = String::new();
-    file.take(MOST).read_to_string(&mut text)?;
+    file.take(MAX_FILE_BYTES).read_to_string(&mut text)?;
     Ok(text)
 }
 
 /// An open descriptor, closed on drop through the file that owns it.
-struct Place(fs::File);
+struct PathHandle(fs::File);
 
-impl Place {
+impl PathHandle {
     fn fd(&self) -> RawFd {
         self.0.as_raw_fd()
     }
 
-    fn open(root: &Path, sub: &Path) -> io::Result<Place> {
+    fn open(root: &Path, sub: &Path) -> io::Result<PathHandle> {
         let parts: Vec<_> = sub.components().filter(|c| *c != Component::CurDir).collect();
         if parts.iter().any(|part| !matches!(part, Component::Normal(_))) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "subPath must be relative and not contain '..'"));
         }
-        let top = Self::top(root)?;
+        let top = Self::open_root(root)?;
         if parts.is_empty() {
             return Ok(top);
         }
@@ -122,11 +123,11 @@ impl Place {
         }
         let mut made = PathBuf::new();
         for part in parts {
-            let parent = if made.as_os_str().is_empty() { Self::top(root)? } else { top.beneath(&made)? };
+            let parent = if made.as_os_str().is_empty() { Self::open_root(root)? } else { top.beneath(&made)? };
             made.push(part);
             match mkdirat(Some(parent.fd()), part.as_os_str(), Mode::from_bits_truncate(0o750)) {
                 Ok(()) => {
-                    // What the volume's root grants its users, a folder made for them grants too.
+                    // New directories get the same permissions as the volume's root.
                     let mode = fs::metadata(root)?.permissions();
                     let folder = top.beneath(&made)?;
                     fs::set_permissions(format!("/proc/self/fd/{}", folder.fd()), mode)?;
@@ -138,37 +139,37 @@ impl Place {
         top.beneath(&whole)
     }
 
-    fn top(root: &Path) -> io::Result<Place> {
-        fs::File::open(root).map(Place)
+    fn open_root(root: &Path) -> io::Result<PathHandle> {
+        fs::File::open(root).map(PathHandle)
     }
 
-    fn beneath(&self, path: &Path) -> io::Result<Place> {
+    fn beneath(&self, path: &Path) -> io::Result<PathHandle> {
         let how = OpenHow::new()
             .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS);
         match openat2(self.fd(), path, how) {
-            // The kernel speaks of a "cross-device link".
+            // The kernel's own message would be "cross-device link".
             Err(Errno::EXDEV) => {
-                Err(io::Error::new(io::ErrorKind::InvalidInput, "a link in it leads out of the volume"))
+                Err(io::Error::new(io::ErrorKind::InvalidInput, "a symlink in the path points outside the volume"))
             }
             found => adopt(found?),
         }
     }
 }
 
-fn adopt(fd: RawFd) -> io::Result<Place> {
-    // nix 0.29 gives a bare number; going through /proc hands it to an owner without unsafe code, and the
-    // bare one is closed.
+fn adopt(fd: RawFd) -> io::Result<PathHandle> {
+    // nix 0.29 returns a raw descriptor. Reopening it through /proc gives an owned one without unsafe code, and the raw
+    // one is closed.
     let owned = reopen(fd);
     nix::unistd::close(fd)?;
     owned
 }
 
-fn reopen(fd: RawFd) -> io::Result<Place> {
+fn reopen(fd: RawFd) -> io::Result<PathHandle> {
     use std::os::unix::fs::OpenOptionsExt as _;
     let path = format!("/proc/self/fd/{fd}");
     let file = fs::OpenOptions::new().read(true).custom_flags(OFlag::O_PATH.bits()).open(path)?;
-    Ok(Place(file))
+    Ok(PathHandle(file))
 }
 
 #[cfg(test)]
@@ -179,14 +180,14 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
-    fn a_disk_that_is_mounted_in_a_volume_outlasts_the_pod() {
+    fn disk_mounted_inside_a_volume_survives_pod_teardown() {
         if !nix::unistd::geteuid().is_root() {
             println!("SKIPPED: mounts take root");
             return;
         }
         let folder = tempfile::tempdir().unwrap();
         let top = folder.path().to_owned();
-        // The mounts are this thread's own, and end with it.
+        // The mounts are private to this thread and end with it.
         let test = std::thread::spawn(move || {
             let none = None::<&str>;
             unshare(CloneFlags::CLONE_NEWNS).unwrap();
@@ -196,14 +197,14 @@ mod tests {
                 mount(Some("tmpfs"), at, Some("tmpfs"), MsFlags::empty(), none).unwrap();
             };
             memory(&top);
-            // As systemd has all of a machine's mounts.
+            // systemd makes all of a host's mounts shared.
             mount(none, &top, none, MsFlags::MS_SHARED, none).unwrap();
             let (volume, part, shown) = (top.join("volume"), top.join("part"), top.join("shown"));
             memory(&volume.join("disk"));
-            spare(&bind(&volume, "", &part).unwrap()).unwrap();
-            show(&volume, &shown).unwrap();
+            make_slave(&bind(&volume, "", &part).unwrap()).unwrap();
+            bind_private(&volume, &shown).unwrap();
             memory(&volume.join("late"));
-            // The table of this thread, not of the process.
+            // The mount table of this thread, not of the process.
             let table = || fs::read_to_string("/proc/thread-self/mountinfo").unwrap();
             let is_mounted = |at: PathBuf| table().lines().any(|line| line.split(' ').nth(4) == at.to_str());
             assert!(is_mounted(part.join("disk")) && is_mounted(part.join("late")));
@@ -217,14 +218,14 @@ mod tests {
     }
 
     #[test]
-    fn a_part_that_was_deleted_under_its_mount_is_mounted_anew() {
+    fn sub_path_deleted_under_its_mount_is_remounted() {
         if !nix::unistd::geteuid().is_root() {
             println!("SKIPPED: mounts take root");
             return;
         }
         let folder = tempfile::tempdir().unwrap();
         let top = folder.path().to_owned();
-        // The mounts are this thread's own, and end with it.
+        // The mounts are private to this thread and end with it.
         let test = std::thread::spawn(move || {
             let none = None::<&str>;
             unshare(CloneFlags::CLONE_NEWNS).unwrap();
@@ -232,7 +233,7 @@ mod tests {
             let (volume, part) = (top.join("volume"), top.join("parts/0"));
             fs::create_dir_all(&volume).unwrap();
             fs::create_dir_all(&part).unwrap();
-            // As a file server's folder, that of a process cannot be looked at any more when it has ended.
+            // The /proc directory of an exited process fails on stat, like a directory deleted on a file server.
             let mut process = Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
             let gone = PathBuf::from(format!("/proc/{}/fd", process.id()));
             mount(Some(&gone), &part, none, MsFlags::MS_BIND, none).unwrap();
@@ -242,30 +243,30 @@ mod tests {
             let inode = |path: &Path| fs::metadata(path).unwrap().ino();
             assert_eq!(inode(&part), inode(&volume.join("data")));
             umount2(&part, MntFlags::UMOUNT_NOFOLLOW).unwrap();
-            assert!(!table::is_mounted(&part) && !is_dead(&part), "nothing is left below it");
+            assert!(!mountinfo::is_mounted(&part) && !is_stale(&part), "nothing is left below it");
         });
         test.join().unwrap();
     }
 
     #[test]
-    fn links_out_of_the_volume_are_refused() {
+    fn symlinks_out_of_the_volume_are_rejected() {
         let volume = tempfile::tempdir().unwrap();
         symlink("/etc", volume.path().join("out")).unwrap();
         symlink("../..", volume.path().join("up")).unwrap();
         fs::create_dir(volume.path().join("real")).unwrap();
         symlink("real", volume.path().join("in")).unwrap();
         for out in ["out/passwd", "up"] {
-            let refused = Place::open(volume.path(), Path::new(out)).map(|_| ()).unwrap_err();
-            assert_eq!(refused.to_string(), "a link in it leads out of the volume");
+            let refused = PathHandle::open(volume.path(), Path::new(out)).map(|_| ()).unwrap_err();
+            assert_eq!(refused.to_string(), "a symlink in the path points outside the volume");
         }
-        assert!(Place::open(volume.path(), Path::new("../x")).is_err());
-        assert!(Place::open(volume.path(), Path::new("in")).is_ok());
+        assert!(PathHandle::open(volume.path(), Path::new("../x")).is_err());
+        assert!(PathHandle::open(volume.path(), Path::new("in")).is_ok());
     }
 
     #[test]
-    fn missing_folders_are_made() {
+    fn missing_directories_are_created() {
         let volume = tempfile::tempdir().unwrap();
-        Place::open(volume.path(), Path::new("a/b/c")).unwrap();
+        PathHandle::open(volume.path(), Path::new("a/b/c")).unwrap();
         assert!(volume.path().join("a/b/c").is_dir());
     }
 }

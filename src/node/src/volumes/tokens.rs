@@ -1,75 +1,76 @@
-//! Service account tokens of one pod: asked of the API, kept until four fifths of their life are over. A pod that starts while no
-//! server answers finds an empty file in their place, for they are for the servers: it is filled as soon as one is back.
+//! The projected ServiceAccount tokens of one pod. They are requested from the API and renewed after four fifths of
+//! their lifetime. A pod that starts while no server is reachable gets an empty file, which is filled as soon as a
+//! server is back; the token is of no use before that.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use client::{Api, chain};
+use client::{Api, format_error};
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount, ServiceAccountTokenProjection, Volume};
 
 use crate::context::Context;
 
-/// The API's own default and, for safety, the longest a token of ours is kept.
+/// The API's default lifetime, and the longest time that a token is kept without renewal.
 const DEFAULT_SECONDS: i64 = 3600;
 const MAX_AGE_SECONDS: i64 = 24 * 3600;
-/// The time between two looks whether a server can be asked.
+/// The interval between checks for a reachable server.
 const OFFLINE_SECONDS: i64 = 10;
 
-struct Token {
+struct CachedToken {
     text: String,
     refresh_at: Timestamp,
 }
 
 /// By volume and path.
 #[derive(Default)]
-pub(crate) struct Tokens {
-    held: BTreeMap<(String, String), Token>,
+pub(crate) struct PodTokens {
+    cached: BTreeMap<(String, String), CachedToken>,
 }
 
-impl Tokens {
+impl PodTokens {
     pub(crate) fn get(&self, volume: &str, path: &str) -> Option<String> {
-        self.held.get(&(volume.to_owned(), path.to_owned())).map(|t| t.text.clone())
+        self.cached.get(&(volume.to_owned(), path.to_owned())).map(|t| t.text.clone())
     }
 
-    /// When the first token wants to be replaced.
+    /// When the next token is due for renewal.
     pub(crate) fn refresh_at(&self) -> Option<Timestamp> {
-        self.held.values().map(|t| t.refresh_at).min()
+        self.cached.values().map(|t| t.refresh_at).min()
     }
 
-    /// The clock was wrong by which it was reckoned when they are to be replaced: they are now.
+    /// Makes all tokens due, because their renewal times were computed with a wrong clock.
     pub(crate) fn renew(&mut self) {
-        self.held.values_mut().for_each(|token| token.refresh_at = Timestamp::UNIX_EPOCH);
+        self.cached.values_mut().for_each(|token| token.refresh_at = Timestamp::UNIX_EPOCH);
     }
 
-    /// Fetches what the volume needs and is missing or due. An old token stays in use when the API can't be asked, also one that
-    /// an earlier life of this process left in the volume's `folder`.
+    /// Fetches the volume's tokens that are missing or due. If the API is unavailable, the old token stays in use,
+    /// including one that was written to the volume's `dir` before rk restarted.
     pub(crate) async fn fetch(
         &mut self,
         context: &Context,
         pod: &Pod,
         volume: &Volume,
-        folder: &Path,
+        dir: &Path,
     ) -> Result<(), kube::Error> {
         let sources = volume.projected.iter().flat_map(|p| p.sources.iter().flatten());
         for projection in sources.filter_map(|s| s.service_account_token.as_ref()) {
             let key = (volume.name.clone(), projection.path.clone());
             let now = Timestamp::now();
-            if self.held.get(&key).is_some_and(|t| t.refresh_at > now) {
+            if self.cached.get(&key).is_some_and(|t| t.refresh_at > now) {
                 continue;
             }
             if context.is_offline() {
-                let left = || std::fs::read_to_string(folder.join(&projection.path)).unwrap_or_default();
-                let token = self.held.entry(key).or_insert_with(|| Token { text: left(), refresh_at: now });
+                let left = || std::fs::read_to_string(dir.join(&projection.path)).unwrap_or_default();
+                let token = self.cached.entry(key).or_insert_with(|| CachedToken { text: left(), refresh_at: now });
                 token.refresh_at = now.checked_add(jiff::SignedDuration::from_secs(OFFLINE_SECONDS)).unwrap_or(now);
                 continue;
             }
             match request(&context.client, pod, projection, now).await {
-                Ok(token) => drop(self.held.insert(key, token)),
-                Err(error) => match self.held.get_mut(&key) {
+                Ok(token) => drop(self.cached.insert(key, token)),
+                Err(error) => match self.cached.get_mut(&key) {
                     Some(old) => {
-                        tracing::warn!(error = %chain(&error), "cannot refresh a service account token");
+                        tracing::warn!(error = %format_error(&error), "cannot refresh a service account token");
                         old.refresh_at = now.checked_add(jiff::SignedDuration::from_secs(30)).unwrap_or(now);
                     }
                     None => return Err(error),
@@ -85,7 +86,7 @@ async fn request(
     pod: &Pod,
     projection: &ServiceAccountTokenProjection,
     now: Timestamp,
-) -> Result<Token, kube::Error> {
+) -> Result<CachedToken, kube::Error> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let account = pod.spec.as_ref().and_then(|s| s.service_account_name.as_deref());
     let account = account.filter(|a| !a.is_empty()).unwrap_or("default");
@@ -105,14 +106,14 @@ async fn request(
     };
     let api: Api<ServiceAccount> = Api::namespaced(client.clone(), namespace);
     let answer = api.create_token_request(account, &wanted).await?;
-    let life = answer.spec.and_then(|spec| spec.expiration_seconds).unwrap_or(DEFAULT_SECONDS);
+    let lifetime = answer.spec.and_then(|spec| spec.expiration_seconds).unwrap_or(DEFAULT_SECONDS);
     let text = answer.status.unwrap_or_default().token.unwrap_or_default();
-    Ok(Token { text, refresh_at: refresh_time(now, life) })
+    Ok(CachedToken { text, refresh_at: refresh_time(now, lifetime) })
 }
 
-/// Counted from the answer, not to the token's expiration: that is by the API server's clock.
-fn refresh_time(now: Timestamp, life: i64) -> Timestamp {
-    let age = (life.max(0) * 4 / 5).min(MAX_AGE_SECONDS);
+/// Counted from the response, because the token's expiry is in the API server's clock.
+fn refresh_time(now: Timestamp, lifetime: i64) -> Timestamp {
+    let age = (lifetime.max(0) * 4 / 5).min(MAX_AGE_SECONDS);
     now.checked_add(jiff::SignedDuration::from_secs(age)).unwrap_or(now)
 }
 
@@ -121,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_are_replaced_at_four_fifths_of_their_life_or_daily() {
+    fn refreshes_tokens_at_80_percent_of_lifetime_or_daily() {
         let at = |s| Timestamp::from_second(s).unwrap();
         assert_eq!(refresh_time(at(0), 1000), at(800));
         assert_eq!(refresh_time(at(0), 10_000_000), at(24 * 3600));
@@ -129,9 +130,9 @@ mod tests {
     }
 
     #[test]
-    fn tokens_of_a_wrong_clock_are_due() {
-        let token = Token { text: "t".to_owned(), refresh_at: Timestamp::MAX };
-        let mut tokens = Tokens { held: BTreeMap::from([((String::new(), String::new()), token)]) };
+    fn clock_change_makes_tokens_due() {
+        let token = CachedToken { text: "t".to_owned(), refresh_at: Timestamp::MAX };
+        let mut tokens = PodTokens { cached: BTreeMap::from([((String::new(), String::new()), token)]) };
         tokens.renew();
         assert!(tokens.refresh_at().is_some_and(|at| at < Timestamp::now()));
     }

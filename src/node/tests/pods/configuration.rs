@@ -1,14 +1,15 @@
-//! What keeps a container from starting, and how it is told; what a container finds inside.
+//! Configuration errors that keep a container from starting, how they are reported, and the environment inside a
+//! container.
 
 use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
 
 use crate::lifecycle::settings;
-use crate::machine::{SERVE, is_phase, is_ready, on_a_machine, shell, waits_for};
+use crate::test_host::{SERVE, is_phase, is_ready, on_test_host, shell, waits_for};
 
 #[test]
-fn a_missing_object_is_named_and_waited_for() {
-    on_a_machine(|machine, rk| async move {
+fn missing_object_is_reported_and_waited_for() {
+    on_test_host(|machine, rk| async move {
         let mut web = shell("c", &format!("echo $COLOUR; {SERVE}"));
         web["env"] =
             json!([{"name": "COLOUR", "valueFrom": {"configMapKeyRef": {"name": "settings", "key": "colour"}}}]);
@@ -23,8 +24,8 @@ fn a_missing_object_is_named_and_waited_for() {
 }
 
 #[test]
-fn images_that_cannot_be_had_are_told() {
-    on_a_machine(|machine, rk| async move {
+fn unavailable_images_are_reported() {
+    on_test_host(|machine, rk| async move {
         let image = |name: &str, policy: &str| json!({"name": "c", "image": name, "imagePullPolicy": policy});
         machine.create("never", json!({"containers": [image("rk.local/none:1", "Never")]}));
         machine.create("bad", json!({"containers": [image("Not An Image", "Always")]}));
@@ -40,8 +41,8 @@ fn images_that_cannot_be_had_are_told() {
 }
 
 #[test]
-fn a_root_image_is_refused_where_root_is_forbidden() {
-    on_a_machine(|machine, rk| async move {
+fn run_as_non_root_rejects_root_image() {
+    on_test_host(|machine, rk| async move {
         let context = json!({"runAsNonRoot": true});
         machine.create("root", json!({"securityContext": context, "containers": [shell("c", SERVE)]}));
         let message = machine.pod("root", "the reason", waits_for("CreateContainerConfigError")).await;
@@ -51,9 +52,9 @@ fn a_root_image_is_refused_where_root_is_forbidden() {
 }
 
 #[test]
-fn a_command_that_does_not_exist_is_told() {
-    on_a_machine(|machine, rk| async move {
-        let spec = json!({"name": "c", "image": crate::machine::IMAGE, "command": ["/no/such/program"]});
+fn missing_command_is_reported() {
+    on_test_host(|machine, rk| async move {
+        let spec = json!({"name": "c", "image": crate::test_host::IMAGE, "command": ["/no/such/program"]});
         machine.create("once", json!({"restartPolicy": "Never", "containers": [spec]}));
         machine.create("bad", json!({"containers": [spec]}));
         machine.event("bad", "Failed", "Error: exec: \"/no/such/program\": stat /no/such/program").await;
@@ -64,8 +65,8 @@ fn a_command_that_does_not_exist_is_told() {
 }
 
 #[test]
-fn a_container_finds_its_names_users_and_services() {
-    on_a_machine(|machine, rk| async move {
+fn container_sees_hostnames_users_and_services() {
+    on_test_host(|machine, rk| async move {
         let service: Service = serde_json::from_value(json!({"metadata": {"name": "my-db", "namespace": "default"},
             "spec": {"clusterIP": "10.143.0.9", "ports": [{"port": 5432}]}}))
         .unwrap();

@@ -1,5 +1,5 @@
-//! A vendor's device plugin on the node: its devices are counted, and a pod's container has them, by all the ways that a
-//! plugin can give something.
+//! Device plugins on the node: their devices count as resources, and containers get them through every mechanism that a
+//! plugin can use.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,14 +11,14 @@ use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::machine::{IMAGE, Machine, NODE, SERVE, container, is_phase, is_ready, on_a_machine, shell};
 use crate::nvidia;
 use crate::plugin::{Allocated, Cdi, Mount, Node, Plugin};
+use crate::test_host::{IMAGE, NODE, SERVE, TestHost, container, is_phase, is_ready, on_test_host, shell};
 use crate::waits::listens;
 
 const RESOURCE: &str = "example.com/gpu";
 
-/// Capacity and allocatable in the node's object.
+/// The capacity and allocatable amount in the Node's status.
 fn amounts(node: &NodeObject) -> Option<(String, String)> {
     let status = node.status.as_ref()?;
     let amount = |all: &Option<std::collections::BTreeMap<String, _>>| {
@@ -29,14 +29,14 @@ fn amounts(node: &NodeObject) -> Option<(String, String)> {
     Some((amount(&status.capacity)?, amount(&status.allocatable)?))
 }
 
-async fn offers(machine: &Machine, capacity: &str, allocatable: &str) {
+async fn wait_for_amounts(machine: &TestHost, capacity: &str, allocatable: &str) {
     let wanted = Some((capacity.to_owned(), allocatable.to_owned()));
     let seen = machine.api.wait_for(|api| (amounts(&api.get("", NODE)?) == wanted).then_some(())).await;
     assert!(seen.is_some(), "{:?}", machine.api.get::<NodeObject>("", NODE).unwrap().status);
 }
 
-/// A device node, a library, and the rest by a CDI file.
-fn gives(machine: &Machine) -> Allocated {
+/// A device node, a library, and further edits through a CDI file.
+fn allocate_response(machine: &TestHost) -> Allocated {
     let library = machine.path("libvendor.so.1");
     fs::write(&library, "library\n").unwrap();
     fs::create_dir_all(machine.path("cdi")).unwrap();
@@ -62,25 +62,25 @@ fn gives(machine: &Machine) -> Allocated {
     }
 }
 
-fn wants(mut container: Value, count: &str) -> Value {
+fn with_device_limit(mut container: Value, count: &str) -> Value {
     container["resources"] = json!({"limits": {RESOURCE: count}});
     json!({"restartPolicy": "Never", "containers": [container]})
 }
 
 #[test]
-fn a_container_has_the_devices_it_asks_for() {
-    on_a_machine(|machine, rk| async move {
+fn container_gets_the_devices_it_requests() {
+    on_test_host(|machine, rk| async move {
         let folder = machine.path("kubelet/device-plugins");
         let socket = folder.join("kubelet.sock");
-        let gives = gives(&machine);
+        let gives = allocate_response(&machine);
         listens(&socket).await;
         let all = [("a", true), ("b", true), ("c", false)];
         let plugin = Plugin::serve(&folder, RESOURCE, &all, gives.clone());
         assert_eq!(plugin.register().await.0, "0");
-        offers(&machine, "3", "2").await;
+        wait_for_amounts(&machine, "3", "2").await;
         let look = "echo $UNITS $BY; cat /usr/lib/libvendor.so.1; busybox id -G; \
                     busybox head -c 3 /dev/vendor-control | busybox wc -c; echo x > /dev/vendor0 2> /dev/null || echo full";
-        machine.create("looks", wants(shell("main", look), "2"));
+        machine.create("looks", with_device_limit(shell("main", look), "2"));
         machine.pod("looks", "the end", is_phase("Succeeded")).await;
         let log = machine.log("looks", "main", 0);
         let lines: Vec<_> = log.lines().collect();
@@ -88,26 +88,26 @@ fn a_container_has_the_devices_it_asks_for() {
         assert!(lines[2].split(' ').any(|group| group == "4321"), "{log}");
         assert_eq!((lines[3], lines.last()), ("3", Some(&"full")), "{log}");
         assert_eq!(fs::read_to_string(machine.path("hook")).unwrap(), "ran\n");
-        // What the ended pod had is free again; who comes too late is refused, as upstream does.
-        machine.create("holds", wants(shell("main", SERVE), "2"));
+        // The finished pod's devices are free again. A pod that finds none is rejected, as upstream does.
+        machine.create("holds", with_device_limit(shell("main", SERVE), "2"));
         let (id, _) = machine.pod("holds", "readiness", is_ready).await;
-        machine.create("late", wants(json!({"name": "main", "image": IMAGE}), "1"));
+        machine.create("late", with_device_limit(json!({"name": "main", "image": IMAGE}), "1"));
         machine.pod("late", "the refusal", is_phase("Failed")).await;
         let status = machine.api.get::<Pod>("default", "late").unwrap().status.unwrap();
         assert_eq!(status.reason.as_deref(), Some("UnexpectedAdmissionError"));
         let message = status.message.unwrap();
         assert!(message.contains("devices unavailable for example.com/gpu. Requested: 1, Available: 0"), "{message}");
-        // rk comes back: the pod has its devices still, and the plugin registers anew.
+        // After a restart of rk the pod still has its devices, and the plugin registers again.
         let rk = machine.restart(rk, |_| ()).await;
-        offers(&machine, "0", "0").await;
+        wait_for_amounts(&machine, "0", "0").await;
         listens(&socket).await;
         drop(plugin);
         let plugin = Plugin::serve(&folder, RESOURCE, &all, gives);
         plugin.register().await;
-        offers(&machine, "3", "2").await;
+        wait_for_amounts(&machine, "3", "2").await;
         assert_eq!(machine.pod("holds", "the adopted container", is_ready).await, (id, 0));
         plugin.tell(&[("a", true), ("b", false), ("c", false)]);
-        offers(&machine, "3", "1").await;
+        wait_for_amounts(&machine, "3", "1").await;
         let told = |pod: &Pod| {
             let all = container(pod)?.allocated_resources_status.as_ref()?.first()?.resources.as_ref()?;
             let health: Vec<_> = all.iter().filter_map(|one| one.health.as_deref()).collect();
@@ -115,20 +115,20 @@ fn a_container_has_the_devices_it_asks_for() {
         };
         machine.pod("holds", "what became of its devices", told).await;
         drop(plugin);
-        offers(&machine, "3", "0").await;
+        wait_for_amounts(&machine, "3", "0").await;
         (machine, rk)
     });
 }
 
-fn wants_gpu(mut container: Value) -> Value {
+fn with_gpu_limit(mut container: Value) -> Value {
     container["resources"] = json!({"limits": {"nvidia.com/gpu": 1}});
     json!({"restartPolicy": "Never", "containers": [container]})
 }
 
-/// The node's own metrics, as whoever collects them gets them.
+/// The node's metrics, as a scraper gets them.
 async fn metrics(node: &node::Node) -> String {
     let (mut client, server) = tokio::io::duplex(64 << 10);
-    let serving = tokio::spawn(node::http::serve(server, node::http::Api::of(node)));
+    let serving = tokio::spawn(node::http::serve(server, node::http::Api::for_node(node)));
     client.write_all(b"GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut text = String::new();
     client.read_to_string(&mut text).await.unwrap();
@@ -136,8 +136,9 @@ async fn metrics(node: &node::Node) -> String {
     text
 }
 
-/// The cluster's configuration for nodes with a label takes the place of the machine's own. One of the two GPUs is a pod's that runs.
-async fn share_by_label(machine: &Machine) {
+/// The cluster's configuration for labelled nodes replaces the host's own. One of the two GPUs is in use by a running
+/// pod.
+async fn share_by_label(machine: &TestHost) {
     let config = "sharing: {timeSlicing: {failRequestsGreaterThanOne: true, \
                   resources: [{name: nvidia.com/gpu, rename: nvidia.com/part, replicas: 3}]}}";
     let map = json!({"metadata": {"name": "nvidia-device-plugin-configs", "namespace": "kube-system"}, "data": {"lab": config}});
@@ -159,10 +160,10 @@ async fn share_by_label(machine: &Machine) {
     assert!(message.contains(reason), "{message}");
 }
 
-/// NVIDIA's driver is a stand-in, whose `nvidia-smi` tells which devices there are.
+/// NVIDIA's driver is a fake, whose `nvidia-smi` lists the devices.
 #[test]
-fn a_pod_gets_a_gpu_with_nothing_but_the_driver_installed() {
-    on_a_machine(|machine, rk| async move {
+fn pod_gets_gpu_with_only_the_driver_installed() {
+    on_test_host(|machine, rk| async move {
         let driver = nvidia::Machine::new("gpus 2\n");
         driver.write("usr/bin/nvidia-smi", "#!/bin/sh\nbusybox ls -l /dev | busybox grep nvidia\n");
         fs::set_permissions(driver.path("usr/bin/nvidia-smi"), fs::Permissions::from_mode(0o755)).unwrap();
@@ -176,7 +177,7 @@ fn a_pod_gets_a_gpu_with_nothing_but_the_driver_installed() {
         assert_eq!(labelled.await, Some(("NVIDIA-A100-SXM4-40GB".into(), "2".into())));
         let look = "/usr/bin/nvidia-smi -L; echo $NVIDIA_VISIBLE_DEVICES; busybox ls /usr/local/nvidia/lib64; \
                     busybox grep -c /usr/local/nvidia/lib64/libcuda.so.1 /etc/ld.so.cache";
-        machine.create("computes", wants_gpu(shell("main", look)));
+        machine.create("computes", with_gpu_limit(shell("main", look)));
         machine.pod("computes", "the end", is_phase("Succeeded")).await;
         let log = machine.log("computes", "main", 0);
         let nodes: Vec<_> = log.lines().filter(|line| line.starts_with('c')).collect();
@@ -188,14 +189,14 @@ fn a_pod_gets_a_gpu_with_nothing_but_the_driver_installed() {
         assert!(nodes.iter().any(|line| line.ends_with("nvidiactl") && line.contains("195, 255")), "{log}");
         assert!(log.lines().any(|line| line == "GPU-0") && log.lines().any(|line| line == "libcuda.so.1"), "{log}");
         assert_eq!(log.lines().last(), Some("1"), "{log}");
-        // Monitors are told whose the figures are.
-        machine.create("trains", wants_gpu(shell("main", SERVE)));
+        // GPU metrics are labelled with the pod that uses the GPU.
+        machine.create("trains", with_gpu_limit(shell("main", SERVE)));
         machine.pod("trains", "readiness", is_ready).await;
         let figures = metrics(&rk.node).await;
         let own = r#"namespace="default",pod="trains",container="main""#;
         let of_pod = figures.lines().find(|line| line.starts_with("DCGM_FI_DEV_GPU_TEMP{") && line.contains(own));
         assert!(of_pod.is_some_and(|line| line.contains("UUID=\"GPU-")), "{figures}");
-        // Who did not ask gets nothing, whatever the variable says.
+        // A pod that requests no GPU gets none, whatever its environment says.
         let mut curious = shell("main", "busybox ls -l /dev | busybox grep nvidia || echo none");
         curious["env"] = json!([{"name": "NVIDIA_VISIBLE_DEVICES", "value": "all"}]);
         machine.create("curious", json!({"restartPolicy": "Never", "containers": [curious]}));

@@ -1,4 +1,4 @@
-//! One pod's whole life, rk's own restart included.
+//! The whole lifecycle of one pod, including a restart of rk.
 
 use std::fs;
 use std::net::TcpListener;
@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use node::ContainerHandle;
 use serde_json::{Value, json};
 
-use crate::machine::{IMAGE, Machine, Running, container, is_ready, on_a_machine, waits_for};
+use crate::test_host::{IMAGE, RunningNode, TestHost, container, is_ready, on_test_host, waits_for};
 use crate::waits::{shows, until};
 
 fn web() -> Value {
@@ -35,21 +35,21 @@ pub(crate) fn settings(colour: &str) -> ConfigMap {
 }
 
 #[test]
-fn a_pods_whole_life() {
-    on_a_machine(|machine, rk| async move {
-        // It starts once the object it needs is there.
+fn full_pod_lifecycle() {
+    on_test_host(|machine, rk| async move {
+        // The pod starts once the object that it references exists.
         machine.create("web", web());
         machine.api.put(&settings("blue")).unwrap();
         let (id, restarts) = machine.pod("web", "readiness", is_ready).await;
         assert_eq!(restarts, 0);
         until("its words", &machine.path("logs/pods"), || machine.log("web", "web", 0).ends_with("blue\n")).await;
-        let handle = runs_as_told(&machine, &rk, &id);
+        let handle = runs_as_specified(&machine, &rk, &id);
         // A changed ConfigMap shows in the running container's volume.
         let volumes = machine.path("agent/pods").join(machine.uid("web")).join("volumes");
         let colour = volumes.join("kubernetes.io~configmap/config/colour");
         machine.api.put(&settings("green")).unwrap();
         shows(&colour, "green\n").await;
-        // rk goes and comes back: the same container, not restarted, its volumes still kept current.
+        // After a restart of rk it is the same container, not restarted, and its volumes are still updated.
         let rk = machine.restart(rk, |api| api.put(&settings("red")).unwrap()).await;
         shows(&colour, "red\n").await;
         assert_eq!(machine.pod("web", "the adopted container", is_ready).await, (id.clone(), 0));
@@ -60,9 +60,9 @@ fn a_pods_whole_life() {
 }
 
 #[test]
-fn a_change_is_seen_while_an_image_takes_its_time() {
-    on_a_machine(|machine, rk| async move {
-        // Whoever connects hears nothing.
+fn spec_change_is_observed_during_a_slow_pull() {
+    on_test_host(|machine, rk| async move {
+        // A registry that accepts connections and never responds.
         let registry = TcpListener::bind("127.0.0.1:0").unwrap();
         let image = format!("{}/slow:1", registry.local_addr().unwrap());
         machine.create("slow", json!({"containers": [{"name": "c", "image": image}]}));
@@ -78,7 +78,7 @@ fn a_change_is_seen_while_an_image_takes_its_time() {
     });
 }
 
-fn runs_as_told(machine: &Machine, rk: &Running, id: &str) -> ContainerHandle {
+fn runs_as_specified(machine: &TestHost, rk: &RunningNode, id: &str) -> ContainerHandle {
     let pod = machine.api.get::<Pod>("default", "web").unwrap();
     let status = pod.status.unwrap();
     assert_eq!(status.phase.as_deref(), Some("Running"));
@@ -91,8 +91,8 @@ fn runs_as_told(machine: &Machine, rk: &Running, id: &str) -> ContainerHandle {
     handle
 }
 
-/// A container that dies is replaced, and the end of the former one is told.
-async fn dies_and_comes_back(machine: &Machine, rk: &Running, handle: &ContainerHandle, id: &str) {
+/// A container that dies is replaced, and its termination is reported.
+async fn dies_and_comes_back(machine: &TestHost, rk: &RunningNode, handle: &ContainerHandle, id: &str) {
     rk.runtime.kill(&handle.id, 9).await.unwrap();
     let again = machine.pod("web", "the restart", |pod| is_ready(pod).filter(|(_, restarts)| *restarts == 1)).await;
     assert_ne!(again.0, id);
@@ -102,8 +102,8 @@ async fn dies_and_comes_back(machine: &Machine, rk: &Running, handle: &Container
     assert!(rk.node.container("default", "web", None, "web", true).unwrap().log_path.exists());
 }
 
-/// Deleted, it ends by itself within its grace, and nothing of it is left.
-async fn leaves_nothing(machine: &Machine, rk: &Running) {
+/// The deleted pod exits within its grace period and leaves nothing behind.
+async fn leaves_nothing(machine: &TestHost, rk: &RunningNode) {
     machine.api.delete::<Pod>("default", "web").unwrap();
     machine.gone("web").await;
     assert!(rk.runtime.list_pods().is_empty());

@@ -1,4 +1,4 @@
-//! Limits on what a pod takes of its node beside processor and memory.
+//! Limits on a pod's use of the node other than CPU: ephemeral storage, processes and memory.
 
 use std::fs;
 use std::path::Path;
@@ -7,11 +7,11 @@ use k8s_openapi::api::core::v1::Pod;
 use runtime::PodId;
 use serde_json::json;
 
-use crate::machine::{NODE, SERVE, is_phase, is_ready, on_a_machine, shell};
+use crate::test_host::{NODE, SERVE, is_phase, is_ready, on_test_host, shell};
 
 #[test]
-fn pods_that_fill_the_disk_beyond_their_limits_go_and_their_neighbour_stays() {
-    on_a_machine(|machine, rk| async move {
+fn pods_over_their_storage_limit_are_evicted_and_others_stay() {
+    on_test_host(|machine, rk| async move {
         let write = |to: &str| shell("c", &format!("busybox dd if=/dev/zero of={to} bs=1M count=8; {SERVE}"));
         let mut cache = write("/cache/file");
         cache["volumeMounts"] = json!([{"name": "cache", "mountPath": "/cache"}]);
@@ -19,7 +19,7 @@ fn pods_that_fill_the_disk_beyond_their_limits_go_and_their_neighbour_stays() {
         machine.create("volume", json!({"containers": [cache], "volumes": volumes}));
         let mut layer = write("/file");
         layer["resources"] = json!({"limits": {"ephemeral-storage": "4Mi"}});
-        // That it calls itself critical keeps it from going for others' needs, not for its own excess.
+        // A critical priority exempts it from node-pressure eviction, but not from its own limits.
         let critical =
             json!({"containers": [layer], "priority": 2_000_001_000, "priorityClassName": "system-node-critical"});
         machine.create("layer", critical);
@@ -42,7 +42,7 @@ fn pods_that_fill_the_disk_beyond_their_limits_go_and_their_neighbour_stays() {
 
 #[test]
 fn processes_and_memory_are_limited() {
-    on_a_machine(|machine, rk| async move {
+    on_test_host(|machine, rk| async move {
         machine.create("web", json!({"containers": [shell("c", SERVE)]}));
         machine.pod("web", "readiness", is_ready).await;
         let group = rk.runtime.pod_status(&PodId::new(machine.uid("web"))).unwrap().cgroup_path;
@@ -68,8 +68,8 @@ fn processes_and_memory_are_limited() {
 }
 
 #[test]
-fn a_pod_that_began_without_a_limit_on_processes_gets_none_while_it_runs() {
-    on_a_machine(|machine, rk| async move {
+fn running_pod_without_pids_limit_does_not_get_one() {
+    on_test_host(|machine, rk| async move {
         let cpu = |limit: &str| json!({"limits": {"cpu": limit}});
         let mut web = shell("c", SERVE);
         web["resources"] = cpu("200m");
@@ -79,7 +79,7 @@ fn a_pod_that_began_without_a_limit_on_processes_gets_none_while_it_runs() {
         let files = ["/sys/fs/cgroup/pids", "/sys/fs/cgroup"].map(|tree| Path::new(tree).join(&group[1..]));
         let file = files.map(|group| group.join("pids.max")).into_iter().find(|file| file.exists());
         let meanwhile = |api: &client::testing::FakeApi| {
-            // As an older rk has made it.
+            // This is how an older rk created it.
             file.iter().for_each(|file| fs::write(file, "max").unwrap());
             let mut pod: Pod = api.get("default", "web").unwrap();
             pod.spec.as_mut().unwrap().containers[0].resources = serde_json::from_value(cpu("300m")).unwrap();

@@ -1,23 +1,23 @@
-//! A node with the real runtime and the real network, against an API server in memory.
+//! Tests of a node with the real container runtime and network, against an in-memory API server.
 //!
-//! Needs root and a static busybox for the image; where they lack, each test says so and passes.
+//! They need root, and a static busybox for the image. Without those, each test prints a note and passes.
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod configuration;
+mod crash_recovery;
 mod devices;
-mod endings;
-mod killed;
 mod lifecycle;
 mod limits;
-mod machine;
 #[expect(dead_code, reason = "the rest is for the tests of the GPUs' own crate")]
 #[path = "../../../../gpu/tests/it/support.rs"]
 mod nvidia;
 mod offline;
 mod plugin;
 mod probes;
-mod statics;
-mod users;
+mod static_pods;
+mod termination;
+mod test_host;
+mod user_namespaces;
 mod volumes;
 mod waits;

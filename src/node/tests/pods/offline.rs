@@ -1,22 +1,22 @@
-//! A machine that comes up while no API server answers.
+//! A node that starts while no API server is reachable.
 
-use client::{Keeper, ObjectKey};
+use client::{ObjectCacheBackend, ObjectKey};
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use runtime::ContainerState;
 use serde_json::json;
 
-use crate::machine::{Machine, NODE, Running, SERVE, is_phase, is_ready, on_a_machine, shell};
+use crate::test_host::{NODE, RunningNode, SERVE, TestHost, is_phase, is_ready, on_test_host, shell};
 use crate::waits::until;
 
-fn runs(rk: &Running, uid: &str) -> bool {
+fn runs(rk: &RunningNode, uid: &str) -> bool {
     let status = rk.runtime.pod_status(&uid.into());
     status.is_ok_and(|pod| pod.containers.iter().any(|container| container.state == ContainerState::Running))
 }
 
-/// A claim with a volume of the built-in provisioner, whose folder is still to be made.
-fn local_volume(machine: &Machine) {
+/// A claim with a volume of the built-in provisioner, whose directory does not exist yet.
+fn local_volume(machine: &TestHost) {
     let volume = json!({
         "metadata": {"name": "pv", "uid": "pv", "labels": {"rk.io/local-volume-node": NODE},
             "annotations": {"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"}},
@@ -29,8 +29,8 @@ fn local_volume(machine: &Machine) {
 }
 
 #[test]
-fn pods_run_without_a_server_and_what_it_missed_is_made_up_for() {
-    on_a_machine(|machine, rk| async move {
+fn pods_run_offline_and_catch_up_when_a_server_returns() {
+    on_test_host(|machine, rk| async move {
         let settings = json!({"metadata": {"name": "settings", "namespace": "default"}, "data": {"word": "hello"}});
         machine.api.put(&serde_json::from_value::<ConfigMap>(settings).unwrap()).unwrap();
         let mut serves = shell("c", &format!("echo $WORD; {SERVE}"));

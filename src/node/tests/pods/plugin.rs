@@ -1,5 +1,5 @@
-//! A vendor's device plugin as they are written: it serves at a socket of its own, registers at the kubelet's, tells of
-//! its devices again and again, and ends when it is dropped. It has its own account of the published messages.
+//! A fake device plugin that behaves like a vendor's: it serves on its own socket, registers at the kubelet's, streams
+//! its device list, and exits when it is dropped. It has its own definitions of the protobuf messages.
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
@@ -55,7 +55,7 @@ struct Ids {
     ids: Vec<String>,
 }
 
-/// Both an allocation's request and the answer about preferences.
+/// Used as both the Allocate request and the GetPreferredAllocation response.
 #[derive(Clone, PartialEq, Message)]
 struct Containers {
     #[prost(message, repeated, tag = "1")]
@@ -88,7 +88,7 @@ pub(crate) struct Cdi {
     pub(crate) name: String,
 }
 
-/// What a container gets.
+/// The Allocate response for one container.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Allocated {
     #[prost(map = "string, string", tag = "1")]
@@ -108,7 +108,7 @@ struct Answers {
 }
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
-/// By unit, whether it is healthy.
+/// The health of each unit.
 type Units = BTreeMap<String, bool>;
 
 pub(crate) struct Plugin {
@@ -129,7 +129,8 @@ fn units(all: &[(&str, bool)]) -> Units {
 }
 
 impl Plugin {
-    /// Serves beside the kubelet's socket. Each container gets `gives`, and the variable `UNITS`. It prefers its last units.
+    /// Serves next to the kubelet's socket. Each container gets `gives` and the variable `UNITS`. The plugin prefers
+    /// its last units.
     pub(crate) fn serve(folder: &Path, resource: &str, all: &[(&str, bool)], gives: Allocated) -> Plugin {
         let path = folder.join("vendor.sock");
         drop(std::fs::remove_file(&path));
@@ -148,7 +149,7 @@ impl Plugin {
         Plugin { folder: folder.to_owned(), resource: resource.to_owned(), units: sender, serving }
     }
 
-    /// Announces itself to whoever has the kubelet's socket; gives gRPC's code and words.
+    /// Registers at the kubelet's socket, and returns the gRPC status code and message.
     pub(crate) async fn register(&self) -> (String, String) {
         let request = Register {
             version: "v1beta1".into(),
@@ -207,7 +208,7 @@ async fn respond(
             StreamBody::new(lists.boxed()).boxed_unsync()
         }
         "/v1beta1.DevicePlugin/GetPreferredAllocation" => {
-            // Of the request only the first list is looked at: what is available.
+            // Only the request's first list, the available devices, is read.
             let available = Containers::decode(message).unwrap().containers.remove(0).ids;
             one(&Containers { containers: vec![Ids { ids: available.into_iter().rev().collect() }] })
         }

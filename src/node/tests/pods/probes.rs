@@ -3,11 +3,11 @@
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use crate::machine::{SERVE, container, is_ready, on_a_machine, shell};
+use crate::test_host::{SERVE, container, is_ready, on_test_host, shell};
 
 #[test]
 fn an_http_probe_makes_a_pod_ready() {
-    on_a_machine(|machine, rk| async move {
+    on_test_host(|machine, rk| async move {
         let mut web = shell("c", "mkdir -p /www; echo ok > /www/healthz; exec busybox httpd -f -p 8080 -h /www");
         web["command"] =
             json!(["sh", "-c", "busybox mkdir -p /www; echo ok > /www/healthz; exec busybox httpd -f -p 8080 -h /www"]);
@@ -21,8 +21,8 @@ fn an_http_probe_makes_a_pod_ready() {
 }
 
 #[test]
-fn a_failed_liveness_probe_restarts() {
-    on_a_machine(|machine, rk| async move {
+fn failed_liveness_probe_restarts_container() {
+    on_test_host(|machine, rk| async move {
         let mut sick = shell("c", SERVE);
         sick["livenessProbe"] = json!({"exec": {"command": ["sh", "-c", "echo sick; exit 1"]}, "periodSeconds": 1,
             "failureThreshold": 1});
@@ -37,7 +37,7 @@ fn a_failed_liveness_probe_restarts() {
 
 #[test]
 fn a_post_start_hook_runs_before_the_container_counts_as_started() {
-    on_a_machine(|machine, rk| async move {
+    on_test_host(|machine, rk| async move {
         let mut web = shell("c", SERVE);
         web["lifecycle"] = json!({"postStart": {"exec": {"command": ["sh", "-c", "echo hooked > /hooked"]}}});
         web["readinessProbe"] = json!({"exec": {"command": ["busybox", "test", "-f", "/hooked"]}, "periodSeconds": 1});
@@ -48,8 +48,8 @@ fn a_post_start_hook_runs_before_the_container_counts_as_started() {
 }
 
 #[test]
-fn a_failed_post_start_hook_kills() {
-    on_a_machine(|machine, rk| async move {
+fn failed_post_start_hook_kills_container() {
+    on_test_host(|machine, rk| async move {
         let mut web = shell("c", SERVE);
         web["lifecycle"] = json!({"postStart": {"exec": {"command": ["sh", "-c", "exit 4"]}}});
         machine.create("hook", json!({"containers": [web]}));

@@ -6,12 +6,12 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Secret
 use objects::local_volumes::{FINALIZER, NODE as LABEL, PROVISIONED_BY, PROVISIONER, SIZE};
 use serde_json::json;
 
-use crate::machine::{IMAGE, NODE, is_phase, on_a_machine, shell};
+use crate::test_host::{IMAGE, NODE, is_phase, on_test_host, shell};
 use crate::waits::vanishes;
 
 #[test]
-fn all_kinds_of_volumes_hold_what_they_should() {
-    on_a_machine(|machine, rk| async move {
+fn all_volume_types_have_the_expected_contents() {
+    on_test_host(|machine, rk| async move {
         let secret: Secret = serde_json::from_value(
             json!({"metadata": {"name": "key", "namespace": "default"}, "data": {"pw": "aHVzaA=="}}),
         )
@@ -53,7 +53,7 @@ fn all_kinds_of_volumes_hold_what_they_should() {
         assert_eq!(machine.log("vol", "c", 0), "hush\n440\napp=\"vol\"\ntmpfs\nread-only\n4242:2777\n1\n");
         assert_eq!(fs::read_to_string(host.join("file")).unwrap(), "kept\n");
         assert_eq!(fs::read_to_string(host.join("sub/deep/file")).unwrap(), "part\n");
-        // A finished pod's volumes are taken away while its object stays.
+        // A finished pod's volumes are torn down while its object remains.
         let folder = machine.path("agent/pods").join(machine.uid("vol"));
         vanishes(&folder.join("volumes")).await;
         assert!(folder.exists());
@@ -64,8 +64,8 @@ fn all_kinds_of_volumes_hold_what_they_should() {
 }
 
 #[test]
-fn a_local_volume_is_found_by_its_name_below_the_pods_folder_until_the_pod_ends() {
-    on_a_machine(|machine, rk| async move {
+fn local_volume_is_exposed_by_name_in_the_pod_directory_until_it_ends() {
+    on_test_host(|machine, rk| async move {
         let disk = machine.path("disk");
         fs::create_dir(&disk).unwrap();
         fs::write(disk.join("file"), "kept").unwrap();
@@ -91,8 +91,8 @@ fn a_local_volume_is_found_by_its_name_below_the_pods_folder_until_the_pod_ends(
 }
 
 #[test]
-fn data_of_a_volume_that_was_deleted_while_rk_was_away_goes_at_once() {
-    on_a_machine(|machine, rk| async move {
+fn data_of_volume_deleted_while_rk_was_down_is_removed_at_once() {
+    on_test_host(|machine, rk| async move {
         let folder = machine.path("storage/pvc-1");
         fs::create_dir_all(&folder).unwrap();
         let meta = json!({
@@ -108,8 +108,8 @@ fn data_of_a_volume_that_was_deleted_while_rk_was_away_goes_at_once() {
 }
 
 #[test]
-fn an_image_is_a_folder_to_read_and_not_to_run() {
-    on_a_machine(|machine, rk| async move {
+fn image_volume_is_read_only_and_noexec() {
+    on_test_host(|machine, rk| async move {
         let script = "busybox readlink /image/bin/sh; busybox ls /part; (/part/busybox true) 2>/dev/null || echo not run; \
                       (echo x > /image/x) 2>/dev/null || echo read-only";
         let mut c = shell("c", script);
@@ -123,7 +123,7 @@ fn an_image_is_a_folder_to_read_and_not_to_run() {
         assert_eq!(machine.log("files", "c", 0), "busybox\nbusybox\nsh\nnot run\nread-only\n");
         c["volumeMounts"] = json!([{"name": "image", "mountPath": "/image", "subPath": "none"}]);
         machine.create("part", json!({"containers": [c.clone()], "volumes": [volume(IMAGE)]}));
-        machine.event("part", "Failed", "the image of volume \"image\" has no \"none\"").await;
+        machine.event("part", "Failed", "the image of volume \"image\" does not contain \"none\"").await;
         machine.create("absent", json!({"containers": [c], "volumes": [volume("rk.local/none:1")]}));
         machine.event("absent", "ErrImageNeverPull", "rk.local/none:1").await;
         (machine, rk)
@@ -131,8 +131,8 @@ fn an_image_is_a_folder_to_read_and_not_to_run() {
 }
 
 #[test]
-fn a_volume_that_cannot_be_had_is_told_to_whoever_mounts_it() {
-    on_a_machine(|machine, rk| async move {
+fn unavailable_volume_is_reported_on_the_pod_that_mounts_it() {
+    on_test_host(|machine, rk| async move {
         let spec = |source: serde_json::Value| {
             let mut volume = source;
             volume["name"] = json!("v");
@@ -150,7 +150,7 @@ fn a_volume_that_cannot_be_had_is_told_to_whoever_mounts_it() {
         let failed = "MountVolume.SetUp failed for volume \"v\" : ";
         machine.event("secret", "FailedMount", &format!("{failed}secret \"none\" not found")).await;
         machine.event("fc", "FailedMount", &format!("{failed}fc volumes are not supported by this node")).await;
-        machine.event("pages", "FailedMount", "takes a container that requests huge pages").await;
+        machine.event("pages", "FailedMount", "requires a container that requests huge pages").await;
         machine.event("host", "FailedMount", "hostPath type check failed: /no/such/file is not a file").await;
         machine.pod("unused", "success", is_phase("Succeeded")).await;
         (machine, rk)

@@ -1,4 +1,4 @@
-//! Waits for what happens on the machine without the API being told.
+//! Waits for changes on the host that are not visible in the API.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,18 +9,18 @@ use std::time::Instant;
 
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
-use runtime::tree::{self, Entry, Visitor};
+use runtime::dir_tree::{self, Entry, Visitor};
 
-use crate::machine::DEADLINE;
+use crate::test_host::DEADLINE;
 
-/// Milliseconds after which it is looked again all the same: not everything leaves a trace in files.
-const LOOK: u16 = 1000;
+/// The polling interval in milliseconds, because not every change shows in a file.
+const POLL_MILLIS: u16 = 1000;
 
-/// Waits until `holds`, and looks whenever something changes below the folder `near`.
+/// Waits until `holds` is true, checking whenever something changes below the directory `near`.
 pub(crate) async fn until(what: &str, near: &Path, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     loop {
-        // Before the look: what changes after it is not missed.
+        // Watch before checking, so that no change is missed.
         let changes = Changes::below(near);
         if holds() {
             return;
@@ -30,12 +30,12 @@ pub(crate) async fn until(what: &str, near: &Path, mut holds: impl FnMut() -> bo
     }
 }
 
-/// Waits for a file or folder to be no more.
+/// Waits until a file or directory no longer exists.
 pub(crate) async fn vanishes(path: &Path) {
     until(&format!("the end of {}", path.display()), path.parent().unwrap(), || !path.exists()).await;
 }
 
-/// Waits for somebody to listen at a socket.
+/// Waits until a process listens on a socket.
 pub(crate) async fn listens(socket: &Path) {
     let what = format!("somebody at {}", socket.display());
     until(&what, socket.parent().unwrap(), || UnixStream::connect(socket).is_ok()).await;
@@ -50,35 +50,35 @@ pub(crate) async fn shows(path: &Path, content: &str) {
 struct Changes(Inotify);
 
 impl Changes {
-    fn below(folder: &Path) -> Self {
+    fn below(dir: &Path) -> Self {
         let mut changes = Self(Inotify::init(InitFlags::IN_CLOEXEC).unwrap());
-        // What is not there yet is found by the next look.
-        if let Ok(top) = File::open(folder) {
-            changes.watch(folder);
-            tree::walk(top, &mut changes).ok();
+        // A directory that does not exist yet is found by the next check.
+        if let Ok(top) = File::open(dir) {
+            changes.watch(dir);
+            dir_tree::walk(top, &mut changes).ok();
         }
         changes
     }
 
-    fn watch(&self, folder: &Path) {
+    fn watch(&self, dir: &Path) {
         let what = AddWatchFlags::IN_CREATE
             | AddWatchFlags::IN_DELETE
             | AddWatchFlags::IN_MOVE
             | AddWatchFlags::IN_ATTRIB
             | AddWatchFlags::IN_CLOSE_WRITE;
-        // It may be gone already.
-        self.0.add_watch(folder, what).ok();
+        // The directory may already have been removed.
+        self.0.add_watch(dir, what).ok();
     }
 
     fn next(&self) {
-        // A signal is as good a reason to look.
-        poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], LOOK).ok();
+        // An interruption by a signal just causes another check.
+        poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], POLL_MILLIS).ok();
     }
 }
 
 impl Visitor for Changes {
     fn entry(&mut self, entry: &Entry<'_>) -> io::Result<bool> {
-        let is_folder = entry.is_folder()?;
+        let is_folder = entry.is_dir()?;
         if is_folder {
             self.watch(&entry.path());
         }

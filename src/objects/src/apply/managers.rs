@@ -19,7 +19,7 @@ pub(super) enum Operation {
     Update,
 }
 
-/// Who an entry is of, as conflicts name it.
+/// The manager of an entry, as shown in conflict messages.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Owner {
@@ -51,12 +51,12 @@ impl fmt::Display for Owner {
 }
 
 impl Owner {
-    /// Whether this is who writes. Who applies is another than who updates, even by one name.
+    /// Whether this entry belongs to `writer`. Apply and Update are separate managers even with the same name.
     fn is(&self, writer: &Writer<'_>, operation: Operation) -> bool {
         self.operation == operation && self.manager == writer.manager && self.subresource == writer.subresource
     }
 
-    /// What no two entries of an object have in common.
+    /// The key that is unique among an object's entries.
     fn identity(&self) -> (u8, &str, &str, &str) {
         let version = if self.operation == Operation::Apply { "" } else { &self.api_version };
         (self.operation as u8, &self.manager, &self.subresource, version)
@@ -69,18 +69,18 @@ struct Entry {
     fields: FieldSet,
 }
 
-/// What the form of `fieldsV1` is called.
-const FORM: &str = "FieldsV1";
+/// The value of `fieldsType`.
+const FIELDS_TYPE: &str = "FieldsV1";
 
 impl Entry {
     fn from_json(entry: &Value) -> Option<Self> {
-        let owner = Owner::deserialize(entry).ok().filter(|_| entry["fieldsType"] == FORM)?;
+        let owner = Owner::deserialize(entry).ok().filter(|_| entry["fieldsType"] == FIELDS_TYPE)?;
         Some(Self { owner, fields: FieldSet::from_json(&entry["fieldsV1"]) })
     }
 
     fn into_json(self) -> Option<Value> {
         let mut entry = serde_json::to_value(self.owner).ok()?;
-        entry["fieldsType"] = FORM.into();
+        entry["fieldsType"] = FIELDS_TYPE.into();
         entry["fieldsV1"] = self.fields.into_json();
         Some(entry)
     }
@@ -93,9 +93,9 @@ pub(super) struct Managers {
 }
 
 impl Managers {
-    /// Reads them off an object. An entry that cannot be read owns nothing; of several for one manager, as a client leaves them
-    /// that renames managers, the last counts.
-    pub(super) fn of(object: &Value) -> Self {
+    /// Parses an object's entries, dropping invalid ones. If a manager has duplicate entries, as after a rename by a
+    /// client, the last one wins.
+    pub(super) fn from_object(object: &Value) -> Self {
         let entries = object.pointer("/metadata/managedFields").and_then(Value::as_array);
         let mut entries: Vec<Entry> = entries.into_iter().flatten().filter_map(Entry::from_json).collect();
         let places = entries.iter().enumerate().map(|(place, entry)| (entry.owner.identity(), place));
@@ -111,7 +111,7 @@ impl Managers {
         self.entries.is_empty()
     }
 
-    /// Writes them into an object, oldest first.
+    /// Writes the entries into `object`, oldest first.
     pub(super) fn store(mut self, object: &mut Value) {
         self.entries.retain(|entry| !entry.fields.is_empty());
         self.fold_ancient();
@@ -144,7 +144,7 @@ impl Managers {
         ANCIENT.clone_into(&mut oldest.owner.manager);
     }
 
-    /// Gives an object that had no managers yet to a first one, so that an apply can conflict with it.
+    /// Assigns the fields of an untracked object to `before-first-apply`, so that an apply can conflict with them.
     pub(super) fn adopt(&mut self, fields: FieldSet, api_version: &str, writer: &Writer<'_>) {
         let owner = Owner {
             manager: BEFORE_FIRST_APPLY.to_owned(),
@@ -156,7 +156,7 @@ impl Managers {
         self.entries.push(Entry { owner, fields });
     }
 
-    /// Sets what `writer` applied; returns what it had applied before.
+    /// Replaces the fields that `writer` applied, and returns the previous set.
     pub(super) fn replace_applied(
         &mut self,
         writer: &Writer<'_>,
@@ -185,8 +185,9 @@ impl Managers {
         applied.map(|entry| entry.owner.api_version.as_str())
     }
 
-    /// What `writer` applied, and what others own in that version. `None` where others own fields in a third one, `known` aside.
-    pub(super) fn apart(mut self, writer: &Writer<'_>, known: &str) -> Option<(FieldSet, FieldSet)> {
+    /// Returns the fields that `writer` applied and those that others own in that version. Returns `None` if others own
+    /// fields in a third version (not `known`).
+    pub(super) fn split_applied(mut self, writer: &Writer<'_>, known: &str) -> Option<(FieldSet, FieldSet)> {
         let applied = self.entries.iter().position(|entry| entry.owner.is(writer, Operation::Apply))?;
         let applied = self.entries.remove(applied);
         self.entries.retain(|entry| entry.owner.api_version != known);
@@ -194,14 +195,14 @@ impl Managers {
         is_alike.then(|| (applied.fields, self.union()))
     }
 
-    /// Notes by other names what `writer` applied.
+    /// Replaces the fields that `writer` applied with their names in another version.
     pub(super) fn rename_applied(&mut self, writer: &Writer<'_>, fields: FieldSet) {
         if let Some(entry) = self.entries.iter_mut().find(|entry| entry.owner.is(writer, Operation::Apply)) {
             entry.fields = fields;
         }
     }
 
-    /// Adds to what `writer` owns by updating.
+    /// Adds fields to the `Update` entry of `writer`.
     pub(super) fn extend_updated(&mut self, writer: &Writer<'_>, api_version: &str, fields: FieldSet) {
         let known = self
             .entries
@@ -223,7 +224,7 @@ impl Managers {
         self.entries.push(Entry { owner, fields });
     }
 
-    /// What others than `writer`, who applies, own of `fields`, but for what is `inherited`.
+    /// The parts of `fields` that other managers own, excluding `inherited`.
     pub(super) fn conflicts(
         &self,
         writer: &Writer<'_>,
@@ -239,13 +240,13 @@ impl Managers {
         shared.filter(|(_, shared)| !shared.is_empty()).collect()
     }
 
-    /// Takes `fields` from all others than `writer`.
+    /// Removes `fields` from every manager except `writer`.
     pub(super) fn take_over(&mut self, writer: &Writer<'_>, operation: Operation, fields: &FieldSet) {
         let others = self.entries.iter_mut().filter(|entry| !entry.owner.is(writer, operation));
         others.for_each(|entry| entry.fields.subtract(fields));
     }
 
-    /// Nobody owns what is gone.
+    /// Drops ownership of removed fields.
     pub(super) fn forget_removed(&mut self, removed: &FieldSet) {
         self.entries.iter_mut().for_each(|entry| entry.fields.subtract(removed));
     }
@@ -264,7 +265,7 @@ pub(super) fn clear(object: &mut Value) {
     }
 }
 
-/// API times have whole seconds.
+/// Truncates to whole seconds, the precision of API timestamps.
 fn seconds(time: Timestamp) -> Timestamp {
     Timestamp::from_second(time.as_second()).unwrap_or(time)
 }

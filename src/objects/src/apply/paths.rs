@@ -16,7 +16,7 @@ impl FieldSet {
         !self.member && self.children.is_empty()
     }
 
-    /// Reads `fieldsV1`. What is no object is an empty set.
+    /// Parses `fieldsV1`. A non-object yields an empty set.
     pub fn from_json(value: &Value) -> Self {
         let mut set = Self::default();
         let Some(members) = value.as_object() else { return set };
@@ -38,7 +38,8 @@ impl FieldSet {
         self.clone().into_json()
     }
 
-    /// As [`to_json`](Self::to_json), without a copy of each edge: a pod has a hundred of them, and each write writes them all.
+    /// Like [`to_json`](Self::to_json), but does not copy the edges. A pod has about a hundred, and every write
+    /// serializes them all.
     pub(super) fn into_json(self) -> Value {
         let mut members = Map::new();
         if self.member && !self.children.is_empty() {
@@ -66,7 +67,7 @@ impl FieldSet {
         }
     }
 
-    /// As [`extend`](Self::extend), without a copy where there was nothing.
+    /// Like [`extend`](Self::extend), but moves new subtrees instead of copying them.
     pub(super) fn absorb(&mut self, other: Self) {
         if self.is_empty() { *self = other } else { self.extend(&other) }
     }
@@ -86,10 +87,10 @@ impl FieldSet {
         common
     }
 
-    /// Takes the paths of `other` out of this set.
+    /// Removes the paths of `other` from this set.
     pub(super) fn subtract(&mut self, other: &Self) {
         self.member &= !other.member;
-        // Many small sets may have to give to one large one.
+        // Iterate over the smaller set: one large set may be subtracted from many small ones.
         if self.children.len() < other.children.len() {
             return self.children.retain(|edge, child| match other.children.get(edge) {
                 Some(other) => {
@@ -109,7 +110,7 @@ impl FieldSet {
         }
     }
 
-    /// Takes out a dotted path of field names, with all beneath it.
+    /// Removes a dotted path of field names and its subtree.
     pub(super) fn remove_path(&mut self, path: &str) {
         let (name, rest) = path.split_once('.').map_or((path, None), |(name, rest)| (name, Some(rest)));
         let edge = format!("f:{name}");
@@ -124,7 +125,7 @@ impl FieldSet {
         }
     }
 
-    /// Takes out a field itself, but nothing beneath it.
+    /// Removes the field itself, but keeps its children.
     pub(super) fn drop_claim(&mut self, name: &str) {
         let edge = format!("f:{name}");
         if let Some(child) = self.children.get_mut(edge.as_str()) {
@@ -135,7 +136,7 @@ impl FieldSet {
         }
     }
 
-    /// Every path as people read it: `.spec.containers[name="web"].image`.
+    /// Every path in human-readable form: `.spec.containers[name="web"].image`.
     pub fn paths(&self) -> Vec<String> {
         let mut found = Vec::new();
         self.collect("", &mut found);

@@ -1,4 +1,4 @@
-//! Walks of objects along their schema: the fields an object sets, what changed between two, merging and pruning.
+//! Schema-guided traversal of objects: field sets, diffs, merging and pruning.
 
 use super::paths::FieldSet;
 use crate::schema::{ListType, MapType, Schema, Type};
@@ -14,7 +14,7 @@ pub(super) struct KeyError {
     key: String,
 }
 
-/// What differs from an old object to a new one.
+/// The difference between an old and a new object.
 #[derive(Debug, Default)]
 pub(super) struct Change {
     pub(super) added: FieldSet,
@@ -28,7 +28,7 @@ enum Shape<'a> {
     Members(&'a Map<String, Value>),
     /// Item by item, each with its edge.
     Items(Vec<(String, &'a Value)>),
-    /// As one.
+    /// As an atomic value.
     Atom,
 }
 
@@ -43,12 +43,12 @@ fn shape<'a>(value: &'a Value, schema: Option<&Schema>) -> Result<Shape<'a>, Key
     }
 }
 
-/// As [`shape`], but a list whose items lack keys, as an old object may have one, is walked as one.
+/// Like [`shape`], but treats a list whose items lack keys as atomic. Old objects may contain such lists.
 fn parts<'a>(value: &'a Value, schema: Option<&Schema>) -> Shape<'a> {
     shape(value, schema).unwrap_or(Shape::Atom)
 }
 
-/// Objects without a schema are walked, as upstream does with what it deduces.
+/// Objects without a schema are granular, like upstream's deduced types.
 fn granular(schema: Option<&Schema>) -> bool {
     schema.is_none_or(|schema| {
         matches!(schema.ty(), Type::Object | Type::Map | Type::Any) && schema.map_type() == MapType::Granular
@@ -76,18 +76,20 @@ fn edge(index: usize, item: &Value, schema: &Schema) -> Result<String, KeyError>
     Ok(format!("k:{}", Value::Object(keys)))
 }
 
-/// Where in a list each edge is first.
-fn places<'e>(edges: impl DoubleEndedIterator<Item = &'e String> + ExactSizeIterator) -> HashMap<&'e str, usize> {
+/// The index of the first occurrence of each edge.
+fn first_indices<'e>(
+    edges: impl DoubleEndedIterator<Item = &'e String> + ExactSizeIterator,
+) -> HashMap<&'e str, usize> {
     edges.enumerate().rev().map(|(place, edge)| (edge.as_str(), place)).collect()
 }
 
-/// Those that are there more than once.
+/// Edges that occur more than once.
 fn repeated<'e>(edges: impl Iterator<Item = &'e String>) -> BTreeSet<String> {
     let mut seen = HashSet::new();
     edges.filter(|edge| !seen.insert(edge.as_str())).cloned().collect()
 }
 
-fn beneath<'s>(schema: Option<&'s Schema>, edge: &str) -> Option<&'s Schema> {
+fn child_schema<'s>(schema: Option<&'s Schema>, edge: &str) -> Option<&'s Schema> {
     let schema = schema?;
     edge.strip_prefix("f:").map_or_else(|| schema.items(), |name| schema.field(name))
 }
@@ -107,7 +109,7 @@ fn collect(value: &Value, schema: Option<&Schema>, set: &mut FieldSet) -> Result
         Shape::Members(members) if !members.is_empty() => {
             for (name, child) in members {
                 let edge = format!("f:{name}");
-                collect(child, beneath(schema, &edge), set.child(&edge))?;
+                collect(child, child_schema(schema, &edge), set.child(&edge))?;
             }
         }
         Shape::Items(items) if !items.is_empty() => {
@@ -115,7 +117,7 @@ fn collect(value: &Value, schema: Option<&Schema>, set: &mut FieldSet) -> Result
                 let child = set.child(&edge);
                 child.member = true;
                 if !repeated.contains(&edge) {
-                    collect(item, beneath(schema, &edge), child)?;
+                    collect(item, child_schema(schema, &edge), child)?;
                 }
             }
         }
@@ -130,7 +132,7 @@ pub(super) fn compare(old: &Value, new: &Value, schema: &Schema) -> Change {
         return Change::default();
     }
     let mut change = Change::between(Some(old), Some(new), Some(schema), "");
-    // The object itself is nobody's.
+    // The root object has no owner.
     for set in [&mut change.added, &mut change.modified, &mut change.removed] {
         set.member = false;
     }
@@ -138,14 +140,14 @@ pub(super) fn compare(old: &Value, new: &Value, schema: &Schema) -> Change {
 }
 
 impl Change {
-    /// What differs between two values under `edge` that are not equal.
+    /// The difference between two unequal values under `edge`.
     fn between(old: Option<&Value>, new: Option<&Value>, schema: Option<&Schema>, edge: &str) -> Self {
         let mut change = Self::default();
         let parts = |value| parts(value, schema);
         match (old.map(parts), new.map(parts)) {
             (Some(old), Some(new)) if old.is_granular() && new.is_granular() => change.add_parts(&old, &new, schema),
             (Some(_), Some(_)) => change.modified.member = true,
-            (None, Some(new)) => change.added = all_of(&new, schema, edge),
+            (None, Some(new)) => change.added = added_fields(&new, schema, edge),
             (Some(old), None) => {
                 change.removed.member = true;
                 change.add_parts(&old, &Shape::Atom, schema);
@@ -162,15 +164,15 @@ impl Change {
         new.each(|edge, value| {
             let before = before(&edge);
             if before != Some(value) && !repeated.contains(&edge) {
-                self.add(&edge, Self::between(before, Some(value), beneath(schema, &edge), &edge));
+                self.add(&edge, Self::between(before, Some(value), child_schema(schema, &edge), &edge));
             }
         });
         old.each(|edge, value| {
             if after(&edge).is_none() {
-                self.add(&edge, Self::between(Some(value), None, beneath(schema, &edge), &edge));
+                self.add(&edge, Self::between(Some(value), None, child_schema(schema, &edge), &edge));
             }
         });
-        let (old, new) = (old.under(&repeated), new.under(&repeated));
+        let (old, new) = (old.items_by_edge(&repeated), new.items_by_edge(&repeated));
         for (edge, items) in &new {
             let before = old.get(edge);
             if before != Some(items) {
@@ -192,20 +194,20 @@ impl Change {
     }
 }
 
-/// The fields of what was not there before, which is all that there is to a new object.
-fn all_of(new: &Shape<'_>, schema: Option<&Schema>, edge: &str) -> FieldSet {
+/// All fields of a newly added value.
+fn added_fields(new: &Shape<'_>, schema: Option<&Schema>, edge: &str) -> FieldSet {
     let mut all = FieldSet { member: new.is_empty() || claims_itself(edge, schema), ..FieldSet::default() };
     let repeated = new.repeated();
     new.each(|edge, value| {
-        let schema = beneath(schema, &edge);
+        let schema = child_schema(schema, &edge);
         let value = if repeated.contains(&edge) { Shape::Atom } else { parts(value, schema) };
-        let fields = all_of(&value, schema, &edge);
+        let fields = added_fields(&value, schema, &edge);
         all.children.entry(edge.into_boxed_str()).or_default().absorb(fields);
     });
     all
 }
 
-/// Maps and list items are fields of their own; objects with named properties are but their properties.
+/// Maps and list items can be owned themselves. In an object with named properties, only the properties can be owned.
 fn claims_itself(edge: &str, schema: Option<&Schema>) -> bool {
     let item = !edge.is_empty() && !edge.starts_with("f:");
     item || schema.is_none_or(|schema| schema.fields().is_empty() && !schema.is_list())
@@ -216,7 +218,7 @@ impl<'a> Shape<'a> {
         !matches!(self, Shape::Atom)
     }
 
-    /// Whether there are no parts; what is walked as one has none.
+    /// Whether the value has no children. An atomic value has none.
     fn is_empty(&self) -> bool {
         match self {
             Shape::Members(members) => members.is_empty(),
@@ -225,14 +227,14 @@ impl<'a> Shape<'a> {
         }
     }
 
-    /// Edges of several items each, as objects have them that were not applied: such items are one field together.
+    /// Edges shared by several items, which updates can create. Such items count as one field.
     fn repeated(&self) -> BTreeSet<String> {
         let Shape::Items(items) = self else { return BTreeSet::new() };
         repeated(items.iter().map(|(edge, _)| edge))
     }
 
-    /// The items of each of these edges that there is.
-    fn under<'e>(&self, edges: &'e BTreeSet<String>) -> HashMap<&'e str, Vec<&'a Value>> {
+    /// Groups the list items that have one of `edges` by edge.
+    fn items_by_edge<'e>(&self, edges: &'e BTreeSet<String>) -> HashMap<&'e str, Vec<&'a Value>> {
         let mut found: HashMap<&str, Vec<&Value>> = HashMap::new();
         let Shape::Items(items) = self else { return found };
         for (edge, item) in items {
@@ -243,11 +245,11 @@ impl<'a> Shape<'a> {
         found
     }
 
-    /// Finds parts by the edges of `others`, each in the same time however many there are.
+    /// Returns a constant-time lookup for the edges of `others`.
     fn finder(&self, others: &Self) -> impl Fn(&str) -> Option<&'a Value> {
         let (members, items) = match self {
             Shape::Members(members) => (Some(*members), HashMap::new()),
-            // Of items with one edge, which old objects may have, the first counts.
+            // Old objects may have items with duplicate keys; the first one wins.
             Shape::Items(items) if !others.is_empty() => {
                 (None, items.iter().rev().map(|(edge, item)| (edge.as_str(), *item)).collect())
             }
@@ -268,8 +270,8 @@ impl<'a> Shape<'a> {
     }
 }
 
-/// The paths of all lists and objects in `value` that can only be set as one.
-pub(super) fn atoms(value: &Value, schema: &Schema, path: &str, found: &mut Vec<String>) {
+/// Collects the paths of all atomic lists and objects in `value`.
+pub(super) fn collect_atomic_paths(value: &Value, schema: &Schema, path: &str, found: &mut Vec<String>) {
     match value {
         Value::Object(members) => {
             if schema.map_type() == MapType::Atomic {
@@ -277,7 +279,7 @@ pub(super) fn atoms(value: &Value, schema: &Schema, path: &str, found: &mut Vec<
             }
             for (name, member) in members {
                 if let Some(field) = schema.field(name).filter(|_| schema.values().is_none()) {
-                    atoms(member, field, &format!("{path}.{name}"), found);
+                    collect_atomic_paths(member, field, &format!("{path}.{name}"), found);
                 }
             }
         }
@@ -287,21 +289,21 @@ pub(super) fn atoms(value: &Value, schema: &Schema, path: &str, found: &mut Vec<
             }
             let Some(of) = schema.items() else { return };
             for (index, item) in items.iter().enumerate() {
-                atoms(item, of, &format!("{path}[{index}]"), found);
+                collect_atomic_paths(item, of, &format!("{path}[{index}]"), found);
             }
         }
         _ => {}
     }
 }
 
-/// Lays `config` over `live`.
+/// Merges `config` into `live`.
 pub(super) fn merge(live: &Value, config: Value, schema: &Schema) -> Result<Value, KeyError> {
     merge_value(live, config, Some(schema))
 }
 
 fn merge_value(live: &Value, config: Value, schema: Option<&Schema>) -> Result<Value, KeyError> {
     match (shape(live, schema)?, config) {
-        // Who sets nothing in it leaves others theirs.
+        // Null keeps the fields that other managers set.
         (parts, Value::Null) if schema.is_some() && !parts.is_empty() => Ok(live.clone()),
         (Shape::Members(members), Value::Object(config)) => {
             let kept = members.iter().filter(|(name, _)| !config.contains_key(*name));
@@ -320,15 +322,15 @@ fn merge_value(live: &Value, config: Value, schema: Option<&Schema>) -> Result<V
     }
 }
 
-/// Items of `config` come in its order; an item only `live` has keeps its place before the next that both have, and so comes
-/// before what is new there.
+/// Items of `config` keep their order. An item that is only in `live` stays before the next item that both lists have,
+/// and so precedes any new items at that position.
 fn merge_items(live: &[(String, &Value)], config: Vec<Value>, schema: Option<&Schema>) -> Result<Value, KeyError> {
     let Some(list) = schema else { return Ok(Value::Array(config)) };
     let mut edges = Vec::with_capacity(config.len());
     for (index, item) in config.iter().enumerate() {
         edges.push(edge(index, item, list)?);
     }
-    let (in_live, in_config) = (places(live.iter().map(|(edge, _)| edge)), places(edges.iter()));
+    let (in_live, in_config) = (first_indices(live.iter().map(|(edge, _)| edge)), first_indices(edges.iter()));
     let mut shared = repeated(live.iter().map(|(edge, _)| edge));
     shared.extend(repeated(edges.iter()));
     let mut next = None;
@@ -347,7 +349,7 @@ fn merge_items(live: &[(String, &Value)], config: Vec<Value>, schema: Option<&Sc
             }
         }
         merged.push(match in_live.get(edge.as_str()) {
-            Some(_) if shared.contains(edge) => whole(item, list),
+            Some(_) if shared.contains(edge) => with_default_keys(item, list),
             Some(own) => merge_value(live[*own].1, item, list.items())?,
             None => item,
         });
@@ -356,8 +358,8 @@ fn merge_items(live: &[(String, &Value)], config: Vec<Value>, schema: Option<&Sc
     Ok(Value::Array(merged))
 }
 
-/// An item of which nobody can say which one it was before: as it is applied, with the keys that it leaves to their defaults.
-fn whole(mut item: Value, list: &Schema) -> Value {
+/// An item that cannot be matched to a live item: the applied value, with omitted keys defaulted.
+fn with_default_keys(mut item: Value, list: &Schema) -> Value {
     for name in list.map_keys() {
         let default = list.items().and_then(|items| items.field(name)).and_then(Schema::default_value);
         if let (Some(fields), Some(default)) = (item.as_object_mut(), default) {
@@ -367,7 +369,7 @@ fn whole(mut item: Value, list: &Schema) -> Value {
     item
 }
 
-/// Takes away what `former` has and `owned` has no part of.
+/// Removes the fields that are in `former` but not in `owned`.
 pub(super) fn prune(value: &mut Value, former: &FieldSet, owned: &FieldSet, schema: &Schema) {
     prune_value(value, former, owned, Some(schema));
 }
@@ -382,7 +384,7 @@ fn prune_value(value: &mut Value, former: &FieldSet, owned: &FieldSet, schema: O
                 former.children.iter().filter_map(|(path, child)| Some((path, path.strip_prefix("f:")?, child)));
             for (path, name, child) in fields {
                 let Some(field) = members.get_mut(name) else { continue };
-                let of = beneath(schema, path);
+                let of = child_schema(schema, path);
                 match owned.children.get(path) {
                     Some(kept) => prune_value(field, child, kept, of),
                     None if has_keys_of_its_own(field, child, of) => {
@@ -402,9 +404,9 @@ fn prune_value(value: &mut Value, former: &FieldSet, owned: &FieldSet, schema: O
                 match (former.children.get(path.as_str()), owned.children.get(path.as_str())) {
                     (None, _) => true,
                     (Some(_), None) => false,
-                    // Who set a field of an item does not keep the item, which would be without all else.
+                    // Owning one field of an item does not keep the item, which would lose all its other fields.
                     (Some(child), Some(kept)) if child.member && !kept.member => false,
-                    // They are one field together, of which nothing goes alone.
+                    // Items with duplicate keys count as one field and are not pruned individually.
                     _ if repeated.contains(&path) => true,
                     (Some(child), Some(kept)) => {
                         prune_value(item, child, kept, list.items());
@@ -417,16 +419,16 @@ fn prune_value(value: &mut Value, former: &FieldSet, owned: &FieldSet, schema: O
     }
 }
 
-/// Whether a map, such as that of annotations, has keys that were not applied: the server may have set them, and they stay. Of an
-/// object with named properties what is left are defaults, which go with it.
+/// Whether a map, such as annotations, has keys that were not applied. The server may have set them, so they stay. In a
+/// struct, the remaining fields are defaults and are pruned with it.
 fn has_keys_of_its_own(value: &Value, applied: &FieldSet, schema: Option<&Schema>) -> bool {
     let is_map = schema.is_some_and(|schema| schema.values().is_some() && schema.map_type() == MapType::Granular);
     let mut members = value.as_object().filter(|_| is_map).into_iter().flatten();
     members.any(|(name, _)| !applied.children.contains_key(format!("f:{name}").as_str()))
 }
 
-/// In an applied configuration null means the same as absent, but where it is a value as any other. Upstream refuses it in fields of custom
-/// objects that have no null; charts are full of such.
+/// Removes nulls from an applied configuration, except in nullable fields. Upstream rejects nulls in non-nullable
+/// fields of custom resources, but Helm charts often contain them.
 pub(super) fn strip_nulls(value: &mut Value, schema: &Schema) {
     match value {
         Value::Object(members) => {

@@ -1,4 +1,4 @@
-//! Storage classes and drivers, webhooks and policies, aggregated APIs.
+//! Table columns for storage classes, CSI drivers, webhooks, admission policies and APIServices.
 
 use jiff::Timestamp;
 use k8s_openapi::api::admissionregistration::v1::{
@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use serde_json::Value;
 
-use super::{Column, age, name, name_of_class, none_if_empty, some};
+use super::{Column, age, name, name_of_class, none_if_empty, truncated_list};
 use crate::selector::format_label_selector;
 
 pub const STORAGE_CLASS: &[Column] = &[
@@ -64,7 +64,7 @@ pub fn csi_driver(driver: &CSIDriver, now: Timestamp) -> Vec<Value> {
     ]
 }
 
-/// Kinds whose only fact is how many of something they hold.
+/// Cells for kinds that show only a name, a count and the age.
 pub fn count(meta: &ObjectMeta, count: usize, now: Timestamp) -> Vec<Value> {
     vec![name(meta), count.into(), age(meta, now)]
 }
@@ -101,7 +101,7 @@ pub fn volume_attachment(attachment: &VolumeAttachment, now: Timestamp) -> Vec<V
     ]
 }
 
-/// Columns of a name, one more text and the age.
+/// The Name, DriverName and Age columns.
 pub const DRIVER_NAME: &[Column] = &[Column::NAME, Column::new("DriverName", "string"), Column::AGE];
 pub const HANDLER: &[Column] = &[Column::NAME, Column::new("Handler", "string"), Column::AGE];
 pub const SIGNER_NAME: &[Column] = &[Column::NAME, Column::new("SignerName", "string")];
@@ -172,7 +172,7 @@ pub fn mutating_policy_binding(binding: &MutatingAdmissionPolicyBinding, now: Ti
     vec![name(&binding.metadata), policy.into(), reference.into(), age(&binding.metadata, now)]
 }
 
-/// Parameters by name, or by what selects them. Whether they have namespaces is not known here.
+/// Formats a `paramRef` by name or by selector. Whether the parameter kind is namespaced is not known here.
 fn param_ref(reference: Option<&ParamRef>) -> String {
     let Some(reference) = reference else { return "<unset>".to_owned() };
     match (&reference.namespace, &reference.name, &reference.selector) {
@@ -202,7 +202,7 @@ pub fn storage_version(version: &StorageVersion, now: Timestamp) -> Vec<Value> {
             format!("{id}={}", server.encoding_version)
         })
         .collect();
-    let shown = some(&servers, "<unset>");
+    let shown = truncated_list(&servers, "<unset>");
     vec![name(&version.metadata), encoding.into(), shown.into(), age(&version.metadata, now)]
 }
 
@@ -212,7 +212,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn bindings_say_which_parameters_they_take() {
+    fn bindings_show_param_ref() {
         let shown = |reference: Value| {
             let binding = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingAdmissionPolicyBinding",
                 "metadata": {"name": "b"}, "spec": {"policyName": "p", "paramRef": reference}});
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_say_how_much_they_change() {
+    fn policies_show_mutation_count() {
         let policy: MutatingAdmissionPolicy = serde_json::from_value(json!({"apiVersion": "admissionregistration.k8s.io/v1",
             "kind": "MutatingAdmissionPolicy", "metadata": {"name": "p"},
             "spec": {"paramKind": {"apiVersion": "v1", "kind": "ConfigMap"}, "mutations": [{"patchType": "JSONPatch"}]}}))

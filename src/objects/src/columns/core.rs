@@ -1,4 +1,4 @@
-//! Nodes, namespaces, events, configuration, volumes, quotas.
+//! Table columns for nodes, namespaces, events, ConfigMaps, Secrets, volumes and quotas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -152,7 +152,7 @@ pub fn event(event: &Event, now: Timestamp) -> Vec<Value> {
     ]
 }
 
-/// Component and host, from whichever generation of fields has them.
+/// The component and host, from the old or the new event fields.
 fn source(event: &Event) -> String {
     let source = event.source.clone().unwrap_or_default();
     let either = |old: Option<String>, new: &Option<String>| {
@@ -291,7 +291,7 @@ pub fn component_status(component: &ComponentStatus) -> Vec<Value> {
 
 pub const LEASE: &[Column] = &[Column::NAME, Column::new("Holder", "string"), Column::AGE];
 
-/// Age of anything with a creation time, for kinds that show one more text.
+/// The cells for kinds whose columns are a name, one string and the age.
 pub fn name_text_age(meta: &ObjectMeta, text: &str, now: Timestamp) -> Vec<Value> {
     vec![name(meta), text.into(), since(meta.creation_timestamp.as_ref(), now).into()]
 }
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn events_show_series_and_singles() {
+    fn events_show_series_and_single_occurrences() {
         let cells = |extra: Value| {
             let mut object = json!({"apiVersion": "v1", "kind": "Event", "metadata": {"name": "e"}, "type": "Normal",
                 "reason": "Pulled", "message": " hello\n", "involvedObject": {"kind": "Pod", "name": "p"},

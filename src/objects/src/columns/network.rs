@@ -1,4 +1,4 @@
-//! Services, endpoints, ingresses and policies.
+//! Table columns for Services, endpoints, Ingresses and NetworkPolicies.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Endpoints, LoadBalancerStatus, Service, ServicePort, ServiceSpec};
@@ -7,7 +7,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressRule, Netwo
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
-use super::{Column, SHOWN, age, name, name_of_class, none_if_empty, some};
+use super::{Column, MAX_LISTED_ITEMS, age, name, name_of_class, none_if_empty, truncated_list};
 use crate::selector::{format_label_selector, format_labels};
 
 pub const SERVICE: &[Column] = &[
@@ -79,7 +79,7 @@ fn external_ip(service: &Service, spec: &ServiceSpec) -> String {
         "ClusterIP" | "NodePort" => joined("<none>"),
         "LoadBalancer" => {
             let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-            match balanced(balancer) {
+            match load_balancer_addresses(balancer) {
                 addresses if addresses.is_empty() => joined("<pending>"),
                 addresses if external.is_empty() => addresses,
                 addresses => format!("{addresses},{}", external.join(",")),
@@ -90,7 +90,7 @@ fn external_ip(service: &Service, spec: &ServiceSpec) -> String {
     }
 }
 
-fn balanced(status: Option<&LoadBalancerStatus>) -> String {
+fn load_balancer_addresses(status: Option<&LoadBalancerStatus>) -> String {
     let ingress = status.and_then(|status| status.ingress.as_deref()).unwrap_or_default();
     let address = |(ip, host): (&Option<String>, &Option<String>)| ip.clone().or_else(|| host.clone());
     addresses(ingress.iter().filter_map(|ingress| address((&ingress.ip, &ingress.hostname))))
@@ -113,9 +113,9 @@ pub fn endpoints(endpoints: &Endpoints, now: Timestamp) -> Vec<Value> {
             }
         }
     }
-    // Nothing at all is told from addresses of which none is ready.
+    // Distinguish no addresses from no ready addresses.
     let empty = if endpoints.subsets.as_ref().is_none_or(Vec::is_empty) { "<none>" } else { "" };
-    vec![name(&endpoints.metadata), some(&list, empty).into(), age(&endpoints.metadata, now)]
+    vec![name(&endpoints.metadata), truncated_list(&list, empty).into(), age(&endpoints.metadata, now)]
 }
 
 fn host_port(ip: &str, port: i32) -> String {
@@ -138,8 +138,8 @@ pub fn endpoint_slice(slice: &EndpointSlice, now: Timestamp) -> Vec<Value> {
     vec![
         name(&slice.metadata),
         slice.address_type.clone().into(),
-        some(&ports, "<unset>").into(),
-        some(&addresses, "<unset>").into(),
+        truncated_list(&ports, "<unset>").into(),
+        truncated_list(&addresses, "<unset>").into(),
         age(&slice.metadata, now),
     ]
 }
@@ -163,9 +163,9 @@ pub fn ingress(ingress: &Ingress, now: Timestamp) -> Vec<Value> {
 fn hosts(rules: &[IngressRule]) -> String {
     let mut hosts: Vec<&str> = Vec::new();
     for rule in rules {
-        if hosts.len() == SHOWN {
-            // Rules for any host count, too.
-            return format!("{} + {} more...", hosts.join(","), rules.len() - SHOWN);
+        if hosts.len() == MAX_LISTED_ITEMS {
+            // Rules without a host are counted too.
+            return format!("{} + {} more...", hosts.join(","), rules.len() - MAX_LISTED_ITEMS);
         }
         hosts.extend(rule.host.as_deref().filter(|host| !host.is_empty()));
     }
@@ -244,12 +244,12 @@ mod tests {
     }
 
     #[test]
-    fn long_lists_are_counted() {
+    fn long_lists_are_truncated_with_a_count() {
         let object: Endpoints = serde_json::from_value(json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": {},
             "subsets": [{"addresses": [{"ip": "1.1.1.1"}, {"ip": "1.1.1.2"}], "ports": [{"port": 80}, {"port": 81}]}]}))
         .unwrap();
         assert_eq!(endpoints(&object, now())[1], "1.1.1.1:80,1.1.1.2:80,1.1.1.1:81 + 1 more...");
-        assert_eq!(some(&[], "<unset>"), "<unset>");
+        assert_eq!(truncated_list(&[], "<unset>"), "<unset>");
         let waiting: Endpoints =
             serde_json::from_value(json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": {},
             "subsets": [{"notReadyAddresses": [{"ip": "1.1.1.1"}], "ports": [{"port": 80}]}]}))
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_class_of_ingresses_is_marked() {
+    fn marks_default_ingress_class() {
         let class: IngressClass = serde_json::from_value(json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
             "metadata": {"name": "web", "annotations": {"ingressclass.kubernetes.io/is-default-class": "true"}},
             "spec": {"controller": "example.com/c", "parameters": {"apiGroup": "example.com", "kind": "P", "name": "p"}}}))

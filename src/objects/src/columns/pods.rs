@@ -1,4 +1,4 @@
-//! Pods: the STATUS column's reason, and restarts.
+//! Table columns for pods, including the STATUS reason and the restart count.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, ContainerState, ContainerStatus, Pod, PodSpec, PodStatus};
@@ -20,7 +20,7 @@ pub const COLUMNS: &[Column] = &[
     Column::wide("Readiness Gates", "string"),
 ];
 
-/// What the containers' states add up to.
+/// A summary of the container statuses.
 #[derive(Default)]
 struct Summary {
     reason: String,
@@ -82,7 +82,7 @@ fn summarize(pod: &Pod, spec: &PodSpec, status: &PodStatus) -> Summary {
     }
     let (initializing, sidecars) = init_phase(&mut summary, spec, status);
     if !initializing || has_condition(status, "Initialized") {
-        // Once past initialization only the sidecars' restarts still count.
+        // After initialization, sidecars are the only init containers whose restarts count.
         summary.restarts = sidecars.restarts;
         summary.last_restart = sidecars.last_restart;
         main_phase(&mut summary, status);
@@ -119,7 +119,7 @@ fn init_phase(summary: &mut Summary, spec: &PodSpec, status: &PodStatus) -> (boo
         }
         let waiting = state.waiting.as_ref().and_then(|waiting| waiting.reason.as_deref()).unwrap_or_default();
         summary.reason = match &state.terminated {
-            Some(_) => format!("Init:{}", ended_reason(state)),
+            Some(_) => format!("Init:{}", termination_reason(state)),
             None if !waiting.is_empty() && waiting != "PodInitializing" => format!("Init:{waiting}"),
             None => format!("Init:{n}/{}", containers.len()),
         };
@@ -128,8 +128,8 @@ fn init_phase(summary: &mut Summary, spec: &PodSpec, status: &PodStatus) -> (boo
     (false, sidecars)
 }
 
-/// `Error`, `Signal:9` or `ExitCode:1` of a container that has ended.
-fn ended_reason(state: &ContainerState) -> String {
+/// `Error`, `Signal:9` or `ExitCode:1` for a terminated container.
+fn termination_reason(state: &ContainerState) -> String {
     let Some(ended) = &state.terminated else { return String::new() };
     match (ended.reason.as_deref().unwrap_or_default(), ended.signal.unwrap_or(0)) {
         ("", 0) => format!("ExitCode:{}", ended.exit_code),
@@ -147,7 +147,7 @@ fn main_phase(summary: &mut Summary, status: &PodStatus) {
         if !waiting.is_empty() {
             summary.reason = waiting.to_owned();
         } else if state.terminated.is_some() {
-            summary.reason = ended_reason(state);
+            summary.reason = termination_reason(state);
             if state.terminated.as_ref().is_some_and(|ended| ended.exit_code != 0) {
                 failure = Some(summary.reason.clone());
             }
@@ -156,7 +156,7 @@ fn main_phase(summary: &mut Summary, status: &PodStatus) {
             summary.ready += 1;
         }
     }
-    // A container that is done hides neither those that run nor those that have failed.
+    // A completed container must not hide running or failed ones.
     if summary.reason == "Completed" {
         summary.reason = match failure {
             _ if running && has_condition(status, "Ready") => "Running".to_owned(),
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_is_done_hides_no_other() {
+    fn completed_container_does_not_hide_other_statuses() {
         let spec = json!({"containers": [{"name": "a"}, {"name": "b"}]});
         let done = container("a", json!({"state": {"terminated": {"exitCode": 0, "reason": "Completed"}}}));
         let shown = |other: Value, ready: &str| {
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_or_may_not_be_scheduled_yet_says_so() {
+    fn shows_terminating_and_scheduling_gated() {
         let gated = json!([{"type": "PodScheduled", "status": "False", "reason": "SchedulingGated"}]);
         assert_eq!(row(one(), json!({"phase": "Pending", "conditions": gated}), false)[2], "SchedulingGated");
         assert_eq!(row(one(), json!({"phase": "Running", "reason": "NodeLost"}), true)[2], "Unknown");

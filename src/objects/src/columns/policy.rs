@@ -1,4 +1,4 @@
-//! Budgets, autoscalers, RBAC, certificates, priorities, admission and flow control.
+//! Table columns for PodDisruptionBudgets, HPAs, RBAC, CSRs, PriorityClasses, PodGroups and flow control.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{
@@ -61,7 +61,7 @@ pub fn horizontal_pod_autoscaler(hpa: &HorizontalPodAutoscaler, now: Timestamp) 
     ]
 }
 
-/// Two metrics in full, the rest counted.
+/// Shows two metrics in full and a count of the rest.
 fn metrics(specs: &[MetricSpec], statuses: &[MetricStatus]) -> String {
     if specs.is_empty() {
         return "<none>".to_owned();
@@ -111,7 +111,7 @@ fn utilization(target: &MetricTarget, current: Option<&MetricValueStatus>) -> St
     format!("{now}/{}", percent(target.average_utilization, "<auto>"))
 }
 
-/// What is no figure of the pods themselves says where it is an average.
+/// Object and external metrics are marked when the target is an average.
 fn averaged(target: &MetricTarget, current: Option<&MetricValueStatus>) -> String {
     let mark = if target.average_value.is_some() { " (avg)" } else { "" };
     values(target, current) + mark
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_metric_is_told_in_its_own_way() {
+    fn formats_each_metric_type() {
         let shown = |spec: Value, status: Value| {
             metrics(&[serde_json::from_value(spec).unwrap()], &[serde_json::from_value(status).unwrap()])
         };
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_of_pods_say_how_far_they_are() {
+    fn pod_groups_show_status() {
         let shown = |conditions: Value| {
             let group: PodGroup = serde_json::from_value(json!({"apiVersion": "scheduling.k8s.io/v1beta1", "kind": "PodGroup",
                 "metadata": {"name": "g"}, "status": {"conditions": conditions},

@@ -1,4 +1,4 @@
-//! Workload kinds.
+//! Table columns for workload kinds.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet};

@@ -1,4 +1,4 @@
-//! Core events and `events.k8s.io` events: the same facts under other names.
+//! Conversion between core events and `events.k8s.io` events.
 
 use k8s_openapi::api::core::v1::{Event as CoreEvent, EventSeries as CoreSeries};
 use k8s_openapi::api::events::v1::{Event, EventSeries};

@@ -1,7 +1,7 @@
-//! `autoscaling/v1` and `autoscaling/v2` autoscalers.
+//! Conversion between `autoscaling/v1` and `autoscaling/v2` HPAs.
 //!
-//! v1 knows a CPU target only. What else v2 says goes through v1 as upstream's annotations, so that an update by an
-//! old client loses nothing.
+//! v1 has only a CPU target. The other v2 fields round-trip through upstream's annotations, so that an update by an old
+//! client loses nothing.
 
 use k8s_openapi::api::autoscaling::v1;
 use k8s_openapi::api::autoscaling::v2;
@@ -30,7 +30,7 @@ fn put<T: Serialize>(annotations: &mut Annotations, key: &str, value: Option<T>)
     }
 }
 
-/// The stored form.
+/// Converts to v2, the storage version.
 pub(super) fn to_v2(hpa: &v1::HorizontalPodAutoscaler) -> v2::HorizontalPodAutoscaler {
     let mut metadata = hpa.metadata.clone();
     let spec = hpa.spec.clone();
@@ -77,7 +77,7 @@ fn cpu_status(percent: i32) -> v2::MetricStatus {
     }
 }
 
-/// The CPU target, if the metric is just that.
+/// The CPU target, if the metric is a CPU utilization target.
 fn cpu_target(metric: &v2::MetricSpec) -> Option<i32> {
     let resource = metric.resource.as_ref().filter(|resource| resource.name == "cpu")?;
     resource.target.average_utilization

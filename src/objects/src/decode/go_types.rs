@@ -1,7 +1,7 @@
-//! Go names of Rust types, for error messages only.
+//! Go names of Rust types, for error messages.
 //!
-//! serde tells a deserializer the visitor's value type, and `type_name` spells it; that is enough to name
-//! `[]v1.Container`. The exact spelling is not relied on for anything but texts and for telling lists and maps.
+//! serde gives a deserializer the visitor's value type, and `type_name` returns its name. That is enough to produce
+//! `[]v1.Container`. The exact name is used only in messages and to recognize lists and maps.
 
 use std::any::type_name;
 use std::borrow::Cow;
@@ -47,15 +47,15 @@ fn generic<'a>(rust: &'a str, name: &str) -> Option<&'a str> {
     (head.rsplit("::").next() == Some(name)).then(|| rest.strip_suffix('>')).flatten()
 }
 
-/// Whether the type of this name is an optional `Vec` or `BTreeMap`, whichever is asked for.
+/// Whether the type named `rust` is an `Option` of the collection `what` (`Vec` or `BTreeMap`).
 pub(super) fn is_optional(rust: &str, what: &str) -> bool {
     generic(rust, "Option").is_some_and(|inner| generic(inner, what).is_some())
 }
 
-/// Checks base64 when `T` is a byte string, dropping line breaks as Go's decoder does.
+/// Validates base64 when `T` is a byte string, dropping line breaks as Go's decoder does.
 ///
 /// # Errors
-/// Go's complaint.
+/// Go's error message for invalid base64.
 pub(super) fn check_base64<T>(text: &str) -> Result<Cow<'_, str>, String> {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;

@@ -1,5 +1,6 @@
 //! Defaults of pods and pod templates.
 
+pub use crate::compat::in_defaults_pod::*;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
@@ -13,11 +14,11 @@ use crate::{quantity, resources};
 
 const GRACE_SECONDS: i64 = 30;
 
-/// `SetDefaults_Pod` and all below it.
+/// `SetDefaults_Pod` and the defaults of all nested types.
 pub fn pod(pod: &mut Pod) {
     let Some(spec) = &mut pod.spec else { return };
     spec_of_template(spec);
-    // Templates keep a negative one, as they always could: their pods come by here.
+    // Templates may keep a negative grace period for compatibility; it is corrected on their pods.
     spec.termination_grace_period_seconds =
         spec.termination_grace_period_seconds.map(|grace| if grace < 0 { 1 } else { grace });
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
@@ -41,9 +42,9 @@ fn requests_from_limits(resources: &mut ResourceRequirements) {
     }
 }
 
-/// `DefaultPodLevelResources`: what a pod asks for as a whole is completed from its containers, once all of them are there. Limits only where
-/// every container has one.
-pub fn whole_pod(spec: &mut PodSpec) {
+/// `DefaultPodLevelResources`: completes pod-level resources from the containers, once all containers are present. A
+/// limit is defaulted only if every container has one.
+pub fn pod_level_resources(spec: &mut PodSpec) {
     let Some(mut whole) = spec.resources.clone() else { return };
     let mut requests = whole.requests.take().unwrap_or_default();
     let mut limits = whole.limits.take().unwrap_or_default();
@@ -131,7 +132,7 @@ macro_rules! container_fields {
     }};
 }
 
-/// Amounts are kept to the thousandth.
+/// Rounds quantities up to milli precision.
 fn round(resources: &mut ResourceRequirements) {
     let lists = [&mut resources.limits, &mut resources.requests].into_iter().flatten();
     for amount in lists.flat_map(BTreeMap::values_mut) {
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_moving_tags_are_latest() {
+    fn detects_the_latest_tag() {
         for (image, expected) in [
             ("nginx", true),
             ("nginx:latest", true),
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_as_a_whole_has_what_its_containers_say() {
+    fn defaults_pod_level_resources_from_containers() {
         let with = |whole: serde_json::Value, containers: &[serde_json::Value]| {
             let named = |(n, resources)| serde_json::json!({"name": format!("c{n}"), "resources": resources});
             let containers: Vec<_> = containers.iter().enumerate().map(named).collect();
@@ -232,7 +233,7 @@ mod tests {
             let mut pod: Pod = serde_json::from_value(serde_json::json!({"metadata": {}, "spec": spec})).unwrap();
             super::pod(&mut pod);
             let mut spec = pod.spec.unwrap();
-            whole_pod(&mut spec);
+            pod_level_resources(&mut spec);
             serde_json::to_value(spec.resources).unwrap()
         };
         let bound = serde_json::json!({"limits": {"cpu": "50m", "memory": "50Mi"}});

@@ -8,14 +8,14 @@ use k8s_openapi::api::resource::v1::{Device, DeviceAttribute};
 
 use super::qualified;
 
-/// What all evaluations for one pod may cost.
+/// The cost limit for all evaluations for one pod.
 pub use expressions::Budget;
 
-/// Attributes and capacities of a device, at most.
-const MOST: u64 = 32;
+/// Limit per device.
+const MAX_ATTRIBUTES_AND_CAPACITIES: u64 = 32;
 
 static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
-    let map = |value| Type::Map(Arc::new(MapType { key: Type::STRING, value, most: MOST }));
+    let map = |value| Type::Map(Arc::new(MapType { key: Type::STRING, value, most: MAX_ATTRIBUTES_AND_CAPACITIES }));
     let device = Type::object([
         ("driver", Type::STRING),
         ("allowMultipleAllocations", Type::Bool),
@@ -31,15 +31,15 @@ pub struct Selector(Program);
 
 impl Selector {
     /// # Errors
-    /// What is wrong with the expression, as upstream words it.
+    /// Upstream's message if the expression is invalid.
     pub fn compile(expression: &str) -> Result<Self, String> {
         Self::check(expression, &mut 0)
     }
 
-    /// As [`Selector::compile`]; so many of its regular expressions are looked at, too. Each may take milliseconds.
+    /// Like [`Selector::compile`], but also checks a limited number of regular expressions. Each may take milliseconds.
     ///
     /// # Errors
-    /// What is wrong with the expression, as upstream words it.
+    /// Upstream's compilation error.
     pub fn check(expression: &str, patterns: &mut usize) -> Result<Self, String> {
         let program = ENVIRONMENT.compile_lean(expression, patterns);
         let program = program.map_err(|error| format!("compilation failed: {error}"))?;
@@ -58,17 +58,17 @@ impl Selector {
     /// When the expression fails on this device, such as for an attribute that it lacks.
     pub fn matches(&self, view: &View<'_>, budget: &mut Budget) -> Result<bool, String> {
         let result = self.0.evaluate(&[("device", view.0.clone())], budget).map_err(|error| error.to_string())?;
-        result.as_bool().ok_or_else(|| "the expression's result is no bool".to_owned())
+        result.as_bool().ok_or_else(|| "the expression did not evaluate to a bool".to_owned())
     }
 }
 
-/// A device as expressions see it: made once, for all selectors.
+/// A device as a CEL value. It is built once and shared by all selectors.
 #[derive(Debug)]
 pub struct View<'a>(Value<'a>);
 
 impl<'a> View<'a> {
     /// # Errors
-    /// When an attribute has no value that is known.
+    /// When an attribute has no value of a known type.
     pub fn new(driver: &'a str, device: &'a Device) -> Result<Self, String> {
         let mut attributes = Vec::new();
         for (name, attribute) in device.attributes.iter().flatten() {
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_device_says_of_itself_selects_it() {
+    fn selects_by_device_attributes() {
         for expression in [
             "device.driver == 'gpu.example.com'",
             "device.attributes['gpu.example.com'].model == 'A100' && device.attributes['gpu.example.com'].index == 0",
@@ -157,12 +157,12 @@ mod tests {
     }
 
     #[test]
-    fn an_attribute_that_is_not_there_is_an_error() {
+    fn missing_attribute_is_an_error() {
         assert_eq!(matches("device.attributes['gpu.example.com'].colour == 'red'"), Err("no such key: colour".into()));
     }
 
     #[test]
-    fn regular_expressions_are_looked_at_while_there_is_time_and_compiled_when_needed() {
+    fn checks_regexes_within_budget_and_compiles_lazily() {
         assert_eq!(matches("device.driver.matches('^gpu[.]')"), Ok(true));
         let (wrong, mut patterns) = ("device.driver.matches('(') || device.driver.matches('[')", 1);
         assert!(Selector::check(wrong, &mut patterns).unwrap_err().contains("invalid matches argument"));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_must_be_a_question() {
+    fn expression_must_evaluate_to_bool() {
         let error = Selector::compile("device.driver").unwrap_err();
         assert_eq!(error, "must evaluate to bool or the unknown type, not string");
         assert!(Selector::compile("device.").unwrap_err().starts_with("compilation failed: ERROR: <input>:1:"));

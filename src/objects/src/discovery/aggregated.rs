@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::kinds::{Catalog, GroupRows, Kind, Scope, Subresource, VersionRows};
 
-/// Which root is asked: `/api` holds the core group alone, `/apis` all others.
+/// The requested root path: `/api` has only the core group, `/apis` has all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Root {
     Api,
@@ -26,7 +26,7 @@ impl AggregatedVersion {
         }
     }
 
-    /// The media type such an answer is labelled with.
+    /// The `Content-Type` of the response.
     pub fn content_type(self) -> &'static str {
         match self {
             Self::V2 => "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",

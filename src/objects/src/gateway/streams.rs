@@ -1,4 +1,4 @@
-//! Kinds that the Gateway API has had since 1.5 and 1.6: further listeners for a Gateway, and routes for what is no HTTP.
+//! ListenerSet, TCPRoute and UDPRoute (Gateway API 1.5 and 1.6).
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
@@ -50,6 +50,6 @@ pub struct UDPRoute {
 #[serde(rename_all = "camelCase", default)]
 pub struct StreamRouteSpec {
     pub parent_refs: Vec<Reference>,
-    /// They say no more than those of TLSRoutes.
+    /// Same shape as TLSRoute rules.
     pub rules: Vec<TLSRouteRule>,
 }

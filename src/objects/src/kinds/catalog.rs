@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn every_built_in_group_has_a_place_in_the_order() {
+    fn every_built_in_group_is_in_group_order() {
         for kind in KINDS.iter() {
             assert!(GROUP_ORDER.contains(&kind.group.as_ref()), "{}", kind.group);
         }

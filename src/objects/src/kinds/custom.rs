@@ -1,4 +1,4 @@
-//! Rows from a CustomResourceDefinition.
+//! Builds [`Kind`] rows from a CustomResourceDefinition.
 
 use std::borrow::Cow;
 
@@ -8,8 +8,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 
 use super::{Kind, Scope, Subresource, Text, verbs};
 
-/// One row per served version. Names are those the CRD was accepted with (`status.acceptedNames`), or the wanted ones
-/// where none are accepted yet.
+/// One row per served version. The names come from `status.acceptedNames`, or from the spec if none are accepted yet.
 pub fn custom_rows(crd: &CustomResourceDefinition) -> Vec<Kind> {
     let stored = crd.spec.versions.iter().find(|v| v.storage).map_or("", |v| v.name.as_str());
     let served = crd.spec.versions.iter().filter(|v| v.served);

@@ -1,8 +1,8 @@
-//! The rows of the built-in kinds of Kubernetes v1.37 that are served by default (GA versions), and groups of pods, which are beta.
+//! The built-in kinds that Kubernetes v1.37 serves by default (GA versions), plus the beta PodGroup API.
 
 use super::{Kind, Scope, Subresource, Text, Verb, verbs};
 
-/// The static part of a row; what follows from it by rule (singular, prefix, definition name) is computed once.
+/// The static part of a row. The derived fields (singular, prefix, definition name) are computed once.
 struct Row {
     kind: &'static str,
     plural: &'static str,

@@ -1,14 +1,14 @@
-//! The addresses that load balancers may have of their own, as they are configured. Pure.
+//! Parses the load balancer address pool (`--load-balancer-pool`).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpAddrRange, IpNet, Ipv4AddrRange, Ipv4Net, Ipv6AddrRange, Ipv6Net};
 
-/// Ranges of addresses, each with its first and its last, which are of one family.
+/// Inclusive address ranges, each within one IP family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AddressPool(Vec<(IpAddr, IpAddr)>);
 
-/// Addresses of this very host, of one link, and of groups; and IPv4 ones in IPv6 clothes.
+/// Unspecified, loopback, link-local, multicast and IPv4-mapped addresses.
 const SPECIAL: [IpNet; 8] = [
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(0, 0, 0, 0), 8)),
     IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8)),
@@ -59,28 +59,30 @@ fn all(range: &(IpAddr, IpAddr)) -> Option<IpAddrRange> {
 }
 
 fn range(text: &str) -> Result<(IpAddr, IpAddr), String> {
-    let address =
-        |part: &str| part.trim().parse::<IpAddr>().map_err(|_| format!("{text:?}: {:?} is no IP address", part.trim()));
+    let address = |part: &str| {
+        part.trim().parse::<IpAddr>().map_err(|_| format!("{text:?}: {:?} is not an IP address", part.trim()))
+    };
     let (first, last) = if let Some((first, last)) = text.split_once('-') {
         (address(first)?, address(last)?)
     } else if text.contains('/') {
-        hosts(text.parse::<IpNet>().map_err(|_| format!("{text:?} is no network, such as 192.168.1.240/28"))?)
+        hosts(text.parse::<IpNet>().map_err(|_| format!("{text:?} is not a valid CIDR, such as 192.168.1.240/28"))?)
     } else {
         (address(text)?, address(text)?)
     };
     if first.is_ipv4() != last.is_ipv4() {
-        return Err(format!("{text:?} goes from an address of one family to one of the other"));
+        return Err(format!("{text:?} mixes IPv4 and IPv6 addresses"));
     }
     if first > last {
         return Err(format!("{text:?}: the first address comes after the last"));
     }
     if SPECIAL.into_iter().any(|network| AddressPool(vec![(first, last)]).overlaps(network)) {
-        return Err(format!("{text:?} has addresses that no machine can have in a network"));
+        return Err(format!("{text:?} contains reserved addresses, such as loopback, link-local or multicast"));
     }
     Ok((first, last))
 }
 
-/// The addresses of a network that machines have: the first means any router of it, or all of IPv4, as does the last there.
+/// The host addresses of a CIDR: without the network or subnet-router anycast address and, for IPv4, the broadcast
+/// address.
 fn hosts(network: IpNet) -> (IpAddr, IpAddr) {
     let whole = (network.network(), network.broadcast());
     if network.max_prefix_len() - network.prefix_len() < 2 {
@@ -122,14 +124,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_range() {
         for (text, words) in [
             ("192.0.2.20-192.0.2.10", "after the last"),
-            ("192.0.2.20-30", "\"30\" is no IP address"),
-            ("192.0.2.20-fd00::1", "one family"),
-            ("192.0.2.0/33", "no network"),
-            ("fe80::1", "no machine"),
-            ("126.0.0.1-128.0.0.1", "no machine"),
+            ("192.0.2.20-30", "\"30\" is not an IP address"),
+            ("192.0.2.20-fd00::1", "mixes IPv4 and IPv6"),
+            ("192.0.2.0/33", "not a valid CIDR"),
+            ("fe80::1", "reserved addresses"),
+            ("126.0.0.1-128.0.0.1", "reserved addresses"),
             ("home", "\"home\""),
         ] {
             let error = AddressPool::parse([text]).unwrap_err();

@@ -3,8 +3,8 @@
 use serde_json::{Map, Value, json};
 
 use super::Dialect;
+use super::descriptions::{DefinitionDescriptions, Descriptions};
 use super::schemas::{META, gvk, set_text};
-use super::texts::{DefinitionTexts, Texts};
 use crate::{kinds::Kind, strategy::SelectableField};
 
 /// The schema of one custom row.
@@ -14,7 +14,7 @@ pub struct CustomSchema<'a> {
     pub definition: &'a str,
     /// `openAPIV3Schema` as the CRD has it: JSON, which is decoded only for as long as its definition is being written.
     pub schema: Option<&'a str>,
-    /// What its objects can be selected by; of names and namespaces everybody knows.
+    /// The selectable fields, other than name and namespace.
     pub selectable: &'a [SelectableField],
 }
 
@@ -23,8 +23,8 @@ impl CustomSchema<'_> {
         self.schema.and_then(|text| serde_json::from_str(text).ok())
     }
 
-    /// Says in a definition what its objects can be selected by.
-    pub(super) fn select(&self, definition: &mut Value) {
+    /// Adds the kind's selectable fields to its definition.
+    pub(super) fn add_selectable_fields(&self, definition: &mut Value) {
         let own = self.selectable.iter().filter(|field| !field.label.starts_with("metadata."));
         let fields: Vec<Value> = own.map(|field| json!({"fieldPath": field.label})).collect();
         if !fields.is_empty() {
@@ -37,9 +37,9 @@ impl CustomSchema<'_> {
 const MODEL: &str = "io.k8s.api.core.v1.ConfigMap";
 const PRESERVES: &str = "x-kubernetes-preserve-unknown-fields";
 
-pub(super) fn object(dialect: Dialect, kind: &Kind, schema: Option<Value>, texts: &Texts) -> Value {
+pub(super) fn object(dialect: Dialect, kind: &Kind, schema: Option<Value>, texts: &Descriptions) -> Value {
     let kinds = json!([gvk(&kind.group, &kind.version, &kind.kind)]);
-    // Clients of Swagger 2.0 refuse fields that are not listed: of an object of any fields, none is.
+    // Swagger 2.0 clients reject unlisted fields, so an object that preserves unknown fields lists no properties.
     if dialect == Dialect::V2 && schema.as_ref().is_none_or(|schema| schema.get(PRESERVES) == Some(&Value::Bool(true)))
     {
         return json!({"type": "object", "x-kubernetes-group-version-kind": kinds});
@@ -54,20 +54,20 @@ pub(super) fn object(dialect: Dialect, kind: &Kind, schema: Option<Value>, texts
     out.insert("type".into(), "object".into());
     let properties = out.entry("properties").or_insert_with(|| json!({}));
     if let Value::Object(properties) = properties {
-        envelope(dialect, properties, "ObjectMeta", &texts.of(MODEL));
+        envelope(dialect, properties, "ObjectMeta", &texts.for_definition(MODEL));
     }
     out.insert("x-kubernetes-group-version-kind".into(), kinds);
     Value::Object(out)
 }
 
-pub(super) fn list(dialect: Dialect, kind: &Kind, texts: &Texts) -> Value {
+pub(super) fn list(dialect: Dialect, kind: &Kind, texts: &Descriptions) -> Value {
     let mut properties = Map::new();
     let text = format!("The {} found.", kind.plural);
     properties.insert(
         "items".into(),
         json!({"description": text, "type": "array", "items": dialect.reference(&kind.schema)}),
     );
-    envelope(dialect, &mut properties, "ListMeta", &texts.of(&format!("{MODEL}List")));
+    envelope(dialect, &mut properties, "ListMeta", &texts.for_definition(&format!("{MODEL}List")));
     json!({
         "type": "object",
         "required": ["items"],
@@ -76,7 +76,7 @@ pub(super) fn list(dialect: Dialect, kind: &Kind, texts: &Texts) -> Value {
     })
 }
 
-fn envelope(dialect: Dialect, properties: &mut Map<String, Value>, meta: &str, texts: &DefinitionTexts<'_>) {
+fn envelope(dialect: Dialect, properties: &mut Map<String, Value>, meta: &str, texts: &DefinitionDescriptions<'_>) {
     let reference = dialect.reference(&format!("{META}.{meta}"));
     let metadata = match dialect {
         Dialect::V2 => reference,
@@ -94,8 +94,8 @@ fn envelope(dialect: Dialect, properties: &mut Map<String, Value>, meta: &str, t
     }
 }
 
-/// What Swagger 2.0 has no words for is left out; a node that loses its meaning that way becomes one of any value. Clients read
-/// the document as a whole: one list without a type of its items, and they validate nothing any more.
+/// Drops what Swagger 2.0 cannot express; a node that loses its meaning accepts any value. One array without an item
+/// type would make clients reject the whole document.
 fn simplify(schema: &mut Map<String, Value>) {
     let is = |schema: &Map<String, Value>, key: &str| schema.get(key) == Some(&Value::Bool(true));
     let nullable = is(schema, "nullable");

@@ -101,7 +101,7 @@ fn wrapped(number: u64, inner: &Message) -> Message {
     outer
 }
 
-/// Any value: as YAML, which JSON is.
+/// Encodes any value as YAML, of which JSON is a subset.
 fn any(value: &Value) -> Message {
     let mut out = Message::default();
     out.bytes(2, format!("{value}\n").as_bytes());

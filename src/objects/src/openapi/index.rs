@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use super::Source;
 use crate::kinds::VersionRows;
 
-/// Of everything the documents' wording comes from in this executable.
+/// A hash of the built-in tables from which documents are generated.
 static TABLES: LazyLock<Sha256> = LazyLock::new(|| {
     let mut hash = Sha256::new();
     hash.update(env!("CARGO_PKG_VERSION"));
@@ -33,7 +33,7 @@ fn path(group: &str, version: &str) -> String {
 
 pub(super) fn hash(source: &Source<'_>, version: VersionRows<'_, '_>) -> String {
     let mut hash = TABLES.clone();
-    // descriptions differ only between builds: their size and check sum (the last bytes) tell them apart
+    // Descriptions change only between builds. Their size and checksum (the last bytes) identify them.
     let tail = source.descriptions.len().saturating_sub(8);
     hash.update(source.descriptions.get(tail..).unwrap_or_default());
     for kind in version.rows {

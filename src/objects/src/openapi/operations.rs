@@ -1,5 +1,5 @@
-//! One operation: its id, parameters, body, answers, and the marks kubectl looks for
-//! (`x-kubernetes-action`, `x-kubernetes-group-version-kind`, the `fieldValidation` parameter).
+//! OpenAPI operations: ID, parameters, body, responses, and what kubectl looks for (`x-kubernetes-action`,
+//! `x-kubernetes-group-version-kind`, the `fieldValidation` parameter).
 
 use serde_json::{Map, Value, json};
 
@@ -16,7 +16,7 @@ pub(super) enum Action {
     Patch,
     Delete,
     DeleteCollection,
-    /// With the method's word in operation ids: `Get`, `Post`, ...
+    /// Holds the HTTP method as operation IDs spell it: `Get`, `Post`, ...
     Connect(&'static str),
 }
 
@@ -35,7 +35,7 @@ impl Action {
         }
     }
 
-    /// The method's name as operation ids of connections hold it.
+    /// The HTTP method as it appears in the IDs of connect operations.
     pub(super) fn word(self) -> &'static str {
         match self {
             Self::Post => "Post",
@@ -48,14 +48,14 @@ impl Action {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum PathKind {
     Collection,
     AllNamespaces,
     Object,
     ProxyPath,
 }
 
-/// What a request or answer holds.
+/// A request or response body.
 pub(super) struct Body<'a> {
     group: &'a str,
     version: &'a str,
@@ -65,19 +65,19 @@ pub(super) struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    pub(super) fn of(kind: &'a Kind) -> Self {
+    pub(super) fn from_kind(kind: &'a Kind) -> Self {
         let definition = Some(kind.schema.to_string());
         Self { group: &kind.group, version: &kind.version, kind: &kind.kind, definition, sub: None }
     }
 
-    pub(super) fn of_subresource(kind: &'a Kind, sub: &'a Subresource) -> Self {
+    pub(super) fn from_subresource(kind: &'a Kind, sub: &'a Subresource) -> Self {
         let definition = body_definition(kind, sub);
         Self { group: &sub.group, version: &sub.version, kind: &sub.kind, definition, sub: Some(sub.name) }
     }
 }
 
-/// Bodies of subresources that are no resource of their own.
-const ANSWERS: [(&str, &str, &str, &str); 3] = [
+/// Subresource bodies that are not resources themselves.
+const SUBRESOURCE_BODIES: [(&str, &str, &str, &str); 3] = [
     ("io.k8s.api.autoscaling.v1.Scale", "autoscaling", "v1", "Scale"),
     ("io.k8s.api.policy.v1.Eviction", "policy", "v1", "Eviction"),
     ("io.k8s.api.authentication.v1.TokenRequest", "authentication.k8s.io", "v1", "TokenRequest"),
@@ -89,13 +89,13 @@ pub(super) fn body_definition(kind: &Kind, sub: &Subresource) -> Option<String> 
     if is(&kind.group, &kind.version, &kind.kind) {
         return Some(kind.schema.to_string());
     }
-    let answer = ANSWERS.iter().find(|(_, g, v, k)| is(g, v, k)).map(|a| a.0.to_owned());
+    let answer = SUBRESOURCE_BODIES.iter().find(|(_, g, v, k)| is(g, v, k)).map(|a| a.0.to_owned());
     answer.or_else(|| KINDS.iter().find(|k| is(&k.group, &k.version, &k.kind)).map(|k| k.schema.to_string()))
 }
 
-/// The kind of a definition in [`ANSWERS`].
-pub(super) fn answer_kind(definition: &str) -> Option<Value> {
-    ANSWERS.iter().find(|a| a.0 == definition).map(|(_, group, version, kind)| gvk(group, version, kind))
+/// The kind of a definition in [`SUBRESOURCE_BODIES`].
+pub(super) fn subresource_body_kind(definition: &str) -> Option<Value> {
+    SUBRESOURCE_BODIES.iter().find(|a| a.0 == definition).map(|(_, group, version, kind)| gvk(group, version, kind))
 }
 
 /// `GET /apis/G/V/`.
@@ -110,7 +110,7 @@ pub(super) fn resources_operation(dialect: Dialect, version: &VersionRows<'_, '_
     }})
 }
 
-pub(super) fn operation(dialect: Dialect, kind: &Kind, body: &Body<'_>, action: Action, place: Place) -> Value {
+pub(super) fn operation(dialect: Dialect, kind: &Kind, body: &Body<'_>, action: Action, place: PathKind) -> Value {
     let mut out = Map::new();
     let mut set = |key: &str, value: Value| drop(out.insert(key.to_owned(), value));
     set("operationId", operation_id(kind, body, action, place).into());
@@ -154,7 +154,8 @@ pub(super) fn operation(dialect: Dialect, kind: &Kind, body: &Body<'_>, action: 
     Value::Object(out)
 }
 
-/// Says which parameters a path or an operation takes. Go clients write no empty list again, so none is published.
+/// Sets the parameters of a path or operation. An empty list is omitted, because Go clients drop it when they
+/// re-serialize.
 pub(super) fn set_parameters(out: &mut Map<String, Value>, parameters: Vec<Value>) {
     if !parameters.is_empty() {
         out.insert("parameters".into(), parameters.into());
@@ -225,9 +226,9 @@ fn capitalized(word: &str) -> String {
     chars.next().map_or_else(String::new, |first| first.to_uppercase().chain(chars).collect())
 }
 
-fn operation_id(kind: &Kind, body: &Body<'_>, action: Action, place: Place) -> String {
+fn operation_id(kind: &Kind, body: &Body<'_>, action: Action, place: PathKind) -> String {
     let group = group_name(&kind.group, &kind.version);
-    let scope = if kind.is_namespaced() && place != Place::AllNamespaces { "Namespaced" } else { "" };
+    let scope = if kind.is_namespaced() && place != PathKind::AllNamespaces { "Namespaced" } else { "" };
     let (verb, infix) = match action {
         Action::List => ("list", ""),
         Action::Get => ("read", ""),
@@ -240,9 +241,9 @@ fn operation_id(kind: &Kind, body: &Body<'_>, action: Action, place: Place) -> S
     };
     let sub = body.sub.map(capitalized).unwrap_or_default();
     let suffix = match place {
-        Place::AllNamespaces => "ForAllNamespaces",
-        Place::ProxyPath => "WithPath",
-        Place::Collection | Place::Object => "",
+        PathKind::AllNamespaces => "ForAllNamespaces",
+        PathKind::ProxyPath => "WithPath",
+        PathKind::Collection | PathKind::Object => "",
     };
     format!("{verb}{group}{infix}{scope}{}{sub}{suffix}", kind.kind)
 }
@@ -265,8 +266,8 @@ fn parameter(dialect: Dialect, name: &str, place: &str, ty: &str, text: &str) ->
     out
 }
 
-/// What people look up most. Each operation repeats it, so it is short.
-fn purpose(parameter: &str) -> &'static str {
+/// Descriptions of the most used parameters. They are short because every operation repeats them.
+fn parameter_description(parameter: &str) -> &'static str {
     match parameter {
         "fieldSelector" => "A selector to restrict the list of returned objects by their fields.",
         "labelSelector" => "A selector to restrict the list of returned objects by their labels.",
@@ -305,7 +306,8 @@ fn query_parameters(dialect: Dialect, action: Action) -> Vec<Value> {
         Action::Get | Action::Connect(_) => &[],
     };
     let names = lists.iter().flat_map(|list| list.iter());
-    let mut out: Vec<Value> = names.map(|(name, ty)| parameter(dialect, name, "query", ty, purpose(name))).collect();
+    let mut out: Vec<Value> =
+        names.map(|(name, ty)| parameter(dialect, name, "query", ty, parameter_description(name))).collect();
     if !matches!(action, Action::Connect(_)) {
         out.push(parameter(dialect, "pretty", "query", "string", ""));
     }

@@ -1,10 +1,10 @@
-//! Which paths exist and which operations each has: read off the rows' verbs and subresources.
+//! The OpenAPI paths and their operations, derived from each kind's verbs and subresources.
 
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use serde_json::{Map, Value};
 
 use super::Dialect;
-use super::operations::{Action, Body, Place, operation, path_parameter, resources_operation, set_parameters};
+use super::operations::{Action, Body, PathKind, operation, path_parameter, resources_operation, set_parameters};
 use crate::kinds::{Kind, Subresource, Verb, VersionRows};
 
 pub(super) struct Paths<'a> {
@@ -53,7 +53,7 @@ fn items(dialect: Dialect, base: &str, kind: &Kind) -> Vec<(String, Value)> {
     let collection = format!("{base}{scope}/{}", kind.plural);
     let named = format!("{collection}/{{name}}");
     let mut out = Vec::new();
-    let mut push = |path: String, place: Place, verbs: &[(Verb, Action)], allowed: &[Verb], body: &Body<'_>| {
+    let mut push = |path: String, place: PathKind, verbs: &[(Verb, Action)], allowed: &[Verb], body: &Body<'_>| {
         let mut item = Map::new();
         for (verb, action) in verbs.iter().filter(|(verb, _)| allowed.contains(verb)) {
             item.insert(method(*verb).into(), operation(dialect, kind, body, *action, place));
@@ -63,27 +63,33 @@ fn items(dialect: Dialect, base: &str, kind: &Kind) -> Vec<(String, Value)> {
             out.push((path, Value::Object(item)));
         }
     };
-    let own = Body::of(kind);
+    let own = Body::from_kind(kind);
     let on_collection =
         [(Verb::List, Action::List), (Verb::Create, Action::Post), (Verb::DeleteCollection, Action::DeleteCollection)];
-    push(collection, Place::Collection, &on_collection, kind.verbs, &own);
+    push(collection, PathKind::Collection, &on_collection, kind.verbs, &own);
     let on_object = [
         (Verb::Get, Action::Get),
         (Verb::Update, Action::Put),
         (Verb::Patch, Action::Patch),
         (Verb::Delete, Action::Delete),
     ];
-    push(named.clone(), Place::Object, &on_object, kind.verbs, &own);
+    push(named.clone(), PathKind::Object, &on_object, kind.verbs, &own);
     if namespaced {
-        push(format!("{base}/{}", kind.plural), Place::AllNamespaces, &[(Verb::List, Action::List)], kind.verbs, &own);
+        push(
+            format!("{base}/{}", kind.plural),
+            PathKind::AllNamespaces,
+            &[(Verb::List, Action::List)],
+            kind.verbs,
+            &own,
+        );
     }
     for sub in &kind.subresources {
-        let body = Body::of_subresource(kind, sub);
+        let body = Body::from_subresource(kind, sub);
         let path = format!("{named}/{}", sub.name);
         let actions = sub_actions(sub);
-        push(path.clone(), Place::Object, &actions, sub.verbs, &body);
+        push(path.clone(), PathKind::Object, &actions, sub.verbs, &body);
         if sub.name == "proxy" {
-            push(format!("{path}/{{path}}"), Place::ProxyPath, &actions, sub.verbs, &body);
+            push(format!("{path}/{{path}}"), PathKind::ProxyPath, &actions, sub.verbs, &body);
         }
     }
     out
@@ -104,7 +110,7 @@ fn sub_actions(sub: &Subresource) -> Vec<(Verb, Action)> {
         .collect()
 }
 
-/// The HTTP method an operation stands under.
+/// The HTTP method of a verb.
 fn method(verb: Verb) -> &'static str {
     match verb {
         Verb::Get | Verb::List | Verb::Watch => "get",
@@ -115,15 +121,15 @@ fn method(verb: Verb) -> &'static str {
     }
 }
 
-fn parameters(dialect: Dialect, kind: &Kind, body: &Body<'_>, place: Place) -> Vec<Value> {
+fn parameters(dialect: Dialect, kind: &Kind, body: &Body<'_>, place: PathKind) -> Vec<Value> {
     let mut out = Vec::new();
-    if matches!(place, Place::Object | Place::ProxyPath) {
+    if matches!(place, PathKind::Object | PathKind::ProxyPath) {
         out.push(path_parameter(dialect, "name", &format!("name of the {}", body.kind)));
     }
-    if kind.is_namespaced() && place != Place::AllNamespaces {
+    if kind.is_namespaced() && place != PathKind::AllNamespaces {
         out.push(path_parameter(dialect, "namespace", "the object's namespace"));
     }
-    if place == Place::ProxyPath {
+    if place == PathKind::ProxyPath {
         out.push(path_parameter(dialect, "path", "path to use in the proxied request"));
     }
     out

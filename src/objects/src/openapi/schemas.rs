@@ -1,4 +1,4 @@
-//! Definitions: nodes of the facts table in OpenAPI's words.
+//! Renders built-in schemas as OpenAPI definitions.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use serde_json::{Map, Value, json};
 
 use super::custom::{self, CustomSchema};
-use super::texts::{DefinitionTexts, Texts};
+use super::descriptions::{DefinitionDescriptions, Descriptions};
 use super::{Dialect, operations};
 use crate::kinds::{Kind, Verb, VersionRows};
 use crate::schema::{Format, ListType, MapType, Schema, Type, definition};
@@ -17,7 +17,7 @@ pub(super) const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 pub(super) struct Closure(BTreeSet<&'static str>);
 
 impl Closure {
-    pub(super) fn of(versions: &[VersionRows<'_, '_>]) -> Self {
+    pub(super) fn from_versions(versions: &[VersionRows<'_, '_>]) -> Self {
         let mut closure = Self(BTreeSet::new());
         for kind in versions.iter().flat_map(|v| v.rows.iter()) {
             closure.add(&kind.schema);
@@ -56,7 +56,7 @@ pub(super) struct Definitions<'a> {
     pub(super) versions: &'a [VersionRows<'a, 'a>],
     pub(super) custom: &'a [CustomSchema<'a>],
     pub(super) closure: &'a Closure,
-    pub(super) texts: &'a Texts,
+    pub(super) texts: &'a Descriptions,
 }
 
 impl Serialize for Definitions<'_> {
@@ -86,8 +86,8 @@ impl Definitions<'_> {
             let mut object = custom::object(self.dialect, kind, known.and_then(CustomSchema::decode), self.texts);
             let mut list = custom::list(self.dialect, kind, self.texts);
             if let Some(known) = known {
-                known.select(&mut object);
-                known.select(&mut list);
+                known.add_selectable_fields(&mut object);
+                known.add_selectable_fields(&mut list);
             }
             f(&kind.schema, object);
             f(&format!("{}List", kind.schema), list);
@@ -95,11 +95,11 @@ impl Definitions<'_> {
     }
 
     fn definition(&self, name: &str, node: &Schema) -> Value {
-        let texts = self.texts.of(name);
+        let texts = self.texts.for_definition(name);
         let mut out = Map::new();
         set_text(&mut out, texts.own());
         if node.definition_name().is_none() {
-            // an alias stands for a value of several shapes: nothing is said of its type
+            // An alias allows several JSON types, so no type is published.
             self.shape(&mut out, node, &texts);
         }
         let listed = crate::kinds::KINDS.iter().find(|row| name.strip_prefix(row.schema.as_ref()) == Some("List"));
@@ -115,7 +115,7 @@ impl Definitions<'_> {
         Value::Object(out)
     }
 
-    /// Which kinds a definition is the body of.
+    /// The kinds that use this definition.
     fn group_version_kinds(&self, name: &str) -> Vec<Value> {
         if let Some(kind) = name.strip_prefix(META).and_then(|n| n.strip_prefix('.')) {
             return match kind {
@@ -134,10 +134,10 @@ impl Definitions<'_> {
             }
         });
         let found: Vec<Value> = found.take(1).collect();
-        if found.is_empty() { operations::answer_kind(name).into_iter().collect() } else { found }
+        if found.is_empty() { operations::subresource_body_kind(name).into_iter().collect() } else { found }
     }
 
-    fn shape(&self, out: &mut Map<String, Value>, node: &Schema, texts: &DefinitionTexts<'_>) {
+    fn shape(&self, out: &mut Map<String, Value>, node: &Schema, texts: &DefinitionDescriptions<'_>) {
         set_type(out, node, self.dialect);
         if !node.fields().is_empty() {
             let properties = node.fields().iter().map(|(name, field)| {
@@ -160,7 +160,7 @@ impl Definitions<'_> {
         if let Some(target) = node.definition_name() {
             let reference = self.dialect.reference(target);
             match (self.dialect, reference) {
-                // beside a $ref, OpenAPI 3.0 allows nothing else
+                // OpenAPI 3.0 allows no siblings of `$ref`.
                 (Dialect::V3, reference) => drop(out.insert("allOf".into(), json!([reference]))),
                 (Dialect::V2, Value::Object(reference)) => out.extend(reference),
                 (Dialect::V2, _) => {}

@@ -50,8 +50,8 @@ pub fn parse_json_patch(document: &[u8]) -> Result<Vec<Operation>, PatchError> {
     operations.into_iter().map(|operation| serde_json::from_value(operation).map_err(malformed)).collect()
 }
 
-/// Applies `operations` in order. On an error `target` is left half patched: the caller drops it. What each operation
-/// puts somewhere is measured before: nothing is made that is too deep or too large to be dropped again.
+/// Applies `operations` in order. On error `target` is partly patched and must be discarded. Each value is measured
+/// before it is inserted, so the result is never too deep or too large to drop.
 pub fn json_patch(target: &mut Value, operations: Vec<Operation>) -> Result<(), PatchError> {
     let mut budget = Budget::default();
     for operation in operations {
@@ -70,7 +70,7 @@ pub fn json_patch(target: &mut Value, operations: Vec<Operation>) -> Result<(), 
                     return Err(unprocessable(format!("cannot move {from:?} into itself")));
                 }
                 let value = remove(target, &from, &mut budget)?;
-                // What rises cannot become too deep, even if an older version has stored it so.
+                // Moving a value up cannot increase the depth, even if an older release stored it too deep.
                 if budget::levels_above(&path) > budget::levels_above(&from) {
                     budget.admit(&value, &path)?;
                 }
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn negative_places_count_from_the_end() {
+    fn negative_indices_count_from_the_end() {
         let object = json!({"a": [{"b": 1}, {"b": 2}]});
         for (patch, result) in [
             (json!([{"op": "replace", "path": "/a/-1/b", "value": 3}]), json!([{"b": 1}, {"b": 3}])),
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_the_object_is_unprocessable() {
+    fn inapplicable_patch_is_unprocessable() {
         let object = json!({"a": [1], "x": {}});
         for patch in [
             json!([{"op": "remove", "path": "/b"}]),
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_or_endless_patch_is_refused() {
+    fn rejects_malformed_or_oversized_patch() {
         assert!(matches!(parse_json_patch(b"{}"), Err(PatchError::Malformed(_))));
         assert!(matches!(parse_json_patch(br#"[{"op":"fly","path":"/"}]"#), Err(PatchError::Malformed(_))));
         let many = json!(vec![json!({"op": "remove", "path": "/a"}); MAX_OPERATIONS + 1]);
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_into_themselves_get_no_deeper_than_objects_may_be() {
+    fn self_copies_respect_depth_limit() {
         let mut patch = vec![json!({"op": "add", "path": "/x", "value": {"a": {}}})];
         let deepest = |round: u32| format!("/x{}", "/a".repeat(2_usize.pow(round)));
         patch.extend((0..15).map(|round| json!({"op": "copy", "from": "/x", "path": deepest(round)})));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn moves_make_nothing_deep_either() {
+    fn moves_respect_depth_limit() {
         let sink = |_| {
             [
                 json!({"op": "add", "path": "/b", "value": {}}),
@@ -301,14 +301,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_deep_already_can_be_taken_out() {
+    fn overly_deep_value_can_be_removed() {
         let deep = (0..120).fold(json!({}), |inner, _| json!({ "a": inner }));
         let patch = json!([{"op": "move", "from": "/x/y", "path": "/z"}, {"op": "remove", "path": "/z"}]);
         assert_eq!(patched(&json!({"x": {"y": deep}}), &patch), Ok(json!({"x": {}})));
     }
 
     #[test]
-    fn small_operations_on_large_values_are_not_repeated_without_end() {
+    fn total_work_is_bounded() {
         let large = json!({"a": {"list": vec![0; 300_000]}, "b": {"c": {"d": {}}}});
         let round = |_| {
             [("/a", "/b/c/d/a"), ("/b/c/d/a", "/a")]
@@ -318,7 +318,10 @@ mod tests {
         let inserts = vec![json!({"op": "add", "path": "/a/list/0", "value": 1}); 10_000];
         for patch in [moves, inserts] {
             let refused = patched(&large, &json!(patch)).unwrap_err();
-            assert!(matches!(&refused, PatchError::Unprocessable(text) if text.contains("too much work")), "{refused}");
+            assert!(
+                matches!(&refused, PatchError::Unprocessable(text) if text.contains("too expensive to apply")),
+                "{refused}"
+            );
         }
     }
 }

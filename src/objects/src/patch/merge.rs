@@ -28,7 +28,7 @@ mod tests {
 
     /// The examples of RFC 7386, appendix A.
     #[test]
-    fn the_rfcs_own_examples_hold() {
+    fn passes_rfc_7386_examples() {
         for (target, patch, result) in [
             (json!({"a": "b"}), json!({"a": "c"}), json!({"a": "c"})),
             (json!({"a": "b"}), json!({"b": "c"}), json!({"a": "b", "b": "c"})),

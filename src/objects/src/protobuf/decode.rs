@@ -53,7 +53,7 @@ fn fields(
     let message = definition.message();
     let mut reader = Reader::new(bytes);
     while let Some((number, field)) = reader.next()? {
-        // A field of a newer version is skipped, as protobuf wants it.
+        // Skip unknown fields from newer versions, as protobuf requires.
         let Some(row) = message.field(number) else { continue };
         match (row.name, row.ty, field) {
             (None, Type::Message(embedded), Field::Bytes(bytes)) => fields(bytes, embedded, depth + 1, members)?,

@@ -1,9 +1,8 @@
-//! From JSON text to protobuf in one pass, without a tree in between. Members that the table does not know are left out,
-//! as are nulls.
+//! Encodes JSON text as protobuf in one pass, without building a tree. Unknown members and nulls are omitted.
 //!
-//! A message's fields are written as its members come, and then put in the order of the table, behind the length that is
-//! known by then. So the bytes do not depend on the order of members (but for that of a map's entries and of the JSON
-//! text within raw fields, which stay as they are).
+//! Fields are written in input order, then sorted into table order and prefixed with the message length. The output
+//! therefore does not depend on the order of members, except for map entries and for JSON text in raw fields, which
+//! keep their order.
 
 use super::scan::Scanner;
 use super::table::{Definition, FieldRow, Message, Shape, Type};
@@ -12,14 +11,14 @@ use super::{MAX_DEPTH, ProtobufError, special};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// What an encoder needs while it works; kept between objects, so that a list costs no allocation for each.
+/// The encoder's working buffers. They are reused, so that encoding a list does not allocate per item.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     segments: Vec<Segment>,
     unordered: Vec<u8>,
 }
 
-/// Bytes of one field (all items of a list) in what is written: those of the member at `place` of its message.
+/// The output range of one field (all items, for a list). `place` is the member's index in its message.
 #[derive(Debug, Clone, Copy)]
 struct Segment {
     place: u8,
@@ -36,12 +35,12 @@ pub(super) struct Encoder<'a, 's> {
 
 impl<'a, 's> Encoder<'a, 's> {
     pub(super) fn new(json: &'a [u8], out: &'s mut Writer, scratch: &'s mut Scratch) -> Result<Self, ProtobufError> {
-        // What a failed object has left.
+        // Clear the state that a failed encoding may have left.
         scratch.segments.clear();
         Ok(Encoder { json: Scanner::new(json)?, out, scratch, depth: 0 })
     }
 
-    /// Writes the next value as a field that is a message. What is no object is an empty one.
+    /// Writes the next value as a message field. A non-object becomes an empty message.
     pub(super) fn message(&mut self, number: u32, definition: Definition) -> Result<(), ProtobufError> {
         if self.depth > MAX_DEPTH {
             return Err(ProtobufError::TooDeep);
@@ -50,7 +49,7 @@ impl<'a, 's> Encoder<'a, 's> {
         self.out.delimited(number);
         let (begin, outer) = (self.out.open(), self.scratch.segments.len());
         let message = definition.message();
-        if self.json.passes(b'{')? {
+        if self.json.consume_if(b'{')? {
             let mut first = true;
             while let Some(name) = self.json.member(&mut first)? {
                 match message.members().find(&name) {
@@ -67,7 +66,7 @@ impl<'a, 's> Encoder<'a, 's> {
     }
 
     fn member(&mut self, outer: usize, place: u8, row: &FieldRow, name: &str) -> Result<(), ProtobufError> {
-        // Of members of one name the last counts.
+        // If a name is duplicated, the last member wins.
         let earlier = self.scratch.segments[outer..].iter().position(|segment| segment.place == place);
         if let Some(earlier) = earlier {
             self.scratch.segments.remove(outer + earlier);
@@ -88,7 +87,7 @@ impl<'a, 's> Encoder<'a, 's> {
             Shape::Single => self.single(row.number, row.ty, name),
             Shape::List => {
                 let mut first = true;
-                if !self.json.passes(b'[')? {
+                if !self.json.consume_if(b'[')? {
                     return Err(mismatch(name, self.json.value()?, "a list"));
                 }
                 while self.json.item(b']', &mut first)? {
@@ -98,7 +97,7 @@ impl<'a, 's> Encoder<'a, 's> {
             }
             Shape::Map => {
                 let mut first = true;
-                if !self.json.passes(b'{')? {
+                if !self.json.consume_if(b'{')? {
                     return Err(mismatch(name, self.json.value()?, "a map"));
                 }
                 while let Some(key) = self.json.member(&mut first)? {
@@ -166,7 +165,7 @@ impl<'a, 's> Encoder<'a, 's> {
         Ok(())
     }
 
-    /// Writes the length of the message that begins at `begin`, where one byte is left for it, and its fields in order.
+    /// Sorts the fields of the message that starts at `begin`, and writes its length into the byte reserved there.
     fn put_in_order(&mut self, message: &'static Message, begin: usize, outer: usize) {
         let Scratch { segments, unordered } = &mut *self.scratch;
         if !message.members().embeds() && are_in_order(&segments[outer..], begin, self.out.written().len()) {
@@ -185,7 +184,7 @@ impl<'a, 's> Encoder<'a, 's> {
     }
 }
 
-/// Whether the fields from `begin` to `end` are in the table's order, with nothing between them that is not to stay.
+/// Whether the fields from `begin` to `end` are in table order, with no bytes to discard between them.
 fn are_in_order(segments: &[Segment], begin: usize, end: usize) -> bool {
     let mut at = begin;
     let follows = |segment: &Segment| std::mem::replace(&mut at, segment.end) == segment.begin;
@@ -196,13 +195,13 @@ fn are_in_order(segments: &[Segment], begin: usize, end: usize) -> bool {
 struct Ordered<'a> {
     segments: &'a [Segment],
     bytes: &'a [u8],
-    /// Where `bytes` began when the segments were made.
+    /// The output offset of `bytes` when the segments were recorded.
     begin: usize,
 }
 
 impl Ordered<'_> {
-    /// The fields of the members from `place` on, `count` of them.
-    fn of(&self, place: usize, count: usize) -> impl Iterator<Item = &[u8]> {
+    /// The encoded fields of `count` members, starting at index `place`.
+    fn member_bytes(&self, place: usize, count: usize) -> impl Iterator<Item = &[u8]> {
         let places = place..place + count;
         let ours = self.segments.iter().filter(move |segment| places.contains(&usize::from(segment.place)));
         ours.map(|segment| &self.bytes[segment.begin - self.begin..segment.end - self.begin])
@@ -210,10 +209,10 @@ impl Ordered<'_> {
 
     /// Size of a message whose first member is at `place`.
     fn size(&self, message: &'static Message, place: usize) -> usize {
-        let own: usize = self.of(place, message.members().len()).map(<[u8]>::len).sum();
+        let own: usize = self.member_bytes(place, message.members().len()).map(<[u8]>::len).sum();
         let heads: usize = embedded(message, place)
             .map(|(number, inner, place)| {
-                let (size, below) = (self.size(inner, place), self.of(place, inner.members().len()));
+                let (size, below) = (self.size(inner, place), self.member_bytes(place, inner.members().len()));
                 // The inner fields are counted already.
                 let tag = varint_size((number as usize) << 3);
                 tag + varint_size(size) + size - below.map(<[u8]>::len).sum::<usize>()
@@ -224,7 +223,7 @@ impl Ordered<'_> {
 
     fn write(&self, message: &'static Message, place: usize, out: &mut Writer) {
         if !message.members().embeds() {
-            self.of(place, message.members().len()).for_each(|field| out.written().extend_from_slice(field));
+            self.member_bytes(place, message.members().len()).for_each(|field| out.written().extend_from_slice(field));
             return;
         }
         let mut place = place;
@@ -236,7 +235,7 @@ impl Ordered<'_> {
                 self.write(inner, place, out);
                 place += inner.members().len();
             } else {
-                self.of(place, 1).for_each(|field| out.written().extend_from_slice(field));
+                self.member_bytes(place, 1).for_each(|field| out.written().extend_from_slice(field));
                 place += 1;
             }
         }

@@ -1,5 +1,5 @@
-//! A cursor over JSON text that yields one token after the other and copies nothing. It is made for text that a JSON
-//! writer wrote (the store's): what is not JSON is refused or misread, but never read beyond. Used by `encode`.
+//! A zero-copy JSON tokenizer for `encode`. It expects valid JSON from the store. Invalid input may be rejected or
+//! misread, but is never read out of bounds.
 
 use std::borrow::Cow;
 
@@ -31,44 +31,44 @@ impl<'a> Scanner<'a> {
         Err(self.malformed())
     }
 
-    /// Passes the next token if it is this byte.
-    pub(super) fn passes(&mut self, byte: u8) -> Result<bool, ProtobufError> {
+    /// Consumes the next token if it is `byte`.
+    pub(super) fn consume_if(&mut self, byte: u8) -> Result<bool, ProtobufError> {
         let is = self.peek()? == byte;
         self.at += usize::from(is);
         Ok(is)
     }
 
-    fn pass(&mut self, byte: u8) -> Result<(), ProtobufError> {
-        if self.passes(byte)? { Ok(()) } else { Err(self.malformed()) }
+    fn expect_byte(&mut self, byte: u8) -> Result<(), ProtobufError> {
+        if self.consume_if(byte)? { Ok(()) } else { Err(self.malformed()) }
     }
 
-    /// The next member's name of an object whose brace is passed; `None` passes the closing one. `first` is true for
-    /// the first call.
+    /// The next member name of an open object, or `None` after consuming the closing brace. `first` is true for the
+    /// first call.
     pub(super) fn member(&mut self, first: &mut bool) -> Result<Option<Cow<'a, str>>, ProtobufError> {
         if !self.item(b'}', first)? {
             return Ok(None);
         }
         let name = self.string()?;
-        self.pass(b':')?;
+        self.expect_byte(b':')?;
         Ok(Some(name))
     }
 
-    /// Whether another item of a list follows whose bracket is passed; passes what stands before it, or `close`.
+    /// Whether an open array has another item. Consumes the separator, or `close`.
     pub(super) fn item(&mut self, close: u8, first: &mut bool) -> Result<bool, ProtobufError> {
-        if self.passes(close)? {
+        if self.consume_if(close)? {
             return Ok(false);
         }
         if !std::mem::take(first) {
-            self.pass(b',')?;
+            self.expect_byte(b',')?;
         }
         Ok(true)
     }
 
     /// A string's value.
     pub(super) fn string(&mut self) -> Result<Cow<'a, str>, ProtobufError> {
-        self.pass(b'"')?;
+        self.expect_byte(b'"')?;
         let begin = self.at;
-        let escaped = self.pass_string()?;
+        let escaped = self.skip_string()?;
         if escaped {
             let quoted = &self.text[begin - 1..self.at];
             return serde_json::from_str(quoted).map(Cow::Owned).map_err(|_| self.malformed());
@@ -76,8 +76,8 @@ impl<'a> Scanner<'a> {
         Ok(Cow::Borrowed(&self.text[begin..self.at - 1]))
     }
 
-    /// Moves behind the closing quote; whether an escape stood before it.
-    fn pass_string(&mut self) -> Result<bool, ProtobufError> {
+    /// Advances past the closing quote. Returns whether the string contained an escape.
+    fn skip_string(&mut self) -> Result<bool, ProtobufError> {
         let bytes = self.text.as_bytes();
         let mut escaped = false;
         loop {
@@ -94,21 +94,21 @@ impl<'a> Scanner<'a> {
                 None => return Err(self.malformed()),
             }
             while let Some(chunk) = bytes.get(self.at..).and_then(<[u8]>::first_chunk)
-                && !holds_quote(u64::from_le_bytes(*chunk))
+                && !contains_quote_or_backslash(u64::from_le_bytes(*chunk))
             {
                 self.at += 8;
             }
         }
     }
 
-    /// The text of the next value, whatever it is; passes it.
+    /// Consumes the next value of any type and returns its text.
     pub(super) fn value(&mut self) -> Result<&'a str, ProtobufError> {
         let first = self.peek()?;
         let begin = self.at;
         match first {
             b'"' => {
                 self.at += 1;
-                self.pass_string()?;
+                self.skip_string()?;
             }
             b'{' | b'[' => self.nested()?,
             b',' | b':' | b'}' | b']' => return Err(self.malformed()),
@@ -130,7 +130,7 @@ impl<'a> Scanner<'a> {
             self.at += 1;
             match byte {
                 b'"' => {
-                    self.pass_string()?;
+                    self.skip_string()?;
                 }
                 b'{' | b'[' => depth += 1,
                 b'}' | b']' => {
@@ -145,8 +145,9 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// Whether one of eight bytes is a quote or a backslash: a byte is zero where subtracting one borrows.
-fn holds_quote(bytes: u64) -> bool {
+/// Whether any of the eight bytes is a quote or a backslash. A zero byte is detected by the borrow when 1 is
+/// subtracted.
+fn contains_quote_or_backslash(bytes: u64) -> bool {
     const ONES: u64 = 0x0101_0101_0101_0101;
     let zero = |word: u64| word.wrapping_sub(ONES) & !word & (ONES << 7);
     (zero(bytes ^ (ONES * 0x22)) | zero(bytes ^ (ONES * 0x5c))) != 0
@@ -171,7 +172,7 @@ mod tests {
         ] {
             let json = serde_json::to_string(&[text, "next"]).unwrap();
             let mut scanner = Scanner::new(json.as_bytes()).unwrap();
-            assert!(scanner.passes(b'[').unwrap());
+            assert!(scanner.consume_if(b'[').unwrap());
             let mut first = true;
             for expected in [text, "next"] {
                 assert!(scanner.item(b']', &mut first).unwrap());
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_passed_whole() {
+    fn consumes_a_whole_value() {
         for value in [r#"{"a":[1,{"b":"]}\""}],"c":{}}"#, "[]", "-1.5e3", "null", r#""a,b""#] {
             let json = format!(" {value} ,");
             assert_eq!(Scanner::new(json.as_bytes()).unwrap().value().unwrap(), value);
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_short_is_refused() {
+    fn rejects_truncated_input() {
         for json in ["", " ", "\"", "\"\\", "\"\\\"", "{", "[\"", "{\"a\":[}", "\"aaaaaaaaaaaaaaaa"] {
             let mut scanner = Scanner::new(json.as_bytes()).unwrap();
             assert!(scanner.value().is_err(), "{json}");

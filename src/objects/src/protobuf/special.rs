@@ -1,4 +1,4 @@
-//! Types whose JSON form is not their message's: times, quantities, int-or-string, raw JSON, and the like.
+//! Types whose JSON form differs from their protobuf message, such as times, quantities, int-or-string and raw JSON.
 
 use super::ProtobufError;
 use super::decode::text;
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
 
-/// The definition of the schemas that stand within special types.
+/// The definition of the schemas nested in special types.
 pub(super) fn schema() -> Result<Definition, ProtobufError> {
     table::find(SCHEMA).ok_or_else(|| ProtobufError::Unknown(SCHEMA.to_owned()))
 }
@@ -32,7 +32,7 @@ pub(super) enum Special {
 }
 
 impl Special {
-    pub(super) fn of(definition: &str) -> Option<Special> {
+    pub(super) fn from_definition(definition: &str) -> Option<Special> {
         let (_, name) = definition.rsplit_once('.')?;
         Some(match name {
             "Time" => Special::Time(0),
@@ -49,7 +49,7 @@ impl Special {
         })
     }
 
-    /// What its JSON form is, for errors.
+    /// Describes the JSON form, for error messages.
     fn form(self) -> &'static str {
         match self {
             Special::Time(_) => "a time",
@@ -160,7 +160,7 @@ pub(super) fn encode(encoder: &mut Encoder<'_, '_>, special: Special) -> Result<
             encoder.message(2, schema()?)?;
         }
         (Special::SchemaOrArray, b'[') => {
-            let mut first = encoder.json.passes(b'[')?;
+            let mut first = encoder.json.consume_if(b'[')?;
             while encoder.json.item(b']', &mut first)? {
                 encoder.message(2, schema()?)?;
             }
@@ -172,7 +172,7 @@ pub(super) fn encode(encoder: &mut Encoder<'_, '_>, special: Special) -> Result<
 }
 
 fn strings(encoder: &mut Encoder<'_, '_>, number: u32) -> Result<(), ProtobufError> {
-    let mut first = encoder.json.passes(b'[')?;
+    let mut first = encoder.json.consume_if(b'[')?;
     while encoder.json.item(b']', &mut first)? {
         encoder.string(number, Special::Strings.form())?;
     }

@@ -1,5 +1,5 @@
-//! The table of messages, read once on first use. Messages are known by their place in it, and each knows the JSON
-//! members of its object, those of embedded structs among them.
+//! The table of protobuf messages, parsed on first use. A message is identified by its index and lists its JSON
+//! members, including those of embedded structs.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -30,7 +30,7 @@ pub(super) enum Shape {
 pub struct Definition(u16);
 
 impl Definition {
-    /// A number of its own, for who keeps what was worked out for one definition.
+    /// A unique index, usable as a cache key.
     pub fn number(self) -> u16 {
         self.0
     }
@@ -101,7 +101,7 @@ impl Members {
         hash(name) & (self.slots.len() - 1)
     }
 
-    /// The row of a member, and its place among all.
+    /// A member's row and index.
     pub(super) fn find(&self, name: &str) -> Option<(u8, &FieldRow)> {
         let mut at = self.first_slot(name.as_bytes());
         loop {
@@ -123,7 +123,7 @@ impl Members {
     }
 }
 
-/// Length, both ends and the middle tell the members of one object apart nearly always.
+/// Hashes the length and the first, middle and last bytes, which almost always distinguish an object's members.
 fn hash(name: &[u8]) -> usize {
     let (Some(first), Some(last)) = (name.first(), name.last()) else { return 0 };
     let middle = name[name.len() / 2];
@@ -187,7 +187,7 @@ fn row(line: &'static str, names: &HashMap<&'static str, Definition>) -> Option<
         "bytes" => Type::Bytes,
         message => {
             let name = message.strip_prefix('*')?;
-            match Special::of(name) {
+            match Special::from_definition(name) {
                 Some(special) => Type::Special(special),
                 None => Type::Message(*names.get(name)?),
             }
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_is_understood() {
+    fn every_table_line_parses() {
         let text = include_str!("../../../../embedded/tables/protobuf.txt");
         let rows = text.lines().filter(|line| !line.starts_with(['#', '@'])).count();
         let read: usize = TABLE.messages.iter().map(|message| message.fields.len()).sum();
@@ -229,7 +229,7 @@ mod tests {
         let mut missing = Vec::new();
         for name in definition_names() {
             let schema = definition(name).unwrap();
-            // What stands for another definition has a form of its own, and versions are told in JSON alone.
+            // Aliases have special encodings, and the API version appears only in JSON.
             if schema.definition_name().is_some() || *name == "io.k8s.apimachinery.pkg.version.Info" {
                 continue;
             }
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn every_member_is_found_by_its_name_and_nothing_else_is() {
+    fn member_lookup_matches_exact_names_only() {
         for (name, definition) in all() {
             let members = definition.message().members();
             assert!(members.len() < usize::from(EMPTY), "{name}");

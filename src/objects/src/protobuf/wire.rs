@@ -2,7 +2,7 @@
 
 use super::ProtobufError;
 
-/// A field as it stands on the wire.
+/// A field value in wire format.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Field<'a> {
     Varint(u64),
@@ -131,13 +131,13 @@ impl Writer {
         self.bytes(number, value.as_bytes());
     }
 
-    /// Where what is to get its length in front begins, when it is written; see [`Writer::close`].
+    /// Starts a length-prefixed section and returns its offset. See [`Writer::close`].
     pub(super) fn open(&mut self) -> usize {
         self.bytes.push(0);
         self.bytes.len()
     }
 
-    /// Writes the length of all since [`Writer::open`] in front of it: one byte has been left for it.
+    /// Ends the section started by [`Writer::open`], which reserved one byte, and writes its length prefix.
     pub(super) fn close(&mut self, begin: usize) {
         let length = self.bytes.len() - begin;
         let more = varint_size(length) - 1;

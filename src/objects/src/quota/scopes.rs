@@ -1,4 +1,4 @@
-//! Which objects a quota counts.
+//! ResourceQuota scopes, which select the objects that a quota counts.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodAffinityTerm, PodSpec, ResourceQuotaSpec};
 
@@ -34,15 +34,15 @@ impl Scopes {
     }
 
     pub fn cover_pod(&self, pod: &Pod) -> bool {
-        self.0.is_empty() || self.cover_face(&Face::of(pod))
+        self.0.is_empty() || self.cover_attributes(&PodScopeAttributes::of(pod))
     }
 
     /// [`Self::cover_pod`].
     pub fn cover(&self, pod: &Extract) -> bool {
-        self.cover_face(&pod.face)
+        self.cover_attributes(&pod.face)
     }
 
-    fn cover_face(&self, pod: &Face) -> bool {
+    fn cover_attributes(&self, pod: &PodScopeAttributes) -> bool {
         self.0.iter().all(|term| match term.scope.as_str() {
             _ if !pod.has_spec => false,
             "Terminating" => pod.has_deadline,
@@ -68,7 +68,7 @@ impl Scopes {
         self.0.iter().all(|term| term.scope == "VolumeAttributesClass" && term.selects(&classes))
     }
 
-    /// Whether objects without anything to select by are counted.
+    /// Whether the quota counts objects of kinds to which no scope applies.
     pub fn cover_others(&self) -> bool {
         self.0.is_empty()
     }
@@ -87,9 +87,9 @@ impl Term {
     }
 }
 
-/// What scopes tell pods apart by.
+/// The pod attributes that scopes match on.
 #[derive(Debug, Clone)]
-pub(super) struct Face {
+pub(super) struct PodScopeAttributes {
     has_spec: bool,
     has_deadline: bool,
     is_best_effort: bool,
@@ -97,10 +97,10 @@ pub(super) struct Face {
     class: String,
 }
 
-impl Face {
-    pub(super) fn of(pod: &Pod) -> Face {
+impl PodScopeAttributes {
+    pub(super) fn of(pod: &Pod) -> PodScopeAttributes {
         let spec = pod.spec.as_ref();
-        Face {
+        PodScopeAttributes {
             has_spec: spec.is_some(),
             has_deadline: spec.and_then(|spec| spec.active_deadline_seconds).is_some_and(|seconds| seconds >= 0),
             is_best_effort: QosClass::of_pod(pod) == QosClass::BestEffort,

@@ -1,6 +1,6 @@
-//! From a CRD's `openAPIV3Schema` (JSON schema with `x-kubernetes-*` extensions) to [`Schema`] nodes.
+//! Parses a CRD's `openAPIV3Schema` (JSON schema with `x-kubernetes-*` extensions) into [`Schema`] nodes.
 //!
-//! Parsing takes any JSON schema; whether it is one a CRD may have is [`super::check_structural`]'s question.
+//! The parser accepts any JSON schema. [`super::check_structural`] checks whether a CRD may use it.
 
 use serde_json::{Map, Value};
 use thiserror::Error;
@@ -39,8 +39,8 @@ pub(super) fn preserve_all() -> Schema {
     root
 }
 
-/// Adds what every object has, whatever its schema says. A schema may only restrict `metadata.name` and
-/// `metadata.generateName`, so its own idea of `metadata` survives as value constraints alone.
+/// Adds `apiVersion`, `kind` and `metadata`, which every object has. A schema may restrict only `metadata.name` and
+/// `metadata.generateName`, so only the value constraints of its own `metadata` are kept.
 fn add_envelope(schema: &mut Schema) {
     let body = match &mut schema.body {
         Body::Object(body) => body,
@@ -65,7 +65,7 @@ fn set_field(body: &mut ObjectBody, name: &'static str, schema: Schema) {
             if let Some(default) = &mut default {
                 prune(default, &schema);
             }
-            let extra = Extra { default, all_of: vec![loosened(constraints)], ..Extra::default() };
+            let extra = Extra { default, all_of: vec![with_unknown_fields_preserved(constraints)], ..Extra::default() };
             body.fields[at].1 = Schema { extra: Some(Box::new(extra)), ..schema };
         }
         Ok(_) => {}
@@ -73,7 +73,7 @@ fn set_field(body: &mut ObjectBody, name: &'static str, schema: Schema) {
     }
 }
 
-fn loosened(mut schema: Schema) -> Schema {
+fn with_unknown_fields_preserved(mut schema: Schema) -> Schema {
     if schema.ty == Type::Object {
         schema.preserve_unknown = true;
     }
@@ -150,7 +150,7 @@ fn set_shape(schema: &mut Schema, map: &Map<String, Value>, at: &mut Vec<String>
     let others = map.get("additionalProperties").filter(|others| **others != Value::Bool(false));
     let properties = map.get("properties").and_then(Value::as_object);
     if let Some(properties) = properties.filter(|named| others.is_none() || !named.is_empty()) {
-        // Beside them there may be `true` alone.
+        // Together with `properties`, `additionalProperties` can only be `true`.
         schema.preserve_unknown |= others.is_some();
         schema.body = Body::Object(Box::new(ObjectBody {
             fields: fields(properties, at)?,
@@ -269,7 +269,7 @@ fn limits(map: &Map<String, Value>) -> Limits {
         multiple_of: number("multipleOf"),
         min_length: count("minLength"),
         max_length: count("maxLength"),
-        pattern: text(map, "pattern").filter(|pattern| !pattern.is_empty()).map(Pattern::of),
+        pattern: text(map, "pattern").filter(|pattern| !pattern.is_empty()).map(Pattern::intern),
         min_items: count("minItems"),
         max_items: count("maxItems"),
         unique_items: flag("uniqueItems"),

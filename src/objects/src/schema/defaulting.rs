@@ -4,18 +4,18 @@ use serde_json::Value;
 
 use super::{Body, Schema, Type, prune};
 
-/// How many values defaults may add to one object. Defaults within the items of defaults multiply, so that a schema of a
-/// page can ask for more than there is memory; an object that needs more than this is too large to be stored.
-const MOST: usize = 1_000_000;
+/// Limit on the values that defaults may add to one object. Nested defaults multiply, so a small schema could exhaust
+/// memory. An object that needs more is too large to store.
+const MAX_DEFAULTED_VALUES: usize = 1_000_000;
 
 /// Sets defaults for absent fields, and for null fields that are not nullable; a null without default in a field
 /// that is not nullable is dropped. Goes into present objects, map values and list items only, but into a default
 /// just set as well.
 pub fn default(value: &mut Value, schema: &Schema) {
-    default_within(value, schema, &mut { MOST });
+    default_within(value, schema, &mut { MAX_DEFAULTED_VALUES });
 }
 
-/// As [`default`], as long as there is room for more values.
+/// Like [`default`], until the budget is exhausted.
 pub(super) fn default_within(value: &mut Value, schema: &Schema, room: &mut usize) {
     match value {
         Value::Object(map) => {
@@ -33,7 +33,8 @@ pub(super) fn default_within(value: &mut Value, schema: &Schema, room: &mut usiz
                 let Some(field) = schema.field(name) else { continue };
                 set_null(child, field, room);
                 default_within(child, field, room);
-                // What a definition says of the metadata of an embedded resource, which are as those of any.
+                // Apply the CRD's defaults for the metadata of an embedded resource, which is otherwise a standard
+                // ObjectMeta.
                 if let (Body::Definition(_), Some(extra)) = (&field.body, field.extra.as_deref()) {
                     for own in extra.all_of.iter().filter(|own| !own.fields().is_empty()) {
                         default_within(child, own, room);
@@ -61,7 +62,7 @@ fn set_null(value: &mut Value, schema: &Schema, room: &mut usize) {
     }
 }
 
-/// Takes room for a copy of `value`. Where there is not enough, nothing else finds any.
+/// Charges a copy of `value` to the budget. If it does not fit, the budget is exhausted.
 fn take(room: &mut usize, value: &Value) -> bool {
     let left = room.checked_sub(count(value));
     *room = left.unwrap_or(0);
@@ -76,7 +77,8 @@ fn count(value: &Value) -> usize {
     }
 }
 
-/// Fields that may have anything are no exception, unless nothing is said of them at all, as below `additionalProperties: true`.
+/// A field that preserves unknown fields must also be nullable to accept null. A field with no schema at all, as under
+/// `additionalProperties: true`, always accepts it.
 fn accepts_null(field: &Schema) -> bool {
     field.is_nullable() || field.ty() == Type::Any && !field.resolved().preserve_unknown
 }

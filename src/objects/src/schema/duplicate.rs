@@ -12,14 +12,14 @@ use crate::nesting::end_of_string;
 
 use super::unknown::{LIMIT, push_index, push_name};
 
-/// [`duplicate_fields`] of a document, and what was parsed of it: where that has as many members as are written there, none was
-/// twice, and nothing needs a second look.
+/// Like [`duplicate_fields`], with a fast path: if `parsed` has as many members as the raw document, there are no
+/// duplicates.
 pub fn duplicates(json: &[u8], parsed: &Value) -> Vec<String> {
-    if written(json) == kept(parsed) { Vec::new() } else { duplicate_fields(json) }
+    if count_raw_members(json) == count_parsed_members(parsed) { Vec::new() } else { duplicate_fields(json) }
 }
 
-/// How many members there are in a valid document.
-fn written(json: &[u8]) -> usize {
+/// Counts the members in a valid JSON document.
+fn count_raw_members(json: &[u8]) -> usize {
     let (mut members, mut at) = (0, 0);
     while let Some(byte) = json.get(at) {
         match byte {
@@ -32,10 +32,10 @@ fn written(json: &[u8]) -> usize {
     members
 }
 
-fn kept(value: &Value) -> usize {
+fn count_parsed_members(value: &Value) -> usize {
     match value {
-        Value::Object(members) => members.len() + members.values().map(kept).sum::<usize>(),
-        Value::Array(items) => items.iter().map(kept).sum(),
+        Value::Object(members) => members.len() + members.values().map(count_parsed_members).sum::<usize>(),
+        Value::Array(items) => items.iter().map(count_parsed_members).sum(),
         _ => 0,
     }
 }

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_format_tells_good_from_bad() {
+    fn every_format_accepts_valid_and_rejects_invalid() {
         let cases = [
             ("bsonobjectid", "507f1f77bcf86cd799439011", "xyz"),
             ("uri", "https://example.com/a", "not a uri"),

@@ -1,7 +1,7 @@
-//! Regular expressions in the schemas of custom resources.
+//! Regular expressions in CRD schemas.
 //!
-//! A schema holds their texts. One is compiled when the first value is held against it, and equal ones are one, whatever schemas they
-//! stand in. What all of a definition may take together is checked when it is written: [`Patterns`].
+//! A pattern is compiled on first use, and equal patterns are shared across all schemas. [`Patterns`] checks the total
+//! memory of a CRD's patterns when the CRD is written.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -9,37 +9,38 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use regex_lite::{Regex, RegexBuilder};
 use serde_json::Value;
 
-use super::structural::{Json, below};
+use super::structural::{Json, visit_children};
 use crate::field::{Errors, Path};
 
-/// So much memory the patterns of one definition may take, each counted once.
-const MOST: usize = 16 << 20;
-/// Bounds for the memory of a pattern are tried one after the other, from this one on: the first that it keeps tells its size.
-const SMALLEST: usize = 4 << 10;
+/// Memory limit for the distinct patterns of one CRD.
+const MAX_TOTAL_BYTES: usize = 16 << 20;
+/// A pattern's size is estimated by compiling it with growing size limits, starting from this one.
+const INITIAL_SIZE_LIMIT: usize = 4 << 10;
 
-/// With so many errors no more patterns are looked at: to find out that one is too large takes as long as the largest does.
-const SHOWN: usize = 4;
+/// Checking stops after this many errors, because rejecting an oversized pattern is as slow as compiling the largest
+/// one.
+const MAX_ERRORS: usize = 4;
 
 #[derive(Debug)]
 enum Compiled {
     Small(Regex),
-    /// With classes of Unicode, and whatever else the small ones do not know.
+    /// The full engine, for Unicode classes and other syntax that the small engine lacks.
     Whole(expressions::Pattern),
 }
 
 impl Compiled {
-    /// With the memory that it takes at most.
+    /// Also returns an upper bound on its memory.
     fn new(source: &str) -> Result<(Compiled, usize), String> {
-        let mut size = SMALLEST;
-        // The small ones would take these for the ends of words.
+        let mut size = INITIAL_SIZE_LIMIT;
+        // The small engine would treat these as word boundaries.
         let is_plain = !source.contains(r"\<") && !source.contains(r"\>");
-        while is_plain && size <= MOST {
+        while is_plain && size <= MAX_TOTAL_BYTES {
             if let Ok(regex) = RegexBuilder::new(source).size_limit(size).build() {
                 return Ok((Compiled::Small(regex), size));
             }
             size *= 4;
         }
-        let pattern = expressions::Pattern::within(source, MOST).map_err(|error| error.to_string())?;
+        let pattern = expressions::Pattern::within(source, MAX_TOTAL_BYTES).map_err(|error| error.to_string())?;
         let size = pattern.size();
         Ok((Compiled::Whole(pattern), size))
     }
@@ -52,15 +53,15 @@ impl Compiled {
     }
 }
 
-type Known = HashMap<Box<str>, Weak<Pattern>>;
+type PatternCache = HashMap<Box<str>, Weak<Pattern>>;
 
-/// All that some schema holds.
-fn known() -> MutexGuard<'static, Known> {
-    static KNOWN: LazyLock<Mutex<Known>> = LazyLock::new(Mutex::default);
-    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
+/// All patterns that a schema currently references.
+fn pattern_cache() -> MutexGuard<'static, PatternCache> {
+    static CACHE: LazyLock<Mutex<PatternCache>> = LazyLock::new(Mutex::default);
+    CACHE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One regular expression, which means what it means to RE2.
+/// A regular expression with RE2 semantics.
 #[derive(Debug)]
 pub struct Pattern {
     source: Box<str>,
@@ -68,8 +69,8 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    pub(super) fn of(source: &str) -> Arc<Pattern> {
-        let mut known = known();
+    pub(super) fn intern(source: &str) -> Arc<Pattern> {
+        let mut known = pattern_cache();
         if let Some(pattern) = known.get(source).and_then(Weak::upgrade) {
             return pattern;
         }
@@ -82,7 +83,7 @@ impl Pattern {
         &self.source
     }
 
-    /// Whether it is found in a text; an error where it is no regular expression, as older versions let pass.
+    /// Whether the text matches. Fails for an invalid pattern, which older releases accepted.
     pub fn is_match(&self, text: &str) -> Result<bool, &str> {
         let compiled = self.compiled.get_or_init(|| Compiled::new(&self.source).map(|(compiled, _)| compiled));
         compiled.as_ref().map(|pattern| pattern.is_match(text)).map_err(String::as_str)
@@ -91,15 +92,15 @@ impl Pattern {
 
 impl Drop for Pattern {
     fn drop(&mut self) {
-        let mut known = known();
-        // Another one of the same text may have taken its place.
+        let mut known = pattern_cache();
+        // A newer pattern with the same text may have replaced this entry.
         if known.get(&*self.source).is_some_and(|pattern| pattern.strong_count() == 0) {
             known.remove(&*self.source);
         }
     }
 }
 
-/// What the patterns of one definition take, those of all its versions.
+/// Tracks the memory of the patterns in all versions of one CRD.
 #[derive(Debug, Default)]
 pub struct Patterns {
     seen: HashSet<String>,
@@ -107,13 +108,13 @@ pub struct Patterns {
 }
 
 impl Patterns {
-    /// Adds those of a version's schema, and refuses what cannot be compiled, and the schema with which it becomes too much. `path` is
-    /// where that stands in the definition.
+    /// Adds the patterns of one version's schema at `path`. Reports invalid patterns, and the schema that exceeds the
+    /// limit.
     pub fn add(&mut self, errors: &mut Errors, schema: &Value, path: &Path<'_>) {
         let Value::Object(schema) = schema else { return };
         self.node(errors, schema, path);
-        if self.size > MOST {
-            let most = MOST >> 20;
+        if self.size > MAX_TOTAL_BYTES {
+            let most = MAX_TOTAL_BYTES >> 20;
             let why = format!(
                 "all patterns of a definition together must not take more than {most} MiB once they are compiled"
             );
@@ -122,7 +123,7 @@ impl Patterns {
     }
 
     fn node(&mut self, errors: &mut Errors, schema: &Json, path: &Path<'_>) {
-        if self.size > MOST || errors.len() >= SHOWN {
+        if self.size > MAX_TOTAL_BYTES || errors.len() >= MAX_ERRORS {
             return;
         }
         let source = schema.get("pattern").and_then(Value::as_str).unwrap_or_default();
@@ -135,7 +136,7 @@ impl Patterns {
                 }
             }
         }
-        below(schema, path, &mut |child, at| self.node(errors, child, at));
+        visit_children(schema, path, &mut |child, at| self.node(errors, child, at));
     }
 }
 
@@ -145,7 +146,7 @@ mod tests {
 
     use super::*;
 
-    /// What is wrong with a definition of these patterns.
+    /// The validation errors of a CRD with these patterns.
     fn refusals(patterns: impl IntoIterator<Item = String>) -> Vec<String> {
         let fields = patterns.into_iter().enumerate();
         let fields = fields.map(|(n, pattern)| (format!("f{n}"), json!({"type": "string", "pattern": pattern})));
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_definitions_have_passes() {
+    fn accepts_real_world_patterns() {
         const REAL: [&str; 12] = [
             r"^(\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))(([KMGTPE]i)|[numkMGTPE]|([eE](\+|-)?(([0-9]+(\.[0-9]*)?)|(\.[0-9]+))))?$",
             r"^(0|(([0-9]+)y)?(([0-9]+)w)?(([0-9]+)d)?(([0-9]+)h)?(([0-9]+)m)?(([0-9]+)s)?(([0-9]+)ms)?)$",
@@ -172,21 +173,21 @@ mod tests {
             r"^{.+}$",
         ];
         assert_eq!(refusals(REAL.map(str::to_owned)), Vec::<String>::new());
-        // Hundreds of others, none like the next.
+        // Hundreds of distinct patterns.
         assert_eq!(refusals((0..400).map(|n| format!("^[a-z0-9]([-a-z0-9]*[a-z0-9])?/v{n}$"))), Vec::<String>::new());
     }
 
     #[test]
-    fn patterns_that_take_much_together_are_refused_though_each_is_fine() {
+    fn rejects_patterns_that_exceed_total_limit() {
         let found = refusals((0..1_000).map(|n| format!("^[a-z]{{{}}}$", 2_000 + n)));
         let wanted = "schema: Forbidden: all patterns of a definition together must not take more than 16 MiB once they are compiled";
         assert_eq!(found, [wanted]);
-        // Equal ones take no more than one.
+        // Identical patterns count only once.
         assert_eq!(refusals((0..1_000).map(|_| "^[a-z]{2000}$".to_owned())), Vec::<String>::new());
     }
 
     #[test]
-    fn what_is_no_regular_expression_is_refused_by_its_place() {
+    fn reports_invalid_pattern_with_its_path() {
         let found = refusals(["(".to_owned()]);
         assert!(
             found[0].starts_with("schema.properties[f0].pattern: Invalid value: \"(\": must be a valid"),
@@ -195,18 +196,18 @@ mod tests {
     }
 
     #[test]
-    fn escaped_angle_brackets_are_letters() {
-        let pattern = Pattern::of(r"^\<a\>$");
+    fn escaped_angle_brackets_are_literals() {
+        let pattern = Pattern::intern(r"^\<a\>$");
         assert_eq!((pattern.is_match("<a>"), pattern.is_match("a")), (Ok(true), Ok(false)));
     }
 
     #[test]
-    fn equal_patterns_are_one_for_as_long_as_a_schema_holds_it() {
-        let (one, other) = (Pattern::of("^equal$"), Pattern::of("^equal$"));
+    fn equal_patterns_are_shared_while_referenced() {
+        let (one, other) = (Pattern::intern("^equal$"), Pattern::intern("^equal$"));
         assert!(Arc::ptr_eq(&one, &other));
         assert_eq!((one.is_match("equal"), one.is_match("another")), (Ok(true), Ok(false)));
-        assert!(Pattern::of("(").is_match("a").is_err());
+        assert!(Pattern::intern("(").is_match("a").is_err());
         drop((one, other));
-        assert!(!known().contains_key("^equal$"));
+        assert!(!pattern_cache().contains_key("^equal$"));
     }
 }

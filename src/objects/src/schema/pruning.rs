@@ -1,10 +1,10 @@
-//! Removal of what a schema does not know: the lenient half of field validation, and every write of a custom object.
+//! Pruning of unknown fields, for lenient field validation and every write of a custom resource.
 
 use serde_json::Value;
 
 use super::{Body, Schema, Type};
 
-/// Removes fields `schema` does not specify. What is of another type than the schema says is left for validation.
+/// Removes the fields that `schema` does not specify. Values of the wrong type are left for validation.
 pub fn prune(value: &mut Value, schema: &Schema) {
     match value {
         Value::Object(map) if matches!(schema.ty(), Type::Any | Type::Object | Type::Map) => {

@@ -1,6 +1,6 @@
-//! Whether a CRD's `openAPIV3Schema` is one a CRD may have: structural, complete, and free of unsupported keywords.
+//! Checks that a CRD's `openAPIV3Schema` is structural, complete and free of unsupported keywords.
 //!
-//! The rules are those of KEP-1155 (structural schemas) and of the CustomResourceDefinition API's own validation.
+//! The rules are those of KEP-1155 and of upstream's CRD validation.
 
 mod keywords;
 mod metadata;
@@ -13,8 +13,8 @@ use crate::field::{BadValue, Errors, Path};
 
 pub(super) type Json = Map<String, Value>;
 
-/// How many values a default may come to. Those of the items that it sets multiply.
-const MOST_DEFAULTS: usize = 10_000;
+/// Limit on the values that one default expands to. Nested defaults multiply.
+const MAX_DEFAULT_VALUES: usize = 10_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Level {
@@ -23,8 +23,8 @@ enum Level {
     Item,
 }
 
-/// Checks one version's schema; `path` is where it stands in the CRD, e.g.
-/// `spec.versions[0].schema.openAPIV3Schema`. Patterns and rules are other questions: [`super::Patterns`], [`super::check_rules`].
+/// Checks one version's schema. `path` is its path in the CRD, e.g. `spec.versions[0].schema.openAPIV3Schema`. Patterns
+/// and rules are checked by [`super::Patterns`] and [`super::check_rules`].
 pub fn check_structural(schema: &Value, path: &Path<'_>) -> Errors {
     let mut errors = Errors::default();
     let Value::Object(root) = schema else {
@@ -62,8 +62,8 @@ fn list<'a>(map: &'a Json, key: &str) -> &'a [Value] {
     map.get(key).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
-/// Calls `visit` with each schema that stands right below one, whatever keyword it stands under.
-pub(super) fn below(schema: &Json, path: &Path<'_>, visit: &mut dyn FnMut(&Json, &Path<'_>)) {
+/// Calls `visit` for each direct subschema.
+pub(super) fn visit_children(schema: &Json, path: &Path<'_>, visit: &mut dyn FnMut(&Json, &Path<'_>)) {
     for key in ["items", "additionalProperties", "not"] {
         if let Some(child) = object(schema, key) {
             visit(child, &path.child(key));
@@ -191,15 +191,15 @@ fn root_metadata(errors: &mut Errors, schema: &Json, path: &Path<'_>) {
     }
 }
 
-/// A default must be valid by the very schema it stands in, and hold no unknown fields. As upstream has it, those in the values of
-/// maps are not looked at.
+/// A default must be valid for its own schema and have no unknown fields. As upstream, defaults under map values are
+/// not checked.
 fn defaults(errors: &mut Errors, raw: &Json, parsed: &Schema, path: &Path<'_>) {
     if let Some(wanted) = parsed.default_value() {
         let at = path.child("default");
-        let (mut value, mut room) = (wanted.clone(), MOST_DEFAULTS);
+        let (mut value, mut room) = (wanted.clone(), MAX_DEFAULT_VALUES);
         super::defaulting::default_within(&mut value, parsed, &mut room);
         if room == 0 {
-            let why = format!("must not set {MOST_DEFAULTS} values or more, with the defaults of what it sets");
+            let why = format!("must not set {MAX_DEFAULT_VALUES} values or more, with the defaults of what it sets");
             return errors.invalid(&at, "", &why);
         }
         for error in super::validate(&value, parsed).into_vec() {

@@ -41,7 +41,7 @@ pub fn definition_names() -> &'static [&'static str] {
     &TABLE.names
 }
 
-/// The table as it stands in the executable.
+/// The raw text of the embedded table.
 pub(crate) fn text() -> &'static str {
     TEXT
 }
@@ -54,7 +54,7 @@ pub(super) fn name_of(index: u16) -> &'static str {
     TABLE.names.get(usize::from(index)).copied().unwrap_or_default()
 }
 
-/// A node that refers to a built-in definition; anything if there is none of that name.
+/// A node that refers to a built-in definition. If the name is unknown, the node accepts any value.
 pub(super) fn reference(name: &str) -> Schema {
     let index = TABLE.names.binary_search(&name).ok().and_then(|i| u16::try_from(i).ok());
     index.map(|i| Schema { body: Body::Definition(i), ..Schema::default() }).unwrap_or_default()

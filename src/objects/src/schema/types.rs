@@ -1,17 +1,17 @@
-//! Schemas as the types of expressions, for those who look for mistakes in expressions over objects of a known kind.
+//! Converts schemas to CEL types, for type-checking expressions against a known kind.
 
 use expressions::Type as Cel;
 
 use super::{Format, Schema, Type};
 
 impl Schema {
-    /// The type of values with this schema. Of what is not known, and of definitions within themselves, it says nothing.
+    /// The CEL type of this schema. Unknown and recursive definitions are dynamic.
     pub fn expression_type(&self) -> Cel {
         convert(self, &mut Vec::new())
     }
 }
 
-/// `within`: the definitions around this place.
+/// `within` lists the enclosing definitions.
 fn convert(schema: &Schema, within: &mut Vec<&'static str>) -> Cel {
     let definition = schema.definition_name();
     if definition.is_some_and(|name| within.contains(&name)) {
@@ -25,7 +25,7 @@ fn convert(schema: &Schema, within: &mut Vec<&'static str>) -> Cel {
         Type::Boolean => Cel::Bool,
         Type::String if *schema.format() == Format::DateTime => Cel::Timestamp,
         Type::String if *schema.format() == Format::Byte => Cel::BYTES,
-        // Expressions make quantities of texts.
+        // Expressions see a quantity as a string, which they can parse.
         Type::String | Type::Quantity => Cel::STRING,
         Type::List => Cel::list(schema.items().map_or(Cel::DYN, |items| convert(items, within))),
         Type::Map => Cel::map(Cel::STRING, schema.values().map_or(Cel::DYN, |values| convert(values, within))),
@@ -48,7 +48,7 @@ mod tests {
     use super::super::definition;
 
     #[test]
-    fn mistakes_over_built_in_kinds_are_found() {
+    fn finds_type_errors_for_built_in_kinds() {
         let deployment = definition("io.k8s.api.apps.v1.Deployment").unwrap().expression_type();
         let environment = Environment::new().variable("object", deployment);
         for (expression, expected) in [
@@ -61,7 +61,7 @@ mod tests {
             let found = environment.compile(expression).err().map(|error| error.to_string()).unwrap_or_default();
             assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{expression}: {found}");
         }
-        // It is part of itself.
+        // This definition is recursive.
         definition("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps")
             .unwrap()
             .expression_type();

@@ -15,15 +15,15 @@ pub fn unknown_fields(value: &Value, schema: &Schema) -> Vec<String> {
     found
 }
 
-/// As [`unknown_fields`], worded as server-side apply words it, which takes no undeclared field however lenient the
-/// request: one `.spec.containers[name="a"].foo: field not declared in schema` each.
+/// Like [`unknown_fields`], with the wording of server-side apply, which always rejects undeclared fields:
+/// `.spec.containers[name="a"].foo: field not declared in schema`.
 pub fn undeclared_fields(value: &Value, schema: &Schema) -> Vec<String> {
     let mut found = Vec::new();
     walk(Style::Apply, value, schema, &mut String::new(), &mut found);
     found
 }
 
-/// Whose wording.
+/// The message format.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Style {
     Decoder,

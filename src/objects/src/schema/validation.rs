@@ -10,10 +10,10 @@ use super::{
     Body, Extra, Format, Schema, Type, format,
     rules::{by_keys, keys_of},
 };
-use crate::field::{BadValue, Errors, FieldError, MOST, Path};
+use crate::field::{BadValue, Errors, FieldError, MAX_ERRORS, Path};
 
-/// Everything about `value` that its schema refuses. `metadata` is looked at only for the constraints the schema
-/// itself puts on it: the API machinery validates it for every kind alike.
+/// Validates `value` against its schema. `metadata` is checked only against the schema's own constraints, because the
+/// API machinery validates it for every kind.
 pub fn validate(value: &Value, schema: &Schema) -> Errors {
     let mut outcome = Outcome::default();
     outcome.check(value, None, schema, &Path::root(""));
@@ -21,7 +21,8 @@ pub fn validate(value: &Value, schema: &Schema) -> Errors {
     outcome.errors
 }
 
-/// [`validate`] for an object that was `old` before. What has not changed passes, and comes back apart: the schema may be newer.
+/// [`validate`] with ratcheting against `old`. Errors in unchanged values are returned separately, because the schema
+/// may be newer than the object.
 pub fn validate_change(value: &Value, old: &Value, schema: &Schema) -> (Errors, Vec<FieldError>) {
     let errors = validate(value, schema);
     if errors.is_empty() {
@@ -34,23 +35,23 @@ pub fn validate_change(value: &Value, old: &Value, schema: &Schema) -> (Errors, 
     (errors, unchanged)
 }
 
-/// [`validate_change`] for an update of the status, which is all that is held against the schema: a rest that does not fit a newer one
-/// keeps no controller from telling how things are.
+/// [`validate_change`] for a status update. Only the status is validated, so that an outdated spec does not block
+/// controllers.
 pub fn validate_status(value: &Value, old: &Value, schema: &Schema) -> (Errors, Vec<FieldError>) {
     let (mut errors, mut unchanged) = (Errors::default(), Vec::new());
     if let (Some(status), Some(schema)) = (value.get("status"), schema.field("status")) {
-        // From here on, as upstream's messages show it.
+        // Start the paths here, as upstream's messages do.
         let mut outcome = Outcome::default();
         outcome.check(status, old.get("status"), schema, &Path::root(""));
         let path = Path::root("status");
         errors.extend_below(&path, outcome.errors);
-        unchanged.extend(outcome.unchanged.into_iter().map(|error| error.below(&path)));
+        unchanged.extend(outcome.unchanged.into_iter().map(|error| error.prefixed(&path)));
     }
     check_lists(&mut errors, &mut unchanged, (value, old), schema);
     (errors, unchanged)
 }
 
-/// Looks for what is twice in sets and maps. As upstream has it, for all lists at once: where there was something before, it passes.
+/// Checks for duplicates in sets and maps. Like upstream, it skips all lists if the old object had any duplicate.
 fn check_lists(errors: &mut Errors, unchanged: &mut Vec<FieldError>, (new, old): (&Value, &Value), schema: &Schema) {
     let lists_of = |value: &Value| {
         let mut errors = Errors::default();
@@ -65,29 +66,30 @@ fn check_lists(errors: &mut Errors, unchanged: &mut Vec<FieldError>, (new, old):
     }
 }
 
-/// Errors found, and how many checks held: of several alternatives that all fail, the one that holds most is reported.
+/// The errors found and the number of checks that passed. If all alternatives fail, the one that passed the most checks
+/// is reported.
 #[derive(Default)]
 struct Outcome {
     errors: Errors,
-    /// Of values that are as they were.
+    /// Errors in unchanged values.
     unchanged: Vec<FieldError>,
-    held: u32,
+    passed: u32,
 }
 
 impl Outcome {
-    /// `old`: the value before an update, where that can be said.
+    /// `old` is the value before an update, if it can be correlated.
     fn check(&mut self, value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) {
         let before = self.errors.len();
         self.check_all(value, old, schema, path);
-        if self.errors.len() > before && old.is_some_and(|old| is_as_before(value, old, schema)) {
-            let room = MOST.saturating_sub(self.unchanged.len());
+        if self.errors.len() > before && old.is_some_and(|old| is_unchanged(value, old, schema)) {
+            let room = MAX_ERRORS.saturating_sub(self.unchanged.len());
             self.unchanged.extend(self.errors.split_off(before).into_iter().take(room));
         }
     }
 
     fn check_all(&mut self, value: &Value, old: Option<&Value>, schema: &Schema, path: &Path<'_>) {
         if self.check_type(value, schema, path) {
-            self.held += 1;
+            self.passed += 1;
         }
         if let Some(extra) = schema.extra() {
             self.check_junctions(value, extra, path);
@@ -102,7 +104,7 @@ impl Outcome {
         match value {
             Value::Object(map) => self.check_object(map, old, schema, path),
             Value::Array(items) => {
-                // Most objects are new, or have no faults: then nobody asks which item was which.
+                // Correlate items only when needed: most objects are new or valid.
                 let keys = old.map(|_| keys(schema)).unwrap_or_default();
                 let known = by_keys(&keys, old);
                 let Some(schema) = schema.items() else { return };
@@ -181,12 +183,12 @@ impl Outcome {
         if extra.not.as_ref().is_some_and(|schema| attempt(schema).errors.is_empty()) {
             self.errors.invalid(&nowhere, "", &format!("\"{path}\" must not validate the schema (not)"));
         }
-        self.held += 1;
+        self.passed += 1;
     }
 
     fn take_best(&mut self, tried: Vec<Self>) {
-        // the first of those that hold equally much
-        if let Some(best) = tried.into_iter().rev().max_by_key(|o| o.held) {
+        // On a tie, take the first.
+        if let Some(best) = tried.into_iter().rev().max_by_key(|o| o.passed) {
             self.errors.extend(best.errors);
         }
     }
@@ -233,8 +235,8 @@ impl Outcome {
                 }
                 continue;
             }
-            // Each request has its own version, whatever the one before had.
-            let is_told = path.is_of_whole() && matches!(name.as_str(), "apiVersion" | "kind");
+            // `apiVersion` follows the request and does not count as a change.
+            let is_told = path.is_root() && matches!(name.as_str(), "apiVersion" | "kind");
             let old = old.filter(|_| !is_told).and_then(|old| old.get(name));
             self.check(child, old, field, &path.child(name));
         }
@@ -249,17 +251,17 @@ impl Outcome {
     }
 }
 
-/// By what the items of a list are known.
+/// The list map keys.
 fn keys(schema: &Schema) -> Vec<String> {
     schema.map_keys().iter().map(ToString::to_string).collect()
 }
 
-/// Whether a value is what it was. Items that are known by their keys may have changed places.
-pub(super) fn is_as_before(value: &Value, old: &Value, schema: &Schema) -> bool {
+/// Whether a value is unchanged, ignoring the order of keyed items.
+pub(super) fn is_unchanged(value: &Value, old: &Value, schema: &Schema) -> bool {
     match (value, old) {
         (Value::Object(fields), Value::Object(before)) => {
             let is_same = |(name, field): (&String, &Value)| match (before.get(name), schema.field(name)) {
-                (Some(old), Some(schema)) => is_as_before(field, old, schema),
+                (Some(old), Some(schema)) => is_unchanged(field, old, schema),
                 (old, _) => old == Some(field),
             };
             fields.len() == before.len() && fields.iter().all(is_same)
@@ -267,14 +269,14 @@ pub(super) fn is_as_before(value: &Value, old: &Value, schema: &Schema) -> bool 
         (Value::Array(items), Value::Array(before)) if !schema.map_keys().is_empty() => {
             let (keys, Some(schema)) = (keys(schema), schema.items()) else { return value == old };
             let known = by_keys(&keys, Some(old));
-            let is_same = |item| known.get(&keys_of(&keys, item)).is_some_and(|old| is_as_before(item, old, schema));
+            let is_same = |item| known.get(&keys_of(&keys, item)).is_some_and(|old| is_unchanged(item, old, schema));
             items.len() == before.len() && items.iter().all(is_same)
         }
         _ => value == old,
     }
 }
 
-/// Equality of values, numbers by worth: 1 and 1.0 are the same.
+/// Value equality with numeric comparison: 1 equals 1.0.
 fn same(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Number(a), Value::Number(b)) => a == b || a.as_f64() == b.as_f64(),

@@ -1,9 +1,9 @@
-//! The requirements of node selectors. They are matched as they are: a pod may ask for thousands of values, and is held
+//! Matches node selector requirements without converting them first: a pod may list thousands of values and is matched
 //! against every node.
 
 use k8s_openapi::api::core::v1::NodeSelectorRequirement;
 
-/// Whether a node whose label (or field) has this value, or none, is what the requirement asks for.
+/// Whether a node's label or field value, or its absence, satisfies the requirement.
 pub fn node_requirement_holds(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
     let listed = |value: &str| requirement.values.iter().flatten().any(|one| one == value);
     let number = |text: &str| text.parse::<i64>().ok();

@@ -17,7 +17,7 @@ enum Token {
     NotIn,
     Word,
     End,
-    /// Symbols that make no operator.
+    /// Symbols that do not form an operator.
     Broken,
 }
 

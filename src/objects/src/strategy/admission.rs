@@ -1,4 +1,4 @@
-//! Webhook configurations.
+//! Strategies for validating and mutating webhook configurations.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,22 +12,25 @@ use serde_json::Value;
 
 use super::policies::conditions;
 use super::typed::{Generation, Rules};
+use crate::admission_cel::Scope;
 use crate::columns::{self, Column};
 pub use crate::compat::in_strategy_admission::*;
 use crate::defaults::{fill, fill_value};
 use crate::field::{Errors, Path};
 use crate::names;
-use crate::policies::Scope;
-use crate::validation::{callout, labels, one_of, shown, text};
+use crate::validation::{labels, one_of, shown, text, webhook_client_config};
 
-/// Ends the names of what upstream reads from files.
-const OF_FILES: &str = ".static.k8s.io";
+/// Name suffix that upstream reserves for manifest-based configurations.
+const STATIC_MANIFEST_SUFFIX: &str = ".static.k8s.io";
 
-/// What is told of names that upstream keeps to itself.
+/// The warning for a reserved name.
 pub(super) fn reserved(meta: &ObjectMeta) -> Vec<String> {
-    let is_reserved = text(meta.name.as_ref()).ends_with(OF_FILES);
+    let is_reserved = text(meta.name.as_ref()).ends_with(STATIC_MANIFEST_SUFFIX);
     let why = "are reserved for static manifest-based configurations and cannot be managed via the API";
-    is_reserved.then(|| format!("metadata.name: names ending with \"{OF_FILES}\" {why}")).into_iter().collect()
+    is_reserved
+        .then(|| format!("metadata.name: names ending with \"{STATIC_MANIFEST_SUFFIX}\" {why}"))
+        .into_iter()
+        .collect()
 }
 
 /// The fields that both kinds of webhooks share, borrowed.
@@ -97,7 +100,7 @@ impl Rules for ValidatingWebhookRules {
 
     fn validate_create(config: &ValidatingWebhookConfiguration, errors: &mut Errors) {
         Self::validate(config, errors);
-        fresh(errors, &validating(config), &[]);
+        validate_changed(errors, &validating(config), &[]);
     }
 
     fn validate_update(
@@ -106,7 +109,7 @@ impl Rules for ValidatingWebhookRules {
         errors: &mut Errors,
     ) {
         Self::validate(new, errors);
-        fresh(errors, &validating(new), &validating(old));
+        validate_changed(errors, &validating(new), &validating(old));
     }
 
     fn warnings(config: &ValidatingWebhookConfiguration, _old: Option<&Self::Object>) -> Vec<String> {
@@ -135,12 +138,12 @@ impl Rules for MutatingWebhookRules {
 
     fn validate_create(config: &MutatingWebhookConfiguration, errors: &mut Errors) {
         Self::validate(config, errors);
-        fresh(errors, &mutating(config), &[]);
+        validate_changed(errors, &mutating(config), &[]);
     }
 
     fn validate_update(new: &MutatingWebhookConfiguration, old: &MutatingWebhookConfiguration, errors: &mut Errors) {
         Self::validate(new, errors);
-        fresh(errors, &mutating(new), &mutating(old));
+        validate_changed(errors, &mutating(new), &mutating(old));
     }
 
     fn validate(config: &MutatingWebhookConfiguration, errors: &mut Errors) {
@@ -169,9 +172,9 @@ fn mutating(config: &MutatingWebhookConfiguration) -> Vec<Webhook<'_>> {
     config.webhooks.iter().flatten().map(|hook| webhook!(hook)).collect()
 }
 
-/// What older versions did not look at, where it is new.
-fn fresh(errors: &mut Errors, hooks: &[Webhook<'_>], old: &[Webhook<'_>]) {
-    // No configuration was ever accepted in which two had one name.
+/// Checks that older releases lacked, applied only to new or changed webhooks.
+fn validate_changed(errors: &mut Errors, hooks: &[Webhook<'_>], old: &[Webhook<'_>]) {
+    // Names are unique in every stored configuration.
     let old: HashMap<&str, &Webhook<'_>> = old.iter().map(|hook| (hook.name, hook)).collect();
     match_conditions(errors, hooks, &old);
     let path = Path::root("webhooks");
@@ -181,11 +184,11 @@ fn fresh(errors: &mut Errors, hooks: &[Webhook<'_>], old: &[Webhook<'_>]) {
             continue;
         }
         let target = service.as_ref().and_then(|service| service.path.as_deref());
-        callout::place(errors, &path.index(n).child("clientConfig"), url.as_deref(), target);
+        webhook_client_config::validate_endpoint(errors, &path.index(n).child("clientConfig"), url.as_deref(), target);
     }
 }
 
-/// Match conditions, but for those that an update leaves alone: they were accepted once.
+/// Validates match conditions, except those that an update leaves unchanged.
 fn match_conditions(errors: &mut Errors, hooks: &[Webhook<'_>], old: &HashMap<&str, &Webhook<'_>>) {
     let (path, scope) = (Path::root("webhooks"), Scope::new(false));
     for (n, hook) in hooks.iter().enumerate() {
@@ -211,7 +214,7 @@ impl Webhook<'_> {
     fn validate(&self, errors: &mut Errors, path: &Path<'_>) {
         qualified_name(errors, &path.child("name"), self.name);
         let versions = &path.child("admissionReviewVersions");
-        callout::review_versions(errors, versions, self.versions, "must specify one of v1, v1beta1");
+        webhook_client_config::review_versions(errors, versions, self.versions, "must specify one of v1, v1beta1");
         let rules = path.child("rules");
         for (n, item) in self.rules.iter().enumerate() {
             rule(errors, &rules.index(n), item);
@@ -272,7 +275,7 @@ pub(super) fn rule(errors: &mut Errors, path: &Path<'_>, rule: &RuleWithOperatio
     one_of(errors, &path.child("scope"), text(rule.scope.as_ref()), &["*", "Cluster", "Namespaced"]);
 }
 
-/// `validateResources`: none that an earlier one stands for.
+/// `validateResources`: no resource may be covered by an earlier wildcard.
 fn resources(errors: &mut Errors, path: &Path<'_>, all: &[String]) {
     if all.is_empty() {
         errors.required(path, "");
@@ -301,7 +304,7 @@ fn resources(errors: &mut Errors, path: &Path<'_>, all: &[String]) {
     if all.len() > 1 && has("*/*") {
         errors.invalid(path, shown(&all), "if '*/*' is present, must not specify other resources");
     }
-    // Upstream looks at the last one alone.
+    // Upstream checks only the last one.
     let last = all.iter().rfind(|name| !name.is_empty() && !name.contains('/'));
     if has("*") && last.is_some_and(|name| name != "*") {
         let detail = "if '*' is present, must not specify other resources without subresources";
@@ -322,8 +325,8 @@ fn client_config(errors: &mut Errors, path: &Path<'_>, config: &WebhookClientCon
         }
         (None, Some(service)) => {
             let path = path.child("service");
-            callout::service(errors, &path, &service.name, &service.namespace, service.port);
-            // An empty one is none.
+            webhook_client_config::service(errors, &path, &service.name, &service.namespace, service.port);
+            // An empty path is treated as unset.
             let target = service.path.as_deref().filter(|target| !target.is_empty());
             if let Some(target) = target.filter(|target| !target.starts_with('/')) {
                 errors.invalid(&path.child("path"), target, "must start with a '/'");
@@ -340,7 +343,7 @@ mod tests {
     use crate::strategy::{Context, Part, strategy_for};
 
     #[test]
-    fn conditions_of_webhooks_have_names_of_their_own_as_those_of_policies() {
+    fn match_condition_names_are_unique() {
         let strategy = strategy_for("admissionregistration.k8s.io", "v1", "MutatingWebhookConfiguration").unwrap();
         let told = |names: &[&str], expression: &str| {
             let conditions: Vec<_> = names.iter().map(|name| json!({"name": name, "expression": expression})).collect();
@@ -361,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_names_no_resource_that_another_stands_for() {
+    fn rejects_resources_covered_by_wildcard() {
         let told = |resources: &[&str]| {
             let (mut errors, rule) = (
                 Errors::default(),
@@ -390,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_webhook_may_be_at_the_root_of_its_service() {
+    fn webhook_service_path_may_be_root() {
         let strategy = strategy_for("admissionregistration.k8s.io", "v1", "ValidatingWebhookConfiguration").unwrap();
         let create = |path: &str| {
             let service = json!({"namespace": "n", "name": "s", "path": path});
@@ -406,7 +409,7 @@ mod tests {
         }
         assert!(create("check").unwrap_err().contains("must start with a '/'"));
         assert!(create("/a//b").unwrap_err().contains("webhooks[0].clientConfig.service.path: Invalid value"));
-        // As an older version let it pass.
+        // An object that an older release accepted.
         let mut stored = create("/a").unwrap();
         stored["metadata"]["resourceVersion"] = json!("1");
         stored["webhooks"][0]["clientConfig"]["service"]["path"] = json!("/a//b");

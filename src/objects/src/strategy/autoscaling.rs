@@ -99,13 +99,13 @@ fn spec(errors: &mut Errors, path: &Path<'_>, spec: &HorizontalPodAutoscalerSpec
         errors.invalid(&path.child("maxReplicas"), max, "must be greater than or equal to `minReplicas`");
     }
     let target = &spec.scale_target_ref;
-    // Of the core group that is all that can be scaled.
+    // The only scalable kind in the core group.
     reference(errors, &path.child("scaleTargetRef"), target, target.kind != "ReplicationController");
     let metrics_path = path.child("metrics");
     for (n, metric) in spec.metrics.iter().flatten().enumerate() {
         metrics::spec(errors, &metrics_path.index(n), metric);
     }
-    // Where no pod runs, others have to say that one is needed.
+    // Scaling up from zero needs a metric that does not come from pods.
     let is_outside = |metric: &MetricSpec| matches!(metric.type_.as_str(), "Object" | "External");
     if min == 0 && !spec.metrics.iter().flatten().any(is_outside) {
         let message = "must specify at least one Object or External metric to support scaling to zero replicas";
@@ -178,7 +178,7 @@ mod tests {
 
     use crate::strategy::{Context, Part, strategy_for};
 
-    /// What is wrong with an autoscaler that has this beside what it needs.
+    /// The validation errors of a minimal HPA with the additional fields `more`.
     fn refused(more: serde_json::Value) -> String {
         let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
         let mut spec = json!({"maxReplicas": 3, "scaleTargetRef": target});
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_scaled_is_named_in_full() {
+    fn validates_scale_target_ref() {
         let at = "spec.scaleTargetRef.apiVersion: Invalid value";
         for (target, why) in [
             (json!({"apiVersion": "example.com/v1", "kind": "Shop"}), String::new()),
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_say_what_they_are_held_against() {
+    fn metrics_require_targets() {
         let metric =
             |kind: &str, field: &str, source: serde_json::Value| json!({"metrics": [{"type": kind, field: source}]});
         let pods = json!({"kind": "Ingress", "name": "web", "apiVersion": "networking.k8s.io/v1"});
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn an_autoscaler_that_older_versions_took_can_change_otherwise() {
+    fn ratchets_invalid_hpa() {
         let strategy = strategy_for("autoscaling", "v2", "HorizontalPodAutoscaler").unwrap();
         let spec = json!({"maxReplicas": 3, "scaleTargetRef": {"kind": "Deployment", "name": "web"}});
         let old = json!({"metadata": {"name": "h", "namespace": "n", "resourceVersion": "1"}, "spec": spec});
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_others_than_its_pods_tell_of_wakes_a_workload_at_rest() {
+    fn scale_to_zero_requires_object_or_external_metric() {
         let strategy = strategy_for("autoscaling", "v2", "HorizontalPodAutoscaler").unwrap();
         let create = |least: i32, metric: serde_json::Value| {
             let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});

@@ -1,4 +1,5 @@
-//! Certificate signing requests; requests for certificates of pods: [`pods`]; trust bundles: [`trust`].
+//! Strategy for CertificateSigningRequests. See [`pods`] for PodCertificateRequests and [`trust`] for
+//! ClusterTrustBundles.
 
 pub mod pods;
 pub mod trust;
@@ -52,11 +53,10 @@ const USAGES: &[&str] = &[
     "timestamping",
 ];
 
-/// Upstream's signer without rules. Its requests were made by v1beta1 alone; v1 takes none.
+/// Upstream's legacy signer. Only v1beta1 could create requests for it; v1 rejects them.
 const LEGACY_SIGNER: &str = "kubernetes.io/legacy-unknown";
 
-/// Whether a user or group is one that no certificate signing request may lead to: who may do everything, and the cluster's own
-/// servers, which have the CA's key.
+/// Whether no CSR may be issued for this user or group: superusers, and the cluster's servers, which hold the CA key.
 pub fn is_reserved(name: &str) -> bool {
     name == "system:masters" || name.starts_with("system:rk:")
 }
@@ -70,7 +70,7 @@ impl Rules for CertificateSigningRequestRules {
     const FIELDS: &'static [SelectableField] = FIELDS;
     const COLUMNS: &'static [Column] = columns::policy::CERTIFICATE_SIGNING_REQUEST;
 
-    /// Who asks is what the server saw, whatever the body says.
+    /// The requester comes from authentication, not from the request body.
     fn prepare_create(csr: &mut CertificateSigningRequest, context: &Context<'_>) {
         let spec = &mut csr.spec;
         let user = context.user.cloned().unwrap_or_default();
@@ -85,7 +85,7 @@ impl Rules for CertificateSigningRequestRules {
         let path = &Path::root("spec");
         let spec = &csr.spec;
         let request = String::from_utf8_lossy(&spec.request.0);
-        // Whether it is one is seen to by the API server's admission, which can read it.
+        // The API server's admission parses the request and verifies it.
         if !request.contains("-----BEGIN CERTIFICATE REQUEST-----") {
             let detail = "PEM block type must be CERTIFICATE REQUEST";
             errors.invalid(&path.child("request"), shown(&spec.request), detail);
@@ -121,7 +121,7 @@ impl Rules for CertificateSigningRequestRules {
 
     fn validate_update(_new: &CertificateSigningRequest, _old: &CertificateSigningRequest, _errors: &mut Errors) {}
 
-    /// What is new in a status is of now, unless whoever writes it says otherwise.
+    /// Defaults the timestamps of new conditions to now.
     fn stamp(part: Part, new: &mut CertificateSigningRequest, old: &CertificateSigningRequest, now: Timestamp) {
         if part == Part::Main {
             return;
@@ -137,7 +137,7 @@ impl Rules for CertificateSigningRequestRules {
         }
     }
 
-    /// Approval changes conditions alone; `/status` everything but approval.
+    /// `/approval` changes only the conditions. `/status` changes everything except the approval conditions.
     fn prepare_part(part: Part, new: &mut CertificateSigningRequest, old: &CertificateSigningRequest) {
         new.spec = old.spec.clone();
         let status = new.status.get_or_insert_default();
@@ -173,7 +173,7 @@ fn listed(status: Option<&CertificateSigningRequestStatus>) -> &[CertificateSign
     status.and_then(|status| status.conditions.as_deref()).unwrap_or_default()
 }
 
-/// A signer does not reword what the approver said: where as many approvals and denials are left, they stay as they were.
+/// A signer cannot modify approvals and denials: if their number is unchanged, the old ones are kept.
 fn keep_approvals(status: &mut CertificateSigningRequestStatus, before: &[CertificateSigningRequestCondition]) {
     for kind in ["Approved", "Denied"] {
         let former = before.iter().filter(|condition| condition.type_ == kind);
@@ -187,9 +187,9 @@ fn keep_approvals(status: &mut CertificateSigningRequestStatus, before: &[Certif
 
 /// `ValidateSignerName`: `domain/name`.
 pub(crate) fn signer_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
-    const LONGEST_DOMAIN: usize = 253;
-    /// Behind the domain there is room for a namespace and a name.
-    const LONGEST: usize = LONGEST_DOMAIN + 1 + 63 + 1 + 253;
+    const MAX_DOMAIN_LEN: usize = 253;
+    /// The domain can be followed by a namespace and a name.
+    const MAX_SIGNER_NAME_LEN: usize = MAX_DOMAIN_LEN + 1 + 63 + 1 + 253;
     if name.is_empty() {
         return errors.required(path, "");
     }
@@ -197,20 +197,20 @@ pub(crate) fn signer_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
         let detail = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
         return errors.invalid(path, name, detail);
     };
-    if domain.len() > LONGEST_DOMAIN {
-        errors.too_long(path, LONGEST_DOMAIN);
+    if domain.len() > MAX_DOMAIN_LEN {
+        errors.too_long(path, MAX_DOMAIN_LEN);
     }
     dotted(errors, path, domain, names::dns1123_label);
     if !domain.contains('.') {
         errors.invalid(path, domain, "should be a domain with at least two segments separated by dots");
     }
     dotted(errors, path, rest, names::dns1123_subdomain);
-    if name.len() > LONGEST {
-        errors.too_long(path, LONGEST);
+    if name.len() > MAX_SIGNER_NAME_LEN {
+        errors.too_long(path, MAX_SIGNER_NAME_LEN);
     }
 }
 
-/// What is wrong with the first wrong one of several labels.
+/// Validates dot-separated labels and reports the first invalid one.
 fn dotted(errors: &mut Errors, path: &Path<'_>, labels: &str, rule: fn(&str) -> Messages) {
     let wrong = labels.split('.').map(|label| (label, rule(label))).find(|(_, faults)| !faults.is_empty());
     let Some((label, faults)) = wrong else { return };
@@ -269,7 +269,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_requester_is_who_the_server_saw() {
+    fn requester_comes_from_authentication() {
         let strategy = strategy_for("certificates.k8s.io", "v1", "CertificateSigningRequest").unwrap();
         let user = User { name: "alice".to_owned(), groups: vec!["dev".to_owned()], ..User::default() };
         let context = Context { user: Some(&user), ..Context::sample(None) };
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_a_request_is_of_now() {
+    fn defaults_condition_timestamps() {
         let strategy = strategy_for("certificates.k8s.io", "v1", "CertificateSigningRequest").unwrap();
         let context = Context::sample(None);
         let spec = json!({"request": "YQ==", "signerName": "example.com/x", "usages": ["client auth"]});
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signer_is_called_by_a_domain_and_a_name() {
+    fn validates_signer_name() {
         let told = |name: &str| {
             let mut errors = Errors::default();
             signer_name(&mut errors, &Path::root("s"), name);

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{Grace, Strategy};
 use crate::status::Status;
 
-/// `metav1.DeleteOptions`, the fields that decide.
+/// The relevant fields of `metav1.DeleteOptions`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
     pub grace_period_seconds: Option<i64>,
@@ -24,7 +24,7 @@ pub enum Propagation {
     Orphan,
     Background,
     Foreground,
-    /// Nobody looks for dependents of such objects, whatever a delete says.
+    /// The garbage collector ignores dependents of this kind, whatever the request says.
     Unwatched,
 }
 
@@ -33,7 +33,8 @@ pub enum Propagation {
 pub enum Deletion {
     /// Remove it from the store.
     Remove,
-    /// Store this marked version; it goes when its finalizers are gone and its grace is over.
+    /// Store this version, marked for deletion. It is removed once its finalizers are gone and its grace period has
+    /// ended.
     Mark(Value),
     /// It is already being deleted and nothing changes.
     Unchanged,
@@ -54,12 +55,12 @@ pub fn before_delete(
 ) -> Result<Deletion, Status> {
     check_preconditions(strategy, object, options)?;
     let requested = options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
-    // Most objects go at once: no more is copied until it is known that this one stays.
+    // Most objects are removed immediately, so copy only when the object stays.
     let Some(mut meta) = object.get("metadata").and_then(Value::as_object).cloned() else {
         return Ok(Deletion::Remove);
     };
     let already = deadline(&meta).zip(meta.get("deletionGracePeriodSeconds").and_then(Value::as_i64));
-    // What has its time running can be hurried; what becomes of its dependents was said with the first delete.
+    // A repeated delete can shorten the grace period, but the first delete fixed the propagation policy.
     if already.is_some_and(|(_, current)| current > 0 && requested.is_none_or(|requested| requested >= current)) {
         return Ok(Deletion::Unchanged);
     }
@@ -97,10 +98,10 @@ fn deadline(meta: &serde_json::Map<String, Value>) -> Option<Timestamp> {
     meta.get("deletionTimestamp").and_then(Value::as_str).and_then(|text| text.parse().ok())
 }
 
-/// Whether the object is the one, and in the state, that the client means to delete.
+/// Checks the UID and resourceVersion preconditions.
 ///
 /// # Errors
-/// The conflict that says what differs.
+/// A conflict that names the mismatch.
 pub fn check_preconditions(strategy: &dyn Strategy, object: &Value, options: &DeleteOptions) -> Result<(), Status> {
     let meta = |key| object.get("metadata").and_then(|m| m.get(key)).and_then(Value::as_str).unwrap_or_default();
     let resource = strategy.facts().qualified_resource();
@@ -117,8 +118,8 @@ pub fn check_preconditions(strategy: &dyn Strategy, object: &Value, options: &De
     }
 }
 
-/// Puts the finalizer of the wanted policy and takes away the other one. Without an explicit policy, what is there
-/// stays, and the kind's default applies.
+/// Adds the finalizer of the requested propagation policy and removes the other one. Without an explicit policy,
+/// existing finalizers stay and the kind's default applies.
 fn set_policy_finalizers(
     meta: &mut serde_json::Map<String, Value>,
     explicit: Option<Propagation>,
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_pod_gets_its_grace_and_is_removed_by_zero() {
+    fn running_pod_is_deleted_gracefully_unless_grace_is_zero() {
         let Deletion::Mark(marked) = delete(POD, &running(), &DeleteOptions::default()) else { panic!() };
         assert_eq!(marked["metadata"]["deletionTimestamp"], "2026-01-02T03:04:35Z");
         assert_eq!(marked["metadata"]["deletionGracePeriodSeconds"], 30);
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn unscheduled_and_finished_pods_go_at_once() {
+    fn unscheduled_and_terminal_pods_are_removed_immediately() {
         let mut pending = running();
         pending["spec"]["nodeName"] = json!("");
         assert_eq!(delete(POD, &pending, &DeleteOptions::default()), Deletion::Remove);
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn finalizers_hold_an_object() {
+    fn finalizers_block_removal() {
         let kind = ("", "v1", "ConfigMap");
         let map = json!({"metadata": {"name": "a", "namespace": "b", "finalizers": ["x/y"]}});
         let Deletion::Mark(marked) = delete(kind, &map, &DeleteOptions::default()) else { panic!() };
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_dependents_of_an_event() {
+    fn events_ignore_propagation_policy() {
         let event = json!({"metadata": {"name": "a", "namespace": "b"}});
         let options = DeleteOptions { propagation: Some(Propagation::Foreground), ..DeleteOptions::default() };
         assert_eq!(delete(("", "v1", "Event"), &event, &options), Deletion::Remove);
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_is_held_by_its_own_finalizers() {
+    fn spec_finalizers_block_namespace_removal() {
         let kind = ("", "v1", "Namespace");
         let namespace = json!({"metadata": {"name": "a"}, "spec": {"finalizers": ["kubernetes"]},
             "status": {"phase": "Active"}});

@@ -1,8 +1,8 @@
-//! An object on its way into the store, in two forms: the tree, which managed fields, policies and webhooks know, and its kind's
-//! type, by which it is defaulted, completed and validated. One is made of the other when somebody wants it, and kept as long as
-//! it is true: to read and to write a pod costs more than all that is done with it in between.
+//! An object being written, held in two forms: a JSON tree for managed fields, policies and webhooks, and a typed
+//! object for defaulting and validation. Each is derived from the other on demand and cached while valid, because
+//! converting a pod costs more than processing it.
 //!
-//! The metadata are always those of the tree; the type's are as old as the type.
+//! The tree's metadata is authoritative; the typed object's may be stale.
 
 use std::any::Any;
 
@@ -13,22 +13,22 @@ use serde_json::Value;
 use crate::decode::decode_ref;
 use crate::status::Status;
 
-/// An object as its type, whichever that is.
-trait Form: Any + Send + Sync {
+/// A type-erased typed object.
+trait TypedObject: Any + Send + Sync {
     fn written(&self) -> serde_json::Result<Value>;
 }
 
-impl<T: Serialize + Any + Send + Sync> Form for T {
+impl<T: Serialize + Any + Send + Sync> TypedObject for T {
     fn written(&self) -> serde_json::Result<Value> {
         serde_json::to_value(self)
     }
 }
 
-/// See the module.
+/// An object being written, as a JSON tree and as a typed object.
 pub struct Draft {
     tree: Value,
-    typed: Option<Box<dyn Form>>,
-    /// Whether the type has what the tree lacks, metadata aside.
+    typed: Option<Box<dyn TypedObject>>,
+    /// Whether the typed object has changes, other than metadata, that the tree lacks.
     is_ahead: bool,
 }
 
@@ -44,10 +44,10 @@ impl Draft {
         Self { tree, typed: Some(typed), is_ahead: false }
     }
 
-    /// The tree, for whoever changes nothing but its metadata. After any other change, [`forget_type`](Self::forget_type).
+    /// The tree, for changing only metadata. After any other change, call [`forget_type`](Self::forget_type).
     ///
     /// # Errors
-    /// When the object cannot be written, for which no type of the API gives cause.
+    /// If serialization fails, which no API type causes.
     pub fn tree(&mut self) -> Result<&mut Value, Status> {
         if let Some(typed) = self.typed.as_deref().filter(|_| self.is_ahead) {
             let mut written = typed.written().map_err(Status::internal)?;
@@ -60,14 +60,14 @@ impl Draft {
         Ok(&mut self.tree)
     }
 
-    /// The tree was changed: its type is read anew when somebody wants it.
+    /// Discards the typed object after the tree changed. It is decoded again on demand.
     pub fn forget_type(&mut self) {
         if !self.is_ahead {
             self.typed = None;
         }
     }
 
-    /// The tree, for whoever changes it.
+    /// The tree, for arbitrary changes.
     ///
     /// # Errors
     /// See [`tree`](Self::tree).
@@ -86,10 +86,10 @@ impl Draft {
         Ok(self.tree)
     }
 
-    /// The type, for whoever changes it. What is changed of its metadata is lost.
+    /// The mutable typed object. Changes to its metadata are lost.
     ///
     /// # Errors
-    /// When the tree is not of this type.
+    /// If the tree does not decode as this type.
     pub fn typed_mut<T: Serialize + DeserializeOwned + Any + Send + Sync>(&mut self) -> Result<&mut T, Status> {
         if !self.is_known_as::<T>() {
             let read: T = decode_ref(self.tree()?).map_err(Status::internal)?;
@@ -97,10 +97,12 @@ impl Draft {
         }
         self.is_ahead = true;
         let typed = self.typed.as_deref_mut().map(|typed| typed as &mut dyn Any);
-        typed.and_then(|typed| typed.downcast_mut()).ok_or_else(|| Status::internal("an object is of another type"))
+        typed
+            .and_then(|typed| typed.downcast_mut())
+            .ok_or_else(|| Status::internal("the object does not have the expected type"))
     }
 
-    /// Takes the type out, if the object is there as this one. What was changed of it alone, the tree never gets.
+    /// Takes the typed object, if it is cached as this type. Its pending changes never reach the tree.
     pub fn take_typed<T: Any>(&mut self) -> Option<Box<T>> {
         if !self.is_known_as::<T>() {
             return None;
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn each_form_shows_what_was_changed_in_the_other() {
+    fn tree_and_typed_forms_stay_in_sync() {
         let mut draft = draft();
         image(&mut draft, "i:2");
         assert_eq!(draft.tree().unwrap()["spec"]["containers"][0]["image"], "i:2");
@@ -148,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_are_those_of_the_tree_whoever_writes_it() {
+    fn tree_metadata_is_authoritative() {
         let mut draft = draft();
         let managers = json!([{"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
             "fieldsV1": {"f:spec": {}}}]);
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_admission_adds_gets_its_defaults_and_is_validated() {
+    fn admission_changes_are_defaulted_and_validated() {
         let finish = |draft| pods().finish(draft, &Context::sample(Some("n"))).and_then(Draft::into_tree);
         let by_type = |name: &str| {
             let mut draft = draft();
@@ -207,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clients_status_is_no_new_pods() {
+    fn create_drops_client_status() {
         for status in [json!({}), json!({"phase": "Running", "podIP": "10.0.0.1"})] {
             let pod = json!({"metadata": {"name": "p"}, "status": status, "spec": {"containers": [{"name": "a", "image": "i"}]}});
             let draft = pods().draft(pod).unwrap();

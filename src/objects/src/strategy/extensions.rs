@@ -3,11 +3,12 @@
 mod api_services;
 pub mod approval;
 mod conversion;
+pub mod crd_finalizer;
 mod formats;
-pub mod removal;
 mod schemas;
 mod versions;
 
+pub use crate::compat::in_strategy_extensions::*;
 use std::collections::HashSet;
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
@@ -73,7 +74,7 @@ impl Rules for CustomResourceDefinitionRules {
         versions::validate(errors, &crd.spec.versions, &[]);
         approval::validate(errors, crd, None);
         schemas::validate(errors, &crd.spec.versions, &[]);
-        conversion::place(errors, &crd.spec, None);
+        conversion::validate_client_config(errors, &crd.spec, None);
     }
 
     fn warnings(crd: &CustomResourceDefinition, old: Option<&Self::Object>) -> Vec<String> {
@@ -85,7 +86,7 @@ impl Rules for CustomResourceDefinitionRules {
         versions::validate(errors, &new.spec.versions, &old.spec.versions);
         approval::validate(errors, new, Some(old));
         schemas::validate(errors, &new.spec.versions, &old.spec.versions);
-        conversion::place(errors, &new.spec, Some(&old.spec));
+        conversion::validate_client_config(errors, &new.spec, Some(&old.spec));
         let path = &Path::root("spec");
         immutable(errors, &path.child("group"), &new.spec.group, &old.spec.group);
         immutable(errors, &path.child("names.plural"), &new.spec.names.plural, &old.spec.names.plural);
@@ -104,13 +105,13 @@ impl Rules for CustomResourceDefinitionRules {
         }
     }
 
-    /// Until its deletion has begun: then a finalizer does.
+    /// True until deletion has begun; after that a finalizer holds the CRD.
     fn is_held(crd: &Value) -> bool {
         crd.pointer("/metadata/deletionTimestamp").is_none()
     }
 
     fn mark_deleted(crd: &mut Value) {
-        removal::begin(crd);
+        crd_finalizer::begin(crd);
     }
 }
 
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_told_apart_from_missing_ones() {
+    fn distinguishes_invalid_from_missing_names() {
         let refused = |names: Value| {
             let mut spec = base(json!({"openAPIV3Schema": {"type": "object"}}));
             spec["names"] = names;
@@ -283,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_looked_at_when_a_schema_is_new() {
+    fn validates_rules_of_new_schemas() {
         let ruled = |rule: &str| {
             let spec = json!({"type": "object", "x-kubernetes-validations": [{"rule": rule}],
                 "properties": {"min": {"type": "integer"}}});
@@ -294,7 +295,7 @@ mod tests {
             "spec.versions[0].schema.openAPIV3Schema.properties[spec].x-kubernetes-validations[0].rule: Invalid value";
         assert!(error.contains(place) && error.contains("undefined field 'mni'"), "{error}");
         let mut stored = create(ruled("self.min > 0")).unwrap();
-        // As an older version let it pass.
+        // An object that an older release accepted.
         let rule = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/x-kubernetes-validations/0/rule";
         *stored.pointer_mut(rule).unwrap() = "self.mni > 0".into();
         stored["metadata"]["resourceVersion"] = json!("1");
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_are_looked_at_when_a_schema_is_new() {
+    fn validates_patterns_of_new_schemas() {
         let with = |pattern: &str| {
             let fields = json!({"a": {"type": "string", "pattern": pattern}});
             base(json!({"openAPIV3Schema": {"type": "object", "properties": fields}}))
@@ -320,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn no_default_is_held_against_patterns_that_are_refused() {
+    fn skips_default_validation_for_rejected_patterns() {
         let field = |n: usize| {
             let pattern = format!("^[a-z]{{{}}}$", 2_000 + n);
             (format!("f{n}"), json!({"type": "string", "pattern": pattern, "default": "A"}))
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_default_is_a_value_that_the_schema_takes() {
+    fn defaults_must_match_the_schema() {
         let with = |default: Value| {
             let fields = json!({"a": {"type": "integer", "maximum": 3, "default": default}});
             base(json!({"openAPIV3Schema": {"type": "object", "properties": fields}}))
@@ -344,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn definitions_that_clusters_have_are_accepted() {
+    fn accepts_bundled_crds() {
         const DEFINITIONS: &str = include_str!("../../../../embedded/manifests/snapshots.yaml");
         let strategy = strategy_for("apiextensions.k8s.io", "v1", "CustomResourceDefinition").unwrap();
         let schema = definition("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition");
@@ -360,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gateway_api_is_there_in_each_version_that_people_write() {
+    fn gateway_api_crds_serve_common_versions() {
         const DEFINITIONS: &str = include_str!("../../../../embedded/manifests/gateways.yaml");
         let strategy = strategy_for("apiextensions.k8s.io", "v1", "CustomResourceDefinition").unwrap();
         let schema = definition("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition");
@@ -371,7 +372,7 @@ mod tests {
             let served = versions.iter().filter(|version| version["served"] == true);
             let mut names: Vec<&str> = served.filter_map(|version| version["name"].as_str()).collect();
             names.sort_unstable();
-            // The younger kinds never had another version in the standard channel.
+            // The newer kinds have had only one version in the standard channel.
             let wanted = match object["spec"]["names"]["kind"].as_str() {
                 Some("GRPCRoute" | "ListenerSet" | "TCPRoute" | "TLSRoute" | "UDPRoute") => &["v1"][..],
                 Some("BackendTLSPolicy") => &["v1", "v1alpha3"],
@@ -386,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kinds_of_traefik_are_accepted() {
+    fn accepts_traefik_crds() {
         const DEFINITIONS: &str = include_str!("../../../../embedded/manifests/traefik.yaml");
         let strategy = strategy_for("apiextensions.k8s.io", "v1", "CustomResourceDefinition").unwrap();
         let schema = definition("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition");
@@ -399,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn administrators_have_the_kinds_of_the_network_policy_api() {
+    fn accepts_network_policy_api_crds() {
         const DEFINITIONS: &str = include_str!("../../../../embedded/manifests/network-policies.yaml");
         let strategy = strategy_for("apiextensions.k8s.io", "v1", "CustomResourceDefinition").unwrap();
         let schema = definition("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition");

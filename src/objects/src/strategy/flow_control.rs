@@ -1,5 +1,5 @@
-//! Flow schemas and priority levels, which the API server shares its seats out by; storage versions and component statuses,
-//! which just are.
+//! Strategies for FlowSchemas and PriorityLevelConfigurations (API Priority and Fairness), StorageVersions and
+//! ComponentStatuses.
 
 mod mandatory;
 
@@ -23,11 +23,11 @@ use crate::names::{self, NameRule};
 use crate::validation::{check, one_of, shown, text};
 
 const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
-/// The level and the schema of whoever must always get through.
+/// The name of the mandatory exempt priority level and flow schema.
 const EXEMPT: &str = "exempt";
-/// What a flow's hash can deal a hand from.
+/// Entropy available for shuffle sharding.
 const HASH_BITS: f64 = 60.0;
-/// Only for versions of the API that are gone.
+/// This annotation applies only to removed API versions.
 const ZERO_SHARES: &str = "flowcontrol.k8s.io/preserve-zero-concurrency-shares";
 
 pub struct FlowSchemaRules;
@@ -153,7 +153,7 @@ fn check_account(errors: &mut Errors, path: &Path<'_>, account: &ServiceAccountS
     }
 }
 
-/// A star stands for all, and so alone.
+/// A wildcard must be the only entry.
 fn check_star(errors: &mut Errors, path: &Path<'_>, list: &Vec<String>, others: &str) {
     if list.len() > 1 && list.iter().any(|item| item == "*") {
         errors.invalid(path, shown(list), &format!("if '*' is present, must not specify other {others}"));
@@ -302,7 +302,7 @@ impl Rules for PriorityLevelRules {
     }
 }
 
-/// How many seats a level has, and how many of them it lends.
+/// Validates a priority level's concurrency shares and lendable percentage.
 fn check_shares(errors: &mut Errors, path: &Path<'_>, (shares, lendable): (Option<i32>, Option<i32>)) {
     if let Some(shares) = shares.filter(|shares| *shares < 0) {
         errors.invalid(&path.child("nominalConcurrencyShares"), shares, "must be a non-negative integer");
@@ -330,7 +330,7 @@ fn check_limited(errors: &mut Errors, path: &Path<'_>, limited: &LimitedPriority
 }
 
 fn check_queuing(errors: &mut Errors, path: &Path<'_>, queuing: &QueuingConfiguration) {
-    const MOST: i32 = 10_000_000;
+    const MAX_QUEUES: i32 = 10_000_000;
     let (queues, hand) = (queuing.queues.unwrap_or(0), queuing.hand_size.unwrap_or(0));
     let length = queuing.queue_length_limit.unwrap_or(0);
     for (name, number) in [("queueLengthLimit", length), ("queues", queues), ("handSize", hand)] {
@@ -338,8 +338,8 @@ fn check_queuing(errors: &mut Errors, path: &Path<'_>, queuing: &QueuingConfigur
             errors.invalid(&path.child(name), number, "must be positive");
         }
     }
-    if queues > MOST {
-        errors.invalid(&path.child("queues"), queues, &format!("must not be greater than {MOST}"));
+    if queues > MAX_QUEUES {
+        errors.invalid(&path.child("queues"), queues, &format!("must not be greater than {MAX_QUEUES}"));
     }
     let path = path.child("handSize");
     if hand > queues {
@@ -382,7 +382,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::strategy::typed::faults;
+    use crate::strategy::typed::update_errors;
 
     fn found<R: Rules>(object: Value) -> Vec<String> {
         let mut object: R::Object = serde_json::from_value(object).unwrap();
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_says_whom_and_what_it_is_about() {
+    fn validates_flow_schema_rules() {
         let everybody = json!({"kind": "Group", "group": {"name": "*"}});
         let paths = json!([{"verbs": ["get"], "nonResourceURLs": ["/healthz", "/openapi/*"]}]);
         let whole = json!({"subjects": [everybody], "nonResourceRules": paths,
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn accounts_and_namespaces_of_a_schema_can_be_there() {
+    fn validates_service_accounts_and_namespaces() {
         let errors = |name: &str, namespace: &str, of: &str| {
             let subject = json!({"kind": "ServiceAccount", "serviceAccount": {"name": name, "namespace": namespace}});
             let rule = json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods"], "namespaces": [of]});
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_older_version_took_of_a_level_can_be_changed_otherwise() {
+    fn ratchets_invalid_priority_level() {
         let read = |shares: i32, hand: i32| -> PriorityLevelConfiguration {
             let queuing = json!({"queues": 65, "handSize": hand, "queueLengthLimit": 50});
             let limited =
@@ -452,13 +452,13 @@ mod tests {
             serde_json::from_value(level("a", "Limited", &limited)).unwrap()
         };
         let told = |new: (i32, i32), old: (i32, i32)| {
-            faults::<PriorityLevelRules>(&read(new.0, new.1), &read(old.0, old.1)).len()
+            update_errors::<PriorityLevelRules>(&read(new.0, new.1), &read(old.0, old.1)).len()
         };
         assert_eq!((told((7, 10), (5, 10)), told((5, 10), (5, 8))), (0, 1));
     }
 
     #[test]
-    fn a_level_has_seats_and_queues_that_make_sense() {
+    fn validates_shares_and_queuing() {
         let queues = |queues: i32, hand: i32| json!({"limitResponse": {"type": "Queue", "queuing": {"queues": queues, "handSize": hand}}});
         let errors = |limited| found::<PriorityLevelRules>(level("a", "Limited", &limited)).join("\n");
         assert_eq!(errors(queues(128, 6)), "");

@@ -1,4 +1,4 @@
-//! Ingresses, network policies, and the cluster's address ranges.
+//! Strategies for Ingresses, NetworkPolicies, ServiceCIDRs and IPAddresses.
 
 pub mod addresses;
 pub mod ingress;

@@ -16,17 +16,17 @@ use self::params::{param_kind, param_ref};
 use super::Part;
 use super::admission::{reserved, rule};
 use super::typed::{Generation, Rules, StatusPolicy};
+use crate::admission_cel::{ResultType, Scope};
 use crate::columns::{self, Column};
 use crate::defaults::fill;
 use crate::field::{Errors, Path};
 use crate::names;
-use crate::policies::{Scope, Wanted};
 use crate::validation::{check, conditions as status, labels, one_of, required_one_of, shown, text, unique};
 
-const MOST_CONDITIONS: usize = 64;
-const MOST_ANNOTATIONS: usize = 20;
+const MAX_MATCH_CONDITIONS: usize = 64;
+const MAX_AUDIT_ANNOTATIONS: usize = 20;
 /// Longest expression of an audit annotation.
-const ANNOTATION: usize = 5 * 1024;
+const MAX_AUDIT_EXPRESSION_BYTES: usize = 5 * 1024;
 
 fn default_matching(matching: Option<&mut MatchResources>) {
     let Some(matching) = matching else { return };
@@ -69,7 +69,7 @@ fn named_rule(errors: &mut Errors, path: &Path<'_>, named: &NamedRuleWithOperati
     rule(errors, path, &plain);
 }
 
-/// What a policy must say of the requests that it is for.
+/// Validates `matchConstraints`.
 fn constraints(errors: &mut Errors, path: &Path<'_>, constraints: Option<&MatchResources>) {
     let path = &path.child("matchConstraints");
     let Some(constraints) = constraints else { return errors.required(path, "") };
@@ -79,7 +79,7 @@ fn constraints(errors: &mut Errors, path: &Path<'_>, constraints: Option<&MatchR
     }
 }
 
-/// An expression that has to be there.
+/// Validates a required expression.
 fn expression(errors: &mut Errors, path: &Path<'_>, source: &str, compile: impl FnOnce(&str) -> Result<(), String>) {
     if source.trim().is_empty() {
         errors.required(path, "expression is not specified");
@@ -90,8 +90,8 @@ fn expression(errors: &mut Errors, path: &Path<'_>, source: &str, compile: impl 
 
 /// `matchConditions`, of webhooks too.
 pub(super) fn conditions(errors: &mut Errors, path: &Path<'_>, conditions: &[MatchCondition], scope: &Scope) {
-    if conditions.len() > MOST_CONDITIONS {
-        errors.too_many(path, conditions.len(), MOST_CONDITIONS);
+    if conditions.len() > MAX_MATCH_CONDITIONS {
+        errors.too_many(path, conditions.len(), MAX_MATCH_CONDITIONS);
     }
     let mut seen = HashSet::new();
     for (n, condition) in conditions.iter().enumerate() {
@@ -99,7 +99,7 @@ pub(super) fn conditions(errors: &mut Errors, path: &Path<'_>, conditions: &[Mat
         let at = path.child("expression");
         if condition.expression.trim().is_empty() {
             errors.required(&at, "");
-        } else if let Err(why) = scope.compile(&condition.expression, Wanted::Bool) {
+        } else if let Err(why) = scope.compile(&condition.expression, ResultType::Bool) {
             errors.invalid(&at, &condition.expression, &why);
         }
         let (at, name) = (path.child("name"), &condition.name);
@@ -138,7 +138,7 @@ fn is_identifier(name: &str) -> bool {
 
 fn validation(errors: &mut Errors, path: &Path<'_>, validation: &Validation, scope: &Scope) {
     expression(errors, &path.child("expression"), &validation.expression, |source| {
-        scope.compile(source, Wanted::Bool).map(drop)
+        scope.compile(source, ResultType::Bool).map(drop)
     });
     let made = text(validation.message_expression.as_ref());
     if !made.is_empty() {
@@ -221,7 +221,7 @@ impl Rules for ValidatingAdmissionPolicyRules {
     }
 }
 
-/// What the server found out about a policy.
+/// Validates the type-checking status.
 fn checked(errors: &mut Errors, path: &Path<'_>, status: &ValidatingAdmissionPolicyStatus) {
     let warnings = status.type_checking.iter().flat_map(|checking| checking.expression_warnings.iter().flatten());
     let at = path.child("typeChecking.expressionWarnings");
@@ -243,8 +243,8 @@ fn annotations(
 ) {
     let path = &path.child("auditAnnotations");
     let all = spec.audit_annotations.as_deref().unwrap_or_default();
-    if all.len() > MOST_ANNOTATIONS {
-        let detail = format!("must not have more than {MOST_ANNOTATIONS} auditAnnotations");
+    if all.len() > MAX_AUDIT_ANNOTATIONS {
+        let detail = format!("must not have more than {MAX_AUDIT_ANNOTATIONS} auditAnnotations");
         errors.invalid(path, shown(&all), &detail);
     }
     let mut seen = HashSet::new();
@@ -258,9 +258,9 @@ fn annotations(
         let (path, source) = (path.child("valueExpression"), &annotation.value_expression);
         if source.trim().is_empty() {
             errors.required(&path, "valueExpression is not specified");
-        } else if source.trim().len() > ANNOTATION {
-            errors.required(&path, &format!("must not exceed {ANNOTATION} bytes in length"));
-        } else if let Err(why) = scope.compile(source, Wanted::TextOrNull) {
+        } else if source.trim().len() > MAX_AUDIT_EXPRESSION_BYTES {
+            errors.required(&path, &format!("must not exceed {MAX_AUDIT_EXPRESSION_BYTES} bytes in length"));
+        } else if let Err(why) = scope.compile(source, ResultType::TextOrNull) {
             errors.invalid(&path, source, &why);
         }
     }
@@ -342,7 +342,7 @@ impl Rules for MutatingAdmissionPolicyRules {
         let scope = Scope::new(spec.param_kind.is_some());
         let listed = spec.match_conditions.as_deref().unwrap_or_default();
         conditions(errors, &path.child("matchConditions"), listed, &scope);
-        let mut scope = scope.making_objects();
+        let mut scope = scope.for_mutation();
         variables(errors, path, spec.variables.as_deref().unwrap_or_default(), &mut scope);
         let mutations = spec.mutations.as_deref().unwrap_or_default();
         let mutations_path = path.child("mutations");
@@ -365,7 +365,7 @@ impl Rules for MutatingAdmissionPolicyRules {
     }
 }
 
-/// Nothing is left to change of what goes.
+/// Mutating policies cannot match DELETE.
 fn changeable(errors: &mut Errors, path: &Path<'_>, matching: Option<&MatchResources>) {
     let rules = matching.into_iter().flat_map(|matching| matching.resource_rules.iter().flatten());
     let path = path.child("resourceRules.operations");
@@ -380,9 +380,9 @@ fn mutation(errors: &mut Errors, path: &Path<'_>, mutation: &Mutation, scope: &S
     let (field, source, other, wanted) = match mutation.patch_type.as_str() {
         "" => return errors.required(&path.child("patchType"), ""),
         "ApplyConfiguration" => {
-            ("applyConfiguration", configuration, patch.map(|_| "jsonPatch"), Wanted::Configuration)
+            ("applyConfiguration", configuration, patch.map(|_| "jsonPatch"), ResultType::Configuration)
         }
-        "JSONPatch" => ("jsonPatch", patch, configuration.map(|_| "applyConfiguration"), Wanted::Patch),
+        "JSONPatch" => ("jsonPatch", patch, configuration.map(|_| "applyConfiguration"), ResultType::Patch),
         unknown => {
             let supported = ["ApplyConfiguration", "JSONPatch"];
             return errors.not_supported(&path.child("patchType"), unknown, &supported);
@@ -440,7 +440,7 @@ mod tests {
     use crate::strategy::{Context, Part, strategy_for};
 
     #[test]
-    fn a_policy_that_changes_objects_is_not_asked_about_those_that_go() {
+    fn mutating_policy_rejects_delete_operation() {
         let strategy = strategy_for("admissionregistration.k8s.io", "v1", "MutatingAdmissionPolicy").unwrap();
         let policy = |operation: &str, policy: &str| {
             let rule =
@@ -454,7 +454,7 @@ mod tests {
         let refused = strategy.create(policy("DELETE", "Fail"), &context).unwrap_err().to_string();
         let why = "spec.matchConstraints.resourceRules.operations: Unsupported value: \"DELETE\"";
         assert!(refused.contains(why), "{refused}");
-        // As an older version took it.
+        // An object that an older release accepted.
         stored["metadata"]["resourceVersion"] = json!("1");
         stored["spec"]["matchConstraints"]["resourceRules"][0]["operations"] = json!(["DELETE"]);
         let mut changed = stored.clone();

@@ -66,7 +66,7 @@ mod tests {
     use crate::strategy::{Context, Part, strategy_for};
 
     #[test]
-    fn a_status_has_sound_conditions() {
+    fn validates_status_conditions() {
         let strategy = strategy_for("policy", "v1", "PodDisruptionBudget").unwrap();
         let context = Context::sample(Some("n"));
         let mut old =

@@ -148,10 +148,11 @@ pub fn fields_of(kind: &Kind) -> &'static [SelectableField] {
     }
 }
 
-/// What a row asks for beyond the rules of the form its objects are stored in: `new` and `old` are in that form.
+/// Extra validation that a served version adds to that of its storage version. `new` and `old` are in the storage
+/// version.
 ///
 /// # Errors
-/// The `Invalid` that lists what is wrong.
+/// `Invalid`, with the field errors.
 pub fn check_view(kind: &Kind, new: &Value, old: Option<&Value>) -> Result<(), Status> {
     if (&*kind.group, &*kind.kind) != ("events.k8s.io", "Event") {
         return Ok(());
@@ -181,9 +182,9 @@ mod tests {
         }
     }
 
-    /// One that has none, and gets one, has a field that its schema does not know.
+    /// Giving a status to a kind that has none would add a field that is not in its schema.
     #[test]
-    fn a_status_is_given_to_those_kinds_that_have_one() {
+    fn only_kinds_with_a_status_field_get_a_status() {
         for kind in crate::kinds::KINDS.iter().filter(|kind| kind.is_stored()) {
             let strategy = for_kind(kind).unwrap();
             let context = crate::strategy::Context::sample(kind.is_namespaced().then_some("default"));
@@ -202,7 +203,7 @@ mod tests {
         crate::kinds::KINDS.iter().find(stored).unwrap_or(kind).schema.to_string()
     }
 
-    /// An object of every kind with nothing but a name: refused or not, it must be handled.
+    /// Every strategy must handle an object that has only a name, whether it accepts or rejects it.
     #[test]
     fn every_strategy_handles_a_bare_object() {
         let context = crate::strategy::Context::sample(Some("default"));
@@ -223,9 +224,9 @@ mod tests {
         }
     }
 
-    /// Whether it is read again in between, as after a webhook has changed it, makes no difference.
+    /// Decoding the object again between steps, as after a mutating webhook, must not change the result.
     #[test]
-    fn an_object_becomes_the_same_however_often_it_is_read() {
+    fn redecoding_does_not_change_the_result() {
         for strategy in all() {
             let facts = strategy.facts();
             let context = Context::sample(Some("default").filter(|_| facts.namespaced));
@@ -251,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_change_with_the_status_only_where_they_do_upstream() {
+    fn status_updates_change_labels_as_upstream() {
         let context = crate::strategy::Context::sample(None);
         for (group, kind, changes) in [("", "Node", true), ("storage.k8s.io", "VolumeAttachment", false)] {
             let strategy = strategy_for(group, "v1", kind).unwrap();
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_put_creates_what_it_creates_upstream() {
+    fn create_on_update_matches_upstream() {
         let creates = |kind: &str| all().map(Strategy::facts).any(|f| f.kind == kind && f.allow_create_on_update);
         for kind in ["Lease", "Role", "Endpoints", "Event", "LimitRange", "RuntimeClass", "Service"] {
             assert!(creates(kind), "{kind}");

@@ -1,4 +1,4 @@
-//! Priority classes, groups of pods and templates of them, runtime classes and leases.
+//! Strategies for PriorityClasses, PodGroups, Workloads, RuntimeClasses and Leases.
 
 mod runtime_class;
 
@@ -91,7 +91,7 @@ impl Rules for PodGroupRules {
         group.spec.disruption_mode.get_or_insert_with(single);
     }
 
-    /// As upstream has it where nobody turns the field on: whether a group preempts is for its pods to say.
+    /// Like upstream with the feature gate off, the field is dropped: the pods decide about preemption.
     fn prepare_create(group: &mut PodGroup, _: &Context<'_>) {
         group.spec.preemption_policy = None;
     }
@@ -107,10 +107,10 @@ impl Rules for PodGroupRules {
         if group.spec.parent_composite_pod_group_name.is_some() {
             errors.forbidden(&path.child("parentCompositePodGroupName"), NO_COMPOSITES);
         }
-        terms(errors, &path, &as_template(&group.spec));
+        validate_group_template(errors, &path, &as_template(&group.spec));
     }
 
-    /// A gang may grow and shrink; all else stays.
+    /// Only the size of a gang is mutable.
     fn validate_update(new: &PodGroup, old: &PodGroup, errors: &mut Errors) {
         let path = Path::root("spec");
         let mut former = old.spec.clone();
@@ -137,7 +137,7 @@ impl Rules for PodGroupRules {
     }
 }
 
-/// Templates of groups, for those who make groups of them: nothing follows from a Workload by itself.
+/// A Workload only holds PodGroup templates for controllers; it has no effect by itself.
 pub struct WorkloadRules;
 
 impl Rules for WorkloadRules {
@@ -156,18 +156,18 @@ impl Rules for WorkloadRules {
         let templates = workload.spec.pod_group_templates.as_deref().unwrap_or_default();
         if templates.is_empty() {
             errors.required(&path, "");
-        } else if templates.len() > MOST_TEMPLATES {
-            errors.too_many(&path, templates.len(), MOST_TEMPLATES);
+        } else if templates.len() > MAX_TEMPLATES {
+            errors.too_many(&path, templates.len(), MAX_TEMPLATES);
         }
         unique(errors, &path, templates.iter().map(|template| template.name.as_str()));
-        for (n, template) in templates.iter().enumerate().take(MOST_TEMPLATES) {
+        for (n, template) in templates.iter().enumerate().take(MAX_TEMPLATES) {
             let path = path.index(n);
             check(errors, &path.child("name"), &template.name, names::dns1123_label(&template.name));
-            terms(errors, &path, template);
+            validate_group_template(errors, &path, template);
         }
     }
 
-    /// As of groups. Templates are told by their names, in whatever order they stand.
+    /// Same rules as for PodGroups. Templates are matched by name, in any order.
     fn validate_update(new: &Workload, old: &Workload, errors: &mut Errors) {
         if new.spec == old.spec {
             return;
@@ -193,11 +193,11 @@ impl Rules for WorkloadRules {
     }
 }
 
-/// As upstream has it where nobody turns them on.
-const NO_COMPOSITES: &str = "there are no groups of groups";
-const MOST_TEMPLATES: usize = 8;
-/// Of one group.
-const MOST_CLAIMS: usize = 4;
+/// Matches upstream with the feature gate off.
+const NO_COMPOSITES: &str = "composite pod groups are not supported";
+const MAX_TEMPLATES: usize = 8;
+/// Limit per PodGroup.
+const MAX_CLAIMS: usize = 4;
 
 fn as_template(group: &PodGroupSpec) -> PodGroupTemplate {
     let group = group.clone();
@@ -212,8 +212,8 @@ fn as_template(group: &PodGroupSpec) -> PodGroupTemplate {
     }
 }
 
-/// What holds for groups as for their templates.
-fn terms(errors: &mut Errors, path: &Path<'_>, group: &PodGroupTemplate) {
+/// Validation shared by PodGroups and their templates.
+fn validate_group_template(errors: &mut Errors, path: &Path<'_>, group: &PodGroupTemplate) {
     policy(errors, &path.child("schedulingPolicy"), &group.scheduling_policy);
     claims(errors, &path.child("resourceClaims"), group.resource_claims.as_deref().unwrap_or_default());
     if let Some(mode) = group.disruption_mode.as_ref().filter(|mode| mode.all.is_some() == mode.single.is_some()) {
@@ -238,8 +238,8 @@ fn terms(errors: &mut Errors, path: &Path<'_>, group: &PodGroupTemplate) {
 }
 
 fn claims(errors: &mut Errors, path: &Path<'_>, claims: &[PodGroupResourceClaim]) {
-    if claims.len() > MOST_CLAIMS {
-        errors.too_many(path, claims.len(), MOST_CLAIMS);
+    if claims.len() > MAX_CLAIMS {
+        errors.too_many(path, claims.len(), MAX_CLAIMS);
         return;
     }
     unique(errors, path, claims.iter().map(|claim| claim.name.as_str()));
@@ -284,7 +284,7 @@ fn policy(errors: &mut Errors, path: &Path<'_>, policy: &PodGroupSchedulingPolic
     }
 }
 
-/// Gives a gang the size that it is to have now. A policy that stays as it is was accepted once.
+/// Applies a new gang size. An unchanged policy is not validated again.
 fn resize(errors: &mut Errors, path: &Path<'_>, former: &mut PodGroupSchedulingPolicy, now: &PodGroupSchedulingPolicy) {
     if former != now {
         policy(errors, path, now);
@@ -302,7 +302,7 @@ impl Rules for LeaseRules {
     const UNCONDITIONAL_UPDATE: bool = false;
     const COLUMNS: &'static [Column] = columns::core::LEASE;
 
-    /// As upstream has it where nobody turns on that leaders are chosen for their versions.
+    /// Matches upstream with coordinated leader election turned off.
     fn prepare_create(lease: &mut Lease, _: &Context<'_>) {
         if let Some(spec) = &mut lease.spec {
             (spec.strategy, spec.preferred_holder) = (None, None);
@@ -336,7 +336,7 @@ mod tests {
     use crate::strategy::strategy_for;
 
     #[test]
-    fn the_systems_classes_are_as_they_are() {
+    fn system_priority_classes_are_fixed() {
         let strategy = strategy_for("scheduling.k8s.io", "v1", "PriorityClass").unwrap();
         let reserved = "metadata.name: Forbidden: priority class names with 'system-' prefix are reserved for system use only. error:";
         for (name, value, by_default, why) in [
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_group_asks_for_is_checked() {
+    fn validates_pod_group_spec() {
         let strategy = strategy_for("scheduling.k8s.io", "v1beta1", "PodGroup").unwrap();
         let context = Context::sample(Some("n"));
         let create = |more: Value| {
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_workloads_templates_the_size_of_gangs_may_change() {
+    fn only_gang_size_of_workload_templates_is_mutable() {
         let strategy = strategy_for("scheduling.k8s.io", "v1beta1", "Workload").unwrap();
         let context = Context::sample(Some("n"));
         let workload = |templates: &[(&str, i32)]| {
@@ -434,7 +434,7 @@ mod tests {
         assert!(update(&[("a", 3), ("b", 1)]));
         assert!(update(&[("b", 1), ("a", 2)]) && !update(&[("a", 0), ("b", 1)]));
         assert!(!update(&[("a", 2)]) && !update(&[("a", 2), ("c", 1)]));
-        // As an older version let them pass.
+        // An object that an older release accepted.
         let many: Vec<(String, i32)> = (0..9).map(|n| (format!("t{n}"), 1)).collect();
         let many: Vec<(&str, i32)> = many.iter().map(|(name, size)| (name.as_str(), *size)).collect();
         for templates in [&many[..], &[]] {

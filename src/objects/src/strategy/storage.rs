@@ -1,4 +1,4 @@
-//! Storage classes, CSI objects, volume attachments; [`migration`] is about what lies in the store.
+//! Strategies for StorageClasses, CSI objects and VolumeAttachments. See [`migration`] for StorageVersionMigrations.
 
 mod checks;
 pub mod migration;
@@ -60,8 +60,8 @@ impl Rules for StorageClassRules {
     }
 }
 
-/// `validateAllowedTopologies`: labels with at least one value each, and nothing twice. A term without labels is refused as one that
-/// is there already.
+/// `validateAllowedTopologies`: each label needs at least one value, and duplicates are rejected. A term without labels
+/// is reported as a duplicate.
 fn allowed_topologies(errors: &mut Errors, topologies: &[TopologySelectorTerm]) {
     let path = &Path::root("allowedTopologies");
     let mut known: BTreeSet<BTreeMap<&str, BTreeSet<&str>>> = BTreeSet::from([BTreeMap::new()]);
@@ -187,7 +187,7 @@ impl Rules for CsiNodeRules {
         }
     }
 
-    /// What a driver said of itself stays until the driver goes; how many volumes it takes may change.
+    /// A registered driver's entry is immutable, except for its volume limit.
     fn validate_update(new: &v1::CSINode, old: &v1::CSINode, errors: &mut Errors) {
         Self::validate(new, errors);
         let fixed = |driver: &v1::CSINodeDriver| v1::CSINodeDriver { allocatable: None, ..driver.clone() };
@@ -247,7 +247,7 @@ impl Rules for VolumeAttachmentRules {
     const COLUMNS: &'static [Column] = columns::cluster::VOLUME_ATTACHMENT;
 
     fn default(attachment: &mut v1::VolumeAttachment) {
-        // Upstream always says `attached`, and typed clients refuse a status without it.
+        // Upstream always serializes `attached`, and typed clients reject a status without it.
         attachment.status.get_or_insert_default();
     }
 
@@ -309,7 +309,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::strategy::typed::{Typed, faults};
+    use crate::strategy::typed::{Typed, update_errors};
     use crate::strategy::{Context, Strategy};
 
     fn found<R: Rules>(object: Value) -> Vec<String> {
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attachment_says_from_the_first_that_it_is_not_attached() {
+    fn attachment_status_defaults_to_not_attached() {
         let spec = json!({"attacher": "d", "nodeName": "n", "source": {"persistentVolumeName": "pv"}});
         let object = json!({"metadata": {"name": "a"}, "spec": spec});
         let made = Typed::<VolumeAttachmentRules>::NEW.create(object, &Context::sample(None)).unwrap();
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_of_drivers_live_for_ten_minutes_at_least() {
+    fn token_requests_last_at_least_ten_minutes() {
         let driver = |requests: Value| {
             found::<CsiDriverRules>(json!({"metadata": {"name": "d"}, "spec": {"tokenRequests": requests}}))
         };
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn drivers_are_not_asked_for_their_limits_all_the_time() {
+    fn allocatable_update_period_has_minimum() {
         let driver = |seconds: Value| -> v1::CSIDriver {
             let spec = json!({"fsGroupPolicy": "File", "nodeAllocatableUpdatePeriodSeconds": seconds});
             serde_json::from_value(json!({"metadata": {"name": "d"}, "spec": spec})).unwrap()
@@ -366,14 +366,14 @@ mod tests {
         };
         assert_eq!((made(json!(null)), made(json!(10)), made(json!(9))), (0, 0, 1));
         assert_eq!(
-            faults::<CsiDriverRules>(&driver(json!(1)), &driver(json!(1))).len(),
+            update_errors::<CsiDriverRules>(&driver(json!(1)), &driver(json!(1))).len(),
             0,
             "an earlier version took it"
         );
     }
 
     #[test]
-    fn topologies_name_labels_with_values_and_each_once() {
+    fn allowed_topologies_need_values_and_no_duplicates() {
         let errors = |topologies: Value| {
             let class = serde_json::json!({"provisioner": "p", "reclaimPolicy": "Delete",
                 "volumeBindingMode": "Immediate", "allowedTopologies": topologies});
@@ -389,14 +389,14 @@ mod tests {
         assert_eq!(errors(serde_json::json!([{}])), 1);
     }
 
-    /// What is wrong with the second when it takes the place of the first.
+    /// The errors of an update from the first object to the second.
     fn changed<R: Rules>(old: &Value, new: &Value) -> Vec<String> {
         let read = |object: &Value| -> R::Object { serde_json::from_value(object.clone()).unwrap() };
-        faults::<R>(&read(new), &read(old)).as_slice().iter().map(ToString::to_string).collect()
+        update_errors::<R>(&read(new), &read(old)).as_slice().iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn what_a_driver_said_of_itself_stays_until_it_goes() {
+    fn csi_node_driver_is_immutable() {
         let node = |id: &str, keys: &[&str], count: i32| {
             let driver = json!({"name": "d", "nodeID": id, "topologyKeys": keys, "allocatable": {"count": count}});
             json!({"metadata": {"name": "n"}, "spec": {"drivers": [driver]}})
@@ -411,13 +411,13 @@ mod tests {
         assert!(other[0].starts_with("spec.drivers: ") && other[0].ends_with("field is immutable"), "{other:?}");
         let gone = json!({"metadata": {"name": "n"}, "spec": {"drivers": []}});
         assert_eq!(changed::<CsiNodeRules>(&fine, &gone), [""; 0]);
-        // As an older version took it.
+        // An object that an older release accepted.
         let odd = node("id", &["a", "a"], 1);
         assert_eq!(changed::<CsiNodeRules>(&odd, &node("id", &["a", "a"], 3)), [""; 0]);
     }
 
     #[test]
-    fn an_attachment_says_what_upstream_lets_it() {
+    fn attachment_validation_matches_upstream() {
         let attachment = |source: Value, status: Value| {
             let spec = json!({"attacher": "d", "nodeName": "n", "source": source});
             found::<VolumeAttachmentRules>(json!({"metadata": {"name": "a"}, "spec": spec, "status": status}))
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_keep_what_volumes_were_made_by() {
+    fn class_parameters_are_immutable() {
         let class = |provisioner: &str, policy: &str| json!({"metadata": {"name": "c"}, "provisioner": provisioner, "reclaimPolicy": policy, "volumeBindingMode": "Immediate"});
         let told = changed::<StorageClassRules>(&class("a", "Delete"), &class("b", "Retain"));
         let expected = [

@@ -12,7 +12,7 @@ use k8s_openapi::{Metadata, Resource};
 use serde_json::{Map, Value};
 
 use super::scale::Scale;
-use super::{Context, Draft, Facts, Grace, Part, Propagation, SelectableField, Strategy};
+use super::{Context, Draft, Grace, KindProperties, Part, Propagation, SelectableField, Strategy};
 use crate::columns::Column;
 use crate::decode::{DecodeError, decode, decode_ref};
 use crate::field::Errors;
@@ -40,7 +40,7 @@ impl<R: Rules> Typed<R> {
 
     const DROPS_STATUS: bool = matches!(R::STATUS, StatusPolicy::Own | StatusPolicy::Apart);
 
-    const FACTS: Facts = Facts {
+    const FACTS: KindProperties = KindProperties {
         group: <R::Object as Resource>::GROUP,
         version: <R::Object as Resource>::VERSION,
         kind: <R::Object as Resource>::KIND,
@@ -56,17 +56,18 @@ impl<R: Rules> Typed<R> {
         let Some(map) = object.as_object_mut() else {
             return Err(Status::bad_request("the object provided is unrecognized: it is not a JSON object"));
         };
-        // The type has its own, and would refuse another version's.
+        // The type has a fixed `apiVersion` and would reject that of another version.
         for identity in ["apiVersion", "kind"] {
             map.remove(identity);
         }
         decode(object).map_err(|error| {
-            let Facts { kind, version, .. } = Self::FACTS;
+            let KindProperties { kind, version, .. } = Self::FACTS;
             Status::bad_request(format!("{kind} in version \"{version}\" cannot be handled as a {kind}: {error}"))
         })
     }
 
-    /// Reads an object that this server stored. By the same decoder: each further one is the code of every type again.
+    /// Decodes a stored object. It reuses the request decoder, because a second one would duplicate the code for every
+    /// type.
     fn stored(object: &Value) -> Result<R::Object, DecodeError> {
         decode_ref(object)
     }
@@ -82,7 +83,7 @@ impl<R: Rules> Typed<R> {
         Ok(value)
     }
 
-    fn accept(object: &R::Object, errors: &Errors) -> Result<(), Status> {
+    fn reject_if_invalid(object: &R::Object, errors: &Errors) -> Result<(), Status> {
         if errors.is_empty() {
             return Ok(());
         }
@@ -90,8 +91,8 @@ impl<R: Rules> Typed<R> {
         Err(Status::invalid(Self::FACTS.qualified_kind(), name, errors.as_slice()))
     }
 
-    /// Gives an object, and what was written of it, the generation after the old one's.
-    fn renew(new: &mut R::Object, written: &mut Value, old: &R::Object) {
+    /// Increments the generation in both the typed and the serialized object.
+    fn bump_generation(new: &mut R::Object, written: &mut Value, old: &R::Object) {
         let next = old.metadata().generation.unwrap_or(0) + 1;
         new.metadata_mut().generation = Some(next);
         written["metadata"]["generation"] = next.into();
@@ -111,14 +112,14 @@ impl<R: Rules> Typed<R> {
         }
         R::validate_create(object, &mut errors);
         if object.metadata().owner_references.iter().flatten().any(|owner| owner.controller == Some(true)) {
-            errors.pass_recent();
+            errors.drop_new_rule_errors();
         }
-        Self::accept(object, &errors)?;
+        Self::reject_if_invalid(object, &errors)?;
         context.warn(R::warnings(object, None));
         Self::write(object)
     }
 
-    /// The type of a draft, with the metadata of its tree, whose sets of managed fields come beside it.
+    /// The draft's typed object with the tree's metadata. The managed field sets are returned separately.
     fn typed(mut draft: Draft) -> Result<(Box<R::Object>, Vec<Value>), Status> {
         let known = draft.take_typed::<R::Object>();
         let mut tree = draft.into_tree()?;
@@ -128,7 +129,7 @@ impl<R: Rules> Typed<R> {
         Ok((typed, sets))
     }
 
-    /// As [`typed`](Self::typed), for an update of a part, with all that it leaves alone as it was.
+    /// Like [`typed`](Self::typed) for a subresource update, with everything else taken from the old object.
     fn typed_part(
         part: Part,
         mut draft: Draft,
@@ -163,12 +164,12 @@ impl<R: Rules> Typed<R> {
             }
         };
         if bump {
-            Self::renew(new, &mut written, old);
+            Self::bump_generation(new, &mut written, old);
         }
         let mut errors = Errors::default();
         Self::validate_metadata_update(&mut errors, new, old);
-        errors.extend(faults::<R>(new, old));
-        Self::accept(new, &errors)?;
+        errors.extend(update_errors::<R>(new, old));
+        Self::reject_if_invalid(new, &errors)?;
         Ok(written)
     }
 
@@ -185,13 +186,13 @@ impl<R: Rules> Typed<R> {
         R::prepare_part(part, new, old);
         let mut written = Self::write(new)?;
         if R::GENERATION != Generation::None && desired_changed(&written, old_value) {
-            Self::renew(new, &mut written, old);
+            Self::bump_generation(new, &mut written, old);
         }
         let mut errors = Errors::default();
         Self::validate_metadata_update(&mut errors, new, old);
         R::validate_part(part, new, old, &mut errors);
-        errors.forgive(|before| R::validate_part(part, old, old, before));
-        Self::accept(new, &errors)?;
+        errors.ratchet(|before| R::validate_part(part, old, old, before));
+        Self::reject_if_invalid(new, &errors)?;
         Ok(written)
     }
 
@@ -211,11 +212,11 @@ impl<R: Rules> Typed<R> {
     }
 }
 
-/// What is wrong with an update, and was not so with the object before.
-pub(super) fn faults<R: Rules>(new: &R::Object, old: &R::Object) -> Errors {
+/// The errors of an update that the old object did not already have.
+pub(super) fn update_errors<R: Rules>(new: &R::Object, old: &R::Object) -> Errors {
     let mut errors = Errors::default();
     R::validate_update(new, old, &mut errors);
-    errors.forgive(|before| R::validate_update(old, old, before));
+    errors.ratchet(|before| R::validate_update(old, old, before));
     errors
 }
 
@@ -228,8 +229,8 @@ fn set(object: &mut Value, key: &str, value: Option<&Value>) {
     }
 }
 
-/// Takes the sets of managed fields, often the larger half of an object, out of it before it is read and written as its type: no
-/// rule looks at them, and each reading and writing would copy them.
+/// Removes the managed field sets before typed conversion. They are often most of the object, no rule reads them, and
+/// each conversion would copy them.
 fn take_field_sets(object: &mut Value) -> Vec<Value> {
     managers(object).map(|manager| manager.get_mut("fieldsV1").map(Value::take).unwrap_or_default()).collect()
 }
@@ -262,7 +263,7 @@ fn desired_changed(new: &Value, old: &Value) -> bool {
 }
 
 impl<R: Rules> Strategy for Typed<R> {
-    fn facts(&self) -> &Facts {
+    fn facts(&self) -> &KindProperties {
         &Self::FACTS
     }
 

@@ -1,4 +1,4 @@
-//! Conditions in a status, as most kinds have them.
+//! Validation of `metav1.Condition` lists.
 
 use std::collections::HashSet;
 
@@ -11,8 +11,8 @@ use crate::names;
 const MAX_REASON: usize = 1 << 10;
 const MAX_MESSAGE: usize = 32 << 10;
 
-/// Go's zero time, which decoding takes for none: the first day of the year 1, from the epoch.
-const NO_TIME: i64 = -62_135_596_800;
+/// Go's zero time (1 January of year 1) in Unix seconds. Decoding uses it for a missing time.
+const ZERO_TIME_SECONDS: i64 = -62_135_596_800;
 
 /// `ValidateConditions`.
 pub fn conditions(errors: &mut Errors, path: &Path<'_>, conditions: &[Condition]) {
@@ -27,7 +27,7 @@ pub fn conditions(errors: &mut Errors, path: &Path<'_>, conditions: &[Condition]
         if let Some(generation) = condition.observed_generation.filter(|generation| *generation < 0) {
             errors.invalid(&path.child("observedGeneration"), generation, "must be greater than or equal to zero");
         }
-        if condition.last_transition_time.0.as_second() <= NO_TIME {
+        if condition.last_transition_time.0.as_second() <= ZERO_TIME_SECONDS {
             errors.required(&path.child("lastTransitionTime"), "");
         }
         reason(errors, &path.child("reason"), &condition.reason);
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condition_says_what_holds_and_why_and_is_there_once() {
+    fn conditions_need_status_reason_and_unique_type() {
         let faults = |kind: &str, status: &str, reason: &str| {
             let condition = json!({"type": kind, "status": status, "reason": reason, "message": "",
                 "lastTransitionTime": "2026-01-02T03:04:05Z"});

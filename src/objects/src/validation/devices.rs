@@ -1,5 +1,4 @@
-//! `resource.k8s.io`: what claims, classes and slices have in common. [`claim`] has what is asked for and what was given, [`slice`]
-//! what drivers offer.
+//! Shared validation for `resource.k8s.io`. See [`claim`] for ResourceClaims and [`slice`] for ResourceSlices.
 
 pub mod claim;
 pub mod slice;
@@ -18,17 +17,17 @@ use crate::devices::selector::Selector;
 use crate::field::{Errors, Path};
 use crate::names;
 
-/// Entries in most lists of claims and classes.
+/// The maximum length of most lists in ResourceClaims and DeviceClasses.
 const MAX_ITEMS: usize = 32;
-/// Bytes of a selector's expression, and of opaque parameters.
+/// The maximum size in bytes of a selector expression or of opaque parameters.
 const MAX_TEXT: usize = 10 * 1024;
-/// Regular expressions that are looked at in the selectors of one request: a claim may have hundreds of these.
-const PATTERNS: usize = 4;
+/// How many regular expressions are checked in one request's selectors; a claim may have hundreds.
+const MAX_CHECKED_PATTERNS: usize = 4;
 const MAX_DRIVER: usize = 63;
 const MAX_IDENTIFIER: usize = 32;
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 
-/// Of a device that is shared: which share it is.
+/// Validates the share ID of a shared device.
 fn share(errors: &mut Errors, path: &Path<'_>, id: Option<&String>) {
     let Some(id) = id else { return };
     let path = path.child("shareID");
@@ -45,8 +44,8 @@ fn share(errors: &mut Errors, path: &Path<'_>, id: Option<&String>) {
     }
 }
 
-/// Whether the list is short enough to be looked at.
-fn fits(errors: &mut Errors, path: &Path<'_>, length: usize, most: usize) -> bool {
+/// Checks the length of a list, and returns whether its items should be validated.
+fn check_max_items(errors: &mut Errors, path: &Path<'_>, length: usize, most: usize) -> bool {
     if length > most {
         errors.too_many(path, length, most);
     }
@@ -80,7 +79,7 @@ fn label(errors: &mut Errors, path: &Path<'_>, name: &str) {
     check(errors, path, name, names::dns1123_label(name));
 }
 
-/// `[domain/]identifier`, as attributes and capacities are called. Upstream does not look at names with more slashes.
+/// Validates an attribute or capacity name, `[domain/]identifier`. Upstream does not check names with more slashes.
 fn qualified(errors: &mut Errors, path: &Path<'_>, name: &str) {
     let identifier = match name.split_once('/') {
         None => name,
@@ -109,7 +108,7 @@ fn qualified(errors: &mut Errors, path: &Path<'_>, name: &str) {
     }
 }
 
-/// Attributes that claims compare name their domain.
+/// Attribute names in a claim's constraints must include the domain.
 fn fully_qualified(errors: &mut Errors, path: &Path<'_>, name: &str) {
     qualified(errors, path, name);
     if !name.contains('/') {
@@ -119,10 +118,10 @@ fn fully_qualified(errors: &mut Errors, path: &Path<'_>, name: &str) {
 
 fn selectors(errors: &mut Errors, path: &Path<'_>, selectors: Option<&Vec<DeviceSelector>>) {
     let selectors = selectors.map_or(&[][..], Vec::as_slice);
-    if !fits(errors, path, selectors.len(), MAX_ITEMS) {
+    if !check_max_items(errors, path, selectors.len(), MAX_ITEMS) {
         return;
     }
-    let mut patterns = PATTERNS;
+    let mut patterns = MAX_CHECKED_PATTERNS;
     for (n, selector) in selectors.iter().enumerate() {
         let path = path.index(n);
         match &selector.cel {
@@ -180,14 +179,14 @@ fn tolerations(errors: &mut Errors, path: &Path<'_>, tolerations: Option<&Vec<De
     }
 }
 
-/// What must hold before a pod is bound, and what ends its wait: both or neither.
+/// Binding conditions and binding failure conditions must be set together.
 fn binding(errors: &mut Errors, path: &Path<'_>, wanted: Option<&Vec<String>>, failures: Option<&Vec<String>>) {
     const MAX_CONDITIONS: usize = 4;
     let empty = Vec::new();
     let (wanted, failures) = (wanted.unwrap_or(&empty), failures.unwrap_or(&empty));
     for (name, list) in [("bindingConditions", wanted), ("bindingFailureConditions", failures)] {
         let path = path.child(name);
-        if !fits(errors, &path, list.len(), MAX_CONDITIONS) {
+        if !check_max_items(errors, &path, list.len(), MAX_CONDITIONS) {
             continue;
         }
         for (n, condition) in list.iter().enumerate() {
@@ -238,7 +237,7 @@ pub fn taint_rule(errors: &mut Errors, path: &Path<'_>, spec: &DeviceTaintRuleSp
     taint(errors, &path.child("taint"), &spec.taint);
 }
 
-/// `validateDeviceClassSpec`. What an earlier version has is not looked at again.
+/// `validateDeviceClassSpec`. Unchanged parts are not validated again.
 pub fn class(errors: &mut Errors, class: &DeviceClass, old: Option<&DeviceClass>) {
     let (path, empty) = (&Path::root("spec"), DeviceClassSpec::default());
     let spec = class.spec.as_ref().unwrap_or(&empty);
@@ -249,7 +248,7 @@ pub fn class(errors: &mut Errors, class: &DeviceClass, old: Option<&DeviceClass>
     let configs = spec.config.as_deref().unwrap_or_default();
     let path_of_configs = path.child("config");
     if former.is_none_or(|former| former.config != spec.config)
-        && fits(errors, &path_of_configs, configs.len(), MAX_ITEMS)
+        && check_max_items(errors, &path_of_configs, configs.len(), MAX_ITEMS)
     {
         for (n, config) in configs.iter().enumerate() {
             opaque(errors, &path_of_configs.index(n), config.opaque.as_ref());

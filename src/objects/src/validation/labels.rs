@@ -9,8 +9,9 @@ use crate::field::{Errors, Path};
 use crate::names;
 
 const ANNOTATIONS_LIMIT: usize = 256 * 1024;
-/// Labels, expressions and their values. Controllers hold a selector against each pod of its namespace, whenever one changes.
-const MOST_OF_SELECTOR: usize = 5_000;
+/// Limit on a selector's labels, expressions and values. Controllers match it against every changed pod in the
+/// namespace.
+const MAX_SELECTOR_TERMS: usize = 5_000;
 
 pub fn name(errors: &mut Errors, path: &Path<'_>, key: &str) {
     check(errors, path, key, names::qualified_name(key));
@@ -38,8 +39,8 @@ pub fn selector(errors: &mut Errors, path: &Path<'_>, selector: Option<&LabelSel
     let Some(selector) = selector else { return };
     let values = selector.match_expressions.iter().flatten().map(|one| 1 + one.values.as_ref().map_or(0, Vec::len));
     let count = selector.match_labels.as_ref().map_or(0, BTreeMap::len) + values.sum::<usize>();
-    if count > MOST_OF_SELECTOR {
-        errors.outgrown(path, count, MOST_OF_SELECTOR);
+    if count > MAX_SELECTOR_TERMS {
+        errors.outgrown(path, count, MAX_SELECTOR_TERMS);
     }
     labels(errors, &path.child("matchLabels"), selector.match_labels.as_ref());
     let expressions = path.child("matchExpressions");
@@ -82,7 +83,7 @@ mod tests {
     use crate::strategy::{Context, Part, strategy_for};
 
     #[test]
-    fn a_selector_is_not_endless() {
+    fn limits_selector_size() {
         let faults = |values: usize| {
             let values = Some((0..values).map(|n| format!("v{n}")).collect());
             let only = LabelSelectorRequirement { key: "a".to_owned(), operator: "NotIn".to_owned(), values };
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_object_with_a_larger_selector_can_be_changed_otherwise() {
+    fn ratchets_oversized_selector() {
         let strategy = strategy_for("networking.k8s.io", "v1", "NetworkPolicy").unwrap();
         let context = Context::sample(Some("n"));
         let policy = |values: usize, last: &str| {

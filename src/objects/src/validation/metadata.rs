@@ -45,7 +45,7 @@ pub fn fill(meta: &mut ObjectMeta, namespaced: bool, context: &Context<'_>) -> R
     Ok(())
 }
 
-/// Keeps in an update what no client changes, where the client left it out.
+/// Copies immutable fields from the old object if the update omits them.
 pub fn keep(new: &mut ObjectMeta, old: &ObjectMeta, namespaced: bool) {
     let fill = |field: &mut Option<String>, old: &Option<String>| {
         if text(field.as_ref()).is_empty() {
@@ -60,7 +60,7 @@ pub fn keep(new: &mut ObjectMeta, old: &ObjectMeta, namespaced: bool) {
     if new.creation_timestamp.is_none() {
         new.creation_timestamp.clone_from(&old.creation_timestamp);
     }
-    // A deletion cannot be taken back, and its grace changes through DELETE alone.
+    // A deletion cannot be undone, and only DELETE can change its grace period.
     if old.deletion_timestamp.is_some() {
         new.deletion_timestamp.clone_from(&old.deletion_timestamp);
     }
@@ -136,7 +136,7 @@ fn owners(errors: &mut Errors, path: &Path<'_>, owners: &[OwnerReference]) {
     }
 }
 
-/// What holds for the core's own kinds, and not for definitions of others and what they define.
+/// Applies to built-in kinds only, not to CRDs or custom resources.
 pub fn known_finalizers(errors: &mut Errors, meta: &ObjectMeta) {
     let path = &Path::root("metadata");
     let path = &path.child("finalizers");

@@ -12,8 +12,8 @@ use crate::quantity::Quantity;
 
 const NOT_INTEGER: &str = "must be an integer";
 const NEGATIVE: &str = "must be greater than or equal to 0";
-/// Names of claims that one message tells.
-const MOST_SHOWN: usize = 16;
+/// How many claim names one message lists.
+const MAX_LISTED_CLAIMS: usize = 16;
 
 pub(crate) fn is_huge_page(name: &str) -> bool {
     name.starts_with("hugepages-")
@@ -24,7 +24,7 @@ pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// In a vendor's domain, and such that `requests.` before it is still a name.
+/// Whether the name has a vendor domain and is still valid with the prefix `requests.`.
 pub(crate) fn is_extended(name: &str) -> bool {
     !is_native(name) && !name.starts_with("requests.") && names::qualified_name(&format!("requests.{name}")).is_empty()
 }
@@ -60,7 +60,7 @@ const QUOTA: &[&str] = &[
     "services.loadbalancers",
 ];
 
-/// Amounts that count things.
+/// Whether the resource must have an integer value.
 fn is_integer(name: &str) -> bool {
     const COUNTS: &[&str] = &[
         "pods",
@@ -105,7 +105,7 @@ pub fn container_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
     }
 }
 
-/// Whether a quota knows the name itself.
+/// Whether the name is a standard quota resource.
 pub fn is_standard_in_quota(name: &str) -> bool {
     QUOTA.contains(&name) || is_huge_page(name) || name.starts_with("requests.hugepages-")
 }
@@ -117,7 +117,7 @@ pub fn quota_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
     }
 }
 
-/// Not negative, and whole where things are counted.
+/// Checks that the quantity is non-negative, and an integer for countable resources.
 pub fn amount(errors: &mut Errors, path: &Path<'_>, name: &str, amount: &Wire) {
     let quantity = Quantity::of(amount);
     if quantity.is_negative() {
@@ -233,11 +233,11 @@ fn claims(errors: &mut Errors, path: &Path<'_>, claims: &[ResourceClaim], known:
         }
         seen.insert(key);
         if known.binary_search(&name).is_err() {
-            // Each of many faults tells of the names: not of all of many.
-            let shown = &known[..known.len().min(MOST_SHOWN)];
+            // Truncate the list, because every error repeats it.
+            let shown = &known[..known.len().min(MAX_LISTED_CLAIMS)];
             let all = if shown.is_empty() { " which is empty".to_owned() } else { format!(": {}", shown.join(", ")) };
             let detail = format!("must be one of the names in pod.spec.resourceClaims{all}");
-            errors.explained(ErrorKind::NotFound, path, name, &detail);
+            errors.add_with_detail(ErrorKind::NotFound, path, name, &detail);
         }
     }
 }

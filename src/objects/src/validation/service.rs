@@ -34,7 +34,7 @@ pub(crate) fn is_headless(spec: &ServiceSpec) -> bool {
     matches!(cluster_ips(spec), [only] if only == "None")
 }
 
-/// `ValidateService`, metadata apart.
+/// `ValidateService`, excluding metadata.
 pub fn service(errors: &mut Errors, service: &Service) {
     let default = ServiceSpec::default();
     let spec = service.spec.as_ref().unwrap_or(&default);
@@ -66,7 +66,7 @@ pub fn service(errors: &mut Errors, service: &Service) {
     traffic(errors, path, spec, kind);
 }
 
-/// Two annotations for one thing.
+/// Checks that the topology mode annotation and its deprecated equivalent agree.
 fn topology(errors: &mut Errors, service: &Service) {
     const MODE: &str = "service.kubernetes.io/topology-mode";
     const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
@@ -154,7 +154,7 @@ fn affinity(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
     }
 }
 
-/// `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy` have to agree. Also asked before addresses are given out.
+/// `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy` must agree. Also called before IP allocation.
 pub fn addresses(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
     if text(spec.type_.as_ref()) == "ExternalName" {
         return;
@@ -220,7 +220,7 @@ fn families_match(errors: &mut Errors, path: &Path<'_>, ips: &[String], families
     }
 }
 
-/// An address that other machines can reach this one by.
+/// Checks that the IP is reachable from other hosts, and so is not a special address such as loopback.
 pub(crate) fn non_special_ip(errors: &mut Errors, path: &Path<'_>, text: &str) {
     let messages = names::ip(text);
     let Some(ip) = text.parse::<IpAddr>().ok().filter(|_| messages.is_empty()) else {
@@ -263,7 +263,7 @@ fn port_numbers(errors: &mut Errors, path: &Path<'_>, ports: &[ServicePort], kin
     }
 }
 
-/// Whom a balancer lets in is said by the field, or else by the annotation.
+/// The allowed client CIDRs come from the field, or else from the annotation.
 fn source_ranges(errors: &mut Errors, path: &Path<'_>, service: &Service, spec: &ServiceSpec) {
     let balanced = text(spec.type_.as_ref()) == "LoadBalancer";
     let list = spec.load_balancer_source_ranges.as_deref().unwrap_or_default();
@@ -334,16 +334,16 @@ fn traffic(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec, kind: &str)
     }
 }
 
-/// `ValidateServiceUpdate`, metadata apart.
+/// `ValidateServiceUpdate`, excluding metadata.
 pub fn update(errors: &mut Errors, new: &Service, old: &Service) {
     let default = ServiceSpec::default();
     let (spec, old) = (new.spec.as_ref().unwrap_or(&default), old.spec.as_ref().unwrap_or(&default));
     let path = &Path::root("spec");
     let is_name = |spec: &ServiceSpec| text(spec.type_.as_ref()) == "ExternalName";
     if !is_name(spec) && !is_name(old) {
-        kept_addresses(errors, &path.child("clusterIPs"), spec, old);
+        cluster_ips_update(errors, &path.child("clusterIPs"), spec, old);
         if is_headless(spec) == is_headless(old) && !is_headless(spec) {
-            kept_families(errors, &path.child("ipFamilies"), spec, old);
+            ip_families_update(errors, &path.child("ipFamilies"), spec, old);
         }
     }
     let balanced = |spec: &ServiceSpec| text(spec.type_.as_ref()) == "LoadBalancer";
@@ -358,7 +358,7 @@ pub fn update(errors: &mut Errors, new: &Service, old: &Service) {
     service(errors, new);
 }
 
-fn kept_addresses(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec, old: &ServiceSpec) {
+fn cluster_ips_update(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec, old: &ServiceSpec) {
     if is_headless(spec) && is_headless(old) {
         return;
     }
@@ -377,7 +377,7 @@ fn kept_addresses(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec, old:
     }
 }
 
-fn kept_families(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec, old: &ServiceSpec) {
+fn ip_families_update(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec, old: &ServiceSpec) {
     let new = spec.ip_families.as_deref().unwrap_or_default();
     let old = old.ip_families.as_deref().unwrap_or_default();
     let common = if new.len() == old.len() { new.len() } else { 1 };
@@ -391,7 +391,7 @@ fn kept_families(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec, old: 
     }
 }
 
-/// `ValidateServiceStatusUpdate`, metadata apart.
+/// `ValidateServiceStatusUpdate`, excluding metadata.
 pub fn status(errors: &mut Errors, service: &Service) {
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let list = balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();

@@ -105,7 +105,7 @@ fn reference(errors: &mut Errors, path: &Path<'_>, group: Option<&String>, kind:
     }
 }
 
-/// `ValidatePersistentVolumeClaimUpdate`, metadata apart.
+/// `ValidatePersistentVolumeClaimUpdate`, excluding metadata.
 pub fn claim_update(errors: &mut Errors, new: &PersistentVolumeClaim, old: &PersistentVolumeClaim) {
     let default = PersistentVolumeClaimSpec::default();
     let (spec, before) = (new.spec.as_ref().unwrap_or(&default), old.spec.as_ref().unwrap_or(&default));
@@ -153,7 +153,7 @@ pub fn claim_update(errors: &mut Errors, new: &PersistentVolumeClaim, old: &Pers
     }
 }
 
-/// Whether the claim had no class and may get the one that it has now. Its annotation, the older way to say one, stays.
+/// Whether a PVC without a class may be given this one. The deprecated annotation must stay unchanged.
 fn may_get_class(errors: &mut Errors, new: &PersistentVolumeClaim, old: &PersistentVolumeClaim) -> bool {
     const ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
     fn annotated(claim: &PersistentVolumeClaim) -> Option<&String> {
@@ -171,7 +171,7 @@ fn may_get_class(errors: &mut Errors, new: &PersistentVolumeClaim, old: &Persist
     is_free
 }
 
-/// `ValidatePersistentVolumeClaimStatusUpdate`, metadata apart.
+/// `ValidatePersistentVolumeClaimStatusUpdate`, excluding metadata.
 pub(crate) fn claim_status(errors: &mut Errors, claim: &PersistentVolumeClaim) {
     const STATES: &[&str] = &[
         "ControllerResizeInProgress",
@@ -199,7 +199,7 @@ pub(crate) fn claim_status(errors: &mut Errors, claim: &PersistentVolumeClaim) {
     }
 }
 
-/// Claims are for storage, or for what is another's.
+/// The resource must be `storage` or have a third-party prefix.
 fn claimed(errors: &mut Errors, path: &Path<'_>, name: &str) {
     let messages = names::qualified_name(name);
     if messages.is_empty() && resources::is_native(name) {
@@ -224,8 +224,8 @@ fn source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
     }
 }
 
-/// `ValidatePersistentVolumeSpec`. What `former` has of a storage driver is not looked at again: earlier versions took more, and
-/// no finalizer could be taken off otherwise.
+/// `ValidatePersistentVolumeSpec`. A CSI source that equals the one in `former` is not validated again: older releases
+/// accepted more, and finalizers must remain removable.
 pub fn volume_spec(errors: &mut Errors, spec: &PersistentVolumeSpec, former: Option<&PersistentVolumeSpec>) {
     let path = &Path::root("spec");
     let modes = spec.access_modes.as_deref().unwrap_or_default();
@@ -290,7 +290,7 @@ fn csi_source(errors: &mut Errors, path: &Path<'_>, csi: &CSIPersistentVolumeSou
     }
 }
 
-/// The source that a volume had, with the Secret for its growth that it has now: one that had none may be given it later.
+/// The old source with the new expansion Secret, which may be added later.
 fn expandable(mut former: PersistentVolumeSpec, new: &PersistentVolumeSpec) -> PersistentVolumeSpec {
     if let (Some(csi), Some(now)) = (&mut former.csi, &new.csi)
         && csi.controller_expand_secret_ref.is_none()
@@ -300,7 +300,7 @@ fn expandable(mut former: PersistentVolumeSpec, new: &PersistentVolumeSpec) -> P
     former
 }
 
-/// What of a node's labels has got a name without `beta` since.
+/// Beta node labels and their GA names.
 const NEWER: &[(&str, &str)] = &[
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
     ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
@@ -309,7 +309,7 @@ const NEWER: &[(&str, &str)] = &[
     ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
 ];
 
-/// The affinity that a volume had, with the newer names where it has them now.
+/// The volume's old node affinity, with deprecated labels renamed wherever the new affinity uses their replacements.
 fn by_newer_labels(former: &VolumeNodeAffinity, now: &VolumeNodeAffinity) -> VolumeNodeAffinity {
     let mut former = former.clone();
     let terms = former.required.iter_mut().flat_map(|selector| selector.node_selector_terms.iter_mut());
@@ -323,7 +323,7 @@ fn by_newer_labels(former: &VolumeNodeAffinity, now: &VolumeNodeAffinity) -> Vol
     former
 }
 
-/// `ValidatePersistentVolumeUpdate`, metadata apart.
+/// `ValidatePersistentVolumeUpdate`, excluding metadata.
 pub fn volume_update(errors: &mut Errors, new: &PersistentVolume, old: &PersistentVolume) {
     let default = PersistentVolumeSpec::default();
     let (new, old) = (new.spec.as_ref().unwrap_or(&default), old.spec.as_ref().unwrap_or(&default));
@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_earlier_version_took_of_a_driver_holds_no_finalizer() {
+    fn ratcheted_csi_source_allows_finalizer_removal() {
         let volume = |driver: &str| -> PersistentVolume {
             let csi = json!({"driver": driver, "volumeHandle": "h", "nodePublishSecretRef": {"name": "s"}});
             let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "csi": csi,
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_stays_where_it_is_by_newer_names_of_labels_too() {
+    fn node_affinity_may_move_from_beta_to_ga_labels() {
         let faults = |now: &str, was: &str| {
             let [now, was] = [now, was].map(|key| -> PersistentVolume {
                 let term = json!({"matchExpressions": [{"key": key, "operator": "In", "values": ["a"]}]});
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_without_a_class_may_get_the_one_of_its_annotation() {
+    fn pvc_class_may_be_set_from_its_annotation() {
         let claim = |class: Option<&str>, annotation: Option<&str>| -> PersistentVolumeClaim {
             let metadata =
                 json!({"annotations": {"volume.beta.kubernetes.io/storage-class": annotation.unwrap_or_default()}});
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drivers_volume_may_be_given_the_secret_for_its_growth_later_and_keeps_it() {
+    fn expand_secret_can_be_added_but_not_changed() {
         let volume = |secret: Option<&str>| -> PersistentVolume {
             let secret = secret.map(|name| json!({"name": name, "namespace": "ns"}));
             let csi = json!({"driver": "d", "volumeHandle": "h", "controllerExpandSecretRef": secret});

@@ -29,7 +29,7 @@ pub fn domain_prefixed_path(errors: &mut Errors, path: &Path<'_>, value: &str) {
     }
 }
 
-/// How often a controller found the name of a revision taken only grows.
+/// `status.collisionCount` cannot decrease.
 pub fn collisions(errors: &mut Errors, new: Option<i32>, old: Option<i32>) {
     let count = new.unwrap_or(0);
     if old.is_some_and(|old| new.is_none() || count < old) {
@@ -55,7 +55,7 @@ pub fn selector_matches(errors: &mut Errors, path: &Path<'_>, selector: &LabelSe
     }
 }
 
-/// A template whose pods are replaced when they end.
+/// Validates the template of a workload whose pods are replaced when they terminate.
 pub fn lasting_template(errors: &mut Errors, path: &Path<'_>, template: &PodTemplateSpec, kind: &str) {
     pod::template(errors, path, template);
     let default = PodSpec::default();
@@ -87,7 +87,7 @@ pub fn at_most_100_percent(errors: &mut Errors, path: &Path<'_>, value: Option<&
     }
 }
 
-/// The number that stands in the value, percentages included.
+/// The numeric part of a count or percentage.
 pub fn number(value: Option<&IntOrString>) -> i32 {
     match value {
         None => 0,

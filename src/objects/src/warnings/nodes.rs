@@ -1,4 +1,4 @@
-//! What is told of nodes, and of volumes and classes that choose some by labels which have other names now.
+//! Warnings about Nodes, and about volumes and classes that select nodes by deprecated labels.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -6,26 +6,26 @@ use k8s_openapi::api::storage::v1::{CSIStorageCapacity, StorageClass};
 
 use super::addresses::canonical;
 use super::pod::{renamed, term};
-use super::{Told, is_annotated};
+use super::{WarningList, is_annotated};
 use crate::field::Path;
 use crate::validation::text;
 
 pub(crate) fn node(node: &Node) -> Vec<String> {
-    let mut told = Told::default();
-    let Some(spec) = &node.spec else { return told.0 };
+    let mut warnings = WarningList::default();
+    let Some(spec) = &node.spec else { return warnings.0 };
     if spec.config_source.is_some() {
-        told.push("spec.configSource: the feature is removed".to_owned());
+        warnings.push("spec.configSource: the feature is removed".to_owned());
     }
     if !text(spec.external_id.as_ref()).is_empty() {
-        told.push("spec.externalID: this field is deprecated, and is unused by Kubernetes".to_owned());
+        warnings.push("spec.externalID: this field is deprecated, and is unused by Kubernetes".to_owned());
     }
     let ranges = spec.pod_cidrs.iter().flatten().enumerate();
-    told.extend(ranges.filter_map(|(n, range)| canonical(format_args!("spec.podCIDRs[{n}]"), range)));
-    told.0
+    warnings.extend(ranges.filter_map(|(n, range)| canonical(format_args!("spec.podCIDRs[{n}]"), range)));
+    warnings.0
 }
 
 pub(crate) fn volume(volume: &PersistentVolume) -> Vec<String> {
-    let mut told = Told::default();
+    let mut warnings = WarningList::default();
     for (name, why) in [
         (
             "volume.beta.kubernetes.io/storage-class",
@@ -34,18 +34,19 @@ pub(crate) fn volume(volume: &PersistentVolume) -> Vec<String> {
         ("volume.beta.kubernetes.io/mount-options", "deprecated since v1.31; use \"mountOptions\" attribute instead"),
     ] {
         if is_annotated(&volume.metadata, name) {
-            told.push(format!("metadata.annotations[{name}]: {why}"));
+            warnings.push(format!("metadata.annotations[{name}]: {why}"));
         }
     }
-    let Some(spec) = &volume.spec else { return told.0 };
+    let Some(spec) = &volume.spec else { return warnings.0 };
     if spec.persistent_volume_reclaim_policy.as_deref() == Some("Recycle") {
         let instead = "Instead, the recommended approach is to use dynamic provisioning.";
-        told.push(format!("spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. {instead}"));
+        warnings
+            .push(format!("spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. {instead}"));
     }
     let path = Path::root("spec.nodeAffinity.required.nodeSelectorTerms");
     let required = spec.node_affinity.iter().filter_map(|affinity| affinity.required.as_ref());
     for (n, one) in required.flat_map(|selector| &selector.node_selector_terms).enumerate() {
-        term(&mut told, &path.index(n), one);
+        term(&mut warnings, &path.index(n), one);
     }
     let gone = [
         ("cephfs", spec.cephfs.is_some(), "deprecated in v1.28, non-functional in v1.31+"),
@@ -59,10 +60,10 @@ pub(crate) fn volume(volume: &PersistentVolume) -> Vec<String> {
         ("glusterfs", spec.glusterfs.is_some(), "deprecated in v1.25, non-functional in v1.26+"),
         ("rbd", spec.rbd.is_some(), "deprecated in v1.28, non-functional in v1.31+"),
     ];
-    told.extend(
+    warnings.extend(
         gone.into_iter().filter(|(_, is_set, _)| *is_set).map(|(field, _, why)| format!("spec.{field}: {why}")),
     );
-    told.0
+    warnings.0
 }
 
 pub(crate) fn runtime_class(class: &RuntimeClass) -> Vec<String> {
@@ -71,27 +72,27 @@ pub(crate) fn runtime_class(class: &RuntimeClass) -> Vec<String> {
 }
 
 pub(crate) fn storage_class(class: &StorageClass) -> Vec<String> {
-    let mut told = Told::default();
+    let mut warnings = WarningList::default();
     for (n, topology) in class.allowed_topologies.iter().flatten().enumerate() {
         for (m, wanted) in topology.match_label_expressions.iter().flatten().enumerate() {
             let why = renamed(&wanted.key);
-            told.extend(why.map(|why| format!("allowedTopologies[{n}].matchLabelExpressions[{m}].key: {why}")));
+            warnings.extend(why.map(|why| format!("allowedTopologies[{n}].matchLabelExpressions[{m}].key: {why}")));
         }
     }
-    told.0
+    warnings.0
 }
 
 pub(crate) fn storage_capacity(capacity: &CSIStorageCapacity) -> Vec<String> {
-    let mut told = Told::default();
-    let Some(nodes) = &capacity.node_topology else { return told.0 };
+    let mut warnings = WarningList::default();
+    let Some(nodes) = &capacity.node_topology else { return warnings.0 };
     for (n, wanted) in nodes.match_expressions.iter().flatten().enumerate() {
         let key = &wanted.key;
-        told.extend(renamed(key).map(|why| format!("nodeTopology.matchExpressions[{n}].key: {key} is {why}")));
+        warnings.extend(renamed(key).map(|why| format!("nodeTopology.matchExpressions[{n}].key: {key} is {why}")));
     }
     for key in nodes.match_labels.iter().flat_map(|labels| labels.keys()) {
-        told.extend(renamed(key).map(|why| format!("nodeTopology.matchLabels.{key}: {why}")));
+        warnings.extend(renamed(key).map(|why| format!("nodeTopology.matchLabels.{key}: {why}")));
     }
-    told.0
+    warnings.0
 }
 
 #[cfg(test)]
@@ -104,14 +105,14 @@ mod tests {
     const INSTEAD: &str = "deprecated since v1.17; use \"topology.kubernetes.io/zone\" instead";
 
     #[test]
-    fn who_chooses_nodes_by_old_labels_is_told_the_new_ones() {
+    fn suggests_replacements_for_deprecated_labels() {
         let terms = json!([{"matchExpressions": [{"key": ZONE, "operator": "Exists"}]}]);
         let spec =
             json!({"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}, "rbd": {"image": "a", "monitors": []}});
-        let told = volume(&from_value(json!({"metadata": {}, "spec": spec})).unwrap());
+        let warnings = volume(&from_value(json!({"metadata": {}, "spec": spec})).unwrap());
         let place = "spec.nodeAffinity.required.nodeSelectorTerms[0].matchExpressions[0].key";
         assert_eq!(
-            told,
+            warnings,
             [
                 format!("{place}: {ZONE} is {INSTEAD}"),
                 "spec.rbd: deprecated in v1.28, non-functional in v1.31+".to_owned()
@@ -133,9 +134,9 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_old_fields_are_told() {
-        let told = |spec: Value| node(&from_value(json!({"metadata": {}, "spec": spec})).unwrap());
-        assert!(told(json!({"podCIDRs": ["10.42.0.0/24", "fd00::/64"]})).is_empty());
-        assert_eq!(told(json!({"externalID": "a", "podCIDRs": ["fd00:0::/64"]})).len(), 2);
+    fn warns_about_deprecated_node_fields() {
+        let warnings = |spec: Value| node(&from_value(json!({"metadata": {}, "spec": spec})).unwrap());
+        assert!(warnings(json!({"podCIDRs": ["10.42.0.0/24", "fd00::/64"]})).is_empty());
+        assert_eq!(warnings(json!({"externalID": "a", "podCIDRs": ["fd00:0::/64"]})).len(), 2);
     }
 }

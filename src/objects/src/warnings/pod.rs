@@ -1,4 +1,4 @@
-//! What is told of pods and their templates.
+//! Warnings about pods and pod templates.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::addresses::canonical;
-use super::{MOST, Told, claim_spec, files, host_name, whole_bytes};
+use super::{MAX_WARNINGS, WarningList, claim_spec, host_name, overlapping_paths, whole_bytes};
 use crate::field::Path;
 use crate::quantity::Quantity;
 use crate::validation::text;
@@ -16,7 +16,7 @@ use crate::{app_armor, names};
 
 type Annotations = BTreeMap<String, String>;
 
-/// Labels of nodes that have other names now.
+/// Deprecated node labels.
 const NODE_LABELS: &[(&str, &str)] = &[
     ("beta.kubernetes.io/arch", "deprecated since v1.14; use \"kubernetes.io/arch\" instead"),
     ("beta.kubernetes.io/os", "deprecated since v1.14; use \"kubernetes.io/os\" instead"),
@@ -43,70 +43,71 @@ const ANNOTATIONS: &[(&str, &str)] = &[
 const SECCOMP: &str = "non-functional in v1.27+; use the \"seccompProfile\" field instead";
 const NO_POD: &str = "a null labelSelector results in matching no pod";
 
-/// Of a pod that somebody makes himself.
+/// Warnings for a pod that is created directly.
 pub(crate) fn pod(pod: &Pod) -> Vec<String> {
-    let mut told = Told::default();
-    told.extend(host_name(&pod.metadata, "the Pod's hostname"));
+    let mut warnings = WarningList::default();
+    warnings.extend(host_name(&pod.metadata, "the Pod's hostname"));
     if let Some(spec) = &pod.spec {
-        specification(&mut told, &Path::root(""), spec, pod.metadata.annotations.as_ref());
+        specification(&mut warnings, &Path::root(""), spec, pod.metadata.annotations.as_ref());
     }
-    told.0
+    warnings.0
 }
 
 pub(crate) fn template(path: &Path<'_>, template: &PodTemplateSpec) -> Vec<String> {
-    let mut told = Told::default();
+    let mut warnings = WarningList::default();
     let annotations = template.metadata.as_ref().and_then(|meta| meta.annotations.as_ref());
     if let Some(spec) = &template.spec {
-        specification(&mut told, path, spec, annotations);
-        told.extend(annotations.into_iter().flat_map(|all| app_armor::outdated(path, spec, all)));
+        specification(&mut warnings, path, spec, annotations);
+        warnings.extend(annotations.into_iter().flat_map(|all| app_armor::deprecation_warnings(path, spec, all)));
     }
-    told.0
+    warnings.0
 }
 
-fn specification(told: &mut Told, root: &Path<'_>, spec: &PodSpec, annotations: Option<&Annotations>) {
+fn specification(warnings: &mut WarningList, root: &Path<'_>, spec: &PodSpec, annotations: Option<&Annotations>) {
     let path = &root.child("spec");
-    nodes(told, path, spec);
+    nodes(warnings, path, spec);
     let metadata = root.child("metadata.annotations");
     let noted = |name: &str| annotations.is_some_and(|all| all.contains_key(name));
     for (name, why) in ANNOTATIONS.iter().filter(|(name, _)| noted(name)) {
-        told.push(format!("{}: {why}", metadata.key(name)));
+        warnings.push(format!("{}: {why}", metadata.key(name)));
     }
     let volumes = path.child("volumes");
     for (n, one) in spec.volumes.iter().flatten().enumerate() {
-        volume(told, &volumes.index(n), one);
+        volume(warnings, &volumes.index(n), one);
     }
-    spec.volumes.iter().flatten().for_each(|one| files::overlaps(told, one));
-    repeated(told, path, spec);
+    spec.volumes.iter().flatten().for_each(|one| overlapping_paths::overlaps(warnings, one));
+    repeated(warnings, path, spec);
     for name in ["memory", "ephemeral-storage"] {
         let size = spec.overhead.as_ref().and_then(|list| list.get(name)).map(Quantity::of);
-        whole_bytes(told, &path.child("overhead").key(name), size);
+        whole_bytes(warnings, &path.child("overhead").key(name), size);
     }
     let profile = spec.security_context.as_ref().and_then(|context| context.seccomp_profile.as_ref());
     if profile.is_none() && noted("seccomp.security.alpha.kubernetes.io/pod") {
-        told.push(format!("{}: {SECCOMP}", metadata.key("seccomp.security.alpha.kubernetes.io/pod")));
+        warnings.push(format!("{}: {SECCOMP}", metadata.key("seccomp.security.alpha.kubernetes.io/pod")));
     }
     for (list, n, one) in containers(spec) {
         let list = path.child(list);
-        container(told, &list.index(n), one);
+        container(warnings, &list.index(n), one);
         let profile = one.security_context.as_ref().and_then(|context| context.seccomp_profile.as_ref());
         if annotations.is_some() && profile.is_none() {
             let own = format!("container.seccomp.security.alpha.kubernetes.io/{}", one.name);
-            told.extend(noted(&own).then(|| format!("{}: {SECCOMP}", metadata.key(&own))));
+            warnings.extend(noted(&own).then(|| format!("{}: {SECCOMP}", metadata.key(&own))));
         }
     }
-    ports(told, path, spec);
+    ports(warnings, path, spec);
     if spec.termination_grace_period_seconds.is_some_and(|seconds| seconds < 0) {
         let path = path.child("terminationGracePeriodSeconds");
-        told.push(format!("{path}: must be >= 0; negative values are invalid and will be treated as 1"));
+        warnings.push(format!("{path}: must be >= 0; negative values are invalid and will be treated as 1"));
     }
-    neighbours(told, path, spec);
+    pod_affinity(warnings, path, spec);
     let servers = spec.dns_config.iter().flat_map(|config| config.nameservers.iter().flatten()).enumerate();
-    told.extend(servers.filter_map(|(n, ip)| canonical(path.child("dnsConfig.nameservers").index(n), ip)));
+    warnings.extend(servers.filter_map(|(n, ip)| canonical(path.child("dnsConfig.nameservers").index(n), ip)));
     let aliases = spec.host_aliases.iter().flatten().enumerate();
-    told.extend(aliases.filter_map(|(n, alias)| canonical(path.child("hostAliases").index(n).child("ip"), &alias.ip)));
+    warnings
+        .extend(aliases.filter_map(|(n, alias)| canonical(path.child("hostAliases").index(n).child("ip"), &alias.ip)));
 }
 
-/// The containers with their places, in upstream's order.
+/// The containers with their paths, in upstream's order.
 fn containers(spec: &PodSpec) -> impl Iterator<Item = (&'static str, usize, &Container)> {
     let first = spec.init_containers.iter().flatten().enumerate().map(|(n, one)| ("initContainers", n, one));
     first.chain(spec.containers.iter().enumerate().map(|(n, one)| ("containers", n, one)))
@@ -116,58 +117,58 @@ pub(super) fn renamed(label: &str) -> Option<&'static str> {
     NODE_LABELS.iter().find(|(known, _)| *known == label).map(|(_, why)| *why)
 }
 
-fn nodes(told: &mut Told, path: &Path<'_>, spec: &PodSpec) {
+fn nodes(warnings: &mut WarningList, path: &Path<'_>, spec: &PodSpec) {
     let selector = path.child("nodeSelector");
     for key in spec.node_selector.iter().flat_map(BTreeMap::keys) {
-        told.extend(renamed(key).map(|why| format!("{}: {why}", selector.key(key))));
+        warnings.extend(renamed(key).map(|why| format!("{}: {why}", selector.key(key))));
     }
     if let Some(affinity) = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref()) {
         let path = path.child("affinity.nodeAffinity");
         let required = path.child("requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms");
         let terms = affinity.required_during_scheduling_ignored_during_execution.iter();
         for (n, one) in terms.flat_map(|selector| &selector.node_selector_terms).enumerate() {
-            term(told, &required.index(n), one);
+            term(warnings, &required.index(n), one);
         }
         let preferred = path.child("preferredDuringSchedulingIgnoredDuringExecution");
         for (n, one) in affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten().enumerate() {
             let path = preferred.index(n);
             let path = path.child("preference");
-            term(told, &path, &one.preference);
-            values(told, &path, &one.preference);
+            term(warnings, &path, &one.preference);
+            values(warnings, &path, &one.preference);
         }
     }
     let spread = path.child("topologySpreadConstraints");
     for (n, constraint) in spec.topology_spread_constraints.iter().flatten().enumerate() {
         let (path, key) = (spread.index(n), &constraint.topology_key);
-        told.extend(renamed(key).map(|why| format!("{}: {key} is {why}", path.child("topologyKey"))));
+        warnings.extend(renamed(key).map(|why| format!("{}: {key} is {why}", path.child("topologyKey"))));
         if constraint.label_selector.is_none() {
-            told.push(format!("{}: {NO_POD}", path.child("labelSelector")));
+            warnings.push(format!("{}: {NO_POD}", path.child("labelSelector")));
         }
     }
 }
 
-pub(super) fn term(told: &mut Told, path: &Path<'_>, term: &NodeSelectorTerm) {
+pub(super) fn term(warnings: &mut WarningList, path: &Path<'_>, term: &NodeSelectorTerm) {
     let path = path.child("matchExpressions");
     for (n, expression) in term.match_expressions.iter().flatten().enumerate() {
         let key = &expression.key;
-        told.extend(renamed(key).map(|why| format!("{}: {key} is {why}", path.index(n).child("key"))));
+        warnings.extend(renamed(key).map(|why| format!("{}: {key} is {why}", path.index(n).child("key"))));
     }
 }
 
-/// Of values that no label can have. Where nodes must have them they are refused.
-fn values(told: &mut Told, path: &Path<'_>, term: &NodeSelectorTerm) {
+/// Warns about invalid label values. In required node affinity they are errors.
+fn values(warnings: &mut WarningList, path: &Path<'_>, term: &NodeSelectorTerm) {
     for (n, expression) in term.match_expressions.iter().flatten().enumerate() {
         for (m, value) in expression.values.iter().flatten().enumerate() {
             let faults = names::label_value(value).into_iter();
-            told.extend(
+            warnings.extend(
                 faults.map(|fault| format!("{path}.matchExpressions[{n}].values[{m}]: {value} is invalid, {fault}")),
             );
         }
     }
 }
 
-/// Of volumes that nothing mounts any more.
-fn volume(told: &mut Told, path: &Path<'_>, volume: &Volume) {
+/// Warns about removed volume plugins.
+fn volume(warnings: &mut WarningList, path: &Path<'_>, volume: &Volume) {
     let gone = [
         (
             "photonPersistentDisk",
@@ -184,33 +185,33 @@ fn volume(told: &mut Told, path: &Path<'_>, volume: &Volume) {
         ("rbd", volume.rbd.is_some(), "deprecated in v1.28, non-functional in v1.31+"),
     ];
     for (field, _, why) in gone.into_iter().filter(|(_, is_set, _)| *is_set) {
-        told.push(format!("{}: {why}", path.child(field)));
+        warnings.push(format!("{}: {why}", path.child(field)));
     }
     if let Some(claim) = volume.ephemeral.as_ref().and_then(|ephemeral| ephemeral.volume_claim_template.as_ref()) {
-        claim_spec(told, &path.child("ephemeral.volumeClaimTemplate.spec"), &claim.spec);
+        claim_spec(warnings, &path.child("ephemeral.volumeClaimTemplate.spec"), &claim.spec);
     }
 }
 
-/// Of lists that name something twice, or nothing.
-fn repeated(told: &mut Told, path: &Path<'_>, spec: &PodSpec) {
+/// Warns about duplicate or empty list entries.
+fn repeated(warnings: &mut WarningList, path: &Path<'_>, spec: &PodSpec) {
     let (aliases, mut seen) = (path.child("hostAliases"), HashSet::new());
     for (n, alias) in spec.host_aliases.iter().flatten().enumerate() {
         if !seen.insert(&alias.ip) {
-            told.push(format!("{}: duplicate ip {:?}", aliases.index(n).child("ip"), alias.ip));
+            warnings.push(format!("{}: duplicate ip {:?}", aliases.index(n).child("ip"), alias.ip));
         }
     }
     let (secrets, mut seen) = (path.child("imagePullSecrets"), HashSet::new());
     for (n, LocalObjectReference { name }) in spec.image_pull_secrets.iter().flatten().enumerate() {
         if !seen.insert(name) {
-            told.push(format!("{}: duplicate name {name:?}", secrets.index(n).child("name")));
+            warnings.push(format!("{}: duplicate name {name:?}", secrets.index(n).child("name")));
         }
         if name.is_empty() {
-            told.push(format!("{}: invalid empty name \"\"", secrets.index(n).child("name")));
+            warnings.push(format!("{}: invalid empty name \"\"", secrets.index(n).child("name")));
         }
     }
 }
 
-fn container(told: &mut Told, path: &Path<'_>, container: &Container) {
+fn container(warnings: &mut WarningList, path: &Path<'_>, container: &Container) {
     if let Some(resources) = &container.resources {
         for (name, field, list) in [
             ("memory", "resources.limits", &resources.limits),
@@ -219,7 +220,7 @@ fn container(told: &mut Told, path: &Path<'_>, container: &Container) {
             ("ephemeral-storage", "resources.requests", &resources.requests),
         ] {
             let size = list.as_ref().and_then(|list| list.get(name)).map(Quantity::of);
-            whole_bytes(told, &path.child(field).key(name), size);
+            whole_bytes(warnings, &path.child(field).key(name), size);
         }
     }
     let (variables, mut seen) = (path.child("env"), HashSet::new());
@@ -228,16 +229,16 @@ fn container(told: &mut Told, path: &Path<'_>, container: &Container) {
         if seen.insert(name) {
             continue;
         }
-        // One that goes on with the former value is meant so.
+        // A variable that references its previous value is intentional.
         let (value, former) = (text(variable.value.as_ref()), format!("$({name})"));
         if variable.value_from.is_some() || value == former || !value.contains(&former) {
             let why = format!("hides previous definition of {name:?}, which may be dropped when using apply");
-            told.push(format!("{}: {why}", variables.index(n)));
+            warnings.push(format!("{}: {why}", variables.index(n)));
         }
     }
 }
 
-/// Why two definitions of one port are one too many, if they are.
+/// Why two port definitions conflict, if they do.
 fn overlap(port: &ContainerPort, other: &ContainerPort) -> Option<&'static str> {
     let host = |port: &ContainerPort| port.host_port.unwrap_or(0);
     let (ip, other_ip) = (text(port.host_ip.as_ref()), text(other.host_ip.as_ref()));
@@ -249,43 +250,43 @@ fn overlap(port: &ContainerPort, other: &ContainerPort) -> Option<&'static str> 
     }
 }
 
-fn ports(told: &mut Told, path: &Path<'_>, spec: &PodSpec) {
-    type Place = (&'static str, usize, usize);
-    let shown = |(list, container, port): Place| format!("{path}.{list}[{container}].ports[{port}]");
-    let mut all: Vec<(Place, &ContainerPort)> = Vec::new();
+fn ports(warnings: &mut WarningList, path: &Path<'_>, spec: &PodSpec) {
+    type PortPosition = (&'static str, usize, usize);
+    let shown = |(list, container, port): PortPosition| format!("{path}.{list}[{container}].ports[{port}]");
+    let mut all: Vec<(PortPosition, &ContainerPort)> = Vec::new();
     for (list, container, one) in containers(spec) {
         all.extend(one.ports.iter().flatten().enumerate().map(|(n, port)| ((list, container, n), port)));
     }
     let mut known: HashMap<(i32, &str), Vec<usize>> = HashMap::new();
     for (at, (place, port)) in all.iter().enumerate() {
-        if told.is_full() {
+        if warnings.is_full() {
             return;
         }
         let protocol = text(port.protocol.as_ref());
         if port.host_port.unwrap_or(0) == 0 && !text(port.host_ip.as_ref()).is_empty() {
             let (name, number, ip) = (text(port.name.as_ref()), port.container_port, text(port.host_ip.as_ref()));
             let port = format!("{{Name:{name} HostPort:0 ContainerPort:{number} Protocol:{protocol} HostIP:{ip}}}");
-            told.push(format!("{}: hostIP set without hostPort: {port}", shown(*place)));
+            warnings.push(format!("{}: hostIP set without hostPort: {port}", shown(*place)));
         }
         let others = known.entry((port.container_port, protocol)).or_default();
         for (other_place, other) in others.iter().map(|other| &all[*other]) {
             let why = overlap(port, other);
-            told.extend(
+            warnings.extend(
                 why.map(|why| format!("{}: {why} port definition with {}", shown(*place), shown(*other_place))),
             );
         }
-        // Each of thousands would be compared with each.
-        if others.len() < MOST {
+        // Bound the pairwise comparison.
+        if others.len() < MAX_WARNINGS {
             others.push(at);
         }
     }
-    let mut named: HashMap<&str, Place> = HashMap::new();
+    let mut named: HashMap<&str, PortPosition> = HashMap::new();
     for (place, port) in all.iter().filter(|(_, port)| !text(port.name.as_ref()).is_empty()) {
         let name = text(port.name.as_ref());
         let first = *named.entry(name).or_insert(*place);
         if first != *place {
             let first = shown(first);
-            told.push(format!(
+            warnings.push(format!(
                 "{}: duplicate port name {name:?} with {first}, services and probes that select ports by name will use {first}",
                 shown(*place)
             ));
@@ -293,8 +294,8 @@ fn ports(told: &mut Told, path: &Path<'_>, spec: &PodSpec) {
     }
 }
 
-/// Of rules about other pods that are about none.
-fn neighbours(told: &mut Told, path: &Path<'_>, spec: &PodSpec) {
+/// Warns about pod affinity terms without a selector.
+fn pod_affinity(warnings: &mut WarningList, path: &Path<'_>, spec: &PodSpec) {
     let Some(affinity) = &spec.affinity else { return };
     let (near, apart) = (affinity.pod_affinity.as_ref(), affinity.pod_anti_affinity.as_ref());
     let near = near.map(|rules| {
@@ -310,11 +311,11 @@ fn neighbours(told: &mut Told, path: &Path<'_>, spec: &PodSpec) {
         let (Some((required, preferred)), path) = (rules, path.child(field)) else { continue };
         let list = path.child("requiredDuringSchedulingIgnoredDuringExecution");
         for (n, _) in required.iter().flatten().enumerate().filter(|(_, term)| is_of_none(term)) {
-            told.push(format!("{}: {NO_POD}", list.index(n).child("labelSelector")));
+            warnings.push(format!("{}: {NO_POD}", list.index(n).child("labelSelector")));
         }
         let list = path.child("preferredDuringSchedulingIgnoredDuringExecution");
         for (n, _) in preferred.iter().flatten().enumerate().filter(|(_, one)| is_of_none(&one.pod_affinity_term)) {
-            told.push(format!("{}: {NO_POD}", list.index(n).child("podAffinityTerm.labelSelector")));
+            warnings.push(format!("{}: {NO_POD}", list.index(n).child("podAffinityTerm.labelSelector")));
         }
     }
 }
@@ -325,16 +326,16 @@ mod tests {
 
     use super::*;
 
-    fn told(spec: Value) -> Vec<String> {
+    fn warnings_for(spec: Value) -> Vec<String> {
         let made = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
         template(&Path::root("spec.template"), &made)
     }
 
     #[test]
-    fn a_variable_that_hides_another_is_named_and_one_that_goes_on_with_it_is_not() {
+    fn warns_about_shadowed_env_var_unless_self_referencing() {
         let env = |second: &str| {
             let env = json!([{"name": "PATH", "value": "/a"}, {"name": "PATH", "value": second}]);
-            told(json!({"containers": [{"name": "c", "env": env}]}))
+            warnings_for(json!({"containers": [{"name": "c", "env": env}]}))
         };
         assert!(env("$(PATH):/b").is_empty());
         let why = "hides previous definition of \"PATH\", which may be dropped when using apply";
@@ -344,11 +345,11 @@ mod tests {
     }
 
     #[test]
-    fn ports_that_two_containers_have_are_named_once_for_each_reason() {
+    fn warns_once_per_reason_about_duplicate_ports() {
         let port =
             |name: &str, host: i32| json!({"name": name, "containerPort": 80, "hostPort": host, "protocol": "TCP"});
         let both = |one: Value, two: Value| {
-            told(json!({"containers": [{"name": "a", "ports": [one]}, {"name": "b", "ports": [two]}]}))
+            warnings_for(json!({"containers": [{"name": "a", "ports": [one]}, {"name": "b", "ports": [two]}]}))
         };
         let at = |n: usize| format!("spec.template.spec.containers[{n}].ports[0]");
         assert_eq!(both(port("a", 0), port("b", 0)), [format!("{}: duplicate port definition with {}", at(1), at(0))]);
@@ -361,24 +362,27 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_told_of_thousands() {
+    fn warning_count_is_bounded() {
         let ports = vec![json!({"containerPort": 80}); 5000];
         let env = vec![json!({"name": "A", "value": "b"}); 5000];
-        assert_eq!(told(json!({"containers": [{"name": "c", "ports": ports, "env": env}]})).len(), MOST);
+        assert_eq!(
+            warnings_for(json!({"containers": [{"name": "c", "ports": ports, "env": env}]})).len(),
+            MAX_WARNINGS
+        );
     }
 
     #[test]
-    fn what_selects_by_old_labels_or_nothing_is_told() {
+    fn warns_about_deprecated_labels_and_null_selectors() {
         let spec = json!({"nodeSelector": {"beta.kubernetes.io/os": "linux", "kubernetes.io/arch": "arm64"},
             "affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "z"}]}},
             "containers": [{"name": "c", "resources": {"limits": {"memory": "128m"}}}]});
-        let told = told(spec);
+        let warnings = warnings_for(spec);
         let begins = [
             "spec.template.spec.nodeSelector[beta.kubernetes.io/os]: deprecated since v1.14",
             "spec.template.spec.containers[0].resources.limits[memory]: fractional byte value \"128m\"",
             "spec.template.spec.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].labelSelector: a null",
         ];
-        assert_eq!(told.len(), begins.len(), "{told:?}");
-        assert!(told.iter().zip(begins).all(|(told, begin)| told.starts_with(begin)), "{told:?}");
+        assert_eq!(warnings.len(), begins.len(), "{warnings:?}");
+        assert!(warnings.iter().zip(begins).all(|(warnings, begin)| warnings.starts_with(begin)), "{warnings:?}");
     }
 }

@@ -1,5 +1,5 @@
-//! From the parser's events to a [`Node`]. An alias shares what it stands for, so there are no more nodes than were
-//! written; what a document would become in JSON is added up meanwhile, and refused when it is out of proportion.
+//! Builds a [`Node`] from parser events. Aliases share their anchor's node. The expanded size is tracked, and a
+//! document that expands too much is rejected.
 
 use std::{borrow::Cow, collections::HashMap, sync::Arc};
 
@@ -8,9 +8,9 @@ use serde_saphyr::granit_parser::{self, Event, Parser, ScalarStyle, ScanError, S
 
 use super::{Error, Kind, MAX_LEVELS, Node, Scalar};
 
-/// What the aliases of a document may stand for beside its own length, in bytes of text and one for each value: hundreds
-/// of times what people repeat so.
-const ALIASED: usize = 512 << 10;
+/// How much aliases may add to the document's own length, in bytes of text plus one per value. Real documents use
+/// hundreds of times less.
+const MAX_ALIAS_EXPANSION: usize = 512 << 10;
 
 /// Reads the documents of a text; nearly always that is one. `first_line` is that of the text in its file.
 pub fn read(text: &str, first_line: usize) -> Result<Vec<Node<'_>>, Error> {
@@ -22,7 +22,8 @@ pub fn read(text: &str, first_line: usize) -> Result<Vec<Node<'_>>, Error> {
         block_scalar_eof_without_line_feed: true,
     };
     let parser = Parser::new_from_str_with_options(text, options);
-    let mut composer = Composer { parser, lines: first_line - 1, anchors: HashMap::new(), room: text.len() + ALIASED };
+    let mut composer =
+        Composer { parser, lines: first_line - 1, anchors: HashMap::new(), room: text.len() + MAX_ALIAS_EXPANSION };
     let mut documents = Vec::new();
     while let Some((event, span)) = composer.next()? {
         match event {
@@ -36,14 +37,14 @@ pub fn read(text: &str, first_line: usize) -> Result<Vec<Node<'_>>, Error> {
 
 struct Composer<'t> {
     parser: Parser<'t, StrInput<'t>>,
-    /// Of the file, before this text.
+    /// The number of lines in the file before this text.
     lines: usize,
     anchors: HashMap<usize, (Arc<Node<'t>>, Extent)>,
-    /// What aliases may still stand for.
+    /// The remaining alias expansion budget.
     room: usize,
 }
 
-/// With every alias replaced by what it stands for.
+/// The size of a node with all aliases expanded.
 #[derive(Debug, Clone, Copy, Default)]
 struct Extent {
     size: usize,
@@ -71,9 +72,9 @@ impl<'t> Composer<'t> {
         self.parser.next_event().transpose().map_err(wrong)
     }
 
-    /// The event that must come, for the parser ends every list and mapping that it begins.
+    /// The next event. There must be one, because the parser closes every sequence and mapping that it opens.
     fn following(&mut self, line: usize) -> Result<(Event<'t>, Span), Error> {
-        self.next()?.ok_or_else(|| Error::Syntax { line, reason: "the document ends midway".to_owned() })
+        self.next()?.ok_or_else(|| Error::Syntax { line, reason: "unexpected end of document".to_owned() })
     }
 
     fn node(&mut self, event: Event<'t>, span: Span, depth: usize) -> Result<(Node<'t>, Extent), Error> {
@@ -132,7 +133,7 @@ impl<'t> Composer<'t> {
     }
 }
 
-/// Tags say what a value is, whatever it looks like; those of other programs say nothing here.
+/// Standard tags override the scalar's inferred type. Custom tags are ignored.
 fn scalar<'t>(text: Cow<'t, str>, style: ScalarStyle, tag: Option<&Tag>) -> Scalar<'t> {
     let known = tag.map(|tag| tag.suffix_in_namespace("tag:yaml.org,2002:"));
     match known.as_ref().map(|known| known.as_deref()) {

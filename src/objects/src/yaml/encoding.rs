@@ -1,4 +1,4 @@
-//! What editors and shells save: UTF-8 with or without a byte-order mark, and UTF-16 of either byte order (PowerShell's `>`).
+//! Text decoding: UTF-8 with or without a byte-order mark, and UTF-16 of either byte order (PowerShell's `>`).
 
 use std::borrow::Cow;
 
@@ -20,7 +20,7 @@ pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, Error> {
     }
 }
 
-/// As [`text`], with a sign in the place of what is no text, as `kubectl` reads files: a comment in Latin-1 harms nobody.
+/// Like [`text`], but replaces invalid bytes, as `kubectl` does, so that a Latin-1 comment is harmless.
 pub fn lossy_text(bytes: &[u8]) -> Cow<'_, str> {
     match utf16(bytes) {
         Some(order) => Cow::Owned(without_marks(&String::from_utf16_lossy(&units(bytes, order))).into_owned()),
@@ -33,7 +33,7 @@ pub fn lossy_text(bytes: &[u8]) -> Cow<'_, str> {
 
 type Order = fn([u8; 2]) -> u16;
 
-/// By its mark, or by the zeros beside the first letter, which no UTF-8 text has.
+/// Detects UTF-16 by its byte-order mark, or by the zero byte next to the first character, which UTF-8 text never has.
 fn utf16(bytes: &[u8]) -> Option<Order> {
     match bytes {
         [0xff, 0xfe, ..] | [1..=u8::MAX, 0, ..] => Some(u16::from_le_bytes),
@@ -46,7 +46,7 @@ fn units(bytes: &[u8], order: Order) -> Vec<u16> {
     bytes.chunks_exact(2).map(|pair| order([pair[0], pair[1]])).collect()
 }
 
-/// Files that were put together of several have marks further down.
+/// Concatenated files have byte-order marks in the middle.
 fn without_marks(text: &str) -> Cow<'_, str> {
     let text = text.trim_start_matches('\u{feff}');
     if text.contains("\n\u{feff}") { Cow::Owned(text.replace("\n\u{feff}", "\n")) } else { Cow::Borrowed(text) }

@@ -1,4 +1,4 @@
-//! A document as it was written, with its lines; and what it means.
+//! The YAML syntax tree with line numbers, and its conversion to JSON.
 
 use std::{collections::BTreeMap, collections::HashSet, fmt::Write as _, sync::Arc};
 
@@ -20,7 +20,7 @@ pub enum Kind<'t> {
     List(Vec<Node<'t>>),
     /// In the order of the file.
     Map(Vec<(Node<'t>, Node<'t>)>),
-    /// What has an anchor, there and wherever an alias stands for it.
+    /// An anchored node, shared with its aliases.
     Shared(Arc<Node<'t>>),
 }
 
@@ -36,7 +36,7 @@ impl<'t> Node<'t> {
         Error::Expected { line: self.line, what }
     }
 
-    /// Nothing was written, or that it is nothing.
+    /// Whether the value is empty or an explicit null.
     pub fn is_null(&self) -> bool {
         matches!(self.kind(), Kind::Scalar(scalar) if scalar.is_null())
     }
@@ -56,7 +56,7 @@ impl<'t> Node<'t> {
         }
     }
 
-    /// The items of a list; of anything else itself.
+    /// The items of a list. Any other node is treated as a list of one.
     pub fn items(&self) -> &[Node<'t>] {
         match self.kind() {
             Kind::List(items) => items,
@@ -68,7 +68,7 @@ impl<'t> Node<'t> {
         matches!(self.kind(), Kind::List(_))
     }
 
-    /// A mapping's members by their names as written, with those that `<<` brings. As upstream: what comes later counts.
+    /// A mapping's members by literal key, including those merged by `<<`. As upstream, later entries win.
     pub fn members(&self) -> Result<BTreeMap<&str, &Node<'t>>, Error> {
         let Kind::Map(pairs) = self.kind() else { return Err(self.expected("a mapping")) };
         let mut members = BTreeMap::new();
@@ -76,7 +76,7 @@ impl<'t> Node<'t> {
             match key.kind() {
                 Kind::Scalar(scalar) if scalar.plain && scalar.text == "<<" => {
                     let wrong = |_| Error::Merge { line: value.line };
-                    // Of several the first counts.
+                    // Among several merged mappings, the first wins.
                     for source in value.items().iter().rev() {
                         add(&mut members, source.members().map_err(wrong)?);
                     }
@@ -95,7 +95,7 @@ impl<'t> Node<'t> {
         path.iter().try_fold(self, |node, name| node.members().ok()?.remove(name)).filter(|node| !node.is_null())
     }
 
-    /// The JSON that it means to a field with this schema.
+    /// Converts the node to JSON for a field with this schema.
     pub fn value(&self, schema: Option<&Schema>) -> Result<Value, Error> {
         match self.kind() {
             Kind::Scalar(scalar) => {
@@ -115,8 +115,8 @@ impl<'t> Node<'t> {
         }
     }
 
-    /// The same in one line for somebody who knows the schema: JSON, but for the words whose meaning depends on it.
-    /// `kept` says which members of which mapping are in it.
+    /// One-line flow form for a reader that knows the schema: JSON, except for scalars whose type depends on the
+    /// schema. `kept` filters the members of each mapping.
     pub fn flow(&self, kept: &dyn Fn(&[&str]) -> bool) -> Result<String, Error> {
         let mut line = String::new();
         self.write_flow(&mut Vec::new(), kept, &mut line)?;
@@ -130,7 +130,7 @@ impl<'t> Node<'t> {
         line: &mut String,
     ) -> Result<(), Error> {
         match self.kind() {
-            Kind::Scalar(scalar) if scalar.is_old() => line.push_str(&scalar.text),
+            Kind::Scalar(scalar) if scalar.is_yaml_1_1_only() => line.push_str(&scalar.text),
             Kind::Scalar(_) => write!(line, "{}", self.value(None)?).unwrap_or_default(),
             Kind::List(items) => {
                 line.push('[');
@@ -172,14 +172,14 @@ impl<'t> Node<'t> {
                     error.or_else(|| value.duplicate())
                 })
             }
-            // Looked at where its anchor is, however often it is repeated.
+            // An aliased node is checked only at its anchor.
             Kind::Shared(node) => (node.line == self.line).then(|| node.duplicate())?,
         }
     }
 }
 
-/// Of two members with one name the later counts. The fewer go to the more, or merges within merges would move all of them
-/// at each level.
+/// The later of two equal keys wins. The smaller map is merged into the larger, so that nested merges do not move all
+/// members at each level.
 fn add<K: Ord, V>(members: &mut BTreeMap<K, V>, mut later: BTreeMap<K, V>) {
     if members.len() < later.len() {
         std::mem::swap(members, &mut later);

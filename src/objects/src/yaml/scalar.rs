@@ -1,4 +1,4 @@
-//! What a word is: rules of YAML 1.1 as upstream's library has them, so that a file means the same to `kubectl` and here.
+//! Scalar type resolution by the YAML 1.1 rules of upstream's library, so that rk reads a file as `kubectl` does.
 
 use std::borrow::Cow;
 
@@ -10,7 +10,7 @@ use crate::schema::Type;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scalar<'t> {
     pub text: Cow<'t, str>,
-    /// Neither quoted nor said to be a text: it may be a number, a boolean or nothing.
+    /// Neither quoted nor tagged as a string, so it may be a number, a boolean or null.
     pub plain: bool,
 }
 
@@ -27,9 +27,9 @@ impl Scalar<'_> {
         }
     }
 
-    /// `None`: a number that JSON lacks.
+    /// Returns `None` for a number that JSON cannot represent.
     pub(super) fn value(&self, wanted: Option<Type>) -> Option<Value> {
-        if !self.plain || (wanted == Some(Type::String) && self.is_old()) {
+        if !self.plain || (wanted == Some(Type::String) && self.is_yaml_1_1_only()) {
             return Some(Value::String(self.text.as_ref().to_owned()));
         }
         if self.is_null() {
@@ -45,9 +45,8 @@ impl Scalar<'_> {
         }
     }
 
-    /// Whether only YAML 1.1 takes it for a number or a boolean, and all later versions for a text. Where a text belongs
-    /// nobody can have meant anything else.
-    pub(super) fn is_old(&self) -> bool {
+    /// Whether only YAML 1.1 reads this as a number or boolean. It stays a string where the schema expects one.
+    pub(super) fn is_yaml_1_1_only(&self) -> bool {
         let text = &*self.text;
         let digits = text.trim_start_matches(['-', '+']);
         let is_octal = digits.len() > 1 && digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit());
@@ -74,7 +73,7 @@ fn number(text: &str) -> Option<Option<Number>> {
     Some(whole(float).or_else(|| Number::from_f64(float)))
 }
 
-/// With upstream's prefixes; one nought in front makes an octal number.
+/// Accepts upstream's prefixes. A leading zero means octal.
 fn integer(text: &str) -> Option<Number> {
     let (negative, digits) = match text.as_bytes().first()? {
         b'-' => (true, &text[1..]),

@@ -1,6 +1,6 @@
-//! From a document to a type of `serde`, for configuration files of upstream's kinds. The type says what a word is: `on` is
-//! true where a flag belongs, and a text where a text does. What was left empty says nothing, as to upstream. What does
-//! not fit is named with its line and its place, and never shown: it may be a password.
+//! Deserializes a YAML document into a `serde` type, for upstream-style configuration files. The target type resolves
+//! scalars: `on` is true in a boolean field and a string in a string field. Empty values count as unset. Errors give
+//! the line and path but never the value, which may be a password.
 
 use std::{collections::BTreeMap, iter::Enumerate, slice, vec};
 
@@ -14,9 +14,9 @@ use serde::{
 
 use super::{Error, Node};
 
-/// What a document says, as this type has it. `any_case`: so are names of fields.
+/// Deserializes `node` into `T`. With `any_case`, field names are matched case-insensitively.
 pub(super) fn typed<T: DeserializeOwned>(node: &Node<'_>, any_case: bool) -> Result<T, Error> {
-    let value: Result<T, Error> = serde::Deserialize::deserialize(Typed { node, any_case });
+    let value: Result<T, Error> = serde::Deserialize::deserialize(NodeDeserializer { node, any_case });
     value.map_err(|error| error.within(node.line, ""))
 }
 
@@ -27,7 +27,7 @@ impl de::Error for Error {
 }
 
 impl Error {
-    /// Seen from further out: `step` leads to the place that is known, `line` counts when none is.
+    /// Prefixes the error's path with `step`, and sets `line` if the error has none.
     fn within(self, line: usize, step: &str) -> Error {
         match self {
             Error::Expected { line, what } => {
@@ -43,13 +43,13 @@ impl Error {
     }
 }
 
-struct Typed<'n, 't> {
+struct NodeDeserializer<'n, 't> {
     node: &'n Node<'t>,
     any_case: bool,
 }
 
-impl<'n, 't> Typed<'n, 't> {
-    /// `fields`: those that are known in any case.
+impl<'n, 't> NodeDeserializer<'n, 't> {
+    /// `fields` are the names that are matched case-insensitively.
     fn members(self, fields: &'static [&'static str]) -> Result<Members<'n, 't>, Error> {
         let members = if self.node.is_null() { BTreeMap::new() } else { self.node.members()? };
         let mut members: Vec<(&str, &Node<'_>)> = members.into_iter().collect();
@@ -58,7 +58,7 @@ impl<'n, 't> Typed<'n, 't> {
     }
 }
 
-impl<'de> Deserializer<'de> for Typed<'_, '_> {
+impl<'de> Deserializer<'de> for NodeDeserializer<'_, '_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -129,14 +129,14 @@ impl<'de> SeqAccess<'de> for Items<'_, '_> {
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
         let Some((index, node)) = self.rest.next() else { return Ok(None) };
-        let item = Typed { node, any_case: self.any_case };
+        let item = NodeDeserializer { node, any_case: self.any_case };
         seed.deserialize(item).map(Some).map_err(|error| error.within(node.line, &format!("[{index}]")))
     }
 }
 
 struct Members<'n, 't> {
     rest: vec::IntoIter<(&'n str, &'n Node<'t>)>,
-    /// The one whose name was asked for last.
+    /// The member whose key was read last.
     current: Option<(&'n str, &'n Node<'t>)>,
     fields: &'static [&'static str],
     any_case: bool,
@@ -157,7 +157,8 @@ impl<'de> MapAccess<'de> for Members<'_, '_> {
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
         let Some((name, node)) = self.current.take() else { return Err(de::Error::custom("a value without a name")) };
-        seed.deserialize(Typed { node, any_case: self.any_case }).map_err(|error| error.within(node.line, name))
+        seed.deserialize(NodeDeserializer { node, any_case: self.any_case })
+            .map_err(|error| error.within(node.line, name))
     }
 }
 
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_is_what_belongs_there() {
+    fn target_type_resolves_scalars() {
         let text = "\u{feff}name: on\r\nflag: on\r\ncount: 0x10\r\nany: {a: [yes, 1]}\r\nlabels: {no: 0755}\r\n";
         let expected = File {
             name: "on".into(),
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_shared_and_merged() {
+    fn supports_aliases_and_merge_keys() {
         let text = "parts:\n- &a {name: a, flag: yes}\n- <<: *a\n  name: b\n- *a\n";
         let File { parts, .. } = configuration(text).unwrap();
         let got: Vec<_> = parts.iter().map(|part| (part.name.as_str(), part.flag)).collect();
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_empty_says_nothing() {
+    fn empty_values_are_unset() {
         for text in ["", "---\n# nothing\n---\n", "name:\nflag: ~\nother: null\nany:\nparts:\nlabels:\n"] {
             assert_eq!(configuration::<File>(text).unwrap(), File::default(), "{text:?}");
         }
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_named_by_line_and_place_and_not_shown() {
+    fn errors_name_line_and_path_but_not_value() {
         let fault = |text: &str| configuration::<File>(text).unwrap_err().to_string();
         assert_eq!(fault("name: a\nparts:\n- flag: pass\n"), "line 3: parts[0].flag: expected true or false");
         assert_eq!(fault("parts:\n- name: a\n- parts: [pass]\n"), "line 3: parts[1].parts[0]: expected a mapping");
@@ -221,6 +222,6 @@ mod tests {
         assert_eq!(fault("[a]"), "line 1: expected a mapping");
         assert!(fault("name: a\nparts:\n- nam: b\n").starts_with("line 3: parts[0]: unknown field `nam`"));
         assert_eq!(fault("name: a\nname: b\n"), "line 2: key \"name\" already set in map");
-        assert!(fault("name: a\n---\nname: b\n").starts_with("line 2: a second document"));
+        assert!(fault("name: a\n---\nname: b\n").starts_with("line 2: only one YAML document"));
     }
 }

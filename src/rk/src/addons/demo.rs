@@ -1,4 +1,5 @@
-//! `rk server --demo`: a small web app, made of rk itself, so that nothing has to be pulled.
+//! `rk server --demo`: deploys a small web app whose image is built from the rk executable, so nothing has to be
+//! pulled.
 
 use crate::process::progress::Progress;
 use crate::{config::ServerConfig, manifests};
@@ -16,13 +17,13 @@ use std::time::Duration;
 
 const IMAGE: &str = "rk.local/hello";
 const NODE_PORT: u16 = 30080;
-const LIMIT: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Builds the image of the demo: rk, and the shared libraries that it needs where it was linked dynamically.
+/// Builds the demo image from rk and, if it is dynamically linked, its shared libraries.
 pub(crate) async fn build_image(images: Images) -> anyhow::Result<()> {
     let build = move || -> anyhow::Result<()> {
         let executable = std::env::current_exe().context("find rk's own executable")?;
-        let maps = std::fs::read_to_string("/proc/self/maps").context("read what this process has mapped")?;
+        let maps = std::fs::read_to_string("/proc/self/maps").context("read /proc/self/maps")?;
         let libraries = libraries(&maps);
         let file = |path: PathBuf, from| ImageFile { path, mode: 0o755, source: FileSource::Host(from) };
         let mut files = vec![file(PathBuf::from("/rk"), executable)];
@@ -35,7 +36,7 @@ pub(crate) async fn build_image(images: Images) -> anyhow::Result<()> {
         images.add_layer_image(&IMAGE.parse()?, &files, &config).context("build the demo image")?;
         Ok(())
     };
-    tokio::task::spawn_blocking(build).await.context("the build stopped")?
+    tokio::task::spawn_blocking(build).await.context("the image build task failed")?
 }
 
 /// The shared libraries in a process's list of mappings (proc(5)), each once; none for a static executable.
@@ -48,7 +49,8 @@ fn libraries(maps: &str) -> BTreeSet<PathBuf> {
     paths.filter(is_library).map(Path::to_owned).collect()
 }
 
-/// How the image runs rk. With shared libraries by their loader, which is told where they are: an image has no cache of it.
+/// The image's entrypoint. A dynamically linked rk runs through its loader with an explicit library path, because the
+/// image has no ld.so.cache.
 fn entrypoint(libraries: &BTreeSet<PathBuf>) -> Vec<String> {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let is_loader = |path: &&PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("ld-"));
@@ -62,8 +64,8 @@ fn entrypoint(libraries: &BTreeSet<PathBuf>) -> Vec<String> {
     command
 }
 
-/// Until the node port leads to a pod: the node learns of ready pods a moment after the API.
-async fn answers(at: SocketAddr) {
+/// Waits until the NodePort accepts connections. The node learns of ready pods slightly after the API server.
+async fn wait_for_port(at: SocketAddr) {
     let mut again = tokio::time::interval(Duration::from_millis(20));
     loop {
         again.tick().await;
@@ -73,7 +75,7 @@ async fn answers(at: SocketAddr) {
     }
 }
 
-/// Applies the demo, waits until it runs, and says what to try.
+/// Applies the demo, waits until it runs, and prints commands to try.
 pub(crate) async fn run(
     client: &Client,
     informers: &Informers,
@@ -88,16 +90,16 @@ pub(crate) async fn run(
         let wanted = deployment.spec.replicas;
         wanted.is_some() && status.and_then(|status| status.ready_replicas) == wanted
     });
-    let running = tokio::time::timeout(LIMIT, available)
+    let running = tokio::time::timeout(STARTUP_TIMEOUT, available)
         .await
         .context("the demo's pods are not all ready after a minute: see `kubectl describe pods`")?;
     anyhow::ensure!(running, "the server is stopping");
-    // Of IPv6, node ports do not answer on loopback.
-    let is_ipv6 = config.network.begins_with_ipv6();
+    // IPv6 NodePorts are not reachable on loopback.
+    let is_ipv6 = config.network.is_ipv6_primary();
     let at = SocketAddr::new(if is_ipv6 { config.advertise } else { Ipv4Addr::LOCALHOST.into() }, NODE_PORT);
-    tokio::time::timeout(LIMIT, answers(at))
-        .await
-        .with_context(|| format!("the demo's pods are ready, but port {NODE_PORT} of this machine does not answer"))?;
+    tokio::time::timeout(STARTUP_TIMEOUT, wait_for_port(at)).await.with_context(|| {
+        format!("the demo's pods are ready, but NodePort {NODE_PORT} on this host does not accept connections")
+    })?;
     progress.step("demo running: 3 pods ready");
     let place = if is_ipv6 { at.to_string() } else { format!("localhost:{NODE_PORT}") };
     progress.line(&format!(
@@ -112,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dynamic_executable_brings_its_libraries_and_their_loader() {
+    fn dynamic_executable_includes_its_libraries_and_loader() {
         let maps = "\
 55d0c8a00000-55d0c8b00000 r--p 00000000 fe:00 1311 /usr/local/bin/rk
 7f10a0000000-7f10a0021000 rw-p 00000000 00:00 0
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_static_executable_is_all_there_is() {
+    fn static_executable_needs_no_libraries() {
         let found = libraries("400000-2f00000 r-xp 00000000 fe:00 1311 /usr/local/bin/rk\n");
         assert_eq!(entrypoint(&found), ["/rk", "hello"]);
     }

@@ -1,4 +1,4 @@
-//! Whether rk installs HelmCharts, by which image, and what the jobs are told of proxies and the API.
+//! Configuration of the built-in Helm controller: whether it runs, its job image, and the jobs' proxy and API settings.
 
 use crate::manifests;
 use kube::Client;
@@ -6,29 +6,29 @@ use membership::network::ClusterNetwork;
 use std::net::{Ipv4Addr, SocketAddr};
 use tokio_util::sync::CancellationToken;
 
-/// As k3s's users write it.
+/// The component name for `--disable`, as in k3s.
 pub(crate) const PART: &str = "helm-controller";
-/// That of k3s v1.36.
+/// The image of k3s v1.36.
 pub(crate) const IMAGE: &str = "docker.io/rancher/klipper-helm:v0.13.3-build20260727";
 const PROXIES: [&str; 3] = ["all_proxy", "http_proxy", "https_proxy"];
 const EXEMPT: &str = "no_proxy";
 
-/// The image for jobs; nothing where charts are left to others.
+/// The job image, or `None` if the controller is disabled.
 pub(crate) fn resolve(disable: &[String], image: String) -> Option<String> {
     (!disable.iter().any(|part| part == PART)).then_some(image)
 }
 
-/// Where programs of a server reach the API that listens so.
-pub(crate) fn own_way(listen: SocketAddr) -> SocketAddr {
+/// The address at which local processes reach an API server that listens on `listen`.
+pub(crate) fn local_api_address(listen: SocketAddr) -> SocketAddr {
     if listen.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, listen.port()).into() } else { listen }
 }
 
-/// The variables of this process, as far as they are texts.
+/// The environment variables that are valid UTF-8.
 pub(crate) fn environment() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
-/// The proxies of this process' `environment`, for pods: what is of the cluster is called without them.
+/// The proxy variables for Helm jobs, with the cluster's addresses added to `NO_PROXY`.
 pub(crate) fn proxies(
     environment: impl IntoIterator<Item = (String, String)>,
     network: &ClusterNetwork,
@@ -42,16 +42,16 @@ pub(crate) fn proxies(
     let ranges = network.ranges().into_iter().map(|(_, range)| range.to_string());
     let own = ranges.chain([".svc".into(), network.domain.clone()]);
     let list = exempt.into_iter().map(|(_, list)| list).chain(own).collect::<Vec<_>>().join(",");
-    // Programs differ in which of them they read.
+    // Set both spellings, because programs differ in which they read.
     proxies.extend([EXEMPT.to_owned(), EXEMPT.to_uppercase()].map(|name| (name, list.clone())));
     proxies.sort();
     proxies
 }
 
-/// Defines the kinds, and tries until that has worked. Those that are there stay as they are.
+/// Creates the missing CRDs, retrying until it succeeds.
 pub(crate) async fn define(client: Client, wanted: bool, stop: CancellationToken) {
     if wanted {
-        manifests::provide(client, embedded::HELM_DEFINITIONS, "the kinds of HelmCharts", stop).await;
+        manifests::create_missing_with_retry(client, embedded::HELM_DEFINITIONS, "the HelmChart CRDs", stop).await;
     }
 }
 
@@ -61,13 +61,13 @@ mod tests {
     use membership::network::PodNetwork;
 
     #[test]
-    fn it_is_switched_off_by_the_name_that_k3s_has() {
+    fn disabled_by_the_k3s_component_name() {
         let ask = |part: &str| resolve(&[part.to_owned()], "i".to_owned());
         assert_eq!((ask("traefik").as_deref(), ask("helm-controller")), (Some("i"), None));
     }
 
     #[test]
-    fn jobs_call_the_cluster_without_a_proxy() {
+    fn jobs_bypass_the_proxy_for_cluster_addresses() {
         let network = ClusterNetwork {
             cluster_cidr: "10.42.0.0/16".parse().unwrap(),
             service_cidr: "10.43.0.0/16".parse().unwrap(),

@@ -1,14 +1,14 @@
-//! Whether rk serves load balancers, and by which addresses.
+//! Configuration of the built-in LoadBalancer controller and its address pool.
 
 use anyhow::{anyhow, ensure};
 use controllers::AddressPool;
 use membership::network::ClusterNetwork;
 
-/// As k3s's users write it.
+/// The component name for `--disable`, as in k3s.
 pub(crate) const PART: &str = "servicelb";
 const FLAG: &str = "--load-balancer-pool";
 
-/// The addresses of load balancers, of which none means the nodes' own; nothing where another program serves them.
+/// The address pool, or `None` if the controller is disabled. An empty pool means the nodes' own addresses.
 pub(crate) fn resolve(
     disable: &[String],
     pool: &[String],
@@ -16,30 +16,27 @@ pub(crate) fn resolve(
 ) -> anyhow::Result<Option<AddressPool>> {
     let pool = AddressPool::parse(pool.iter().map(String::as_str)).map_err(|error| anyhow!("{FLAG}: {error}"))?;
     for (what, range) in network.ranges() {
-        ensure!(!pool.overlaps(range), "{FLAG} has addresses of {range}, which is for the cluster's {what}");
+        ensure!(!pool.overlaps(range), "{FLAG} overlaps {range}, the CIDR for the cluster's {what}");
     }
     let is_off = disable.iter().any(|part| part == PART);
-    ensure!(
-        !is_off || pool.is_empty(),
-        "{FLAG} is for the load balancer that --disable {PART} switches off: give one of them"
-    );
+    ensure!(!is_off || pool.is_empty(), "{FLAG} cannot be used with --disable {PART}: remove one of them");
     Ok((!is_off).then_some(pool))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use membership::network::{PodNetwork, Second};
+    use membership::network::{PodNetwork, SecondaryCidrs};
     use std::net::Ipv4Addr;
 
     #[test]
-    fn a_pool_is_of_the_network_around_the_cluster() {
+    fn pool_must_not_overlap_cluster_cidrs() {
         let network = ClusterNetwork {
             cluster_cidr: "10.42.0.0/16".parse().unwrap(),
             service_cidr: "10.43.0.0/16".parse().unwrap(),
             dns: Ipv4Addr::new(10, 43, 0, 10).into(),
             domain: "cluster.local".to_owned(),
-            second: Some(Second {
+            second: Some(SecondaryCidrs {
                 cluster_cidr: "fd42::/48".parse().unwrap(),
                 service_cidr: "fd43::/112".parse().unwrap(),
             }),

@@ -1,6 +1,7 @@
-//! The built-in provisioner's own objects: the classes `local-path` and its ConfigMap, and the definitions of the snapshot API.
-//! What is there stays as it is. The ConfigMap, made last, is the sign that the cluster had them: a class that somebody has
-//! deleted does not come back.
+//! Creates the built-in provisioner's objects: the `local-path` StorageClasses, its ConfigMap and the snapshot CRDs.
+//!
+//! Existing objects are not modified. The ConfigMap is created last and marks the setup as done, so a StorageClass that
+//! an administrator deleted is not recreated.
 
 use crate::addons::{helm_charts, load_balancers};
 use crate::manifests;
@@ -17,8 +18,8 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 const PART: &str = "local-storage";
-/// What else can be switched off, each in its own module, and what k3s's users switch off and does not run here.
-const OTHERS: [&str; 8] = [
+/// The other names that `--disable` accepts, including k3s components that rk does not run.
+const OTHER_COMPONENTS: [&str; 8] = [
     "coredns",
     dashboard::PART,
     helm_charts::PART,
@@ -30,15 +31,15 @@ const OTHERS: [&str; 8] = [
 ];
 const CLASS: &str = "local-path";
 const CONFIG: (&str, &str) = ("kube-system", "local-path-config");
-/// The first attempt comes before the snapshot API is served.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
+/// The first attempt runs before the snapshot CRDs are established.
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 
-/// Whether something that can be switched off is called so.
-pub(crate) fn is_part(name: &str) -> bool {
-    name == PART || OTHERS.contains(&name)
+/// Whether `--disable` knows a component of this name.
+pub(crate) fn is_component(name: &str) -> bool {
+    name == PART || OTHER_COMPONENTS.contains(&name)
 }
 
-/// The folder for volumes on every node; nothing where the provisioner is switched off.
+/// The volume directory on every node, or `None` if the provisioner is disabled.
 pub(crate) fn resolve(disable: &[String], folder: Option<PathBuf>, data_dir: &Path) -> anyhow::Result<Option<String>> {
     let folder = folder.unwrap_or_else(|| data_dir.join("storage"));
     let text = folder.to_str().context("--default-local-storage-path must be UTF-8")?.trim_end_matches('/').to_owned();
@@ -49,24 +50,24 @@ pub(crate) fn resolve(disable: &[String], folder: Option<PathBuf>, data_dir: &Pa
     Ok((!disable.iter().any(|part| part == PART)).then_some(text))
 }
 
-/// Makes, or removes, the objects, and tries until that has worked.
-pub(crate) async fn settle(client: Client, wanted: bool, stop: CancellationToken) {
+/// Creates or removes the objects, retrying until it succeeds.
+pub(crate) async fn ensure(client: Client, wanted: bool, stop: CancellationToken) {
     let trying = async {
-        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
-        while let Err(error) = once(&client, wanted).await {
-            tracing::debug!(error = format!("{error:#}"), "the classes of local volumes are not settled yet");
+        let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
+        while let Err(error) = sync(&client, wanted).await {
+            tracing::debug!(error = format!("{error:#}"), "cannot sync the local-path StorageClasses; retrying");
             tokio::time::sleep(backoff.next_delay()).await;
         }
     };
     stop.run_until_cancelled(trying).await;
 }
 
-async fn once(client: &Client, wanted: bool) -> anyhow::Result<()> {
-    manifests::supply(client, embedded::SNAPSHOT_DEFINITIONS).await?;
+async fn sync(client: &Client, wanted: bool) -> anyhow::Result<()> {
+    manifests::create_missing(client, embedded::SNAPSHOT_DEFINITIONS).await?;
     let configs: Api<ConfigMap> = Api::namespaced(client.clone(), CONFIG.0);
     let is_settled = configs.get_opt(CONFIG.1).await?.is_some();
     match (wanted, is_settled) {
-        (true, false) => manifests::supply(client, embedded::LOCAL_STORAGE).await,
+        (true, false) => manifests::create_missing(client, embedded::LOCAL_STORAGE).await,
         (false, true) => {
             let classes: Api<StorageClass> = Api::all(client.clone());
             client::retry::optional(classes.delete(CLASS, &DeleteParams::default()).await)?;
@@ -82,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_provisioner_is_switched_off_by_its_name() {
+    fn provisioner_is_disabled_by_name() {
         let ask = |parts: &[&str], folder: Option<&str>| {
             let parts: Vec<String> = parts.iter().map(|part| (*part).to_owned()).collect();
             resolve(&parts, folder.map(PathBuf::from), Path::new("/data"))

@@ -8,11 +8,11 @@ use clap::Args;
 pub(crate) struct AgentArgs {
     #[command(flatten)]
     pub(crate) node: NodeArgs,
-    /// URL of a server, https://ADDRESS:6443; may be repeated: any of them that lives will do, and the agent learns of
-    /// the cluster's other servers by itself
+    /// URL of a server to join, such as https://ADDRESS:6443; repeatable. One reachable server is enough: the agent
+    /// discovers the others
     #[arg(long, env = "RK_URL", value_delimiter = ',', required = true, help_heading = heading::CLUSTER)]
     pub(crate) server: Vec<String>,
-    /// Keep nothing here of what pods need: where no server answers at the start, none of them runs until one does
+    /// Do not cache pod definitions on disk. If no server is reachable at startup, no pods run until one is
     #[arg(long, env = "RK_NO_OFFLINE_START", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
     #[arg(value_parser = clap::builder::BoolishValueParser::new(), help_heading = heading::NODE)]
     pub(crate) no_offline_start: bool,

@@ -1,7 +1,7 @@
 //! Flags of `rk certificate`.
 
-use super::MemberApi;
-use admin::ListForm;
+use super::KubeconfigArgs;
+use admin::ListFormat;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Args)]
@@ -12,30 +12,30 @@ pub(crate) struct CertificateArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertificateCommand {
-    /// List every certificate of the cluster with its end; fails when one ends soon
+    /// List the cluster's certificates and their expiry dates; fails if one expires soon
     Check {
         #[command(flatten)]
-        api: MemberApi,
-        /// How soon is soon
+        api: KubeconfigArgs,
+        /// Fail if a certificate expires within this duration
         #[arg(long, default_value = "720h")]
         within: String,
-        /// Form of the list
-        #[arg(short, long, value_enum, default_value_t = ListForm::Table)]
-        output: ListForm,
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]
+        output: ListFormat,
     },
-    /// Renew the certificates of all servers and agents, while they run
+    /// Renew the certificates of all servers and agents, without a restart
     Rotate {
         #[command(flatten)]
-        api: MemberApi,
+        api: KubeconfigArgs,
     },
-    /// Go over to a new certificate authority, while the cluster runs; later, with --finish, drop the former one
+    /// Switch the running cluster to a new CA; run it again with --finish to remove the old CA
     RotateCa {
         #[command(flatten)]
-        api: MemberApi,
-        /// Drop the former authority: what it has signed counts no more
+        api: KubeconfigArgs,
+        /// Remove the old CA. Certificates that it signed are no longer trusted
         #[arg(long)]
         finish: bool,
-        /// Also if somebody still has a certificate of it, and will have to join again
+        /// Remove the old CA even if a node still uses a certificate that it signed; that node must join again
         #[arg(long, requires = "finish")]
         force: bool,
     },

@@ -1,7 +1,7 @@
-//! Flags of `rk crictl`, spelled as the command of that name has them.
+//! Flags of `rk crictl`, with the names that crictl uses.
 
 use super::images::StoreArgs;
-use admin::crictl::options::{Form, PodState, State};
+use admin::crictl::options::{ContainerStateFilter, Form, PodState};
 use clap::{Args, Subcommand};
 use regex_lite::Regex;
 
@@ -15,7 +15,7 @@ pub(crate) struct CrictlArgs {
     pub(crate) command: CrictlCommand,
 }
 
-/// How that command finds its runtime. Scripts give these; here there is one runtime, and nothing to be found.
+/// crictl's connection flags. Scripts pass them, so they are accepted and ignored: rk has only one runtime.
 #[derive(Debug, Args)]
 pub(crate) struct EndpointArgs {
     #[arg(short = 'r', long = "runtime-endpoint", hide = true)]
@@ -24,7 +24,7 @@ pub(crate) struct EndpointArgs {
     _image: Option<String>,
     #[arg(short = 't', long = "timeout", hide = true)]
     _patience: Option<String>,
-    // An alias, for commands with the flag itself take entries of rk's own configuration file.
+    // An alias, because a command with a real `--config` flag would load rk's own configuration file.
     #[arg(short = 'c', alias = "config", hide = true)]
     _config: Option<String>,
     #[arg(short = 'D', long = "debug", hide = true)]
@@ -33,38 +33,38 @@ pub(crate) struct EndpointArgs {
 
 /// `KEY=VALUE`
 fn label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("a label is looked for as KEY=VALUE")?;
+    let (key, value) = text.split_once('=').ok_or("a label filter must have the form KEY=VALUE")?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Which of a list are shown, and how.
+/// Filter and output flags of the list commands.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ListArgs {
-    /// Those whose id begins so
+    /// Filter by ID prefix
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) id: String,
-    /// Those whose name fits this regular expression
+    /// Filter by name (regular expression)
     #[arg(long)]
     pub(crate) name: Option<Regex>,
-    /// Those in namespaces that fit this regular expression
+    /// Filter by namespace (regular expression)
     #[arg(long)]
     pub(crate) namespace: Option<Regex>,
-    /// Those with this label
+    /// Filter by label, KEY=VALUE
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     pub(crate) label: Vec<(String, String)>,
-    /// The newest alone
+    /// Show only the most recently created one
     #[arg(short, long)]
     pub(crate) latest: bool,
-    /// So many of the newest; 0 is all
+    /// Show only the N most recently created ones; 0 shows all
     #[arg(short = 'n', long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
     pub(crate) last: usize,
-    /// Ids alone
+    /// Print only IDs
     #[arg(short, long)]
     pub(crate) quiet: bool,
-    /// Ids in full length
+    /// Do not truncate IDs
     #[arg(long)]
     pub(crate) no_trunc: bool,
-    /// Form of the answer
+    /// Output format
     #[arg(short, long, value_enum)]
     pub(crate) output: Option<Form>,
 }
@@ -73,138 +73,138 @@ pub(crate) struct ListArgs {
 pub(crate) struct PsArgs {
     #[command(flatten)]
     pub(crate) list: ListArgs,
-    /// Also those that have ended
+    /// Include containers that are not running
     #[arg(short, long)]
     pub(crate) all: bool,
-    /// Containers in this state
+    /// Filter by container state
     #[arg(short, long, value_enum, ignore_case = true)]
-    pub(crate) state: Option<State>,
-    /// Containers of the pod whose id begins so
+    pub(crate) state: Option<ContainerStateFilter>,
+    /// Filter by pod ID prefix
     #[arg(short, long, default_value = "", hide_default_value = true)]
     pub(crate) pod: String,
-    /// Containers of this image
+    /// Filter by image
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) image: String,
-    /// Images are always shown by name
+    /// Ignored: images are always shown by name
     #[arg(short = 'r', long = "resolve-image-path", hide = true)]
     pub(crate) _resolve_image_path: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct InspectArgs {
-    /// Ids, or what they begin with
+    /// IDs or ID prefixes
     #[arg(required = true)]
     pub(crate) ids: Vec<String>,
-    /// Form of the answer; JSON unless it is given
+    /// Output format [default: json]
     #[arg(short, long, value_enum)]
     pub(crate) output: Option<Form>,
-    /// What to show of it, for `-o go-template`
+    /// Template for `-o go-template`
     #[arg(long)]
     pub(crate) template: Option<String>,
-    /// Without what only the runtime knows, such as processes
+    /// Omit runtime details, such as process IDs
     #[arg(short, long)]
     pub(crate) quiet: bool,
 }
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct ImagesArgs {
-    /// The image of this name or id
+    /// Show only the image with this name or ID
     pub(crate) image: Option<String>,
-    /// Ids alone
+    /// Print only image IDs
     #[arg(short, long)]
     pub(crate) quiet: bool,
-    /// With digests
+    /// Show digests
     #[arg(long)]
     pub(crate) digests: bool,
-    /// Ids in full length
+    /// Do not truncate IDs
     #[arg(long)]
     pub(crate) no_trunc: bool,
-    /// Form of the answer
+    /// Output format
     #[arg(short, long, value_enum)]
     pub(crate) output: Option<Form>,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CrictlCommand {
-    /// List containers that run
+    /// List running containers
     Ps(PsArgs),
     /// List pods
     Pods {
         #[command(flatten)]
         list: ListArgs,
-        /// Pods in this state
+        /// Filter by pod state
         #[arg(short, long, value_enum, ignore_case = true)]
         state: Option<PodState>,
     },
-    /// Show what a container has printed
+    /// Print a container's logs
     Logs {
-        /// Go on with what it prints from now on
+        /// Follow the log
         #[arg(short, long)]
         follow: bool,
-        /// The last lines alone
+        /// Print only the last N lines
         #[arg(long, value_name = "LINES")]
         tail: Option<u32>,
-        /// With the time of each line
+        /// Show timestamps
         #[arg(short, long)]
         timestamps: bool,
-        /// Its id, or what that begins with
+        /// Container ID or ID prefix
         id: String,
     },
     /// Run a command in a container
     Exec {
-        /// With standard input
+        /// Pass standard input to the command
         #[arg(short, long)]
         interactive: bool,
-        /// With a terminal
+        /// Allocate a terminal
         #[arg(short, long)]
         tty: bool,
-        /// The container's id, or what that begins with
+        /// Container ID or ID prefix
         id: String,
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
-    /// Show containers' state: the process, how it ended, where its log is
+    /// Show the status of containers: process, exit code and log path
     Inspect(InspectArgs),
-    /// Show pods' state
+    /// Show the status of pods
     Inspectp(InspectArgs),
-    /// Show what is known of images, by name or id
+    /// Show the details of images, by name or ID
     Inspecti(InspectArgs),
-    /// Show what containers use
+    /// Show the resource usage of containers
     Stats {
-        /// Containers whose id begins so; all unless it is given
+        /// Filter by container ID prefix [default: all containers]
         #[arg(value_name = "ID", default_value = "", hide_default_value = true)]
         begin: String,
         #[command(flatten)]
         which: PsArgs,
     },
-    /// Whether pods can run on this machine
+    /// Show whether the runtime is ready to run pods
     Info {
-        /// Form of the answer; JSON unless it is given
+        /// Output format [default: json]
         #[arg(short, long, value_enum)]
         output: Option<Form>,
     },
     /// Show the runtime's version
     Version,
-    /// Stop containers; those that are to run are started anew
+    /// Stop containers; the node restarts those that should be running
     Stop {
-        /// Seconds until they are killed
+        /// Seconds to wait before killing the containers
         #[arg(short, long, default_value_t = 0)]
         timeout: u64,
         #[arg(required = true)]
         ids: Vec<String>,
     },
-    /// End whole pods; those that are to run begin anew, with another address
+    /// Remove pods; the node recreates those that should be running, with a new IP address
     Rmp {
-        /// Also those that run
+        /// Also remove running pods
         #[arg(short, long)]
         force: bool,
-        /// All of them
+        /// Remove all pods
         #[arg(short, long)]
         all: bool,
         #[arg(required_unless_present = "all")]
         ids: Vec<String>,
     },
-    /// Stop whole pods; those that are to run begin anew, with another address
+    /// Stop pods; the node recreates those that should be running, with a new IP address
     Stopp {
         #[arg(required = true)]
         ids: Vec<String>,
@@ -215,13 +215,13 @@ pub(crate) enum CrictlCommand {
     /// Pull an image from its registry
     Pull {
         image: String,
-        /// Credentials, user:password
+        /// Registry credentials, USER:PASSWORD
         #[arg(long, env = "RK_REGISTRY_CREDENTIALS", hide_env_values = true)]
         creds: Option<String>,
     },
-    /// Remove images by name or id
+    /// Remove images by name or ID
     Rmi {
-        /// All that no container uses
+        /// Remove all unused images
         #[arg(short = 'q', long)]
         prune: bool,
         #[arg(required_unless_present = "prune")]
@@ -235,7 +235,7 @@ mod tests {
     use std::ffi::OsString;
 
     #[test]
-    fn the_file_that_scripts_name_is_not_read() {
+    fn crictl_config_file_is_ignored() {
         for flag in ["--config=/nowhere/crictl.yaml", "-c=/nowhere/crictl.yaml", "--runtime-endpoint=unix:///run/x"] {
             let args = ["rk", "crictl", flag, "ps", "-a"].map(OsString::from).to_vec();
             assert!(matches!(parse(args), Ok(Command::Crictl(_))), "{flag}");

@@ -13,14 +13,14 @@ use super::nodes::NodeCommand;
 use super::snapshot::{SnapshotArgs, SnapshotCommand};
 use super::tokens::{TokenArgs, TokenCommand};
 use super::volumes::VolumeCommand;
-use crate::address::{self, Wish};
-use crate::config::cluster::Given;
+use crate::address::{self, AddressSource};
+use crate::config::cluster::ClusterFlags;
 use admin::check::CheckOptions;
-use admin::token::WhichToken;
-use admin::{certificates, check, crictl, images, member, net_why, nodes, secrets_encrypt, token, volumes};
+use admin::token::TokenRole;
+use admin::{certificates, check, crictl, images, member_command, net_why, nodes, secrets_encrypt, token, volumes};
 use backup::{migrate, snapshot};
 use futures::future::LocalBoxFuture;
-use host::{Next, preflight};
+use host::{ExitAction, preflight};
 use std::net::Ipv4Addr;
 
 pub(super) async fn certificate(command: CertificateCommand) -> anyhow::Result<()> {
@@ -56,15 +56,15 @@ pub(super) fn check(args: CheckArgs) -> anyhow::Result<()> {
     let options =
         CheckOptions { server, data_dir, cgroup_root, node_name, https_listen_port, network, disable_agent, output };
     check::run(options, || {
-        let own = address::choose(&Wish::Route).unwrap_or(Ipv4Addr::LOCALHOST.into());
-        Ok(Given::ranges(cluster_cidr, service_cidr).begin(own)?.network)
+        let own = address::choose(&AddressSource::Route).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        Ok(ClusterFlags::ranges(cluster_cidr, service_cidr).for_new_cluster(own)?.network)
     })
 }
 
-pub(super) async fn crictl(args: CrictlArgs) -> anyhow::Result<Next> {
+pub(super) async fn crictl(args: CrictlArgs) -> anyhow::Result<ExitAction> {
     preflight::require_root("rk crictl")?;
     let store = &args.store.into();
-    let done: LocalBoxFuture<'_, anyhow::Result<Next>> = match args.command {
+    let done: LocalBoxFuture<'_, anyhow::Result<ExitAction>> = match args.command {
         CrictlCommand::Ps(which) => Box::pin(crictl::list_containers(store, which.into())),
         CrictlCommand::Pods { list, state } => Box::pin(crictl::list_pods(store, list.into(), state)),
         CrictlCommand::Logs { follow, tail, timestamps, id } => {
@@ -79,9 +79,9 @@ pub(super) async fn crictl(args: CrictlArgs) -> anyhow::Result<Next> {
         CrictlCommand::Stats { begin, which } => Box::pin(crictl::print_stats(store, begin, which.into())),
         CrictlCommand::Info { output } => Box::pin(crictl::print_info(store, output)),
         CrictlCommand::Version => return crictl::print_version(),
-        CrictlCommand::Stop { timeout, ids } => Box::pin(crictl::end_containers(store, timeout, ids)),
-        CrictlCommand::Rmp { force, all, ids } => Box::pin(crictl::end_pods(store, force, all, ids)),
-        CrictlCommand::Stopp { ids } => Box::pin(crictl::end_pods(store, true, false, ids)),
+        CrictlCommand::Stop { timeout, ids } => Box::pin(crictl::stop_containers(store, timeout, ids)),
+        CrictlCommand::Rmp { force, all, ids } => Box::pin(crictl::remove_pods(store, force, all, ids)),
+        CrictlCommand::Stopp { ids } => Box::pin(crictl::remove_pods(store, true, false, ids)),
         CrictlCommand::Images(args) => Box::pin(crictl::list_images(store, args.into())),
         CrictlCommand::Pull { image, creds } => Box::pin(crictl::pull(store, image, creds)),
         CrictlCommand::Rmi { prune, images } => Box::pin(crictl::remove(store, prune, images)),
@@ -112,10 +112,10 @@ pub(super) async fn images(args: ImagesArgs) -> anyhow::Result<()> {
 
 pub(super) async fn member(command: MemberCommand) -> anyhow::Result<()> {
     match command {
-        MemberCommand::List { api, output } => member::list(&api.kubeconfig, output).await,
-        MemberCommand::Remove { api, member } => member::remove(&api.kubeconfig, &member).await,
-        MemberCommand::Promote { api, member } => member::promote(&api.kubeconfig, &member).await,
-        MemberCommand::Recover { data_dir } => member::recover(&data_dir),
+        MemberCommand::List { api, output } => member_command::list(&api.kubeconfig, output).await,
+        MemberCommand::Remove { api, member } => member_command::remove(&api.kubeconfig, &member).await,
+        MemberCommand::Promote { api, member } => member_command::promote(&api.kubeconfig, &member).await,
+        MemberCommand::Recover { data_dir } => member_command::recover(&data_dir),
     }
 }
 
@@ -123,8 +123,8 @@ pub(super) async fn migrate(command: MigrateCommand) -> anyhow::Result<()> {
     let MigrateCommand::K3s(args) = command;
     let kubeconfig = args.api.kubeconfig.clone();
     let set_tokens = async |server: &str, agent: &str| {
-        token::rotate(&kubeconfig, Some(WhichToken::Server), Some(server)).await?;
-        token::rotate(&kubeconfig, Some(WhichToken::Agent), Some(agent)).await
+        token::rotate(&kubeconfig, Some(TokenRole::Server), Some(server)).await?;
+        token::rotate(&kubeconfig, Some(TokenRole::Agent), Some(agent)).await
     };
     migrate::run(args.into(), set_tokens).await
 }
@@ -167,8 +167,8 @@ pub(super) async fn snapshot(args: SnapshotArgs) -> anyhow::Result<()> {
 
 pub(super) async fn token(args: TokenArgs) -> anyhow::Result<()> {
     match args.command.unwrap_or(TokenCommand::Agent) {
-        TokenCommand::Agent => token::show(&args.data_dir, WhichToken::Agent),
-        TokenCommand::Server => token::show(&args.data_dir, WhichToken::Server),
+        TokenCommand::Agent => token::show(&args.data_dir, TokenRole::Agent),
+        TokenCommand::Server => token::show(&args.data_dir, TokenRole::Server),
         TokenCommand::Rotate { which, new_token, kubeconfig } => {
             token::rotate(&kubeconfig, which, new_token.as_deref()).await
         }

@@ -1,15 +1,15 @@
-//! Flags of encryption at rest: what a server is told, and `rk secrets-encrypt`, spelled as k3s users know it.
+//! Flags for encryption at rest: those of the server, and `rk secrets-encrypt`, which follows k3s's command.
 
-use super::MemberApi;
+use super::KubeconfigArgs;
 use super::heading;
-use admin::secrets_encrypt::StatusForm;
+use admin::secrets_encrypt::StatusFormat;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub(crate) struct EncryptionArgs {
-    /// EncryptionConfiguration (apiserver.config.k8s.io/v1) with resources to encrypt and keys for them, the same on all
-    /// servers. Without it Secrets are encrypted, with keys of the cluster's own
+    /// Path to an EncryptionConfiguration (apiserver.config.k8s.io/v1); must be the same on all servers. Without it,
+    /// Secrets are encrypted with keys that the cluster generates
     #[arg(long, env = "RK_ENCRYPTION_PROVIDER_CONFIG", help_heading = heading::API_SERVER)]
     pub(crate) encryption_provider_config: Option<PathBuf>,
 }
@@ -22,27 +22,27 @@ pub(crate) struct SecretsEncryptArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecretsEncryptCommand {
-    /// Show whether Secrets are encrypted in the store, with which keys, and whether all of them are already
+    /// Show whether Secrets are encrypted, with which keys, and the progress of re-encryption
     Status {
         #[command(flatten)]
-        api: MemberApi,
-        /// Form of the answer
-        #[arg(short, long, value_enum, default_value_t = StatusForm::Text)]
-        output: StatusForm,
+        api: KubeconfigArgs,
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t = StatusFormat::Text)]
+        output: StatusFormat,
     },
-    /// Make a new key for all servers, and write every Secret anew with it; the old key goes when that is done
+    /// Generate a new key, re-encrypt all Secrets with it, then remove the old key
     RotateKeys {
         #[command(flatten)]
-        api: MemberApi,
+        api: KubeconfigArgs,
     },
-    /// Encrypt Secrets again, after `disable`
+    /// Enable the encryption of Secrets after `disable`
     Enable {
         #[command(flatten)]
-        api: MemberApi,
+        api: KubeconfigArgs,
     },
-    /// Store Secrets as they are, such as before going back to a version that cannot decrypt
+    /// Store Secrets unencrypted, for example before a downgrade to a version that cannot decrypt them
     Disable {
         #[command(flatten)]
-        api: MemberApi,
+        api: KubeconfigArgs,
     },
 }

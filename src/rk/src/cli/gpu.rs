@@ -1,17 +1,17 @@
-//! `rk gpu`: what it takes.
+//! Flags of `rk gpu`.
 
-use super::MemberApi;
+use super::KubeconfigArgs;
 use crate::config;
-use admin::ListForm;
+use admin::ListFormat;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub(crate) struct GpuArgs {
-    /// Sharing and MIG strategy, in the format of NVIDIA's device plugin
+    /// Path to the GPU sharing and MIG configuration, in the format of NVIDIA's device plugin
     #[arg(long, env = "RK_GPU_CONFIG", default_value = "/etc/rk/gpu.yaml", global = true)]
     pub(crate) gpu_config: PathBuf,
-    /// Folder of the node's data, where the cluster's configuration for this node lies
+    /// Data directory of the node, which holds the GPU configuration that the cluster assigned to it
     #[arg(long, env = "RK_DATA_DIR", default_value = config::DEFAULT_DATA_DIR, global = true)]
     pub(crate) data_dir: PathBuf,
     #[command(subcommand)]
@@ -20,20 +20,20 @@ pub(crate) struct GpuArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GpuCommand {
-    /// List this machine's GPUs with their state, the driver's version, what pods can ask for, and why pods wait for some
+    /// List this host's GPUs with their health, driver version and resources, and the pods that wait for a GPU
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
-        api: MemberApi,
+        api: KubeconfigArgs,
     },
-    /// Show who has each GPU and how busy it is: on a server of all nodes, on an agent of its own
+    /// Show the utilization of each GPU and the pods that use it: for all nodes on a server, for this node on an agent
     Top(TopArgs),
-    /// Write a CDI specification, by which other container engines (podman, Docker) find the GPUs
+    /// Generate a CDI specification, which lets other container engines (Podman, Docker) use the GPUs
     Cdi {
         /// File to write, such as /etc/cdi/nvidia.json [default: standard output]
         #[arg(short, long)]
         output: Option<PathBuf>,
-        /// Which parts of the driver containers get, as in NVIDIA_DRIVER_CAPABILITIES
+        /// Driver capabilities to expose to containers, as in NVIDIA_DRIVER_CAPABILITIES
         #[arg(long, default_value = "compute,utility")]
         capabilities: String,
     },
@@ -42,14 +42,14 @@ pub(crate) enum GpuCommand {
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
     #[command(flatten)]
-    pub(crate) api: MemberApi,
-    /// Folder of rk's sockets
+    pub(crate) api: KubeconfigArgs,
+    /// Directory for sockets and mounts
     #[arg(long, env = "RK_STATE_DIR", default_value = "/run/rk")]
     pub(crate) state_dir: PathBuf,
-    /// Form of the list; json is written once
-    #[arg(short, long, value_enum, default_value_t = ListForm::Table)]
-    pub(crate) output: ListForm,
-    /// Seconds from one look to the next, in a terminal
+    /// Output format; json prints once and exits
+    #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]
+    pub(crate) output: ListFormat,
+    /// Seconds between refreshes in a terminal
     #[arg(short, long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) interval: u64,
 }

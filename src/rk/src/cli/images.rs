@@ -4,19 +4,19 @@ use crate::config;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-/// Where a node keeps its images and containers.
+/// Flags that locate a node's images and containers.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct StoreArgs {
-    /// Folder of the node's data
+    /// Directory for persistent data
     #[arg(long, env = "RK_DATA_DIR", default_value = config::DEFAULT_DATA_DIR, global = true)]
     pub(crate) data_dir: PathBuf,
-    /// Folder of sockets and mounts
+    /// Directory for sockets and mounts
     #[arg(long, env = "RK_STATE_DIR", default_value = "/run/rk", global = true)]
     pub(crate) state_dir: PathBuf,
-    /// Cgroup under which all pods live
+    /// Parent cgroup of all pods
     #[arg(long, env = "RK_CGROUP_ROOT", default_value = "/rk", global = true)]
     pub(crate) cgroup_root: String,
-    /// Registries: mirrors, credentials, CAs (YAML)
+    /// Path to the registry configuration (YAML): mirrors, credentials and CAs
     #[arg(long, env = "RK_REGISTRIES", default_value = "/etc/rk/registries.yaml", global = true)]
     pub(crate) registries: PathBuf,
 }
@@ -35,9 +35,9 @@ pub(crate) enum ImagesCommand {
     Import { file: PathBuf },
     /// List images
     Ls,
-    /// Remove images by name or id
+    /// Remove images by name or ID
     Rm {
-        /// Also remove images that containers use; their layers stay until those are gone
+        /// Also remove images that are in use; their layers are kept until the containers are removed
         #[arg(short, long)]
         force: bool,
         #[arg(required = true)]
@@ -46,7 +46,7 @@ pub(crate) enum ImagesCommand {
     /// Pull an image from its registry
     Pull {
         image: String,
-        /// Credentials, user:password
+        /// Registry credentials, USER:PASSWORD
         #[arg(long, env = "RK_REGISTRY_CREDENTIALS", hide_env_values = true)]
         creds: Option<String>,
     },

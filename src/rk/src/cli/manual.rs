@@ -3,7 +3,7 @@
 
 use super::Cli;
 use crate::config::file;
-use apiserver::sign_in::AuthenticationConfiguration;
+use apiserver::external_auth::AuthenticationConfiguration;
 use apiserver::{AuditPolicy, EncryptionConfiguration};
 use clap::{Arg, Command, CommandFactory};
 use host::registries;

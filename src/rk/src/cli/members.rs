@@ -1,8 +1,8 @@
 //! Flags of `rk member`.
 
-use super::MemberApi;
+use super::KubeconfigArgs;
 use crate::config;
-use admin::ListForm;
+use admin::ListFormat;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -18,29 +18,30 @@ pub(crate) enum MemberCommand {
     #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
-        api: MemberApi,
-        /// Form of the list
-        #[arg(short, long, value_enum, default_value_t = ListForm::Table)]
-        output: ListForm,
+        api: KubeconfigArgs,
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]
+        output: ListFormat,
     },
-    /// Take a server out of the cluster
+    /// Remove a server from the cluster
     #[command(visible_alias = "rm")]
     Remove {
         #[command(flatten)]
-        api: MemberApi,
-        /// Name or id
+        api: KubeconfigArgs,
+        /// Server name or member ID
         member: String,
     },
-    /// Make a server that only follows a voter; servers do this by themselves when they join
+    /// Promote a learner to a voting member; servers normally do this automatically when they join
     Promote {
         #[command(flatten)]
-        api: MemberApi,
-        /// Name or id
+        api: KubeconfigArgs,
+        /// Server name or member ID
         member: String,
     },
-    /// When most servers are lost for good: make this one, which is stopped, a cluster of its own that keeps all it has
+    /// Recover from a permanent loss of quorum: turn this stopped server into a single-server cluster that keeps its
+    /// data
     Recover {
-        /// Folder of the server's data
+        /// Data directory of the server
         #[arg(long, env = "RK_DATA_DIR", default_value = config::DEFAULT_DATA_DIR)]
         data_dir: PathBuf,
     },

@@ -1,6 +1,6 @@
 //! Flags of `rk net`.
 
-use super::MemberApi;
+use super::KubeconfigArgs;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Args)]
@@ -11,16 +11,16 @@ pub(crate) struct NetArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NetCommand {
-    /// Say which NetworkPolicy lets a connection through, or stops it; fails when it is stopped
+    /// Explain which NetworkPolicy allows or denies a connection; fails if the connection is denied
     Why {
         #[command(flatten)]
-        api: MemberApi,
-        /// Namespace of pods that are given without one
+        api: KubeconfigArgs,
+        /// Namespace of pods that are named without one
         #[arg(short, long, default_value = "default")]
         namespace: String,
-        /// Who connects: a pod as [NAMESPACE/]NAME, or an address
+        /// Source: a pod as [NAMESPACE/]NAME, or an IP address
         from: String,
-        /// To whom: [NAMESPACE/]NAME:PORT, or an address or a host name in the place of the pod; /udp or /sctp after the port
+        /// Destination: [NAMESPACE/]POD:PORT, IP:PORT or HOSTNAME:PORT; append /udp or /sctp for those protocols
         to: String,
     },
 }

@@ -1,135 +1,134 @@
-//! Flags of every long-running subcommand that is or has a node.
+//! Flags that `rk server` and `rk agent` share.
 
 use super::heading;
 use crate::config;
-use crate::config::families::Addresses;
+use crate::config::ip_families::AddressPair;
 use crate::process::logging;
 use clap::Args;
 use std::path::PathBuf;
 
-/// Flags of every long-running subcommand that is or has a node.
+/// Flags that `rk server` and `rk agent` share.
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
-    /// Configuration file; its keys are the names of these flags
+    /// Path to the configuration file (YAML), whose keys are flag names
     #[arg(long, env = "RK_CONFIG", default_value = config::DEFAULT_CONFIG_FILE, help_heading = heading::DATA)]
     pub(crate) config: PathBuf,
-    /// Folder for everything that must survive a restart
+    /// Directory for persistent data
     #[arg(long, env = "RK_DATA_DIR", default_value = config::DEFAULT_DATA_DIR, help_heading = heading::DATA)]
     pub(crate) data_dir: PathBuf,
-    /// Folder for sockets and mounts, gone after a reboot
+    /// Directory for sockets and mounts, which a reboot clears
     #[arg(long, env = "RK_STATE_DIR", default_value = "/run/rk", help_heading = heading::DATA)]
     pub(crate) state_dir: PathBuf,
-    /// Join token. Every user of this machine can read it in the list of processes: better in RK_TOKEN, or in a file with
-    /// --token-file. On a server without --server it is what the cluster's token is to be: only where a server is alone may
-    /// it be changed so
+    /// Join token. Prefer RK_TOKEN or --token-file, because any local user can read a process's arguments. On a server
+    /// without --server, this sets the cluster's token; only a single-server cluster can change its token this way
     #[arg(long, env = "RK_TOKEN", hide_env_values = true, help_heading = heading::CLUSTER)]
     pub(crate) token: Option<String>,
-    /// File that holds the join token; - reads standard input
+    /// Path to a file that contains the join token; - reads standard input
     #[arg(long, env = "RK_TOKEN_FILE", conflicts_with = "token", help_heading = heading::CLUSTER)]
     pub(crate) token_file: Option<PathBuf>,
-    /// Name of this node [default: the host name at the first start]
+    /// Node name [default: the hostname at first start]
     #[arg(long, env = "RK_NODE_NAME", help_heading = heading::NODE)]
     pub(crate) node_name: Option<String>,
-    /// Give this node's name an end of its own, for machines whose hosts are all called alike
+    /// Append a unique suffix to the node name, for hosts that share a hostname
     #[arg(long, env = "RK_WITH_NODE_ID", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
     #[arg(help_heading = heading::NODE)]
     pub(crate) with_node_id: bool,
-    /// Address by which the other nodes reach this one; it then never changes. An IPv6 one may stand beside it,
-    /// 192.0.2.1,2001:db8::1, or alone where the cluster has no IPv4 [default: of an agent, the one by which it reaches the
-    /// server; of a server, that of the default route]
+    /// Fixed IP address at which other nodes reach this node. For dual-stack, give both: 192.0.2.1,2001:db8::1. In an
+    /// IPv6-only cluster, give only the IPv6 address [default: on an agent, the address from which it reaches the
+    /// server; on a server, the address of the default route]
     #[arg(long, env = "RK_NODE_IP", help_heading = heading::NETWORKING)]
-    pub(crate) node_ip: Vec<Addresses>,
-    /// Interface whose address that is, such as eth1
+    pub(crate) node_ip: Vec<AddressPair>,
+    /// Network interface to take the node's IP address from, such as eth1
     #[arg(long, env = "RK_IFACE", visible_alias = "flannel-iface", help_heading = heading::NETWORKING)]
     pub(crate) iface: Option<String>,
-    /// Address of this node outside of the cluster's network, to be shown as its external one; an IPv6 one may stand
-    /// beside it
+    /// External IP address to publish for this node. For dual-stack, give an IPv4 and an IPv6 address
     #[arg(long, env = "RK_NODE_EXTERNAL_IP", help_heading = heading::NETWORKING)]
-    pub(crate) node_external_ip: Vec<Addresses>,
-    /// UDP port by which pods' packets come from other nodes where the network is WireGuard's
+    pub(crate) node_external_ip: Vec<AddressPair>,
+    /// UDP port for pod traffic between nodes, with --network wireguard
     #[arg(long, env = "RK_WIREGUARD_PORT", default_value_t = 51820, value_parser = clap::value_parser!(u16).range(1..))]
     #[arg(help_heading = heading::NETWORKING)]
     pub(crate) wireguard_port: u16,
-    /// Label for the node at registration, key=value; may be repeated
+    /// Label to register the node with, key=value; repeatable
     #[arg(long, env = "RK_NODE_LABEL", value_delimiter = ',', help_heading = heading::NODE)]
     pub(crate) node_label: Vec<String>,
-    /// Taint for the node at registration, key=value:effect; may be repeated
+    /// Taint to register the node with, key=value:effect; repeatable
     #[arg(long, env = "RK_NODE_TAINT", value_delimiter = ',', help_heading = heading::NODE)]
     pub(crate) node_taint: Vec<String>,
-    /// Most pods this node runs
+    /// Maximum number of pods on this node
     #[arg(long, env = "RK_MAX_PODS", default_value_t = 110, help_heading = heading::NODE)]
     pub(crate) max_pods: u32,
-    /// Most processes and threads of a pod; 0 for as many as there are
+    /// Maximum number of processes and threads per pod; 0 means no limit
     #[arg(long, env = "RK_POD_MAX_PIDS", default_value_t = 4096, help_heading = heading::NODE)]
     pub(crate) pod_max_pids: u32,
-    /// Kept from pods, for rk and the machine: memory=1Gi, cpu=200m, ephemeral-storage=5Gi, pid=2000; may be repeated, and
-    /// adds up [default: an eighth of the memory, 512 MiB at most, and a tenth of the processes]
+    /// Resources reserved for rk and the operating system, such as memory=1Gi,cpu=200m,ephemeral-storage=5Gi,pid=2000;
+    /// repeated values are added up [default: one eighth of the memory, at most 512 MiB, and one tenth of the PIDs]
     #[arg(long, env = "RK_SYSTEM_RESERVED", visible_alias = "kube-reserved", value_delimiter = ',')]
     #[arg(help_heading = heading::NODE)]
     pub(crate) system_reserved: Vec<String>,
-    /// Setting of the node by the name of a kubelet's flag, such as eviction-hard=memory.available<200Mi; may be repeated
+    /// Node setting by its kubelet flag name, such as eviction-hard=memory.available<200Mi; repeatable
     #[arg(long, env = "RK_KUBELET_ARG", help_heading = heading::NODE)]
     pub(crate) kubelet_arg: Vec<String>,
-    /// Of which images that are on this node a pod must show that it could pull them
+    /// Policy that selects the images already on this node for which a pod must prove its pull credentials
     #[arg(long, env = "RK_IMAGE_PULL_CREDENTIALS_VERIFICATION_POLICY", value_enum, default_value_t = VerificationPolicy::NeverVerifyPreloadedImages)]
     #[arg(help_heading = heading::IMAGES)]
     pub(crate) image_pull_credentials_verification_policy: VerificationPolicy,
-    /// Repository that NeverVerifyAllowlistedImages lets all pods use once it is preloaded, such as registry.lab/tools/*;
-    /// may be repeated
+    /// Repository whose preloaded images any pod may use under the policy NeverVerifyAllowlistedImages, such as
+    /// registry.lab/tools/*; repeatable
     #[arg(long, env = "RK_PRELOADED_IMAGES_VERIFICATION_ALLOWLIST", value_delimiter = ',')]
     #[arg(help_heading = heading::IMAGES)]
     pub(crate) preloaded_images_verification_allowlist: Vec<String>,
-    /// Percentage of the images' disk in use at which images that no container uses begin to go
+    /// Disk usage in percent at which garbage collection of unused images starts
     #[arg(long, env = "RK_IMAGE_GC_HIGH_THRESHOLD", default_value_t = 85, value_parser = clap::value_parser!(u8).range(0..=100))]
     #[arg(help_heading = heading::IMAGES)]
     pub(crate) image_gc_high_threshold: u8,
-    /// Percentage at which no more of them go
+    /// Disk usage in percent at which garbage collection of unused images stops
     #[arg(long, env = "RK_IMAGE_GC_LOW_THRESHOLD", default_value_t = 80, value_parser = clap::value_parser!(u8).range(0..=100))]
     #[arg(help_heading = heading::IMAGES)]
     pub(crate) image_gc_low_threshold: u8,
-    /// Cgroup under which all pods live
+    /// Parent cgroup of all pods
     #[arg(long, env = "RK_CGROUP_ROOT", default_value = "/rk", help_heading = heading::NODE)]
     pub(crate) cgroup_root: String,
-    /// Folder for container logs, in `pods` and `containers` below it
+    /// Directory for container logs, which go into its subdirectories `pods` and `containers`
     #[arg(long, env = "RK_LOG_DIR", default_value = "/var/log", help_heading = heading::DATA)]
     pub(crate) log_dir: PathBuf,
-    /// Folder where plugins, storage drivers and monitors look for the kubelet's
+    /// Kubelet directory, where device plugins, CSI drivers and monitoring agents expect it
     #[arg(long, env = "RK_KUBELET_DIR", default_value = "/var/lib/kubelet", help_heading = heading::DATA)]
     pub(crate) kubelet_dir: PathBuf,
-    /// How NVIDIA's GPUs are shared and divided, in the format of NVIDIA's device plugin; may be missing
+    /// Path to the GPU sharing and MIG configuration, in the format of NVIDIA's device plugin; the file is optional
     #[arg(long, env = "RK_GPU_CONFIG", default_value = "/etc/rk/gpu.yaml", help_heading = heading::NODE)]
     pub(crate) gpu_config: PathBuf,
-    /// Registries: mirrors, credentials, CAs (YAML)
+    /// Path to the registry configuration (YAML): mirrors, credentials and CAs
     #[arg(long, env = "RK_REGISTRIES", default_value = "/etc/rk/registries.yaml", help_heading = heading::IMAGES)]
     pub(crate) registries: PathBuf,
-    /// Start for the first time even where `rk check` finds that pods cannot run here; the node is not ready then
+    /// Continue the first start even if `rk check` finds that pods cannot run on this host; the node stays NotReady
     #[arg(long, env = "RK_SKIP_CHECK", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
     #[arg(value_parser = clap::builder::BoolishValueParser::new(), help_heading = heading::NODE)]
     pub(crate) skip_check: bool,
-    /// Take images of the registries below `mirrors` in that file from other nodes, and give them to these; for all nodes that
-    /// are to take part
+    /// Share images between nodes, for the registries under `mirrors` in registries.yaml. Set it on every node that
+    /// takes part
     #[arg(long, env = "RK_EMBEDDED_REGISTRY", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
     #[arg(help_heading = heading::IMAGES)]
     pub(crate) embedded_registry: bool,
-    /// Never ask a registry itself that has mirrors in that file
+    /// Never fall back to a registry's own endpoint if it has mirrors in registries.yaml
     #[arg(long, env = "RK_DISABLE_DEFAULT_REGISTRY_ENDPOINT", num_args = 0..=1, default_missing_value = "true", default_value_t = false)]
     #[arg(help_heading = heading::IMAGES)]
     pub(crate) disable_default_registry_endpoint: bool,
-    /// Log more: -v debug, -vv trace; RK_LOG takes a filter
+    /// Increase log verbosity: -v for debug, -vv for trace. RK_LOG sets a filter by module
     #[arg(short, long, action = clap::ArgAction::Count, help_heading = heading::LOGGING)]
     pub(crate) verbose: u8,
-    /// Whether this node remembers for a week what it and its pods used, for `rk top`; it takes 20 MB of disk at most
+    /// Record one week of node and pod resource usage for `rk top`, in at most 20 MB of disk
     #[arg(long, env = "RK_HISTORY", num_args = 0..=1, default_missing_value = "true", default_value_t = true)]
     #[arg(action = clap::ArgAction::Set, value_parser = clap::builder::BoolishValueParser::new())]
     #[arg(help_heading = heading::NODE)]
     pub(crate) history: bool,
-    /// Form of the log lines
+    /// Log format
     #[arg(long, env = "RK_LOG_FORMAT", value_enum, default_value_t = logging::Format::Text)]
     #[arg(help_heading = heading::LOGGING)]
     pub(crate) log_format: logging::Format,
 }
 
-/// The kubelet's policies, by its names. Preloaded is what no pod's pull has brought: imported, made here, pulled by hand.
+/// The kubelet's image pull credential verification policies. A preloaded image is one that no pod pulled: it was
+/// imported, built on the node or pulled manually.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 #[value(rename_all = "PascalCase")]
 pub(crate) enum VerificationPolicy {

@@ -1,6 +1,6 @@
 //! Flags of `rk node`.
 
-use super::MemberApi;
+use super::KubeconfigArgs;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Args)]
@@ -11,23 +11,23 @@ pub(crate) struct NodeCommandArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Shut a node out for good: its certificate is refused at once, and its machine does not get in again
+    /// Revoke a node permanently: its certificate is rejected at once, and its host cannot join again
     Exclude {
         #[command(flatten)]
-        api: MemberApi,
-        /// Its name
+        api: KubeconfigArgs,
+        /// Node name
         node: String,
     },
-    /// Let a machine join again under a name that was shut out
+    /// Allow a host to join again under an excluded node name
     Admit {
         #[command(flatten)]
-        api: MemberApi,
-        /// The name
+        api: KubeconfigArgs,
+        /// Node name
         node: String,
     },
-    /// List the nodes that are shut out
+    /// List the excluded nodes
     Excluded {
         #[command(flatten)]
-        api: MemberApi,
+        api: KubeconfigArgs,
     },
 }

@@ -1,15 +1,15 @@
 //! Flags of `rk token`.
 
-use super::MemberApi;
+use super::KubeconfigArgs;
 use crate::config;
-use admin::ListForm;
-use admin::token::WhichToken;
+use admin::ListFormat;
+use admin::token::TokenRole;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]
 pub(crate) struct TokenArgs {
-    /// Folder of the server's data
+    /// Data directory of the server
     #[arg(long, env = "RK_DATA_DIR", default_value = config::DEFAULT_DATA_DIR, global = true)]
     pub(crate) data_dir: PathBuf,
     #[command(subcommand)]
@@ -18,51 +18,51 @@ pub(crate) struct TokenArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Show the token with which servers join: whoever has it gets the whole cluster
+    /// Print the join token for servers, which grants full control of the cluster
     Server,
-    /// Show the token with which agents join
+    /// Print the join token for agents
     Agent,
-    /// Replace the tokens by new ones, on all servers at once; who has joined stays
+    /// Replace the join tokens on all servers; nodes that have joined are not affected
     Rotate {
-        /// Which of the two [default: both]
+        /// Token to rotate [default: both]
         #[arg(value_enum)]
-        which: Option<WhichToken>,
-        /// The new secret, such as RK_NEW_TOKEN in the environment; left out: a random one for each
+        which: Option<TokenRole>,
+        /// Secret of the new token; prefer RK_NEW_TOKEN [default: a random secret for each token]
         #[arg(long, env = "RK_NEW_TOKEN", hide_env_values = true)]
         new_token: Option<String>,
-        /// The administrator's kubeconfig
+        /// Path to the administrator's kubeconfig
         #[arg(long, env = "KUBECONFIG", default_value = "/etc/rk/rk.yaml")]
         kubeconfig: PathBuf,
     },
-    /// Make a token that expires, for one machine or one afternoon
+    /// Create a bootstrap token, a join token that expires
     Create {
-        /// A token of your own, ID.SECRET, such as `kubeadm token generate` prints [default: a random one]
+        /// Token to create, ID.SECRET, as printed by `kubeadm token generate` [default: a random token]
         token: Option<String>,
-        /// How long it is good for, such as 30m, 24h; 0: until it is removed
+        /// Lifetime of the token, such as 30m or 24h; 0 never expires
         #[arg(long, default_value = "24h")]
         ttl: String,
-        /// What it is for, as `rk token list` shows it
+        /// Description of the token, shown by `rk token list`
         #[arg(long, default_value = "", hide_default_value = true)]
         description: String,
-        /// The administrator's kubeconfig
+        /// Path to the administrator's kubeconfig
         #[arg(long, env = "KUBECONFIG", default_value = "/etc/rk/rk.yaml")]
         kubeconfig: PathBuf,
     },
-    /// List the tokens that expire
+    /// List bootstrap tokens
     #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
-        api: MemberApi,
-        /// Form of the list
-        #[arg(short, long, value_enum, default_value_t = ListForm::Table)]
-        output: ListForm,
+        api: KubeconfigArgs,
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]
+        output: ListFormat,
     },
-    /// Remove tokens that expire: nobody gets in by them any more
+    /// Delete bootstrap tokens, so that no host can join with them
     #[command(visible_alias = "rm")]
     Delete {
         #[command(flatten)]
-        api: MemberApi,
-        /// Their ids, or the tokens as they were printed
+        api: KubeconfigArgs,
+        /// Token IDs or complete tokens
         #[arg(required = true)]
         tokens: Vec<String>,
     },

@@ -1,30 +1,30 @@
 //! Flags of `rk top`.
 
-use super::MemberApi;
-use admin::ListForm;
-use admin::top::By;
+use super::KubeconfigArgs;
+use admin::ListFormat;
+use admin::top::SortBy;
 use clap::Args;
 
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
     #[command(flatten)]
-    pub(crate) api: MemberApi,
-    /// How far back, such as 30m, 24h or 7d
+    pub(crate) api: KubeconfigArgs,
+    /// Time range to show, such as 30m, 24h or 7d
     #[arg(long, default_value = "24h")]
     pub(crate) since: String,
-    /// Pods of this namespace alone
+    /// Show only pods in this namespace
     #[arg(short, long)]
     pub(crate) namespace: Option<String>,
-    /// This node and its pods alone
+    /// Show only this node and its pods
     #[arg(long)]
     pub(crate) node: Option<String>,
-    /// Pods of this name alone
+    /// Show only pods with this name
     #[arg(long)]
     pub(crate) pod: Option<String>,
-    /// What comes first, and by whose highest figure the rows are sorted
-    #[arg(long, value_enum, default_value_t = By::Cpu)]
-    pub(crate) sort_by: By,
-    /// Form of the answer
-    #[arg(short, long, value_enum, default_value_t = ListForm::Table)]
-    pub(crate) output: ListForm,
+    /// Metric to show first; rows are sorted by its peak value
+    #[arg(long, value_enum, default_value_t = SortBy::Cpu)]
+    pub(crate) sort_by: SortBy,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]
+    pub(crate) output: ListFormat,
 }

@@ -1,7 +1,7 @@
 //! Flags of `rk volume`.
 
-use super::MemberApi;
-use admin::ListForm;
+use super::KubeconfigArgs;
+use admin::ListFormat;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -13,26 +13,26 @@ pub(crate) struct VolumeArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeCommand {
-    /// List the local volumes and snapshots of all nodes, and folders that nobody owns any more
+    /// List the local volumes, volume snapshots and orphaned volume directories of all nodes
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
-        api: MemberApi,
-        /// A further folder in which volumes are looked for; may be repeated
+        api: KubeconfigArgs,
+        /// Additional directory to search for volumes; repeatable
         #[arg(long)]
         folder: Vec<PathBuf>,
-        /// Form of the list
-        #[arg(short, long, value_enum, default_value_t = ListForm::Table)]
-        output: ListForm,
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t = ListFormat::Table)]
+        output: ListFormat,
     },
-    /// Remove folders that nobody owns any more, with their data
+    /// Delete orphaned volume directories and their data
     #[command(visible_alias = "remove")]
     Rm {
         #[command(flatten)]
-        api: MemberApi,
-        /// The node that has them
+        api: KubeconfigArgs,
+        /// Node that has the directories
         node: String,
-        /// As `rk volume ls` shows them
+        /// Directories to delete, as shown by `rk volume ls`
         #[arg(required = true)]
         folders: Vec<PathBuf>,
     },

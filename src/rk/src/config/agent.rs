@@ -9,11 +9,11 @@ use std::path::PathBuf;
 
 #[derive(Debug, Clone)]
 pub(crate) struct AgentConfig {
-    /// URLs with ports, in the order given, none twice.
+    /// The server URLs with ports, in the given order and without duplicates.
     pub(crate) servers: Vec<String>,
-    /// For a machine that has no certificate yet, or none that counts.
+    /// Needed only if the node has no valid certificate.
     pub(crate) token: Option<pki::JoinToken>,
-    /// Whether pods start without a server.
+    /// Whether pods start while no server is reachable.
     pub(crate) offline_start: bool,
     pub(crate) node: NodeConfig,
 }
@@ -40,12 +40,12 @@ impl AgentConfig {
             ip: self.node.ip,
             data_dir: self.node.data_dir.clone(),
             token: self.token.clone(),
-            offline_cache: self.offline_start.then(|| self.kept()),
+            offline_cache: self.offline_start.then(|| self.offline_cache_dir()),
         }
     }
 
-    /// Where what pods need is kept for that.
-    pub(crate) fn kept(&self) -> PathBuf {
+    /// The directory of the offline cache.
+    pub(crate) fn offline_cache_dir(&self) -> PathBuf {
         self.node.data_dir.join("agent/kept")
     }
 }

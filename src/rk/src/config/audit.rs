@@ -1,4 +1,4 @@
-//! The audit log's flags resolved: the policy is read here, so that a mistake in it is told before anything starts.
+//! Resolves the audit log flags. The policy is parsed here so that errors are reported before anything starts.
 
 use crate::cli::audit::AuditArgs;
 use anyhow::{Context, ensure};
@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const MEGABYTE: u64 = 1 << 20;
-/// What upstream makes of `--audit-log-maxsize=0`.
-const USUAL_MEGABYTES: u32 = 100;
+/// The size that upstream uses for `--audit-log-maxsize=0`.
+const DEFAULT_MAX_MEGABYTES: u32 = 100;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// `None` when nothing is to be written.
+/// Returns `None` if auditing is disabled.
 pub(super) fn resolve(args: AuditArgs, data_dir: &Path) -> anyhow::Result<Option<AuditSettings>> {
     let AuditArgs {
         audit_policy_file,
@@ -23,7 +23,7 @@ pub(super) fn resolve(args: AuditArgs, data_dir: &Path) -> anyhow::Result<Option
     } = args;
     let policy = match &audit_policy_file {
         Some(path) => read(path).with_context(|| format!("--audit-policy-file {}", path.display()))?,
-        None => AuditPolicy::usual()?,
+        None => AuditPolicy::built_in()?,
     };
     let path = audit_log_path.unwrap_or_else(|| data_dir.join("server/logs/audit.log"));
     let log = match path.to_str() {
@@ -31,7 +31,7 @@ pub(super) fn resolve(args: AuditArgs, data_dir: &Path) -> anyhow::Result<Option
         Some("-") => Some(AuditLog::Output),
         _ => Some(AuditLog::File(AuditFile {
             path: file(&path)?,
-            size: u64::from(if audit_log_maxsize == 0 { USUAL_MEGABYTES } else { audit_log_maxsize }) * MEGABYTE,
+            size: u64::from(if audit_log_maxsize == 0 { DEFAULT_MAX_MEGABYTES } else { audit_log_maxsize }) * MEGABYTE,
             backups: audit_log_maxbackup,
             age: (audit_log_maxage > 0).then(|| DAY * audit_log_maxage),
         })),
@@ -48,7 +48,7 @@ fn read(path: &Path) -> anyhow::Result<AuditPolicy> {
 
 fn file(path: &Path) -> anyhow::Result<PathBuf> {
     let shown = path.display();
-    ensure!(!path.is_dir(), "--audit-log-path {shown} is a folder: name a file in it, such as {shown}/audit.log");
+    ensure!(!path.is_dir(), "--audit-log-path {shown} is a directory: specify a file, such as {shown}/audit.log");
     std::path::absolute(path).context("--audit-log-path")
 }
 
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_on_bounded_and_can_be_turned_off() {
+    fn audit_log_is_enabled_and_bounded_by_default() {
         let log = |change: &dyn Fn(&mut AuditArgs)| {
             resolve(args(change), Path::new("/var/lib/rk")).unwrap().and_then(|settings| settings.log)
         };
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_names_the_flag_the_file_and_the_field() {
+    fn policy_error_names_the_flag_file_and_field() {
         let folder = std::env::temp_dir().join(format!("rk-audit-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         let file = folder.join("policy.yaml");
@@ -90,8 +90,8 @@ mod tests {
         let error = |change: &dyn Fn(&mut AuditArgs)| format!("{:#}", resolve(args(change), &folder).unwrap_err());
         let wrong = error(&|args| args.audit_policy_file = Some(file.clone()));
         assert!(wrong.contains("--audit-policy-file") && wrong.contains("policy.yaml"), "{wrong}");
-        assert!(wrong.contains("line 4: rules[0].level: \"All\" is none of"), "{wrong}");
-        assert!(error(&|args| args.audit_log_path = Some(folder.clone())).contains("is a folder"));
+        assert!(wrong.contains("line 4: rules[0].level: \"All\" is not one of"), "{wrong}");
+        assert!(error(&|args| args.audit_log_path = Some(folder.clone())).contains("is a directory"));
         std::fs::remove_dir_all(&folder).unwrap();
     }
 }

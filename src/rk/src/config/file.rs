@@ -1,6 +1,7 @@
-//! The configuration file, and those in the folder of its name with `.d` behind it: YAML whose keys are flag names. Its entries
-//! become arguments in front of the typed ones, so that flags win over them; a key whose environment variable is set is left out,
-//! so that the environment wins too.
+//! The configuration file and its `.d` drop-in directory: YAML whose keys are flag names.
+//!
+//! Entries are inserted before the command-line arguments, so flags override them. A key whose environment variable is
+//! set is skipped, so the environment overrides them too.
 
 use super::k3s;
 use anyhow::{Context, anyhow, bail};
@@ -9,27 +10,27 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// How like a flag's name a key is that was meant to be it, of 1.
-const MISSPELT: f64 = 0.88;
+/// The Jaro-Winkler similarity to a flag name above which an unknown key counts as a typo.
+const TYPO_SIMILARITY: f64 = 0.88;
 
-/// What a file says of one flag.
+/// One key of a configuration file.
 #[derive(Debug)]
 struct Setting {
     key: String,
     /// The file and line.
-    place: String,
+    location: String,
     items: Vec<Item>,
 }
 
 #[derive(Debug, Clone)]
 struct Item {
-    /// As it was written: what it means is the flag's business.
+    /// The value as written. The flag's parser interprets it.
     text: String,
-    /// What it is to a switch, for which YAML has many words.
+    /// The value as a YAML boolean, if it is one.
     flag: Option<bool>,
 }
 
-/// Returns `args` with the entries of the configuration files inserted after the subcommand, and k3s's flags in rk's words.
+/// Returns `args` with the configuration entries inserted after the subcommand and k3s flags translated.
 pub(crate) fn merge(command: &clap::Command, args: Vec<OsString>) -> anyhow::Result<Vec<OsString>> {
     let subcommand = args.get(1).and_then(|name| name.to_str()).and_then(|name| command.find_subcommand(name));
     let Some(subcommand) = subcommand.filter(|sub| sub.get_arguments().any(|arg| arg.get_long() == Some("config")))
@@ -37,20 +38,25 @@ pub(crate) fn merge(command: &clap::Command, args: Vec<OsString>) -> anyhow::Res
         return Ok(args);
     };
     let is_service = matches!(subcommand.get_name(), "server" | "agent");
-    let typed =
-        if is_service { k3s::typed(&args[2..], &|name| find(subcommand, name).is_some())? } else { args[2..].to_vec() };
+    let typed = if is_service {
+        k3s::translate_args(&args[2..], &|name| find(subcommand, name).is_some())?
+    } else {
+        args[2..].to_vec()
+    };
     let (path, explicit) = config_path(&typed);
     let mut settings = read_all(&path, explicit)?;
-    // Agents may have the file of the servers. Short-lived commands share it, and take what concerns them.
+    // Agents may share the servers' file. Other commands read it too and use only their own keys.
     let others: &[&str] = match subcommand.get_name() {
         "server" => &[],
         "agent" => &["server"],
         _ => &["server", "agent"],
     };
     let others: Vec<_> = others.iter().filter_map(|name| command.find_subcommand(name)).collect();
-    // Nothing is logged yet.
-    for stray in settings.extract_if(.., |setting| is_stray(subcommand, &others, &setting.key)).filter(|_| is_service) {
-        eprintln!("rk: {}: left out: there is no key {:?}{}", stray.place, stray.key, nearest(subcommand, &stray.key));
+    // Logging is not initialized yet.
+    for stray in
+        settings.extract_if(.., |setting| is_ignorable(subcommand, &others, &setting.key)).filter(|_| is_service)
+    {
+        eprintln!("rk: {}: ignoring unknown key {:?}{}", stray.location, stray.key, suggestion(subcommand, &stray.key));
     }
     let entries = arguments(subcommand, &others, &settings)?;
     Ok(args[..2].iter().cloned().chain(entries.into_iter().map(OsString::from)).chain(typed).collect())
@@ -72,12 +78,12 @@ fn config_path(typed: &[OsString]) -> (PathBuf, bool) {
     }
 }
 
-/// The file, and then those of its folder in the order of their names. Only a file that was named must be there.
+/// Reads the file and then its drop-ins in name order. The file may be missing unless it was set explicitly.
 fn read_all(path: &Path, explicit: bool) -> anyhow::Result<Vec<Setting>> {
     let mut settings = Vec::new();
     let mut folder = path.as_os_str().to_owned();
     folder.push(".d");
-    let more = more_files(Path::new(&folder)).with_context(|| format!("read folder {}", folder.display()))?;
+    let more = drop_in_files(Path::new(&folder)).with_context(|| format!("read directory {}", folder.display()))?;
     for (file, must) in std::iter::once((path.to_owned(), explicit)).chain(more.into_iter().map(|file| (file, true))) {
         match std::fs::read(&file) {
             Ok(bytes) => overlay(&mut settings, read(&file, &bytes)?),
@@ -88,7 +94,7 @@ fn read_all(path: &Path, explicit: bool) -> anyhow::Result<Vec<Setting>> {
     Ok(settings)
 }
 
-fn more_files(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
+fn drop_in_files(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(Vec::new()),
         entries => entries?,
@@ -100,7 +106,7 @@ fn more_files(folder: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Later files count: their values take the place of earlier ones, or join them where a + stands behind the key.
+/// Merges a later file. Its values replace earlier ones, or are appended if the key ends in `+`.
 fn overlay(settings: &mut Vec<Setting>, more: Vec<Setting>) {
     for mut setting in more {
         let key = setting.key.trim_end_matches('+').to_owned();
@@ -128,17 +134,17 @@ fn read(path: &Path, bytes: &[u8]) -> anyhow::Result<Vec<Setting>> {
     let mut settings = Vec::new();
     for (key, value) in members {
         let mut items = Vec::new();
-        // A key without a value is as good as none.
+        // A key without a value is ignored.
         for item in value.items().iter().filter(|item| !item.is_null()) {
             let refused = || format!("{}: line {}: {key} must be a value or a list of values", place(), item.line);
             items.push(Item { text: item.text().with_context(refused)?.to_owned(), flag: item.flag().ok() });
         }
-        settings.push(Setting { key: key.to_owned(), place: format!("{}: line {}", place(), value.line), items });
+        settings.push(Setting { key: key.to_owned(), location: format!("{}: line {}", place(), value.line), items });
     }
     Ok(settings)
 }
 
-/// The flag of that name, or that is also called so.
+/// Finds a flag by name or alias.
 fn find<'a>(command: &'a clap::Command, name: &str) -> Option<&'a clap::Arg> {
     let is_named = |flag: &&clap::Arg| {
         let names = flag.get_long_and_visible_aliases();
@@ -147,23 +153,24 @@ fn find<'a>(command: &'a clap::Command, name: &str) -> Option<&'a clap::Arg> {
     command.get_arguments().find(is_named)
 }
 
-/// Whether a key is of another version, or of another program that shares the file. One that is misspelt is not, and stops the start:
-/// what it was to switch off would go on.
-fn is_stray(subcommand: &clap::Command, others: &[&clap::Command], key: &str) -> bool {
+/// Whether an unknown key probably belongs to another version or program. A typo does not, and aborts startup, because
+/// the setting would otherwise silently have no effect.
+fn is_ignorable(subcommand: &clap::Command, others: &[&clap::Command], key: &str) -> bool {
     let is_far = |command: &clap::Command| {
-        find(command, key).is_none() && most_like(command, key).is_none_or(|(likeness, _)| likeness < MISSPELT)
+        find(command, key).is_none()
+            && most_similar_flag(command, key).is_none_or(|(likeness, _)| likeness < TYPO_SIMILARITY)
     };
-    k3s::way_out(key).is_none() && others.iter().copied().chain([subcommand]).all(is_far)
+    k3s::alternative(key).is_none() && others.iter().copied().chain([subcommand]).all(is_far)
 }
 
-/// Keys of `others` are left out. What nobody knows is named all at once.
+/// Converts settings to arguments, skipping keys of `others`. Reports all unknown keys together.
 fn arguments(
     subcommand: &clap::Command,
     others: &[&clap::Command],
     settings: &[Setting],
 ) -> anyhow::Result<Vec<String>> {
     let (mut arguments, mut unknown) = (Vec::new(), Vec::new());
-    // The last of a flag counts, and an image that is named goes before k3s's registry for all.
+    // The last value wins, so put k3s's default registry first and let an explicit image override it.
     let is_general = |setting: &&Setting| setting.key == "system-default-registry";
     for setting in settings.iter().filter(is_general).chain(settings.iter().filter(|setting| !is_general(setting))) {
         let key = setting.key.as_str();
@@ -172,9 +179,9 @@ fn arguments(
             let switch = is_switch(flag);
             arguments.extend(setting.items.iter().map(|item| format!("--{key}={}", item.word(switch))));
         } else if !others.iter().any(|other| find(other, key).is_some()) {
-            match foreign(subcommand, setting) {
+            match translate_k3s_key(subcommand, setting) {
                 Ok(more) => arguments.extend(more),
-                Err(why) => unknown.push(format!("{}: {why}", setting.place)),
+                Err(why) => unknown.push(format!("{}: {why}", setting.location)),
             }
         }
     }
@@ -189,21 +196,21 @@ fn arguments(
     Ok(arguments)
 }
 
-/// A key of k3s's in rk's words; else what is wrong with it, and what to write instead, as far as that can be told.
-fn foreign(subcommand: &clap::Command, setting: &Setting) -> Result<Vec<String>, String> {
+/// Translates a k3s key to rk arguments, or returns the error with advice.
+fn translate_k3s_key(subcommand: &clap::Command, setting: &Setting) -> Result<Vec<String>, String> {
     let key = setting.key.as_str();
     let has = |name: &str| find(subcommand, name).is_some();
-    let unknown = || format!("unknown key {key:?}{}", nearest(subcommand, key));
+    let unknown = || format!("unknown key {key:?}{}", suggestion(subcommand, key));
     let mut arguments = Vec::new();
     for item in &setting.items {
-        match k3s::taken(key, item.word(k3s::is_switch(key)), &has) {
+        match k3s::translate_flag(key, item.word(k3s::is_switch(key)), &has) {
             Some(Ok(more)) => arguments.extend(more),
-            // Many such keys are taken with other values: the key itself is not what is wrong.
+            // The key may be supported with other values, so do not call it unknown.
             Some(Err(why)) => return Err(format!("{key}: {why}")),
             None => return Err(unknown()),
         }
     }
-    if setting.items.is_empty() && k3s::way_out(key).is_none() {
+    if setting.items.is_empty() && k3s::alternative(key).is_none() {
         return Err(unknown());
     }
     Ok(arguments)
@@ -219,21 +226,21 @@ impl Item {
     }
 }
 
-/// Whether it is on or off, which YAML has many words for.
+/// Whether the flag is boolean.
 fn is_switch(argument: &clap::Arg) -> bool {
     argument.get_possible_values().iter().any(|value| value.matches("true", false))
 }
 
-/// What to write instead, as far as that can be told.
-fn nearest(subcommand: &clap::Command, key: &str) -> String {
-    if let Some(way_out) = k3s::way_out(key) {
+/// A hint on what to write instead, if there is one.
+fn suggestion(subcommand: &clap::Command, key: &str) -> String {
+    if let Some(way_out) = k3s::alternative(key) {
         return format!("; in rk, {way_out}");
     }
-    let best = most_like(subcommand, key).filter(|(likeness, _)| *likeness > 0.7);
+    let best = most_similar_flag(subcommand, key).filter(|(likeness, _)| *likeness > 0.7);
     best.map(|(_, name)| format!("; did you mean {name:?}?")).unwrap_or_default()
 }
 
-fn most_like<'c>(command: &'c clap::Command, key: &str) -> Option<(f64, &'c str)> {
+fn most_similar_flag<'c>(command: &'c clap::Command, key: &str) -> Option<(f64, &'c str)> {
     let names = command.get_arguments().filter_map(clap::Arg::get_long).filter(|name| *name != "config");
     names.map(|name| (strsim::jaro_winkler(name, key), name)).max_by(|a, b| a.0.total_cmp(&b.0))
 }
@@ -258,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_what_was_written() {
+    fn values_are_passed_as_written() {
         let got = read("token: 12e4\nwrite-kubeconfig-mode: 0o644\nnode-name: 1_0\ncluster-domain: \"on\"\ndemo: on\n");
         let expected =
             ["--token=12e4", "--write-kubeconfig-mode=0o644", "--node-name=1_0", "--cluster-domain=on", "--demo=true"];
@@ -266,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_editors_add_and_people_leave_empty_does_no_harm() {
+    fn tolerates_editor_artifacts_and_empty_values() {
         let expected = ["--tls-san=a"];
         for text in ["\u{feff}tls-san: a\r\n", "---\ntls-san: [a]\n---\n", "tls-san:\n- a\n-\ntoken:\nnode-label: ~\n"]
         {
@@ -281,22 +288,22 @@ mod tests {
     }
 
     #[test]
-    fn a_tab_that_indents_is_named_with_its_line() {
+    fn reports_tab_indentation_with_its_line() {
         let error = format!("{:#}", read("tls-san:\n\t- a\n\t- b\n").unwrap_err());
         assert!(error.contains("line 2: ") && error.ends_with("with spaces"), "{error}");
     }
 
     #[test]
-    fn an_unknown_key_names_file_and_nearest_flag() {
+    fn unknown_key_error_names_file_and_suggests_flag() {
         let error = read("cluster-cdir: 10.0.0.0/8").unwrap_err().to_string();
         assert!(error.contains("/etc/rk/config.yaml") && error.contains("\"cluster-cidr\""), "{error}");
     }
 
     #[test]
-    fn keys_that_are_like_no_flag_are_left_out_and_misspelt_ones_are_not() {
+    fn ignores_foreign_keys_and_rejects_typos() {
         let command = Cli::command();
         let [server, agent] = ["server", "agent"].map(|name| command.find_subcommand(name).unwrap());
-        let is_stray = |key: &str| is_stray(agent, &[server], key);
+        let is_stray = |key: &str| is_ignorable(agent, &[server], key);
         for key in ["multus", "ingress-controller", "no-such-thing"] {
             assert!(is_stray(key), "{key}");
         }
@@ -306,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_k3s_are_taken_or_get_a_way_out() {
+    fn k3s_keys_are_translated_or_get_advice() {
         let text = "secrets-encryption: on\nflannel-iface: eth1\nkube-apiserver-arg: [anonymous-auth=false, profiling=false]\n\
                     kube-reserved: memory=1Gi\ndisable-helm-controller: yes\ncluster-init: true\n";
         let expected = ["--flannel-iface=eth1", "--anonymous-auth=false", "--kube-reserved=memory=1Gi"];
@@ -316,13 +323,13 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_is_named_goes_before_a_registry_for_all() {
+    fn explicit_image_overrides_the_default_registry() {
         let taken = read("helm-job-image: lab/helm\nsystem-default-registry: reg.lab\n").unwrap();
         assert!(taken.len() == 2 && taken[1] == "--helm-job-image=lab/helm", "{taken:?}");
     }
 
     #[test]
-    fn all_unknown_keys_are_named_at_once() {
+    fn reports_all_unknown_keys_together() {
         let error = read("docker: true\ncluster-cdir: 10.0.0.0/8\ntoken: t\nselinux: yes\n").unwrap_err().to_string();
         let lines: Vec<_> = error.lines().collect();
         assert_eq!(lines.len(), 3, "{error}");
@@ -336,13 +343,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_taken_with_other_values_is_not_called_unknown() {
+    fn unsupported_value_is_not_reported_as_unknown_key() {
         for (text, told) in [
             (
                 "etcd-snapshot-schedule-cron: 61 * * * *\n",
                 "line 1: etcd-snapshot-schedule-cron: snapshot-interval takes",
             ),
-            ("kube-apiserver-arg: [nope=1]\n", "line 1: kube-apiserver-arg: nope: there is no such setting"),
+            ("kube-apiserver-arg: [nope=1]\n", "line 1: kube-apiserver-arg: nope: this setting is not supported"),
         ] {
             let error = read(text).unwrap_err().to_string();
             assert!(error.contains(told) && !error.contains("unknown"), "{error}");
@@ -350,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn later_files_replace_what_earlier_ones_say_or_add_to_it() {
+    fn drop_ins_replace_or_append() {
         let folder = std::env::temp_dir().join(format!("rk-config-d-{}", std::process::id()));
         std::fs::create_dir_all(folder.join("config.yaml.d")).unwrap();
         for (name, text) in [
@@ -371,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn short_commands_take_from_the_servers_file_what_concerns_them() {
+    fn other_commands_use_only_their_own_keys() {
         let command = Cli::command();
         let [snapshot, server, agent] =
             ["snapshot", "server", "agent"].map(|name| command.find_subcommand(name).unwrap());
@@ -387,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_at_the_top_or_a_nested_map_is_refused() {
+    fn rejects_top_level_list_and_nested_map() {
         assert!(format!("{:#}", read("[a]").unwrap_err()).contains("mapping"));
         assert!(read("token: {a: b}").unwrap_err().to_string().contains("token"));
         let colon = format!("{:#}", read("demo: true\noidc-groups-prefix: oidc:\n").unwrap_err());

@@ -1,16 +1,16 @@
-//! What k3s's users write, and rk has by another name, does anyway or does not have: [`flags`] says it of every flag. Asked
-//! where a flag or a key of the configuration file is not rk's own. Pure but for [`warn_of_variables`].
+//! k3s compatibility: translates k3s flags, configuration keys and commands, or explains what to use instead. [`flags`]
+//! has the table. Only [`warn_about_k3s_variables`] has side effects.
 
 mod flags;
 
 use crate::addons::helm_charts;
 use anyhow::bail;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use flags::{API, Fate, ROWS, Row};
+use flags::{API, FlagMapping, K3S_FLAGS, K3sFlag};
 use objects::cron::Schedule;
 use std::ffi::OsString;
 
-/// Short flags that k3s has and rk has not.
+/// The short flags of k3s that rk does not have.
 const SHORT: [(&str, &str); 7] = [
     ("-c", "--config"),
     ("-d", "--data-dir"),
@@ -21,134 +21,150 @@ const SHORT: [(&str, &str); 7] = [
     ("-t", "--token"),
 ];
 
-/// Commands that k3s has and rk has not, and what to type instead.
+/// The k3s commands that rk does not have, with their replacements.
 const COMMANDS: [(&str, &str); 8] = [
-    ("check-config", "the command is `rk check`"),
-    ("completion", "`rk kubectl completion bash` writes the script, and so for zsh and fish"),
+    ("check-config", "use `rk check`"),
+    ("completion", "use `rk kubectl completion bash` (or zsh, or fish)"),
     (
         "ctr",
-        "`rk images` imports, lists, pulls and removes images, and `rk crictl` lists containers: there is no containerd",
+        "there is no containerd; use `rk images` to import, list, pull and remove images, and `rk crictl` to \
+         list containers",
     ),
-    ("etcd-snapshot", "the command is `rk snapshot`"),
-    ("generate", "`rk token create` makes a token, and tells the cluster of it"),
+    ("etcd-snapshot", "use `rk snapshot`"),
+    ("generate", "use `rk token create`, which generates a token and registers it with the cluster"),
     ("prepare", ENCRYPTION),
     ("reencrypt", ENCRYPTION),
     ("rotate", ENCRYPTION),
 ];
-/// The same of flags that such commands have.
+/// Flags of k3s subcommands that rk lacks, and what to do instead.
 const OPTIONS: [(&str, &str); 2] = [
-    ("path", "the cluster makes its authorities itself: leave it out"),
-    ("service", "all certificates are renewed at once: leave it out"),
+    ("path", "the cluster generates the new CA itself: remove the flag"),
+    ("service", "all certificates are rotated together: remove the flag"),
 ];
-const ENCRYPTION: &str = "`rk secrets-encrypt rotate-keys` does all steps";
+const ENCRYPTION: &str = "use `rk secrets-encrypt rotate-keys`, which runs all steps";
 
-fn row(name: &str) -> Option<&'static Row> {
-    ROWS.iter().find(|row| row.name == name)
+fn row(name: &str) -> Option<&'static K3sFlag> {
+    K3S_FLAGS.iter().find(|row| row.name == name)
 }
 
-/// Whether a flag of k3s's is on or off.
+/// Whether a k3s flag is boolean.
 pub(super) fn is_switch(name: &str) -> bool {
     row(name).is_some_and(|row| row.is_switch)
 }
 
-/// The arguments by which rk does what a flag of k3s's with this value asks for, or why that cannot be had; nothing where k3s
-/// does not know the flag either. `has`: whether the command has a flag.
-pub(super) fn taken(name: &str, value: &str, has: &dyn Fn(&str) -> bool) -> Option<Result<Vec<String>, String>> {
+/// Translates a k3s flag and value to rk arguments, or returns why it is not supported. `None` if it is not a k3s flag.
+/// `has` reports whether the command has a flag.
+pub(super) fn translate_flag(
+    name: &str,
+    value: &str,
+    has: &dyn Fn(&str) -> bool,
+) -> Option<Result<Vec<String>, String>> {
     let row = row(name)?;
-    if row.is_switch && value == "false" && !matches!(row.fate, Fate::Only(..)) {
+    if row.is_switch && value == "false" && !matches!(row.mapping, FlagMapping::Only(..)) {
         return Some(Ok(Vec::new()));
     }
-    let given = match row.fate {
-        Fate::Api => api(value, has),
-        fate @ (Fate::Controllers | Fate::Component) => component(value, fate),
-        fate => by(fate, value),
+    let given = match row.mapping {
+        FlagMapping::Api => api(value, has),
+        mapping @ (FlagMapping::Controllers | FlagMapping::Component) => component(value, mapping),
+        mapping => translate_value(mapping, value),
     };
     Some(given.map(|words| words.into_iter().filter(|word| has(flag_of(word))).collect()))
 }
 
-/// The name of the flag of an argument.
+/// Returns the flag name of a command-line argument.
 pub(super) fn flag_of(word: &str) -> &str {
     let word = word.trim_start_matches('-');
     word.split_once('=').map_or(word, |(flag, _)| flag)
 }
 
-fn by(fate: Fate, value: &str) -> Result<Vec<String>, String> {
-    Ok(match fate {
-        Fate::Is(flag) => vec![format!("--{flag}={value}")],
-        Fate::Means(word) => vec![word.to_owned()],
-        Fate::Words(words, _) => {
-            let (_, word) = words.iter().find(|(known, _)| *known == value).ok_or_else(|| advice(fate))?;
+fn translate_value(mapping: FlagMapping, value: &str) -> Result<Vec<String>, String> {
+    Ok(match mapping {
+        FlagMapping::Is(flag) => vec![format!("--{flag}={value}")],
+        FlagMapping::Means(word) => vec![word.to_owned()],
+        FlagMapping::Words(words, _) => {
+            let (_, word) = words.iter().find(|(known, _)| *known == value).ok_or_else(|| advice(mapping))?;
             Some((*word).to_owned()).filter(|word| !word.is_empty()).into_iter().collect()
         }
-        Fate::Kubelet(setting) => vec![format!("--kubelet-arg={setting}={value}")],
-        Fate::Registry if value.is_empty() => Vec::new(),
-        Fate::Registry => {
+        FlagMapping::Kubelet(setting) => vec![format!("--kubelet-arg={setting}={value}")],
+        FlagMapping::Registry if value.is_empty() => Vec::new(),
+        FlagMapping::Registry => {
             let image = helm_charts::IMAGE.trim_start_matches("docker.io/");
             vec![format!("--helm-job-image={}/{image}", value.trim_end_matches('/'))]
         }
-        Fate::Schedule => {
-            Schedule::parse(value).map_err(|error| format!("{}: {error}", advice(fate)))?;
+        FlagMapping::Schedule => {
+            Schedule::parse(value).map_err(|error| format!("{}: {error}", advice(mapping)))?;
             vec![format!("--snapshot-interval={value}")]
         }
-        Fate::Only(values, _) if value.split(',').all(|one| values.contains(&one.trim())) => Vec::new(),
-        Fate::Needless => Vec::new(),
-        Fate::Only(..) | Fate::Refused(_) | Fate::Api | Fate::Controllers | Fate::Component => {
-            return Err(advice(fate));
+        FlagMapping::Only(values, _) if value.split(',').all(|one| values.contains(&one.trim())) => Vec::new(),
+        FlagMapping::Needless => Vec::new(),
+        FlagMapping::Only(..)
+        | FlagMapping::Refused(_)
+        | FlagMapping::Api
+        | FlagMapping::Controllers
+        | FlagMapping::Component => {
+            return Err(advice(mapping));
         }
     })
 }
 
-/// A setting of the API server, `name=value`.
+/// Translates an API server argument, `name=value`.
 fn api(setting: &str, has: &dyn Fn(&str) -> bool) -> Result<Vec<String>, String> {
     let (name, value) = setting.trim_start_matches('-').split_once('=').unwrap_or((setting, "true"));
     if has(name) {
         return Ok(vec![format!("--{name}={value}")]);
     }
-    let fate = API.iter().find(|(known, _)| *known == name).map(|(_, fate)| *fate);
-    let given = fate.map_or_else(|| Err("there is no such setting: remove it".to_owned()), |fate| by(fate, value));
+    let mapping = API.iter().find(|(known, _)| *known == name).map(|(_, mapping)| *mapping);
+    let given = mapping.map_or_else(
+        || Err("this setting is not supported: remove it".to_owned()),
+        |mapping| translate_value(mapping, value),
+    );
     given.map_err(|why| format!("{name}: {why}"))
 }
 
-/// A setting of a component that has hardly any here.
-fn component(setting: &str, fate: Fate) -> Result<Vec<String>, String> {
+/// Translates a `name=value` setting of a component that supports few or none.
+fn component(setting: &str, mapping: FlagMapping) -> Result<Vec<String>, String> {
     let (name, value) = setting.trim_start_matches('-').split_once('=').unwrap_or((flag_of(setting), ""));
     match name {
-        "node-monitor-grace-period" if fate == Fate::Controllers => Ok(vec![format!("--{name}={value}")]),
+        "node-monitor-grace-period" if mapping == FlagMapping::Controllers => Ok(vec![format!("--{name}={value}")]),
         "profiling" => Ok(Vec::new()),
         "bind-address" | "address" | "metrics-bind-address" | "secure-port" | "listen-metrics-urls" => {
-            Err(format!("{name}: /metrics of the API has all figures: remove it"))
+            Err(format!("{name}: all metrics are served at the API server's /metrics: remove it"))
         }
-        _ => Err(format!("{name}: {}", advice(fate))),
+        _ => Err(format!("{name}: {}", advice(mapping))),
     }
 }
 
-/// What to do instead.
-fn advice(fate: Fate) -> String {
-    match fate {
-        Fate::Is(flag) => format!("the flag is {flag}"),
-        Fate::Means(word) => format!("it is {word}"),
-        Fate::Kubelet(setting) => format!("it is --kubelet-arg={setting}=…"),
-        Fate::Registry => "registries.yaml leads docker.io to another registry, by mirrors".to_owned(),
-        Fate::Schedule => "snapshot-interval takes a time such as 12h, or a cron expression".to_owned(),
-        Fate::Api => "every flag that there is stands by itself, such as oidc-issuer-url".to_owned(),
-        Fate::Controllers => "of the controllers' settings there is node-monitor-grace-period: remove it".to_owned(),
-        Fate::Component => "that component has no flags: remove it".to_owned(),
-        Fate::Needless => "nothing depends on it: remove it".to_owned(),
-        Fate::Only(_, advice) | Fate::Words(_, advice) | Fate::Refused(advice) => advice.to_owned(),
+/// Returns advice on what to use instead of the flag.
+fn advice(mapping: FlagMapping) -> String {
+    match mapping {
+        FlagMapping::Is(flag) => format!("use {flag}"),
+        FlagMapping::Means(word) => format!("use {word}"),
+        FlagMapping::Kubelet(setting) => format!("use --kubelet-arg={setting}=…"),
+        FlagMapping::Registry => "configure a mirror for docker.io in registries.yaml".to_owned(),
+        FlagMapping::Schedule => "snapshot-interval takes a duration such as 12h, or a cron expression".to_owned(),
+        FlagMapping::Api => "supported API server settings are top-level flags, such as oidc-issuer-url".to_owned(),
+        FlagMapping::Controllers => {
+            "node-monitor-grace-period is the only supported controller setting: remove it".to_owned()
+        }
+        FlagMapping::Component => "this component has no settings: remove it".to_owned(),
+        FlagMapping::Needless => "it has no effect: remove it".to_owned(),
+        FlagMapping::Only(_, advice) | FlagMapping::Words(_, advice) | FlagMapping::Refused(advice) => {
+            advice.to_owned()
+        }
     }
 }
 
-/// What to do in rk instead; nothing where k3s does not know the name either.
-pub(super) fn way_out(name: &str) -> Option<String> {
+/// What to use in rk instead. `None` if k3s does not have the name either.
+pub(super) fn alternative(name: &str) -> Option<String> {
     if let Some((_, way_out)) = COMMANDS.iter().find(|(command, _)| *command == name) {
         return Some((*way_out).to_owned());
     }
-    let of_api = || API.iter().find(|(known, _)| *known == name).map(|(_, fate)| *fate);
-    row(name).map(|row| row.fate).or_else(of_api).map(advice)
+    let of_api = || API.iter().find(|(known, _)| *known == name).map(|(_, mapping)| *mapping);
+    row(name).map(|row| row.mapping).or_else(of_api).map(advice)
 }
 
-/// The arguments of `rk server` or `rk agent` with those of k3s's in rk's words. All that cannot be had are named at once.
-pub(super) fn typed(words: &[OsString], has: &dyn Fn(&str) -> bool) -> anyhow::Result<Vec<OsString>> {
+/// Translates the k3s flags among the arguments of `rk server` or `rk agent`. Reports all unsupported flags together.
+pub(super) fn translate_args(words: &[OsString], has: &dyn Fn(&str) -> bool) -> anyhow::Result<Vec<OsString>> {
     let (mut kept, mut refused) = (Vec::new(), Vec::new());
     let mut words = words.iter();
     while let Some(word) = words.next() {
@@ -164,7 +180,7 @@ pub(super) fn typed(words: &[OsString], has: &dyn Fn(&str) -> bool) -> anyhow::R
             None => words.next().and_then(|next| next.to_str()),
             given => given,
         };
-        match taken(row.name, value.unwrap_or_default(), has) {
+        match translate_flag(row.name, value.unwrap_or_default(), has) {
             Some(Ok(more)) => kept.extend(more.into_iter().map(OsString::from)),
             Some(Err(why)) => refused.push(format!("{name}: {why}")),
             None => {}
@@ -176,8 +192,8 @@ pub(super) fn typed(words: &[OsString], has: &dyn Fn(&str) -> bool) -> anyhow::R
     Ok(kept)
 }
 
-/// What to say of k3s's variables among `names`: rk does not read them.
-fn foreign(names: &[String]) -> Vec<String> {
+/// Warnings for the k3s environment variables among `names`, which rk ignores.
+fn variable_warnings(names: &[String]) -> Vec<String> {
     let own = |name: &str| {
         let rest = name.strip_prefix("K3S_")?;
         Some(match rest {
@@ -193,19 +209,19 @@ fn foreign(names: &[String]) -> Vec<String> {
     };
     let pairs = names.iter().filter_map(|name| Some((name, own(name)?)));
     let missing = pairs.filter(|(_, own)| !names.contains(own));
-    missing.map(|(name, own)| format!("{name} means nothing to rk: here it is {own}")).collect()
+    missing.map(|(name, own)| format!("rk ignores {name}: set {own} instead")).collect()
 }
 
-/// A server that was given its token by such a variable would come up with another.
-pub(crate) fn warn_of_variables() {
+/// Without the warning, a server given `K3S_TOKEN` would silently start with a different token.
+pub(crate) fn warn_about_k3s_variables() {
     let names: Vec<String> = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).collect();
-    for told in foreign(&names) {
-        tracing::warn!("{told}");
+    for warning in variable_warnings(&names) {
+        tracing::warn!("{warning}");
     }
 }
 
-/// What to say of a command line that was refused, if it is k3s's.
-pub(crate) fn refused(error: &clap::Error) -> Option<String> {
+/// A hint for a rejected command line that is valid in k3s.
+pub(crate) fn usage_error_hint(error: &clap::Error) -> Option<String> {
     let given = match error.kind() {
         ErrorKind::UnknownArgument => error.get(ContextKind::InvalidArg),
         ErrorKind::InvalidSubcommand => error.get(ContextKind::InvalidSubcommand),
@@ -213,11 +229,170 @@ pub(crate) fn refused(error: &clap::Error) -> Option<String> {
     };
     let Some(ContextValue::String(given)) = given else { return None };
     let name = given.trim_start_matches('-');
-    // Flags of `etcd-snapshot` are the server's without that word.
+    // The flags of `etcd-snapshot` are the server's flags without the `etcd-` prefix.
     let option = OPTIONS.iter().find(|(option, _)| *option == name).map(|(_, way_out)| (*way_out).to_owned());
-    let way_out = option.or_else(|| way_out(name)).or_else(|| way_out(&format!("etcd-{name}")))?;
-    Some(format!("there is no {given} here; in rk, {way_out}"))
+    let way_out = option.or_else(|| alternative(name)).or_else(|| alternative(&format!("etcd-{name}")))?;
+    Some(format!("{given} is not supported; in rk, {way_out}"))
 }
 
+/// Tests that every k3s flag is handled, and how.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::cli::Cli;
+    use clap::CommandFactory;
+
+    /// The flags that `k3s server --help` and `k3s agent --help` list, and those that k3s's manual calls outdated.
+    const DOCUMENTED: &str = "config debug v vmodule log alsologtostderr bind-address https-listen-port advertise-address \
+    advertise-port tls-san tls-san-security data-dir cluster-cidr service-cidr service-node-port-range cluster-dns \
+    cluster-domain flannel-backend flannel-ipv6-masq flannel-external-ip egress-selector-mode servicelb-namespace \
+    write-kubeconfig write-kubeconfig-mode write-kubeconfig-group write-kubeconfig-name helm-job-image token \
+    token-file agent-token agent-token-file server cluster-init cluster-reset cluster-reset-restore-path kube-apiserver-arg etcd-arg helm-controller-arg \
+    kube-controller-manager-arg kube-scheduler-arg kube-cloud-controller-manager-arg datastore-endpoint datastore-cafile \
+    datastore-certfile datastore-keyfile etcd-expose-metrics etcd-disable-snapshots etcd-snapshot-name \
+    etcd-snapshot-schedule-cron etcd-snapshot-reconcile-interval etcd-snapshot-retention etcd-snapshot-dir \
+    etcd-snapshot-compress etcd-s3 etcd-s3-endpoint \
+    etcd-s3-endpoint-ca etcd-s3-skip-ssl-verify etcd-s3-access-key etcd-s3-secret-key etcd-s3-bucket etcd-s3-region \
+    etcd-s3-folder etcd-s3-proxy etcd-s3-config-secret etcd-s3-insecure etcd-s3-timeout default-local-storage-path disable \
+    disable-scheduler disable-cloud-controller disable-kube-proxy disable-network-policy disable-helm-controller \
+    embedded-registry supervisor-metrics node-name with-node-id node-label node-taint image-credential-provider-bin-dir \
+    image-credential-provider-config docker container-runtime-endpoint default-runtime image-service-endpoint \
+    disable-default-registry-endpoint nonroot-devices pause-image snapshotter private-registry system-default-registry \
+    node-ip node-external-ip node-internal-dns node-external-dns resolv-conf flannel-iface flannel-conf flannel-cni-conf \
+    kubelet-arg kube-proxy-arg protect-kernel-defaults secrets-encryption secrets-encryption-provider enable-pprof rootless \
+    prefer-bundled-bin selinux lb-server-port disable-agent disable-apiserver disable-controller-manager disable-etcd \
+    vpn-auth vpn-auth-file disable-apiserver-lb no-flannel no-deploy cluster-secret";
+
+    fn has(command: &'static str) -> impl Fn(&str) -> bool {
+        let cli = Cli::command();
+        let flags = cli.find_subcommand(command).unwrap().get_arguments();
+        let flags: Vec<_> = flags.filter_map(|flag| flag.get_long().map(str::to_owned)).collect();
+        move |name| flags.iter().any(|flag| flag == name)
+    }
+
+    fn words(line: &str) -> Result<String, String> {
+        let words: Vec<_> = line.split(' ').map(OsString::from).collect();
+        let words = translate_args(&words, &has("server")).map_err(|error| error.to_string())?;
+        Ok(words.iter().map(|word| word.to_str().unwrap()).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn every_k3s_flag_is_supported_or_mapped() {
+        let has = has("server");
+        for flag in DOCUMENTED.split_whitespace() {
+            assert!(has(flag) != row(flag).is_some(), "{flag}");
+        }
+    }
+
+    #[test]
+    fn mapped_flags_exist_on_the_server() {
+        let has = has("server");
+        for row in K3S_FLAGS {
+            let made = match row.mapping {
+                FlagMapping::Is(flag) => flag,
+                FlagMapping::Means(word) => flag_of(word),
+                _ => continue,
+            };
+            assert!(has(made), "{}: {made}", row.name);
+        }
+    }
+
+    #[test]
+    fn translates_k3s_flags() {
+        for (given, taken) in [
+            ("-t secret --cluster-init --node-name a", "--token secret --node-name a"),
+            ("--flannel-iface eth1 --disable-helm-controller", "--iface=eth1 --disable=helm-controller"),
+            ("--resolv-conf=/etc/r.conf --secrets-encryption", "--kubelet-arg=resolv-conf=/etc/r.conf"),
+            ("--kube-apiserver-arg anonymous-auth=false", "--anonymous-auth=false"),
+            ("--kube-apiserver-arg=tls-cipher-suites=A,B", "--tls-cipher-suites=A,B"),
+            ("--kube-apiserver-arg=enable-admission-plugins=NodeRestriction,ServiceAccount", ""),
+            ("--kube-apiserver-arg=--authorization-mode=Node,RBAC --flannel-backend=vxlan", ""),
+            ("--kube-controller-manager-arg=node-monitor-grace-period=20s", "--node-monitor-grace-period=20s"),
+            ("--flannel-backend=host-gw", "--network=host-gw"),
+            ("--flannel-backend=none --disable-kube-proxy", "--network=cni --disable-kube-proxy"),
+            ("--flannel-backend=wireguard-native --flannel-external-ip", "--network=wireguard"),
+            ("--docker=false --tls-san-security --debug", "--verbose"),
+        ] {
+            assert_eq!(words(given).as_deref(), Ok(taken), "{given}");
+        }
+    }
+
+    #[test]
+    fn rejects_a_custom_context_name_with_advice() {
+        assert_eq!(words("--write-kubeconfig-name=default --etcd-snapshot-reconcile-interval 10m").as_deref(), Ok(""));
+        assert!(words("--write-kubeconfig-name=lab").unwrap_err().contains("rename-context"));
+    }
+
+    #[test]
+    fn accepts_built_in_runtimes() {
+        assert_eq!(words("--default-runtime=nvidia").as_deref(), Ok(""));
+        assert!(words("--default-runtime=crun").is_err());
+    }
+
+    #[test]
+    fn system_default_registry_applies_to_the_helm_image() {
+        let taken = words("--system-default-registry=reg.lab:5000/").unwrap();
+        assert!(taken.starts_with("--helm-job-image=reg.lab:5000/rancher/klipper-helm:"), "{taken}");
+        assert_eq!(words("--system-default-registry=").as_deref(), Ok(""));
+    }
+
+    #[test]
+    fn reports_all_unsupported_flags_with_advice() {
+        let refused =
+            words("--docker --kube-apiserver-arg=feature-gates=A=true --datastore-endpoint mysql://x").unwrap_err();
+        for words in ["--docker", "feature-gates", "--datastore-endpoint", "remove it"] {
+            assert!(refused.contains(words), "{refused}");
+        }
+        assert_eq!(refused.lines().count(), 3, "{refused}");
+        assert!(!refused.contains("mysql"), "values may be secret: {refused}");
+        assert!(words("--tls-san-security=false").unwrap_err().contains("list them"));
+    }
+
+    #[test]
+    fn passes_cron_schedules_through() {
+        let has = has("server");
+        for cron in ["0 */5 * * *", "30 3 * * mon-fri", "@daily"] {
+            let expected = vec![format!("--snapshot-interval={cron}")];
+            assert_eq!(translate_flag("etcd-snapshot-schedule-cron", cron, &has), Some(Ok(expected)));
+        }
+        let refused = translate_flag("etcd-snapshot-schedule-cron", "61 * * * *", &has).unwrap().unwrap_err();
+        assert!(refused.contains("snapshot-interval") && refused.contains("61"), "{refused}");
+    }
+
+    #[test]
+    fn k3s_commands_get_advice() {
+        let refused = |line: &str| usage_error_hint(&Cli::command().try_get_matches_from(line.split(' ')).unwrap_err());
+        for (line, words) in [
+            ("rk secrets-encrypt prepare", "rotate-keys"),
+            ("rk ctr images import a.tar", "rk images"),
+            ("rk check-config", "rk check"),
+            ("rk completion bash", "rk kubectl completion"),
+            ("rk server --authorization-mode=Node,RBAC", "always enabled"),
+            ("rk server --admission-control-config-file=/psa.yaml", "Pod Security labels on namespaces"),
+            ("rk snapshot --etcd-s3-bucket=b ls", "s3-bucket"),
+            ("rk snapshot save --s3-skip-ssl-verify", "s3-endpoint-ca"),
+            ("rk certificate rotate --service=api-server", "all certificates"),
+            ("rk token generate", "rk token create"),
+        ] {
+            let told = refused(line).unwrap_or_default();
+            assert!(told.contains(words), "{line}: {told:?}");
+        }
+        assert_eq!(refused("rk server --no-such-flag"), None);
+    }
+
+    #[test]
+    fn k3s_variables_warn_with_the_rk_name() {
+        let told = |names: &str| variable_warnings(&names.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        assert_eq!(told("K3S_CONFIG_FILE PATH"), ["rk ignores K3S_CONFIG_FILE: set RK_CONFIG instead"]);
+        assert!(told("K3S_TOKEN RK_TOKEN HOME").is_empty(), "whoever has set both knows");
+    }
+
+    #[test]
+    fn rk_flags_are_not_treated_as_k3s_flags() {
+        let command = Cli::command();
+        let flags = ["server", "agent"].into_iter().filter_map(|name| command.find_subcommand(name));
+        for flag in flags.flat_map(clap::Command::get_arguments).filter_map(clap::Arg::get_long) {
+            assert_eq!(alternative(flag), None, "{flag}");
+        }
+    }
+}

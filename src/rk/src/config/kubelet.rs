@@ -1,5 +1,5 @@
-//! `--kubelet-arg`: settings of the node by the names that the kubelet's flags have, as k3s's users write them. What cannot be had is
-//! refused by name, all of it at once, with what to do instead.
+//! `--kubelet-arg`: node settings under the kubelet's flag names, as in k3s. All unsupported settings are reported
+//! together, with advice.
 
 mod file;
 
@@ -10,67 +10,72 @@ use anyhow::{Context, anyhow, bail, ensure};
 use node::{Eviction, ImageGc, NodeConfig, TopologyPolicy};
 use objects::quantity::Quantity;
 
-const KNOWN: &str = "allowed-unsafe-sysctls, cloud-provider, container-log-max-files, container-log-max-size, eviction-hard, \
+const SUPPORTED_FLAGS: &str = "allowed-unsafe-sysctls, cloud-provider, container-log-max-files, container-log-max-size, eviction-hard, \
                      image-gc-high-threshold, image-gc-low-threshold, kube-reserved, max-parallel-image-pulls, max-pods, \
                      pod-manifest-path, pod-max-pids, port, provider-id, resolv-conf, serialize-image-pulls, system-reserved, \
                      tls-cipher-suites, tls-min-version, topology-manager-policy and topology-manager-scope";
 
-/// What rk does anyway with these values, or with any where none stands here; else what to do.
-const ANYWAY: &[(&str, &[&str], &str)] = &[
-    ("anonymous-auth", &["false"], "nobody is answered without a credential: remove it"),
-    ("authentication-token-webhook", &["true"], "the API server is always asked whose a token is: remove it"),
-    ("authorization-mode", &["Webhook"], "the API server is always asked who may do what: remove it"),
+/// Flags that are ignored because they match rk's behaviour: name, accepted values (empty for any), and advice for
+/// other values.
+const IGNORED_FLAGS: &[(&str, &[&str], &str)] = &[
+    ("anonymous-auth", &["false"], "anonymous requests are always rejected: remove it"),
+    ("authentication-token-webhook", &["true"], "webhook authentication is always enabled: remove it"),
+    ("authorization-mode", &["Webhook"], "webhook authorization is always enabled: remove it"),
     ("cgroup-driver", &[], ""),
-    // By which k3s's users have the names of containers in their metrics: here these are always there.
+    // k3s users set this to get container names in metrics. rk always includes them.
     ("containerd", &[], ""),
     ("event-burst", &[], ""),
     ("event-qps", &[], ""),
-    ("fail-swap-on", &["false"], "a machine may have swap, which pods do not get: remove it"),
+    ("fail-swap-on", &["false"], "swap is allowed on the host and pods do not use it: remove it"),
     ("file-check-frequency", &[], ""),
     ("http-check-frequency", &[], ""),
     ("kube-api-burst", &[], ""),
     ("kube-api-qps", &[], ""),
     ("make-iptables-util-chains", &[], ""),
     ("protect-kernel-defaults", &[], ""),
-    ("read-only-port", &["0"], "there is no port without credentials: remove it"),
+    ("read-only-port", &["0"], "there is no read-only port: remove it"),
     ("registry-burst", &[], ""),
     ("registry-qps", &[], ""),
     ("rotate-certificates", &["true"], "certificates are always renewed: remove it"),
     ("rotate-server-certificates", &["true"], "certificates are always renewed: remove it"),
     ("runtime-request-timeout", &[], ""),
-    ("streaming-connection-idle-timeout", &["4h", "4h0m0s"], "idle streams end after four hours: remove it"),
+    (
+        "streaming-connection-idle-timeout",
+        &["4h", "4h0m0s"],
+        "idle streams always time out after four hours: remove it",
+    ),
     ("sync-frequency", &[], ""),
     ("volume-stats-agg-period", &[], ""),
 ];
 
 const SHUTDOWN: &str =
-    "pods end in order before the machine goes down, in the time that the service's TimeoutStopSec gives: remove it";
+    "graceful node shutdown is always enabled and limited by the service's TimeoutStopSec: remove it";
 
 const BY_FILES: &str =
-    "static pods are made of files alone: save that one into the folder of pod-manifest-path, and remove this";
+    "static pods are read only from files: save the manifest in the pod-manifest-path directory, and remove this";
 
-/// What is said elsewhere, or cannot be said.
-const ELSEWHERE: &[(&str, &str)] = &[
-    ("cluster-dns", "the servers' --cluster-dns says it"),
-    ("cluster-domain", "the servers' --cluster-domain says it"),
-    ("eviction-minimum-reclaim", "pods are evicted by eviction-hard alone: remove it"),
-    ("eviction-soft", "pods are evicted by eviction-hard alone: remove it"),
-    ("eviction-soft-grace-period", "pods are evicted by eviction-hard alone: remove it"),
-    ("feature-gates", "what is there is always on: remove it"),
-    ("hostname-override", "--node-name says it"),
+/// Flags that have another name in rk or are not supported, with advice.
+const UNSUPPORTED_FLAGS: &[(&str, &str)] = &[
+    ("cluster-dns", "set --cluster-dns on the servers"),
+    ("cluster-domain", "set --cluster-domain on the servers"),
+    ("eviction-minimum-reclaim", "only eviction-hard is supported: remove it"),
+    ("eviction-soft", "only eviction-hard is supported: remove it"),
+    ("eviction-soft-grace-period", "only eviction-hard is supported: remove it"),
+    ("feature-gates", "all implemented features are always enabled: remove it"),
+    ("hostname-override", "use --node-name"),
     ("manifest-url", BY_FILES),
     ("manifest-url-header", BY_FILES),
-    ("node-ip", "--node-ip says it"),
-    ("node-labels", "--node-label says it"),
-    ("node-status-update-frequency", "the status is written as soon as it changes: remove it"),
-    ("register-with-taints", "--node-taint says it"),
-    ("root-dir", "--kubelet-dir says it"),
+    ("node-ip", "use --node-ip"),
+    ("node-labels", "use --node-label"),
+    ("node-status-update-frequency", "the node status is updated as soon as it changes: remove it"),
+    ("register-with-taints", "use --node-taint"),
+    ("root-dir", "use --kubelet-dir"),
     ("shutdown-grace-period", SHUTDOWN),
     ("shutdown-grace-period-critical-pods", SHUTDOWN),
-    ("v", "--verbose says it"),
+    ("v", "use --verbose"),
 ];
 
-/// Changes the settings as the arguments, each `name=value`, say.
+/// Applies the `name=value` arguments to the node's settings.
 pub(crate) fn apply(arguments: &[String], to: &mut NodeConfig) -> anyhow::Result<()> {
     let mut refused = Vec::new();
     for argument in arguments {
@@ -89,14 +94,14 @@ pub(crate) fn apply(arguments: &[String], to: &mut NodeConfig) -> anyhow::Result
 fn set(name: &str, value: &str, to: &mut NodeConfig) -> anyhow::Result<()> {
     match name {
         "allowed-unsafe-sysctls" => to.allowed_sysctls.extend(value.split(',').map(|name| name.trim().to_owned())),
-        // As clouds' controllers and k3s's users know it: nodes come with a taint that such a controller takes away.
+        // As upstream: nodes register with a taint that the cloud controller manager removes.
         "cloud-provider" => {
-            ensure!(matches!(value, "" | "external"), "a controller of the cloud's own looks after nodes: external");
+            ensure!(matches!(value, "" | "external"), "the only supported value is external");
             to.cloud = value == "external";
         }
         "container-log-max-files" => {
             to.log_limits.max_files = value.parse()?;
-            ensure!(to.log_limits.max_files > 1, "there are two at least");
+            ensure!(to.log_limits.max_files > 1, "it must be at least 2");
         }
         "container-log-max-size" => to.log_limits.max_bytes = bytes(value)?,
         "eviction-hard" => value.split(',').try_for_each(|limit| evict(limit.trim(), &mut to.eviction))?,
@@ -109,13 +114,13 @@ fn set(name: &str, value: &str, to: &mut NodeConfig) -> anyhow::Result<()> {
         }
         "max-parallel-image-pulls" => {
             to.parallel_pulls = value.parse()?;
-            ensure!(to.parallel_pulls > 0, "there is one at least");
+            ensure!(to.parallel_pulls > 0, "it must be at least 1");
         }
         "max-pods" => to.max_pods = value.parse()?,
         "pod-manifest-path" => {
             ensure!(
                 value.is_empty() || value.starts_with('/'),
-                "it must be an absolute path; none: there are no static pods"
+                "it must be an absolute path, or empty to disable static pods"
             );
             to.static_pods = Some(value).filter(|path| !path.is_empty()).map(Into::into);
         }
@@ -132,27 +137,30 @@ fn set(name: &str, value: &str, to: &mut NodeConfig) -> anyhow::Result<()> {
         "tls-min-version" => tls::at_least(value, &mut to.cipher_suites)?,
         "topology-manager-policy" => {
             let policy = TopologyPolicy::named(value);
-            to.topology = policy.context("there are none, best-effort, restricted and single-numa-node")?;
+            to.topology = policy.context("it must be none, best-effort, restricted or single-numa-node")?;
         }
         "topology-manager-scope" => {
-            ensure!(value == "container", "devices are brought together for each container: there is no other scope");
+            ensure!(value == "container", "the only supported scope is container");
         }
-        _ => return without_use(name, value),
+        _ => return check_ignored(name, value),
     }
     Ok(())
 }
 
-/// A setting that changes nothing here.
-fn without_use(name: &str, value: &str) -> anyhow::Result<()> {
-    if let Some((_, values, advice)) = ANYWAY.iter().find(|(known, ..)| *known == name) {
+/// Accepts a setting that has no effect, or explains why it is not supported.
+fn check_ignored(name: &str, value: &str) -> anyhow::Result<()> {
+    if let Some((_, values, advice)) = IGNORED_FLAGS.iter().find(|(known, ..)| *known == name) {
         ensure!(values.is_empty() || values.contains(&value), "{advice}");
         return Ok(());
     }
-    let elsewhere = ELSEWHERE.iter().find(|(known, _)| *known == name).map(|(_, advice)| (*advice).to_owned());
-    Err(anyhow!(elsewhere.unwrap_or_else(|| format!("there is no such setting here: there are {KNOWN}"))))
+    let elsewhere = UNSUPPORTED_FLAGS.iter().find(|(known, _)| *known == name).map(|(_, advice)| (*advice).to_owned());
+    Err(anyhow!(
+        elsewhere
+            .unwrap_or_else(|| format!("this setting is not supported; the supported settings are {SUPPORTED_FLAGS}"))
+    ))
 }
 
-/// `memory.available<100Mi` and the like.
+/// Parses an eviction threshold such as `memory.available<100Mi`.
 fn evict(limit: &str, eviction: &mut Eviction) -> anyhow::Result<()> {
     let pair = limit.split_once('<');
     let (signal, value) = pair.with_context(|| format!("{limit:?} must look like memory.available<100Mi"))?;
@@ -162,7 +170,8 @@ fn evict(limit: &str, eviction: &mut Eviction) -> anyhow::Result<()> {
         "imagefs.available" => eviction.imagefs_available_percent = percent(value.trim())?,
         "nodefs.inodesFree" => eviction.inodes_free_percent = percent(value.trim())?,
         other => bail!(
-            "nothing is evicted for {other}: there are memory.available, nodefs.available, imagefs.available and nodefs.inodesFree"
+            "unsupported eviction signal {other}: use memory.available, nodefs.available, imagefs.available or \
+             nodefs.inodesFree"
         ),
     }
     Ok(())
@@ -170,12 +179,12 @@ fn evict(limit: &str, eviction: &mut Eviction) -> anyhow::Result<()> {
 
 fn bytes(text: &str) -> anyhow::Result<u64> {
     let amount = text.parse::<Quantity>().ok().and_then(|amount| u64::try_from(amount.value()).ok());
-    amount.filter(|amount| *amount > 0).with_context(|| format!("{text:?} must be an amount such as 100Mi"))
+    amount.filter(|amount| *amount > 0).with_context(|| format!("{text:?} must be a quantity such as 100Mi"))
 }
 
 fn percent(text: &str) -> anyhow::Result<u8> {
     let part = text.strip_suffix('%').unwrap_or(text).parse().ok().filter(|part| *part <= 100);
-    part.with_context(|| format!("{text:?} must be a part in a hundred such as 5%"))
+    part.with_context(|| format!("{text:?} must be a percentage such as 5%"))
 }
 
 #[cfg(test)]
@@ -189,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_have_the_kubelets_names() {
+    fn accepts_kubelet_flag_names() {
         let reserved = ["kube-reserved=cpu=200m,memory=1Gi", "system-reserved=cpu=300m"];
         let config = applied(&reserved).unwrap();
         assert_eq!((config.reserved["cpu"].0.as_str(), config.reserved["memory"].0.as_str()), ("500m", "1Gi"));
@@ -211,32 +220,32 @@ mod tests {
     }
 
     #[test]
-    fn what_rk_does_anyway_is_taken_and_all_else_named_at_once() {
+    fn ignores_redundant_flags_and_reports_all_unsupported() {
         assert!(applied(&["protect-kernel-defaults=true", "event-qps=0", "anonymous-auth=false"]).is_ok());
         assert!(applied(&["containerd=/run/k3s/containerd/containerd.sock", "sync-frequency=1m0s"]).is_ok());
         let error = applied(&["anonymous-auth=true", "max-pods=9", "feature-gates=A=true", "node-labels=a=b"]);
         let error = error.unwrap_err().to_string();
         let lines: Vec<_> = error.lines().collect();
         assert_eq!(lines.len(), 3, "{error}");
-        for (line, words) in lines.iter().zip(["credential", "always on", "--node-label"]) {
+        for (line, words) in lines.iter().zip(["anonymous requests", "always enabled", "--node-label"]) {
             assert!(line.starts_with("--kubelet-arg") && line.contains(words), "{line}");
         }
     }
 
     #[test]
-    fn what_is_not_understood_is_named() {
+    fn reports_invalid_values() {
         for (wrong, words) in [
             ("image-gc-high-threshold=70", "must be above image-gc-low-threshold=80"),
             ("max-pods", "must look like max-pods=200"),
             ("pod-manifest-path=pods", "must be an absolute path"),
-            ("manifest-url=http://h.lab/pod.yaml", "save that one into the folder of pod-manifest-path"),
-            ("cpu-manager-policy=static", "there is no such setting here"),
-            ("topology-manager-policy=strict", "there are none, best-effort, restricted and single-numa-node"),
-            ("topology-manager-scope=pod", "there is no other scope"),
-            ("tls-min-version=VersionTLS14", "is no version of TLS"),
+            ("manifest-url=http://h.lab/pod.yaml", "save the manifest in the pod-manifest-path directory"),
+            ("cpu-manager-policy=static", "this setting is not supported"),
+            ("topology-manager-policy=strict", "it must be none, best-effort, restricted or single-numa-node"),
+            ("topology-manager-scope=pod", "the only supported scope is container"),
+            ("tls-min-version=VersionTLS14", "unknown TLS version"),
             ("tls-cipher-suites=AES", "not supported or doesn't exist"),
-            ("eviction-hard=pid.available<10%", "nothing is evicted for pid.available"),
-            ("eviction-hard=nodefs.available<1Gi", "must be a part in a hundred"),
+            ("eviction-hard=pid.available<10%", "unsupported eviction signal pid.available"),
+            ("eviction-hard=nodefs.available<1Gi", "must be a percentage"),
         ] {
             let error = format!("{:#}", applied(&[wrong]).unwrap_err());
             assert!(error.contains(words) && error.contains(wrong), "{error}");

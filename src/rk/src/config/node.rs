@@ -1,8 +1,8 @@
-//! The flags that servers and agents share: labels, taints, folders, images, what is kept from pods.
+//! The flags that servers and agents share: labels, taints, directories, images and reserved resources.
 
-use super::families::Addresses;
+use super::ip_families::AddressPair;
 use super::{kubelet, tls};
-use crate::address::{self, Wish};
+use crate::address::{self, AddressSource};
 use crate::cli::node_flags::{NodeArgs, VerificationPolicy};
 use admin::check::NodeOptions;
 use anyhow::{Context, ensure};
@@ -16,18 +16,18 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
-/// What a node needs, on a server or an agent.
+/// The node configuration of a server or an agent.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeConfig {
     pub(crate) name: String,
     pub(crate) ip: IpAddr,
-    /// Of the second family, if it was said; else the node finds one.
+    /// The IPv6 address from `--node-ip`. If unset, the node detects one.
     pub(crate) ip6: Option<Ipv6Addr>,
-    /// What was said of the address: whether it may change.
-    pub(crate) wish: Wish,
-    /// One of each address family at most.
+    /// How the address is selected, which decides whether it may change.
+    pub(crate) address_source: AddressSource,
+    /// At most one per IP family.
     pub(crate) external_ips: Vec<IpAddr>,
-    /// Where WireGuard listens, if it is what connects nodes.
+    /// The WireGuard listen port, if WireGuard is the pod network backend.
     pub(crate) wireguard_port: u16,
     pub(crate) data_dir: PathBuf,
     pub(crate) state_dir: PathBuf,
@@ -36,7 +36,7 @@ pub(crate) struct NodeConfig {
     pub(crate) max_pods: u32,
     pub(crate) pod_max_pids: u32,
     pub(crate) reserved: BTreeMap<String, Quantity>,
-    /// `name=value`, checked.
+    /// Validated `name=value` pairs.
     pub(crate) kubelet_args: Vec<String>,
     pub(crate) image_verification: ImageVerification,
     pub(crate) image_gc: ImageGc,
@@ -46,22 +46,22 @@ pub(crate) struct NodeConfig {
     pub(crate) gpu_config: PathBuf,
     pub(crate) registries: PathBuf,
     pub(crate) skip_check: bool,
-    /// Why pods cannot run here, found at the start and skipped.
-    pub(crate) unfit: Option<String>,
+    /// Preflight errors that were skipped at startup. Pods cannot run here.
+    pub(crate) preflight_errors: Option<String>,
     pub(crate) embedded_registry: bool,
-    /// Whether registries with mirrors are never asked themselves.
+    /// Whether to use only the mirrors of a registry, never the registry itself.
     pub(crate) only_mirrors: bool,
-    /// Whether the node remembers what was used.
+    /// Whether the node records its resource usage history.
     pub(crate) history: bool,
 }
 
 impl NodeConfig {
-    /// Has the node be where the others of its cluster reach it: nowhere by IPv4 where the cluster has none.
-    pub(crate) fn settle_in(&mut self, network: &ClusterNetwork) -> anyhow::Result<()> {
-        if !network.is_ipv6_alone() {
-            return address::check_ipv4(self.ip, &self.wish);
+    /// Selects the node's address to match the cluster's IP families.
+    pub(crate) fn select_address(&mut self, network: &ClusterNetwork) -> anyhow::Result<()> {
+        if !network.is_ipv6_only() {
+            return address::check_ipv4(self.ip, &self.address_source);
         }
-        (self.ip, self.wish) = address::by_ipv6(self.ip, self.ip6, &self.wish)?;
+        (self.ip, self.address_source) = address::by_ipv6(self.ip, self.ip6, &self.address_source)?;
         Ok(())
     }
 
@@ -117,14 +117,14 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         log_format: _,
     } = args;
     let data_dir = real_path(&data_dir)?;
-    check_folder(&data_dir)?;
+    check_data_dir(&data_dir)?;
     let name = machine_name::choose(&data_dir, node_name, with_node_id)?;
     machine_name::check_node_name(&name)?;
-    let Addresses { four, six, .. } = Addresses::last(node_ip);
-    let wish = Wish::of(four.map(IpAddr::V4).or(six.map(IpAddr::V6)), iface);
+    let AddressPair { v4, v6, .. } = AddressPair::last(node_ip);
+    let address_source = AddressSource::from_flags(v4.map(IpAddr::V4).or(v6.map(IpAddr::V6)), iface);
     let token = match (token, token_file) {
         (Some(token), _) => Some(token),
-        // rk may start itself anew, and finds nothing there the second time: by then the token has done its work.
+        // After rk re-executes itself, standard input is empty. The token has been used by then.
         (None, Some(path)) if path.as_os_str() == "-" => {
             let text = std::io::read_to_string(std::io::stdin()).context("--token-file -")?;
             Some(text.trim().to_owned()).filter(|token| !token.is_empty())
@@ -132,10 +132,10 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         (None, Some(path)) => Some(pki::files::read(&path).context("--token-file")?.trim().to_owned()),
         (None, None) => None,
     };
-    // An empty secret is one that everybody knows.
+    // An empty token would let anyone join.
     ensure!(
         token.as_deref() != Some(""),
-        "the join token is empty: give --token (or RK_TOKEN) a value, or leave it out"
+        "the join token is empty: set --token (or RK_TOKEN) to a value, or remove it"
     );
     let image_gc = image_gc(image_gc_high_threshold, image_gc_low_threshold)?;
     let kubelet_arg = kubelet::expanded(kubelet_arg)?;
@@ -145,10 +145,10 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
     ensure!(cgroup_root.starts_with('/'), "--cgroup-root {cgroup_root:?} must be an absolute cgroup path");
     let node = NodeConfig {
         name,
-        ip: address::choose(&wish)?,
-        ip6: six,
-        wish,
-        external_ips: Addresses::last(node_external_ip).all(),
+        ip: address::choose(&address_source)?,
+        ip6: v6,
+        address_source,
+        external_ips: AddressPair::last(node_external_ip).all(),
         wireguard_port,
         data_dir,
         state_dir: real_path(&state_dir)?,
@@ -169,7 +169,7 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
         gpu_config,
         registries,
         skip_check,
-        unfit: None,
+        preflight_errors: None,
         embedded_registry,
         only_mirrors,
         history,
@@ -177,16 +177,17 @@ pub(super) fn resolve_node(args: NodeArgs) -> anyhow::Result<(NodeConfig, Option
     Ok((node, token))
 }
 
-/// k3s's folder may be named in a config.yaml that comes from there. In it rk would apply k3s's own manifests, and removing k3s would
-/// remove rk's data.
-fn check_folder(data_dir: &Path) -> anyhow::Result<()> {
+/// Rejects k3s's data directory, which a copied config.yaml may name. rk would apply k3s's manifests, and uninstalling
+/// k3s would delete rk's data.
+fn check_data_dir(data_dir: &Path) -> anyhow::Result<()> {
     let has = |names: &[&str]| names.iter().any(|name| data_dir.join(name).exists());
     let is_k3s = has(&["agent/containerd", "server/db/etcd", "server/db/state.db"]);
     let folder = data_dir.display();
-    // Who has begun there already goes on.
+    // An existing rk installation in that directory keeps working.
     ensure!(
         !is_k3s || has(&["agent/containers", "server/db/FORMAT"]),
-        "--data-dir {folder} is k3s's folder: name another one, and `rk migrate k3s --from {folder}` brings what is in this one"
+        "--data-dir {folder} is a k3s data directory: choose another one, and import the k3s data with `rk \
+         migrate k3s --from {folder}`"
     );
     Ok(())
 }
@@ -202,11 +203,11 @@ fn image_gc(high_percent: u8, low_percent: u8) -> anyhow::Result<ImageGc> {
 fn image_verification(policy: VerificationPolicy, list: Vec<String>) -> anyhow::Result<ImageVerification> {
     ensure!(
         list.is_empty() || policy == VerificationPolicy::NeverVerifyAllowlistedImages,
-        "--preloaded-images-verification-allowlist is for --image-pull-credentials-verification-policy \
-         NeverVerifyAllowlistedImages alone"
+        "--preloaded-images-verification-allowlist requires --image-pull-credentials-verification-policy \
+         NeverVerifyAllowlistedImages"
     );
     for entry in &list {
-        // Without a registry it would be docker.io's, which a list should say.
+        // Require an explicit registry instead of defaulting to docker.io.
         let repository = entry.strip_suffix("/*").unwrap_or(entry);
         let whole = !repository.contains(['*', '@'])
             && repository.split('/').next().is_some_and(|host| host == "localhost" || host.contains(['.', ':']));
@@ -226,11 +227,11 @@ fn image_verification(policy: VerificationPolicy, list: Vec<String>) -> anyhow::
 fn parse_label(text: &str) -> anyhow::Result<(String, String)> {
     let (key, value) =
         text.split_once('=').with_context(|| format!("--node-label {text:?} must look like key=value"))?;
-    check_pair(key, value).with_context(|| format!("--node-label {text:?} is no label"))?;
+    check_pair(key, value).with_context(|| format!("--node-label {text:?} is not a valid label"))?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// What the API server would refuse once all of rk runs.
+/// Validates early what the API server would reject after startup.
 fn check_pair(key: &str, value: &str) -> anyhow::Result<()> {
     let faults = [objects::names::qualified_name(key), objects::names::label_value(value)].concat();
     ensure!(faults.is_empty(), "{}", faults.join("; "));
@@ -278,21 +279,21 @@ mod tests {
     }
 
     #[test]
-    fn the_folder_of_k3s_is_not_taken_over() {
+    fn rejects_a_k3s_data_directory() {
         let folder = std::env::temp_dir().join(format!("rk-of-k3s-{}", std::process::id()));
         std::fs::create_dir_all(folder.join("server/tls")).unwrap();
-        let fresh = check_folder(&folder);
+        let fresh = check_data_dir(&folder);
         std::fs::create_dir_all(folder.join("server/db/etcd")).unwrap();
-        let theirs = check_folder(&folder);
+        let theirs = check_data_dir(&folder);
         std::fs::create_dir_all(folder.join("agent/containers")).unwrap();
-        let shared = check_folder(&folder);
+        let shared = check_data_dir(&folder);
         std::fs::remove_dir_all(&folder).unwrap();
         assert!(fresh.is_ok() && shared.is_ok());
         assert!(theirs.unwrap_err().to_string().contains("rk migrate k3s --from"));
     }
 
     #[test]
-    fn what_is_reserved_adds_up() {
+    fn reserved_resources_add_up() {
         let parse = |list: &[&str]| parse_reserved(&list.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>());
         let sums = parse(&["memory=512Mi", "cpu=200m", "memory=1Gi"]).unwrap();
         assert_eq!((sums["memory"].0.as_str(), sums["cpu"].0.as_str()), ("1536Mi", "200m"));
@@ -302,11 +303,11 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_images_goes_with_its_policy_and_names_registries() {
+    fn image_allowlist_requires_its_policy_and_a_registry() {
         let verify = |policy, entry: &str| image_verification(policy, vec![entry.to_owned()]);
         let listed = VerificationPolicy::NeverVerifyAllowlistedImages;
         assert_eq!(verify(listed, "r.lab/a/*").unwrap(), ImageVerification::NotListed(vec!["r.lab/a/*".into()]));
-        assert!(verify(VerificationPolicy::AlwaysVerify, "r.lab/a").unwrap_err().to_string().contains("alone"));
+        assert!(verify(VerificationPolicy::AlwaysVerify, "r.lab/a").unwrap_err().to_string().contains("requires"));
         for bad in ["busybox", "*", "r.lab/*/a", "r.lab/a@sha256:1"] {
             assert!(verify(listed, bad).unwrap_err().to_string().contains("must look like"), "{bad}");
         }

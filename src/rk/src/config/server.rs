@@ -1,14 +1,14 @@
-//! The flags of `rk server`, and how they agree with the settings of its cluster.
+//! Resolves the flags of `rk server` and reconciles them with the cluster's settings.
 
-use super::cluster::Given;
-use super::families::Addresses;
+use super::cluster::ClusterFlags;
+use super::ip_families::AddressPair;
 use super::node::{NodeConfig, resolve_node};
 use super::{audit, server_url, tls};
-use crate::address::{self, Wish};
-use crate::cli::server::{ServerArgs, TlsArgs, WaitArgs};
+use crate::address::{self, AddressSource};
+use crate::cli::server::{ServerArgs, TimeoutArgs, TlsArgs};
 use anyhow::{Context, bail, ensure};
 use jiff::SignedDuration;
-use membership::members::kept::{Kept, Settings, has_store};
+use membership::members::local_state::{ClusterSettings, LocalClusterState, has_store};
 use membership::network::ClusterNetwork;
 use membership::options::{LocalServer, ServerOptions};
 use rustls::SupportedCipherSuite;
@@ -19,74 +19,78 @@ use std::path::{Path, PathBuf};
 
 #[derive(Debug)]
 pub(crate) struct ServerConfig {
-    /// Of this machine, whether or not it is a node.
+    /// The server's name, even if it runs no node.
     pub(crate) name: String,
     pub(crate) data_dir: PathBuf,
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: IpAddr,
-    /// By --advertise-address; else it is the machine's own, and changes with it.
+    /// Whether `--advertise-address` was set. If not, the address follows the host's.
     pub(crate) advertise_given: bool,
-    /// This machine's address at the start, and what was said of it.
+    /// The host's address at startup.
     pub(crate) own: IpAddr,
-    /// Its IPv6 address beside that, if one was said.
-    pub(crate) own6: Option<Ipv6Addr>,
-    pub(crate) wish: Wish,
-    /// The same for `advertise`, which is another address where IPv4 is the cluster's second family.
-    pub(crate) front_wish: Wish,
+    /// The IPv6 address from `--node-ip`, if any.
+    pub(crate) own_ipv6: Option<Ipv6Addr>,
+    pub(crate) address_source: AddressSource,
+    /// How `advertise` is selected. It differs from `own` if IPv4 is the secondary family.
+    pub(crate) advertise_source: AddressSource,
     pub(crate) tls_sans: Vec<String>,
-    /// By which clients of the API may come.
+    /// The cipher suites that the API server accepts.
     pub(crate) cipher_suites: Vec<SupportedCipherSuite>,
     pub(crate) network: ClusterNetwork,
     pub(crate) node_ports: RangeInclusive<u16>,
-    /// What was said of the settings that hold for the whole cluster.
-    pub(crate) given: Given,
+    /// The cluster-wide settings from flags.
+    pub(crate) cluster_flags: ClusterFlags,
     pub(crate) agent_certificate_life: SignedDuration,
-    /// Of the cluster to join, `https://HOST:PORT`; none: this server begins one, or is of one already.
+    /// The servers to join, as `https://HOST:PORT`. Empty if this server creates a cluster or is already a member.
     pub(crate) servers: Vec<String>,
     pub(crate) token: Option<String>,
     pub(crate) agent_token: Option<String>,
     pub(crate) kubeconfig: PathBuf,
     pub(crate) kubeconfig_mode: u32,
-    /// Number of the group that it belongs to.
+    /// The group ID of the kubeconfig file.
     pub(crate) kubeconfig_group: Option<u32>,
-    /// Where etcd's interface is served, if it is.
+    /// The address of the etcd-compatible API, if enabled.
     pub(crate) etcd_listen: Option<SocketAddr>,
-    /// Whether the nodes enforce them.
+    /// Whether the nodes enforce NetworkPolicies.
     pub(crate) network_policies: bool,
     /// Whether the nodes serve Ingresses.
     pub(crate) ingress: bool,
-    /// Whether this server shows it.
+    /// Whether this server serves the dashboard.
     pub(crate) dashboard: bool,
     /// `None` with `--disable-agent`.
     pub(crate) node: Option<NodeConfig>,
     pub(crate) demo: bool,
-    pub(crate) snapshots: backup::snapshot::Settings,
-    pub(crate) sign_in: super::sign_in::Settings,
+    pub(crate) snapshots: backup::snapshot::SnapshotSettings,
+    pub(crate) sign_in: super::auth_config::AuthSettings,
     pub(crate) encryption: apiserver::EncryptionConfiguration,
     /// `None` without an audit log.
     pub(crate) audit: Option<apiserver::AuditSettings>,
-    pub(crate) waits: WaitArgs,
-    /// The values of `--disable`: names of manifests, too.
+    pub(crate) waits: TimeoutArgs,
+    /// The values of `--disable`: components and manifest names.
     pub(crate) disable: Vec<String>,
-    /// The nodes' folder for local volumes; `None` with `--disable local-storage`.
+    /// The nodes' directory for local volumes. `None` with `--disable local-storage`.
     pub(crate) local_storage: Option<String>,
     /// `None` with `--disable servicelb`.
     pub(crate) load_balancers: Option<controllers::AddressPool>,
-    /// Runs Helm for HelmCharts; `None` with `--disable helm-controller`.
+    /// The image that runs Helm for HelmCharts. `None` with `--disable helm-controller`.
     pub(crate) helm_image: Option<String>,
 }
 
 impl LocalServer for ServerConfig {
-    /// Takes over settings that the cluster has, or that were kept. A flag that says something else is an error, unless
-    /// this server is alone and may `change` them.
-    fn adopt(&mut self, settings: &Settings, change: bool) -> anyhow::Result<()> {
-        let settings = if change { self.given.over(settings)? } else { self.given.agree_with(settings)? };
+    /// Adopts the cluster's or the persisted settings. A conflicting flag is an error, unless `change` allows a single
+    /// server to override them.
+    fn adopt(&mut self, settings: &ClusterSettings, change: bool) -> anyhow::Result<()> {
+        let settings = if change {
+            self.cluster_flags.override_settings(settings)?
+        } else {
+            self.cluster_flags.check_against(settings)?
+        };
         self.node_ports = settings.node_ports();
         self.network = settings.network;
-        self.settle_in()
+        self.select_addresses()
     }
 
-    /// Where other servers reach this one; port 0 is none yet.
+    /// The address at which other servers reach this one. Port 0 means not yet bound.
     fn own_address(&self) -> String {
         SocketAddr::new(self.advertise, self.listen.port()).to_string()
     }
@@ -105,31 +109,32 @@ impl ServerConfig {
     }
 
     /// The settings that must be the same on every server.
-    pub(crate) fn cluster_settings(&self) -> Settings {
-        Settings { network: self.network.clone(), node_ports: (*self.node_ports.start(), *self.node_ports.end()) }
+    pub(crate) fn cluster_settings(&self) -> ClusterSettings {
+        ClusterSettings {
+            network: self.network.clone(),
+            node_ports: (*self.node_ports.start(), *self.node_ports.end()),
+        }
     }
 
-    /// Has this server be reached by the cluster's first address family: that is what the Service `kubernetes` leads to.
-    fn settle_in(&mut self) -> anyhow::Result<()> {
-        if !self.network.begins_with_ipv6() {
-            return address::check_ipv4(self.own, &self.wish);
+    /// Selects an advertise address in the primary IP family, because it becomes the endpoint of the `kubernetes`
+    /// Service.
+    fn select_addresses(&mut self) -> anyhow::Result<()> {
+        if !self.network.is_ipv6_primary() {
+            return address::check_ipv4(self.own, &self.address_source);
         }
         if self.listen.ip() == Ipv4Addr::UNSPECIFIED {
             self.listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
         }
         if self.advertise_given {
             let ip = self.advertise;
-            ensure!(
-                ip.is_ipv6(),
-                "--advertise-address {ip} is IPv4, and the first address family of this cluster is IPv6"
-            );
+            ensure!(ip.is_ipv6(), "--advertise-address {ip} is IPv4, but the cluster's primary IP family is IPv6");
         } else {
-            (self.advertise, self.front_wish) = address::by_ipv6(self.own, self.own6, &self.wish)?;
+            (self.advertise, self.advertise_source) = address::by_ipv6(self.own, self.own_ipv6, &self.address_source)?;
         }
-        if self.network.is_ipv6_alone() {
-            (self.own, self.wish) = address::by_ipv6(self.own, self.own6, &self.wish)?;
+        if self.network.is_ipv6_only() {
+            (self.own, self.address_source) = address::by_ipv6(self.own, self.own_ipv6, &self.address_source)?;
         }
-        self.node.as_mut().map_or(Ok(()), |node| node.settle_in(&self.network))
+        self.node.as_mut().map_or(Ok(()), |node| node.select_address(&self.network))
     }
 
     pub(crate) fn resolve(args: ServerArgs) -> anyhow::Result<Self> {
@@ -168,32 +173,22 @@ impl ServerConfig {
             disable_agent,
             demo,
         } = args;
-        ensure!(!(demo && disable_agent), "--demo needs a node on this box: leave out --disable-agent");
+        ensure!(!(demo && disable_agent), "--demo needs a node on this host: remove --disable-agent");
         let (node, token) = resolve_node(node)?;
-        let disable = switched_off(disable, &node.data_dir.join("server/manifests"));
-        let given = Given {
-            dns: Some(Addresses::last(cluster_dns)),
+        let disable = disabled_components(disable, &node.data_dir.join("server/manifests"));
+        let cluster_flags = ClusterFlags {
+            dns: Some(AddressPair::last(cluster_dns)),
             domain: cluster_domain,
             pods: network,
             no_kube_proxy: disable_kube_proxy,
             node_ports: service_node_port_range.as_deref().map(parse_port_range).transpose()?,
-            ..Given::ranges(cluster_cidr, service_cidr)
+            ..ClusterFlags::ranges(cluster_cidr, service_cidr)
         };
-        // Whether the flags agree with the cluster is for `adopt` to say.
-        let settings = match Kept::load(&node.data_dir).ok().flatten() {
-            Some(kept) => given.over(&kept.settings)?,
-            // A store of before settings were kept is of a cluster that had IPv4.
-            None if has_store(&node.data_dir) => given.over(&Given::defaults())?,
-            None => {
-                ensure!(
-                    !server.is_empty() || given.has_ranges() || !address::may_get_ipv4(node.ip, &node.wish, &uptime()),
-                    "this machine has just started and has no IPv4 address yet: a cluster that begins now would have IPv6 alone for \
-                     ever. If that is meant, say so with --cluster-cidr fd42::/48, or start it in a minute"
-                );
-                given.begin(node.ip)?
-            }
-        };
-        ensure!(!demo || settings.network.pods.is_own(), "--demo needs rk's own pod network: leave out --network");
+        let settings = cluster_settings(&cluster_flags, &node, !server.is_empty())?;
+        ensure!(
+            !demo || settings.network.pods.is_built_in(),
+            "--demo needs the built-in pod network: remove --network"
+        );
         let load_balancers = crate::addons::load_balancers::resolve(&disable, &load_balancer_pool, &settings.network)?;
         let mut config = Self {
             name: node.name.clone(),
@@ -202,14 +197,14 @@ impl ServerConfig {
             advertise: advertise_address.unwrap_or(node.ip),
             advertise_given: advertise_address.is_some(),
             own: node.ip,
-            own6: node.ip6,
-            wish: node.wish.clone(),
-            front_wish: node.wish.clone(),
-            tls_sans: tls_san.iter().map(|name| certified_name(name)).collect::<anyhow::Result<_>>()?,
+            own_ipv6: node.ip6,
+            address_source: node.address_source.clone(),
+            advertise_source: node.address_source.clone(),
+            tls_sans: tls_san.iter().map(|name| parse_tls_san(name)).collect::<anyhow::Result<_>>()?,
             cipher_suites: cipher_suites(&tls)?,
             node_ports: settings.node_ports(),
             network: settings.network,
-            given,
+            cluster_flags,
             agent_certificate_life: parse_life(&agent_certificate_life)?,
             servers: server.iter().map(|url| server_url(url)).collect::<anyhow::Result<_>>()?,
             token,
@@ -218,8 +213,8 @@ impl ServerConfig {
             kubeconfig_mode: file_mode(&write_kubeconfig_mode)?,
             kubeconfig_group: write_kubeconfig_group.map(|group| membership::kubeconfig::group(&group)).transpose()?,
             etcd_listen,
-            snapshots: backup::snapshot::Settings::resolve(snapshots.into(), &node.data_dir)?,
-            sign_in: super::sign_in::Settings::resolve(sign_in)?,
+            snapshots: backup::snapshot::SnapshotSettings::resolve(snapshots.into(), &node.data_dir)?,
+            sign_in: super::auth_config::AuthSettings::resolve(sign_in)?,
             encryption: super::encryption::resolve(encryption)?,
             audit: audit::resolve(audit, &node.data_dir)?,
             waits,
@@ -227,20 +222,38 @@ impl ServerConfig {
             helm_image: crate::addons::helm_charts::resolve(&disable, helm_job_image),
             local_storage: crate::addons::local_storage::resolve(&disable, default_local_storage_path, &node.data_dir)?,
             network_policies: !disable_network_policy,
-            ingress: crate::addons::ingress_class::is_wanted(&disable),
-            dashboard: crate::web::dashboard::is_wanted(&disable),
+            ingress: crate::addons::ingress_class::is_enabled(&disable),
+            dashboard: crate::web::dashboard::is_enabled(&disable),
             disable,
             node: (!disable_agent).then_some(node),
             demo,
         };
-        config.settle_in()?;
+        config.select_addresses()?;
         Ok(config)
     }
 }
 
-/// Parts that flags switch off, or marks as k3s's users make them for its own manifests: `traefik.yaml.skip`, where there is no
-/// `traefik.yaml` of somebody's that it could mean.
-fn switched_off(mut parts: Vec<String>, manifests: &Path) -> Vec<String> {
+/// The persisted settings with the flags applied, or those of a new cluster. `adopt` checks later whether the flags
+/// match the cluster.
+fn cluster_settings(flags: &ClusterFlags, node: &NodeConfig, is_joining: bool) -> anyhow::Result<ClusterSettings> {
+    match LocalClusterState::load(&node.data_dir).ok().flatten() {
+        Some(state) => flags.override_settings(&state.settings),
+        // A datastore that predates persisted settings belongs to an IPv4 cluster.
+        None if has_store(&node.data_dir) => flags.override_settings(&ClusterFlags::defaults()),
+        None => {
+            ensure!(
+                is_joining || flags.has_ranges() || !address::may_get_ipv4(node.ip, &node.address_source, &uptime()),
+                "this host has just booted and has no IPv4 address yet, so a new cluster would be permanently \
+                 IPv6-only: retry in a minute, or confirm IPv6-only with --cluster-cidr fd42::/48"
+            );
+            flags.for_new_cluster(node.ip)
+        }
+    }
+}
+
+/// Adds the components disabled by k3s-style skip files, such as `traefik.yaml.skip`, unless the user has a manifest of
+/// that name.
+fn disabled_components(mut parts: Vec<String>, manifests: &Path) -> Vec<String> {
     let is_there = |name: String| manifests.join(name).exists();
     let is_marked = |part: &&str| is_there(format!("{part}.yaml.skip")) && !is_there(format!("{part}.yaml"));
     parts.extend(["traefik", "local-storage"].into_iter().filter(is_marked).map(str::to_owned));
@@ -260,19 +273,20 @@ fn uptime() -> String {
     std::fs::read_to_string("/proc/uptime").unwrap_or_default()
 }
 
-/// Programs that write YAML anew make 420 of 0644: as a mode it lets somebody write who may not read.
+/// Parses an octal mode. Tools that rewrite YAML turn 0644 into 420, which is detected because it grants write without
+/// read access.
 fn file_mode(given: &str) -> anyhow::Result<u32> {
     let sound = |mode: &u32| *mode <= 0o777 && ![6, 3, 0].iter().any(|class| matches!((*mode >> class) & 0o7, 1..=3));
     let mode = u32::from_str_radix(given.trim_start_matches("0o"), 8).ok().filter(sound);
     mode.with_context(|| {
         let meant = given.parse::<u32>().ok().filter(sound);
-        let way_out = meant.map(|mode| format!(": give \"{mode:04o}\"")).unwrap_or_default();
-        format!("--write-kubeconfig-mode {given:?} is no octal mode of a file to be read{way_out}")
+        let way_out = meant.map(|mode| format!(": use \"{mode:04o}\"")).unwrap_or_default();
+        format!("--write-kubeconfig-mode {given:?} is not the octal mode of a readable file{way_out}")
     })
 }
 
-/// A name or address for the server's certificate, which says neither how nor at which port the server is reached.
-fn certified_name(given: &str) -> anyhow::Result<String> {
+/// Validates a SAN: a host name or IP address without scheme or port.
+fn parse_tls_san(given: &str) -> anyhow::Result<String> {
     let name = given.trim();
     let bare = name.trim_start_matches('[').trim_end_matches(']');
     if bare.parse::<IpAddr>().is_ok() {
@@ -283,8 +297,8 @@ fn certified_name(given: &str) -> anyhow::Result<String> {
     }
     let url = if name.contains("://") { name.to_owned() } else { format!("https://{name}") };
     let host = url::Url::parse(&url).ok().and_then(|url| Some(url.host_str()?.trim_matches(['[', ']']).to_owned()));
-    let way_out = host.map(|host| format!(": give {host}")).unwrap_or_default();
-    bail!("--tls-san {given:?} is neither a host name nor an address{way_out}")
+    let way_out = host.map(|host| format!(": use {host}")).unwrap_or_default();
+    bail!("--tls-san {given:?} is neither a host name nor an IP address{way_out}")
 }
 
 fn read_token(path: Option<PathBuf>) -> anyhow::Result<Option<String>> {
@@ -309,41 +323,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_for_k3ss_own_manifests_switch_parts_off() {
+    fn k3s_skip_files_disable_components() {
         let folder = std::env::temp_dir().join(format!("rk-switched-off-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         for file in ["traefik.yaml.skip", "local-storage.yaml.skip", "local-storage.yaml", "own.yaml.skip"] {
             std::fs::write(folder.join(file), "").unwrap();
         }
-        let parts = switched_off(vec!["dashboard".to_owned()], &folder);
+        let parts = disabled_components(vec!["dashboard".to_owned()], &folder);
         std::fs::remove_dir_all(&folder).unwrap();
         assert_eq!(parts, ["dashboard", "traefik"], "who has such a file himself means that");
     }
 
     #[test]
-    fn a_mode_that_became_a_decimal_number_is_refused() {
+    fn rejects_a_mode_converted_to_decimal() {
         for (given, mode) in [("0600", 0o600), ("644", 0o644), ("0o640", 0o640), ("700", 0o700)] {
             assert_eq!(file_mode(given).unwrap(), mode);
         }
-        for (bad, end) in [("420", ": give \"0644\""), ("384", ": give \"0600\""), ("u=rw", "read"), ("01644", "read")]
-        {
+        for (bad, end) in [("420", ": use \"0644\""), ("384", ": use \"0600\""), ("u=rw", "file"), ("01644", "file")] {
             let error = file_mode(bad).unwrap_err().to_string();
             assert!(error.contains(bad) && error.ends_with(end), "{error}");
         }
     }
 
     #[test]
-    fn a_certificate_is_for_names_and_addresses() {
+    fn tls_san_must_be_a_name_or_address() {
         for (given, name) in
             [("k8s.lab", "k8s.lab"), ("*.lab", "*.lab"), ("10.0.0.1", "10.0.0.1"), ("[fd00::1]", "fd00::1")]
         {
-            assert_eq!(certified_name(given).unwrap(), name);
+            assert_eq!(parse_tls_san(given).unwrap(), name);
         }
         for (bad, name) in
             [("https://k8s.lab:6443", "k8s.lab"), ("k8s.lab:6443", "k8s.lab"), ("https://[fd00::1]/", "fd00::1")]
         {
-            let error = certified_name(bad).unwrap_err().to_string();
-            assert!(error.contains(bad) && error.ends_with(&format!(": give {name}")), "{error}");
+            let error = parse_tls_san(bad).unwrap_err().to_string();
+            assert!(error.contains(bad) && error.ends_with(&format!(": use {name}")), "{error}");
         }
     }
 
@@ -356,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn lives_of_certificates_are_durations_of_some_length() {
+    fn certificate_lifetime_has_a_minimum() {
         assert_eq!(parse_life("36h").unwrap(), SignedDuration::from_hours(36));
         for bad in ["", "1", "9s", "-5h", "a year"] {
             assert!(parse_life(bad).unwrap_err().to_string().contains("--agent-certificate-life"), "{bad}");

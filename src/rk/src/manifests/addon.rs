@@ -1,11 +1,11 @@
-//! AddOns (`k3s.cattle.io/v1`): `kubectl get addons -A` shows which files of the folder were applied, as on k3s. Their kind is there as
-//! soon as there is a file.
+//! Addon objects (`k3s.cattle.io/v1`), which record the applied files for `kubectl get addons -A`, as in k3s. The CRD
+//! is created with the first file. This module also removes the objects of disabled files.
 
-use super::object::{Object, objects};
-use super::pending::Queue;
-use super::send::{self, Refusal};
-use super::{PAUSES, supply};
-use crate::addons::local_storage::is_part;
+use super::object::{ManifestObject, objects};
+use super::pending::ApplyQueue;
+use super::send::{self, ApplyError};
+use super::{BACKOFF_RANGE, create_missing};
+use crate::addons::local_storage::is_component;
 use client::backoff::Backoff;
 use kube::Client;
 use kube::core::TypeMeta;
@@ -14,29 +14,29 @@ use sha2::{Digest, Sha256};
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-/// Whether `--disable` names the file without its ending, or a folder that it is in.
-pub(super) fn is_disabled(top: &Path, names: &[String], file: &Path) -> bool {
-    let path = file.strip_prefix(top).unwrap_or(file).with_extension("");
+/// Whether `--disable` names the file, without its extension, or a parent directory.
+pub(super) fn is_disabled(root: &Path, names: &[String], file: &Path) -> bool {
+    let path = file.strip_prefix(root).unwrap_or(file).with_extension("");
     let is_named = |part: &Path| {
-        // Files that are called like a part of rk are somebody's own all the same.
-        let mut own = names.iter().filter(|name| !name.is_empty() && !is_part(name));
+        // A user's file is not disabled just because it is named like an rk component.
+        let mut own = names.iter().filter(|name| !name.is_empty() && !is_component(name));
         own.any(|name| Path::new(name) == part)
     };
     path.file_name().is_some_and(|name| is_named(Path::new(name)))
         || path.parent().is_some_and(|folder| folder.ancestors().any(is_named))
 }
 
-/// What `--disable` names and is neither a part of rk nor among the `disabled` files. It may be a file of another server.
-pub(super) fn unknown<'n>(top: &Path, names: &'n [String], disabled: &[PathBuf]) -> Vec<&'n str> {
-    let is_file = |name: &String| disabled.iter().any(|file| is_disabled(top, std::slice::from_ref(name), file));
-    let unknown = names.iter().filter(|name| !name.is_empty() && !is_part(name) && !is_file(name));
+/// The `--disable` values that match neither a component nor a `disabled` file. They may name files on another server.
+pub(super) fn unknown<'n>(root: &Path, names: &'n [String], disabled: &[PathBuf]) -> Vec<&'n str> {
+    let is_file = |name: &String| disabled.iter().any(|file| is_disabled(root, std::slice::from_ref(name), file));
+    let unknown = names.iter().filter(|name| !name.is_empty() && !is_component(name) && !is_file(name));
     unknown.map(String::as_str).collect()
 }
 
-/// What is noted of a file once all of it is applied. `None`: its name can be no object's. Files of one name in several folders
-/// are told apart, or one that is disabled would take the others' notes for its own.
-pub(super) fn record(top: &Path, file: &Path, content: &[u8]) -> Option<Object> {
-    let name = file.strip_prefix(top).unwrap_or(file).with_extension("").to_str()?.replace('/', ".");
+/// The Addon for a fully applied file, or `None` if its name is invalid. The name includes the subdirectory, so that
+/// disabling one file does not affect another of the same name.
+pub(super) fn record(root: &Path, file: &Path, content: &[u8]) -> Option<ManifestObject> {
+    let name = file.strip_prefix(root).unwrap_or(file).with_extension("").to_str()?.replace('/', ".");
     if !objects::names::dns1123_subdomain(&name).is_empty() {
         return None;
     }
@@ -49,77 +49,78 @@ pub(super) fn record(top: &Path, file: &Path, content: &[u8]) -> Option<Object> 
         "spec": {"source": file.display().to_string(), "checksum": checksum},
     });
     let types = TypeMeta { api_version: version.to_owned(), kind: kind.to_owned() };
-    Some(Object { line: 1, types, namespace: Some(namespace.to_owned()), name, body: body.to_string() })
+    Some(ManifestObject { line: 1, types, namespace: Some(namespace.to_owned()), name, body: body.to_string() })
 }
 
-/// Makes their kind before the first of them.
-pub(super) async fn define(client: &Client, queue: &Queue, is_defined: &mut bool) {
+/// Creates the Addon CRD before the first Addon.
+pub(super) async fn define(client: &Client, queue: &ApplyQueue, is_defined: &mut bool) {
     if !*is_defined && !queue.is_empty() {
-        *is_defined = supply(client, embedded::ADDON_DEFINITION).await.is_ok();
+        *is_defined = create_missing(client, embedded::ADDON_DEFINITION).await.is_ok();
     }
 }
 
-/// What makes an object another one: group, kind, namespace, name.
-type Identity = [String; 4];
+/// Group, kind, namespace and name.
+type ObjectId = [String; 4];
 
-fn identity(object: &Object) -> Identity {
+fn identity(object: &ManifestObject) -> ObjectId {
     let group = object.types.api_version.rsplit_once('/').map_or("", |(group, _)| group);
     let namespace = object.namespace.as_deref().unwrap_or("default");
     [group, object.types.kind.as_str(), namespace, object.name.as_str()].map(str::to_owned)
 }
 
-/// The objects of a file, and what is noted of it.
-fn parts(top: &Path, file: &Path) -> (Vec<Object>, Option<Object>) {
+/// The objects of a file, and its Addon.
+fn read_file(root: &Path, file: &Path) -> (Vec<ManifestObject>, Option<ManifestObject>) {
     let content = std::fs::read(file).unwrap_or_default();
     let text = objects::yaml::lossy_text(&content).into_owned() + "\n";
-    (objects(&text).into_iter().flatten().collect(), record(top, file, &content))
+    (objects(&text).into_iter().flatten().collect(), record(root, file, &content))
 }
 
-/// Removes what disabled files have made, once, unless `wanted` files have it as well. The files stay for the day on which they are
-/// wanted again.
-pub(super) async fn withdraw(client: &Client, top: &Path, files: Vec<PathBuf>, wanted: Vec<PathBuf>) {
+/// Deletes the objects of disabled files once, except those that `wanted` files also define. The files themselves are
+/// kept.
+pub(super) async fn withdraw(client: &Client, root: &Path, files: Vec<PathBuf>, wanted: Vec<PathBuf>) {
     if files.is_empty() {
         return;
     }
-    let all = wanted.iter().map(|file| parts(top, file)).flat_map(|(found, record)| found.into_iter().chain(record));
-    let kept: HashSet<Identity> = all.map(|object| identity(&object)).collect();
+    let all =
+        wanted.iter().map(|file| read_file(root, file)).flat_map(|(found, record)| found.into_iter().chain(record));
+    let kept: HashSet<ObjectId> = all.map(|object| identity(&object)).collect();
     for file in files {
-        let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
-        while let Err(refusal) = withdraw_one(client, top, &file, &kept).await {
-            tracing::debug!(file = %file.display(), %refusal, "a disabled manifest is withdrawn later");
+        let mut backoff = Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
+        while let Err(refusal) = withdraw_one(client, root, &file, &kept).await {
+            tracing::debug!(file = %file.display(), %refusal, "cannot delete the objects of a disabled manifest; retrying");
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 }
 
-async fn withdraw_one(client: &Client, top: &Path, file: &Path, kept: &HashSet<Identity>) -> Result<(), Refusal> {
-    let (found, Some(record)) = parts(top, file) else { return Ok(()) };
+async fn withdraw_one(client: &Client, root: &Path, file: &Path, kept: &HashSet<ObjectId>) -> Result<(), ApplyError> {
+    let (found, Some(record)) = read_file(root, file) else { return Ok(()) };
     match send::exists(client, &record).await {
         Ok(true) => {}
-        Err(refusal) if refusal.passes => return Err(refusal),
+        Err(refusal) if refusal.is_transient => return Err(refusal),
         Ok(false) | Err(_) => return Ok(()),
     }
-    // What came last may need what came first.
-    let going: Vec<&Object> = found.iter().rev().filter(|object| goes(object, kept)).collect();
+    // Delete in reverse order, because later objects may depend on earlier ones.
+    let going: Vec<&ManifestObject> = found.iter().rev().filter(|object| should_delete(object, kept)).collect();
     for object in going {
         remove(client, file, object).await?;
     }
-    tracing::info!(file = %file.display(), "what a disabled manifest has made is removed");
-    // `a/b.yaml` and `a.b.yaml` share it.
+    tracing::info!(file = %file.display(), "deleted the objects of a disabled manifest");
+    // `a/b.yaml` and `a.b.yaml` share one Addon.
     if kept.contains(&identity(&record)) { Ok(()) } else { send::delete(client, &record).await }
 }
 
-/// With namespaces and definitions would go what others have put there.
-fn goes(object: &Object, kept: &HashSet<Identity>) -> bool {
+/// Namespaces and CRDs are kept, because deleting them would delete other objects too.
+fn should_delete(object: &ManifestObject, kept: &HashSet<ObjectId>) -> bool {
     !["Namespace", "CustomResourceDefinition"].contains(&object.types.kind.as_str())
         && !kept.contains(&identity(object))
 }
 
-/// What cannot be removed keeps nothing else back.
-async fn remove(client: &Client, file: &Path, object: &Object) -> Result<(), Refusal> {
+/// A permanent failure is logged and does not block the other deletions.
+async fn remove(client: &Client, file: &Path, object: &ManifestObject) -> Result<(), ApplyError> {
     match send::delete(client, object).await {
-        Err(refusal) if !refusal.passes => {
-            tracing::warn!(file = %file.display(), name = object.name, %refusal, "not removed");
+        Err(refusal) if !refusal.is_transient => {
+            tracing::warn!(file = %file.display(), name = object.name, %refusal, "cannot delete an object of a disabled manifest; skipping it");
             Ok(())
         }
         done => done,
@@ -134,7 +135,7 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
 
     #[test]
-    fn files_and_folders_are_disabled_by_name_but_not_for_parts_of_rk() {
+    fn disables_files_and_directories_but_not_by_component_name() {
         let names = ["shop", "lab/old", "traefik", ""].map(str::to_owned);
         let ask = |file: &str| is_disabled(Path::new("/m"), &names, &Path::new("/m").join(file));
         assert!(ask("shop.yaml") && ask("sub/shop.json") && ask("shop/a.yaml") && ask("lab/old/deep/a.yaml"));
@@ -142,14 +143,14 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_name_is_found_out() {
+    fn detects_an_unknown_disable_value() {
         let names = ["shop", "lab", "treafik", "traefik", ""].map(str::to_owned);
         let files = ["/m/shop.yaml", "/m/lab/a.yaml"].map(PathBuf::from);
         assert_eq!(unknown(Path::new("/m"), &names, &files), ["treafik"]);
     }
 
     #[test]
-    fn a_file_is_noted_by_its_name_with_its_checksum() {
+    fn addon_has_the_file_name_and_checksum() {
         let record = |file: &str| record(Path::new("/m"), &Path::new("/m").join(file), b"");
         let noted = record("shop.yaml").unwrap();
         assert_eq!((noted.name.as_str(), noted.namespace.as_deref()), ("shop", Some("kube-system")));
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disabled_file_takes_back_what_it_alone_has_made() {
+    async fn disabling_a_file_deletes_only_its_own_objects() {
         let api = FakeApi::new();
         for (name, writer) in [("made", "rk-manifests"), ("shared", "rk-manifests"), ("own", "kubectl")] {
             api.put(&map(name, writer)).unwrap();
@@ -183,14 +184,16 @@ mod tests {
         };
         let read = |text: &str| objects(text).into_iter().map(Result::unwrap).collect::<Vec<_>>();
         let shared = text(&["shared"]).replace("name:", "namespace: default, name:");
-        let kept: HashSet<Identity> = read(&shared).iter().map(identity).collect();
-        for object in read(&text(&["made", "shared", "own", "missing"])).iter().filter(|object| goes(object, &kept)) {
+        let kept: HashSet<ObjectId> = read(&shared).iter().map(identity).collect();
+        for object in
+            read(&text(&["made", "shared", "own", "missing"])).iter().filter(|object| should_delete(object, &kept))
+        {
             remove(&api.client(), Path::new("/m/shop.yaml"), object).await.unwrap();
         }
         let mut left: Vec<_> = api.list::<ConfigMap>().into_iter().filter_map(|map| map.metadata.name).collect();
         left.sort();
         assert_eq!(left, ["own", "shared"]);
         let space = read("{apiVersion: v1, kind: Namespace, metadata: {name: shop}}\n");
-        assert!(!goes(&space[0], &HashSet::new()), "others may have put something there");
+        assert!(!should_delete(&space[0], &HashSet::new()), "others may have put something there");
     }
 }

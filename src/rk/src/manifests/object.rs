@@ -1,34 +1,35 @@
-//! What a manifest says is to be there: pure, from a file's text to objects that can be sent.
+//! Parses a manifest file into objects to apply.
 
 use kube::core::TypeMeta;
 use objects::yaml::{self, Node};
 
-/// What servers note about objects. Files saved with `kubectl get -o yaml` have them; none can be asked for.
-const NOTED: [&str; 6] = ["creationTimestamp", "generation", "managedFields", "resourceVersion", "selfLink", "uid"];
+/// Server-set metadata, as in the output of `kubectl get -o yaml`. It is stripped before applying.
+const SERVER_SET_FIELDS: [&str; 6] =
+    ["creationTimestamp", "generation", "managedFields", "resourceVersion", "selfLink", "uid"];
 
 /// One object to be applied.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Object {
-    /// Of the file, where the object begins.
+pub(super) struct ManifestObject {
+    /// The line on which the object starts.
     pub(super) line: usize,
     pub(super) types: TypeMeta,
     pub(super) namespace: Option<String>,
     pub(super) name: String,
-    /// YAML of one line; the API server reads it by the kind's schema.
+    /// Single-line YAML. The API server interprets it with the kind's schema.
     pub(super) body: String,
 }
 
-/// Why a part of a file is none.
+/// Why a document is not an object.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unreadable {
+pub(super) enum ParseError {
     #[error(transparent)]
     Yaml(#[from] yaml::Error),
     #[error("line {line}: the object has no {what}")]
     Missing { line: usize, what: &'static str },
 }
 
-/// All objects of a file in their order, those of lists too, and what is wrong with the others.
-pub(super) fn objects(text: &str) -> Vec<Result<Object, Unreadable>> {
+/// The objects of a file in order, with lists expanded, and errors for invalid documents.
+pub(super) fn objects(text: &str) -> Vec<Result<ManifestObject, ParseError>> {
     let mut found = Vec::new();
     for part in yaml::documents(text) {
         match yaml::read(part.text, part.first_line) {
@@ -39,21 +40,22 @@ pub(super) fn objects(text: &str) -> Vec<Result<Object, Unreadable>> {
     found
 }
 
-/// What is no UTF-8 has a sign in its place, as from kubectl. That harms no comment, but of an object somebody must know.
-pub(super) fn lost_letters(file: &[u8], found: &[Result<Object, Unreadable>]) -> Option<yaml::Error> {
+/// Invalid UTF-8 is replaced with U+FFFD, as in kubectl. Returns the error if that affected an object and not just a
+/// comment.
+pub(super) fn encoding_error(file: &[u8], found: &[Result<ManifestObject, ParseError>]) -> Option<yaml::Error> {
     let is_lost = found.iter().flatten().any(|object| object.body.contains('\u{fffd}'));
     yaml::text(file).err().filter(|_| is_lost)
 }
 
-/// `types`: of a list's items, where they do not say themselves.
-fn add(node: &Node<'_>, types: Option<&TypeMeta>, found: &mut Vec<Result<Object, Unreadable>>) {
+/// `types` is the default apiVersion and kind for the items of a list.
+fn add(node: &Node<'_>, types: Option<&TypeMeta>, found: &mut Vec<Result<ManifestObject, ParseError>>) {
     let own = |field: &str| Some(node.at(&[field])?.text().ok()?.to_owned());
-    let missing = |what| Unreadable::Missing { line: node.line, what };
+    let missing = |what| ParseError::Missing { line: node.line, what };
     let api_version = own("apiVersion").or_else(|| Some(types?.api_version.clone()));
     let kind = own("kind").or_else(|| Some(types?.kind.clone()));
     let types = match (api_version, kind) {
         (Some(api_version), Some(kind)) => TypeMeta { api_version, kind },
-        // Not a mapping at all, or one without the field.
+        // The document is not a mapping, or it lacks the field.
         (None, _) => return found.push(Err(node.members().err().map_or(missing("apiVersion"), Into::into))),
         (_, None) => return found.push(Err(missing("kind"))),
     };
@@ -67,9 +69,9 @@ fn add(node: &Node<'_>, types: Option<&TypeMeta>, found: &mut Vec<Result<Object,
     let Some(name) = node.at(&["metadata", "name"]).and_then(|name| name.text().ok()) else {
         return found.push(Err(missing("metadata.name")));
     };
-    let is_sent = |path: &[&str]| !matches!(path, ["metadata", field] if NOTED.contains(field));
+    let is_sent = |path: &[&str]| !matches!(path, ["metadata", field] if SERVER_SET_FIELDS.contains(field));
     let namespace = node.at(&["metadata", "namespace"]).and_then(|namespace| namespace.text().ok()).map(str::to_owned);
-    let object = |body| Object { line: node.line, namespace, name: name.to_owned(), types, body };
+    let object = |body| ManifestObject { line: node.line, namespace, name: name.to_owned(), types, body };
     found.push(node.flow(&is_sent).map(object).map_err(Into::into));
 }
 
@@ -78,7 +80,7 @@ mod tests {
     use super::*;
 
     fn names(text: &str) -> Vec<String> {
-        let told = |found: Result<Object, Unreadable>| match found {
+        let told = |found: Result<ManifestObject, ParseError>| match found {
             Ok(object) => format!("{}: {} {}", object.line, object.types.kind, object.name),
             Err(error) => error.to_string(),
         };
@@ -86,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_their_items() {
+    fn expands_lists() {
         let list = "apiVersion: v1\nkind: List\nitems:\n- {apiVersion: v1, kind: Secret, metadata: {name: a}}\n- apiVersion: v1\n  kind: ConfigMapList\n  items: [{metadata: {name: b}}]\n";
         assert_eq!(names(list), ["4: Secret a", "7: ConfigMap b"]);
         assert!(names("{apiVersion: v1, kind: List, items: []}").is_empty());
@@ -94,8 +96,8 @@ mod tests {
     }
 
     #[test]
-    fn letters_are_lost_where_they_count() {
-        let lost = |file: &[u8]| lost_letters(file, &objects(&yaml::lossy_text(file)));
+    fn reports_invalid_utf8_only_inside_objects() {
+        let lost = |file: &[u8]| encoding_error(file, &objects(&yaml::lossy_text(file)));
         let object = b"apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n".to_vec();
         assert_eq!(lost(&[&object[..], b"data: {a: M\xfcller}\n"].concat()), Some(yaml::Error::Encoding { line: 4 }));
         assert_eq!(lost(&[&object[..], b"# M\xfcller\n"].concat()), None);
@@ -103,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_keeps_no_other_object_back() {
+    fn invalid_document_does_not_block_others() {
         let text = "apiVersion: v1\nkind: Secret\nmetadata: {name: a}\n---\na: [\n---\n- b\n---\nkind: Secret\n---\napiVersion: v1\nkind: Secret\nmetadata: {generateName: x}\n---\napiVersion: v1\nkind: Secret\nmetadata: {name: z}\n";
         let found = names(text);
         assert_eq!(found.len(), 6, "{found:?}");
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_servers_noted_is_not_asked_for() {
+    fn strips_server_set_metadata() {
         let text = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a, uid: u, resourceVersion: \"7\", managedFields: [{}]}\ndata: {uid: x, on: on}\n";
         let Some(Ok(object)) = objects(text).pop() else { panic!("an object") };
         assert_eq!(

@@ -1,9 +1,9 @@
-//! The manifests that k3s puts into its folder at each start. Who copies that folder to rk's brings them along, and rk has all of it built
-//! in: applied, they would fight with its own parts.
+//! Recognizes the manifests that k3s packages. They come along when a k3s manifests directory is copied, and would
+//! conflict with rk's built-in components.
 
 use std::path::Path;
 
-/// How such a file's path ends, and what stands in it in all versions of k3s. Others' files may be called the same.
+/// A path suffix and a string that the file contains in every k3s version. The name alone could also be a user's file.
 const FILES: [(&str, &str); 12] = [
     ("ccm.yaml", "k3s-cloud-controller-manager"),
     ("coredns.yaml", "coredns-coredns:"),
@@ -19,8 +19,7 @@ const FILES: [(&str, &str); 12] = [
     ("traefik.yaml", "%{KUBERNETES_API}%/static/charts/traefik"),
 ];
 
-/// Whether it is one of them.
-pub(super) fn is_k3ss(file: &Path, text: &str) -> bool {
+pub(super) fn is_k3s_packaged(file: &Path, text: &str) -> bool {
     FILES.iter().any(|(name, part)| file.ends_with(name) && text.contains(part))
 }
 
@@ -29,8 +28,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_people_that_are_called_the_same_are_theirs() {
-        let ask = |name: &str, text: &str| is_k3ss(&Path::new("/m").join(name), text);
+    fn user_files_with_the_same_name_are_not_matched() {
+        let ask = |name: &str, text: &str| is_k3s_packaged(&Path::new("/m").join(name), text);
         let chart = "spec:\n  chart: https://%{KUBERNETES_API}%/static/charts/traefik-39.0.501.tgz\n";
         assert!(ask("traefik.yaml", chart) && ask("copied/traefik.yaml", chart));
         assert!(!ask("traefik.yaml", "kind: HelmChartConfig\n") && !ask("my-traefik.yaml", chart));

@@ -1,49 +1,49 @@
-//! Objects that are still to be made. Whatever order they stand in, each is tried again once another one was made, for that
-//! may be its namespace or its definition.
+//! The queue of objects that are not applied yet. Order does not matter: each success retries the rest, because it may
+//! have created their namespace or CRD.
 
-use super::object::Object;
-use super::send::{self, Owner, Refusal};
+use super::object::ManifestObject;
+use super::send::{self, ApplyError, FieldOwner};
 use kube::Client;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// An object of a file that is not there yet.
-pub(super) struct Pending {
+/// An object that is not applied yet.
+pub(super) struct PendingObject {
     file: Arc<Path>,
-    object: Object,
-    /// It says that all before it of the same file is there.
+    object: ManifestObject,
+    /// Whether this is the file's Addon, which is applied after all its other objects.
     is_record: bool,
-    refusal: Option<Refusal>,
-    /// What was last said about it.
-    told: Option<String>,
+    refusal: Option<ApplyError>,
+    /// The last error that was reported.
+    reported: Option<String>,
 }
 
-/// What somebody has to see to.
+/// A failure to report to the administrator.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Complaint {
+pub(super) struct ApplyFailure {
     pub(super) file: PathBuf,
     pub(super) text: String,
 }
 
 #[derive(Default)]
-pub(super) struct Queue(Vec<Pending>);
+pub(super) struct ApplyQueue(Vec<PendingObject>);
 
-impl Queue {
-    /// Takes the objects of a file in the place of those it had.
-    pub(super) fn replace(&mut self, file: &Path, objects: Vec<Object>, record: Option<Object>) {
+impl ApplyQueue {
+    /// Replaces the pending objects of a file.
+    pub(super) fn replace(&mut self, file: &Path, objects: Vec<ManifestObject>, record: Option<ManifestObject>) {
         let file: Arc<Path> = file.into();
         self.0.retain(|pending| pending.file != file);
         let objects = objects.into_iter().map(|object| (object, false)).chain(record.map(|object| (object, true)));
-        self.0.extend(objects.map(|(object, is_record)| Pending {
+        self.0.extend(objects.map(|(object, is_record)| PendingObject {
             file: Arc::clone(&file),
             object,
             is_record,
             refusal: None,
-            told: None,
+            reported: None,
         }));
     }
 
-    /// Who removes a file wants nothing of it any more; what it has made stays, as with k3s.
+    /// Drops the pending objects of removed files. As in k3s, objects that were already applied are kept.
     pub(super) fn drop_removed(&mut self) {
         self.0.retain(|pending| pending.file.exists());
     }
@@ -52,22 +52,22 @@ impl Queue {
         self.0.is_empty()
     }
 
-    /// Whether something of this file is not there yet.
+    /// Whether any object of this file is pending.
     pub(super) fn waits_for(&self, file: &Path) -> bool {
         self.0.iter().any(|pending| *pending.file == *file)
     }
 
-    /// Makes what can be made.
-    pub(super) async fn work(&mut self, client: &Client) {
+    /// Applies objects until no more succeed.
+    pub(super) async fn apply_pending(&mut self, client: &Client) {
         loop {
             let before = self.0.len();
             for mut pending in std::mem::take(&mut self.0) {
-                // Those of a file stand together.
+                // The objects of a file are adjacent in the queue.
                 if pending.is_record && self.0.last().is_some_and(|last| last.file == pending.file) {
                     self.0.push(pending);
                     continue;
                 }
-                if let Err(refusal) = send::apply(client, &pending.object, Owner::Manifest).await {
+                if let Err(refusal) = send::apply(client, &pending.object, FieldOwner::Manifest).await {
                     pending.refusal = Some(refusal);
                     self.0.push(pending);
                 }
@@ -78,23 +78,23 @@ impl Queue {
         }
     }
 
-    pub(super) fn has_news(&self) -> bool {
-        self.0.iter().any(|pending| pending.told != pending.refusal.as_ref().map(|refusal| refusal.reason.clone()))
+    pub(super) fn has_unreported(&self) -> bool {
+        self.0.iter().any(|pending| pending.reported != pending.refusal.as_ref().map(|refusal| refusal.reason.clone()))
     }
 
-    /// What has not been said yet.
-    pub(super) fn news(&mut self) -> Vec<Complaint> {
+    /// The failures that have not been reported yet.
+    pub(super) fn take_unreported(&mut self) -> Vec<ApplyFailure> {
         let mut news = Vec::new();
-        for Pending { file, object, refusal, told, .. } in &mut self.0 {
+        for PendingObject { file, object, refusal, reported, .. } in &mut self.0 {
             let reason = refusal.as_ref().map(|refusal| refusal.reason.clone());
-            if *told == reason {
+            if *reported == reason {
                 continue;
             }
-            told.clone_from(&reason);
+            reported.clone_from(&reason);
             let namespace = object.namespace.as_ref().map(|namespace| format!("{namespace}/")).unwrap_or_default();
             let (line, kind, name) = (object.line, &object.types.kind, &object.name);
             let text = format!("line {line}: {kind} {namespace}{name}: {}", reason.unwrap_or_default());
-            news.push(Complaint { file: file.to_path_buf(), text });
+            news.push(ApplyFailure { file: file.to_path_buf(), text });
         }
         news
     }

@@ -1,23 +1,23 @@
-//! One object to the API server, by server-side apply.
+//! Applies or deletes one manifest object, using server-side apply.
 
-use super::object::Object;
+use super::object::ManifestObject;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use kube::api::{DeleteParams, DynamicObject, GetParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::core::{GroupVersionKind, Request};
 use kube::discovery::{Scope, pinned_kind};
 use kube::{Client, Error};
 
-/// Whose the fields are that a manifest sets.
+/// The field manager to apply as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Owner {
-    /// The manifest, which is applied again when it changes.
+pub(super) enum FieldOwner {
+    /// rk, which reapplies the manifest when it changes.
     Manifest,
-    /// The cluster's owner, as if he had applied it: rk writes it once. A newer one, such as the Gateway API's own
-    /// definitions, `kubectl apply --server-side` then puts in its place without a conflict.
+    /// kubectl's field manager, for objects that rk creates once. An administrator can then upgrade them, for example
+    /// the Gateway API CRDs, with `kubectl apply --server-side` and get no conflict.
     User,
 }
 
-impl Owner {
+impl FieldOwner {
     fn manager(self) -> &'static str {
         match self {
             Self::Manifest => "rk-manifests",
@@ -26,63 +26,63 @@ impl Owner {
     }
 }
 
-/// Why an object was not made.
+/// Why an object was not applied.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
-pub(super) struct Refusal {
+pub(super) struct ApplyError {
     pub(super) reason: String,
-    /// It is no fault of the object: the server was stopping, busy or out of reach.
-    pub(super) passes: bool,
+    /// The server was stopping, overloaded or unreachable. The object is not at fault.
+    pub(super) is_transient: bool,
 }
 
-impl From<Error> for Refusal {
+impl From<Error> for ApplyError {
     fn from(error: Error) -> Self {
         match error {
             Error::Api(status) => {
-                Self { passes: status.code == 429 || status.code >= 500, reason: status.message.clone() }
+                Self { is_transient: status.code == 429 || status.code >= 500, reason: status.message.clone() }
             }
-            Error::BuildRequest(error) => Self { reason: error.to_string(), passes: false },
-            other => Self { reason: other.to_string(), passes: true },
+            Error::BuildRequest(error) => Self { reason: error.to_string(), is_transient: false },
+            other => Self { reason: other.to_string(), is_transient: true },
         }
     }
 }
 
-/// What is made anew, as by k3s, where its file has changed this field, which may not change. Nothing that holds data is among them.
-const REPLACED: [(&str, &str, &str); 4] = [
+/// Kinds that are deleted and recreated when this immutable field changes, as in k3s.
+const RECREATABLE: [(&str, &str, &str); 4] = [
     ("apps/v1", "DaemonSet", "spec.selector"),
     ("apps/v1", "Deployment", "spec.selector"),
     ("batch/v1", "Job", "spec.template"),
     ("v1", "Secret", "type"),
 ];
 
-const IN_THE_WAY: &str = "a field that may not change is another, and the former object is still there: it waits for its finalizers, or no \
-                          manifest has made it";
+const RECREATE_BLOCKED: &str = "an immutable field changed, but the old object was not deleted: it is waiting for finalizers, or it was \
+     not created by a manifest";
 
-pub(super) async fn apply(client: &Client, object: &Object, owner: Owner) -> Result<(), Refusal> {
+pub(super) async fn apply(client: &Client, object: &ManifestObject, owner: FieldOwner) -> Result<(), ApplyError> {
     match put(client, object, owner).await {
-        Err(refusal) if owner == Owner::Manifest && is_replaced(object, &refusal.reason) => {
-            could_be_made(client, object).await?;
+        Err(failure) if owner == FieldOwner::Manifest && needs_recreate(object, &failure.reason) => {
+            dry_run_create(client, object).await?;
             delete(client, object).await?;
-            put(client, object, owner).await.map_err(|refusal| match is_replaced(object, &refusal.reason) {
-                true => Refusal { reason: IN_THE_WAY.to_owned(), ..refusal },
-                false => refusal,
+            put(client, object, owner).await.map_err(|failure| match needs_recreate(object, &failure.reason) {
+                true => ApplyError { reason: RECREATE_BLOCKED.to_owned(), ..failure },
+                false => failure,
             })
         }
         done => done,
     }
 }
 
-fn is_replaced(object: &Object, reason: &str) -> bool {
-    // The data of a Secret that is `immutable` was meant to stay, and a webhook may call other fields immutable.
+fn needs_recreate(object: &ManifestObject, reason: &str) -> bool {
+    // Do not recreate a Secret with `immutable: true`, or for other fields that a webhook calls immutable.
     let is_fixed = reason.contains(": field is immutable") && !reason.contains("field is immutable when");
     let types = (object.types.api_version.as_str(), object.types.kind.as_str());
-    let mut fields = REPLACED.iter().filter(|(version, kind, _)| (*version, *kind) == types);
+    let mut fields = RECREATABLE.iter().filter(|(version, kind, _)| (*version, *kind) == types);
     is_fixed && fields.any(|(_, _, field)| reason.contains(&format!("{field}: Invalid value: ")))
 }
 
-/// Whether nothing keeps it from being made but the former one, with its name and its part of a quota: these are looked at last, after
-/// validation and webhooks.
-async fn could_be_made(client: &Client, object: &Object) -> Result<(), Refusal> {
+/// Checks that only the old object's name and quota usage prevent creation. The server checks both after validation and
+/// webhooks.
+async fn dry_run_create(client: &Client, object: &ManifestObject) -> Result<(), ApplyError> {
     let parameters = PostParams { dry_run: true, ..PostParams::default() };
     let request = Request::new(path(client, object).await?).create(&parameters, object.body.clone().into_bytes());
     let mut request = request.map_err(Error::BuildRequest)?;
@@ -92,14 +92,19 @@ async fn could_be_made(client: &Client, object: &Object) -> Result<(), Refusal> 
             Ok(())
         }
         Err(error) => {
-            let Refusal { reason, passes } = error.into();
-            Err(Refusal { reason: format!("it would have to be made anew, and stays as it is: {reason}"), passes })
+            let ApplyError { reason, is_transient } = error.into();
+            Err(ApplyError {
+                reason: format!(
+                    "the object must be recreated, but the new version is rejected, so it is left unchanged: {reason}"
+                ),
+                is_transient,
+            })
         }
         Ok(_) => Ok(()),
     }
 }
 
-async fn put(client: &Client, object: &Object, owner: Owner) -> Result<(), Refusal> {
+async fn put(client: &Client, object: &ManifestObject, owner: FieldOwner) -> Result<(), ApplyError> {
     let parameters = PatchParams::apply(owner.manager()).force();
     let request = Request::new(path(client, object).await?).patch(&object.name, &parameters, &Patch::Apply(()));
     let mut request = request.map_err(Error::BuildRequest)?;
@@ -109,7 +114,7 @@ async fn put(client: &Client, object: &Object, owner: Owner) -> Result<(), Refus
 }
 
 /// Whether the cluster has an object of that kind and name.
-pub(super) async fn exists(client: &Client, object: &Object) -> Result<bool, Refusal> {
+pub(super) async fn exists(client: &Client, object: &ManifestObject) -> Result<bool, ApplyError> {
     let request = Request::new(path(client, object).await?).get(&object.name, &GetParams::default());
     match client.request_text(request.map_err(Error::BuildRequest)?).await {
         Ok(_) => Ok(true),
@@ -118,8 +123,8 @@ pub(super) async fn exists(client: &Client, object: &Object) -> Result<bool, Ref
     }
 }
 
-/// Asks for the removal of an object that a manifest has made. Fine when there is none, or when it is somebody else's.
-pub(super) async fn delete(client: &Client, object: &Object) -> Result<(), Refusal> {
+/// Deletes an object that a manifest created. Succeeds if it does not exist or was created by someone else.
+pub(super) async fn delete(client: &Client, object: &ManifestObject) -> Result<(), ApplyError> {
     let place = Request::new(path(client, object).await?);
     let asked = place.get(&object.name, &GetParams::default()).map_err(Error::BuildRequest)?;
     let there = match client.request::<DynamicObject>(asked).await {
@@ -127,10 +132,10 @@ pub(super) async fn delete(client: &Client, object: &Object) -> Result<(), Refus
         there => there?.metadata,
     };
     let mut writers = there.managed_fields.iter().flatten().filter_map(|fields| fields.manager.as_deref());
-    if !writers.any(|writer| writer == Owner::Manifest.manager()) {
+    if !writers.any(|writer| writer == FieldOwner::Manifest.manager()) {
         return Ok(());
     }
-    // Not one that has taken its place meanwhile.
+    // The UID precondition protects an object that replaced it in the meantime.
     let same = Preconditions { uid: there.uid, resource_version: None };
     let request = place.delete(&object.name, &DeleteParams::background().preconditions(same));
     match client.request_text(request.map_err(Error::BuildRequest)?).await {
@@ -141,13 +146,13 @@ pub(super) async fn delete(client: &Client, object: &Object) -> Result<(), Refus
 }
 
 /// The collection that the object belongs to.
-async fn path(client: &Client, object: &Object) -> Result<String, Refusal> {
-    let refused = |reason: String| Refusal { reason, passes: false };
+async fn path(client: &Client, object: &ManifestObject) -> Result<String, ApplyError> {
+    let refused = |reason: String| ApplyError { reason, is_transient: false };
     let kind = GroupVersionKind::try_from(&object.types).map_err(|error| refused(error.to_string()))?;
-    let found: Result<_, Refusal> = pinned_kind(client, &kind).await.map_err(|error| match error {
+    let found: Result<_, ApplyError> = pinned_kind(client, &kind).await.map_err(|error| match error {
         Error::Api(status) if status.code != 404 => Error::Api(status).into(),
         Error::Api(_) | Error::Discovery(_) => refused(format!(
-            "the cluster has no kind {} of {}: its definition is missing, or this version is no longer served",
+            "the cluster has no kind {} of {}: its CRD is not installed, or this API version is no longer served",
             object.types.kind, object.types.api_version
         )),
         other => other.into(),
@@ -169,7 +174,7 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, ObjectMeta};
 
     #[tokio::test]
-    async fn what_may_not_change_is_made_anew_if_a_manifest_has_made_it_and_the_new_one_is_taken() {
+    async fn recreates_owned_objects_when_an_immutable_field_changes() {
         for (writer, (code, reason), expected) in [
             ("rk-manifests", (409, "AlreadyExists"), "PATCH POST DELETE PATCH"),
             ("rk-manifests", (403, "denied by a policy"), "PATCH POST"),
@@ -189,8 +194,8 @@ mod tests {
             api.fail_once("PATCH", "/secrets/a", Failure::new(422, "Invalid", message));
             api.fail_once("POST", "/secrets", Failure::new(code, reason, reason));
             let secret = objects("{apiVersion: v1, kind: Secret, metadata: {name: a}, type: x}\n").remove(0).unwrap();
-            // The fake makes nothing by a patch.
-            drop(apply(&api.client(), &secret, Owner::Manifest).await);
+            // The fake server does not create objects on PATCH.
+            drop(apply(&api.client(), &secret, FieldOwner::Manifest).await);
             let writes: Vec<_> =
                 api.writes().iter().filter_map(|one| Some(one.split_once(' ')?.0.to_owned())).collect();
             assert_eq!(writes.join(" "), expected, "{writer}");
@@ -198,14 +203,14 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_that_was_meant_to_stay_does() {
+    fn does_not_recreate_an_immutable_secret() {
         let secret = objects("{apiVersion: v1, kind: Secret, metadata: {name: a}}\n").remove(0).unwrap();
-        assert!(is_replaced(&secret, "type: Invalid value: \"x\": field is immutable"));
-        assert!(!is_replaced(&secret, "data: Forbidden: field is immutable when `immutable` is set"));
+        assert!(needs_recreate(&secret, "type: Invalid value: \"x\": field is immutable"));
+        assert!(!needs_recreate(&secret, "data: Forbidden: field is immutable when `immutable` is set"));
         let job = objects("{apiVersion: batch/v1, kind: Job, metadata: {name: a}}\n").remove(0).unwrap();
-        assert!(is_replaced(&job, "spec.template: Invalid value: {}: field is immutable"));
-        assert!(!is_replaced(&job, "spec.completions: Invalid value: 4: field is immutable"));
+        assert!(needs_recreate(&job, "spec.template: Invalid value: {}: field is immutable"));
+        assert!(!needs_recreate(&job, "spec.completions: Invalid value: 4: field is immutable"));
         let volume = objects("{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: a}}\n").remove(0).unwrap();
-        assert!(!is_replaced(&volume, "spec.storageClassName: Invalid value: \"x\": field is immutable"));
+        assert!(!needs_recreate(&volume, "spec.storageClassName: Invalid value: \"x\": field is immutable"));
     }
 }

@@ -15,13 +15,13 @@ pub(crate) enum Format {
     Json,
 }
 
-/// `verbose` counts `-v`. `RK_LOG` (levels by target, such as `info,node=debug`) goes before it.
+/// `verbose` counts `-v`. `RK_LOG` (levels by target, such as `info,node=debug`) overrides it.
 pub(crate) fn start(verbose: u8, format: Format) -> anyhow::Result<()> {
     let filter = match std::env::var("RK_LOG") {
-        Ok(filter) => parse(&filter).with_context(|| format!("RK_LOG={filter:?} is no log filter"))?,
+        Ok(filter) => parse(&filter).with_context(|| format!("RK_LOG={filter:?} is not a valid log filter"))?,
         Err(_) => parse(&default_filter(verbose))?,
     };
-    let registry = tracing_subscriber::registry().with(without_answers(filter));
+    let registry = tracing_subscriber::registry().with(without_response_bodies(filter));
     let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     match format {
         Format::Text => registry.with(layer.with_ansi(std::io::stderr().is_terminal())).init(),
@@ -38,14 +38,13 @@ fn parse(filter: &str) -> anyhow::Result<Targets> {
     Ok(targets.clone().with_targets(inherited))
 }
 
-/// An answer that kube cannot decode it logs whole, however long, and with whatever secrets are in it; its error, which
-/// says enough, comes back to who asked.
-fn without_answers(filter: Targets) -> Targets {
+/// kube logs an undecodable response in full, including any secrets. Suppress that; the caller still gets the error.
+fn without_response_bodies(filter: Targets) -> Targets {
     filter.with_target("kube_client::client", tracing::Level::ERROR)
 }
 
 fn default_filter(verbose: u8) -> String {
-    // To openraft every peer that is away, and every change of the leader, is an error. What stops the store it reports.
+    // openraft logs every unreachable peer and leader change as an error. The datastore reports fatal errors itself.
     let (level, openraft) = match verbose {
         0 => ("info", "off"),
         1 => ("debug", "warn"),
@@ -62,7 +61,7 @@ mod tests {
     use tracing::Level;
 
     #[test]
-    fn filters_tell_levels_by_target() {
+    fn filter_sets_levels_by_target() {
         let filter = parse(&default_filter(1)).unwrap();
         assert!(filter.would_enable("node::pods", &Level::DEBUG));
         assert!(!filter.would_enable("openraft::core", &Level::INFO));
@@ -80,9 +79,9 @@ mod tests {
     }
 
     #[test]
-    fn undecodable_answers_are_not_logged_whatever_the_filter_says() {
+    fn never_logs_undecodable_response_bodies() {
         for filter in [default_filter(0), "trace".to_owned(), "info,kube_client::client=trace".to_owned()] {
-            let filter = without_answers(parse(&filter).unwrap());
+            let filter = without_response_bodies(parse(&filter).unwrap());
             assert!(!filter.would_enable("kube_client::client", &Level::WARN));
         }
     }

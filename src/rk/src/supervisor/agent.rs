@@ -1,27 +1,28 @@
-//! `rk agent`: join, then run a node, its API reached through the tunnels this side opens to
-//! every server.
+//! `rk agent`: joins the cluster and runs a node. Servers reach its kubelet API through tunnels that the agent opens.
 
-use super::down;
+use super::address_change;
 use super::heap;
-use super::moves;
-use super::orphans;
-use super::sharing;
-use super::worker::{self, Worker};
+use super::node_startup::{self, Worker};
+use super::reaper;
+use super::registry_mirror;
+use super::shutdown_kind;
 use crate::address;
 use crate::config::AgentConfig;
 use anyhow::{Context, bail};
-use client::{Credentials, HttpsConfig, Informers, Kept, ServerList};
+use client::{Credentials, HttpsConfig, Informers, OfflineCache, ServerList};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use host::Next;
+use host::ExitAction;
 use host::{machine_name, preflight};
-use membership::https::Https;
-use membership::join::client::{Membership, looks, machine_secret, membership, readmitted, renew, verified_tls};
-use membership::join::identity::Presented;
+use membership::https::HttpsClient;
+use membership::join::client::{
+    Membership, check_backoff, machine_secret, membership, rejoin_when_rejected, renew, verified_tls,
+};
+use membership::join::identity::RotatingClientCert;
 use membership::join::renewal;
 use membership::server_list;
-use membership::tunnel::standing::{self, Caller};
-use node::http::port::Authority;
+use membership::tunnel::connections::{self, ClientFactory};
+use node::http::kubelet_port::ServingCertIssuer;
 use node::offline::Store;
 use node::{RegistrationError, StartError};
 use std::path::PathBuf;
@@ -29,53 +30,54 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Two machines have one identity, and this is the later one. It must not be started again and again.
+/// This machine is a clone of a running node. The service must not restart it.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "another machine is node {name:?} already, and this one has a copy of its disk. To make it a node of its own: `rk kill-all` here, \
-     remove {data_dir}/node-name and {data_dir}/agent/pki, and start rk with a token and another --node-name or host name"
+    "another machine is already running as node {name:?}, and this one is a copy of its disk. To make it a \
+     separate node: run `rk kill-all` here, remove {data_dir}/node-name and {data_dir}/agent/pki, and start rk \
+     with a token and a different --node-name or hostname"
 )]
-pub(crate) struct Copied {
+pub(crate) struct DuplicateNode {
     name: String,
     data_dir: String,
 }
 
-pub(crate) async fn run(mut config: AgentConfig) -> anyhow::Result<Next> {
-    worker::check("rk agent", &mut config.node, None)?;
-    let _alone = preflight::alone(&config.node.data_dir)?;
-    runtime::open_files::raise().context("raise the limit of open files")?;
-    orphans::adopt();
+pub(crate) async fn run(mut config: AgentConfig) -> anyhow::Result<ExitAction> {
+    node_startup::check("rk agent", &mut config.node, None)?;
+    let _alone = preflight::lock_data_dir(&config.node.data_dir)?;
+    runtime::open_files::raise().context("raise the open file limit")?;
+    reaper::start();
     let kept = server_list::path(&config.node.data_dir);
     let servers = ServerList::spread(config.servers.clone(), &config.node.name, server_list::load(&kept));
-    find_address(&mut config).await;
-    // One for all stages: nobody would hear what comes between two.
-    let mut asked: Asked = Box::pin(super::asked_to_stop());
+    detect_address(&mut config).await;
+    // Share one signal listener across all stages, so that no signal is lost between them.
+    let mut shutdown: ShutdownSignal = Box::pin(super::shutdown_signal());
     let options = config.join_options();
     let membership = tokio::select! {
         biased;
-        stopped = &mut asked => return stopped.map(|()| Next::End),
+        stopped = &mut shutdown => return stopped.map(|()| ExitAction::Success),
         joined = membership(&options, &servers) => joined?,
     };
     tracing::info!(node = %config.node.name, servers = %servers.candidates().join(" "), "joined");
-    machine_name::keep(&config.node.data_dir, &config.node.name)?;
-    config.node.settle_in(&membership.network)?;
-    // The names of servers may not have been known before.
-    find_address(&mut config).await;
-    Box::pin(work(config, servers, kept, membership, asked)).await
+    machine_name::save(&config.node.data_dir, &config.node.name)?;
+    config.node.select_address(&membership.network)?;
+    // The servers' names may not have resolved earlier.
+    detect_address(&mut config).await;
+    Box::pin(run_node(config, servers, kept, membership, shutdown)).await
 }
 
-/// Ends when somebody wants rk to.
-type Asked = BoxFuture<'static, anyhow::Result<()>>;
+/// Resolves on SIGTERM or SIGINT.
+type ShutdownSignal = BoxFuture<'static, anyhow::Result<()>>;
 
-/// What a member does, until somebody stops it or it is to begin anew. `kept` is where it keeps its list of servers.
-async fn work(
+/// Runs a joined agent until shutdown or restart. `kept` is the path of the saved server list.
+async fn run_node(
     config: AgentConfig,
     servers: ServerList,
     kept: PathBuf,
     membership: Membership,
-    mut asked: Asked,
-) -> anyhow::Result<Next> {
-    let presented = Presented::new(&membership.client)?;
+    mut shutdown: ShutdownSignal,
+) -> anyhow::Result<ExitAction> {
+    let presented = RotatingClientCert::new(&membership.client)?;
     let stop = CancellationToken::new();
     let client = client::https(HttpsConfig {
         servers: servers.clone(),
@@ -83,30 +85,36 @@ async fn work(
         credentials: Credentials::Changing(presented.clone()),
         by_name: true,
     })?;
-    let store = store_of_pods(&config);
-    let informers = Informers::keeping(client.clone(), store.clone().map(|store| Kept::new(Arc::new(store))));
-    tokio::spawn(server_list::follow(servers.clone(), informers.clone(), Some(kept)));
-    tokio::spawn(heap::keep_small(stop.clone()));
-    let worker = worker::start(&config.node, &membership.network, client, informers.clone(), None, stop.clone());
+    let store = open_offline_cache(&config);
+    let informers =
+        Informers::with_offline_cache(client.clone(), store.clone().map(|store| OfflineCache::new(Arc::new(store))));
+    tokio::spawn(server_list::watch(servers.clone(), informers.clone(), Some(kept)));
+    tokio::spawn(heap::trim_periodically(stop.clone()));
+    let worker = node_startup::start(&config.node, &membership.network, client, informers.clone(), None, stop.clone());
     let started = tokio::select! {
-        started = Box::pin(accepted(worker, &config, &servers, &membership, &presented, informers.kept())) => started?,
-        stopped = &mut asked => return stopped.map(|()| Next::End),
+        started = Box::pin(start_or_rejoin(worker, &config, &servers, &membership, &presented, informers.offline_cache())) => started?,
+        stopped = &mut shutdown => return stopped.map(|()| ExitAction::Success),
     };
-    let Some(worker) = started else { return Ok(Next::Again) };
+    let Some(worker) = started else { return Ok(ExitAction::Restart) };
     crate::process::notify::ready();
-    worker.runtime.images().share_with(sharing::peers(caller(&membership, &presented), servers.clone()));
-    worker.node.serve_kubelet_port(Authority::ControlPlane(membership.ca_pem.clone()));
-    let serving = standing::serve(caller(&membership, &presented), worker.node.clone());
+    worker.runtime.images().share_with(registry_mirror::peers(caller(&membership, &presented), servers.clone()));
+    worker.node.serve_kubelet_port(ServingCertIssuer::ControlPlane(membership.ca_pem.clone()));
+    let serving = connections::serve(caller(&membership, &presented), worker.node.clone());
     let (name, data_dir) = (config.node.name.clone(), config.node.data_dir.display().to_string());
     let own = watch::Sender::new(config.node.ip);
-    tokio::spawn(address::follow(config.node.wish.clone(), config.servers.clone(), own.clone(), stop.clone()));
-    tokio::spawn(moves::tell(worker.node.clone(), own.subscribe(), stop.clone()));
+    tokio::spawn(address::follow(
+        config.node.address_source.clone(),
+        config.servers.clone(),
+        own.clone(),
+        stop.clone(),
+    ));
+    tokio::spawn(address_change::update_node_address(worker.node.clone(), own.subscribe(), stop.clone()));
     let list = servers.clone();
-    let tunnels = tokio::spawn(moves::anew(own.subscribe(), stop.clone(), move |turn| {
-        standing::keep(list.standing(), None, serving.clone(), turn)
+    let tunnels = tokio::spawn(address_change::restart_on_change(own.subscribe(), stop.clone(), move |turn| {
+        connections::maintain(list.watch_active(), None, serving.clone(), turn)
     }));
     let (watched, node) = (informers.clone(), worker.node.clone());
-    let mut renewing = tokio::spawn(renewal::keep_fresh(
+    let mut renewing = tokio::spawn(renewal::run_renewal(
         config.join_options(),
         servers,
         membership,
@@ -116,72 +124,76 @@ async fn work(
         stop.clone(),
     ));
     let next = tokio::select! {
-        stopped = &mut asked => stopped.map(|()| Next::End)?,
+        stopped = &mut shutdown => stopped.map(|()| ExitAction::Success)?,
         ended = &mut renewing => ended?,
-        () = worker.node.copied() => bail!(Copied { name, data_dir }),
+        () = worker.node.duplicate_detected() => bail!(DuplicateNode { name, data_dir }),
     };
-    let what = down::settle(Some(&worker.node).filter(|_| next == Next::End)).await;
+    let what =
+        shutdown_kind::stop_pods_if_host_shuts_down(Some(&worker.node).filter(|_| next == ExitAction::Success)).await;
     tracing::info!("{what}");
     stop.cancel();
     informers.shutdown().await;
     store.iter().for_each(Store::flush);
     worker.node.stopped().await;
     tunnels.await?;
-    if next == Next::End {
+    if next == ExitAction::Success {
         renewing.await?;
-    } else if asked.now_or_never().is_some() {
-        return Ok(Next::End);
+    } else if shutdown.now_or_never().is_some() {
+        return Ok(ExitAction::Success);
     }
     Ok(next)
 }
 
-/// What pods need is kept on this machine, unless that is not wanted; a disk that does not take it keeps nobody from running pods.
-fn store_of_pods(config: &AgentConfig) -> Option<Store> {
-    let folder = config.kept();
+/// Opens the offline cache, or removes it if offline start is disabled. A failure does not stop the node.
+fn open_offline_cache(config: &AgentConfig) -> Option<Store> {
+    let folder = config.offline_cache_dir();
     let opened = if config.offline_start {
         machine_secret(&config.join_options()).and_then(|secret| Ok(Some(Store::open(folder, secret.as_bytes())?)))
     } else {
         Store::remove(&folder).map(|()| None).with_context(|| format!("remove {}", folder.display()))
     };
     opened.unwrap_or_else(|error| {
-        tracing::warn!(error = format!("{error:#}"), "nothing is kept for a start without a server");
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "cannot set up the offline cache; pods will not start without a server after a reboot"
+        );
         None
     })
 }
 
-/// The node is where it reaches the servers from, unless something else was said.
-async fn find_address(config: &mut AgentConfig) {
-    if let Some(ip) = address::towards(&config.servers, &config.node.wish, config.node.ip).await {
+/// Uses the source address of the route to the servers, unless a flag sets the address.
+async fn detect_address(config: &mut AgentConfig) {
+    if let Some(ip) = address::towards(&config.servers, &config.node.address_source, config.node.ip).await {
         config.node.ip = ip;
     }
 }
 
-/// Calls servers as this node, by the certificate that it has then.
-fn caller(membership: &Membership, presented: &Arc<Presented>) -> Caller {
+/// Creates HTTPS clients that present the node's current certificate.
+fn caller(membership: &Membership, presented: &Arc<RotatingClientCert>) -> ClientFactory {
     let (ca_pem, identity) = (membership.ca_pem.clone(), presented.clone());
-    Arc::new(move |server| Ok(Https::new(server, verified_tls(&ca_pem, Some(&identity))?).by_name()))
+    Arc::new(move |server| Ok(HttpsClient::new(server, verified_tls(&ca_pem, Some(&identity))?).by_name()))
 }
 
-/// Starts the node. Where its certificate counts no more, the next start has another, if this machine may have one: `None` if it has
-/// that already, and is to start anew.
-async fn accepted(
+/// Starts the node. If its certificate is rejected, tries to rejoin and returns `None`, so that the agent restarts with
+/// the new certificate.
+async fn start_or_rejoin(
     start: impl Future<Output = anyhow::Result<Worker>>,
     config: &AgentConfig,
     servers: &ServerList,
     membership: &Membership,
-    presented: &Arc<Presented>,
-    kept: Option<&Kept>,
+    presented: &Arc<RotatingClientCert>,
+    kept: Option<&OfflineCache>,
 ) -> anyhow::Result<Option<Worker>> {
     let options = config.join_options();
-    let mut looks = looks();
-    // Who is not taken any more has no use for what the cluster's pods need.
+    let mut backoff = check_backoff();
+    // A rejected node must not keep the cluster's cached objects.
     let forget = || kept.into_iter().for_each(|kept| kept.keeper().wipe());
     let started = tokio::select! {
         started = start => started,
-        readmitted = readmitted(&options, servers, membership, &mut looks) => {
+        readmitted = rejoin_when_rejected(&options, servers, membership, &mut backoff) => {
             forget();
             readmitted?;
-            tracing::info!("this node has a certificate of the cluster's new authority, and starts anew");
+            tracing::info!("the node got a certificate from the cluster's new CA; restarting the agent");
             return Ok(None);
         }
     };
@@ -194,7 +206,7 @@ async fn accepted(
     started.map(Some)
 }
 
-/// Whether the API server does not take this node.
+/// Whether the API server rejected the node's registration.
 fn is_refused(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(StartError::Registration(RegistrationError::Refused { .. })))
 }

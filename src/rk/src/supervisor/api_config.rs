@@ -1,7 +1,7 @@
-//! What the API server is started with.
+//! Builds the API server's configuration.
 
-use super::dialer::Dialer;
-use super::serving::Serving;
+use super::dialer::KubeletDialer;
+use super::serving_certificate::ServingCertificate;
 use crate::config::ServerConfig;
 use anyhow::Context;
 use apiserver::{Limits, ServiceAccountConfig, TolerationSeconds};
@@ -21,8 +21,8 @@ pub(super) fn api_config(
     store: &Store,
     ca: &Ca,
     signing_key: &str,
-    serving: Arc<Serving>,
-    dialer: &Dialer,
+    serving: Arc<ServingCertificate>,
+    dialer: &KubeletDialer,
 ) -> anyhow::Result<apiserver::Config> {
     let signing_key = PrivatePkcs8KeyDer::from_pem_slice(signing_key.as_bytes()).context("read service-account.key")?;
     let issuer = format!("https://kubernetes.default.svc.{}", config.network.domain);
@@ -50,12 +50,12 @@ pub(super) fn api_config(
         },
         compaction_interval: Duration::from_secs(300),
         audit: config.audit.clone(),
-        limits: limits(runtime::open_files::raise().context("raise the limit of open files")?),
+        limits: limits(runtime::open_files::raise().context("raise the open file limit")?),
         version: host::version(),
     })
 }
 
-/// Connections leave half of the files for all else: the store, pods, and the far ends of what is proxied.
+/// Limits connections to half of the open file limit. The rest is for the datastore, pods and proxied backends.
 fn limits(open_files: u64) -> Limits {
     let usual = Limits::default();
     let room = usize::try_from(open_files / 2).unwrap_or(usize::MAX);

@@ -1,4 +1,4 @@
-//! How the API server reaches nodes: the node of this process over a pipe, others through their tunnels.
+//! Connects the API server to kubelets: the local node over an in-memory pipe, and other nodes through their tunnels.
 
 use apiserver::{NodeDialer, NodeStream, User};
 use futures::future::BoxFuture;
@@ -14,24 +14,24 @@ const PIPE_BYTES: usize = 64 * 1024;
 
 /// The local node is set once it has started.
 #[derive(Clone, Default)]
-pub(crate) struct Dialer {
-    local: Arc<OnceLock<Local>>,
+pub(crate) struct KubeletDialer {
+    local: Arc<OnceLock<LocalNode>>,
     tunnels: Tunnels,
 }
 
-/// The node of this process, and the threads that it runs on: it reads logs and serves sessions there, too.
-struct Local {
+/// The node of this process and its runtime, on which its logs and exec sessions are served.
+struct LocalNode {
     name: String,
     node: Node,
     threads: Handle,
 }
 
-impl Dialer {
+impl KubeletDialer {
     pub(crate) fn tunnels(&self) -> &Tunnels {
         &self.tunnels
     }
 
-    /// Whom this server can call at this moment.
+    /// The nodes that this server can currently reach.
     pub(crate) fn nodes(&self) -> Vec<String> {
         let local = self.local.get().map(|local| local.name.clone());
         let mut nodes = self.tunnels.connected();
@@ -40,16 +40,16 @@ impl Dialer {
         nodes
     }
 
-    /// To be called where the node runs.
+    /// Must be called on the node's runtime.
     pub(crate) fn set_local(&self, name: &str, node: Node) {
-        let local = Local { name: name.to_owned(), node, threads: Handle::current() };
+        let local = LocalNode { name: name.to_owned(), node, threads: Handle::current() };
         if self.local.set(local).is_err() {
             tracing::error!("the local node was set twice");
         }
     }
 }
 
-impl NodeDialer for Dialer {
+impl NodeDialer for KubeletDialer {
     fn dial(&self, node: String, user: Arc<User>) -> BoxFuture<'static, io::Result<Box<dyn NodeStream>>> {
         let dialer = self.clone();
         Box::pin(async move {
@@ -70,7 +70,7 @@ impl NodeDialer for Dialer {
         })
     }
 
-    // The pod network spans the nodes, this server's own included.
+    // The pod network spans all nodes, including this server's local node.
     fn dial_tcp(&self, _: Option<String>, target: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn NodeStream>>> {
         Box::pin(async move { Ok(Box::new(TcpStream::connect(target).await?) as Box<dyn NodeStream>) })
     }

@@ -1,16 +1,15 @@
-//! The store's etcd endpoint on a port of its own, by mutual TLS.
+//! Serves the datastore's etcd-compatible API on a separate port, with mutual TLS. Enabled by `--etcd-listen`.
 //!
-//! Invariant: nobody gets past the handshake whose certificate is not of the cluster's CA and in the group
-//! [`ETCD_CLIENTS`]; being an administrator of the API is not enough, since the store holds what the API would refuse to
-//! show or to write. Off unless asked for; started by the server.
+//! Invariant: a client needs a certificate from the cluster CA with the group [`ETCD_CLIENTS`]. Being a cluster
+//! administrator is not enough, because direct datastore access bypasses the API server's checks.
 
-use super::files::Issued;
+use super::certificate_files::ManagedCertificate;
 use crate::config::ServerConfig;
 use anyhow::{Context, anyhow, ensure};
 use apiserver::ETCD_CLIENTS;
 use host::preflight;
 use jiff::Timestamp;
-use membership::https::notice_silence;
+use membership::https::set_keepalive;
 use pki::{Ca, Identity, KeyCert, Leaf, files};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::{ResolvesServerCert, WebPkiClientVerifier};
@@ -29,24 +28,24 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-const HANDSHAKE: Duration = Duration::from_secs(10);
-/// After an error of the listener itself, such as no file descriptors left.
-const PAUSE: Duration = Duration::from_millis(200);
-/// Connections that may be shaking hands, which anyone who reaches the port can begin; more are closed at once.
-const HANDSHAKES: usize = 256;
-/// Connections of clients that were let in; one more is closed. What each may hold is the endpoint's to bound.
-const CLIENTS: usize = 1024;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay after a failed accept, such as when out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Concurrent unauthenticated handshakes. Further connections are closed immediately.
+const MAX_HANDSHAKES: usize = 256;
+/// Concurrent authenticated connections. The endpoint limits the resources of each.
+const MAX_CLIENTS: usize = 1024;
 
 pub(super) fn bind(address: SocketAddr) -> anyhow::Result<std::net::TcpListener> {
     preflight::bind(address).context("--etcd-listen")
 }
 
-/// A client's files, which are renewed.
-pub(super) fn credentials(config: &ServerConfig, ca: &Ca) -> anyhow::Result<Issued> {
-    let folder = folder(config);
-    preflight::private_folder(&folder)?;
+/// Issues the etcd client certificate files, which are then renewed automatically.
+pub(super) fn credentials(config: &ServerConfig, ca: &Ca) -> anyhow::Result<ManagedCertificate> {
+    let folder = cert_dir(config);
+    preflight::create_private_dir(&folder)?;
     let (own, ca, client) = (ca, ca.clone(), Leaf::Client(Identity::new("system:rk:etcd-client", &[ETCD_CLIENTS])));
-    Issued::new("etcd's clients", own, Timestamp::now(), move |now| {
+    ManagedCertificate::new("etcd client", own, Timestamp::now(), move |now| {
         let KeyCert { key_pem, cert_pem } = ca.issue(&client, now)?;
         for (name, content) in [("ca.crt", ca.cert_pem()), ("client.crt", &cert_pem), ("client.key", &key_pem)] {
             files::write_private(&folder.join(name), content.as_bytes())?;
@@ -55,7 +54,7 @@ pub(super) fn credentials(config: &ServerConfig, ca: &Ca) -> anyhow::Result<Issu
     })
 }
 
-fn folder(config: &ServerConfig) -> PathBuf {
+fn cert_dir(config: &ServerConfig) -> PathBuf {
     config.data_dir.join("server/tls/etcd")
 }
 
@@ -67,37 +66,37 @@ pub(super) async fn start(
     ca: &Ca,
     serving: Arc<dyn ResolvesServerCert>,
 ) -> anyhow::Result<()> {
-    let folder = folder(config);
+    let folder = cert_dir(config);
     let address = listener.local_addr().context("read the etcd listener's address")?;
     let host = if address.ip().is_unspecified() { config.advertise } else { address.ip() };
     let name = config.name.clone();
     let url = format!("https://{}", SocketAddr::new(host, address.port()));
-    tracing::info!(%url, credentials = %folder.display(), "serving etcd's interface to the store");
+    tracing::info!(%url, credentials = %folder.display(), "serving the etcd-compatible API");
     let described = Config { name, client_urls: vec![url], peer_scheme: "https://", ..Config::default() };
     let store = store.clone();
     let endpoint = thread.spawn(async move { Endpoint::new(store, described).await }).await??;
-    let door = Arc::new(Door {
+    let door = Arc::new(EtcdListener {
         endpoint,
         thread: thread.clone(),
         acceptor: acceptor(ca, serving, &config.cipher_suites)?,
-        handshakes: Semaphore::new(HANDSHAKES),
-        clients: Semaphore::new(CLIENTS),
+        handshakes: Semaphore::new(MAX_HANDSHAKES),
+        clients: Semaphore::new(MAX_CLIENTS),
     });
-    let listener = TcpListener::from_std(listener).context("hand over the etcd listener")?;
+    let listener = TcpListener::from_std(listener).context("register the etcd listener")?;
     tokio::spawn(async move {
         loop {
             match listener.accept().await {
                 Ok((connection, peer)) => {
                     let door = door.clone();
                     tokio::spawn(async move {
-                        if let Err(error) = door.pass(connection).await {
-                            tracing::debug!(%peer, error = format!("{error:#}"), "a connection of an etcd client ended");
+                        if let Err(error) = door.handle_connection(connection).await {
+                            tracing::debug!(%peer, error = format!("{error:#}"), "etcd client connection failed");
                         }
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection of an etcd client");
-                    tokio::time::sleep(PAUSE).await;
+                    tracing::warn!(%error, "cannot accept an etcd client connection");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -118,39 +117,42 @@ fn acceptor(
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(serving);
-    // The latter for what is monitored.
+    // HTTP/1.1 is for the health and metrics endpoints.
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(tls)))
 }
 
-/// What a connection passes through.
-struct Door {
+/// Authenticates and serves etcd connections.
+struct EtcdListener {
     endpoint: Endpoint,
-    /// The store's. Nobody gets there before the handshake is over.
+    /// The datastore's runtime. Only authenticated connections reach it.
     thread: Handle,
     acceptor: TlsAcceptor,
     handshakes: Semaphore,
     clients: Semaphore,
 }
 
-impl Door {
-    async fn pass(self: Arc<Self>, connection: TcpStream) -> anyhow::Result<()> {
-        let stream = self.let_in(connection).await?;
+impl EtcdListener {
+    async fn handle_connection(self: Arc<Self>, connection: TcpStream) -> anyhow::Result<()> {
+        let stream = self.authenticate(connection).await?;
         let thread = self.thread.clone();
         thread.spawn(async move { self.serve(stream).await }).await?
     }
 
-    async fn let_in(&self, connection: TcpStream) -> anyhow::Result<TlsStream<TcpStream>> {
-        let _shaking = self.handshakes.try_acquire().map_err(|_| anyhow!("{HANDSHAKES} others are shaking hands"))?;
+    async fn authenticate(&self, connection: TcpStream) -> anyhow::Result<TlsStream<TcpStream>> {
+        let _shaking = self
+            .handshakes
+            .try_acquire()
+            .map_err(|_| anyhow!("too many concurrent TLS handshakes (limit {MAX_HANDSHAKES})"))?;
         connection.set_nodelay(true)?;
-        notice_silence(&connection)?;
-        let accepted = tokio::time::timeout(HANDSHAKE, self.acceptor.accept(connection));
+        set_keepalive(&connection)?;
+        let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(connection));
         let stream = accepted.await.context("TLS handshake")??;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let identity = certificate.and_then(|certificate| Identity::of_certificate(certificate));
         ensure!(
             identity.as_ref().is_some_and(|identity| identity.groups.iter().any(|group| group == ETCD_CLIENTS)),
-            "the certificate of {:?} is not of group {ETCD_CLIENTS}",
+            "the certificate of {:?} lacks the group {ETCD_CLIENTS}",
             identity.map(|identity| identity.user)
         );
         Ok(stream)
@@ -158,17 +160,17 @@ impl Door {
 
     async fn serve(&self, mut stream: TlsStream<TcpStream>) -> anyhow::Result<()> {
         let _counted = self.clients.try_acquire().map_err(|_| {
-            tracing::warn!("closing a connection of an etcd client: there are {CLIENTS}");
-            anyhow!("{CLIENTS} clients are connected")
+            tracing::warn!("closing an etcd client connection: the limit of {MAX_CLIENTS} connections is reached");
+            anyhow!("too many etcd clients (limit {MAX_CLIENTS})")
         })?;
         let (socket, _) = stream.get_mut();
-        *socket = moved(socket).context("move the connection to the store's thread")?;
+        *socket = reregister(socket).context("move the connection to the datastore's thread")?;
         self.endpoint.serve(stream).await.context("serve")
     }
 }
 
-/// The same connection, watched over by the runtime that runs this and no longer by the one that has accepted it.
-fn moved(socket: &TcpStream) -> std::io::Result<TcpStream> {
+/// Registers the connection with the current runtime instead of the one that accepted it.
+fn reregister(socket: &TcpStream) -> std::io::Result<TcpStream> {
     TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())
 }
 
@@ -178,7 +180,7 @@ mod tests {
     use rustls::server::ResolvesServerCertUsingSni;
 
     #[test]
-    fn clients_of_the_store_come_by_the_suites_of_the_api() {
+    fn etcd_listener_uses_the_api_cipher_suites() {
         let ca = Ca::from_pem(&Ca::generate("rk-test", Timestamp::now()).unwrap()).unwrap();
         let suites = &ring::DEFAULT_CIPHER_SUITES[..1];
         let acceptor = acceptor(&ca, Arc::new(ResolvesServerCertUsingSni::new()), suites).unwrap();

@@ -1,16 +1,15 @@
-//! A server's own node, as the other servers reach it: by tunnels like any agent's, opened with the node's identity.
-//! While there is no other server, nothing of this wakes up.
+//! Opens tunnels from a server's own node to the other servers, as an agent does. It is idle on a single server.
 
-use super::moves::anew;
-use super::sharing;
-use super::worker::Worker;
+use super::address_change::restart_on_change;
+use super::node_startup::Worker;
+use super::registry_mirror;
 use client::{Informers, ServerList};
 use jiff::Timestamp;
-use membership::https::Https;
+use membership::https::HttpsClient;
 use membership::join::client::verified_tls;
-use membership::join::identity::Presented;
+use membership::join::identity::RotatingClientCert;
 use membership::server_list;
-use membership::tunnel::standing::{self, Caller};
+use membership::tunnel::connections::{self, ClientFactory};
 use node::Node;
 use pki::{Ca, Identity, Leaf};
 use std::net::SocketAddr;
@@ -18,24 +17,24 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Calls servers with the node's identity.
-fn caller(ca: Ca, node: &Node) -> Caller {
+/// Creates HTTPS clients with the node's identity.
+fn caller(ca: Ca, node: &Node) -> ClientFactory {
     let identity = Leaf::Client(Identity::node(&node.config().name));
     Arc::new(move |server| {
-        // Fresh for each connection: there is nothing to renew.
-        let presented = Presented::new(&ca.issue(&identity, Timestamp::now())?)?;
-        Ok(Https::new(server, verified_tls(ca.cert_pem(), Some(&presented))?).by_name())
+        // A new certificate for each connection avoids renewal.
+        let presented = RotatingClientCert::new(&ca.issue(&identity, Timestamp::now())?)?;
+        Ok(HttpsClient::new(server, verified_tls(ca.cert_pem(), Some(&presented))?).by_name())
     })
 }
 
-/// The node has images of others by this very server, at an address that stays when the machine gets another one.
+/// Lets the node fetch other nodes' images through this server, at a local address that survives address changes.
 pub(crate) fn share_images(ca: &Ca, local: SocketAddr, worker: &Worker) {
     let own = ServerList::new(vec![server_list::url(local.ip(), local.port())]);
-    worker.runtime.images().share_with(sharing::peers(caller(ca.clone(), &worker.node), own));
+    worker.runtime.images().share_with(registry_mirror::peers(caller(ca.clone(), &worker.node), own));
 }
 
-/// Keeps tunnels to the other servers until `stop`. `advertise` is where this server is in the list.
-pub(crate) async fn keep(
+/// Maintains tunnels to the other servers until `stop`. `advertise` identifies this server in the list.
+pub(crate) async fn run(
     ca: Ca,
     advertise: watch::Receiver<SocketAddr>,
     node: Node,
@@ -43,14 +42,16 @@ pub(crate) async fn keep(
     stop: CancellationToken,
 ) {
     let now = advertise.clone();
-    anew(advertise, stop, move |turn| keep_from(ca.clone(), *now.borrow(), node.clone(), informers.clone(), turn))
-        .await;
+    restart_on_change(advertise, stop, move |turn| {
+        run_at(ca.clone(), *now.borrow(), node.clone(), informers.clone(), turn)
+    })
+    .await;
 }
 
-async fn keep_from(ca: Ca, advertise: SocketAddr, node: Node, informers: Informers, stop: CancellationToken) {
+async fn run_at(ca: Ca, advertise: SocketAddr, node: Node, informers: Informers, stop: CancellationToken) {
     let own = server_list::url(advertise.ip(), advertise.port());
     let list = ServerList::new(Vec::new());
     let caller = caller(ca, &node);
-    let tunnels = standing::keep(list.standing(), Some(own), standing::serve(caller, node), stop.clone());
-    tokio::join!(stop.run_until_cancelled(server_list::follow(list, informers, None)), tunnels);
+    let tunnels = connections::maintain(list.watch_active(), Some(own), connections::serve(caller, node), stop.clone());
+    tokio::join!(stop.run_until_cancelled(server_list::watch(list, informers, None)), tunnels);
 }

@@ -1,29 +1,29 @@
-//! rk's own paths on the API port, below `/rk/v1/`: the CA certificate, joins of agents and servers, agents' tunnels, and
-//! what servers say to each other. Each path decides by itself who may use it, by the connection's certificate alone; none
-//! counts against the API's limits.
+//! rk's own endpoints under `/rk/v1/` on the API port: the CA certificate, agent and server joins, tunnels, and
+//! server-to-server requests. Each endpoint does its own authorization, and none counts against the API server's
+//! request limits.
 
-use super::dialer::Dialer;
-use super::directory::Directory;
-use super::network_policies::NetworkPolicies;
-use super::sharing::{Sharing, Wanted};
+use super::admin_policy_server::AdminPolicyServer;
+use super::dialer::KubeletDialer;
+use super::pod_index_server::PodIndexServer;
+use super::registry_mirror::{MirrorRequest, RegistryMirror};
 use apiserver::{Body, ExtraRoute, RequestBody, SERVERS, User};
-use backup::snapshot::{Snapshots, route};
+use backup::snapshot::{Snapshotter, save_api};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use hyper_util::rt::TokioIo;
-use ingress::controller::Ingresses;
-use ingress::pieces::PATH as INGRESS_PATH;
-use membership::join::server::{Joins, Proof};
+use ingress::controller::IngressServer;
+use ingress::table_delta::PATH as INGRESS_PATH;
+use membership::join::server::{JoinAuth, JoinService};
 use membership::join::{CA_PATH, JOIN_PATH, NODES_PATH};
-use membership::members::gate::{self, Gate};
-use membership::members::{CERTIFICATES_PATH, ENCRYPTION_PATH, ENTER_PATH, MEMBERS_PATH, RAFT_PATH, TOKENS_PATH};
+use membership::members::join_api::{self, MembershipApi};
+use membership::members::{CERTIFICATES_PATH, ENCRYPTION_PATH, MEMBERS_PATH, RAFT_PATH, SERVER_JOIN_PATH, TOKENS_PATH};
 use membership::tunnel;
 use membership::tunnel::server::Tunnels;
-use node::network::policies::directory::PATH as PODS_PATH;
-use node::network::policies::told::PATH as POLICIES_PATH;
+use node::network::policies::admin_policy_stream::PATH as POLICIES_PATH;
+use node::network::policies::pod_index::PATH as PODS_PATH;
 use pki::leaf::SERVER_USER;
 use runtime::images::PEERS_PATH;
 use serde::Serialize;
@@ -34,25 +34,25 @@ use tokio::sync::Semaphore;
 
 pub(crate) const PREFIX: &str = "/rk/v1/";
 const MAX_JOIN_BYTES: usize = 64 * 1024;
-/// For a body to arrive: anybody may begin to send one, and none holds a connection for ever.
-const SMALL_BODY: Duration = Duration::from_secs(20);
-/// For one of another server, which may be a piece of a snapshot on a slow line.
-const RAFT_BODY: Duration = Duration::from_secs(60);
-/// Joins that are looked at together; who comes beyond these is asked to come again. Each costs the store a round.
-const MOST_JOINS: usize = 64;
+/// Bounds how long an unauthenticated client can hold a connection while sending a body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Longer, because a Raft request may carry a snapshot chunk over a slow link.
+const RAFT_BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Further joins get 503. Each join costs a datastore round trip.
+const MAX_CONCURRENT_JOINS: usize = 64;
 const ADMINISTRATORS: &str = "system:masters";
 
 #[derive(Clone)]
 pub(crate) struct Routes {
-    joins: Joins,
+    joins: JoinService,
     tunnels: Tunnels,
-    gate: Gate,
-    snapshots: Snapshots,
+    membership: MembershipApi,
+    snapshots: Snapshotter,
     joining: Arc<Semaphore>,
-    sharing: Sharing,
-    directory: Directory,
-    ingresses: Ingresses,
-    policies: NetworkPolicies,
+    sharing: RegistryMirror,
+    pod_index: PodIndexServer,
+    ingresses: IngressServer,
+    policies: AdminPolicyServer,
 }
 
 impl ExtraRoute for Routes {
@@ -62,18 +62,18 @@ impl ExtraRoute for Routes {
             let place = (request.method().clone(), request.uri().path().to_owned());
             match (&place.0, place.1.as_str()) {
                 (&Method::GET, CA_PATH) => {
-                    // The one that tokens have the hash of: whoever gets it believes what the others sign as well.
+                    // The certificate whose hash is in join tokens. Later CAs are cross-signed by it.
                     text(StatusCode::OK, "application/x-pem-file", pki::leaf::pem(routes.joins.ca.cert_der()))
                 }
                 (&Method::POST, JOIN_PATH) => routes.join(request, &user).await,
                 (&Method::GET, tunnel::PATH) => routes.tunnel(request, &user),
-                (&Method::POST, route::PATH) => routes.snapshot(request, &user).await,
+                (&Method::POST, save_api::PATH) => routes.snapshot(request, &user).await,
                 (&Method::POST, RAFT_PATH) => routes.raft(request, &user).await,
-                (&Method::POST, ENTER_PATH) => routes.enter(request, &user).await,
-                (&Method::POST, MEMBERS_PATH) => routes.place(request, &user).await,
+                (&Method::POST, SERVER_JOIN_PATH) => routes.join_server(request, &user).await,
+                (&Method::POST, MEMBERS_PATH) => routes.register_member(request, &user).await,
                 (&Method::POST, TOKENS_PATH) => routes.tokens(request, &user).await,
                 (&Method::GET | &Method::HEAD, path) if path.starts_with(PEERS_PATH) => {
-                    let wanted = Wanted::of(&request, &user);
+                    let wanted = MirrorRequest::from_request(&request, &user);
                     routes.images(wanted).await
                 }
                 (&Method::GET, PODS_PATH) => routes.pods(&user),
@@ -85,7 +85,7 @@ impl ExtraRoute for Routes {
                 (method, path) if path.starts_with(MEMBERS_PATH) => {
                     routes.members(method, path, request.uri().query(), &user).await
                 }
-                _ => explain(StatusCode::NOT_FOUND, "no such path"),
+                _ => status_response(StatusCode::NOT_FOUND, "no such path"),
             }
         })
     }
@@ -93,131 +93,138 @@ impl ExtraRoute for Routes {
 
 impl Routes {
     pub(crate) fn new(
-        joins: Joins,
-        dialer: Dialer,
-        gate: Gate,
-        snapshots: Snapshots,
-        directory: Directory,
-        ingresses: Ingresses,
-        policies: NetworkPolicies,
+        joins: JoinService,
+        dialer: KubeletDialer,
+        membership: MembershipApi,
+        snapshots: Snapshotter,
+        pod_index: PodIndexServer,
+        ingresses: IngressServer,
+        policies: AdminPolicyServer,
     ) -> Self {
-        let (tunnels, sharing) = (dialer.tunnels().clone(), Sharing::new(dialer));
+        let (tunnels, sharing) = (dialer.tunnels().clone(), RegistryMirror::new(dialer));
         Self {
             sharing,
-            directory,
+            pod_index,
             ingresses,
             policies,
             joins,
             tunnels,
-            gate,
+            membership,
             snapshots,
-            joining: Arc::new(Semaphore::new(MOST_JOINS)),
+            joining: Arc::new(Semaphore::new(MAX_CONCURRENT_JOINS)),
         }
     }
 
-    async fn images(&self, wanted: Option<Wanted>) -> Response<Body> {
+    async fn images(&self, wanted: Option<MirrorRequest>) -> Response<Body> {
         let Some(wanted) = wanted else {
-            return explain(StatusCode::FORBIDDEN, "images of nodes are for other nodes of the cluster");
+            return status_response(
+                StatusCode::FORBIDDEN,
+                "only the cluster's nodes may fetch images from other nodes",
+            );
         };
-        let found = self.sharing.answer(&wanted).await;
-        found.unwrap_or_else(|| explain(StatusCode::NOT_FOUND, "no other node gives it"))
+        let found = self.sharing.fetch(&wanted).await;
+        found.unwrap_or_else(|| status_response(StatusCode::NOT_FOUND, "no other node provides this image"))
     }
 
     fn pods(&self, user: &User) -> Response<Body> {
         match user.node_name() {
-            Some(_) => self.directory.answer(),
-            None => {
-                explain(StatusCode::FORBIDDEN, "this path is for the cluster's nodes: `kubectl get pods -A` lists pods")
-            }
+            Some(_) => self.pod_index.stream(),
+            None => status_response(
+                StatusCode::FORBIDDEN,
+                "only the cluster's nodes may use this path: list pods with `kubectl get pods -A`",
+            ),
         }
     }
 
-    /// With the keys of certificates: for nodes alone.
+    /// Only for nodes, because the stream contains TLS private keys.
     fn ingresses(&self, user: &User) -> Response<Body> {
         match user.node_name() {
-            Some(node) => Response::new(Body::stream(self.ingresses.answer(node).map(Ok))),
-            None => explain(
+            Some(node) => Response::new(Body::stream(self.ingresses.stream(node).map(Ok))),
+            None => status_response(
                 StatusCode::FORBIDDEN,
-                "this path is for the cluster's nodes: `kubectl get ingress -A` lists them",
+                "only the cluster's nodes may use this path: list Ingresses with `kubectl get ingress -A`",
             ),
         }
     }
 
     fn policies(&self, user: &User) -> Response<Body> {
         match user.node_name() {
-            Some(_) => self.policies.answer(),
-            None => explain(
+            Some(_) => self.policies.stream(),
+            None => status_response(
                 StatusCode::FORBIDDEN,
-                "this path is for the cluster's nodes: `kubectl get clusternetworkpolicies` lists such policies",
+                "only the cluster's nodes may use this path: list the policies with `kubectl get \
+                 clusternetworkpolicies`",
             ),
         }
     }
 
     async fn join(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
         let (head, body) = request.into_parts();
-        let Some(body) = small(body).await else { return too_large() };
+        let Some(body) = read_small_body(body).await else { return too_large() };
         let authorization = head.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let Ok(_room) = self.joining.try_acquire() else { return busy() };
-        of_node(self.joins.join(Proof::of(authorization, user), &body).await)
+        join_response(self.joins.join(JoinAuth::new(authorization, user), &body).await)
     }
 
-    /// Who is shut out, and who is not any more.
+    /// Lists, excludes and admits nodes.
     async fn nodes(&self, method: &Method, path: &str, user: &User) -> Response<Body> {
         if !user.in_group(ADMINISTRATORS) {
-            return explain(StatusCode::FORBIDDEN, "this takes an administrator's certificate");
+            return status_response(StatusCode::FORBIDDEN, "this request requires an administrator's certificate");
         }
         match (method, path.trim_start_matches(NODES_PATH).trim_matches('/')) {
-            (&Method::GET, "") => of_node(self.joins.excluded().await),
-            (&Method::DELETE, node) if !node.is_empty() => of_node(self.joins.exclude(node).await),
-            (&Method::POST, node) if !node.is_empty() => of_node(self.joins.admit(node).await),
-            _ => explain(StatusCode::NOT_FOUND, "no such path"),
+            (&Method::GET, "") => join_response(self.joins.excluded().await),
+            (&Method::DELETE, node) if !node.is_empty() => join_response(self.joins.exclude(node).await),
+            (&Method::POST, node) if !node.is_empty() => join_response(self.joins.admit(node).await),
+            _ => status_response(StatusCode::NOT_FOUND, "no such path"),
         }
     }
 
     async fn snapshot(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
-        let Some(body) = small(request.into_body()).await else { return too_large() };
-        match route::answer(&self.snapshots, &user.groups, &body).await {
+        let Some(body) = read_small_body(request.into_body()).await else { return too_large() };
+        match save_api::handle(&self.snapshots, &user.groups, &body).await {
             Ok(json) => text(StatusCode::OK, "application/json", json),
-            Err(refusal) => explain(refusal.status(), &refusal.to_string()),
+            Err(refusal) => status_response(refusal.status(), &refusal.to_string()),
         }
     }
 
-    /// A request of another server's store. It is carried out to its end even if the sender stops waiting.
+    /// Handles a Raft request. It runs to completion even if the sender disconnects.
     async fn raft(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
         let Some(name) = server_name(user).map(str::to_owned) else {
-            return explain(StatusCode::FORBIDDEN, "this path is for the cluster's servers");
+            return status_response(StatusCode::FORBIDDEN, "only the cluster's servers may use this path");
         };
-        let Some(body) = whole(request.into_body(), MAX_RPC_BYTES, RAFT_BODY).await else { return too_large() };
-        let store = self.gate.store.clone();
+        let Some(body) = read_body(request.into_body(), MAX_RPC_BYTES, RAFT_BODY_TIMEOUT).await else {
+            return too_large();
+        };
+        let store = self.membership.store.clone();
         let peer = PeerIdentity { name: Some(name) };
         match tokio::spawn(async move { store.handle(body, &peer).await }).await {
             Ok(answer) => Response::new(Body::Full(answer)),
-            Err(_) => explain(StatusCode::INTERNAL_SERVER_ERROR, "the request was not answered"),
+            Err(_) => status_response(StatusCode::INTERNAL_SERVER_ERROR, "the Raft request handler failed"),
         }
     }
 
-    async fn enter(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
+    async fn join_server(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
         let (head, body) = request.into_parts();
-        let Some(body) = small(body).await else { return too_large() };
+        let Some(body) = read_small_body(body).await else { return too_large() };
         let authorization = head.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
         let Ok(_room) = self.joining.try_acquire() else { return busy() };
-        answer(self.gate.enter(authorization, server_name(user), &body).await)
+        membership_response(self.membership.join(authorization, server_name(user), &body).await)
     }
 
-    async fn place(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
+    async fn register_member(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
         let Some(name) = server_name(user) else {
-            return explain(StatusCode::FORBIDDEN, "this path is for the cluster's servers");
+            return status_response(StatusCode::FORBIDDEN, "only the cluster's servers may use this path");
         };
-        let Some(body) = small(request.into_body()).await else { return too_large() };
-        answer(self.gate.place(name, &body).await)
+        let Some(body) = read_small_body(request.into_body()).await else { return too_large() };
+        membership_response(self.membership.register(name, &body).await)
     }
 
     async fn tokens(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
         if !user.in_group(ADMINISTRATORS) {
-            return explain(StatusCode::FORBIDDEN, "this takes an administrator's certificate");
+            return status_response(StatusCode::FORBIDDEN, "this request requires an administrator's certificate");
         }
-        let Some(body) = small(request.into_body()).await else { return too_large() };
-        answer(self.gate.rotate_tokens(&body).await)
+        let Some(body) = read_small_body(request.into_body()).await else { return too_large() };
+        membership_response(self.membership.rotate_tokens(&body).await)
     }
 
     async fn certificates(&self, request: Request<RequestBody>, user: &User) -> Response<Body> {
@@ -225,13 +232,13 @@ impl Routes {
         let here = request.uri().query() == Some("here");
         match request.method().clone() {
             Method::GET if administrator || (here && server_name(user).is_some()) => {
-                answer(self.gate.certificates(here).await)
+                membership_response(self.membership.certificates(here).await)
             }
             Method::POST if administrator => {
-                let Some(body) = small(request.into_body()).await else { return too_large() };
-                answer(self.gate.advance(&body).await)
+                let Some(body) = read_small_body(request.into_body()).await else { return too_large() };
+                membership_response(self.membership.advance(&body).await)
             }
-            _ => explain(StatusCode::FORBIDDEN, "this takes an administrator's certificate"),
+            _ => status_response(StatusCode::FORBIDDEN, "this request requires an administrator's certificate"),
         }
     }
 
@@ -240,13 +247,13 @@ impl Routes {
         let here = request.uri().query() == Some("here");
         match request.method().clone() {
             Method::GET if administrator || (here && server_name(user).is_some()) => {
-                answer(self.gate.encryption(here).await)
+                membership_response(self.membership.encryption(here).await)
             }
             Method::POST if administrator => {
-                let Some(body) = small(request.into_body()).await else { return too_large() };
-                answer(self.gate.change_encryption(&body).await)
+                let Some(body) = read_small_body(request.into_body()).await else { return too_large() };
+                membership_response(self.membership.change_encryption(&body).await)
             }
-            _ => explain(StatusCode::FORBIDDEN, "this takes an administrator's certificate"),
+            _ => status_response(StatusCode::FORBIDDEN, "this request requires an administrator's certificate"),
         }
     }
 
@@ -255,32 +262,34 @@ impl Routes {
         let rest: Vec<_> = path.trim_start_matches(MEMBERS_PATH).trim_matches('/').split('/').collect();
         match (method, rest.as_slice()) {
             (&Method::GET, [""]) if administrator || server_name(user).is_some() => {
-                answer(Ok(self.gate.list(query == Some("here")).await))
+                membership_response(Ok(self.membership.list(query == Some("here")).await))
             }
-            _ if !administrator => explain(StatusCode::FORBIDDEN, "this takes an administrator's certificate"),
-            (&Method::DELETE, [which]) => answer(self.gate.remove(which).await),
-            (&Method::POST, [which, "promote"]) => answer(self.gate.promote(which).await),
-            _ => explain(StatusCode::NOT_FOUND, "no such path"),
+            _ if !administrator => {
+                status_response(StatusCode::FORBIDDEN, "this request requires an administrator's certificate")
+            }
+            (&Method::DELETE, [which]) => membership_response(self.membership.remove(which).await),
+            (&Method::POST, [which, "promote"]) => membership_response(self.membership.promote(which).await),
+            _ => status_response(StatusCode::NOT_FOUND, "no such path"),
         }
     }
 
     fn tunnel(&self, mut request: Request<RequestBody>, user: &User) -> Response<Body> {
         let Some(node) = user.node_name().map(str::to_owned) else {
-            return explain(StatusCode::FORBIDDEN, "a tunnel takes a node's certificate");
+            return status_response(StatusCode::FORBIDDEN, "a tunnel requires a node's certificate");
         };
         if request.headers().get(header::UPGRADE).is_none_or(|value| value != tunnel::PROTOCOL) {
-            return explain(StatusCode::UPGRADE_REQUIRED, "a tunnel takes Upgrade: rk-tunnel/1");
+            return status_response(StatusCode::UPGRADE_REQUIRED, "a tunnel requires the header Upgrade: rk-tunnel/1");
         }
         let (tunnels, joins) = (self.tunnels.clone(), self.joins.clone());
         let connection = hyper::upgrade::on(&mut request);
         tokio::spawn(async move {
             match connection.await {
                 Ok(connection) => tokio::select! {
-                    () = async { joins.arrived(&node).await; std::future::pending().await } => {}
+                    () = async { joins.mark_registered(&node).await; std::future::pending().await } => {}
                     () = tunnels.serve(node.clone(), TokioIo::new(connection)) => {}
-                    () = joins.exclusions.reached(&node) => tracing::info!(%node, "the tunnel of an excluded node is closed"),
+                    () = joins.exclusions.wait_until_excluded(&node) => tracing::info!(%node, "closed the tunnel of an excluded node"),
                 },
-                Err(error) => tracing::debug!(%node, %error, "tunnel not opened"),
+                Err(error) => tracing::debug!(%node, %error, "cannot open the tunnel"),
             }
         });
         let mut response = Response::new(Body::Empty);
@@ -291,58 +300,64 @@ impl Routes {
     }
 }
 
-/// The name of the server that this user is, if it is one.
+/// The server name, if the user is a server.
 fn server_name(user: &User) -> Option<&str> {
     user.name.strip_prefix(SERVER_USER).filter(|name| !name.is_empty() && user.in_group(SERVERS))
 }
 
-/// A body that is no larger than joins are.
-async fn small(body: RequestBody) -> Option<Bytes> {
-    whole(body, MAX_JOIN_BYTES, SMALL_BODY).await
+/// Reads a body of at most `MAX_JOIN_BYTES`.
+async fn read_small_body(body: RequestBody) -> Option<Bytes> {
+    read_body(body, MAX_JOIN_BYTES, BODY_TIMEOUT).await
 }
 
-/// A body of so many bytes at most, if it arrives in time.
-async fn whole(body: RequestBody, limit: usize, patience: Duration) -> Option<Bytes> {
-    let body = tokio::time::timeout(patience, Limited::new(body, limit).boxed_unsync().collect()).await;
+/// Reads a body within a size and time limit.
+async fn read_body(body: RequestBody, limit: usize, timeout: Duration) -> Option<Bytes> {
+    let body = tokio::time::timeout(timeout, Limited::new(body, limit).boxed_unsync().collect()).await;
     body.ok()?.ok().map(|body| body.to_bytes())
 }
 
 fn busy() -> Response<Body> {
-    explain(StatusCode::SERVICE_UNAVAILABLE, "too many machines join at this moment: try again")
+    status_response(StatusCode::SERVICE_UNAVAILABLE, "too many machines are joining at once: try again")
 }
 
 fn too_large() -> Response<Body> {
-    explain(StatusCode::PAYLOAD_TOO_LARGE, "the request broke off, came too slowly, or is too large")
+    status_response(StatusCode::PAYLOAD_TOO_LARGE, "the request body is incomplete, too slow or too large")
 }
 
-fn of_node<T: Serialize>(outcome: Result<T, membership::join::server::Refusal>) -> Response<Body> {
+fn join_response<T: Serialize>(outcome: Result<T, membership::join::server::JoinError>) -> Response<Body> {
     match outcome.map(|answer| serde_json::to_string(&answer)) {
         Ok(Ok(json)) => text(StatusCode::OK, "application/json", json),
-        Ok(Err(error)) => explain(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+        Ok(Err(error)) => status_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         Err(refusal) => {
             let (status, text) = (refusal.status(), refusal.to_string());
             if status == StatusCode::SERVICE_UNAVAILABLE {
-                tracing::warn!(error = format!("{:#}", anyhow::Error::new(refusal)), "join not answered");
+                tracing::warn!(
+                    error = format!("{:#}", anyhow::Error::new(refusal)),
+                    "cannot process a node join request"
+                );
             }
-            explain(status, &text)
+            status_response(status, &text)
         }
     }
 }
 
-fn answer<T: Serialize>(outcome: Result<T, gate::Refusal>) -> Response<Body> {
+fn membership_response<T: Serialize>(outcome: Result<T, join_api::MembershipError>) -> Response<Body> {
     match outcome.map(|answer| serde_json::to_string(&answer)) {
         Ok(Ok(json)) => text(StatusCode::OK, "application/json", json),
-        Ok(Err(error)) => explain(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
+        Ok(Err(error)) => status_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         Err(refusal) => {
             let (status, text) = (refusal.status(), refusal.to_string());
-            tracing::info!(error = format!("{:#}", anyhow::Error::new(refusal)), "a server was not let in, or changed");
-            explain(status, &text)
+            tracing::info!(
+                error = format!("{:#}", anyhow::Error::new(refusal)),
+                "rejected a membership or admin request"
+            );
+            status_response(status, &text)
         }
     }
 }
 
-fn explain(status: StatusCode, message: &str) -> Response<Body> {
-    // As the API says it, so that kubectl shows it.
+fn status_response(status: StatusCode, message: &str) -> Response<Body> {
+    // Respond with a `Status`, so that kubectl shows the message.
     let reason = match status {
         StatusCode::UNAUTHORIZED => "Unauthorized",
         StatusCode::FORBIDDEN => "Forbidden",
@@ -382,15 +397,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_is_too_large_or_too_slow_is_given_up() {
-        assert!(small(body(Full::new(Bytes::from_static(b"{}")))).await.is_some());
-        assert!(small(body(Full::new(Bytes::from(vec![0; MAX_JOIN_BYTES + 1])))).await.is_none());
+    async fn rejects_a_body_that_is_too_large_or_too_slow() {
+        assert!(read_small_body(body(Full::new(Bytes::from_static(b"{}")))).await.is_some());
+        assert!(read_small_body(body(Full::new(Bytes::from(vec![0; MAX_JOIN_BYTES + 1])))).await.is_none());
         let drop_by_drop = futures::stream::unfold((), |()| async {
             tokio::time::sleep(Duration::from_secs(5)).await;
             Some((Ok::<_, Infallible>(Frame::data(Bytes::from_static(b" "))), ()))
         });
         let begun = tokio::time::Instant::now();
-        assert!(small(body(StreamBody::new(drop_by_drop))).await.is_none());
-        assert_eq!(begun.elapsed(), SMALL_BODY);
+        assert!(read_small_body(body(StreamBody::new(drop_by_drop))).await.is_none());
+        assert_eq!(begun.elapsed(), BODY_TIMEOUT);
     }
 }

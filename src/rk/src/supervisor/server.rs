@@ -1,39 +1,39 @@
-//! `rk server`: the whole control plane, and a node on the same box.
+//! `rk server`: the control plane and a node on the same host.
 
-mod leaves;
-mod loops;
+mod background_tasks;
+mod certificates;
+mod local_node;
 mod open;
-mod own_node;
-mod rise;
+mod startup;
 
-use super::dialer::Dialer;
-use super::files::keep_fresh;
-use super::moves::Moves;
-use super::network_policies::NetworkPolicies;
-use super::serving::Serving;
-use super::worker::{self, Worker};
-use super::{down, etcd, orphans};
+use super::address_change::AddressUpdater;
+use super::admin_policy_server::AdminPolicyServer;
+use super::certificate_files::run_renewal;
+use super::dialer::KubeletDialer;
+use super::node_startup::{self, Worker};
+use super::serving_certificate::ServingCertificate;
+use super::{etcd, reaper, shutdown_kind};
 use crate::config::ServerConfig;
 use crate::process::notify;
 use crate::process::progress::Progress;
-use crate::process::threads::Beside;
+use crate::process::threads::SecondaryRuntime;
 use anyhow::{Context, anyhow, bail};
 use apiserver::{ApiServer, User};
-use backup::snapshot::Snapshots;
+use backup::snapshot::Snapshotter;
 use client::Informers;
-use host::{Next, machine_name, preflight};
-use ingress::controller::Ingresses;
+use host::{ExitAction, machine_name, preflight};
+use ingress::controller::IngressServer;
 use jiff::Timestamp;
 use kube::Client;
-use membership::join::going_over;
-use membership::members::authority::Authority;
+use membership::join::network_switch;
+use membership::members::bootstrap::{ServerRemoved, resolve_cluster};
+use membership::members::cluster_ca::ClusterCa;
 use membership::members::encryption::ClusterKeys;
-use membership::members::enter::{Removed, enter};
-use membership::members::kept::{self, Kept};
-use membership::members::presence::Presence;
-use membership::members::tokens::shared::ClusterTokens;
-use membership::members::{second, tokens};
-use membership::network::Second;
+use membership::members::local_state::{self, LocalClusterState};
+use membership::members::self_registration::SelfRegistration;
+use membership::members::tokens::replicated::ClusterTokens;
+use membership::members::{dual_stack, tokens};
+use membership::network::SecondaryCidrs;
 use pki::{Ca, Identity, files};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -43,145 +43,148 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// A start that takes longer says what it waits for.
-const PATIENCE: Duration = Duration::from_secs(1);
-const DRAIN: Duration = Duration::from_secs(5);
-const STORE_FAILED: &str =
-    "the store has failed, for its disk most likely: see above; what was acknowledged is there at the next start";
+/// A startup step that takes longer logs what it is waiting for.
+const SLOW_START_THRESHOLD: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const STORE_FAILED: &str = "the datastore has failed, most likely because of its disk: see the errors above; all acknowledged writes \
+     are preserved for the next start";
 
-pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<Next> {
+pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> {
     let progress = Progress::new();
-    orphans::adopt();
+    reaper::start();
     if let Some(node) = &mut config.node {
-        worker::check("rk server", node, Some(&config.network))?;
+        node_startup::check("rk server", node, Some(&config.network))?;
     }
     let listen = config.listen;
     let mut listener = preflight::bind(listen)?;
     let etcd_listener = config.etcd_listen.map(etcd::bind).transpose()?;
-    let joining = enter(&config.join_options(), &mut config).await?;
+    let joining = resolve_cluster(&config.join_options(), &mut config).await?;
     if config.listen != listen {
-        // The cluster that it has joined is one of IPv6.
+        // The joined cluster uses IPv6, so bind the listener again.
         drop(listener);
         listener = preflight::bind(config.listen)?;
     }
     let server = Server::open(&config, listener, joining).await?;
-    machine_name::keep(&config.data_dir, &config.name)?;
+    machine_name::save(&config.data_dir, &config.name)?;
     let stop = CancellationToken::new();
     let (files, authorities) = (server.issue_files(&config)?, server.authority.changes());
-    let fresh = tokio::spawn(keep_fresh(files, Timestamp::now, authorities, stop.clone()));
+    let fresh = tokio::spawn(run_renewal(files, Timestamp::now, authorities, stop.clone()));
     let own = watch::Sender::new(config.own);
-    let mut running = Running { etcd_listener, own, stop, loops: vec![fresh], worker: None };
+    let mut running = Components { etcd_listener, own, stop, background_tasks: vec![fresh], worker: None };
     let ended = tokio::select! {
-        failed = server.live(&config, joining.is_some(), &progress, &mut running) => Err(failed),
-        stopped = super::asked_to_stop() => stopped.map(|()| Ended::Asked),
-        exclusion = server.store.excluded() => Ok(Ended::Excluded(exclusion)),
+        failed = server.run_until_failure(&config, joining.is_some(), &progress, &mut running) => Err(failed),
+        stopped = super::shutdown_signal() => stopped.map(|()| StopReason::Signal),
+        exclusion = server.store.excluded() => Ok(StopReason::Excluded(exclusion)),
         () = server.store.failed() => Err(anyhow!(STORE_FAILED)),
-        second = second::learnt(&server.store, config.network.second) => Ok(Ended::Behind(second)),
+        second = dual_stack::wait_until_enabled(&server.store, config.network.second) => Ok(StopReason::DualStackEnabled(second)),
     };
-    let is_asked = matches!(ended, Ok(Ended::Asked));
+    let is_asked = matches!(ended, Ok(StopReason::Signal));
     let node = running.worker.as_ref().map(|worker| &worker.node).filter(|_| is_asked);
-    progress.line(down::settle(node).await);
+    progress.line(shutdown_kind::stop_pods_if_host_shuts_down(node).await);
     running.stop().await;
     server.stop().await;
-    server.node_threads.end().await;
+    server.node_threads.shutdown().await;
     match ended? {
-        Ended::Asked => Ok(Next::End),
-        Ended::Excluded(exclusion) => leave(&config, exclusion),
-        Ended::Behind(second) => second::keep(&config.data_dir, second).map(|()| Next::Again),
+        StopReason::Signal => Ok(ExitAction::Success),
+        StopReason::Excluded(exclusion) => handle_exclusion(&config, exclusion),
+        StopReason::DualStackEnabled(second) => {
+            dual_stack::save(&config.data_dir, second).map(|()| ExitAction::Restart)
+        }
     }
 }
 
 /// Why a server stops.
-enum Ended {
-    Asked,
+enum StopReason {
+    Signal,
     Excluded(Exclusion),
-    /// The cluster has a second address family, of which it did not know.
-    Behind(Second),
+    /// The cluster became dual-stack.
+    DualStackEnabled(SecondaryCidrs),
 }
 
-/// What runs on top of the API server.
-struct Running {
-    /// Until it serves.
+/// The components that run on top of the API server.
+struct Components {
+    /// Held until the etcd endpoint starts.
     etcd_listener: Option<std::net::TcpListener>,
     /// This machine's address.
     own: watch::Sender<IpAddr>,
     stop: CancellationToken,
-    loops: Vec<JoinHandle<()>>,
+    background_tasks: Vec<JoinHandle<()>>,
     worker: Option<Worker>,
 }
 
-impl Running {
+impl Components {
     async fn stop(&mut self) {
         self.stop.cancel();
         if let Some(worker) = &self.worker {
             worker.node.stopped().await;
         }
-        for task in self.loops.drain(..) {
+        for task in self.background_tasks.drain(..) {
             if let Err(error) = task.await {
-                tracing::error!(%error, "a component ended badly");
+                tracing::error!(%error, "a component's task failed");
             }
         }
     }
 }
 
-/// The others have shut this server out. Called when all has stopped.
-fn leave(config: &ServerConfig, exclusion: Exclusion) -> anyhow::Result<Next> {
+/// Handles this server's removal or a newer cluster generation. Called after shutdown.
+fn handle_exclusion(config: &ServerConfig, exclusion: Exclusion) -> anyhow::Result<ExitAction> {
     match exclusion {
         Exclusion::Removed => {
-            files::write_private(&kept::removed_path(&config.data_dir), b"removed from the cluster\n")?;
-            bail!(Removed::of(&config.join_options()))
+            files::write_private(&local_state::removed_path(&config.data_dir), b"removed from the cluster\n")?;
+            bail!(ServerRemoved::new(&config.join_options()))
         }
         Exclusion::Forked { generation } => {
-            if let Some(kept) = Kept::load(&config.data_dir)? {
-                Kept { generation, ..kept }.store(&config.data_dir)?;
+            if let Some(kept) = LocalClusterState::load(&config.data_dir)? {
+                LocalClusterState { generation, ..kept }.store(&config.data_dir)?;
             }
-            let store = storage::Config::new(kept::store_folder(&config.data_dir), 0);
-            let aside = storage::move_aside(&store).context("move the store aside")?;
+            let store = storage::Config::new(local_state::store_dir(&config.data_dir), 0);
+            let aside = storage::move_aside(&store).context("move the datastore aside")?;
             tracing::warn!(
                 generation,
                 aside = %aside.display(),
-                "the cluster went on without this server; what it had is kept aside, and it joins again"
+                "the cluster was recovered or restored without this server; moved its datastore aside and \
+                 rejoining"
             );
-            Ok(Next::Again)
+            Ok(ExitAction::Restart)
         }
         Exclusion::Twin => bail!(exclusion),
     }
 }
 
-/// The API server and what it stands on.
+/// The API server and its dependencies.
 struct Server {
     store: Store,
-    /// Where it lives, and the endpoint that serves it.
+    /// The thread of the datastore and its etcd endpoint.
     thread: StoreThread,
     api: ApiServer,
     ca: Ca,
-    authority: Authority,
-    serving: Arc<Serving>,
-    dialer: Dialer,
-    presence: Presence,
+    authority: ClusterCa,
+    serving: Arc<ServingCertificate>,
+    dialer: KubeletDialer,
+    registration: SelfRegistration,
     /// One watch per kind for all components of this process.
     informers: Informers,
-    ingresses: Ingresses,
-    policies: NetworkPolicies,
-    snapshots: Snapshots,
+    ingresses: IngressServer,
+    policies: AdminPolicyServer,
+    snapshots: Snapshotter,
     tokens: ClusterTokens,
     keys: ClusterKeys,
-    given_tokens: tokens::Given,
+    token_flags: tokens::TokenFlags,
     port: u16,
-    /// Threads for users' requests, as long as there is somebody to serve them.
-    _crowd: Beside,
-    /// Threads for the node, and for what watches objects and makes tables of them.
-    node_threads: Beside,
+    /// The runtime for user requests. It must outlive the API server.
+    _user_threads: SecondaryRuntime,
+    /// The runtime for the node and for the informers that compile tables.
+    node_threads: SecondaryRuntime,
 }
 
 impl Server {
-    /// Brings everything up, in order; returns only when something fails.
-    async fn live(
+    /// Starts all components in order. Returns only on failure.
+    async fn run_until_failure(
         &self,
         config: &ServerConfig,
         joining: bool,
         progress: &Progress,
-        running: &mut Running,
+        running: &mut Components,
     ) -> anyhow::Error {
         match self.bring_up(config, joining, progress, running).await {
             Ok(()) => std::future::pending().await,
@@ -194,10 +197,10 @@ impl Server {
         config: &ServerConfig,
         joining: bool,
         progress: &Progress,
-        running: &mut Running,
+        running: &mut Components,
     ) -> anyhow::Result<()> {
         config.network.exempt_from_proxies();
-        self.come_up(joining).await?;
+        self.start_api(joining).await?;
         if joining {
             progress.step(&format!("joined as server {} of {}", config.name, self.store.members().len()));
         }
@@ -208,47 +211,51 @@ impl Server {
         let local = self.local_address(config);
         progress.step(&format!("server ready at https://{local}, kubeconfig {}", config.kubeconfig.display()));
         notify::ready();
-        running.loops.extend(self.start_loops(config, &running.stop));
+        running.background_tasks.extend(self.start_background_tasks(config, &running.stop));
         if config.node.is_none() {
-            let (client, stop) = (self.administrator(), running.stop.clone());
-            running.loops.push(tokio::spawn(going_over::ask(client, config.network.pods, stop)));
+            let (client, stop) = (self.manifests_client(), running.stop.clone());
+            running.background_tasks.push(tokio::spawn(network_switch::notify_agents(
+                client,
+                config.network.pods,
+                stop,
+            )));
         }
-        running.loops.extend(self.moves().start(config, &running.own, &running.stop));
-        self.node_threads.host(Box::pin(self.start_node(config, progress, running))).await
+        running.background_tasks.extend(self.address_updater().start(config, &running.own, &running.stop));
+        self.node_threads.enter(Box::pin(self.start_node(config, progress, running))).await
     }
 
-    /// Where this machine's own clients find the API.
+    /// The API address for clients on this host.
     fn local_address(&self, config: &ServerConfig) -> SocketAddr {
         SocketAddr::new(preflight::local_address(config.listen).ip(), self.port)
     }
 
-    fn moves(&self) -> Moves {
-        let (serving, presence) = (self.serving.clone(), self.presence.clone());
-        Moves { serving, api: self.api.clone(), presence, port: self.port }
+    fn address_updater(&self) -> AddressUpdater {
+        let (serving, registration) = (self.serving.clone(), self.registration.clone());
+        AddressUpdater { serving, api: self.api.clone(), registration, port: self.port }
     }
 
     fn client(&self, identity: &Identity) -> Client {
         client::in_process(self.api.service_for(User::new(&identity.user, &identity.groups)))
     }
 
-    /// Lets machines in, and has the rights for that alone.
-    fn doorkeeper(&self) -> Client {
+    /// A client with only the permissions needed for joins.
+    fn join_client(&self) -> Client {
         self.client(&Identity::new("system:rk:join", &[]))
     }
 
-    /// Carries out what the machine's administrator has put into a folder, which may be anything.
-    fn administrator(&self) -> Client {
+    /// A cluster-admin client for the manifests directory, which may contain any object.
+    fn manifests_client(&self) -> Client {
         self.client(&Identity::new("system:rk:manifests", &["system:masters"]))
     }
 
     async fn stop(&self) {
-        // While the others can still reach this server.
+        // Transfer leadership while the other servers can still reach this one.
         self.store.hand_over().await;
-        if let Err(error) = self.presence.remember() {
-            tracing::warn!(error = format!("{error:#}"), "where the other servers are could not be kept");
+        if let Err(error) = self.registration.save_state() {
+            tracing::warn!(error = format!("{error:#}"), "cannot save the addresses of the other servers");
         }
         self.informers.shutdown().await;
-        self.api.drain(DRAIN).await;
+        self.api.drain(DRAIN_TIMEOUT).await;
         self.store.shutdown().await;
         self.api.close().await;
     }

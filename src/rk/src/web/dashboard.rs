@@ -1,5 +1,5 @@
-//! The dashboard's pages, at `/dashboard/` of the API's port. They are the same for everybody and hold nothing of the cluster:
-//! what a person sees comes from the API, by his own token or certificate. `supervisor::server` puts them there.
+//! Serves the dashboard's static files at `/dashboard/` on the API port. They contain no cluster data: the browser
+//! calls the API with the user's own credentials. `supervisor::server` registers the route.
 
 pub(crate) mod token;
 
@@ -13,19 +13,19 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use sha2::{Digest, Sha256};
 use std::sync::Arc;
 
-/// As `--disable` names it.
+/// The component name for `--disable`.
 pub(crate) const PART: &str = "dashboard";
 pub(crate) const PREFIX: &str = "/dashboard/";
-/// The page's own files and the API of the same server, and nothing else: no script or style that an object's text could bring.
+/// The Content-Security-Policy. It allows only this origin, so text in API objects cannot inject scripts or styles.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     form-action 'none'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-/// Whether this server shows it, by the values of `--disable`.
-pub(crate) fn is_wanted(disable: &[String]) -> bool {
+/// Whether the dashboard is enabled, given the values of `--disable`.
+pub(crate) fn is_enabled(disable: &[String]) -> bool {
     !disable.iter().any(|part| part == PART)
 }
 
-/// The files, each with the tag by which browsers ask whether theirs is still the one.
+/// The files with their ETags.
 pub(crate) struct Pages(Vec<(Page, String)>);
 
 impl Pages {
@@ -34,9 +34,9 @@ impl Pages {
         Self(embedded::DASHBOARD.iter().map(|page| (*page, tag(page))).collect())
     }
 
-    fn answer(&self, method: &Method, path: &str, asked: &HeaderMap) -> Response<Body> {
+    fn respond(&self, method: &Method, path: &str, asked: &HeaderMap) -> Response<Body> {
         if !matches!(*method, Method::GET | Method::HEAD) {
-            return plain(StatusCode::METHOD_NOT_ALLOWED, "these pages can only be read\n");
+            return plain(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are allowed\n");
         }
         let name = static_files::name(path, PREFIX).filter(|name| !name.is_empty());
         let name = name.as_deref().unwrap_or(b"index.html");
@@ -56,7 +56,7 @@ impl Pages {
         let headers = response.headers_mut();
         for (name, value) in [
             (header::CONTENT_TYPE, kind(page.name)),
-            // Asked for each time: after an update no old module meets a new one.
+            // Always revalidate, so that old and new modules are not mixed after an upgrade.
             (header::CACHE_CONTROL, "no-cache"),
             (header::CONTENT_SECURITY_POLICY, POLICY),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -77,7 +77,7 @@ impl Pages {
 
 impl ExtraRoute for Pages {
     fn handle(&self, request: Request<RequestBody>, _: Arc<User>) -> BoxFuture<'static, Response<Body>> {
-        let answer = self.answer(request.method(), request.uri().path(), request.headers());
+        let answer = self.respond(request.method(), request.uri().path(), request.headers());
         Box::pin(async move { answer })
     }
 }
@@ -105,7 +105,7 @@ mod tests {
 
     fn get(path: &str, headers: &[(HeaderName, &str)]) -> Response<Body> {
         let asked = headers.iter().map(|(name, value)| (name.clone(), HeaderValue::from_str(value).unwrap())).collect();
-        Pages::new().answer(&Method::GET, path, &asked)
+        Pages::new().respond(&Method::GET, path, &asked)
     }
 
     fn length(response: &Response<Body>) -> usize {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_page_names_only_files_that_are_there() {
+    fn index_references_only_existing_files() {
         let index = embedded::DASHBOARD.iter().find(|page| page.name == "index.html").unwrap();
         let text = std::str::from_utf8(index.plain).unwrap();
         let named: Vec<_> = text.split('"').filter(|word| word.contains('.') && !word.contains([' ', '<'])).collect();
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_compressed_and_sent_once() {
+    fn pages_are_compressed_and_cacheable() {
         let packed = get(PREFIX, &[(header::ACCEPT_ENCODING, "gzip, br")]);
         assert_eq!(packed.headers()[header::CONTENT_ENCODING], "gzip");
         let whole = get("/dashboard/index.html", &[]);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_from_elsewhere_runs_in_a_page() {
+    fn content_security_policy_blocks_other_origins() {
         let policy = get(PREFIX, &[]).headers()[header::CONTENT_SECURITY_POLICY].to_str().unwrap().to_owned();
         assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe") && !policy.contains("http"));
         let inline = ["innerHTML", "document.write", "eval(", "insertAdjacentHTML", "http://", "https://"];
@@ -151,22 +151,22 @@ mod tests {
     }
 
     #[test]
-    fn all_of_it_is_small() {
+    fn total_size_is_small() {
         let sum: usize = embedded::DASHBOARD.iter().map(|page| page.packed.len()).sum();
         assert!(sum < 300_000, "{sum} bytes");
     }
 
     #[test]
-    fn what_is_not_there_is_said() {
+    fn unknown_page_is_not_found() {
         assert_eq!(get("/dashboard/../api", &[]).status(), StatusCode::NOT_FOUND);
         assert_eq!(get("/dashboard/index%2Ehtml", &[]).status(), StatusCode::OK);
-        let posted = Pages::new().answer(&Method::POST, PREFIX, &HeaderMap::new());
+        let posted = Pages::new().respond(&Method::POST, PREFIX, &HeaderMap::new());
         assert_eq!(posted.status(), StatusCode::METHOD_NOT_ALLOWED);
     }
 
     #[test]
-    fn it_is_there_unless_it_is_disabled() {
-        let ask = |parts: &[&str]| is_wanted(&parts.iter().map(|part| (*part).to_owned()).collect::<Vec<_>>());
+    fn enabled_unless_disabled() {
+        let ask = |parts: &[&str]| is_enabled(&parts.iter().map(|part| (*part).to_owned()).collect::<Vec<_>>());
         assert!(ask(&[]) && ask(&["servicelb"]) && !ask(&["servicelb", "dashboard"]));
     }
 }

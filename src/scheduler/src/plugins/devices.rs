@@ -1,95 +1,96 @@
-//! Devices: claims that have some keep a pod where these are; for the others there must be enough on the node.
+//! The DynamicResources plugin. Allocated claims restrict a pod to the nodes that can access their devices; other
+//! claims must be allocatable on the node.
 //!
-//! `supply` says what there is, `needs` what is wanted, `search` finds devices, `answer` puts that down, and `extended` makes
-//! claims of old requests such as `nvidia.com/gpu`. Reasons are upstream's.
+//! `pools` lists the available devices, `claim_requests` parses the claims, `allocator` searches, `allocation_result`
+//! builds the status, and `extended` creates claims for extended resources such as `nvidia.com/gpu`. Reasons match
+//! upstream.
 
-mod answer;
+mod allocation_result;
+mod allocator;
 mod capacity;
+mod claim_requests;
 mod extended;
-mod needs;
-mod search;
-mod supply;
-#[cfg(test)]
-mod tests;
+mod pools;
 
 use super::Rejection;
 use crate::affinity::selector_matches;
-use crate::devices::{Devices, Grant, is_left_by};
+use crate::devices::{ClaimReservation, DeviceCache, is_left_by};
 use crate::state::{Cluster, NodeInfo, PodInfo};
-use extended::Extended;
+use allocator::{DeviceAllocator, SearchBudget};
+use claim_requests::ResolvedRequest;
+use extended::ExtendedResource;
 use k8s_openapi::api::resource::v1::{AllocatedDeviceStatus, AllocationResult, ResourceClaim};
-use needs::Need;
 use objects::devices::{MAX_CONSUMERS, check_owner, consumers, is_allocated, is_group, may_use, reference, user};
-use search::{Limits, Search};
+use pools::DevicePools;
 use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
-use supply::Supply;
 
-pub(crate) use answer::SHARE;
+pub(crate) use allocation_result::SHARE_ID_PLACEHOLDER;
 
-/// A claim's devices are elsewhere, or can't be bound: it has to give them back.
-pub(crate) const ELSEWHERE: &str = "resourceclaim not available on the node";
-const NOT_ENOUGH: &str = "cannot allocate all claims";
+/// The claim's devices are on another node or failed to bind, so it must be deallocated.
+pub(crate) const CLAIM_UNAVAILABLE: &str = "resourceclaim not available on the node";
+const CANNOT_ALLOCATE: &str = "cannot allocate all claims";
 
-/// What claims have, by the uids of their users.
-type Holdings<'a> = HashMap<&'a str, Vec<(&'a ResourceClaim, &'a AllocationResult)>>;
+/// Allocations by consumer UID.
+type AllocationsByConsumer<'a> = HashMap<&'a str, Vec<(&'a ResourceClaim, &'a AllocationResult)>>;
 
 #[derive(Debug, Clone)]
-pub(super) struct Prepared<'a> {
-    devices: &'a Devices,
-    /// With devices, and without.
+pub(super) struct DeviceState<'a> {
+    devices: &'a DeviceCache,
+    /// The pod's allocated claims, then its unallocated ones.
     allocated: Vec<&'a Arc<ResourceClaim>>,
-    wanted: Vec<&'a Arc<ResourceClaim>>,
-    /// What the latter ask for, or what is wrong with that: the same on every node.
-    needs: Rc<Result<Vec<Need<'a>>, String>>,
-    /// With the devices that another pod of its group is just bringing them.
-    joint: Vec<(&'a Arc<ResourceClaim>, &'a AllocationResult)>,
-    extended: Vec<Extended<'a>>,
+    unallocated: Vec<&'a Arc<ResourceClaim>>,
+    /// The parsed requests of the unallocated claims, or their error. The same for every node.
+    needs: Rc<Result<Vec<ResolvedRequest<'a>>, String>>,
+    /// Claims that are being allocated for another pod of the group.
+    in_flight: Vec<(&'a Arc<ResourceClaim>, &'a AllocationResult)>,
+    extended: Vec<ExtendedResource<'a>>,
     units: Rc<HashSet<(&'a str, &'a str)>>,
-    /// None where nothing has to be given.
-    supply: Option<Rc<Supply<'a>>>,
-    /// Made when first asked for.
-    holdings: Rc<OnceCell<Holdings<'a>>>,
-    limits: Rc<Limits>,
+    /// `None` if nothing has to be allocated.
+    supply: Option<Rc<DevicePools<'a>>>,
+    /// Computed on first use.
+    holdings: Rc<OnceCell<AllocationsByConsumer<'a>>>,
+    limits: Rc<SearchBudget>,
 }
 
-impl<'a> Prepared<'a> {
+impl<'a> DeviceState<'a> {
     /// `Err` says why the pod cannot be placed anywhere yet.
     pub(super) fn new(pod: &'a PodInfo, cluster: &'a Cluster) -> Result<Self, String> {
         let devices = &cluster.devices;
         let claims = claims(pod, devices)?;
         let (allocated, open): (Vec<_>, Vec<_>) = claims.into_iter().partition(|claim| is_allocated(claim));
-        let (mut wanted, mut joint) = (Vec::new(), Vec::new());
+        let (mut unallocated, mut in_flight) = (Vec::new(), Vec::new());
         for claim in open {
             if let Some(allocation) = pending(pod, claim, cluster)? {
-                joint.push((claim, allocation));
-            } else if let Some(missing) = needs::missing_class(claim, devices) {
+                in_flight.push((claim, allocation));
+            } else if let Some(missing) = claim_requests::missing_class(claim, devices) {
                 return Err(missing);
             } else {
-                wanted.push(claim);
+                unallocated.push(claim);
             }
         }
-        let extended = extended::wanted(pod, devices);
+        let extended = extended::requested_resources(pod, devices);
         let units = if extended.is_empty() { HashSet::new() } else { extended::units(devices) };
         let asking: Vec<&ResourceClaim> =
-            wanted.iter().copied().map(|claim: &'a Arc<ResourceClaim>| &**claim).collect();
-        let needs = Rc::new(needs::of(&asking, 0, devices));
+            unallocated.iter().copied().map(|claim: &'a Arc<ResourceClaim>| &**claim).collect();
+        let needs = Rc::new(claim_requests::resolve(&asking, 0, devices));
         let (units, limits, holdings) = (Rc::new(units), Rc::default(), Rc::default());
         let supply = None;
-        let mut prepared = Self { devices, allocated, wanted, needs, joint, extended, units, supply, holdings, limits };
+        let mut prepared =
+            Self { devices, allocated, unallocated, needs, in_flight, extended, units, supply, holdings, limits };
         prepared.count(pod, &HashSet::new());
         Ok(prepared)
     }
 
-    /// The same, as if the pods with these uids had given back what nobody else uses.
+    /// The state as if these pods had released the claims that only they use.
     pub(super) fn without(&self, pod: &PodInfo, gone: &HashSet<String>) -> Self {
         let mut other = self.clone();
         let Some(supply) = &self.supply else { return other };
         let holdings = self.holdings.get_or_init(|| holdings(self.devices));
         let held = gone.iter().filter_map(|uid| holdings.get(uid.as_str())).flatten();
-        let over = held.filter(|(claim, _)| self.is_over(claim, pod, gone));
+        let over = held.filter(|(claim, _)| self.is_released(claim, pod, gone));
         let over: Vec<&'a AllocationResult> = over.map(|(_, allocation)| *allocation).collect();
         if over.is_empty() {
             return other;
@@ -101,98 +102,103 @@ impl<'a> Prepared<'a> {
         other
     }
 
-    /// Whether the claim has its devices no more once these pods are gone.
-    fn is_over(&self, claim: &ResourceClaim, pod: &PodInfo, gone: &HashSet<String>) -> bool {
+    /// Whether the claim is deallocated once these pods are removed.
+    fn is_released(&self, claim: &ResourceClaim, pod: &PodInfo, gone: &HashSet<String>) -> bool {
         let users = consumers(claim);
-        let leaves = |uid: &String| gone.contains(uid) || self.devices.leaving.contains(uid);
-        // What an earlier attempt has left is taken back before the next.
+        let leaves = |uid: &String| gone.contains(uid) || self.devices.simulated_victims.contains(uid);
+        // A claim left by an earlier attempt is deleted before the next.
         (!users.is_empty() && users.iter().all(|user| leaves(&user.uid))) || is_left_by(pod, claim)
     }
 
     fn count(&mut self, pod: &PodInfo, gone: &HashSet<String>) {
-        if self.wanted.is_empty() && self.extended.is_empty() {
+        if self.unallocated.is_empty() && self.extended.is_empty() {
             return;
         }
-        let supply = Supply::new(self.devices, |claim| self.is_over(claim, pod, gone));
+        let supply = DevicePools::new(self.devices, |claim| self.is_released(claim, pod, gone));
         self.supply = Some(Rc::new(supply));
     }
 
-    /// Whether the node gives the resource as devices: its amount is not counted.
+    /// Whether DRA provides the extended resource on this node, so that resource fit ignores it.
     pub(super) fn serves(&self, node: &NodeInfo, resource: &str) -> bool {
         self.extended.iter().any(|one| one.resource == resource) && extended::is_served(node, resource, &self.units)
     }
 
     pub(super) fn filter(&self, pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
-        if self.allocated.is_empty() && self.joint.is_empty() && self.supply.is_none() {
+        if self.allocated.is_empty() && self.in_flight.is_empty() && self.supply.is_none() {
             return Ok(());
         }
-        self.grants(pod, node).map(drop)
+        self.reserve_on(pod, node).map(drop)
     }
 
-    /// What the pod gets on the node.
-    fn grants(&self, pod: &PodInfo, node: &NodeInfo) -> Result<Vec<Grant>, Rejection> {
-        let joint_elsewhere = self.joint.iter().any(|(_, allocation)| !reaches(allocation, node));
+    /// The pod's claim reservations on the node.
+    fn reserve_on(&self, pod: &PodInfo, node: &NodeInfo) -> Result<Vec<ClaimReservation>, Rejection> {
+        let joint_elsewhere = self.in_flight.iter().any(|(_, allocation)| !reaches(allocation, node));
         if joint_elsewhere || self.allocated.iter().any(|claim| !is_usable(claim, node)) {
-            return Err(Rejection::fixed(ELSEWHERE));
+            return Err(Rejection::unresolvable(CLAIM_UNAVAILABLE));
         }
-        let mut grants: Vec<Grant> = self.wanted.iter().map(|claim| grant(claim, None)).collect();
+        let mut claim_reservations: Vec<ClaimReservation> =
+            self.unallocated.iter().map(|claim| new_reservation(claim, None)).collect();
         let served: Vec<_> = self.extended.iter().filter(|one| self.serves(node, one.resource)).collect();
         if !served.is_empty() {
             let (claim, mappings) = extended::claim(pod, &served);
-            grants.push(grant(&Arc::new(claim), Some(mappings)));
+            claim_reservations.push(new_reservation(&Arc::new(claim), Some(mappings)));
         }
-        if let Some(supply) = self.supply.as_ref().filter(|_| !grants.is_empty()) {
-            let claims: Vec<&ResourceClaim> = grants.iter().map(|grant| grant.claim.as_ref()).collect();
+        if let Some(supply) = self.supply.as_ref().filter(|_| !claim_reservations.is_empty()) {
+            let claims: Vec<&ResourceClaim> = claim_reservations.iter().map(|grant| grant.claim.as_ref()).collect();
             let found = self.allocate(&claims, supply, node)?;
             let found = found.ok_or_else(|| Rejection {
                 reasons: match served.as_slice() {
-                    [] => vec![NOT_ENOUGH.to_owned()],
+                    [] => vec![CANNOT_ALLOCATE.to_owned()],
                     served => served.iter().map(|one| format!("Insufficient {}", one.resource)).collect(),
                 },
-                // Those who have devices may leave.
+                // Preemption can free devices.
                 preemptable: !supply.candidates(node).is_empty(),
                 is_final: false,
             })?;
-            for (grant, allocation) in grants.iter_mut().zip(found) {
+            for (grant, allocation) in claim_reservations.iter_mut().zip(found) {
                 grant.allocation = Some(allocation);
             }
         }
         let users = self.allocated.iter().filter(|claim| !may_use(&pod.pod, claim));
-        grants.extend(users.map(|claim| grant(claim, None)));
-        let joint = self.joint.iter().copied();
-        grants.extend(joint.map(|(claim, devices)| Grant { allocation: Some(devices.clone()), ..grant(claim, None) }));
-        Ok(grants)
+        claim_reservations.extend(users.map(|claim| new_reservation(claim, None)));
+        let joint = self.in_flight.iter().copied();
+        claim_reservations.extend(joint.map(|(claim, devices)| ClaimReservation {
+            allocation: Some(devices.clone()),
+            ..new_reservation(claim, None)
+        }));
+        Ok(claim_reservations)
     }
 
     fn allocate(
         &self,
         claims: &[&ResourceClaim],
-        supply: &Supply<'a>,
+        supply: &DevicePools<'a>,
         node: &NodeInfo,
     ) -> Result<Option<Vec<AllocationResult>>, Rejection> {
-        let broken = |error: String| Rejection::fixed(&error);
+        let broken = |error: String| Rejection::unresolvable(&error);
         let own = match &*self.needs {
             Ok(needs) => needs,
-            Err(error) => return Err(Rejection::fixed(error)),
+            Err(error) => return Err(Rejection::unresolvable(error)),
         };
-        let extended = needs::of(claims, self.wanted.len(), self.devices).map_err(broken)?;
-        let mut needs: Vec<&Need<'_>> = own.iter().collect();
+        let extended = claim_requests::resolve(claims, self.unallocated.len(), self.devices).map_err(broken)?;
+        let mut needs: Vec<&ResolvedRequest<'_>> = own.iter().collect();
         needs.extend(extended.iter());
         let wants_all = needs.iter().flat_map(|need| &need.choices).any(|choice| choice.count.is_none());
-        if let Some(pool) = supply.unclear(node).filter(|_| wants_all) {
+        if let Some(pool) = supply.unusable_pool(node).filter(|_| wants_all) {
             let (driver, name) = (pool.driver, pool.name);
             let text = format!("asks for all devices, but resource pool {driver}/{name} is currently being updated");
-            return Err(Rejection::fixed(&text));
+            return Err(Rejection::unresolvable(&text));
         }
-        let search = Search::new(claims, &needs, supply, supply.candidates(node), &self.limits);
+        let search = DeviceAllocator::new(claims, &needs, supply, supply.candidates(node), &self.limits);
         let Some(chosen) = search.run()? else { return Ok(None) };
-        let answers = claims.iter().enumerate().map(|(n, claim)| answer::of(n, claim, &needs, &chosen, node));
+        let answers =
+            claims.iter().enumerate().map(|(n, claim)| allocation_result::build(n, claim, &needs, &chosen, node));
         Ok(Some(answers.collect()))
     }
 }
 
-fn holdings(devices: &Devices) -> Holdings<'_> {
-    let mut all = Holdings::new();
+fn holdings(devices: &DeviceCache) -> AllocationsByConsumer<'_> {
+    let mut all = AllocationsByConsumer::new();
     for (claim, allocation) in devices.allocations() {
         for user in consumers(claim) {
             all.entry(user.uid.as_str()).or_default().push((claim, allocation));
@@ -201,15 +207,15 @@ fn holdings(devices: &Devices) -> Holdings<'_> {
     all
 }
 
-fn grant(
+fn new_reservation(
     claim: &Arc<ResourceClaim>,
     extended: Option<Vec<k8s_openapi::api::core::v1::ContainerExtendedResourceRequest>>,
-) -> Grant {
-    Grant { claim: claim.clone(), allocation: None, extended }
+) -> ClaimReservation {
+    ClaimReservation { claim: claim.clone(), allocation: None, extended }
 }
 
-/// The claims that a pod uses. Each must be there, and the pod's to use.
-fn claims<'a>(pod: &PodInfo, devices: &'a Devices) -> Result<Vec<&'a Arc<ResourceClaim>>, String> {
+/// The pod's ResourceClaims. Each must exist and be usable by the pod.
+fn claims<'a>(pod: &PodInfo, devices: &'a DeviceCache) -> Result<Vec<&'a Arc<ResourceClaim>>, String> {
     let mut claims: Vec<&Arc<ResourceClaim>> = Vec::new();
     for named in pod.spec().iter().flat_map(|spec| spec.resource_claims.iter().flatten()) {
         let Some(reference) = reference(&pod.pod, named).map_err(|error| error.to_string())? else { continue };
@@ -231,8 +237,8 @@ fn claims<'a>(pod: &PodInfo, devices: &'a Devices) -> Result<Vec<&'a Arc<Resourc
     Ok(claims)
 }
 
-/// The devices that the claim is just being given for another pod. Those of a group get their nodes together, so that none can
-/// wait until another has brought them; all others wait.
+/// The claim's in-flight allocation for another pod. Pods of a group are scheduled together and share it; other pods
+/// must wait.
 fn pending<'a>(
     pod: &PodInfo,
     claim: &ResourceClaim,
@@ -240,7 +246,7 @@ fn pending<'a>(
 ) -> Result<Option<&'a AllocationResult>, String> {
     let users: Vec<_> = cluster.devices.pending(claim).collect();
     let name = claim.metadata.name.as_deref().unwrap_or_default();
-    // A group is one user, however many pods it has.
+    // A group counts as one consumer.
     let has_place =
         || users.len() < MAX_CONSUMERS || is_group(&user(&pod.pod, cluster.group(pod).map(|group| &**group), name));
     let in_group = pod.spec().is_some_and(|spec| spec.scheduling_group.is_some());
@@ -258,19 +264,19 @@ fn reaches(allocation: &AllocationResult, node: &NodeInfo) -> bool {
 /// Whether a claim's devices can be used on the node.
 fn is_usable(claim: &ResourceClaim, node: &NodeInfo) -> bool {
     let allocation = claim.status.as_ref().and_then(|status| status.allocation.as_ref());
-    allocation.is_none_or(|allocation| reaches(allocation, node)) && !matches!(binding(claim), Binding::Failed(_))
+    allocation.is_none_or(|allocation| reaches(allocation, node)) && !matches!(binding(claim), BindingStatus::Failed(_))
 }
 
-/// How far drivers are with devices that are made ready for a node before the pod is bound.
+/// The state of a claim's device binding conditions.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Binding {
+pub(crate) enum BindingStatus {
     Ready,
     Pending,
     Failed(String),
 }
 
-pub(crate) fn binding(claim: &ResourceClaim) -> Binding {
-    let Some(status) = &claim.status else { return Binding::Ready };
+pub(crate) fn binding(claim: &ResourceClaim) -> BindingStatus {
+    let Some(status) = &claim.status else { return BindingStatus::Ready };
     let devices = status.allocation.iter().flat_map(|allocation| allocation.devices.iter());
     let mut pending = false;
     for result in devices.flat_map(|devices| devices.results.iter().flatten()) {
@@ -287,16 +293,466 @@ pub(crate) fn binding(claim: &ResourceClaim) -> Binding {
         if let Some(failed) = result.binding_failure_conditions.iter().flatten().find_map(is_true) {
             let name = claim.metadata.name.as_deref().unwrap_or_default();
             let (reason, message) = (&failed.reason, &failed.message);
-            return Binding::Failed(format!("claim {name} binding failed: reason={reason}, message={message:?}"));
+            return BindingStatus::Failed(format!("claim {name} binding failed: reason={reason}, message={message:?}"));
         }
         pending |= !wanted.iter().all(|name| is_true(name).is_some());
     }
-    if pending { Binding::Pending } else { Binding::Ready }
+    if pending { BindingStatus::Pending } else { BindingStatus::Ready }
 }
 
-/// What the pod gets on the node that was chosen for it.
-pub(crate) fn grants(pod: &PodInfo, cluster: &Cluster, node: &str) -> Vec<Grant> {
-    let prepared = Prepared::new(pod, cluster).ok();
+/// The pod's claim reservations on its selected node.
+pub(crate) fn reservations(pod: &PodInfo, cluster: &Cluster, node: &str) -> Vec<ClaimReservation> {
+    let prepared = DeviceState::new(pod, cluster).ok();
     let node = cluster.node(node);
-    prepared.zip(node).and_then(|(prepared, node)| prepared.grants(pod, node).ok()).unwrap_or_default()
+    prepared.zip(node).and_then(|(prepared, node)| prepared.reserve_on(pod, node).ok()).unwrap_or_default()
+}
+
+/// Tests of device allocation on small clusters.
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cycle::schedule;
+    use serde_json::{Value, json};
+
+    /// A cluster of nodes `n1` and `n2`, with a class for all devices and one for GPUs.
+    struct TestCluster(Cluster);
+
+    impl TestCluster {
+        fn new() -> Self {
+            let mut cluster = Cluster::default();
+            for name in ["n1", "n2"] {
+                let node = json!({"metadata": {"name": name, "labels": {"zone": name}},
+                              "status": {"allocatable": {"cpu": "9", "memory": "9Gi", "pods": "99"}}});
+                cluster.set_node(Arc::new(serde_json::from_value(node).unwrap()));
+            }
+            let mut world = Self(cluster);
+            world.class("any", json!({}));
+            let gpu = json!([{"cel": {"expression": "device.attributes['v.com'].kind == 'gpu'"}}]);
+            world.class(
+                "gpu",
+                json!({"selectors": gpu, "extendedResourceName": "v.com/gpu",
+                                  "config": [{"opaque": {"driver": "v.com", "parameters": {"a": 1}}}]}),
+            );
+            world
+        }
+
+        fn class(&mut self, name: &str, spec: Value) {
+            let class = json!({"metadata": {"name": name}, "spec": spec});
+            self.0.devices.classes.insert(name.into(), Arc::new(serde_json::from_value(class).unwrap()));
+        }
+
+        fn slice(&mut self, name: &str, more: Value) {
+            let pool = json!({"name": name, "generation": 1, "resourceSliceCount": 1});
+            let mut slice = json!({"metadata": {"name": name}, "spec": {"driver": "v.com", "pool": pool}});
+            objects::patch::merge_patch(&mut slice["spec"], more);
+            self.0.devices.slices.insert(name.into(), Arc::new(serde_json::from_value(slice).unwrap()));
+        }
+
+        /// GPUs of a node, each with its `model`.
+        fn gpus(&mut self, node: &str, models: &[&str]) {
+            let gpu = |(n, model): (usize, &&str)| json!({"name": format!("gpu-{n}"), "attributes": {"kind": {"string": "gpu"}, "model": {"string": model}}});
+            let devices: Vec<Value> = models.iter().enumerate().map(gpu).collect();
+            self.slice(node, json!({"nodeName": node, "devices": devices}));
+        }
+
+        fn claim(&mut self, name: &str, devices: Value, status: Value) {
+            let meta = json!({"name": name, "namespace": "ns", "uid": name});
+            let claim = json!({"metadata": meta, "spec": {"devices": devices}, "status": status});
+            let claim = Arc::new(serde_json::from_value(claim).unwrap());
+            self.0.devices.claims.insert(("ns".into(), name.into()), claim);
+        }
+
+        /// A claim that has the device already.
+        fn taken(&mut self, pool: &str, device: &str) {
+            let result = json!({"request": "r", "driver": "v.com", "pool": pool, "device": device});
+            let status = json!({"allocation": {"devices": {"results": [result]}},
+                            "reservedFor": [{"resource": "pods", "name": "other", "uid": "other"}]});
+            self.claim(&format!("{pool}-{device}"), json!({}), status);
+        }
+
+        /// Node and devices of a pod with one claim, or why there are none.
+        fn place(&mut self, devices: Value) -> Result<(String, Vec<String>), String> {
+            self.claim("c", devices, json!({}));
+            let pod = pod(json!({"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}));
+            let node = schedule(&pod, &self.0, 0).map_err(|unfit| unfit.message(None))?;
+            let grants = reservations(&pod, &self.0, &node);
+            Ok((node, results(&grants).map(|result| result.device.clone()).collect()))
+        }
+    }
+
+    fn results(
+        grants: &[ClaimReservation],
+    ) -> impl Iterator<Item = &k8s_openapi::api::resource::v1::DeviceRequestAllocationResult> {
+        let allocations =
+            grants.iter().filter_map(|grant| grant.allocation.as_ref()?.devices.as_ref()?.results.as_ref());
+        allocations.flatten()
+    }
+
+    fn pod(spec: Value) -> PodInfo {
+        let mut pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "p"},
+                         "spec": {"containers": [{"name": "c", "image": "i"}]}});
+        objects::patch::merge_patch(&mut pod["spec"], spec);
+        PodInfo::new(Arc::new(serde_json::from_value(pod).unwrap()))
+    }
+
+    fn request(name: &str, more: Value) -> Value {
+        let mut exact = json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 1});
+        objects::patch::merge_patch(&mut exact, more);
+        json!({"name": name, "exactly": exact})
+    }
+
+    fn got(node: &str, devices: &[&str]) -> Result<(String, Vec<String>), String> {
+        Ok((node.to_owned(), devices.iter().map(|&name| name.to_owned()).collect()))
+    }
+
+    const NONE: &str = "0/2 nodes are available: 2 cannot allocate all claims.";
+
+    #[test]
+    fn schedules_pod_to_node_with_devices() {
+        let mut world = TestCluster::new();
+        assert_eq!(world.place(json!({"requests": [request("r", json!({}))]})), Err(NONE.into()));
+        world.gpus("n2", &["a", "b"]);
+        assert_eq!(world.place(json!({"requests": [request("r", json!({}))]})), got("n2", &["gpu-0"]));
+        world.taken("n2", "gpu-0");
+        assert_eq!(world.place(json!({"requests": [request("r", json!({}))]})), got("n2", &["gpu-1"]));
+        assert_eq!(world.place(json!({"requests": [request("r", json!({"count": 2}))]})), Err(NONE.into()));
+        let selector = json!([{"cel": {"expression": "device.attributes['v.com'].model == 'a'"}}]);
+        assert_eq!(world.place(json!({"requests": [request("r", json!({"selectors": selector}))]})), Err(NONE.into()));
+    }
+
+    #[test]
+    fn selector_error_on_one_node_fails_all() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a"]);
+        let kind = json!({"kind": {"string": "gpu"}});
+        world.slice("n2", json!({"nodeName": "n2", "devices": [{"name": "gpu-0", "attributes": kind}]}));
+        let selector = json!([{"cel": {"expression": "device.attributes['v.com'].model == 'a'"}}]);
+        let error = world.place(json!({"requests": [request("r", json!({"selectors": selector}))]})).unwrap_err();
+        let start = "0/2 nodes are available: 1 request r: selector on device v.com/n2/gpu-0: CEL runtime error: ";
+        assert!(error.starts_with(start), "{error}");
+    }
+
+    #[test]
+    fn allocated_claim_pins_pod() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a"]);
+        let here = json!({"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n1"]}]}]});
+        let result = json!({"request": "r", "driver": "v.com", "pool": "n1", "device": "gpu-0"});
+        let status = json!({"allocation": {"devices": {"results": [result]}, "nodeSelector": here}});
+        world.claim("shared", json!({"requests": [request("r", json!({}))]}), status);
+        let pod = pod(json!({"resourceClaims": [{"name": "c", "resourceClaimName": "shared"}]}));
+        assert_eq!(schedule(&pod, &world.0, 1).unwrap(), "n1");
+        let grants = reservations(&pod, &world.0, "n1");
+        assert!(grants.len() == 1 && grants[0].allocation.is_none(), "it is put down as one more user");
+    }
+
+    #[test]
+    fn backtracks_to_satisfy_constraints() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a", "b", "b"]);
+        let two = |constraint: Value| json!({"requests": [request("x", json!({})), request("y", json!({}))], "constraints": [constraint]});
+        assert_eq!(world.place(two(json!({"matchAttribute": "v.com/model"}))), got("n1", &["gpu-1", "gpu-2"]));
+        assert_eq!(world.place(two(json!({"distinctAttribute": "v.com/model"}))), got("n1", &["gpu-0", "gpu-1"]));
+        assert_eq!(world.place(two(json!({"matchAttribute": "v.com/numa"}))), Err(NONE.into()), "none has it");
+        let only = json!({"matchAttribute": "v.com/numa", "requests": ["z"]});
+        assert_eq!(world.place(two(only)), got("n1", &["gpu-0", "gpu-1"]), "it is about another request");
+    }
+
+    #[test]
+    fn allocation_mode_all_needs_every_device() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a", "a", "b"]);
+        let selector = json!([{"cel": {"expression": "device.attributes['v.com'].model == 'a'"}}]);
+        let all = || json!({"requests": [request("r", json!({"allocationMode": "All", "count": null, "selectors": selector}))]});
+        assert_eq!(world.place(all()), got("n1", &["gpu-0", "gpu-1"]));
+        world.taken("n1", "gpu-1");
+        assert_eq!(world.place(all()), Err(NONE.into()));
+    }
+
+    #[test]
+    fn first_available_picks_first_fitting_alternative() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a", "b"]);
+        let one = |name: &str, count: i64| json!({"name": name, "deviceClassName": "gpu", "allocationMode": "ExactCount", "count": count});
+        let either = json!({"requests": [{"name": "r", "firstAvailable": [one("big", 3), one("small", 2)]}],
+                        "config": [{"requests": ["r/big"], "opaque": {"driver": "v.com", "parameters": {"b": 1}}},
+                                   {"requests": ["r/small"], "opaque": {"driver": "v.com", "parameters": {"s": 1}}}]});
+        assert_eq!(world.place(either), got("n1", &["gpu-0", "gpu-1"]));
+        let pod = pod(json!({"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}));
+        let grants = reservations(&pod, &world.0, "n1");
+        assert!(results(&grants).all(|result| result.request == "r/small"));
+        let devices = grants[0].allocation.as_ref().unwrap().devices.as_ref().unwrap();
+        let sources: Vec<_> = devices.config.iter().flatten().map(|config| config.source.as_str()).collect();
+        assert_eq!(sources, ["FromClass", "FromClaim"], "what the other alternative says is not for this one");
+    }
+
+    #[test]
+    fn honors_device_taints_and_admin_access() {
+        let mut world = TestCluster::new();
+        let taints = json!([{"key": "health", "effect": "NoSchedule"}]);
+        let attributes = json!({"kind": {"string": "gpu"}});
+        world.slice(
+            "n1",
+            json!({"nodeName": "n1", "devices": [{"name": "ill", "taints": taints, "attributes": attributes}]}),
+        );
+        assert_eq!(world.place(json!({"requests": [request("r", json!({}))]})), Err(NONE.into()));
+        let tolerations = json!([{"key": "health", "operator": "Exists"}]);
+        let patient = || json!({"requests": [request("r", json!({"tolerations": tolerations}))]});
+        assert_eq!(world.place(patient()), got("n1", &["ill"]));
+        world.taken("n1", "ill");
+        assert_eq!(world.place(patient()), Err(NONE.into()));
+        let admin = json!({"tolerations": tolerations, "adminAccess": true});
+        assert_eq!(world.place(json!({"requests": [request("r", admin)]})), got("n1", &["ill"]));
+    }
+
+    #[test]
+    fn rules_taint_the_devices_that_they_select() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a", "b"]);
+        let rule = |selector: Value| {
+            let spec = json!({"deviceSelector": selector, "taint": {"key": "service", "effect": "NoSchedule"}});
+            Arc::new(serde_json::from_value(json!({"metadata": {"name": "r"}, "spec": spec})).unwrap())
+        };
+        let wanted = || json!({"requests": [request("r", json!({}))]});
+        for (selector, left) in [(json!(null), "gpu-0"), (json!({"pool": "n1", "device": "gpu-0"}), "gpu-1")] {
+            world.0.devices.taint_rules.insert("r".into(), rule(selector));
+            assert_eq!(world.place(wanted()), got("n1", &[left]));
+        }
+        world.0.devices.taint_rules.insert("r".into(), rule(json!({})));
+        assert_eq!(world.place(wanted()), Err(NONE.into()), "an empty selector selects all");
+    }
+
+    #[test]
+    fn a_shared_device_is_given_until_its_capacity_is_used_up() {
+        let mut world = TestCluster::new();
+        let capacity =
+            json!({"memory": {"value": "10Gi", "requestPolicy": {"default": "1Gi", "validRange": {"min": "1Gi"}}}});
+        let device = json!({"name": "big", "allowMultipleAllocations": true, "capacity": capacity});
+        world.slice("n1", json!({"nodeName": "n1", "devices": [device]}));
+        let asking = |size: &str| json!({"deviceClassName": "any", "capacity": {"requests": {"memory": size}}});
+        let two = json!({"requests": [request("x", asking("4Gi")), request("y", asking("6Gi"))]});
+        assert_eq!(world.place(two), got("n1", &["big", "big"]));
+        let more = json!({"requests": [request("x", asking("4Gi")), request("y", asking("7Gi"))]});
+        assert_eq!(world.place(more), Err(NONE.into()));
+        let used = json!({"request": "r", "driver": "v.com", "pool": "n1", "device": "big", "shareID": "s",
+                      "consumedCapacity": {"memory": "8Gi"}});
+        world.claim("former", json!({}), json!({"allocation": {"devices": {"results": [used]}}}));
+        assert_eq!(world.place(json!({"requests": [request("r", asking("3Gi"))]})), Err(NONE.into()));
+        assert_eq!(world.place(json!({"requests": [request("r", asking("2Gi"))]})), got("n1", &["big"]));
+    }
+
+    #[test]
+    fn partitions_share_the_counters_of_their_device() {
+        let mut world = TestCluster::new();
+        let pool = json!({"name": "n1", "generation": 2, "resourceSliceCount": 2});
+        let counters = json!([{"name": "gpu", "counters": {"memory": {"value": "40Gi"}}}]);
+        world.slice("counters", json!({"nodeName": "n1", "pool": pool, "sharedCounters": counters}));
+        let part = |name: &str, size: &str| json!({"name": name, "consumesCounters": [{"counterSet": "gpu", "counters": {"memory": {"value": size}}}]});
+        let parts = json!([part("whole", "40Gi"), part("half-0", "20Gi"), part("half-1", "20Gi")]);
+        world.slice("parts", json!({"nodeName": "n1", "pool": pool, "devices": parts}));
+        let any = |count: i64| json!({"requests": [request("r", json!({"deviceClassName": "any", "count": count}))]});
+        assert_eq!(world.place(any(1)), got("n1", &["whole"]));
+        assert_eq!(world.place(any(2)), got("n1", &["half-0", "half-1"]));
+        assert_eq!(world.place(any(3)), Err(NONE.into()));
+        world.taken("n1", "half-1");
+        assert_eq!(world.place(any(1)), got("n1", &["half-0"]));
+    }
+
+    #[test]
+    fn incomplete_pool_is_not_allocated() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a"]);
+        let pool = json!({"name": "n1", "generation": 2, "resourceSliceCount": 2});
+        world.slice("newer", json!({"nodeName": "n1", "pool": pool, "devices": [{"name": "x"}]}));
+        assert_eq!(world.place(json!({"requests": [request("r", json!({}))]})), Err(NONE.into()));
+    }
+
+    #[test]
+    fn ignores_other_nodes_slices_for_same_pool_name() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a"]);
+        let pool = json!({"name": "n1", "generation": 9, "resourceSliceCount": 1});
+        world.slice("foreign", json!({"nodeName": "n2", "pool": pool, "devices": []}));
+        assert_eq!(world.place(json!({"requests": [request("r", json!({}))]})), got("n1", &["gpu-0"]));
+    }
+
+    #[test]
+    fn preemption_releases_only_exclusive_claims() {
+        let mut world = TestCluster::new();
+        let pool = json!({"name": "n1", "generation": 2, "resourceSliceCount": 2});
+        let counters = json!([{"name": "gpu", "counters": {"memory": {"value": "40Gi"}}}]);
+        world.slice("counters", json!({"nodeName": "n1", "pool": pool, "sharedCounters": counters}));
+        let consumes = json!([{"counterSet": "gpu", "counters": {"memory": {"value": "40Gi"}}}]);
+        let devices =
+            json!([{"name": "all", "consumesCounters": consumes}, {"name": "same", "consumesCounters": consumes}]);
+        world.slice("parts", json!({"nodeName": "n1", "pool": pool, "devices": devices}));
+        world.taken("n1", "all");
+        let asking = json!({"requests": [request("r", json!({"deviceClassName": "any"}))]});
+        assert_eq!(world.place(asking), Err(NONE.into()));
+        let pod = pod(json!({"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}));
+        let (prepared, node) = (DeviceState::new(&pod, &world.0).unwrap(), world.0.node("n1").unwrap());
+        let without = |uid: &str| prepared.without(&pod, &HashSet::from([uid.to_owned()]));
+        assert!(without("other").filter(&pod, node).is_ok());
+        let same = without("stranger");
+        assert!(same.filter(&pod, node).is_err());
+        assert!(
+            Rc::ptr_eq(same.supply.as_ref().unwrap(), prepared.supply.as_ref().unwrap()),
+            "nothing is counted anew"
+        );
+    }
+
+    #[test]
+    fn shared_claim_is_not_treated_as_leftover() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a"]);
+        let pod = pod(json!({"containers": [{"name": "c", "resources": {"requests": {"v.com/gpu": "1"}}}]}));
+        world.taken("n1", "gpu-0");
+        let mut claim = ResourceClaim::clone(world.0.devices.claim("ns", "n1-gpu-0").unwrap());
+        let owner = json!([{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "p", "controller": true}]);
+        claim.metadata.owner_references = Some(serde_json::from_value(owner).unwrap());
+        claim.metadata.annotations = Some([(objects::devices::EXTENDED_CLAIM.to_owned(), "true".to_owned())].into());
+        let mut fits = |claim: &ResourceClaim| {
+            world.0.devices.claims.insert(("ns".into(), "n1-gpu-0".into()), Arc::new(claim.clone()));
+            schedule(&pod, &world.0, 0).is_ok()
+        };
+        assert!(!fits(&claim));
+        claim.status.as_mut().unwrap().reserved_for = None;
+        assert!(fits(&claim));
+        claim.metadata.namespace = Some("other".to_owned());
+        assert!(!fits(&claim));
+    }
+
+    #[test]
+    fn the_expressions_of_a_claim_are_compiled_once_for_all_nodes() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a"]);
+        world.gpus("n2", &["a"]);
+        // More than the selector cache holds.
+        let selector = |n: usize| json!({"cel": {"expression": format!("device.driver != 'd{n}'")}});
+        let selectors = |from: usize| (from..from + 25).map(selector).collect::<Vec<_>>();
+        let requests: Vec<Value> =
+            (0..10).map(|n| request(&format!("r{n}"), json!({"selectors": selectors(25 * n)}))).collect();
+        world.claim("c", json!({"requests": requests}), json!({}));
+        let pod = pod(json!({"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}));
+        let prepared = DeviceState::new(&pod, &world.0).unwrap();
+        let kept = world.0.devices.compiled();
+        for node in world.0.nodes() {
+            assert_eq!(prepared.filter(&pod, node).unwrap_err().reasons, [CANNOT_ALLOCATE]);
+        }
+        assert_eq!(world.0.devices.compiled(), kept);
+    }
+
+    #[test]
+    fn unsolvable_claim_times_out_quickly() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a"; 64]);
+        // 64 over 30 ways, none of which has one model twice and another once.
+        let requests: Vec<Value> = (0..30).map(|n| request(&format!("r{n}"), json!({}))).collect();
+        let constraints = json!([{"requests": ["r28", "r29"], "distinctAttribute": "v.com/model"}]);
+        let error = world.place(json!({"requests": requests, "constraints": constraints})).unwrap_err();
+        assert!(error.contains("timed out trying to allocate devices"), "{error}");
+    }
+
+    #[test]
+    fn many_constraints_take_no_longer_than_few() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a"; 8]);
+        let requests: Vec<Value> = (0..6).map(|n| request(&format!("r{n}"), json!({}))).collect();
+        let impossible = json!({"requests": ["r0", "r5"], "distinctAttribute": "v.com/model"});
+        let few = json!({"requests": requests, "constraints": [impossible]});
+        assert_eq!(world.place(few), Err(NONE.into()));
+        let names: Vec<String> = (0..32).map(|n| format!("r{n}")).collect();
+        let mut constraints = vec![json!({"requests": names, "matchAttribute": "v.com/kind"}); 31];
+        constraints.push(impossible);
+        let error = world.place(json!({"requests": requests, "constraints": constraints})).unwrap_err();
+        assert!(error.contains("timed out trying to allocate devices"), "{error}");
+    }
+
+    #[test]
+    fn extended_resources_share_pool_with_claims() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a", "a"]);
+        world.taken("n1", "gpu-0");
+        let asking = |count: &str| {
+            let container = |name: &str| json!({"name": name, "resources": {"requests": {"v.com/gpu": count}}});
+            pod(json!({"initContainers": [container("init")], "containers": [container("main")]}))
+        };
+        let unfit = schedule(&asking("2"), &world.0, 0).unwrap_err();
+        assert_eq!(unfit.message(None), "0/2 nodes are available: 2 Insufficient v.com/gpu.");
+        let pod = asking("1");
+        assert_eq!(schedule(&pod, &world.0, 0).unwrap(), "n1");
+        let grants = reservations(&pod, &world.0, "n1");
+        assert_eq!(results(&grants).map(|result| result.device.as_str()).collect::<Vec<_>>(), ["gpu-1"]);
+        let mappings = grants[0].extended.as_ref().unwrap();
+        let requests: Vec<_> =
+            mappings.iter().map(|one| (one.container_name.as_str(), one.request_name.as_str())).collect();
+        assert_eq!(requests, [("main", "container-1-request-0"), ("init", "container-1-request-0")]);
+    }
+
+    #[test]
+    fn plugin_units_count_unless_published_as_devices() {
+        let mut world = TestCluster::new();
+        let node = json!({"metadata": {"name": "n1"},
+                      "status": {"allocatable": {"cpu": "9", "memory": "9Gi", "pods": "99", "v.com/gpu": "1"}}});
+        world.0.set_node(Arc::new(serde_json::from_value(node).unwrap()));
+        let pod = pod(json!({"containers": [{"name": "c", "resources": {"requests": {"v.com/gpu": "1"}}}]}));
+        assert_eq!(schedule(&pod, &world.0, 0).unwrap(), "n1");
+        assert!(reservations(&pod, &world.0, "n1").is_empty(), "the plugin gives it");
+        world.gpus("n1", &["a"]);
+        let slice = Arc::make_mut(world.0.devices.slices.get_mut("n1").unwrap());
+        slice.metadata.annotations =
+            Some([(objects::devices::EXTENDED_RESOURCES_ANNOTATION.to_owned(), "v.com/gpu".to_owned())].into());
+        assert_eq!(results(&reservations(&pod, &world.0, "n1")).count(), 1);
+        world.taken("n1", "gpu-0");
+        assert!(schedule(&pod, &world.0, 0).is_err(), "the same GPU is not given twice");
+    }
+
+    #[test]
+    fn dra_replaces_removed_device_plugin() {
+        let mut world = TestCluster::new();
+        let node = json!({"metadata": {"name": "n1"},
+                      "status": {"allocatable": {"cpu": "9", "memory": "9Gi", "pods": "99", "v.com/gpu": "0"}}});
+        world.0.set_node(Arc::new(serde_json::from_value(node).unwrap()));
+        world.gpus("n1", &["a"]);
+        let pod = pod(json!({"containers": [{"name": "c", "resources": {"requests": {"v.com/gpu": "1"}}}]}));
+        assert_eq!(schedule(&pod, &world.0, 0).unwrap(), "n1");
+        assert_eq!(results(&reservations(&pod, &world.0, "n1")).count(), 1);
+    }
+
+    #[test]
+    fn assumed_allocation_counts_until_observed() {
+        let mut world = TestCluster::new();
+        world.gpus("n1", &["a"]);
+        world.place(json!({"requests": [request("r", json!({}))]})).unwrap();
+        let first = pod(json!({"resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}));
+        let promised = reservations(&first, &world.0, "n1");
+        world.0.devices.assume("p", promised.clone());
+        world.claim("d", json!({"requests": [request("r", json!({}))]}), json!({}));
+        let second = pod(json!({"resourceClaims": [{"name": "d", "resourceClaimName": "d"}]}));
+        assert_eq!(schedule(&second, &world.0, 0).unwrap_err().message(None), NONE);
+        let error = schedule(&first, &world.0, 0).unwrap_err().message(None);
+        assert!(error.contains("resource claim ns/c is in the process of being allocated"), "{error}");
+
+        let mut shown = ResourceClaim::clone(&promised[0].claim);
+        shown.status.get_or_insert_default().allocation = promised[0].allocation.clone();
+        world.0.devices.observe_claim(&shown, |_| false);
+        assert!(!world.0.devices.revert("p"), "the claim says so itself");
+    }
+
+    #[test]
+    fn binding_conditions_gate_pod_binding() {
+        let mut world = TestCluster::new();
+        let result = json!({"request": "r", "driver": "v.com", "pool": "n1", "device": "d",
+                        "bindingConditions": ["attached"], "bindingFailureConditions": ["broken"]});
+        let mut state = |conditions: Value| {
+            let told = json!([{"driver": "v.com", "pool": "n1", "device": "d", "conditions": conditions}]);
+            world.claim("c", json!({}), json!({"allocation": {"devices": {"results": [result]}}, "devices": told}));
+            binding(world.0.devices.claim("ns", "c").unwrap())
+        };
+        let condition = |name: &str| json!({"type": name, "status": "True", "reason": "R", "message": "m", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+        assert_eq!(state(json!([])), BindingStatus::Pending);
+        assert_eq!(state(json!([condition("attached")])), BindingStatus::Ready);
+        let failed = "claim c binding failed: reason=R, message=\"m\"".to_owned();
+        assert_eq!(state(json!([condition("attached"), condition("broken")])), BindingStatus::Failed(failed));
+    }
 }

@@ -1,4 +1,5 @@
-//! What a single node says: unschedulable, name, taints, affinity, host ports, resources; and scores by those.
+//! Filters and scores that need only one node: unschedulable, node name, taints, node affinity, host ports, resources
+//! and image locality.
 
 use super::Rejection;
 use crate::affinity::{node_matches, term_matches, tolerates, untolerated};
@@ -17,7 +18,7 @@ pub(super) fn unschedulable(pod: &PodInfo, node: &NodeInfo) -> Result<(), Reject
     let cordoned = node.node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or(false);
     let taint = Taint { key: UNSCHEDULABLE_TAINT.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() };
     match cordoned && !pod.spec().is_some_and(|spec| tolerates(spec, &taint)) {
-        true => Err(Rejection::fixed("node(s) were unschedulable")),
+        true => Err(Rejection::unresolvable("node(s) were unschedulable")),
         false => Ok(()),
     }
 }
@@ -25,7 +26,7 @@ pub(super) fn unschedulable(pod: &PodInfo, node: &NodeInfo) -> Result<(), Reject
 pub(super) fn name(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
     match pod.spec().and_then(|spec| spec.node_name.as_deref()) {
         Some(name) if !name.is_empty() && name != node.name() => {
-            Err(Rejection::fixed("node(s) didn't match the requested node name"))
+            Err(Rejection::unresolvable("node(s) didn't match the requested node name"))
         }
         _ => Ok(()),
     }
@@ -34,7 +35,7 @@ pub(super) fn name(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
 pub(super) fn taints(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
     let Some(spec) = pod.spec() else { return Ok(()) };
     match untolerated(spec, node, &["NoSchedule", "NoExecute"]).next() {
-        Some(_) => Err(Rejection::fixed("node(s) had untolerated taint(s)")),
+        Some(_) => Err(Rejection::unresolvable("node(s) had untolerated taint(s)")),
         None => Ok(()),
     }
 }
@@ -42,12 +43,12 @@ pub(super) fn taints(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
 pub(super) fn affinity(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
     match pod.spec().is_none_or(|spec| node_matches(spec, node)) {
         true => Ok(()),
-        false => Err(Rejection::fixed("node(s) didn't match Pod's node affinity/selector")),
+        false => Err(Rejection::unresolvable("node(s) didn't match Pod's node affinity/selector")),
     }
 }
 
 pub(super) fn ports(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
-    // A pod may want thousands, and those on the node have as many.
+    // Use a map, because pods may have thousands of host ports.
     let mut wanted: HashMap<(i32, &str), Vec<&str>> = HashMap::new();
     for (address, protocol, port) in pod.host_ports() {
         wanted.entry((port, protocol)).or_default().push(address);
@@ -58,12 +59,14 @@ pub(super) fn ports(pod: &PodInfo, node: &NodeInfo) -> Result<(), Rejection> {
         addresses.copied().any(|address| address == taken || address == any || taken == any)
     };
     match !wanted.is_empty() && node.pods.iter().flat_map(|other| other.host_ports()).any(clash) {
-        true => Err(Rejection::by_pods(vec!["node(s) didn't have free ports for the requested pod ports".to_owned()])),
+        true => {
+            Err(Rejection::resolvable(vec!["node(s) didn't have free ports for the requested pod ports".to_owned()]))
+        }
         false => Ok(()),
     }
 }
 
-/// What `elsewhere` counts is not looked at.
+/// Checks resource fit, skipping the resources for which `elsewhere` is true.
 pub(super) fn fit(pod: &PodInfo, node: &NodeInfo, elsewhere: impl Fn(&str) -> bool) -> Result<(), Rejection> {
     let (mut reasons, mut preemptable) = (Vec::new(), true);
     let pods =
@@ -107,11 +110,11 @@ pub(super) fn least_allocated(pod: &PodInfo, node: &NodeInfo) -> i64 {
     percent(1.0 - (cpu + memory) / 2.0)
 }
 
-/// CPU and memory in use to the same degree is better: what counts is the difference that the pod makes. One that asks for nothing makes
-/// none, and would else follow all others like it to one node.
+/// Scores how much the pod improves the balance of CPU and memory usage. A pod without requests scores zero, or all
+/// such pods would go to one node.
 pub(super) fn balanced(pod: &PodInfo, node: &NodeInfo) -> i64 {
-    let asked = SCORED.map(|resource| amount(&pod.requests, resource));
-    if asked.iter().all(|asked| asked.is_zero()) {
+    let requested = SCORED.map(|resource| amount(&pod.requests, resource));
+    if requested.iter().all(|requested| requested.is_zero()) {
         return 0;
     }
     let balance = |more: [Quantity; 2]| {
@@ -119,11 +122,11 @@ pub(super) fn balanced(pod: &PodInfo, node: &NodeInfo) -> i64 {
         let [cpu, memory] = [0, 1].map(|at| share(node, SCORED[at], used(at)));
         percent(1.0 - (cpu - memory).abs() / 2.0)
     };
-    50 + (50 + balance(asked) - balance([Quantity::default(); 2])) / 2
+    50 + (50 + balance(requested) - balance([Quantity::default(); 2])) / 2
 }
 
-/// Images that are there already are better, the larger the more. One that few of the nodes have counts less: else all pods of a
-/// kind would follow the first.
+/// Prefers nodes that have the pod's images, weighted by size. An image on few nodes counts less, or all replicas would
+/// follow the first.
 pub(super) fn image_locality(pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<i64> {
     let wanted = images(pod);
     let size = |node: &NodeInfo, wanted: &str| {
@@ -175,7 +178,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn a_pod_goes_where_it_evens_out_what_is_in_use() {
+    fn balanced_allocation_evens_out_usage() {
         let pod = |cpu: &str, memory: &str| {
             let resources = json!({"requests": {"cpu": cpu, "memory": memory}});
             let pod = json!({"metadata": {}, "spec": {"containers": [{"name": "c", "resources": resources}]}});

@@ -1,5 +1,5 @@
-//! Topology spread constraints. Pods without any are spread over hosts and zones by their owner, or else by the Services that select
-//! them, as a preference.
+//! The PodTopologySpread plugin. By default, pods prefer to spread over hosts and zones from the other pods of their
+//! owner or, failing that, of their Services.
 
 use super::Rejection;
 use crate::affinity::{node_matches, untolerated};
@@ -10,9 +10,9 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 #[derive(Debug)]
-pub(super) struct Prepared {
+pub(super) struct SpreadState {
     constraints: Vec<Constraint>,
-    /// For pods without constraints: how many of their kin each node has, and each zone.
+    /// For default spreading: the number of related pods on each node and in each zone.
     siblings: HashMap<String, i64>,
     zones: HashMap<String, i64>,
 }
@@ -27,13 +27,13 @@ struct Constraint {
     min_domains: usize,
     required: bool,
     counts_itself: bool,
-    /// Whether only nodes count that the pod selects, and only those whose taints it tolerates.
+    /// Whether `nodeAffinityPolicy` and `nodeTaintsPolicy` are `Honor`.
     honours: [bool; 2],
     /// Matching pods in each domain that counts.
     counts: HashMap<String, i64>,
     /// The smallest count of any domain; zero while there are fewer domains than wanted.
-    least: i64,
-    most: i64,
+    min_count: i64,
+    max_count: i64,
 }
 
 impl Constraint {
@@ -51,21 +51,21 @@ impl Constraint {
                 constraint.node_taints_policy.as_deref() == Some("Honor"),
             ],
             counts: HashMap::new(),
-            least: 0,
-            most: 0,
+            min_count: 0,
+            max_count: 0,
         }
     }
 
-    fn settle(&mut self) {
+    fn update_bounds(&mut self) {
         if self.counts.len() >= self.min_domains {
-            self.least = self.counts.values().copied().min().unwrap_or(0);
+            self.min_count = self.counts.values().copied().min().unwrap_or(0);
         }
-        self.most = self.counts.values().copied().max().unwrap_or(0);
+        self.max_count = self.counts.values().copied().max().unwrap_or(0);
     }
 }
 
-/// Counts for constraints of the same weight. A node that lacks the key of one of them takes no such pod, so its emptiness does not
-/// count for any. Users choose how many constraints there are: a node is looked at once for all of them.
+/// Counts pods for a set of constraints, all required or all preferred. A node that lacks any of their keys is ignored
+/// for all. Each node is visited once, because users control the number of constraints.
 fn count(constraints: &mut [Constraint], pod: &PodInfo, cluster: &Cluster, gone: &HashSet<String>) {
     if constraints.is_empty() {
         return;
@@ -90,7 +90,7 @@ fn count(constraints: &mut [Constraint], pod: &PodInfo, cluster: &Cluster, gone:
             }
         }
     }
-    constraints.iter_mut().for_each(Constraint::settle);
+    constraints.iter_mut().for_each(Constraint::update_bounds);
 }
 
 fn selector(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> Selector {
@@ -113,28 +113,28 @@ fn owner_uid(pod: &PodInfo) -> Option<&str> {
     owners.iter().find(|owner| owner.controller == Some(true)).map(|owner| owner.uid.as_str())
 }
 
-/// What a pod without constraints has in common with those that it is to keep away from.
-enum Kin<'a> {
+/// Selects the related pods for default spreading.
+enum DefaultSelector<'a> {
     Owner(&'a str),
-    /// All labels that the Services ask for that select the pod.
+    /// The merged selectors of the Services that select the pod.
     Labels(BTreeSet<(&'a String, &'a String)>),
 }
 
-impl<'a> Kin<'a> {
-    fn of(pod: &'a PodInfo, cluster: &'a Cluster) -> Option<Kin<'a>> {
+impl<'a> DefaultSelector<'a> {
+    fn for_pod(pod: &'a PodInfo, cluster: &'a Cluster) -> Option<DefaultSelector<'a>> {
         if let Some(owner) = owner_uid(pod) {
-            return Some(Kin::Owner(owner));
+            return Some(DefaultSelector::Owner(owner));
         }
         let services = cluster.services.get(pod.namespace())?.values();
         let selectors = services.filter_map(|service| service.spec.as_ref()?.selector.as_ref());
         let wanted: BTreeSet<_> = selectors.filter(|selector| has_labels(pod, *selector)).flatten().collect();
-        (!wanted.is_empty()).then_some(Kin::Labels(wanted))
+        (!wanted.is_empty()).then_some(DefaultSelector::Labels(wanted))
     }
 
-    fn has(&self, pod: &PodInfo, namespace: &str) -> bool {
+    fn matches(&self, pod: &PodInfo, namespace: &str) -> bool {
         match self {
-            Kin::Owner(owner) => owner_uid(pod) == Some(*owner),
-            Kin::Labels(wanted) => pod.namespace() == namespace && has_labels(pod, wanted.iter().copied()),
+            DefaultSelector::Owner(owner) => owner_uid(pod) == Some(*owner),
+            DefaultSelector::Labels(wanted) => pod.namespace() == namespace && has_labels(pod, wanted.iter().copied()),
         }
     }
 }
@@ -143,7 +143,7 @@ fn has_labels<'l>(pod: &PodInfo, wanted: impl IntoIterator<Item = (&'l String, &
     wanted.into_iter().all(|(key, value)| pod.labels().and_then(|labels| labels.get(key)) == Some(value))
 }
 
-impl Prepared {
+impl SpreadState {
     pub(super) fn new(pod: &PodInfo, cluster: &Cluster, gone: &HashSet<String>) -> Self {
         let all = pod.spec().and_then(|spec| spec.topology_spread_constraints.as_deref()).unwrap_or_default();
         let read = |constraint| Constraint::new(constraint, pod);
@@ -152,9 +152,10 @@ impl Prepared {
         count(&mut preferred, pod, cluster, gone);
         constraints.append(&mut preferred);
         let (mut siblings, mut zones) = (HashMap::new(), HashMap::new());
-        if let Some(kin) = Kin::of(pod, cluster).filter(|_| constraints.is_empty()) {
+        if let Some(related) = DefaultSelector::for_pod(pod, cluster).filter(|_| constraints.is_empty()) {
             for node in cluster.nodes() {
-                let same = node.pods.iter().filter(|one| !one.is_terminating() && kin.has(one, pod.namespace()));
+                let same =
+                    node.pods.iter().filter(|one| !one.is_terminating() && related.matches(one, pod.namespace()));
                 let same = i64::try_from(same.count()).unwrap_or(i64::MAX);
                 siblings.insert(node.name().to_owned(), same);
                 if let Some(zone) = node.label(ZONE) {
@@ -174,12 +175,12 @@ impl Prepared {
         let reason = "node(s) didn't match pod topology spread constraints";
         for constraint in self.constraints.iter().filter(|constraint| constraint.required) {
             let Some(value) = node.label(&constraint.key) else {
-                return Err(Rejection::fixed(&format!("{reason} (missing required label)")));
+                return Err(Rejection::unresolvable(&format!("{reason} (missing required label)")));
             };
             let here = constraint.counts.get(value).copied().unwrap_or(0);
-            let skew = here + i64::from(constraint.counts_itself) - constraint.least;
+            let skew = here + i64::from(constraint.counts_itself) - constraint.min_count;
             if skew > constraint.max_skew {
-                return Err(Rejection::by_pods(vec![reason.to_owned()]));
+                return Err(Rejection::resolvable(vec![reason.to_owned()]));
             }
         }
         Ok(())
@@ -196,8 +197,9 @@ impl Prepared {
         let preferred = self.constraints.iter().filter(|constraint| !constraint.required);
         let here = preferred.map(|constraint| {
             let value = node.label(&constraint.key);
-            let here = value.map_or(constraint.most + 1, |value| constraint.counts.get(value).copied().unwrap_or(0));
-            // Who allows more skew hears less of it.
+            let here =
+                value.map_or(constraint.max_count + 1, |value| constraint.counts.get(value).copied().unwrap_or(0));
+            // A larger `maxSkew` reduces the relative weight of the count.
             weighted(here, constraint.counts.len()) + (constraint.max_skew - 1) * UNIT
         });
         here.sum()

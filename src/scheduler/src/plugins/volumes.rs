@@ -1,59 +1,59 @@
-//! Persistent volumes: which nodes a pod's volumes can be reached from, and on which of them those that its claims still lack
-//! are to be had, ready or to be made.
+//! The volume plugins: filter nodes by access to a pod's bound PVs, and by whether its unbound PVCs can be matched or
+//! provisioned there.
 //!
-//! Claims whose class binds at once must be bound before the pod has a node. Those that wait for their first consumer are
-//! matched here, node by node; `binding` sees to the rest.
+//! PVCs with `Immediate` binding must be bound first. `WaitForFirstConsumer` PVCs are matched here for each node, and
+//! `binding` completes them.
 
 mod limits;
 mod provision;
-mod shared;
+mod restrictions;
 
 use super::Rejection;
 use crate::affinity::selector_matches;
-use crate::binding::Wish;
+use crate::binding::VolumeBinding;
 use crate::state::{ClaimName, Cluster, NodeInfo, PodInfo};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use objects::volumes::{
-    Fit, SELECTED_NODE, Seeker, annotation, awaits_consumer, class_of, is_ready, requested, volume_of,
+    Fit, SELECTED_NODE, VolumeMatcher, annotation, awaits_consumer, class_of, is_ready, requested, volume_of,
 };
 use std::collections::HashSet;
 use std::sync::Arc;
 
-const FAR: &str = "node(s) didn't match PersistentVolume's node affinity";
-const NONE: &str = "node(s) didn't find available persistent volumes to bind";
-const FULL: &str = "node(s) did not have enough free storage";
-const OTHER_ZONE: &str = "node(s) had no available volume zone";
+const NODE_AFFINITY_CONFLICT: &str = "node(s) didn't match PersistentVolume's node affinity";
+const BIND_CONFLICT: &str = "node(s) didn't find available persistent volumes to bind";
+const NOT_ENOUGH_SPACE: &str = "node(s) did not have enough free storage";
+const ZONE_CONFLICT: &str = "node(s) had no available volume zone";
 
 #[derive(Debug, Clone)]
-pub(super) struct Prepared<'a> {
+pub(super) struct VolumeState<'a> {
     pod: &'a PodInfo,
     cluster: &'a Cluster,
     /// Volumes of the claims that are bound.
     bound: Vec<&'a PersistentVolume>,
-    /// The other claims, the smallest first.
-    seeking: Vec<Seeking<'a>>,
-    /// Pods (uids) that have a claim which one pod alone may use.
-    rivals: Vec<String>,
+    /// The unbound PVCs, smallest first.
+    unbound_claims: Vec<UnboundClaim<'a>>,
+    /// UIDs of pods that use one of the pod's `ReadWriteOncePod` PVCs.
+    conflicting_pods: Vec<String>,
 }
 
-/// A claim that waits for the pod to have a node.
+/// An unbound `WaitForFirstConsumer` PVC.
 #[derive(Debug, Clone)]
-struct Seeking<'a> {
+struct UnboundClaim<'a> {
     claim: &'a Arc<PersistentVolumeClaim>,
     class: &'a StorageClass,
-    /// Where a volume is being made for it.
+    /// The selected node, if provisioning has started.
     chosen: Option<&'a str>,
-    /// The volume that is kept for it.
+    /// A PV that is pre-bound or assumed for it.
     own: Option<&'a Arc<PersistentVolume>>,
     /// Free ones, the best first.
     free: Vec<&'a Arc<PersistentVolume>>,
 }
 
-impl<'a> Prepared<'a> {
+impl<'a> VolumeState<'a> {
     /// `Err` says why the pod cannot be placed anywhere before its claims change.
     pub(super) fn new(pod: &'a PodInfo, cluster: &'a Cluster) -> Result<Self, String> {
-        let (mut bound, mut seeking, mut unbound) = (Vec::new(), Vec::new(), false);
+        let (mut bound, mut unbound_claims, mut unbound) = (Vec::new(), Vec::new(), false);
         for name in &pod.claims {
             let claim = usable(pod, name, cluster)?;
             let class = cluster.classes.get(class_of(claim)).filter(|class| awaits_consumer(claim, class));
@@ -62,22 +62,22 @@ impl<'a> Prepared<'a> {
                     let missing = || format!("persistentvolume {volume:?} not found");
                     bound.push(cluster.volumes.get(volume).map(|volume| &**volume).ok_or_else(missing)?);
                 }
-                (None, Some(class)) => seeking.push(Seeking::new(claim, class, cluster)),
+                (None, Some(class)) => unbound_claims.push(UnboundClaim::new(claim, class, cluster)),
                 _ => unbound = true,
             }
         }
         if unbound {
             return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
         }
-        seeking.sort_by_key(|one| requested(one.claim));
-        let rivals = shared::rivals(pod, cluster);
-        Ok(Self { pod, cluster, bound, seeking, rivals })
+        unbound_claims.sort_by_key(|one| requested(one.claim));
+        let conflicting_pods = restrictions::conflicting_pods(pod, cluster);
+        Ok(Self { pod, cluster, bound, unbound_claims, conflicting_pods })
     }
 
     /// The same, as if the pods with these uids were gone.
     pub(super) fn without(&self, gone: &HashSet<String>) -> Self {
-        let rivals = self.rivals.iter().filter(|uid| !gone.contains(*uid)).cloned().collect();
-        Self { rivals, ..self.clone() }
+        let conflicting_pods = self.conflicting_pods.iter().filter(|uid| !gone.contains(*uid)).cloned().collect();
+        Self { conflicting_pods, ..self.clone() }
     }
 
     /// The filters in upstream's order.
@@ -85,47 +85,47 @@ impl<'a> Prepared<'a> {
         if self.pod.spec().is_none_or(|spec| spec.volumes.as_ref().is_none_or(Vec::is_empty)) {
             return Ok(());
         }
-        shared::filter(self.pod, node, &self.rivals)?;
+        restrictions::filter(self.pod, node, &self.conflicting_pods)?;
         limits::filter(self.pod, node, self.cluster)?;
         self.choose(node)?;
         match self.bound.iter().all(|volume| in_zone(volume, node)) {
             true => Ok(()),
-            false => Err(Rejection::fixed(OTHER_ZONE)),
+            false => Err(Rejection::unresolvable(ZONE_CONFLICT)),
         }
     }
 
     /// What is to be bound for the pod to run on the node.
-    pub(super) fn choose(&self, node: &NodeInfo) -> Result<Vec<Wish>, Rejection> {
+    pub(super) fn choose(&self, node: &NodeInfo) -> Result<Vec<VolumeBinding>, Rejection> {
         if !self.bound.iter().all(|volume| reaches(volume, node)) {
-            return Err(Rejection::fixed(FAR));
+            return Err(Rejection::unresolvable(NODE_AFFINITY_CONFLICT));
         }
-        let mut wishes: Vec<Wish> = Vec::new();
-        for one in &self.seeking {
+        let mut volume_bindings: Vec<VolumeBinding> = Vec::new();
+        for one in &self.unbound_claims {
             let volume = match (one.chosen, one.own) {
-                (Some(chosen), _) if chosen != node.name() => return Err(Rejection::fixed(NONE)),
-                (_, Some(own)) if !reaches(own, node) => return Err(Rejection::fixed(NONE)),
-                // Somebody is making one, or has just made it.
+                (Some(chosen), _) if chosen != node.name() => return Err(Rejection::unresolvable(BIND_CONFLICT)),
+                (_, Some(own)) if !reaches(own, node) => return Err(Rejection::unresolvable(BIND_CONFLICT)),
+                // Provisioning is in progress or has just finished.
                 (Some(_), _) => None,
                 (None, Some(own)) => Some(own),
-                (None, None) => one.free_for(node, &wishes),
+                (None, None) => one.free_for(node, &volume_bindings),
             };
             if volume.is_none() && one.own.is_none() {
-                provision::possible(one.claim, one.class, node, self.cluster).map_err(Rejection::fixed)?;
+                provision::possible(one.claim, one.class, node, self.cluster).map_err(Rejection::unresolvable)?;
             }
-            wishes.push(Wish { claim: one.claim.clone(), volume: volume.cloned() });
+            volume_bindings.push(VolumeBinding { claim: one.claim.clone(), volume: volume.cloned() });
         }
-        Ok(wishes)
+        Ok(volume_bindings)
     }
 }
 
-impl<'a> Seeking<'a> {
+impl<'a> UnboundClaim<'a> {
     fn new(claim: &'a Arc<PersistentVolumeClaim>, class: &'a StorageClass, cluster: &'a Cluster) -> Self {
-        let (seeker, promises) = (Seeker::new(claim), &cluster.promises);
-        // A node that is gone binds nobody: the provisioner is told of another one.
+        let (seeker, promises) = (VolumeMatcher::new(claim), &cluster.assumed_volumes);
+        // Ignore a deleted node, so that the provisioner gets a new one.
         let chosen = promises.node_for(claim).or_else(|| annotation(&claim.metadata, SELECTED_NODE));
         let chosen = chosen.filter(|name| cluster.node(name).is_some());
         let (mut own, mut free): (_, Vec<(Fit, &Arc<PersistentVolume>)>) = (None, Vec::new());
-        for volume in cluster.volumes.open_to(claim) {
+        for volume in cluster.volumes.candidates_for(claim) {
             match promises.claim_for(volume) {
                 Some(uid) if claim.metadata.uid.as_deref() == Some(uid) => own = Some(volume),
                 Some(_) => {}
@@ -138,22 +138,24 @@ impl<'a> Seeking<'a> {
     }
 
     /// The best free volume on a node, other than those that the pod's other claims get.
-    fn free_for(&self, node: &NodeInfo, wishes: &[Wish]) -> Option<&'a Arc<PersistentVolume>> {
+    fn free_for(&self, node: &NodeInfo, volume_bindings: &[VolumeBinding]) -> Option<&'a Arc<PersistentVolume>> {
         let is_taken = |volume: &Arc<PersistentVolume>| {
-            wishes.iter().any(|wish| wish.volume.as_ref().is_some_and(|taken| Arc::ptr_eq(taken, volume)))
+            volume_bindings
+                .iter()
+                .any(|volume_binding| volume_binding.volume.as_ref().is_some_and(|taken| Arc::ptr_eq(taken, volume)))
         };
         self.free.iter().copied().find(|volume| reaches(volume, node) && !is_taken(volume))
     }
 }
 
-/// What a pod still has to get before it can run on a node that was chosen for it.
-pub(crate) fn wishes(pod: &PodInfo, cluster: &Cluster, node: &str) -> Vec<Wish> {
+/// The volume bindings that a pod needs on its selected node.
+pub(crate) fn required_bindings(pod: &PodInfo, cluster: &Cluster, node: &str) -> Vec<VolumeBinding> {
     if pod.claims.is_empty() {
         return Vec::new();
     }
-    let prepared = Prepared::new(pod, cluster).ok();
-    let wishes = prepared.zip(cluster.node(node)).and_then(|(prepared, node)| prepared.choose(node).ok());
-    wishes.unwrap_or_default()
+    let prepared = VolumeState::new(pod, cluster).ok();
+    let volume_bindings = prepared.zip(cluster.node(node)).and_then(|(prepared, node)| prepared.choose(node).ok());
+    volume_bindings.unwrap_or_default()
 }
 
 /// The claim, if a pod may use it.

@@ -1,11 +1,11 @@
-//! Devices, as they change, and pods that wait for them. What a pod is promised is written by [`super::grants`].
+//! Applies DRA events and requeues the affected pods. Assumed allocations are written by [`super::claim_prebind`].
 
 use super::Scheduler;
-use super::grants::Delivery;
-use crate::cycle::Unfit;
+use super::claim_prebind::ClaimPreBind;
+use crate::cycle::FitError;
 use crate::devices::is_left_by;
 use crate::groups::group_of;
-use crate::plugins::{ELSEWHERE, SHARE, grants};
+use crate::plugins::{CLAIM_UNAVAILABLE, SHARE_ID_PLACEHOLDER, reservations};
 use crate::state::PodInfo;
 use client::{Change, Informers, Subscription};
 use jiff::Timestamp;
@@ -24,7 +24,7 @@ pub(super) enum DeviceChange {
     Claim(Change<ResourceClaim>),
 }
 
-/// Subscriptions to all kinds that say which devices there are and who has them.
+/// Subscriptions to the DRA resources.
 pub(super) struct DeviceChanges {
     slices: Subscription<ResourceSlice>,
     classes: Subscription<DeviceClass>,
@@ -71,7 +71,7 @@ fn uses(pod: &PodInfo, claim: &ResourceClaim) -> bool {
     let is_it = |name: &Option<String>| name.is_some() && *name == claim.metadata.name;
     let mut named = pod.spec().into_iter().flat_map(|spec| spec.resource_claims.iter().flatten());
     let mut made = pod.pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
-    // Each change of a claim asks for all pods that wait.
+    // This runs for every pending pod on each claim change.
     claim.metadata.namespace.as_deref() == Some(pod.namespace())
         && (named.any(|one| is_it(&one.resource_claim_name)) || made.any(|one| is_it(&one.resource_claim_name)))
 }
@@ -90,7 +90,7 @@ impl Scheduler {
                     Change::Added(new) | Change::Modified { new, .. } => drop(slices.insert(name, new)),
                 }
                 if !same {
-                    self.queue.changed(Timestamp::now(), wants_devices);
+                    self.queue.requeue_unschedulable(Timestamp::now(), wants_devices);
                 }
             }
             DeviceChange::Class(change) => {
@@ -100,7 +100,7 @@ impl Scheduler {
                     Change::Added(new) | Change::Modified { new, .. } => drop(classes.insert(name, new)),
                 }
                 self.queue.release(wants_devices);
-                self.queue.changed(Timestamp::now(), wants_devices);
+                self.queue.requeue_unschedulable(Timestamp::now(), wants_devices);
             }
             DeviceChange::TaintRule(change) => {
                 let (name, rules) = (change.object().name_any(), &mut self.cluster.devices.taint_rules);
@@ -108,7 +108,7 @@ impl Scheduler {
                     Change::Deleted(_) => drop(rules.remove(&name)),
                     Change::Added(new) | Change::Modified { new, .. } => drop(rules.insert(name, new)),
                 }
-                self.queue.changed(Timestamp::now(), wants_devices);
+                self.queue.requeue_unschedulable(Timestamp::now(), wants_devices);
             }
             DeviceChange::Claim(change) => self.device_claim_changed(change),
         }
@@ -121,22 +121,22 @@ impl Scheduler {
         if gone {
             self.cluster.devices.claims.remove(&key);
         } else {
-            self.cluster.devices.shown(&claim, |pod| self.queue.knows(pod));
+            self.cluster.devices.observe_claim(&claim, |pod| self.queue.contains(pod));
             self.cluster.devices.claims.insert(key, claim.clone());
         }
         let concerned = |pod: &PodInfo| uses(pod, &claim);
         self.queue.release(concerned);
-        // Devices that are free again are for anybody.
+        // Deallocated devices may help any pod.
         let former = change.old().map_or(&claim, |old| old);
         if is_allocated(former) && (gone || !is_allocated(&claim)) {
             self.queue.release(wants_devices);
-            self.queue.changed(Timestamp::now(), wants_devices);
+            self.queue.requeue_unschedulable(Timestamp::now(), wants_devices);
         } else {
-            self.queue.changed(Timestamp::now(), concerned);
+            self.queue.requeue_unschedulable(Timestamp::now(), concerned);
         }
     }
 
-    /// The claims of a pod were made: its status says how they are called.
+    /// Releases a pod once its status names its generated claims.
     pub(super) fn claims_named(&mut self, change: &Change<Pod>, uid: &str) {
         let names = |pod: &Pod| pod.status.as_ref().and_then(|status| status.resource_claim_statuses.clone());
         if change.old().is_some_and(|old| names(old) != names(change.object())) {
@@ -144,49 +144,49 @@ impl Scheduler {
         }
     }
 
-    /// Promises the pod the devices that made its node fit.
-    pub(super) fn promise_devices(&mut self, pod: &PodInfo, node: &str) {
+    /// Assumes the allocations that made the node fit.
+    pub(super) fn assume_devices(&mut self, pod: &PodInfo, node: &str) {
         if !wants_devices(pod) {
             return;
         }
-        let mut grants = grants(pod, &self.cluster, node);
+        let mut grants = reservations(pod, &self.cluster, node);
         for grant in &mut grants {
             let devices = grant.allocation.iter_mut().filter_map(|allocation| allocation.devices.as_mut());
             for result in devices.flat_map(|devices| devices.results.iter_mut().flatten()) {
-                if result.share_id.as_deref() == Some(SHARE) {
+                if result.share_id.as_deref() == Some(SHARE_ID_PLACEHOLDER) {
                     result.share_id = Some(uuid::Uuid::new_v4().to_string());
                 }
             }
         }
-        self.cluster.devices.promise(pod.uid(), grants);
+        self.cluster.devices.assume(pod.uid(), grants);
     }
 
-    /// The pod does not go where it was promised devices. No claim changes by that, so who waits for the same has to be told.
-    pub(super) fn withdraw_devices(&mut self, uid: &str) {
-        if self.cluster.devices.withdraw(uid) {
+    /// Reverts the pod's assumed allocations. No claim event follows, so waiting pods are requeued here.
+    pub(super) fn revert_devices(&mut self, uid: &str) {
+        if self.cluster.devices.revert(uid) {
             self.queue.release(wants_devices);
-            self.queue.changed(Timestamp::now(), wants_devices);
+            self.queue.requeue_unschedulable(Timestamp::now(), wants_devices);
         }
     }
 
-    /// Gives the pod its devices and then the node.
+    /// Writes the pod's claims, then binds it.
     pub(super) fn bind(&mut self, pod: Arc<PodInfo>, node: String) {
-        let grants = self.cluster.devices.deliver(pod.uid());
+        let reservations = self.cluster.devices.take_for_binding(pod.uid());
         let is_left = |claim: &&Arc<ResourceClaim>| is_left_by(&pod, claim);
-        let left: Vec<_> = match wants_devices(&pod) {
+        let leftover_claims: Vec<_> = match wants_devices(&pod) {
             true => self.cluster.devices.claims.values().filter(is_left).cloned().collect(),
             false => Vec::new(),
         };
         let group = self.cluster.group(&pod).cloned();
-        let delivery = Delivery { grants, left, claims: self.device_claims.clone(), group };
+        let delivery = ClaimPreBind { reservations, leftover_claims, claims: self.device_claims.clone(), group };
         self.writer.bind(pod, node, delivery);
     }
 
-    /// A pod that fits nowhere gives back devices that keep it from other nodes: its own, and those of a group that has no pod on
-    /// any node. False if there are none.
-    pub(super) fn free_devices(&self, pod: &Arc<PodInfo>, unfit: &Unfit) -> bool {
-        let mut reasons = unfit.rejections.values().flat_map(|rejection| &rejection.reasons);
-        if !reasons.any(|reason| reason == ELSEWHERE) {
+    /// Deallocates a claim that pins an unschedulable pod: its own, or its group's if no member is scheduled. Returns
+    /// false if there is none.
+    pub(super) fn deallocate_pinning_claim(&self, pod: &Arc<PodInfo>, fit_error: &FitError) -> bool {
+        let mut reasons = fit_error.rejections.values().flat_map(|rejection| &rejection.reasons);
+        if !reasons.any(|reason| reason == CLAIM_UNAVAILABLE) {
             return false;
         }
         let idle = group_of(pod).filter(|group| self.cluster.placed_of(group).next().is_none());
@@ -205,5 +205,241 @@ impl Scheduler {
     }
 }
 
+/// The scheduler against the fake API server: claims are allocated before the pod is bound.
 #[cfg(test)]
-mod tests;
+mod tests {
+    use crate::Config;
+    use client::Informers;
+    use client::testing::FakeApi;
+    use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+    use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
+    use k8s_openapi::api::scheduling::v1beta1::PodGroup;
+    use k8s_openapi::api::storage::v1::StorageClass;
+    use k8s_openapi::serde::{Serialize, de::DeserializeOwned};
+    use objects::devices::{FINALIZER, consumers, is_allocated, is_extended_claim, is_group, is_reserved_for};
+    use objects::volumes::{SELECTED_NODE, annotation};
+    use serde_json::{Value, json};
+    use tokio_util::sync::CancellationToken;
+
+    fn put<K>(fake: &FakeApi, object: Value)
+    where
+        K: kube::Resource<DynamicType = ()> + Serialize + DeserializeOwned,
+    {
+        fake.put(&serde_json::from_value::<K>(object).unwrap()).unwrap();
+    }
+
+    /// One node with two GPUs.
+    fn cluster(fake: &FakeApi) {
+        let allocatable = json!({"cpu": "2", "memory": "4Gi", "pods": "9"});
+        put::<Node>(fake, json!({"metadata": {"name": "n1"}, "status": {"allocatable": allocatable}}));
+        put::<DeviceClass>(fake, json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "v.com/gpu"}}));
+        let pool = json!({"name": "n1", "generation": 1, "resourceSliceCount": 1});
+        let devices = json!([{"name": "gpu-0"}, {"name": "gpu-1"}]);
+        let spec = json!({"driver": "v.com", "nodeName": "n1", "pool": pool, "devices": devices});
+        put::<ResourceSlice>(fake, json!({"metadata": {"name": "n1"}, "spec": spec}));
+    }
+
+    fn device_of(claim: &ResourceClaim) -> Option<String> {
+        let allocation = claim.status.as_ref()?.allocation.as_ref()?;
+        allocation.devices.as_ref()?.results.as_ref()?.first().map(|result| result.device.clone())
+    }
+
+    #[tokio::test]
+    async fn pods_are_bound_with_devices_of_one_pool() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        cluster(&fake);
+        let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
+        let running = tokio::spawn(running);
+        let exact = json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 1});
+        let spec = json!({"devices": {"requests": [{"name": "gpu", "exactly": exact}]}});
+        put::<ResourceClaim>(&fake, json!({"metadata": {"name": "c", "namespace": "ns", "uid": "c"}, "spec": spec}));
+        let claims = json!([{"name": "gpu", "resourceClaimName": "c"}]);
+        let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims});
+        put::<Pod>(&fake, json!({"metadata": {"name": "new", "namespace": "ns", "uid": "new"}, "spec": spec}));
+        let node = |name: &'static str| move |fake: &FakeApi| fake.get::<Pod>("ns", name)?.spec?.node_name;
+        assert_eq!(fake.wait_for(node("new")).await.expect("a node"), "n1");
+        let claim: ResourceClaim = fake.get("ns", "c").unwrap();
+        assert!(is_allocated(&claim) && is_reserved_for(&claim, "new"));
+        assert_eq!(claim.metadata.finalizers.as_deref().unwrap_or_default(), [FINALIZER]);
+
+        let spec = json!({"containers": [{"name": "c", "resources": {"requests": {"v.com/gpu": "1"}}}]});
+        put::<Pod>(&fake, json!({"metadata": {"name": "old", "namespace": "ns", "uid": "old"}, "spec": spec}));
+        assert_eq!(fake.wait_for(node("old")).await.expect("a node"), "n1");
+        let made = fake.list::<ResourceClaim>().into_iter().find(is_extended_claim).expect("a claim for the old pod");
+        assert_ne!(device_of(&made), device_of(&claim), "each has its own");
+        let status = fake.get::<Pod>("ns", "old").unwrap().status.unwrap().extended_resource_claim_status.unwrap();
+        assert_eq!(Some(status.resource_claim_name), made.metadata.name);
+        assert_eq!(status.request_mappings[0].container_name, "c");
+        stop.cancel();
+        running.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn ignores_pod_until_its_claims_exist() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        cluster(&fake);
+        let claims = json!([{"name": "gpu", "resourceClaimTemplateName": "t"}]);
+        let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims});
+        let mut pod = json!({"metadata": {"name": "a", "namespace": "ns", "uid": "a"}, "spec": spec});
+        put::<Pod>(&fake, pod.clone());
+        let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
+        let running = tokio::spawn(running);
+        let node = |name: &'static str| move |fake: &FakeApi| fake.get::<Pod>("ns", name)?.spec?.node_name;
+        let spec = json!({"containers": [{"name": "c"}]});
+        put::<Pod>(&fake, json!({"metadata": {"name": "b", "namespace": "ns", "uid": "b"}, "spec": spec}));
+        assert_eq!(fake.wait_for(node("b")).await.expect("a node"), "n1");
+        assert_eq!(fake.get::<Pod>("ns", "a").unwrap().status, None);
+        pod["status"] = json!({"resourceClaimStatuses": [{"name": "gpu"}]});
+        put::<Pod>(&fake, pod);
+        assert_eq!(fake.wait_for(node("a")).await.expect("a node"), "n1");
+        stop.cancel();
+        running.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn claim_assumed_for_deleted_pod_goes_to_next() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        cluster(&fake);
+        let class =
+            json!({"metadata": {"name": "local"}, "provisioner": "p", "volumeBindingMode": "WaitForFirstConsumer"});
+        put::<StorageClass>(&fake, class);
+        let size = json!({"requests": {"storage": "1Gi"}});
+        let spec = json!({"storageClassName": "local", "accessModes": ["ReadWriteOnce"], "resources": size});
+        let data = json!({"metadata": {"name": "data", "namespace": "ns", "uid": "d"}, "spec": spec});
+        put::<PersistentVolumeClaim>(&fake, data);
+        let exact = json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 1});
+        let spec = json!({"devices": {"requests": [{"name": "gpu", "exactly": exact}]}});
+        put::<ResourceClaim>(&fake, json!({"metadata": {"name": "c", "namespace": "ns", "uid": "c"}, "spec": spec}));
+        let pod = |name: &str, volumes: Value| {
+            let claims = json!([{"name": "gpu", "resourceClaimName": "c"}]);
+            let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims, "volumes": volumes});
+            json!({"metadata": {"name": name, "namespace": "ns", "uid": name}, "spec": spec})
+        };
+        let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
+        let running = tokio::spawn(running);
+        // Its volume is never provisioned, so its devices stay assumed.
+        put::<Pod>(&fake, pod("first", json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}])));
+        let selected = |fake: &FakeApi| {
+            let claim = fake.get::<PersistentVolumeClaim>("ns", "data")?;
+            annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned)
+        };
+        assert_eq!(fake.wait_for(selected).await.expect("a node for the volume"), "n1");
+        put::<Pod>(&fake, pod("second", json!([])));
+        let refused = |fake: &FakeApi| fake.get::<Pod>("ns", "second")?.status?.conditions;
+        assert!(fake.wait_for(refused).await.is_some(), "it is told why it waits");
+        fake.delete::<Pod>("ns", "first").unwrap();
+        let node = |fake: &FakeApi| fake.get::<Pod>("ns", "second")?.spec?.node_name;
+        assert_eq!(fake.wait_for(node).await.expect("a node"), "n1");
+        stop.cancel();
+        running.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn gang_resumes_once_claims_exist() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        cluster(&fake);
+        let spec = json!({"schedulingPolicy": {"gang": {"minCount": 1}}});
+        put::<PodGroup>(&fake, json!({"metadata": {"name": "train", "namespace": "ns"}, "spec": spec}));
+        let claims = json!([{"name": "gpu", "resourceClaimTemplateName": "t"}]);
+        let group = json!({"podGroupName": "train"});
+        let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims, "schedulingGroup": group});
+        let mut pod = json!({"metadata": {"name": "a", "namespace": "ns", "uid": "a"}, "spec": spec});
+        put::<Pod>(&fake, pod.clone());
+        let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
+        let running = tokio::spawn(running);
+        let refused = |fake: &FakeApi| fake.get::<Pod>("ns", "a")?.status?.conditions;
+        let conditions = fake.wait_for(refused).await.expect("it is told that it waits");
+        // Its name in the status is all that changes: it needs none.
+        pod["status"] = json!({"conditions": conditions, "resourceClaimStatuses": [{"name": "gpu"}]});
+        put::<Pod>(&fake, pod);
+        let node = |fake: &FakeApi| fake.get::<Pod>("ns", "a")?.spec?.node_name;
+        assert_eq!(fake.wait_for(node).await.expect("a node"), "n1");
+        stop.cancel();
+        running.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_gang_shares_a_claim_that_has_no_devices_yet() {
+        const MEMBERS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        cluster(&fake);
+        let exact = json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 1});
+        let spec = json!({"devices": {"requests": [{"name": "gpu", "exactly": exact}]}});
+        put::<ResourceClaim>(&fake, json!({"metadata": {"name": "c", "namespace": "ns", "uid": "c"}, "spec": spec}));
+        let spec = json!({"schedulingPolicy": {"gang": {"minCount": MEMBERS.len()}}});
+        put::<PodGroup>(&fake, json!({"metadata": {"name": "train", "namespace": "ns"}, "spec": spec}));
+        for name in MEMBERS {
+            let claims = json!([{"name": "gpu", "resourceClaimName": "c"}]);
+            let group = json!({"podGroupName": "train"});
+            let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims, "schedulingGroup": group});
+            put::<Pod>(&fake, json!({"metadata": {"name": name, "namespace": "ns", "uid": name}, "spec": spec}));
+        }
+        let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
+        let running = tokio::spawn(running);
+        let node = |fake: &FakeApi, name: &str| fake.get::<Pod>("ns", name)?.spec?.node_name;
+        let all = |fake: &FakeApi| MEMBERS.iter().map(|name| node(fake, name)).collect::<Option<Vec<_>>>();
+        fake.wait_for(all).await.expect("nodes for all");
+        let claim: ResourceClaim = fake.get("ns", "c").unwrap();
+        assert!(is_allocated(&claim) && MEMBERS.iter().all(|name| is_reserved_for(&claim, name)));
+        stop.cancel();
+        running.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_groups_claim_is_reserved_for_the_group_alone() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        cluster(&fake);
+        let exact = json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 1});
+        let spec = json!({"devices": {"requests": [{"name": "gpu", "exactly": exact}]}});
+        put::<ResourceClaim>(&fake, json!({"metadata": {"name": "c", "namespace": "ns", "uid": "c"}, "spec": spec}));
+        let claims = json!([{"name": "gpu", "resourceClaimName": "c"}]);
+        let spec = json!({"schedulingPolicy": {"gang": {"minCount": 2}}, "resourceClaims": claims});
+        put::<PodGroup>(&fake, json!({"metadata": {"name": "train", "namespace": "ns", "uid": "g"}, "spec": spec}));
+        let member = |name: &str| {
+            let group = json!({"podGroupName": "train"});
+            let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims, "schedulingGroup": group});
+            put::<Pod>(&fake, json!({"metadata": {"name": name, "namespace": "ns", "uid": name}, "spec": spec}));
+        };
+        ["a", "b"].into_iter().for_each(member);
+        let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
+        let running = tokio::spawn(running);
+        let node = |name: &'static str| move |fake: &FakeApi| fake.get::<Pod>("ns", name)?.spec?.node_name;
+        for name in ["a", "b"] {
+            fake.wait_for(node(name)).await.expect("a node");
+        }
+        member("c");
+        fake.wait_for(node("c")).await.expect("a node for one more");
+        let users = consumers(&fake.get::<ResourceClaim>("ns", "c").unwrap()).to_vec();
+        assert!(users.len() == 1 && is_group(&users[0]) && users[0].uid == "g", "{users:?}");
+        stop.cancel();
+        running.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn unscheduled_group_deallocates_unreachable_devices() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        cluster(&fake);
+        let exact = json!({"deviceClassName": "gpu", "allocationMode": "ExactCount", "count": 1});
+        let spec = json!({"devices": {"requests": [{"name": "gpu", "exactly": exact}]}});
+        let gone = json!({"key": "metadata.name", "operator": "In", "values": ["gone"]});
+        let result = json!({"request": "gpu", "driver": "v.com", "pool": "gone", "device": "gpu-0"});
+        let allocation =
+            json!({"nodeSelector": {"nodeSelectorTerms": [{"matchFields": [gone]}]}, "devices": {"results": [result]}});
+        let user = json!({"apiGroup": "scheduling.k8s.io", "resource": "podgroups", "name": "train", "uid": "g"});
+        let status = json!({"allocation": allocation, "reservedFor": [user]});
+        let meta = json!({"name": "c", "namespace": "ns", "uid": "c"});
+        put::<ResourceClaim>(&fake, json!({"metadata": meta, "spec": spec, "status": status}));
+        let claims = json!([{"name": "gpu", "resourceClaimName": "c"}]);
+        let spec = json!({"schedulingPolicy": {"gang": {"minCount": 1}}, "resourceClaims": claims});
+        put::<PodGroup>(&fake, json!({"metadata": {"name": "train", "namespace": "ns", "uid": "g"}, "spec": spec}));
+        let group = json!({"podGroupName": "train"});
+        let spec = json!({"containers": [{"name": "c"}], "resourceClaims": claims, "schedulingGroup": group});
+        put::<Pod>(&fake, json!({"metadata": {"name": "a", "namespace": "ns", "uid": "a"}, "spec": spec}));
+        let running = crate::run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
+        let running = tokio::spawn(running);
+        let node = |fake: &FakeApi| fake.get::<Pod>("ns", "a")?.spec?.node_name;
+        assert_eq!(fake.wait_for(node).await.expect("a node"), "n1");
+        stop.cancel();
+        running.await.unwrap();
+    }
+}

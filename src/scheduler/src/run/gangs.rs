@@ -1,15 +1,13 @@
-//! Groups of pods that get their nodes together or not at all (PodGroup). The whole group is tried, one pod after the other, in one
-//! domain of its topology if it has any: where too few of them fit, none is bound, and none keeps room from others. Then [`room`] is
-//! made for all, or for none.
+//! Gang scheduling for PodGroups. All pods are tried in turn, within one topology domain if the group has a constraint.
+//! If too few fit, none is bound and no capacity stays reserved; [`preemption`] then makes space for the whole group or
+//! not at all.
 
-mod room;
-#[cfg(test)]
-mod tests;
+mod preemption;
 
-use super::writes::Standing;
-use super::{Placed, Scheduler, Sources};
-use crate::cycle::Unfit;
-use crate::groups::{Domain, Key, domains, group_of, least};
+use super::writes::GroupStatus;
+use super::{AssumedPod, EventSources, Scheduler};
+use crate::cycle::FitError;
+use crate::groups::{GroupKey, TopologyDomain, domains, group_of, min_count};
 use crate::state::PodInfo;
 use client::{Change, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
@@ -19,43 +17,43 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a group is tried on that cannot have its nodes any more, to say how many of its pods fit.
-const COUNTING: Duration = Duration::from_millis(100);
-/// So many times as long as an attempt took that failed, others have their turns.
-const OTHERS: u32 = 9;
-/// How long a group's domains are tried in one turn: a label may have a value for each node.
-const DOMAINS: Duration = Duration::from_secs(2);
+/// How long a failed attempt continues, only to report how many pods fit.
+const COUNTING_TIMEOUT: Duration = Duration::from_millis(100);
+/// After a failed attempt, the group waits this many times the attempt's duration.
+const BACKOFF_FACTOR: u32 = 9;
+/// Time limit for trying domains in one attempt, because each node may be its own domain.
+const DOMAIN_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Groups with more domains than can be tried in one turn.
-pub(super) struct Searches {
+/// Resume points of groups with too many domains for one attempt.
+pub(super) struct DomainSearches {
     limit: Duration,
-    /// Where each goes on.
-    next: HashMap<Key, String>,
+    /// The next domain to try for each group.
+    next: HashMap<GroupKey, String>,
 }
 
-impl Default for Searches {
+impl Default for DomainSearches {
     fn default() -> Self {
-        Self { limit: DOMAINS, next: HashMap::new() }
+        Self { limit: DOMAIN_SEARCH_TIMEOUT, next: HashMap::new() }
     }
 }
 
 /// A group that is being tried.
-struct Attempt<'a> {
-    key: &'a Key,
+struct GangAttempt<'a> {
+    key: &'a GroupKey,
     group: &'a Arc<PodGroup>,
     members: &'a [Arc<PodInfo>],
-    /// So many have to fit.
+    /// The number of pods that must fit.
     needed: usize,
     priority: i32,
-    placed: Vec<Placed>,
-    unfit: Vec<(Arc<PodInfo>, Unfit)>,
-    /// More important pods whose turn comes after the group.
-    put_off: Vec<String>,
+    placed: Vec<AssumedPod>,
+    unschedulable: Vec<(Arc<PodInfo>, FitError)>,
+    /// Higher-priority pods that are retried after the group.
+    deferred: Vec<String>,
 }
 
-impl Attempt<'_> {
+impl GangAttempt<'_> {
     fn has_failed(&self) -> bool {
-        self.members.len() - self.unfit.len() < self.needed
+        self.members.len() - self.unschedulable.len() < self.needed
     }
 }
 
@@ -72,23 +70,23 @@ impl Scheduler {
         }
         if !same {
             self.queue.release_members(&key);
-            self.queue.changed(Timestamp::now(), |pod| group_of(pod).as_ref() == Some(&key));
+            self.queue.requeue_unschedulable(Timestamp::now(), |pod| group_of(pod).as_ref() == Some(&key));
         }
     }
 
-    /// Somebody else has given the pod a node: it may be the one that others of its group wait for.
+    /// A member was bound by someone else, which may complete its gang.
     pub(super) fn member_placed(&mut self, pod: &PodInfo) {
         if let Some(key) = group_of(pod).filter(|_| !self.cluster.is_placed(pod.uid())) {
             self.queue.release_members(&key);
         }
     }
 
-    /// Tries the whole gang of the pod whose turn it is. False where the pod needs no others, and is placed like any.
-    pub(super) async fn place_gang(&mut self, pod: &Arc<PodInfo>, sources: &mut Sources) -> bool {
+    /// Schedules the pod's whole gang. Returns false if the pod can be scheduled individually.
+    pub(super) async fn schedule_gang(&mut self, pod: &Arc<PodInfo>, sources: &mut EventSources) -> bool {
         let Some(key) = group_of(pod) else { return false };
         let name = &key.1;
         let Some(group) = self.cluster.groups.get(&key).cloned() else {
-            self.keep_back(pod, format!("waiting for PodGroup \"{name}\" to be created"));
+            self.hold_for_group(pod, format!("waiting for PodGroup \"{name}\" to be created"));
             return true;
         };
         let priority = group.spec.priority;
@@ -97,16 +95,16 @@ impl Scheduler {
             let (own, wanted) = (pod.priority(), priority.unwrap_or_default());
             let rule = "all pods in a single pod group should have the same priority as the pod group's priority";
             let why = format!("{rule}, got {own} and {wanted}");
-            self.writer.report_group(group, Standing::Broken(why.clone()));
-            self.keep_back(pod, why);
+            self.writer.report_group(group, GroupStatus::Invalid(why.clone()));
+            self.hold_for_group(pod, why);
             return true;
         }
-        let Some(least) = least(&group) else { return false };
+        let Some(least) = min_count(&group) else { return false };
         let running = self.cluster.running(&key);
         if running >= least {
             return false;
         }
-        // While a large group comes into being, each of its pods has a turn: not all are looked at then.
+        // Every pod of a large, growing group gets here, so avoid listing the members.
         let mut missing = least.saturating_sub(running + self.queue.count_members(&key));
         let mut members = Vec::new();
         if missing == 0 {
@@ -116,65 +114,65 @@ impl Scheduler {
         }
         if missing > 0 {
             let pods = if missing == 1 { "pod" } else { "pods" };
-            self.keep_back(pod, format!("waiting for {missing} more {pods} of PodGroup \"{name}\""));
+            self.hold_for_group(pod, format!("waiting for {missing} more {pods} of PodGroup \"{name}\""));
             return true;
         }
         for other in members.iter().filter(|other| other.uid() != pod.uid()) {
             self.queue.pull(other.uid());
         }
-        let attempt = Attempt {
+        let attempt = GangAttempt {
             key: &key,
             group: &group,
             members: &members,
             needed: least - running,
             priority: pod.priority(),
             placed: Vec::new(),
-            unfit: Vec::new(),
-            put_off: Vec::new(),
+            unschedulable: Vec::new(),
+            deferred: Vec::new(),
         };
         self.place_all(attempt, sources).await;
         true
     }
 
-    /// The pod waits for its group, and nothing else can help it.
-    fn keep_back(&mut self, pod: &Arc<PodInfo>, why: String) {
+    /// Parks the pod until its group changes.
+    fn hold_for_group(&mut self, pod: &Arc<PodInfo>, why: String) {
         self.queue.hold(pod.uid());
-        self.writer.report_unfit(pod.clone(), why, None);
+        self.writer.report_unschedulable(pod.clone(), why, None);
     }
 
     /// Binds the members that fit, if they are as many as are needed.
-    async fn place_all(&mut self, mut attempt: Attempt<'_>, sources: &mut Sources) {
+    async fn place_all(&mut self, mut attempt: GangAttempt<'_>, sources: &mut EventSources) {
         let begun = Instant::now();
-        let kept: Vec<_> = attempt.members.iter().filter_map(|member| self.room_of(member)).collect();
-        self.seek(&mut attempt, sources).await;
+        let nominations: Vec<_> = attempt.members.iter().filter_map(|member| self.nomination_of(member)).collect();
+        self.assume_in_best_domain(&mut attempt, sources).await;
         if attempt.placed.len() >= attempt.needed {
-            attempt.placed.into_iter().for_each(|place| self.settle(place));
-            // Who has to leave for each of the others is looked for at its own turn: there may be thousands.
-            attempt.unfit.iter().for_each(|(member, _)| self.queue.put_back(member.uid()));
-            self.writer.report_group(attempt.group.clone(), Standing::Scheduled);
+            attempt.placed.into_iter().for_each(|place| self.start_binding(place));
+            // The remaining pods preempt in their own cycles, because there may be thousands.
+            attempt.unschedulable.iter().for_each(|(member, _)| self.queue.put_back(member.uid()));
+            self.writer.report_group(attempt.group.clone(), GroupStatus::Scheduled);
         } else {
-            self.uncount(&attempt.placed);
-            self.refuse(&attempt, kept, begun).await;
+            self.revert_assumed(&attempt.placed);
+            self.handle_failed_gang(&attempt, nominations, begun).await;
         }
-        for uid in attempt.put_off.iter().filter(|uid| !self.cluster.is_placed(uid)) {
+        for uid in attempt.deferred.iter().filter(|uid| !self.cluster.is_placed(uid)) {
             self.queue.put_back(uid);
         }
     }
 
-    /// Counts the members on nodes. If all have to be in one domain, it is the first that takes all, or else the one that takes most of
-    /// those for which there was time.
-    async fn seek(&mut self, attempt: &mut Attempt<'_>, sources: &mut Sources) {
+    /// Assumes the members on nodes. With a topology constraint, picks the first domain that fits all, or else the best
+    /// one found in time.
+    async fn assume_in_best_domain(&mut self, attempt: &mut GangAttempt<'_>, sources: &mut EventSources) {
         let (begun, needed) = (Instant::now(), i64::try_from(attempt.needed).unwrap_or(i64::MAX));
         let mut domains = match self.cluster.domain(attempt.key) {
             Some((topology, None)) => domains(&self.cluster, topology),
             _ => Vec::new(),
         };
-        domains.retain(|domain| domain.places >= needed);
+        domains.retain(|domain| domain.free_slots >= needed);
         if let Some(next) = self.searches.next.remove(attempt.key) {
             let tried = domains.iter().position(|domain| domain.value == next).unwrap_or(0);
             domains.drain(..tried);
         }
-        let mut most: Option<(usize, Arc<Domain>)> = None;
+        let mut most: Option<(usize, Arc<TopologyDomain>)> = None;
         for domain in domains {
             if let Some((most, _)) = &most
                 && begun.elapsed() >= self.searches.limit
@@ -185,65 +183,65 @@ impl Scheduler {
                 self.searches.next.insert(attempt.key.clone(), domain.value.clone());
                 return;
             }
-            self.count_in(attempt, Some(&domain), Duration::ZERO, sources).await;
+            self.assume_members(attempt, Some(&domain), Duration::ZERO, sources).await;
             if attempt.placed.len() == attempt.members.len() {
                 return;
             }
             if most.as_ref().is_none_or(|(most, _)| attempt.placed.len() > *most) {
                 most = Some((attempt.placed.len(), domain));
             }
-            self.uncount(&attempt.placed);
+            self.revert_assumed(&attempt.placed);
             attempt.placed.clear();
-            attempt.unfit.clear();
+            attempt.unschedulable.clear();
         }
         let domain = most.map(|(_, domain)| domain);
-        self.count_in(attempt, domain.as_ref(), COUNTING, sources).await;
+        self.assume_members(attempt, domain.as_ref(), COUNTING_TIMEOUT, sources).await;
     }
 
-    /// Counts the members on nodes, until it is clear that too few of them fit, and for so long after that.
-    async fn count_in(
+    /// Assumes the members on nodes, stopping `counting` after it is clear that too few fit.
+    async fn assume_members(
         &mut self,
-        attempt: &mut Attempt<'_>,
-        domain: Option<&Arc<Domain>>,
+        attempt: &mut GangAttempt<'_>,
+        domain: Option<&Arc<TopologyDomain>>,
         counting: Duration,
-        sources: &mut Sources,
+        sources: &mut EventSources,
     ) {
         let begun = Instant::now();
         for member in attempt.members {
-            self.make_way(attempt, sources).await;
-            // It may be gone by now, or another.
+            self.yield_to_higher_priority(attempt, sources).await;
+            // The pod may have been deleted or updated.
             let Some(member) = self.queue.current(member.uid()) else { continue };
-            self.cluster.confined = domain.map(|domain| (attempt.key.clone(), domain.clone()));
-            match self.take_place(&member) {
+            self.cluster.trial_domain = domain.map(|domain| (attempt.key.clone(), domain.clone()));
+            match self.select_and_assume(&member) {
                 Ok(place) => {
-                    // The next one must not count on the same volumes.
-                    self.cluster.promises.give(&place.wishes, &place.node);
+                    // Reserve the volumes, so that the next member does not match them.
+                    self.cluster.assumed_volumes.assume(&place.volume_bindings, &place.node);
                     attempt.placed.push(place);
                 }
-                Err(why) => attempt.unfit.push((member, why)),
+                Err(why) => attempt.unschedulable.push((member, why)),
             }
-            self.cluster.confined = None;
+            self.cluster.trial_domain = None;
             if attempt.has_failed() && begun.elapsed() >= counting {
                 break;
             }
         }
         for place in &attempt.placed {
-            self.cluster.promises.take_back(&place.wishes, &place.node);
+            self.cluster.assumed_volumes.revert(&place.volume_bindings, &place.node);
         }
         self.drop_lost(&mut attempt.placed);
     }
 
-    /// These count on their nodes no longer.
-    fn uncount(&mut self, placed: &[Placed]) {
+    /// Reverts the assumed pods.
+    fn revert_assumed(&mut self, placed: &[AssumedPod]) {
         for place in placed {
             self.cluster.forget(place.pod.uid());
-            self.cluster.devices.withdraw(place.pod.uid());
+            self.cluster.devices.revert(place.pod.uid());
         }
     }
 
-    /// Between two pods of a group the rest of the process has its turn, what has changed counts, and pods of more importance get
-    /// their nodes. The others wait, as they do for pods without a group: else they took the room that it is just counting on.
-    async fn make_way(&mut self, attempt: &mut Attempt<'_>, sources: &mut Sources) {
+    /// Between two members: yields, applies pending events and schedules higher-priority pods. Other pods wait, or they
+    /// would take the group's capacity.
+    async fn yield_to_higher_priority(&mut self, attempt: &mut GangAttempt<'_>, sources: &mut EventSources) {
         loop {
             tokio::task::yield_now().await;
             self.catch_up(sources);
@@ -251,70 +249,253 @@ impl Scheduler {
             if attempt.members.iter().any(|member| member.uid() == pod.uid()) {
                 continue;
             }
-            match group_of(&pod).is_none().then(|| self.take_place(&pod)) {
-                Some(Ok(place)) => self.settle(place),
-                // It may fit without this group, and nobody is to be preempted who has no node yet.
-                _ => attempt.put_off.push(pod.uid().to_owned()),
+            match group_of(&pod).is_none().then(|| self.select_and_assume(&pod)) {
+                Some(Ok(place)) => self.start_binding(place),
+                // It may fit without this group, and assumed pods must not be preempted.
+                _ => attempt.deferred.push(pod.uid().to_owned()),
             }
         }
     }
 
-    /// Pods that were deleted while others of their group were tried have no place any more, nor have those whose node is gone.
-    fn drop_lost(&mut self, placed: &mut Vec<Placed>) {
+    /// Drops assumed pods that were deleted, or whose node was, during the attempt.
+    fn drop_lost(&mut self, placed: &mut Vec<AssumedPod>) {
         let is_lost =
-            |place: &mut Placed| !self.queue.knows(place.pod.uid()) || self.cluster.node(&place.node).is_none();
-        let lost: Vec<Placed> = placed.extract_if(.., is_lost).collect();
+            |place: &mut AssumedPod| !self.queue.contains(place.pod.uid()) || self.cluster.node(&place.node).is_none();
+        let lost: Vec<AssumedPod> = placed.extract_if(.., is_lost).collect();
         for place in lost {
             self.not_bound(place.pod.uid(), &ObjectKey::of(place.pod.pod.as_ref()));
         }
     }
 
-    /// None of the group gets a node now. It waits for those who leave for it, has some ended, or waits for a change.
-    async fn refuse(&mut self, attempt: &Attempt<'_>, kept: Vec<(Arc<PodInfo>, String)>, begun: Instant) {
-        for (member, node) in kept.into_iter().filter(|(member, _)| self.queue.knows(member.uid())) {
+    /// Handles a failed attempt: waits for terminating victims, preempts, or waits for a cluster change.
+    async fn handle_failed_gang(
+        &mut self,
+        attempt: &GangAttempt<'_>,
+        nominations: Vec<(Arc<PodInfo>, String)>,
+        begun: Instant,
+    ) {
+        for (member, node) in nominations.into_iter().filter(|(member, _)| self.queue.contains(member.uid())) {
             self.cluster.nominate(member, &node);
         }
-        if attempt.members.iter().any(|member| self.makes_room(member)) {
-            let until = rest(begun);
-            attempt.members.iter().for_each(|member| self.queue.unfit(member.uid(), until));
+        if attempt.members.iter().any(|member| self.awaits_victims(member)) {
+            let until = retry_time(begun);
+            attempt.members.iter().for_each(|member| self.queue.mark_unschedulable(member.uid(), until));
             return;
         }
         for member in attempt.members {
-            self.cluster.withdraw(member.uid());
+            self.cluster.clear_nomination(member.uid());
         }
         if self.searches.next.contains_key(attempt.key) {
-            // There may be room where none was looked for yet.
-            let until = rest(begun);
+            // An untried domain may still fit.
+            let until = retry_time(begun);
             attempt.members.iter().for_each(|member| self.queue.retry(member.uid(), until));
             return;
         }
-        // One claim less that ties the group to a place is enough to try again.
-        let is_tied = attempt.unfit.iter().any(|(member, why)| self.free_devices(member, why));
-        let room = if is_tied { None } else { self.find_room(attempt).await };
+        // Deallocating one claim that pins the group is enough to retry.
+        let is_tied = attempt.unschedulable.iter().any(|(member, why)| self.deallocate_pinning_claim(member, why));
+        let room = if is_tied { None } else { self.plan_preemption(attempt).await };
         match room {
-            Some(room) => self.make_room(attempt, room),
-            None => self.give_up(attempt, rest(begun)),
+            Some(room) => self.preempt_for_gang(attempt, room),
+            None => self.give_up(attempt, retry_time(begun)),
         }
     }
 
-    /// A large group is not tried again before others have had many times as long.
-    fn give_up(&mut self, attempt: &Attempt<'_>, until: Timestamp) {
+    /// Marks the group unschedulable. `until` keeps a large group from starving other pods.
+    fn give_up(&mut self, attempt: &GangAttempt<'_>, until: Timestamp) {
         let (fits, needed, name) = (attempt.placed.len(), attempt.needed, attempt.group.name_any());
-        let why = attempt.unfit.first().map(|(_, why)| why.message(None)).unwrap_or_default();
+        let why = attempt.unschedulable.first().map(|(_, why)| why.message(None)).unwrap_or_default();
         let message = format!("only {fits} of {needed} pods fit that PodGroup \"{name}\" needs: {why}");
         for member in attempt.members {
-            self.queue.unfit(member.uid(), until);
-            self.writer.report_unfit(member.clone(), message.clone(), None);
+            self.queue.mark_unschedulable(member.uid(), until);
+            self.writer.report_unschedulable(member.clone(), message.clone(), None);
         }
-        // Those whose claims are not ready hear of these alone, and try for all.
-        for (member, _) in attempt.unfit.iter().filter(|(_, why)| why.for_all.is_some()) {
+        // Members with unready claims wake on claim changes, and retry the whole group.
+        for (member, _) in attempt.unschedulable.iter().filter(|(_, why)| why.for_all.is_some()) {
             self.queue.hold(member.uid());
         }
-        self.writer.report_group(attempt.group.clone(), Standing::Unschedulable(message));
+        self.writer.report_group(attempt.group.clone(), GroupStatus::Unschedulable(message));
     }
 }
 
-/// When a group may be tried again that has been since `begun`.
-fn rest(begun: Instant) -> Timestamp {
-    Timestamp::now() + SignedDuration::try_from(begun.elapsed().saturating_mul(OTHERS)).unwrap_or_default()
+/// The earliest retry time after an attempt that started at `begun`.
+fn retry_time(begun: Instant) -> Timestamp {
+    Timestamp::now() + SignedDuration::try_from(begun.elapsed().saturating_mul(BACKOFF_FACTOR)).unwrap_or_default()
+}
+
+/// Gang scheduling and preemption against the fake API server.
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::run::tests::{node_of, pod, put};
+    use crate::{Config, run};
+    use client::testing::FakeApi;
+    use client::{Api, Informers};
+    use k8s_openapi::api::core::v1::{Node, Pod};
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+    use kube::api::DeleteParams;
+    use serde_json::{Value, json};
+    use tokio_util::sync::CancellationToken;
+
+    /// A node of a rack, with places for so many pods.
+    fn node(fake: &FakeApi, name: &str, rack: &str, places: usize) {
+        let room = json!({"cpu": "9", "memory": "9Gi", "pods": places.to_string()});
+        let meta = json!({"name": name, "labels": {"example.com/rack": rack}});
+        put::<Node>(fake, json!({"metadata": meta, "status": {"allocatable": room}}));
+    }
+
+    fn member(fake: &FakeApi, group: &str, name: &str, priority: i32) {
+        let mut member = pod(name, json!([]));
+        member["spec"]["schedulingGroup"] = json!({"podGroupName": group});
+        member["spec"]["priority"] = priority.into();
+        put::<Pod>(fake, member);
+    }
+
+    /// A gang of these pods.
+    fn gang(fake: &FakeApi, name: &str, priority: i32, members: &[&str], constraints: Value) {
+        let policy = json!({"gang": {"minCount": members.len()}});
+        let spec = json!({"schedulingPolicy": policy, "priority": priority, "schedulingConstraints": constraints});
+        put::<PodGroup>(fake, json!({"metadata": {"name": name, "namespace": "ns", "uid": name}, "spec": spec}));
+        members.iter().for_each(|pod| member(fake, name, pod, priority));
+    }
+
+    fn group_condition(fake: &FakeApi, group: &str) -> Option<Condition> {
+        fake.get::<PodGroup>("ns", group)?.status?.conditions?.into_iter().next()
+    }
+
+    #[tokio::test]
+    async fn all_pods_of_a_group_go_to_one_domain_of_its_topology() {
+        let fake = FakeApi::new();
+        for (name, rack) in [("a1", "a"), ("b1", "b"), ("b2", "b"), ("c1", "c")] {
+            node(&fake, name, rack, 2);
+        }
+        let topology = json!({"topology": [{"key": "example.com/rack"}]});
+        gang(&fake, "train", 0, &["x", "y", "z"], topology);
+        let informers = Informers::new(fake.client());
+        let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
+        let mut sources = EventSources::synced(&informers, outcomes).await;
+        scheduler.catch_up(&mut sources);
+        let first = scheduler.queue.pop().expect("the first of the group");
+        scheduler.schedule_one(&first, &mut sources).await;
+        for name in ["x", "y", "z"] {
+            let node = fake.wait_for(|fake| node_of(fake, name)).await.expect("a node");
+            assert!(node.starts_with('b'), "{name} is on {node}");
+        }
+        // Others that come later follow them, or wait.
+        for (name, fits) in [("v", true), ("w", false)] {
+            member(&fake, "train", name, 0);
+            assert!(scheduler.pods.until("ns", name, |_| true).await);
+            scheduler.catch_up(&mut sources);
+            let next = scheduler.queue.pop().expect("its turn has come");
+            scheduler.schedule_one(&next, &mut sources).await;
+            assert_eq!(scheduler.cluster.is_placed(name), fits, "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn domain_search_resumes_in_next_attempt() {
+        let fake = FakeApi::new();
+        // The fullest domains are tried first, and reject the pods.
+        for (name, places, closed) in [("a", "2", true), ("b", "3", true), ("c", "4", false)] {
+            let room = json!({"cpu": "9", "memory": "9Gi", "pods": places});
+            let meta = json!({"name": name, "labels": {"example.com/rack": name}});
+            let spec = json!({"unschedulable": closed});
+            put::<Node>(&fake, json!({"metadata": meta, "spec": spec, "status": {"allocatable": room}}));
+        }
+        gang(&fake, "train", 0, &["x", "y"], json!({"topology": [{"key": "example.com/rack"}]}));
+        let informers = Informers::new(fake.client());
+        let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
+        let mut sources = EventSources::synced(&informers, outcomes).await;
+        scheduler.catch_up(&mut sources);
+        scheduler.searches.limit = Duration::ZERO;
+        for fits in [false, false, true] {
+            scheduler.queue.put_back("x");
+            let first = scheduler.queue.pop().expect("its turn");
+            scheduler.schedule_one(&first, &mut sources).await;
+            assert_eq!(scheduler.cluster.is_placed("x") && scheduler.cluster.is_placed("y"), fits);
+            assert_eq!(scheduler.queue.next_wake().is_some(), !fits, "it has another turn though nothing changes");
+        }
+        assert!(scheduler.searches.next.is_empty());
+    }
+
+    #[tokio::test]
+    async fn pods_beyond_min_count_are_scheduled_individually() {
+        let fake = FakeApi::new();
+        node(&fake, "n1", "a", 2);
+        let spec = json!({"schedulingPolicy": {"gang": {"minCount": 1}}});
+        put::<PodGroup>(&fake, json!({"metadata": {"name": "train", "namespace": "ns", "uid": "train"}, "spec": spec}));
+        ["x", "y", "z"].into_iter().for_each(|name| member(&fake, "train", name, 0));
+        let informers = Informers::new(fake.client());
+        let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
+        let mut sources = EventSources::synced(&informers, outcomes).await;
+        scheduler.catch_up(&mut sources);
+        let first = scheduler.queue.pop().expect("the first of the group");
+        scheduler.schedule_one(&first, &mut sources).await;
+        let left = scheduler.queue.pop().expect("the one that did not fit");
+        assert!(!scheduler.cluster.is_placed(left.uid()));
+        scheduler.schedule_one(&left, &mut sources).await;
+        assert!(scheduler.queue.pop().is_none(), "it waits for a change");
+    }
+
+    #[tokio::test]
+    async fn preempts_for_whole_gang_or_not_at_all() {
+        let (fake, stop) = (FakeApi::new(), CancellationToken::new());
+        for name in ["n1", "n2"] {
+            node(&fake, name, "a", 2);
+            for number in ["a", "b"] {
+                let mut lesser = pod(&format!("{name}-{number}"), json!([]));
+                lesser["spec"]["nodeName"] = name.into();
+                put::<Pod>(&fake, lesser);
+            }
+        }
+        gang(&fake, "large", 5, &["l1", "l2", "l3", "l4", "l5"], json!(null));
+        let running = run(fake.client(), Informers::new(fake.client()), Config::default(), stop.clone());
+        let running = tokio::spawn(running);
+        let condition =
+            fake.wait_for(|fake| group_condition(fake, "large")).await.expect("it is told that it does not fit");
+        assert!(condition.message.starts_with("only 0 of 5 pods fit"), "{condition:?}");
+        let ending = |fake: &FakeApi| {
+            let pods = fake.list::<Pod>().into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_some());
+            pods.map(|pod| pod.name_any()).collect::<Vec<_>>()
+        };
+        assert!(ending(&fake).is_empty(), "there are places for four");
+
+        gang(&fake, "train", 6, &["x", "y", "z"], json!(null));
+        let victims = fake.wait_for(|fake| Some(ending(fake)).filter(|ending| ending.len() == 3)).await;
+        let waits = |fake: &FakeApi| {
+            group_condition(fake, "train").filter(|told| told.message.contains("waiting for preemption"))
+        };
+        fake.wait_for(waits).await.expect("the group is told that it waits");
+        let api: Api<Pod> = Api::namespaced(fake.client(), "ns");
+        for victim in victims.expect("three have to go") {
+            api.delete(&victim, &DeleteParams::default().grace_period(0)).await.unwrap();
+        }
+        for name in ["x", "y", "z"] {
+            fake.wait_for(|fake| node_of(fake, name)).await.expect("a node");
+        }
+        assert!(ending(&fake).is_empty(), "the fourth stays");
+        stop.cancel();
+        running.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn pod_priority_must_match_group() {
+        let fake = FakeApi::new();
+        node(&fake, "n1", "a", 9);
+        gang(&fake, "train", 5, &["a"], json!(null));
+        member(&fake, "train", "b", 4);
+        let informers = Informers::new(fake.client());
+        let (mut scheduler, outcomes) = Scheduler::new(fake.client(), &informers, Config::default());
+        let mut sources = EventSources::synced(&informers, outcomes).await;
+        scheduler.catch_up(&mut sources);
+        while let Some(pod) = scheduler.queue.pop() {
+            scheduler.schedule_one(&pod, &mut sources).await;
+        }
+        assert!(scheduler.cluster.is_placed("a") && !scheduler.cluster.is_placed("b"));
+        let refused = |fake: &FakeApi| {
+            let conditions = fake.get::<Pod>("ns", "b")?.status?.conditions?;
+            conditions.into_iter().find_map(|condition| condition.message)
+        };
+        let why = fake.wait_for(refused).await.expect("it is told why");
+        assert!(why.ends_with("the same priority as the pod group's priority, got 4 and 5"), "{why}");
+    }
 }

@@ -1,8 +1,8 @@
-//! Volumes and claims, as they change: which waiting pods that concerns, and how far the volumes are of pods that have a
-//! node. Those keep nobody waiting: each change of a claim moves on the pods that wait for it.
+//! Applies storage events: requeues the affected pods, and advances the pods that wait for volume binding without
+//! blocking others.
 
 use super::Scheduler;
-use crate::binding::{Binding, Progress, Wish};
+use crate::binding::{BindProgress, PodBinding, VolumeBinding};
 use crate::state::PodInfo;
 use client::{Change, Informers, ObjectKey, Subscription};
 use jiff::Timestamp;
@@ -24,7 +24,7 @@ pub(super) enum StorageChange {
     Attachment(Change<VolumeAttachment>),
 }
 
-/// Subscriptions to all kinds that say where volumes are or can be.
+/// Subscriptions to the storage resources.
 pub(super) struct StorageChanges {
     volumes: Subscription<PersistentVolume>,
     claims: Subscription<PersistentVolumeClaim>,
@@ -86,15 +86,15 @@ impl StorageChanges {
     }
 }
 
-/// Takes a change over into a table.
-fn take<I: Eq + Hash, K>(table: &mut HashMap<I, Arc<K>>, id: I, change: Change<K>) {
+/// Applies a change to a map.
+fn apply_change<I: Eq + Hash, K>(table: &mut HashMap<I, Arc<K>>, id: I, change: Change<K>) {
     match change {
         Change::Deleted(_) => drop(table.remove(&id)),
         Change::Added(new) | Change::Modified { new, .. } => drop(table.insert(id, new)),
     }
 }
 
-/// Whether a claim changed in what pods wait for.
+/// Whether a PVC change can affect scheduling.
 fn matters(change: &Change<PersistentVolumeClaim>) -> bool {
     let seen = |claim: &PersistentVolumeClaim| {
         let lost = claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Lost");
@@ -111,23 +111,23 @@ impl Scheduler {
             StorageChange::Claim(change) => self.claim_changed(change),
             StorageChange::Class(change) => {
                 let name = change.object().name_any();
-                take(&mut self.cluster.classes, name.clone(), change);
-                self.wake_seekers(&name);
+                apply_change(&mut self.cluster.classes, name.clone(), change);
+                self.wake_unbound_users(&name);
             }
             StorageChange::Node(change) => {
-                take(&mut self.cluster.csi_nodes, change.object().name_any(), change);
-                self.queue.changed(Timestamp::now(), |pod| !pod.claims.is_empty());
+                apply_change(&mut self.cluster.csi_nodes, change.object().name_any(), change);
+                self.queue.requeue_unschedulable(Timestamp::now(), |pod| !pod.claims.is_empty());
             }
             StorageChange::Driver(change) => {
                 let name = change.object().name_any();
-                take(&mut self.cluster.csi_drivers, name, change);
-                self.queue.changed(Timestamp::now(), |pod| !pod.claims.is_empty());
+                apply_change(&mut self.cluster.csi_drivers, name, change);
+                self.queue.requeue_unschedulable(Timestamp::now(), |pod| !pod.claims.is_empty());
             }
             StorageChange::Capacity(change) => {
                 let capacity = change.object();
                 let (key, class) = (ObjectKey::of(&**capacity), capacity.storage_class_name.clone());
-                take(&mut self.cluster.capacities, (key.namespace, key.name), change);
-                self.wake_seekers(&class);
+                apply_change(&mut self.cluster.capacities, (key.namespace, key.name), change);
+                self.wake_unbound_users(&class);
             }
             StorageChange::Attachment(change) => self.attachment_changed(change),
         }
@@ -137,12 +137,12 @@ impl Scheduler {
         let (node, name) = (change.object().spec.node_name.clone(), change.object().name_any());
         let is_gone = matches!(change, Change::Deleted(_));
         let there = self.cluster.attachments.entry(node.clone()).or_default();
-        take(there, name, change);
+        apply_change(there, name, change);
         if there.is_empty() {
             self.cluster.attachments.remove(&node);
         }
         if is_gone {
-            self.queue.changed(Timestamp::now(), |pod| !pod.claims.is_empty());
+            self.queue.requeue_unschedulable(Timestamp::now(), |pod| !pod.claims.is_empty());
         }
     }
 
@@ -163,49 +163,49 @@ impl Scheduler {
             Some(owner) => {
                 let namespace = owner.namespace.as_deref().unwrap_or_default();
                 let name = owner.name.as_deref().unwrap_or_default();
-                // Before, the claim's own change will tell.
+                // Until the PVC is bound, its own event will wake the pods.
                 let claim = self.cluster.claims.get(&(namespace.to_owned(), name.to_owned()));
                 if claim.is_some_and(|claim| is_ready(claim)) {
                     self.wake_users(namespace, name);
                 }
                 self.advance(namespace, name);
             }
-            None => self.wake_seekers(class_of_volume(&volume)),
+            None => self.wake_unbound_users(class_of_volume(&volume)),
         }
     }
 
     fn claim_changed(&mut self, change: Change<PersistentVolumeClaim>) {
         let (key, matters) = (ObjectKey::of(&**change.object()), matters(&change));
-        take(&mut self.cluster.claims, (key.namespace.clone(), key.name.clone()), change);
+        apply_change(&mut self.cluster.claims, (key.namespace.clone(), key.name.clone()), change);
         if matters {
             self.wake_users(&key.namespace, &key.name);
         }
         self.advance(&key.namespace, &key.name);
     }
 
-    /// Pods that use the claim are worth another try.
+    /// Requeues the pods that use the PVC.
     fn wake_users(&mut self, namespace: &str, claim: &str) {
         let uses = |pod: &PodInfo| pod.uses(namespace, claim);
         self.queue.release(uses);
-        self.queue.changed(Timestamp::now(), uses);
+        self.queue.requeue_unschedulable(Timestamp::now(), uses);
     }
 
-    /// Pods are worth another try that have a claim of the class without a volume.
-    fn wake_seekers(&mut self, class: &str) {
+    /// Requeues the pods with an unbound PVC of the class.
+    fn wake_unbound_users(&mut self, class: &str) {
         let cluster = &self.cluster;
         let seeks = |pod: &PodInfo| {
             let mut claims = pod.claims.iter().filter_map(|claim| cluster.claim(pod, &claim.name));
             claims.any(|claim| volume_of(claim).is_none() && class_of(claim) == class)
         };
         self.queue.release(seeks);
-        self.queue.changed(Timestamp::now(), seeks);
+        self.queue.requeue_unschedulable(Timestamp::now(), seeks);
     }
 
-    /// Begins to bind the volumes of a pod that counts on its node already.
-    pub(super) fn bind_volumes(&mut self, pod: Arc<PodInfo>, node: String, wishes: Vec<Wish>) {
-        self.cluster.promises.give(&wishes, &node);
-        self.writer.bind_volumes(pod.clone(), node.clone(), wishes.clone());
-        self.bindings.insert(Binding { pod, node, wishes, written: None }, Timestamp::now());
+    /// Starts volume binding for an assumed pod.
+    pub(super) fn bind_volumes(&mut self, pod: Arc<PodInfo>, node: String, volume_bindings: Vec<VolumeBinding>) {
+        self.cluster.assumed_volumes.assume(&volume_bindings, &node);
+        self.writer.bind_volumes(pod.clone(), node.clone(), volume_bindings.clone());
+        self.bindings.insert(PodBinding { pod, node, volume_bindings, written: None }, Timestamp::now());
     }
 
     pub(super) fn volumes_written(&mut self, uid: &str, written: Result<Vec<u64>, String>) {
@@ -213,25 +213,25 @@ impl Scheduler {
             Ok(revisions) => {
                 let Some(binding) = self.bindings.get_mut(uid) else { return };
                 binding.written = Some(revisions);
-                self.look_at(uid);
+                self.check_binding(uid);
             }
             Err(why) => self.fail(uid, &format!("binding volumes: {why}")),
         }
     }
 
-    /// Looks at the pods that wait for a claim.
+    /// Checks the progress of the pods that wait for a PVC.
     fn advance(&mut self, namespace: &str, claim: &str) {
         for uid in self.bindings.of_claim(namespace, claim) {
-            self.look_at(&uid);
+            self.check_binding(&uid);
         }
     }
 
-    fn look_at(&mut self, uid: &str) {
+    fn check_binding(&mut self, uid: &str) {
         let Some(binding) = self.bindings.get_mut(uid) else { return };
         match binding.progress(&self.cluster) {
-            Progress::Waits => {}
-            Progress::Failed(why) => self.fail(uid, &format!("binding volumes: {why}")),
-            Progress::Done => {
+            BindProgress::Waiting => {}
+            BindProgress::Failed(why) => self.fail(uid, &format!("binding volumes: {why}")),
+            BindProgress::Done => {
                 if let Some(binding) = self.end(uid) {
                     self.bind(binding.pod, binding.node);
                 }
@@ -239,30 +239,30 @@ impl Scheduler {
         }
     }
 
-    fn end(&mut self, uid: &str) -> Option<Binding> {
+    fn end(&mut self, uid: &str) -> Option<PodBinding> {
         let binding = self.bindings.remove(uid)?;
-        self.cluster.promises.take_back(&binding.wishes, &binding.node);
+        self.cluster.assumed_volumes.revert(&binding.volume_bindings, &binding.node);
         Some(binding)
     }
 
-    /// The pod needs its volumes no longer. True if it waited for them.
+    /// Cancels the pod's volume binding. Returns whether one was in progress.
     pub(super) fn abandon(&mut self, uid: &str) -> bool {
         let waited = self.end(uid).is_some();
         if waited {
             self.cluster.forget(uid);
-            self.withdraw_devices(uid);
+            self.revert_devices(uid);
         }
         waited
     }
 
-    /// The pod does not get its volumes there: it looks for a node again, after a while.
+    /// Fails the volume binding and reschedules the pod after a back-off.
     fn fail(&mut self, uid: &str, why: &str) {
         let Some(binding) = self.end(uid) else { return };
         self.writer.report_volumes(binding.pod.clone(), why);
         self.not_bound(uid, &ObjectKey::of(&*binding.pod.pod));
     }
 
-    pub(super) fn end_overdue(&mut self, now: Timestamp) {
+    pub(super) fn fail_overdue_bindings(&mut self, now: Timestamp) {
         while let Some(uid) = self.bindings.overdue(now) {
             self.fail(&uid, "binding volumes: context deadline exceeded");
         }

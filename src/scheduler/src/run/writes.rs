@@ -1,8 +1,8 @@
-//! What the scheduler writes: bindings, nominations, conditions, events. Each write runs on a task of its own.
+//! The scheduler's API writes: bindings, nominations, conditions and events. Each runs in its own task.
 
-use super::grants::Delivery;
-use crate::binding::Wish;
-use crate::preempt::Plan;
+use super::claim_prebind::ClaimPreBind;
+use crate::binding::VolumeBinding;
+use crate::preempt::PreemptionPlan;
 use crate::state::PodInfo;
 use client::Api;
 use client::retry::is_conflict;
@@ -18,30 +18,29 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
 
-/// How often a status is written anew that others change at the same time.
+/// Maximum attempts of a status update that conflicts.
 const ATTEMPTS: u32 = 5;
 
 /// The condition of a PodGroup.
 const GROUP_SCHEDULED: &str = "PodGroupInitiallyScheduled";
 
-/// How it stands with a group.
-pub(super) enum Standing {
-    /// As many of its pods have nodes as have to.
+/// The scheduling state of a PodGroup.
+pub(super) enum GroupStatus {
+    /// Enough of its pods are scheduled.
     Scheduled,
-    /// Why they have not.
     Unschedulable(String),
-    /// What is wrong with the group itself.
-    Broken(String),
+    /// The group itself is invalid.
+    Invalid(String),
 }
 
-/// What a write has to tell the scheduler.
+/// The result of a write, for the main loop.
 #[derive(Debug)]
-pub(super) enum Outcome {
+pub(super) enum WriteOutcome {
     NotBound {
         uid: String,
         key: ObjectKey,
     },
-    /// The revisions of what a pod's claims were given, in their order, or why they were not.
+    /// The resource versions of the volume binding writes, in order, or the error.
     VolumesWritten {
         uid: String,
         written: Result<Vec<u64>, String>,
@@ -49,31 +48,31 @@ pub(super) enum Outcome {
 }
 
 #[derive(Clone)]
-pub(super) struct Writer {
+pub(super) struct ApiWriter {
     pub(super) client: Client,
     pub(super) recorder: EventRecorder,
-    outcomes: mpsc::UnboundedSender<Outcome>,
-    /// For writes to a claim that others write at the same time.
-    pub(super) turn: Arc<Semaphore>,
-    /// The scheduler's name, for what victims are told.
+    outcomes: mpsc::UnboundedSender<WriteOutcome>,
+    /// Serializes conflicting writes to a ResourceClaim.
+    pub(super) claim_lock: Arc<Semaphore>,
+    /// The scheduler's name, for the victims' conditions.
     name: Arc<str>,
 }
 
-impl Writer {
+impl ApiWriter {
     pub(super) fn new(
         client: Client,
         recorder: EventRecorder,
-        outcomes: mpsc::UnboundedSender<Outcome>,
+        outcomes: mpsc::UnboundedSender<WriteOutcome>,
         name: &str,
     ) -> Self {
-        Self { client, recorder, outcomes, turn: Arc::new(Semaphore::new(1)), name: name.into() }
+        Self { client, recorder, outcomes, claim_lock: Arc::new(Semaphore::new(1)), name: name.into() }
     }
 
     fn pods(&self, pod: &PodInfo) -> Api<Pod> {
         Api::namespaced(self.client.clone(), pod.namespace())
     }
 
-    pub(super) fn bind(&self, pod: Arc<PodInfo>, node: String, devices: Delivery) {
+    pub(super) fn bind(&self, pod: Arc<PodInfo>, node: String, devices: ClaimPreBind) {
         let writer = self.clone();
         tokio::spawn(async move {
             let binding = Binding {
@@ -90,15 +89,15 @@ impl Writer {
                 },
             };
             let api = writer.pods(&pod);
-            let bound = match writer.deliver(&pod, &node, &devices).await {
+            let bound = match writer.prebind_claims(&pod, &node, &devices).await {
                 Ok(given) => {
                     let bound: kube::Result<Status> =
                         api.create_subresource("binding", pod.name(), &PostParams::default(), &binding).await;
-                    // Without an answer it may be bound all the same.
+                    // After a transport error the pod may be bound anyway.
                     if matches!(bound, Err(kube::Error::Api(_))) {
-                        writer.take_back(&pod, &devices.grants, &given).await;
+                        writer.roll_back_claims(&pod, &devices.reservations, &given).await;
                     }
-                    bound.map(drop).map_err(|error| client::chain(&error))
+                    bound.map(drop).map_err(|error| client::format_error(&error))
                 }
                 Err(why) => Err(why),
             };
@@ -108,8 +107,9 @@ impl Writer {
                     writer.recorder.event(pod.pod.as_ref(), EventType::Normal, "Scheduled", message);
                 }
                 Err(error) => {
-                    tracing::debug!(namespace = pod.namespace(), name = pod.name(), %node, %error, "pod not bound");
-                    let outcome = Outcome::NotBound { uid: pod.uid().to_owned(), key: ObjectKey::of(pod.pod.as_ref()) };
+                    tracing::debug!(namespace = pod.namespace(), name = pod.name(), %node, %error, "cannot bind pod");
+                    let outcome =
+                        WriteOutcome::NotBound { uid: pod.uid().to_owned(), key: ObjectKey::of(pod.pod.as_ref()) };
                     if writer.outcomes.send(outcome).is_err() {
                         tracing::trace!("the scheduler has stopped");
                     }
@@ -118,30 +118,33 @@ impl Writer {
         });
     }
 
-    /// Gives claims the volumes that were chosen for them, and tells the provisioners of the others where the pod goes.
-    pub(super) fn bind_volumes(&self, pod: Arc<PodInfo>, node: String, wishes: Vec<Wish>) {
+    /// Binds the matched PVs, and sets the selected node on PVCs that need provisioning.
+    pub(super) fn bind_volumes(&self, pod: Arc<PodInfo>, node: String, volume_bindings: Vec<VolumeBinding>) {
         let writer = self.clone();
         tokio::spawn(async move {
-            let written = writer.grant_all(&wishes, &node).await.map_err(|error| client::chain(&error));
-            let outcome = Outcome::VolumesWritten { uid: pod.uid().to_owned(), written };
+            let written = writer
+                .write_volume_bindings(&volume_bindings, &node)
+                .await
+                .map_err(|error| client::format_error(&error));
+            let outcome = WriteOutcome::VolumesWritten { uid: pod.uid().to_owned(), written };
             if writer.outcomes.send(outcome).is_err() {
                 tracing::trace!("the scheduler has stopped");
             }
         });
     }
 
-    async fn grant_all(&self, wishes: &[Wish], node: &str) -> kube::Result<Vec<u64>> {
+    async fn write_volume_bindings(&self, volume_bindings: &[VolumeBinding], node: &str) -> kube::Result<Vec<u64>> {
         let mut revisions = Vec::new();
-        for wish in wishes {
-            revisions.push(self.grant(wish, node).await?);
+        for volume_binding in volume_bindings {
+            revisions.push(self.write_volume_binding(volume_binding, node).await?);
         }
         Ok(revisions)
     }
 
-    /// The revision from which on the API shows it; 0 when there was nothing to write.
-    async fn grant(&self, wish: &Wish, node: &str) -> kube::Result<u64> {
-        let (claim, params) = (&wish.claim, PatchParams::default());
-        let meta = if let Some(volume) = &wish.volume {
+    /// Returns the resource version of the write, or 0 if none was needed.
+    async fn write_volume_binding(&self, volume_binding: &VolumeBinding, node: &str) -> kube::Result<u64> {
+        let (claim, params) = (&volume_binding.claim, PatchParams::default());
+        let meta = if let Some(volume) = &volume_binding.volume {
             let Some(patch) = binding(volume, claim) else { return Ok(0) };
             let api: Api<PersistentVolume> = Api::all(self.client.clone());
             let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -159,23 +162,23 @@ impl Writer {
         Ok(meta.resource_version.and_then(|revision| revision.parse().ok()).unwrap_or(0))
     }
 
-    /// Says that the pod did not get its volumes on the node that was chosen.
+    /// Reports a failed volume binding.
     pub(super) fn report_volumes(&self, pod: Arc<PodInfo>, why: &str) {
         let message = format!("running PreBind plugin \"VolumeBinding\": {why}");
         self.report(pod, "SchedulerError", message, None);
     }
 
-    /// Says that the pod fits nowhere, and carries out the preemption that would change that.
-    pub(super) fn report_unfit(&self, pod: Arc<PodInfo>, message: String, plan: Option<Plan>) {
+    /// Reports an unschedulable pod and executes the preemption plan, if any.
+    pub(super) fn report_unschedulable(&self, pod: Arc<PodInfo>, message: String, plan: Option<PreemptionPlan>) {
         self.report(pod, "Unschedulable", message, plan);
     }
 
-    fn report(&self, pod: Arc<PodInfo>, reason: &'static str, message: String, plan: Option<Plan>) {
+    fn report(&self, pod: Arc<PodInfo>, reason: &'static str, message: String, plan: Option<PreemptionPlan>) {
         self.recorder.event(pod.pod.as_ref(), EventType::Warning, "FailedScheduling", message.clone());
         let writer = self.clone();
         tokio::spawn(async move {
             if let Err(error) = writer.mark_unscheduled(&pod, (reason, message.as_str()), plan.as_ref()).await {
-                tracing::debug!(namespace = pod.namespace(), name = pod.name(), %error, "pod status not updated");
+                tracing::debug!(namespace = pod.namespace(), name = pod.name(), %error, "cannot update pod status");
             }
             if let Some(plan) = plan {
                 writer.evict(&plan.victims, "pod", pod.uid(), &plan.node).await;
@@ -183,7 +186,7 @@ impl Writer {
         });
     }
 
-    /// Ends pods so that a group has room.
+    /// Evicts the victims of a PodGroup's preemption.
     pub(super) fn evict_for(&self, group: Arc<PodGroup>, victims: Vec<Arc<PodInfo>>) {
         let writer = self.clone();
         tokio::spawn(async move {
@@ -192,24 +195,24 @@ impl Writer {
         });
     }
 
-    /// Tells the API that a pod more important has taken the room that was being made for this one.
+    /// Clears `nominatedNodeName` after a higher-priority pod took the nomination.
     pub(super) fn clear_nomination(&self, pod: Arc<PodInfo>) {
         let writer = self.clone();
         tokio::spawn(async move {
             let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"nominatedNodeName": null}});
             let api = writer.pods(&pod);
             if let Err(error) = api.patch_status(pod.name(), &PatchParams::default(), &Patch::Strategic(patch)).await {
-                tracing::debug!(namespace = pod.namespace(), name = pod.name(), %error, "nomination not cleared");
+                tracing::debug!(namespace = pod.namespace(), name = pod.name(), %error, "cannot clear the pod's nominated node");
             }
         });
     }
 
-    /// Says of a group whether as many of its pods have nodes as have to. Once they have, that stays said.
-    pub(super) fn report_group(&self, group: Arc<PodGroup>, standing: Standing) {
-        let (status, reason, message) = match standing {
-            Standing::Scheduled => ("True", "Scheduled", String::new()),
-            Standing::Unschedulable(why) => ("False", "Unschedulable", why),
-            Standing::Broken(why) => ("False", "SchedulerError", why),
+    /// Sets the PodGroup's scheduling condition. Once true, it stays true.
+    pub(super) fn report_group(&self, group: Arc<PodGroup>, group_status: GroupStatus) {
+        let (status, reason, message) = match group_status {
+            GroupStatus::Scheduled => ("True", "Scheduled", String::new()),
+            GroupStatus::Unschedulable(why) => ("False", "Unschedulable", why),
+            GroupStatus::Invalid(why) => ("False", "SchedulerError", why),
         };
         let conditions = group.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
         let known = conditions.iter().find(|condition| condition.type_ == GROUP_SCHEDULED);
@@ -225,7 +228,7 @@ impl Writer {
         tokio::spawn(async move {
             let name = group.metadata.name.as_deref().unwrap_or_default();
             if let Err(error) = api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await {
-                tracing::debug!(name, %error, "status of a group of pods not updated");
+                tracing::debug!(name, %error, "cannot update PodGroup status");
             }
         });
     }
@@ -234,7 +237,7 @@ impl Writer {
         &self,
         pod: &PodInfo,
         (reason, message): (&str, &str),
-        plan: Option<&Plan>,
+        plan: Option<&PreemptionPlan>,
     ) -> kube::Result<()> {
         let status = pod.pod.status.as_ref();
         let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
@@ -258,8 +261,8 @@ impl Writer {
         self.patch_unbound(pod, patch).await
     }
 
-    /// Patches the status of a pod as long as it has no node. It may get one at any moment, and then the patch is no
-    /// longer true.
+    /// Patches a pod's status only while it is unbound. It may be bound at any moment, which would make the patch
+    /// wrong.
     async fn patch_unbound(&self, pod: &PodInfo, mut patch: Value) -> kube::Result<()> {
         let api = self.pods(pod);
         let mut revision = pod.pod.metadata.resource_version.clone();
@@ -278,25 +281,25 @@ impl Writer {
         Ok(())
     }
 
-    /// Ends pods for the sake of a `kind` with that uid, which goes to `node`.
+    /// Evicts victims for the preemptor of that `kind` and UID, which is nominated to `node`.
     async fn evict(&self, victims: &[Arc<PodInfo>], kind: &str, uid: &str, node: &str) {
         for victim in victims {
             if victim.is_terminating() {
                 continue;
             }
-            match self.end(victim, kind).await {
+            match self.delete_victim(victim, kind).await {
                 Ok(()) => {
                     let message = format!("Preempted by {kind} {uid} on node {node}");
                     self.recorder.event(victim.pod.as_ref(), EventType::Normal, "Preempted", message);
                 }
                 Err(error) => {
-                    tracing::warn!(namespace = victim.namespace(), name = victim.name(), %error, "pod not preempted");
+                    tracing::warn!(namespace = victim.namespace(), name = victim.name(), %error, "cannot preempt pod");
                 }
             }
         }
     }
 
-    async fn end(&self, victim: &PodInfo, kind: &str) -> kube::Result<()> {
+    async fn delete_victim(&self, victim: &PodInfo, kind: &str) -> kube::Result<()> {
         let condition = json!({"metadata": {"uid": victim.uid()}, "status": {"conditions": [{
             "type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler",
             "message": format!("{}: preempting to accommodate a higher priority {kind}", self.name),

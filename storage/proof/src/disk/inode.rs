@@ -1,4 +1,4 @@
-//! One file's content: what programs read, what is on the platter, and every version of each sector between the two.
+//! The content of one file: the cached data, the durable data, and every unflushed version of each sector.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,14 +10,14 @@ const PAGE: usize = 4096;
 
 type Sector = [u8; SECTOR];
 
-/// How the unflushed part of a file comes through a power cut.
+/// Which unflushed data of a file survives a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Survival {
     Nothing,
     Everything,
-    /// Each sector on its own, in any of its versions.
+    /// Each sector independently, in any of its versions.
     Sectors,
-    /// Each page on its own, as it was last.
+    /// Each page independently, in its latest version.
     Pages,
     /// The writes up to some sector.
     Prefix,
@@ -25,16 +25,16 @@ enum Survival {
 
 #[derive(Debug, Default)]
 pub(super) struct Inode {
-    /// What programs read.
+    /// The data as readers see it.
     content: Vec<u8>,
     platter: Vec<u8>,
     /// Versions since the last flush, oldest first.
     unflushed: BTreeMap<usize, Vec<Sector>>,
-    /// Written to since the last flush, and not past the kernel's cache.
+    /// The dirty pages: written through the page cache since the last flush.
     pages: BTreeSet<usize>,
     /// Lengths since the last flush.
     lengths: Vec<usize>,
-    /// Emptied since the last flush.
+    /// Whether the file was truncated to zero since the last flush.
     emptied: bool,
 }
 
@@ -75,7 +75,7 @@ impl Inode {
         }
     }
 
-    /// The kernel writes all of the pages around these bytes.
+    /// Marks the pages that contain these bytes as dirty. The kernel writes whole pages.
     pub(super) fn cache(&mut self, length: usize, offset: usize) {
         self.pages.extend(offset / PAGE..(offset + length).div_ceil(PAGE));
     }
@@ -95,7 +95,7 @@ impl Inode {
         self.emptied = true;
     }
 
-    /// How many bytes of pages that writes.
+    /// Flushes the file, and returns the size of the dirty pages in bytes.
     pub(super) fn flush(&mut self) -> usize {
         if std::mem::take(&mut self.emptied) {
             self.platter.clear();
@@ -109,10 +109,11 @@ impl Inode {
         std::mem::take(&mut self.pages).len() * PAGE
     }
 
-    /// The disk could not write: some of it arrived. Programs still read all of it, and no later flush tries again.
+    /// Simulates a failed flush: only part of the data is persisted. Reads still return all of it, and no later flush
+    /// retries.
     pub(super) fn fail_flush(&mut self, random: &mut Seeded) {
         let content = self.content.clone();
-        self.settle(random);
+        self.apply_power_loss(random);
         self.platter = std::mem::replace(&mut self.content, content);
         let length = self.content.len();
         if self.platter.len() != length {
@@ -120,8 +121,8 @@ impl Inode {
         }
     }
 
-    /// What a power cut leaves.
-    pub(super) fn settle(&mut self, random: &mut Seeded) {
+    /// Keeps only the data that survives a power failure.
+    pub(super) fn apply_power_loss(&mut self, random: &mut Seeded) {
         let modes = [Survival::Nothing, Survival::Everything, Survival::Sectors, Survival::Pages, Survival::Prefix];
         let mode = modes[random.index(modes.len())];
         let mut unflushed = std::mem::take(&mut self.unflushed);
@@ -155,7 +156,7 @@ impl Inode {
         self.content = self.platter.clone();
     }
 
-    /// Turns one bit over, on the platter too.
+    /// Flips one bit, in both the cached and the durable data.
     pub(super) fn flip(&mut self, offset: usize, bit: u32) {
         for copy in [&mut self.content, &mut self.platter] {
             if let Some(byte) = copy.get_mut(offset) {
@@ -174,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_flushed_stays_and_what_is_not_comes_in_some_version() {
+    fn flushed_data_survives_and_unflushed_data_may_be_any_version() {
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..200 {
             let mut file = Inode::default();
@@ -182,7 +183,7 @@ mod tests {
             file.flush();
             file.write(&[2; 1024], 0);
             file.write(&[3; 600], 0);
-            file.settle(&mut Seeded::new(seed));
+            file.apply_power_loss(&mut Seeded::new(seed));
             assert_eq!(file.len(), 1024);
             assert!(file.content()[..512].iter().all(|byte| *byte == file.content()[0]), "a sector is whole");
             seen.insert((file.content()[0], file.content()[512], file.content()[1023]));
@@ -192,11 +193,11 @@ mod tests {
     }
 
     #[test]
-    fn a_length_may_come_without_its_data() {
+    fn file_length_may_persist_without_data() {
         let bare = (0..100).any(|seed| {
             let mut file = Inode::default();
             file.write(&[7; 2000], 0);
-            file.settle(&mut Seeded::new(seed));
+            file.apply_power_loss(&mut Seeded::new(seed));
             file.len() == 2000 && file.content()[..512] == [0; 512]
         });
         assert!(bare);

@@ -1,4 +1,4 @@
-//! Whether some order of the operations explains every answer.
+//! Linearizability checker: searches for a sequential order of the operations that explains every response.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -6,13 +6,13 @@ use super::{Action, Operation, Outcome, Value};
 
 type State = Option<Value>;
 
-/// Operations on one key that no order explains.
+/// The operations on one key are not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no order explains the {} operations on {key}; at best all but these: {left:#?}", operations.len())]
 pub struct NotLinearizable {
     pub key: String,
     pub operations: Vec<Operation>,
-    /// What the longest explanation leaves over.
+    /// The operations missing from the longest valid order.
     pub left: Vec<Operation>,
 }
 
@@ -31,7 +31,8 @@ pub fn check(operations: &[Operation]) -> Result<(), NotLinearizable> {
     Ok(())
 }
 
-/// The state after an operation, if its answer fits the state before. Without an answer every one fits.
+/// Applies an operation to `state`. Returns `None` if its response contradicts that state; an operation without a
+/// response fits any state.
 fn step(state: State, operation: &Operation) -> Option<State> {
     let outcome = operation.returned.map(|(_, outcome)| outcome);
     match (operation.action, outcome) {
@@ -47,9 +48,9 @@ fn step(state: State, operation: &Operation) -> Option<State> {
     }
 }
 
-/// Beginnings and ends in order of time, as a list that entries can be taken from and put back to.
-struct Moments {
-    /// The operation, and whether it begins.
+/// Call and return events in time order, as a linked list that supports removal and reinsertion.
+struct EventList {
+    /// The operation's index, and whether the entry is its call rather than its return.
     entries: Vec<(usize, bool)>,
     next: Vec<usize>,
     before: Vec<usize>,
@@ -58,7 +59,7 @@ struct Moments {
     ends: Vec<Option<usize>>,
 }
 
-impl Moments {
+impl EventList {
     /// Entry 0 is the head of the list; the list ends in 0.
     fn new(operations: &[&Operation]) -> Self {
         let mut moments: Vec<(u64, usize, bool)> = Vec::new();
@@ -106,9 +107,9 @@ impl Moments {
     }
 }
 
-/// The operations that are left over if no order explains all.
+/// Searches for a linearization. On failure, returns the operations that could not be ordered.
 fn search<'a>(operations: &[&'a Operation]) -> Result<(), Vec<&'a Operation>> {
-    let mut moments = Moments::new(operations);
+    let mut moments = EventList::new(operations);
     let mut done = vec![0u64; operations.len().div_ceil(64)];
     let mut seen: HashSet<(Vec<u64>, State)> = HashSet::new();
     let mut taken: Vec<(usize, State)> = Vec::new();
@@ -135,7 +136,7 @@ fn search<'a>(operations: &[&'a Operation]) -> Result<(), Vec<&'a Operation>> {
             }
             continue;
         }
-        // This one ended before those behind it began, so one that was taken must be another.
+        // This operation returned before the remaining ones were called, so backtrack.
         let Some((last, earlier)) = taken.pop() else {
             let left = |number: &usize| best.1[number / 64] >> (number % 64) & 1 == 0;
             return Err((0..operations.len()).filter(left).map(|number| operations[number]).collect());

@@ -1,4 +1,4 @@
-//! Whether every answer is what the store's own history says at its revision, and revisions follow real time.
+//! Checks that every response matches the store's history at its revision, and that revisions respect real-time order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use storage::Revision;
 use super::transactions::twin;
 use super::{Action, Operation, Outcome, Truth, Value};
 
-/// What does not fit.
+/// A conflict between a response and the store's history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Contradiction {
     #[error("an acknowledged write is not in the history: {0:?}")]
@@ -18,7 +18,7 @@ pub enum Contradiction {
     Torn { revision: Revision, twin: String, value: Option<Value> },
     #[error("value {value} of revision {revision} was never written")]
     MadeUp { value: Value, revision: Revision },
-    #[error("the answer is not what the history says, which is {expected:?}: {operation:?}")]
+    #[error("the response does not match the history, which has {expected:?}: {operation:?}")]
     WrongAnswer { operation: Operation, expected: Option<Value> },
     #[error(
         "an operation answered with an older revision than one that had ended before it began: {later:?} after {earlier:?}"
@@ -38,7 +38,7 @@ impl States {
     }
 }
 
-/// Checks operations against what the store says has happened.
+/// Checks operations against the store's history.
 pub fn check(operations: &[Operation], truth: &Truth) -> Result<(), Box<Contradiction>> {
     let mut states = States { keys: BTreeMap::new() };
     let mut written: BTreeMap<Value, Revision> = BTreeMap::new();
@@ -55,7 +55,7 @@ pub fn check(operations: &[Operation], truth: &Truth) -> Result<(), Box<Contradi
             if !asked.contains(&value) {
                 return Err(Box::new(Contradiction::MadeUp { value, revision: *revision }));
             }
-            // The halves of a pair get the same one.
+            // Both keys of a pair get the same value.
             if let Some(first) = written.insert(value, *revision).filter(|first| first != revision) {
                 return Err(Box::new(Contradiction::AppliedTwice { value, first, second: *revision }));
             }
@@ -103,7 +103,7 @@ fn answer(
     }
 }
 
-/// What began after something had ended must not be before it.
+/// An operation that was called after another returned must not have an older revision.
 fn real_time(operations: &[Operation]) -> Result<(), Box<Contradiction>> {
     let mut ended: Vec<(u64, &Operation)> =
         operations.iter().filter_map(|operation| Some((operation.returned?.0, operation))).collect();

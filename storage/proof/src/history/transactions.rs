@@ -1,7 +1,8 @@
-//! What the operations of a history are to a store.
+//! Maps the operations of a history to store transactions.
 //!
-//! Every other key is a pair: two of the store's keys that one transaction reads, compares or writes together. To the checks it
-//! is one key, with a value that nobody ever wrote if its halves differ.
+//! Every second key is a pair of store keys that one transaction reads, compares or writes together. The checkers treat
+//! a pair as one key. If its halves differ, it has a value that was never written, which reveals a non-atomic
+//! transaction.
 
 use std::iter::once;
 
@@ -9,16 +10,17 @@ use storage::{Compare, Op, OpResult, Revision, Txn, TxnResponse};
 
 use super::{Action, Value};
 
-/// What a pair holds whose halves differ.
+/// The value of a pair whose halves differ.
 const TORN: Value = Value::MAX;
 
-/// The other half, if a key is a pair.
+/// The second store key, if `key` is a pair.
 pub fn twin(key: &str) -> Option<String> {
     let number: u64 = key.strip_prefix('k')?.parse().ok()?;
     (number % 2 == 1).then(|| format!("{key}.twin"))
 }
 
-/// `version` is what the client knows of the key, 0 if there is none. Values are decimal numbers, with so many digits at least.
+/// Builds the transaction for an action. `version` is the key's last known revision, or 0. Values are decimal numbers
+/// padded to `digits`.
 pub fn transaction(key: &str, action: Action, version: Revision, digits: usize) -> Txn {
     let keys = || once(key.to_owned()).chain(twin(key));
     let put = |value: Value| keys().map(|key| Op::put(key, format!("{value:0>digits$}"))).collect();
@@ -42,7 +44,7 @@ pub fn found(response: &TxnResponse) -> Option<(Value, Revision)> {
     found.reduce(|one, other| if one == other { one } else { Some((TORN, response.revision)) }).flatten()
 }
 
-/// A value as the store has it.
+/// Parses a stored value.
 pub fn number(value: &[u8]) -> Value {
     std::str::from_utf8(value).ok().and_then(|value| value.parse().ok()).unwrap_or(TORN)
 }

@@ -1,10 +1,10 @@
-//! Whether a watch told everything, once, in order.
+//! Checks that a watch delivered every event exactly once and in order.
 
 use storage::Revision;
 
 use super::{Changes, Truth};
 
-/// What one watcher of all keys saw: from which revision on, batch by batch, and up to where it is complete.
+/// The batches that one watcher received, with its start revision and the revision up to which they are complete.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
     pub from: Revision,
@@ -14,24 +14,24 @@ pub struct Seen {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Flaw {
-    #[error("revision {0} came twice")]
+    #[error("revision {0} was delivered twice")]
     Repeated(Revision),
-    #[error("revision {later} came after {earlier}")]
+    #[error("revision {later} was delivered after {earlier}")]
     Disorder { earlier: Revision, later: Revision },
-    #[error("revision {0} did not come")]
+    #[error("revision {0} was not delivered")]
     Gap(Revision),
     #[error("revision {0} has other changes than the history")]
     Different(Revision),
 }
 
-/// What a watcher of one key must see of it all.
+/// The part of the history that a watcher of one key must see.
 pub fn of_key(truth: &Truth, key: &str) -> Truth {
     let own = |changes: &Changes| changes.iter().filter(|(changed, _)| changed == key).cloned().collect::<Changes>();
     let batches = truth.iter().map(|(revision, changes)| (*revision, own(changes)));
     batches.filter(|(_, changes)| !changes.is_empty()).collect()
 }
 
-/// Compares with what the store says has happened.
+/// Compares a watcher's batches with the store's history.
 pub fn check(seen: &Seen, truth: &Truth) -> Result<(), Flaw> {
     let mut last = None;
     for (revision, changes) in &seen.batches {

@@ -1,7 +1,7 @@
-//! What clients were told, and whether a store that opens after a cut agrees with it.
+//! Records the responses that clients received, and checks a reopened store against them.
 //!
-//! Every transaction carries a token, so each revision of the store's history names the request that made it. Running the
-//! requests on a map in revision order must give exactly the changes and the state that the store shows.
+//! Every transaction writes a token, so each revision identifies its request. Replaying the requests on a map in
+//! revision order must produce exactly the store's changes and state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,21 +16,21 @@ pub(super) type Token = u64;
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) txn: Txn,
-    pub(super) fate: Fate,
+    pub(super) fate: RequestOutcome,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum RequestOutcome {
     /// It may or may not have happened.
     Unknown,
-    /// Refused, or found missing after a restart: it must never show.
+    /// Rejected, or found missing after a restart. It must never become visible.
     Never,
     Acknowledged(Revision),
 }
 
-/// A revision that someone has seen.
+/// A revision that a client or watcher has observed.
 #[derive(Clone, Copy, Debug)]
-struct Fact {
+struct ObservedRevision {
     token: Token,
     durable: bool,
 }
@@ -38,17 +38,17 @@ struct Fact {
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub(super) requests: BTreeMap<Token, Request>,
-    facts: BTreeMap<Revision, Fact>,
-    /// Revisions that a power cut took; none may come back.
+    facts: BTreeMap<Revision, ObservedRevision>,
+    /// Revisions lost in a power failure. They must never be reused.
     lost: BTreeSet<Revision>,
-    /// The newest revision that anyone has seen.
+    /// The highest revision observed so far.
     pub(super) newest: Revision,
     pub(super) compacted: Revision,
     /// Compactions that may or may not have happened.
     pub(super) maybe_compacted: BTreeSet<Revision>,
 }
 
-/// The naive state: what each key holds.
+/// The reference model: the value of each key.
 pub(super) type Model = BTreeMap<Bytes, KeyValue>;
 
 fn holds(model: &Model, compare: &Compare) -> bool {
@@ -102,32 +102,32 @@ fn changes(events: &[Event]) -> Vec<(Bytes, Option<Bytes>)> {
 
 impl Ledger {
     pub(super) fn submit(&mut self, token: Token, txn: Txn) {
-        self.requests.insert(token, Request { txn, fate: Fate::Unknown });
+        self.requests.insert(token, Request { txn, fate: RequestOutcome::Unknown });
     }
 
     pub(super) fn refuse(&mut self, token: Token) {
         if let Some(request) = self.requests.get_mut(&token) {
-            request.fate = Fate::Never;
+            request.fate = RequestOutcome::Never;
         }
     }
 
-    /// A client was told that its transaction happened at a revision.
+    /// Records that a transaction was acknowledged at `revision`.
     pub(super) fn acknowledge(&mut self, token: Token, revision: Revision) -> Result<(), String> {
         self.see(token, revision)?;
         let request = self.requests.get_mut(&token).ok_or("an answer without a request")?;
-        request.fate = Fate::Acknowledged(revision);
+        request.fate = RequestOutcome::Acknowledged(revision);
         if request.txn.durability == Durability::Synced {
             self.promote(revision);
         }
         Ok(())
     }
 
-    /// Somebody has seen the request at the revision: in an answer or in a watch.
+    /// Records that a response or a watch showed the request at `revision`.
     pub(super) fn see(&mut self, token: Token, revision: Revision) -> Result<(), String> {
         if self.lost.contains(&revision) {
             return Err(format!("revision {revision} was lost and came back, now with request {token}"));
         }
-        let fact = Fact { token, durable: false };
+        let fact = ObservedRevision { token, durable: false };
         let before = self.facts.entry(revision).or_insert(fact).token;
         if before != token {
             return Err(format!("revision {revision} was request {before} and now is request {token}"));
@@ -136,12 +136,12 @@ impl Ledger {
         Ok(())
     }
 
-    /// Everything up to the revision must survive from now on.
+    /// Marks everything up to `upto` as durable.
     pub(super) fn promote(&mut self, upto: Revision) {
         self.facts.range_mut(..=upto).for_each(|(_, fact)| fact.durable = true);
     }
 
-    /// Checks the history of a store that has just opened, `from` on, and takes it as the truth.
+    /// Checks the history of a store that has just opened, and adopts it as the new baseline.
     pub(super) fn opened(
         &mut self,
         history: &BTreeMap<Revision, Vec<Event>>,
@@ -150,14 +150,17 @@ impl Ledger {
     ) -> Result<(), String> {
         self.check_compaction(compacted)?;
         for (revision, events) in history {
-            let token = token(events).ok_or_else(|| format!("revision {revision} is nobody's: {events:?}"))?;
+            let token =
+                token(events).ok_or_else(|| format!("revision {revision} belongs to no request: {events:?}"))?;
             let request = self.requests.get(&token).ok_or_else(|| format!("request {token} was never made"))?;
             match request.fate {
-                Fate::Never => return Err(format!("request {token} was refused or lost, yet is revision {revision}")),
-                Fate::Acknowledged(told) if told != *revision => {
+                RequestOutcome::Never => {
+                    return Err(format!("request {token} was refused or lost, yet is revision {revision}"));
+                }
+                RequestOutcome::Acknowledged(told) if told != *revision => {
                     return Err(format!("request {token} was acknowledged at {told}, now it is {revision}"));
                 }
-                Fate::Unknown | Fate::Acknowledged(_) => {}
+                RequestOutcome::Unknown | RequestOutcome::Acknowledged(_) => {}
             }
             self.see(token, *revision)?;
         }
@@ -181,8 +184,8 @@ impl Ledger {
         }
         for (token, request) in &mut self.requests {
             request.fate = match self.facts.iter().find(|(_, fact)| fact.token == *token) {
-                Some((revision, _)) => Fate::Acknowledged(*revision),
-                None => Fate::Never,
+                Some((revision, _)) => RequestOutcome::Acknowledged(*revision),
+                None => RequestOutcome::Never,
             };
         }
         self.promote(Revision::MAX);
@@ -194,7 +197,7 @@ impl Ledger {
             return Err(format!("compacted up to {}, now only {compacted}", self.compacted));
         }
         if compacted > self.compacted && !self.maybe_compacted.contains(&compacted) {
-            return Err(format!("compacted up to {compacted}, which nobody asked for"));
+            return Err(format!("compacted up to {compacted}, which was never requested"));
         }
         self.compacted = compacted;
         self.maybe_compacted.clear();
@@ -215,7 +218,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// The state that follows from everything seen.
+    /// The state that results from all observed changes.
     pub(super) fn model(&self) -> Model {
         let mut model = Model::new();
         for (revision, fact) in &self.facts {
@@ -226,7 +229,7 @@ impl Ledger {
         model
     }
 
-    /// Whether the answer to a compare is what the model says.
+    /// Whether the model says that a request's compares succeed.
     pub(super) fn succeeded(&self, token: Token, revision: Revision) -> Option<bool> {
         let mut model = Model::new();
         for (at, fact) in self.facts.range(..revision) {

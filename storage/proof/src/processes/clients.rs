@@ -1,4 +1,4 @@
-//! What clients ask of member processes, and what watchers see.
+//! Clients and watchers of the member processes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,14 +17,13 @@ use crate::history::{Action, Changes, History, Outcome, Value};
 use crate::seeded::Seeded;
 
 const KEYS: u64 = 12;
-/// How long a client waits for its answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn key(number: u64) -> String {
     format!("k{number}")
 }
 
-/// What a watcher saw, with the one key that it watched, if it was not all.
+/// A watcher's key (`None` for all keys) and its batches.
 pub(super) type Watched = (Option<String>, Seen);
 
 /// What all clients share.
@@ -54,13 +53,13 @@ impl Shared {
         lock(&self.watches).clone()
     }
 
-    /// Whether clients were told as much as a run asks for.
+    /// Whether the clients have completed the minimum amount of work.
     pub(super) fn has(&self, least: &Trouble) -> bool {
         let watched: usize = lock(&self.watches).iter().map(|(_, seen)| seen.batches.len()).sum();
         watched >= least.watched && self.history().acknowledged() >= least.acknowledged
     }
 
-    pub(super) fn tell_members(&self, members: Vec<MemberId>) {
+    pub(super) fn set_members(&self, members: Vec<MemberId>) {
         *lock(&self.members) = members;
     }
 
@@ -76,16 +75,21 @@ impl Shared {
     }
 }
 
-/// A connection to a member, and its lines.
-async fn say(run: &Path, member: MemberId, line: &str) -> io::Result<Lines<BufReader<UnixStream>>> {
-    let mut stream = UnixStream::connect(wire::counter(run, member)).await?;
+/// Connects to a member, sends `line` and returns the response lines.
+async fn send_line(run: &Path, member: MemberId, line: &str) -> io::Result<Lines<BufReader<UnixStream>>> {
+    let mut stream = UnixStream::connect(wire::client_socket(run, member)).await?;
     stream.write_all(format!("{line}\n").as_bytes()).await?;
     Ok(BufReader::new(stream).lines())
 }
 
-/// The answer of a member. An error before anything was said is one of the connection; else there is none.
-pub(super) async fn ask(run: &Path, member: MemberId, line: &str, limit: Duration) -> io::Result<Option<String>> {
-    let mut lines = say(run, member, line).await?;
+/// Sends a request line. Returns an error if it could not be sent, and `None` if no response arrived.
+pub(super) async fn send_request(
+    run: &Path,
+    member: MemberId,
+    line: &str,
+    limit: Duration,
+) -> io::Result<Option<String>> {
+    let mut lines = send_line(run, member, line).await?;
     Ok(timeout(limit, lines.next_line()).await.ok().and_then(Result::ok).flatten())
 }
 
@@ -102,7 +106,7 @@ fn line(key: &str, action: Action, known: Option<&(Value, u64)>, coalesced: bool
     }
 }
 
-/// The outcome, and the version of the key that is known by it.
+/// Parses a response into the outcome and the key version that it reveals.
 fn outcome(words: &[&str]) -> Option<(Outcome, Option<u64>)> {
     let revision = words.get(1)?.parse().ok()?;
     Some(match *words.first()? {
@@ -113,7 +117,7 @@ fn outcome(words: &[&str]) -> Option<(Outcome, Option<u64>)> {
     })
 }
 
-/// One client: asks one member after the other, one thing at a time.
+/// A client that sends one request at a time to random members.
 pub(super) async fn client(number: u64, mut random: Seeded, shared: Shared) {
     let mut known: BTreeMap<String, (Value, u64)> = BTreeMap::new();
     loop {
@@ -128,7 +132,7 @@ pub(super) async fn client(number: u64, mut random: Seeded, shared: Shared) {
         };
         let line = line(&key, action, known.get(&key), random.chance(20));
         let begun = shared.history().begin(number, &key, action);
-        let answer = match ask(&shared.run, member, &line, PATIENCE).await {
+        let answer = match send_request(&shared.run, member, &line, REQUEST_TIMEOUT).await {
             Ok(Some(answer)) => answer,
             Ok(None) => continue,
             Err(_) => {
@@ -165,14 +169,14 @@ fn batch(line: &str) -> Option<(u64, Changes)> {
     Some((revision, words.map(change).collect::<Option<_>>()?))
 }
 
-/// Watches through one member after the other, each time from where the last one ended, all or one key.
+/// Watches all keys or one key through each member in turn, resuming where the previous watch ended.
 pub(super) async fn watcher(mut random: Seeded, shared: Shared, only: Option<String>) {
     let mut from = 1;
     loop {
         sleep(Duration::from_millis(random.between(5, 200))).await;
         let Some(member) = shared.pick(&mut random) else { continue };
         let line = format!("watch {from} {}", only.as_deref().unwrap_or("*"));
-        let Ok(mut lines) = say(&shared.run, member, &line).await else { continue };
+        let Ok(mut lines) = send_line(&shared.run, member, &line).await else { continue };
         let number = {
             let mut watches = lock(&shared.watches);
             watches.push((only.clone(), Seen { from, upto: from - 1, batches: Vec::new() }));
@@ -194,10 +198,10 @@ pub(super) async fn watcher(mut random: Seeded, shared: Shared, only: Option<Str
     }
 }
 
-/// Everything that a member says has happened.
+/// Reads a member's whole history.
 pub(super) async fn everything(run: &Path, member: MemberId) -> Result<crate::history::Truth, String> {
     let mut truth = crate::history::Truth::new();
-    let mut lines = say(run, member, "watch 1 *").await.map_err(|error| format!("member {member}: {error}"))?;
+    let mut lines = send_line(run, member, "watch 1 *").await.map_err(|error| format!("member {member}: {error}"))?;
     loop {
         let line = timeout(Duration::from_secs(60), lines.next_line()).await.map_err(|_| "a watch hangs".to_owned())?;
         let line = line.ok().flatten().ok_or_else(|| "a watch breaks off".to_owned())?;

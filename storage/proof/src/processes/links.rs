@@ -1,4 +1,4 @@
-//! The links between member processes: one proxy for each direction of each pair, which the driver cuts and slows down.
+//! Proxies between member processes, one per direction of each pair, that can drop or delay messages.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,9 +18,9 @@ use crate::seeded::Seeded;
 #[derive(Debug)]
 struct State {
     random: Seeded,
-    /// What one member says does not reach the other.
+    /// The directed links that drop messages.
     cuts: BTreeSet<(MemberId, MemberId)>,
-    /// Longest delay each way, in milliseconds.
+    /// The maximum delay in each direction, in milliseconds.
     delay: u64,
 }
 
@@ -30,7 +30,7 @@ pub(super) struct Links {
     state: Arc<Mutex<State>>,
 }
 
-/// A proxy, for as long as this lives.
+/// A running proxy. Dropping it stops the proxy.
 pub(super) struct Link(JoinHandle<()>);
 
 impl Drop for Link {
@@ -63,26 +63,26 @@ impl Links {
         state.delay = 0;
     }
 
-    /// Lets one member reach another.
-    pub(super) fn lay(&self, from: MemberId, to: MemberId) -> io::Result<Link> {
+    /// Starts the proxy from one member to another.
+    pub(super) fn connect(&self, from: MemberId, to: MemberId) -> io::Result<Link> {
         let listener = UnixListener::bind(wire::link(&self.run, from, to))?;
         let this = self.clone();
         let proxy = async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let this = this.clone();
-                // A connection that breaks is one more trouble for the members.
-                tokio::spawn(async move { drop(this.carry(stream, from, to).await) });
+                // A broken connection is just another fault.
+                tokio::spawn(async move { drop(this.forward(stream, from, to).await) });
             }
         };
         Ok(Link(tokio::spawn(proxy)))
     }
 
-    /// Nothing comes through: until the one that waits gives up.
+    /// Discards the traffic until the caller gives up.
     async fn silence(stream: &mut UnixStream) -> io::Result<()> {
         stream.read(&mut [0; 1]).await.map(drop)
     }
 
-    async fn travel(&self, from: MemberId, to: MemberId) -> bool {
+    async fn simulate_transit(&self, from: MemberId, to: MemberId) -> bool {
         let delay = {
             let mut state = self.state();
             let most = state.delay;
@@ -94,19 +94,19 @@ impl Links {
         !self.state().cuts.contains(&(from, to))
     }
 
-    async fn carry(&self, mut stream: UnixStream, from: MemberId, to: MemberId) -> io::Result<()> {
-        let (sender, request) = wire::asked(&mut stream).await?;
-        if !self.travel(from, to).await {
+    async fn forward(&self, mut stream: UnixStream, from: MemberId, to: MemberId) -> io::Result<()> {
+        let (sender, request) = wire::read_request(&mut stream).await?;
+        if !self.simulate_transit(from, to).await {
             return Self::silence(&mut stream).await;
         }
-        let Ok(mut far) = UnixStream::connect(wire::door(&self.run, to)).await else {
-            return wire::answer(&mut stream, None).await;
+        let Ok(mut far) = UnixStream::connect(wire::peer_socket(&self.run, to)).await else {
+            return wire::write_response(&mut stream, None).await;
         };
-        wire::ask(&mut far, sender, &request).await?;
-        let answer = wire::answered(&mut far).await?;
-        if !self.travel(to, from).await {
+        wire::write_request(&mut far, sender, &request).await?;
+        let answer = wire::read_response(&mut far).await?;
+        if !self.simulate_transit(to, from).await {
             return Self::silence(&mut stream).await;
         }
-        wire::answer(&mut stream, answer.as_deref()).await
+        wire::write_response(&mut stream, answer.as_deref()).await
     }
 }

@@ -1,4 +1,4 @@
-//! One machine: a small file system of its own where that can be had, and the process of a member on it.
+//! A simulated machine: a member process and, if mounting is permitted, a small tmpfs for its data.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -13,10 +13,10 @@ use tokio::time::Instant;
 
 use super::member::{Identity, MEMBER};
 
-/// Of each machine's file system.
+/// The size of each machine's file system.
 const SIZE: &str = "size=24m";
 
-/// How a member process is started: this executable with these arguments, [`super::member::main`] its only work.
+/// The executable and arguments that start a member process, which only runs [`super::member::main`].
 #[derive(Clone, Debug)]
 pub struct Program {
     pub executable: PathBuf,
@@ -32,7 +32,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// A new machine below `root`. Without the right to mount it has no disk that can be filled.
+    /// Creates a machine under `root`. Without permission to mount, it has no disk that can be filled.
     pub(super) fn new(root: &Path, mut identity: Identity) -> io::Result<Self> {
         let place = root.join(format!("disk-{}", identity.id));
         fs::create_dir_all(&place)?;
@@ -76,7 +76,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Whether the process lives; one that has ended by itself is no more.
+    /// Whether the process is running. A process that has exited is forgotten.
     pub(super) fn runs(&mut self) -> bool {
         if self.child.as_mut().is_some_and(|child| !matches!(child.try_wait(), Ok(None))) {
             self.child = None;
@@ -87,7 +87,7 @@ impl Machine {
     fn signal(&self, signal: Signal) {
         let pid = self.child.as_ref().and_then(|child| i32::try_from(child.id()).ok());
         if let Some(pid) = pid {
-            // One that has just ended needs no signal.
+            // Ignore the error if the process has just exited.
             kill(Pid::from_raw(pid), signal).ok();
         }
     }
@@ -97,7 +97,7 @@ impl Machine {
         self.stopped_until = Some(until);
     }
 
-    pub(super) fn go_on(&mut self) {
+    pub(super) fn resume(&mut self) {
         self.stopped_until = None;
         self.signal(Signal::SIGCONT);
     }

@@ -1,7 +1,7 @@
-//! The process that is one member: a store on real files, other members and clients over Unix sockets.
+//! The member process: a store on real files that serves peers and clients over Unix sockets.
 //!
-//! A client says a line and gets one: `ok REVISION`, `found REVISION VALUE VERSION`, `swapped REVISION yes|no`,
-//! `refused WHY` when it is sure that nothing happened, and `unknown WHY`. Watches answer with a line for each revision.
+//! The client protocol is line-based. Responses are `ok REVISION`, `found REVISION VALUE VERSION`, `swapped REVISION
+//! yes|no`, `refused WHY` (the request had no effect) and `unknown WHY`. A watch returns one line per revision.
 
 use std::error::Error;
 use std::io::{self, Read};
@@ -21,10 +21,10 @@ use super::wire;
 use crate::history::Action;
 use crate::history::transactions::{found, number, transaction};
 
-/// The variable that tells the process which member it is.
+/// The environment variable with the member's identity.
 pub const MEMBER: &str = "PROOF_MEMBER";
 
-/// Which member a process is, and where.
+/// The member ID and directories of a process.
 #[derive(Clone, Debug)]
 pub(super) struct Identity {
     pub(super) id: MemberId,
@@ -49,22 +49,22 @@ impl Identity {
 }
 
 #[derive(Debug)]
-struct Wire {
+struct SocketTransport {
     run: PathBuf,
     me: MemberId,
 }
 
 async fn call(path: &Path, me: MemberId, request: &[u8]) -> Result<Bytes, TransportError> {
     let mut stream = UnixStream::connect(path).await.map_err(|_| TransportError::Unreachable)?;
-    wire::ask(&mut stream, me, request).await.map_err(|_| TransportError::Lost)?;
-    match wire::answered(&mut stream).await {
+    wire::write_request(&mut stream, me, request).await.map_err(|_| TransportError::Lost)?;
+    match wire::read_response(&mut stream).await {
         Ok(Some(answer)) => Ok(answer),
         Ok(None) => Err(TransportError::Unreachable),
         Err(_) => Err(TransportError::Lost),
     }
 }
 
-impl Transport for Wire {
+impl Transport for SocketTransport {
     fn call<'a>(&'a self, id: MemberId, _to: &'a Member, request: Bytes, _limit: Duration) -> Answer<'a> {
         Box::pin(async move { call(&wire::link(&self.run, self.me, id), self.me, &request).await })
     }
@@ -74,11 +74,11 @@ pub(super) fn member(id: MemberId) -> Member {
     Member { name: format!("m{id}"), addresses: vec![format!("m{id}")] }
 }
 
-/// Runs until it is killed, or until who started it is gone.
+/// Runs until the process is killed or its parent exits.
 pub fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     let identity = std::env::var(MEMBER)?;
     let identity = Identity::decode(&identity).ok_or("no member is named")?;
-    // The other end of the input goes with the driver, however that ends.
+    // Standard input closes when the driver exits, for any reason.
     std::thread::spawn(|| {
         drop(io::stdin().read(&mut [0; 1]));
         std::process::exit(0);
@@ -92,7 +92,7 @@ async fn serve(identity: Identity) -> Result<(), Box<dyn Error + Send + Sync>> {
     let config = Config {
         member: member(id),
         join,
-        transport: Some(Arc::new(Wire { run: run.clone(), me: id })),
+        transport: Some(Arc::new(SocketTransport { run: run.clone(), me: id })),
         timing: Timing {
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(500), Duration::from_millis(800)),
@@ -109,7 +109,7 @@ async fn serve(identity: Identity) -> Result<(), Box<dyn Error + Send + Sync>> {
         drop(std::fs::remove_file(&path));
         UnixListener::bind(path)
     };
-    let (members, clients) = (listen(wire::door(&run, id))?, listen(wire::counter(&run, id))?);
+    let (members, clients) = (listen(wire::peer_socket(&run, id))?, listen(wire::client_socket(&run, id))?);
     loop {
         let store = store.clone();
         tokio::select! {
@@ -119,21 +119,21 @@ async fn serve(identity: Identity) -> Result<(), Box<dyn Error + Send + Sync>> {
             }
             accepted = clients.accept() => {
                 let (stream, _) = accepted?;
-                tokio::spawn(async move { attend(store, stream).await });
+                tokio::spawn(async move { serve_client(store, stream).await });
             }
         }
     }
 }
 
 async fn take(store: Store, mut stream: UnixStream) -> io::Result<()> {
-    let (from, request) = wire::asked(&mut stream).await?;
+    let (from, request) = wire::read_request(&mut stream).await?;
     let peer = PeerIdentity { name: Some(format!("m{from}")) };
-    // It is carried out even if the one that asks stops waiting.
+    // The request runs to completion even if the caller disconnects.
     let answer = tokio::spawn(async move { store.handle(request, &peer).await }).await?;
-    wire::answer(&mut stream, Some(&answer)).await
+    wire::write_response(&mut stream, Some(&answer)).await
 }
 
-async fn attend(store: Store, stream: UnixStream) -> io::Result<()> {
+async fn serve_client(store: Store, stream: UnixStream) -> io::Result<()> {
     let (read, mut write) = stream.into_split();
     let mut lines = BufReader::new(read).lines();
     while let Some(line) = lines.next_line().await? {
@@ -177,18 +177,18 @@ fn changed(outcome: Result<(), MemberError>) -> String {
     outcome.map_or_else(|error| format!("refused {error}"), |()| "ok 0".to_owned())
 }
 
-/// One of a history's operations.
+/// Runs one client operation of the history.
 async fn operate(store: &Store, kind: &str, key: &str, rest: &[&str]) -> String {
     let number = |at: usize| rest.get(at).and_then(|word| word.parse().ok()).unwrap_or(0);
     let (action, version) = match kind {
         "get" => (Action::Get, 0),
         "delete" => (Action::Delete, 0),
-        // What the client expects it says by the version.
+        // The client gives the expected state as a version.
         "swap" => (Action::Swap { expected: None, new: number(1) }, number(0)),
         _ => (Action::Put(number(0)), 0),
     };
     let durability = if kind == "coalesce" { Durability::Coalesced } else { Durability::Synced };
-    // Some length makes disks fill up and logs grow.
+    // Pad the value, so that disks fill up and logs grow.
     let txn = Txn { durability, ..transaction(key, action, version, 400) };
     let response = match store.txn(txn).await {
         Ok(response) => response,
@@ -219,7 +219,8 @@ fn change(event: &Event) -> String {
     }
 }
 
-/// Everything, or one key, from a revision on: `batch REVISION KEY=VALUE…`, a bare `batch REVISION` for progress.
+/// Watches all keys or one key from a revision. Writes `batch REVISION KEY=VALUE…`, or only `batch REVISION` for
+/// progress.
 async fn watch(store: &Store, from: &str, key: &str, mut write: OwnedWriteHalf) -> io::Result<()> {
     let from = from.parse().unwrap_or(1);
     let all = WatchRequest { from, end: Some(Bytes::new()), ..WatchRequest::default() };

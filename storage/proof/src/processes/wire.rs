@@ -1,4 +1,4 @@
-//! Frames between member processes: who asks, and how long it is; an answer has its length only.
+//! Framing between member processes. A request has the sender ID and a length; a response has only a length.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,21 +6,21 @@ use std::path::{Path, PathBuf};
 use storage::{Bytes, MAX_RPC_BYTES, MemberId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// In place of a length: the member could not be reached.
+/// Sent instead of a length if the member is unreachable.
 const UNREACHABLE: u32 = u32::MAX;
 
-/// Where a member takes requests.
-pub(super) fn door(run: &Path, member: MemberId) -> PathBuf {
+/// The socket on which a member accepts peer requests.
+pub(super) fn peer_socket(run: &Path, member: MemberId) -> PathBuf {
     run.join(format!("member-{member}"))
 }
 
-/// Where one member finds another: a link that the driver can cut.
+/// The socket through which `from` reaches `to`. The test driver can cut this link.
 pub(super) fn link(run: &Path, from: MemberId, to: MemberId) -> PathBuf {
     run.join(format!("link-{from}-{to}"))
 }
 
-/// Where a member takes clients.
-pub(super) fn counter(run: &Path, member: MemberId) -> PathBuf {
+/// The socket on which a member accepts clients.
+pub(super) fn client_socket(run: &Path, member: MemberId) -> PathBuf {
     run.join(format!("client-{member}"))
 }
 
@@ -38,20 +38,24 @@ fn length(bytes: &[u8]) -> io::Result<u32> {
     u32::try_from(bytes.len()).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
-pub(super) async fn ask(stream: &mut (impl AsyncWrite + Unpin), from: MemberId, request: &[u8]) -> io::Result<()> {
+pub(super) async fn write_request(
+    stream: &mut (impl AsyncWrite + Unpin),
+    from: MemberId,
+    request: &[u8],
+) -> io::Result<()> {
     stream.write_u64_le(from).await?;
     stream.write_u32_le(length(request)?).await?;
     stream.write_all(request).await
 }
 
-pub(super) async fn asked(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(MemberId, Bytes)> {
+pub(super) async fn read_request(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(MemberId, Bytes)> {
     let from = stream.read_u64_le().await?;
     let length = stream.read_u32_le().await?;
     Ok((from, body(stream, length).await?))
 }
 
-/// Nothing stands for a member that could not be reached.
-pub(super) async fn answer(stream: &mut (impl AsyncWrite + Unpin), answer: Option<&[u8]>) -> io::Result<()> {
+/// Writes a response. `None` means that the member is unreachable.
+pub(super) async fn write_response(stream: &mut (impl AsyncWrite + Unpin), answer: Option<&[u8]>) -> io::Result<()> {
     match answer {
         Some(answer) => {
             stream.write_u32_le(length(answer)?).await?;
@@ -61,7 +65,7 @@ pub(super) async fn answer(stream: &mut (impl AsyncWrite + Unpin), answer: Optio
     }
 }
 
-pub(super) async fn answered(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {
+pub(super) async fn read_response(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Bytes>> {
     match stream.read_u32_le().await? {
         UNREACHABLE => Ok(None),
         length => body(stream, length).await.map(Some),

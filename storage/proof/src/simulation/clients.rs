@@ -1,4 +1,4 @@
-//! What simulated clients do, and what watchers see.
+//! Simulated clients and watchers.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,8 +12,7 @@ use crate::history::watches::Seen;
 use crate::history::{Action, Changes, History, Outcome, Truth, Value, changes};
 use crate::seeded::Seeded;
 
-/// How long a client waits for its answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const KEYS: u64 = 4;
 
 /// What all clients share.
@@ -22,25 +21,25 @@ pub(super) struct Records {
     history: Arc<Mutex<History>>,
     watches: Arc<Mutex<Vec<Watched>>>,
     next: Arc<Mutex<Value>>,
-    chronicle: Arc<Mutex<Chronicle>>,
+    chronicle: Arc<Mutex<WatchedHistory>>,
 }
 
-/// What a watcher saw, with the one key that it watched, if it was not all.
+/// A watcher's key (`None` for all keys) and its batches.
 pub(super) type Watched = (Option<String>, Seen);
 
-/// What watchers of everything have seen from the beginning on without a gap: compaction may take that away.
+/// The gapless history that watchers of all keys have seen. The store itself may have compacted it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Chronicle {
+pub(super) struct WatchedHistory {
     pub(super) truth: Truth,
-    /// Complete up to here.
+    /// The history is complete up to this revision.
     pub(super) upto: u64,
-    /// Two watchers saw different things.
+    /// Set if two watchers saw different changes.
     pub(super) flaw: Option<String>,
 }
 
-impl Chronicle {
+impl WatchedHistory {
     fn add(&mut self, from: u64, revision: u64, changes: &Changes) {
-        // Watches from later on would leave a gap.
+        // A watch that starts later would leave a gap.
         if from > self.upto + 1 {
             return;
         }
@@ -68,7 +67,7 @@ impl Records {
         lock(&self.watches).clone()
     }
 
-    pub(super) fn chronicle(&self) -> Chronicle {
+    pub(super) fn chronicle(&self) -> WatchedHistory {
         lock(&self.chronicle).clone()
     }
 
@@ -87,7 +86,7 @@ fn outcome(action: Action, response: &TxnResponse) -> Outcome {
     }
 }
 
-/// One client: asks one member after the other, one thing at a time.
+/// A client that sends one request at a time to random members.
 pub(super) async fn client((number, coalescing): (u64, bool), mut random: Seeded, running: Running, records: Records) {
     // The newest version that this client knows of each key.
     let mut known: std::collections::BTreeMap<String, (Value, u64)> = std::collections::BTreeMap::new();
@@ -107,10 +106,12 @@ pub(super) async fn client((number, coalescing): (u64, bool), mut random: Seeded
             txn.durability = Durability::Coalesced;
         }
         let begun = records.history().begin(number, &key, action);
-        let answer = timeout(PATIENCE, store.txn(txn)).await;
-        // A process that has ended answers nobody.
+        let answer = timeout(REQUEST_TIMEOUT, store.txn(txn)).await;
+        // Ignore responses from a process that has crashed.
         let answer = if alive.load(std::sync::atomic::Ordering::SeqCst) { answer.ok() } else { None };
-        running.trace.note(|| format!("client {number} at {member}: {key} {action:?} {}", told(answer.as_ref())));
+        running
+            .trace
+            .note(|| format!("client {number} at {member}: {key} {action:?} {}", describe_response(answer.as_ref())));
         match answer {
             Some(Ok(response)) => {
                 let outcome = outcome(action, &response);
@@ -133,7 +134,7 @@ pub(super) async fn client((number, coalescing): (u64, bool), mut random: Seeded
     }
 }
 
-fn told(answer: Option<&Result<TxnResponse, StoreError>>) -> String {
+fn describe_response(answer: Option<&Result<TxnResponse, StoreError>>) -> String {
     match answer {
         Some(Ok(response)) => format!("{} at {}", response.succeeded, response.revision),
         Some(Err(error)) => error.to_string(),
@@ -141,26 +142,26 @@ fn told(answer: Option<&Result<TxnResponse, StoreError>>) -> String {
     }
 }
 
-/// Has the store forget what has been seen by watchers, now and then.
+/// Periodically compacts revisions that watchers have already seen.
 pub(super) async fn compactor(mut random: Seeded, running: Running, records: Records) {
     loop {
         sleep(Duration::from_millis(random.between(500, 8000))).await;
         let seen = records.chronicle().upto;
         let Some((member, store, _)) = running.pick(&mut random) else { continue };
         let upto = random.below(seen + 1);
-        let compacted = timeout(PATIENCE, store.compact(upto)).await;
+        let compacted = timeout(REQUEST_TIMEOUT, store.compact(upto)).await;
         running.trace.note(|| format!("compaction to {upto} at {member}: {compacted:?}"));
     }
 }
 
-/// Watches everything, or one key, through a member, and goes on with another when that ends.
+/// Watches all keys or one key, and moves to another member when the watch ends.
 pub(super) async fn watcher(mut random: Seeded, running: Running, records: Records, only: Option<String>) {
     let mut from = 1;
     loop {
         sleep(Duration::from_millis(random.between(5, 400))).await;
         let Some((member, store, alive)) = running.pick(&mut random) else { continue };
         from = watch(member, &store, (from, only.as_deref()), &alive, &running, &records).await;
-        // Now and then one starts from the beginning.
+        // Occasionally restart the watch from the beginning.
         if random.chance(10) {
             from = 1;
         }

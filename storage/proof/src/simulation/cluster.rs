@@ -1,4 +1,4 @@
-//! The simulated members: their disks, their processes, and what ends them.
+//! The simulated members: their disks, and how they start and crash.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use storage::{ClusterId, Config, Member, MemberId, OpenError, Store, Timing};
 
-use super::network::{Network, Wire};
+use super::network::{Network, SimulatedTransport};
 use super::trace::Trace;
 use crate::disk::MemoryDisk;
 use crate::seeded::Seeded;
 
 type Processes = BTreeMap<MemberId, (Store, Arc<AtomicBool>)>;
 
-/// The members that run now, for clients.
+/// The currently running members, for use by clients.
 #[derive(Clone, Debug)]
 pub(super) struct Running {
     processes: Arc<Mutex<Processes>>,
@@ -47,7 +47,7 @@ impl Running {
 
 struct Machine {
     disk: MemoryDisk,
-    /// How fast its clock runs, in percent: its times are so much longer.
+    /// The clock skew of this machine: the percentage by which its timeouts are scaled.
     pace: u32,
     segment_bytes: u64,
 }
@@ -107,7 +107,11 @@ impl Members {
             disk: Arc::new(machine.disk.clone()),
             member: member(id),
             join: (id != 1).then_some(self.cluster),
-            transport: Some(Arc::new(Wire { network: self.network.clone(), from: id, alive: alive.clone() })),
+            transport: Some(Arc::new(SimulatedTransport {
+                network: self.network.clone(),
+                from: id,
+                alive: alive.clone(),
+            })),
             timing,
             segment_bytes: machine.segment_bytes,
             snapshot_after_bytes: machine.segment_bytes,
@@ -120,7 +124,7 @@ impl Members {
         Ok(())
     }
 
-    /// Ends a process; with the power also all that was not flushed.
+    /// Kills a member's process. With `power`, its unflushed data is also lost.
     pub(super) fn crash(&mut self, id: MemberId, power: bool) {
         self.running.trace.note(|| format!("{id} {}", if power { "has no power" } else { "is killed" }));
         self.network.disconnect(id);
@@ -137,15 +141,15 @@ impl Members {
         }
     }
 
-    /// All disks have space again, and are as quick as ever.
-    pub(super) fn mend_disks(&self) {
+    /// Restores the free space and the normal speed of all disks.
+    pub(super) fn clear_disk_faults(&self) {
         for machine in self.machines.values() {
             machine.disk.set_full(false);
             machine.disk.set_slow(Duration::ZERO);
         }
     }
 
-    /// Takes a machine away for good.
+    /// Removes a machine permanently.
     pub(super) fn discard(&mut self, id: MemberId) {
         self.crash(id, true);
         self.machines.remove(&id);

@@ -1,4 +1,4 @@
-//! The network between simulated members: late, lossy, out of order, and cut where the run wants it.
+//! The simulated network, with delay, loss, reordering and partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,12 +11,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::trace::Trace;
 use crate::seeded::Seeded;
 
-/// How bad it is at the moment.
+/// Current packet loss and delay.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Weather {
-    /// Requests and answers that are lost, in a hundred.
+pub(super) struct NetworkConditions {
+    /// The percentage of requests and responses that are lost.
     pub(super) loss: u64,
-    /// Longest delay of each way, in microseconds.
+    /// The maximum delay in each direction, in microseconds.
     pub(super) delay: u64,
 }
 
@@ -25,9 +25,9 @@ struct State {
     random: Seeded,
     members: BTreeMap<MemberId, (Store, Arc<AtomicBool>)>,
     cuts: BTreeSet<(MemberId, MemberId)>,
-    /// Stopped until then: nothing reaches it and nothing leaves it.
+    /// Paused members, which neither send nor receive until the given time.
     stopped: BTreeMap<MemberId, Instant>,
-    weather: Weather,
+    conditions: NetworkConditions,
 }
 
 #[derive(Clone, Debug)]
@@ -36,9 +36,9 @@ pub(super) struct Network {
     trace: Trace,
 }
 
-/// One member's way to the others, for as long as its process lives.
+/// A member's transport to its peers, valid while its process runs.
 #[derive(Debug)]
-pub(super) struct Wire {
+pub(super) struct SimulatedTransport {
     pub(super) network: Network,
     pub(super) from: MemberId,
     pub(super) alive: Arc<AtomicBool>,
@@ -46,9 +46,9 @@ pub(super) struct Wire {
 
 impl Network {
     pub(super) fn new(random: Seeded, trace: Trace) -> Self {
-        let weather = Weather { loss: 0, delay: 2000 };
+        let conditions = NetworkConditions { loss: 0, delay: 2000 };
         let (members, cuts, stopped) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
-        Self { state: Arc::new(Mutex::new(State { random, members, cuts, stopped, weather })), trace }
+        Self { state: Arc::new(Mutex::new(State { random, members, cuts, stopped, conditions })), trace }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -72,23 +72,23 @@ impl Network {
         self.state().stopped.insert(id, until);
     }
 
-    pub(super) fn set_weather(&self, weather: Weather) {
-        self.state().weather = weather;
+    pub(super) fn set_conditions(&self, weather: NetworkConditions) {
+        self.state().conditions = weather;
     }
 
-    /// Everything goes through again, soon.
+    /// Removes all network faults.
     pub(super) fn heal(&self) {
         let mut state = self.state();
         state.cuts.clear();
         state.stopped.clear();
-        state.weather = Weather { loss: 0, delay: 2000 };
+        state.conditions = NetworkConditions { loss: 0, delay: 2000 };
     }
 
-    /// One way. False if it is lost.
-    async fn travel(&self, from: MemberId, to: MemberId) -> bool {
+    /// Simulates one direction of a call. Returns false if the message is lost.
+    async fn simulate_transit(&self, from: MemberId, to: MemberId) -> bool {
         let (lost, delay) = {
             let mut state = self.state();
-            let Weather { loss, delay } = state.weather;
+            let NetworkConditions { loss, delay } = state.conditions;
             let lost = state.random.chance(loss) || state.cuts.contains(&(from, to));
             (lost, Duration::from_micros(200 + state.random.below(delay)))
         };
@@ -107,16 +107,16 @@ impl Network {
 
     async fn carry(&self, from: MemberId, to: MemberId, request: Bytes) -> Result<Bytes, TransportError> {
         self.trace.note(|| format!("{from} asks {to}: {} bytes", request.len()));
-        if !self.travel(from, to).await {
+        if !self.simulate_transit(from, to).await {
             return Err(TransportError::Lost);
         }
         let found = self.state().members.get(&to).cloned();
         let Some((store, alive)) = found else { return Err(TransportError::Unreachable) };
         let peer = PeerIdentity { name: Some(format!("m{from}")) };
-        // It is carried out there even if the caller stops waiting.
+        // The peer handles the request even if the caller stops waiting.
         let answer = tokio::spawn(async move { store.handle(request, &peer).await }).await;
         let answer = answer.ok().filter(|_| alive.load(Ordering::SeqCst)).ok_or(TransportError::Lost)?;
-        if !self.travel(to, from).await {
+        if !self.simulate_transit(to, from).await {
             return Err(TransportError::Lost);
         }
         self.trace.note(|| format!("{to} answers {from}: {} bytes", answer.len()));
@@ -124,7 +124,7 @@ impl Network {
     }
 }
 
-impl Transport for Wire {
+impl Transport for SimulatedTransport {
     fn call<'a>(&'a self, id: MemberId, _to: &'a Member, request: Bytes, _limit: Duration) -> Answer<'a> {
         Box::pin(async move {
             if !self.alive.load(Ordering::SeqCst) {

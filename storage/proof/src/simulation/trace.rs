@@ -1,4 +1,4 @@
-//! What happened, when by the simulated clock: the same for the same seed.
+//! The event trace of a simulation, in virtual time. It is identical for the same seed.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::time::Instant;
 
 /// Lines that are kept for the report of a failure.
-const KEPT: usize = 200_000;
+const MAX_LINES: usize = 200_000;
 
 #[derive(Debug, Default)]
 struct Lines {
@@ -31,12 +31,12 @@ impl Trace {
         let line = format!("{:>12?} {}", self.began.elapsed(), line());
         line.hash(&mut lines.digest);
         lines.count += 1;
-        if lines.lines.len() < KEPT {
+        if lines.lines.len() < MAX_LINES {
             lines.lines.push(line);
         }
     }
 
-    /// A number for the whole, and how many lines it has.
+    /// A hash of the whole trace, and its line count.
     pub(super) fn digest(&self) -> (u64, u64) {
         let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         (lines.digest.finish(), lines.count)

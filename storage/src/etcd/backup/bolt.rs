@@ -1,8 +1,7 @@
-//! Writes a bbolt database once, front to back: pages of sorted keys, the pages that index them, and at last the two
-//! pages that say where the root is.
+//! Writes a bbolt database in one pass: leaf pages of sorted keys, then branch pages, and finally the two meta pages.
 //!
-//! A page is `id u64 | flags u16 | count u16 | overflow u32 | elements | keys and values`, all little-endian; a page that
-//! needs more space runs on over the next `overflow` ones.
+//! A page is `id u64 | flags u16 | count u16 | overflow u32 | elements | keys and values`, all little-endian. A large
+//! page continues over the next `overflow` pages.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
@@ -18,7 +17,7 @@ const FREE_LIST: u16 = 0x10;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 const IS_BUCKET: u32 = 1;
-/// Two pages of meta data and the list of free pages stand before all others.
+/// The two meta pages and the free list come first.
 const FREE_LIST_PAGE: u64 = 2;
 const FIRST_PAGE: u64 = 3;
 
@@ -43,7 +42,7 @@ impl Writer {
         Ok(Self { out, next: FIRST_PAGE })
     }
 
-    /// Appends a page. `elements` are complete but for where their data lies.
+    /// Appends a page and fills in its elements' data offsets.
     fn page(&mut self, node: &Node) -> io::Result<u64> {
         let size = node.size();
         let pages = size.div_ceil(PAGE);
@@ -56,7 +55,7 @@ impl Writer {
         page.extend(narrow::<u32>(pages - 1)?.to_le_bytes());
         let mut data = HEADER + ELEMENT * node.entries.len();
         for entry in &node.entries {
-            // Counted from the element itself.
+            // The position is relative to the element.
             let position = narrow::<u32>(data - page.len())?;
             match entry.child {
                 Some(child) => {
@@ -82,7 +81,7 @@ impl Writer {
         Ok(id)
     }
 
-    /// Writes the root, which names the buckets, and completes the file. Returns it, at its start, and its size.
+    /// Writes the root bucket and completes the file. Returns the rewound file and its size.
     pub(super) fn finish(mut self, buckets: &[(&str, u64)]) -> io::Result<(File, u64)> {
         let mut root = Bucket::new();
         for (name, page) in buckets {
@@ -117,7 +116,7 @@ fn meta(page: u64, root: u64, end: u64) -> Vec<u8> {
     bytes.extend(0u64.to_le_bytes());
     bytes.extend(FREE_LIST_PAGE.to_le_bytes());
     bytes.extend(end.to_le_bytes());
-    // The transaction that wrote it: the page with the higher one counts.
+    // The transaction ID. bbolt uses the meta page with the higher one.
     bytes.extend(page.to_le_bytes());
     let checksum = fnv(&bytes[HEADER..]);
     bytes.extend(checksum.to_le_bytes());
@@ -170,7 +169,7 @@ impl Bucket {
         Self { levels: vec![Node::new(LEAF)] }
     }
 
-    /// The next key, above all before it.
+    /// Adds a key, which must be greater than all previous keys.
     pub(super) fn add(&mut self, writer: &mut Writer, key: Vec<u8>, value: &[u8]) -> io::Result<()> {
         self.entry(writer, Entry { key, value: value.to_vec(), flags: 0, child: None })
     }
@@ -193,7 +192,7 @@ impl Bucket {
         Ok(())
     }
 
-    /// Writes what is open. Returns the root page.
+    /// Writes the open pages and returns the root page.
     pub(super) fn finish(mut self, writer: &mut Writer) -> io::Result<u64> {
         let mut level = 0;
         loop {

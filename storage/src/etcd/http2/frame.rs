@@ -1,15 +1,15 @@
-//! Frames of HTTP/2 (RFC 9113, 4 and 6): heads, kinds, flags, error codes, settings. Bytes in, numbers out; what they mean
-//! is the connection's business.
+//! HTTP/2 frame encoding (RFC 9113, sections 4 and 6): headers, types, flags, error codes and settings. The connection
+//! interprets them.
 
 use bytes::{BufMut, BytesMut};
 
-/// Length of a frame's head.
+/// The length of a frame header.
 pub(super) const HEAD: usize = 9;
-/// Longest payload that either side may send unless told otherwise. Nobody is told otherwise here.
+/// The default maximum frame size, which this server never changes.
 pub(super) const MAX_PAYLOAD: usize = 16_384;
-/// What a client begins with.
+/// The client connection preface.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Bytes that may be sent on a stream, and on a connection, before the other side says more.
+/// The initial flow control window of a stream and of a connection.
 pub(super) const WINDOW: i64 = 65_535;
 pub(super) const MAX_WINDOW: i64 = (1 << 31) - 1;
 
@@ -45,7 +45,7 @@ pub(crate) enum Reason {
     EnhanceYourCalm = 11,
 }
 
-/// The other side has broken the protocol; the connection ends.
+/// A protocol violation by the peer, which closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the client {what}")]
 pub struct Violation {
@@ -67,7 +67,7 @@ impl Violation {
     }
 }
 
-/// One frame as it came.
+/// A received frame.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Frame<'a> {
     pub(super) kind: u8,
@@ -77,7 +77,7 @@ pub(super) struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// The frame at the front, if all of it is there, and how many bytes it takes.
+    /// Parses the first frame if it is complete, and returns it with its size.
     pub(super) fn parse(bytes: &'a [u8]) -> Result<Option<(Self, usize)>, Violation> {
         let Some(([a, b, c, kind, flags, stream @ ..], rest)) = bytes.split_first_chunk::<HEAD>() else {
             return Ok(None);
@@ -87,7 +87,7 @@ impl<'a> Frame<'a> {
             return Err(Violation::size());
         }
         let Some(payload) = rest.get(..length) else { return Ok(None) };
-        // The highest bit means nothing.
+        // The highest bit is reserved.
         let stream = u32::from_be_bytes(*stream) & 0x7fff_ffff;
         Ok(Some((Self { kind: *kind, flags: *flags, stream, payload }, HEAD + length)))
     }
@@ -96,7 +96,7 @@ impl<'a> Frame<'a> {
         self.flags & flag != 0
     }
 
-    /// What DATA and HEADERS carry, without padding and priority.
+    /// The payload of DATA or HEADERS, without padding and priority.
     pub(super) fn content(&self) -> Result<&'a [u8], Violation> {
         let mut content = self.payload;
         let mut padding = 0;
@@ -113,12 +113,12 @@ impl<'a> Frame<'a> {
             .ok_or_else(|| Violation::protocol("sent more padding than there is room for"))
     }
 
-    /// The number that RST_STREAM and WINDOW_UPDATE have.
+    /// The 32-bit payload of RST_STREAM and WINDOW_UPDATE.
     pub(super) fn number(&self) -> Result<u32, Violation> {
         self.payload.try_into().map(u32::from_be_bytes).map_err(|_| Violation::size())
     }
 
-    /// What a SETTINGS frame says.
+    /// The settings in a SETTINGS frame.
     pub(super) fn settings(&self) -> Result<impl Iterator<Item = (u16, u32)> + use<'a>, Violation> {
         let (settings, rest) = self.payload.as_chunks::<6>();
         if !rest.is_empty() {
@@ -137,7 +137,7 @@ pub(super) fn head(out: &mut BytesMut, length: usize, kind: u8, flags: u8, strea
     out.put_u32(stream);
 }
 
-/// Writes a HEADERS frame whose length shows when its block is written.
+/// Writes a HEADERS frame, filling in its length after the block is written.
 pub(super) fn headers(out: &mut BytesMut, flags: u8, stream: u32, block: impl FnOnce(&mut BytesMut)) {
     let at = out.len();
     head(out, 0, HEADERS, flags | END_HEADERS, stream);

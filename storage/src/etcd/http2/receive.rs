@@ -1,9 +1,9 @@
-//! What a client sends, frame by frame: the rules of RFC 9113 are kept here, and calls come out.
+//! Parses a client's frames, enforces RFC 9113 and yields requests.
 //!
-//! Invariants: whatever comes in gives calls, pieces of bodies, or a [`Violation`] that ends the connection; what is kept
-//! of it is bounded: one header block ([`MAX_BLOCK`]), one window of each body; what makes us write more than it says does
-//! not come in while much waits to be sent (`Streams::is_full`). A header block is decoded whatever becomes of its stream, since
-//! the table of headers is that of the connection.
+//! Invariants: any input gives requests, body data or a [`Violation`] that closes the connection. Buffering is bounded
+//! to one header block ([`MAX_BLOCK`]) and one window per body. No input is read while the output buffer is full
+//! (`Streams::is_full`), which prevents amplification. Every header block is decoded, even for a closed stream, because
+//! the HPACK table belongs to the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +18,13 @@ use super::frame::{
 use super::hpack::{Decoder, Malformed};
 use super::streams::Streams;
 
-/// A header block in all its pieces, and what its fields may add up to.
+/// The maximum encoded size of a header block, and the maximum decoded size of its fields.
 const MAX_BLOCK: usize = 32 << 10;
 const MAX_LIST: usize = 16 << 10;
-/// What each piece of a block counts beside its bytes.
-const PIECE: usize = 256;
-/// Bytes after which a client is told that it may send as many again.
-const RETURNED: u32 = 1 << 20;
+/// The overhead counted for each fragment of a header block.
+const FRAGMENT_OVERHEAD: usize = 256;
+/// Send a connection `WINDOW_UPDATE` after this many bytes.
+const WINDOW_UPDATE_THRESHOLD: u32 = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::etcd) enum Method {
@@ -33,63 +33,63 @@ pub(in crate::etcd) enum Method {
     Other,
 }
 
-/// What the headers of a call say.
+/// The parsed request headers.
 #[derive(Debug)]
 pub(in crate::etcd) struct Head {
     pub(in crate::etcd) method: Method,
     pub(in crate::etcd) path: Arc<str>,
-    /// Its content is gRPC.
+    /// Whether the content type is gRPC.
     pub(in crate::etcd) grpc: bool,
     /// How long the call may take.
     pub(in crate::etcd) timeout: Result<Option<Duration>, Status>,
-    /// It is to fail while there is no leader.
+    /// The client requires a leader (`hasleader`).
     pub(in crate::etcd) wants_leader: bool,
-    /// There is more of it than is read.
+    /// The headers exceed the size limit.
     pub(in crate::etcd) too_long: bool,
 }
 
-/// A call begins, with all that the client has to say if that has come in already.
+/// A new request, with its complete body if that has already arrived.
 #[derive(Debug)]
-pub(in crate::etcd) struct Begun<'a> {
+pub(in crate::etcd) struct NewRequest<'a> {
     pub(in crate::etcd) id: u32,
     pub(in crate::etcd) head: Head,
     pub(in crate::etcd) whole: Option<&'a [u8]>,
 }
 
-/// Where the beginning of a connection is.
+/// The progress of the connection handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Greeting {
+enum Handshake {
     Preface,
     Settings,
     Over,
 }
 
-/// A header block that is coming in.
+/// A partially received header block.
 #[derive(Debug)]
 struct Block {
     id: u32,
     ended: bool,
     bytes: Vec<u8>,
-    /// With what each piece counts.
+    /// The size including per-fragment overhead.
     size: usize,
 }
 
 #[derive(Debug)]
 pub(in crate::etcd) struct Receiver {
-    greeting: Greeting,
+    greeting: Handshake,
     decoder: Decoder,
     block: Option<Block>,
-    /// Bytes that may come in on the connection, and those of which the client was not told.
+    /// The connection's remaining receive window, and the bytes consumed since the last `WINDOW_UPDATE`.
     window: i64,
     taken: u32,
-    /// The path of the last call: the next one often has the same.
+    /// The path of the previous call, cached because the next call often has the same one.
     path: Arc<str>,
 }
 
 impl Default for Receiver {
     fn default() -> Self {
         Self {
-            greeting: Greeting::Preface,
+            greeting: Handshake::Preface,
             decoder: Decoder::default(),
             block: None,
             window: i64::from(CONNECTION_WINDOW),
@@ -99,7 +99,7 @@ impl Default for Receiver {
     }
 }
 
-/// What a client is told first: how many calls it may have open, how much it may send, and how long headers may be.
+/// Sends the initial SETTINGS: maximum concurrent streams, window size and header list size.
 pub(in crate::etcd) fn greet(streams: &mut Streams) {
     let settings = [(3, MAX_CALLS), (4, STREAM_WINDOW), (6, u32::try_from(MAX_LIST).unwrap_or(u32::MAX))];
     streams.greet(&settings, CONNECTION_WINDOW - u32::try_from(WINDOW).unwrap_or(0));
@@ -107,17 +107,18 @@ pub(in crate::etcd) fn greet(streams: &mut Streams) {
 
 impl Receiver {
     pub(in crate::etcd) fn is_greeted(&self) -> bool {
-        self.greeting == Greeting::Over
+        self.greeting == Handshake::Over
     }
 
-    /// Takes what is there, up to and with the next call. Says how many bytes that was: none when there is less than a frame.
+    /// Consumes frames up to and including the next request. Returns the number of bytes consumed, which is 0 if no
+    /// frame is complete.
     pub(in crate::etcd) fn next<'a>(
         &mut self,
         streams: &mut Streams,
         input: &'a [u8],
-    ) -> Result<(usize, Option<Begun<'a>>), Violation> {
+    ) -> Result<(usize, Option<NewRequest<'a>>), Violation> {
         let mut at = 0;
-        if self.greeting == Greeting::Preface {
+        if self.greeting == Handshake::Preface {
             let known = input.len().min(PREFACE.len());
             if input[..known] != PREFACE[..known] {
                 return Err(Violation::protocol("does not speak HTTP/2"));
@@ -125,11 +126,11 @@ impl Receiver {
             if known < PREFACE.len() {
                 return Ok((0, None));
             }
-            (at, self.greeting) = (known, Greeting::Settings);
+            (at, self.greeting) = (known, Handshake::Settings);
         }
         while let Some((frame, size)) = Frame::parse(&input[at..])? {
             let rest = &input[at + size..];
-            // The message of a call mostly comes with its headers; a part of it comes before anything else.
+            // A call's message usually arrives with its headers. The rest of a partial frame precedes any other frame.
             let follows = match frame.kind {
                 HEADERS if frame.has(END_HEADERS) && !frame.has(END_STREAM) => match Frame::parse(rest)? {
                     None if !rest.is_empty() => return Ok((at, None)),
@@ -146,13 +147,13 @@ impl Receiver {
         Ok((at, None))
     }
 
-    /// Adds the message that follows the headers, if it is all that the client has to say.
+    /// Attaches the DATA frame that follows the headers, if it ends the stream.
     fn with_message<'a>(
         &mut self,
         streams: &mut Streams,
-        mut begun: Begun<'a>,
+        mut begun: NewRequest<'a>,
         follows: Option<(Frame<'a>, usize)>,
-    ) -> Result<(usize, Begun<'a>), Violation> {
+    ) -> Result<(usize, NewRequest<'a>), Violation> {
         let Some((data, size)) = follows.filter(|(data, _)| data.has(END_STREAM)) else { return Ok((0, begun)) };
         self.count(streams, data.payload.len())?;
         streams.receive(begun.id, &[], 0, true)?;
@@ -160,21 +161,21 @@ impl Receiver {
         Ok((size, begun))
     }
 
-    fn frame<'a>(&mut self, streams: &mut Streams, frame: &Frame<'a>) -> Result<Option<Begun<'a>>, Violation> {
-        if self.greeting == Greeting::Settings {
+    fn frame<'a>(&mut self, streams: &mut Streams, frame: &Frame<'a>) -> Result<Option<NewRequest<'a>>, Violation> {
+        if self.greeting == Handshake::Settings {
             if frame.kind != SETTINGS || frame.has(ACK) {
-                return Err(Violation::protocol("does not begin with its settings"));
+                return Err(Violation::protocol("did not start with a SETTINGS frame"));
             }
-            self.greeting = Greeting::Over;
+            self.greeting = Handshake::Over;
         }
         if self.block.is_some() && frame.kind != CONTINUATION {
-            return Err(Violation::protocol("sent something else within headers"));
+            return Err(Violation::protocol("sent another frame in the middle of a header block"));
         }
         let of_connection = matches!(frame.kind, SETTINGS | PING | GOAWAY);
         if (frame.stream == 0) != of_connection
             && (frame.kind <= PING || frame.kind == CONTINUATION || frame.kind == GOAWAY)
         {
-            return Err(Violation::protocol("sent a frame where it does not belong"));
+            return Err(Violation::protocol("sent a frame on an invalid stream"));
         }
         match frame.kind {
             DATA => {
@@ -191,49 +192,53 @@ impl Receiver {
             }
             SETTINGS if frame.has(ACK) && !frame.payload.is_empty() => return Err(Violation::size()),
             SETTINGS if !frame.has(ACK) => streams.settings(frame.settings()?)?,
-            PUSH_PROMISE => return Err(Violation::protocol("sent what only a server sends")),
+            PUSH_PROMISE => return Err(Violation::protocol("sent a PUSH_PROMISE frame")),
             PING if frame.payload.len() != 8 => return Err(Violation::size()),
             PING if !frame.has(ACK) => streams.pong(frame.payload),
             GOAWAY if frame.payload.len() < 8 => return Err(Violation::size()),
-            WINDOW_UPDATE => streams.more_window(frame.stream, frame.number()? & 0x7fff_ffff)?,
+            WINDOW_UPDATE => streams.window_update(frame.stream, frame.number()? & 0x7fff_ffff)?,
             _ => {}
         }
         Ok(None)
     }
 
-    /// Counts what comes in on all streams together, also for those that are no more.
+    /// Charges received bytes to the connection window, even for closed streams.
     fn count(&mut self, streams: &mut Streams, bytes: usize) -> Result<(), Violation> {
-        // No frame is longer than its limit.
+        // The frame size limit ensures that this fits.
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.window -= i64::from(bytes);
         if self.window < 0 {
-            return Err(Violation::new(Reason::FlowControl, "sent more than it may"));
+            return Err(Violation::new(Reason::FlowControl, "exceeded the connection's flow control window"));
         }
         self.taken += bytes;
-        if self.taken >= RETURNED {
-            streams.more_room(self.taken);
+        if self.taken >= WINDOW_UPDATE_THRESHOLD {
+            streams.send_window_update(self.taken);
             self.window += i64::from(std::mem::take(&mut self.taken));
         }
         Ok(())
     }
 
-    fn headers<'a>(&mut self, streams: &mut Streams, frame: &Frame<'a>) -> Result<Option<Begun<'a>>, Violation> {
+    fn headers<'a>(&mut self, streams: &mut Streams, frame: &Frame<'a>) -> Result<Option<NewRequest<'a>>, Violation> {
         let (id, ended, content) = (frame.stream, frame.has(END_STREAM), frame.content()?);
         if frame.has(END_HEADERS) {
             return self.block(streams, id, ended, content);
         }
-        self.block = Some(Block { id, ended, bytes: content.to_vec(), size: content.len() + PIECE });
+        self.block = Some(Block { id, ended, bytes: content.to_vec(), size: content.len() + FRAGMENT_OVERHEAD });
         Ok(None)
     }
 
-    fn continuation<'a>(&mut self, streams: &mut Streams, frame: &Frame<'a>) -> Result<Option<Begun<'a>>, Violation> {
+    fn continuation<'a>(
+        &mut self,
+        streams: &mut Streams,
+        frame: &Frame<'a>,
+    ) -> Result<Option<NewRequest<'a>>, Violation> {
         let Some(mut block) = self.block.take_if(|block| block.id == frame.stream) else {
-            return Err(Violation::protocol("goes on with headers that it has not begun"));
+            return Err(Violation::protocol("sent a CONTINUATION frame without a HEADERS frame"));
         };
         block.bytes.extend_from_slice(frame.payload);
-        block.size += frame.payload.len() + PIECE;
+        block.size += frame.payload.len() + FRAGMENT_OVERHEAD;
         if block.size > MAX_BLOCK {
-            return Err(Violation::new(Reason::EnhanceYourCalm, "sent headers without end"));
+            return Err(Violation::new(Reason::EnhanceYourCalm, "sent a header block that is too large"));
         }
         if frame.has(END_HEADERS) {
             return self.block(streams, block.id, block.ended, &block.bytes);
@@ -242,27 +247,27 @@ impl Receiver {
         Ok(None)
     }
 
-    /// A whole header block: a call begins, or a body ends.
+    /// Handles a complete header block: request headers or trailers.
     fn block<'a>(
         &mut self,
         streams: &mut Streams,
         id: u32,
         ended: bool,
         block: &[u8],
-    ) -> Result<Option<Begun<'a>>, Violation> {
+    ) -> Result<Option<NewRequest<'a>>, Violation> {
         let head = self.decode(block)?;
         if id <= streams.last() {
             streams.trailers(id, ended)?;
             return Ok(None);
         }
         if id.is_multiple_of(2) {
-            return Err(Violation::protocol("began a stream that is a server's to begin"));
+            return Err(Violation::protocol("opened a stream with an even ID"));
         }
         if !streams.begin(id, ended) {
             return Ok(None);
         }
         match head {
-            Some(head) => Ok(Some(Begun { id, head, whole: None })),
+            Some(head) => Ok(Some(NewRequest { id, head, whole: None })),
             None => {
                 streams.refuse_malformed(id);
                 Ok(None)
@@ -270,7 +275,7 @@ impl Receiver {
         }
     }
 
-    /// What a header block says; nothing when it is no request.
+    /// Decodes a header block. Returns `None` if it is not a well-formed request.
     fn decode(&mut self, block: &[u8]) -> Result<Option<Head>, Violation> {
         let (mut method, mut path) = (None, None);
         let mut well_formed = true;
@@ -310,8 +315,10 @@ impl Receiver {
             }
         });
         decoded.map_err(|malformed| match malformed {
-            Malformed::Large => Violation::new(Reason::EnhanceYourCalm, "sent headers that stand for far more"),
-            _ => Violation::new(Reason::Compression, "sent headers that are not compressed as they should be"),
+            Malformed::Large => {
+                Violation::new(Reason::EnhanceYourCalm, "sent headers that exceed the decoded size limit")
+            }
+            _ => Violation::new(Reason::Compression, "sent headers with invalid HPACK encoding"),
         })?;
         head.too_long = size > MAX_LIST;
         let (Some(method), Some(path)) = (method, path) else { return Ok(None) };
@@ -324,7 +331,8 @@ impl Receiver {
     }
 }
 
-/// Feeds a connection whatever a client may send, in pieces, and answers each call with nothing. The door for `fuzz/`.
+/// Feeds arbitrary chunks to a connection and gives each request an empty response. This is the entry point for
+/// `fuzz/`.
 pub fn read_frames<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> bool {
     let shared = super::streams::Shared::new();
     let mut receiver = Receiver::default();

@@ -1,9 +1,9 @@
-//! The streams of one connection that are open, and what goes out.
+//! The open streams and the output buffer of one connection.
 //!
-//! Shared by the connection's own task, which reads and writes the socket, and the tasks of calls. Invariants: no more than
-//! the client's windows allow is written to [`Streams::out`]; a client that does not read holds [`FULL`] bytes there and
-//! one small answer for each call; a stream is open until its answer has ended *and* nobody works for it any more, so that
-//! resets do not make room for more calls than there may be.
+//! Shared by the connection task, which does the socket I/O, and the request tasks. Invariants: output to
+//! [`Streams::out`] respects the client's flow control windows. A client that does not read holds at most [`FULL`]
+//! bytes plus one small response per request. A stream counts as open until its response has ended *and* its handler
+//! has finished, so resets cannot bypass the concurrency limit (the Rapid Reset attack).
 
 mod call;
 
@@ -22,40 +22,40 @@ use super::hpack::Encoder;
 
 pub(in crate::etcd) use call::{Body, Respond};
 
-/// Bytes that wait to be sent from which on nothing is taken in and no large answer goes on.
+/// With this much unsent output, reading stops and large responses pause.
 const FULL: usize = 256 << 10;
-/// What is kept for the next time.
-const KEPT: usize = 16 << 10;
+/// The output buffer capacity that is retained when it is empty.
+const RETAINED_BUFFER_BYTES: usize = 16 << 10;
 
-/// One call's way in and out.
+/// The state of one stream.
 #[derive(Default)]
 struct Stream {
-    /// What has come in and nobody has taken.
+    /// Received data that the handler has not read yet.
     body: BytesMut,
-    /// Nothing more comes in.
+    /// Whether the client has closed its side of the stream.
     ended: bool,
-    /// The client has given it up.
+    /// The client has reset the stream.
     reset: bool,
-    /// Bytes that may come in yet, and those that were taken since the client was last told of more room.
+    /// The remaining receive window, and the bytes consumed since the last `WINDOW_UPDATE`.
     credit: u32,
     taken: u32,
     reader: Option<Waker>,
-    /// Bytes that may be sent.
+    /// The send window, in bytes.
     window: i64,
     writer: Option<Waker>,
-    /// The end of an answer for which there is no window yet. Nobody works for this stream any more.
+    /// The rest of a response that waits for window space. Its handler has finished.
     left: Option<Box<(Bytes, Ending)>>,
 }
 
-/// With what an answer ends.
+/// How a response ends.
 enum Ending {
     Trailers(Status),
     Data,
 }
 
 impl Stream {
-    /// Its client has gone.
-    fn lose(&mut self) {
+    /// Marks the stream as reset and wakes its handler.
+    fn mark_reset(&mut self) {
         self.reset = true;
         self.reader.take().into_iter().chain(self.writer.take()).for_each(Waker::wake);
     }
@@ -63,22 +63,22 @@ impl Stream {
 
 pub(in crate::etcd) struct Streams {
     open: HashMap<u32, Stream>,
-    /// The newest one that the client has begun.
+    /// The highest stream ID that the client has opened.
     last: u32,
     out: BytesMut,
     encoder: Encoder,
-    /// Bytes that may be sent on all streams together, and on one that begins.
+    /// The connection's send window, and the initial send window of a new stream.
     window: i64,
     initial: i64,
-    /// A call waits until less is to be sent.
-    crowded: bool,
-    /// A call's task has something to be sent.
-    told: bool,
-    /// The connection's task, while it sleeps.
+    /// A handler is waiting for the output buffer to drain.
+    backpressured: bool,
+    /// A handler has added output.
+    has_new_output: bool,
+    /// The waker of the connection task, while it is idle.
     connection: Option<Waker>,
 }
 
-/// The streams of a connection, for all who work for it.
+/// A shared handle to a connection's streams.
 #[derive(Clone)]
 pub(in crate::etcd) struct Shared(Arc<Mutex<Streams>>);
 
@@ -91,8 +91,8 @@ impl Shared {
             encoder: Encoder::default(),
             window: WINDOW,
             initial: WINDOW,
-            crowded: false,
-            told: false,
+            backpressured: false,
+            has_new_output: false,
             connection: None,
         })))
     }
@@ -102,9 +102,9 @@ impl Shared {
     }
 }
 
-/// What comes in.
+/// Input.
 impl Streams {
-    /// Whether there is room for one more, which then is open. The client is told otherwise.
+    /// Opens a stream, or refuses it and returns false if the concurrency limit is reached.
     pub(super) fn begin(&mut self, id: u32, ended: bool) -> bool {
         self.last = id;
         if self.open.len() >= MAX_CALLS as usize {
@@ -120,19 +120,19 @@ impl Streams {
         self.last
     }
 
-    pub(in crate::etcd) fn several(&self) -> bool {
+    pub(in crate::etcd) fn has_multiple_streams(&self) -> bool {
         self.open.len() > 1
     }
 
-    /// A stream that the client may name, or has named; else it breaks the protocol.
-    fn known(&mut self, id: u32) -> Result<Option<&mut Stream>, Violation> {
+    /// Looks up a stream. Using an ID that was never opened is a protocol error.
+    fn existing_stream(&mut self, id: u32) -> Result<Option<&mut Stream>, Violation> {
         if id == 0 || id > self.last {
-            return Err(Violation::protocol("sent a frame for a stream that it has not begun"));
+            return Err(Violation::protocol("sent a frame for a stream that it has not opened"));
         }
         Ok(self.open.get_mut(&id))
     }
 
-    /// Keeps a piece of a body. `size` is what it takes of the window, padding included.
+    /// Buffers body data. `size` is the amount charged to the window, including padding.
     pub(in crate::etcd) fn receive(
         &mut self,
         id: u32,
@@ -140,15 +140,15 @@ impl Streams {
         size: usize,
         ended: bool,
     ) -> Result<(), Violation> {
-        // What comes for one that is answered, or reset, is on its way still.
-        let Some(stream) = self.known(id)?.filter(|stream| !stream.reset) else { return Ok(()) };
+        // Ignore data that was in flight when the stream was closed or reset.
+        let Some(stream) = self.existing_stream(id)?.filter(|stream| !stream.reset) else { return Ok(()) };
         if stream.ended {
-            self.give_up(id, Reason::StreamClosed);
+            self.reset_with_error(id, Reason::StreamClosed);
             return Ok(());
         }
         let size = u32::try_from(size).unwrap_or(u32::MAX);
         let Some(credit) = stream.credit.checked_sub(size) else {
-            self.give_up(id, Reason::FlowControl);
+            self.reset_with_error(id, Reason::FlowControl);
             return Ok(());
         };
         stream.credit = credit;
@@ -159,76 +159,73 @@ impl Streams {
         Ok(())
     }
 
-    /// Keeps all that the client has to say, for a call that has just begun.
-    pub(in crate::etcd) fn keep(&mut self, id: u32, body: &[u8]) {
+    /// Stores the complete body of a new request.
+    pub(in crate::etcd) fn store_body(&mut self, id: u32, body: &[u8]) {
         if let Some(stream) = self.open.get_mut(&id) {
             stream.body.extend_from_slice(body);
         }
     }
 
-    /// Headers after the first ones: they may end a stream, and mean nothing else here.
+    /// Handles trailers. They may end the stream, and are otherwise ignored.
     pub(super) fn trailers(&mut self, id: u32, ended: bool) -> Result<(), Violation> {
         if ended {
             return self.receive(id, &[], 0, true);
         }
-        if self.known(id)?.is_some() {
-            self.give_up(id, Reason::Protocol);
+        if self.existing_stream(id)?.is_some() {
+            self.reset_with_error(id, Reason::Protocol);
         }
         Ok(())
     }
 
     pub(super) fn was_reset(&mut self, id: u32) -> Result<(), Violation> {
-        self.known(id)?;
-        self.lose(id);
+        self.existing_stream(id)?;
+        self.mark_reset(id);
         Ok(())
     }
 
-    /// A stream has no client any more. It stays for as long as somebody works for it.
-    fn lose(&mut self, id: u32) {
+    /// Marks a stream as reset. It stays open until its handler finishes.
+    fn mark_reset(&mut self, id: u32) {
         if let Some(stream) = self.open.get_mut(&id) {
-            stream.lose();
+            stream.mark_reset();
             if stream.left.is_some() {
                 self.open.remove(&id);
             }
         }
     }
 
-    /// Headers that are no request.
+    /// Rejects a stream whose headers are not a valid request.
     pub(super) fn refuse_malformed(&mut self, id: u32) {
         self.open.remove(&id);
         self.reset(id, Reason::Protocol);
     }
 
-    /// The client has broken the rules of one stream.
-    fn give_up(&mut self, id: u32, reason: Reason) {
+    /// Resets a stream after a stream error.
+    fn reset_with_error(&mut self, id: u32, reason: Reason) {
         self.reset(id, reason);
-        self.lose(id);
+        self.mark_reset(id);
     }
 
     pub(super) fn reset(&mut self, id: u32, reason: Reason) {
         frame::number(&mut self.out, frame::RST_STREAM, id, reason as u32);
     }
 
-    /// The client takes more, on one stream or on all together.
-    pub(super) fn more_window(&mut self, id: u32, more: u32) -> Result<(), Violation> {
+    /// Handles a `WINDOW_UPDATE` for a stream or the connection.
+    pub(super) fn window_update(&mut self, id: u32, more: u32) -> Result<(), Violation> {
         let more = i64::from(more);
         if id == 0 {
             if more == 0 || self.window + more > MAX_WINDOW {
-                return Err(Violation::new(
-                    Reason::FlowControl,
-                    "moved the window of the connection by too little or too much",
-                ));
+                return Err(Violation::new(Reason::FlowControl, "sent an invalid WINDOW_UPDATE for the connection"));
             }
             let stuck = self.window <= 0;
             self.window += more;
             if stuck {
-                self.go_on();
+                self.wake_writers();
             }
             return Ok(());
         }
-        let Some(stream) = self.known(id)? else { return Ok(()) };
+        let Some(stream) = self.existing_stream(id)? else { return Ok(()) };
         if more == 0 || stream.window + more > MAX_WINDOW {
-            self.give_up(id, Reason::FlowControl);
+            self.reset_with_error(id, Reason::FlowControl);
             return Ok(());
         }
         stream.window += more;
@@ -245,11 +242,11 @@ impl Streams {
                 4 if i64::from(value) > MAX_WINDOW => {
                     return Err(Violation::new(Reason::FlowControl, "set a window that is too large"));
                 }
-                // Every stream has to be looked at: once for a frame.
+                // Applied once per frame, because it visits every stream.
                 4 => initial = Some(i64::from(value)),
-                2 if value > 1 => return Err(Violation::protocol("sent a setting that does not exist")),
+                2 if value > 1 => return Err(Violation::protocol("sent an invalid SETTINGS_ENABLE_PUSH")),
                 5 if !(16_384..=16_777_215).contains(&value) => {
-                    return Err(Violation::protocol("allows frames of a size that does not exist"));
+                    return Err(Violation::protocol("sent an invalid SETTINGS_MAX_FRAME_SIZE"));
                 }
                 _ => {}
             }
@@ -269,7 +266,7 @@ impl Streams {
             return Err(Violation::new(Reason::FlowControl, "set a window that is too large for a stream"));
         }
         if more > 0 {
-            self.go_on();
+            self.wake_writers();
         }
         Ok(())
     }
@@ -279,25 +276,25 @@ impl Streams {
         self.out.extend_from_slice(payload);
     }
 
-    /// Bytes have been taken on the connection; the client may send as many again.
-    pub(super) fn more_room(&mut self, bytes: u32) {
+    /// Sends a `WINDOW_UPDATE` for the connection.
+    pub(super) fn send_window_update(&mut self, bytes: u32) {
         frame::number(&mut self.out, frame::WINDOW_UPDATE, 0, bytes);
     }
 }
 
-/// What goes out.
+/// Output.
 impl Streams {
-    /// What the connection begins with.
+    /// Sends the server preface.
     pub(in crate::etcd) fn greet(&mut self, settings: &[(u16, u32)], room: u32) {
         frame::head(&mut self.out, settings.len() * 6, frame::SETTINGS, 0, 0);
         for (setting, value) in settings {
             self.out.put_u16(*setting);
             self.out.put_u32(*value);
         }
-        self.more_room(room);
+        self.send_window_update(room);
     }
 
-    /// Says why the connection ends.
+    /// Sends GOAWAY.
     pub(in crate::etcd) fn end_with(&mut self, reason: Reason) {
         frame::goaway(&mut self.out, self.last, reason);
     }
@@ -306,33 +303,33 @@ impl Streams {
         self.out.len() >= FULL
     }
 
-    /// What is to be sent.
+    /// The pending output.
     pub(in crate::etcd) fn out(&self) -> &[u8] {
         &self.out
     }
 
     pub(in crate::etcd) fn sent(&mut self, bytes: usize) {
         self.out.advance(bytes);
-        if self.out.is_empty() && self.out.capacity() > KEPT {
+        if self.out.is_empty() && self.out.capacity() > RETAINED_BUFFER_BYTES {
             self.out = BytesMut::new();
         }
-        if self.crowded && !self.is_full() {
-            self.go_on();
+        if self.backpressured && !self.is_full() {
+            self.wake_writers();
         }
     }
 
-    /// Whether a call has something to be sent. If not, the connection's task is woken when that changes.
-    pub(in crate::etcd) fn take_told(&mut self, cx: &Context<'_>) -> bool {
-        let told = std::mem::take(&mut self.told);
+    /// Whether a handler has added output. If not, the connection task is woken when one does.
+    pub(in crate::etcd) fn take_new_output(&mut self, cx: &Context<'_>) -> bool {
+        let told = std::mem::take(&mut self.has_new_output);
         if !told && self.connection.as_ref().is_none_or(|known| !known.will_wake(cx.waker())) {
             self.connection = Some(cx.waker().clone());
         }
         told
     }
 
-    /// Those who wait for a window, or for room, look again.
-    fn go_on(&mut self) {
-        self.crowded = false;
+    /// Wakes the handlers that wait for window or buffer space.
+    fn wake_writers(&mut self) {
+        self.backpressured = false;
         let mut left = Vec::new();
         for (id, stream) in &mut self.open {
             stream.writer.take().into_iter().for_each(Waker::wake);
@@ -343,7 +340,7 @@ impl Streams {
         left.into_iter().for_each(|id| self.drain(id));
     }
 
-    /// A stream that can be answered. One that the client has given up is done with.
+    /// Returns the stream if it can still take a response, and removes it if it was reset.
     fn answerable(&mut self, id: u32) -> Option<&mut Stream> {
         if self.open.get(&id)?.reset {
             self.open.remove(&id);
@@ -356,7 +353,7 @@ impl Streams {
         frame::headers(&mut self.out, 0, id, |out| encoder.answer_head(out));
     }
 
-    /// Answers with one small message.
+    /// Sends a response with one small message.
     pub(in crate::etcd) fn answer(&mut self, id: u32, message: &impl Message) {
         let all = self.window;
         let Some(stream) = self.answerable(id) else { return };
@@ -367,7 +364,7 @@ impl Streams {
             return match grpc::frame(message) {
                 Ok(framed) => {
                     self.head(id);
-                    self.leave(id, framed, Ending::Trailers(Status::ok()));
+                    self.send_or_queue(id, framed, Ending::Trailers(Status::ok()));
                 }
                 Err(status) => self.refuse(id, &status),
             };
@@ -380,7 +377,7 @@ impl Streams {
         self.end(id, &Status::ok());
     }
 
-    /// Answers with a status alone.
+    /// Sends a trailers-only response.
     pub(in crate::etcd) fn refuse(&mut self, id: u32, status: &Status) {
         if self.answerable(id).is_none() {
             return;
@@ -399,7 +396,7 @@ impl Streams {
         self.close(id);
     }
 
-    /// Answers what is not gRPC.
+    /// Sends a plain HTTP response.
     pub(in crate::etcd) fn answer_http(&mut self, id: u32, code: u16, content_type: &str, body: String) {
         if self.answerable(id).is_none() {
             return;
@@ -413,11 +410,11 @@ impl Streams {
                 block.field("content-type", content_type.as_bytes());
             }
         });
-        if body.is_empty() { self.close(id) } else { self.leave(id, body.into(), Ending::Data) }
+        if body.is_empty() { self.close(id) } else { self.send_or_queue(id, body.into(), Ending::Data) }
     }
 
-    /// Sends the rest of an answer as far as there is a window, and what is left of it when there is.
-    fn leave(&mut self, id: u32, data: Bytes, ending: Ending) {
+    /// Sends as much of a response as the windows allow, and queues the rest.
+    fn send_or_queue(&mut self, id: u32, data: Bytes, ending: Ending) {
         if let Some(stream) = self.answerable(id) {
             stream.left = Some(Box::new((data, ending)));
             self.drain(id);
@@ -457,7 +454,7 @@ impl Streams {
         }
     }
 
-    /// Ends an answer.
+    /// Sends the trailers.
     fn end(&mut self, id: u32, status: &Status) {
         let encoder = &mut self.encoder;
         frame::headers(&mut self.out, END_STREAM, id, |out| {
@@ -472,20 +469,20 @@ impl Streams {
         self.close(id);
     }
 
-    /// The answer has ended. A client that has more to say need not.
+    /// Closes a stream after its response, and tells the client to stop if it is still sending.
     fn close(&mut self, id: u32) {
         if self.open.remove(&id).is_some_and(|stream| !stream.ended) {
             self.reset(id, Reason::NoError);
         }
     }
 
-    /// The connection has ended.
+    /// Closes all streams when the connection has ended.
     pub(in crate::etcd) fn close_all(&mut self) {
-        self.open.values_mut().for_each(Stream::lose);
+        self.open.values_mut().for_each(Stream::mark_reset);
     }
 }
 
-/// The fields of a status, one after the other.
+/// The header fields of a gRPC status.
 fn fields(status: &Status) -> impl Iterator<Item = (&'static str, String)> {
     let message = (!status.message.is_empty()).then(|| ("grpc-message", status.escaped()));
     [("grpc-status", (status.code as u8).to_string())].into_iter().chain(message)

@@ -25,7 +25,7 @@ pub struct LeaseGrantResponse {
     pub error: String,
 }
 
-/// Revocation and keep-alive name a lease alike.
+/// The request of both LeaseRevoke and LeaseKeepAlive.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct LeaseIdRequest {
     #[prost(int64, tag = "1")]
@@ -112,7 +112,7 @@ pub struct MemberUpdateRequest {
     pub peer_urls: Vec<String>,
 }
 
-/// The answer to a list, a removal, an update and a promotion.
+/// The response to MemberList, MemberRemove, MemberUpdate and MemberPromote.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct MembersResponse {
     #[prost(message, optional, tag = "1")]
@@ -207,7 +207,7 @@ pub struct AlarmRequest {
     pub alarm: i32,
 }
 
-/// What an alarm is for: no space is left.
+/// The NOSPACE alarm type.
 pub const NO_SPACE: i32 = 1;
 
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -236,10 +236,10 @@ pub struct AuthStatusResponse {
     pub auth_revision: u64,
 }
 
-/// The answer of the general gRPC health service.
+/// The response of the standard gRPC health service.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct HealthResponse {
-    /// 1 is serving.
+    /// 1 means SERVING.
     #[prost(int32, tag = "1")]
     pub status: i32,
 }

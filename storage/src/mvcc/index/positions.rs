@@ -1,13 +1,13 @@
-//! A hash table of positions.
+//! An open-addressing hash table of slot positions, with linear probing.
 //!
-//! A cell is half a hash and a position; who looks for one goes from cell to cell until one is empty. So a lookup mostly reads
-//! one line of memory here, and the key of the position that it wants; and to grow takes no look at the keys.
+//! A cell holds 32 bits of hash and a position. A lookup usually reads one cache line plus the matching key, and
+//! resizing does not read keys.
 //!
-//! Invariants: the cells are a power of two, if any, and at most three quarters are in use; between a position's cell and the one
-//! that its hash says none is empty.
+//! Invariants: the number of cells is zero or a power of two, and the load factor is at most 3/4. There is no empty
+//! cell between an entry and its home cell.
 
 const EMPTY: u64 = u64::MAX;
-const FEWEST: usize = 8;
+const MIN_CELLS: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Positions {
@@ -16,15 +16,15 @@ pub(super) struct Positions {
 }
 
 impl Positions {
-    /// The position with this hash that `is_it`.
+    /// Finds the position with this hash for which `is_it` returns true.
     pub(super) fn find(&self, hash: u32, is_it: impl FnMut(u32) -> bool) -> Option<u32> {
         self.cell(hash, is_it).map(|cell| position(self.cells[cell]))
     }
 
-    /// Adds a position that is not there; any but the largest number.
+    /// Inserts a new position, which must not be `u32::MAX`.
     pub(super) fn insert(&mut self, hash: u32, at: u32) {
         if (self.used + 1) * 4 > self.cells.len() * 3 {
-            self.resize((self.cells.len() * 2).max(FEWEST));
+            self.resize((self.cells.len() * 2).max(MIN_CELLS));
         }
         self.used += 1;
         self.put(u64::from(hash) << 32 | u64::from(at));
@@ -35,7 +35,7 @@ impl Positions {
         self.used -= 1;
         let mut next = self.after(hole);
         while self.cells[next] != EMPTY {
-            // It moves back unless that is before where its search begins.
+            // Shift the entry back, unless that would move it before its home cell.
             let from = self.first(hash_of(self.cells[next]));
             if self.steps(from, next) >= self.steps(hole, next) {
                 self.cells[hole] = self.cells[next];
@@ -44,7 +44,7 @@ impl Positions {
             next = self.after(next);
         }
         self.cells[hole] = EMPTY;
-        if self.cells.len() > FEWEST && self.used * 8 < self.cells.len() {
+        if self.cells.len() > MIN_CELLS && self.used * 8 < self.cells.len() {
             self.resize(self.cells.len() / 2);
         }
     }
@@ -76,7 +76,7 @@ impl Positions {
         self.cells[cell] = content;
     }
 
-    /// To a power of two.
+    /// Resizes the table. `cells` must be a power of two.
     fn resize(&mut self, cells: usize) {
         let cells = vec![EMPTY; cells];
         let old = std::mem::replace(&mut self.cells, cells);
@@ -114,9 +114,9 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Few hashes, near both ends of the table, so that many meet.
+        /// Uses few distinct hashes, near both ends of the table, to cause many collisions.
         #[test]
-        fn it_has_what_was_put_in_and_not_taken_out(steps in prop::collection::vec((any::<bool>(), 0..40_u32), 0..400)) {
+        fn matches_model_under_inserts_and_removals(steps in prop::collection::vec((any::<bool>(), 0..40_u32), 0..400)) {
             let hash = |at: u32| (at % 7).wrapping_sub(3);
             let (mut positions, mut model) = (Positions::default(), HashSet::new());
             for (add, at) in steps {

@@ -1,4 +1,4 @@
-//! Flushes of the log: what is left to flush, and how long it takes.
+//! Flushes the log and tracks flush latency.
 
 use std::io;
 use std::sync::Arc;
@@ -11,54 +11,54 @@ use super::{LogFiles, lock};
 use crate::disk;
 use crate::log::Flush;
 
-/// Flushes that take this long or less, on average, and have few bytes are not worth another thread.
+/// Small flushes run inline if the average flush is at most this slow.
 const QUICK_FLUSH: Duration = Duration::from_millis(1);
 const QUICK_BYTES: u64 = 32 << 10;
 
-/// How long flushes take, for those who wait for them.
+/// Flush latency statistics.
 #[derive(Debug)]
-pub(super) struct Flushes {
-    /// When the one began that runs now.
+pub(super) struct FlushStats {
+    /// When the current flush started.
     began: Option<Instant>,
-    /// The slowest lately, and when it ended.
+    /// When the slowest recent flush ended, and its duration.
     slowest: Option<(Instant, Duration)>,
-    /// Over all, the newest counting an eighth.
+    /// An exponential moving average with weight 1/8.
     average: Duration,
 }
 
-impl Default for Flushes {
+impl Default for FlushStats {
     fn default() -> Self {
-        // A disk is slow until it has shown that it is quick.
+        // Assume a slow disk until it is measured.
         Self { began: None, slowest: None, average: QUICK_FLUSH * 2 }
     }
 }
 
-/// A slow flush is remembered for so long.
-const LATELY: Duration = Duration::from_secs(120);
+/// How long a slow flush is remembered.
+const SLOWEST_FLUSH_WINDOW: Duration = Duration::from_secs(120);
 
-impl Flushes {
+impl FlushStats {
     fn end(&mut self) {
         let Some(began) = self.began.take() else { return };
         let (now, took) = (Instant::now(), began.elapsed());
         self.average = (self.average * 7 + took) / 8;
-        if self.slowest.is_none_or(|(at, slowest)| took >= slowest || now - at > LATELY) {
+        if self.slowest.is_none_or(|(at, slowest)| took >= slowest || now - at > SLOWEST_FLUSH_WINDOW) {
             self.slowest = Some((now, took));
         }
     }
 }
 
 impl LogFiles {
-    /// Returns once a flush has failed.
+    /// Waits until a flush fails.
     pub(crate) async fn failed(&self) {
         self.syncs.failed().await;
     }
 
-    /// An error once a flush has failed.
+    /// Returns an error if any flush has failed.
     pub(in crate::raft) fn usable(&self) -> io::Result<()> {
         self.syncs.usable()
     }
 
-    /// What is left to flush. Once a flush has failed all do.
+    /// Starts a flush, if there is unsynced data. Fails if an earlier flush failed.
     pub(in crate::raft) fn begin_flush(&self) -> io::Result<Option<Flush>> {
         self.usable()?;
         let flush = self.log().flush();
@@ -75,7 +75,7 @@ impl LogFiles {
         Ok(())
     }
 
-    /// Something has gone wrong on the way of entries to disk and into the state.
+    /// Fails the log after an error while flushing or applying entries.
     pub(in crate::raft) fn fail(&self) {
         self.syncs.fail();
     }
@@ -85,17 +85,17 @@ impl LogFiles {
         lock(&self.flushes).average
     }
 
-    /// Whether flushes take no longer than to wake threads for them.
+    /// Whether flushes are about as fast as waking a thread.
     pub(in crate::raft) fn is_quick(&self) -> bool {
         !self.disk.is_instant() && self.flush_time() <= QUICK_FLUSH
     }
 
-    /// Whether a flush is not worth another thread: waking it, and being woken by it, takes about as long on a good disk.
+    /// Whether to run a flush inline. On a fast disk, handing it to a thread takes as long as the flush.
     pub(in crate::raft) fn is_small(&self, flush: &Flush) -> bool {
         self.is_quick() && flush.bytes() <= QUICK_BYTES
     }
 
-    /// Puts everything appended so far on disk. Once it has failed it fails for good.
+    /// Makes everything appended so far durable. A failure is permanent.
     pub(crate) async fn flush(&self) -> io::Result<()> {
         let Some(flush) = self.begin_flush()? else { return Ok(()) };
         let synced = if self.is_small(&flush) {
@@ -107,7 +107,7 @@ impl LogFiles {
         self.end_flush(&flush, synced)
     }
 
-    /// Records whom this member votes for. It takes as long as a flush, and counts as one.
+    /// Persists this member's vote. It counts as a flush in the latency statistics.
     pub(in crate::raft) async fn save_vote(self: &Arc<Self>, vote: Vote<u64>) -> io::Result<()> {
         let files = self.clone();
         let write = move || files.hard_state().update(|state| state.vote = Some(vote));
@@ -117,12 +117,12 @@ impl LogFiles {
         written
     }
 
-    /// How long the flush takes that runs now. The Raft core answers nothing before it ends.
+    /// How long the current flush has been running. The Raft core is blocked until it ends.
     pub(crate) fn flushing_for(&self) -> Option<Duration> {
         lock(&self.flushes).began.map(|began| began.elapsed())
     }
 
-    /// How long the slowest flush of late has taken, or the one that runs now.
+    /// The duration of the slowest recent flush, including one in progress.
     pub(crate) fn slowest_flush(&self) -> Duration {
         let flushes = lock(&self.flushes);
         let now = flushes.began.map_or(Duration::ZERO, |began| began.elapsed());

@@ -1,14 +1,14 @@
-//! Who leads, and how soon after the last one is gone.
+//! Leader election, failover time and leadership transfer.
 
 use std::time::Duration;
 
 use storage::{MemberError, StoreError, Timing};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::net::{Faults, Members, PATIENCE, all, put, put_until_acknowledged, value};
+use super::net::{Faults, Members, WAIT_TIMEOUT, all, put, put_until_acknowledged, value};
 
 #[tokio::test(start_paused = true)]
-async fn with_default_times_a_write_is_acknowledged_three_seconds_after_the_leader_died() {
+async fn fails_over_within_three_seconds_with_default_timing() {
     let members = Members::in_memory(3, Timing::default()).await;
     members.net.faults(Faults { delay: 4, ..Faults::default() });
     let leader = members.leader().await;
@@ -24,7 +24,7 @@ async fn with_default_times_a_write_is_acknowledged_three_seconds_after_the_lead
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_orderly_end_of_the_leader_keeps_nobody_waiting() {
+async fn graceful_leader_shutdown_causes_no_delay() {
     let members = Members::in_memory(3, Timing::default()).await;
     members.net.faults(Faults { delay: 4, ..Faults::default() });
     let leader = members.leader().await;
@@ -39,7 +39,7 @@ async fn an_orderly_end_of_the_leader_keeps_nobody_waiting() {
 }
 
 #[tokio::test]
-async fn any_member_may_be_killed_and_comes_back() {
+async fn any_member_recovers_after_being_killed() {
     let mut members = Members::of(3).await;
     for round in 0..2 {
         for id in 1..=3 {
@@ -48,7 +48,7 @@ async fn any_member_may_be_killed_and_comes_back() {
             put_until_acknowledged(&other, "key", &format!("{round}-{id}")).await;
             members.start(id).await;
             let back = members.store(id);
-            timeout(PATIENCE, back.read_barrier()).await.unwrap().unwrap();
+            timeout(WAIT_TIMEOUT, back.read_barrier()).await.unwrap().unwrap();
             assert_eq!(value(&back, "key"), Some(format!("{round}-{id}")));
         }
     }
@@ -56,7 +56,7 @@ async fn any_member_may_be_killed_and_comes_back() {
 }
 
 #[tokio::test]
-async fn all_may_be_killed_at_once_and_lose_nothing() {
+async fn no_write_is_lost_when_all_members_are_killed() {
     let mut members = Members::of(3).await;
     let mut last = 0;
     for round in 0..3 {
@@ -68,7 +68,7 @@ async fn all_may_be_killed_at_once_and_lose_nothing() {
             members.start(id).await;
         }
         for store in members.stores() {
-            let read = timeout(PATIENCE, store.read_barrier()).await.unwrap();
+            let read = timeout(WAIT_TIMEOUT, store.read_barrier()).await.unwrap();
             assert!(read.as_ref().is_ok_and(|read| *read >= last), "{read:?} {:#?}", members.statuses());
             assert!((0..30).all(|n| value(&store, &format!("k{round}-{n}")).is_some()));
         }
@@ -76,7 +76,7 @@ async fn all_may_be_killed_at_once_and_lose_nothing() {
 }
 
 #[tokio::test]
-async fn a_cut_off_leader_acknowledges_nothing_and_reads_nothing_stale() {
+async fn partitioned_leader_serves_no_writes_or_stale_reads() {
     let members = Members::of(3).await;
     let old = members.leader().await;
     put_until_acknowledged(&members.store(old), "key", "before").await;
@@ -89,19 +89,19 @@ async fn a_cut_off_leader_acknowledges_nothing_and_reads_nothing_stale() {
     assert!(matches!(read, Err(StoreError::NoLeader)), "{read:?}");
     members.net.heal();
     let back = members.store(old);
-    timeout(PATIENCE, async { while back.read_barrier().await.is_err() {} }).await.unwrap();
+    timeout(WAIT_TIMEOUT, async { while back.read_barrier().await.is_err() {} }).await.unwrap();
     assert_eq!(value(&back, "key").as_deref(), Some("after"));
     members.agree().await;
 }
 
 #[tokio::test]
-async fn a_member_that_was_cut_off_does_not_unseat_the_leader() {
+async fn rejoining_member_does_not_disrupt_the_leader() {
     let members = Members::of(3).await;
     let leader = members.leader().await;
     let cut_off = leader % 3 + 1;
     let term = members.store(leader).status().term;
     members.net.isolate(cut_off, &members.ids());
-    // Long enough that it would have stood for election several times.
+    // Wait for several election timeouts.
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(3) {
         put_until_acknowledged(&members.store(leader), "key", "value").await;
@@ -112,10 +112,10 @@ async fn a_member_that_was_cut_off_does_not_unseat_the_leader() {
 }
 
 #[tokio::test]
-async fn one_way_cuts_do_not_stop_the_others() {
+async fn one_way_partition_does_not_stop_the_cluster() {
     let members = Members::of(3).await;
     let leader = members.leader().await;
-    // It can no longer be heard, and hears the others.
+    // The leader can receive but not send.
     (1..=3).filter(|id| *id != leader).for_each(|id| members.net.cut_one_way(leader, id));
     put_until_acknowledged(&members.store(leader % 3 + 1), "key", "value").await;
     members.net.heal();
@@ -123,7 +123,7 @@ async fn one_way_cuts_do_not_stop_the_others() {
 }
 
 #[tokio::test]
-async fn leadership_is_handed_over_and_told() {
+async fn leadership_transfer_succeeds_and_is_reported() {
     let members = Members::of(3).await;
     let mut changes = members.store(1).leader_changes();
     let first = members.leader().await;
@@ -136,14 +136,14 @@ async fn leadership_is_handed_over_and_told() {
         leader = members.leader().await;
         assert_eq!(leader, heir);
     }
-    let seen = timeout(PATIENCE, async { while changes.next().await != Some(Some(leader)) {} });
+    let seen = timeout(WAIT_TIMEOUT, async { while changes.next().await != Some(Some(leader)) {} });
     seen.await.expect("the new leader is told");
     let unknown = members.store(1).transfer_leader(99).await;
     assert_eq!(unknown, Err(MemberError::NotFound(99)));
 }
 
 #[tokio::test]
-async fn leadership_is_handed_over_where_votes_take_their_time_to_reach_the_disk() {
+async fn leadership_transfer_succeeds_with_slow_disks() {
     for flush in [30, 120, 400] {
         let members = Members::in_memory(3, Timing::default()).await;
         let leader = members.leader().await;
@@ -157,9 +157,10 @@ async fn leadership_is_handed_over_where_votes_take_their_time_to_reach_the_disk
     }
 }
 
-/// With more than three voters the heir needs the votes of followers, who are loyal at first, and may have more than it has.
+/// With more than three voters the successor needs votes from followers, which at first honour the old leader's lease
+/// and may have longer logs.
 #[tokio::test(start_paused = true)]
-async fn leadership_is_handed_over_among_four_while_writes_are_under_way() {
+async fn leadership_transfer_among_four_voters_under_load() {
     let members = Members::in_memory(4, Timing::default()).await;
     (1..=4).for_each(|id| members.disk(id).set_slow(Duration::from_millis(20)));
     members.net.faults(Faults { delay: 30, ..Faults::default() });
@@ -179,7 +180,7 @@ async fn leadership_is_handed_over_among_four_while_writes_are_under_way() {
 }
 
 #[tokio::test]
-async fn a_lossy_network_that_repeats_and_delays_slows_down_and_breaks_nothing() {
+async fn tolerates_loss_duplication_and_delay() {
     let members = Members::of(3).await;
     members.net.faults(Faults { lose_request: 4, lose_answer: 4, repeat: 20, delay: 15 });
     let mut writers = Vec::new();
@@ -200,7 +201,7 @@ async fn a_lossy_network_that_repeats_and_delays_slows_down_and_breaks_nothing()
     }
     let mut acknowledged = Vec::new();
     for writer in writers {
-        acknowledged.extend(timeout(PATIENCE * 2, writer).await.unwrap().unwrap());
+        acknowledged.extend(timeout(WAIT_TIMEOUT * 2, writer).await.unwrap().unwrap());
     }
     members.net.faults(Faults::default());
     members.agree().await;

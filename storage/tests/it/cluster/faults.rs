@@ -1,14 +1,14 @@
-//! Members with slow and full disks, members that answer nonsense, and two that are one.
+//! Members with slow or full disks, invalid responses or a duplicated identity.
 
 use std::time::Duration;
 
 use storage::{Config, Exclusion, Store, StoreError, Timing};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::net::{Members, PATIENCE, put, put_until_acknowledged, value};
+use super::net::{Members, WAIT_TIMEOUT, put, put_until_acknowledged, value};
 
-/// What a member that cannot be spoken to costs: requests in three seconds, and whether the others go on.
-async fn asked_in_three_seconds(members: &Members, bad: u64) -> u64 {
+/// Counts the requests sent to a failing member in three seconds, and checks that the others keep working.
+async fn requests_in_three_seconds(members: &Members, bad: u64) -> u64 {
     let good = members.store(bad % 3 + 1);
     let before = members.net.asked(bad);
     let until = Instant::now() + Duration::from_secs(3);
@@ -21,25 +21,25 @@ async fn asked_in_three_seconds(members: &Members, bad: u64) -> u64 {
     members.net.asked(bad) - before
 }
 
-/// The Raft core itself would ask again at once, thousands of times in a second.
+/// Without back-off the Raft core would retry thousands of times per second.
 #[tokio::test]
-async fn a_member_whose_answers_are_lost_at_once_is_asked_a_few_times_in_a_second() {
+async fn backs_off_from_a_failing_member() {
     let members = Members::with(3, Timing::default()).await;
     let bad = members.leader().await % 3 + 1;
     members.net.answer_instead(bad, None);
-    let asked = asked_in_three_seconds(&members, bad).await;
+    let asked = requests_in_three_seconds(&members, bad).await;
     members.net.answer_instead(bad, Some(b"HTTP/1.1 400 Bad Request".as_slice().into()));
-    let garbage = asked_in_three_seconds(&members, bad).await;
+    let garbage = requests_in_three_seconds(&members, bad).await;
     println!("asked {asked} and {garbage} times in three seconds");
-    // Three a second by pauses, two of heartbeats, and the few quick ones at the start.
+    // Three retries and two heartbeats per second, plus the first fast retries.
     assert!(asked < 40 && garbage < 40, "asked {asked} and {garbage} times");
     members.net.answer_again(bad);
     members.agree().await;
 }
 
-/// A copy of a member's directory that is started, too: one of the two is turned away, and the cluster goes on.
+/// If a copy of a member's directory is also started, one of the two is rejected and the cluster keeps working.
 #[tokio::test]
-async fn of_two_members_with_one_identity_one_is_turned_away() {
+async fn rejects_one_of_two_members_with_the_same_identity() {
     let mut members = Members::of(3).await;
     let leader = members.leader().await;
     let doubled = leader % 3 + 1;
@@ -50,12 +50,12 @@ async fn of_two_members_with_one_identity_one_is_turned_away() {
     let copied = std::process::Command::new("cp").arg("-a").arg(members.dir(doubled)).arg(&dir).status().unwrap();
     assert!(copied.success());
     members.start(doubled).await;
-    // It has to speak: the others have to know it.
+    // It must send a request, so that the others record its session.
     put_until_acknowledged(&members.store(doubled), "known", "x").await;
     let transport = Some(members.wire(doubled));
     let config = Config { transport, timing: super::net::timing(), ..Config::new(&dir, doubled) };
     let twin = Store::open(config).await.unwrap();
-    assert_eq!(timeout(PATIENCE, twin.excluded()).await.unwrap(), Exclusion::Twin);
+    assert_eq!(timeout(WAIT_TIMEOUT, twin.excluded()).await.unwrap(), Exclusion::Twin);
     let refused = twin.txn(put("key", "twin")).await;
     assert!(matches!(refused, Err(StoreError::Excluded(Exclusion::Twin))), "{refused:?}");
     put_until_acknowledged(&members.store(doubled), "after", "x").await;
@@ -63,9 +63,9 @@ async fn of_two_members_with_one_identity_one_is_turned_away() {
     assert_eq!(value(&members.store(leader), "key"), None);
 }
 
-/// Who has a member's data, but not its certificate, has no say.
+/// A member's data is useless without its certificate.
 #[tokio::test]
-async fn a_member_with_another_ones_certificate_is_refused() {
+async fn rejects_member_with_another_members_certificate() {
     let mut members = Members::of(3).await;
     let leader = members.leader().await;
     let (claimed, own) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -73,7 +73,7 @@ async fn a_member_with_another_ones_certificate_is_refused() {
     members.certificates.insert(claimed, own);
     let stray = members.start(claimed).await;
     put_until_acknowledged(&members.store(leader), "before", "x").await;
-    // It hears of the leader, and so has somebody to ask.
+    // Wait until it knows the leader, so that it has somewhere to send requests.
     members.wait("the others are heard", |_| value(&stray, "before")).await;
     assert!(stray.txn(put("key", "stray")).await.is_err());
     assert_eq!(value(&members.store(leader), "key"), None);
@@ -83,7 +83,7 @@ async fn a_member_with_another_ones_certificate_is_refused() {
     put_until_acknowledged(&members.start(claimed).await, "key", "itself").await;
 }
 
-/// Fills a member's disk: also what it had taken in advance, by writing until it notices.
+/// Fills a member's disk, and writes until its preallocated space is used up too.
 async fn fill(members: &Members, id: u64) {
     members.disk(id).set_full(true);
     let store = members.store(id % 3 + 1);
@@ -93,16 +93,16 @@ async fn fill(members: &Members, id: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_without_space_has_another_one_lead() {
+async fn leader_with_full_disk_transfers_leadership() {
     let members = Members::in_memory(3, Timing::default()).await;
     let leader = members.leader().await;
     let full = members.store(leader);
     put_until_acknowledged(&full, "before", "x").await;
     fill(&members, leader).await;
-    // Through the one that is full, too: it passes on what it cannot write.
+    // Writes through the full member work too, because it forwards them.
     put_until_acknowledged(&full, "after", "y").await;
     assert_ne!(members.leader().await, leader);
-    // What it has it can tell, and what it lacks it can ask for space.
+    // It can still serve the data that it has.
     let read = full.range(&storage::RangeRequest::key("before")).unwrap();
     assert_eq!(read.kvs.len(), 1);
     members.disk(leader).set_full(false);
@@ -111,7 +111,7 @@ async fn a_leader_without_space_has_another_one_lead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_space_at_a_quorum_writes_are_refused_soon_and_resume_by_themselves() {
+async fn writes_fail_fast_while_quorum_is_full_and_then_resume() {
     let members = Members::in_memory(3, Timing::default()).await;
     let leader = members.leader().await;
     let store = members.store(leader);
@@ -119,7 +119,7 @@ async fn without_space_at_a_quorum_writes_are_refused_soon_and_resume_by_themsel
     for id in (1..=3).filter(|id| *id != leader) {
         fill(&members, id).await;
     }
-    let refused = timeout(PATIENCE, async {
+    let refused = timeout(WAIT_TIMEOUT, async {
         loop {
             if let Err(error @ StoreError::DiskFull { .. }) = store.txn(put("key", vec![b'x'; 60_000])).await {
                 return error;
@@ -132,10 +132,10 @@ async fn without_space_at_a_quorum_writes_are_refused_soon_and_resume_by_themsel
     let again = store.txn(put("key", "x")).await;
     assert!(matches!(again, Err(StoreError::DiskFull { .. })), "{again:?}");
     assert!(began.elapsed() < Duration::from_secs(1), "refused after {:?}", began.elapsed());
-    assert!(timeout(PATIENCE, store.read_barrier()).await.unwrap().is_ok(), "reads go on");
+    assert!(timeout(WAIT_TIMEOUT, store.read_barrier()).await.unwrap().is_ok(), "reads go on");
     (1..=3).for_each(|id| members.disk(id).set_full(false));
     let freed = Instant::now();
-    let resumed = timeout(PATIENCE, async {
+    let resumed = timeout(WAIT_TIMEOUT, async {
         while store.txn(put("key", "resumed")).await.is_err() {
             sleep(Duration::from_millis(10)).await;
         }
@@ -145,7 +145,7 @@ async fn without_space_at_a_quorum_writes_are_refused_soon_and_resume_by_themsel
     members.agree().await;
 }
 
-/// A memory card may take seconds for a flush.
+/// An SD card can take seconds to flush.
 #[tokio::test(start_paused = true)]
 async fn disks_that_flush_for_three_seconds_cause_no_elections() {
     let members = Members::in_memory(3, Timing::default()).await;
@@ -162,7 +162,7 @@ async fn disks_that_flush_for_three_seconds_cause_no_elections() {
         while Instant::now() < until {
             let through = members.store(written % 3 + 1);
             put_until_acknowledged(&through, "key", &written.to_string()).await;
-            timeout(PATIENCE, through.read_barrier()).await.unwrap().unwrap();
+            timeout(WAIT_TIMEOUT, through.read_barrier()).await.unwrap().unwrap();
             written += 1;
         }
         let now = members.store(leader).status();
@@ -185,7 +185,7 @@ async fn members_with_slow_disks_elect_a_leader() {
     assert!(killed.elapsed() < Duration::from_secs(30), "{:?}", killed.elapsed());
 }
 
-/// A leader whose disk never answers again is one that is gone.
+/// A leader whose disk hangs must be treated as failed.
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_disk_hangs_is_replaced() {
     let members = Members::in_memory(3, Timing::default()).await;

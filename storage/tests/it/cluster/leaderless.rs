@@ -1,4 +1,4 @@
-//! How soon a request that nobody can carry out is told so.
+//! How quickly requests fail when there is no reachable leader.
 
 use std::time::Duration;
 
@@ -6,18 +6,18 @@ use storage::{MemberId, StoreError, Timing};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::net::{Members, PATIENCE, put, put_until_acknowledged, timing};
+use super::net::{Members, WAIT_TIMEOUT, put, put_until_acknowledged, timing};
 
-/// More than the writer has on its way at a time, so that some wait behind others.
+/// More than the writer keeps in flight, so that some requests queue.
 const REQUESTS: usize = 200;
-/// For a machine that is busy with other things.
+/// A margin for busy machines.
 const SLACK: Duration = Duration::from_secs(2);
 
-fn impatient() -> Timing {
+fn short_timeouts() -> Timing {
     Timing { request: Duration::from_secs(4), ..timing() }
 }
 
-/// Sends a heap of requests through a member; returns how long the slowest took. None may be acknowledged.
+/// Sends many requests through a member and returns the longest latency. All of them must fail.
 async fn slowest(members: &Members, through: MemberId) -> Duration {
     let begun = Instant::now();
     let mut requests = JoinSet::new();
@@ -32,7 +32,7 @@ async fn slowest(members: &Members, through: MemberId) -> Duration {
             assert!(matches!(outcome, Err(StoreError::NoLeader | StoreError::Unknown)), "{outcome:?}");
         });
     }
-    while let Some(ended) = timeout(PATIENCE, requests.join_next()).await.expect("an outcome of each request") {
+    while let Some(ended) = timeout(WAIT_TIMEOUT, requests.join_next()).await.expect("an outcome of each request") {
         ended.unwrap();
     }
     begun.elapsed()
@@ -50,9 +50,9 @@ async fn fails_at_once(members: &Members, through: MemberId) {
 }
 
 #[tokio::test]
-async fn a_member_that_is_cut_off_says_so_in_time_to_all_who_wait_and_later_at_once() {
+async fn partitioned_member_times_out_requests_then_fails_fast() {
     for packets_are_lost in [false, true] {
-        let members = Members::with(3, impatient()).await;
+        let members = Members::with(3, short_timeouts()).await;
         let leader = members.leader().await;
         let follower = leader % 3 + 1;
         put_until_acknowledged(&members.store(follower), "key", "value").await;
@@ -60,17 +60,17 @@ async fn a_member_that_is_cut_off_says_so_in_time_to_all_who_wait_and_later_at_o
         members.net.isolate(follower, &members.ids());
         let took = slowest(&members, follower).await;
         println!("cut off, packets lost: {packets_are_lost}; the slowest of {REQUESTS} requests took {took:?}");
-        assert!(took < impatient().request + timing().heartbeat + SLACK, "{took:?}");
+        assert!(took < short_timeouts().request + timing().heartbeat + SLACK, "{took:?}");
         fails_at_once(&members, follower).await;
         members.net.heal();
         let back = async { while members.store(follower).txn(put("k", "v")).await.is_err() {} };
-        timeout(PATIENCE, back).await.expect("it writes again");
+        timeout(WAIT_TIMEOUT, back).await.expect("it writes again");
     }
 }
 
 #[tokio::test]
-async fn a_leader_without_a_quorum_says_so_in_time_to_all_who_wait_and_later_at_once() {
-    let members = Members::with(3, impatient()).await;
+async fn leader_without_quorum_times_out_requests_then_fails_fast() {
+    let members = Members::with(3, short_timeouts()).await;
     let leader = members.leader().await;
     members.net.lose_what_is_cut(true);
     for other in members.ids().into_iter().filter(|id| *id != leader) {
@@ -78,12 +78,12 @@ async fn a_leader_without_a_quorum_says_so_in_time_to_all_who_wait_and_later_at_
     }
     let took = slowest(&members, leader).await;
     println!("without a quorum the slowest of {REQUESTS} requests took {took:?}");
-    assert!(took < impatient().request + timing().heartbeat + SLACK, "{took:?}");
+    assert!(took < short_timeouts().request + timing().heartbeat + SLACK, "{took:?}");
     fails_at_once(&members, leader).await;
 }
 
 #[tokio::test]
-async fn with_default_times_no_request_waits_longer_than_etcds() {
+async fn default_request_timeout_is_no_longer_than_etcds() {
     let Timing { request, heartbeat, election, .. } = Timing::default();
     assert_eq!(request, Duration::from_secs(7));
     let members = Members::with(2, Timing::default()).await;
@@ -99,7 +99,7 @@ async fn with_default_times_no_request_waits_longer_than_etcds() {
     assert!(written.is_err() && matches!(read, Err(StoreError::NoLeader)), "{written:?} {read:?}");
     assert!(begun.elapsed() < request + heartbeat + SLACK, "{:?}", begun.elapsed());
     let begun = Instant::now();
-    let refused = timeout(PATIENCE, async {
+    let refused = timeout(WAIT_TIMEOUT, async {
         loop {
             let begun = Instant::now();
             match members.store(leader).txn(put("k", "v")).await {

@@ -1,4 +1,4 @@
-//! Members come and go while others write.
+//! Membership changes under write load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,9 +7,9 @@ use std::time::Duration;
 use storage::{ClusterId, Config, Exclusion, MemberError, OpenError, Role, Store, StoreError, Timing, force_one_voter};
 use tokio::time::{Instant, timeout};
 
-use super::net::{Members, PATIENCE, member, put, put_until_acknowledged, timing, value};
+use super::net::{Members, WAIT_TIMEOUT, member, put, put_until_acknowledged, timing, value};
 
-/// Writes through one member until told to stop; returns how many were acknowledged.
+/// Writes through one member until `stop` is set, and returns the number of acknowledged writes.
 fn load(store: Store, name: &'static str, stop: &Arc<AtomicBool>) -> tokio::task::JoinHandle<u64> {
     let stop = stop.clone();
     tokio::spawn(async move {
@@ -24,7 +24,7 @@ fn load(store: Store, name: &'static str, stop: &Arc<AtomicBool>) -> tokio::task
 }
 
 #[tokio::test]
-async fn one_grows_to_three_to_five_and_back_to_one_under_load() {
+async fn scales_from_one_to_five_members_and_back_under_load() {
     let mut members = Members::of(1).await;
     let stop = Arc::new(AtomicBool::new(false));
     let writer = load(members.store(1), "load", &stop);
@@ -35,33 +35,33 @@ async fn one_grows_to_three_to_five_and_back_to_one_under_load() {
     for id in [5, 4, 3, 2] {
         members.store(1).remove_member(id).await.unwrap();
         let gone = members.store(id);
-        let told = timeout(PATIENCE, gone.excluded()).await.expect("a removed member learns that it is");
+        let told = timeout(WAIT_TIMEOUT, gone.excluded()).await.expect("a removed member learns that it is");
         assert_eq!(told, Exclusion::Removed);
         let error = gone.txn(put("x", "y")).await.unwrap_err();
         assert!(matches!(error, StoreError::Excluded(Exclusion::Removed)), "{error}");
         members.kill(id);
     }
     stop.store(true, Ordering::Relaxed);
-    let written = timeout(PATIENCE, writer).await.unwrap().unwrap();
+    let written = timeout(WAIT_TIMEOUT, writer).await.unwrap().unwrap();
     assert_eq!(members.voters(1), [1]);
     let store = members.store(1);
     assert!(written > 0 && (0..written).all(|n| value(&store, &format!("load-{n}")).is_some()));
-    // One again: nothing is sent to anybody, and it serves alone after a restart.
+    // A single member again: it sends nothing, and serves alone after a restart.
     drop(store);
     members.kill(1);
     members.start(1).await.txn(put("alone", "yes")).await.unwrap();
 }
 
-/// Waits until a member knows that it is out, and says how long that took.
-async fn told(members: &Members, id: u64) -> Duration {
+/// Waits until a member learns that it was removed, and returns how long that took.
+async fn time_to_learn_of_removal(members: &Members, id: u64) -> Duration {
     let begun = Instant::now();
-    let told = timeout(PATIENCE, members.store(id).excluded()).await.expect("a removed member learns that it is");
+    let told = timeout(WAIT_TIMEOUT, members.store(id).excluded()).await.expect("a removed member learns that it is");
     assert_eq!(told, Exclusion::Removed);
     begun.elapsed()
 }
 
 #[tokio::test]
-async fn a_learner_that_is_removed_is_told_soon_connected_or_not() {
+async fn removed_learner_learns_of_its_removal() {
     let mut members = Members::with(1, Timing::default()).await;
     for id in [2, 3] {
         members.start(id).await;
@@ -69,23 +69,23 @@ async fn a_learner_that_is_removed_is_told_soon_connected_or_not() {
     }
     members.agree().await;
     members.store(1).remove_member(2).await.unwrap();
-    let connected = told(&members, 2).await;
+    let connected = time_to_learn_of_removal(&members, 2).await;
     members.net.isolate(3, &[1, 2]);
     members.store(1).remove_member(3).await.unwrap();
-    // It cannot know, and is not shut out by silence alone.
+    // While partitioned it cannot know, and silence alone must not exclude it.
     let silence = Instant::now();
     while silence.elapsed() < Timing::default().election.1 * 2 {
         put_until_acknowledged(&members.store(1), "key", "value").await;
     }
     assert_eq!(members.store(3).status().excluded, None);
     members.net.heal();
-    let cut_off = told(&members, 3).await;
+    let cut_off = time_to_learn_of_removal(&members, 3).await;
     println!("a learner was told after {connected:?}, one that had been cut off after {cut_off:?}");
     assert!(connected.max(cut_off) < Duration::from_secs(6));
 }
 
 #[tokio::test]
-async fn a_voter_that_is_removed_while_it_is_away_is_told_when_it_is_back() {
+async fn voter_removed_while_down_learns_of_it_on_return() {
     let mut members = Members::with(3, Timing::default()).await;
     let leader = members.leader().await;
     let (away, stopped) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -96,18 +96,19 @@ async fn a_voter_that_is_removed_while_it_is_away_is_told_when_it_is_back() {
     members.net.isolate(away, &members.ids());
     members.kill(stopped);
     for id in [away, stopped] {
-        let removed = timeout(PATIENCE, async { while members.store(leader).remove_member(id).await.is_err() {} });
+        let removed = timeout(WAIT_TIMEOUT, async { while members.store(leader).remove_member(id).await.is_err() {} });
         removed.await.unwrap();
     }
     members.net.heal();
     members.start(stopped).await;
-    let (one, other) = (told(&members, away).await, told(&members, stopped).await);
+    let (one, other) =
+        (time_to_learn_of_removal(&members, away).await, time_to_learn_of_removal(&members, stopped).await);
     println!("a voter that had been cut off was told after {one:?}, one that had been stopped after {other:?}");
     assert!(one + other < Duration::from_secs(6));
 }
 
-/// Writes, or reads, through a member until it refuses; returns how long the slowest answer took, and the refusal.
-async fn insist(store: Store, task: u64) -> (Duration, StoreError) {
+/// Writes or reads through a member until it rejects a request. Returns the longest latency and the error.
+async fn request_until_rejected(store: Store, task: u64) -> (Duration, StoreError) {
     let mut slowest = Duration::ZERO;
     for number in 0.. {
         let begun = Instant::now();
@@ -123,28 +124,29 @@ async fn insist(store: Store, task: u64) -> (Duration, StoreError) {
     unreachable!("it is refused in the end")
 }
 
-/// What is under way there waits for log entries that are not sent any more.
+/// Its pending requests wait for log entries that are no longer sent to it.
 #[tokio::test(start_paused = true)]
-async fn what_a_removed_voter_was_asked_is_answered_soon() {
+async fn pending_requests_on_removed_voter_fail_quickly() {
     for round in 0..5 {
         let members = Members::in_memory(3, Timing::default()).await;
-        // Requests that take no time would keep the clock from moving.
+        // Without a delay, the requests would keep the paused clock from advancing.
         members.net.faults(super::net::Faults { delay: 4, ..Default::default() });
         let leader = members.leader().await;
         let gone = leader % 3 + 1;
-        // So it gets the first half of the change. One that gets none of it asks after the time of an election.
+        // This way it receives the joint configuration. Otherwise it would check only after an election timeout.
         members.disk(gone % 3 + 1).set_slow(Duration::from_millis(50));
-        // The first is told without asking for anything.
-        let asking: Vec<_> =
-            (0..32 * u64::min(round, 1)).map(|task| tokio::spawn(insist(members.store(gone), task))).collect();
+        // The first one learns of it without any client request.
+        let asking: Vec<_> = (0..32 * u64::min(round, 1))
+            .map(|task| tokio::spawn(request_until_rejected(members.store(gone), task)))
+            .collect();
         for number in 0..20 {
             members.store(gone).txn(put(format!("warm-{number}"), "v")).await.unwrap();
         }
         members.store(leader).remove_member(gone).await.unwrap();
-        let told = told(&members, gone).await;
+        let told = time_to_learn_of_removal(&members, gone).await;
         let mut slowest = Duration::ZERO;
         for task in asking {
-            let (took, error) = timeout(PATIENCE, task).await.unwrap().unwrap();
+            let (took, error) = timeout(WAIT_TIMEOUT, task).await.unwrap().unwrap();
             assert!(matches!(error, StoreError::Excluded(Exclusion::Removed)), "{error}");
             slowest = slowest.max(took);
         }
@@ -154,7 +156,7 @@ async fn what_a_removed_voter_was_asked_is_answered_soon() {
 }
 
 #[tokio::test]
-async fn members_are_told_each_time_they_change() {
+async fn membership_changes_are_reported() {
     let mut members = Members::of(1).await;
     let store = members.store(1);
     let mut changes = store.member_changes();
@@ -163,10 +165,10 @@ async fn members_are_told_each_time_they_change() {
     let new = members.start(2).await;
     assert!(!new.is_sole_member(), "it knows of no member, itself not either");
     store.add_member(2, member(2)).await.unwrap();
-    assert_eq!(timeout(PATIENCE, changes.next()).await.unwrap(), Some(vec![1, 2]), "a learner is a member");
+    assert_eq!(timeout(WAIT_TIMEOUT, changes.next()).await.unwrap(), Some(vec![1, 2]), "a learner is a member");
     assert!(!store.is_sole_member());
     store.remove_member(2).await.unwrap();
-    assert_eq!(timeout(PATIENCE, changes.next()).await.unwrap(), Some(vec![1]));
+    assert_eq!(timeout(WAIT_TIMEOUT, changes.next()).await.unwrap(), Some(vec![1]));
     assert!(store.is_sole_member());
 }
 
@@ -175,15 +177,15 @@ async fn the_leader_can_be_removed_and_a_dead_member_replaced() {
     let mut members = Members::of(3).await;
     let leader = members.leader().await;
     members.store(leader).remove_member(leader).await.unwrap();
-    assert_eq!(timeout(PATIENCE, members.store(leader).excluded()).await.unwrap(), Exclusion::Removed);
+    assert_eq!(timeout(WAIT_TIMEOUT, members.store(leader).excluded()).await.unwrap(), Exclusion::Removed);
     members.forget(leader);
     members.join(4).await;
-    // One dies for good and is replaced.
+    // One member fails permanently and is replaced.
     let dead = members.ids().into_iter().find(|id| *id != 4).unwrap();
     members.forget(dead);
     put_until_acknowledged(&members.store(4), "key", "value").await;
     members.wait("removal of the dead member", |_| Some(())).await;
-    let removed = timeout(PATIENCE, async {
+    let removed = timeout(WAIT_TIMEOUT, async {
         loop {
             match members.store(4).remove_member(dead).await {
                 Ok(()) => return,
@@ -200,7 +202,7 @@ async fn the_leader_can_be_removed_and_a_dead_member_replaced() {
 }
 
 #[tokio::test]
-async fn clashes_are_refused_and_say_with_what() {
+async fn rejects_conflicting_changes_with_a_reason() {
     let mut members = Members::of(2).await;
     let store = members.store(2);
     let named = |name: &str| storage::Member { name: name.to_owned(), ..member(9) };
@@ -210,7 +212,7 @@ async fn clashes_are_refused_and_say_with_what() {
     assert_eq!(store.promote(9).await, Err(MemberError::NotFound(9)));
     assert_eq!(store.add_member(2, member(2)).await, Ok(()), "asking again is harmless");
     assert_eq!(store.promote(2).await, Ok(()));
-    // One of two cannot be removed while the other is away: nobody could agree to it.
+    // With two voters and one down, there is no quorum for a removal.
     let leader = members.leader().await;
     drop(store);
     members.kill(3 - leader);
@@ -228,7 +230,7 @@ async fn clashes_are_refused_and_say_with_what() {
 }
 
 #[tokio::test]
-async fn addresses_are_remembered_and_can_be_corrected() {
+async fn addresses_persist_and_can_be_updated() {
     let mut members = Members::of(3).await;
     let moved = storage::Member { addresses: vec!["10.9.9.9:6443".to_owned()], ..member(2) };
     members.store(3).update_member(2, moved.clone()).await.unwrap();
@@ -238,7 +240,7 @@ async fn addresses_are_remembered_and_can_be_corrected() {
         members.start(id).await;
     }
     for store in members.stores() {
-        timeout(PATIENCE, store.read_barrier()).await.unwrap().unwrap();
+        timeout(WAIT_TIMEOUT, store.read_barrier()).await.unwrap().unwrap();
         let known: Vec<_> = store.members().into_iter().map(|status| (status.id, status.member, status.role)).collect();
         let expected = [(1, member(1), Role::Voter), (2, moved.clone(), Role::Voter), (3, member(3), Role::Voter)];
         assert_eq!(known, expected);
@@ -246,7 +248,7 @@ async fn addresses_are_remembered_and_can_be_corrected() {
 }
 
 #[tokio::test]
-async fn a_member_knows_the_others_as_soon_as_it_is_open() {
+async fn membership_is_available_right_after_open() {
     let mut members = Members::of(3).await;
     for _ in 0..10 {
         members.kill(2);
@@ -268,7 +270,7 @@ async fn another_clusters_directory_and_messages_are_refused() {
     members.cluster = ClusterId { generation: 1, ..ours };
     let error = members.try_start(2).await.unwrap_err();
     assert!(matches!(error, OpenError::WrongGeneration { found: 0, expected: 1, .. }), "{error}");
-    // A member of one cluster that is wired to another by mistake is not taken in.
+    // A member that is connected to the wrong cluster is rejected.
     let mut dirs = Members::of(1).await;
     dirs.net = others.net.clone();
     dirs.cluster = ClusterId { id: 77, generation: 0 };
@@ -281,7 +283,7 @@ async fn another_clusters_directory_and_messages_are_refused() {
 }
 
 #[tokio::test]
-async fn a_survivor_becomes_a_cluster_of_its_own_and_the_others_are_told_to_join_again() {
+async fn reset_survivor_makes_old_members_rejoin() {
     let mut members = Members::with(3, Timing { request: Duration::from_secs(1), ..timing() }).await;
     put_until_acknowledged(&members.store(1), "key", "value").await;
     members.agree().await;
@@ -304,10 +306,10 @@ async fn a_survivor_becomes_a_cluster_of_its_own_and_the_others_are_told_to_join
     let survivor = members.start(3).await;
     assert_eq!(value(&survivor, "key").as_deref(), Some("value"));
     survivor.txn(put("alone", "yes")).await.unwrap();
-    // The others come back, speak to it, and learn that it has gone on without them.
+    // The others return, contact it and learn that the cluster was reset.
     members.cluster = first;
     let lost = members.start(2).await;
-    assert_eq!(timeout(PATIENCE, lost.excluded()).await.unwrap(), Exclusion::Forked { generation: 1 });
+    assert_eq!(timeout(WAIT_TIMEOUT, lost.excluded()).await.unwrap(), Exclusion::Forked { generation: 1 });
     assert!(matches!(lost.txn(put("k", "v")).await, Err(StoreError::Excluded(_))));
     drop(lost);
     members.kill(2);
@@ -325,9 +327,9 @@ async fn a_survivor_becomes_a_cluster_of_its_own_and_the_others_are_told_to_join
     assert_eq!(value(&members.store(2), "alone").as_deref(), Some("yes"));
 }
 
-/// On threads of its own, so that a cluster that stands still is noticed.
+/// Uses separate threads, so that a deadlock is detected.
 #[test]
-fn asking_how_the_cluster_is_never_holds_it_up() {
+fn status_queries_never_block_the_cluster() {
     let (done, ended) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
@@ -354,5 +356,5 @@ fn asking_how_the_cluster_is_never_holds_it_up() {
             done.send(()).unwrap();
         });
     });
-    ended.recv_timeout(PATIENCE).expect("the cluster stands still");
+    ended.recv_timeout(WAIT_TIMEOUT).expect("the cluster stands still");
 }

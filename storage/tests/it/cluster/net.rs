@@ -1,4 +1,4 @@
-//! The members of a test, and the network between them.
+//! The test cluster and its fault-injecting network.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,14 +13,14 @@ use storage::{
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// Longest wait for anything that must happen.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for any expected event.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where a request says what it is, and the kind that carries a part of a snapshot.
+/// The offset of the request type, and the type of a snapshot chunk.
 const KIND_AT: usize = 56;
 const SNAPSHOT_PART: u8 = 4;
 
-/// Quick, but not so quick that a busy machine makes elections by itself all the time.
+/// Short timeouts, but long enough to avoid constant elections on a busy machine.
 pub(crate) fn timing() -> Timing {
     Timing {
         heartbeat: Duration::from_millis(80),
@@ -31,13 +31,13 @@ pub(crate) fn timing() -> Timing {
     }
 }
 
-/// What happens to requests on their way, each in so many of a hundred cases.
+/// Network faults, as percentages of requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Faults {
     pub(crate) lose_request: u32,
     pub(crate) lose_answer: u32,
     pub(crate) repeat: u32,
-    /// Longest delay of a request and of an answer, in milliseconds.
+    /// The maximum delay of a request or a response, in milliseconds.
     pub(crate) delay: u64,
 }
 
@@ -45,20 +45,20 @@ pub(crate) struct Faults {
 pub(crate) struct Net {
     stores: Mutex<BTreeMap<MemberId, Store>>,
     cuts: Mutex<HashSet<(MemberId, MemberId)>>,
-    /// Requests over a link that is cut get no answer at all; else they are refused at once.
+    /// If set, requests over a cut link are dropped silently. Otherwise they fail immediately.
     cuts_swallow: AtomicBool,
     faults: Mutex<Faults>,
-    /// Who can no longer be reached once so many bytes of snapshots have been carried there.
+    /// A member that becomes unreachable after receiving this many snapshot bytes.
     carry_at_most: Mutex<Option<(MemberId, u64)>>,
     carried: Mutex<BTreeMap<MemberId, u64>>,
-    /// Who answers everything at once with this, or not at all.
+    /// Members that give a fixed response, or none, to every request.
     instead: Mutex<BTreeMap<MemberId, Option<Bytes>>>,
-    /// How often each member was asked something.
+    /// The number of requests sent to each member.
     asked: Mutex<BTreeMap<MemberId, u64>>,
 }
 
 #[derive(Debug)]
-struct Wire {
+struct TestTransport {
     net: Arc<Net>,
     from: MemberId,
     name: String,
@@ -83,7 +83,7 @@ impl Net {
         }
     }
 
-    async fn carry(&self, wire: &Wire, to: MemberId, request: Bytes) -> Result<Bytes, TransportError> {
+    async fn carry(&self, wire: &TestTransport, to: MemberId, request: Bytes) -> Result<Bytes, TransportError> {
         *self.asked.lock().unwrap().entry(to).or_default() += 1;
         if let Some(answer) = self.instead.lock().unwrap().get(&to).cloned() {
             return answer.ok_or(TransportError::Lost);
@@ -115,11 +115,11 @@ impl Net {
             let (store, peer, request) = (store.clone(), peer.clone(), request.clone());
             tokio::spawn(async move { store.handle(request, &peer).await });
         }
-        // It is carried out there even if the caller stops waiting.
+        // The peer handles the request even if the caller stops waiting.
         let answer = tokio::spawn(async move { store.handle(request, &peer).await });
         let answer = answer.await.map_err(|_| TransportError::Lost)?;
         self.delay().await;
-        // An answer needs a way back.
+        // The response needs the reverse link.
         if happens(faults.lose_answer) || self.target(to, wire.from).is_none() {
             return Err(TransportError::Lost);
         }
@@ -138,7 +138,7 @@ impl Net {
         others.iter().filter(|other| **other != one).for_each(|other| self.cut(one, *other));
     }
 
-    /// Whether who speaks over a link that is cut is left waiting.
+    /// Sets whether requests over a cut link are dropped silently.
     pub(crate) fn lose_what_is_cut(&self, lose: bool) {
         self.cuts_swallow.store(lose, Ordering::Relaxed);
     }
@@ -151,7 +151,7 @@ impl Net {
         *self.faults.lock().unwrap() = faults;
     }
 
-    /// Has a member answer everything at once with these bytes, or not at all.
+    /// Makes a member respond to every request with these bytes, or not at all.
     pub(crate) fn answer_instead(&self, by: MemberId, answer: Option<Bytes>) {
         self.instead.lock().unwrap().insert(by, answer);
     }
@@ -160,7 +160,7 @@ impl Net {
         self.instead.lock().unwrap().remove(&by);
     }
 
-    /// How often a member was asked something.
+    /// The number of requests sent to a member.
     pub(crate) fn asked(&self, who: MemberId) -> u64 {
         self.asked.lock().unwrap().get(&who).copied().unwrap_or(0)
     }
@@ -175,7 +175,7 @@ impl Net {
     }
 }
 
-impl Transport for Wire {
+impl Transport for TestTransport {
     fn call<'a>(&'a self, id: MemberId, _to: &'a Member, request: Bytes, _limit: Duration) -> Answer<'a> {
         Box::pin(async move { self.net.carry(self, id, request).await })
     }
@@ -188,9 +188,9 @@ pub(crate) struct Members {
     pub(crate) cluster: ClusterId,
     timing: Timing,
     small: bool,
-    /// In memory instead of in the directories.
+    /// If set, in-memory disks are used instead of the directories.
     disks: Option<BTreeMap<MemberId, MemoryDisk>>,
-    /// Members with another one's certificate.
+    /// Members that present another member's certificate.
     pub(crate) certificates: BTreeMap<MemberId, MemberId>,
 }
 
@@ -203,12 +203,12 @@ pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Txn {
 }
 
 impl Members {
-    /// A cluster of so many voters, with ids from 1 on.
+    /// A cluster of `voters` voters, with IDs starting at 1.
     pub(crate) async fn of(voters: u64) -> Self {
         Self::with(voters, timing()).await
     }
 
-    /// One voter whose files are small, so that snapshots are made after little.
+    /// A single voter with small log files, so that it takes snapshots early.
     pub(crate) async fn with_small_files(timing: Timing) -> Self {
         Self::begin(1, timing, true, None).await
     }
@@ -217,7 +217,7 @@ impl Members {
         Self::begin(voters, timing, false, None).await
     }
 
-    /// Voters whose disks are in memory, and do what the test wants.
+    /// A cluster on in-memory disks with fault injection.
     pub(crate) async fn in_memory(voters: u64, timing: Timing) -> Self {
         Self::begin(voters, timing, true, Some(BTreeMap::new())).await
     }
@@ -262,22 +262,22 @@ impl Members {
         config
     }
 
-    /// A member's way to the others.
+    /// A member's transport.
     pub(crate) fn wire(&self, id: MemberId) -> Arc<dyn Transport> {
         let name = member(self.certificates.get(&id).copied().unwrap_or(id)).name;
-        Arc::new(Wire { net: self.net.clone(), from: id, name })
+        Arc::new(TestTransport { net: self.net.clone(), from: id, name })
     }
 
-    /// Starts a member: anew, or with what it has.
+    /// Starts a new member, or restarts one with its data.
     pub(crate) async fn start(&mut self, id: MemberId) -> Store {
         self.try_start(id).await.unwrap()
     }
 
     pub(crate) async fn try_start(&mut self, id: MemberId) -> Result<Store, OpenError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let store = loop {
             match Store::open(self.config(id)).await {
-                // One that was killed lets its directory go a little later.
+                // A killed member releases its directory lock a little later.
                 Err(OpenError::Locked { .. }) if Instant::now() < deadline => tokio::task::yield_now().await,
                 opened => break opened?,
             }
@@ -286,7 +286,7 @@ impl Members {
         Ok(store)
     }
 
-    /// Has a new member join, and makes it a voter.
+    /// Adds a new member and promotes it to voter.
     pub(crate) async fn join(&mut self, id: MemberId) {
         self.start(id).await;
         let some = self.stores().into_iter().find(|store| store.node_id() != id).unwrap();
@@ -328,9 +328,9 @@ impl Members {
         .await
     }
 
-    /// Waits until something can be had from the members; says how they stand if it never can.
+    /// Waits until `get` returns a value. On timeout, panics with the members' status.
     pub(crate) async fn wait<T>(&self, what: &str, mut get: impl FnMut(&Self) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             if let Some(got) = get(self) {
                 return got;
@@ -349,7 +349,7 @@ impl Members {
         members.iter().filter(|member| member.role == Role::Voter).map(|member| member.id).collect()
     }
 
-    /// Waits until all running members have applied the same and hold the same.
+    /// Waits until all running members have the same applied state.
     pub(crate) async fn agree(&self) {
         self.wait("the same state everywhere", |members| {
             let stores = members.stores();
@@ -362,7 +362,7 @@ impl Members {
     }
 }
 
-/// Everything that a member holds.
+/// All keys and values of a member.
 pub(crate) fn all(store: &Store) -> Vec<storage::KeyValue> {
     store.range(&RangeRequest { end: Some(Bytes::new()), ..RangeRequest::default() }).unwrap().kvs
 }
@@ -373,7 +373,7 @@ pub(crate) fn value(store: &Store, key: &str) -> Option<String> {
     Some(String::from_utf8(found.value.to_vec()).unwrap())
 }
 
-/// Writes until it is acknowledged; only for writes that may happen twice.
+/// Retries a write until it is acknowledged. Only for idempotent writes.
 pub(crate) async fn put_until_acknowledged(store: &Store, key: &str, value: &str) -> u64 {
     let insist = async {
         loop {
@@ -383,5 +383,5 @@ pub(crate) async fn put_until_acknowledged(store: &Store, key: &str, value: &str
             }
         }
     };
-    timeout(PATIENCE, insist).await.expect("a write is acknowledged in the end")
+    timeout(WAIT_TIMEOUT, insist).await.expect("a write is acknowledged in the end")
 }

@@ -1,16 +1,16 @@
-//! Members that are far behind get a snapshot, and watches survive it or say what they missed.
+//! Lagging members receive a snapshot, and their watches either continue or report the gap.
 
 use storage::{Op, Store, Txn, WatchError, WatchRequest};
 use tokio::time::timeout;
 
-use super::net::{Faults, Members, PATIENCE, all, put, put_until_acknowledged, timing, value};
+use super::net::{Faults, Members, WAIT_TIMEOUT, all, put, put_until_acknowledged, timing, value};
 
 /// Noise that does not compress.
 fn noise(seed: u32, length: u32) -> Vec<u8> {
     (0..length).flat_map(|n| (n.wrapping_mul(2_654_435_761) ^ seed.wrapping_mul(40_503)).to_le_bytes()).collect()
 }
 
-/// Writes so much that the log before it is gone, on some members at least.
+/// Writes enough that at least some members purge their earlier log.
 async fn outgrow_the_log(store: &Store, rounds: u32) {
     for n in 0..rounds {
         store.txn(put(format!("k{}", n % 5), noise(n, 2000))).await.unwrap();
@@ -28,7 +28,7 @@ fn segments(members: &Members, id: u64) -> (u64, u64) {
     (firsts.iter().copied().min().unwrap_or(0), firsts.iter().copied().max().unwrap_or(0))
 }
 
-/// Writes until none of these members has anything of the log that there is now: whoever is behind needs a snapshot.
+/// Writes until these members have purged the current log, so that a lagging member needs a snapshot.
 async fn outgrow_all_logs(members: &Members, store: &Store, ids: &[u64]) {
     let newest = ids.iter().map(|id| segments(members, *id).1).max().unwrap();
     let outgrown = async {
@@ -36,7 +36,7 @@ async fn outgrow_all_logs(members: &Members, store: &Store, ids: &[u64]) {
             outgrow_the_log(store, 10).await;
         }
     };
-    timeout(PATIENCE, outgrown).await.expect("logs are purged");
+    timeout(WAIT_TIMEOUT, outgrown).await.expect("logs are purged");
 }
 
 async fn small(voters: u64) -> Members {
@@ -48,7 +48,7 @@ async fn small(voters: u64) -> Members {
 }
 
 #[tokio::test]
-async fn one_that_was_away_for_long_gets_a_snapshot() {
+async fn lagging_member_receives_a_snapshot() {
     let mut members = small(3).await;
     put_until_acknowledged(&members.store(1), "old", "value").await;
     members.kill(3);
@@ -59,15 +59,15 @@ async fn one_that_was_away_for_long_gets_a_snapshot() {
     assert_eq!(value(&members.store(3), "old").as_deref(), Some("value"));
     assert!(members.dir(3).join("snapshots").read_dir().unwrap().count() > 0);
     assert!(members.net.carried(3) > before, "no snapshot was sent");
-    // And it has it for good.
+    // The snapshot survives a restart.
     members.kill(3);
     members.start(3).await;
     members.agree().await;
 }
 
-/// What is sent is what the leader has in memory, when its file is not what was written.
+/// If its snapshot file is corrupt, the leader writes a new one from memory.
 #[tokio::test]
-async fn a_snapshot_that_was_damaged_since_is_not_sent() {
+async fn corrupt_snapshot_is_not_sent() {
     let mut members = small(1).await;
     outgrow_all_logs(&members, &members.store(1), &[1]).await;
     let snapshots = members.dir(1).join("snapshots");
@@ -83,7 +83,7 @@ async fn a_snapshot_that_was_damaged_since_is_not_sent() {
 }
 
 #[tokio::test]
-async fn one_that_joins_late_gets_a_snapshot_and_votes() {
+async fn late_joiner_receives_a_snapshot_and_votes() {
     let mut members = small(1).await;
     outgrow_the_log(&members.store(1), 150).await;
     members.join(2).await;
@@ -95,9 +95,9 @@ async fn one_that_joins_late_gets_a_snapshot_and_votes() {
 }
 
 #[tokio::test]
-async fn a_cut_transfer_is_taken_up_where_it_ended() {
+async fn interrupted_snapshot_transfer_resumes() {
     let mut members = small(1).await;
-    // Over and over, so that the log is longer than the versions of all, and a snapshot takes its place.
+    // Overwrite the keys repeatedly, so that the log outgrows the data and is replaced by a snapshot.
     for n in (0..5).flat_map(|_| 0..20) {
         members.store(1).txn(put(format!("large{n}"), noise(n, 150_000))).await.unwrap();
     }
@@ -108,7 +108,7 @@ async fn a_cut_transfer_is_taken_up_where_it_ended() {
         })
         .await;
     let (mut last, mut polls) = (0, 0);
-    // Another snapshot, made meanwhile, would be sent from its beginning.
+    // A newer snapshot would restart the transfer from the beginning.
     let no_newer = |members: &Members| {
         let newest = newest_snapshot(members)?;
         polls = if newest == last { polls + 1 } else { 0 };
@@ -127,7 +127,7 @@ async fn a_cut_transfer_is_taken_up_where_it_ended() {
         parts.map(|file| file.metadata().unwrap().len()).max().filter(|length| *length >= 4 << 20)
     };
     let before = members.wait("a part of the snapshot", |_| received()).await;
-    // The receiver is even started anew meanwhile.
+    // It resumes even if the receiver restarts.
     members.kill(2);
     members.start(2).await;
     let (carried, whole) = (net.carried(2), newest_snapshot(&members).unwrap());
@@ -146,7 +146,7 @@ fn newest_snapshot(members: &Members) -> Option<u64> {
 }
 
 #[tokio::test]
-async fn watches_go_on_across_a_snapshot_or_say_that_they_cannot() {
+async fn watches_continue_across_snapshot_or_report_compaction() {
     let members = small(3).await;
     let cut_off = members.leader().await % 3 + 1;
     let others: Vec<_> = members.ids().into_iter().filter(|id| *id != cut_off).collect();
@@ -163,11 +163,11 @@ async fn watches_go_on_across_a_snapshot_or_say_that_they_cannot() {
     members.net.heal();
     let mut seen = Vec::new();
     while seen.len() < 3 {
-        let batch = timeout(PATIENCE, watcher.next()).await.unwrap().unwrap();
+        let batch = timeout(WAIT_TIMEOUT, watcher.next()).await.unwrap().unwrap();
         seen.extend(batch.events.into_iter().map(|event| String::from_utf8(event.kv.value.to_vec()).unwrap()));
     }
     assert_eq!(seen, ["1", "2", "3"], "nothing is missed, repeated or out of order");
-    // Now with a compaction beyond what it has seen.
+    // Repeat with a compaction past the watcher's revision.
     members.agree().await;
     members.net.isolate(cut_off, &members.ids());
     for n in 4..=6 {
@@ -176,7 +176,7 @@ async fn watches_go_on_across_a_snapshot_or_say_that_they_cannot() {
     writer.compact(writer.revision()).await.unwrap();
     outgrow_all_logs(&members, &writer, &others).await;
     members.net.heal();
-    let error = timeout(PATIENCE, async {
+    let error = timeout(WAIT_TIMEOUT, async {
         loop {
             match watcher.next().await {
                 Ok(batch) => assert!(batch.events.is_empty(), "{batch:?}"),
@@ -189,7 +189,7 @@ async fn watches_go_on_across_a_snapshot_or_say_that_they_cannot() {
 }
 
 #[tokio::test]
-async fn snapshots_arrive_over_a_bad_network_while_others_write() {
+async fn snapshot_transfer_works_on_lossy_network_under_load() {
     let mut members = small(3).await;
     members.kill(3);
     outgrow_the_log(&members.store(1), 120).await;

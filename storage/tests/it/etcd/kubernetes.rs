@@ -1,6 +1,5 @@
-//! What an upstream kube-apiserver (1.36) sends, form by form: its writes are transactions that compare one revision, its
-//! lists are ranges in pages at one revision, its caches are watches that want previous values and progress, and one of
-//! the servers compacts every few minutes.
+//! The request patterns of upstream kube-apiserver (1.36): transactions that compare one revision, paginated ranges at
+//! one revision, watches with previous values and progress notifications, and periodic compaction by one server.
 
 use std::time::Duration;
 
@@ -49,7 +48,7 @@ async fn attempt(server: &Server, txn: &wire::TxnRequest) -> (bool, i64, Option<
 }
 
 #[tokio::test]
-async fn writes_are_optimistic_and_a_loser_is_told_what_is_there() {
+async fn conflicting_write_returns_current_value() {
     let server = server().await;
     let key = "/registry/configmaps/default/a";
     assert_eq!(attempt(&server, &write(key, 0, "one", 0)).await, (true, 2, None));
@@ -60,7 +59,7 @@ async fn writes_are_optimistic_and_a_loser_is_told_what_is_there() {
     assert_eq!(attempt(&server, &remove(key, 3)).await, (true, 4, None));
     assert_eq!(attempt(&server, &remove(key, 3)).await, (false, 4, None));
     assert_eq!(attempt(&server, &write(key, 3, "gone", 0)).await, (false, 4, None));
-    // Without a wish to know what is there.
+    // Without a failure branch.
     let silent = wire::TxnRequest { failure: Vec::new(), ..write(key, 9, "x", 0) };
     let response = server.txn(&silent).await.unwrap();
     assert_eq!((response.succeeded, response.responses.len()), (false, 0));
@@ -69,7 +68,7 @@ async fn writes_are_optimistic_and_a_loser_is_told_what_is_there() {
 }
 
 #[tokio::test]
-async fn lists_go_on_at_the_revision_of_their_first_page() {
+async fn pagination_continues_at_first_pages_revision() {
     let server = server().await;
     for n in 0..10 {
         server.put(&format!("/registry/pods/ns/p{n}"), "pod").await;
@@ -88,13 +87,13 @@ async fn lists_go_on_at_the_revision_of_their_first_page() {
         from.push(0);
         page = server.get(&wire::RangeRequest { key: from, limit: 4, revision, ..all.clone() }).await;
         keys.extend(page.kvs.iter().map(|kv| kv.key.clone()));
-        // etcd counts from the key that was asked for; what is left is computed from it.
+        // etcd counts from the requested key. The remaining item count is computed from that.
         assert_eq!(usize::try_from(page.count).unwrap(), 10 - (keys.len() - page.kvs.len()));
         assert_eq!(page.header.unwrap().revision, revision + 2);
     }
     assert_eq!(keys.len(), 10);
     assert!(keys.contains(&"/registry/pods/ns/p7".into()) && !keys.contains(&"/registry/pods/ns/p55".into()));
-    // A server that starts takes names alone, and counts objects for its metrics.
+    // A starting server lists keys only, and counts objects for its metrics.
     let names = server.get(&wire::RangeRequest { keys_only: true, ..all.clone() }).await;
     assert!(names.kvs.len() == 10 && names.kvs.iter().all(|kv| kv.value.is_empty() && kv.mod_revision > 0));
     let counted = server.get(&wire::RangeRequest { count_only: true, ..all.clone() }).await;
@@ -107,7 +106,7 @@ async fn lists_go_on_at_the_revision_of_their_first_page() {
 }
 
 #[tokio::test]
-async fn caches_are_fed_by_watches_with_previous_values_and_asked_how_far_they_are() {
+async fn watch_cache_gets_previous_values_and_progress() {
     let server = server().await;
     let first = server.put("/registry/pods/ns/a", "1").await;
     let watch = |key: &str| {
@@ -135,10 +134,10 @@ async fn caches_are_fed_by_watches_with_previous_values_and_asked_how_far_they_a
     attempt(&server, &remove("/registry/pods/ns/a", first + 1)).await;
     let gone = stream.next().await;
     let event = &gone.events[0];
-    // A deletion is told with the value that went, at the revision of the deletion.
+    // A delete event has the previous value and the revision of the deletion.
     assert_eq!((event.kind, &event.prev_kv.as_ref().unwrap().value[..]), (1, &b"2"[..]));
     assert_eq!(event.kv.as_ref().unwrap().mod_revision, first + 2);
-    // Writes beside it: the caches are as far, though they have seen nothing.
+    // Writes to other keys advance the reported progress.
     let newest = server.put("/registry/events/x", "y").await;
     stream.ask(wire::WatchAsk::Progress(wire::Empty {}));
     let progress = stream.next().await;
@@ -146,7 +145,7 @@ async fn caches_are_fed_by_watches_with_previous_values_and_asked_how_far_they_a
 }
 
 #[tokio::test]
-async fn a_watch_that_asked_is_told_how_far_it_is_from_time_to_time() {
+async fn watch_gets_periodic_progress_notifications() {
     let config = Config { progress_every: Duration::from_millis(20), ..Config::default() };
     let server = server_with(config).await;
     let mut silent = server.watch(everything(0)).await;
@@ -154,13 +153,13 @@ async fn a_watch_that_asked_is_told_how_far_it_is_from_time_to_time() {
     let mut stream = server.watch(wire::WatchCreateRequest { progress_notify: true, ..everything(0) }).await;
     assert!(stream.next().await.created);
     let revision = server.put("k", "v").await;
-    // It may have been told of progress before that.
+    // Skip earlier progress notifications.
     while stream.next().await.events.is_empty() {}
     for _ in 0..3 {
         let told = stream.next().await;
         assert_eq!((told.watch_id, told.events.len(), told.header.unwrap().revision), (0, 0, revision));
     }
-    // One that did not ask hears of changes alone.
+    // A watch without `progress_notify` gets only changes.
     assert_eq!(silent.next().await.events.len(), 1);
     server.put("k", "w").await;
     assert_eq!(silent.next().await.events.len(), 1);
@@ -182,7 +181,7 @@ fn compaction(seen: i64, revision: i64) -> wire::TxnRequest {
 }
 
 #[tokio::test]
-async fn of_two_servers_one_compacts_and_both_go_on_from_there() {
+async fn only_one_of_two_servers_compacts() {
     let server = server().await;
     let mut last = 0;
     for n in 0..20 {
@@ -202,7 +201,7 @@ async fn of_two_servers_one_compacts_and_both_go_on_from_there() {
     assert_eq!(server.get(&page(last)).await.kvs[0].value, "19");
     let late = server.client.call::<wire::RangeResponse>("KV/Range", &page(last - 1)).await;
     assert_eq!(refused(late), compacted);
-    // A cache that was behind is told so, and where to begin.
+    // A lagging watch cache gets the compaction revision.
     let mut stream = server.watch(everything(last - 5)).await;
     assert!(stream.next().await.created);
     let ended = stream.next().await;
@@ -211,7 +210,7 @@ async fn of_two_servers_one_compacts_and_both_go_on_from_there() {
 }
 
 #[tokio::test]
-async fn events_go_with_the_lease_that_they_share() {
+async fn events_are_deleted_with_their_shared_lease() {
     let server = server().await;
     let grant = wire::LeaseGrantRequest { ttl: 4, id: 0 };
     let granted: wire::LeaseGrantResponse = server.client.call("Lease/LeaseGrant", &grant).await.unwrap();
@@ -231,13 +230,13 @@ async fn events_go_with_the_lease_that_they_share() {
 }
 
 #[tokio::test]
-async fn the_version_says_that_progress_may_be_asked_for_and_the_size_is_told() {
+async fn status_reports_progress_capable_version_and_size() {
     let server = server().await;
     server.put("k", &"v".repeat(10_000)).await;
     let client = server.client.requiring_leader();
     let status: wire::StatusResponse = client.call("Maintenance/Status", &wire::Empty {}).await.unwrap();
     let version: Vec<u32> = status.version.split('.').map(|part| part.parse().unwrap()).collect();
-    // The first of 3.5 whose progress is right.
+    // 3.5.13 is the first 3.5 release with correct progress notifications.
     assert!(version >= vec![3, 5, 13], "{version:?}");
     assert!(status.db_size >= status.db_size_in_use && status.db_size_in_use >= 10_000, "{status:?}");
     let health: Result<wire::RangeResponse, CallError> = client.call("KV/Range", &range("health")).await;

@@ -1,5 +1,5 @@
-//! Snapshots in a bucket: uploaded, listed, pruned, restored from, by the schedule and by hand; and what is said when the
-//! bucket does not want them.
+//! Snapshots in S3: upload, list, prune and restore, both scheduled and manual, and the errors when the bucket rejects
+//! them.
 #![expect(clippy::panic, reason = "a test that cannot go on fails")]
 
 use nix::sys::signal::Signal;
@@ -13,14 +13,14 @@ use std::process::Command;
 use std::time::Duration;
 
 const NEEDS: &[Need] = &[Need::Root, Need::Kubectl, Need::Program("ip"), Need::Program("nsenter")];
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const FOLDER: &str = "lab/one";
 
 fn ok(command: &mut Command) -> String {
     check(command, None).unwrap_or_else(|error| panic!("{error:#}"))
 }
 
-/// A configuration file with the bucket: keys have no place among arguments.
+/// Writes the bucket settings to a config file, to keep the keys off the command line.
 fn configure(server: &Server, bucket: &Bucket, secret: &str) -> String {
     let path = server.folder.join("config.yaml");
     let text = format!(
@@ -49,8 +49,8 @@ fn names(entries: &[Value], place: &str) -> Vec<String> {
 }
 
 #[test]
-fn snapshots_go_to_the_bucket_and_come_back_to_a_box_that_has_none() {
-    let name = "snapshots_go_to_the_bucket_and_come_back_to_a_box_that_has_none";
+fn snapshot_is_uploaded_and_restored_on_a_machine_without_a_copy() {
+    let name = "snapshot_is_uploaded_and_restored_on_a_machine_without_a_copy";
     if !need::met(name, NEEDS) {
         return;
     }
@@ -95,7 +95,7 @@ fn snapshots_go_to_the_bucket_and_come_back_to_a_box_that_has_none() {
     cluster.api_answers();
     cluster.kubectl(|kubectl| kubectl.ok(&["get", "configmap", "kept"]));
 
-    // By its name alone, and once more: it is of the same cluster still.
+    // Restore again, by name only. The snapshot still belongs to the same cluster.
     cluster.server.stop(Signal::SIGTERM);
     let mut again = cluster.server.rk(&["snapshot", "--node-name=server", "--config", &config, "--data-dir"]);
     ok(again.arg(&new).args(["restore", &here[0]]));
@@ -104,8 +104,8 @@ fn snapshots_go_to_the_bucket_and_come_back_to_a_box_that_has_none() {
 }
 
 #[test]
-fn the_schedule_fills_the_bucket_and_says_so_when_it_cannot() {
-    let name = "the_schedule_fills_the_bucket_and_says_so_when_it_cannot";
+fn scheduled_snapshots_are_uploaded_and_failures_reported() {
+    let name = "scheduled_snapshots_are_uploaded_and_failures_reported";
     if !need::met(name, NEEDS) {
         return;
     }
@@ -117,15 +117,15 @@ fn the_schedule_fills_the_bucket_and_says_so_when_it_cannot() {
     cluster.server.start();
     cluster.api_answers();
     let log = cluster.server.folder.join("rk.log");
-    let complaint = rk_tests::until("the refusal is logged", SOON, || {
+    let complaint = rk_tests::until("the refusal is logged", TIMEOUT, || {
         let text = std::fs::read_to_string(&log).unwrap_or_default();
-        let line = text.lines().find(|line| line.contains("did not get into the bucket")).map(str::to_owned);
+        let line = text.lines().find(|line| line.contains("the upload to S3 failed")).map(str::to_owned);
         line.ok_or(text)
     });
-    assert!(complaint.contains("SignatureDoesNotMatch") && complaint.contains("is kept here"), "{complaint}");
+    assert!(complaint.contains("SignatureDoesNotMatch") && complaint.contains("was saved locally"), "{complaint}");
     let refused = output(&mut snapshot(&cluster.server, &wrong, &["save"]), None).expect("run rk");
     let told = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && told.contains("but not in the bucket"), "{told}");
+    assert!(!refused.status.success() && told.contains("but the upload to S3 failed"), "{told}");
     let entries: Vec<Value> =
         serde_json::from_str(&ok(&mut cluster.server.snapshot(&["ls", "-o=json"]))).expect("JSON");
     assert!(!entries.is_empty(), "what could not be uploaded is kept");
@@ -137,7 +137,7 @@ fn the_schedule_fills_the_bucket_and_says_so_when_it_cannot() {
     let mut last = None;
     for number in 0..2 {
         cluster.kubectl(|kubectl| kubectl.ok(&["create", "configmap", &format!("change-{number}")]));
-        let next = rk_tests::until("the newest one alone is in the bucket", SOON, || {
+        let next = rk_tests::until("the newest one alone is in the bucket", TIMEOUT, || {
             let there = names(&list(&cluster.server, &config), "s3://");
             if there.len() == 1 && Some(&there[0]) != last.as_ref() {
                 Ok(there[0].clone())

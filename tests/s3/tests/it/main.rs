@@ -2,4 +2,4 @@
 #![forbid(unsafe_code)]
 
 mod bucket;
-mod services;
+mod s3_variants;

@@ -1,6 +1,6 @@
-//! What the uninstall that `install.sh` writes leaves: nothing of rk's, and all that is not.
+//! The uninstall script that `install.sh` writes removes all of rk's files and nothing else.
 
-use super::{NEEDS, Place, script_at};
+use super::{InstallEnv, NEEDS, script_at};
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, check, output};
 use rk_tests::{Host, Network, beside_others, until};
@@ -16,7 +16,7 @@ fn uninstall_removes_nothing_through_a_mount_or_link() {
     if !need::met("uninstall_removes_nothing_through_a_mount_or_link", &needs) {
         return;
     }
-    let place = Place::fake();
+    let place = InstallEnv::fake();
     let (state, log) = (place.path("run").display().to_string(), place.path("log").display().to_string());
     let data = format!("server --data-dir={}", place.path("data").display());
     place.install(&[("RK_STATE_DIR", &state), ("RK_LOG_DIR", &log)], &data);
@@ -25,7 +25,7 @@ fn uninstall_removes_nothing_through_a_mount_or_link() {
         fs::create_dir_all(folder).expect("make a folder");
     }
     fs::write(theirs.join("file"), "precious").expect("write a file");
-    // What a pod's hostPath volume looks like when the pod was not ended. The mount goes with its namespace.
+    // Simulates the hostPath mount of a pod that is still running. The mount disappears with its namespace.
     let uninstall = |kill_all: &str| {
         script_at(&place.path("bin/rk"), kill_all);
         let mut command = Command::new("unshare");
@@ -50,11 +50,11 @@ fn uninstall_removes_nothing_through_a_mount_or_link() {
 }
 
 #[test]
-fn folders_are_found_however_they_were_said() {
-    if !need::met("folders_are_found_however_they_were_said", NEEDS) {
+fn directories_are_found_however_they_are_configured() {
+    if !need::met("directories_are_found_however_they_are_configured", NEEDS) {
         return;
     }
-    let place = Place::fake();
+    let place = InstallEnv::fake();
     fs::create_dir(place.path("config/config.yaml.d")).expect("make a folder");
     for (name, text) in [
         ("config.yaml", "data-dir: /first\nstate-dir: /state # here\n"),
@@ -79,7 +79,7 @@ fn uninstall_leaves_nothing() {
     let _turn = beside_others();
     let mut network = Network::new();
     let host = network.host();
-    let place = Place::fake();
+    let place = InstallEnv::fake();
     let cgroup = place.folder.path().file_name().expect("a folder has a name").to_string_lossy().into_owned();
     let before = traces(&host, place.folder.path(), &cgroup);
     check(Command::new("install").arg(rk_tests::rk()).arg(place.path("bin/rk")), None).expect("copy rk");
@@ -115,14 +115,14 @@ fn uninstall_leaves_nothing() {
     fs::remove_file(place.path("rk.log")).expect("remove the test's own log");
     check(&mut host.command(place.path("bin/rk-uninstall.sh")), None).unwrap_or_else(|error| panic!("{error:#}"));
     let mut after = traces(&host, place.folder.path(), &cgroup);
-    // The folder for configuration is rk's own in any case.
+    // The configuration directory always belongs to rk.
     fs::create_dir_all(place.path("config")).expect("make the folder again");
     after.insert(format!("file {}", place.path("config").display()));
     let left: Vec<_> = after.difference(&before).collect();
     assert!(left.is_empty(), "uninstall left {left:#?}");
 }
 
-/// Ends what is left when the test fails half-way; after an uninstall it finds nothing.
+/// Cleans up if the test fails before the uninstall.
 struct Cleaner<'a> {
     host: &'a Host,
     data: &'a Path,
@@ -143,8 +143,8 @@ impl Drop for Cleaner<'_> {
     }
 }
 
-/// The command that the unit's ExecStart is, with the variables of its EnvironmentFile.
-fn service(host: &Host, place: &Place) -> Command {
+/// The unit's ExecStart command, with the variables of its EnvironmentFile.
+fn service(host: &Host, place: &InstallEnv) -> Command {
     let unit = place.read("systemd/rk.service");
     let start = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).expect("the unit starts something");
     let mut command = host.command("sh");
@@ -153,14 +153,15 @@ fn service(host: &Host, place: &Place) -> Command {
     command
 }
 
-/// Whatever rk might leave: files below `folder`, its mounts, processes, cgroups; links, routes, nftables tables of `host`.
+/// Everything that rk might leave behind: files under `folder`, mounts, processes and cgroups, and the links, routes
+/// and nftables tables of `host`.
 fn traces(host: &Host, folder: &Path, cgroup: &str) -> BTreeSet<String> {
     let mut traces = BTreeSet::new();
     walk(folder, &mut |path| traces.extend([format!("file {}", path.display())]));
     let top = folder.display().to_string();
     let mounts = fs::read_to_string("/proc/self/mountinfo").expect("read the mounts");
     traces.extend(mounts.lines().filter(|line| line.contains(&top)).map(|line| format!("mount {line}")));
-    // Version 2 has one tree, version 1 a tree for each controller.
+    // cgroup v2 has one hierarchy, and v1 has one per controller.
     let top_cgroups = fs::read_dir("/sys/fs/cgroup").expect("list the cgroups").flatten().map(|entry| entry.path());
     for tree in
         top_cgroups.chain([PathBuf::from("/sys/fs/cgroup")]).map(|tree| tree.join(cgroup)).filter(|tree| tree.is_dir())
@@ -179,7 +180,7 @@ fn traces(host: &Host, folder: &Path, cgroup: &str) -> BTreeSet<String> {
         let mut words = command.split(' ');
         let mut command = host.command(words.next().expect("a program"));
         let listed = check(command.args(words), None).unwrap_or_else(|error| panic!("{error:#}"));
-        // Of a link the name is enough: its counters and states change.
+        // Compare only a link's name, because its counters and state change.
         let short = |line: &str| {
             if kind == "link" { line.split(": ").nth(1).unwrap_or(line).to_owned() } else { line.to_owned() }
         };

@@ -1,5 +1,5 @@
-//! What requests and answers hold, as JSON: for policies that ask for objects, and for the name of what was made. Whatever form it
-//! was sent in is read back; what cannot be read is left out. Pure.
+//! Decodes request and response bodies to JSON, for audit levels that log objects and to find the name of a created
+//! object. Bodies that cannot be decoded are omitted. No I/O.
 
 use std::io::Read;
 
@@ -13,18 +13,18 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::event::ResponseStatus;
-use crate::plain::wire;
+use crate::support::wire;
 
-/// Larger documents are left out, and the event says so. The longest body of a request is larger.
-pub(super) const LARGEST: usize = 1 << 20;
+/// Larger bodies are omitted, and the event is marked as truncated. The request body limit is higher.
+pub(super) const MAX_BODY_BYTES: usize = 1 << 20;
 
-/// How errors begin, and whatever else is answered with a status: no object does.
-const STATUS: &[u8] = br#"{"kind":"Status""#;
+/// The prefix of an encoded Status response. No other object starts with it.
+const STATUS_PREFIX: &[u8] = br#"{"kind":"Status""#;
 
-/// As much of an object as says its name.
+/// The part of an object that holds its name.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Named {
+struct NamedObject {
     metadata: Metadata,
 }
 
@@ -34,11 +34,11 @@ struct Metadata {
     name: String,
 }
 
-/// The document that these bytes are.
+/// Decodes a body according to its Content-Type and Content-Encoding.
 pub(super) fn document(headers: &HeaderMap, bytes: &Bytes) -> Option<Value> {
-    let bytes = &plain(headers, bytes)?;
+    let bytes = &decompressed(headers, bytes)?;
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
-    if bytes.is_empty() || bytes.len() > LARGEST {
+    if bytes.is_empty() || bytes.len() > MAX_BODY_BYTES {
         None
     } else if kind.contains("protobuf") {
         wire::from_protobuf(bytes).ok()
@@ -49,8 +49,8 @@ pub(super) fn document(headers: &HeaderMap, bytes: &Bytes) -> Option<Value> {
     }
 }
 
-/// The bytes as they were before they were compressed.
-pub(super) fn plain(headers: &HeaderMap, bytes: &Bytes) -> Option<Bytes> {
+/// Decompresses the body if it is gzip-encoded.
+pub(super) fn decompressed(headers: &HeaderMap, bytes: &Bytes) -> Option<Bytes> {
     match headers.get(CONTENT_ENCODING) {
         Some(coding) if coding == "gzip" => inflate(bytes),
         _ => Some(bytes.clone()),
@@ -59,28 +59,28 @@ pub(super) fn plain(headers: &HeaderMap, bytes: &Bytes) -> Option<Bytes> {
 
 fn inflate(bytes: &Bytes) -> Option<Bytes> {
     let mut out = Vec::new();
-    let most = LARGEST as u64 + 1;
-    flate2::read::GzDecoder::new(bytes.as_ref()).take(most).read_to_end(&mut out).ok()?;
+    let limit = MAX_BODY_BYTES as u64 + 1;
+    flate2::read::GzDecoder::new(bytes.as_ref()).take(limit).read_to_end(&mut out).ok()?;
     Some(out.into())
 }
 
-/// The name of the object in an answer; no tree is made of it where that can be avoided.
+/// The name of the object in a response. Avoids building a JSON tree where possible.
 pub(super) fn name(headers: &HeaderMap, bytes: &Bytes) -> String {
     let plain = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
     let named = if plain && !headers.contains_key(CONTENT_ENCODING) {
         serde_json::from_slice(bytes).ok()
     } else {
-        document(headers, bytes).and_then(|object| Named::deserialize(object).ok())
+        document(headers, bytes).and_then(|object| NamedObject::deserialize(object).ok())
     };
     named.unwrap_or_default().metadata.name
 }
 
-/// What an answer says of the outcome, if it is about that.
+/// Parses the response if it is a Status.
 pub(super) fn status(bytes: &Bytes) -> Option<ResponseStatus> {
-    bytes.starts_with(STATUS).then(|| serde_json::from_slice(bytes).ok()).flatten()
+    bytes.starts_with(STATUS_PREFIX).then(|| serde_json::from_slice(bytes).ok()).flatten()
 }
 
-/// Who changed which field, which is long and seldom wanted: of an object, a list's items, and a table's rows.
+/// Removes `managedFields`, which is long and rarely useful, from an object, list items or table rows.
 pub(super) fn without_managed_fields(mut document: Value) -> Value {
     let strip = |object: &mut Value| {
         if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -102,14 +102,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::plain::body::Body;
+    use crate::support::body::Body;
 
     fn headers(kind: &str) -> HeaderMap {
         HeaderMap::from_iter([(CONTENT_TYPE, kind.parse().unwrap())])
     }
 
     #[test]
-    fn a_document_is_read_from_any_form() {
+    fn decodes_every_content_type() {
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "namespace": "b"}});
         let json = Bytes::from(object.to_string());
         let mut packed = headers("application/json");
@@ -126,12 +126,12 @@ mod tests {
             assert_eq!(name(&headers, &bytes), "a");
         }
         assert!(document(&headers("text/plain"), &Bytes::from("no")).is_none());
-        let long = Bytes::from(format!("\"{}\"", "x".repeat(LARGEST)));
+        let long = Bytes::from(format!("\"{}\"", "x".repeat(MAX_BODY_BYTES)));
         assert!(document(&headers("application/json"), &long).is_none());
     }
 
     #[test]
-    fn a_status_is_known_by_how_it_begins() {
+    fn recognizes_status_by_prefix() {
         let refused = Status::not_found(Qualified::new("apps", "deployments"), "web");
         let read = status(&refused.to_json().into()).unwrap();
         assert_eq!((read.code, read.details.unwrap()["name"].as_str()), (404, Some("web")));
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn managed_fields_go_wherever_they_are() {
+    fn removes_managed_fields_from_objects_lists_and_tables() {
         let one = json!({"metadata": {"name": "a", "managedFields": [1]}});
         assert_eq!(without_managed_fields(one.clone()), json!({"metadata": {"name": "a"}}));
         let many = json!({"metadata": {}, "items": [one.clone()], "rows": [{"object": one}]});

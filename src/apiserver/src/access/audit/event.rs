@@ -1,4 +1,4 @@
-//! The line that is written: upstream's `audit.k8s.io/v1` Event. Borrows all it says; see `trail` for when. Pure.
+//! Upstream's `audit.k8s.io/v1` Event, with borrowed fields. `trail` decides when one is written. No I/O.
 
 use std::{borrow::Cow, collections::BTreeMap, net::IpAddr};
 
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Value, value::RawValue};
 
 use super::policy::{Level, Stage};
-use crate::plain::{path::ResourcePath, user::User};
+use crate::support::{path::ResourcePath, user::User};
 
-/// Most characters of a text that a client chooses at will: as upstream has it for user agents.
-const LONGEST: usize = 1024;
+/// Maximum length of client-controlled text. Upstream uses the same limit for user agents.
+const MAX_TEXT_CHARS: usize = 1024;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -66,7 +66,7 @@ pub(super) struct UserInfo<'e> {
 }
 
 impl<'e> UserInfo<'e> {
-    pub(super) fn of(user: &'e User) -> UserInfo<'e> {
+    pub(super) fn from_user(user: &'e User) -> UserInfo<'e> {
         let extra = Some(&user.extra).filter(|extra| !extra.is_empty());
         UserInfo { username: &user.name, uid: &user.uid, groups: &user.groups, extra }
     }
@@ -90,20 +90,20 @@ pub(super) struct ObjectReference<'e> {
 }
 
 impl<'e> ObjectReference<'e> {
-    /// `made`: the name of what a request on a collection has made.
-    pub(super) fn of(at: &'e ResourcePath<'e>, made: &'e str) -> ObjectReference<'e> {
+    /// `created_name` is the name of the object that a request to a collection created.
+    pub(super) fn new(at: &'e ResourcePath<'e>, created_name: &'e str) -> ObjectReference<'e> {
         ObjectReference {
-            resource: cut(at.resource),
-            namespace: cut(at.scope()),
-            name: cut(if at.name.is_empty() { made } else { &at.name }),
-            api_group: cut(at.group()),
-            api_version: cut(at.version()),
-            subresource: cut(at.subresource),
+            resource: truncate(at.resource),
+            namespace: truncate(at.scope()),
+            name: truncate(if at.name.is_empty() { created_name } else { &at.name }),
+            api_group: truncate(at.group()),
+            api_version: truncate(at.version()),
+            subresource: truncate(at.subresource),
         }
     }
 }
 
-/// The outcome, without kind and version, and with metadata that is always empty: so upstream has it.
+/// The response Status. As upstream, it has no kind or apiVersion, and its metadata is always empty.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ResponseStatus {
@@ -124,36 +124,36 @@ pub(super) struct ResponseStatus {
 pub(super) struct Empty {}
 
 impl ResponseStatus {
-    /// Without the length of what it repeats of the request.
-    pub(super) fn cut(mut self) -> ResponseStatus {
-        self.message = cut(&self.message).into_owned();
-        self.details.iter_mut().for_each(cut_texts);
+    /// Truncates the strings, which may echo client input.
+    pub(super) fn truncated(mut self) -> ResponseStatus {
+        self.message = truncate(&self.message).into_owned();
+        self.details.iter_mut().for_each(truncate_strings);
         self
     }
 }
 
-fn cut_texts(value: &mut Value) {
+fn truncate_strings(value: &mut Value) {
     match value {
-        Value::String(text) => *text = cut(text).into_owned(),
-        Value::Array(items) => items.iter_mut().for_each(cut_texts),
-        Value::Object(members) => members.values_mut().for_each(cut_texts),
+        Value::String(text) => *text = truncate(text).into_owned(),
+        Value::Array(items) => items.iter_mut().for_each(truncate_strings),
+        Value::Object(members) => members.values_mut().for_each(truncate_strings),
         _ => {}
     }
 }
 
-/// As much of a text as is written.
-pub(super) fn cut(text: &str) -> Cow<'_, str> {
-    if text.len() <= LONGEST {
+/// Truncates text to `MAX_TEXT_CHARS`.
+pub(super) fn truncate(text: &str) -> Cow<'_, str> {
+    if text.len() <= MAX_TEXT_CHARS {
         return Cow::Borrowed(text);
     }
-    match text.char_indices().nth(LONGEST) {
+    match text.char_indices().nth(MAX_TEXT_CHARS) {
         Some((end, _)) => Cow::Owned(format!("{}...TRUNCATED", &text[..end])),
         None => Cow::Borrowed(text),
     }
 }
 
-/// Path and query, without what opens a door: the values of parameters that are tokens. Some clients that cannot set a header
-/// send theirs so, and proxied programs have tokens of their own.
+/// The path and query, with the values of token parameters redacted. Some clients cannot set headers and send their
+/// token this way, and proxied applications have their own tokens.
 pub(super) fn uri(uri: &Uri) -> Cow<'_, str> {
     let Some(query) = uri.query() else { return Cow::Borrowed(uri.path()) };
     let hidden = |pair: &str| {
@@ -168,10 +168,10 @@ pub(super) fn uri(uri: &Uri) -> Cow<'_, str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plain::path::{Target, parse};
+    use crate::support::path::{Target, parse};
 
     #[test]
-    fn an_event_is_written_as_upstream_writes_it() {
+    fn serializes_event_like_upstream() {
         let path = "/apis/apps/v1/namespaces/default/deployments/web/scale";
         let Target::Resource(at) = parse(path) else { panic!("no resource") };
         let jane = User::new("jane", ["dev"]);
@@ -185,11 +185,11 @@ mod tests {
             stage: Stage::ResponseComplete,
             request_uri: path,
             verb: "get",
-            user: UserInfo::of(&jane),
+            user: UserInfo::from_user(&jane),
             impersonated_user: None,
             source_ips: &["10.0.0.1".parse().unwrap()],
             user_agent: "kubectl",
-            object_ref: Some(ObjectReference::of(&at, "")),
+            object_ref: Some(ObjectReference::new(&at, "")),
             response_status: Some(&ResponseStatus { code: 200, ..ResponseStatus::default() }),
             request_object: None,
             response_object: None,
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_in_addresses_are_hidden() {
+    fn redacts_tokens_in_query() {
         let shown = |text: &str| uri(&text.parse().unwrap()).into_owned();
         assert_eq!(shown("/a?watch=1&access_token=abc&x"), "/a?watch=1&access_token=REDACTED&x");
         assert_eq!(shown("/a?Token=abc&t%6Fken=b"), "/a?Token=REDACTED&t%6Fken=REDACTED");
@@ -219,8 +219,8 @@ mod tests {
     }
 
     #[test]
-    fn long_texts_are_cut() {
-        assert_eq!(cut("kubectl/1"), "kubectl/1");
-        assert_eq!(cut(&"ü".repeat(2000)), format!("{}...TRUNCATED", "ü".repeat(1024)));
+    fn truncates_long_text() {
+        assert_eq!(truncate("kubectl/1"), "kubectl/1");
+        assert_eq!(truncate(&"ü".repeat(2000)), format!("{}...TRUNCATED", "ü".repeat(1024)));
     }
 }

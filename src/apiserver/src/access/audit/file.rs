@@ -1,9 +1,10 @@
-//! The log file: whole lines, one owner, bounded by size, number and age. The full file gets the moment as a part of its name, as
-//! upstream has it: `audit-2026-01-02T03-04-05.678.log`. Nothing is flushed: what was written outlives this process, not the machine's
-//! power. Used by one task at a time; blocks.
+//! The audit log file, rotated by size and pruned by count and age. It contains only whole lines and only its owner can
+//! read it. As upstream, a rotated file has a timestamp in its name: `audit-2026-01-02T03-04-05.678.log`. There is no
+//! fsync, so written events survive a process crash but not a power loss. Used by one task at a time; blocks.
 //!
-//! Somebody else, such as logrotate, may move, remove or empty the file at any moment. Then a new one is begun, and what went into
-//! the old one in that very moment is written again: a line may be there twice, none is lost. Files of others stay as they are.
+//! Another program, such as logrotate, may move, remove or truncate the file at any time. A new file is then opened,
+//! and the write that raced with the change is repeated: a line may be duplicated, but none is lost. Unrelated files
+//! are never touched.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions},
@@ -15,27 +16,27 @@ use std::{
 
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 
-const MOMENT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
+const TIMESTAMP_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
-/// A log file, and how much of it is kept.
+/// An audit log file and its rotation settings.
 #[derive(Debug, Clone)]
 pub struct AuditFile {
-    /// The file that is written; the full ones lie beside it.
+    /// The active file. Rotated files are in the same directory.
     pub path: PathBuf,
-    /// Bytes at which a file is full.
+    /// Size in bytes at which the file is rotated.
     pub size: u64,
-    /// Full files that are kept; 0 for all.
+    /// Number of rotated files to keep; 0 keeps all.
     pub backups: usize,
-    /// How long full files are kept.
+    /// How long rotated files are kept.
     pub age: Option<Duration>,
 }
 
 pub(super) struct LogFile {
     settings: AuditFile,
-    open: Option<Open>,
+    open: Option<OpenFile>,
 }
 
-struct Open {
+struct OpenFile {
     file: File,
     size: u64,
     inode: (u64, u64),
@@ -46,17 +47,17 @@ impl LogFile {
         LogFile { settings, open: None }
     }
 
-    /// Writes whole lines. When it fails, `lines` is what was not written.
+    /// Writes whole lines. On failure, `lines` holds the unwritten rest.
     pub(super) fn write(&mut self, lines: &mut &[u8], now: Timestamp) -> io::Result<()> {
         while !lines.is_empty() {
-            let most = self.settings.size;
+            let max_size = self.settings.size;
             let mut open = match self.open.take().and_then(|open| open.still_at(&self.settings.path)) {
                 Some(open) => open,
-                None => self.begin(now)?,
+                None => self.open_file(now)?,
             };
-            let piece = fitting(lines, most.saturating_sub(open.size), open.size == 0);
+            let piece = fitting_len(lines, max_size.saturating_sub(open.size), open.size == 0);
             if piece == 0 {
-                self.put_aside(&open, now)?;
+                self.rotate(&open, now)?;
                 continue;
             }
             open.append(&lines[..piece], &self.settings.path)?;
@@ -68,15 +69,16 @@ impl LogFile {
         Ok(())
     }
 
-    /// Gives the full file its name, unless somebody else was quicker.
-    fn put_aside(&self, full: &Open, now: Timestamp) -> io::Result<()> {
+    /// Renames the full file to its backup name, unless another program has already moved it.
+    fn rotate(&self, full: &OpenFile, now: Timestamp) -> io::Result<()> {
         let (path, backup) = (&self.settings.path, self.settings.next_backup(now));
         match fs::rename(path, &backup) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             renamed => renamed?,
         }
         if !full.is_at(&backup) {
-            // A new file had come in its place, which is somebody's. A link, unlike a rename, takes the place of nothing.
+            // We renamed a file that another program had put there. Restore it with a link, which, unlike a rename,
+            // never overwrites.
             if fs::hard_link(&backup, path).is_ok() {
                 fs::remove_file(&backup)?;
             }
@@ -84,32 +86,33 @@ impl LogFile {
         Ok(())
     }
 
-    /// Opens the file, new or not, and removes what is no longer kept.
-    fn begin(&self, now: Timestamp) -> io::Result<Open> {
+    /// Opens or creates the file and removes expired backups.
+    fn open_file(&self, now: Timestamp) -> io::Result<OpenFile> {
         let path = &self.settings.path;
-        if let Some(folder) = path.parent() {
-            DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        if let Some(dir) = path.parent() {
+            DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         }
         let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
-        let about = file.metadata()?;
-        let mut open = Open { size: about.len(), inode: (about.dev(), about.ino()), file: file.try_clone()? };
+        let metadata = file.metadata()?;
+        let mut open =
+            OpenFile { size: metadata.len(), inode: (metadata.dev(), metadata.ino()), file: file.try_clone()? };
         if open.size > 0 {
             let mut last = [0];
             file.seek(SeekFrom::End(-1))?;
             file.read_exact(&mut last)?;
             if last != *b"\n" {
-                // The power went while it was written.
+                // The last line is incomplete, probably because of a power loss.
                 open.append(b"\n", path)?;
             }
         }
-        self.settings.tidy(now)?;
+        self.settings.prune_backups(now)?;
         Ok(open)
     }
 }
 
-impl Open {
-    /// The file as it is now, if it still has that name: somebody may have removed it, moved it away or emptied it.
-    fn still_at(mut self, path: &Path) -> Option<Open> {
+impl OpenFile {
+    /// Refreshes the size. Returns `None` if another program has removed or moved the file.
+    fn still_at(mut self, path: &Path) -> Option<OpenFile> {
         self.size = self.size_at(path)?;
         Some(self)
     }
@@ -119,26 +122,27 @@ impl Open {
     }
 
     fn size_at(&self, path: &Path) -> Option<u64> {
-        let about = fs::metadata(path).ok()?;
-        ((about.dev(), about.ino()) == self.inode).then_some(about.len())
+        let metadata = fs::metadata(path).ok()?;
+        ((metadata.dev(), metadata.ino()) == self.inode).then_some(metadata.len())
     }
 
     fn append(&mut self, lines: &[u8], path: &Path) -> io::Result<()> {
         let mut written = 0;
         while written < lines.len() {
             match self.file.write(&lines[written..]) {
-                Ok(0) => return Err(self.without(written, path, io::ErrorKind::WriteZero.into())),
+                Ok(0) => return Err(self.roll_back(written, path, io::ErrorKind::WriteZero.into())),
                 Ok(more) => written += more,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(self.without(written, path, error)),
+                Err(error) => return Err(self.roll_back(written, path, error)),
             }
         }
         self.size += lines.len() as u64;
         Ok(())
     }
 
-    /// Takes half lines back, if nobody else has touched the file; if not even this is possible, the next opening ends the line.
-    fn without(&self, written: usize, path: &Path, error: io::Error) -> io::Error {
+    /// Rolls back a partial write if no other program has touched the file. If that fails too, the next open terminates
+    /// the line.
+    fn roll_back(&self, written: usize, path: &Path, error: io::Error) -> io::Error {
         if written > 0 && self.size_at(path) == Some(self.size + written as u64) {
             drop(self.file.set_len(self.size));
         }
@@ -146,24 +150,25 @@ impl Open {
     }
 }
 
-/// How much of the lines goes into a file with so much room. A new file takes one line, however long.
-fn fitting(lines: &[u8], room: u64, new: bool) -> usize {
-    let room = usize::try_from(room).unwrap_or(usize::MAX).min(lines.len());
+/// The length of the whole lines that fit into the remaining space. A new file always accepts one line, however long.
+fn fitting_len(lines: &[u8], space: u64, new: bool) -> usize {
+    let space = usize::try_from(space).unwrap_or(usize::MAX).min(lines.len());
     let end = |newline: usize| newline + 1;
-    let whole = lines[..room].iter().rposition(|byte| *byte == b'\n').map_or(0, end);
+    let whole = lines[..space].iter().rposition(|byte| *byte == b'\n').map_or(0, end);
     let first = || lines.iter().position(|byte| *byte == b'\n').map_or(lines.len(), end);
     if whole == 0 && new { first() } else { whole }
 }
 
 impl AuditFile {
-    /// `audit-refused.log` beside this one, with a single full one: who looks through `audit*.log` finds it too.
-    pub(super) fn of_strangers(&self) -> AuditFile {
+    /// `audit-refused.log` in the same directory, with one backup. The name matches `audit*.log`, so searches find it
+    /// too.
+    pub(super) fn for_unauthenticated(&self) -> AuditFile {
         let (before, behind) = self.affixes();
         let path = self.path.with_file_name(format!("{before}refused{behind}"));
         AuditFile { path, backups: 1, ..self.clone() }
     }
 
-    /// What stands before and behind the moment in the names of full files.
+    /// The prefix and suffix around the timestamp in backup file names.
     fn affixes(&self) -> (String, String) {
         let part = |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
         let extension = part(self.path.extension());
@@ -173,37 +178,41 @@ impl AuditFile {
 
     fn backup(&self, now: Timestamp) -> PathBuf {
         let (before, behind) = self.affixes();
-        self.path.with_file_name(format!("{before}{}{behind}", now.strftime(MOMENT)))
+        self.path.with_file_name(format!("{before}{}{behind}", now.strftime(TIMESTAMP_FORMAT)))
     }
 
-    /// The name for a file that is full now. Many lines fill several at once, and none may take the place of another.
+    /// An unused backup name. A large batch can fill several files in one millisecond, and none may overwrite another.
     fn next_backup(&self, now: Timestamp) -> PathBuf {
-        let mut moment = now;
-        while self.backup(moment).exists() {
-            moment += Duration::from_millis(1);
+        let mut timestamp = now;
+        while self.backup(timestamp).exists() {
+            timestamp += Duration::from_millis(1);
         }
-        self.backup(moment)
+        self.backup(timestamp)
     }
 
-    /// Removes full files that are too many or too old.
-    fn tidy(&self, now: Timestamp) -> io::Result<()> {
-        let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let names = fs::read_dir(folder)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-        self.surplus(names, now).iter().try_for_each(|name| fs::remove_file(folder.join(name)))
+    /// Removes backups that exceed the count or age limit.
+    fn prune_backups(&self, now: Timestamp) -> io::Result<()> {
+        let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let names = fs::read_dir(dir)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        self.expired_backups(names, now).iter().try_for_each(|name| fs::remove_file(dir.join(name)))
     }
 
-    fn surplus(&self, names: impl Iterator<Item = String>, now: Timestamp) -> Vec<String> {
+    fn expired_backups(&self, names: impl Iterator<Item = String>, now: Timestamp) -> Vec<String> {
         let (before, behind) = self.affixes();
-        let moment = |name: &str| {
-            let moment = name.strip_prefix(&before)?.strip_suffix(&behind)?;
-            DateTime::strptime(MOMENT, moment).ok()?.to_zoned(TimeZone::UTC).ok().map(|zoned| zoned.timestamp())
+        let timestamp = |name: &str| {
+            let timestamp = name.strip_prefix(&before)?.strip_suffix(&behind)?;
+            DateTime::strptime(TIMESTAMP_FORMAT, timestamp)
+                .ok()?
+                .to_zoned(TimeZone::UTC)
+                .ok()
+                .map(|zoned| zoned.timestamp())
         };
-        let mut full: Vec<_> = names.filter_map(|name| Some((moment(&name)?, name))).collect();
+        let mut full: Vec<_> = names.filter_map(|name| Some((timestamp(&name)?, name))).collect();
         full.sort();
         let number = if self.backups == 0 { 0 } else { full.len().saturating_sub(self.backups) };
-        let since = |moment: Timestamp| Duration::try_from(now.duration_since(moment)).unwrap_or_default();
-        let is_old = |moment| self.age.is_some_and(|age| since(moment) > age);
-        let gone = full.into_iter().enumerate().filter(|(index, (moment, _))| *index < number || is_old(*moment));
+        let since = |timestamp: Timestamp| Duration::try_from(now.duration_since(timestamp)).unwrap_or_default();
+        let is_old = |timestamp| self.age.is_some_and(|age| since(timestamp) > age);
+        let gone = full.into_iter().enumerate().filter(|(index, (timestamp, _))| *index < number || is_old(*timestamp));
         gone.map(|(_, (_, name))| name).collect()
     }
 }
@@ -219,8 +228,8 @@ mod tests {
     }
 
     /// Names and contents, oldest first.
-    fn files(folder: &Path) -> Vec<(String, String)> {
-        let mut found: Vec<_> = fs::read_dir(folder)
+    fn files(dir: &Path) -> Vec<(String, String)> {
+        let mut found: Vec<_> = fs::read_dir(dir)
             .unwrap()
             .map(|entry| entry.unwrap().path())
             .map(|path| (path.file_name().unwrap().to_str().unwrap().to_owned(), fs::read_to_string(path).unwrap()))
@@ -229,14 +238,14 @@ mod tests {
         found
     }
 
-    fn contents(folder: &Path) -> Vec<String> {
-        files(folder).into_iter().map(|(_, text)| text).collect()
+    fn contents(dir: &Path) -> Vec<String> {
+        files(dir).into_iter().map(|(_, text)| text).collect()
     }
 
     #[test]
-    fn full_files_make_room_for_a_new_one_and_the_oldest_go() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("logs/audit.log");
+    fn rotates_full_files_and_prunes_the_oldest() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("logs/audit.log");
         let settings = AuditFile { path: path.clone(), size: 6, backups: 2, age: None };
         let mut log = LogFile::new(settings.clone());
         for (second, lines) in ["a\nb\nc\nd\n", "a-long-line\n", "e\n"].into_iter().enumerate() {
@@ -247,49 +256,49 @@ mod tests {
         for (path, mode) in [(path.as_path(), 0o600), (path.parent().unwrap(), 0o700)] {
             assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, mode);
         }
-        // A restart goes on in the same file.
+        // After a restart, writing continues in the same file.
         LogFile::new(settings).write(&mut &b"f\n"[..], at(9)).unwrap();
         assert_eq!(contents(path.parent().unwrap()).last().unwrap(), "e\nf\n");
     }
 
     #[test]
-    fn files_that_are_full_at_the_same_moment_are_all_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let settings = AuditFile { path: folder.path().join("audit.log"), size: 2, backups: 0, age: None };
+    fn keeps_all_files_rotated_at_the_same_instant() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = AuditFile { path: dir.path().join("audit.log"), size: 2, backups: 0, age: None };
         LogFile::new(settings).write(&mut &b"a\nb\nc\n"[..], at(0)).unwrap();
-        assert_eq!(contents(folder.path()), ["a\n", "b\n", "c\n"]);
+        assert_eq!(contents(dir.path()), ["a\n", "b\n", "c\n"]);
     }
 
     #[test]
-    fn old_files_go_and_those_of_others_stay() {
+    fn prunes_old_backups_and_ignores_unrelated_files() {
         let settings =
             AuditFile { path: "/x/audit.log".into(), size: 1, backups: 0, age: Some(Duration::from_secs(10)) };
         let name = |second| settings.backup(at(second)).file_name().unwrap().to_str().unwrap().to_owned();
         let names = [name(0), name(5), "audit.log".into(), "audit-of-mine.log".into(), "audit-2020.log".into()];
-        assert_eq!(settings.surplus(names.into_iter(), at(12)), [name(0)]);
+        assert_eq!(settings.expired_backups(names.into_iter(), at(12)), [name(0)]);
     }
 
     #[test]
-    fn the_log_and_that_of_strangers_leave_each_others_files_alone() {
+    fn main_and_unauthenticated_logs_prune_independently() {
         let log = AuditFile { path: "/x/audit.log".into(), size: 1, backups: 1, age: Some(Duration::from_secs(10)) };
-        let strangers = log.of_strangers();
+        let strangers = log.for_unauthenticated();
         assert_eq!(strangers.path, Path::new("/x/audit-refused.log"));
         let full = |of: &AuditFile| of.backup(at(0)).file_name().unwrap().to_str().unwrap().to_owned();
         let names = [full(&log), full(&strangers), "audit.log".into(), "audit-refused.log".into()];
         for one in [&log, &strangers] {
-            assert_eq!(one.surplus(names.clone().into_iter(), at(60)), [full(one)]);
+            assert_eq!(one.expired_backups(names.clone().into_iter(), at(60)), [full(one)]);
         }
     }
 
     #[test]
-    fn a_file_that_was_torn_moved_removed_or_emptied_goes_on_with_whole_lines() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit.log");
+    fn recovers_from_torn_moved_removed_or_truncated_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit.log");
         fs::write(&path, "a\nto").unwrap();
         let mut log = LogFile::new(AuditFile { path: path.clone(), size: 100, backups: 0, age: None });
         log.write(&mut &b"b\n"[..], at(0)).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "a\nto\nb\n");
-        fs::rename(&path, folder.path().join("mine")).unwrap();
+        fs::rename(&path, dir.path().join("mine")).unwrap();
         log.write(&mut &b"c\n"[..], at(0)).unwrap();
         fs::remove_file(&path).unwrap();
         log.write(&mut &b"d\n"[..], at(0)).unwrap();
@@ -301,27 +310,27 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_came_in_place_of_the_full_one_is_nobodys_backup() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, moved) = (folder.path().join("audit.log"), folder.path().join("moved"));
+    fn does_not_rotate_a_file_replaced_by_another_program() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, moved) = (dir.path().join("audit.log"), dir.path().join("moved"));
         let mut log = LogFile::new(AuditFile { path: path.clone(), size: 2, backups: 0, age: None });
         log.write(&mut &b"a\n"[..], at(0)).unwrap();
         let full = log.open.take().unwrap();
         fs::rename(&path, &moved).unwrap();
-        log.put_aside(&full, at(1)).unwrap();
+        log.rotate(&full, at(1)).unwrap();
         fs::write(&path, "theirs\n").unwrap();
-        log.put_aside(&full, at(1)).unwrap();
-        assert_eq!(contents(folder.path()), ["theirs\n", "a\n"]);
-        // Nor is it cut when the disk fills up.
-        let error = full.without(1, &path, io::ErrorKind::WriteZero.into());
+        log.rotate(&full, at(1)).unwrap();
+        assert_eq!(contents(dir.path()), ["theirs\n", "a\n"]);
+        // The replacement is not truncated when the disk fills up either.
+        let error = full.roll_back(1, &path, io::ErrorKind::WriteZero.into());
         assert_eq!(error.kind(), io::ErrorKind::WriteZero);
-        assert_eq!(contents(folder.path()), ["theirs\n", "a\n"]);
+        assert_eq!(contents(dir.path()), ["theirs\n", "a\n"]);
     }
 
     #[test]
-    fn what_cannot_be_written_is_left_and_later_lines_are_written_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit.log");
+    fn resumes_writing_after_a_failed_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit.log");
         fs::create_dir(&path).unwrap();
         let mut log = LogFile::new(AuditFile { path: path.clone(), size: 100, backups: 0, age: None });
         let mut lines = &b"a\nb\n"[..];

@@ -1,13 +1,13 @@
-//! Where a request came from, and what somebody who is not known tried, by its headers. Pure.
+//! Derives a request's source IPs and attempted authentication methods from its headers. No I/O.
 
 use std::net::IpAddr;
 
 use http::{HeaderMap, Uri, header::AUTHORIZATION};
 
-/// Most addresses that a request may have come through.
-const MOST_SOURCES: usize = 16;
+/// Maximum number of source IPs in an event.
+const MAX_SOURCE_IPS: usize = 16;
 
-/// Who the request says it came through, and who sent it for certain: the last one.
+/// The proxy addresses that the headers report, followed by the peer address. Only the last one is trustworthy.
 pub(super) fn sources(headers: &HeaderMap, peer: Option<IpAddr>) -> Vec<IpAddr> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let parse = |text: &str| text.trim().parse::<IpAddr>().ok();
@@ -16,11 +16,11 @@ pub(super) fn sources(headers: &HeaderMap, peer: Option<IpAddr>) -> Vec<IpAddr> 
     all.extend(real);
     let peer = peer.map(|peer| peer.to_canonical()).filter(|peer| all.last() != Some(peer));
     all.extend(peer);
-    // Those at the end are the ones to believe.
-    all.split_off(all.len().saturating_sub(MOST_SOURCES))
+    // Keep the last addresses, which are the most trustworthy.
+    all.split_off(all.len().saturating_sub(MAX_SOURCE_IPS))
 }
 
-/// By what somebody who is not known tried to be.
+/// Describes the authentication methods that an unauthenticated request attempted.
 pub(super) fn attempted(headers: &HeaderMap, uri: &Uri) -> String {
     let scheme = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.trim().split_once(' '));
     let scheme = scheme.map(|(scheme, _)| scheme.to_ascii_lowercase());
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sources_end_with_whom_the_server_has_seen() {
+    fn source_ips_end_with_the_peer_address() {
         let shown = |pairs: &[(&'static str, &str)]| {
             let headers = pairs.iter().map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
             let all = sources(&headers.collect(), Some("::ffff:10.0.0.9".parse().unwrap()));
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_stranger_tried_is_said_without_the_secret() {
+    fn reports_attempted_methods_without_credentials() {
         let mut headers = HeaderMap::new();
         let uri = "/api?access_token=abc".parse().unwrap();
         assert_eq!(attempted(&headers, &"/api".parse().unwrap()), "Authentication failed, no credentials provided");

@@ -1,5 +1,5 @@
-//! What is written of which request: a file of upstream's form, `audit.k8s.io/v1` Policy. The first rule that fits decides; what
-//! fits none is not written. Read once at the start by the executable, asked once for each request; pure.
+//! The audit policy: upstream's `audit.k8s.io/v1` Policy. The first matching rule applies, and a request that matches
+//! no rule is not logged. Parsed once at startup and evaluated once per request. No I/O.
 
 use std::fmt;
 
@@ -10,32 +10,32 @@ use serde::{
 };
 use thiserror::Error;
 
-use crate::plain::{
+use crate::support::{
     path::{ResourcePath, Target},
     user::User,
 };
 
-/// What holds without a file.
+/// The policy that applies without a policy file.
 const DEFAULT: &str = include_str!("policy.yaml");
 const API_VERSION: &str = "audit.k8s.io/v1";
 
-/// Why a text is no policy.
+/// Why an audit policy is invalid.
 #[derive(Debug, Error)]
 pub enum PolicyError {
-    /// It has another form; the source says where.
-    #[error("cannot be read as an audit policy")]
+    /// The file does not match the schema. The source error has the location.
+    #[error("cannot parse the audit policy")]
     Form(#[source] yaml::Error),
-    /// A field has a value that means nothing.
+    /// A field has an invalid value.
     #[error("{field}: {problem}")]
     Field {
         /// Its path, for example `rules[2].level`.
         field: String,
-        /// What is wrong, and what to write instead.
+        /// What is wrong, and how to fix it.
         problem: String,
     },
 }
 
-/// How much is written of a request.
+/// How much of a request is logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub(crate) enum Level {
     None,
@@ -48,7 +48,7 @@ impl Level {
     pub(super) const ALL: [Level; 4] = [Level::None, Level::Metadata, Level::Request, Level::RequestResponse];
 }
 
-/// When something is written of a request.
+/// The point in request handling at which an event is generated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) enum Stage {
     RequestReceived,
@@ -61,33 +61,33 @@ impl Stage {
     const ALL: [Stage; 4] = [Stage::RequestReceived, Stage::ResponseStarted, Stage::ResponseComplete, Stage::Panic];
 }
 
-/// One of a few words, in any case: a file is no place to fail for a capital letter.
-fn word<'de, T: Copy + fmt::Debug, D: Deserializer<'de>>(from: D, all: &[T]) -> Result<T, D::Error> {
+/// Deserializes an enum variant by name, ignoring case.
+fn parse_variant<'de, T: Copy + fmt::Debug, D: Deserializer<'de>>(from: D, all: &[T]) -> Result<T, D::Error> {
     let text = String::deserialize(from)?;
     let known = all.iter().find(|word| format!("{word:?}").eq_ignore_ascii_case(&text));
-    known.copied().ok_or_else(|| D::Error::custom(format!("{text:?} is none of {all:?}")))
+    known.copied().ok_or_else(|| D::Error::custom(format!("{text:?} is not one of {all:?}")))
 }
 
 impl<'de> Deserialize<'de> for Level {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        word(from, &Level::ALL)
+        parse_variant(from, &Level::ALL)
     }
 }
 
 impl<'de> Deserialize<'de> for Stage {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        word(from, &Stage::ALL)
+        parse_variant(from, &Stage::ALL)
     }
 }
 
-/// A list, or a key that was left empty.
+/// Deserializes a list, treating null as empty.
 fn list<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(from)?.unwrap_or_default())
 }
 
 #[derive(Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-struct File {
+struct PolicyFile {
     api_version: String,
     kind: String,
     #[serde(rename = "metadata")]
@@ -99,9 +99,9 @@ struct File {
     omit_managed_fields: bool,
 }
 
-impl Default for File {
-    fn default() -> File {
-        File {
+impl Default for PolicyFile {
+    fn default() -> PolicyFile {
+        PolicyFile {
             api_version: String::new(),
             kind: String::new(),
             _metadata: IgnoredAny,
@@ -123,7 +123,7 @@ struct Rule {
     #[serde(deserialize_with = "list")]
     verbs: Vec<String>,
     #[serde(deserialize_with = "list")]
-    resources: Vec<Resources>,
+    resources: Vec<GroupResources>,
     #[serde(deserialize_with = "list")]
     namespaces: Vec<String>,
     #[serde(rename = "nonResourceURLs", deserialize_with = "list")]
@@ -135,7 +135,7 @@ struct Rule {
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-struct Resources {
+struct GroupResources {
     group: String,
     #[serde(deserialize_with = "list")]
     resources: Vec<String>,
@@ -143,53 +143,54 @@ struct Resources {
     resource_names: Vec<String>,
 }
 
-/// Which requests are written, and how much of them.
+/// Selects the requests to log and their audit level.
 #[derive(Debug, Clone)]
 pub struct Policy {
     rules: Vec<Rule>,
 }
 
-/// A request, as rules look at it.
-pub(crate) struct Asked<'a> {
-    /// `None` when it could not say who it is from.
+/// The request attributes that rules match on.
+pub(crate) struct AuditAttributes<'a> {
+    /// `None` if authentication failed.
     pub(crate) user: Option<&'a User>,
     pub(crate) verb: &'a str,
     pub(crate) target: &'a Target<'a>,
     pub(crate) path: &'a str,
 }
 
-/// What is written of one request.
+/// The result of evaluating the policy for one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub(crate) struct RequestAuditConfig {
     pub(crate) level: Level,
     omitted: [bool; 4],
     pub(crate) omit_managed_fields: bool,
 }
 
-impl Verdict {
-    pub(super) const NOTHING: Verdict = Verdict { level: Level::None, omitted: [true; 4], omit_managed_fields: false };
+impl RequestAuditConfig {
+    pub(super) const DISABLED: RequestAuditConfig =
+        RequestAuditConfig { level: Level::None, omitted: [true; 4], omit_managed_fields: false };
 
-    pub(crate) fn has(&self, stage: Stage) -> bool {
+    pub(crate) fn logs_stage(&self, stage: Stage) -> bool {
         !self.omitted[stage as usize]
     }
 }
 
 impl Policy {
-    /// Reads a policy from YAML or JSON.
+    /// Parses a policy from YAML or JSON.
     ///
     /// # Errors
-    /// When it is none, with the field and what to write there.
+    /// If the policy is invalid. The error names the field and the fix.
     pub fn parse(text: &str) -> Result<Policy, PolicyError> {
         let field = |field: &str, problem: String| PolicyError::Field { field: field.to_owned(), problem };
-        let file: File = yaml::configuration(text).map_err(PolicyError::Form)?;
+        let file: PolicyFile = yaml::configuration(text).map_err(PolicyError::Form)?;
         if file.api_version != API_VERSION {
-            return Err(field("apiVersion", format!("is {:?}: write {API_VERSION}", file.api_version)));
+            return Err(field("apiVersion", format!("must be {API_VERSION}, not {:?}", file.api_version)));
         }
         if file.kind != "Policy" {
-            return Err(field("kind", format!("is {:?}: write Policy", file.kind)));
+            return Err(field("kind", format!("must be Policy, not {:?}", file.kind)));
         }
         if file.rules.is_empty() {
-            let problem = "has no rule, so nothing would ever be written: begin with `- level: Metadata`";
+            let problem = "is empty, so nothing would be logged: add a rule such as `- level: Metadata`";
             return Err(field("rules", problem.to_owned()));
         }
         for (index, rule) in file.rules.iter().enumerate() {
@@ -203,17 +204,19 @@ impl Policy {
         Ok(Policy { rules: file.rules.into_iter().map(complete).collect() })
     }
 
-    /// What holds when the administrator says nothing: what people and pods do, without what is in it.
+    /// The default policy: logs requests of users and pods, without request or response bodies.
     ///
     /// # Errors
-    /// Never: the text is a part of the executable, and tested.
-    pub fn usual() -> Result<Policy, PolicyError> {
+    /// Never: the policy is built in and tested.
+    pub fn built_in() -> Result<Policy, PolicyError> {
         Policy::parse(DEFAULT)
     }
 
-    pub(crate) fn judge(&self, asked: &Asked<'_>) -> Verdict {
-        let Some(rule) = self.rules.iter().find(|rule| rule.fits(asked)) else { return Verdict::NOTHING };
-        Verdict {
+    pub(crate) fn evaluate(&self, attributes: &AuditAttributes<'_>) -> RequestAuditConfig {
+        let Some(rule) = self.rules.iter().find(|rule| rule.matches(attributes)) else {
+            return RequestAuditConfig::DISABLED;
+        };
+        RequestAuditConfig {
             level: rule.level.unwrap_or(Level::None),
             omitted: Stage::ALL.map(|stage| rule.omit_stages.contains(&stage)),
             omit_managed_fields: rule.omit_managed_fields.unwrap_or_default(),
@@ -221,79 +224,85 @@ impl Policy {
     }
 }
 
-/// Empty lists ask for nothing.
-fn has(wanted: &[String], text: &str) -> bool {
-    wanted.is_empty() || wanted.iter().any(|one| one == text)
+/// An empty list matches everything.
+fn list_matches(patterns: &[String], text: &str) -> bool {
+    patterns.is_empty() || patterns.iter().any(|one| one == text)
 }
 
 impl Rule {
-    /// The field that is wrong, and why.
+    /// Validates the rule. The error holds the field and the problem.
     fn check(&self) -> Result<(), (String, String)> {
         let wrong = |name: &str, problem: &str| Err((name.to_owned(), problem.to_owned()));
         if self.level.is_none() {
-            return wrong("level", &format!("is missing: write one of {:?}", Level::ALL));
+            return wrong("level", &format!("is required and must be one of {:?}", Level::ALL));
         }
         for (index, url) in self.non_resource_urls.iter().enumerate() {
             let inner = url.strip_suffix('*').unwrap_or(url);
             if url != "*" && !url.starts_with('/') || inner.contains('*') {
-                let problem = format!("{url:?} must begin with a slash, and may have a `*` at its end alone");
+                let problem = format!("{url:?} must begin with a slash and may contain `*` only at the end");
                 return wrong(&format!("nonResourceURLs[{index}]"), &problem);
             }
         }
         let is_of_resources = !self.resources.is_empty() || !self.namespaces.is_empty();
         if is_of_resources && !self.non_resource_urls.is_empty() {
-            let problem = "cannot stand beside resources or namespaces: make two rules";
+            let problem = "cannot be combined with resources or namespaces: use two rules";
             return wrong("nonResourceURLs", problem);
         }
-        for (index, Resources { group, resources, resource_names }) in self.resources.iter().enumerate() {
+        for (index, GroupResources { group, resources, resource_names }) in self.resources.iter().enumerate() {
             if !group.is_empty() && !dns1123_subdomain(group).is_empty() {
                 let problem = format!(
-                    "{group:?} is no API group: write it without a version, such as apps, or \"\" for pods, secrets and the like"
+                    "{group:?} is not an API group: omit the version (for example apps), or use \"\" for the \
+                     core group"
                 );
                 return wrong(&format!("resources[{index}].group"), &problem);
             }
             if resources.is_empty() && !resource_names.is_empty() {
-                let problem = "needs `resources` beside it, to say names of what";
+                let problem = "requires `resources` to be set";
                 return wrong(&format!("resources[{index}].resourceNames"), problem);
             }
         }
         Ok(())
     }
 
-    fn fits(&self, asked: &Asked<'_>) -> bool {
-        let of_user = |wanted: &[String], has: &dyn Fn(&User) -> bool| wanted.is_empty() || asked.user.is_some_and(has);
-        of_user(&self.users, &|user| has(&self.users, &user.name))
-            && of_user(&self.user_groups, &|user| user.groups.iter().any(|group| has(&self.user_groups, group)))
-            && has(&self.verbs, asked.verb)
-            && match asked.target {
-                Target::Resource(at) => self.non_resource_urls.is_empty() && self.fits_resource(at),
+    fn matches(&self, attributes: &AuditAttributes<'_>) -> bool {
+        let of_user =
+            |patterns: &[String], has: &dyn Fn(&User) -> bool| patterns.is_empty() || attributes.user.is_some_and(has);
+        of_user(&self.users, &|user| list_matches(&self.users, &user.name))
+            && of_user(&self.user_groups, &|user| {
+                user.groups.iter().any(|group| list_matches(&self.user_groups, group))
+            })
+            && list_matches(&self.verbs, attributes.verb)
+            && match attributes.target {
+                Target::Resource(at) => self.non_resource_urls.is_empty() && self.matches_resource(at),
                 Target::NonResource => {
                     let urls = &self.non_resource_urls;
                     let about_resources = !(self.resources.is_empty() && self.namespaces.is_empty());
-                    !about_resources && (urls.is_empty() || urls.iter().any(|url| fits_path(url, asked.path)))
+                    !about_resources && (urls.is_empty() || urls.iter().any(|url| path_matches(url, attributes.path)))
                 }
             }
     }
 
-    fn fits_resource(&self, at: &ResourcePath<'_>) -> bool {
-        let of_group = |wanted: &Resources| {
+    fn matches_resource(&self, at: &ResourcePath<'_>) -> bool {
+        let of_group = |patterns: &GroupResources| {
             let named =
-                || wanted.resource_names.is_empty() || wanted.resource_names.iter().any(|name| *name == at.name);
-            let fits = |one: &String| fits_resource(one, at.resource, at.subresource);
-            wanted.group == at.group() && (wanted.resources.is_empty() || named() && wanted.resources.iter().any(fits))
+                || patterns.resource_names.is_empty() || patterns.resource_names.iter().any(|name| *name == at.name);
+            let fits = |one: &String| resource_matches(one, at.resource, at.subresource);
+            patterns.group == at.group()
+                && (patterns.resources.is_empty() || named() && patterns.resources.iter().any(fits))
         };
-        has(&self.namespaces, at.scope()) && (self.resources.is_empty() || self.resources.iter().any(of_group))
+        list_matches(&self.namespaces, at.scope()) && (self.resources.is_empty() || self.resources.iter().any(of_group))
     }
 }
 
-fn fits_path(wanted: &str, path: &str) -> bool {
-    wanted.strip_suffix('*').map_or(wanted == path, |beginning| path.starts_with(beginning))
+fn path_matches(patterns: &str, path: &str) -> bool {
+    patterns.strip_suffix('*').map_or(patterns == path, |beginning| path.starts_with(beginning))
 }
 
-/// `pods` is the object alone, `pods/log` that part of it, `pods/*` all of it, `*/log` that part of anything, `*` everything.
-fn fits_resource(wanted: &str, resource: &str, subresource: &str) -> bool {
-    match wanted.split_once('/') {
-        None => wanted == "*" || wanted == resource && subresource.is_empty(),
+/// `pods` matches only the resource, `pods/log` that subresource, `pods/*` the resource and its subresources, `*/log`
+/// that subresource of any resource, and `*` everything.
+fn resource_matches(patterns: &str, resource: &str, subresource: &str) -> bool {
+    match patterns.split_once('/') {
+        None => patterns == "*" || patterns == resource && subresource.is_empty(),
         Some((of, "*")) => of == resource,
         Some((of, part)) => part == subresource && (of == "*" || of == resource),
     }
@@ -302,18 +311,18 @@ fn fits_resource(wanted: &str, resource: &str, subresource: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plain::path::parse;
+    use crate::support::path::parse;
 
     fn policy(rules: &str) -> Policy {
         Policy::parse(&format!("apiVersion: audit.k8s.io/v1\nkind: Policy\nrules:\n{rules}")).unwrap()
     }
 
     fn level(policy: &Policy, user: &User, verb: &str, path: &str) -> Level {
-        policy.judge(&Asked { user: Some(user), verb, target: &parse(path), path }).level
+        policy.evaluate(&AuditAttributes { user: Some(user), verb, target: &parse(path), path }).level
     }
 
     #[test]
-    fn the_first_rule_that_fits_decides() {
+    fn first_matching_rule_applies() {
         let policy = policy(
             "- {level: None, users: [bot], verbs: [get]}\n- {level: Request, userGroups: [dev], namespaces: [a, '']}\n- {level: Metadata, nonResourceURLs: ['/metrics', '/api*']}\n",
         );
@@ -330,18 +339,18 @@ mod tests {
         assert_eq!(level(&policy, &dev, "get", "/api/v1/namespaces/b/pods"), Level::None, "fits no rule");
         assert_eq!(level(&policy, &dev, "get", "/apis/apps"), Level::Metadata);
         assert_eq!(level(&policy, &dev, "get", "/metrics/x"), Level::None);
-        let nobody = Asked { user: None, verb: "get", target: &parse(pods), path: pods };
-        assert_eq!(policy.judge(&nobody).level, Level::None, "rules for users are not for strangers");
+        let nobody = AuditAttributes { user: None, verb: "get", target: &parse(pods), path: pods };
+        assert_eq!(policy.evaluate(&nobody).level, Level::None, "rules for users are not for strangers");
     }
 
     #[test]
-    fn resources_are_named_with_their_parts() {
-        let fits = |wanted: &str| {
+    fn matches_resources_and_subresources() {
+        let fits = |patterns: &str| {
             ["pods", "pods/log", "pods/exec", "nodes/log"]
                 .into_iter()
                 .filter(|path| {
                     let (resource, part) = path.split_once('/').unwrap_or((path, ""));
-                    fits_resource(wanted, resource, part)
+                    resource_matches(patterns, resource, part)
                 })
                 .collect::<Vec<_>>()
         };
@@ -358,20 +367,21 @@ mod tests {
     }
 
     #[test]
-    fn stages_and_managed_fields_are_left_out_for_all_or_by_rule() {
+    fn omits_stages_and_managed_fields_globally_or_per_rule() {
         let policy = Policy::parse(
             "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [RequestReceived], omitManagedFields: true, rules: [{level: Metadata, verbs: [get], omitStages: [Panic]}, {level: Metadata, omitManagedFields: false}]}",
         )
         .unwrap();
-        let judge = |verb| policy.judge(&Asked { user: None, verb, target: &Target::NonResource, path: "/x" });
-        let left = |verb| Stage::ALL.into_iter().filter(|stage| judge(verb).has(*stage)).collect::<Vec<_>>();
+        let judge =
+            |verb| policy.evaluate(&AuditAttributes { user: None, verb, target: &Target::NonResource, path: "/x" });
+        let left = |verb| Stage::ALL.into_iter().filter(|stage| judge(verb).logs_stage(*stage)).collect::<Vec<_>>();
         assert_eq!(left("get"), [Stage::ResponseStarted, Stage::ResponseComplete]);
         assert_eq!(left("put"), [Stage::ResponseStarted, Stage::ResponseComplete, Stage::Panic]);
         assert!(judge("get").omit_managed_fields && !judge("put").omit_managed_fields);
     }
 
     #[test]
-    fn files_are_taken_as_people_save_them() {
+    fn accepts_common_file_variations() {
         let text = "\u{feff}apiVersion: audit.k8s.io/v1\r\nkind: Policy\r\nmetadata:\r\n  name: mine\r\nrules:\r\n- level: metadata\r\n  users:\r\n";
         let policy = Policy::parse(text).unwrap();
         assert_eq!(level(&policy, &User::anonymous(), "get", "/x"), Level::Metadata);
@@ -382,36 +392,36 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_the_way_out() {
+    fn errors_name_the_field_and_the_fix() {
         let error = |text: &str| {
             let error = Policy::parse(text).unwrap_err();
             let source = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
             format!("{error}: {source}")
         };
         let rule = |rule: &str| error(&format!("{{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{rule}]}}"));
-        for (got, wanted) in [
-            (error(""), "apiVersion: is \"\": write audit.k8s.io/v1"),
-            (error("{apiVersion: audit.k8s.io/v1beta1, kind: Policy}"), "write audit.k8s.io/v1"),
-            (error("{apiVersion: audit.k8s.io/v1, kind: Policy}"), "rules: has no rule"),
-            (rule("{level: All}"), "rules[0].level: \"All\" is none of [None, Metadata, Request, RequestResponse]"),
-            (rule("{level: None}, {users: [a]}"), "rules[1].level: is missing"),
+        for (got, patterns) in [
+            (error(""), "apiVersion: must be audit.k8s.io/v1, not \"\""),
+            (error("{apiVersion: audit.k8s.io/v1beta1, kind: Policy}"), "must be audit.k8s.io/v1"),
+            (error("{apiVersion: audit.k8s.io/v1, kind: Policy}"), "rules: is empty"),
+            (rule("{level: All}"), "rules[0].level: \"All\" is not one of [None, Metadata, Request, RequestResponse]"),
+            (rule("{level: None}, {users: [a]}"), "rules[1].level: is required"),
             (rule("{level: None, user: a}"), "rules[0]: unknown field `user`"),
             (rule("{level: None, nonResourceURLs: [healthz]}"), "rules[0].nonResourceURLs[0]: \"healthz\" must begin"),
-            (rule("{level: None, nonResourceURLs: ['/a*b']}"), "at its end alone"),
-            (rule("{level: None, nonResourceURLs: [/a], namespaces: [b]}"), "make two rules"),
+            (rule("{level: None, nonResourceURLs: ['/a*b']}"), "only at the end"),
+            (rule("{level: None, nonResourceURLs: [/a], namespaces: [b]}"), "use two rules"),
             (
                 rule("{level: None, resources: [{group: apps/v1}]}"),
-                "rules[0].resources[0].group: \"apps/v1\" is no API",
+                "rules[0].resources[0].group: \"apps/v1\" is not an API",
             ),
-            (rule("{level: None, resources: [{resourceNames: [a]}]}"), "resourceNames: needs `resources`"),
+            (rule("{level: None, resources: [{resourceNames: [a]}]}"), "resourceNames: requires `resources`"),
         ] {
-            assert!(got.contains(wanted), "{got:?} lacks {wanted:?}");
+            assert!(got.contains(patterns), "{got:?} lacks {patterns:?}");
         }
     }
 
     #[test]
-    fn by_default_people_are_written_and_the_clusters_own_chatter_is_not() {
-        let usual = Policy::usual().unwrap();
+    fn default_policy_logs_users_but_not_system_components() {
+        let usual = Policy::built_in().unwrap();
         let user = |name: &str, group: &str| User::new(name, [group]);
         let (jane, robot) = (user("jane", "dev"), user("system:serviceaccount:a:b", "system:serviceaccounts"));
         let (node, controllers) = (user("system:node:n", "system:nodes"), user("system:kube-controller-manager", ""));

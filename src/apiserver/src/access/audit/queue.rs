@@ -1,5 +1,5 @@
-//! Lines on their way from requests to whoever writes or sends them. Bounded: who is behind loses lines, and never holds a request
-//! up. One buffer for all lines, so that a line costs a copy and a busy moment becomes one write.
+//! The bounded queue of encoded events between request handlers and an audit backend. A slow backend drops events and
+//! never delays a request. All lines share one buffer, so an event costs one copy and a burst becomes one write.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -8,67 +8,67 @@ use std::{
 
 use tokio::sync::Notify;
 
-/// So much is not waited over.
-const ENOUGH: usize = 256 << 10;
+/// A batch of this size is written without further delay.
+const FULL_BATCH_BYTES: usize = 256 << 10;
 
 pub(super) struct Queue {
-    most: usize,
-    waiting: Mutex<Waiting>,
-    news: Notify,
+    capacity: usize,
+    waiting: Mutex<QueueState>,
+    notify: Notify,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     lines: Vec<u8>,
-    ended: bool,
+    closed: bool,
 }
 
 impl Queue {
-    /// Holds up to `most` bytes.
-    pub(super) fn new(most: usize) -> Queue {
-        Queue { most, waiting: Mutex::default(), news: Notify::new() }
+    /// Creates a queue that holds up to `capacity` bytes.
+    pub(super) fn new(capacity: usize) -> Queue {
+        Queue { capacity, waiting: Mutex::default(), notify: Notify::new() }
     }
 
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn waiting(&self) -> MutexGuard<'_, QueueState> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether there was room for the line.
+    /// Returns false if the queue is full or closed.
     pub(super) fn push(&self, line: &[u8]) -> bool {
         let (before, after) = {
             let mut waiting = self.waiting();
             let before = waiting.lines.len();
-            if waiting.ended || before + line.len() > self.most {
+            if waiting.closed || before + line.len() > self.capacity {
                 return false;
             }
             waiting.lines.extend_from_slice(line);
             (before, waiting.lines.len())
         };
-        // Between these two, whoever takes the lines knows enough.
-        if before == 0 || (before < ENOUGH && after >= ENOUGH) {
-            self.news.notify_one();
+        // The consumer needs a wake-up only for the first line and for a full batch.
+        if before == 0 || (before < FULL_BATCH_BYTES && after >= FULL_BATCH_BYTES) {
+            self.notify.notify_one();
         }
         true
     }
 
-    /// Takes no more; what is there can still be taken.
-    pub(super) fn end(&self) {
-        self.waiting().ended = true;
-        self.news.notify_one();
+    /// Rejects further lines. Queued lines can still be taken.
+    pub(super) fn close(&self) {
+        self.waiting().closed = true;
+        self.notify.notify_one();
     }
 
-    /// Waits for lines, and then a moment for their company. `None` when it is over.
-    pub(super) async fn take(&self, moment: Duration) -> Option<Vec<u8>> {
-        self.until(|waiting| waiting.ended || !waiting.lines.is_empty()).await;
-        let company = self.until(|waiting| waiting.ended || waiting.lines.len() >= ENOUGH);
-        drop(tokio::time::timeout(moment, company).await);
+    /// Waits for a line, then up to `batch_delay` for more. Returns `None` once the queue is closed and empty.
+    pub(super) async fn take(&self, batch_delay: Duration) -> Option<Vec<u8>> {
+        self.until(|waiting| waiting.closed || !waiting.lines.is_empty()).await;
+        let batch_full = self.until(|waiting| waiting.closed || waiting.lines.len() >= FULL_BATCH_BYTES);
+        drop(tokio::time::timeout(batch_delay, batch_full).await);
         let lines = std::mem::take(&mut self.waiting().lines);
         (!lines.is_empty()).then_some(lines)
     }
 
-    async fn until(&self, wanted: impl Fn(&Waiting) -> bool) {
-        while !wanted(&self.waiting()) {
-            self.news.notified().await;
+    async fn until(&self, condition: impl Fn(&QueueState) -> bool) {
+        while !condition(&self.waiting()) {
+            self.notify.notified().await;
         }
     }
 }
@@ -78,28 +78,28 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn lines_that_come_together_are_taken_together() {
+    async fn batches_lines_that_arrive_together() {
         let queue = Queue::new(1 << 20);
-        let moment = Duration::from_secs(1);
+        let batch_delay = Duration::from_secs(1);
         let begun = tokio::time::Instant::now();
-        let (taken, ()) = tokio::join!(queue.take(moment), async {
+        let (taken, ()) = tokio::join!(queue.take(batch_delay), async {
             assert!(queue.push(b"a\n"));
-            tokio::time::sleep(moment / 2).await;
+            tokio::time::sleep(batch_delay / 2).await;
             assert!(queue.push(b"b\n"));
         });
-        assert_eq!((taken.unwrap().as_slice(), begun.elapsed()), (&b"a\nb\n"[..], moment));
-        // Much is taken at once.
-        assert!(queue.push(&vec![b'x'; ENOUGH]));
-        queue.take(moment).await.unwrap();
-        assert_eq!(begun.elapsed(), moment);
+        assert_eq!((taken.unwrap().as_slice(), begun.elapsed()), (&b"a\nb\n"[..], batch_delay));
+        // A full batch is returned immediately.
+        assert!(queue.push(&vec![b'x'; FULL_BATCH_BYTES]));
+        queue.take(batch_delay).await.unwrap();
+        assert_eq!(begun.elapsed(), batch_delay);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_finds_no_room_is_refused_and_the_rest_is_taken_at_the_end() {
+    async fn rejects_lines_when_full_and_drains_after_close() {
         let queue = Queue::new(4);
         assert!(queue.push(b"ab\n"));
         assert!(!queue.push(b"c\n"));
-        queue.end();
+        queue.close();
         assert!(!queue.push(b"\n"));
         assert_eq!(queue.take(Duration::MAX).await.as_deref(), Some(&b"ab\n"[..]));
         assert_eq!(queue.take(Duration::MAX).await, None);

@@ -1,5 +1,6 @@
-//! Reads the objects of answers for the log. Short ones at once; of others a tree is made on a thread that may take its time, one
-//! after the other, and in the memory that requests have together ([`crate::plain::memory`]). What finds no room there is left out.
+//! Decodes response objects for the audit log. Small responses are decoded inline. Larger ones are decoded one at a
+//! time on a blocking thread and charged to the request memory budget ([`crate::support::memory`]). An object that does
+//! not fit the budget is omitted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,64 +11,71 @@ use tokio::{runtime::Handle, sync::Semaphore};
 use tokio_util::task::TaskTracker;
 
 use super::content;
-use crate::plain::{
-    memory::{Memory, tree_of},
+use crate::support::{
+    memory::{MemoryBudget, tree_of},
     negotiate::body_kind,
 };
 
-/// By this name the log holds memory.
+/// The user name to which the audit log's memory is charged.
 const OWNER: &str = "system:rk:audit";
-/// Takes a moment to read, whatever it is.
-const SHORT: usize = 16 << 10;
+/// Responses up to this size are cheap enough to decode inline.
+const MAX_INLINE_BYTES: usize = 16 << 10;
 
-/// What became of an answer.
-pub(super) enum Read {
-    /// Its object, if it is one.
+/// The result of decoding a response.
+pub(super) enum DecodedBody {
+    /// The object, if the body is one.
     Whole(Option<Value>),
     TooLarge,
 }
 
-pub(super) struct Reader {
-    memory: Arc<Memory>,
-    turn: Arc<Semaphore>,
-    readings: TaskTracker,
+pub(super) struct ResponseDecoder {
+    memory: Arc<MemoryBudget>,
+    permit: Arc<Semaphore>,
+    tasks: TaskTracker,
 }
 
-impl Reader {
-    pub(super) fn new(memory: Arc<Memory>) -> Reader {
-        Reader { memory, turn: Arc::new(Semaphore::new(1)), readings: TaskTracker::new() }
+impl ResponseDecoder {
+    pub(super) fn new(memory: Arc<MemoryBudget>) -> ResponseDecoder {
+        ResponseDecoder { memory, permit: Arc::new(Semaphore::new(1)), tasks: TaskTracker::new() }
     }
 
-    /// Calls `then` with what was read, now or soon.
-    pub(super) fn read(&self, headers: HeaderMap, bytes: Bytes, then: impl FnOnce(Read) + Send + 'static) {
-        let is_short = bytes.len() <= SHORT && !headers.contains_key(CONTENT_ENCODING);
+    /// Calls `then` with the result, either inline or from a background task.
+    pub(super) fn read(&self, headers: HeaderMap, bytes: Bytes, then: impl FnOnce(DecodedBody) + Send + 'static) {
+        let is_short = bytes.len() <= MAX_INLINE_BYTES && !headers.contains_key(CONTENT_ENCODING);
         let runtime = match Handle::try_current() {
             Ok(runtime) if !is_short => runtime,
-            _ => return then(Read::Whole(content::document(&headers, &bytes))),
+            _ => return then(DecodedBody::Whole(content::document(&headers, &bytes))),
         };
-        let hold = self.memory.hold(OWNER).and_then(|hold| hold.grow(bytes.len()).map(|()| hold));
-        let (Ok(hold), true) = (hold, bytes.len() <= content::LARGEST) else { return then(Read::TooLarge) };
-        let turn = self.turn.clone();
+        let reservation =
+            self.memory.reserve(OWNER).and_then(|reservation| reservation.grow(bytes.len()).map(|()| reservation));
+        let (Ok(reservation), true) = (reservation, bytes.len() <= content::MAX_BODY_BYTES) else {
+            return then(DecodedBody::TooLarge);
+        };
+        let turn = self.permit.clone();
         let reading = async move {
-            // Never closed; if it were, this would go on out of turn.
+            // The semaphore is never closed. If it were, decoding would proceed without a permit.
             let _turn = turn.acquire().await;
             let read = tokio::task::spawn_blocking(move || {
-                let plain = content::plain(&headers, &bytes);
+                let plain = content::decompressed(&headers, &bytes);
                 let weight = plain.as_ref().map_or(0, |plain| tree_of(body_kind(&headers), plain));
-                let fits = hold.grow(weight).is_ok();
-                then(if fits { Read::Whole(content::document(&headers, &bytes)) } else { Read::TooLarge });
+                let fits = reservation.grow(weight).is_ok();
+                then(if fits {
+                    DecodedBody::Whole(content::document(&headers, &bytes))
+                } else {
+                    DecodedBody::TooLarge
+                });
             });
             if let Err(error) = read.await {
-                tracing::error!(%error, "an audit event was lost");
+                tracing::error!(%error, "failed to decode a response for the audit log; dropping the event");
             }
         };
-        self.readings.spawn_on(reading, &runtime);
+        self.tasks.spawn_on(reading, &runtime);
     }
 
-    /// Waits until all is read, but no longer than so.
-    pub(super) async fn close(&self, patience: Duration) -> bool {
-        self.readings.close();
-        tokio::time::timeout(patience, self.readings.wait()).await.is_ok()
+    /// Waits up to `timeout` for pending decodes. Returns whether they all finished.
+    pub(super) async fn close(&self, timeout: Duration) -> bool {
+        self.tasks.close();
+        tokio::time::timeout(timeout, self.tasks.wait()).await.is_ok()
     }
 }
 
@@ -77,26 +85,30 @@ mod tests {
 
     use super::*;
 
-    async fn read(reader: &Reader, text: String) -> Option<Value> {
+    async fn read(reader: &ResponseDecoder, text: String) -> Option<Value> {
         let (tell, told) = oneshot::channel();
         reader.read(HeaderMap::new(), text.into(), move |read| {
-            let document = if let Read::Whole(document) = read { document } else { None };
+            let document = if let DecodedBody::Whole(document) = read { document } else { None };
             assert!(tell.send(document).is_ok());
         });
         told.await.unwrap()
     }
 
     #[tokio::test]
-    async fn long_answers_are_read_in_the_memory_of_requests_or_left_out() {
-        let memory = Memory::new();
-        let reader = Reader::new(memory.clone());
-        let long = format!("[{}0]", "0,".repeat(SHORT));
-        assert!(read(&reader, long.clone()).await.is_some_and(|list| list.as_array().unwrap().len() == SHORT + 1));
-        let hold = memory.hold("u").unwrap();
-        while hold.grow(1 << 20).is_ok() {}
-        let flood: Vec<_> = (0..200).map_while(|user| memory.hold(&user.to_string()).ok()).collect();
-        for hold in &flood {
-            while hold.grow(1 << 16).is_ok() {}
+    async fn large_responses_are_charged_to_memory_budget_or_omitted() {
+        let memory = MemoryBudget::new();
+        let reader = ResponseDecoder::new(memory.clone());
+        let long = format!("[{}0]", "0,".repeat(MAX_INLINE_BYTES));
+        assert!(
+            read(&reader, long.clone())
+                .await
+                .is_some_and(|list| list.as_array().unwrap().len() == MAX_INLINE_BYTES + 1)
+        );
+        let reservation = memory.reserve("u").unwrap();
+        while reservation.grow(1 << 20).is_ok() {}
+        let flood: Vec<_> = (0..200).map_while(|user| memory.reserve(&user.to_string()).ok()).collect();
+        for reservation in &flood {
+            while reservation.grow(1 << 16).is_ok() {}
         }
         assert_eq!(read(&reader, long).await, None);
         assert_eq!(read(&reader, "[1]".to_owned()).await, Some(serde_json::json!([1])));

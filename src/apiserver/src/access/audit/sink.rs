@@ -1,4 +1,5 @@
-//! One place that lines go to: its queue, and what it lost. Losses are counted one by one, and said once until it goes on.
+//! An audit backend's queue and its count of dropped events. Every drop is counted, but only the first is logged until
+//! the backend recovers.
 
 use std::{
     fmt::Display,
@@ -9,44 +10,50 @@ use prometheus_client::metrics::counter::Counter;
 
 use super::queue::Queue;
 
-/// Of lines that wait, in bytes: some ten thousand without objects.
-const MOST: usize = 8 << 20;
+/// Queue capacity: about ten thousand events without objects.
+const MAX_QUEUED_BYTES: usize = 8 << 20;
 
 pub(super) struct Sink {
     /// `log` or `webhook`, as upstream names them.
     name: &'static str,
     pub(super) queue: Queue,
     lost: Counter,
-    loses: AtomicBool,
-    /// How many were lost when events last got there.
+    is_dropping: AtomicBool,
+    /// The value of `lost` at the last successful delivery.
     lost_before: AtomicU64,
 }
 
 impl Sink {
     pub(super) fn new(name: &'static str, lost: Counter) -> Sink {
-        Sink { name, queue: Queue::new(MOST), lost, loses: AtomicBool::new(false), lost_before: AtomicU64::new(0) }
+        Sink {
+            name,
+            queue: Queue::new(MAX_QUEUED_BYTES),
+            lost,
+            is_dropping: AtomicBool::new(false),
+            lost_before: AtomicU64::new(0),
+        }
     }
 
     pub(super) fn push(&self, line: &[u8]) {
         if !self.queue.push(line) {
-            self.lose(1, &"more come than it can take");
+            self.record_dropped(1, &"the queue is full");
         }
     }
 
-    /// Events that will not get there.
-    pub(super) fn lose(&self, events: usize, why: &dyn Display) {
+    /// Records dropped events.
+    pub(super) fn record_dropped(&self, events: usize, why: &dyn Display) {
         self.lost.inc_by(events as u64);
-        if !self.loses.swap(true, Ordering::Relaxed) {
-            tracing::warn!(plugin = self.name, %why, "audit events are lost; apiserver_audit_error_total counts them");
+        if !self.is_dropping.swap(true, Ordering::Relaxed) {
+            tracing::warn!(plugin = self.name, %why, "dropping audit events; see the metric apiserver_audit_error_total");
         }
     }
 
-    /// Events have got there. While others are lost between them, it does not go on yet.
-    pub(super) fn goes_on(&self) {
+    /// Records a delivery. The backend counts as recovered only if nothing was dropped since the previous delivery.
+    pub(super) fn record_delivered(&self) {
         let lost = self.lost.get();
         let lost_none = self.lost_before.swap(lost, Ordering::Relaxed) == lost;
-        if lost_none && self.loses.swap(false, Ordering::Relaxed) {
-            tracing::info!(plugin = self.name, lost, "audit events get through again");
+        if lost_none && self.is_dropping.swap(false, Ordering::Relaxed) {
+            tracing::info!(plugin = self.name, lost, "audit backend recovered");
         }
     }
 }
@@ -56,17 +63,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_lost_event_is_counted() {
+    fn counts_every_dropped_event() {
         let sink = Sink::new("log", Counter::default());
         sink.push(b"{}\n");
         assert_eq!(sink.lost.get(), 0);
-        sink.push(&vec![b' '; MOST]);
-        sink.lose(2, &"the disk is full");
+        sink.push(&vec![b' '; MAX_QUEUED_BYTES]);
+        sink.record_dropped(2, &"the disk is full");
         assert_eq!(sink.lost.get(), 3);
-        assert!(sink.loses.load(Ordering::Relaxed));
-        sink.goes_on();
-        assert!(sink.loses.load(Ordering::Relaxed), "some were lost since the last time");
-        sink.goes_on();
-        assert!(!sink.loses.load(Ordering::Relaxed));
+        assert!(sink.is_dropping.load(Ordering::Relaxed));
+        sink.record_delivered();
+        assert!(sink.is_dropping.load(Ordering::Relaxed), "some were lost since the last time");
+        sink.record_delivered();
+        assert!(!sink.is_dropping.load(Ordering::Relaxed));
     }
 }

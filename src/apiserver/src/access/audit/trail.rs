@@ -1,6 +1,7 @@
-//! What one request leaves in the log. The handler begins a trail when it knows whose the request is, and adds what comes to light.
-//! Clones go to whatever still works on the answer: a body that is being sent, the streams of an `exec`. With the last of them the
-//! request is over, and its final line is written. For a request that the policy leaves out all of this does nothing.
+//! The audit context of one request. The handler begins the trail after authentication and adds to it as the request
+//! proceeds. Everything that still works on the response holds a clone, such as a streamed body or the streams of an
+//! `exec`. When the last clone is dropped, the request is complete and its final event is written. All methods do
+//! nothing for a request that the policy does not log.
 
 use std::{
     borrow::Cow,
@@ -25,55 +26,55 @@ use super::{
     Audit, content,
     event::{self, Event, ObjectReference, ResponseStatus, UserInfo},
     origin::{attempted, sources},
-    policy::{Asked, Level, Stage, Verdict},
-    reader::Read,
+    policy::{AuditAttributes, Level, RequestAuditConfig, Stage},
+    reader::DecodedBody,
 };
-use crate::plain::{
+use crate::support::{
     body::Body,
     path::{self, Target},
     user::{UNAUTHENTICATED, User},
 };
 
 const ID: HeaderName = HeaderName::from_static("audit-id");
-/// Longest name that a client may give its request; upstream takes any, and shows as much of it in its own log.
-const LONGEST_ID: usize = 64;
+/// Maximum length of a client-supplied Audit-ID. Upstream accepts any length and truncates to this in its own log.
+const MAX_ID_BYTES: usize = 64;
 const DECISION: &str = "authorization.k8s.io/decision";
 const REASON: &str = "authorization.k8s.io/reason";
 const TRUNCATED: &str = "audit.k8s.io/truncated";
 
-/// See the module.
+/// The audit context of one request; see the module documentation.
 #[derive(Clone)]
-pub(crate) struct Trail {
-    /// The client's own, or a new one.
+pub(crate) struct AuditTrail {
+    /// The Audit-ID, supplied by the client or generated.
     id: HeaderValue,
     received: Timestamp,
-    /// When its client no longer waits.
-    until: Option<Instant>,
-    /// `None` when nothing is written.
-    record: Option<Arc<Record>>,
+    /// When the request times out.
+    deadline: Option<Instant>,
+    /// `None` if the request is not logged.
+    record: Option<Arc<AuditRecord>>,
 }
 
-/// What a request is, as the handler has read it.
-pub(crate) struct Subject<'a> {
-    /// `None` when it could not say who it is from.
+/// The parsed request, as the handler passes it to the audit log.
+pub(crate) struct AuditedRequest<'a> {
+    /// `None` if authentication failed.
     pub(crate) user: Option<&'a Arc<User>>,
     pub(crate) peer: Option<SocketAddr>,
     pub(crate) verb: &'static str,
     pub(crate) target: &'a Target<'a>,
-    /// Whether it goes on long after its answer has begun.
-    pub(crate) lasts: bool,
+    /// Whether this is a long-running request, such as a watch or exec.
+    pub(crate) long_running: bool,
 }
 
-struct Record {
-    facts: Facts,
-    found: Mutex<Found>,
+struct AuditRecord {
+    request: RequestInfo,
+    outcome: Mutex<RequestOutcome>,
 }
 
-/// What is known from the begin on.
+/// The data that is known when the request arrives.
 #[derive(Clone)]
-struct Facts {
+struct RequestInfo {
     audit: Arc<Audit>,
-    verdict: Verdict,
+    config: RequestAuditConfig,
     id: HeaderValue,
     received: Timestamp,
     user: Option<Arc<User>>,
@@ -81,71 +82,72 @@ struct Facts {
     uri: Uri,
     agent: Option<HeaderValue>,
     sources: Vec<IpAddr>,
-    lasts: bool,
+    long_running: bool,
 }
 
-impl Deref for Record {
-    type Target = Facts;
+impl Deref for AuditRecord {
+    type Target = RequestInfo;
 
-    fn deref(&self) -> &Facts {
-        &self.facts
+    fn deref(&self) -> &RequestInfo {
+        &self.request
     }
 }
 
-/// What is known later.
+/// The data that is collected while the request is handled.
 #[derive(Default)]
-struct Found {
+struct RequestOutcome {
     impersonated: Option<Arc<User>>,
     annotations: BTreeMap<Cow<'static, str>, String>,
-    /// Name of the object that was made.
-    made: String,
+    /// The name of the created object.
+    created_name: String,
     status: Option<ResponseStatus>,
-    /// Whether the request was answered, and with no error.
+    /// Whether the request received a response that is not an error.
     served: bool,
     panicked: bool,
-    /// What the request held, where the policy wants that.
-    asked: Option<Box<RawValue>>,
-    /// Where the policy wants the answer's object: its headers, and what has been sent of it.
-    answer: Option<(HeaderMap, BytesMut)>,
+    /// The request body, if the audit level includes it.
+    request_object: Option<Box<RawValue>>,
+    /// The response headers and the body sent so far, if the audit level includes the response object.
+    response: Option<(HeaderMap, BytesMut)>,
 }
 
-impl Trail {
-    /// Of a request that has just come.
-    pub(crate) fn new(headers: &HeaderMap) -> Trail {
-        let given = headers.get(&ID).filter(|id| (1..=LONGEST_ID).contains(&id.len())).cloned();
+impl AuditTrail {
+    /// Creates the trail for a newly received request.
+    pub(crate) fn new(headers: &HeaderMap) -> AuditTrail {
+        let given = headers.get(&ID).filter(|id| (1..=MAX_ID_BYTES).contains(&id.len())).cloned();
         let id = given.unwrap_or_else(|| {
-            // Told apart, not guarded: no need to ask the kernel for each.
+            // The ID must be unique but not secret, so it needs no system call for randomness.
             let id = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
             HeaderValue::try_from(id.to_string()).unwrap_or(HeaderValue::from_static(""))
         });
-        Trail { id, received: Timestamp::now(), until: None, record: None }
+        AuditTrail { id, received: Timestamp::now(), deadline: None, record: None }
     }
 
-    /// The request may take so long from now on.
-    pub(crate) fn ends_after(&mut self, time: Duration) {
-        self.until = Some(Instant::now() + time);
+    /// Sets the request timeout, counted from now.
+    pub(crate) fn set_timeout(&mut self, time: Duration) {
+        self.deadline = Some(Instant::now() + time);
     }
 
-    /// What is left of its time, if it has an end.
+    /// The time until the deadline, if there is one.
     pub(crate) fn time_left(&self) -> Option<Duration> {
-        self.until.map(|until| until.saturating_duration_since(Instant::now()))
+        self.deadline.map(|until| until.saturating_duration_since(Instant::now()))
     }
 
-    /// Asks the policy. From here on the request is written, whatever becomes of it.
-    pub(crate) fn begin<B>(&mut self, audit: &Arc<Audit>, request: &Request<B>, subject: &Subject<'_>) {
-        let &Subject { user, peer, verb, target, lasts } = subject;
+    /// Evaluates the policy. If it selects the request, an event is written however the request ends.
+    pub(crate) fn begin<B>(&mut self, audit: &Arc<Audit>, request: &Request<B>, subject: &AuditedRequest<'_>) {
+        let &AuditedRequest { user, peer, verb, target, long_running } = subject;
         let (headers, uri) = (request.headers(), request.uri());
-        let verdict = audit.judge(&Asked { user: user.map(|user| &**user), verb, target, path: uri.path() });
-        if verdict.level == Level::None {
+        let config =
+            audit.evaluate(&AuditAttributes { user: user.map(|user| &**user), verb, target, path: uri.path() });
+        if config.level == Level::None {
             return;
         }
-        let mut found = Found::default();
+        let mut outcome = RequestOutcome::default();
         if user.is_none() {
-            found.status = Some(ResponseStatus { message: attempted(headers, uri), ..ResponseStatus::default() });
+            outcome.status = Some(ResponseStatus { message: attempted(headers, uri), ..ResponseStatus::default() });
         }
-        let facts = Facts {
+        let facts = RequestInfo {
             audit: audit.clone(),
-            verdict,
+            config,
             id: self.id.clone(),
             received: self.received,
             user: user.cloned(),
@@ -153,100 +155,100 @@ impl Trail {
             uri: uri.clone(),
             agent: headers.get(USER_AGENT).cloned(),
             sources: sources(headers, peer.map(|peer| peer.ip())),
-            lasts,
+            long_running,
         };
-        let record = Record { facts, found: Mutex::new(found) };
+        let record = AuditRecord { request: facts, outcome: Mutex::new(outcome) };
         if record.user.is_some() {
             record.write(Stage::RequestReceived);
         }
         self.record = Some(Arc::new(record));
     }
 
-    fn found(&self) -> Option<MutexGuard<'_, Found>> {
-        self.record.as_deref().map(Record::found)
+    fn outcome(&self) -> Option<MutexGuard<'_, RequestOutcome>> {
+        self.record.as_deref().map(AuditRecord::outcome)
     }
 
-    /// The request acts as somebody else.
-    pub(crate) fn impersonates(&self, user: &Arc<User>) {
-        if let Some(mut found) = self.found() {
-            found.impersonated = Some(user.clone());
+    /// Records the impersonated user.
+    pub(crate) fn record_impersonation(&self, user: &Arc<User>) {
+        if let Some(mut outcome) = self.outcome() {
+            outcome.impersonated = Some(user.clone());
         }
     }
 
-    /// Whether the request was allowed, and why.
-    pub(crate) fn decided(&self, decision: &Result<String, Status>) {
-        let Some(mut found) = self.found() else { return };
+    /// Records the authorization decision and its reason.
+    pub(crate) fn record_decision(&self, decision: &Result<String, Status>) {
+        let Some(mut outcome) = self.outcome() else { return };
         let (decision, reason) = match decision {
             Ok(reason) => (Some("allow"), reason.as_str()),
             Err(refusal) if refusal.code() == 403 => (Some("forbid"), ""),
             Err(_) => (None, "internal error"),
         };
-        found.annotations.extend(decision.map(|decision| (Cow::Borrowed(DECISION), decision.to_owned())));
-        found.annotations.insert(REASON.into(), reason.to_owned());
+        outcome.annotations.extend(decision.map(|decision| (Cow::Borrowed(DECISION), decision.to_owned())));
+        outcome.annotations.insert(REASON.into(), reason.to_owned());
     }
 
-    /// Adds a fact under its name.
+    /// Adds an audit annotation.
     pub(crate) fn annotate(&self, name: impl Into<Cow<'static, str>>, text: impl FnOnce() -> String) {
-        if let Some(mut found) = self.found() {
-            found.annotations.insert(name.into(), text());
+        if let Some(mut outcome) = self.outcome() {
+            outcome.annotations.insert(name.into(), text());
         }
     }
 
-    /// Adds a fact that tells `size` bytes of what an object holds, where the policy wants to know that.
+    /// Adds an annotation that reveals `size` bytes of object content, if the audit level includes bodies.
     pub(crate) fn annotate_content(&self, name: String, size: usize, text: impl FnOnce() -> String) {
         if !self.wants_body() {
             return;
         }
-        if size > content::LARGEST {
+        if size > content::MAX_BODY_BYTES {
             self.annotate(TRUNCATED, || "true".to_owned());
         } else {
             self.annotate(name, text);
         }
     }
 
-    /// An object of this name was made, or would have been.
-    pub(crate) fn makes(&self, name: &str) {
-        if let Some(mut found) = self.found() {
-            name.clone_into(&mut found.made);
+    /// Records the name of the object that was created, or would have been.
+    pub(crate) fn record_created_name(&self, name: &str) {
+        if let Some(mut outcome) = self.outcome() {
+            name.clone_into(&mut outcome.created_name);
         }
     }
 
-    /// Whether the policy wants the body of the request.
+    /// Whether the audit level includes the request body.
     pub(crate) fn wants_body(&self) -> bool {
-        self.record.as_ref().is_some_and(|record| record.verdict.level >= Level::Request)
+        self.record.as_ref().is_some_and(|record| record.config.level >= Level::Request)
     }
 
-    /// The whole body of the request.
-    pub(crate) fn asked(&self, headers: &HeaderMap, body: &Bytes) {
+    /// Records the complete request body.
+    pub(crate) fn record_request_body(&self, headers: &HeaderMap, body: &Bytes) {
         let Some(record) = &self.record else { return };
-        if body.len() > content::LARGEST {
-            record.found().annotations.insert(TRUNCATED.into(), "true".to_owned());
+        if body.len() > content::MAX_BODY_BYTES {
+            record.outcome().annotations.insert(TRUNCATED.into(), "true".to_owned());
             return;
         }
-        // A tree takes many times as much, and the request may last.
-        let document = content::document(headers, body).map(|document| record.wanted(document));
-        record.found().asked = document.and_then(|document| to_raw_value(&document).ok());
+        // Store it encoded: a JSON tree is many times larger, and the request may be long-running.
+        let document = content::document(headers, body).map(|document| record.apply_policy(document));
+        record.outcome().request_object = document.and_then(|document| to_raw_value(&document).ok());
     }
 
-    /// The request ended in a panic.
-    pub(crate) fn panicked(&self) {
-        if let Some(mut found) = self.found() {
-            found.panicked = true;
+    /// Records that the handler panicked.
+    pub(crate) fn record_panic(&self) {
+        if let Some(mut outcome) = self.outcome() {
+            outcome.panicked = true;
         }
     }
 
-    /// Takes note of the answer, which says by which name it is found in the log.
-    pub(crate) fn answered(self, mut response: Response<Body>) -> Response<Body> {
+    /// Records the response and sets its Audit-ID header.
+    pub(crate) fn record_response(self, mut response: Response<Body>) -> Response<Body> {
         response.headers_mut().entry(ID).or_insert(self.id);
         let Some(record) = self.record else { return response };
-        record.see(&response);
-        if record.lasts && record.user.is_some() {
+        record.observe_response(&response);
+        if record.long_running && record.user.is_some() {
             record.write(Stage::ResponseStarted);
         }
         response.map(|body| match body {
             Body::Stream(pieces) => Body::stream(pieces.map(move |piece| {
                 if let Ok(piece) = &piece {
-                    record.overhear(piece);
+                    record.record_chunk(piece);
                 }
                 piece
             })),
@@ -255,136 +257,137 @@ impl Trail {
     }
 }
 
-impl Record {
-    fn found(&self) -> MutexGuard<'_, Found> {
-        self.found.lock().unwrap_or_else(PoisonError::into_inner)
+impl AuditRecord {
+    fn outcome(&self) -> MutexGuard<'_, RequestOutcome> {
+        self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn see(&self, response: &Response<Body>) {
+    fn observe_response(&self, response: &Response<Body>) {
         let (headers, code) = (response.headers(), response.status().as_u16());
-        let mut found = self.found();
+        let mut outcome = self.outcome();
         let body = if let Body::Full(bytes) = response.body() { bytes.clone() } else { Bytes::new() };
-        let told = content::status(&body).filter(|_| self.user.is_some());
-        let mut status = told.or(found.status.take()).unwrap_or_default();
+        let reported = content::status(&body).filter(|_| self.user.is_some());
+        let mut status = reported.or(outcome.status.take()).unwrap_or_default();
         status.code = code;
         if self.verb == "create" {
-            let told = status.details.as_ref().and_then(|details| details["name"].as_str());
+            let reported = status.details.as_ref().and_then(|details| details["name"].as_str());
             match code {
-                // Who made it has said so, and spares reading it again.
-                201 if !found.made.is_empty() => {}
-                201 => found.made = content::name(headers, &body),
-                _ => found.made = told.unwrap_or_default().to_owned(),
+                // The create handler has recorded the name, so the body need not be parsed.
+                201 if !outcome.created_name.is_empty() => {}
+                201 => outcome.created_name = content::name(headers, &body),
+                _ => outcome.created_name = reported.unwrap_or_default().to_owned(),
             }
         }
-        found.status = Some(status.cut());
-        found.served = code < 400;
-        if self.verdict.level >= Level::RequestResponse && !self.lasts && self.user.is_some() {
-            found.answer = Some((headers.clone(), BytesMut::from(&body[..body.len().min(content::LARGEST + 1)])));
+        outcome.status = Some(status.truncated());
+        outcome.served = code < 400;
+        if self.config.level >= Level::RequestResponse && !self.long_running && self.user.is_some() {
+            outcome.response =
+                Some((headers.clone(), BytesMut::from(&body[..body.len().min(content::MAX_BODY_BYTES + 1)])));
         }
     }
 
-    /// A piece of an answer that is made while it is sent.
-    fn overhear(&self, piece: &Bytes) {
-        if self.verdict.level < Level::RequestResponse {
+    /// Records a chunk of a streamed response.
+    fn record_chunk(&self, piece: &Bytes) {
+        if self.config.level < Level::RequestResponse {
             return;
         }
-        // One byte too many is enough to know that it is too long.
-        if let Some((_, heard)) = &mut self.found().answer {
-            let room = (content::LARGEST + 1).saturating_sub(heard.len());
-            heard.extend_from_slice(&piece[..piece.len().min(room)]);
+        // One byte over the limit is enough to detect that the body is too large.
+        if let Some((_, captured)) = &mut self.outcome().response {
+            let remaining = (content::MAX_BODY_BYTES + 1).saturating_sub(captured.len());
+            captured.extend_from_slice(&piece[..piece.len().min(remaining)]);
         }
     }
 
     fn write(&self, stage: Stage) {
-        if self.verdict.has(stage) {
-            self.facts.write(stage, &self.found(), None);
+        if self.config.logs_stage(stage) {
+            self.request.write(stage, &self.outcome(), None);
         }
     }
 }
 
-impl Facts {
-    /// The document as far as the policy wants it.
-    fn wanted(&self, document: Value) -> Value {
-        if self.verdict.omit_managed_fields { content::without_managed_fields(document) } else { document }
+impl RequestInfo {
+    /// Removes `managedFields` if the policy omits them.
+    fn apply_policy(&self, document: Value) -> Value {
+        if self.config.omit_managed_fields { content::without_managed_fields(document) } else { document }
     }
 
-    /// Whether somebody without a credential got nothing: anybody can cause such lines, as many as he likes.
-    fn turned_away(&self, found: &Found) -> bool {
-        !found.served && self.user.as_ref().is_none_or(|user| user.in_group(UNAUTHENTICATED))
+    /// Whether an unauthenticated request was rejected. Anyone can cause any number of such events.
+    fn is_rejected_unauthenticated(&self, outcome: &RequestOutcome) -> bool {
+        !outcome.served && self.user.as_ref().is_none_or(|user| user.in_group(UNAUTHENTICATED))
     }
 
-    /// The last line, with the object of the answer once that is read.
-    fn finish(self, mut found: Found, (headers, answer): (HeaderMap, BytesMut)) {
+    /// Writes the final event once the response object is decoded.
+    fn finish(self, mut outcome: RequestOutcome, (headers, answer): (HeaderMap, BytesMut)) {
         let audit = self.audit.clone();
         audit.reader.read(headers, answer.freeze(), move |read| {
             let document = match read {
-                Read::Whole(document) => document.map(|document| self.wanted(document)),
-                Read::TooLarge => {
-                    found.annotations.insert(TRUNCATED.into(), "true".to_owned());
+                DecodedBody::Whole(document) => document.map(|document| self.apply_policy(document)),
+                DecodedBody::TooLarge => {
+                    outcome.annotations.insert(TRUNCATED.into(), "true".to_owned());
                     None
                 }
             };
-            self.write(Stage::ResponseComplete, &found, document.as_ref());
+            self.write(Stage::ResponseComplete, &outcome, document.as_ref());
         });
     }
 
-    fn write(&self, stage: Stage, found: &Found, answer: Option<&Value>) {
+    fn write(&self, stage: Stage, outcome: &RequestOutcome, answer: Option<&Value>) {
         let target = path::parse(self.uri.path());
         let agent = self.agent.as_ref().map(|agent| String::from_utf8_lossy(agent.as_bytes()));
         let begins = stage == Stage::RequestReceived;
         let uri = event::uri(&self.uri);
-        // Of an exec that was served, all of its command.
-        let request_uri = if found.served { Cow::Borrowed(&*uri) } else { event::cut(&uri) };
+        // A successful request keeps its full URI, so that the whole command of an exec is logged.
+        let request_uri = if outcome.served { Cow::Borrowed(&*uri) } else { event::truncate(&uri) };
         let event = Event {
             kind: "Event",
             api_version: "audit.k8s.io/v1",
-            level: self.verdict.level,
+            level: self.config.level,
             audit_id: &String::from_utf8_lossy(self.id.as_bytes()),
             stage,
             request_uri: &request_uri,
             verb: self.verb,
-            user: self.user.as_deref().map(UserInfo::of).unwrap_or_default(),
-            impersonated_user: found.impersonated.as_deref().map(UserInfo::of),
+            user: self.user.as_deref().map(UserInfo::from_user).unwrap_or_default(),
+            impersonated_user: outcome.impersonated.as_deref().map(UserInfo::from_user),
             source_ips: &self.sources,
-            user_agent: &event::cut(agent.as_deref().unwrap_or_default()),
+            user_agent: &event::truncate(agent.as_deref().unwrap_or_default()),
             object_ref: match &target {
-                Target::Resource(at) => Some(ObjectReference::of(at, &found.made)),
+                Target::Resource(at) => Some(ObjectReference::new(at, &outcome.created_name)),
                 Target::NonResource => None,
             },
-            response_status: found.status.as_ref(),
-            request_object: found.asked.as_deref(),
+            response_status: outcome.status.as_ref(),
+            request_object: outcome.request_object.as_deref(),
             response_object: answer,
             request_received_timestamp: self.received,
             stage_timestamp: if begins { self.received } else { Timestamp::now() },
-            annotations: &found.annotations,
+            annotations: &outcome.annotations,
         };
-        let strangers = self.turned_away(found);
-        self.audit.write(if strangers { &self.audit.strangers } else { &self.audit.sinks }, &event);
+        let unauthenticated = self.is_rejected_unauthenticated(outcome);
+        self.audit.write(if unauthenticated { &self.audit.unauthenticated_sinks } else { &self.audit.sinks }, &event);
     }
 }
 
-impl Drop for Record {
+impl Drop for AuditRecord {
     fn drop(&mut self) {
-        let mut found = std::mem::take(self.found.get_mut().unwrap_or_else(PoisonError::into_inner));
-        // As upstream has it when the client leaves before it is answered.
-        found.status.get_or_insert_with(|| ResponseStatus {
+        let mut outcome = std::mem::take(self.outcome.get_mut().unwrap_or_else(PoisonError::into_inner));
+        // Upstream logs this status when the client disconnects before the response.
+        outcome.status.get_or_insert_with(|| ResponseStatus {
             status: "Success".into(),
             message: "Connection closed early".into(),
             code: 200,
             ..ResponseStatus::default()
         });
-        let stage = match found.panicked {
+        let stage = match outcome.panicked {
             true => Stage::Panic,
-            // Of a stranger's request there is this one line.
+            // An unauthenticated request produces only this event.
             false if self.user.is_none() => Stage::ResponseStarted,
             false => Stage::ResponseComplete,
         };
-        if !self.verdict.has(stage) {
+        if !self.config.logs_stage(stage) {
             return;
         }
-        match found.answer.take() {
-            Some(answer) if stage == Stage::ResponseComplete => self.facts.clone().finish(found, answer),
-            _ => self.facts.write(stage, &found, None),
+        match outcome.response.take() {
+            Some(answer) if stage == Stage::ResponseComplete => self.request.clone().finish(outcome, answer),
+            _ => self.request.write(stage, &outcome, None),
         }
     }
 }
@@ -398,32 +401,33 @@ mod tests {
 
     use super::*;
     use crate::{
-        access::audit::{Policy, reader::Reader, sink::Sink},
-        plain::memory::Memory,
+        access::audit::{Policy, reader::ResponseDecoder, sink::Sink},
+        support::memory::MemoryBudget,
     };
 
-    /// A log, where its lines are, and where those of strangers.
+    /// An audit log, its main sink and its sink for unauthenticated requests.
     fn audit() -> (Arc<Audit>, [Arc<Sink>; 2]) {
-        let [sink, strangers] = [(); 2].map(|()| Arc::new(Sink::new("log", Counter::default())));
+        let [sink, unauthenticated] = [(); 2].map(|()| Arc::new(Sink::new("log", Counter::default())));
         let audit = Audit {
-            policy: Some(Policy::usual().unwrap()),
+            policy: Some(Policy::built_in().unwrap()),
             sinks: vec![sink.clone()],
-            strangers: vec![strangers.clone()],
+            unauthenticated_sinks: vec![unauthenticated.clone()],
             writers: TaskTracker::new(),
-            reader: Reader::new(Memory::new()),
+            reader: ResponseDecoder::new(MemoryBudget::new()),
             events: Counter::default(),
             levels: Default::default(),
         };
-        (Arc::new(audit), [sink, strangers])
+        (Arc::new(audit), [sink, unauthenticated])
     }
 
-    /// The trail of an `exec`, and where its lines are.
-    fn exec() -> (Trail, Arc<Sink>) {
+    /// The trail of an `exec`, and the sink that receives its events.
+    fn exec() -> (AuditTrail, Arc<Sink>) {
         let (audit, [sink, _]) = audit();
         let request = Request::get("/api/v1/namespaces/a/pods/p/exec").body(()).unwrap();
         let (target, jane) = (path::parse(request.uri().path()), Arc::new(User::new("jane", ["dev"])));
-        let mut trail = Trail::new(request.headers());
-        let subject = Subject { user: Some(&jane), peer: None, verb: "get", target: &target, lasts: true };
+        let mut trail = AuditTrail::new(request.headers());
+        let subject =
+            AuditedRequest { user: Some(&jane), peer: None, verb: "get", target: &target, long_running: true };
         trail.begin(&audit, &request, &subject);
         (trail, sink)
     }
@@ -444,20 +448,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_exec_is_over_when_its_streams_are() {
+    async fn exec_completes_when_its_streams_close() {
         let (trail, sink) = exec();
         let streams = trail.clone();
-        drop(trail.answered(answer(101)));
+        drop(trail.record_response(answer(101)));
         assert_eq!(stages(&sink).await, [("ResponseStarted".to_owned(), 101)]);
         drop(streams);
         assert_eq!(stages(&sink).await, [("ResponseComplete".to_owned(), 101)]);
     }
 
     #[tokio::test]
-    async fn a_panic_is_said_and_so_is_a_client_that_left() {
+    async fn logs_panics_and_client_disconnects() {
         let (trail, sink) = exec();
-        trail.panicked();
-        drop(trail.answered(answer(500)));
+        trail.record_panic();
+        drop(trail.record_response(answer(500)));
         assert_eq!(stages(&sink).await, [("ResponseStarted".to_owned(), 500), ("Panic".to_owned(), 500)]);
         let (trail, sink) = exec();
         drop(trail);
@@ -465,30 +469,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_strangers_try_is_short_and_apart_from_what_others_did() {
-        let (audit, [sink, strangers]) = audit();
+    async fn rejected_unauthenticated_requests_are_truncated_and_separate() {
+        let (audit, [sink, unauthenticated]) = audit();
         let long = "x".repeat(50_000);
         let request = Request::get(format!("/api/v1/namespaces/a/pods/{long}")).header("audit-id", &long);
         let request = request.header("x-forwarded-for", "192.0.2.1,192.0.2.2,".repeat(1000)).body(()).unwrap();
         let (target, anonymous) = (path::parse(request.uri().path()), Arc::new(User::anonymous()));
         for (user, code) in [(None, 401), (Some(&anonymous), 403)] {
-            let mut trail = Trail::new(request.headers());
-            trail.begin(&audit, &request, &Subject { user, peer: None, verb: "get", target: &target, lasts: false });
+            let mut trail = AuditTrail::new(request.headers());
+            trail.begin(
+                &audit,
+                &request,
+                &AuditedRequest { user, peer: None, verb: "get", target: &target, long_running: false },
+            );
             let refusal = Body::from(Status::forbidden_path("system:anonymous", "get", &long).to_json());
             let refusal =
                 Response::builder().status(code).header("content-type", "application/json").body(refusal).unwrap();
-            let answer = trail.answered(refusal);
+            let answer = trail.record_response(refusal);
             assert_eq!(answer.headers()["audit-id"].len(), 36);
-            let line = strangers.queue.take(Duration::ZERO).await.unwrap();
+            let line = unauthenticated.queue.take(Duration::ZERO).await.unwrap();
             assert!(line.len() < 8 << 10, "{}", line.len());
             let event: Value = serde_json::from_slice(&line).unwrap();
             assert!(event["requestURI"].as_str().unwrap().ends_with("x...TRUNCATED"), "{event}");
         }
-        // Whoever is let in is written with all others.
-        let mut trail = Trail::new(request.headers());
-        let subject = Subject { user: Some(&anonymous), peer: None, verb: "get", target: &target, lasts: false };
+        // An anonymous request that is allowed goes to the main log.
+        let mut trail = AuditTrail::new(request.headers());
+        let subject =
+            AuditedRequest { user: Some(&anonymous), peer: None, verb: "get", target: &target, long_running: false };
         trail.begin(&audit, &request, &subject);
-        drop(trail.answered(answer(200)));
+        drop(trail.record_response(answer(200)));
         assert_eq!(stages(&sink).await, [("ResponseComplete".to_owned(), 200)]);
     }
 }

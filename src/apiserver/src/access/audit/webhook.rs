@@ -1,5 +1,5 @@
-//! Events for a service that a kubeconfig file names, as upstream sends them: lists of many, one after the other. While the service
-//! does not answer, its list is sent again and again, and new events wait in the queue as long as there is room.
+//! The audit webhook backend, configured by a kubeconfig file. As upstream, it sends batches of events one after
+//! another. While the webhook is unavailable, the current batch is retried and new events wait until the queue is full.
 
 use std::{fmt, path::Path, sync::Arc, time::Duration};
 
@@ -7,28 +7,28 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::sink::Sink;
-use crate::plain::outbound::{Bounds, CallError, Webhook, kubeconfig::KubeconfigError};
+use crate::support::outbound::{CallError, CallLimits, KubeconfigWebhook, kubeconfig::KubeconfigError};
 
-/// How long an event waits for others at most.
-const GATHER: Duration = Duration::from_secs(5);
-/// Most events of a list.
-const TOGETHER: usize = 400;
-/// The answer says nothing that matters.
-const BOUNDS: Bounds = Bounds { time: Duration::from_secs(30), size: 64 << 10 };
-/// Between one attempt and the next; each is twice as long as the one before.
-const PAUSES: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
+/// Maximum time that an event waits for its batch to fill.
+const BATCH_MAX_WAIT: Duration = Duration::from_secs(5);
+/// Maximum number of events in a batch.
+const BATCH_MAX_SIZE: usize = 400;
+/// The response body is ignored, so its limit is small.
+const CALL_LIMITS: CallLimits = CallLimits { timeout: Duration::from_secs(30), max_response_bytes: 64 << 10 };
+/// The delay between retries, which doubles each time.
+const RETRY_BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
 
-/// A service that takes audit events.
+/// A webhook that receives audit events.
 #[derive(Clone)]
-pub struct AuditWebhook(Arc<Webhook>);
+pub struct AuditWebhook(Arc<KubeconfigWebhook>);
 
 impl AuditWebhook {
-    /// Reads its kubeconfig file. Nothing is sent yet.
+    /// Reads the webhook's kubeconfig file. Does not connect.
     ///
     /// # Errors
-    /// When it names no service, or asks for what is not built.
+    /// If the file names no server or uses an unsupported feature.
     pub fn read(file: &Path) -> Result<AuditWebhook, KubeconfigError> {
-        Ok(AuditWebhook(Arc::new(Webhook::read(file)?)))
+        Ok(AuditWebhook(Arc::new(KubeconfigWebhook::read(file)?)))
     }
 }
 
@@ -50,37 +50,37 @@ struct EventList<'e> {
 #[derive(Serialize)]
 struct Metadata {}
 
-/// Sends what comes until the end.
+/// Sends queued events until the queue is closed.
 pub(super) async fn send_all(sink: Arc<Sink>, webhook: AuditWebhook) {
-    while let Some(lines) = sink.queue.take(GATHER).await {
+    while let Some(lines) = sink.queue.take(BATCH_MAX_WAIT).await {
         let lines = lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
         let events: Vec<&RawValue> = lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
-        for items in events.chunks(TOGETHER) {
+        for items in events.chunks(BATCH_MAX_SIZE) {
             let list = EventList { kind: "EventList", api_version: "audit.k8s.io/v1", metadata: Metadata {}, items };
             match send(&webhook.0, &list).await {
-                Ok(()) => sink.goes_on(),
-                Err(error) => sink.lose(items.len(), &error),
+                Ok(()) => sink.record_delivered(),
+                Err(error) => sink.record_dropped(items.len(), &error),
             }
         }
     }
 }
 
-/// Until the service has it, or refuses it for good.
-async fn send(webhook: &Webhook, list: &EventList<'_>) -> Result<(), CallError> {
-    let mut pause = *PAUSES.start();
+/// Retries until the webhook accepts the batch or rejects it permanently.
+async fn send(webhook: &KubeconfigWebhook, list: &EventList<'_>) -> Result<(), CallError> {
+    let mut pause = *RETRY_BACKOFF.start();
     loop {
-        match webhook.post(list, BOUNDS).await {
-            // Some send back all that they were sent: they have it.
-            Ok(_) | Err(CallError::Answer { .. }) => return Ok(()),
-            Err(error) if error.may_pass() || matches!(error, CallError::Late(_)) => {
-                if pause == *PAUSES.start() {
-                    tracing::warn!(host = webhook.host(), %error, "the audit webhook takes no events; trying again");
+        match webhook.post(list, CALL_LIMITS).await {
+            // Some webhooks echo the whole batch. An oversized response still means that it was delivered.
+            Ok(_) | Err(CallError::Response { .. }) => return Ok(()),
+            Err(error) if error.is_retryable() || matches!(error, CallError::Timeout(_)) => {
+                if pause == *RETRY_BACKOFF.start() {
+                    tracing::warn!(host = webhook.host(), %error, "cannot send events to the audit webhook; retrying");
                 }
             }
             Err(error) => return Err(error),
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(*PAUSES.end());
+        pause = (pause * 2).min(*RETRY_BACKOFF.end());
     }
 }
 
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_service_that_answers_at_length_has_the_events() {
+    async fn oversized_response_counts_as_delivered() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -103,13 +103,13 @@ mod tests {
              clusters: [{{name: a, cluster: {{server: \"http://{address}\"}}}}]\n"
         );
         std::fs::write(file.path(), config).unwrap();
-        let webhook = Webhook::read(file.path()).unwrap();
+        let webhook = KubeconfigWebhook::read(file.path()).unwrap();
         let answering = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
-            let echo = "x".repeat(BOUNDS.size + 1);
+            let echo = "x".repeat(CALL_LIMITS.max_response_bytes + 1);
             let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{echo}", echo.len());
-            // Nobody has to hear it to the end.
+            // The client may close the connection before it has read everything.
             stream.write_all(answer.as_bytes()).await.unwrap_or_default();
         };
         let list = EventList { kind: "EventList", api_version: "audit.k8s.io/v1", metadata: Metadata {}, items: &[] };

@@ -1,7 +1,8 @@
-//! Identity from a client certificate that the TLS handshake has verified: CN is the user, each O a group. A leaf's
-//! fingerprint goes into `extra`, as upstream does. Called once per connection.
+//! Identity from a client certificate that the TLS handshake has verified: CN is the user and each O is a group. As
+//! upstream, the leaf's fingerprint goes into `extra`. Called once per connection.
 //!
-//! A node's certificate that is over says who was here, and gives no rights: it is good for asking for a new one.
+//! An expired node certificate identifies the node but grants no permissions. It can only be used to request a new
+//! certificate.
 
 use jiff::Timestamp;
 use ring::digest::{SHA256, digest};
@@ -10,18 +11,18 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::User;
 
-/// What the user of a node's certificate that is over begins with; the node's name follows. It is in no group, not even in
-/// that of all who showed a credential.
+/// The user name prefix for an expired node certificate; the node name follows. This user is in no group, not even
+/// `system:authenticated`.
 pub const EXPIRED_NODE: &str = "system:rk:expired-node:";
 
-/// For how many seconds a leaf certificate still holds.
-pub(crate) fn left(leaf: &CertificateDer<'_>, now: Timestamp) -> Option<f64> {
+/// The number of seconds until the leaf certificate expires.
+pub(crate) fn seconds_until_expiry(leaf: &CertificateDer<'_>, now: Timestamp) -> Option<f64> {
     let (_, parsed) = X509Certificate::from_der(leaf).ok()?;
     let left = parsed.validity().not_after.timestamp().saturating_sub(now.as_second()).max(0);
     Some(u32::try_from(left).unwrap_or(u32::MAX).into())
 }
 
-/// The user a verified leaf certificate names; `None` when it has no common name.
+/// The user that a verified leaf certificate names; `None` if it has no common name.
 pub(crate) fn user_of(leaf: &CertificateDer<'_>, now: Timestamp) -> Option<User> {
     let (_, parsed) = X509Certificate::from_der(leaf).ok()?;
     let subject = parsed.subject();

@@ -1,24 +1,24 @@
-//! The document AuthenticationConfiguration, and upstream's rules for it. What they let pass becomes issuers ([`issuers`]).
+//! Upstream's AuthenticationConfiguration and its validation. [`issuers`] converts a valid one to issuer settings.
 
 use http::Uri;
 use objects::field::{Errors, Path};
 use serde::Deserialize;
 
 use super::oidc::{
-    Settings,
-    claims::{Mapping, Prefixed},
-    discovery_of,
-    expressions::Expressions,
+    IssuerSettings,
+    claims::{ClaimRules, PrefixedClaim},
+    default_discovery_url,
+    expressions::JwtExpressions,
     jws::Algorithm,
 };
 use crate::{
-    access::sign_in::{SignInError, or_default},
-    plain::outbound::tls::{self, Trust},
+    access::external_auth::{ExternalAuthError, or_default},
+    support::outbound::tls::{self, TrustRoots},
 };
 
-const MOST_ISSUERS: usize = 64;
+const MAX_ISSUERS: usize = 64;
 
-/// The document.
+/// The contents of an authentication configuration file.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct AuthenticationConfiguration {
@@ -29,22 +29,22 @@ pub struct AuthenticationConfiguration {
     /// The identity providers.
     #[serde(deserialize_with = "or_default")]
     pub jwt: Vec<JwtAuthenticator>,
-    /// What may be seen without a credential. None: whatever RBAC lets `system:anonymous` see.
+    /// Restricts anonymous requests. If unset, RBAC alone decides what `system:anonymous` may access.
     pub anonymous: Option<Anonymous>,
 }
 
-/// Requests without a credential.
+/// Settings for anonymous requests.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Anonymous {
-    /// Whether there are any.
+    /// Whether anonymous requests are allowed.
     pub enabled: bool,
-    /// The only paths for them; none: all.
+    /// The paths that allow anonymous requests. Empty allows all paths.
     #[serde(deserialize_with = "or_default")]
     pub conditions: Vec<PathCondition>,
 }
 
-/// One path, to the letter.
+/// A path that must match exactly.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct PathCondition {
@@ -56,49 +56,49 @@ pub struct PathCondition {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct JwtAuthenticator {
-    /// Who it is.
+    /// The provider's URL and audiences.
     pub issuer: Issuer,
-    /// What its tokens must say.
+    /// Rules that a token's claims must satisfy.
     #[serde(deserialize_with = "or_default")]
     pub claim_validation_rules: Vec<ClaimValidationRule>,
-    /// What becomes of what they say.
+    /// Maps claims to user attributes.
     pub claim_mappings: ClaimMappings,
-    /// What must hold for the user that comes of it.
+    /// Rules that the resulting user must satisfy.
     #[serde(deserialize_with = "or_default")]
     pub user_validation_rules: Vec<UserValidationRule>,
 }
 
-/// An identity provider's address, and for whom its tokens are.
+/// An identity provider's URL and the accepted audiences.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Issuer {
-    /// As it stands in the tokens' `iss`.
+    /// Must equal the `iss` claim of the tokens.
     pub url: String,
-    /// Where the discovery document is, if not below the URL.
+    /// Overrides the URL of the discovery document.
     #[serde(rename = "discoveryURL")]
     pub discovery_url: String,
-    /// PEM; empty: those that this machine trusts.
+    /// CA certificates in PEM. If empty, the host's trust store is used.
     pub certificate_authority: String,
     /// One of these must be in the tokens' `aud`.
     #[serde(deserialize_with = "or_default")]
     pub audiences: Vec<String>,
     /// `MatchAny`
     pub audience_match_policy: String,
-    /// There are no egress selectors.
+    /// Not supported; must be empty.
     pub egress_selector_type: String,
 }
 
-/// An expression over the user.
+/// A CEL expression that the user must satisfy.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct UserValidationRule {
     /// CEL, over `user`.
     pub expression: String,
-    /// What the log says when it does not hold.
+    /// The message that is logged when the expression is false.
     pub message: String,
 }
 
-/// A further fact of a user.
+/// Maps claims to one key of the user's `extra`.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct ExtraMapping {
@@ -108,75 +108,76 @@ pub struct ExtraMapping {
     pub value_expression: String,
 }
 
-/// A claim that must be there.
+/// A required claim value, or a CEL expression that the claims must satisfy.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct ClaimValidationRule {
-    /// Its name.
+    /// The claim name.
     pub claim: String,
-    /// Its value.
+    /// The required value of the claim.
     pub required_value: String,
     /// CEL.
     pub expression: String,
-    /// For the expression.
+    /// The message that is logged when the expression is false.
     pub message: String,
 }
 
-/// What of a token makes a user.
+/// Maps a token's claims to user attributes.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct ClaimMappings {
-    /// His name.
+    /// The user name.
     pub username: PrefixedClaimOrExpression,
-    /// His groups.
+    /// The user's groups.
     pub groups: PrefixedClaimOrExpression,
-    /// His uid.
+    /// The user's UID.
     pub uid: ClaimOrExpression,
-    /// Further facts of him.
+    /// The user's extra attributes.
     #[serde(deserialize_with = "or_default")]
     pub extra: Vec<ExtraMapping>,
 }
 
-/// A claim with what is put in front of its value.
+/// A claim with a prefix for its value, or a CEL expression.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct PrefixedClaimOrExpression {
-    /// Its name.
+    /// The claim name.
     pub claim: String,
-    /// Must be said, be it empty.
+    /// Required with `claim`; may be empty.
     pub prefix: Option<String>,
     /// CEL.
     pub expression: String,
 }
 
-/// A claim.
+/// A claim or a CEL expression.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct ClaimOrExpression {
-    /// Its name.
+    /// The claim name.
     pub claim: String,
     /// CEL.
     pub expression: String,
 }
 
-/// The issuers of a document, each with those whom calls to it trust. `own` is this cluster's own issuer of tokens.
+/// Validates the configuration and returns each issuer with its trusted CAs. `own` is the cluster's service account
+/// issuer.
 pub(super) fn issuers(
     document: &AuthenticationConfiguration,
     algorithms: &[Algorithm],
     own: &str,
-) -> Result<Vec<(Settings, Trust)>, SignInError> {
+) -> Result<Vec<(IssuerSettings, TrustRoots)>, ExternalAuthError> {
     let mut errors = Errors::default();
     let mut expressions = Vec::with_capacity(document.jwt.len());
     let root = Path::root("jwt");
-    if document.jwt.len() > MOST_ISSUERS {
-        errors.too_many(&root, document.jwt.len(), MOST_ISSUERS);
+    if document.jwt.len() > MAX_ISSUERS {
+        errors.too_many(&root, document.jwt.len(), MAX_ISSUERS);
     }
     for (at, one) in document.jwt.iter().enumerate() {
         let path = root.index(at);
-        issuer(&one.issuer, own, &path.child("issuer"), &mut errors);
-        rules(&one.claim_validation_rules, &path.child("claimValidationRules"), &mut errors);
-        mappings(&one.claim_mappings, &path.child("claimMappings"), &mut errors);
-        expressions.push(Expressions::read(one, &path, &mut errors));
+        validate_issuer(&one.issuer, own, &path.child("issuer"), &mut errors);
+        validate_claim_rules(&one.claim_validation_rules, &path.child("claimValidationRules"), &mut errors);
+        validate_claim_mappings(&one.claim_mappings, &path.child("claimMappings"), &mut errors);
+        expressions.push(JwtExpressions::read(one, &path, &mut errors));
         let before = &document.jwt[..at];
         if before.iter().any(|other| other.issuer.url == one.issuer.url) {
             errors.duplicate(&path.child("issuer.url"), one.issuer.url.as_str());
@@ -189,7 +190,7 @@ pub(super) fn issuers(
     if let Some(anonymous) = &document.anonymous {
         check_anonymous(anonymous, &mut errors);
     }
-    SignInError::of(errors)?;
+    ExternalAuthError::check(errors)?;
     Ok(document.jwt.iter().zip(expressions).filter_map(|(one, made)| settings(one, made, algorithms)).collect())
 }
 
@@ -205,21 +206,21 @@ fn check_anonymous(anonymous: &Anonymous, errors: &mut Errors) {
     }
 }
 
-fn issuer(issuer: &Issuer, own: &str, path: &Path<'_>, errors: &mut Errors) {
+fn validate_issuer(issuer: &Issuer, own: &str, path: &Path<'_>, errors: &mut Errors) {
     let at = path.child("url");
     if issuer.url.is_empty() {
         errors.required(&at, "");
     } else if issuer.url == own {
-        errors.invalid(&at, issuer.url.as_str(), "URL must not be that of this cluster's own service account tokens");
+        errors.invalid(&at, issuer.url.as_str(), "URL must not equal this cluster's service account issuer");
     } else {
-        address(&issuer.url, &at, errors);
+        validate_url(&issuer.url, &at, errors);
     }
     let at = path.child("discoveryURL");
     if !issuer.discovery_url.is_empty() {
         if issuer.url.trim_end_matches('/') == issuer.discovery_url.trim_end_matches('/') {
             errors.invalid(&at, issuer.discovery_url.as_str(), "discoveryURL must be different from URL");
         }
-        address(&issuer.discovery_url, &at, errors);
+        validate_url(&issuer.discovery_url, &at, errors);
     }
     let at = path.child("audiences");
     if issuer.audiences.is_empty() {
@@ -239,19 +240,19 @@ fn issuer(issuer: &Issuer, own: &str, path: &Path<'_>, errors: &mut Errors) {
         errors.invalid(&at, policy, "audienceMatchPolicy must be empty or MatchAny for single audience");
     }
     if !issuer.certificate_authority.is_empty()
-        && let Err(error) = tls::authorities(&issuer.certificate_authority)
+        && let Err(error) = tls::parse_ca_bundle(&issuer.certificate_authority)
     {
         let is_pem = issuer.certificate_authority.contains("-----BEGIN");
-        let way_out = if is_pem { "" } else { ": it takes the certificate itself, not a path" };
-        errors.invalid(&path.child("certificateAuthority"), "<omitted>", &format!("{error}{way_out}"));
+        let hint = if is_pem { "" } else { ": provide the PEM certificate itself, not a path" };
+        errors.invalid(&path.child("certificateAuthority"), "<omitted>", &format!("{error}{hint}"));
     }
     if !issuer.egress_selector_type.is_empty() {
-        errors.forbidden(&path.child("egressSelectorType"), "there are no egress selectors: leave it out");
+        errors.forbidden(&path.child("egressSelectorType"), "egress selectors are not supported: remove this field");
     }
 }
 
-/// Of a provider: upstream's rules for URLs.
-fn address(text: &str, path: &Path<'_>, errors: &mut Errors) {
+/// Validates a provider URL by upstream's rules.
+fn validate_url(text: &str, path: &Path<'_>, errors: &mut Errors) {
     let parsed = text.parse::<Uri>().ok().filter(|url| url.host().is_some_and(|host| !host.is_empty()));
     let why = match parsed {
         _ if text.contains('#') => "URL must not contain a fragment",
@@ -266,7 +267,7 @@ fn address(text: &str, path: &Path<'_>, errors: &mut Errors) {
     errors.invalid(path, text, why);
 }
 
-fn rules(rules: &[ClaimValidationRule], path: &Path<'_>, errors: &mut Errors) {
+fn validate_claim_rules(rules: &[ClaimValidationRule], path: &Path<'_>, errors: &mut Errors) {
     for (at, rule) in rules.iter().enumerate() {
         let path = path.index(at);
         if !rule.expression.is_empty() {
@@ -283,7 +284,7 @@ fn rules(rules: &[ClaimValidationRule], path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-fn mappings(mappings: &ClaimMappings, path: &Path<'_>, errors: &mut Errors) {
+fn validate_claim_mappings(mappings: &ClaimMappings, path: &Path<'_>, errors: &mut Errors) {
     for (name, mapping, needed) in [("username", &mappings.username, true), ("groups", &mappings.groups, false)] {
         let path = path.child(name);
         if !mapping.expression.is_empty() {
@@ -302,18 +303,22 @@ fn mappings(mappings: &ClaimMappings, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-/// Of an authenticator that has passed.
-fn settings(one: &JwtAuthenticator, expressions: Expressions, algorithms: &[Algorithm]) -> Option<(Settings, Trust)> {
+/// Builds the settings of a validated authenticator.
+fn settings(
+    one: &JwtAuthenticator,
+    expressions: JwtExpressions,
+    algorithms: &[Algorithm],
+) -> Option<(IssuerSettings, TrustRoots)> {
     let JwtAuthenticator { issuer, claim_mappings, claim_validation_rules, .. } = one;
     let discovery = match issuer.discovery_url.as_str() {
-        "" => discovery_of(&issuer.url),
+        "" => default_discovery_url(&issuer.url),
         other => other.to_owned(),
     };
     let prefixed = |mapping: &PrefixedClaimOrExpression| {
         let prefix = mapping.prefix.clone().unwrap_or_default();
-        (!mapping.claim.is_empty()).then(|| Prefixed { claim: mapping.claim.clone(), prefix })
+        (!mapping.claim.is_empty()).then(|| PrefixedClaim { claim: mapping.claim.clone(), prefix })
     };
-    let mapping = Mapping {
+    let mapping = ClaimRules {
         audiences: issuer.audiences.clone(),
         username: prefixed(&claim_mappings.username),
         groups: prefixed(&claim_mappings.groups),
@@ -326,11 +331,11 @@ fn settings(one: &JwtAuthenticator, expressions: Expressions, algorithms: &[Algo
         expressions,
     };
     let trust = match issuer.certificate_authority.as_str() {
-        "" => Trust::Machine,
-        pem => Trust::Only(pem.to_owned()),
+        "" => TrustRoots::System,
+        pem => TrustRoots::Bundle(pem.to_owned()),
     };
     let discovery = discovery.parse().ok()?;
-    Some((Settings { url: issuer.url.clone(), discovery, algorithms: algorithms.to_vec(), mapping }, trust))
+    Some((IssuerSettings { url: issuer.url.clone(), discovery, algorithms: algorithms.to_vec(), mapping }, trust))
 }
 
 #[cfg(test)]
@@ -342,51 +347,60 @@ mod tests {
         - {claim: hd, requiredValue: lab}\r\n  claimMappings:\r\n    username: {claim: email, prefix: \"\"}\r\n    \
         groups: {claim: groups, prefix: \"lab:\"}\r\nanonymous: {enabled: true, conditions: [{path: /livez}]}\r\n";
 
-    fn read(text: &str) -> Result<Vec<(Settings, Trust)>, SignInError> {
+    fn read(text: &str) -> Result<Vec<(IssuerSettings, TrustRoots)>, ExternalAuthError> {
         let document = AuthenticationConfiguration::read(text)?;
         issuers(&document, &Algorithm::ALL, "https://kubernetes.default.svc.cluster.local")
     }
 
-    fn fault(from: &str, to: &str) -> String {
+    fn error_after_replacing(from: &str, to: &str) -> String {
         assert!(DOCUMENT.contains(from), "{from}");
         let error = read(&DOCUMENT.replacen(from, to, 1)).err().unwrap();
-        crate::plain::outbound::chain(&error)
+        crate::support::outbound::error_chain(&error)
     }
 
     #[test]
-    fn a_file_is_read_as_people_save_it() {
+    fn accepts_common_file_variations() {
         let found = read(&format!("\u{feff}{DOCUMENT}")).unwrap();
         let (settings, trust) = &found[0];
         assert_eq!(settings.discovery.to_string(), "https://id.lab/realms/x/.well-known/openid-configuration");
-        let username = Prefixed { claim: "email".into(), prefix: String::new() };
+        let username = PrefixedClaim { claim: "email".into(), prefix: String::new() };
         assert_eq!(settings.mapping.username, Some(username));
         assert_eq!(settings.mapping.required, [("hd".to_owned(), "lab".to_owned())]);
-        assert_eq!(*trust, Trust::Machine);
+        assert_eq!(*trust, TrustRoots::System);
         assert!(read(&DOCUMENT.replace("enabled: true", "enabled: yes")).is_ok());
         assert!(read("apiVersion: apiserver.config.k8s.io/v1beta1\nkind: AuthenticationConfiguration\njwt:\n").is_ok());
     }
 
     #[test]
-    fn a_fault_is_named_with_its_place() {
+    fn errors_name_the_invalid_field() {
         assert_eq!(
-            fault("https://id.lab", "http://id.lab"),
+            error_after_replacing("https://id.lab", "http://id.lab"),
             "jwt[0].issuer.url: Invalid value: \"http://id.lab/realms/x/\": URL scheme must be https"
         );
         assert!(
-            fault("claim: email, prefix: \"\"", "claim: email").starts_with("jwt[0].claimMappings.username.prefix")
+            error_after_replacing("claim: email, prefix: \"\"", "claim: email")
+                .starts_with("jwt[0].claimMappings.username.prefix")
         );
-        assert!(fault("[kubernetes]", "[a, b]").starts_with("jwt[0].issuer.audienceMatchPolicy"));
-        assert!(fault("[kubernetes]", "").starts_with("jwt[0].issuer.audiences: Required value"));
-        assert!(fault("https://id.lab/realms/x/", "https://kubernetes.default.svc.cluster.local").contains("own"));
-        assert!(fault("enabled: true", "enabled: false").starts_with("anonymous.conditions"));
-        let fault_of_path = fault("audiences", "certificateAuthority: /etc/rk/ca.crt\r\n    audiences");
-        assert!(fault_of_path.ends_with("in it: it takes the certificate itself, not a path"), "{fault_of_path}");
-        assert!(fault("audiences", "audience").contains("unknown field `audience`"));
-        assert!(fault("k8s.io/v1", "k8s.io/v2").contains("must be \"apiserver.config.k8s.io/v1 Authentic"));
+        assert!(error_after_replacing("[kubernetes]", "[a, b]").starts_with("jwt[0].issuer.audienceMatchPolicy"));
+        assert!(error_after_replacing("[kubernetes]", "").starts_with("jwt[0].issuer.audiences: Required value"));
+        assert!(
+            error_after_replacing("https://id.lab/realms/x/", "https://kubernetes.default.svc.cluster.local")
+                .contains("service account issuer")
+        );
+        assert!(error_after_replacing("enabled: true", "enabled: false").starts_with("anonymous.conditions"));
+        let fault_of_path = error_after_replacing("audiences", "certificateAuthority: /etc/rk/ca.crt\r\n    audiences");
+        assert!(
+            fault_of_path.ends_with("no valid certificate: provide the PEM certificate itself, not a path"),
+            "{fault_of_path}"
+        );
+        assert!(error_after_replacing("audiences", "audience").contains("unknown field `audience`"));
+        assert!(
+            error_after_replacing("k8s.io/v1", "k8s.io/v2").contains("must be \"apiserver.config.k8s.io/v1 Authentic")
+        );
     }
 
     #[test]
-    fn expressions_take_the_place_of_claims() {
+    fn accepts_expressions_instead_of_claims() {
         let expression = |text: &str| format!("expression: \"{text}\"");
         let username = "claim: email, prefix: \"\"";
         let read = |from: &str, to: &str| read(&DOCUMENT.replacen(from, to, 1)).err().map(|error| error.to_string());

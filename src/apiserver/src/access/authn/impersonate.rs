@@ -1,5 +1,4 @@
-//! Impersonation headers: acting as another user, group or service account. This file only reads them; whether the
-//! real user may is asked of the authorizer, one question for each thing taken on.
+//! Parses the impersonation headers. The authorizer then checks each impersonated attribute separately.
 
 use http::HeaderMap;
 use objects::status::Status;
@@ -7,9 +6,9 @@ use percent_encoding::percent_decode_str;
 
 use super::user::{AUTHENTICATED, UNAUTHENTICATED, User};
 
-/// One question to the authorizer: verb `impersonate` on this.
+/// An attribute on which the requester needs the `impersonate` verb.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Check {
+pub(crate) struct ImpersonationCheck {
     pub(crate) group: &'static str,
     pub(crate) resource: &'static str,
     pub(crate) subresource: String,
@@ -17,32 +16,32 @@ pub(crate) struct Check {
     pub(crate) name: String,
 }
 
-/// Who the request wants to act as, and what has to be allowed for it.
+/// The user to impersonate and the authorization checks that this requires.
 pub(crate) struct Impersonation {
     pub(crate) user: User,
-    pub(crate) checks: Vec<Check>,
+    pub(crate) checks: Vec<ImpersonationCheck>,
 }
 
 const PREFIX: &str = "impersonate-";
 
-/// Whether a request wants to act as somebody else, understandably or not.
-pub(crate) fn is_asked(headers: &HeaderMap) -> bool {
+/// Whether the request has any impersonation header, valid or not.
+pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
     headers.keys().any(|name| name.as_str().starts_with(PREFIX))
 }
 
-/// Reads the headers; `None` when the request impersonates nobody. What cannot be read is refused: left out, it would leave the
-/// request with rights that its sender has just given up.
+/// Parses the headers; `None` if there are none. An invalid header is rejected, because ignoring it would leave the
+/// request with permissions that the sender meant to drop.
 pub(crate) fn requested(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
-    if !is_asked(headers) {
+    if !is_requested(headers) {
         return Ok(None);
     }
     let mut user = User::default();
     for (name, value) in headers {
         let Some(what) = name.as_str().strip_prefix(PREFIX) else { continue };
-        let unreadable = |why: &str| Status::bad_request(format!("cannot read the header {name}: {why}"));
+        let unreadable = |why: &str| Status::bad_request(format!("invalid header {name}: {why}"));
         let value = std::str::from_utf8(value.as_bytes()).map_err(|_| unreadable("its value is not UTF-8"))?.to_owned();
         match (what, what.strip_prefix("extra-")) {
-            // The first one counts, as upstream has it.
+            // As upstream, the first value wins.
             ("user", _) if user.name.is_empty() => user.name = value,
             ("uid", _) if user.uid.is_empty() => user.uid = value,
             ("user" | "uid", _) => {}
@@ -51,7 +50,7 @@ pub(crate) fn requested(headers: &HeaderMap) -> Result<Option<Impersonation>, St
                 let key = percent_decode_str(key).decode_utf8().map_err(|_| unreadable("its name is not UTF-8"))?;
                 user.extra.entry(key.into_owned()).or_default().push(value);
             }
-            _ => return Err(unreadable("a user, a uid, groups and extra-KEY can be impersonated")),
+            _ => return Err(unreadable("only a user, a uid, groups and extra-KEY can be impersonated")),
         }
     }
     if user.name.is_empty() {
@@ -62,9 +61,9 @@ pub(crate) fn requested(headers: &HeaderMap) -> Result<Option<Impersonation>, St
     Ok(Some(Impersonation { user, checks }))
 }
 
-fn checks(user: &User) -> Vec<Check> {
+fn checks(user: &User) -> Vec<ImpersonationCheck> {
     let mut checks = Vec::new();
-    let check = |group, resource, subresource: &str, namespace: &str, name: &str| Check {
+    let check = |group, resource, subresource: &str, namespace: &str, name: &str| ImpersonationCheck {
         group,
         resource,
         subresource: subresource.into(),
@@ -85,7 +84,7 @@ fn checks(user: &User) -> Vec<Check> {
     checks
 }
 
-/// Adds the groups that come with what the user is.
+/// Adds the implicit groups of the impersonated user.
 fn complete_groups(user: &mut User) {
     if let Some((namespace, _)) = user.service_account()
         && user.groups.is_empty()
@@ -113,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_may_have_any_letters() {
+    fn accepts_non_ascii_user_names() {
         let pairs = [("impersonate-user", "jürgen"), ("impersonate-group", "größe"), ("impersonate-group", "b")];
         let i = requested(&headers(&pairs)).unwrap().unwrap();
         assert_eq!((i.user.name.as_str(), i.checks[0].name.as_str()), ("jürgen", "jürgen"));
@@ -121,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_is_asked_for_is_left_out() {
+    fn never_ignores_an_impersonation_header() {
         let latin1 = HeaderValue::from_bytes(b"j\xfcrgen").unwrap();
         for name in ["impersonate-user", "impersonate-uid", "impersonate-group", "impersonate-extra-a"] {
             let mut wanted = headers(&[("impersonate-user", "jane")]);
@@ -135,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_name_that_an_account_can_have_is_one() {
+    fn only_valid_names_count_as_service_accounts() {
         for name in ["system:serviceaccount:ns:a:b", "system:serviceaccount::a", "system:serviceaccount:ns:A"] {
             let i = requested(&headers(&[("impersonate-user", name)])).unwrap().unwrap();
             assert_eq!(i.checks[0].resource, "users", "{name}");
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_alone_are_refused() {
+    fn rejects_groups_without_a_user() {
         assert!(requested(&headers(&[("impersonate-group", "a")])).is_err());
         assert!(requested(&headers(&[])).unwrap().is_none());
     }
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn every_group_and_extra_is_a_check() {
+    fn authorizes_each_group_and_extra() {
         let i = requested(&headers(&[
             ("impersonate-user", "jane"),
             ("impersonate-group", "dev"),

@@ -1,5 +1,5 @@
-//! Signing and verifying service-account tokens (RFC 7519, compact form) with ES256 or RS256, and the public half as
-//! JWKS (RFC 7517). Pure: the time is a parameter.
+//! Signs and verifies service account tokens (RFC 7519, compact form) with ES256 or RS256, and publishes the public key
+//! as JWKS (RFC 7517). No I/O: the time is a parameter.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as B64};
 use ring::{
@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::json;
 use thiserror::Error;
 
-/// Why a token or a key is of no use.
+/// Why a token or signing key is invalid.
 #[derive(Debug, Error)]
 pub enum JwtError {
-    /// Neither a P-256 nor an RSA PKCS#8 key.
+    /// The key is neither a P-256 nor an RSA key in PKCS#8.
     #[error("the signing key is neither an ECDSA P-256 nor an RSA key in PKCS#8")]
     Key,
-    /// ring refused to sign.
+    /// The `ring` signing operation failed.
     #[error("signing failed")]
     Sign,
     /// Not three base64url parts with a JSON header.
@@ -30,19 +30,19 @@ pub enum JwtError {
     /// Signature does not match.
     #[error("invalid signature")]
     Signature,
-    /// Claims are not what was expected.
+    /// The claims cannot be encoded or decoded.
     #[error("malformed claims")]
     Claims(#[source] serde_json::Error),
 }
 
-enum Pair {
+enum SigningKeyPair {
     Ec(EcdsaKeyPair),
     Rsa(rsa::KeyPair),
 }
 
-/// A signing key with its public half.
+/// A signing key pair.
 pub(crate) struct SigningKey {
-    pair: Pair,
+    pair: SigningKeyPair,
     kid: String,
     random: SystemRandom,
 }
@@ -61,8 +61,8 @@ impl SigningKey {
     pub(crate) fn from_pkcs8(der: &[u8]) -> Result<SigningKey, JwtError> {
         let random = SystemRandom::new();
         let pair = match EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, der, &random) {
-            Ok(pair) => Pair::Ec(pair),
-            Err(_) => Pair::Rsa(rsa::KeyPair::from_pkcs8(der).map_err(|_| JwtError::Key)?),
+            Ok(pair) => SigningKeyPair::Ec(pair),
+            Err(_) => SigningKeyPair::Rsa(rsa::KeyPair::from_pkcs8(der).map_err(|_| JwtError::Key)?),
         };
         let kid = B64.encode(digest(&SHA256, public_bytes(&pair)));
         Ok(SigningKey { pair, kid, random })
@@ -70,12 +70,12 @@ impl SigningKey {
 
     fn algorithm(&self) -> &'static str {
         match self.pair {
-            Pair::Ec(_) => "ES256",
-            Pair::Rsa(_) => "RS256",
+            SigningKeyPair::Ec(_) => "ES256",
+            SigningKeyPair::Rsa(_) => "RS256",
         }
     }
 
-    /// A signed token with these claims.
+    /// Returns a signed token with these claims.
     pub(crate) fn sign(&self, claims: &impl Serialize) -> Result<String, JwtError> {
         let header = Header { alg: self.algorithm().into(), kid: self.kid.clone(), typ: String::new() };
         let encode = |json: Result<Vec<u8>, _>| json.map(|bytes| B64.encode(bytes)).map_err(JwtError::Claims);
@@ -83,8 +83,10 @@ impl SigningKey {
         token.push('.');
         token.push_str(&encode(serde_json::to_vec(claims))?);
         let signature = match &self.pair {
-            Pair::Ec(pair) => pair.sign(&self.random, token.as_bytes()).map_err(|_| JwtError::Sign)?.as_ref().to_vec(),
-            Pair::Rsa(pair) => {
+            SigningKeyPair::Ec(pair) => {
+                pair.sign(&self.random, token.as_bytes()).map_err(|_| JwtError::Sign)?.as_ref().to_vec()
+            }
+            SigningKeyPair::Rsa(pair) => {
                 let mut out = vec![0; pair.public().modulus_len()];
                 pair.sign(&signature::RSA_PKCS1_SHA256, &self.random, token.as_bytes(), &mut out)
                     .map_err(|_| JwtError::Sign)?;
@@ -96,7 +98,7 @@ impl SigningKey {
         Ok(token)
     }
 
-    /// Claims of a token signed by this key. Says nothing about time or audience.
+    /// Verifies the signature and returns the claims. Does not check expiry or audience.
     pub(crate) fn verify<C: DeserializeOwned>(&self, token: &str) -> Result<C, JwtError> {
         let (signed, signature) = token.rsplit_once('.').ok_or(JwtError::Malformed)?;
         let (header, payload) = signed.split_once('.').ok_or(JwtError::Malformed)?;
@@ -107,8 +109,8 @@ impl SigningKey {
         }
         let signature = B64.decode(signature).map_err(|_| JwtError::Malformed)?;
         let algorithm: &dyn signature::VerificationAlgorithm = match self.pair {
-            Pair::Ec(_) => &signature::ECDSA_P256_SHA256_FIXED,
-            Pair::Rsa(_) => &signature::RSA_PKCS1_2048_8192_SHA256,
+            SigningKeyPair::Ec(_) => &signature::ECDSA_P256_SHA256_FIXED,
+            SigningKeyPair::Rsa(_) => &signature::RSA_PKCS1_2048_8192_SHA256,
         };
         UnparsedPublicKey::new(algorithm, public_bytes(&self.pair))
             .verify(signed.as_bytes(), &signature)
@@ -117,16 +119,16 @@ impl SigningKey {
         serde_json::from_slice(&payload).map_err(JwtError::Claims)
     }
 
-    /// The key set document that relying parties fetch.
+    /// Returns the JSON Web Key Set that relying parties fetch.
     pub(crate) fn jwks(&self) -> serde_json::Value {
         let key = match &self.pair {
-            Pair::Ec(pair) => {
+            SigningKeyPair::Ec(pair) => {
                 // Uncompressed point: 0x04, x, y.
                 let point = pair.public_key().as_ref();
                 json!({"use": "sig", "kty": "EC", "kid": self.kid, "crv": "P-256", "alg": "ES256",
                        "x": B64.encode(&point[1..33]), "y": B64.encode(&point[33..65])})
             }
-            Pair::Rsa(pair) => {
+            SigningKeyPair::Rsa(pair) => {
                 let parts: rsa::PublicKeyComponents<Vec<u8>> = pair.public().into();
                 json!({"use": "sig", "kty": "RSA", "kid": self.kid, "alg": "RS256",
                        "n": B64.encode(parts.n), "e": B64.encode(parts.e)})
@@ -141,10 +143,10 @@ impl SigningKey {
     }
 }
 
-fn public_bytes(pair: &Pair) -> &[u8] {
+fn public_bytes(pair: &SigningKeyPair) -> &[u8] {
     match pair {
-        Pair::Ec(pair) => pair.public_key().as_ref(),
-        Pair::Rsa(pair) => pair.public().as_ref(),
+        SigningKeyPair::Ec(pair) => pair.public_key().as_ref(),
+        SigningKeyPair::Rsa(pair) => pair.public().as_ref(),
     }
 }
 
@@ -157,7 +159,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_signed_token_verifies_and_a_changed_one_does_not() {
+    fn verifies_signed_token_and_rejects_tampered_token() {
         let key = SigningKey::from_pkcs8(&test_key()).unwrap();
         let token = key.sign(&json!({"sub": "me"})).unwrap();
         let claims: serde_json::Value = key.verify(&token).unwrap();
@@ -169,7 +171,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn another_key_is_unknown() {
+    fn rejects_token_signed_by_another_key() {
         let (a, b) = (SigningKey::from_pkcs8(&test_key()).unwrap(), SigningKey::from_pkcs8(&test_key()).unwrap());
         let token = a.sign(&json!({})).unwrap();
         assert!(matches!(b.verify::<serde_json::Value>(&token), Err(JwtError::UnknownKey)));
@@ -177,7 +179,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn jwks_names_the_point() {
+    fn jwks_contains_the_public_point() {
         let key = SigningKey::from_pkcs8(&test_key()).unwrap();
         let jwks = key.jwks();
         assert_eq!(jwks["keys"][0]["kty"], "EC");

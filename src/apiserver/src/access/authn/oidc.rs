@@ -1,11 +1,11 @@
-//! People who sign in with an identity provider (OpenID Connect): a bearer token that a configured issuer has signed.
+//! OpenID Connect authentication: bearer tokens signed by a configured issuer.
 //!
-//! The issuer's keys are fetched when the first of its tokens comes, kept, and fetched anew for a key that is not known and
-//! when they are old. One request at a time does that, the others wait for it; after a failure, or when the new keys did not
-//! help, nothing is fetched for a while, so tokens that somebody has made up cost the provider next to nothing.
+//! An issuer's keys are fetched when its first token arrives. They are cached, and fetched again when they expire or a
+//! token uses an unknown key. Only one request fetches at a time; the others wait for it. After a failed fetch, or one
+//! that did not yield the missing key, there is a back-off, so forged tokens put almost no load on the provider.
 
 pub(crate) mod claims;
-pub(crate) mod elsewhere;
+pub(crate) mod distributed_claims;
 pub(crate) mod expressions;
 pub(crate) mod jws;
 
@@ -26,123 +26,124 @@ use thiserror::Error;
 use tokio::sync::Semaphore;
 
 use self::{
-    claims::{ClaimError, Mapping},
-    elsewhere::{Elsewhere, ElsewhereError},
+    claims::{ClaimError, ClaimRules},
+    distributed_claims::{DistributedClaimError, DistributedClaims},
     jws::{Algorithm, Jws, JwsError, KeySet},
 };
 use super::User;
-use crate::plain::outbound::{Bounds, CallError, Outbound, chain};
+use crate::support::outbound::{CallError, CallLimits, OutboundClient, error_chain};
 
-/// For each of the two documents.
-const BOUNDS: Bounds = Bounds { time: Duration::from_secs(10), size: 1 << 20 };
-/// Keys that the provider has withdrawn are believed for no longer than this, unless it cannot be asked.
-const KEEP: Duration = Duration::from_secs(3600);
-/// With old keys, from a provider that cannot be asked to the next time it is.
-const KEEP_ON: Duration = Duration::from_secs(300);
-/// From a fetch that did not help to the next one.
-const PAUSE: Duration = Duration::from_secs(5);
+/// Limits for fetching the discovery document and the key set.
+const CALL_LIMITS: CallLimits = CallLimits { timeout: Duration::from_secs(10), max_response_bytes: 1 << 20 };
+/// How long keys are cached. A revoked key is trusted at most this long, unless the provider is unreachable.
+const KEY_CACHE_TTL: Duration = Duration::from_secs(3600);
+/// How long expired keys stay in use before the next attempt to reach an unreachable provider.
+const STALE_KEY_TTL: Duration = Duration::from_secs(300);
+/// The delay after a fetch that failed or did not yield the missing key.
+const REFETCH_BACKOFF: Duration = Duration::from_secs(5);
 const GOOGLE: &str = "https://accounts.google.com";
 
-/// Why a token of an issuer signs nobody in.
+/// Why an OIDC token was rejected.
 #[derive(Debug, Error)]
 pub(crate) enum OidcError {
     #[error("the token cannot be verified")]
     Jws(#[from] JwsError),
     #[error("malformed claims")]
     Payload(#[source] serde_json::Error),
-    #[error("the token's claims do not do")]
+    #[error("invalid token claims")]
     Claims(#[from] ClaimError),
-    #[error("the user's groups are not known")]
-    Elsewhere(#[from] ElsewhereError),
-    #[error("the identity provider's keys are not known yet")]
+    #[error("cannot resolve the distributed groups claim")]
+    DistributedClaims(#[from] DistributedClaimError),
+    #[error("the identity provider's signing keys have not been fetched yet")]
     NoKeys,
 }
 
-/// Why an issuer's keys are not there.
+/// Why an issuer's keys could not be fetched.
 #[derive(Debug, Error)]
 enum FetchError {
-    #[error("cannot get {url}")]
+    #[error("cannot fetch {url}")]
     Call { url: String, source: CallError },
-    #[error("{url} is not the document that it should be")]
+    #[error("cannot parse the document at {url}")]
     Document { url: String, source: serde_json::Error },
-    #[error("the provider calls itself {said:?}, which must be the issuer's URL to the letter")]
-    Issuer { said: String },
-    #[error("the provider's keys are at {0:?}, which is no https:// address")]
+    #[error("the discovery document names the issuer {said:?}, which must exactly match the configured issuer URL")]
+    OidcIssuer { said: String },
+    #[error("jwks_uri {0:?} is not an https:// URL")]
     Address(String),
 }
 
-/// Of which issuer a token says that it is.
-pub(crate) fn said_issuer(token: &Jws<'_>) -> Option<String> {
+/// The `iss` claim of a token, without verification.
+pub(crate) fn unverified_issuer(token: &Jws<'_>) -> Option<String> {
     #[derive(Deserialize)]
-    struct Named {
+    struct IssuerClaim {
         iss: String,
     }
-    serde_json::from_slice(&token.payload).ok().map(|Named { iss }| iss)
+    serde_json::from_slice(&token.payload).ok().map(|IssuerClaim { iss }| iss)
 }
 
-/// Where an issuer has its discovery document, if nothing else is configured.
-pub(crate) fn discovery_of(url: &str) -> String {
+/// The default URL of an issuer's discovery document.
+pub(crate) fn default_discovery_url(url: &str) -> String {
     format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'))
 }
 
-/// One issuer, as configured.
-pub(crate) struct Settings {
-    /// As it stands in its tokens.
+/// The configuration of one issuer.
+pub(crate) struct IssuerSettings {
+    /// The `iss` claim of its tokens.
     pub(crate) url: String,
-    /// Where its discovery document is.
+    /// The URL of its discovery document.
     pub(crate) discovery: Uri,
     pub(crate) algorithms: Vec<Algorithm>,
-    pub(crate) mapping: Mapping,
+    pub(crate) mapping: ClaimRules,
 }
 
-/// One issuer with its keys.
-pub(crate) struct Issuer {
-    settings: Settings,
-    outbound: Arc<Outbound>,
-    elsewhere: Elsewhere,
-    keys: ArcSwapOption<Fetched>,
-    /// When the last fetch ended, if it has not helped anybody yet.
-    fruitless: ArcSwapOption<Instant>,
-    /// Whether the last fetch failed, which is logged once.
+/// An issuer and its cached keys.
+pub(crate) struct OidcIssuer {
+    settings: IssuerSettings,
+    outbound: Arc<OutboundClient>,
+    distributed_claims: DistributedClaims,
+    keys: ArcSwapOption<CachedKeys>,
+    /// When the last fetch ended, unless its keys have verified a token since.
+    last_useless_fetch: ArcSwapOption<Instant>,
+    /// Whether the last fetch failed, so that the failure is logged only once.
     failing: AtomicBool,
-    /// Whoever has it, fetches.
-    turn: Semaphore,
+    /// Held while fetching.
+    fetch_lock: Semaphore,
 }
 
-struct Fetched {
+struct CachedKeys {
     keys: Arc<KeySet>,
-    good_until: Instant,
+    expires: Instant,
 }
 
-impl Fetched {
-    fn new(keys: Arc<KeySet>, good_for: Duration) -> Arc<Fetched> {
-        Arc::new(Fetched { keys, good_until: Instant::now() + good_for })
+impl CachedKeys {
+    fn new(keys: Arc<KeySet>, ttl: Duration) -> Arc<CachedKeys> {
+        Arc::new(CachedKeys { keys, expires: Instant::now() + ttl })
     }
 
-    fn is_old(&self) -> bool {
-        self.good_until <= Instant::now()
+    fn is_expired(&self) -> bool {
+        self.expires <= Instant::now()
     }
 }
 
-impl Issuer {
-    pub(crate) fn new(settings: Settings, outbound: Arc<Outbound>) -> Issuer {
-        let (keys, fruitless) = (ArcSwapOption::empty(), ArcSwapOption::empty());
-        let (elsewhere, failing, turn) = (Elsewhere::new(), AtomicBool::new(false), Semaphore::new(1));
-        Issuer { settings, outbound, elsewhere, keys, fruitless, failing, turn }
+impl OidcIssuer {
+    pub(crate) fn new(settings: IssuerSettings, outbound: Arc<OutboundClient>) -> OidcIssuer {
+        let (keys, last_useless_fetch) = (ArcSwapOption::empty(), ArcSwapOption::empty());
+        let (distributed_claims, failing, fetch_lock) =
+            (DistributedClaims::new(), AtomicBool::new(false), Semaphore::new(1));
+        OidcIssuer { settings, outbound, distributed_claims, keys, last_useless_fetch, failing, fetch_lock }
     }
 
     pub(crate) fn url(&self) -> &str {
         &self.settings.url
     }
 
-    /// Whether a token that says this of its issuer is of this one.
-    pub(crate) fn is_called(&self, said: &str) -> bool {
-        // Google's older tokens leave the scheme out.
+    /// Whether an `iss` claim names this issuer.
+    pub(crate) fn matches_iss(&self, said: &str) -> bool {
+        // Google's older tokens omit the scheme.
         said == self.settings.url || (self.settings.url == GOOGLE && GOOGLE.strip_prefix("https://") == Some(said))
     }
 
-    /// The user of a token that names this issuer.
-    pub(crate) async fn user(&self, token: &Jws<'_>) -> Result<User, OidcError> {
+    /// Authenticates a token that names this issuer.
+    pub(crate) async fn authenticate(&self, token: &Jws<'_>) -> Result<User, OidcError> {
         let algorithm = token.algorithm(&self.settings.algorithms)?;
         self.verify(token, algorithm).await?;
         let mut claims: Map<String, Value> = serde_json::from_slice(&token.payload).map_err(OidcError::Payload)?;
@@ -155,7 +156,7 @@ impl Issuer {
     async fn verify(&self, token: &Jws<'_>, algorithm: Algorithm) -> Result<(), OidcError> {
         let known = self.keys.load_full();
         if let Some(known) = &known
-            && !known.is_old()
+            && !known.is_expired()
             && known.keys.verify(token, algorithm).is_ok()
         {
             return Ok(());
@@ -163,38 +164,38 @@ impl Issuer {
         let fetched = self.fetch_after(known.as_ref()).await.ok_or(OidcError::NoKeys)?;
         let verified = fetched.keys.verify(token, algorithm);
         if verified.is_ok() {
-            self.fruitless.store(None);
+            self.last_useless_fetch.store(None);
         }
         Ok(verified?)
     }
 
-    /// Newer keys than these, or the same if there are none.
-    async fn fetch_after(&self, known: Option<&Arc<Fetched>>) -> Option<Arc<Fetched>> {
-        // Never closed; if it were, everybody would fetch.
-        let _turn = self.turn.acquire().await;
+    /// Returns keys newer than `known`, or the current keys if none can be fetched.
+    async fn fetch_after(&self, known: Option<&Arc<CachedKeys>>) -> Option<Arc<CachedKeys>> {
+        // The semaphore is never closed. If it were, every request would fetch.
+        let _turn = self.fetch_lock.acquire().await;
         let current = self.keys.load_full();
         let is_newer = current.as_ref().map(Arc::as_ptr) != known.map(Arc::as_ptr);
-        let was_fruitless = self.fruitless.load().as_ref().is_some_and(|at| at.elapsed() < PAUSE);
-        if is_newer || was_fruitless {
+        let is_backing_off = self.last_useless_fetch.load().as_ref().is_some_and(|at| at.elapsed() < REFETCH_BACKOFF);
+        if is_newer || is_backing_off {
             return current;
         }
         let issuer = &self.settings.url;
         let answer = self.fetch().await;
-        self.fruitless.store(Some(Arc::new(Instant::now())));
+        self.last_useless_fetch.store(Some(Arc::new(Instant::now())));
         let fetched = match answer {
             Ok(keys) => {
                 if self.failing.swap(false, Ordering::Relaxed) {
-                    tracing::info!(%issuer, "the identity provider answers again");
+                    tracing::info!(%issuer, "the OIDC provider is reachable again");
                 }
-                Some(Fetched::new(Arc::new(keys), KEEP))
+                Some(CachedKeys::new(Arc::new(keys), KEY_CACHE_TTL))
             }
             Err(error) => {
                 if !self.failing.swap(true, Ordering::Relaxed) {
-                    let error = chain(&error);
-                    tracing::error!(%issuer, %error, "the identity provider's keys cannot be fetched: its new tokens may be refused");
+                    let error = error_chain(&error);
+                    tracing::error!(%issuer, %error, "cannot fetch the OIDC provider's signing keys; new tokens may be rejected");
                 }
-                let old = current.as_ref().filter(|current| current.is_old());
-                old.map(|old| Fetched::new(old.keys.clone(), KEEP_ON))
+                let old = current.as_ref().filter(|current| current.is_expired());
+                old.map(|old| CachedKeys::new(old.keys.clone(), STALE_KEY_TTL))
             }
         };
         if fetched.is_some() {
@@ -214,7 +215,7 @@ impl Issuer {
         let document: Discovery =
             serde_json::from_slice(&document).map_err(|source| FetchError::Document { url, source })?;
         if document.issuer != self.settings.url {
-            return Err(FetchError::Issuer { said: document.issuer });
+            return Err(FetchError::OidcIssuer { said: document.issuer });
         }
         let url = document.jwks_uri;
         let keys = url.parse().ok().filter(|keys: &Uri| keys.scheme_str() == Some("https"));
@@ -223,7 +224,7 @@ impl Issuer {
     }
 
     async fn get(&self, url: &Uri) -> Result<bytes::Bytes, FetchError> {
-        let answer = self.outbound.get(url, BOUNDS).await;
+        let answer = self.outbound.get(url, CALL_LIMITS).await;
         answer.map_err(|source| FetchError::Call { url: url.to_string(), source })
     }
 }

@@ -1,5 +1,5 @@
-//! Service-account tokens: making bound ones, and accepting them only while what they are bound to exists. That a signature is good
-//! is remembered; what may change is looked up with each request.
+//! Issues bound service account tokens, and accepts them only while the bound objects exist. Signature verification is
+//! cached; everything that can change is checked on every request.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -15,25 +15,25 @@ use super::{
 };
 use crate::{
     access::config::ServiceAccountConfig,
-    plain::outbound::reviews::{Answers, Question},
-    stored::cache::{Entry, Hub},
+    persistence::cache::{CacheEntry, WatchCache},
+    support::outbound::reviews::{CacheKey, TtlCache},
 };
 
-/// Type of the secrets that have such a token.
+/// The type of Secrets that hold a legacy service account token.
 pub(crate) const TYPE: &str = "kubernetes.io/service-account-token";
-/// Label of such a secret: the day on which its token was used last.
+/// The Secret label that records the day on which the token was last used.
 pub(crate) const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
-/// Label of one whose token is not taken any more.
+/// The Secret label that marks a token as invalid.
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
-/// How long after an object's deletion began a token bound to it is still good.
+/// How long a token stays valid after deletion of its bound object began.
 const DELETION_LEEWAY: Duration = Duration::from_secs(60);
-/// Tokens whose signature is remembered, at about 2 KB each, and for how long.
-const MOST_KNOWN: usize = 1024;
-/// Longer ones are not: whoever asks for a token names its audiences, and may name thousands.
-const LONGEST_KNOWN: usize = 4096;
-const REMEMBERED: Duration = Duration::from_secs(3600);
+/// The number of verified tokens to cache, at about 2 KB each.
+const MAX_CACHED_TOKENS: usize = 1024;
+/// Longer tokens are not cached: a TokenRequest can list thousands of audiences.
+const MAX_CACHED_TOKEN_BYTES: usize = 4096;
+const CACHE_TTL: Duration = Duration::from_secs(3600);
 
-/// An object that a token names: a pod, secret, node or the service account itself.
+/// An object that a token refers to: a pod, Secret, node or the service account itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ObjectRef {
     pub(crate) name: String,
@@ -41,9 +41,9 @@ pub(crate) struct ObjectRef {
     pub(crate) uid: String,
 }
 
-/// The private claims.
+/// The private JWT claims.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Bound {
+pub(crate) struct PrivateClaims {
     pub(crate) namespace: String,
     pub(crate) serviceaccount: ObjectRef,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -52,7 +52,7 @@ pub(crate) struct Bound {
     pub(crate) secret: Option<ObjectRef>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) node: Option<ObjectRef>,
-    /// When a token that is good for longer should have been replaced.
+    /// When a token with an extended lifetime should have been replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) warnafter: Option<i64>,
 }
@@ -66,15 +66,15 @@ pub(crate) struct Claims {
     pub(crate) iss: String,
     pub(crate) jti: String,
     #[serde(rename = "kubernetes.io")]
-    pub(crate) bound: Bound,
+    pub(crate) bound: PrivateClaims,
     pub(crate) nbf: i64,
     pub(crate) sub: String,
 }
 
-/// Issuer of the tokens that are kept in secrets.
+/// The issuer of legacy tokens, which are stored in Secrets.
 const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
 
-/// The claims of a token that is kept in a secret. It has no end but the secret's.
+/// The claims of a legacy token. It is valid as long as its Secret exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LegacyClaims {
     iss: String,
@@ -92,12 +92,12 @@ pub(crate) struct LegacyClaims {
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum AnyClaims {
-    Bound(Box<Claims>),
+    PrivateClaims(Box<Claims>),
     Legacy(LegacyClaims),
 }
 
-/// What a token of this cluster says, and whom it names.
-struct Signed {
+/// The claims and user of a token whose signature is verified.
+struct VerifiedToken {
     claims: AnyClaims,
     user: Arc<User>,
 }
@@ -107,59 +107,64 @@ struct Signed {
 pub(crate) enum TokenError {
     #[error("the token cannot be verified")]
     Jwt(#[from] JwtError),
-    #[error("the token is of another issuer")]
+    #[error("the token has a different issuer")]
     Issuer,
-    #[error("the token is not valid at this time")]
+    #[error("the token has expired or is not valid yet")]
     Time,
-    #[error("the token is for another audience")]
+    #[error("the token's audience does not match")]
     Audience,
-    #[error("the {kind} the token is bound to is gone or another one")]
+    #[error("the {kind} that the token is bound to was deleted or recreated")]
     Gone { kind: &'static str },
     #[error("the secret that holds the token is marked as invalid")]
     Invalidated,
-    #[error("the cache cannot be read")]
+    #[error("cannot read the watch cache")]
     Cache(#[source] objects::status::Status),
 }
 
-/// Makes and verifies tokens.
+/// Issues and verifies service account tokens.
 pub(crate) struct TokenAuthenticator {
     key: Arc<SigningKey>,
     issuer: String,
     audiences: Vec<String>,
-    hub: Arc<Hub>,
-    known: Answers<Arc<Signed>>,
-    /// Secrets whose tokens were used today, and that do not say so yet.
+    hub: Arc<WatchCache>,
+    verified: TtlCache<Arc<VerifiedToken>>,
+    /// Secrets whose token was used today but whose last-used label is not yet updated.
     pub(crate) used: watch::Sender<BTreeSet<Box<str>>>,
 }
 
 impl TokenAuthenticator {
-    pub(crate) fn new(key: Arc<SigningKey>, config: &ServiceAccountConfig, hub: Arc<Hub>) -> TokenAuthenticator {
+    pub(crate) fn new(
+        key: Arc<SigningKey>,
+        config: &ServiceAccountConfig,
+        watch_cache: Arc<WatchCache>,
+    ) -> TokenAuthenticator {
         let (issuer, audiences) = (config.issuer.clone(), config.audiences.clone());
-        let (known, used) = (Answers::new(MOST_KNOWN), watch::Sender::new(BTreeSet::new()));
-        TokenAuthenticator { key, issuer, audiences, hub, known, used }
+        let (verified, used) = (TtlCache::new(MAX_CACHED_TOKENS), watch::Sender::new(BTreeSet::new()));
+        TokenAuthenticator { key, issuer, audiences, hub: watch_cache, verified, used }
     }
 
-    /// Who issues them.
+    /// The `iss` claim of issued tokens.
     pub(crate) fn issuer(&self) -> &str {
         &self.issuer
     }
 
-    /// Audiences of this server.
-    pub(crate) fn own_audiences(&self) -> &[String] {
+    /// Returns the API server's audiences.
+    pub(crate) fn api_audiences(&self) -> &[String] {
         &self.audiences
     }
 
-    /// A signed token, and when its holder is to have another: after `lifetime`, though it is `good_for` longer.
+    /// Returns a signed token and the time to renew it. Renewal is due after `lifetime`, although the token stays valid
+    /// for `valid_for`.
     pub(crate) fn issue(
         &self,
-        mut bound: Bound,
+        mut bound: PrivateClaims,
         audiences: Vec<String>,
         lifetime: Duration,
-        good_for: Duration,
+        valid_for: Duration,
     ) -> Result<(String, i64), JwtError> {
         let now = Timestamp::now().as_second();
         let after = |time: Duration| now + i64::try_from(time.as_secs()).unwrap_or(i64::MAX / 2);
-        let (renewal, exp) = (after(lifetime), after(good_for));
+        let (renewal, exp) = (after(lifetime), after(valid_for));
         bound.warnafter = Some(renewal).filter(|renewal| *renewal < exp);
         let claims = Claims {
             aud: audiences,
@@ -174,7 +179,7 @@ impl TokenAuthenticator {
         Ok((self.key.sign(&claims)?, renewal))
     }
 
-    /// A signed token for a secret.
+    /// Issues a legacy token for a Secret.
     pub(crate) fn issue_legacy(
         &self,
         namespace: &str,
@@ -192,40 +197,40 @@ impl TokenAuthenticator {
         })
     }
 
-    /// The user of a token, and which of the wanted audiences (the server's own when none) it is for. `question`: the token, as it
-    /// is remembered.
+    /// Returns the token's user and those `requested` audiences (by default the server's own) for which it is valid.
+    /// `digest` is the token's cache key.
     pub(crate) async fn verify(
         &self,
         token: &str,
-        question: Question,
-        wanted: &[String],
+        digest: CacheKey,
+        requested: &[String],
     ) -> Result<(Arc<User>, Vec<String>), TokenError> {
-        let signed = self.signed(token, question)?;
+        let signed = self.verify_signature(token, digest)?;
         let audiences = match &signed.claims {
-            AnyClaims::Bound(claims) => self.verify_bound(claims, wanted).await?,
-            AnyClaims::Legacy(claims) => self.verify_legacy(token, claims, wanted).await?,
+            AnyClaims::PrivateClaims(claims) => self.verify_bound(claims, requested).await?,
+            AnyClaims::Legacy(claims) => self.verify_legacy(token, claims, requested).await?,
         };
         Ok((signed.user.clone(), audiences))
     }
 
-    /// What a token says, if this cluster has signed it. To find that out takes longer than to answer most requests.
-    fn signed(&self, token: &str, question: Question) -> Result<Arc<Signed>, JwtError> {
-        if let Some(signed) = self.known.get(question) {
+    /// Verifies the signature. The result is cached, because verification takes longer than most requests.
+    fn verify_signature(&self, token: &str, digest: CacheKey) -> Result<Arc<VerifiedToken>, JwtError> {
+        if let Some(signed) = self.verified.get(digest) {
             return Ok(signed);
         }
         let claims: AnyClaims = self.key.verify(token)?;
         let user = match &claims {
-            AnyClaims::Bound(claims) => user_of(claims),
+            AnyClaims::PrivateClaims(claims) => user_of(claims),
             AnyClaims::Legacy(claims) => user_of_legacy(claims),
         };
-        let signed = Arc::new(Signed { claims, user: Arc::new(user) });
-        if token.len() <= LONGEST_KNOWN {
-            self.known.keep(question, signed.clone(), REMEMBERED);
+        let signed = Arc::new(VerifiedToken { claims, user: Arc::new(user) });
+        if token.len() <= MAX_CACHED_TOKEN_BYTES {
+            self.verified.insert(digest, signed.clone(), CACHE_TTL);
         }
         Ok(signed)
     }
 
-    async fn verify_bound(&self, claims: &Claims, wanted: &[String]) -> Result<Vec<String>, TokenError> {
+    async fn verify_bound(&self, claims: &Claims, requested: &[String]) -> Result<Vec<String>, TokenError> {
         if claims.iss != self.issuer {
             return Err(TokenError::Issuer);
         }
@@ -233,13 +238,14 @@ impl TokenAuthenticator {
         if now.as_second() >= claims.exp || now.as_second() + 60 < claims.nbf {
             return Err(TokenError::Time);
         }
-        let wanted = if wanted.is_empty() { &self.audiences } else { wanted };
-        let audiences: Vec<String> = wanted.iter().filter(|a| claims.aud.contains(a)).cloned().collect();
+        let requested = if requested.is_empty() { &self.audiences } else { requested };
+        let audiences: Vec<String> = requested.iter().filter(|a| claims.aud.contains(a)).cloned().collect();
         if audiences.is_empty() {
             return Err(TokenError::Audience);
         }
         if self.check_bound(&claims.bound, now).is_err() {
-            // Perhaps made a moment ago through another member: ask again with all that is acknowledged.
+            // The object may have just been created through another server. Catch up with all committed writes and
+            // check again.
             self.hub.linearize().await.map_err(TokenError::Cache)?;
             self.check_bound(&claims.bound, now)?;
         }
@@ -250,13 +256,14 @@ impl TokenAuthenticator {
         &self,
         token: &str,
         claims: &LegacyClaims,
-        wanted: &[String],
+        requested: &[String],
     ) -> Result<Vec<String>, TokenError> {
         if claims.iss != LEGACY_ISSUER {
             return Err(TokenError::Issuer);
         }
         let own = self.audiences.iter();
-        let audiences: Vec<String> = own.filter(|own| wanted.is_empty() || wanted.contains(own)).cloned().collect();
+        let audiences: Vec<String> =
+            own.filter(|own| requested.is_empty() || requested.contains(own)).cloned().collect();
         if audiences.is_empty() {
             return Err(TokenError::Audience);
         }
@@ -267,7 +274,7 @@ impl TokenAuthenticator {
         Ok(audiences)
     }
 
-    /// The secret must be there and hold this very token, and the account must be the same still.
+    /// The Secret must exist and hold exactly this token, and the service account must have the same UID.
     fn check_legacy(&self, token: &str, claims: &LegacyClaims) -> Result<(), TokenError> {
         let account = ObjectRef { name: claims.account.clone(), uid: claims.uid.clone() };
         self.check("serviceaccounts", "service account", &claims.namespace, Some(&account), Timestamp::now())?;
@@ -275,29 +282,29 @@ impl TokenAuthenticator {
         let secrets = self.hub.kind("secrets").map_err(TokenError::Cache)?;
         let entry = secrets.get_in(&claims.namespace, &claims.secret).ok_or_else(gone)?;
         let secret: Secret = entry.typed().map_err(TokenError::Cache)?;
-        let held = secret.data.as_ref().and_then(|data| data.get("token")).map(|held| held.0.as_slice());
-        let good = secret.type_.as_deref() == Some(TYPE) && held == Some(token.as_bytes());
+        let stored = secret.data.as_ref().and_then(|data| data.get("token")).map(|stored| stored.0.as_slice());
+        let good = secret.type_.as_deref() == Some(TYPE) && stored == Some(token.as_bytes());
         if !good || entry.projection.terminating {
             return Err(gone());
         }
-        self.note_use(&entry);
+        self.record_last_used(&entry);
         let is_marked = entry.projection.labels.get(INVALID_SINCE).is_some_and(|since| !since.is_empty());
         if is_marked { Err(TokenError::Invalidated) } else { Ok(()) }
     }
 
-    fn note_use(&self, secret: &Entry) {
-        // The clock of another server, who has noted it, may be ahead.
+    fn record_last_used(&self, secret: &CacheEntry) {
+        // Another server with a clock that is ahead may have recorded a later day.
         if secret.projection.labels.get(LAST_USED).is_none_or(|day| *day < today()) {
             self.used.send_if_modified(|used| used.insert(secret.key.clone()));
         }
     }
 
-    fn check_bound(&self, bound: &Bound, now: Timestamp) -> Result<(), TokenError> {
+    fn check_bound(&self, bound: &PrivateClaims, now: Timestamp) -> Result<(), TokenError> {
         let namespace = &bound.namespace;
         self.check("serviceaccounts", "service account", namespace, Some(&bound.serviceaccount), now)?;
         self.check("pods", "pod", namespace, bound.pod.as_ref(), now)?;
         self.check("secrets", "secret", namespace, bound.secret.as_ref(), now)?;
-        // A pod's token names the pod's node for information only; the pod is what it is bound to.
+        // A pod's token is bound to the pod. Its node claim is only informational.
         let node = bound.node.as_ref().filter(|_| bound.pod.is_none());
         self.check("nodes", "node", "", node, now)
     }
@@ -307,19 +314,20 @@ impl TokenAuthenticator {
         prefix: &str,
         kind: &'static str,
         namespace: &str,
-        wanted: Option<&ObjectRef>,
+        requested: Option<&ObjectRef>,
         now: Timestamp,
     ) -> Result<(), TokenError> {
-        let Some(wanted) = wanted else { return Ok(()) };
+        let Some(requested) = requested else { return Ok(()) };
         let cache = self.hub.kind(prefix).map_err(TokenError::Cache)?;
         let gone = || TokenError::Gone { kind };
-        let entry = cache.get_in(namespace, &wanted.name).ok_or_else(gone)?;
-        if !wanted.uid.is_empty() && *entry.projection.uid != *wanted.uid {
+        let entry = cache.get_in(namespace, &requested.name).ok_or_else(gone)?;
+        if !requested.uid.is_empty() && *entry.projection.uid != *requested.uid {
             return Err(gone());
         }
         if entry.projection.terminating {
             let object = entry.decode().map_err(TokenError::Cache)?;
-            let marked: Option<Timestamp> = crate::plain::encoded::meta_str(&object, "deletionTimestamp").parse().ok();
+            let marked: Option<Timestamp> =
+                crate::support::encoded::meta_str(&object, "deletionTimestamp").parse().ok();
             let leeway = jiff::SignedDuration::try_from(DELETION_LEEWAY).unwrap_or_default();
             if marked.and_then(|at| at.checked_add(leeway).ok()).is_some_and(|end| end < now) {
                 return Err(gone());
@@ -329,7 +337,7 @@ impl TokenAuthenticator {
     }
 }
 
-/// The day, as labels have it.
+/// The current date, in the format of the labels.
 pub(crate) fn today() -> String {
     Timestamp::now().strftime("%Y-%m-%d").to_string()
 }
@@ -370,27 +378,27 @@ mod tests {
     use super::*;
     use crate::{
         access::authn::jwt::tests::test_key,
-        stored::{cache::Shelf, encryption::Encryption},
+        persistence::{cache::ProtobufBudget, encryption::Encryption},
     };
 
     #[tokio::test]
-    async fn a_signature_is_looked_at_once_if_it_is_good() {
+    async fn caches_only_valid_signatures() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(storage::Config::new(dir.path(), 1)).await.unwrap();
-        let hub = Hub::new(store.clone(), Encryption::none(), Shelf::new(0));
+        let watch_cache = WatchCache::new(store.clone(), Encryption::none(), ProtobufBudget::new(0));
         let (issuer, audiences) = ("here".to_owned(), vec!["here".to_owned()]);
         let max_expiration = Duration::from_secs(3600);
         let config = ServiceAccountConfig { issuer, audiences, signing_key: Vec::new(), max_expiration };
         let key = Arc::new(SigningKey::from_pkcs8(&test_key()).unwrap());
-        let tokens = TokenAuthenticator::new(key, &config, hub);
-        let signed = |token: &str| tokens.signed(token, Question::of(token.as_bytes()));
+        let tokens = TokenAuthenticator::new(key, &config, watch_cache);
+        let signed = |token: &str| tokens.verify_signature(token, CacheKey::hash_of(token.as_bytes()));
         let token = tokens.issue_legacy("default", "robot", "u", "s").unwrap();
         let (first, again) = (signed(&token).unwrap(), signed(&token).unwrap());
         assert!(Arc::ptr_eq(&first, &again));
         assert_eq!(again.user.name, "system:serviceaccount:default:robot");
         let forged = token + "x";
         assert!(signed(&forged).is_err() && signed(&forged).is_err());
-        let long = tokens.issue_legacy("default", &"r".repeat(LONGEST_KNOWN), "u", "s").unwrap();
+        let long = tokens.issue_legacy("default", &"r".repeat(MAX_CACHED_TOKEN_BYTES), "u", "s").unwrap();
         assert!(!Arc::ptr_eq(&signed(&long).unwrap(), &signed(&long).unwrap()), "nobody fills the memory with these");
         store.shutdown().await;
     }

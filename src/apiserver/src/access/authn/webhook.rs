@@ -1,129 +1,134 @@
-//! A service that says whom a bearer token stands for: TokenReviews go out and come back. Asked only for tokens that nobody
-//! else knows, and never let to block: what it does not answer is a token that is not known. Tokens that were good before wait for
-//! no others ([`places`](super::places)).
+//! Webhook token authentication with TokenReviews. The webhook is called only for tokens that no other authenticator
+//! accepts, and if it does not respond the token is rejected. Tokens that were valid before skip the
+//! [`token_review_limit`](super::token_review_limit).
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use k8s_openapi::api::authentication::v1::{TokenReviewStatus, UserInfo};
 use serde_json::json;
 
-use super::{User, places::Places, user::INTERNAL};
+use super::{User, token_review_limit::TokenReviewLimiter, user::INTERNAL};
 use crate::{
-    access::sign_in::{ReviewVersion, TokenWebhook},
-    plain::outbound::{
-        Bounds, Webhook,
+    access::external_auth::{ReviewVersion, TokenWebhook},
+    support::outbound::{
+        CallLimits, KubeconfigWebhook,
         kubeconfig::KubeconfigError,
-        reviews::{Answers, Question, Reviewer},
+        reviews::{CacheKey, ReviewClient, TtlCache},
     },
 };
 
-/// As long as upstream waits.
-const BOUNDS: Bounds = Bounds { time: Duration::from_secs(30), size: 256 << 10 };
-const MOST_ANSWERS: usize = 4096;
-/// For so long a token that was good goes before unknown ones.
-const REGULAR: Duration = Duration::from_secs(24 * 3600);
+/// The timeout is the same as upstream's.
+const CALL_LIMITS: CallLimits = CallLimits { timeout: Duration::from_secs(30), max_response_bytes: 256 << 10 };
+const MAX_CACHE_ENTRIES: usize = 4096;
+/// How long a token that was valid has priority over unknown tokens.
+const PRIORITY_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// The user, and the audiences of those asked for that the token is good for; none: nobody.
-type Known = Option<(Arc<User>, Vec<String>)>;
+/// The user and the requested audiences for which the token is valid; `None` if it was rejected.
+type ReviewResult = Option<(Arc<User>, Vec<String>)>;
 
-/// See the module's documentation.
+/// Authenticates tokens through the webhook and caches the results.
 pub(super) struct TokenReviewer {
-    reviewer: Reviewer,
+    reviewer: ReviewClient,
     version: ReviewVersion,
     cache_ttl: Duration,
-    answers: Remembered,
-    /// Tokens that were good when they were last asked for.
-    regulars: Answers<()>,
-    places: Places,
+    cache: ReviewCache,
+    /// Tokens that were valid at their last review.
+    previously_valid: TtlCache<()>,
+    limiter: TokenReviewLimiter,
 }
 
-/// What the service has said. Refusals have their own place: there are as many as somebody makes tokens up, and they
-/// must not push users out, who would all have to be asked for again.
-struct Remembered {
-    users: Answers<(Arc<User>, Vec<String>)>,
-    refusals: Answers<()>,
+/// Cached review results. Rejections have a separate cache, so that forged tokens cannot evict valid users.
+struct ReviewCache {
+    users: TtlCache<(Arc<User>, Vec<String>)>,
+    rejections: TtlCache<()>,
 }
 
-impl Remembered {
-    fn new() -> Remembered {
-        Remembered { users: Answers::new(MOST_ANSWERS), refusals: Answers::new(MOST_ANSWERS) }
+impl ReviewCache {
+    fn new() -> ReviewCache {
+        ReviewCache { users: TtlCache::new(MAX_CACHE_ENTRIES), rejections: TtlCache::new(MAX_CACHE_ENTRIES) }
     }
 
-    /// `None` when it has to be asked.
-    fn get(&self, question: Question) -> Option<Known> {
-        let user = self.users.get(question).map(Some);
-        user.or_else(|| self.refusals.get(question).map(|()| None))
+    /// `None` on a cache miss.
+    fn get(&self, key: CacheKey) -> Option<ReviewResult> {
+        let user = self.users.get(key).map(Some);
+        user.or_else(|| self.rejections.get(key).map(|()| None))
     }
 
-    fn keep(&self, question: Question, known: &Known, time: Duration) {
-        match known {
-            Some(user) => self.users.keep(question, user.clone(), time),
-            None => self.refusals.keep(question, (), time),
+    fn insert(&self, key: CacheKey, result: &ReviewResult, time: Duration) {
+        match result {
+            Some(user) => self.users.insert(key, user.clone(), time),
+            None => self.rejections.insert(key, (), time),
         }
     }
 }
 
 impl TokenReviewer {
     pub(super) fn new(settings: &TokenWebhook) -> Result<TokenReviewer, KubeconfigError> {
-        let reviewer = Reviewer::new("TokenReview", Webhook::read(&settings.file)?, BOUNDS);
+        let reviewer = ReviewClient::new("TokenReview", KubeconfigWebhook::read(&settings.file)?, CALL_LIMITS);
         Ok(TokenReviewer {
             reviewer,
             version: settings.version,
             cache_ttl: settings.cache_ttl,
-            answers: Remembered::new(),
-            regulars: Answers::new(MOST_ANSWERS),
-            places: Places::new(),
+            cache: ReviewCache::new(),
+            previously_valid: TtlCache::new(MAX_CACHE_ENTRIES),
+            limiter: TokenReviewLimiter::new(),
         })
     }
 
-    /// Whom the token stands for. `wanted`: audiences of which it must be good for one; `own`: those of this server, for which
-    /// a token is good whose audiences the service does not tell. `from`: where it came from.
-    pub(super) async fn user(&self, token: &str, wanted: &[String], own: &[String], from: Option<IpAddr>) -> Known {
-        let question = question(token, wanted);
-        if let Some(known) = self.answers.get(question) {
-            return known;
+    /// Authenticates a token. It must be valid for one of the `requested` audiences. If the webhook returns no
+    /// audiences, the server's `own` are assumed. `from` is the client address.
+    pub(super) async fn authenticate(
+        &self,
+        token: &str,
+        requested: &[String],
+        own: &[String],
+        from: Option<IpAddr>,
+    ) -> ReviewResult {
+        let key = cache_key(token, requested);
+        if let Some(result) = self.cache.get(key) {
+            return result;
         }
-        let is_regular = self.regulars.get(question).is_some();
-        let _place = match is_regular {
+        let was_valid = self.previously_valid.get(key).is_some();
+        let _permit = match was_valid {
             true => None,
-            false => Some(tokio::time::timeout(BOUNDS.time, self.places.enter(from)).await.ok()?),
+            false => Some(tokio::time::timeout(CALL_LIMITS.timeout, self.limiter.acquire(from)).await.ok()?),
         };
-        // Perhaps somebody came with the same one meanwhile.
-        if let Some(known) = self.answers.get(question) {
-            return known;
+        // Another request may have reviewed the same token meanwhile.
+        if let Some(result) = self.cache.get(key) {
+            return result;
         }
         let review = json!({
             "apiVersion": format!("authentication.k8s.io/{}", self.version.name()),
             "kind": "TokenReview",
             "metadata": {"creationTimestamp": null},
-            "spec": {"token": token, "audiences": wanted},
+            "spec": {"token": token, "audiences": requested},
             "status": {"user": {}},
         });
-        // The failure has been logged. It says nothing of the token, and is not remembered.
-        let status = self.reviewer.ask(&review).await.ok()?;
-        let known = known(status, wanted, own);
-        self.answers.keep(question, &known, self.cache_ttl);
-        match known {
-            Some(_) => self.regulars.keep(question, (), REGULAR),
-            None if is_regular => self.regulars.keep(question, (), Duration::from_nanos(1)),
+        // The failure is already logged. It says nothing about the token, so it is not cached.
+        let status = self.reviewer.review(&review).await.ok()?;
+        let result = result_from_status(status, requested, own);
+        self.cache.insert(key, &result, self.cache_ttl);
+        match result {
+            Some(_) => self.previously_valid.insert(key, (), PRIORITY_TTL),
+            None if was_valid => self.previously_valid.insert(key, (), Duration::from_nanos(1)),
             None => {}
         }
-        known
+        result
     }
 }
 
-/// As JSON, in which no token runs on into the audiences.
-fn question(token: &str, wanted: &[String]) -> Question {
-    Question::of(json!([token, wanted]).to_string().as_bytes())
+/// Encodes as JSON, so that the boundary between token and audiences is unambiguous.
+fn cache_key(token: &str, requested: &[String]) -> CacheKey {
+    CacheKey::hash_of(json!([token, requested]).to_string().as_bytes())
 }
 
-fn known(status: TokenReviewStatus, wanted: &[String], own: &[String]) -> Known {
+fn result_from_status(status: TokenReviewStatus, requested: &[String], own: &[String]) -> ReviewResult {
     if status.authenticated != Some(true) {
         return None;
     }
-    let told = status.audiences.filter(|told| !told.is_empty());
-    let told = told.as_deref().unwrap_or(own);
-    let good: Vec<String> = wanted.iter().filter(|audience| told.contains(audience)).cloned().collect();
+    let reported = status.audiences.filter(|reported| !reported.is_empty());
+    let reported = reported.as_deref().unwrap_or(own);
+    let good: Vec<String> = requested.iter().filter(|audience| reported.contains(audience)).cloned().collect();
     let UserInfo { username, uid, groups, extra } = status.user?;
     let (name, groups) = (username?, groups.unwrap_or_default());
     let internal = name.starts_with(INTERNAL) || groups.iter().any(|group| group.starts_with(INTERNAL));
@@ -142,32 +147,32 @@ mod tests {
 
     use super::*;
 
-    fn read(status: Value) -> Known {
+    fn read(status: Value) -> ReviewResult {
         let strings = |all: &[&str]| all.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>();
-        known(serde_json::from_value(status).unwrap(), &strings(&["api", "vault"]), &strings(&["api"]))
+        result_from_status(serde_json::from_value(status).unwrap(), &strings(&["api", "vault"]), &strings(&["api"]))
     }
 
     #[test]
-    fn made_up_tokens_push_no_user_out() {
-        let (answers, hour) = (Remembered::new(), Duration::from_secs(3600));
-        let [jane, stranger] = [b"jane", b"none"].map(|token| Question::of(token));
-        let known = Some((Arc::new(User::new("jane", ["dev"])), vec!["api".to_owned()]));
-        answers.keep(jane, &known, hour);
-        for number in 0..=MOST_ANSWERS {
-            answers.keep(Question::of(&number.to_be_bytes()), &None, hour);
+    fn forged_tokens_do_not_evict_valid_users() {
+        let (answers, hour) = (ReviewCache::new(), Duration::from_secs(3600));
+        let [jane, stranger] = [b"jane", b"none"].map(|token| CacheKey::hash_of(token));
+        let result = Some((Arc::new(User::new("jane", ["dev"])), vec!["api".to_owned()]));
+        answers.insert(jane, &result, hour);
+        for number in 0..=MAX_CACHE_ENTRIES {
+            answers.insert(CacheKey::hash_of(&number.to_be_bytes()), &None, hour);
         }
-        answers.keep(stranger, &None, hour);
-        assert_eq!((answers.get(jane), answers.get(stranger)), (Some(known), Some(None)));
+        answers.insert(stranger, &None, hour);
+        assert_eq!((answers.get(jane), answers.get(stranger)), (Some(result), Some(None)));
     }
 
     #[test]
-    fn a_token_with_line_breaks_is_not_taken_for_another_one() {
+    fn cache_key_is_unambiguous_for_tokens_with_line_breaks() {
         let audiences = ["api".to_owned(), "vault".to_owned()];
-        assert!(question("jane", &audiences) != question("jane\napi", &audiences[1..]));
+        assert!(cache_key("jane", &audiences) != cache_key("jane\napi", &audiences[1..]));
     }
 
     #[test]
-    fn only_a_clear_yes_lets_somebody_in() {
+    fn accepts_only_explicit_authentication() {
         let (user, good) =
             read(json!({"authenticated": true, "user": {"username": "jane", "groups": ["dev"]}})).unwrap();
         assert_eq!((user.name.as_str(), good), ("jane", vec!["api".to_owned()]));

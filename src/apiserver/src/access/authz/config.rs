@@ -1,4 +1,4 @@
-//! The document AuthorizationConfiguration, and upstream's rules for it. What they let pass becomes a chain ([`chain`]).
+//! Upstream's AuthorizationConfiguration and its validation. [`chain`] converts a valid one to an authorizer chain.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -9,18 +9,18 @@ use objects::{
 };
 use serde::Deserialize;
 
-use super::{Link, conditions::Conditions, webhook::AccessReviewer};
+use super::{ChainedAuthorizer, match_conditions::AuthzMatchConditions, webhook::AccessReviewer};
 use crate::{
-    access::sign_in::{ReviewVersion, SignInError, or_default},
-    plain::outbound::{Bounds, Webhook, reviews::Reviewer},
+    access::external_auth::{ExternalAuthError, ReviewVersion, or_default},
+    support::outbound::{CallLimits, KubeconfigWebhook, reviews::ReviewClient},
 };
 
-const LONGEST_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 const AUTHORIZED_TTL: Duration = Duration::from_secs(300);
 const UNAUTHORIZED_TTL: Duration = Duration::from_secs(30);
-const MOST_ANSWER: usize = 64 << 10;
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// The document.
+/// The contents of an authorization configuration file.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct AuthorizationConfiguration {
@@ -28,74 +28,74 @@ pub struct AuthorizationConfiguration {
     pub api_version: String,
     /// `AuthorizationConfiguration`
     pub kind: String,
-    /// Who is asked, in order; the first who allows or denies decides.
+    /// The authorizers, in order. The first that allows or denies a request decides.
     #[serde(deserialize_with = "or_default")]
     pub authorizers: Vec<AuthorizerConfiguration>,
 }
 
-/// One who is asked.
+/// One authorizer in the chain.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct AuthorizerConfiguration {
     /// `Node`, `RBAC` or `Webhook`.
     #[serde(rename = "type")]
     pub type_: String,
-    /// For people.
+    /// A name for display.
     pub name: String,
-    /// Of a webhook.
+    /// Required if the type is `Webhook`.
     pub webhook: Option<WebhookConfiguration>,
 }
 
-/// A service that is asked.
+/// An authorization webhook.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct WebhookConfiguration {
-    /// Longest time for an answer, such as `3s`.
+    /// The call timeout, such as `3s`.
     pub timeout: String,
-    /// How long an answer that allows is kept [default: 5m].
+    /// How long a response that allows is cached [default: 5m].
     #[serde(rename = "authorizedTTL")]
     pub authorized_ttl: String,
-    /// Whether it is [default: true].
+    /// Whether responses that allow are cached [default: true].
     pub cache_authorized_requests: Option<bool>,
-    /// How long any other answer is kept [default: 30s].
+    /// How long other responses are cached [default: 30s].
     #[serde(rename = "unauthorizedTTL")]
     pub unauthorized_ttl: String,
-    /// Whether it is [default: true].
+    /// Whether other responses are cached [default: true].
     pub cache_unauthorized_requests: Option<bool>,
     /// `v1` or `v1beta1`.
     pub subject_access_review_version: String,
-    /// `v1`, with match conditions.
+    /// Must be `v1` if there are match conditions.
     pub match_condition_subject_access_review_version: String,
-    /// What holds when there is no answer: `NoOpinion` or `Deny`.
+    /// The decision when the call fails: `NoOpinion` or `Deny`.
     pub failure_policy: String,
-    /// Where the service is.
+    /// How to reach the webhook.
     pub connection_info: ConnectionInfo,
-    /// All must hold for the service to be asked.
+    /// The webhook is called only if all conditions are true.
     #[serde(deserialize_with = "or_default")]
     pub match_conditions: Vec<MatchCondition>,
 }
 
-/// An expression over what is asked for.
+/// A CEL expression over the request.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct MatchCondition {
-    /// CEL, over `request`: the `spec` of a SubjectAccessReview.
+    /// A CEL expression over `request`, which is the `spec` of a SubjectAccessReview.
     pub expression: String,
 }
 
-/// Where a service is.
+/// How to reach a webhook.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct ConnectionInfo {
     /// `KubeConfigFile`
     #[serde(rename = "type")]
     pub type_: String,
-    /// The file.
+    /// The absolute path of the kubeconfig file.
     pub kube_config_file: Option<PathBuf>,
 }
 
-/// The chain that a document describes.
-pub(super) fn chain(document: &AuthorizationConfiguration) -> Result<Vec<Link>, SignInError> {
+/// Validates the configuration and builds the authorizer chain.
+pub(super) fn chain(document: &AuthorizationConfiguration) -> Result<Vec<ChainedAuthorizer>, ExternalAuthError> {
     let mut errors = Errors::default();
     let root = Path::root("authorizers");
     if document.authorizers.is_empty() {
@@ -111,12 +111,12 @@ pub(super) fn chain(document: &AuthorizationConfiguration) -> Result<Vec<Link>, 
             ("Node" | "RBAC", Some(_)) => {
                 errors.invalid(&path.child("webhook"), "non-null", "may only be specified when type=Webhook");
             }
-            ("Node", None) => links.push(Link::Node),
-            ("RBAC", None) => links.push(Link::Rbac),
+            ("Node", None) => links.push(ChainedAuthorizer::Node),
+            ("RBAC", None) => links.push(ChainedAuthorizer::Rbac),
             ("Webhook", None) => errors.required(&path.child("webhook"), "required when type=Webhook"),
             ("Webhook", Some(webhook)) => {
                 if let Some(link) = reviewer(webhook, &path.child("webhook"), &mut errors)? {
-                    links.push(Link::Webhook(Box::new(link)));
+                    links.push(ChainedAuthorizer::Webhook(Box::new(link)));
                 }
             }
             (other, _) => errors.not_supported(&path.child("type"), other, &["Node", "RBAC", "Webhook"]),
@@ -131,29 +131,29 @@ pub(super) fn chain(document: &AuthorizationConfiguration) -> Result<Vec<Link>, 
             errors.invalid(&named, one.name.as_str(), &format!("authorizer name is invalid: {why}"));
         }
     }
-    SignInError::of(errors)?;
+    ExternalAuthError::check(errors)?;
     Ok(links)
 }
 
-/// None: there are errors.
+/// Returns `None` if validation errors were added.
 fn reviewer(
     webhook: &WebhookConfiguration,
     path: &Path<'_>,
     errors: &mut Errors,
-) -> Result<Option<AccessReviewer>, SignInError> {
+) -> Result<Option<AccessReviewer>, ExternalAuthError> {
     let found = errors.len();
-    let time = duration_of(&webhook.timeout, None, &path.child("timeout"), errors);
-    if time > LONGEST_TIMEOUT {
+    let timeout = duration_of(&webhook.timeout, None, &path.child("timeout"), errors);
+    if timeout > MAX_TIMEOUT {
         errors.invalid(&path.child("timeout"), webhook.timeout.as_str(), "must be > 0s and <= 30s");
     }
-    let ttl = |text: &str, kept: Option<bool>, usual, field, errors: &mut Errors| match kept {
+    let ttl = |text: &str, cached: Option<bool>, default, field, errors: &mut Errors| match cached {
         Some(false) => Duration::ZERO,
-        _ => duration_of(text, Some(usual), &path.child(field), errors),
+        _ => duration_of(text, Some(default), &path.child(field), errors),
     };
-    let kept = webhook.cache_authorized_requests;
-    let allowed_ttl = ttl(&webhook.authorized_ttl, kept, AUTHORIZED_TTL, "authorizedTTL", errors);
-    let kept = webhook.cache_unauthorized_requests;
-    let other_ttl = ttl(&webhook.unauthorized_ttl, kept, UNAUTHORIZED_TTL, "unauthorizedTTL", errors);
+    let cached = webhook.cache_authorized_requests;
+    let allowed_ttl = ttl(&webhook.authorized_ttl, cached, AUTHORIZED_TTL, "authorizedTTL", errors);
+    let cached = webhook.cache_unauthorized_requests;
+    let other_ttl = ttl(&webhook.unauthorized_ttl, cached, UNAUTHORIZED_TTL, "unauthorizedTTL", errors);
     let version = ReviewVersion::named(&webhook.subject_access_review_version);
     let at = path.child("subjectAccessReviewVersion");
     match (webhook.subject_access_review_version.as_str(), version) {
@@ -167,7 +167,7 @@ fn reviewer(
         "NoOpinion" | "Deny" => {}
         other => errors.not_supported(&at, other, &["NoOpinion", "Deny"]),
     }
-    let conditions = Conditions::read(&webhook.match_conditions, &path.child("matchConditions"), errors);
+    let conditions = AuthzMatchConditions::read(&webhook.match_conditions, &path.child("matchConditions"), errors);
     let at = path.child("matchConditionSubjectAccessReviewVersion");
     match webhook.match_condition_subject_access_review_version.as_str() {
         "" if !conditions.is_empty() => errors.required(&at, "required if match conditions are specified"),
@@ -176,8 +176,8 @@ fn reviewer(
     }
     let file = file_of(&webhook.connection_info, &path.child("connectionInfo"), errors);
     let (Some(version), Some(file), true) = (version, file, errors.len() == found) else { return Ok(None) };
-    let bounds = Bounds { time, size: MOST_ANSWER };
-    let reviewer = Reviewer::new("SubjectAccessReview", Webhook::read(file)?, bounds);
+    let bounds = CallLimits { timeout, max_response_bytes: MAX_RESPONSE_BYTES };
+    let reviewer = ReviewClient::new("SubjectAccessReview", KubeconfigWebhook::read(file)?, bounds);
     let denies = webhook.failure_policy == "Deny";
     Ok(Some(AccessReviewer::new(reviewer, version, [allowed_ttl, other_ttl], denies, conditions)))
 }
@@ -196,12 +196,12 @@ fn file_of<'c>(info: &'c ConnectionInfo, path: &Path<'_>, errors: &mut Errors) -
     None
 }
 
-fn duration_of(text: &str, usual: Option<Duration>, path: &Path<'_>, errors: &mut Errors) -> Duration {
+fn duration_of(text: &str, default: Option<Duration>, path: &Path<'_>, errors: &mut Errors) -> Duration {
     if text.is_empty() {
-        if usual.is_none() {
+        if default.is_none() {
             errors.required(path, "");
         }
-        return usual.unwrap_or_default();
+        return default.unwrap_or_default();
     }
     let parsed = duration::parse(text).ok().and_then(|parsed| Duration::try_from(parsed).ok());
     let parsed = parsed.filter(|parsed| !parsed.is_zero());
@@ -214,14 +214,14 @@ fn duration_of(text: &str, usual: Option<Duration>, path: &Path<'_>, errors: &mu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plain::outbound::chain as text_of;
+    use crate::support::outbound::error_chain as text_of;
 
     const DOCUMENT: &str = "\u{feff}apiVersion: apiserver.config.k8s.io/v1\r\nkind: AuthorizationConfiguration\r\n\
         authorizers:\r\n- {type: Node, name: node}\r\n- {type: RBAC, name: rbac}\r\n- type: Webhook\r\n  name: hook\r\n  \
         webhook:\r\n    timeout: 3s\r\n    subjectAccessReviewVersion: v1\r\n    failurePolicy: Deny\r\n    \
         connectionInfo: {type: KubeConfigFile, kubeConfigFile: /FILE}\r\n";
 
-    fn read(text: &str) -> Result<Vec<Link>, SignInError> {
+    fn read(text: &str) -> Result<Vec<ChainedAuthorizer>, ExternalAuthError> {
         let file = tempfile::NamedTempFile::new().unwrap();
         let config = "current-context: a\ncontexts: [{name: a, context: {cluster: a}}]\n\
                       clusters: [{name: a, cluster: {server: \"http://127.0.0.1:1\"}}]\n";
@@ -229,30 +229,38 @@ mod tests {
         chain(&AuthorizationConfiguration::read(&text.replace("/FILE", &file.path().display().to_string()))?)
     }
 
-    fn fault(from: &str, to: &str) -> String {
+    fn error_after_replacing(from: &str, to: &str) -> String {
         assert!(DOCUMENT.contains(from), "{from}");
         text_of(&read(&DOCUMENT.replacen(from, to, 1)).err().unwrap())
     }
 
     #[test]
-    fn the_order_is_that_of_the_document() {
-        assert!(matches!(read(DOCUMENT).unwrap().as_slice(), [Link::Node, Link::Rbac, Link::Webhook(_)]));
+    fn chain_follows_the_configured_order() {
+        assert!(matches!(
+            read(DOCUMENT).unwrap().as_slice(),
+            [ChainedAuthorizer::Node, ChainedAuthorizer::Rbac, ChainedAuthorizer::Webhook(_)]
+        ));
     }
 
     #[test]
-    fn a_fault_is_named_with_its_place() {
-        assert!(fault("timeout: 3s", "timeout: 31s").starts_with("authorizers[2].webhook.timeout: Invalid value"));
-        assert!(fault("type: Node", "type: ABAC").starts_with("authorizers[0].type: Unsupported value"));
-        assert!(fault("type: Node", "type: RBAC").starts_with("authorizers[1].type: Duplicate value"));
-        assert!(fault("Deny", "Allow").contains("webhook.failurePolicy: Unsupported value"));
-        assert!(fault("/FILE", "hook.yaml").contains("kubeConfigFile: Invalid value"));
-        assert!(fault("name: rbac", "name: node").contains("authorizers[1].name: Duplicate value"));
+    fn errors_name_the_invalid_field() {
+        assert!(
+            error_after_replacing("timeout: 3s", "timeout: 31s")
+                .starts_with("authorizers[2].webhook.timeout: Invalid value")
+        );
+        assert!(
+            error_after_replacing("type: Node", "type: ABAC").starts_with("authorizers[0].type: Unsupported value")
+        );
+        assert!(error_after_replacing("type: Node", "type: RBAC").starts_with("authorizers[1].type: Duplicate value"));
+        assert!(error_after_replacing("Deny", "Allow").contains("webhook.failurePolicy: Unsupported value"));
+        assert!(error_after_replacing("/FILE", "hook.yaml").contains("kubeConfigFile: Invalid value"));
+        assert!(error_after_replacing("name: rbac", "name: node").contains("authorizers[1].name: Duplicate value"));
         let conditions = |expression: &str| {
             let version = "matchConditionSubjectAccessReviewVersion: v1";
             let conditions = format!("matchConditions: [{{expression: \"{expression}\"}}]");
             format!("{version}\r\n    {conditions}\r\n    failurePolicy")
         };
-        let text = fault("failurePolicy", &conditions("request.usr == 'a'"));
+        let text = error_after_replacing("failurePolicy", &conditions("request.usr == 'a'"));
         assert!(text.contains("matchConditions[0].expression: Invalid value") && text.contains("'usr'"), "{text}");
         assert!(read(&DOCUMENT.replacen("failurePolicy", &conditions("request.user == 'a'"), 1)).is_ok());
     }

@@ -1,7 +1,7 @@
-//! The node authorizer, by upstream's rules: a node may read the secrets, config maps, claims, volumes and service accounts
-//! that the pods bound to it use, its own pods, Node, Lease, CSINode and ResourceSlices, and nothing else of these. What a
-//! pod uses is read from the pod in the cache when asked; a node has at most a few hundred. What a request's body says is
-//! for [`crate::admission::node_restriction`].
+//! The Node authorizer, by upstream's rules. A node may read the Secrets, ConfigMaps, PVCs, PVs and ServiceAccounts
+//! that its pods use, and its own pods, Node, Lease, CSINode and ResourceSlices, but no other objects of these kinds.
+//! References are read from the cached pods on each request; a node has at most a few hundred. Request bodies are
+//! checked by [`crate::admission::node_restriction`].
 
 pub(crate) mod volumes;
 
@@ -16,109 +16,111 @@ use k8s_openapi::api::{
 use objects::status::Status;
 
 use super::{Attributes, Decision};
-use crate::stored::cache::{Entry, Hub, pod_refs};
+use crate::persistence::cache::{CacheEntry, WatchCache, pod_refs};
 
-/// Namespace of the Leases by which nodes say that they live.
-pub(crate) const LEASES: &str = "kube-node-lease";
+/// The namespace of node heartbeat Leases.
+pub(crate) const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 
-/// See the module's documentation.
+/// Authorizes requests from nodes.
 pub(crate) struct NodeAuthorizer {
-    hub: Arc<Hub>,
+    hub: Arc<WatchCache>,
 }
 
-/// Nothing: allowed. Else why not.
-type Refusal = Option<String>;
+/// `None` if the request is allowed, otherwise the reason.
+type DenialReason = Option<String>;
 
-fn refuse(reason: impl Into<String>) -> Result<Refusal, Status> {
+fn refuse(reason: impl Into<String>) -> Result<DenialReason, Status> {
     Ok(Some(reason.into()))
 }
 
-fn allow_if(allowed: bool, reason: &str) -> Result<Refusal, Status> {
+fn allow_if(allowed: bool, reason: &str) -> Result<DenialReason, Status> {
     Ok((!allowed).then(|| reason.to_owned()))
 }
 
 impl NodeAuthorizer {
-    pub(crate) fn new(hub: Arc<Hub>) -> NodeAuthorizer {
-        NodeAuthorizer { hub }
+    pub(crate) fn new(watch_cache: Arc<WatchCache>) -> NodeAuthorizer {
+        NodeAuthorizer { hub: watch_cache }
     }
 
-    /// Decides a request of the node named `node`.
-    pub(crate) fn authorize(&self, node: &str, wanted: &Attributes<'_>) -> Result<Decision, Status> {
-        let refusal = if wanted.is_resource() { self.refusal(node, wanted)? } else { Some(String::new()) };
+    /// Authorizes a request from the node named `node`.
+    pub(crate) fn authorize(&self, node: &str, attributes: &Attributes<'_>) -> Result<Decision, Status> {
+        let refusal =
+            if attributes.is_resource() { self.denial_reason(node, attributes)? } else { Some(String::new()) };
         Ok(refusal.map_or_else(|| Decision::Allow(String::new()), Decision::NoOpinion))
     }
 
-    fn refusal(&self, node: &str, wanted: &Attributes<'_>) -> Result<Refusal, Status> {
-        if volumes::is_keeper(&self.hub, node, wanted)? {
+    fn denial_reason(&self, node: &str, attributes: &Attributes<'_>) -> Result<DenialReason, Status> {
+        if volumes::is_managed_by_node(&self.hub, node, attributes)? {
             return Ok(None);
         }
-        let reading = matches!(wanted.verb, "get" | "list" | "watch");
-        let writing = matches!(wanted.verb, "update" | "patch");
-        match (wanted.group, wanted.resource, wanted.subresource) {
-            ("", "secrets" | "configmaps", subresource) => match wanted.verb {
+        let reading = matches!(attributes.verb, "get" | "list" | "watch");
+        let writing = matches!(attributes.verb, "update" | "patch");
+        match (attributes.group, attributes.resource, attributes.subresource) {
+            ("", "secrets" | "configmaps", subresource) => match attributes.verb {
                 _ if !reading => refuse("can only read resources of this type"),
                 _ if !subresource.is_empty() => refuse("cannot read subresource"),
-                _ if wanted.namespace.is_empty() => refuse("can only read namespaced object of this type"),
-                _ => self.related(node, wanted),
+                _ if attributes.namespace.is_empty() => refuse("can only read namespaced object of this type"),
+                _ => self.related(node, attributes),
             },
-            ("", "persistentvolumeclaims", "status") if writing => self.related(node, wanted),
+            ("", "persistentvolumeclaims", "status") if writing => self.related(node, attributes),
             ("", "persistentvolumeclaims", "status") => refuse("can only get/update/patch this type"),
-            // Upstream's may only get one, again and again. Who may do that is as well told when it changes.
-            ("", "persistentvolumeclaims" | "persistentvolumes", "") if reading && !wanted.name.is_empty() => {
-                self.related(node, wanted)
+            // Upstream allows only get, so kubelets poll. A watch of the same object reveals nothing more.
+            ("", "persistentvolumeclaims" | "persistentvolumes", "") if reading && !attributes.name.is_empty() => {
+                self.related(node, attributes)
             }
             ("", "persistentvolumeclaims" | "persistentvolumes", subresource)
             | ("resource.k8s.io", "resourceclaims", subresource)
-            | ("storage.k8s.io", "volumeattachments", subresource) => match wanted.verb {
-                "get" if subresource.is_empty() => self.related(node, wanted),
+            | ("storage.k8s.io", "volumeattachments", subresource) => match attributes.verb {
+                "get" if subresource.is_empty() => self.related(node, attributes),
                 "get" => refuse("cannot get subresource"),
                 _ => refuse("can only get individual resources of this type"),
             },
-            ("", "serviceaccounts", subresource) => match (wanted.verb, subresource) {
-                ("get", "") | ("create", "token") => self.related(node, wanted),
+            ("", "serviceaccounts", subresource) => match (attributes.verb, subresource) {
+                ("get", "") | ("create", "token") => self.related(node, attributes),
                 ("create", _) => refuse("can only create token subresource of serviceaccount"),
                 _ => refuse("can only create tokens for individual service accounts"),
             },
-            ("coordination.k8s.io", "leases", _) => lease(node, wanted),
-            ("storage.k8s.io", "csinodes", subresource) => match wanted.verb {
+            ("coordination.k8s.io", "leases", _) => lease(node, attributes),
+            ("storage.k8s.io", "csinodes", subresource) => match attributes.verb {
                 "get" | "create" | "update" | "patch" | "delete" if !subresource.is_empty() => {
                     refuse("cannot authorize CSINode subresources")
                 }
                 "create" => Ok(None),
-                "get" | "update" | "patch" | "delete" => {
-                    allow_if(wanted.name == node, "can only access CSINode with the same name as the requesting node")
-                }
+                "get" | "update" | "patch" | "delete" => allow_if(
+                    attributes.name == node,
+                    "can only access CSINode with the same name as the requesting node",
+                ),
                 _ => refuse("can only get, create, update, patch, or delete a CSINode"),
             },
-            ("resource.k8s.io", "resourceslices", _) => self.slice(node, wanted),
-            ("", "nodes", "") if reading => match wanted.name {
+            ("resource.k8s.io", "resourceslices", _) => self.slice(node, attributes),
+            ("", "nodes", "") if reading => match attributes.name {
                 name if name == node => Ok(None),
                 "" => refuse(format!("node '{node}' cannot read all nodes, only its own Node object")),
                 name => refuse(format!("node '{node}' cannot read '{name}', only its own Node object")),
             },
-            ("", "nodes", "") => allow_if(writing || wanted.verb == "create", ""),
+            ("", "nodes", "") => allow_if(writing || attributes.verb == "create", ""),
             ("", "nodes", "status") => allow_if(writing, ""),
-            ("", "pods", "") => self.pods(node, wanted),
+            ("", "pods", "") => self.pods(node, attributes),
             ("", "pods", "status") => allow_if(writing, ""),
-            ("", "pods", "eviction") => allow_if(wanted.verb == "create", ""),
+            ("", "pods", "eviction") => allow_if(attributes.verb == "create", ""),
             ("certificates.k8s.io", "certificatesigningrequests", "") => {
-                allow_if(reading || wanted.verb == "create", "")
+                allow_if(reading || attributes.verb == "create", "")
             }
-            ("certificates.k8s.io", "podcertificaterequests", "") => match wanted.verb {
+            ("certificates.k8s.io", "podcertificaterequests", "") => match attributes.verb {
                 "create" => Ok(None),
-                "get" => self.related(node, wanted),
+                "get" => self.related(node, attributes),
                 "list" | "watch" => allow_if(
-                    wanted.selected_node == node,
+                    attributes.selected_node == node,
                     "can only list/watch podcertificaterequests with nodeName field selector",
                 ),
                 verb => refuse(format!("nodes may not {verb} podcertificaterequests")),
             },
-            ("" | "events.k8s.io", "events", "") => allow_if(writing || wanted.verb == "create", ""),
+            ("" | "events.k8s.io", "events", "") => allow_if(writing || attributes.verb == "create", ""),
             ("authentication.k8s.io", "tokenreviews", "")
             | ("authorization.k8s.io", "subjectaccessreviews" | "localsubjectaccessreviews", "") => {
-                allow_if(wanted.verb == "create", "")
+                allow_if(attributes.verb == "create", "")
             }
-            ("", "endpoints", "") => allow_if(wanted.verb == "get", ""),
+            ("", "endpoints", "") => allow_if(attributes.verb == "get", ""),
             ("", "services", "")
             | ("storage.k8s.io", "csidrivers", "")
             | ("node.k8s.io", "runtimeclasses", "")
@@ -127,27 +129,27 @@ impl NodeAuthorizer {
         }
     }
 
-    fn pods(&self, node: &str, wanted: &Attributes<'_>) -> Result<Refusal, Status> {
-        match wanted.verb {
-            "list" | "watch" if wanted.selected_node == node => Ok(None),
-            "list" | "watch" if wanted.name.is_empty() => {
+    fn pods(&self, node: &str, attributes: &Attributes<'_>) -> Result<DenialReason, Status> {
+        match attributes.verb {
+            "list" | "watch" if attributes.selected_node == node => Ok(None),
+            "list" | "watch" if attributes.name.is_empty() => {
                 refuse("can only list/watch pods with spec.nodeName field selector")
             }
-            "get" | "list" | "watch" => self.related(node, wanted),
-            // NodeRestriction looks closer.
+            "get" | "list" | "watch" => self.related(node, attributes),
+            // NodeRestriction checks the details.
             "create" | "delete" => Ok(None),
             _ => refuse(""),
         }
     }
 
-    /// A node's own slices; that it makes none for others is seen to by NodeRestriction.
-    fn slice(&self, node: &str, wanted: &Attributes<'_>) -> Result<Refusal, Status> {
-        match wanted.verb {
-            _ if !wanted.subresource.is_empty() => refuse("cannot authorize ResourceSlice subresources"),
+    /// Allows a node's own ResourceSlices. NodeRestriction prevents it from creating slices for other nodes.
+    fn slice(&self, node: &str, attributes: &Attributes<'_>) -> Result<DenialReason, Status> {
+        match attributes.verb {
+            _ if !attributes.subresource.is_empty() => refuse("cannot authorize ResourceSlice subresources"),
             "create" => Ok(None),
-            "get" | "update" | "patch" | "delete" => self.related(node, wanted),
+            "get" | "update" | "patch" | "delete" => self.related(node, attributes),
             "list" | "watch" | "deletecollection" => allow_if(
-                wanted.selected_node == node,
+                attributes.selected_node == node,
                 "can only list/watch/deletecollection resourceslices with nodeName field selector",
             ),
             _ => refuse(
@@ -157,22 +159,22 @@ impl NodeAuthorizer {
         }
     }
 
-    /// Allows what has to do with the node. An object that nobody knows has not.
-    fn related(&self, node: &str, wanted: &Attributes<'_>) -> Result<Refusal, Status> {
-        if wanted.name.is_empty() {
+    /// Allows access to an object that is related to the node. An unknown object is not related.
+    fn related(&self, node: &str, attributes: &Attributes<'_>) -> Result<DenialReason, Status> {
+        if attributes.name.is_empty() {
             return refuse("No Object name found");
         }
-        let related = self.is_related(node, wanted)?;
+        let related = self.is_related(node, attributes)?;
         Ok((!related).then(|| format!("no relationship found between node '{node}' and this object")))
     }
 
-    fn is_related(&self, node: &str, wanted: &Attributes<'_>) -> Result<bool, Status> {
-        let (namespace, name) = (wanted.namespace, wanted.name);
-        let cluster_wide = matches!(wanted.resource, "persistentvolumes" | "volumeattachments" | "resourceslices");
+    fn is_related(&self, node: &str, attributes: &Attributes<'_>) -> Result<bool, Status> {
+        let (namespace, name) = (attributes.namespace, attributes.name);
+        let cluster_wide = matches!(attributes.resource, "persistentvolumes" | "volumeattachments" | "resourceslices");
         if !cluster_wide && namespace.is_empty() {
             return Ok(false);
         }
-        match wanted.resource {
+        match attributes.resource {
             "pods" => pod_refs::is_on_node(&self.hub, node, namespace, name),
             "volumeattachments" => {
                 let found = self.hub.kind("storage.k8s.io/volumeattachments")?.get(name);
@@ -193,22 +195,22 @@ impl NodeAuthorizer {
             resource => {
                 let pods = pod_refs::on_node(&self.hub, node, namespace)?;
                 let used = pods.iter().any(|pod| pod_refs::uses(pod, resource, name));
-                Ok(used || (resource == "secrets" && self.mounts_with(node, namespace, name)?))
+                Ok(used || (resource == "secrets" && self.is_mount_secret(node, namespace, name)?))
             }
         }
     }
 
-    /// Whether a volume that a pod of the node claims is mounted with the help of a secret.
-    fn mounts_with(&self, node: &str, namespace: &str, secret: &str) -> Result<bool, Status> {
+    /// Whether a PV that one of the node's pods uses needs this Secret for mounting.
+    fn is_mount_secret(&self, node: &str, namespace: &str, secret: &str) -> Result<bool, Status> {
         let claims = self.hub.kind("persistentvolumeclaims")?;
-        let wanted = (namespace.to_owned(), secret.to_owned());
+        let attributes = (namespace.to_owned(), secret.to_owned());
         let pods = pod_refs::on_node(&self.hub, node, "")?;
         for pod in &pods {
             let names = pod.pod().map(|pod| pod.names("persistentvolumeclaims")).unwrap_or_default();
             let bound = names.iter().filter_map(|name| claims.get_in(pod.namespace(), name));
             let bound = bound.filter_map(|claim| claim.typed::<PersistentVolumeClaim>().ok()?.spec?.volume_name);
             for volume in bound {
-                if self.claims_volume(&pods, &volume, |volume| volume_secrets(volume).contains(&wanted))? {
+                if self.claims_volume(&pods, &volume, |volume| volume_secrets(volume).contains(&attributes))? {
                     return Ok(true);
                 }
             }
@@ -216,10 +218,10 @@ impl NodeAuthorizer {
         Ok(false)
     }
 
-    /// Whether there is a volume of that name and sort, and one of the pods uses the claim that it is bound to.
+    /// Whether the named PV exists, passes the filter, and is bound to a PVC that one of the pods uses.
     fn claims_volume(
         &self,
-        pods: &[Arc<Entry>],
+        pods: &[Arc<CacheEntry>],
         name: &str,
         is_wanted: impl Fn(&PersistentVolume) -> bool,
     ) -> Result<bool, Status> {
@@ -241,15 +243,15 @@ impl NodeAuthorizer {
     }
 }
 
-/// Its name is not known yet when it is made: NodeRestriction looks at that.
-fn lease(node: &str, wanted: &Attributes<'_>) -> Result<Refusal, Status> {
-    match wanted.verb {
-        "get" | "create" | "update" | "patch" | "delete" if wanted.namespace != LEASES => {
-            refuse(format!("can only access leases in the {LEASES:?} system namespace"))
+/// The name is not known on create; NodeRestriction checks it.
+fn lease(node: &str, attributes: &Attributes<'_>) -> Result<DenialReason, Status> {
+    match attributes.verb {
+        "get" | "create" | "update" | "patch" | "delete" if attributes.namespace != NODE_LEASE_NAMESPACE => {
+            refuse(format!("can only access leases in the {NODE_LEASE_NAMESPACE:?} system namespace"))
         }
         "create" => Ok(None),
         "get" | "update" | "patch" | "delete" => {
-            allow_if(wanted.name == node, "can only access node lease with the same name as the requesting node")
+            allow_if(attributes.name == node, "can only access node lease with the same name as the requesting node")
         }
         _ => refuse("can only get, create, update, patch, or delete a node lease"),
     }

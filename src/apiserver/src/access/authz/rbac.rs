@@ -1,5 +1,5 @@
-//! RBAC from the watch cache. An index by subject follows the changes of roles and bindings: the first question after
-//! some takes them in. A question then looks at the user's and its groups' grants only.
+//! The RBAC authorizer, backed by the watch cache. An index by subject is updated lazily: the first request after roles
+//! or bindings change applies the changes. A request then examines only the grants of the user and its groups.
 
 use std::{
     collections::HashMap,
@@ -14,7 +14,7 @@ use storage::Revision;
 use super::{Attributes, Decision};
 use crate::{
     access::authn::User,
-    stored::cache::{Change, Entry, Hub, KindCache},
+    persistence::cache::{CacheEntry, Change, KindCache, WatchCache},
 };
 
 const KINDS: [&str; 4] = [
@@ -28,7 +28,7 @@ const BINDINGS: usize = 2;
 
 type Caches = [Arc<KindCache>; 4];
 
-/// The shape that both kinds of binding have.
+/// The fields that RoleBinding and ClusterRoleBinding share.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct AnyBinding {
@@ -36,28 +36,28 @@ struct AnyBinding {
     subjects: Option<Vec<Subject>>,
 }
 
-/// What one binding gives to its subjects.
+/// The role and scope that one binding grants.
 struct Binding {
-    /// Its own: `namespace/name`, or `name`.
+    /// The binding's key: `namespace/name`, or `name`.
     key: Box<str>,
     /// `None` for all namespaces and cluster-scoped resources.
     namespace: Option<Box<str>>,
-    /// Key of the role among [`Index::roles`].
+    /// The role's key in [`SubjectIndex::roles`].
     role: String,
     reason: String,
 }
 
 struct Grant {
     binding: Arc<Binding>,
-    /// `Kind "name"`, for the reason.
+    /// The subject as `Kind "name"`, for the decision's reason.
     subject: String,
 }
 
 #[derive(Default)]
-struct Index {
-    /// Newest change of each kind that is in the index; `None` before the first fill.
+struct SubjectIndex {
+    /// The latest indexed revision of each kind; `None` before the first fill.
     seen: Option<[Revision; 4]>,
-    /// Place in each kind's window.
+    /// The read position in each kind's event history.
     next: [u64; 4],
     /// Rules by `namespace/name`; a cluster role has the empty namespace.
     roles: HashMap<String, Vec<PolicyRule>>,
@@ -67,14 +67,14 @@ struct Index {
 
 /// The RBAC authorizer.
 pub(crate) struct Rbac {
-    hub: Arc<Hub>,
+    hub: Arc<WatchCache>,
     caches: OnceLock<Caches>,
-    index: RwLock<Index>,
+    index: RwLock<SubjectIndex>,
 }
 
 impl Rbac {
-    pub(crate) fn new(hub: Arc<Hub>) -> Rbac {
-        Rbac { hub, caches: OnceLock::new(), index: RwLock::default() }
+    pub(crate) fn new(watch_cache: Arc<WatchCache>) -> Rbac {
+        Rbac { hub: watch_cache, caches: OnceLock::new(), index: RwLock::default() }
     }
 
     fn caches(&self) -> Result<&Caches, Status> {
@@ -86,8 +86,8 @@ impl Rbac {
         Ok(self.caches.get_or_init(|| caches))
     }
 
-    /// The index with all that the caches show.
-    fn current(&self) -> Result<RwLockReadGuard<'_, Index>, Status> {
+    /// The index, brought up to date with the caches.
+    fn current(&self) -> Result<RwLockReadGuard<'_, SubjectIndex>, Status> {
         let caches = self.caches()?;
         let newest = || Some(caches.each_ref().map(|cache| cache.revision()));
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
@@ -96,10 +96,10 @@ impl Rbac {
         }
         drop(index);
         let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
-        // Read before the changes: these may show more, never less.
+        // Read the revisions before the changes, so that the index is never older than the recorded revisions.
         let seen = newest();
         if index.seen != seen {
-            index.follow(caches);
+            index.sync(caches);
             index.seen = seen;
         }
         drop(index);
@@ -117,7 +117,7 @@ impl Rbac {
         })
     }
 
-    /// All rules that hold for a user in a namespace.
+    /// All rules that apply to a user in a namespace.
     pub(crate) fn rules(&self, user: &User, namespace: &str) -> Result<Vec<PolicyRule>, Status> {
         let index = self.current()?;
         let grants = index.grants(user).filter(|grant| grant.covers(namespace));
@@ -130,7 +130,7 @@ impl Rbac {
     }
 }
 
-impl Index {
+impl SubjectIndex {
     fn grants<'i>(&'i self, user: &'i User) -> impl Iterator<Item = &'i Grant> {
         let of_user = self.users.get(&user.name).into_iter().flatten();
         of_user.chain(user.groups.iter().filter_map(|group| self.groups.get(group)).flatten())
@@ -140,8 +140,8 @@ impl Index {
         self.roles.get(&grant.binding.role).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Takes in what has changed since the last time, or everything.
-    fn follow(&mut self, caches: &Caches) {
+    /// Applies the changes since the last call, or rebuilds the index if they are unavailable.
+    fn sync(&mut self, caches: &Caches) {
         if self.seen.is_none() {
             return self.fill(caches);
         }
@@ -160,7 +160,7 @@ impl Index {
     }
 
     fn fill(&mut self, caches: &Caches) {
-        *self = Index::default();
+        *self = SubjectIndex::default();
         for (kind, cache) in caches.iter().enumerate() {
             let listing = cache.list("", |_| true);
             self.next[kind] = listing.next;
@@ -168,9 +168,10 @@ impl Index {
         }
     }
 
-    fn insert(&mut self, kind: usize, entry: &Entry) {
-        if entry.lost {
-            // Nobody may bind a role of which nobody knows now what it will allow again.
+    fn insert(&mut self, kind: usize, entry: &CacheEntry) {
+        if entry.undecryptable {
+            // Do not index an unreadable role: nobody may bind it, because its rules are unknown and may become
+            // readable again.
             return;
         }
         if kind >= BINDINGS {
@@ -183,13 +184,13 @@ impl Index {
         self.roles.insert(stored_role_key(entry), rules.ok().flatten().unwrap_or_default());
     }
 
-    fn remove(&mut self, kind: usize, entry: &Entry) {
+    fn remove(&mut self, kind: usize, entry: &CacheEntry) {
         if kind < BINDINGS {
             self.roles.remove(&stored_role_key(entry));
             return;
         }
         for subject in subjects(entry) {
-            let Some((of_groups, name)) = holder(&subject, entry.namespace()) else { continue };
+            let Some((of_groups, name)) = subject_key(&subject, entry.namespace()) else { continue };
             let holders = if of_groups { &mut self.groups } else { &mut self.users };
             if let Some(grants) = holders.get_mut(&name) {
                 let scope = scope(entry);
@@ -201,10 +202,10 @@ impl Index {
         }
     }
 
-    fn bind(&mut self, entry: &Entry) {
+    fn bind(&mut self, entry: &CacheEntry) {
         let Ok(binding) = entry.typed::<AnyBinding>() else { return };
         let namespace = entry.namespace();
-        let of_role = of_role(&binding.role_ref);
+        let of_role = describe_role(&binding.role_ref);
         let reason = match scope(entry) {
             Some(_) => format!("RBAC: allowed by RoleBinding \"{}/{namespace}\" of {of_role}", entry.name()),
             None => format!("RBAC: allowed by ClusterRoleBinding \"{}\" of {of_role}", entry.name()),
@@ -216,7 +217,7 @@ impl Index {
             reason,
         });
         for subject in binding.subjects.unwrap_or_default() {
-            let Some((of_groups, name)) = holder(&subject, namespace) else { continue };
+            let Some((of_groups, name)) = subject_key(&subject, namespace) else { continue };
             let grant = Grant {
                 binding: granted.clone(),
                 subject: format!("{} \"{}\"", subject.kind, subject_name(&subject, namespace)),
@@ -233,17 +234,17 @@ impl Grant {
     }
 }
 
-/// Where a binding holds: its namespace, or everywhere.
-fn scope(binding: &Entry) -> Option<&str> {
+/// The namespace in which a binding applies; `None` for all namespaces.
+fn scope(binding: &CacheEntry) -> Option<&str> {
     Some(binding.namespace()).filter(|namespace| !namespace.is_empty())
 }
 
-fn subjects(binding: &Entry) -> Vec<Subject> {
+fn subjects(binding: &CacheEntry) -> Vec<Subject> {
     binding.typed::<AnyBinding>().ok().and_then(|binding| binding.subjects).unwrap_or_default()
 }
 
-/// Whether a subject is a group, and the name it is known by in requests.
-fn holder(subject: &Subject, binding_namespace: &str) -> Option<(bool, String)> {
+/// Whether a subject is a group, and its name as it appears in requests.
+fn subject_key(subject: &Subject, binding_namespace: &str) -> Option<(bool, String)> {
     match subject.kind.as_str() {
         "User" => Some((false, subject.name.clone())),
         "Group" => Some((true, subject.name.clone())),
@@ -259,7 +260,7 @@ fn account_namespace<'s>(subject: &'s Subject, binding_namespace: &'s str) -> &'
     subject.namespace.as_deref().filter(|namespace| !namespace.is_empty()).unwrap_or(binding_namespace)
 }
 
-/// A subject as reasons name it.
+/// Formats a subject for a decision reason.
 fn subject_name(subject: &Subject, binding_namespace: &str) -> String {
     match subject.kind.as_str() {
         "ServiceAccount" => {
@@ -269,7 +270,7 @@ fn subject_name(subject: &Subject, binding_namespace: &str) -> String {
     }
 }
 
-fn stored_role_key(role: &Entry) -> String {
+fn stored_role_key(role: &CacheEntry) -> String {
     format!("{}/{}", role.namespace(), role.name())
 }
 
@@ -278,7 +279,7 @@ fn role_key(namespace: &str, role: &RoleRef) -> String {
     format!("{scope}/{}", role.name)
 }
 
-fn of_role(role: &RoleRef) -> String {
+fn describe_role(role: &RoleRef) -> String {
     format!("{} \"{}\"", role.kind, role.name)
 }
 
@@ -286,16 +287,18 @@ fn any(list: Option<&[String]>, test: impl Fn(&str) -> bool) -> bool {
     list.unwrap_or_default().iter().any(|item| test(item))
 }
 
-/// What `wanted` allows and the rules of `own` together do not: a rule for each resource, and for each verb of a path.
-pub(crate) fn missing(own: &[PolicyRule], wanted: &PolicyRule) -> Vec<PolicyRule> {
+/// The permissions of `requested` that the `own` rules do not cover: one rule per resource, and one per verb for a
+/// path.
+pub(crate) fn missing(own: &[PolicyRule], requested: &PolicyRule) -> Vec<PolicyRule> {
     let mut missing = Vec::new();
-    let names = wanted.resource_names.iter().flatten().map(Some);
+    let names = requested.resource_names.iter().flatten().map(Some);
     let names: Vec<Option<&String>> = if names.clone().next().is_some() { names.collect() } else { vec![None] };
-    for group in wanted.api_groups.iter().flatten() {
-        for resource in wanted.resources.iter().flatten() {
+    for group in requested.api_groups.iter().flatten() {
+        for resource in requested.resources.iter().flatten() {
             for &name in &names {
-                let is_missing = |verb: &&String| !own.iter().any(|rule| gives(rule, verb, group, resource, name));
-                let verbs: Vec<String> = wanted.verbs.iter().filter(is_missing).cloned().collect();
+                let is_missing =
+                    |verb: &&String| !own.iter().any(|rule| covers_resource(rule, verb, group, resource, name));
+                let verbs: Vec<String> = requested.verbs.iter().filter(is_missing).cloned().collect();
                 if !verbs.is_empty() {
                     missing.push(PolicyRule {
                         verbs,
@@ -308,8 +311,8 @@ pub(crate) fn missing(own: &[PolicyRule], wanted: &PolicyRule) -> Vec<PolicyRule
             }
         }
     }
-    for path in wanted.non_resource_urls.iter().flatten() {
-        for verb in wanted.verbs.iter().filter(|verb| !own.iter().any(|rule| gives_path(rule, verb, path))) {
+    for path in requested.non_resource_urls.iter().flatten() {
+        for verb in requested.verbs.iter().filter(|verb| !own.iter().any(|rule| covers_path(rule, verb, path))) {
             let (verbs, paths) = (vec![verb.clone()], Some(vec![path.clone()]));
             missing.push(PolicyRule { verbs, non_resource_urls: paths, ..PolicyRule::default() });
         }
@@ -321,8 +324,8 @@ fn has(list: Option<&[String]>, item: &str) -> bool {
     any(list, |text| text == "*" || text == item)
 }
 
-/// Whether a rule gives one verb on one resource, each of which may be a star itself; no name stands for all.
-fn gives(rule: &PolicyRule, verb: &str, group: &str, resource: &str, name: Option<&String>) -> bool {
+/// Whether a rule covers a verb on a resource. Each argument may itself be `*`, and no name means all names.
+fn covers_resource(rule: &PolicyRule, verb: &str, group: &str, resource: &str, name: Option<&String>) -> bool {
     let names = rule.resource_names.as_deref().unwrap_or_default();
     let of_any =
         |own: &str| matches!((own.split_once('/'), resource.split_once('/')), (Some(("*", a)), Some((_, b))) if a == b);
@@ -332,7 +335,7 @@ fn gives(rule: &PolicyRule, verb: &str, group: &str, resource: &str, name: Optio
         && (names.is_empty() || name.is_some_and(|name| names.contains(name)))
 }
 
-fn gives_path(rule: &PolicyRule, verb: &str, path: &str) -> bool {
+fn covers_path(rule: &PolicyRule, verb: &str, path: &str) -> bool {
     has(Some(&rule.verbs), verb)
         && any(rule.non_resource_urls.as_deref(), |own| match own.strip_suffix('*') {
             Some(prefix) => path.starts_with(prefix),
@@ -340,7 +343,7 @@ fn gives_path(rule: &PolicyRule, verb: &str, path: &str) -> bool {
         })
 }
 
-/// A rule as upstream's messages have it.
+/// Formats a rule as upstream's messages do.
 pub(crate) fn describe(rule: &PolicyRule) -> String {
     let parts = [
         ("APIGroups", rule.api_groups.as_deref()),
@@ -357,29 +360,29 @@ pub(crate) fn describe(rule: &PolicyRule) -> String {
 }
 
 /// Whether a rule allows a request.
-pub(crate) fn allows(rule: &PolicyRule, wanted: &Attributes<'_>) -> bool {
-    if !rule.verbs.iter().any(|verb| verb == "*" || verb == wanted.verb) {
+pub(crate) fn allows(rule: &PolicyRule, requested: &Attributes<'_>) -> bool {
+    if !rule.verbs.iter().any(|verb| verb == "*" || verb == requested.verb) {
         return false;
     }
-    if !wanted.is_resource() {
+    if !requested.is_resource() {
         return any(rule.non_resource_urls.as_deref(), |url| match url.strip_suffix('*') {
-            Some(prefix) => wanted.path.starts_with(prefix),
-            None => url == wanted.path,
+            Some(prefix) => requested.path.starts_with(prefix),
+            None => url == requested.path,
         });
     }
-    any(rule.api_groups.as_deref(), |group| group == "*" || group == wanted.group)
-        && any(rule.resources.as_deref(), |resource| resource_matches(resource, wanted))
+    any(rule.api_groups.as_deref(), |group| group == "*" || group == requested.group)
+        && any(rule.resources.as_deref(), |resource| resource_matches(resource, requested))
         && (rule.resource_names.as_deref().unwrap_or_default().is_empty()
-            || any(rule.resource_names.as_deref(), |name| !wanted.name.is_empty() && name == wanted.name))
+            || any(rule.resource_names.as_deref(), |name| !requested.name.is_empty() && name == requested.name))
 }
 
-fn resource_matches(rule: &str, wanted: &Attributes<'_>) -> bool {
+fn resource_matches(rule: &str, requested: &Attributes<'_>) -> bool {
     if rule == "*" {
         return true;
     }
     match rule.split_once('/') {
-        None => wanted.subresource.is_empty() && rule == wanted.resource,
-        Some((resource, sub)) => sub == wanted.subresource && (resource == "*" || resource == wanted.resource),
+        None => requested.subresource.is_empty() && rule == requested.resource,
+        Some((resource, sub)) => sub == requested.subresource && (resource == "*" || resource == requested.resource),
     }
 }
 
@@ -399,9 +402,9 @@ mod tests {
     }
 
     #[test]
-    fn subresources_and_names_narrow_a_rule() {
+    fn rules_match_subresources_and_resource_names() {
         let user = User::new("u", Vec::<String>::new());
-        let base = Attributes { verb: "get", resource: "pods", namespace: "d", ..Attributes::of(&user) };
+        let base = Attributes { verb: "get", resource: "pods", namespace: "d", ..Attributes::for_user(&user) };
         let pods = rule(&["get"], &[""], &["pods"], &[]);
         assert!(allows(&pods, &base));
         assert!(!allows(&pods, &Attributes { subresource: "log", ..base }));
@@ -413,10 +416,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_told_verb_by_verb() {
+    fn reports_missing_permissions_per_verb() {
         let own = [rule(&["get"], &["*"], &["*"], &[]), rule(&["list"], &[""], &["pods"], &[])];
-        let told = |own: &[PolicyRule], wanted: &PolicyRule| -> Vec<String> {
-            missing(own, wanted).iter().map(describe).collect()
+        let told = |own: &[PolicyRule], requested: &PolicyRule| -> Vec<String> {
+            missing(own, requested).iter().map(describe).collect()
         };
         assert!(told(&own, &rule(&["get", "list"], &[""], &["pods"], &[])).is_empty());
         assert_eq!(
@@ -435,25 +438,25 @@ mod tests {
     }
 
     #[test]
-    fn paths_match_with_a_star_at_the_end() {
+    fn non_resource_urls_match_trailing_wildcard() {
         let user = User::new("u", Vec::<String>::new());
         let rule = PolicyRule {
             verbs: vec!["get".into()],
             non_resource_urls: Some(vec!["/healthz".into(), "/apis/*".into()]),
             ..PolicyRule::default()
         };
-        let at = |path| Attributes { verb: "get", path, ..Attributes::of(&user) };
+        let at = |path| Attributes { verb: "get", path, ..Attributes::for_user(&user) };
         assert!(allows(&rule, &at("/healthz")));
         assert!(allows(&rule, &at("/apis/apps")));
         assert!(!allows(&rule, &at("/healthz/x")));
     }
 
     #[test]
-    fn refusals_read_as_upstream() {
+    fn forbidden_messages_match_upstream() {
         let user = User::new("x", Vec::<String>::new());
-        let at = Attributes { verb: "list", resource: "pods", namespace: "default", ..Attributes::of(&user) };
+        let at = Attributes { verb: "list", resource: "pods", namespace: "default", ..Attributes::for_user(&user) };
         assert_eq!(
-            at.refusal(""),
+            at.forbidden_message(""),
             "User \"x\" cannot list resource \"pods\" in API group \"\" in the namespace \"default\""
         );
     }

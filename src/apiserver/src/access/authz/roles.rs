@@ -1,9 +1,10 @@
-//! The roles and bindings every cluster has, as upstream's `rbac bootstrap-roles` writes them, in a short notation:
-//! a rule is `verbs groups resources [names]`, each a comma-separated list, `core` being the group without a name;
-//! `verbs @paths` is a rule on paths. Reconciled at each start: missing rules are added, nothing else is touched.
+//! The bootstrap roles and bindings, as upstream's `rbac bootstrap-roles` creates them, in a short notation. A rule is
+//! `verbs groups resources [names]`, where each part is a comma-separated list and `core` is the core API group. `verbs
+//! @paths` is a non-resource rule. They are reconciled at each start: missing rules are added and nothing else is
+//! changed.
 
+mod bundled_crds;
 mod controllers;
-mod supplied;
 mod workloads;
 
 use k8s_openapi::{
@@ -20,9 +21,9 @@ const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 struct RoleRow {
     name: &'static str,
     rules: &'static [&'static str],
-    /// Labels `rbac.authorization.k8s.io/aggregate-to-<role>`, one for each.
+    /// The roles that this one aggregates into. Each becomes a label `rbac.authorization.k8s.io/aggregate-to-<role>`.
     aggregate_to: &'static str,
-    /// This role is the sum of those labelled so.
+    /// This role aggregates the roles that have these labels.
     aggregates: &'static [&'static str],
 }
 
@@ -30,15 +31,19 @@ const fn role(name: &'static str, rules: &'static [&'static str]) -> RoleRow {
     RoleRow { name, rules, aggregate_to: "", aggregates: &[] }
 }
 
-const fn part(name: &'static str, aggregate_to: &'static str, rules: &'static [&'static str]) -> RoleRow {
+const fn aggregate_source(name: &'static str, aggregate_to: &'static str, rules: &'static [&'static str]) -> RoleRow {
     RoleRow { name, rules, aggregate_to, aggregates: &[] }
 }
 
-const fn sum(name: &'static str, aggregate_to: &'static str, aggregates: &'static [&'static str]) -> RoleRow {
+const fn aggregated_role(
+    name: &'static str,
+    aggregate_to: &'static str,
+    aggregates: &'static [&'static str],
+) -> RoleRow {
     RoleRow { name, rules: &[], aggregate_to, aggregates }
 }
 
-/// What an agent needs beyond its own pods: services, their endpoints, other nodes, policies.
+/// What an agent needs beyond its own pods: Services, their endpoints, other nodes and policies.
 const NODE_NETWORK: &[&str] = &[
     "get,list,watch core services,endpoints,nodes,namespaces",
     "get,list,watch discovery.k8s.io endpointslices",
@@ -63,16 +68,20 @@ const CLUSTER_ROLES: &[RoleRow] = &[
             "create authentication.k8s.io selfsubjectreviews",
         ],
     ),
-    sum("admin", "", &["admin"]),
-    sum("edit", "admin", &["edit"]),
-    sum("view", "edit", &["view"]),
-    part("system:aggregate-to-admin", "admin", workloads::ADMIN),
-    part("system:aggregate-to-edit", "edit", workloads::EDIT),
-    part("system:aggregate-to-view", "view", workloads::VIEW),
-    part("rk:aggregate-to-admin", "admin", supplied::ADMIN),
-    part("rk:aggregate-to-edit", "edit", supplied::EDIT),
-    part("rk:aggregate-to-view", "view", supplied::VIEW),
-    part("system:aggregated-metrics-reader", "admin,edit,view", &["get,list,watch metrics.k8s.io nodes,pods"]),
+    aggregated_role("admin", "", &["admin"]),
+    aggregated_role("edit", "admin", &["edit"]),
+    aggregated_role("view", "edit", &["view"]),
+    aggregate_source("system:aggregate-to-admin", "admin", workloads::ADMIN),
+    aggregate_source("system:aggregate-to-edit", "edit", workloads::EDIT),
+    aggregate_source("system:aggregate-to-view", "view", workloads::VIEW),
+    aggregate_source("rk:aggregate-to-admin", "admin", bundled_crds::ADMIN),
+    aggregate_source("rk:aggregate-to-edit", "edit", bundled_crds::EDIT),
+    aggregate_source("rk:aggregate-to-view", "view", bundled_crds::VIEW),
+    aggregate_source(
+        "system:aggregated-metrics-reader",
+        "admin,edit,view",
+        &["get,list,watch metrics.k8s.io nodes,pods"],
+    ),
     role(
         "system:heapster",
         &["get,list,watch core events,namespaces,nodes,pods", "get,list,watch extensions deployments"],
@@ -157,9 +166,9 @@ const CLUSTER_ROLES: &[RoleRow] = &[
         &["approve certificates.k8s.io signers kubernetes.io/kube-apiserver-client-kubelet"],
     ),
     role("rk:node-network", NODE_NETWORK),
-    // Servers let machines in, tell them of each other, and mark their own nodes.
+    // Servers admit joining nodes, publish the server list to them, and label their own Nodes.
     role("rk:join", &["delete,get,list,patch core nodes", "list discovery.k8s.io endpointslices"]),
-    // Installs HelmCharts, whose jobs get these roles.
+    // Installs HelmCharts, whose Jobs are bound to these roles.
     role(
         "rk:helm",
         &[
@@ -214,9 +223,9 @@ const ROLES: &[(&str, &str, &[&str])] = &[
         &["get,list,watch core configmaps extension-apiserver-authentication"],
     ),
     ("kube-system", "rk:join", &["create,delete,get,patch core secrets"]),
-    // What its owner wants of names: every node answers questions itself.
+    // Custom DNS configuration, which every node needs because it serves DNS itself.
     ("kube-system", "rk:cluster-dns", &["get,list,watch core configmaps coredns-custom"]),
-    // How nodes are to share their GPUs.
+    // The GPU sharing configuration.
     ("kube-system", "rk:gpu-configs", &["get,list,watch core configmaps nvidia-device-plugin-configs"]),
     ("kube-system", "system:controller:bootstrap-signer", &["get,list,watch core secrets"]),
     (
@@ -243,7 +252,8 @@ const ROLES: &[(&str, &str, &[&str])] = &[
             "create,patch,update core,events.k8s.io events",
         ],
     ),
-    // An address and certificates, no secret: who asks for them has only a token by which to tell whether they are right.
+    // This holds an address and certificates but no secrets. A joining client has only a token with which to verify
+    // them.
     ("kube-public", "kubeadm:bootstrap-signer-clusterinfo", &["get core configmaps cluster-info"]),
 ];
 
@@ -300,7 +310,7 @@ fn list(text: &str) -> Vec<String> {
     text.split(',').map(|item| if item == "core" { String::new() } else { item.to_owned() }).collect()
 }
 
-/// Reads a rule.
+/// Parses a rule in the short notation.
 fn rule(text: &str) -> PolicyRule {
     let parts: Vec<&str> = text.split(' ').collect();
     let verbs = parts.first().map(|verbs| list(verbs)).unwrap_or_default();
@@ -329,7 +339,7 @@ fn metadata(name: &str, namespace: Option<&str>) -> ObjectMeta {
     }
 }
 
-/// Reads `Kind:name`; a service account's name is `namespace/name`.
+/// Parses `Kind:name`. A service account's name is `namespace/name`.
 fn subject(text: &str) -> Subject {
     let (kind, name) = text.split_once(':').unwrap_or((text, ""));
     if kind == "ServiceAccount" {
@@ -382,7 +392,7 @@ pub(crate) fn cluster_role_bindings() -> Vec<ClusterRoleBinding> {
         role_ref: role_ref("ClusterRole", &format!("system:controller:{name}")),
         subjects: Some(
             std::iter::once(subject(&format!("ServiceAccount:kube-system/{name}")))
-                .chain(controllers::TOGETHER.contains(name).then(|| subject("User:system:kube-controller-manager")))
+                .chain(controllers::IN_PROCESS.contains(name).then(|| subject("User:system:kube-controller-manager")))
                 .collect(),
         ),
     });
@@ -413,11 +423,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_controllers_of_the_process_have_their_roles_and_may_not_escalate() {
+    fn in_process_controllers_have_their_roles_and_cannot_escalate() {
         let names: Vec<_> = controllers::ROLES.iter().map(|(name, _)| *name).collect();
-        assert!(controllers::TOGETHER.iter().all(|name| names.contains(name)));
-        let others: Vec<_> = names.iter().filter(|name| !controllers::TOGETHER.contains(name)).copied().collect();
-        // Upstream's roles for what rk has no controller for, or does in the API server.
+        assert!(controllers::IN_PROCESS.iter().all(|name| names.contains(name)));
+        let others: Vec<_> = names.iter().filter(|name| !controllers::IN_PROCESS.contains(name)).copied().collect();
+        // Upstream's roles for controllers that rk does not have, or that run in the API server.
         let expected = [
             "clusterrole-aggregation-controller",
             "expand-controller",
@@ -433,7 +443,7 @@ mod tests {
         let bindings = cluster_role_bindings();
         let bound = bindings.iter().filter(|binding| binding.subjects.iter().flatten().any(is_process));
         let own: Vec<_> = bound.map(|binding| binding.role_ref.name.clone()).collect();
-        assert_eq!(own.len(), controllers::TOGETHER.len() + 1);
+        assert_eq!(own.len(), controllers::IN_PROCESS.len() + 1);
         let roles = cluster_roles();
         let own = roles.iter().filter(|role| role.metadata.name.as_ref().is_some_and(|name| own.contains(name)));
         for verb in own.flat_map(|role| role.rules.iter().flatten()).flat_map(|rule| &rule.verbs) {
@@ -442,10 +452,10 @@ mod tests {
     }
 
     #[test]
-    fn who_edits_a_namespace_makes_routes_and_its_admin_gateways() {
+    fn edit_role_manages_routes_and_admin_role_manages_gateways() {
         let roles = cluster_roles();
         let may = |role: &str, verb: &str, group: &str, resource: &str| {
-            // Each role has what is meant for the lesser ones.
+            // Each role includes the rules of the less privileged roles.
             let sums = ["view", "edit", "admin"].into_iter().take_while(|lesser| *lesser != role).chain([role]);
             let labels: Vec<String> = sums.map(label).collect();
             let has = |own: &&ClusterRole| own.metadata.labels.iter().flatten().any(|(key, _)| labels.contains(key));
@@ -471,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn every_rule_reads_and_every_binding_has_its_role() {
+    fn every_rule_parses_and_every_binding_has_a_role() {
         let roles = cluster_roles();
         for role in &roles {
             for rule in role.rules.iter().flatten() {

@@ -1,23 +1,23 @@
-//! To which objects a request is narrowed, as authorization webhooks are told. What cannot be read narrows nothing: who may see all may
-//! see a part.
+//! The field and label selectors of a request, as they are sent to authorization webhooks. An invalid selector is
+//! dropped, which is safe: a user who may see all objects may see a subset.
 
 use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use objects::selector::{FieldSelector, Operator, Selector};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::plain::query::Query;
+use crate::support::query::Query;
 
-/// The conditions of a request's selectors.
+/// The requirements of a request's selectors.
 #[derive(Debug)]
 pub(crate) struct Selectors {
-    fields: Vec<Condition>,
-    labels: Vec<Condition>,
+    fields: Vec<SelectorRequirement>,
+    labels: Vec<SelectorRequirement>,
 }
 
-/// As in a review.
+/// A selector requirement, as in a SubjectAccessReview.
 #[derive(Debug, Serialize)]
-struct Condition {
+struct SelectorRequirement {
     key: String,
     operator: &'static str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -25,24 +25,24 @@ struct Condition {
 }
 
 impl Selectors {
-    /// Of a list, a watch, or a collection's deletion.
-    pub(crate) fn of_query(query: &Query) -> Selectors {
+    /// The selectors of a list, watch or deletecollection request.
+    pub(crate) fn from_query(query: &Query) -> Selectors {
         Selectors::parse(query.get("fieldSelector"), query.get("labelSelector"))
     }
 
-    /// Of a request that somebody asks about.
-    pub(crate) fn of_review(wanted: &ResourceAttributes) -> Selectors {
-        let (fields, labels) = (wanted.field_selector.as_ref(), wanted.label_selector.as_ref());
+    /// The selectors in an access review.
+    pub(crate) fn from_review(attributes: &ResourceAttributes) -> Selectors {
+        let (fields, labels) = (attributes.field_selector.as_ref(), attributes.label_selector.as_ref());
         let mut selectors = Selectors::parse(
             fields.and_then(|selector| selector.raw_selector.as_deref()),
             labels.and_then(|selector| selector.raw_selector.as_deref()),
         );
         let fields = fields.iter().flat_map(|selector| selector.requirements.iter().flatten());
-        let fields = fields.filter_map(|one| Condition::read(&one.key, &one.operator, one.values.as_deref()));
-        // One of several values is any of them, and no selector of fields can say so.
+        let fields = fields.filter_map(|one| SelectorRequirement::read(&one.key, &one.operator, one.values.as_deref()));
+        // Several values mean any of them, which a field selector cannot express.
         selectors.fields.extend(fields.filter(|condition| condition.values.len() == 1));
         let labels = labels.iter().flat_map(|selector| selector.requirements.iter().flatten());
-        let labels = labels.filter_map(|one| Condition::read(&one.key, &one.operator, one.values.as_deref()));
+        let labels = labels.filter_map(|one| SelectorRequirement::read(&one.key, &one.operator, one.values.as_deref()));
         selectors.labels.extend(labels);
         selectors
     }
@@ -50,7 +50,7 @@ impl Selectors {
     fn parse(fields: Option<&str>, labels: Option<&str>) -> Selectors {
         let fields = fields.and_then(|text| FieldSelector::parse(text).ok()).unwrap_or_default();
         let labels = labels.and_then(|text| Selector::parse(text).ok()).unwrap_or_default();
-        let fields = fields.requirements().iter().map(|one| Condition {
+        let fields = fields.requirements().iter().map(|one| SelectorRequirement {
             key: one.field.clone(),
             operator: if one.negated { "NotIn" } else { "In" },
             values: vec![one.value.clone()],
@@ -61,21 +61,21 @@ impl Selectors {
                 Operator::NotIn | Operator::NotEquals => "NotIn",
                 Operator::Exists => "Exists",
                 Operator::DoesNotExist => "DoesNotExist",
-                // A review has no word for these.
+                // A SubjectAccessReview cannot express these operators.
                 Operator::GreaterThan | Operator::LessThan => return None,
             };
-            Some(Condition { key: one.key().to_owned(), operator, values: one.values().to_vec() })
+            Some(SelectorRequirement { key: one.key().to_owned(), operator, values: one.values().to_vec() })
         });
         Selectors { fields: fields.collect(), labels: labels.collect() }
     }
 
-    /// The value that a field must have.
+    /// Returns the value that the field selector requires `field` to equal, if any.
     pub(crate) fn exact(&self, field: &str) -> Option<&str> {
         let condition = self.fields.iter().find(|one| one.key == field && one.operator == "In")?;
         condition.values.first().map(String::as_str)
     }
 
-    /// Adds them to the `resourceAttributes` of a review.
+    /// Adds the selectors to the `resourceAttributes` of a review.
     pub(super) fn write(&self, attributes: &mut Value) {
         for (name, conditions) in [("fieldSelector", &self.fields), ("labelSelector", &self.labels)] {
             if !conditions.is_empty() {
@@ -85,11 +85,11 @@ impl Selectors {
     }
 }
 
-impl Condition {
-    /// `None` for an operator of a later version.
-    fn read(key: &str, operator: &str, values: Option<&[String]>) -> Option<Condition> {
+impl SelectorRequirement {
+    /// `None` for an unknown operator.
+    fn read(key: &str, operator: &str, values: Option<&[String]>) -> Option<SelectorRequirement> {
         let operator = ["In", "NotIn", "Exists", "DoesNotExist"].into_iter().find(|known| *known == operator)?;
-        Some(Condition { key: key.to_owned(), operator, values: values.unwrap_or_default().to_vec() })
+        Some(SelectorRequirement { key: key.to_owned(), operator, values: values.unwrap_or_default().to_vec() })
     }
 }
 
@@ -104,8 +104,8 @@ mod tests {
     }
 
     #[test]
-    fn what_a_query_selects_is_told_condition_by_condition() {
-        let of = |query: &str| written(&Selectors::of_query(&Query::parse(Some(query))));
+    fn converts_query_selectors_to_requirements() {
+        let of = |query: &str| written(&Selectors::from_query(&Query::parse(Some(query))));
         let labels = json!([
             {"key": "app", "operator": "In", "values": ["a", "b"]},
             {"key": "old", "operator": "DoesNotExist"},
@@ -121,9 +121,10 @@ mod tests {
     }
 
     #[test]
-    fn a_review_says_it_in_either_form() {
-        let of =
-            |fields: Value| Selectors::of_review(&serde_json::from_value(json!({ "fieldSelector": fields })).unwrap());
+    fn reads_raw_and_structured_selectors_from_review() {
+        let of = |fields: Value| {
+            Selectors::from_review(&serde_json::from_value(json!({ "fieldSelector": fields })).unwrap())
+        };
         let one =
             |values: Value| json!({"requirements": [{"key": "spec.nodeName", "operator": "In", "values": values}]});
         assert_eq!(of(one(json!(["n"]))).exact("spec.nodeName"), Some("n"));

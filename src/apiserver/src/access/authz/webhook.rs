@@ -1,92 +1,101 @@
-//! A service that says whether somebody may do something: SubjectAccessReviews go out and come back.
+//! Webhook authorization with SubjectAccessReviews.
 
 use std::time::Duration;
 
 use k8s_openapi::api::authorization::v1::SubjectAccessReviewStatus;
 use serde_json::{Value, json};
 
-use super::{Attributes, Decision, conditions::Conditions};
+use super::{Attributes, Decision, match_conditions::AuthzMatchConditions};
 use crate::{
-    access::sign_in::ReviewVersion,
-    plain::outbound::reviews::{Answers, Question, Reviewer},
+    access::external_auth::ReviewVersion,
+    support::outbound::reviews::{CacheKey, ReviewClient, TtlCache},
 };
 
-const MOST_ANSWERS: usize = 8192;
+const MAX_CACHED_DECISIONS: usize = 8192;
 
-/// See the module's documentation.
+/// An authorization webhook and its decision cache.
 pub(crate) struct AccessReviewer {
-    reviewer: Reviewer,
+    reviewer: ReviewClient,
     version: ReviewVersion,
-    /// How long an answer that allows is kept, and any other one.
+    /// The cache TTLs for allowed and for all other decisions.
     ttls: [Duration; 2],
-    /// Whether no answer is a no.
-    denies: bool,
-    conditions: Conditions,
-    answers: Answers<Decision>,
+    /// Whether a failed call denies the request.
+    deny_on_failure: bool,
+    conditions: AuthzMatchConditions,
+    cache: TtlCache<Decision>,
 }
 
 impl AccessReviewer {
     pub(super) fn new(
-        reviewer: Reviewer,
+        reviewer: ReviewClient,
         version: ReviewVersion,
         ttls: [Duration; 2],
-        denies: bool,
-        conditions: Conditions,
+        deny_on_failure: bool,
+        conditions: AuthzMatchConditions,
     ) -> AccessReviewer {
-        AccessReviewer { reviewer, version, ttls, denies, conditions, answers: Answers::new(MOST_ANSWERS) }
+        AccessReviewer {
+            reviewer,
+            version,
+            ttls,
+            deny_on_failure,
+            conditions,
+            cache: TtlCache::new(MAX_CACHED_DECISIONS),
+        }
     }
 
-    pub(super) async fn authorize(&self, wanted: &Attributes<'_>) -> Decision {
+    pub(super) async fn authorize(&self, attributes: &Attributes<'_>) -> Decision {
         if !self.conditions.is_empty() {
-            match self.conditions.hold(&review(wanted, ReviewVersion::V1)["spec"]) {
+            match self.conditions.matches(&review(attributes, ReviewVersion::V1)["spec"]) {
                 Ok(true) => {}
-                Err(why) if self.denies => return Decision::Deny(why),
+                Err(why) if self.deny_on_failure => return Decision::Deny(why),
                 Ok(false) | Err(_) => return Decision::NoOpinion(String::new()),
             }
         }
-        let review = review(wanted, self.version);
-        let question = Question::of(review.to_string().as_bytes());
-        if let Some(decision) = self.answers.get(question) {
+        let review = review(attributes, self.version);
+        let question = CacheKey::hash_of(review.to_string().as_bytes());
+        if let Some(decision) = self.cache.get(question) {
             return decision;
         }
-        // A failure has been logged, and is not remembered.
-        let decision = match self.reviewer.ask(&review).await {
+        // A failure is already logged, and is not cached.
+        let decision = match self.reviewer.review(&review).await {
             Ok(status) => decision(status),
-            Err(_) if self.denies => return Decision::Deny("the authorization webhook did not answer".into()),
+            Err(_) if self.deny_on_failure => {
+                return Decision::Deny("the authorization webhook did not respond".into());
+            }
             Err(_) => return Decision::NoOpinion(String::new()),
         };
         let [allowed, other] = self.ttls;
         let ttl = if matches!(decision, Decision::Allow(_)) { allowed } else { other };
-        self.answers.keep(question, decision.clone(), ttl);
+        self.cache.insert(question, decision.clone(), ttl);
         decision
     }
 }
 
-fn review(wanted: &Attributes<'_>, version: ReviewVersion) -> Value {
+fn review(attributes: &Attributes<'_>, version: ReviewVersion) -> Value {
     let groups = if version == ReviewVersion::V1 { "groups" } else { "group" };
-    let mut spec = json!({ "user": wanted.user.name, groups: wanted.user.groups });
-    if !wanted.user.uid.is_empty() {
-        spec["uid"] = wanted.user.uid.as_str().into();
+    let mut spec = json!({ "user": attributes.user.name, groups: attributes.user.groups });
+    if !attributes.user.uid.is_empty() {
+        spec["uid"] = attributes.user.uid.as_str().into();
     }
-    if !wanted.user.extra.is_empty() {
-        spec["extra"] = json!(wanted.user.extra);
+    if !attributes.user.extra.is_empty() {
+        spec["extra"] = json!(attributes.user.extra);
     }
-    let fields = if wanted.is_resource() {
+    let fields = if attributes.is_resource() {
         let named = [
-            ("namespace", wanted.namespace),
-            ("verb", wanted.verb),
-            ("group", wanted.group),
-            ("version", wanted.version),
-            ("resource", wanted.resource),
-            ("subresource", wanted.subresource),
-            ("name", wanted.name),
+            ("namespace", attributes.namespace),
+            ("verb", attributes.verb),
+            ("group", attributes.group),
+            ("version", attributes.version),
+            ("resource", attributes.resource),
+            ("subresource", attributes.subresource),
+            ("name", attributes.name),
         ];
         ("resourceAttributes", named.into_iter().filter(|(_, value)| !value.is_empty()).collect::<Vec<_>>())
     } else {
-        ("nonResourceAttributes", vec![("path", wanted.path), ("verb", wanted.verb)])
+        ("nonResourceAttributes", vec![("path", attributes.path), ("verb", attributes.verb)])
     };
     spec[fields.0] = fields.1.into_iter().map(|(name, value)| (name.to_owned(), Value::from(value))).collect();
-    if let Some(selectors) = wanted.selectors {
+    if let Some(selectors) = attributes.selectors {
         selectors.write(&mut spec[fields.0]);
     }
     json!({
@@ -101,7 +110,7 @@ fn review(wanted: &Attributes<'_>, version: ReviewVersion) -> Value {
 fn decision(status: SubjectAccessReviewStatus) -> Decision {
     let reason = status.reason.unwrap_or_default();
     match (status.denied == Some(true), status.allowed) {
-        // Both at once is a no, as upstream has it.
+        // As upstream, `denied` wins if both are set.
         (true, _) => Decision::Deny(reason),
         (false, true) => Decision::Allow(reason),
         (false, false) => Decision::NoOpinion(reason),
@@ -113,29 +122,31 @@ mod tests {
     use super::*;
     use crate::{
         access::{authn::User, authz::selectors::Selectors},
-        plain::query::Query,
+        support::query::Query,
     };
 
     #[test]
-    fn a_review_says_all_that_is_asked() {
+    fn review_contains_all_request_attributes() {
         let user = User::new("jane", ["dev"]);
-        let wanted = Attributes { verb: "get", version: "v1", resource: "pods", name: "a", ..Attributes::of(&user) };
-        let sent = review(&wanted, ReviewVersion::V1);
+        let attributes =
+            Attributes { verb: "get", version: "v1", resource: "pods", name: "a", ..Attributes::for_user(&user) };
+        let sent = review(&attributes, ReviewVersion::V1);
         assert_eq!(sent["apiVersion"], "authorization.k8s.io/v1");
         let resource = json!({"verb": "get", "version": "v1", "resource": "pods", "name": "a"});
         let spec = json!({"user": "jane", "groups": ["dev", "system:authenticated"], "resourceAttributes": resource});
         assert_eq!(sent["spec"], spec);
-        let sent = review(&Attributes { verb: "get", path: "/x", ..Attributes::of(&user) }, ReviewVersion::V1Beta1);
+        let sent =
+            review(&Attributes { verb: "get", path: "/x", ..Attributes::for_user(&user) }, ReviewVersion::V1Beta1);
         assert_eq!(sent["spec"]["group"], json!(["dev", "system:authenticated"]));
         assert_eq!(sent["spec"]["nonResourceAttributes"], json!({"path": "/x", "verb": "get"}));
     }
 
     #[test]
-    fn a_webhook_is_told_what_a_list_is_narrowed_to() {
+    fn review_contains_list_selectors() {
         let (user, selectors) =
-            (User::new("jane", ["dev"]), Selectors::of_query(&Query::parse(Some("labelSelector=a"))));
-        let wanted = Attributes { verb: "list", resource: "pods", ..Attributes::of(&user) };
-        let sent = |selectors| review(&Attributes { selectors, ..wanted }, ReviewVersion::V1)["spec"].take();
+            (User::new("jane", ["dev"]), Selectors::from_query(&Query::parse(Some("labelSelector=a"))));
+        let attributes = Attributes { verb: "list", resource: "pods", ..Attributes::for_user(&user) };
+        let sent = |selectors| review(&Attributes { selectors, ..attributes }, ReviewVersion::V1)["spec"].take();
         let narrowed = sent(Some(&selectors));
         let expected = json!({"requirements": [{"key": "a", "operator": "Exists"}]});
         assert_eq!(narrowed["resourceAttributes"]["labelSelector"], expected);
@@ -143,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn no_beats_yes_and_silence_is_no_opinion() {
+    fn denied_overrides_allowed_and_neither_is_no_opinion() {
         let read = |status: Value| decision(serde_json::from_value(status).unwrap());
         assert_eq!(read(json!({"allowed": true, "reason": "r"})), Decision::Allow("r".into()));
         assert_eq!(read(json!({"allowed": true, "denied": true})), Decision::Deny(String::new()));

@@ -1,5 +1,6 @@
-//! Addresses that a node says it has. Every host believes them, so a new one must not be where a pod or a Service is: what
-//! is for these would be cut off. Another node's address is no such thing: boxes behind NAT often have one and the same.
+//! Restricts the addresses that a node reports. Every host trusts them, so a new address must not belong to a pod or
+//! Service, whose traffic it would cut off. Another node's address is allowed, because hosts behind NAT often share
+//! one.
 
 use std::net::IpAddr;
 
@@ -8,32 +9,33 @@ use k8s_openapi::api::core::v1::Node;
 use objects::status::Status;
 use serde_json::Value;
 
-use super::{Operation, Review};
+use super::{AdmissionContext, AdmissionOperation};
 use crate::{
-    admission::external_addresses::{balanced, external},
-    state::alloc::ranges,
+    admission::external_addresses::{external_ips, load_balancer_ips},
+    state::alloc::service_cidrs,
 };
 
-/// Why a node may not have these addresses. A range that is given to a node later on is kept by the hosts themselves.
-pub(super) fn refusal(review: &Review<'_>, object: Option<&Value>) -> Result<Option<String>, Status> {
-    let fresh = fresh(object, review.old);
+/// The reason to deny the node's addresses, if any. Pod CIDRs that are assigned later are protected by the hosts
+/// themselves.
+pub(super) fn denial_reason(review: &AdmissionContext<'_>, object: Option<&Value>) -> Result<Option<String>, Status> {
+    let fresh = new_addresses(object, review.old);
     if fresh.is_empty() {
         return Ok(None);
     }
-    let hub = &review.api.hub;
-    let mut taken = ranges::all(review.api)?;
-    for entry in hub.kind("nodes")?.list("", |_| true).entries {
-        taken.extend(of_pods(&entry.typed::<Node>()?));
+    let watch_cache = &review.api.watch_cache;
+    let mut taken = service_cidrs::all(review.api)?;
+    for entry in watch_cache.kind("nodes")?.list("", |_| true).entries {
+        taken.extend(pod_cidrs(&entry.typed::<Node>()?));
     }
-    for entry in hub.kind("services")?.list("", |_| true).entries {
-        taken.extend(of_service(&entry.decode()?, review.operation));
+    for entry in watch_cache.kind("services")?.list("", |_| true).entries {
+        taken.extend(service_addresses(&entry.decode()?, review.operation));
     }
     let found = fresh.into_iter().find(|ip| taken.iter().any(|range| range.contains(ip)));
-    Ok(found.map(|ip| format!("a node cannot have the address {ip}, which leads to pods or to a Service")))
+    Ok(found.map(|ip| format!("a node cannot have the address {ip}, which belongs to a pod CIDR or a Service")))
 }
 
-/// The addresses that the node did not have before, of whatever type.
-fn fresh(new: Option<&Value>, old: Option<&Value>) -> Vec<IpAddr> {
+/// The addresses, of any type, that the node did not have before.
+fn new_addresses(new: Option<&Value>, old: Option<&Value>) -> Vec<IpAddr> {
     let known = old.map(addresses).unwrap_or_default();
     let mut all = new.map(addresses).unwrap_or_default();
     all.retain(|ip| !known.contains(ip));
@@ -46,15 +48,15 @@ fn addresses(node: &Value) -> Vec<IpAddr> {
     texts.filter_map(|text| text.parse::<IpAddr>().ok()).map(|ip| ip.to_canonical()).collect()
 }
 
-fn of_pods(node: &Node) -> Vec<IpNet> {
+fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     let ranges = node.spec.iter().flat_map(|spec| spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten()));
     ranges.filter_map(|range| range.parse().ok()).collect()
 }
 
-/// A load balancer may publish nodes' addresses: a node that comes back finds its own there.
-fn of_service(service: &Value, operation: Operation) -> Vec<IpNet> {
-    let balanced = if operation == Operation::Create { Vec::new() } else { balanced(service) };
-    let all = external(service).into_iter().chain(balanced);
+/// A load balancer may publish node addresses, so a node that registers again may find its own address there.
+fn service_addresses(service: &Value, operation: AdmissionOperation) -> Vec<IpNet> {
+    let balanced = if operation == AdmissionOperation::Create { Vec::new() } else { load_balancer_ips(service) };
+    let all = external_ips(service).into_iter().chain(balanced);
     all.filter_map(|text| text.parse::<IpAddr>().ok()).map(|ip| IpNet::from(ip.to_canonical())).collect()
 }
 
@@ -64,24 +66,27 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn an_address_is_new_whatever_its_type_was_called() {
+    fn address_type_does_not_affect_whether_it_is_new() {
         let node = |list: &[(&str, &str)]| {
             let list: Vec<Value> = list.iter().map(|(kind, ip)| json!({"type": kind, "address": ip})).collect();
             json!({"status": {"addresses": list}})
         };
         let old = node(&[("InternalIP", "192.0.2.1"), ("Hostname", "a")]);
         let new = node(&[("InternalIP", "::ffff:192.0.2.1"), ("Hostname", "10.42.0.77")]);
-        assert_eq!(fresh(Some(&new), Some(&old)), ["10.42.0.77".parse::<IpAddr>().unwrap()]);
-        assert_eq!(fresh(Some(&old), None), ["192.0.2.1".parse::<IpAddr>().unwrap()]);
-        assert!(fresh(None, Some(&old)).is_empty());
+        assert_eq!(new_addresses(Some(&new), Some(&old)), ["10.42.0.77".parse::<IpAddr>().unwrap()]);
+        assert_eq!(new_addresses(Some(&old), None), ["192.0.2.1".parse::<IpAddr>().unwrap()]);
+        assert!(new_addresses(None, Some(&old)).is_empty());
     }
 
     #[test]
-    fn a_node_that_comes_back_may_be_what_a_balancer_publishes() {
+    fn reregistering_node_may_have_a_load_balancer_address() {
         let service = json!({"spec": {"externalIPs": ["203.0.113.5"]},
             "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
         let net = |text: &str| text.parse::<IpNet>().unwrap();
-        assert_eq!(of_service(&service, Operation::Create), [net("203.0.113.5/32")]);
-        assert_eq!(of_service(&service, Operation::Update), [net("203.0.113.5/32"), net("192.0.2.1/32")]);
+        assert_eq!(service_addresses(&service, AdmissionOperation::Create), [net("203.0.113.5/32")]);
+        assert_eq!(
+            service_addresses(&service, AdmissionOperation::Update),
+            [net("203.0.113.5/32"), net("192.0.2.1/32")]
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Certificates that a node asks for: for pods that it runs, of the signers that these name.
+//! Restricts a node's PodCertificateRequests to its own pods and the signers that they name.
 
 use futures::FutureExt;
 use k8s_openapi::api::{
@@ -9,82 +9,93 @@ use objects::{decode::decode_ref, status::Status};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Operation, Review};
+use super::{AdmissionContext, AdmissionOperation};
 use crate::access::authz::{Attributes, Decision};
 
-/// Why a node may not write this. Where it may only be ahead of this server, or behind, the answer is no refusal, and it asks again.
-pub(super) fn refusal(review: &Review<'_>, node: &str, object: Option<&Value>) -> Result<Option<String>, Status> {
-    let Some(object) = object.filter(|_| review.operation == Operation::Create && review.place.subresource.is_empty())
+/// The reason to deny the request, if any. If the node may simply be ahead of or behind this server, the result is an
+/// internal error, so that the node retries.
+pub(super) fn denial_reason(
+    review: &AdmissionContext<'_>,
+    node: &str,
+    object: Option<&Value>,
+) -> Result<Option<String>, Status> {
+    let Some(object) =
+        object.filter(|_| review.operation == AdmissionOperation::Create && review.scope.subresource.is_empty())
     else {
-        return Ok(Some("a node can only create requests for certificates of its pods".to_owned()));
+        return Ok(Some("a node can only create PodCertificateRequests for its own pods".to_owned()));
     };
-    let asked = decode_ref::<PodCertificateRequest>(object).map_err(Status::internal)?.spec;
-    if asked.node_name != node {
-        let named = &asked.node_name;
+    let requested = decode_ref::<PodCertificateRequest>(object).map_err(Status::internal)?.spec;
+    if requested.node_name != node {
+        let named = &requested.node_name;
         let why = format!("PodCertificateRequest.Spec.NodeName={named:?}, which is not the requesting node {node:?}");
         return Ok(Some(why));
     }
-    let home = review.place.namespace;
-    let own: Node = current(review, "nodes", "", &asked.node_name)?;
-    same("node", &asked.node_uid, own.metadata.uid.as_deref())?;
-    let pod: Pod = current(review, "pods", home, &asked.pod_name)?;
-    same("pod", &asked.pod_uid, pod.metadata.uid.as_deref())?;
-    if let Some(why) = refusal_for(review, &pod, &asked) {
+    let home = review.scope.namespace;
+    let own: Node = current(review, "nodes", "", &requested.node_name)?;
+    check_uid("node", &requested.node_uid, own.metadata.uid.as_deref())?;
+    let pod: Pod = current(review, "pods", home, &requested.pod_name)?;
+    check_uid("pod", &requested.pod_uid, pod.metadata.uid.as_deref())?;
+    if let Some(why) = pod_denial(review, &pod, &requested) {
         return Ok(Some(why));
     }
-    let account: ServiceAccount = current(review, "serviceaccounts", home, &asked.service_account_name)?;
-    same("service account", &asked.service_account_uid, account.metadata.uid.as_deref())?;
+    let account: ServiceAccount = current(review, "serviceaccounts", home, &requested.service_account_name)?;
+    check_uid("service account", &requested.service_account_uid, account.metadata.uid.as_deref())?;
     Ok(None)
 }
 
-fn current<T: DeserializeOwned>(review: &Review<'_>, kind: &str, namespace: &str, name: &str) -> Result<T, Status> {
+fn current<T: DeserializeOwned>(
+    review: &AdmissionContext<'_>,
+    kind: &str,
+    namespace: &str,
+    name: &str,
+) -> Result<T, Status> {
     let missing = || Status::internal(format!("{kind} {name:?} named in the PodCertificateRequest not found"));
-    review.api.hub.kind(kind)?.get_in(namespace, name).ok_or_else(missing)?.typed()
+    review.api.watch_cache.kind(kind)?.get_in(namespace, name).ok_or_else(missing)?.typed()
 }
 
-fn same(what: &str, asked: &str, is: Option<&str>) -> Result<(), Status> {
+fn check_uid(what: &str, requested: &str, is: Option<&str>) -> Result<(), Status> {
     let is = is.unwrap_or_default();
-    if asked == is {
+    if requested == is {
         return Ok(());
     }
-    Err(Status::internal(format!("PodCertificateRequest names {what} UID {asked:?}, which differs from {is:?}")))
+    Err(Status::internal(format!("PodCertificateRequest names {what} UID {requested:?}, which differs from {is:?}")))
 }
 
-/// Why a node has no reason to ask for such a certificate for this pod.
-fn refusal_for(review: &Review<'_>, pod: &Pod, asked: &PodCertificateRequestSpec) -> Option<String> {
-    let name = format!("{}/{}", review.place.namespace, asked.pod_name);
+/// The reason why the node may not request this certificate for this pod, if any.
+fn pod_denial(review: &AdmissionContext<'_>, pod: &Pod, requested: &PodCertificateRequestSpec) -> Option<String> {
+    let name = format!("{}/{}", review.scope.namespace, requested.pod_name);
     let Some(spec) = &pod.spec else { return Some(format!("pod {name:?} has no specification")) };
-    if spec.node_name.as_deref() != Some(asked.node_name.as_str()) {
-        return Some(format!("pod {name:?} is not running on node {:?} named in the request", asked.node_name));
+    if spec.node_name.as_deref() != Some(requested.node_name.as_str()) {
+        return Some(format!("pod {name:?} is not running on node {:?} named in the request", requested.node_name));
     }
     if objects::pods::is_mirror(pod) {
         return Some(format!("pod {name:?} is a mirror pod"));
     }
     let account = spec.service_account_name.as_deref().unwrap_or_default();
-    if account != asked.service_account_name {
-        let named = &asked.service_account_name;
+    if account != requested.service_account_name {
+        let named = &requested.service_account_name;
         return Some(format!("the request names serviceAccountName {named:?}, and pod {name:?} has {account:?}"));
     }
-    let signer = &asked.signer_name;
+    let signer = &requested.signer_name;
     let projected = spec.volumes.iter().flatten().filter_map(|volume| volume.projected.as_ref()?.sources.as_ref());
     let mut mounted = projected.flatten().filter_map(|source| source.pod_certificate.as_ref());
-    if mounted.any(|certificate| certificate.signer_name == *signer) || may_ask(review, asked) {
+    if mounted.any(|certificate| certificate.signer_name == *signer) || is_authorized_for_signer(review, requested) {
         return None;
     }
     Some(format!("pod {name:?} does not mount a podCertificate projected volume for signer {signer:?}"))
 }
 
-/// Somebody may have given nodes the right to ask for more.
-fn may_ask(review: &Review<'_>, asked: &PodCertificateRequestSpec) -> bool {
-    let signer = asked.signer_name.replace('/', ":");
-    let wanted = Attributes {
+/// Whether RBAC grants the node this signer even though the pod does not name it.
+fn is_authorized_for_signer(review: &AdmissionContext<'_>, requested: &PodCertificateRequestSpec) -> bool {
+    let signer = requested.signer_name.replace('/', ":");
+    let attributes = Attributes {
         verb: "request-serviceaccounts-podcertificate-signer",
         group: "certificates.k8s.io",
         resource: &signer,
-        namespace: review.place.namespace,
-        name: &asked.service_account_name,
-        ..Attributes::of(review.user)
+        namespace: review.scope.namespace,
+        name: &requested.service_account_name,
+        ..Attributes::for_user(review.user)
     };
-    // Rules are read from memory; who would have to be asked has no say in it.
-    matches!(review.api.authz.authorize(&wanted).now_or_never(), Some(Decision::Allow(_)))
+    // RBAC is evaluated from memory. Authorization webhooks are not consulted.
+    matches!(review.api.authz.authorize(&attributes).now_or_never(), Some(Decision::Allow(_)))
 }

@@ -1,5 +1,5 @@
-//! Mirrors: the objects by which a node shows the pods that it runs of files of its own. By upstream's rules: a mirror is the node's,
-//! says so, and refers to nothing, for a node may read what its pods use.
+//! Upstream's rules for mirror pods, which represent a node's static pods. A mirror pod must be bound to and owned by
+//! the node. It must not reference other objects, because a node may read whatever its pods use.
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use objects::{
@@ -8,15 +8,19 @@ use objects::{
 };
 use serde_json::Value;
 
-use super::Review;
+use super::AdmissionContext;
 
-/// Why a node may not make this pod.
-pub(super) fn refusal(review: &Review<'_>, node: &str, object: &Value) -> Result<Option<String>, Status> {
+/// The reason to deny the node's creation of this pod, if any.
+pub(super) fn denial_reason(
+    review: &AdmissionContext<'_>,
+    node: &str,
+    object: &Value,
+) -> Result<Option<String>, Status> {
     let pod = review.pod(object)?;
-    if let Some(why) = fault(&pod, node) {
+    if let Some(why) = mirror_pod_problem(&pod, node) {
         return Ok(Some(why));
     }
-    let Some(entry) = review.api.hub.kind("nodes")?.get(node) else {
+    let Some(entry) = review.api.watch_cache.kind("nodes")?.get(node) else {
         return Err(Status::not_found(Qualified::new("", "nodes"), node));
     };
     let known = entry.typed::<Node>()?.metadata.uid.unwrap_or_default();
@@ -25,12 +29,12 @@ pub(super) fn refusal(review: &Review<'_>, node: &str, object: &Value) -> Result
     if named != known {
         return Ok(Some(format!("node {node} UID mismatch: expected {named} got {known}")));
     }
-    let reference = references::of_api(&pod);
+    let reference = references::api_object_reference(&pod);
     Ok(reference.map(|resource| format!("node {node:?} can not create pods that reference {resource}")))
 }
 
-/// What is wrong with it, whoever the node is.
-fn fault(pod: &Pod, node: &str) -> Option<String> {
+/// The checks that need only the pod and the node name.
+fn mirror_pod_problem(pod: &Pod, node: &str) -> Option<String> {
     if !pods::is_mirror(pod) {
         let mark = pods::MIRROR;
         return Some(format!("pod does not have {mark:?} annotation, node {node:?} can only create mirror pods"));
@@ -60,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mirror_is_its_nodes_and_says_so() {
+    fn mirror_pod_must_be_annotated_and_owned_by_its_node() {
         let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "u", "controller": true});
         let fault = |place: &str, value: Value| {
             let mut pod = json!({"metadata": {"name": "p-n", "annotations": {"kubernetes.io/config.mirror": "x"},
@@ -68,7 +72,7 @@ mod tests {
             if let Some(found) = pod.pointer_mut(place) {
                 *found = value;
             }
-            fault(&serde_json::from_value(pod).unwrap(), "n")
+            mirror_pod_problem(&serde_json::from_value(pod).unwrap(), "n")
         };
         assert_eq!(fault("/none", Value::Null), None);
         for (place, value, why) in [

@@ -1,47 +1,52 @@
-//! What a node may write to Node objects: its own, and nothing that steers pods, packets or deletion.
+//! Restricts a node's writes to Nodes: only its own, and no field that affects scheduling, routing or garbage
+//! collection.
 
 use serde_json::Value;
 
-use super::{Operation, Review, keeps};
+use super::{AdmissionContext, AdmissionOperation, is_unchanged};
 
-/// Why `node` may not write this to the Node called `name`.
-pub(super) fn refusal(review: &Review<'_>, node: &str, name: &str, object: Option<&Value>) -> Option<String> {
+/// The reason to deny `node`'s write to the Node called `name`, if any.
+pub(super) fn denial_reason(
+    review: &AdmissionContext<'_>,
+    node: &str,
+    name: &str,
+    object: Option<&Value>,
+) -> Option<String> {
     if name != node {
         return Some(format!("node {node:?} is not allowed to modify node {name:?}"));
     }
-    if review.operation == Operation::Delete {
+    if review.operation == AdmissionOperation::Delete {
         return None;
     }
-    // All hosts have a route to it. Upstream leaves this to its validation, which takes any range where there was none.
-    if !keeps(review, object, "/spec/podCIDR") || !keeps(review, object, "/spec/podCIDRs") {
-        return Some(format!(
-            "node {node:?} is not allowed to set podCIDR: the control plane gives each node its range"
-        ));
+    // All hosts route to the pod CIDR. Upstream leaves this to validation, which accepts any CIDR if none was set.
+    if !is_unchanged(review, object, "/spec/podCIDR") || !is_unchanged(review, object, "/spec/podCIDRs") {
+        return Some(format!("node {node:?} is not allowed to set podCIDR: the control plane assigns pod CIDRs"));
     }
     let labels = changed_restricted_labels(object, review.old).join(", ");
-    if review.operation == Operation::Create {
-        if !keeps(review, object, "/spec/configSource") {
+    if review.operation == AdmissionOperation::Create {
+        if !is_unchanged(review, object, "/spec/configSource") {
             return Some(format!("node {node:?} is not allowed to create pods with a non-nil configSource"));
         }
         return (!labels.is_empty())
             .then(|| format!("node {node:?} is not allowed to set the following labels: {labels}"));
     }
-    // These hold for every way to write it: its status has metadata as well.
-    for (place, what) in [
+    // These checks apply to all subresources, because a status update includes metadata too.
+    for (pointer, what) in [
         ("/spec/configSource", "update configSource to a new non-nil configSource"),
         ("/spec/taints", "modify taints"),
         ("/metadata/ownerReferences", "modify ownerReferences"),
     ] {
-        // Old kubelets leave the source out when they write a status.
-        let is_left_out = place == "/spec/configSource" && object.is_none_or(|object| object.pointer(place).is_none());
-        if !is_left_out && !keeps(review, object, place) {
+        // Old kubelets omit configSource in status updates.
+        let is_left_out =
+            pointer == "/spec/configSource" && object.is_none_or(|object| object.pointer(pointer).is_none());
+        if !is_left_out && !is_unchanged(review, object, pointer) {
             return Some(format!("node {node:?} is not allowed to {what}"));
         }
     }
     (!labels.is_empty()).then(|| format!("is not allowed to modify labels: {labels}"))
 }
 
-/// Labels in Kubernetes' own domains that a node may not give itself.
+/// The changed labels in Kubernetes domains that a node may not set on itself.
 fn changed_restricted_labels(new: Option<&Value>, old: Option<&Value>) -> Vec<String> {
     let labels = |value: Option<&Value>| {
         value.and_then(|v| v.pointer("/metadata/labels")).and_then(Value::as_object).cloned().unwrap_or_default()
@@ -56,7 +61,7 @@ fn changed_restricted_labels(new: Option<&Value>, old: Option<&Value>) -> Vec<St
 }
 
 fn is_restricted(key: &str) -> bool {
-    const OWN: [&str; 11] = [
+    const KUBELET_LABELS: [&str; 11] = [
         "kubernetes.io/hostname",
         "kubernetes.io/os",
         "kubernetes.io/arch",
@@ -75,7 +80,7 @@ fn is_restricted(key: &str) -> bool {
         return true;
     }
     (in_domain("kubernetes.io") || in_domain("k8s.io"))
-        && !OWN.contains(&key)
+        && !KUBELET_LABELS.contains(&key)
         && !in_domain("kubelet.kubernetes.io")
         && !in_domain("node.kubernetes.io")
 }
@@ -85,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_may_describe_but_not_place_themselves() {
+    fn allows_kubelet_labels_but_not_restricted_ones() {
         assert!(!is_restricted("kubernetes.io/hostname"));
         assert!(!is_restricted("node.kubernetes.io/whatever"));
         assert!(!is_restricted("example.com/x"));

@@ -1,4 +1,4 @@
-//! Tokens that a node asks for: of its pods' accounts, for these pods, and for nobody that the pod does not name.
+//! Restricts a node's TokenRequests: the token must be bound to one of its pods, for an audience that the pod names.
 
 use k8s_openapi::api::{
     authentication::v1::TokenRequestSpec,
@@ -13,20 +13,20 @@ use crate::{
         authn::User,
         authz::{Attributes, Decision},
     },
-    state::{State, place::Place},
-    stored::cache::Hub,
+    persistence::cache::WatchCache,
+    state::{ServerState, request_scope::RequestScope},
 };
 
-/// Checks a node's request for a token. `pod` is what the token is to be bound to, if that is a pod.
+/// Validates a node's TokenRequest. `pod` is the bound object, if that is a pod.
 pub(crate) async fn token(
-    state: &State,
+    state: &ServerState,
     user: &User,
-    place: &Place<'_>,
+    scope: &RequestScope<'_>,
     spec: &TokenRequestSpec,
     pod: Option<&Value>,
 ) -> Result<(), Status> {
     let Some(node) = user.node_name() else { return Ok(()) };
-    let forbid = |why: &str| Err(Status::forbidden(place.resource.qualified(), place.name, why));
+    let forbid = |why: &str| Err(Status::forbidden(scope.resource.qualified(), scope.name, why));
     let bound = spec.bound_object_ref.as_ref().filter(|bound| bound.api_version.as_deref() == Some("v1"));
     let (Some(pod), Some(bound)) = (pod, bound) else { return forbid("node requested token not bound to a pod") };
     if bound.uid.as_deref().unwrap_or_default().is_empty() {
@@ -41,18 +41,18 @@ pub(crate) async fn token(
         [audience] => audience.as_str(),
         _ => return forbid("node may only request 0 or 1 audiences"),
     };
-    if names_audience(&state.hub, &pod, audience)? {
+    if names_audience(&state.watch_cache, &pod, audience)? {
         return Ok(());
     }
-    // Somebody may have given nodes the right to ask for it.
-    let wanted = Attributes {
+    // RBAC may grant nodes this audience.
+    let attributes = Attributes {
         verb: "request-serviceaccounts-token-audience",
         resource: audience,
-        namespace: place.namespace,
-        name: place.name,
-        ..Attributes::of(user)
+        namespace: scope.namespace,
+        name: scope.name,
+        ..Attributes::for_user(user)
     };
-    match state.authz.authorize(&wanted).await {
+    match state.authz.authorize(&attributes).await {
         Decision::Allow(_) => Ok(()),
         Decision::Deny(_) | Decision::NoOpinion(_) => {
             let name = &user.name;
@@ -63,16 +63,16 @@ pub(crate) async fn token(
     }
 }
 
-/// Whether the pod has a volume with a token for that audience; the empty one is the API server.
-fn names_audience(hub: &Hub, pod: &Pod, audience: &str) -> Result<bool, Status> {
+/// Whether the pod has a volume with a token for the audience. The empty audience is the API server.
+fn names_audience(watch_cache: &WatchCache, pod: &Pod, audience: &str) -> Result<bool, Status> {
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         let projected = volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
         let mut tokens = projected.filter_map(|source| source.service_account_token.as_ref());
         if tokens.any(|token| token.audience.as_deref().unwrap_or_default() == audience) {
             return Ok(true);
         }
-        let Some(driver) = driver_of(hub, pod, volume)? else { continue };
-        let Some(driver) = hub.kind("storage.k8s.io/csidrivers")?.get(&driver) else { continue };
+        let Some(driver) = driver_of(watch_cache, pod, volume)? else { continue };
+        let Some(driver) = watch_cache.kind("storage.k8s.io/csidrivers")?.get(&driver) else { continue };
         let driver: CSIDriver = driver.typed()?;
         if driver.spec.token_requests.iter().flatten().any(|request| request.audience == audience) {
             return Ok(true);
@@ -81,8 +81,8 @@ fn names_audience(hub: &Hub, pod: &Pod, audience: &str) -> Result<bool, Status> 
     Ok(false)
 }
 
-/// The CSI driver that a volume is mounted by: its own, or that of the volume which its claim is bound to.
-fn driver_of(hub: &Hub, pod: &Pod, volume: &Volume) -> Result<Option<String>, Status> {
+/// The CSI driver that mounts a volume: the inline driver, or that of the PV bound to its PVC.
+fn driver_of(watch_cache: &WatchCache, pod: &Pod, volume: &Volume) -> Result<Option<String>, Status> {
     if let Some(csi) = &volume.csi {
         return Ok(Some(csi.driver.clone()));
     }
@@ -92,9 +92,9 @@ fn driver_of(hub: &Hub, pod: &Pod, volume: &Volume) -> Result<Option<String>, St
         (None, None) => return Ok(None),
     };
     let home = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let Some(claim) = hub.kind("persistentvolumeclaims")?.get_in(home, &name) else { return Ok(None) };
+    let Some(claim) = watch_cache.kind("persistentvolumeclaims")?.get_in(home, &name) else { return Ok(None) };
     let bound = claim.typed::<PersistentVolumeClaim>()?.spec.and_then(|spec| spec.volume_name);
-    let volumes = hub.kind("persistentvolumes")?;
+    let volumes = watch_cache.kind("persistentvolumes")?;
     let Some(volume) = bound.and_then(|name| volumes.get(&name)) else { return Ok(None) };
     Ok(volume.typed::<PersistentVolume>()?.spec.and_then(|spec| spec.csi).map(|csi| csi.driver))
 }

@@ -1,28 +1,35 @@
-//! What a node may write of the local volumes and snapshots whose data it has ([`objects::local_volumes`]): of a volume that it
-//! is there, of a snapshot how it fares, and of either that the data is gone.
+//! Restricts a node's writes to the local volumes and snapshots that it stores ([`objects::local_volumes`]). It may
+//! report that a volume is provisioned, a snapshot's status, and that the data of either is deleted.
 
 use objects::local_volumes::{FINALIZER, SIZE};
 use serde_json::Value;
 
-use super::super::{Operation, Review};
+use super::super::{AdmissionContext, AdmissionOperation};
 
-/// Why a node may not write this. That the object is the node's, the authorizer has seen.
-pub(super) fn refusal(review: &Review<'_>, node: &str, object: Option<&Value>) -> Option<String> {
-    let (Operation::Update, Some(new), Some(old)) = (review.operation, object, review.old) else {
+/// The reason to deny the write, if any. The authorizer has checked that the object belongs to the node.
+pub(super) fn denial_reason(review: &AdmissionContext<'_>, node: &str, object: Option<&Value>) -> Option<String> {
+    let (AdmissionOperation::Update, Some(new), Some(old)) = (review.operation, object, review.old) else {
         return Some(format!("node {node:?} can only update local volumes and snapshots"));
     };
-    if review.place.subresource == "status" {
-        let kept = ["metadata", "spec"].iter().all(|part| rest(new, false).get(part) == rest(old, false).get(part));
-        return (!kept).then(|| format!("node {node:?} can only update the status of a snapshot there"));
+    if review.scope.subresource == "status" {
+        let unchanged = ["metadata", "spec"]
+            .iter()
+            .all(|part| protected_fields(new, false).get(part) == protected_fields(old, false).get(part));
+        return (!unchanged)
+            .then(|| format!("node {node:?} can only change the snapshot's status through the status subresource"));
     }
-    let is_going = old.pointer("/metadata/deletionTimestamp").is_some_and(|time| !time.is_null());
-    let allowed = rest(new, is_going) == rest(old, is_going);
-    (!allowed)
-        .then(|| format!("node {node:?} can only say that the data is there, or gone, once the object is deleted"))
+    let is_deleting = old.pointer("/metadata/deletionTimestamp").is_some_and(|time| !time.is_null());
+    let allowed = protected_fields(new, is_deleting) == protected_fields(old, is_deleting);
+    (!allowed).then(|| {
+        format!(
+            "node {node:?} can only report the volume's size, or remove its finalizer once the object is being \
+             deleted"
+        )
+    })
 }
 
-/// All that is not the node's to write.
-fn rest(object: &Value, is_going: bool) -> Value {
+/// The object without the fields that the node may write.
+fn protected_fields(object: &Value, is_deleting: bool) -> Value {
     let mut rest = object.clone();
     let Some(metadata) = rest.get_mut("metadata").and_then(Value::as_object_mut) else { return rest };
     for noted in ["resourceVersion", "managedFields", "generation"] {
@@ -31,7 +38,7 @@ fn rest(object: &Value, is_going: bool) -> Value {
     if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
         annotations.remove(SIZE);
     }
-    if let Some(finalizers) = metadata.get_mut("finalizers").and_then(Value::as_array_mut).filter(|_| is_going) {
+    if let Some(finalizers) = metadata.get_mut("finalizers").and_then(Value::as_array_mut).filter(|_| is_deleting) {
         finalizers.retain(|finalizer| finalizer != FINALIZER);
     }
     metadata.retain(|_, value| {
@@ -48,19 +55,19 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_finalizer_goes_only_when_the_object_does() {
+    fn finalizer_can_be_removed_only_during_deletion() {
         let held = json!({"metadata": {"finalizers": [FINALIZER, "a/b"]}, "spec": {"x": 1}});
         let freed = json!({"metadata": {"finalizers": ["a/b"], "resourceVersion": "7"}, "spec": {"x": 1}});
-        assert_ne!(rest(&held, false), rest(&freed, false));
-        assert_eq!(rest(&held, true), rest(&freed, true));
+        assert_ne!(protected_fields(&held, false), protected_fields(&freed, false));
+        assert_eq!(protected_fields(&held, true), protected_fields(&freed, true));
     }
 
     #[test]
-    fn nothing_but_the_size_is_said_of_a_volume() {
+    fn node_can_change_only_the_volume_size() {
         let bare = json!({"metadata": {"name": "v"}, "spec": {"x": 1}});
         let sized = json!({"metadata": {"name": "v", "annotations": {SIZE: "1Gi"}}, "spec": {"x": 1}});
         let moved = json!({"metadata": {"name": "v"}, "spec": {"x": 2}});
-        assert_eq!(rest(&bare, false), rest(&sized, false));
-        assert_ne!(rest(&bare, false), rest(&moved, false));
+        assert_eq!(protected_fields(&bare, false), protected_fields(&sized, false));
+        assert_ne!(protected_fields(&bare, false), protected_fields(&moved, false));
     }
 }

@@ -1,28 +1,28 @@
-//! The rules of the level `baseline`: known ways from a pod to its node are closed, and a common pod passes.
+//! The checks of the `baseline` level, which blocks known privilege escalations and admits typical pods.
 
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{ContainerPort, HTTPGetAction, SELinuxOptions, TCPSocketAction};
 use objects::status::quote;
 
-use super::rules::{Subject, Violation, containers, plural, quoted, quoted_all, violation};
+use super::rules::{PodView, Violation, containers, plural, quoted, quoted_all, violation};
 
 const SECCOMP_POD_ANNOTATION: &str = "seccomp.security.alpha.kubernetes.io/pod";
 const SECCOMP_ANNOTATION: &str = "container.seccomp.security.alpha.kubernetes.io/";
 
-/// A profile's type, unless it is one that confines.
+/// Returns the profile type if it does not confine the container.
 pub(super) fn unconfined(kind: &str) -> Option<&str> {
     (!matches!(kind, "RuntimeDefault" | "Localhost")).then_some(kind)
 }
 
-pub(super) fn app_armor(subject: &Subject<'_>) -> Option<Violation> {
-    let setters = subject.setters(
+pub(super) fn app_armor(pod_view: &PodView<'_>) -> Option<Violation> {
+    let setters = pod_view.setters(
         |context| unconfined(&context.app_armor_profile.as_ref()?.type_),
         |context| unconfined(&context.app_armor_profile.as_ref()?.type_),
     );
     let allowed = |value: &str| matches!(value, "" | "runtime/default") || value.starts_with("localhost/");
-    let annotated = subject.annotations.iter().filter(|(key, value)| {
-        // What a node once read, and other runtimes may still.
+    let annotated = pod_view.annotations.iter().filter(|(key, value)| {
+        // The legacy annotation, which other runtimes may still honor.
         key.starts_with(objects::app_armor::ANNOTATION) && !allowed(value)
     });
     let annotated: Vec<String> = annotated.map(|(key, value)| format!("{key}={}", quote(value))).collect();
@@ -39,7 +39,7 @@ pub(super) fn app_armor(subject: &Subject<'_>) -> Option<Violation> {
     violation(reason, format!("{} must not set AppArmor profile type to {values}", who.join(" and ")))
 }
 
-/// Capabilities that a container may add: those it has anyway where nothing is dropped.
+/// Capabilities that a container may add, because it has them by default.
 const DEFAULT_CAPABILITIES: [&str; 13] = [
     "AUDIT_WRITE",
     "CHOWN",
@@ -56,15 +56,15 @@ const DEFAULT_CAPABILITIES: [&str; 13] = [
     "SYS_CHROOT",
 ];
 
-/// The containers that add other capabilities than `allowed`, and which; nothing when none does.
-pub(super) fn added_capabilities(subject: &Subject<'_>, allowed: &[&str]) -> Option<String> {
+/// Describes the containers that add capabilities outside `allowed`; `None` if there are none.
+pub(super) fn added_capabilities(pod_view: &PodView<'_>, allowed: &[&str]) -> Option<String> {
     let mut forbidden = BTreeSet::new();
     let mut names = Vec::new();
-    for part in &subject.containers {
-        let own = part.context.and_then(|context| context.capabilities.as_ref()?.add.as_ref());
+    for container_view in &pod_view.containers {
+        let own = container_view.context.and_then(|context| context.capabilities.as_ref()?.add.as_ref());
         let own: Vec<&String> = own.into_iter().flatten().filter(|name| !allowed.contains(&name.as_str())).collect();
         if !own.is_empty() {
-            names.push(part.name);
+            names.push(container_view.name);
             forbidden.extend(own.into_iter().cloned());
         }
     }
@@ -75,20 +75,20 @@ pub(super) fn added_capabilities(subject: &Subject<'_>, allowed: &[&str]) -> Opt
     (!names.is_empty()).then(text)
 }
 
-pub(super) fn capabilities(subject: &Subject<'_>) -> Option<Violation> {
-    violation("non-default capabilities", added_capabilities(subject, &DEFAULT_CAPABILITIES)?)
+pub(super) fn capabilities(pod_view: &PodView<'_>) -> Option<Violation> {
+    violation("non-default capabilities", added_capabilities(pod_view, &DEFAULT_CAPABILITIES)?)
 }
 
-pub(super) fn host_namespaces(subject: &Subject<'_>) -> Option<Violation> {
-    let spec = subject.spec;
+pub(super) fn host_namespaces(pod_view: &PodView<'_>) -> Option<Violation> {
+    let spec = pod_view.spec;
     let fields =
         [(spec.host_network, "hostNetwork=true"), (spec.host_pid, "hostPID=true"), (spec.host_ipc, "hostIPC=true")];
     let set: Vec<&str> = fields.into_iter().filter(|(set, _)| *set == Some(true)).map(|(_, text)| text).collect();
     if set.is_empty() { None } else { violation("host namespaces", set.join(", ")) }
 }
 
-pub(super) fn host_paths(subject: &Subject<'_>) -> Option<Violation> {
-    let volumes = subject.spec.volumes.iter().flatten().filter(|volume| volume.host_path.is_some());
+pub(super) fn host_paths(pod_view: &PodView<'_>) -> Option<Violation> {
+    let volumes = pod_view.spec.volumes.iter().flatten().filter(|volume| volume.host_path.is_some());
     let names: Vec<&str> = volumes.map(|volume| volume.name.as_str()).collect();
     if names.is_empty() {
         return None;
@@ -97,38 +97,39 @@ pub(super) fn host_paths(subject: &Subject<'_>) -> Option<Violation> {
     violation("hostPath volumes", format!("{noun} {}", quoted(names)))
 }
 
-pub(super) fn host_ports(subject: &Subject<'_>) -> Option<Violation> {
+pub(super) fn host_ports(pod_view: &PodView<'_>) -> Option<Violation> {
     let used = |ports: &[ContainerPort]| -> BTreeSet<String> {
         ports.iter().filter_map(|port| port.host_port).filter(|port| *port != 0).map(|port| port.to_string()).collect()
     };
-    let names = subject.containers_that(|part| !used(part.ports).is_empty());
+    let names = pod_view.containers_that(|container_view| !used(container_view.ports).is_empty());
     if names.is_empty() {
         return None;
     }
-    let ports: BTreeSet<String> = subject.containers.iter().flat_map(|part| used(part.ports)).collect();
+    let ports: BTreeSet<String> =
+        pod_view.containers.iter().flat_map(|container_view| used(container_view.ports)).collect();
     let (verb, noun) = (plural(names.len(), "uses", "use"), plural(ports.len(), "hostPort", "hostPorts"));
     let ports = ports.into_iter().collect::<Vec<_>>().join(", ");
     violation("hostPort", format!("{} {verb} {noun} {ports}", containers(&names)))
 }
 
-/// A probe or hook that names a host makes the node knock at another machine's door, or at its own.
-pub(super) fn hosts_of_probes(subject: &Subject<'_>) -> Option<Violation> {
+/// A probe or hook with a `host` makes the node connect to any host, including itself.
+pub(super) fn probe_hosts(pod_view: &PodView<'_>) -> Option<Violation> {
     fn hosts(http: Option<&HTTPGetAction>, tcp: Option<&TCPSocketAction>) -> Vec<String> {
         let both = [http.and_then(|action| action.host.clone()), tcp.and_then(|action| action.host.clone())];
         both.into_iter().flatten().filter(|host| !host.is_empty()).collect()
     }
     let mut names = BTreeSet::new();
     let mut found = BTreeSet::new();
-    for part in &subject.containers {
-        let probes = part.probes.into_iter().flatten();
+    for container_view in &pod_view.containers {
+        let probes = container_view.probes.into_iter().flatten();
         let mut own: Vec<String> =
             probes.flat_map(|probe| hosts(probe.http_get.as_ref(), probe.tcp_socket.as_ref())).collect();
-        let hooks = part.lifecycle.map(|hooks| [hooks.post_start.as_ref(), hooks.pre_stop.as_ref()]);
+        let hooks = container_view.lifecycle.map(|hooks| [hooks.post_start.as_ref(), hooks.pre_stop.as_ref()]);
         for hook in hooks.into_iter().flatten().flatten() {
             own.extend(hosts(hook.http_get.as_ref(), hook.tcp_socket.as_ref()));
         }
         if !own.is_empty() {
-            names.insert(part.name);
+            names.insert(container_view.name);
             found.extend(own);
         }
     }
@@ -141,33 +142,36 @@ pub(super) fn hosts_of_probes(subject: &Subject<'_>) -> Option<Violation> {
     violation("probe or lifecycle host", detail)
 }
 
-pub(super) fn privileged(subject: &Subject<'_>) -> Option<Violation> {
-    let names = subject.containers_that(|part| part.context.is_some_and(|context| context.privileged == Some(true)));
+pub(super) fn privileged(pod_view: &PodView<'_>) -> Option<Violation> {
+    let names = pod_view.containers_that(|container_view| {
+        container_view.context.is_some_and(|context| context.privileged == Some(true))
+    });
     let detail = || format!("{} must not set securityContext.privileged=true", containers(&names));
     if names.is_empty() { None } else { violation("privileged", detail()) }
 }
 
-pub(super) fn proc_mount(subject: &Subject<'_>) -> Option<Violation> {
-    if subject.minor >= 35 && subject.has_own_users() {
+pub(super) fn proc_mount(pod_view: &PodView<'_>) -> Option<Violation> {
+    if pod_view.minor >= 35 && pod_view.has_user_namespace() {
         return None;
     }
-    super::restricted::proc_mount(subject)
+    super::restricted::proc_mount(pod_view)
 }
 
-pub(super) fn se_linux(subject: &Subject<'_>) -> Option<Violation> {
+pub(super) fn se_linux(pod_view: &PodView<'_>) -> Option<Violation> {
     let is_allowed = |kind: &str| {
         matches!(kind, "" | "container_t" | "container_init_t" | "container_kvm_t")
-            || kind == "container_engine_t" && subject.minor >= 31
+            || kind == "container_engine_t" && pod_view.minor >= 31
     };
     let kind = |options: &SELinuxOptions| options.type_.clone().unwrap_or_default();
     let is_set = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
     let bad = |options: &SELinuxOptions| {
         (!is_allowed(&kind(options)) || is_set(&options.user) || is_set(&options.role)).then_some("")
     };
-    let of_pod = subject.context.and_then(|context| context.se_linux_options.as_ref());
-    let of_containers = subject.containers.iter().filter_map(|part| part.context?.se_linux_options.as_ref());
+    let of_pod = pod_view.context.and_then(|context| context.se_linux_options.as_ref());
+    let of_containers =
+        pod_view.containers.iter().filter_map(|container_view| container_view.context?.se_linux_options.as_ref());
     let all: Vec<&SELinuxOptions> = of_pod.into_iter().chain(of_containers).collect();
-    let setters = subject
+    let setters = pod_view
         .setters(|context| bad(context.se_linux_options.as_ref()?), |context| bad(context.se_linux_options.as_ref()?));
     let who = setters.text()?;
     let kinds: BTreeSet<String> = all.iter().map(|options| kind(options)).filter(|kind| !is_allowed(kind)).collect();
@@ -185,11 +189,11 @@ pub(super) fn se_linux(subject: &Subject<'_>) -> Option<Violation> {
     violation("seLinuxOptions", detail)
 }
 
-pub(super) fn seccomp(subject: &Subject<'_>) -> Option<Violation> {
-    if subject.minor < 19 {
-        return seccomp_annotations(subject);
+pub(super) fn seccomp(pod_view: &PodView<'_>) -> Option<Violation> {
+    if pod_view.minor < 19 {
+        return seccomp_annotations(pod_view);
     }
-    let setters = subject.setters(
+    let setters = pod_view.setters(
         |context| unconfined(&context.seccomp_profile.as_ref()?.type_),
         |context| unconfined(&context.seccomp_profile.as_ref()?.type_),
     );
@@ -198,12 +202,13 @@ pub(super) fn seccomp(subject: &Subject<'_>) -> Option<Violation> {
     violation("seccompProfile", detail)
 }
 
-/// Before there were fields, annotations said it.
-fn seccomp_annotations(subject: &Subject<'_>) -> Option<Violation> {
-    let of_containers = subject.containers.iter().map(|part| [SECCOMP_ANNOTATION, part.name].concat());
+/// Checks the annotations that preceded the seccomp fields.
+fn seccomp_annotations(pod_view: &PodView<'_>) -> Option<Violation> {
+    let of_containers =
+        pod_view.containers.iter().map(|container_view| [SECCOMP_ANNOTATION, container_view.name].concat());
     let keys = std::iter::once(SECCOMP_POD_ANNOTATION.to_owned()).chain(of_containers);
     let forbidden = keys.filter_map(|key| {
-        let value = subject.annotations.get(&key)?;
+        let value = pod_view.annotations.get(&key)?;
         let confines =
             matches!(value.as_str(), "runtime/default" | "docker/default") || value.starts_with("localhost/");
         (!confines).then(|| format!("{key}={}", quote(value)))
@@ -217,7 +222,7 @@ fn seccomp_annotations(subject: &Subject<'_>) -> Option<Violation> {
     violation("seccompProfile", format!("forbidden {noun} {list}"))
 }
 
-/// Settings that reach no further than the pod, and the minor version from which they count as such.
+/// The safe sysctls, each with the minor version that first allows it.
 const SAFE_SYSCTLS: [(&str, u32); 12] = [
     ("kernel.shm_rmid_forced", 0),
     ("net.ipv4.ip_local_port_range", 0),
@@ -233,15 +238,15 @@ const SAFE_SYSCTLS: [(&str, u32); 12] = [
     ("net.ipv4.tcp_wmem", 32),
 ];
 
-pub(super) fn sysctls(subject: &Subject<'_>) -> Option<Violation> {
-    let is_safe = |name: &str| SAFE_SYSCTLS.iter().any(|(safe, since)| *safe == name && subject.minor >= *since);
-    let set = subject.context.and_then(|context| context.sysctls.as_ref()).into_iter().flatten();
+pub(super) fn sysctls(pod_view: &PodView<'_>) -> Option<Violation> {
+    let is_safe = |name: &str| SAFE_SYSCTLS.iter().any(|(safe, since)| *safe == name && pod_view.minor >= *since);
+    let set = pod_view.context.and_then(|context| context.sysctls.as_ref()).into_iter().flatten();
     let forbidden: Vec<&str> = set.map(|sysctl| sysctl.name.as_str()).filter(|name| !is_safe(name)).collect();
     if forbidden.is_empty() { None } else { violation("forbidden sysctls", forbidden.join(", ")) }
 }
 
-pub(super) fn windows_host_process(subject: &Subject<'_>) -> Option<Violation> {
-    let setters = subject.setters(
+pub(super) fn windows_host_process(pod_view: &PodView<'_>) -> Option<Violation> {
+    let setters = pod_view.setters(
         |context| (context.windows_options.as_ref()?.host_process == Some(true)).then_some(""),
         |context| (context.windows_options.as_ref()?.host_process == Some(true)).then_some(""),
     );

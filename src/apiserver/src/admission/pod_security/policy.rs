@@ -1,14 +1,14 @@
-//! What a namespace's labels ask for: a standard (level and version) for each of three modes. Read as upstream reads
-//! them: what cannot be understood is enforced as the strictest, and neither audited nor warned about.
+//! Parses a namespace's Pod Security labels into a standard (level and version) for each of the three modes. As
+//! upstream, an invalid level means the strictest for `enforce`, and no checks for `audit` and `warn`.
 
 use std::{collections::BTreeMap, fmt};
 
 use objects::field::{Errors, Path};
 
-/// The labels' names begin so.
+/// The label key prefix.
 const PREFIX: &str = "pod-security.kubernetes.io/";
 
-/// How much a pod may do; each level forbids what the one before it forbids.
+/// A Pod Security level. Each level includes the restrictions of the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
     Privileged,
@@ -16,14 +16,14 @@ pub(super) enum Level {
     Restricted,
 }
 
-/// The Kubernetes version whose rules are meant: `v1.` with a minor version, or the newest that this server knows.
+/// The Kubernetes version of the checks: `v1.<minor>`, or the latest that this server knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Version {
     Minor(u32),
     Latest,
 }
 
-/// A level as it was in a version.
+/// A level at a specific version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Standard {
     pub(super) level: Level,
@@ -32,12 +32,12 @@ pub(super) struct Standard {
 
 /// The standards of a namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Policy {
-    /// Pods that violate it are refused.
+pub(super) struct NamespacePolicy {
+    /// Violating pods are rejected.
     pub(super) enforce: Standard,
     /// Violations are logged.
     pub(super) audit: Standard,
-    /// Whoever writes a violating pod, or a template of one, is told.
+    /// Clients that write a violating pod or pod template get a warning.
     pub(super) warn: Standard,
 }
 
@@ -78,15 +78,15 @@ impl fmt::Display for Standard {
     }
 }
 
-/// The value of a label, when there is one: what it means, or nothing when it cannot be understood.
-type Given<T> = Option<Result<T, &'static str>>;
+/// A parsed label: `None` if absent, an error if invalid.
+type ParsedLabel<T> = Option<Result<T, &'static str>>;
 
 fn read<T>(
     labels: &BTreeMap<String, String>,
     name: &str,
     parse: fn(&str) -> Result<T, &'static str>,
     errors: &mut Errors,
-) -> Given<T> {
+) -> ParsedLabel<T> {
     let name = [PREFIX, name].concat();
     let text = labels.get(&name)?;
     let value = parse(text);
@@ -97,25 +97,25 @@ fn read<T>(
     Some(value)
 }
 
-impl Policy {
-    /// Reads the labels. There always is a policy, whatever is wrong with them.
-    pub(super) fn of(labels: &BTreeMap<String, String>) -> (Policy, Errors) {
+impl NamespacePolicy {
+    /// Parses the labels. Always returns a policy, even if they are invalid.
+    pub(super) fn from_labels(labels: &BTreeMap<String, String>) -> (NamespacePolicy, Errors) {
         let mut errors = Errors::default();
         let mut mode = |name: &str| {
             let level = read(labels, name, Level::parse, &mut errors);
             (level, read(labels, &[name, "-version"].concat(), Version::parse, &mut errors))
         };
         let (enforce, audit, warn) = (mode("enforce"), mode("audit"), mode("warn"));
-        let standard = |(level, version): (Given<Level>, Given<Version>), not_understood| Standard {
+        let standard = |(level, version): (ParsedLabel<Level>, ParsedLabel<Version>), not_understood| Standard {
             level: level.map_or(Level::Privileged, |level| level.unwrap_or(not_understood)),
             version: version.and_then(Result::ok).unwrap_or(Version::Latest),
         };
-        let mut policy = Policy {
+        let mut policy = NamespacePolicy {
             enforce: standard(enforce, Level::Restricted),
             audit: standard(audit, Level::Privileged),
             warn: standard(warn, Level::Privileged),
         };
-        // Whoever is to be refused a pod is warned of its template, unless the namespace says otherwise.
+        // By default, `warn` follows `enforce`, so that users are warned about templates whose pods will be rejected.
         if let (Some(Ok(level)), None) = (enforce.0, warn.0) {
             policy.warn.level = level;
             if warn.1.is_none() {
@@ -125,12 +125,12 @@ impl Policy {
         (policy, errors)
     }
 
-    /// Whether nothing is asked of pods.
+    /// Whether no mode restricts pods.
     pub(super) fn is_privileged(&self) -> bool {
         self.enforce.level == Level::Privileged && self.is_silent()
     }
 
-    /// Whether nobody is to be told of violations.
+    /// Whether neither `audit` nor `warn` reports violations.
     pub(super) fn is_silent(&self) -> bool {
         self.audit.level == Level::Privileged && self.warn.level == Level::Privileged
     }
@@ -140,16 +140,16 @@ impl Policy {
 mod tests {
     use super::*;
 
-    /// The three standards, and what is wrong.
+    /// The three standards and the errors.
     fn read(labels: &[(&str, &str)]) -> (String, String) {
         let labels = labels.iter().map(|(name, value)| (format!("{PREFIX}{name}"), (*value).to_owned())).collect();
-        let (Policy { enforce, audit, warn }, errors) = Policy::of(&labels);
+        let (NamespacePolicy { enforce, audit, warn }, errors) = NamespacePolicy::from_labels(&labels);
         let errors: Vec<String> = errors.as_slice().iter().map(ToString::to_string).collect();
         (format!("{enforce} {audit} {warn}"), errors.join("; "))
     }
 
     #[test]
-    fn a_mode_without_labels_asks_for_nothing_but_warnings_follow_what_is_enforced() {
+    fn unlabelled_modes_are_privileged_but_warn_follows_enforce() {
         let sound = |labels: &[(&str, &str)]| {
             let (standards, errors) = read(labels);
             assert_eq!(errors, "");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_level_is_enforced_as_the_strictest_and_warned_of_by_nobody() {
+    fn invalid_level_enforces_restricted_and_does_not_warn() {
         let (standards, errors) = read(&[("enforce", "restrictd"), ("audit", "x"), ("warn", "")]);
         assert_eq!(standards, "restricted:latest privileged:latest privileged:latest");
         let one = |name: &str, value: &str| {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_latest_or_a_minor_one_of_the_first() {
+    fn parses_latest_and_v1_minor_versions() {
         for wrong in ["", "1.24", "v1", "v1.", "v1.024", "v1.+4", "v2.0", "v1.24.1", "Latest", "v1.99999999999"] {
             let (standards, errors) = read(&[("enforce", "baseline"), ("enforce-version", wrong)]);
             assert!(standards.starts_with("baseline:latest"), "{wrong}: {standards}");

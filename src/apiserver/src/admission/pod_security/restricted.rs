@@ -1,4 +1,4 @@
-//! The rules that the level `restricted` adds: a pod has to say itself that it does without what it does not need.
+//! The checks that the `restricted` level adds. A pod must explicitly give up the privileges that it does not need.
 
 use std::collections::BTreeSet;
 
@@ -6,48 +6,48 @@ use k8s_openapi::api::core::v1::{SeccompProfile, SecurityContext, Volume};
 
 use super::{
     baseline::{added_capabilities, unconfined},
-    rules::{Subject, Violation, containers, plural, quoted, quoted_all, violation},
+    rules::{PodView, Violation, containers, plural, quoted, quoted_all, violation},
 };
 
-/// Pods for Windows cannot set what some rules insist on; from 1.25 on they need not.
-fn is_excused(subject: &Subject<'_>) -> bool {
-    subject.minor >= 25 && subject.is_for_windows()
+/// Windows pods cannot set some required fields, and are exempt from 1.25 on.
+fn is_exempt(pod_view: &PodView<'_>) -> bool {
+    pod_view.minor >= 25 && pod_view.is_for_windows()
 }
 
-pub(super) fn privilege_escalation(subject: &Subject<'_>) -> Option<Violation> {
+pub(super) fn privilege_escalation(pod_view: &PodView<'_>) -> Option<Violation> {
     let declines = |context: Option<&SecurityContext>| {
         context.is_some_and(|context| context.allow_privilege_escalation == Some(false))
     };
-    let names = subject.containers_that(|part| !declines(part.context));
-    if names.is_empty() || is_excused(subject) {
+    let names = pod_view.containers_that(|part| !declines(part.context));
+    if names.is_empty() || is_exempt(pod_view) {
         return None;
     }
     let detail = format!("{} must set securityContext.allowPrivilegeEscalation=false", containers(&names));
     violation("allowPrivilegeEscalation != false", detail)
 }
 
-pub(super) fn capabilities(subject: &Subject<'_>) -> Option<Violation> {
-    if is_excused(subject) {
+pub(super) fn capabilities(pod_view: &PodView<'_>) -> Option<Violation> {
+    if is_exempt(pod_view) {
         return None;
     }
-    let keeping = subject.containers_that(|part| {
+    let keeping = pod_view.containers_that(|part| {
         let dropped = part.context.and_then(|context| context.capabilities.as_ref()?.drop.as_ref());
         !dropped.into_iter().flatten().any(|name| name == "ALL")
     });
     let keeping = (!keeping.is_empty())
         .then(|| format!("{} must set securityContext.capabilities.drop=[\"ALL\"]", containers(&keeping)));
-    let details: Vec<String> = keeping.into_iter().chain(added_capabilities(subject, &["NET_BIND_SERVICE"])).collect();
+    let details: Vec<String> = keeping.into_iter().chain(added_capabilities(pod_view, &["NET_BIND_SERVICE"])).collect();
     if details.is_empty() { None } else { violation("unrestricted capabilities", details.join("; ")) }
 }
 
-pub(super) fn proc_mount(subject: &Subject<'_>) -> Option<Violation> {
-    let setters = subject.setters(|_| None, |context| context.proc_mount.as_deref().filter(|kind| *kind != "Default"));
+pub(super) fn proc_mount(pod_view: &PodView<'_>) -> Option<Violation> {
+    let setters = pod_view.setters(|_| None, |context| context.proc_mount.as_deref().filter(|kind| *kind != "Default"));
     let values = quoted_all(&setters.values);
     let detail = format!("{} must not set securityContext.procMount to {values}", setters.text()?);
     violation("procMount", detail)
 }
 
-/// The kind of a volume, unless every pod may have it.
+/// The volume's type, if it is restricted.
 fn restricted_kind(volume: &Volume) -> Option<&'static str> {
     let is_free = volume.config_map.is_some()
         || volume.csi.is_some()
@@ -84,8 +84,8 @@ fn restricted_kind(volume: &Volume) -> Option<&'static str> {
     (!is_free).then(|| kinds.into_iter().find(|(given, _)| *given).map_or("unknown", |(_, name)| name))
 }
 
-pub(super) fn volumes(subject: &Subject<'_>) -> Option<Violation> {
-    let all = subject.spec.volumes.iter().flatten();
+pub(super) fn volumes(pod_view: &PodView<'_>) -> Option<Violation> {
+    let all = pod_view.spec.volumes.iter().flatten();
     let bad: Vec<(&str, &str)> =
         all.filter_map(|volume| Some((volume.name.as_str(), restricted_kind(volume)?))).collect();
     if bad.is_empty() {
@@ -103,45 +103,45 @@ pub(super) fn volumes(subject: &Subject<'_>) -> Option<Violation> {
     violation("restricted volume types", detail)
 }
 
-pub(super) fn non_root(subject: &Subject<'_>) -> Option<Violation> {
+pub(super) fn non_root(pod_view: &PodView<'_>) -> Option<Violation> {
     const REASON: &str = "runAsNonRoot != true";
-    if subject.minor >= 35 && subject.has_own_users() {
+    if pod_view.minor >= 35 && pod_view.has_user_namespace() {
         return None;
     }
     let refuses = |value: Option<bool>| (value == Some(false)).then_some("");
     let setters =
-        subject.setters(|context| refuses(context.run_as_non_root), |context| refuses(context.run_as_non_root));
+        pod_view.setters(|context| refuses(context.run_as_non_root), |context| refuses(context.run_as_non_root));
     if let Some(who) = setters.text() {
         return violation(REASON, format!("{who} must not set securityContext.runAsNonRoot=false"));
     }
-    let of_pod = subject.context.and_then(|context| context.run_as_non_root);
+    let of_pod = pod_view.context.and_then(|context| context.run_as_non_root);
     let silent =
-        subject.containers_that(|part| part.context.and_then(|context| context.run_as_non_root).or(of_pod).is_none());
+        pod_view.containers_that(|part| part.context.and_then(|context| context.run_as_non_root).or(of_pod).is_none());
     let detail = || format!("pod or {} must set securityContext.runAsNonRoot=true", containers(&silent));
     if silent.is_empty() { None } else { violation(REASON, detail()) }
 }
 
-pub(super) fn root_user(subject: &Subject<'_>) -> Option<Violation> {
-    if subject.minor >= 35 && subject.has_own_users() {
+pub(super) fn root_user(pod_view: &PodView<'_>) -> Option<Violation> {
+    if pod_view.minor >= 35 && pod_view.has_user_namespace() {
         return None;
     }
     let is_root = |user: Option<i64>| (user == Some(0)).then_some("");
-    let setters = subject.setters(|context| is_root(context.run_as_user), |context| is_root(context.run_as_user));
+    let setters = pod_view.setters(|context| is_root(context.run_as_user), |context| is_root(context.run_as_user));
     violation("runAsUser=0", format!("{} must not set runAsUser=0", setters.text()?))
 }
 
-pub(super) fn seccomp(subject: &Subject<'_>) -> Option<Violation> {
-    if is_excused(subject) {
+pub(super) fn seccomp(pod_view: &PodView<'_>) -> Option<Violation> {
+    if is_exempt(pod_view) {
         return None;
     }
-    let explicit = super::baseline::seccomp(subject);
+    let explicit = super::baseline::seccomp(pod_view);
     if explicit.is_some() {
         return explicit;
     }
-    let of_pod = subject.context.and_then(|context| context.seccomp_profile.as_ref());
+    let of_pod = pod_view.context.and_then(|context| context.seccomp_profile.as_ref());
     let confined =
         |profile: Option<&SeccompProfile>| profile.is_some_and(|profile| unconfined(&profile.type_).is_none());
-    let silent = subject.containers_that(|part| {
+    let silent = pod_view.containers_that(|part| {
         !confined(part.context.and_then(|context| context.seccomp_profile.as_ref()).or(of_pod))
     });
     if silent.is_empty() {

@@ -1,5 +1,6 @@
-//! Which rules a level has in a version, and what a rule sees of a pod. Pure. The rules themselves are in [`baseline`]
-//! and [`restricted`]; names, versions and wording are upstream's, as tools and people know them.
+//! Selects the checks for a level and version, and defines the view of a pod that they use. The checks are in
+//! [`baseline`] and [`restricted`]. Names, versions and messages are upstream's, because users and tools rely on them.
+//! No I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,62 +15,62 @@ use super::{
     restricted,
 };
 
-/// Behind the last minor version there will be.
-const EVER: u32 = u32::MAX;
+/// The end of an open version range.
+const UNBOUNDED: u32 = u32::MAX;
 
-type Rule = fn(&Subject<'_>) -> Option<Violation>;
+type Rule = fn(&PodView<'_>) -> Option<Violation>;
 
-/// In the order of messages: a rule, the minor version from which baseline has it, and those in which restricted does.
-/// Where a rule leaves restricted, a stricter one takes its place.
+/// The checks in message order: the check, the first minor version of baseline that has it, and the versions of
+/// restricted that have it. When a check leaves restricted, a stricter one replaces it.
 static RULES: [(Rule, u32, Range<u32>); 19] = [
-    (baseline::app_armor, 0, 0..EVER),
+    (baseline::app_armor, 0, 0..UNBOUNDED),
     (baseline::capabilities, 0, 0..22),
-    (baseline::host_namespaces, 0, 0..EVER),
+    (baseline::host_namespaces, 0, 0..UNBOUNDED),
     (baseline::host_paths, 0, 0..0),
-    (baseline::host_ports, 0, 0..EVER),
-    (baseline::hosts_of_probes, 34, 34..EVER),
-    (baseline::privileged, 0, 0..EVER),
+    (baseline::host_ports, 0, 0..UNBOUNDED),
+    (baseline::probe_hosts, 34, 34..UNBOUNDED),
+    (baseline::privileged, 0, 0..UNBOUNDED),
     (baseline::proc_mount, 0, 0..35),
-    (baseline::se_linux, 0, 0..EVER),
+    (baseline::se_linux, 0, 0..UNBOUNDED),
     (baseline::seccomp, 0, 0..19),
-    (baseline::sysctls, 0, 0..EVER),
-    (baseline::windows_host_process, 0, 0..EVER),
-    (restricted::privilege_escalation, EVER, 8..EVER),
-    (restricted::capabilities, EVER, 22..EVER),
-    (restricted::proc_mount, EVER, 35..EVER),
-    (restricted::volumes, EVER, 0..EVER),
-    (restricted::non_root, EVER, 0..EVER),
-    (restricted::root_user, EVER, 23..EVER),
-    (restricted::seccomp, EVER, 19..EVER),
+    (baseline::sysctls, 0, 0..UNBOUNDED),
+    (baseline::windows_host_process, 0, 0..UNBOUNDED),
+    (restricted::privilege_escalation, UNBOUNDED, 8..UNBOUNDED),
+    (restricted::capabilities, UNBOUNDED, 22..UNBOUNDED),
+    (restricted::proc_mount, UNBOUNDED, 35..UNBOUNDED),
+    (restricted::volumes, UNBOUNDED, 0..UNBOUNDED),
+    (restricted::non_root, UNBOUNDED, 0..UNBOUNDED),
+    (restricted::root_user, UNBOUNDED, 23..UNBOUNDED),
+    (restricted::seccomp, UNBOUNDED, 19..UNBOUNDED),
 ];
 
-/// What a pod does that it may not.
+/// A failed check.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Violation {
-    /// The same for all pods that do it.
+    /// The same for all pods that fail this check.
     pub(super) reason: &'static str,
-    /// Which container does it, and how.
+    /// The offending containers and values.
     pub(super) detail: String,
 }
 
-/// What a rule answers when it is violated.
+/// The result of a failed check.
 pub(super) fn violation(reason: &'static str, detail: String) -> Option<Violation> {
     Some(Violation { reason, detail })
 }
 
-/// A pod, or the template of one, as the rules see it.
-pub(super) struct Subject<'p> {
+/// A pod or pod template, as the checks see it.
+pub(super) struct PodView<'p> {
     pub(super) annotations: &'p BTreeMap<String, String>,
     pub(super) spec: &'p PodSpec,
     pub(super) context: Option<&'p PodSecurityContext>,
-    /// All of them: init containers, plain ones, ephemeral ones.
-    pub(super) containers: Vec<Part<'p>>,
+    /// All init, regular and ephemeral containers.
+    pub(super) containers: Vec<ContainerView<'p>>,
     /// Minor version of the standard.
     pub(super) minor: u32,
 }
 
-/// What containers of all three kinds have in common.
-pub(super) struct Part<'p> {
+/// The fields that all three container types share.
+pub(super) struct ContainerView<'p> {
     pub(super) name: &'p str,
     pub(super) context: Option<&'p SecurityContext>,
     pub(super) ports: &'p [ContainerPort],
@@ -79,7 +80,7 @@ pub(super) struct Part<'p> {
 
 macro_rules! part {
     ($container:expr) => {
-        Part {
+        ContainerView {
             name: &$container.name,
             context: $container.security_context.as_ref(),
             ports: $container.ports.as_deref().unwrap_or_default(),
@@ -90,16 +91,16 @@ macro_rules! part {
     };
 }
 
-/// What a pod does that the standard forbids.
+/// The pod's violations of the standard.
 pub(super) fn violations(standard: Standard, annotations: &BTreeMap<String, String>, spec: &PodSpec) -> Vec<Violation> {
     let minor = match standard.version {
-        Version::Minor(minor) => minor.min(EVER - 1),
-        Version::Latest => EVER - 1,
+        Version::Minor(minor) => minor.min(UNBOUNDED - 1),
+        Version::Latest => UNBOUNDED - 1,
     };
     let plain = spec.init_containers.iter().flatten().chain(&spec.containers).map(|container| part!(container));
     let ephemeral = spec.ephemeral_containers.iter().flatten().map(|container| part!(container));
     let containers = plain.chain(ephemeral).collect();
-    let subject = Subject { annotations, spec, context: spec.security_context.as_ref(), containers, minor };
+    let subject = PodView { annotations, spec, context: spec.security_context.as_ref(), containers, minor };
     let is_in_force = |(_, baseline, restricted): &&(Rule, u32, Range<u32>)| match standard.level {
         Level::Privileged => false,
         Level::Baseline => minor >= *baseline,
@@ -108,18 +109,18 @@ pub(super) fn violations(standard: Standard, annotations: &BTreeMap<String, Stri
     RULES.iter().filter(is_in_force).filter_map(|(rule, ..)| rule(&subject)).collect()
 }
 
-/// Violations as a refusal or a warning has them.
+/// Formats violations for an error or warning.
 pub(super) fn details(violations: &[Violation]) -> String {
     let each: Vec<String> = violations.iter().map(|found| format!("{} ({})", found.reason, found.detail)).collect();
     each.join(", ")
 }
 
-/// Violations without what differs between pods of one kind.
+/// Formats violations without the pod-specific details.
 pub(super) fn reasons(violations: &[Violation]) -> String {
     violations.iter().map(|found| found.reason).collect::<Vec<_>>().join(", ")
 }
 
-/// Who sets what must not be set, and to which values.
+/// The pod and containers that set a forbidden field, and the values that they use.
 #[derive(Default)]
 pub(super) struct Setters<'p> {
     pub(super) pod: bool,
@@ -127,13 +128,14 @@ pub(super) struct Setters<'p> {
     pub(super) values: BTreeSet<String>,
 }
 
-impl<'p> Subject<'p> {
-    /// The containers that do something.
-    pub(super) fn containers_that(&self, act: impl Fn(&Part<'p>) -> bool) -> Vec<&'p str> {
+impl<'p> PodView<'p> {
+    /// The names of the containers that match a predicate.
+    pub(super) fn containers_that(&self, act: impl Fn(&ContainerView<'p>) -> bool) -> Vec<&'p str> {
         self.containers.iter().filter(|part| act(part)).map(|part| part.name).collect()
     }
 
-    /// Those whose security context has a bad value: the pod by `of_pod`, containers by `of_container`.
+    /// Finds forbidden values in the security contexts, using `of_pod` for the pod and `of_container` for each
+    /// container.
     pub(super) fn setters(
         &self,
         of_pod: impl Fn(&'p PodSecurityContext) -> Option<&'p str>,
@@ -157,14 +159,14 @@ impl<'p> Subject<'p> {
         self.spec.os.as_ref().is_some_and(|os| os.name == "windows")
     }
 
-    /// Whether root in the pod is nobody on the node.
-    pub(super) fn has_own_users(&self) -> bool {
+    /// Whether the pod runs in its own user namespace.
+    pub(super) fn has_user_namespace(&self) -> bool {
         self.spec.host_users == Some(false)
     }
 }
 
 impl Setters<'_> {
-    /// `pod and container "a"`; nothing when nobody does it.
+    /// For example `pod and container "a"`; `None` if nothing sets the field.
     pub(super) fn text(&self) -> Option<String> {
         match (self.pod, self.containers.is_empty()) {
             (false, true) => None,
@@ -175,7 +177,7 @@ impl Setters<'_> {
     }
 }
 
-/// `container "a"` or `containers "a", "b"`.
+/// Formats names as `container "a"` or `containers "a", "b"`.
 pub(super) fn containers(names: &[&str]) -> String {
     format!("{} {}", plural(names.len(), "container", "containers"), quoted(names.iter().copied()))
 }
@@ -184,12 +186,12 @@ pub(super) fn plural<'t>(count: usize, one: &'t str, many: &'t str) -> &'t str {
     if count == 1 { one } else { many }
 }
 
-/// `"a", "b"`.
+/// Formats items as `"a", "b"`.
 pub(super) fn quoted<'t>(items: impl IntoIterator<Item = &'t str>) -> String {
     items.into_iter().map(|item| format!("\"{item}\"")).collect::<Vec<_>>().join(", ")
 }
 
-/// [`quoted`], of a set's values.
+/// Like [`quoted`], for the values of a set.
 pub(super) fn quoted_all(items: &BTreeSet<String>) -> String {
     quoted(items.iter().map(String::as_str))
 }

@@ -1,4 +1,4 @@
-//! Policies that change objects, by a configuration that is laid over them or by a JSON patch.
+//! Evaluates MutatingAdmissionPolicies, with apply configurations or JSON patches.
 
 use expressions::{Budget, Program, Value as Cel, limits};
 use objects::{
@@ -9,63 +9,68 @@ use objects::{
 use serde_json::Value;
 
 use super::{
-    known::{Binding, Change, Compiled, Policy},
-    validating::refused,
-    variables::Variables,
+    policy_cache::{Compiled, CompiledMutation, CompiledPolicy, PolicyBinding},
+    validating::denied_status,
+    variables::PolicyVariables,
 };
 use crate::{
     admission::{
-        facts::{Facts, Rights},
-        request::{Request, Shown},
+        cel_variables::{CelAuthorizer, RequestVariables},
+        request::{AdmissionRequest, VersionedRequest},
     },
-    stored::registry::Resource,
+    persistence::registry::Resource,
 };
 
-/// What a policy makes of an object; none when its conditions do not hold. `given`: parameters and namespace.
+/// Returns the mutated object, or `None` if the match conditions are false. `given` holds the parameters and the
+/// namespace.
 ///
 /// # Errors
-/// What failed.
+/// The evaluation error.
 pub(super) fn apply(
-    request: &Request<'_>,
-    policy: &Policy,
-    shown: &Shown,
+    request: &AdmissionRequest<'_>,
+    policy: &CompiledPolicy,
+    versioned: &VersionedRequest,
     given: (Option<&Value>, Option<&Value>),
 ) -> Result<Option<Value>, String> {
-    let Some(mut object) = shown.object.clone() else { return Ok(None) };
-    let head = serde_json::to_value(&shown.head).map_err(|error| error.to_string())?;
-    let rights = Rights(request.api, request.user);
-    let facts = || {
-        let mut facts = Facts::new(&head, shown, &rights);
-        (facts.params, facts.namespace) = given;
-        facts
+    let Some(mut object) = versioned.object.clone() else { return Ok(None) };
+    let head = serde_json::to_value(&versioned.head).map_err(|error| error.to_string())?;
+    let authorizer = CelAuthorizer(request.api, request.user);
+    let request_variables = || {
+        let mut request_variables = RequestVariables::new(&head, versioned, &authorizer);
+        (request_variables.params, request_variables.namespace) = given;
+        request_variables
     };
-    if !policy.conditions.hold(&facts())? {
+    if !policy.conditions.matches(&request_variables())? {
         return Ok(None);
     }
-    for change in &policy.changes {
-        let made = change.apply(&Variables::new(facts().with(&object), &policy.variables), &object, &shown.row)?;
+    for change in &policy.mutations {
+        let made = change.apply(
+            &PolicyVariables::new(request_variables().with_object(&object), &policy.variables),
+            &object,
+            &versioned.row,
+        )?;
         object = made;
     }
     Ok(Some(object))
 }
 
-impl Change {
-    fn apply(&self, variables: &Variables<'_, '_>, object: &Value, row: &Resource) -> Result<Value, String> {
+impl CompiledMutation {
+    fn apply(&self, variables: &PolicyVariables<'_, '_>, object: &Value, row: &Resource) -> Result<Value, String> {
         match self {
-            Change::Configuration(program) => {
+            CompiledMutation::Configuration(program) => {
                 let configuration = evaluate(program, variables)?;
                 if !configuration.is_object() {
                     return Err("unsupported return type from ApplyConfiguration expression".to_owned());
                 }
                 overlay(object, configuration, &row.schema).map_err(|why| format!("error applying patch: {why}"))
             }
-            Change::Patch(program) => {
+            CompiledMutation::Patch(program) => {
                 let patch = evaluate(program, variables)?.to_string();
                 let mut patched = object.clone();
                 let done = parse_json_patch(patch.as_bytes()).and_then(|patch| json_patch(&mut patched, patch));
                 match done {
                     Ok(()) => Ok(patched),
-                    // A test that does not hold is no fault: there is nothing to change.
+                    // A failed `test` operation is not an error; the object stays unchanged.
                     Err(PatchError::TestFailed(_)) => Ok(object.clone()),
                     Err(error) => Err(format!("JSON Patch: {error}")),
                 }
@@ -74,7 +79,7 @@ impl Change {
     }
 }
 
-fn evaluate(program: &Compiled, variables: &Variables<'_, '_>) -> Result<Value, String> {
+fn evaluate(program: &Compiled, variables: &PolicyVariables<'_, '_>) -> Result<Value, String> {
     let program: &Program = program.as_ref().map_err(|why| format!("compilation error: {why}"))?;
     let mut budget = Budget::new(limits::REQUEST);
     let failed = |error| format!("expression '{}' resulted in error: {error}", program.source());
@@ -82,8 +87,13 @@ fn evaluate(program: &Compiled, variables: &Variables<'_, '_>) -> Result<Value, 
     value.to_json().map_err(failed)
 }
 
-/// The answer to a request for which a policy failed.
-pub(super) fn refusal(request: &Request<'_>, policy: &Policy, binding: &Binding, why: &str) -> Status {
+/// The error for a request whose policy failed.
+pub(super) fn denial(
+    request: &AdmissionRequest<'_>,
+    policy: &CompiledPolicy,
+    binding: &PolicyBinding,
+    why: &str,
+) -> Status {
     let message = format!("policy '{}' with binding '{}' denied request: {why}", policy.name, binding.name);
-    refused(request, request.place.name, &message, "")
+    denied_status(request, request.scope.name, &message, "")
 }

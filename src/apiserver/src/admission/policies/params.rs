@@ -1,4 +1,5 @@
-//! What a binding gives its policy: other objects, by name or by labels, and the request's namespace.
+//! Resolves the inputs that a binding gives its policy: parameter objects, by name or selector, and the request's
+//! namespace.
 
 use std::sync::Arc;
 
@@ -9,40 +10,40 @@ use objects::{
 };
 use serde_json::Value;
 
-use super::known::{Binding, Policy};
+use super::policy_cache::{CompiledPolicy, PolicyBinding};
 use crate::{
-    admission::request::Request,
-    plain::encoded::decode,
-    state::{State, conversion},
-    stored::{cache::Entry, convert, registry::Resource},
+    admission::request::AdmissionRequest,
+    persistence::{cache::CacheEntry, convert, registry::Resource},
+    state::{ServerState, conversion},
+    support::encoded::decode,
 };
 
-/// The parameters of one evaluation; none where the policy has none. They are read when their turn comes: whoever writes in a
-/// namespace may make more of them than there is memory for at once.
-pub(super) struct Param(Option<(Arc<Resource>, Arc<Entry>)>);
+/// The parameter object of one evaluation, if the policy has parameters. It is decoded lazily, because users of a
+/// namespace can create more of them than fit in memory at once.
+pub(super) struct Param(Option<(Arc<Resource>, Arc<CacheEntry>)>);
 
 impl Param {
-    /// Tells parameters apart.
+    /// The name, which identifies the parameter object.
     pub(super) fn name(&self) -> &str {
         self.0.as_ref().map_or("", |(_, entry)| entry.name())
     }
 
     /// # Errors
-    /// Why they cannot be shown.
-    pub(super) async fn read(&self, state: &State) -> Result<Option<Value>, String> {
+    /// If the object cannot be decoded or converted.
+    pub(super) async fn read(&self, state: &ServerState) -> Result<Option<Value>, String> {
         let Some((resource, entry)) = &self.0 else { return Ok(None) };
         read(state, resource, entry).await.map(Some).map_err(|status| status.to_string())
     }
 }
 
-/// The parameters, for each of which the policy is evaluated.
+/// The parameter objects. The policy is evaluated once for each.
 ///
 /// # Errors
-/// What is wrong with the binding, as upstream words it.
-pub(super) fn of(
-    request: &Request<'_>,
-    policy: &Policy,
-    binding: &Binding,
+/// If the binding is misconfigured, with upstream's message.
+pub(super) fn resolve(
+    request: &AdmissionRequest<'_>,
+    policy: &CompiledPolicy,
+    binding: &PolicyBinding,
     object: Option<&Value>,
 ) -> Result<Vec<Param>, String> {
     let (Some(kind), Some(reference)) = (&policy.param_kind, &binding.params) else { return Ok(vec![Param(None)]) };
@@ -54,11 +55,11 @@ pub(super) fn of(
     Ok(found.into_iter().map(|entry| Param(Some((resource.clone(), entry)))).collect())
 }
 
-/// The served resource of a kind.
+/// The served resource for a `paramKind`.
 ///
 /// # Errors
-/// That there is none.
-pub(crate) fn resource(state: &State, kind: &ParamKind) -> Result<Arc<Resource>, String> {
+/// If there is none.
+pub(crate) fn resource(state: &ServerState, kind: &ParamKind) -> Result<Arc<Resource>, String> {
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
     let (version, kind) = (text(&kind.api_version), text(&kind.kind));
     let table = state.registry.load();
@@ -68,11 +69,11 @@ pub(crate) fn resource(state: &State, kind: &ParamKind) -> Result<Arc<Resource>,
 }
 
 fn entries(
-    request: &Request<'_>,
+    request: &AdmissionRequest<'_>,
     resource: &Resource,
     reference: &ParamRef,
     object: Option<&Value>,
-) -> Result<Vec<Arc<Entry>>, String> {
+) -> Result<Vec<Arc<CacheEntry>>, String> {
     let named = reference.namespace.as_deref().unwrap_or_default();
     let namespace = match (resource.kind.is_namespaced(), named) {
         (false, "") => "",
@@ -84,40 +85,40 @@ fn entries(
         let why = "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources";
         return Err(why.to_owned());
     }
-    let cache = request.api.hub.of(resource).map_err(|status| status.to_string())?;
+    let cache = request.api.watch_cache.for_resource(resource).map_err(|status| status.to_string())?;
     let name = reference.name.as_deref().unwrap_or_default();
-    let found: Vec<Arc<Entry>> = if name.is_empty() {
+    let found: Vec<Arc<CacheEntry>> = if name.is_empty() {
         let selector = reference.selector.as_ref().ok_or("one of name or selector must be provided")?;
         let selector = Selector::from_label_selector(Some(selector)).map_err(|error| error.to_string())?;
-        cache.list(namespace, |entry| entry.lost || selector.matches(&entry.projection.labels)).entries
+        cache.list(namespace, |entry| entry.undecryptable || selector.matches(&entry.projection.labels)).entries
     } else {
         cache.get_in(namespace, name).into_iter().collect()
     };
-    // Left out, they could let pass what they forbid.
-    match found.iter().find(|entry| entry.lost) {
+    // Skipping an unreadable parameter could admit a request that it forbids.
+    match found.iter().find(|entry| entry.undecryptable) {
         Some(lost) => Err(format!("params {} cannot be decrypted", quote(lost.name()))),
         None => Ok(found),
     }
 }
 
-async fn read(state: &State, resource: &Resource, entry: &Entry) -> Result<Value, Status> {
-    let bytes = conversion::shown(state, resource, &entry.value).await?;
+async fn read(state: &ServerState, resource: &Resource, entry: &CacheEntry) -> Result<Value, Status> {
+    let bytes = conversion::to_request_version(state, resource, &entry.value).await?;
     convert::from_stored(resource, decode(&bytes, entry.revision)?)
 }
 
-/// The namespace of a request, without what expressions may not see; none for what is in none.
+/// The request's Namespace, without the fields that are hidden from expressions; `None` for cluster-scoped objects.
 pub(in crate::admission) async fn namespace(
-    request: &Request<'_>,
+    request: &AdmissionRequest<'_>,
     object: Option<&Value>,
 ) -> Result<Option<Value>, Status> {
     let name = request.namespace(object);
-    if name.is_empty() || request.place.resource.is("", "namespaces") {
+    if name.is_empty() || request.scope.resource.is("", "namespaces") {
         return Ok(None);
     }
-    let known = request.api.hub.kind("namespaces")?.get(name);
+    let known = request.api.watch_cache.kind("namespaces")?.get(name);
     let mut namespace = match known {
         Some(entry) => entry.decode()?,
-        None => request.new_namespace(name).await?,
+        None => request.read_namespace(name).await?,
     };
     if let Some(metadata) = namespace["metadata"].as_object_mut() {
         metadata.remove("managedFields");

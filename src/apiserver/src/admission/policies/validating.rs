@@ -1,55 +1,56 @@
-//! Policies that judge: what their expressions say of a request, and what that means for it.
+//! Evaluates ValidatingAdmissionPolicies and applies the binding's validation actions.
 
 use expressions::{Budget, Error, limits};
 use objects::status::{Reason, Status};
 use serde_json::{Value, json};
 
 use super::{
-    known::{Binding, Check, Policy},
-    variables::Variables,
+    policy_cache::{CompiledPolicy, CompiledValidation, PolicyBinding},
+    variables::PolicyVariables,
 };
-use crate::admission::{facts::Facts, request::Request};
+use crate::admission::{cel_variables::RequestVariables, request::AdmissionRequest};
 
-/// Longest message that an expression may make, and longest value for the audit log.
-const MESSAGE: usize = 5 * 1024;
-const ANNOTATION: usize = 10 * 1024;
-const SPENT: &str = "validation failed due to running out of cost budget, no further validation rules will be run";
+/// Maximum length of a message that an expression produces.
+const MAX_MESSAGE_BYTES: usize = 5 * 1024;
+const MAX_ANNOTATION_BYTES: usize = 10 * 1024;
+const BUDGET_EXHAUSTED_MESSAGE: &str =
+    "validation failed due to running out of cost budget, no further validation rules will be run";
 
-/// Why a policy says no.
-pub(super) struct Denial {
-    /// Place of the expression in the policy.
+/// A failed validation.
+pub(super) struct FailedValidation {
+    /// The index of the expression in the policy.
     index: usize,
     message: String,
     reason: String,
 }
 
-/// What one evaluation has come to.
+/// The result of one evaluation.
 #[derive(Default)]
-pub(super) struct Verdict {
-    denials: Vec<Denial>,
-    /// Audit annotations that failed: these refuse whatever the binding's actions.
+pub(super) struct PolicyEvaluation {
+    denials: Vec<FailedValidation>,
+    /// Audit annotations that failed to evaluate. They deny the request regardless of the binding's actions.
     failures: Vec<String>,
 }
 
-impl Verdict {
-    /// The policy, or a part of it, could not be evaluated.
-    fn failed(&mut self, policy: &Policy, index: usize, message: String) {
+impl PolicyEvaluation {
+    /// Records that the policy, or part of it, could not be evaluated.
+    fn failed(&mut self, policy: &CompiledPolicy, index: usize, message: String) {
         if !policy.fails_open {
-            self.denials.push(Denial { index, message, reason: String::new() });
+            self.denials.push(FailedValidation { index, message, reason: String::new() });
         }
     }
 
-    /// Does what the binding wants done, and returns the first refusal.
+    /// Applies the binding's validation actions and returns the first denial.
     pub(super) fn apply(
         self,
-        request: &Request<'_>,
-        policy: &Policy,
-        binding: &Binding,
+        request: &AdmissionRequest<'_>,
+        policy: &CompiledPolicy,
+        binding: &PolicyBinding,
         warnings: &mut Vec<String>,
-    ) -> Option<Refusal> {
+    ) -> Option<PolicyDenial> {
         let mut refusal = None;
         for denial in self.denials {
-            let Denial { index, message, reason } = &denial;
+            let FailedValidation { index, message, reason } = &denial;
             if binding.actions.iter().any(|action| action == "Warn") {
                 let (policy, binding) = (&policy.name, &binding.name);
                 warnings.push(format!(
@@ -59,73 +60,84 @@ impl Verdict {
             if binding.actions.iter().any(|action| action == "Audit") {
                 let fact = json!([{"message": message, "policy": policy.name, "binding": binding.name,
                     "expressionIndex": index, "validationActions": binding.actions}]);
-                request.note("validation.policy.admission.k8s.io/validation_failure".to_owned(), || fact.to_string());
+                request
+                    .annotate("validation.policy.admission.k8s.io/validation_failure".to_owned(), || fact.to_string());
             }
             if binding.actions.iter().any(|action| action == "Deny") {
-                refusal = refusal.or_else(|| Some(Refusal::new(policy, Some(binding), message, reason)));
+                refusal = refusal.or_else(|| Some(PolicyDenial::new(policy, Some(binding), message, reason)));
             }
         }
-        let mut failures = self.failures.iter().map(|why| Refusal::new(policy, Some(binding), why, ""));
+        let mut failures = self.failures.iter().map(|why| PolicyDenial::new(policy, Some(binding), why, ""));
         refusal.or_else(|| failures.next())
     }
 }
 
-/// Judges a request by one policy, with one set of parameters.
-pub(super) fn evaluate(policy: &Policy, facts: Facts<'_>, notes: &mut Notes) -> Verdict {
-    let mut verdict = Verdict::default();
-    match policy.conditions.hold(&facts) {
+/// Evaluates one policy with one parameter object.
+pub(super) fn evaluate(
+    policy: &CompiledPolicy,
+    request_variables: RequestVariables<'_>,
+    annotations: &mut AuditAnnotations,
+) -> PolicyEvaluation {
+    let mut evaluation = PolicyEvaluation::default();
+    match policy.conditions.matches(&request_variables) {
         Ok(true) => {}
-        Ok(false) => return verdict,
+        Ok(false) => return evaluation,
         Err(why) => {
-            verdict.failed(policy, 0, why);
-            return verdict;
+            evaluation.failed(policy, 0, why);
+            return evaluation;
         }
     }
-    let variables = Variables::new(facts, &policy.variables);
+    let variables = PolicyVariables::new(request_variables, &policy.variables);
     let mut budget = Budget::new(limits::REQUEST);
     for (index, check) in policy.checks.iter().enumerate() {
-        match check.holds(&variables, &mut budget) {
+        match check.is_satisfied(&variables, &mut budget) {
             Ok(true) => {}
             Ok(false) => {
                 let message = check.message(&variables, &mut budget);
                 let reason = check.reason.clone();
-                verdict.denials.push(Denial { index, message, reason });
+                evaluation.denials.push(FailedValidation { index, message, reason });
             }
             Err(_) if budget.spent() > limits::REQUEST => {
-                verdict.failed(policy, index, SPENT.to_owned());
-                return verdict;
+                evaluation.failed(policy, index, BUDGET_EXHAUSTED_MESSAGE.to_owned());
+                return evaluation;
             }
-            Err(why) => verdict.failed(policy, index, why),
+            Err(why) => evaluation.failed(policy, index, why),
         }
     }
-    annotate(policy, &variables, notes, &mut verdict);
-    verdict
+    annotate(policy, &variables, annotations, &mut evaluation);
+    evaluation
 }
 
 fn failure(source: &str, error: &Error) -> String {
     format!("expression '{source}' resulted in error: {error}")
 }
 
-impl Check {
-    fn holds(&self, variables: &Variables<'_, '_>, budget: &mut Budget) -> Result<bool, String> {
+impl CompiledValidation {
+    fn is_satisfied(&self, variables: &PolicyVariables<'_, '_>, budget: &mut Budget) -> Result<bool, String> {
         let program = self.program.as_ref().map_err(|why| format!("compilation error: {why}"))?;
         let value = program.evaluate(variables, budget).map_err(|error| failure(program.source(), &error))?;
         Ok(value.as_bool() == Some(true))
     }
 
-    fn message(&self, variables: &Variables<'_, '_>, budget: &mut Budget) -> String {
-        let made = self.message_expression.as_ref().and_then(|program| program.evaluate(variables, budget).ok());
-        let made = made.as_ref().and_then(|made| made.as_str()).map(str::trim);
-        let made = made.filter(|made| !made.is_empty() && made.len() <= MESSAGE && !made.contains('\n'));
-        match made {
-            Some(made) => made.to_owned(),
+    fn message(&self, variables: &PolicyVariables<'_, '_>, budget: &mut Budget) -> String {
+        let computed = self.message_expression.as_ref().and_then(|program| program.evaluate(variables, budget).ok());
+        let computed = computed.as_ref().and_then(|computed| computed.as_str()).map(str::trim);
+        let computed = computed
+            .filter(|computed| !computed.is_empty() && computed.len() <= MAX_MESSAGE_BYTES && !computed.contains('\n'));
+        match computed {
+            Some(computed) => computed.to_owned(),
             None if !self.message.is_empty() => self.message.clone(),
             None => format!("failed expression: {}", self.source),
         }
     }
 }
 
-fn annotate(policy: &Policy, variables: &Variables<'_, '_>, notes: &mut Notes, verdict: &mut Verdict) {
+fn annotate(
+    policy: &CompiledPolicy,
+    variables: &PolicyVariables<'_, '_>,
+    annotations: &mut AuditAnnotations,
+    evaluation: &mut PolicyEvaluation,
+) {
     let mut budget = Budget::new(limits::REQUEST);
     for (key, program) in &policy.annotations {
         let value = match program {
@@ -133,20 +145,20 @@ fn annotate(policy: &Policy, variables: &Variables<'_, '_>, notes: &mut Notes, v
             Err(why) => Err(format!("compilation error: {why}")),
         };
         match value {
-            Ok(value) => notes.add(key, value.as_str().unwrap_or_default().trim()),
+            Ok(value) => annotations.add(key, value.as_str().unwrap_or_default().trim()),
             Err(_) if policy.fails_open => {}
-            Err(why) => verdict.failures.push(why),
+            Err(why) => evaluation.failures.push(why),
         }
     }
 }
 
-/// What a policy tells the audit log, by its bindings and parameters together.
+/// A policy's audit annotations, collected over all bindings and parameters.
 #[derive(Default)]
-pub(super) struct Notes(Vec<(String, Vec<String>)>);
+pub(super) struct AuditAnnotations(Vec<(String, Vec<String>)>);
 
-impl Notes {
+impl AuditAnnotations {
     fn add(&mut self, key: &str, value: &str) {
-        let mut end = value.len().min(ANNOTATION);
+        let mut end = value.len().min(MAX_ANNOTATION_BYTES);
         while !value.is_char_boundary(end) {
             end -= 1;
         }
@@ -161,51 +173,55 @@ impl Notes {
         }
     }
 
-    pub(super) fn publish(self, request: &Request<'_>, policy: &Policy) {
+    pub(super) fn publish(self, request: &AdmissionRequest<'_>, policy: &CompiledPolicy) {
         for (key, values) in self.0 {
-            request.note(format!("{}/{key}", policy.name), || values.join(", "));
+            request.annotate(format!("{}/{key}", policy.name), || values.join(", "));
         }
     }
 }
 
-/// A request is refused.
-pub(super) struct Refusal {
+/// A policy's denial of a request.
+pub(super) struct PolicyDenial {
     message: String,
     reason: String,
 }
 
-impl Refusal {
-    fn new(policy: &Policy, binding: Option<&Binding>, why: &str, reason: &str) -> Refusal {
+impl PolicyDenial {
+    fn new(policy: &CompiledPolicy, binding: Option<&PolicyBinding>, why: &str, reason: &str) -> PolicyDenial {
         let binding = binding.map(|binding| format!(" with binding '{}'", binding.name)).unwrap_or_default();
         let message = format!("ValidatingAdmissionPolicy '{}'{binding} denied request: {why}", policy.name);
-        Refusal { message, reason: reason.to_owned() }
+        PolicyDenial { message, reason: reason.to_owned() }
     }
 
-    /// The policy cannot be used at all.
-    pub(super) fn of_policy(policy: &Policy, why: &str) -> Option<Refusal> {
+    /// The denial for a misconfigured policy, unless it fails open.
+    pub(super) fn for_invalid_policy(policy: &CompiledPolicy, why: &str) -> Option<PolicyDenial> {
         let why = format!("failed to configure policy: {why}");
-        (!policy.fails_open).then(|| Refusal::new(policy, None, &why, ""))
+        (!policy.fails_open).then(|| PolicyDenial::new(policy, None, &why, ""))
     }
 
-    /// It cannot be used as the binding wants it.
-    pub(super) fn of_binding(policy: &Policy, binding: &Binding, why: &str) -> Option<Refusal> {
+    /// The denial for a misconfigured binding, unless the policy fails open.
+    pub(super) fn for_invalid_binding(
+        policy: &CompiledPolicy,
+        binding: &PolicyBinding,
+        why: &str,
+    ) -> Option<PolicyDenial> {
         let why = format!("failed to configure binding: {why}");
-        (!policy.fails_open).then(|| Refusal::new(policy, Some(binding), &why, ""))
+        (!policy.fails_open).then(|| PolicyDenial::new(policy, Some(binding), &why, ""))
     }
 
-    pub(super) fn status(&self, request: &Request<'_>, object: Option<&Value>) -> Status {
-        refused(request, request.name(object), &self.message, &self.reason)
+    pub(super) fn status(&self, request: &AdmissionRequest<'_>, object: Option<&Value>) -> Status {
+        denied_status(request, request.name(object), &self.message, &self.reason)
     }
 }
 
-/// The answer to a request that a policy refuses.
-pub(super) fn refused(request: &Request<'_>, name: &str, message: &str, reason: &str) -> Status {
+/// The error for a request that a policy denies.
+pub(super) fn denied_status(request: &AdmissionRequest<'_>, name: &str, message: &str, reason: &str) -> Status {
     let (code, reason) = match reason {
         "Unauthorized" => (401, Reason::Unauthorized),
         "Forbidden" => (403, Reason::Forbidden),
         "RequestEntityTooLarge" => (413, Reason::RequestEntityTooLarge),
         _ => (422, Reason::Invalid),
     };
-    let status = Status::forbidden(request.place.resource.qualified(), name, message);
+    let status = Status::forbidden(request.scope.resource.qualified(), name, message);
     status.with_reason(code, reason).with_cause("", message, "")
 }

@@ -1,23 +1,23 @@
-//! The variables that a policy defines: computed when they are first mentioned, once for each evaluation.
+//! A policy's own variables, which are computed lazily and at most once per evaluation.
 
 use std::{cell::RefCell, collections::HashMap};
 
 use expressions::{Budget, Error, Inputs, Value as Cel};
 use objects::status::quote;
 
-use super::known::Compiled;
-use crate::admission::facts::Facts;
+use super::policy_cache::Compiled;
+use crate::admission::cel_variables::RequestVariables;
 
-/// All that the expressions of a policy may mention.
-pub(super) struct Variables<'p, 'f> {
-    facts: Facts<'f>,
+/// All variables that a policy's expressions can refer to.
+pub(super) struct PolicyVariables<'p, 'f> {
+    request: RequestVariables<'f>,
     defined: &'p [(String, Compiled)],
-    known: RefCell<HashMap<String, Result<Cel<'f>, Error>>>,
+    computed: RefCell<HashMap<String, Result<Cel<'f>, Error>>>,
 }
 
-impl<'p, 'f> Variables<'p, 'f> {
-    pub(super) fn new(facts: Facts<'f>, defined: &'p [(String, Compiled)]) -> Variables<'p, 'f> {
-        Variables { facts, defined, known: RefCell::default() }
+impl<'p, 'f> PolicyVariables<'p, 'f> {
+    pub(super) fn new(request: RequestVariables<'f>, defined: &'p [(String, Compiled)]) -> PolicyVariables<'p, 'f> {
+        PolicyVariables { request, defined, computed: RefCell::default() }
     }
 
     fn compute(&self, name: &str, budget: &mut Budget) -> Result<Cel<'f>, Error> {
@@ -33,15 +33,15 @@ impl<'p, 'f> Variables<'p, 'f> {
     }
 }
 
-impl<'f> Inputs<'f> for Variables<'_, 'f> {
+impl<'f> Inputs<'f> for PolicyVariables<'_, 'f> {
     fn value(&self, name: &str, budget: &mut Budget) -> Result<Cel<'f>, Error> {
-        let Some(name) = name.strip_prefix("variables.") else { return self.facts.value(name, budget) };
-        let known = self.known.borrow().get(name).cloned();
+        let Some(name) = name.strip_prefix("variables.") else { return self.request.value(name, budget) };
+        let known = self.computed.borrow().get(name).cloned();
         if let Some(known) = known {
             return known;
         }
         let value = self.compute(name, budget);
-        self.known.borrow_mut().insert(name.to_owned(), value.clone());
+        self.computed.borrow_mut().insert(name.to_owned(), value.clone());
         value
     }
 }

@@ -1,34 +1,34 @@
-//! The webhooks that are configured, made ready to be asked, in the order in which they are: by the name of their configuration,
-//! then as they stand in it.
+//! The configured admission webhooks, ready to call, in invocation order: by configuration name, then by position in
+//! the configuration.
 
 use std::{sync::Arc, time::Duration};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use objects::{policies::Scope, status::Status};
+use objects::{admission_cel::Scope, status::Status};
 use serde::Deserialize;
 
-use super::review::Version;
+use super::review::AdmissionVersion;
 use crate::{
     admission::{
-        conditions::{Condition, Conditions},
-        kept::Kept,
-        rules::{Interest, Rule, selector},
+        compiled_cache::CompiledCache,
+        match_conditions::{Condition, MatchConditions},
+        rules::{MatchCriteria, Rule, selector},
     },
-    plain::callout::{Callout, ClientConfig},
-    state::{State, way},
+    state::{ServerState, service_resolver},
+    support::webhook_client::{ClientConfig, WebhookClient},
 };
 
-const DEFAULT_SECONDS: u64 = 10;
+const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
 
 #[derive(Deserialize)]
 struct Configuration {
     #[serde(default)]
-    webhooks: Vec<Described>,
+    webhooks: Vec<WebhookSpec>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Described {
+struct WebhookSpec {
     name: String,
     client_config: ClientConfig,
     rules: Vec<Rule>,
@@ -43,84 +43,84 @@ struct Described {
     match_conditions: Vec<Condition>,
 }
 
-/// One webhook.
-pub(super) struct Hook {
+/// One admission webhook.
+pub(super) struct AdmissionWebhook {
     /// `mutating` or `validating`.
     pub(super) kind: &'static str,
     pub(super) name: String,
-    /// Name of its configuration.
+    /// The name of the webhook configuration object.
     pub(super) configuration: String,
-    pub(super) interest: Interest,
-    pub(super) conditions: Conditions,
-    /// Requests go on when it does not answer.
+    pub(super) criteria: MatchCriteria,
+    pub(super) conditions: MatchConditions,
+    /// Whether requests proceed when the call fails.
     pub(super) fails_open: bool,
-    /// Asked once more when others have changed the object behind it.
-    pub(super) again: bool,
-    pub(super) takes_dry_runs: bool,
-    pub(super) time: Duration,
-    /// None that is known here: then it cannot be asked.
-    pub(super) version: Option<Version>,
-    pub(super) callout: Result<Callout, String>,
+    /// Whether it is called again when a later plugin changes the object.
+    pub(super) reinvoke_if_needed: bool,
+    pub(super) supports_dry_run: bool,
+    pub(super) timeout: Duration,
+    /// `None` if the webhook accepts no supported version, so that it cannot be called.
+    pub(super) version: Option<AdmissionVersion>,
+    pub(super) client: Result<WebhookClient, String>,
 }
 
-impl Hook {
-    fn new(state: &State, kind: &'static str, configuration: &str, described: Described) -> Hook {
+impl AdmissionWebhook {
+    fn new(state: &ServerState, kind: &'static str, configuration: &str, spec: WebhookSpec) -> AdmissionWebhook {
         let is = |field: &Option<String>, value: &str| field.as_deref() == Some(value);
-        let fails_open = is(&described.failure_policy, "Ignore");
-        Hook {
+        let fails_open = is(&spec.failure_policy, "Ignore");
+        AdmissionWebhook {
             kind,
             configuration: configuration.to_owned(),
-            interest: Interest {
-                rules: described.rules,
+            criteria: MatchCriteria {
+                rules: spec.rules,
                 excluded: Vec::new(),
-                equivalent: !is(&described.match_policy, "Exact"),
-                namespaces: selector(described.namespace_selector.as_ref()),
-                objects: selector(described.object_selector.as_ref()),
+                equivalent: !is(&spec.match_policy, "Exact"),
+                namespaces: selector(spec.namespace_selector.as_ref()),
+                objects: selector(spec.object_selector.as_ref()),
             },
-            conditions: Conditions::new(described.match_conditions, fails_open, &Scope::new(false)),
+            conditions: MatchConditions::new(spec.match_conditions, fails_open, &Scope::new(false)),
             fails_open,
-            again: is(&described.reinvocation_policy, "IfNeeded"),
-            takes_dry_runs: matches!(described.side_effects.as_deref(), Some("None" | "NoneOnDryRun")),
-            time: Duration::from_secs(described.timeout_seconds.unwrap_or(DEFAULT_SECONDS).max(1)),
-            version: described.admission_review_versions.iter().find_map(|version| Version::of(version)),
-            callout: way::callout(state, &described.client_config),
-            name: described.name,
+            reinvoke_if_needed: is(&spec.reinvocation_policy, "IfNeeded"),
+            supports_dry_run: matches!(spec.side_effects.as_deref(), Some("None" | "NoneOnDryRun")),
+            timeout: Duration::from_secs(spec.timeout_seconds.unwrap_or(DEFAULT_TIMEOUT_SECONDS).max(1)),
+            version: spec.admission_review_versions.iter().find_map(|version| AdmissionVersion::parse(version)),
+            client: service_resolver::new_webhook_client(state, &spec.client_config),
+            name: spec.name,
         }
     }
 
-    /// For one that nobody answers for: perhaps because its own pods wait for it.
-    pub(super) fn way_out(&self) -> String {
-        let Hook { kind, configuration, .. } = self;
+    /// A hint for a webhook without ready endpoints, whose own pods may be blocked by it.
+    pub(super) fn deadlock_hint(&self) -> String {
+        let AdmissionWebhook { kind, configuration, .. } = self;
         format!(
-            " (no pod is ready to answer; if these wait for the webhook themselves, exclude their namespace by its \
+            " (the webhook has no ready endpoints; if it blocks its own pods, exclude their namespace with its \
              namespaceSelector, or remove it: kubectl delete {kind}webhookconfiguration {configuration})"
         )
     }
 }
 
-/// All webhooks of a kind, as of one moment.
-pub(super) type Hooks = Arc<[Arc<Hook>]>;
+/// A snapshot of all webhooks of one kind.
+pub(super) type Hooks = Arc<[Arc<AdmissionWebhook>]>;
 
-/// The configurations of one kind.
-pub(super) struct Registered {
+/// The cached webhooks of one kind.
+pub(super) struct WebhookCache {
     kind: &'static str,
-    hooks: Kept<Hook>,
+    hooks: CompiledCache<AdmissionWebhook>,
 }
 
-impl Registered {
-    pub(super) fn new(kind: &'static str, prefix: &'static str) -> Registered {
-        Registered { kind, hooks: Kept::new(prefix) }
+impl WebhookCache {
+    pub(super) fn new(kind: &'static str, prefix: &'static str) -> WebhookCache {
+        WebhookCache { kind, hooks: CompiledCache::new(prefix) }
     }
 
-    /// What is configured now.
-    pub(super) fn hooks(&self, state: &State) -> Result<Hooks, Status> {
-        self.hooks.made_by(state, |entry| match entry.typed::<Configuration>() {
+    /// The currently configured webhooks.
+    pub(super) fn hooks(&self, state: &ServerState) -> Result<Hooks, Status> {
+        self.hooks.get_with(state, |entry| match entry.typed::<Configuration>() {
             Ok(configuration) => {
                 let hooks = configuration.webhooks.into_iter();
-                hooks.map(|hook| Hook::new(state, self.kind, entry.name(), hook)).collect()
+                hooks.map(|hook| AdmissionWebhook::new(state, self.kind, entry.name(), hook)).collect()
             }
             Err(error) => {
-                tracing::error!(configuration = entry.name(), %error, "webhooks cannot be read, and are not asked");
+                tracing::error!(configuration = entry.name(), %error, "cannot decode webhook configuration; its webhooks are not called");
                 Vec::new()
             }
         })

@@ -1,5 +1,5 @@
-//! Discovery and OpenAPI where others serve groups too: this server's own documents with theirs added, spliced and not parsed.
-//! One who does not answer is listed all the same, as stale, and keeps nobody waiting for more than a few seconds.
+//! Merges the discovery and OpenAPI documents of extension API servers into this server's, by splicing instead of
+//! parsing. An unavailable backend is still listed, as stale, and delays clients by at most a few seconds.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -14,33 +14,37 @@ use serde::Deserialize;
 use serde_json::{Value, json, value::RawValue};
 
 use super::{
-    pass,
-    remote::{self, Listed, Remote},
+    proxy,
+    remote::{self, ApiServiceBackend, DiscoveredResources},
 };
 use crate::{
     handler::{
         discovery,
-        gate::Gate,
-        openapi::{self, Which},
+        filter_chain::ApiHandler,
+        openapi::{self, DocumentId},
     },
-    plain::body::Body,
-    verbs::{call::Call, respond},
+    support::body::Body,
+    verbs::{request_context::RequestContext, respond},
 };
 
-/// Answers `/api`, `/apis` and what lies below them without naming a resource.
-pub(crate) async fn discovery(gate: &Gate, call: &mut Call, path: &str) -> Result<Response<Body>, Status> {
-    let remotes = remote::all(&gate.aggregator, gate)?;
+/// Serves the discovery paths: `/api`, `/apis` and their groups and versions.
+pub(crate) async fn discovery(
+    handler: &ApiHandler,
+    call: &mut RequestContext,
+    path: &str,
+) -> Result<Response<Body>, Status> {
+    let remotes = remote::all(&handler.aggregator, handler)?;
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
     let of_group =
         |group: &str| remotes.iter().filter(|remote| remote.spec.group == group).cloned().collect::<Vec<_>>();
     match parts.as_slice() {
-        _ if remotes.is_empty() => discovery::dispatch(&gate.documents, call, path),
+        _ if remotes.is_empty() => discovery::dispatch(&handler.documents, call, path),
         ["apis"] => {
             let aggregated = discovery::aggregated_version(call.headers()).is_some();
-            let more = if aggregated { described(&remotes).await } else { listed(&remotes) };
+            let more = if aggregated { group_discovery_entries(&remotes).await } else { group_list_entries(&remotes) };
             let priorities = groups(&remotes).into_iter().map(|(_, versions)| remote::group_priority(&versions));
             let more: Vec<(i64, Value)> = priorities.zip(more).collect();
-            discovery::root_with(&gate.documents, call, &more)
+            discovery::root_with(&handler.documents, call, &more)
         }
         ["apis", group] if !of_group(group).is_empty() => {
             let mut document = group_of(group, &of_group(group));
@@ -52,16 +56,16 @@ pub(crate) async fn discovery(gate: &Gate, call: &mut Call, path: &str) -> Resul
             document["apiVersion"] = "v1".into();
             respond::value(call, 200, &document)
         }
-        ["apis", group, version] => match remote::find(&gate.aggregator, gate, &format!("{group}/{version}"))? {
-            Some(remote) => Box::pin(pass::pass_on_soon(call, &remote)).await,
-            None => discovery::dispatch(&gate.documents, call, path),
+        ["apis", group, version] => match remote::find(&handler.aggregator, handler, &format!("{group}/{version}"))? {
+            Some(remote) => Box::pin(proxy::forward_discovery(call, &remote)).await,
+            None => discovery::dispatch(&handler.documents, call, path),
         },
-        _ => discovery::dispatch(&gate.documents, call, path),
+        _ => discovery::dispatch(&handler.documents, call, path),
     }
 }
 
-/// Remotes by their group, in the order in which groups come first.
-fn groups(remotes: &[Arc<Remote>]) -> Vec<(&str, Vec<Arc<Remote>>)> {
+/// Groups the backends by API group, keeping their order.
+fn groups(remotes: &[Arc<ApiServiceBackend>]) -> Vec<(&str, Vec<Arc<ApiServiceBackend>>)> {
     let mut groups: Vec<(&str, Vec<_>)> = Vec::new();
     for remote in remotes {
         match groups.last_mut() {
@@ -72,25 +76,24 @@ fn groups(remotes: &[Arc<Remote>]) -> Vec<(&str, Vec<Arc<Remote>>)> {
     groups
 }
 
-/// An entry of an APIGroupList.
-fn group_of(group: &str, versions: &[Arc<Remote>]) -> Value {
-    let version =
-        |remote: &Arc<Remote>| json!({"groupVersion": remote.group_version(), "version": remote.spec.version});
+/// Builds an entry of an APIGroupList.
+fn group_of(group: &str, versions: &[Arc<ApiServiceBackend>]) -> Value {
+    let version = |remote: &Arc<ApiServiceBackend>| json!({"groupVersion": remote.group_version(), "version": remote.spec.version});
     let versions: Vec<Value> = versions.iter().map(version).collect();
     json!({"name": group, "preferredVersion": versions.first(), "versions": versions})
 }
 
-fn listed(remotes: &[Arc<Remote>]) -> Vec<Value> {
+fn group_list_entries(remotes: &[Arc<ApiServiceBackend>]) -> Vec<Value> {
     groups(remotes).iter().map(|(group, versions)| group_of(group, versions)).collect()
 }
 
-/// Entries of an APIGroupDiscoveryList.
-async fn described(remotes: &[Arc<Remote>]) -> Vec<Value> {
-    let mut asking = Vec::with_capacity(remotes.len());
+/// Builds the entries of an APIGroupDiscoveryList.
+async fn group_discovery_entries(remotes: &[Arc<ApiServiceBackend>]) -> Vec<Value> {
+    let mut pending = Vec::with_capacity(remotes.len());
     for remote in remotes {
-        asking.push(remote.listed());
+        pending.push(remote.listed());
     }
-    let lists = join_all(asking).await;
+    let lists = join_all(pending).await;
     let mut lists = lists.into_iter();
     let mut more = Vec::new();
     for (group, versions) in groups(remotes) {
@@ -104,13 +107,13 @@ async fn described(remotes: &[Arc<Remote>]) -> Vec<Value> {
     more
 }
 
-fn version_of(group: &str, version: &str, listed: &Listed) -> Value {
+fn version_of(group: &str, version: &str, listed: &DiscoveredResources) -> Value {
     let text = |of: &Value, name: &str| of[name].as_str().unwrap_or_default().to_owned();
     let kind = |of: &Value| {
-        let or = |own: String, usual: &str| if own.is_empty() { usual.to_owned() } else { own };
+        let or = |own: String, default: &str| if own.is_empty() { default.to_owned() } else { own };
         json!({"group": or(text(of, "group"), group), "version": or(text(of, "version"), version), "kind": text(of, "kind")})
     };
-    // Parts of a resource stand beside it in the list, and below it here.
+    // Subresources are separate entries in the legacy list, but nested in aggregated discovery.
     let mut parts: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for resource in &listed.resources {
         if let Some((of, part)) = text(resource, "name").split_once('/') {
@@ -142,12 +145,16 @@ fn version_of(group: &str, version: &str, listed: &Listed) -> Value {
     json!({"version": version, "resources": resources, "freshness": freshness})
 }
 
-/// Answers `/openapi/...`.
-pub(crate) async fn openapi(gate: &Gate, call: &mut Call, path: &str) -> Result<Response<Body>, Status> {
-    let remotes = remote::all(&gate.aggregator, gate)?;
+/// Serves `/openapi/...`.
+pub(crate) async fn openapi(
+    handler: &ApiHandler,
+    call: &mut RequestContext,
+    path: &str,
+) -> Result<Response<Body>, Status> {
+    let remotes = remote::all(&handler.aggregator, handler)?;
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
     match parts.as_slice() {
-        _ if remotes.is_empty() => openapi::dispatch(&gate.open_api, call, path).await,
+        _ if remotes.is_empty() => openapi::dispatch(&handler.open_api, call, path).await,
         ["openapi", "v3"] => {
             let more = remotes.iter().filter(|remote| remote.is_available).map(|remote| {
                 let path = format!("apis/{}", remote.group_version());
@@ -155,38 +162,41 @@ pub(crate) async fn openapi(gate: &Gate, call: &mut Call, path: &str) -> Result<
             });
             let more: Vec<String> = more.collect();
             let others = more.iter().cloned().map(Bytes::from).collect();
-            openapi::merged(&gate.open_api, call, Which::Index, others, move |own, _| spliced(own, b"}}", &more)).await
+            openapi::merged(&handler.open_api, call, DocumentId::Index, others, move |own, _| {
+                spliced(own, b"}}", &more)
+            })
+            .await
         }
         ["openapi", "v3", "apis", group, version] => {
-            match remote::find(&gate.aggregator, gate, &format!("{group}/{version}"))? {
-                Some(remote) => Box::pin(pass::pass_on_soon(call, &remote)).await,
-                None => openapi::dispatch(&gate.open_api, call, path).await,
+            match remote::find(&handler.aggregator, handler, &format!("{group}/{version}"))? {
+                Some(remote) => Box::pin(proxy::forward_discovery(call, &remote)).await,
+                None => openapi::dispatch(&handler.open_api, call, path).await,
             }
         }
         ["openapi", "v2"] if !openapi::wants_protobuf(call) => {
-            let mut asking = Vec::new();
+            let mut pending = Vec::new();
             for remote in remotes.iter().filter(|remote| remote.is_available) {
-                asking.push(remote.get("/openapi/v2"));
+                pending.push(remote.get("/openapi/v2"));
             }
             let prefixes: Vec<String> =
                 remotes.iter().map(|remote| format!("/apis/{}/", remote.group_version())).collect();
-            // No document, but what is taken of them depends on it.
+            // The prefixes are not a document, but the merged result depends on them.
             let mut others = vec![Bytes::from(prefixes.join(" "))];
-            others.extend(join_all(asking).await.into_iter().flatten());
+            others.extend(join_all(pending).await.into_iter().flatten());
             let merge = move |own: &[u8], others: &[Bytes]| swagger(own, &others[1..], &prefixes);
-            openapi::merged(&gate.open_api, call, Which::V2, others, merge).await
+            openapi::merged(&handler.open_api, call, DocumentId::V2, others, merge).await
         }
-        _ => openapi::dispatch(&gate.open_api, call, path).await,
+        _ => openapi::dispatch(&handler.open_api, call, path).await,
     }
 }
 
-/// A JSON text that ends with `end`, with more members before that. It has some already.
+/// Inserts members before the suffix `end` of a JSON text, which must already have members there.
 fn spliced(own: &[u8], end: &[u8], more: &[String]) -> Vec<u8> {
     let Some(begin) = own.strip_suffix(end).filter(|_| !more.is_empty()) else { return own.to_vec() };
     [begin, b",", more.join(",").as_bytes(), end].concat()
 }
 
-/// A Swagger document with the paths of others, and those of their definitions that it lacks.
+/// Adds the backends' paths and missing definitions to a Swagger document.
 fn swagger(own: &[u8], others: &[Bytes], prefixes: &[String]) -> Vec<u8> {
     #[derive(Deserialize)]
     struct Document<'d> {
@@ -195,8 +205,8 @@ fn swagger(own: &[u8], others: &[Bytes], prefixes: &[String]) -> Vec<u8> {
         #[serde(borrow, default)]
         definitions: BTreeMap<String, &'d RawValue>,
     }
-    const BETWEEN: &[u8] = b"},\"definitions\":{";
-    let at = own.windows(BETWEEN.len()).position(|window| window == BETWEEN);
+    const DEFINITIONS_SEPARATOR: &[u8] = b"},\"definitions\":{";
+    let at = own.windows(DEFINITIONS_SEPARATOR.len()).position(|window| window == DEFINITIONS_SEPARATOR);
     let (Some(at), Ok(ours)) = (at, serde_json::from_slice::<Document<'_>>(own)) else { return own.to_vec() };
     let (head, tail) = own.split_at(at);
     let (mut paths, mut definitions) = (Vec::new(), Vec::new());
@@ -221,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_of_others_are_added_and_ours_stay() {
+    fn merges_backend_documents_and_keeps_local_ones() {
         let own = br##"{"swagger":"2.0","paths":{"/api/":{}},"definitions":{"a.Meta":{"x":1}}}"##;
         let other =
             br##"{"paths":{"/apis/m/v1/pods":{"get":{}},"/version":{}},"definitions":{"a.Meta":{"x":2},"m.Pod":{}}}"##;
@@ -233,12 +243,12 @@ mod tests {
     }
 
     #[test]
-    fn parts_stand_below_their_resource_in_aggregated_discovery() {
+    fn nests_subresources_in_aggregated_discovery() {
         let resources = json!([
             {"name": "flunders", "singularName": "flunder", "namespaced": true, "kind": "Flunder", "verbs": ["get"]},
             {"name": "flunders/status", "kind": "Flunder", "verbs": ["update"]},
         ]);
-        let listed = Listed { resources: resources.as_array().unwrap().clone(), is_current: false };
+        let listed = DiscoveredResources { resources: resources.as_array().unwrap().clone(), is_current: false };
         let version = version_of("wardle.example.com", "v1", &listed);
         assert_eq!((&version["freshness"], version["resources"].as_array().unwrap().len()), (&json!("Stale"), 1));
         let resource = &version["resources"][0];

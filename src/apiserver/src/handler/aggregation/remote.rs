@@ -1,4 +1,4 @@
-//! One version of a group that somebody else serves, as its APIService describes it, and the ways there.
+//! The backend of an aggregated APIService, and connections to it.
 
 use std::{
     io,
@@ -17,42 +17,42 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 
-use super::{Aggregator, names};
+use super::{Aggregator, identity_headers};
 use crate::{
     access::authn::{User, user::MASTERS},
-    plain::{
-        callout,
+    persistence::cache::CacheEntry,
+    state::{ServerState, service_resolver::ServiceResolver},
+    support::{
         dial::NodeStream,
         outbound::{
-            Bounds, Outbound, chain,
-            tls::{self, Trust},
+            CallLimits, OutboundClient, error_chain,
+            tls::{self, TrustRoots},
         },
+        webhook_client,
     },
-    state::{State, way::Way},
-    stored::cache::Entry,
 };
 
 pub(crate) const PREFIX: &str = "apiregistration.k8s.io/apiservices";
-/// For questions that this server asks for itself, as upstream.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Largest list of resources, or OpenAPI document.
-const LARGEST: usize = 16 << 20;
-/// How long a list of resources is taken for what the other serves.
-const FRESH: Duration = Duration::from_secs(60);
-/// How long nobody waits for one that has just not answered.
-const RETRY: Duration = Duration::from_secs(10);
+/// The timeout for this server's own requests; the same as upstream's.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a resource list or OpenAPI document.
+const MAX_DOCUMENT_BYTES: usize = 16 << 20;
+/// How long a backend's resource list is cached.
+const DISCOVERY_TTL: Duration = Duration::from_secs(60);
+/// How long a backend is skipped after it failed to respond.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
-struct Described {
-    spec: Spec,
+struct StoredApiService {
+    spec: BackendSpec,
     #[serde(default)]
-    status: Stated,
+    status: BackendStatus,
 }
 
-/// Whom an APIService names.
+/// The spec of an APIService.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Spec {
+pub(crate) struct BackendSpec {
     pub(crate) group: String,
     pub(crate) version: String,
     pub(crate) service: Option<Service>,
@@ -79,7 +79,7 @@ impl Service {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Stated {
+struct BackendStatus {
     conditions: Vec<Condition>,
 }
 
@@ -91,57 +91,67 @@ struct Condition {
     status: String,
 }
 
-/// What the other said last that it serves.
+/// The backend's last known resource list.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Listed {
-    /// `resources` of its APIResourceList.
+pub(super) struct DiscoveredResources {
+    /// The `resources` of the backend's APIResourceList.
     pub(super) resources: Vec<Value>,
     pub(super) is_current: bool,
 }
 
-/// See the module.
-pub(crate) struct Remote {
-    pub(crate) spec: Spec,
+/// An extension API server that serves one group version.
+pub(crate) struct ApiServiceBackend {
+    pub(crate) spec: BackendSpec,
     pub(crate) service: Service,
-    /// Whether the last check found it answering.
+    /// Whether the last availability check succeeded.
     pub(crate) is_available: bool,
-    way: Arc<Way>,
+    resolver: Arc<ServiceResolver>,
     tls: Result<Tls, String>,
-    listed: Arc<Mutex<Option<(Instant, Listed)>>>,
+    listed: Arc<Mutex<Option<(Instant, DiscoveredResources)>>>,
 }
 
 struct Tls {
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
-    /// For this server's own questions.
-    outbound: Outbound,
+    /// The client for this server's own requests.
+    outbound: OutboundClient,
 }
 
-impl Remote {
-    /// That of an APIService; `None` where this server answers itself.
-    fn of(aggregator: &Aggregator, state: &State, entry: &Entry, before: Option<&Remote>) -> Option<Remote> {
-        let described: Described = match entry.typed() {
-            Ok(described) => described,
+impl ApiServiceBackend {
+    /// The backend of an APIService; `None` for a local one.
+    fn from_entry(
+        aggregator: &Aggregator,
+        state: &ServerState,
+        entry: &CacheEntry,
+        before: Option<&ApiServiceBackend>,
+    ) -> Option<ApiServiceBackend> {
+        let stored: StoredApiService = match entry.typed() {
+            Ok(stored) => stored,
             Err(error) => {
-                tracing::error!(service = entry.name(), %error, "an APIService cannot be read");
+                tracing::error!(service = entry.name(), %error, "cannot decode APIService; ignoring it");
                 return None;
             }
         };
-        let spec = described.spec;
+        let spec = stored.spec;
         let service = spec.service.clone()?;
-        let way = Way::new(&state.hub, &state.dialer, (&service.namespace, &service.name), service.port());
-        let mut conditions = described.status.conditions.iter();
-        Some(Remote {
+        let resolver = ServiceResolver::new(
+            &state.watch_cache,
+            &state.dialer,
+            (&service.namespace, &service.name),
+            service.port(),
+        );
+        let mut conditions = stored.status.conditions.iter();
+        Some(ApiServiceBackend {
             is_available: conditions.any(|condition| condition.kind == "Available" && condition.status == "True"),
-            tls: tls_of(aggregator, state, &spec, &way),
-            way: Arc::new(way),
+            tls: tls_of(aggregator, state, &spec, &resolver),
+            resolver: Arc::new(resolver),
             listed: before.map(|before| before.listed.clone()).unwrap_or_default(),
             service,
             spec,
         })
     }
 
-    /// That of its APIService.
+    /// The name of its APIService.
     pub(crate) fn name(&self) -> String {
         format!("{}.{}", self.spec.version, self.spec.group)
     }
@@ -151,34 +161,37 @@ impl Remote {
     }
 
     pub(super) fn host(&self) -> String {
-        self.way.host()
+        self.resolver.host()
     }
 
-    /// A line to it, on which this server has shown who it is.
+    /// Opens a TLS connection with the front-proxy certificate.
     pub(super) async fn open(&self) -> io::Result<Box<dyn NodeStream>> {
         let tls = self.tls.as_ref().map_err(|why| io::Error::other(why.clone()))?;
         let opening = async {
-            let line = self.way.clone().open().await?;
-            TlsConnector::from(tls.config.clone()).connect(tls.name.clone(), line).await
+            let stream = self.resolver.clone().open().await?;
+            TlsConnector::from(tls.config.clone()).connect(tls.name.clone(), stream).await
         };
-        let opened = tokio::time::timeout(PATIENCE, opening).await;
+        let opened = tokio::time::timeout(REQUEST_TIMEOUT, opening).await;
         Ok(Box::new(opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?))
     }
 
-    /// A document of it, as this server itself asks for it.
+    /// Fetches a document as this server's own user.
     ///
     /// # Errors
-    /// Why there is none, for people.
+    /// A human-readable reason.
     pub(crate) async fn get(&self, path: &str) -> Result<Bytes, String> {
         let tls = self.tls.as_ref().map_err(Clone::clone)?;
         let url = format!("https://{}:{}{path}", self.host(), self.service.port());
         let mut request = Request::get(&url).body(Full::default()).map_err(|error| error.to_string())?;
         request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
-        let asking = User::new("system:kube-aggregator", [MASTERS]);
-        names::introduce(request.headers_mut(), &asking).map_err(|status| status.to_string())?;
-        let answer = tls.outbound.send(request, Bounds { time: PATIENCE, size: LARGEST }).await;
+        let requester = User::new("system:kube-aggregator", [MASTERS]);
+        identity_headers::set_user(request.headers_mut(), &requester).map_err(|status| status.to_string())?;
+        let answer = tls
+            .outbound
+            .send(request, CallLimits { timeout: REQUEST_TIMEOUT, max_response_bytes: MAX_DOCUMENT_BYTES })
+            .await;
         let answer = answer.map_err(|error| {
-            format!("failing or missing response from {url}: Get \"{url}\": {}", callout::reason(&error))
+            format!("failing or missing response from {url}: Get \"{url}\": {}", webhook_client::reason(&error))
         })?;
         if !answer.status().is_success() {
             let status = answer.status().as_u16();
@@ -187,27 +200,27 @@ impl Remote {
         Ok(answer.into_body())
     }
 
-    /// What it serves: asked now and then, and not at all while it does not answer.
-    pub(super) async fn listed(&self) -> Listed {
+    /// The backend's resources. They are cached, and not fetched while the backend is unavailable.
+    pub(super) async fn listed(&self) -> DiscoveredResources {
         let known = self.listed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some((at, listed)) = &known
-            && at.elapsed() < if listed.is_current { FRESH } else { RETRY }
+            && at.elapsed() < if listed.is_current { DISCOVERY_TTL } else { RETRY_DELAY }
         {
-            return Listed { is_current: listed.is_current && self.is_available, ..listed.clone() };
+            return DiscoveredResources { is_current: listed.is_current && self.is_available, ..listed.clone() };
         }
         let before = known.map(|(_, listed)| listed).unwrap_or_default();
         if !self.is_available {
-            return Listed { is_current: false, ..before };
+            return DiscoveredResources { is_current: false, ..before };
         }
         let listed = match self.get(&format!("/apis/{}", self.group_version())).await {
-            Ok(document) => Listed { resources: resources(&document), is_current: true },
+            Ok(document) => DiscoveredResources { resources: resources(&document), is_current: true },
             Err(error) => {
                 tracing::debug!(
                     group_version = self.group_version(),
                     error,
-                    "the resources of another server are unknown"
+                    "cannot fetch the resource list of the extension API server"
                 );
-                Listed { is_current: false, ..before }
+                DiscoveredResources { is_current: false, ..before }
             }
         };
         *self.listed.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), listed.clone()));
@@ -224,62 +237,77 @@ fn resources(document: &[u8]) -> Vec<Value> {
     serde_json::from_slice(document).map_or_else(|_| Vec::new(), |list: List| list.resources)
 }
 
-fn tls_of(aggregator: &Aggregator, state: &State, spec: &Spec, way: &Way) -> Result<Tls, String> {
-    let _home = state.home.enter();
-    let trust = if spec.insecure { Trust::Anybody } else { callout::trust(spec.ca_bundle.as_ref())? };
+fn tls_of(
+    aggregator: &Aggregator,
+    state: &ServerState,
+    spec: &BackendSpec,
+    resolver: &ServiceResolver,
+) -> Result<Tls, String> {
+    let _home = state.runtime.enter();
+    let trust = if spec.insecure { TrustRoots::Insecure } else { webhook_client::trust(spec.ca_bundle.as_ref())? };
     let identity = aggregator.identity.load_full();
-    let config = tls::config(&trust, identity.as_deref()).map_err(|error| chain(&error))?;
-    let name = ServerName::try_from(way.host()).map_err(|error| error.to_string())?;
-    let outbound = Outbound::to_service(&trust, identity.as_deref(), name.clone(), way.clone().opener());
-    Ok(Tls { config: Arc::new(config), name, outbound: outbound.map_err(|error| chain(&error))? })
+    let config = tls::config(&trust, identity.as_deref()).map_err(|error| error_chain(&error))?;
+    let name = ServerName::try_from(resolver.host()).map_err(|error| error.to_string())?;
+    let outbound = OutboundClient::to_service(&trust, identity.as_deref(), name.clone(), resolver.clone().opener());
+    Ok(Tls { config: Arc::new(config), name, outbound: outbound.map_err(|error| error_chain(&error))? })
 }
 
-/// What is made of an APIService, once for each of its states.
-fn known(aggregator: &Aggregator, state: &State, entry: &Arc<Entry>) -> Option<Arc<Remote>> {
-    let mut known = aggregator.known.lock().unwrap_or_else(PoisonError::into_inner);
+/// The backend of an APIService, rebuilt only when the object changes.
+fn cached_backend(
+    aggregator: &Aggregator,
+    state: &ServerState,
+    entry: &Arc<CacheEntry>,
+) -> Option<Arc<ApiServiceBackend>> {
+    let mut known = aggregator.backends.lock().unwrap_or_else(PoisonError::into_inner);
     let before = known.get(&entry.key);
     if let Some((_, remote)) = before.filter(|(known, _)| Arc::ptr_eq(known, entry)) {
         return remote.clone();
     }
-    let remote = Remote::of(aggregator, state, entry, before.and_then(|(_, remote)| remote.as_deref())).map(Arc::new);
+    let remote =
+        ApiServiceBackend::from_entry(aggregator, state, entry, before.and_then(|(_, remote)| remote.as_deref()))
+            .map(Arc::new);
     known.insert(entry.key.clone(), (entry.clone(), remote.clone()));
     remote
 }
 
-/// Drops what was made of APIServices that are gone, where more are known than `there`.
-fn forget(aggregator: &Aggregator, state: &State, there: usize) {
-    let mut known = aggregator.known.lock().unwrap_or_else(PoisonError::into_inner);
-    if known.len() > there
-        && let Ok(cache) = state.hub.kind(PREFIX)
+/// Evicts deleted APIServices if the cache has more than `existing` entries.
+fn evict_deleted(aggregator: &Aggregator, state: &ServerState, existing: usize) {
+    let mut known = aggregator.backends.lock().unwrap_or_else(PoisonError::into_inner);
+    if known.len() > existing
+        && let Ok(cache) = state.watch_cache.kind(PREFIX)
     {
         known.retain(|key, _| cache.get(key).is_some());
     }
 }
 
-/// Who else serves a version of a group, if this server does not.
-pub(crate) fn find(aggregator: &Aggregator, state: &State, group_version: &str) -> Result<Option<Arc<Remote>>, Status> {
+/// The backend of a group version that this server does not serve itself.
+pub(crate) fn find(
+    aggregator: &Aggregator,
+    state: &ServerState,
+    group_version: &str,
+) -> Result<Option<Arc<ApiServiceBackend>>, Status> {
     let Some((group, version)) = group_version.split_once('/') else { return Ok(None) };
     if state.registry.load().serves(group_version) {
         return Ok(None);
     }
-    let entry = state.hub.kind(PREFIX)?.get(&format!("{version}.{group}"));
-    Ok(entry.and_then(|entry| known(aggregator, state, &entry)))
+    let entry = state.watch_cache.kind(PREFIX)?.get(&format!("{version}.{group}"));
+    Ok(entry.and_then(|entry| cached_backend(aggregator, state, &entry)))
 }
 
-/// How early a group stands, by what is said of its versions.
-pub(super) fn group_priority<'r>(versions: impl IntoIterator<Item = &'r Arc<Remote>>) -> i64 {
+/// A group's priority: the highest of its versions.
+pub(super) fn group_priority<'r>(versions: impl IntoIterator<Item = &'r Arc<ApiServiceBackend>>) -> i64 {
     versions.into_iter().map(|remote| remote.spec.group_priority_minimum).max().unwrap_or(0)
 }
 
-/// All that others serve: groups by their priority, then by name, each with its best version first.
-pub(crate) fn all(aggregator: &Aggregator, state: &State) -> Result<Vec<Arc<Remote>>, Status> {
-    let entries = state.hub.kind(PREFIX)?.list("", |entry| !entry.lost).entries;
-    forget(aggregator, state, entries.len());
+/// All backends, sorted by group priority and name, with each group's preferred version first.
+pub(crate) fn all(aggregator: &Aggregator, state: &ServerState) -> Result<Vec<Arc<ApiServiceBackend>>, Status> {
+    let entries = state.watch_cache.kind(PREFIX)?.list("", |entry| !entry.undecryptable).entries;
+    evict_deleted(aggregator, state, entries.len());
     let table = state.registry.load();
-    let mut all: Vec<_> = entries.iter().filter_map(|entry| known(aggregator, state, entry)).collect();
+    let mut all: Vec<_> = entries.iter().filter_map(|entry| cached_backend(aggregator, state, entry)).collect();
     all.retain(|remote| !table.serves(&remote.group_version()));
     let priority = |group: &str| group_priority(all.iter().filter(|remote| remote.spec.group == group));
-    let mut sorted: Vec<(i64, Arc<Remote>)> =
+    let mut sorted: Vec<(i64, Arc<ApiServiceBackend>)> =
         all.iter().map(|remote| (-priority(&remote.spec.group), remote.clone())).collect();
     sorted.sort_by(|(a_first, a), (b_first, b)| {
         let by_group = a_first.cmp(b_first).then_with(|| a.spec.group.cmp(&b.spec.group));

@@ -1,15 +1,15 @@
-//! How objects of one kind become families of samples. A family's samples must stand together, so each has a text of its own
-//! while the objects are gone through once.
+//! Renders the objects of one kind as metric families. A family's samples must be contiguous, so each family has its
+//! own buffer and the objects are visited once.
 
 use std::sync::Arc;
 
 use exposition::Exposition;
 use serde::de::DeserializeOwned;
 
-use crate::stored::cache::Entry;
+use crate::persistence::cache::CacheEntry;
 
-/// What is shown of a kind.
-pub(super) struct Shown<T: 'static> {
+/// The metrics of one kind.
+pub(super) struct KindMetrics<T: 'static> {
     /// Labels that every sample of an object has.
     pub(super) labels: fn(&T, &mut Labels<'_>),
     pub(super) families: &'static [Family<T>],
@@ -44,12 +44,12 @@ impl Labels<'_> {
 pub(super) struct Samples<'t> {
     text: &'t mut String,
     name: &'static str,
-    /// Of the object.
+    /// The object's labels.
     labels: &'t str,
 }
 
 impl Samples<'_> {
-    /// One sample with labels of its own.
+    /// Writes a sample with additional labels.
     pub(super) fn put(&mut self, labels: &[(&str, &str)], value: f64) {
         let mut all = self.labels.to_owned();
         let mut own = Labels(&mut all);
@@ -57,14 +57,14 @@ impl Samples<'_> {
         self.text.encoded_sample(self.name, &all, value);
     }
 
-    /// The object's only sample, where there is a value.
+    /// Writes the object's only sample, if there is a value.
     pub(super) fn value(&mut self, value: Option<f64>) {
         if let Some(value) = value {
             self.put(&[], value);
         }
     }
 
-    /// One sample for each state there may be: 1 for the present one, 0 for the others.
+    /// Writes one sample per possible state: 1 for the current state, 0 for the others.
     pub(super) fn one_of(&mut self, label: &str, states: &[&str], present: &str) {
         for state in states {
             self.put(&[(label, state)], f64::from(u8::from(*state == present)));
@@ -72,27 +72,27 @@ impl Samples<'_> {
     }
 }
 
-/// The text of a kind. Objects that cannot be read are left out, and families without samples.
-pub(super) fn render<T: DeserializeOwned>(entries: &[Arc<Entry>], shown: &Shown<T>) -> String {
-    let mut texts = vec![String::new(); shown.families.len()];
+/// Renders a kind. Undecodable objects and empty families are omitted.
+pub(super) fn render<T: DeserializeOwned>(entries: &[Arc<CacheEntry>], metrics: &KindMetrics<T>) -> String {
+    let mut texts = vec![String::new(); metrics.families.len()];
     let mut labels = String::new();
     for entry in entries {
         let object: T = match serde_json::from_slice(&entry.value) {
             Ok(object) => object,
             Err(error) => {
-                tracing::debug!(key = %entry.key, %error, "an object has no place among the metrics");
+                tracing::debug!(key = %entry.key, %error, "cannot decode object; omitting it from the state metrics");
                 continue;
             }
         };
         labels.clear();
-        (shown.labels)(&object, &mut Labels(&mut labels));
-        for (family, text) in shown.families.iter().zip(&mut texts) {
+        (metrics.labels)(&object, &mut Labels(&mut labels));
+        for (family, text) in metrics.families.iter().zip(&mut texts) {
             (family.write)(&object, &mut Samples { text, name: family.name, labels: &labels });
         }
     }
     let mut all = String::with_capacity(texts.iter().map(|text| text.len() + 200).sum());
     for (Family { name, kind, help, .. }, text) in
-        shown.families.iter().zip(&texts).filter(|(_, text)| !text.is_empty())
+        metrics.families.iter().zip(&texts).filter(|(_, text)| !text.is_empty())
     {
         all.family(name, kind, help);
         all.push_str(text);

@@ -1,9 +1,9 @@
-//! Nodes, namespaces and services.
+//! State metrics of Nodes, Namespaces and Services.
 
 use serde::Deserialize;
 
 use super::{
-    families::{Shown, gauge},
+    families::{KindMetrics, gauge},
     values::{Amounts, Condition, Meta, amounts, conditions, flag},
 };
 
@@ -74,7 +74,7 @@ struct NodeInfo {
 
 const ROLE: &str = "node-role.kubernetes.io/";
 
-pub(super) const NODES: &Shown<Node> = &Shown {
+pub(super) const NODES: &KindMetrics<Node> = &KindMetrics {
     labels: |node, labels| node.metadata.meta.labels("node", labels),
     families: &[
         gauge("kube_node_info", "Information about a cluster node.", |node, s| {
@@ -134,7 +134,7 @@ struct Phase {
     phase: String,
 }
 
-pub(super) const NAMESPACES: &Shown<Namespace> = &Shown {
+pub(super) const NAMESPACES: &KindMetrics<Namespace> = &KindMetrics {
     labels: |namespace, labels| namespace.metadata.labels("namespace", labels),
     families: &[
         gauge("kube_namespace_created", "Unix creation timestamp", |namespace, s| {
@@ -165,7 +165,7 @@ struct ServiceSpec {
     kind: String,
 }
 
-pub(super) const SERVICES: &Shown<Service> = &Shown {
+pub(super) const SERVICES: &KindMetrics<Service> = &KindMetrics {
     labels: |service, labels| service.metadata.labels("service", labels),
     families: &[
         gauge("kube_service_info", "Information about service.", |service, s| {

@@ -1,10 +1,10 @@
-//! Pods and their containers.
+//! State metrics of pods and their containers.
 
 use jiff::Timestamp;
 use serde::Deserialize;
 
 use super::{
-    families::{Samples, Shown, counter, gauge},
+    families::{KindMetrics, Samples, counter, gauge},
     values::{Amounts, Condition, Meta, amounts, flag, seconds},
 };
 
@@ -89,14 +89,14 @@ struct ContainerStatus {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct State {
-    waiting: Option<Why>,
-    running: Option<Why>,
-    terminated: Option<Why>,
+    waiting: Option<StateDetails>,
+    running: Option<StateDetails>,
+    terminated: Option<StateDetails>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Why {
+struct StateDetails {
     reason: String,
     exit_code: f64,
     started_at: Option<Timestamp>,
@@ -109,7 +109,7 @@ fn condition<'p>(pod: &'p Pod, kind: &str) -> Option<&'p Condition> {
     pod.status.conditions.iter().find(|condition| condition.kind == kind)
 }
 
-/// Whether a condition is true, false or unknown, in a label of that name.
+/// Writes a condition's status (true, false or unknown) in the label `condition`.
 fn state_of(pod: &Pod, kind: &str, samples: &mut Samples<'_>) {
     if let Some(condition) = condition(pod, kind) {
         samples.one_of("condition", &["true", "false", "unknown"], &condition.status.to_ascii_lowercase());
@@ -124,8 +124,8 @@ fn each(statuses: &[ContainerStatus], samples: &mut Samples<'_>, value: impl Fn(
     }
 }
 
-/// A sample for each container that is, or was, in a state with a reason.
-fn reasons(pod: &Pod, samples: &mut Samples<'_>, why: impl Fn(&ContainerStatus) -> Option<&Why>) {
+/// Writes a sample for each container whose current or last state has a reason.
+fn reasons(pod: &Pod, samples: &mut Samples<'_>, why: impl Fn(&ContainerStatus) -> Option<&StateDetails>) {
     for status in &pod.status.container_statuses {
         if let Some(why) = why(status).filter(|why| !why.reason.is_empty()) {
             samples.put(&[("container", &status.name), ("reason", &why.reason)], 1.0);
@@ -142,10 +142,10 @@ fn resources(pod: &Pod, containers: &[Container], samples: &mut Samples<'_>, of:
 
 fn images(statuses: &[ContainerStatus], containers: &[Container], samples: &mut Samples<'_>) {
     for status in statuses {
-        let asked = containers.iter().find(|container| container.name == status.name);
+        let declared = containers.iter().find(|container| container.name == status.name);
         let labels = [
             ("container", status.name.as_str()),
-            ("image_spec", asked.map_or("", |container| container.image.as_str())),
+            ("image_spec", declared.map_or("", |container| container.image.as_str())),
             ("image", &status.image),
             ("image_id", &status.image_id),
             ("container_id", &status.container_id),
@@ -154,7 +154,7 @@ fn images(statuses: &[ContainerStatus], containers: &[Container], samples: &mut 
     }
 }
 
-pub(super) const PODS: &Shown<Pod> = &Shown {
+pub(super) const PODS: &KindMetrics<Pod> = &KindMetrics {
     labels: |pod, labels| {
         pod.metadata.labels("pod", labels);
         labels.put("uid", &pod.metadata.uid);

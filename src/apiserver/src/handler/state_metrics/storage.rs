@@ -1,10 +1,10 @@
-//! Claims, volumes and quotas.
+//! State metrics of PVCs, PVs and ResourceQuotas.
 
 use objects::quantity::Quantity;
 use serde::Deserialize;
 
 use super::{
-    families::{Shown, gauge},
+    families::{KindMetrics, gauge},
     values::{Amounts, Meta, amount},
 };
 
@@ -47,7 +47,7 @@ struct Phase {
     phase: String,
 }
 
-pub(super) const CLAIMS: &Shown<Storage> = &Shown {
+pub(super) const CLAIMS: &KindMetrics<Storage> = &KindMetrics {
     labels: |claim, labels| claim.metadata.labels("persistentvolumeclaim", labels),
     families: &[
         gauge("kube_persistentvolumeclaim_info", "Information about persistent volume claim.", |claim, s| {
@@ -62,12 +62,16 @@ pub(super) const CLAIMS: &Shown<Storage> = &Shown {
         gauge("kube_persistentvolumeclaim_created", "Unix creation timestamp", |claim, s| {
             s.value(claim.metadata.created());
         }),
-        gauge("kube_persistentvolumeclaim_labels", "Whether alerts leave the claim out.", |claim, s| {
-            let mark = &claim.metadata.marks.excluded_from_alerts;
-            if !mark.is_empty() {
-                s.put(&[("label_excluded_from_alerts", mark)], 1.0);
-            }
-        }),
+        gauge(
+            "kube_persistentvolumeclaim_labels",
+            "The excluded_from_alerts label of the persistent volume claim.",
+            |claim, s| {
+                let mark = &claim.metadata.alert_labels.excluded_from_alerts;
+                if !mark.is_empty() {
+                    s.put(&[("label_excluded_from_alerts", mark)], 1.0);
+                }
+            },
+        ),
         gauge(
             "kube_persistentvolumeclaim_status_phase",
             "The phase the persistent volume claim is currently in.",
@@ -90,7 +94,7 @@ pub(super) const CLAIMS: &Shown<Storage> = &Shown {
     ],
 };
 
-pub(super) const VOLUMES: &Shown<Storage> = &Shown {
+pub(super) const VOLUMES: &KindMetrics<Storage> = &KindMetrics {
     labels: |volume, labels| volume.metadata.labels("persistentvolume", labels),
     families: &[
         gauge("kube_persistentvolume_info", "Information about persistentvolume.", |volume, s| {
@@ -135,7 +139,7 @@ struct QuotaStatus {
     used: Amounts,
 }
 
-pub(super) const QUOTAS: &Shown<Quota> = &Shown {
+pub(super) const QUOTAS: &KindMetrics<Quota> = &KindMetrics {
     labels: |quota, labels| quota.metadata.labels("resourcequota", labels),
     families: &[
         gauge("kube_resourcequota", "Information about resource quota.", |quota, s| {

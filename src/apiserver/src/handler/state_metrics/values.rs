@@ -1,4 +1,4 @@
-//! What the objects of several kinds have in common, and how it is shown.
+//! Fields and sample formats that several kinds share.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +20,13 @@ pub(super) struct Meta {
     pub(super) deletion_timestamp: Option<Timestamp>,
     pub(super) owner_references: Vec<Owner>,
     #[serde(rename = "labels")]
-    pub(super) marks: Marks,
+    pub(super) alert_labels: AlertLabels,
 }
 
-/// The one label that the usual alerts look at.
+/// The only label that the standard alerts use.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Marks {
+pub(super) struct AlertLabels {
     pub(super) excluded_from_alerts: String,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct Condition {
 pub(super) type Amounts = BTreeMap<String, Wire>;
 
 impl Meta {
-    /// `namespace` and the kind's own label.
+    /// Writes the `namespace` label and the label that is named after the kind.
     pub(super) fn labels(&self, kind: &str, labels: &mut Labels<'_>) {
         if !self.namespace.is_empty() {
             labels.put("namespace", &self.namespace);

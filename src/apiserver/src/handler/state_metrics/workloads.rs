@@ -1,11 +1,11 @@
-//! Workloads, autoscalers and budgets. Most of what they say are numbers, and those have the same names in many kinds: one
-//! type reads them all.
+//! State metrics of workloads, HorizontalPodAutoscalers and PodDisruptionBudgets. These kinds mostly report counts with
+//! shared field names, so one type decodes them all.
 
 use jiff::Timestamp;
 use serde::Deserialize;
 
 use super::{
-    families::{Shown, gauge},
+    families::{KindMetrics, gauge},
     values::{Condition, Meta, conditions, flag, seconds},
 };
 
@@ -66,7 +66,7 @@ struct Counts {
     expected_pods: f64,
     current_revision: String,
     update_revision: String,
-    /// A number of pods, or for cron jobs the jobs themselves.
+    /// A pod count or, for CronJobs, the list of active Jobs.
     active: Active,
     succeeded: f64,
     failed: f64,
@@ -104,7 +104,7 @@ const CREATED: &str = "Unix creation timestamp";
 const GENERATION: &str = "Sequence number representing a specific generation of the desired state.";
 const OBSERVED: &str = "The generation observed by the controller.";
 
-pub(super) const DEPLOYMENTS: &Shown<Workload> = &Shown {
+pub(super) const DEPLOYMENTS: &KindMetrics<Workload> = &KindMetrics {
     labels: |w, labels| w.metadata.labels("deployment", labels),
     families: &[
         gauge("kube_deployment_created", CREATED, |w, s| s.value(w.metadata.created())),
@@ -141,7 +141,7 @@ pub(super) const DEPLOYMENTS: &Shown<Workload> = &Shown {
     ],
 };
 
-pub(super) const REPLICA_SETS: &Shown<Workload> = &Shown {
+pub(super) const REPLICA_SETS: &KindMetrics<Workload> = &KindMetrics {
     labels: |w, labels| w.metadata.labels("replicaset", labels),
     families: &[
         gauge("kube_replicaset_created", CREATED, |w, s| s.value(w.metadata.created())),
@@ -165,7 +165,7 @@ pub(super) const REPLICA_SETS: &Shown<Workload> = &Shown {
     ],
 };
 
-pub(super) const STATEFUL_SETS: &Shown<Workload> = &Shown {
+pub(super) const STATEFUL_SETS: &KindMetrics<Workload> = &KindMetrics {
     labels: |w, labels| w.metadata.labels("statefulset", labels),
     families: &[
         gauge("kube_statefulset_created", CREATED, |w, s| s.value(w.metadata.created())),
@@ -191,16 +191,16 @@ pub(super) const STATEFUL_SETS: &Shown<Workload> = &Shown {
         gauge("kube_statefulset_status_replicas_updated", "The number of updated replicas per StatefulSet.", |w, s| {
             s.value(Some(w.status.updated_replicas));
         }),
-        gauge("kube_statefulset_status_current_revision", "The revision that pods were made by.", |w, s| {
+        gauge("kube_statefulset_status_current_revision", "The revision of the StatefulSet's current pods.", |w, s| {
             s.put(&[("revision", &w.status.current_revision)], 1.0);
         }),
-        gauge("kube_statefulset_status_update_revision", "The revision that pods are made by.", |w, s| {
+        gauge("kube_statefulset_status_update_revision", "The revision of the StatefulSet's updated pods.", |w, s| {
             s.put(&[("revision", &w.status.update_revision)], 1.0);
         }),
     ],
 };
 
-pub(super) const DAEMON_SETS: &Shown<Workload> = &Shown {
+pub(super) const DAEMON_SETS: &KindMetrics<Workload> = &KindMetrics {
     labels: |w, labels| w.metadata.labels("daemonset", labels),
     families: &[
         gauge("kube_daemonset_created", CREATED, |w, s| s.value(w.metadata.created())),
@@ -248,7 +248,7 @@ fn finished(w: &Workload, kind: &str) -> Option<f64> {
     w.status.conditions.iter().any(|c| c.kind == kind && c.status == "True").then_some(1.0)
 }
 
-pub(super) const JOBS: &Shown<Workload> = &Shown {
+pub(super) const JOBS: &KindMetrics<Workload> = &KindMetrics {
     labels: |w, labels| w.metadata.labels("job_name", labels),
     families: &[
         gauge("kube_job_info", "Information about job.", |_, s| s.value(Some(1.0))),
@@ -297,7 +297,7 @@ pub(super) const JOBS: &Shown<Workload> = &Shown {
     ],
 };
 
-pub(super) const CRON_JOBS: &Shown<Workload> = &Shown {
+pub(super) const CRON_JOBS: &KindMetrics<Workload> = &KindMetrics {
     labels: |w, labels| w.metadata.labels("cronjob", labels),
     families: &[
         gauge("kube_cronjob_info", "Info about cronjob.", |w, s| {
@@ -328,7 +328,7 @@ pub(super) const CRON_JOBS: &Shown<Workload> = &Shown {
     ],
 };
 
-pub(super) const AUTOSCALERS: &Shown<Workload> = &Shown {
+pub(super) const AUTOSCALERS: &KindMetrics<Workload> = &KindMetrics {
     labels: |w, labels| w.metadata.labels("horizontalpodautoscaler", labels),
     families: &[
         gauge("kube_horizontalpodautoscaler_info", "Information about this autoscaler.", |w, s| {
@@ -367,7 +367,7 @@ pub(super) const AUTOSCALERS: &Shown<Workload> = &Shown {
     ],
 };
 
-pub(super) const BUDGETS: &Shown<Workload> = &Shown {
+pub(super) const BUDGETS: &KindMetrics<Workload> = &KindMetrics {
     labels: |w, labels| w.metadata.labels("poddisruptionbudget", labels),
     families: &[
         gauge("kube_poddisruptionbudget_created", CREATED, |w, s| s.value(w.metadata.created())),

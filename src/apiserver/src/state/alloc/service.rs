@@ -1,4 +1,4 @@
-//! Which addresses and ports a Service gets: those it asks for, those it had, or free ones.
+//! Chooses a Service's cluster IPs and node ports: the requested ones, the previous ones, or free ones.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -14,7 +14,7 @@ use objects::{
 use serde_json::Value;
 
 use super::{Allocators, address_is_free, families, port_is_free};
-use crate::state::State;
+use crate::state::ServerState;
 
 const KIND: Qualified<'static> = Qualified { group: "", name: "Service" };
 const ALLOCATED: &str = "provided port is already allocated";
@@ -22,7 +22,7 @@ const ALLOCATED: &str = "provided port is already allocated";
 /// Fills in cluster IPs, IP families and node ports.
 pub(super) fn assign(
     allocators: &Allocators,
-    state: &State,
+    state: &ServerState,
     object: &mut Value,
     old: Option<&Value>,
 ) -> Result<(), Status> {
@@ -67,9 +67,9 @@ fn wants_health_port(spec: &ServiceSpec) -> bool {
     type_of(spec) == "LoadBalancer" && spec.external_traffic_policy.as_deref() == Some("Local")
 }
 
-/// An update that leaves out what was allocated keeps it, as long as its type still has it.
+/// Keeps the allocated values that an update omits, if the Service type still uses them.
 fn carry_over(spec: &mut ServiceSpec, before: Option<&ServiceSpec>) {
-    families::link_addresses(spec, before);
+    families::sync_cluster_ips(spec, before);
     let Some(before) = before else { return };
     if wants_ports(spec) && wants_ports(before) {
         let taken: HashSet<i32> = spec.ports.iter().flatten().filter_map(|port| port.node_port).collect();
@@ -91,7 +91,7 @@ fn family_of(cidr: &IpNet) -> &'static str {
     families::family(cidr.addr())
 }
 
-/// The families that the cluster has addresses of, the first one first.
+/// The cluster's IP families, primary first.
 fn served(allocators: &Allocators) -> Vec<&'static str> {
     let mut served: Vec<&str> = Vec::new();
     for family in allocators.cidrs.iter().map(family_of) {
@@ -104,7 +104,7 @@ fn served(allocators: &Allocators) -> Vec<&'static str> {
 
 fn assign_addresses(
     allocators: &Allocators,
-    state: &State,
+    state: &ServerState,
     spec: &mut ServiceSpec,
     before: Option<&ServiceSpec>,
     errors: &mut Errors,
@@ -116,19 +116,19 @@ fn assign_addresses(
         spec.ip_family_policy = None;
         return Ok(());
     }
-    families::settle(spec, before, &served(allocators), errors);
+    families::init_ip_families(spec, before, &served(allocators), errors);
     if !errors.is_empty() || is_headless(spec) {
         return Ok(());
     }
     let path = Path::root("spec");
-    let asked = spec.cluster_ips.take().unwrap_or_default();
+    let requested = spec.cluster_ips.take().unwrap_or_default();
     let families = spec.ip_families.as_deref().unwrap_or_default();
-    let settled = before.map_or(0, settled_addresses);
+    let settled = before.map_or(0, immutable_address_count);
     let mut given = Vec::new();
-    for index in 0..families.len().max(asked.len()) {
-        let address = match (asked.get(index), families.get(index)) {
+    for index in 0..families.len().max(requested.len()) {
+        let address = match (requested.get(index), families.get(index)) {
             (Some(text), _) if index < settled => Some(text.clone()),
-            (Some(text), _) => check_asked(allocators, state, text, &asked, errors)?,
+            (Some(text), _) => check_requested_ip(allocators, state, text, &requested, errors)?,
             (None, Some(family)) => match free_address(allocators, state, family)? {
                 Some(address) => Some(address.to_string()),
                 None => {
@@ -145,9 +145,9 @@ fn assign_addresses(
     Ok(())
 }
 
-/// How many of a Service's addresses, from the first on, an update may not change. Whether it does is for validation to say, which knows
-/// the better reason; no other address is looked for in their place.
-fn settled_addresses(before: &ServiceSpec) -> usize {
+/// How many of a Service's leading addresses are immutable. Validation reports a change, with a better message, so no
+/// replacement is allocated here.
+fn immutable_address_count(before: &ServiceSpec) -> usize {
     if !has_address(before) {
         0
     } else if is_headless(before) {
@@ -157,16 +157,16 @@ fn settled_addresses(before: &ServiceSpec) -> usize {
     }
 }
 
-fn check_asked(
+fn check_requested_ip(
     allocators: &Allocators,
-    state: &State,
+    state: &ServerState,
     text: &str,
-    asked: &[String],
+    requested: &[String],
     errors: &mut Errors,
 ) -> Result<Option<String>, Status> {
     let spec = Path::root("spec");
     let mut refuse = |detail: String| {
-        errors.invalid(&spec.child("clusterIPs"), BadValue::json(&asked), &detail);
+        errors.invalid(&spec.child("clusterIPs"), BadValue::json(&requested), &detail);
         Ok(None)
     };
     let Ok(address) = text.parse::<IpAddr>() else {
@@ -181,7 +181,7 @@ fn check_asked(
         ));
     };
     if address == cidr.network() || (cidr.addr().is_ipv4() && address == cidr.broadcast()) {
-        return refuse(format!("failed to allocate IP {text}: the address is the network's own"));
+        return refuse(format!("failed to allocate IP {text}: it is the network address"));
     }
     if !address_is_free(state, address)? {
         return refuse(format!("failed to allocate IP {text}: provided IP is already allocated"));
@@ -189,20 +189,20 @@ fn check_asked(
     Ok(Some(text.to_owned()))
 }
 
-/// A range of offsets from which dynamic ones are taken first; the part before is left for those that ask by name.
-fn dynamic_start(size: u128, divisor: u128, most: u128) -> u128 {
-    let band = (size / divisor).clamp(16, most);
+/// The first offset of the dynamic band. The static band before it is left for explicit requests.
+fn dynamic_start(size: u128, divisor: u128, max: u128) -> u128 {
+    let band = (size / divisor).clamp(16, max);
     if size <= 16 || band >= size { 0 } else { band }
 }
 
-/// Offsets in the order they are tried: from a random one in the dynamic band, then the static band.
+/// Returns offsets in allocation order: the dynamic band from a random start, then the static band.
 fn candidates(size: u128, dynamic: u128) -> impl Iterator<Item = u128> {
     let width = size - dynamic;
     let from = if width == 0 { 0 } else { rand::random_range(0..width) };
     (0..width).map(move |step| dynamic + (from + step) % width).chain(0..dynamic)
 }
 
-fn free_address(allocators: &Allocators, state: &State, family: &str) -> Result<Option<IpAddr>, Status> {
+fn free_address(allocators: &Allocators, state: &ServerState, family: &str) -> Result<Option<IpAddr>, Status> {
     for cidr in allocators.cidrs.iter().filter(|cidr| family_of(cidr) == family) {
         if let Some(address) = free_address_in(cidr, state)? {
             return Ok(Some(address));
@@ -211,9 +211,9 @@ fn free_address(allocators: &Allocators, state: &State, family: &str) -> Result<
     Ok(None)
 }
 
-fn free_address_in(cidr: &IpNet, state: &State) -> Result<Option<IpAddr>, Status> {
+fn free_address_in(cidr: &IpNet, state: &ServerState) -> Result<Option<IpAddr>, Status> {
     let bits = u32::from(cidr.max_prefix_len() - cidr.prefix_len()).min(20);
-    // Without the network's own address and, for IPv4, the broadcast address.
+    // Exclude the network address and, for IPv4, the broadcast address.
     let size = (1_u128 << bits).saturating_sub(if cidr.addr().is_ipv4() { 2 } else { 1 });
     for offset in candidates(size, dynamic_start(size, 16, 256)) {
         let address = nth(cidr, offset + 1);
@@ -224,7 +224,7 @@ fn free_address_in(cidr: &IpNet, state: &State) -> Result<Option<IpAddr>, Status
     Ok(None)
 }
 
-/// The address `offset` behind the network's own.
+/// The address at `offset` from the network address.
 pub(crate) fn nth(cidr: &IpNet, offset: u128) -> IpAddr {
     match cidr.network() {
         IpAddr::V4(base) => {
@@ -237,7 +237,7 @@ pub(crate) fn nth(cidr: &IpNet, offset: u128) -> IpAddr {
 
 fn assign_ports(
     allocators: &Allocators,
-    state: &State,
+    state: &ServerState,
     spec: &mut ServiceSpec,
     before: Option<&ServiceSpec>,
     errors: &mut Errors,
@@ -246,18 +246,18 @@ fn assign_ports(
     let held: HashSet<i32> = before
         .map(|b| b.ports.iter().flatten().filter_map(|p| p.node_port).chain(b.health_check_node_port).collect())
         .unwrap_or_default();
-    let asked = spec.ports.iter().flatten().filter_map(|port| port.node_port).chain(spec.health_check_node_port);
-    let mut taken: HashSet<i32> = asked.collect();
+    let requested = spec.ports.iter().flatten().filter_map(|port| port.node_port).chain(spec.health_check_node_port);
+    let mut taken: HashSet<i32> = requested.collect();
     let path = Path::root("spec");
     let ports = path.child("ports");
     // One port number may serve two protocols of the same Service.
     let mut by_number: HashMap<i32, i32> = HashMap::new();
     let mut full = false;
     for (index, port) in spec.ports.iter_mut().flatten().enumerate() {
-        let asked = port.node_port.unwrap_or(0);
-        if asked != 0 {
-            if !held.contains(&asked) {
-                check_port(allocators, state, asked, &ports.index(index).child("nodePort"), errors)?;
+        let requested = port.node_port.unwrap_or(0);
+        if requested != 0 {
+            if !held.contains(&requested) {
+                check_port(allocators, state, requested, &ports.index(index).child("nodePort"), errors)?;
             }
         } else if wants {
             port.node_port = match by_number.get(&port.port) {
@@ -269,7 +269,7 @@ fn assign_ports(
                 Some(node) => {
                     taken.insert(node);
                 }
-                // Said and searched for once, however many ports the Service has.
+                // Search and report only once, however many ports the Service has.
                 None if full => {}
                 None => {
                     full = true;
@@ -282,7 +282,7 @@ fn assign_ports(
             by_number.entry(port.port).or_insert(node);
         }
     }
-    // Whether an update may change it is for validation to say.
+    // Validation decides whether an update may change it.
     let is_settled = before.is_some_and(wants_health_port) && wants_health_port(spec);
     if is_settled && spec.health_check_node_port.unwrap_or(0) != 0 {
         return Ok(());
@@ -290,26 +290,27 @@ fn assign_ports(
     assign_health_port(allocators, state, spec, (&held, &taken), errors)
 }
 
-/// Nodes listen there themselves: a port beyond the range may be another program's, which would not get it back.
+/// Nodes listen on this port themselves. A port outside the range could be taken from another program, which would not
+/// get it back.
 fn assign_health_port(
     allocators: &Allocators,
-    state: &State,
+    state: &ServerState,
     spec: &mut ServiceSpec,
     (held, taken): (&HashSet<i32>, &HashSet<i32>),
     errors: &mut Errors,
 ) -> Result<(), Status> {
-    let asked = spec.health_check_node_port.unwrap_or(0);
+    let requested = spec.health_check_node_port.unwrap_or(0);
     if !wants_health_port(spec) {
         spec.health_check_node_port = None;
-    } else if asked == 0 {
+    } else if requested == 0 {
         spec.health_check_node_port = free_port(allocators, state, taken)?;
-    } else if !held.contains(&asked) {
+    } else if !held.contains(&requested) {
         let root = Path::root("spec");
         let path = root.child("healthCheckNodePort");
-        if spec.ports.iter().flatten().any(|port| port.node_port == Some(asked)) {
-            errors.invalid(&path, asked, ALLOCATED);
+        if spec.ports.iter().flatten().any(|port| port.node_port == Some(requested)) {
+            errors.invalid(&path, requested, ALLOCATED);
         } else {
-            check_port(allocators, state, asked, &path, errors)?;
+            check_port(allocators, state, requested, &path, errors)?;
         }
     }
     Ok(())
@@ -317,7 +318,7 @@ fn assign_health_port(
 
 fn check_port(
     allocators: &Allocators,
-    state: &State,
+    state: &ServerState,
     port: i32,
     path: &Path<'_>,
     errors: &mut Errors,
@@ -340,7 +341,7 @@ fn check_port(
     Ok(())
 }
 
-fn free_port(allocators: &Allocators, state: &State, taken: &HashSet<i32>) -> Result<Option<i32>, Status> {
+fn free_port(allocators: &Allocators, state: &ServerState, taken: &HashSet<i32>) -> Result<Option<i32>, Status> {
     let start = *allocators.ports.start();
     let size = u128::from(allocators.ports.end().saturating_sub(start)) + 1;
     for offset in candidates(size, dynamic_start(size, 32, 128)) {
@@ -357,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dynamic_addresses_keep_clear_of_the_static_band() {
+    fn dynamic_allocation_avoids_the_static_band() {
         assert_eq!(dynamic_start(65534, 16, 256), 256);
         assert_eq!(dynamic_start(254, 16, 256), 16);
         assert_eq!(dynamic_start(14, 16, 256), 0);
@@ -382,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn nth_counts_from_the_network() {
+    fn nth_counts_from_network_address() {
         assert_eq!(nth(&"10.43.0.0/16".parse().unwrap(), 1).to_string(), "10.43.0.1");
     }
 }

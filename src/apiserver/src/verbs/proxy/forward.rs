@@ -1,5 +1,4 @@
-//! One HTTP/1.1 exchange on a stream to a node or a proxied target, with the protocol switch where the far side agrees
-//! to one, and with links that lead back through the proxy.
+//! One HTTP/1.1 exchange with a node or proxy target, including protocol upgrades and link rewriting.
 
 use std::sync::Arc;
 
@@ -17,50 +16,54 @@ use hyper::{body::Incoming, upgrade::OnUpgrade};
 use hyper_util::rt::TokioIo;
 use objects::status::Status;
 
-use super::html::{Prefix, Rewriter};
+use super::html::{LinkPrefix, Rewriter};
 use crate::{
-    plain::{
+    support::{
         body::{Body, BoxError, RequestBody},
         dial::NodeStream,
-        memory::Hold,
+        memory::MemoryReservation,
     },
-    verbs::call::Call,
+    verbs::request_context::RequestContext,
 };
 
-/// Headers that are about one hop only.
-const HOP: [&str; 7] =
+/// The hop-by-hop headers.
+const HOP_BY_HOP_HEADERS: [&str; 7] =
     ["connection", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "http2-settings"];
 
-/// What is read ahead of the far side, and so the longest head of its answer.
-const BUFFER: usize = 64 << 10;
-/// What a stream holds when nobody reads it: this buffer and the window of its tunnel, which has room for 256 KiB.
-const UNREAD: usize = BUFFER + (256 << 10);
+/// The read buffer for the backend, and so the limit for its response headers.
+const READ_BUFFER_BYTES: usize = 64 << 10;
+/// The memory of an unread stream: this buffer plus the tunnel's window of 256 KiB.
+const STREAM_MEMORY_BYTES: usize = READ_BUFFER_BYTES + (256 << 10);
 
-/// What to ask of the far side.
-pub(crate) struct Forward {
+/// The request to send to the backend.
+pub(crate) struct ProxyRequest {
     pub(crate) method: Method,
     pub(crate) uri: Uri,
     pub(crate) host: String,
-    /// Where the links of the answer are to lead: `Location` and those in HTML.
-    pub(crate) rewrite: Option<Prefix>,
+    /// The prefix for rewriting `Location` and HTML links in the response.
+    pub(crate) rewrite: Option<LinkPrefix>,
 }
 
-impl Forward {
-    /// Sends the call's request on `stream` and answers with what comes back.
-    pub(crate) async fn run(self, call: &mut Call, stream: Box<dyn NodeStream>) -> Result<Response<Body>, Status> {
+impl ProxyRequest {
+    /// Sends the request on `stream` and returns the backend's response.
+    pub(crate) async fn run(
+        self,
+        call: &mut RequestContext,
+        stream: Box<dyn NodeStream>,
+    ) -> Result<Response<Body>, Status> {
         let unreachable = |error: hyper::Error| {
             let why: &dyn std::fmt::Display = match error.is_incomplete_message() || error.is_canceled() {
-                true => &"the connection was lost before it answered",
+                true => &"the connection was lost before a response was received",
                 false => &error,
             };
             Status::unavailable(format!("error trying to reach {}: {why}", self.host))
         };
-        // Nobody has so many streams that others find no room for theirs.
-        let hold = call.api.memory.hold(&call.user.name)?;
-        hold.grow(UNREAD)?;
-        let shaken = egress::http1::handshake(stream, Some(BUFFER)).await;
+        // Charge the stream to the user, so that one user's streams cannot crowd out others.
+        let reservation = call.api.memory.reserve(&call.user.name)?;
+        reservation.grow(STREAM_MEMORY_BYTES)?;
+        let shaken = egress::http1::handshake(stream, Some(READ_BUFFER_BYTES)).await;
         let (mut sender, connection) = shaken.map_err(unreachable)?;
-        let held = hold.clone();
+        let held = reservation.clone();
         call.api.tasks.spawn(async move {
             let _until_the_end = held;
             connection.await;
@@ -72,7 +75,7 @@ impl Forward {
         *request.uri_mut() = self.uri.clone();
         *request.headers_mut() = forwarded(call.headers(), &self.host, wants_upgrade);
         if let Some(prefix) = &self.rewrite {
-            // HTML must come as it is, to be rewritten.
+            // HTML must be uncompressed to be rewritten.
             request.headers_mut().remove(ACCEPT_ENCODING);
             if let Ok(uri) = HeaderValue::from_str(&format!("{}{}", prefix.path, self.uri.path())) {
                 request.headers_mut().insert(HeaderName::from_static("x-forwarded-uri"), uri);
@@ -80,14 +83,14 @@ impl Forward {
         }
         let response = sender.send_request(request).await.map_err(unreachable)?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            return join(call, response, upgrade, hold);
+            return join(call, response, upgrade, reservation);
         }
-        Ok(self.answer(response))
+        Ok(self.to_client_response(response))
     }
 
-    fn answer(&self, response: Response<Incoming>) -> Response<Body> {
+    fn to_client_response(&self, response: Response<Incoming>) -> Response<Body> {
         let (mut head, body) = response.into_parts();
-        for name in HOP {
+        for name in HOP_BY_HOP_HEADERS {
             head.headers.remove(name);
         }
         let Some(prefix) = &self.rewrite else { return Response::from_parts(head, Body::stream(data(body))) };
@@ -122,7 +125,10 @@ fn data(body: Incoming) -> impl Stream<Item = Piece> + Send + 'static {
     })
 }
 
-fn rewritten(pieces: impl Stream<Item = Piece> + Send + 'static, prefix: Prefix) -> impl Stream<Item = Piece> + Send {
+fn rewritten(
+    pieces: impl Stream<Item = Piece> + Send + 'static,
+    prefix: LinkPrefix,
+) -> impl Stream<Item = Piece> + Send {
     stream::unfold((pieces.boxed(), Some(Rewriter::new(prefix))), async |(mut pieces, rewriter)| {
         let mut rewriter = rewriter?;
         let (piece, rewriter) = match pieces.next().await {
@@ -138,12 +144,15 @@ fn empty() -> RequestBody {
     http_body_util::Empty::new().map_err(|never: std::convert::Infallible| match never {}).boxed_unsync()
 }
 
-/// The request's headers without credentials and without those of the first hop.
+/// The request's headers without credentials and hop-by-hop headers.
 fn forwarded(headers: &HeaderMap, host: &str, upgrade: bool) -> HeaderMap {
     let mut out = HeaderMap::with_capacity(headers.len());
     for (name, value) in headers {
         let text = name.as_str();
-        let dropped = HOP.contains(&text) || name == AUTHORIZATION || name == HOST || text.starts_with("impersonate-");
+        let dropped = HOP_BY_HOP_HEADERS.contains(&text)
+            || name == AUTHORIZATION
+            || name == HOST
+            || text.starts_with("impersonate-");
         if !dropped && (upgrade || name != UPGRADE) {
             out.append(HeaderName::clone(name), value.clone());
         }
@@ -157,12 +166,12 @@ fn forwarded(headers: &HeaderMap, host: &str, upgrade: bool) -> HeaderMap {
     out
 }
 
-/// Passes the switch on to the client and joins the two streams.
+/// Forwards the protocol switch to the client and splices the two streams.
 fn join(
-    call: &Call,
+    call: &RequestContext,
     response: Response<Incoming>,
     client: Option<OnUpgrade>,
-    hold: Arc<Hold>,
+    reservation: Arc<MemoryReservation>,
 ) -> Result<Response<Body>, Status> {
     let Some(client) = client else {
         return Err(Status::bad_request("this connection cannot be upgraded"));
@@ -173,7 +182,7 @@ fn join(
     let node = hyper::upgrade::on(response);
     let (stop, trail) = (call.api.stop.clone(), call.trail.clone());
     call.api.tasks.spawn(async move {
-        let _until_the_end = (trail, hold);
+        let _until_the_end = (trail, reservation);
         let (client, node) = match tokio::try_join!(client, node) {
             Ok(both) => both,
             Err(error) => return tracing::debug!(%error, "upgrade failed"),
@@ -181,7 +190,7 @@ fn join(
         let (mut client, mut node) = (TokioIo::new(client), TokioIo::new(node));
         tokio::select! {
             joined = tokio::io::copy_bidirectional(&mut client, &mut node) => if let Err(error) = joined {
-                tracing::debug!(%error, "joined streams ended");
+                tracing::debug!(%error, "upgraded stream ended");
             },
             () = stop.cancelled() => {}
         }

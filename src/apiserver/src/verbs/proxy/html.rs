@@ -1,7 +1,7 @@
-//! Links in HTML that comes through a proxy: an absolute path gets the proxy's prefix, so that the browser stays
-//! below it. Everything else passes byte for byte, in pieces of any size. Pure; called by `forward`.
+//! Rewrites links in proxied HTML: absolute paths get the proxy's prefix, so that the browser stays on the proxy.
+//! Everything else passes unchanged, in chunks of any size. No I/O; called by `forward`.
 
-/// A longer tag passes as it is.
+/// Longer tags pass unchanged.
 const MAX_TAG: usize = 64 << 10;
 
 /// Attributes that hold a URL, and their elements.
@@ -34,17 +34,17 @@ const LINKS: &[(&str, &[&str])] = &[
     ("video", &["poster", "src"]),
 ];
 
-/// Where links are to lead.
+/// The target of rewritten links.
 #[derive(Clone)]
-pub(crate) struct Prefix {
-    /// Path of the proxy, without a slash at its end.
+pub(crate) struct LinkPrefix {
+    /// The proxy's path, without a trailing slash.
     pub(super) path: String,
-    /// Hosts that are the target itself: its address, and the one that the client called.
+    /// Host names that mean the target: its address, and the host that the client requested.
     pub(super) hosts: Vec<String>,
 }
 
-impl Prefix {
-    /// The URL as the client has to see it; `None` when it is right already.
+impl LinkPrefix {
+    /// The rewritten URL; `None` if it needs no change.
     pub(super) fn rewrite(&self, url: &str) -> Option<String> {
         let path = match url.split_once("://").filter(|(s, _)| is_scheme(s)) {
             Some((_, rest)) => self.own_path(rest)?,
@@ -53,7 +53,7 @@ impl Prefix {
                 None => url,
             },
         };
-        // A relative one stays below the proxy by itself; one that has the prefix needs no second.
+        // Relative paths, and paths that already have the prefix, stay on the proxy.
         let bare = path.split(['?', '#']).next().unwrap_or_default();
         if !path.starts_with('/') || bare.starts_with(&self.path) {
             return (path.len() != url.len()).then(|| path.to_owned());
@@ -61,7 +61,7 @@ impl Prefix {
         Some(format!("{}{path}", self.path))
     }
 
-    /// The path of `HOST/PATH`, when the host is the target.
+    /// Returns the path of `HOST/PATH` if the host is the proxy target.
     fn own_path<'u>(&self, rest: &'u str) -> Option<&'u str> {
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
         let (host, path) = rest.split_at(end);
@@ -74,31 +74,31 @@ fn is_scheme(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'+' | b'-' | b'.'))
 }
 
-/// What the next byte belongs to.
+/// The tokenizer state.
 #[derive(Clone, Copy, PartialEq)]
 enum State {
     Text,
-    /// From `<` on; the quote that is open.
+    /// Inside a tag, with the open quote if any.
     Tag(Option<u8>),
-    /// Until `-->`.
+    /// Inside a comment, until `-->`.
     Comment,
     /// The text of a script or a style, until its end tag.
     Raw(&'static str),
-    /// A tag too long to hold, until `>`.
+    /// Inside a tag that is too long to buffer, until `>`.
     Passing(Option<u8>),
 }
 
 /// Rewrites a document piece by piece.
 pub(super) struct Rewriter {
-    prefix: Prefix,
+    prefix: LinkPrefix,
     state: State,
-    /// What may still turn out to be a tag.
-    held: Vec<u8>,
+    /// Buffered bytes that may be a tag.
+    pending: Vec<u8>,
 }
 
 impl Rewriter {
-    pub(super) fn new(prefix: Prefix) -> Rewriter {
-        Rewriter { prefix, state: State::Text, held: Vec::new() }
+    pub(super) fn new(prefix: LinkPrefix) -> Rewriter {
+        Rewriter { prefix, state: State::Text, pending: Vec::new() }
     }
 
     pub(super) fn feed(&mut self, piece: &[u8]) -> Vec<u8> {
@@ -109,15 +109,15 @@ impl Rewriter {
         out
     }
 
-    /// What was held back when the document ends.
+    /// Returns the bytes that are still buffered at the end of the document.
     pub(super) fn finish(self) -> Vec<u8> {
-        self.held
+        self.pending
     }
 
     fn byte(&mut self, byte: u8, out: &mut Vec<u8>) {
         match self.state {
             State::Text if byte == b'<' => {
-                self.held.push(byte);
+                self.pending.push(byte);
                 self.state = State::Tag(None);
             }
             State::Text => out.push(byte),
@@ -131,12 +131,12 @@ impl Rewriter {
             }
             State::Comment => {
                 out.push(byte);
-                self.held.push(byte);
-                if self.held.ends_with(b"-->") {
-                    self.held.clear();
+                self.pending.push(byte);
+                if self.pending.ends_with(b"-->") {
+                    self.pending.clear();
                     self.state = State::Text;
-                } else if self.held.len() > 2 {
-                    self.held.remove(0);
+                } else if self.pending.len() > 2 {
+                    self.pending.remove(0);
                 }
             }
             State::Raw(element) => self.raw(byte, element, out),
@@ -144,25 +144,25 @@ impl Rewriter {
     }
 
     fn tag(&mut self, byte: u8, quote: Option<u8>, out: &mut Vec<u8>) {
-        // `<` before something else than a name is text.
-        if self.held.len() == 1 && !(byte.is_ascii_alphabetic() || matches!(byte, b'/' | b'!' | b'?')) {
-            out.append(&mut self.held);
+        // `<` is plain text unless a tag name follows.
+        if self.pending.len() == 1 && !(byte.is_ascii_alphabetic() || matches!(byte, b'/' | b'!' | b'?')) {
+            out.append(&mut self.pending);
             self.state = State::Text;
             return self.byte(byte, out);
         }
-        self.held.push(byte);
-        if self.held == b"<!--" {
-            out.append(&mut self.held);
+        self.pending.push(byte);
+        if self.pending == b"<!--" {
+            out.append(&mut self.pending);
             self.state = State::Comment;
             return;
         }
         let quote = after_quote(quote, byte);
         if quote.is_none() && byte == b'>' {
-            let tag = std::mem::take(&mut self.held);
+            let tag = std::mem::take(&mut self.pending);
             self.state = raw_element(&tag).map_or(State::Text, State::Raw);
             rewrite_tag(&tag, &self.prefix, out);
-        } else if self.held.len() > MAX_TAG {
-            out.append(&mut self.held);
+        } else if self.pending.len() > MAX_TAG {
+            out.append(&mut self.pending);
             self.state = State::Passing(quote);
         } else {
             self.state = State::Tag(quote);
@@ -171,21 +171,21 @@ impl Rewriter {
 
     fn raw(&mut self, byte: u8, element: &'static str, out: &mut Vec<u8>) {
         out.push(byte);
-        self.held.push(byte);
-        // Held is what could be the beginning of `</element`.
-        while !self.held.is_empty() && !is_beginning_of_end(&self.held, element) {
-            self.held.remove(0);
+        self.pending.push(byte);
+        // Buffer only what could be the start of `</element`.
+        while !self.pending.is_empty() && !is_beginning_of_end(&self.pending, element) {
+            self.pending.remove(0);
         }
-        if self.held.len() == element.len() + 2 {
-            self.held.clear();
+        if self.pending.len() == element.len() + 2 {
+            self.pending.clear();
             self.state = State::Passing(None);
         }
     }
 }
 
-fn is_beginning_of_end(held: &[u8], element: &str) -> bool {
+fn is_beginning_of_end(pending: &[u8], element: &str) -> bool {
     let end = b"</".iter().chain(element.as_bytes());
-    held.len() <= element.len() + 2 && held.iter().zip(end).all(|(a, b)| a.eq_ignore_ascii_case(b))
+    pending.len() <= element.len() + 2 && pending.iter().zip(end).all(|(a, b)| a.eq_ignore_ascii_case(b))
 }
 
 fn after_quote(open: Option<u8>, byte: u8) -> Option<u8> {
@@ -203,13 +203,13 @@ fn name(tag: &[u8]) -> &str {
     std::str::from_utf8(&rest[..end]).unwrap_or_default()
 }
 
-/// The element whose text, up to its end tag, is not HTML.
+/// Returns the element's name if its content is raw text, not HTML.
 fn raw_element(tag: &[u8]) -> Option<&'static str> {
     let name = name(tag);
     ["script", "style", "textarea", "title"].into_iter().find(|raw| name.eq_ignore_ascii_case(raw))
 }
 
-fn rewrite_tag(tag: &[u8], prefix: &Prefix, out: &mut Vec<u8>) {
+fn rewrite_tag(tag: &[u8], prefix: &LinkPrefix, out: &mut Vec<u8>) {
     let name = name(tag);
     let known = LINKS.iter().find(|(element, _)| name.eq_ignore_ascii_case(element));
     let (Some((_, attributes)), Ok(text)) = (known, std::str::from_utf8(tag)) else {
@@ -231,7 +231,7 @@ fn rewrite_tag(tag: &[u8], prefix: &Prefix, out: &mut Vec<u8>) {
     out.extend_from_slice(&tag[written..]);
 }
 
-/// The next attribute from `at` on: its name, where its value stands, and where to go on.
+/// The next attribute from `at`: its name, the range of its value, and the next position.
 fn attribute(tag: &str, at: usize) -> Option<(&str, std::ops::Range<usize>, usize)> {
     let bytes = tag.as_bytes();
     let skip = |from: usize, these: fn(&u8) -> bool| {
@@ -259,11 +259,11 @@ fn attribute(tag: &str, at: usize) -> Option<(&str, std::ops::Range<usize>, usiz
 mod tests {
     use super::*;
 
-    fn prefix() -> Prefix {
-        Prefix { path: "/p".into(), hosts: vec!["10.0.0.1:80".into(), "api:6443".into()] }
+    fn prefix() -> LinkPrefix {
+        LinkPrefix { path: "/p".into(), hosts: vec!["10.0.0.1:80".into(), "api:6443".into()] }
     }
 
-    /// The same in one piece and byte by byte.
+    /// Checks that one chunk and byte-by-byte input give the same result.
     fn rewritten(html: &str) -> String {
         let run = |size: usize| {
             let mut rewriter = Rewriter::new(prefix());
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_targets_own_host_is_left_out_and_others_stay() {
+    fn rewrites_only_links_to_the_target_host() {
         assert_eq!(rewritten(r#"<a href="http://10.0.0.1:80/x">"#), r#"<a href="/p/x">"#);
         assert_eq!(rewritten(r#"<a href="https://api:6443">"#), r#"<a href="/p/">"#);
         for same in [
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_tag_passes_as_it_is() {
+    fn passes_non_tags_unchanged() {
         for same in [
             "1 < 2 <3 <",
             "<!-- <a href=\"/x\"> - -- > --><p>",
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_without_end_is_not_held_for_ever() {
+    fn does_not_buffer_an_unterminated_tag_forever() {
         let long = format!("<a title=\"{}\" href=\"/x\"><a href=\"/y\">", "x".repeat(MAX_TAG));
         let out = rewritten(&long);
         assert!(out.ends_with("href=\"/x\"><a href=\"/p/y\">"), "{}", &out[out.len() - 40..]);

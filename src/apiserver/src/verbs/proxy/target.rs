@@ -1,4 +1,4 @@
-//! Where a proxied request goes: which container, which port, which endpoint; and under which path.
+//! Resolves the target of a proxied request: container, port, endpoint and path.
 
 use std::net::SocketAddr;
 
@@ -7,22 +7,22 @@ use objects::status::{Qualified, Status, quote};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::{
-    plain::{keys, query::Query},
-    state::{place::Place, store, way::endpoint},
-    verbs::call::Call,
+    state::{request_scope::RequestScope, service_resolver::endpoint, store},
+    support::{keys, query::Query},
+    verbs::request_context::RequestContext,
 };
 
-/// The container that a request names, or the pod's only or default one.
-pub(super) fn container(pod: &Pod, asked: Option<&str>, place: &Place<'_>) -> Result<String, Status> {
+/// Returns the requested container, or the pod's only or default container.
+pub(super) fn container(pod: &Pod, requested: Option<&str>, scope: &RequestScope<'_>) -> Result<String, Status> {
     let Some(spec) = &pod.spec else { return Err(Status::bad_request("the pod has no spec")) };
     let plain: Vec<&str> = spec.containers.iter().map(|c| c.name.as_str()).collect();
     let init: Vec<&str> = spec.init_containers.iter().flatten().map(|c| c.name.as_str()).collect();
     let ephemeral = spec.ephemeral_containers.iter().flatten().map(|c| c.name.as_str());
-    if let Some(asked) = asked {
-        if plain.iter().chain(&init).copied().chain(ephemeral).any(|name| name == asked) {
-            return Ok(asked.to_owned());
+    if let Some(requested) = requested {
+        if plain.iter().chain(&init).copied().chain(ephemeral).any(|name| name == requested) {
+            return Ok(requested.to_owned());
         }
-        return Err(Status::bad_request(format!("container {asked} is not valid for pod {}", place.name)));
+        return Err(Status::bad_request(format!("container {requested} is not valid for pod {}", scope.name)));
     }
     let annotations = pod.metadata.annotations.as_ref();
     if let Some(default) = annotations.and_then(|a| a.get("kubectl.kubernetes.io/default-container"))
@@ -34,14 +34,14 @@ pub(super) fn container(pod: &Pod, asked: Option<&str>, place: &Place<'_>) -> Re
         return Ok((*only).to_owned());
     }
     let mut message =
-        format!("a container name must be specified for pod {}, choose one of: [{}]", place.name, plain.join(" "));
+        format!("a container name must be specified for pod {}, choose one of: [{}]", scope.name, plain.join(" "));
     if !init.is_empty() {
         message.push_str(&format!(" or one of the init containers: [{}]", init.join(" ")));
     }
     Err(Status::bad_request(message))
 }
 
-/// The query that the kubelet gets: exec and attach name their streams otherwise there.
+/// The query for the kubelet, which uses different names for the exec and attach streams.
 pub(super) fn kubelet_query(query: &Query, subresource: &str) -> String {
     let mut out: Vec<(&str, String)> = Vec::new();
     match subresource {
@@ -54,8 +54,8 @@ pub(super) fn kubelet_query(query: &Query, subresource: &str) -> String {
         }
         "portforward" => out.extend(query.all("ports").map(|port| ("ports", port.to_owned()))),
         _ => {
-            for (asked, there) in [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")] {
-                if query.flag(asked) {
+            for (requested, there) in [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")] {
+                if query.flag(requested) {
                     out.push((there, "1".into()));
                 }
             }
@@ -66,7 +66,7 @@ pub(super) fn kubelet_query(query: &Query, subresource: &str) -> String {
     out.iter().map(|(name, value)| format!("{name}={}", encode(value))).collect::<Vec<_>>().join("&")
 }
 
-/// `[scheme:]name[:port]`
+/// Splits `[scheme:]name[:port]`.
 pub(super) fn split_name(text: &str) -> (&str, &str, &str) {
     let parts: Vec<&str> = text.split(':').collect();
     match parts.as_slice() {
@@ -76,36 +76,40 @@ pub(super) fn split_name(text: &str) -> (&str, &str, &str) {
     }
 }
 
-/// The port of a pod that a proxy request names: a number, a port's name, or the first.
-pub(super) fn pod_port(pod: &Pod, asked: &str) -> Result<u16, Status> {
-    if let Ok(number) = asked.parse() {
+/// Resolves the port of a pod proxy request: a number, a port name, or by default the pod's first port.
+pub(super) fn pod_port(pod: &Pod, requested: &str) -> Result<u16, Status> {
+    if let Ok(number) = requested.parse() {
         return Ok(number);
     }
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let mut ports = containers.flat_map(|container| container.ports.iter().flatten());
-    let found = if asked.is_empty() { ports.next() } else { ports.find(|port| port.name.as_deref() == Some(asked)) };
+    let found =
+        if requested.is_empty() { ports.next() } else { ports.find(|port| port.name.as_deref() == Some(requested)) };
     match found.and_then(|port| u16::try_from(port.container_port).ok()) {
         Some(port) => Ok(port),
-        None if asked.is_empty() => Ok(80),
-        None => Err(Status::bad_request(format!("no port named {} in the pod", quote(asked)))),
+        None if requested.is_empty() => Ok(80),
+        None => Err(Status::bad_request(format!("no port named {} in the pod", quote(requested)))),
     }
 }
 
 /// A ready endpoint of a Service, and the node it is on.
-pub(super) async fn service_address(call: &Call, place: &Place<'_>) -> Result<(Option<String>, SocketAddr), Status> {
-    let (_, name, asked) = split_name(place.name);
-    let key = keys::object("services", place.namespace, name);
+pub(super) async fn service_address(
+    call: &RequestContext,
+    scope: &RequestScope<'_>,
+) -> Result<(Option<String>, SocketAddr), Status> {
+    let (_, name, requested) = split_name(scope.name);
+    let key = keys::object("services", scope.namespace, name);
     let kv = store::read(&call.api, &key).await?;
     let kv = kv.ok_or_else(|| Status::not_found(Qualified::new("", "services"), name))?;
     let service: Service = serde_json::from_slice(&kv.value).map_err(Status::internal)?;
     let ports = service.spec.and_then(|spec| spec.ports).unwrap_or_default();
-    let port = ports.iter().find(|port| match asked {
+    let port = ports.iter().find(|port| match requested {
         "" => ports.len() == 1,
-        _ => port.name.as_deref() == Some(asked) || port.port.to_string() == asked,
+        _ => port.name.as_deref() == Some(requested) || port.port.to_string() == requested,
     });
-    let none = || Status::unavailable(format!("no endpoints available for service {}", quote(place.name)));
+    let none = || Status::unavailable(format!("no endpoints available for service {}", quote(scope.name)));
     let port = port.ok_or_else(none)?;
-    endpoint(&call.api.hub, (place.namespace, name), port)?.ok_or_else(none)
+    endpoint(&call.api.watch_cache, (scope.namespace, name), port)?.ok_or_else(none)
 }
 
 #[cfg(test)]
@@ -113,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_paths_split() {
+    fn splits_names_and_paths() {
         assert_eq!(split_name("https:web:443"), ("https", "web", "443"));
         assert_eq!(split_name("web:http"), ("", "web", "http"));
     }

@@ -1,5 +1,5 @@
-//! TLS to a proxied target. Its certificate is not checked: the API promises so, the target is named by address, and
-//! what vouches for it is the way there.
+//! TLS to a proxy target. As the Kubernetes API specifies, the certificate is not verified: the target is identified by
+//! address, and only the network path to it is trusted.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -7,9 +7,9 @@ use egress::tls::Verifier;
 use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector;
 
-use crate::plain::dial::NodeStream;
+use crate::support::dial::NodeStream;
 
-/// The stream to `target`, encrypted.
+/// Wraps the stream to `target` in TLS.
 pub(super) async fn connect(stream: Box<dyn NodeStream>, target: SocketAddr) -> io::Result<Box<dyn NodeStream>> {
     let config = Verifier::any_certificate().into_config().map_err(io::Error::other)?;
     let name = ServerName::from(target.ip());

@@ -13,42 +13,42 @@ use objects::{
 };
 use serde_json::{Map, Value};
 
-use super::apart;
+use super::offload;
 use crate::{
-    plain::{
+    persistence::{convert, registry::Resource},
+    state::request_scope::RequestScope,
+    support::{
         body::RequestBody,
         encoded::meta_str,
         negotiate::{BodyKind, OBJECT_TYPES, body_kind},
         wire,
     },
-    state::place::Place,
-    stored::{convert, registry::Resource},
-    verbs::call::Call,
+    verbs::request_context::RequestContext,
 };
 
-/// Largest body of a request, as upstream.
-const LIMIT: usize = 3 * 1024 * 1024;
-/// For all of a body to arrive, as long as upstream gives a request as a whole.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The same limit as upstream's.
+const MAX_BODY_BYTES: usize = 3 * 1024 * 1024;
+/// The time limit for receiving a body, which is upstream's timeout for a whole request.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The whole body.
-pub(crate) async fn read(call: &mut Call) -> Result<Bytes, Status> {
+/// Reads the whole body.
+pub(crate) async fn read(call: &mut RequestContext) -> Result<Bytes, Status> {
     let Some(body) = call.take_body() else { return Ok(Bytes::new()) };
-    tokio::time::timeout(PATIENCE, whole(body))
+    tokio::time::timeout(READ_TIMEOUT, read_to_end(body))
         .await
-        .unwrap_or_else(|_| Err(Status::bad_request("the request body did not arrive in time")))
+        .unwrap_or_else(|_| Err(Status::bad_request("timed out reading the request body")))
 }
 
-async fn whole(mut body: RequestBody) -> Result<Bytes, Status> {
+async fn read_to_end(mut body: RequestBody) -> Result<Bytes, Status> {
     let mut whole = Bytes::new();
     let mut buffer = BytesMut::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Status::bad_request(format!("cannot read the request body: {error}")))?;
         let Ok(data) = frame.into_data() else { continue };
-        if whole.len() + buffer.len() + data.len() > LIMIT {
-            return Err(Status::too_large(&format!("limit is {LIMIT}")));
+        if whole.len() + buffer.len() + data.len() > MAX_BODY_BYTES {
+            return Err(Status::too_large(&format!("limit is {MAX_BODY_BYTES}")));
         }
-        // Most bodies come in one piece, which is then used as it is.
+        // Most bodies arrive in one frame, which is used without copying.
         if whole.is_empty() && buffer.is_empty() {
             whole = data;
         } else {
@@ -59,7 +59,7 @@ async fn whole(mut body: RequestBody) -> Result<Bytes, Status> {
     Ok(if buffer.is_empty() { whole } else { buffer.freeze() })
 }
 
-/// How strictly unknown and duplicate fields are taken.
+/// How unknown and duplicate fields are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FieldValidation {
     Ignore,
@@ -68,7 +68,7 @@ pub(crate) enum FieldValidation {
 }
 
 impl FieldValidation {
-    pub(crate) fn of(call: &Call) -> Result<FieldValidation, Status> {
+    pub(crate) fn from_request(call: &RequestContext) -> Result<FieldValidation, Status> {
         match call.query.text("fieldValidation") {
             None | Some("Warn") => Ok(FieldValidation::Warn),
             Some("Ignore") => Ok(FieldValidation::Ignore),
@@ -80,7 +80,7 @@ impl FieldValidation {
     }
 }
 
-/// Parses a body as JSON or YAML or protobuf, whichever it says it is. The second part lists duplicate fields.
+/// Parses a body according to its content type. Also returns the duplicate fields.
 fn parse(kind: BodyKind, bytes: &Bytes, expected: &str, schema: &Schema) -> Result<(Value, Vec<String>), Status> {
     let unreadable = |what: &str, error: &dyn std::fmt::Display| {
         Status::bad_request(format!(
@@ -103,7 +103,7 @@ fn parse(kind: BodyKind, bytes: &Bytes, expected: &str, schema: &Schema) -> Resu
 }
 
 /// An object of any kind from the body; `None` for an empty body.
-pub(crate) async fn optional_value(call: &mut Call, expected: &str) -> Result<Option<Value>, Status> {
+pub(crate) async fn optional_value(call: &mut RequestContext, expected: &str) -> Result<Option<Value>, Status> {
     let kind = body_kind(call.headers());
     let bytes = read(call).await?;
     if bytes.is_empty() {
@@ -111,7 +111,7 @@ pub(crate) async fn optional_value(call: &mut Call, expected: &str) -> Result<Op
     }
     let kind = kind.ok_or_else(|| Status::unsupported_media_type(&OBJECT_TYPES))?;
     let parsing = async { parse(kind, &bytes, expected, &Schema::default()) };
-    let (value, _) = apart::run(call.api.room.for_long_work(), bytes.len(), parsing).await?;
+    let (value, _) = offload::run(call.api.limiter.for_long_work(), bytes.len(), parsing).await?;
     if !value.is_object() {
         return Err(Status::bad_request(format!(
             "the object provided is unrecognized (must be of type {expected}): not an object"
@@ -120,10 +120,11 @@ pub(crate) async fn optional_value(call: &mut Call, expected: &str) -> Result<Op
     Ok(Some(value))
 }
 
-/// The object in a body, of the place's kind, checked and in storage form but not yet decoded by its strategy.
-pub(crate) fn object_of(call: &mut Call, place: &Place<'_>, bytes: &Bytes) -> Result<Value, Status> {
+/// The body as an object of the request's kind: checked and in the storage version, but not yet decoded by its
+/// strategy.
+pub(crate) fn object_of(call: &mut RequestContext, scope: &RequestScope<'_>, bytes: &Bytes) -> Result<Value, Status> {
     let kind = body_kind(call.headers()).ok_or_else(|| Status::unsupported_media_type(&OBJECT_TYPES))?;
-    let resource = &place.resource;
+    let resource = &scope.resource;
     let (mut value, duplicates) = parse(kind, bytes, &resource.kind.kind, &resource.schema)?;
     if resource.kind.custom {
         has_kind(&resource.kind, &value)?;
@@ -133,7 +134,7 @@ pub(crate) fn object_of(call: &mut Call, place: &Place<'_>, bytes: &Bytes) -> Re
     convert::to_stored(resource, value)
 }
 
-/// Custom objects have to say what they are; of others the path does.
+/// Custom resources must set `kind`. For other objects the path is enough.
 fn has_kind(kind: &Kind, value: &Value) -> Result<(), Status> {
     let is_missing = |object: &Map<String, Value>| object.get("kind").and_then(Value::as_str).is_none_or(str::is_empty);
     if !value.as_object().is_some_and(is_missing) {
@@ -145,7 +146,7 @@ fn has_kind(kind: &Kind, value: &Value) -> Result<(), Status> {
     )))
 }
 
-/// The body's apiVersion and kind must be the path's; missing ones are filled in.
+/// Checks that the body's apiVersion and kind match the path, and fills them in if they are missing.
 pub(crate) fn check_kind(resource: &Resource, value: &mut Value) -> Result<(), Status> {
     if !value.is_object() {
         return Err(Status::bad_request(format!(
@@ -178,14 +179,14 @@ pub(crate) fn check_kind(resource: &Resource, value: &mut Value) -> Result<(), S
     Ok(())
 }
 
-/// Unknown and duplicate fields: an error, warnings or nothing, as the request wants.
+/// Reports unknown and duplicate fields according to `fieldValidation`.
 pub(crate) fn check_fields(
-    call: &mut Call,
+    call: &mut RequestContext,
     resource: &Resource,
     value: &Value,
     duplicates: Vec<String>,
 ) -> Result<(), Status> {
-    let validation = FieldValidation::of(call)?;
+    let validation = FieldValidation::from_request(call)?;
     if validation == FieldValidation::Ignore {
         return Ok(());
     }
@@ -214,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_custom_object_says_what_it_is() {
+    fn custom_resource_requires_kind() {
         let kind = &objects::kinds::KINDS[0];
         assert!(has_kind(kind, &json!({"kind": "Cat"})).is_ok(), "whether it is the right one is another question");
         for wrong in [json!({"metadata": {"name": "tom"}}), json!({"kind": "", "metadata": {"name": "tom"}})] {

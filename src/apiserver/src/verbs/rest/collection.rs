@@ -1,5 +1,6 @@
-//! DELETE of a collection: every object that the selectors accept. Several are under way at a time, for the store flushes their writes
-//! together; they begin and are told of in the list's order. After a failure no more begin, and those under way are waited for.
+//! DELETE of a collection: every object that the selectors match. Several deletes run concurrently so that the store
+//! flushes them together; they start and are reported in list order. After a failure no more start, and the running
+//! ones are awaited.
 
 use std::{future::Future, sync::Arc};
 
@@ -10,182 +11,195 @@ use serde_json::Value;
 
 use super::{body, delete, options};
 use crate::{
-    access::{audit::trail::Trail, authn::User},
+    access::{audit::trail::AuditTrail, authn::User},
     admission::Api,
-    plain::{
+    persistence::{cache::CacheEntry, registry::Resource, selection::Selection},
+    state::{conversion, request_scope::RequestScope},
+    support::{
         body::Body,
-        memory::{ALONE, Hold, of_json},
+        memory::{MAX_ESTIMATE, MemoryReservation, json_tree_size},
     },
-    state::{conversion, place::Place},
-    stored::{cache::Entry, registry::Resource, selection::Selection},
-    verbs::{call::Call, respond},
+    verbs::{request_context::RequestContext, respond},
 };
 
-/// Deletions that are under way at a time. Each has a seat among all requests.
-pub(crate) const SIDE_BY_SIDE: usize = 16;
-/// For the trees of what was deleted, and again for those of what is being deleted, unless it is one alone.
-const ROOM: usize = 16 << 20;
-/// What the smallest of them takes.
-const SMALLEST: usize = 16 << 10;
-/// More than there is room for in the head of an answer.
-const WARNINGS: usize = 1024;
+/// Concurrent deletes. Each takes one flow control seat.
+pub(crate) const MAX_CONCURRENT_DELETES: usize = 16;
+/// The memory limit for the deleted objects in the response, and separately for the deletes in flight, unless there is
+/// only one.
+const MAX_TREE_BYTES: usize = 16 << 20;
+/// The minimum memory that is charged per object.
+const MIN_TREE_BYTES: usize = 16 << 10;
+/// More warnings than fit in the response headers.
+const MAX_WARNINGS: usize = 1024;
 
-/// How one object's deletion ended.
-struct Done {
-    /// Memory that was taken for it.
+/// The result of deleting one object.
+struct DeleteResult {
+    /// The memory that was reserved for it.
     tree: usize,
-    /// The object, unless somebody else was quicker.
+    /// The object, unless another client deleted it first.
     deleted: Result<Option<Value>, Status>,
     warnings: Vec<String>,
 }
 
-/// What was deleted, for the answer, in the memory of its request.
-struct Told<'h> {
+/// The deleted objects for the response, charged to the request's memory.
+struct DeletedItems<'h> {
     items: Vec<Value>,
     warnings: Vec<String>,
-    hold: Option<&'h Hold>,
-    /// For the items.
-    held: usize,
-    /// For what is under way.
-    lent: usize,
-    /// No more is told: there was too little room for all.
-    is_over: bool,
+    reservation: Option<&'h MemoryReservation>,
+    /// Bytes reserved for `items`.
+    item_bytes: usize,
+    /// Bytes reserved for the deletes in flight.
+    in_flight_bytes: usize,
+    /// The items did not all fit, so none is returned.
+    is_truncated: bool,
 }
 
-impl Told<'_> {
-    fn new(hold: Option<&Hold>) -> Told<'_> {
-        Told { items: Vec::new(), warnings: Vec::new(), hold, held: 0, lent: 0, is_over: false }
+impl DeletedItems<'_> {
+    fn new(reservation: Option<&MemoryReservation>) -> DeletedItems<'_> {
+        DeletedItems {
+            items: Vec::new(),
+            warnings: Vec::new(),
+            reservation,
+            item_bytes: 0,
+            in_flight_bytes: 0,
+            is_truncated: false,
+        }
     }
 
-    /// Takes memory for the tree of the next object, if need be that of the others.
-    fn make_room(&mut self, tree: usize) -> Result<(), Status> {
-        if let Some(hold) = self.hold
-            && hold.grow(tree).is_err()
+    /// Reserves memory for the next object, discarding the collected items if necessary.
+    fn reserve(&mut self, tree: usize) -> Result<(), Status> {
+        if let Some(reservation) = self.reservation
+            && reservation.grow(tree).is_err()
         {
-            self.forget();
-            hold.grow(tree)?;
+            self.discard_items();
+            reservation.grow(tree)?;
         }
-        self.lent += tree;
+        self.in_flight_bytes += tree;
         Ok(())
     }
 
-    fn add(&mut self, done: Done) -> Result<(), Status> {
-        let room = WARNINGS.saturating_sub(self.warnings.len());
-        self.warnings.extend(done.warnings.into_iter().take(room));
-        self.lent -= done.tree;
-        self.held += done.tree;
+    fn add(&mut self, done: DeleteResult) -> Result<(), Status> {
+        let remaining = MAX_WARNINGS.saturating_sub(self.warnings.len());
+        self.warnings.extend(done.warnings.into_iter().take(remaining));
+        self.in_flight_bytes -= done.tree;
+        self.item_bytes += done.tree;
         let deleted = done.deleted.map(|deleted| self.items.extend(deleted));
-        if self.is_over || self.held >= ROOM {
-            self.forget();
+        if self.is_truncated || self.item_bytes >= MAX_TREE_BYTES {
+            self.discard_items();
         }
         deleted
     }
 
-    fn forget(&mut self) {
+    fn discard_items(&mut self) {
         self.items.clear();
-        self.is_over = true;
-        let held = std::mem::take(&mut self.held);
-        self.hold.iter().for_each(|hold| hold.shrink(held));
+        self.is_truncated = true;
+        let held = std::mem::take(&mut self.item_bytes);
+        self.reservation.iter().for_each(|reservation| reservation.shrink(held));
     }
 }
 
-/// Does all `jobs`, each of which comes with the memory that it takes.
-async fn carry_out<J>(jobs: impl Iterator<Item = (usize, J)>, told: &mut Told<'_>) -> Result<(), Status>
+/// Runs all `jobs`, each of which comes with its memory estimate.
+async fn run_all<J>(jobs: impl Iterator<Item = (usize, J)>, collected: &mut DeletedItems<'_>) -> Result<(), Status>
 where
-    J: Future<Output = Done>,
+    J: Future<Output = DeleteResult>,
 {
-    let mut under_way = FuturesOrdered::new();
-    let mut ended = begin_all(jobs, told, &mut under_way).await;
-    // To break off would leave open whether they were deleted.
-    while let Some(done) = under_way.next().await {
-        ended = ended.and(told.add(done));
+    let mut in_flight = FuturesOrdered::new();
+    let mut ended = begin_all(jobs, collected, &mut in_flight).await;
+    // Cancelling would leave it unknown whether they were deleted.
+    while let Some(done) = in_flight.next().await {
+        ended = ended.and(collected.add(done));
     }
     ended
 }
 
-/// Begins one after the other, as soon as there is room for it.
+/// Starts the jobs in order, each as soon as concurrency and memory allow.
 async fn begin_all<J>(
     jobs: impl Iterator<Item = (usize, J)>,
-    told: &mut Told<'_>,
-    under_way: &mut FuturesOrdered<J>,
+    collected: &mut DeletedItems<'_>,
+    in_flight: &mut FuturesOrdered<J>,
 ) -> Result<(), Status>
 where
-    J: Future<Output = Done>,
+    J: Future<Output = DeleteResult>,
 {
     for (tree, job) in jobs {
-        while under_way.len() >= SIDE_BY_SIDE || told.lent + tree > ROOM {
-            let Some(done) = under_way.next().await else { break };
-            told.add(done)?;
+        while in_flight.len() >= MAX_CONCURRENT_DELETES || collected.in_flight_bytes + tree > MAX_TREE_BYTES {
+            let Some(done) = in_flight.next().await else { break };
+            collected.add(done)?;
         }
-        while let Err(refusal) = told.make_room(tree) {
-            let done = under_way.next().await.ok_or(refusal)?;
-            told.add(done)?;
+        while let Err(refusal) = collected.reserve(tree) {
+            let done = in_flight.next().await.ok_or(refusal)?;
+            collected.add(done)?;
         }
-        under_way.push_back(job);
+        in_flight.push_back(job);
     }
     Ok(())
 }
 
-/// What is to become of each object.
-struct Order<'c> {
+/// The parameters that all deletes of the request share.
+struct DeleteParams<'c> {
     api: &'c Api,
     user: &'c User,
-    trail: &'c Trail,
+    trail: &'c AuditTrail,
     resource: &'c Arc<Resource>,
     options: &'c DeleteOptions,
     dry_run: bool,
 }
 
-impl Order<'_> {
-    async fn delete(&self, entry: Arc<Entry>, tree: usize) -> Done {
-        let place = Place {
+impl DeleteParams<'_> {
+    async fn delete(&self, entry: Arc<CacheEntry>, tree: usize) -> DeleteResult {
+        let scope = RequestScope {
             resource: self.resource.clone(),
             namespace: entry.namespace(),
             name: entry.name(),
             subresource: "",
         };
         let mut warnings = Vec::new();
-        let (told, trail) = (&mut warnings, Some(self.trail));
-        let deleted = delete::delete_object(self.api, self.user, &place, self.options, self.dry_run, told, trail).await;
+        let (collected, trail) = (&mut warnings, Some(self.trail));
+        let deleted =
+            delete::delete_object(self.api, self.user, &scope, self.options, self.dry_run, collected, trail).await;
         let deleted = match deleted {
             Ok(delete::Deleted::Gone(value) | delete::Deleted::Marked(value)) => Ok(Some(value)),
             Err(status) if status.is_not_found() => Ok(None),
             Err(status) => Err(status),
         };
-        Done { tree, deleted, warnings }
+        DeleteResult { tree, deleted, warnings }
     }
 }
 
-/// Answers a DELETE of a collection with what was in it, or with an empty list where that takes much memory: a namespace that goes may
-/// hold any number of objects, and clients only look at the code.
-pub(crate) async fn delete_collection(call: &mut Call, place: &Place<'_>) -> Result<Response<Body>, Status> {
-    let selection = Selection::of(&call.query, &place.resource)?;
+/// Serves a deletecollection request. Returns the deleted objects, or an empty list if they would take too much memory:
+/// a terminating namespace can hold any number of objects, and clients check only the status code.
+pub(crate) async fn delete_collection(
+    call: &mut RequestContext,
+    scope: &RequestScope<'_>,
+) -> Result<Response<Body>, Status> {
+    let selection = Selection::from_query(&call.query, &scope.resource)?;
     call.query.integer("timeoutSeconds")?;
     let body = body::optional_value(call, "DeleteOptions").await?;
     let (options, dry_run) = options::delete_options(&call.query, body.as_ref())?;
-    call.warnings.extend(options::unsaid(&place.resource, &options));
-    call.api.hub.linearize().await?;
-    let cache = call.api.hub.of(&place.resource)?;
-    let mut entries = cache.list(place.namespace, |entry| selection.may_match(entry)).entries;
-    if selection.is_late() {
-        entries = conversion::selected(&call.api, &place.resource, &selection, entries, call.hold.as_ref()).await?;
+    call.warnings.extend(options::default_propagation_warning(&scope.resource, &options));
+    call.api.watch_cache.linearize().await?;
+    let cache = call.api.watch_cache.for_resource(&scope.resource)?;
+    let mut entries = cache.list(scope.namespace, |entry| selection.may_match(entry)).entries;
+    if selection.needs_conversion() {
+        entries =
+            conversion::selected(&call.api, &scope.resource, &selection, entries, call.reservation.as_ref()).await?;
     }
-    let hold = call.hold.clone();
-    let mut told = Told::new(hold.as_deref());
+    let reservation = call.reservation.clone();
+    let mut collected = DeletedItems::new(reservation.as_deref());
     let (api, user, trail) = (&*call.api, &*call.user, &call.trail);
-    let order = Order { api, user, trail, resource: &place.resource, options: &options, dry_run };
+    let order = DeleteParams { api, user, trail, resource: &scope.resource, options: &options, dry_run };
     let jobs = entries.into_iter().map(|entry| {
-        let tree = of_json(&entry.value).clamp(SMALLEST, ALONE);
+        let tree = json_tree_size(&entry.value).clamp(MIN_TREE_BYTES, MAX_ESTIMATE);
         (tree, Box::pin(order.delete(entry, tree)))
     });
-    let ended = carry_out(jobs, &mut told).await;
-    call.warnings.append(&mut told.warnings);
+    let ended = run_all(jobs, &mut collected).await;
+    call.warnings.append(&mut collected.warnings);
     ended?;
     let list = serde_json::json!({
-        "apiVersion": place.resource.api_version,
-        "kind": place.resource.kind.list_kind,
+        "apiVersion": scope.resource.api_version,
+        "kind": scope.resource.kind.list_kind,
         "metadata": {"resourceVersion": call.api.config.store.revision().to_string()},
-        "items": told.items,
+        "items": collected.items,
     });
     respond::value(call, 200, &list)
 }
@@ -198,88 +212,91 @@ mod tests {
     use tokio::task::yield_now;
 
     use super::*;
-    use crate::plain::memory::Memory;
+    use crate::support::memory::MemoryBudget;
 
-    /// Counts what is under way.
+    /// Counts the deletes in flight.
     #[derive(Default)]
-    struct Busy {
+    struct ConcurrencyProbe {
         now: Cell<usize>,
         most: Cell<usize>,
         begun: Cell<usize>,
     }
 
-    impl Busy {
-        async fn delete(&self, number: usize, tree: usize, deleted: Result<Option<Value>, Status>) -> Done {
+    impl ConcurrencyProbe {
+        async fn delete(&self, number: usize, tree: usize, deleted: Result<Option<Value>, Status>) -> DeleteResult {
             self.begun.set(self.begun.get() + 1);
             self.now.set(self.now.get() + 1);
             self.most.set(self.most.get().max(self.now.get()));
-            // The later ones of each three end first.
+            // In each group of three, the later ones finish first.
             for _ in 0..3 - number % 3 {
                 yield_now().await;
             }
             self.now.set(self.now.get() - 1);
-            Done { tree, deleted, warnings: vec![number.to_string()] }
+            DeleteResult { tree, deleted, warnings: vec![number.to_string()] }
         }
     }
 
     #[tokio::test]
-    async fn several_are_deleted_at_a_time_and_told_of_in_order() {
-        let (busy, mut told) = (Busy::default(), Told::new(None));
+    async fn deletes_concurrently_and_reports_in_order() {
+        let (busy, mut collected) = (ConcurrencyProbe::default(), DeletedItems::new(None));
         let jobs = (0..100).map(|n| (1, busy.delete(n, 1, Ok(Some(json!(n))))));
-        carry_out(jobs, &mut told).await.unwrap();
-        assert_eq!((busy.most.get(), told.held, told.lent), (SIDE_BY_SIDE, 100, 0));
-        assert_eq!(told.items, (0..100).map(|n| json!(n)).collect::<Vec<_>>());
-        assert_eq!(told.warnings, (0..100).map(|n| n.to_string()).collect::<Vec<_>>());
+        run_all(jobs, &mut collected).await.unwrap();
+        assert_eq!(
+            (busy.most.get(), collected.item_bytes, collected.in_flight_bytes),
+            (MAX_CONCURRENT_DELETES, 100, 0)
+        );
+        assert_eq!(collected.items, (0..100).map(|n| json!(n)).collect::<Vec<_>>());
+        assert_eq!(collected.warnings, (0..100).map(|n| n.to_string()).collect::<Vec<_>>());
     }
 
     #[tokio::test]
-    async fn large_ones_are_deleted_alone() {
-        let (busy, mut told) = (Busy::default(), Told::new(None));
-        let jobs = (0..5).map(|n| (ROOM, busy.delete(n, ROOM, Ok(None))));
-        carry_out(jobs, &mut told).await.unwrap();
-        assert_eq!((busy.most.get(), busy.begun.get(), told.lent), (1, 5, 0));
+    async fn large_objects_are_deleted_one_at_a_time() {
+        let (busy, mut collected) = (ConcurrencyProbe::default(), DeletedItems::new(None));
+        let jobs = (0..5).map(|n| (MAX_TREE_BYTES, busy.delete(n, MAX_TREE_BYTES, Ok(None))));
+        run_all(jobs, &mut collected).await.unwrap();
+        assert_eq!((busy.most.get(), busy.begun.get(), collected.in_flight_bytes), (1, 5, 0));
     }
 
     #[tokio::test]
-    async fn after_a_failure_none_begins_and_none_is_broken_off() {
-        let (busy, mut told) = (Busy::default(), Told::new(None));
+    async fn failure_stops_new_deletes_but_not_running_ones() {
+        let (busy, mut collected) = (ConcurrencyProbe::default(), DeletedItems::new(None));
         let jobs = (0..100).map(|n| {
             let deleted = if n < 20 { Ok(None) } else { Err(Status::bad_request(n.to_string())) };
             (1, busy.delete(n, 1, deleted))
         });
-        let status = carry_out(jobs, &mut told).await.unwrap_err();
+        let status = run_all(jobs, &mut collected).await.unwrap_err();
         assert_eq!(status.message(), "20");
-        assert!((21..=20 + SIDE_BY_SIDE).contains(&busy.begun.get()), "{}", busy.begun.get());
-        assert_eq!((busy.now.get(), told.lent), (0, 0));
+        assert!((21..=20 + MAX_CONCURRENT_DELETES).contains(&busy.begun.get()), "{}", busy.begun.get());
+        assert_eq!((busy.now.get(), collected.in_flight_bytes), (0, 0));
     }
 
     #[tokio::test]
-    async fn who_finds_no_memory_waits_for_those_under_way() {
-        let hold = Memory::new().hold("u").unwrap();
-        while hold.grow(1 << 20).is_ok() {}
-        hold.shrink(3 << 20);
-        let (busy, mut told) = (Busy::default(), Told::new(Some(&hold)));
+    async fn waits_for_running_deletes_when_memory_is_short() {
+        let reservation = MemoryBudget::new().reserve("u").unwrap();
+        while reservation.grow(1 << 20).is_ok() {}
+        reservation.shrink(3 << 20);
+        let (busy, mut collected) = (ConcurrencyProbe::default(), DeletedItems::new(Some(&reservation)));
         let jobs = (0..9).map(|n| (1 << 20, busy.delete(n, 1 << 20, Ok(Some(json!(n))))));
-        carry_out(jobs, &mut told).await.unwrap();
-        assert_eq!((busy.most.get(), busy.begun.get(), told.items.len()), (3, 9, 0));
+        run_all(jobs, &mut collected).await.unwrap();
+        assert_eq!((busy.most.get(), busy.begun.get(), collected.items.len()), (3, 9, 0));
         let jobs = std::iter::once((5 << 20, busy.delete(0, 5 << 20, Ok(None))));
-        assert!(carry_out(jobs, &mut told).await.is_err());
+        assert!(run_all(jobs, &mut collected).await.is_err());
     }
 
     #[test]
-    fn where_memory_is_short_all_are_deleted_and_none_is_told() {
-        let hold = Memory::new().hold("u").unwrap();
-        let mut told = Told::new(Some(&hold));
-        let done = |tree| Done { tree, deleted: Ok(Some(json!({}))), warnings: Vec::new() };
-        told.make_room(8 << 20).unwrap();
-        told.add(done(8 << 20)).unwrap();
-        while hold.grow(1 << 20).is_ok() {}
-        assert_eq!(told.items.len(), 1);
+    fn deletes_everything_but_returns_no_items_when_memory_is_short() {
+        let reservation = MemoryBudget::new().reserve("u").unwrap();
+        let mut collected = DeletedItems::new(Some(&reservation));
+        let done = |tree| DeleteResult { tree, deleted: Ok(Some(json!({}))), warnings: Vec::new() };
+        collected.reserve(8 << 20).unwrap();
+        collected.add(done(8 << 20)).unwrap();
+        while reservation.grow(1 << 20).is_ok() {}
+        assert_eq!(collected.items.len(), 1);
         for _ in 0..3 {
-            told.make_room(7 << 20).unwrap();
-            told.add(done(7 << 20)).unwrap();
-            assert!(told.items.is_empty());
+            collected.reserve(7 << 20).unwrap();
+            collected.add(done(7 << 20)).unwrap();
+            assert!(collected.items.is_empty());
         }
-        assert!(told.make_room(9 << 20).is_err());
+        assert!(collected.reserve(9 << 20).is_err());
     }
 }

@@ -14,55 +14,59 @@ use objects::{
 use serde_json::Value;
 use storage::{Durability, Revision};
 
-use super::{apart, body};
+use super::{body, offload};
 use crate::{
     access::{authn::User, authz::Attributes},
     admission::{
-        self, Api, Operation, Options, Review, owners,
-        quota::{self, Turn},
+        self, AdmissionContext, AdmissionOperation, Api, OperationOptions, owner_references,
+        quota::{self, QuotaLock},
     },
-    plain::{
+    persistence::{convert, crd::converter},
+    state::{
+        conversion,
+        request_scope::{RequestScope, WriteOptions},
+        store::{self, ConditionalWrite, WriteOutcome},
+    },
+    support::{
         body::Body,
         encoded::{self, meta_str, metadata_mut},
         keys, negotiate,
     },
-    state::{
-        conversion,
-        place::{Place, WriteOptions},
-        store::{self, Write, Written},
-    },
-    stored::{convert, crd::converter},
-    verbs::{call::Call, managed, respond, space},
+    verbs::{managed_fields, request_context::RequestContext, respond, storage_quota},
 };
 
-/// How many generated names are tried.
-const NAME_TRIES: usize = 8;
-/// How often a create is tried while others take the addresses, ports or quota it was to get.
-const CONTENDED_TRIES: usize = 32;
+/// The maximum number of attempts to find a free name for `generateName`.
+const MAX_NAME_ATTEMPTS: usize = 8;
+/// How often a create is attempted while other requests take its addresses, ports or quota.
+const MAX_CONFLICT_ATTEMPTS: usize = 32;
 
-/// Answers a POST to a collection.
-pub(crate) async fn create(call: &mut Call, place: &Place<'_>) -> Result<Response<Body>, Status> {
+/// Serves a POST to a collection.
+pub(crate) async fn create(call: &mut RequestContext, scope: &RequestScope<'_>) -> Result<Response<Body>, Status> {
     let bytes = body::read(call).await?;
-    apart::run(call.api.room.for_long_work(), bytes.len(), Box::pin(create_from(call, place, &bytes))).await
+    offload::run(call.api.limiter.for_long_work(), bytes.len(), Box::pin(create_from(call, scope, &bytes))).await
 }
 
-async fn create_from(call: &mut Call, place: &Place<'_>, bytes: &Bytes) -> Result<Response<Body>, Status> {
-    let options = WriteOptions::of(call)?;
-    let object = body::object_of(call, place, bytes)?;
-    check_namespace(place, &object)?;
-    let created = create_object(&call.api, &call.user, place, object, &options, &mut call.warnings).await?;
+async fn create_from(
+    call: &mut RequestContext,
+    scope: &RequestScope<'_>,
+    bytes: &Bytes,
+) -> Result<Response<Body>, Status> {
+    let options = WriteOptions::from_request(call)?;
+    let object = body::object_of(call, scope, bytes)?;
+    check_namespace(scope, &object)?;
+    let created = create_object(&call.api, &call.user, scope, object, &options, &mut call.warnings).await?;
     match created {
-        Created::Stored(bytes, revision) => respond::stored(call, 201, &place.resource, &bytes, revision),
-        Created::Dry(value) => {
-            let form = negotiate::form(call.headers(), &call.query, !place.resource.kind.custom)?;
-            respond::object(call, 201, &place.resource, convert::from_stored(&place.resource, value)?, form)
+        Created::Stored(bytes, revision) => respond::stored(call, 201, &scope.resource, &bytes, revision),
+        Created::DryRun(value) => {
+            let form = negotiate::response_format(call.headers(), &call.query, !scope.resource.kind.custom)?;
+            respond::object(call, 201, &scope.resource, convert::from_stored(&scope.resource, value)?, form)
         }
     }
 }
 
-fn check_namespace(place: &Place<'_>, object: &Value) -> Result<(), Status> {
+fn check_namespace(scope: &RequestScope<'_>, object: &Value) -> Result<(), Status> {
     let given = meta_str(object, "namespace");
-    if place.resource.kind.is_namespaced() && !given.is_empty() && given != place.namespace {
+    if scope.resource.kind.is_namespaced() && !given.is_empty() && given != scope.namespace {
         return Err(Status::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",
         ));
@@ -70,13 +74,13 @@ fn check_namespace(place: &Place<'_>, object: &Value) -> Result<(), Status> {
     Ok(())
 }
 
-/// What upstream's store refuses, after admission: no dry run comes that far.
-fn check_write(api: &Api, user: &User, place: &Place<'_>, object: &Value, size: usize) -> Result<(), Status> {
-    // Who replaces or applies names the version of what he saw.
-    if place.name.is_empty() {
+/// The checks that upstream's storage layer makes after admission. A dry run skips them.
+fn check_write(api: &Api, user: &User, scope: &RequestScope<'_>, object: &Value, size: usize) -> Result<(), Status> {
+    // A PUT or apply legitimately carries the resourceVersion that the client saw.
+    if scope.name.is_empty() {
         check_version(object)?;
     }
-    space::check(api, user, place, None, size)
+    storage_quota::check(api, user, scope, None, size)
 }
 
 fn check_version(object: &Value) -> Result<(), Status> {
@@ -91,11 +95,11 @@ fn check_version(object: &Value) -> Result<(), Status> {
 /// A new object.
 pub(crate) enum Created {
     Stored(Bytes, Revision),
-    /// What would have been stored.
-    Dry(Value),
+    /// The object that a dry run would have stored.
+    DryRun(Value),
 }
 
-/// Facts of the requester that strategies may record.
+/// The user attributes that strategies may record.
 pub(crate) fn strategy_user(user: &User) -> StrategyUser {
     StrategyUser {
         name: user.name.clone(),
@@ -105,118 +109,121 @@ pub(crate) fn strategy_user(user: &User) -> StrategyUser {
     }
 }
 
-/// Creates an object that is in storage form. A place with a name is that of a PUT or a server-side apply which has not found
-/// its object: that is a right of its own.
+/// Creates an object that is in the storage version. A scope with a name means a PUT or server-side apply that found no
+/// object, which also needs the `create` verb.
 pub(crate) async fn create_object(
     api: &Api,
     user: &User,
-    place: &Place<'_>,
+    scope: &RequestScope<'_>,
     object: Value,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<Created, Status> {
-    if !place.name.is_empty() {
-        let wanted = Attributes {
+    if !scope.name.is_empty() {
+        let attributes = Attributes {
             verb: "create",
-            group: &place.resource.kind.group,
-            resource: &place.resource.kind.plural,
-            namespace: place.namespace,
-            name: place.name,
-            ..Attributes::of(user)
+            group: &scope.resource.kind.group,
+            resource: &scope.resource.kind.plural,
+            namespace: scope.namespace,
+            name: scope.name,
+            ..Attributes::for_user(user)
         };
-        api.authz.require(&wanted).await?;
+        api.authz.require(&attributes).await?;
     }
     let generated = meta_str(&object, "name").is_empty() && !meta_str(&object, "generateName").is_empty();
-    let tries = if generated { NAME_TRIES } else { 1 };
+    let tries = if generated { MAX_NAME_ATTEMPTS } else { 1 };
     let mut attempt = 0;
     loop {
         attempt += 1;
-        let Ready { value, name, bytes, stored, turn } =
-            prepare(api, user, place, object.clone(), options, warnings).await?;
+        let PreparedObject { value, name, bytes, stored, quota_lock } =
+            prepare(api, user, scope, object.clone(), options, warnings).await?;
         if let Some(trail) = &options.trail {
-            trail.makes(&name);
+            trail.record_created_name(&name);
         }
-        let resource = &place.resource;
+        let resource = &scope.resource;
         if options.dry_run {
-            return match store::read(api, &keys::object(resource.prefix(), place.namespace, &name)).await? {
+            return match store::read(api, &keys::object(resource.prefix(), scope.namespace, &name)).await? {
                 Some(_) => Err(Status::already_exists(resource.qualified(), &name)),
-                None => Ok(Created::Dry(value)),
+                None => Ok(Created::DryRun(value)),
             };
         }
-        check_write(api, user, place, &object, bytes.len())?;
-        let key = keys::object(resource.prefix(), place.namespace, &name);
-        let mut extra = api.allocators.extra(resource, Some(&value), None)?;
-        turn.iter().for_each(|turn| turn.guard(&mut extra));
+        check_write(api, user, scope, &object, bytes.len())?;
+        let key = keys::object(resource.prefix(), scope.namespace, &name);
+        let mut extra = api.allocators.record_changes(resource, Some(&value), None)?;
+        quota_lock.iter().for_each(|quota_lock| quota_lock.guard(&mut extra));
         let contended = !extra.is_empty();
-        let write = Write { key: key.clone(), value: stored, expected: 0, durability: Durability::Synced };
+        let write = ConditionalWrite { key: key.clone(), value: stored, expected: 0, durability: Durability::Synced };
         match store::write_as_is(api, resource, write, extra).await? {
-            Written::At(revision) => {
-                if turn.is_some() {
-                    api.hub.wait_for(revision).await?;
+            WriteOutcome::At(revision) => {
+                if quota_lock.is_some() {
+                    api.watch_cache.wait_for(revision).await?;
                 }
                 return Ok(Created::Stored(bytes, revision));
             }
-            Written::Raced if attempt < tries => {}
-            // Not the name, but an address, port or quota was taken in between.
-            Written::Raced if contended && attempt < CONTENDED_TRIES && store::read(api, &key).await?.is_none() => {}
-            Written::Raced if generated => return Err(Status::generated_name_taken(resource.qualified(), &name)),
-            Written::Raced => return Err(Status::already_exists(resource.qualified(), &name)),
+            WriteOutcome::Conflict if attempt < tries => {}
+            // The conflict was on an address, port or quota, not on the name.
+            WriteOutcome::Conflict
+                if contended && attempt < MAX_CONFLICT_ATTEMPTS && store::read(api, &key).await?.is_none() => {}
+            WriteOutcome::Conflict if generated => {
+                return Err(Status::generated_name_taken(resource.qualified(), &name));
+            }
+            WriteOutcome::Conflict => return Err(Status::already_exists(resource.qualified(), &name)),
         }
     }
 }
 
-/// A new object that can be written.
-struct Ready {
+/// A new object that is ready to be written.
+struct PreparedObject {
     value: Value,
     name: String,
-    /// As its client sees it.
+    /// Encoded in the request's version.
     bytes: Bytes,
-    /// As it will lie in the store.
+    /// Encoded in the storage version.
     stored: Bytes,
-    /// To be kept until it is written and visible.
-    turn: Option<Turn>,
+    /// Held until the object is stored and visible in the cache.
+    quota_lock: Option<QuotaLock>,
 }
 
-/// Everything before the write.
+/// Runs all steps that precede the write.
 async fn prepare(
     api: &Api,
     user: &User,
-    place: &Place<'_>,
+    scope: &RequestScope<'_>,
     object: Value,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
-) -> Result<Ready, Status> {
-    // What was made a moment ago, perhaps through another server, counts: namespaces, limits, quotas, addresses in use.
-    api.hub.barrier().await?;
-    let strategy = &*place.resource.strategy;
+) -> Result<PreparedObject, Status> {
+    // Recent writes through any server must be visible: namespaces, LimitRanges, quotas and allocated addresses.
+    api.watch_cache.barrier().await?;
+    let strategy = &*scope.resource.strategy;
     let mut draft = strategy.draft(object)?;
     let tree = draft.tree()?;
-    place.settle(tree);
-    owners::drop_repeated(tree, owners::Found::Sent, warnings);
-    // What a client sends of these is another object's, of which this is a copy.
+    scope.set_namespace(tree);
+    owner_references::remove_duplicates(tree, owner_references::DuplicateSource::Request, warnings);
+    // If a client sends these fields, it copied them from another object.
     for name in ["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "selfLink"] {
         metadata_mut(tree).remove(name);
     }
-    managed::record_create(&place.resource, tree, &options.field_manager, "");
-    let mut review = Review {
+    managed_fields::record_create(&scope.resource, tree, &options.field_manager, "");
+    let mut review = AdmissionContext {
         api,
         user,
-        place,
-        operation: Operation::Create,
-        options: Options::Write(options),
+        scope,
+        operation: AdmissionOperation::Create,
+        options: OperationOptions::Write(options),
         old: None,
         warnings,
         trail: options.trail.as_ref(),
         pod: OnceLock::new(),
     };
     admission::mutate(&mut review, &mut draft).await?;
-    api.allocators.assign(api, &place.resource, &mut draft, None)?;
+    api.allocators.assign(api, &scope.resource, &mut draft, None)?;
     let uid = uuid::Uuid::new_v4().to_string();
     let suffix = names::suffix(rand::random());
     let requester = strategy_user(user);
     let told = Mutex::default();
     let context = Context {
-        namespace: place.resource.kind.is_namespaced().then_some(place.namespace),
+        namespace: scope.resource.kind.is_namespaced().then_some(scope.namespace),
         name: None,
         now: Timestamp::now(),
         uid: &uid,
@@ -232,15 +239,16 @@ async fn prepare(
         review.pod = OnceLock::from(pod);
     }
     let value = made.into_tree()?;
-    check_view(&place.resource.kind, &value, None)?;
+    check_view(&scope.resource.kind, &value, None)?;
     admission::validate(&mut review, Some(&value)).await?;
-    let resource = &place.resource;
-    let bytes = encoded::encode(&value, converter::written_as(resource), &resource.kind.kind)?;
-    // A webhook may take its time, for which nobody else should have to wait for his turn.
-    let stored = if options.dry_run { bytes.clone() } else { conversion::kept(api, resource, &bytes).await? };
-    let turn = quota::validate(&review, &value).await?;
+    let resource = &scope.resource;
+    let bytes = encoded::encode(&value, converter::working_version(resource), &resource.kind.kind)?;
+    // Convert before taking the quota lock, because the webhook may be slow.
+    let stored =
+        if options.dry_run { bytes.clone() } else { conversion::to_storage_version(api, resource, &bytes).await? };
+    let quota_lock = quota::validate(&review, &value).await?;
     let name = meta_str(&value, "name").to_owned();
-    Ok(Ready { value, name, bytes, stored, turn })
+    Ok(PreparedObject { value, name, bytes, stored, quota_lock })
 }
 
 #[cfg(test)]
@@ -250,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_object_has_no_version_yet() {
+    fn rejects_resource_version_on_create() {
         let check = |version: &str| check_version(&json!({"metadata": {"resourceVersion": version}}));
         assert!(check("").is_ok() && check("0").is_ok());
         let refused = check("7").unwrap_err();

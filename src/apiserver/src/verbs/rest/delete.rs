@@ -1,4 +1,4 @@
-//! DELETE of one object: at once, or marked and left to its finalizers and grace period.
+//! DELETE of one object: it is removed immediately, or marked and left to its finalizers and grace period.
 
 use std::sync::OnceLock;
 
@@ -13,25 +13,25 @@ use storage::{Durability, KeyValue, Revision};
 
 use super::{body, options};
 use crate::{
-    access::{audit::trail::Trail, authn::User},
-    admission::{self, Api, Operation, Options, Review},
-    plain::{
+    access::{audit::trail::AuditTrail, authn::User},
+    admission::{self, AdmissionContext, AdmissionOperation, Api, OperationOptions},
+    persistence::convert,
+    state::{
+        alloc::ExtraTxnOps,
+        conversion,
+        request_scope::RequestScope,
+        store::{self, ConditionalWrite, WriteOutcome},
+    },
+    support::{
         body::Body,
         encoded::{self, meta_str},
         negotiate,
     },
-    state::{
-        alloc::Extra,
-        conversion,
-        place::Place,
-        store::{self, Write, Written},
-    },
-    stored::convert,
-    verbs::{call::Call, respond},
+    verbs::{request_context::RequestContext, respond},
 };
 
-const TRIES: usize = 32;
-/// Kinds whose removal is answered with the object rather than a Status.
+const MAX_ATTEMPTS: usize = 32;
+/// Resources whose deletion returns the object instead of a Status.
 const RETURNS_OBJECT: [&str; 7] = [
     "pods",
     "services",
@@ -42,121 +42,122 @@ const RETURNS_OBJECT: [&str; 7] = [
     "resourcequotas",
 ];
 
-/// What became of a delete.
+/// The outcome of a delete.
 pub(crate) enum Deleted {
-    /// Gone from the store; this is its last state.
+    /// The object was removed from the store. Holds its last state.
     Gone(Value),
-    /// Waiting for finalizers or its grace period.
+    /// The object is marked for deletion and waits for finalizers or its grace period.
     Marked(Value),
 }
 
-/// Answers a DELETE.
-pub(crate) async fn delete(call: &mut Call, place: &Place<'_>) -> Result<Response<Body>, Status> {
+/// Serves a DELETE.
+pub(crate) async fn delete(call: &mut RequestContext, scope: &RequestScope<'_>) -> Result<Response<Body>, Status> {
     let body = body::optional_value(call, "DeleteOptions").await?;
     let (options, dry_run) = options::delete_options(&call.query, body.as_ref())?;
-    call.warnings.extend(options::unsaid(&place.resource, &options));
+    call.warnings.extend(options::default_propagation_warning(&scope.resource, &options));
     let deleted =
-        delete_object(&call.api, &call.user, place, &options, dry_run, &mut call.warnings, Some(&call.trail)).await?;
-    let resource = &place.resource;
-    // Upstream tells only those who ask in the old way that something is left to do.
+        delete_object(&call.api, &call.user, scope, &options, dry_run, &mut call.warnings, Some(&call.trail)).await?;
+    let resource = &scope.resource;
+    // Upstream returns 202 Accepted only to clients that use the deprecated `orphanDependents`.
     let is_awaited =
-        matches!(deleted, Deleted::Marked(_)) && options::orphans(&call.query, body.as_ref()) == Some(false);
+        matches!(deleted, Deleted::Marked(_)) && options::orphan_dependents(&call.query, body.as_ref()) == Some(false);
     let code = if is_awaited { 202 } else { 200 };
     match deleted {
         Deleted::Gone(value) if !RETURNS_OBJECT.contains(&resource.prefix()) => {
             let (uid, version) = (meta_str(&value, "uid"), meta_str(&value, "resourceVersion"));
-            let status = Status::deleted(resource.qualified(), place.name, uid).with_resource_version(version);
+            let status = Status::deleted(resource.qualified(), scope.name, uid).with_resource_version(version);
             let value = serde_json::to_value(&status).map_err(Status::internal)?;
             respond::value(call, 200, &value)
         }
         Deleted::Gone(value) | Deleted::Marked(value) => {
-            let form = negotiate::form(call.headers(), &call.query, !resource.kind.custom)?;
+            let form = negotiate::response_format(call.headers(), &call.query, !resource.kind.custom)?;
             respond::object(call, code, resource, convert::from_stored(resource, value)?, form)
         }
     }
 }
 
-/// Deletes one object as `user`; the server's own deletes leave no `trail`.
+/// Deletes one object as `user`. The server's own deletes have no audit `trail`.
 pub(crate) async fn delete_object(
     api: &Api,
     user: &User,
-    place: &Place<'_>,
+    scope: &RequestScope<'_>,
     options: &DeleteOptions,
     dry_run: bool,
     warnings: &mut Vec<String>,
-    trail: Option<&Trail>,
+    trail: Option<&AuditTrail>,
 ) -> Result<Deleted, Status> {
-    for _ in 0..TRIES {
-        let kv = store::read_to_delete(api, place).await?.ok_or_else(|| place.not_found())?;
-        let shown = conversion::to_delete(api, &place.resource, &kv.value).await;
-        let old = encoded::decode(&shown, kv.mod_revision)?;
-        // Nobody is asked about what isn't meant.
-        deletion::check_preconditions(&*place.resource.strategy, &old, options)?;
-        let mut review = Review {
+    for _ in 0..MAX_ATTEMPTS {
+        let kv = store::read_for_delete(api, scope).await?.ok_or_else(|| scope.not_found())?;
+        let converted = conversion::convert_for_delete(api, &scope.resource, &kv.value).await;
+        let old = encoded::decode(&converted, kv.mod_revision)?;
+        // Check the preconditions first, so that admission never sees the wrong object.
+        deletion::check_preconditions(&*scope.resource.strategy, &old, options)?;
+        let mut review = AdmissionContext {
             api,
             user,
-            place,
-            operation: Operation::Delete,
-            options: Options::Delete(options, dry_run),
+            scope,
+            operation: AdmissionOperation::Delete,
+            options: OperationOptions::Delete(options, dry_run),
             old: Some(&old),
             warnings,
             trail,
             pod: OnceLock::new(),
         };
         admission::validate(&mut review, None).await?;
-        if let Some(done) = carry_out(api, place, &kv, old, options, dry_run).await? {
+        if let Some(done) = remove_or_mark(api, scope, &kv, old, options, dry_run).await? {
             return Ok(done);
         }
     }
-    Err(Status::modified(place.resource.qualified(), place.name))
+    Err(Status::modified(scope.resource.qualified(), scope.name))
 }
 
-/// Deletes an object in which nobody has a say any more: no webhook is asked, not even one that converts.
-pub(crate) async fn clear_away(api: &Api, place: &Place<'_>) -> Result<(), Status> {
-    for _ in 0..TRIES {
-        let Some(kv) = store::read_to_delete(api, place).await? else { return Ok(()) };
+/// Deletes an object without admission or conversion webhooks.
+pub(crate) async fn delete_without_admission(api: &Api, scope: &RequestScope<'_>) -> Result<(), Status> {
+    for _ in 0..MAX_ATTEMPTS {
+        let Some(kv) = store::read_for_delete(api, scope).await? else { return Ok(()) };
         let old = encoded::decode(&kv.value, kv.mod_revision)?;
-        if carry_out(api, place, &kv, old, &DeleteOptions::default(), false).await?.is_some() {
+        if remove_or_mark(api, scope, &kv, old, &DeleteOptions::default(), false).await?.is_some() {
             return Ok(());
         }
     }
-    Err(Status::modified(place.resource.qualified(), place.name))
+    Err(Status::modified(scope.resource.qualified(), scope.name))
 }
 
-/// Removes what was read, or marks it; `None` when somebody else wrote in between.
-async fn carry_out(
+/// Removes or marks the object that was read. `None` on a conflict.
+async fn remove_or_mark(
     api: &Api,
-    place: &Place<'_>,
+    scope: &RequestScope<'_>,
     kv: &KeyValue,
     old: Value,
     options: &DeleteOptions,
     dry_run: bool,
 ) -> Result<Option<Deleted>, Status> {
-    let (resource, key) = (&place.resource, kv.key.clone());
+    let (resource, key) = (&scope.resource, kv.key.clone());
     Ok(match deletion::before_delete(&*resource.strategy, &old, options, Timestamp::now())? {
         Deletion::Unchanged => Some(Deleted::Marked(old)),
         Deletion::Remove if dry_run => Some(Deleted::Gone(old)),
         Deletion::Mark(value) if dry_run => Some(Deleted::Marked(value)),
         Deletion::Remove => {
-            let extra = api.allocators.extra(resource, None, Some(&old))?;
+            let extra = api.allocators.record_changes(resource, None, Some(&old))?;
             match store::remove(api, key, kv.mod_revision, extra).await? {
-                Written::At(revision) => Some(Deleted::Gone(at(revision, old))),
-                Written::Raced => None,
+                WriteOutcome::At(revision) => Some(Deleted::Gone(with_revision(revision, old))),
+                WriteOutcome::Conflict => None,
             }
         }
         Deletion::Mark(value) => {
-            let bytes = conversion::marked(resource, &kv.value, &value)?;
-            let write = Write { key, value: bytes, expected: kv.mod_revision, durability: Durability::Synced };
-            match store::write_as_is(api, resource, write, Extra::default()).await? {
-                Written::At(revision) => Some(Deleted::Marked(at(revision, value))),
-                Written::Raced => None,
+            let bytes = conversion::encode_marked(resource, &kv.value, &value)?;
+            let write =
+                ConditionalWrite { key, value: bytes, expected: kv.mod_revision, durability: Durability::Synced };
+            match store::write_as_is(api, resource, write, ExtraTxnOps::default()).await? {
+                WriteOutcome::At(revision) => Some(Deleted::Marked(with_revision(revision, value))),
+                WriteOutcome::Conflict => None,
             }
         }
     })
 }
 
-/// An object as it was written, or removed, with this revision.
-fn at(revision: Revision, mut object: Value) -> Value {
+/// Sets the revision at which the object was written or removed.
+fn with_revision(revision: Revision, mut object: Value) -> Value {
     encoded::metadata_mut(&mut object).insert("resourceVersion".into(), revision.to_string().into());
     object
 }

@@ -1,6 +1,6 @@
-//! GET of a collection. From the watch cache when the newest state, or any state not older than one, will do; for an exact
-//! revision and the following pages of a limited list as long as nothing has changed since, and then from the store's history.
-//! What can be selected only once it is converted is looked for in as many pages as it takes to fill one.
+//! LIST. The watch cache serves the latest state and NotOlderThan requests. It also serves an exact revision and
+//! continued pages as long as nothing has changed since; after that they come from the store's history. If the selector
+//! needs converted objects, as many pages are read as it takes to fill one.
 
 use std::sync::Arc;
 
@@ -13,138 +13,145 @@ use serde_json::{Map, Value};
 use storage::{RangeError, RangeRequest, Revision, prefix_end};
 
 use super::{
-    answer::{self, Answer},
+    continue_token::ContinueToken,
     get::invalid_version,
-    page::Continue,
+    list_encoder::{self, ListPage},
 };
 use crate::{
-    plain::{
+    persistence::{
+        cache::{CacheEntry, kind::Listing},
+        encryption::UndecryptablePolicy,
+        registry::Resource,
+        selection::Selection,
+    },
+    state::{conversion, request_scope::RequestScope},
+    support::{
         body::Body,
         keys,
         negotiate::{self, View},
         query::Query,
     },
-    state::{conversion, place::Place},
-    stored::{
-        cache::{Entry, kind::Listing},
-        encryption::Lost,
-        registry::Resource,
-        selection::Selection,
-    },
-    verbs::call::Call,
+    verbs::request_context::RequestContext,
 };
 
-/// Most objects read at once when selectors leave most of them out.
-const CHUNK: usize = 500;
+/// The maximum number of objects to read at once when the selector filters most of them out.
+const MAX_SCAN_BATCH: usize = 500;
 
 /// Objects to send, in key order.
 struct Page {
-    entries: Vec<Arc<Entry>>,
+    entries: Vec<Arc<CacheEntry>>,
     revision: Revision,
     /// Where the next page begins, if there is one.
-    next: Option<Continue>,
+    next: Option<ContinueToken>,
     remaining: Option<u64>,
 }
 
-/// Which state of the collection is wanted.
+/// The resourceVersion semantics of a list.
 enum Freshness {
     Newest,
     NotOlderThan(Revision),
     Exact(Revision),
 }
 
-/// Answers a list.
-pub(crate) async fn list(call: &Call, place: &Place<'_>) -> Result<Response<Body>, Status> {
-    let form = negotiate::form(call.headers(), &call.query, !place.resource.kind.custom)?;
-    let selection = Selection::of(&call.query, &place.resource)?;
+/// Serves a list.
+pub(crate) async fn list(call: &RequestContext, scope: &RequestScope<'_>) -> Result<Response<Body>, Status> {
+    let form = negotiate::response_format(call.headers(), &call.query, !scope.resource.kind.custom)?;
+    let selection = Selection::from_query(&call.query, &scope.resource)?;
     check(&call.query)?;
     let mut limit = limit(&call.query)?;
-    // A list takes no such time, but the option must be one.
+    // A list ignores this timeout, but the value must be valid.
     call.query.integer("timeoutSeconds")?;
     let page = match call.query.text("continue") {
         Some(token) => {
-            let from = Continue::parse(token)?;
+            let from = ContinueToken::parse(token)?;
             if call.query.text("resourceVersion").is_some_and(|v| v != "0") {
                 return Err(Status::bad_request("specifying resource version is not allowed when using continue"));
             }
             match from.revision {
-                // The page before may have come from a server that is ahead of this one.
+                // The previous page may have come from a server that is ahead of this one.
                 Some(revision) if revision > call.api.config.store.revision() => {
-                    call.api.hub.wait_for(revision).await?;
+                    call.api.watch_cache.wait_for(revision).await?;
                 }
                 Some(_) => {}
-                None => drop(call.api.hub.barrier().await?),
+                None => drop(call.api.watch_cache.barrier().await?),
             }
-            exactly(call, place, &selection, &from, limit)?
+            page_at_revision(call, scope, &selection, &from, limit)?
         }
         None => match freshness(&call.query)? {
             Freshness::Exact(revision) => {
-                let from = Continue { revision: Some(revision), start: String::new() };
+                let from = ContinueToken { revision: Some(revision), start: String::new() };
                 if revision > call.api.config.store.revision() {
-                    call.api.hub.wait_for(revision).await?;
+                    call.api.watch_cache.wait_for(revision).await?;
                 }
-                exactly(call, place, &selection, &from, limit)?
+                page_at_revision(call, scope, &selection, &from, limit)?
             }
             Freshness::Newest => {
-                call.api.hub.linearize().await?;
-                cached(call, place, &selection, limit)?
+                call.api.watch_cache.linearize().await?;
+                cached(call, scope, &selection, limit)?
             }
             Freshness::NotOlderThan(revision) => {
-                call.api.hub.wait_for(revision).await?;
-                // A list that takes any state is answered whole, as upstream answers it from its cache.
+                call.api.watch_cache.wait_for(revision).await?;
+                // With resourceVersion=0 the limit is ignored, as when upstream serves a list from its cache.
                 if revision == 0 {
                     limit = 0;
                 }
-                cached(call, place, &selection, limit)?
+                cached(call, scope, &selection, limit)?
             }
         },
     };
-    let page = converted(call, place, &selection, form.view, limit, page).await?;
+    let page = converted(call, scope, &selection, form.view, limit, page).await?;
     let metadata = list_metadata(&page);
-    answer::send(call, Answer { resource: place.resource.clone(), entries: page.entries, metadata }, form)
+    list_encoder::send(call, ListPage { resource: scope.resource.clone(), entries: page.entries, metadata }, form)
 }
 
-/// A page in the version that is asked for.
+/// A page, converted to the requested version.
 async fn converted(
-    call: &Call,
-    place: &Place<'_>,
+    call: &RequestContext,
+    scope: &RequestScope<'_>,
     selection: &Selection,
     view: View,
     limit: usize,
     mut found: Page,
 ) -> Result<Page, Status> {
-    let (mut entries, mut looked_at) = (Vec::new(), limit);
+    let (mut entries, mut batch_size) = (Vec::new(), limit);
     loop {
-        let all = readable(&place.resource, view, found.entries)?;
-        let hold = call.hold.as_ref();
-        let selected = conversion::viewed(&call.api, &place.resource, selection, all, hold, view).await?;
+        let all = handle_undecryptable(&scope.resource, view, found.entries)?;
+        let reservation = call.reservation.as_ref();
+        let selected =
+            conversion::selected_for_view(&call.api, &scope.resource, selection, all, reservation, view).await?;
         entries.extend(selected);
         if limit > 0 && entries.len() > limit {
             entries.truncate(limit);
-            found.next = entries.last().map(|last| Continue::after(&last.key, found.revision));
+            found.next = entries.last().map(|last| ContinueToken::after(&last.key, found.revision));
         }
         match found.next {
-            Some(next) if selection.is_late() && entries.len() < limit => {
-                // The fewer are selected, the more are looked at together.
-                looked_at = looked_at.saturating_mul(2).min(limit.max(CHUNK));
-                found = exactly(call, place, selection, &next, looked_at)?;
+            Some(next) if selection.needs_conversion() && entries.len() < limit => {
+                // Read larger batches while few objects match.
+                batch_size = batch_size.saturating_mul(2).min(limit.max(MAX_SCAN_BATCH));
+                found = page_at_revision(call, scope, selection, &next, batch_size)?;
             }
             next => return Ok(Page { entries, revision: found.revision, next, remaining: found.remaining }),
         }
     }
 }
 
-/// What is shown of these when some cannot be decrypted.
-fn readable(resource: &Resource, view: View, mut entries: Vec<Arc<Entry>>) -> Result<Vec<Arc<Entry>>, Status> {
-    if view == View::Full && entries.iter().any(|entry| entry.lost) {
+/// Applies the kind's policy for undecryptable objects.
+fn handle_undecryptable(
+    resource: &Resource,
+    view: View,
+    mut entries: Vec<Arc<CacheEntry>>,
+) -> Result<Vec<Arc<CacheEntry>>, Status> {
+    if view == View::Full && entries.iter().any(|entry| entry.undecryptable) {
         let kind = &resource.kind;
-        match Lost::of(&kind.group, &kind.plural) {
-            Lost::LeftOut => entries.retain(|entry| !entry.lost),
-            Lost::Named => {}
-            Lost::InTheWay => {
+        match UndecryptablePolicy::for_resource(&kind.group, &kind.plural) {
+            UndecryptablePolicy::Omit => entries.retain(|entry| !entry.undecryptable),
+            UndecryptablePolicy::NameOnly => {}
+            UndecryptablePolicy::Fail => {
                 let plural = &kind.plural;
-                let why =
-                    format!("unable to transform keys of {plural}: this server's log names them, and the way out");
+                let why = format!(
+                    "unable to transform keys of {plural}: some objects cannot be decrypted; the server \
+                         log names them and explains how to recover"
+                );
                 return Err(Status::internal(why));
             }
         }
@@ -152,12 +159,12 @@ fn readable(resource: &Resource, view: View, mut entries: Vec<Arc<Entry>>) -> Re
     Ok(entries)
 }
 
-/// How many objects are wanted at most; 0 for all.
+/// The `limit` parameter; 0 means no limit.
 fn limit(query: &Query) -> Result<usize, Status> {
     Ok(query.integer("limit")?.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(0))
 }
 
-/// Options that do not go together are all told at once, before any is taken at its word.
+/// Reports all conflicting options at once, before any is used.
 fn check(query: &Query) -> Result<(), Status> {
     let mut errors = Errors::default();
     let path = Path::root("resourceVersionMatch");
@@ -166,7 +173,7 @@ fn check(query: &Query) -> Result<(), Status> {
         if version.is_none() {
             errors.forbidden(&path, "resourceVersionMatch is forbidden unless resourceVersion is provided");
         }
-        // A token says which state it goes on in: nothing else may.
+        // A continue token fixes the revision, so no other option may.
         if query.text("continue").is_some() {
             errors.forbidden(&path, "resourceVersionMatch is forbidden when continue is provided");
         }
@@ -191,86 +198,92 @@ fn freshness(query: &Query) -> Result<Freshness, Status> {
     let revision: Revision = version.parse().map_err(|_| invalid_version(version))?;
     Ok(match query.text("resourceVersionMatch") {
         Some("Exact") => Freshness::Exact(revision),
-        // Paging through a state the client named has always meant exactly that state.
+        // A limit together with a resourceVersion has always meant exactly that revision.
         None if revision > 0 && query.text("limit").is_some_and(|l| l != "0") => Freshness::Exact(revision),
         _ => Freshness::NotOlderThan(revision),
     })
 }
 
-fn cached(call: &Call, place: &Place<'_>, selection: &Selection, limit: usize) -> Result<Page, Status> {
-    let cache = call.api.hub.of(&place.resource)?;
-    // Read before the list: whatever this revision covers, the list has.
-    let seen = call.api.hub.revision();
+fn cached(
+    call: &RequestContext,
+    scope: &RequestScope<'_>,
+    selection: &Selection,
+    limit: usize,
+) -> Result<Page, Status> {
+    let cache = call.api.watch_cache.for_resource(&scope.resource)?;
+    // Read the revision before the list, so that the list covers it.
+    let seen = call.api.watch_cache.revision();
     let listing = match selection.name() {
-        Some(name) if !place.namespace.is_empty() || !place.resource.kind.is_namespaced() => {
+        Some(name) if !scope.namespace.is_empty() || !scope.resource.kind.is_namespaced() => {
             let mut listing = cache.list("\0", |_| false);
             listing.entries =
-                cache.get_in(place.namespace, name).filter(|entry| selection.may_match(entry)).into_iter().collect();
+                cache.get_in(scope.namespace, name).filter(|entry| selection.may_match(entry)).into_iter().collect();
             listing
         }
-        _ => cache.page(place.namespace, "", limit, counted(selection), |entry| selection.may_match(entry)),
+        _ => cache.page(scope.namespace, "", limit, count_limit(selection), |entry| selection.may_match(entry)),
     };
     let revision = seen.max(listing.revision);
     Ok(page(listing, revision, selection))
 }
 
-/// How many objects behind a page are counted. With a selector nobody is told: whether there is another is enough.
-fn counted(selection: &Selection) -> usize {
+/// How many objects after a page to count. With a selector the count is not reported, so it is enough to know whether
+/// there is one more.
+fn count_limit(selection: &Selection) -> usize {
     if selection.is_empty() { usize::MAX } else { 1 }
 }
 
-/// What the cache has, as of a revision.
+/// Builds a page from a cache listing at a revision.
 fn page(listing: Listing, revision: Revision, selection: &Selection) -> Page {
-    let last = listing.entries.last().filter(|_| listing.left > 0);
-    let next = last.map(|entry| Continue::after(&entry.key, revision));
-    let remaining = (next.is_some() && selection.is_empty()).then_some(listing.left as u64);
+    let last = listing.entries.last().filter(|_| listing.remaining > 0);
+    let next = last.map(|entry| ContinueToken::after(&entry.key, revision));
+    let remaining = (next.is_some() && selection.is_empty()).then_some(listing.remaining as u64);
     Page { entries: listing.entries, revision, next, remaining }
 }
 
-/// What there was at one revision, from a key on.
-fn exactly(
-    call: &Call,
-    place: &Place<'_>,
+/// A page at an exact revision, starting at a key.
+fn page_at_revision(
+    call: &RequestContext,
+    scope: &RequestScope<'_>,
     selection: &Selection,
-    from: &Continue,
+    from: &ContinueToken,
     limit: usize,
 ) -> Result<Page, Status> {
-    match unchanged(call, place, selection, from, limit)? {
+    match page_from_unchanged_cache(call, scope, selection, from, limit)? {
         Some(page) => Ok(page),
-        None => history(call, place, selection, from, limit),
+        None => page_from_store(call, scope, selection, from, limit),
     }
 }
 
-/// A page from the cache, if that has all changes up to the revision, and none after it.
-fn unchanged(
-    call: &Call,
-    place: &Place<'_>,
+/// A page from the cache, if the cache has all changes up to the revision and none after it.
+fn page_from_unchanged_cache(
+    call: &RequestContext,
+    scope: &RequestScope<'_>,
     selection: &Selection,
-    from: &Continue,
+    from: &ContinueToken,
     limit: usize,
 ) -> Result<Option<Page>, Status> {
-    let below = || from.start.strip_prefix(place.namespace).is_some_and(|rest| rest.starts_with('/'));
-    // What the store refuses is refused there: a revision that is compacted, a key of another namespace.
-    let readable = call.api.config.store.compacted()..=call.api.hub.revision();
+    let below = || from.start.strip_prefix(scope.namespace).is_some_and(|rest| rest.starts_with('/'));
+    // Leave errors to the store: a compacted revision, or a key in another namespace.
+    let readable = call.api.config.store.compacted()..=call.api.watch_cache.revision();
     let Some(revision) = from.revision.filter(|revision| readable.contains(revision)) else { return Ok(None) };
-    if !(place.namespace.is_empty() || from.start.is_empty() || below()) {
+    if !(scope.namespace.is_empty() || from.start.is_empty() || below()) {
         return Ok(None);
     }
-    let cache = call.api.hub.of(&place.resource)?;
+    let cache = call.api.watch_cache.for_resource(&scope.resource)?;
     if cache.revision() > revision {
         return Ok(None);
     }
     let listing =
-        cache.page(place.namespace, &from.start, limit, counted(selection), |entry| selection.may_match(entry));
+        cache.page(scope.namespace, &from.start, limit, count_limit(selection), |entry| selection.may_match(entry));
     Ok((listing.revision <= revision).then(|| page(listing, revision, selection)))
 }
 
-/// Reads one revision from the store.
-fn history(
-    call: &Call,
-    place: &Place<'_>,
+/// Reads a page at one revision from the store.
+fn page_from_store(
+    call: &RequestContext,
+    place: &RequestScope<'_>,
     selection: &Selection,
-    from: &Continue,
+    from: &ContinueToken,
     limit: usize,
 ) -> Result<Page, Status> {
     let resource = &place.resource;
@@ -283,8 +296,11 @@ fn history(
     }
     let mut entries = Vec::new();
     loop {
-        let wanted =
-            if limit == 0 { 0 } else { (limit - entries.len()).max(if selection.is_empty() { 1 } else { CHUNK }) };
+        let wanted = if limit == 0 {
+            0
+        } else {
+            (limit - entries.len()).max(if selection.is_empty() { 1 } else { MAX_SCAN_BATCH })
+        };
         let request = RangeRequest {
             key: start.clone().into(),
             end: Some(prefix_end(scope.as_bytes())),
@@ -295,14 +311,14 @@ fn history(
         let range = call.api.config.store.range(&request).map_err(|error| range_status(error, &from.start))?;
         for (index, kv) in range.kvs.iter().enumerate() {
             let Some(key) = kv.key.get(kind.len()..).and_then(|key| std::str::from_utf8(key).ok()) else { continue };
-            let entry = Entry::new(key, kv, &resource.projector, call.api.hub.encryption());
+            let entry = CacheEntry::new(key, kv, &resource.projector, call.api.watch_cache.encryption());
             if !selection.may_match(&entry) {
                 continue;
             }
             entries.push(Arc::new(entry));
             let behind = range.count - index as u64 - 1;
             if entries.len() == limit && behind > 0 {
-                let next = Some(Continue::after(key, revision));
+                let next = Some(ContinueToken::after(key, revision));
                 let remaining = selection.is_empty().then_some(behind);
                 return Ok(Page { entries, revision, next, remaining });
             }
@@ -316,14 +332,15 @@ fn history(
     }
 }
 
-/// Upstream's answer to a list that cannot be read. One that was going on from `start` may do so without consistency.
+/// Upstream's error for a failed range read. A list that was continuing from `start` gets a token to continue
+/// inconsistently.
 fn range_status(error: RangeError, start: &str) -> Status {
     match error {
         RangeError::Compacted { .. } if start.is_empty() => {
             Status::expired("The resourceVersion for the provided list is too old.")
         }
         RangeError::Compacted { .. } => {
-            Status::continue_expired(Continue { revision: None, start: start.to_owned() }.encode())
+            Status::continue_expired(ContinueToken { revision: None, start: start.to_owned() }.encode())
         }
         RangeError::Future { revision, current } => Status::too_large_revision(revision, current),
     }
@@ -346,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_that_contradict_each_other_are_all_told() {
+    fn reports_all_conflicting_options() {
         let told = |query| check(&Query::parse(Some(query))).err().map(|refused| refused.message().to_owned());
         for fine in ["", "continue=x", "resourceVersion=0&resourceVersionMatch=NotOlderThan", "resourceVersionMatch="] {
             assert_eq!(told(fine), None, "{fine}");

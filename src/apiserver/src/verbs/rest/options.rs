@@ -1,4 +1,4 @@
-//! Options of writes: dry run, field manager, force; and of deletes.
+//! Parses write options (dry run, field manager, force) and delete options.
 
 use http::Method;
 use objects::{
@@ -10,36 +10,35 @@ use serde_json::Value;
 
 use crate::{
     access::authn::User,
-    plain::{
+    persistence::registry::Resource,
+    state::request_scope::WriteOptions,
+    support::{
         negotiate::{self, BodyKind},
         query::Query,
     },
-    state::place::WriteOptions,
-    stored::registry::Resource,
-    verbs::call::Call,
+    verbs::request_context::RequestContext,
 };
 
-/// Of a field manager's name.
-const LONGEST_MANAGER: usize = 128;
+const MAX_FIELD_MANAGER_LEN: usize = 128;
 
 impl WriteOptions {
-    pub(crate) fn of(call: &Call) -> Result<WriteOptions, Status> {
+    pub(crate) fn from_request(call: &RequestContext) -> Result<WriteOptions, Status> {
         check(&call.query, &call.method, negotiate::body_kind(call.headers()))?;
         let manager = call.query.text("fieldManager").unwrap_or_else(|| default_manager(call.user_agent(), &call.user));
         let given = ["fieldManager", "fieldValidation"].into_iter();
         let given = given.filter_map(|name| Some((name, call.query.text(name)?.to_owned())));
         Ok(WriteOptions {
             dry_run: dry_run(&call.query)?,
-            field_manager: manager.chars().take(LONGEST_MANAGER).collect(),
+            field_manager: manager.chars().take(MAX_FIELD_MANAGER_LEN).collect(),
             force: call.query.flag("force"),
-            patches: call.method == Method::PATCH,
+            is_patch: call.method == Method::PATCH,
             given: given.collect(),
             trail: Some(call.trail.clone()),
         })
     }
 }
 
-/// What a client says of the writer must fit into the object, and only server-side apply can be forced.
+/// Validates the field manager name, and that only server-side apply uses `force`.
 fn check(query: &Query, method: &Method, body: Option<BodyKind>) -> Result<(), Status> {
     let mut errors = Errors::default();
     let is_patch = *method == Method::PATCH;
@@ -48,8 +47,8 @@ fn check(query: &Query, method: &Method, body: Option<BodyKind>) -> Result<(), S
     }
     if let Some(manager) = query.text("fieldManager") {
         let path = Path::root("fieldManager");
-        if manager.len() > LONGEST_MANAGER {
-            errors.too_long(&path, LONGEST_MANAGER);
+        if manager.len() > MAX_FIELD_MANAGER_LEN {
+            errors.too_long(&path, MAX_FIELD_MANAGER_LEN);
         }
         if let Some((at, sign)) = manager.char_indices().find(|(_, sign)| sign.is_control()) {
             let detail = format!("invalid character U+{:04X} (at position {at})", u32::from(sign));
@@ -67,8 +66,8 @@ fn check(query: &Query, method: &Method, body: Option<BodyKind>) -> Result<(), S
     Err(Status::invalid(Qualified::new("meta.k8s.io", kind), "", errors.as_slice()))
 }
 
-/// The part of the user agent before the first slash, as upstream names a manager that did not name itself. The components of
-/// rk send none, and are called by who they are.
+/// The default field manager: as upstream, the User-Agent up to the first slash. rk's components send none, so they are
+/// named after their user.
 fn default_manager<'c>(user_agent: &'c str, user: &'c User) -> &'c str {
     let component = || user.name.strip_prefix("system:").filter(|name| name.starts_with("kube-"));
     match user_agent.split('/').next() {
@@ -94,7 +93,7 @@ fn dry_run(query: &Query) -> Result<bool, Status> {
     }
 }
 
-/// Delete options from the body, where there is one, else from the query.
+/// Delete options from the body if there is one, otherwise from the query.
 pub(crate) fn delete_options(query: &Query, body: Option<&Value>) -> Result<(DeleteOptions, bool), Status> {
     let text = |pointer: &str, name: &str| -> Option<String> {
         match body {
@@ -111,7 +110,7 @@ pub(crate) fn delete_options(query: &Query, body: Option<&Value>) -> Result<(Del
             None => None,
         },
     };
-    let orphan = orphans(query, body);
+    let orphan = orphan_dependents(query, body);
     if let (Some(_), Some(policy)) = (orphan, text("/propagationPolicy", "propagationPolicy")) {
         let mut errors = Errors::default();
         let detail = "orphanDependents and deletionPropagation cannot be both set";
@@ -140,15 +139,15 @@ pub(crate) fn delete_options(query: &Query, body: Option<&Value>) -> Result<(Del
     Ok((options, in_body || dry_run(query)?))
 }
 
-/// What is told of who deletes a job and doesn't say what becomes of its pods: they stay, as they always did.
-pub(super) fn unsaid(resource: &Resource, options: &DeleteOptions) -> Option<String> {
-    let told = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them \
+/// The warning for deleting a Job without a propagation policy, which orphans its pods.
+pub(super) fn default_propagation_warning(resource: &Resource, options: &DeleteOptions) -> Option<String> {
+    let warning = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them \
                 or set propagationPolicy=Orphan to suppress this warning";
-    (options.propagation.is_none() && resource.is("batch", "jobs")).then(|| told.to_owned())
+    (options.propagation.is_none() && resource.is("batch", "jobs")).then(|| warning.to_owned())
 }
 
-/// What a delete says of dependents in the old way.
-pub(super) fn orphans(query: &Query, body: Option<&Value>) -> Option<bool> {
+/// The deprecated `orphanDependents` option.
+pub(super) fn orphan_dependents(query: &Query, body: Option<&Value>) -> Option<bool> {
     match body {
         Some(body) => body.get("orphanDependents").and_then(Value::as_bool),
         None => query.get("orphanDependents").map(|_| query.flag("orphanDependents")),
@@ -160,21 +159,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_apply_is_forced_and_managers_have_names_that_fit() {
-        let told = |query: &str, method, body| {
+    fn validates_force_and_field_manager() {
+        let warning = |query: &str, method, body| {
             check(&Query::parse(Some(query)), &method, Some(body)).err().map(|refused| refused.message().to_owned())
         };
         let long = format!("fieldManager={}", "a".repeat(129));
-        assert_eq!(told("force=true&fieldManager=me", Method::PATCH, BodyKind::ApplyPatch), None);
-        let forced = told("force=true", Method::PATCH, BodyKind::MergePatch).unwrap();
+        assert_eq!(warning("force=true&fieldManager=me", Method::PATCH, BodyKind::ApplyPatch), None);
+        let forced = warning("force=true", Method::PATCH, BodyKind::MergePatch).unwrap();
         assert!(forced.ends_with("force: Forbidden: may not be specified for non-apply patch"), "{forced}");
-        assert!(told(&long, Method::POST, BodyKind::Json).unwrap().starts_with("CreateOptions.meta.k8s.io"));
-        assert!(told("fieldManager=a%07", Method::PUT, BodyKind::Json).unwrap().contains("U+0007 (at position 1)"));
-        assert_eq!(told(&long[..long.len() - 1], Method::PUT, BodyKind::Json), None);
+        assert!(warning(&long, Method::POST, BodyKind::Json).unwrap().starts_with("CreateOptions.meta.k8s.io"));
+        assert!(warning("fieldManager=a%07", Method::PUT, BodyKind::Json).unwrap().contains("U+0007 (at position 1)"));
+        assert_eq!(warning(&long[..long.len() - 1], Method::PUT, BodyKind::Json), None);
     }
 
     #[test]
-    fn dependents_are_spoken_of_in_one_way() {
+    fn rejects_both_orphan_dependents_and_propagation_policy() {
         let both = serde_json::json!({"orphanDependents": true, "propagationPolicy": "Orphan"});
         assert_eq!(delete_options(&Query::default(), Some(&both)).err().map(|refused| refused.code()), Some(422));
         let (options, _) = delete_options(&Query::parse(Some("orphanDependents=true")), None).unwrap();
@@ -182,18 +181,19 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_a_jobs_pods_behind_unasked_is_told() {
-        let registry = crate::stored::registry::Registry::built_in();
-        let told = |version: &str, kinds: &str, query: &str| {
+    fn warns_when_deleting_a_job_without_propagation_policy() {
+        let registry = crate::persistence::registry::Registry::built_in();
+        let warning = |version: &str, kinds: &str, query: &str| {
             let resource = registry.load().find(version, kinds).cloned().unwrap();
-            unsaid(&resource, &delete_options(&Query::parse(Some(query)), None).unwrap().0).is_some()
+            default_propagation_warning(&resource, &delete_options(&Query::parse(Some(query)), None).unwrap().0)
+                .is_some()
         };
-        assert!(told("batch/v1", "jobs", ""));
-        assert!(!told("batch/v1", "jobs", "propagationPolicy=Orphan") && !told("v1", "pods", ""));
+        assert!(warning("batch/v1", "jobs", ""));
+        assert!(!warning("batch/v1", "jobs", "propagationPolicy=Orphan") && !warning("v1", "pods", ""));
     }
 
     #[test]
-    fn managers_have_names() {
+    fn derives_default_field_manager() {
         let manager =
             |agent: &str, user: &str, group: &str| default_manager(agent, &User::new(user, [group])).to_owned();
         assert_eq!(manager("kubectl/v1.36 (linux)", "jane", "dev"), "kubectl");

@@ -1,5 +1,5 @@
-//! PATCH: JSON patch, merge patch, strategic merge patch, and server-side apply. The patch is applied to the stored
-//! object anew each time somebody else wrote in between.
+//! PATCH: JSON patch, merge patch, strategic merge patch and server-side apply. After a write conflict, the patch is
+//! applied again to the new stored object.
 
 use std::collections::HashSet;
 
@@ -15,82 +15,92 @@ use objects::{
 use serde_json::Value;
 
 use super::{
-    apart,
     body::{self, FieldValidation},
     create::{Created, create_object},
-    update::{self, Change, Mode, answer},
+    offload,
+    update::{self, UpdateMode, UpdateParams, respond_with},
 };
 use crate::{
-    plain::{
+    persistence::{convert, registry::Resource},
+    state::{
+        request_scope::{RequestScope, WriteOptions},
+        store,
+    },
+    support::{
         body::Body,
         encoded::meta_str,
         negotiate::{BodyKind, PATCH_TYPES, body_kind},
     },
-    state::{
-        place::{Place, WriteOptions},
-        store,
-    },
-    stored::{convert, registry::Resource},
-    verbs::{call::Call, managed, respond},
+    verbs::{managed_fields, request_context::RequestContext, respond},
 };
 
-/// Of custom resources nobody knows how a strategic patch would merge their lists.
+/// Custom resources have no merge keys, so they do not support strategic merge patch.
 pub(super) const CUSTOM_PATCH_TYPES: [&str; 3] = [PATCH_TYPES[0], PATCH_TYPES[1], PATCH_TYPES[3]];
 
-/// Fields of an operation of a JSON patch.
-const OPERATION: [&str; 4] = ["op", "path", "from", "value"];
-/// Unknown fields of operations that are told.
-const MOST_FAULTS: usize = 100;
+/// The fields of a JSON patch operation.
+const OPERATION_FIELDS: [&str; 4] = ["op", "path", "from", "value"];
+/// The maximum number of unknown operation fields to report.
+const MAX_REPORTED_FIELDS: usize = 100;
 
-/// Answers a PATCH of an object or of one of its parts.
-pub(crate) async fn patch(call: &mut Call, place: &Place<'_>, part: Part) -> Result<Response<Body>, Status> {
-    let options = WriteOptions::of(call)?;
+/// Serves a PATCH of an object or subresource.
+pub(crate) async fn patch(
+    call: &mut RequestContext,
+    scope: &RequestScope<'_>,
+    part: Part,
+) -> Result<Response<Body>, Status> {
+    let options = WriteOptions::from_request(call)?;
     let kind = body_kind(call.headers());
     let bytes = body::read(call).await?;
-    apart::run(call.api.room.for_long_work(), bytes.len(), Box::pin(patch_by(call, place, part, &options, kind, bytes)))
-        .await
+    offload::run(
+        call.api.limiter.for_long_work(),
+        bytes.len(),
+        Box::pin(patch_by(call, scope, part, &options, kind, bytes)),
+    )
+    .await
 }
 
 async fn patch_by(
-    call: &mut Call,
-    place: &Place<'_>,
+    call: &mut RequestContext,
+    scope: &RequestScope<'_>,
     part: Part,
     options: &WriteOptions,
     kind: Option<BodyKind>,
     bytes: Bytes,
 ) -> Result<Response<Body>, Status> {
     match kind {
-        Some(BodyKind::ApplyPatch) => apply(call, place, part, options, &bytes).await,
+        Some(BodyKind::ApplyPatch) => apply(call, scope, part, options, &bytes).await,
         Some(BodyKind::JsonPatch | BodyKind::MergePatch | BodyKind::StrategicMergePatch) => {
-            let patch = Patch::parse(kind, bytes.clone(), &place.resource)?;
-            let validation = FieldValidation::of(call)?;
-            let faults = if validation == FieldValidation::Ignore { Vec::new() } else { patch.faults(&bytes) };
+            let patch = Patch::parse(kind, bytes.clone(), &scope.resource)?;
+            let validation = FieldValidation::from_request(call)?;
+            let patch_errors =
+                if validation == FieldValidation::Ignore { Vec::new() } else { patch.strict_errors(&bytes) };
             let api = call.api.clone();
             let user = call.user.clone();
-            let change = Change { api: &api, user: &user, part, options, mode: Mode::Patched };
-            let resource = place.resource.clone();
+            let change = UpdateParams { api: &api, user: &user, part, options, mode: UpdateMode::Patched };
+            let resource = scope.resource.clone();
             let problems = std::sync::Mutex::new(Vec::new());
             let next = |old: &Value| {
                 let patched = patch.apply(old, &resource)?;
-                let found = check(&resource, &patched, old, validation, &faults)?;
+                let found = check(&resource, &patched, old, validation, &patch_errors)?;
                 *problems.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = found;
                 convert::to_stored(&resource, patched)
             };
-            let outcome = update::apply(&change, place, &mut call.warnings, next).await;
+            let outcome = update::apply(&change, scope, &mut call.warnings, next).await;
             call.warnings.append(&mut problems.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner));
-            answer(call, place, outcome?)
+            respond_with(call, scope, outcome?)
         }
         _ => Err(Status::unsupported_media_type(&PATCH_TYPES)),
     }
 }
 
-/// Faults of a patch and unknown fields that it sets: an error or warnings. What was stored before is no fault of the patch.
+/// Reports errors in the patch, and unknown fields that it sets, as an error or warnings. Fields that were already
+/// stored do not count.
 fn check(
     resource: &Resource,
     patched: &Value,
     old: &Value,
     validation: FieldValidation,
-    faults: &[String],
+    patch_errors: &[String],
 ) -> Result<Vec<String>, Status> {
     if validation == FieldValidation::Ignore {
         return Ok(Vec::new());
@@ -100,7 +110,7 @@ fn check(
         let before: HashSet<String> = schema::unknown_fields(old, &resource.schema).into_iter().collect();
         problems.retain(|problem| !before.contains(problem));
     }
-    let problems = [faults, &problems].concat();
+    let problems = [patch_errors, &problems].concat();
     if validation == FieldValidation::Strict && !problems.is_empty() {
         let mut errors = objects::field::Errors::default();
         errors.invalid(
@@ -126,7 +136,7 @@ impl Patch {
             parse_json_patch(&bytes)?;
             return Ok(Patch::Json(bytes));
         }
-        // Patches in YAML are common by hand; JSON is a part of it but much quicker to read.
+        // Handwritten patches are often YAML. Try JSON first, because it is much faster to parse.
         let value = serde_json::from_slice(&bytes)
             .or_else(|error| yaml::parse(&bytes, &resource.schema).map_err(|_| error))
             .map_err(|error| Status::bad_request(format!("error decoding patch: {error}")))?;
@@ -139,21 +149,21 @@ impl Patch {
         }
     }
 
-    /// What is wrong with the document itself, in upstream's words: fields that it has twice, and such as no operation has.
-    fn faults(&self, bytes: &[u8]) -> Vec<String> {
+    /// Duplicate fields and unknown operation fields in the patch document, with upstream's messages.
+    fn strict_errors(&self, bytes: &[u8]) -> Vec<String> {
         let operations: Value = match self {
             Patch::Merge(patch) | Patch::Strategic(patch) => return schema::duplicates(bytes, patch),
             Patch::Json(_) => serde_json::from_slice(bytes).unwrap_or_default(),
         };
-        let mut faults = Vec::new();
+        let mut patch_errors = Vec::new();
         for (n, operation) in operations.as_array().into_iter().flatten().enumerate() {
             let names = operation.as_object().into_iter().flat_map(|operation| operation.keys());
-            let unknown = names.filter(|name| !OPERATION.contains(&name.as_str()));
-            faults.extend(unknown.map(|name| format!("json patch unknown field \"[{n}].{name}\"")));
+            let unknown = names.filter(|name| !OPERATION_FIELDS.contains(&name.as_str()));
+            patch_errors.extend(unknown.map(|name| format!("json patch unknown field \"[{n}].{name}\"")));
         }
-        faults.truncate(MOST_FAULTS);
-        faults.extend(schema::duplicates(bytes, &operations).iter().map(|fault| format!("json patch {fault}")));
-        faults
+        patch_errors.truncate(MAX_REPORTED_FIELDS);
+        patch_errors.extend(schema::duplicates(bytes, &operations).iter().map(|fault| format!("json patch {fault}")));
+        patch_errors
     }
 
     /// The patched object, in the version of the request.
@@ -163,7 +173,7 @@ impl Patch {
             Patch::Json(bytes) => json_patch(&mut object, parse_json_patch(bytes)?)?,
             Patch::Merge(patch) => merge_patch(&mut object, patch.clone()),
             Patch::Strategic(patch) => {
-                if let Some(why) = misfit(patch, &resource.schema) {
+                if let Some(why) = type_mismatch(patch, &resource.schema) {
                     let mut errors = objects::field::Errors::default();
                     errors.invalid(&objects::field::Path::root("patch"), objects::field::BadValue::json(patch), &why);
                     return Err(Status::invalid(resource.qualified_kind(), meta_str(old, "name"), errors.as_slice()));
@@ -179,8 +189,9 @@ impl Patch {
     }
 }
 
-/// Why no object can come of a strategic patch: upstream makes the object of the merged tree itself, and has words of its own for that.
-fn misfit(patch: &Value, schema: &Schema) -> Option<String> {
+/// Upstream's error for a strategic merge patch whose types do not match the schema. It differs from the decoding
+/// errors, because upstream converts the merged tree directly.
+fn type_mismatch(patch: &Value, schema: &Schema) -> Option<String> {
     let found = match patch {
         Value::Null => return None,
         Value::Bool(_) => "bool",
@@ -195,10 +206,10 @@ fn misfit(patch: &Value, schema: &Schema) -> Option<String> {
             let known = fields.iter().filter(|(name, _)| !name.starts_with('$'));
             known
                 .filter_map(|(name, value)| Some((value, schema.field(name)?)))
-                .find_map(|(value, of)| misfit(value, of))
+                .find_map(|(value, of)| type_mismatch(value, of))
         }
         (Type::List, Value::Array(items)) => {
-            schema.items().and_then(|of| items.iter().find_map(|item| misfit(item, of)))
+            schema.items().and_then(|of| items.iter().find_map(|item| type_mismatch(item, of)))
         }
         (Type::Map, _) => Some(format!("cannot restore map from {found}")),
         (Type::List, _) => Some(format!("cannot restore slice from {found}")),
@@ -206,24 +217,24 @@ fn misfit(patch: &Value, schema: &Schema) -> Option<String> {
     }
 }
 
-/// Server-side apply has no place for fields that the schema does not declare, however lenient the request is.
-fn check_declared(place: &Place<'_>, applied: &Value) -> Result<(), Status> {
-    let resource = &place.resource;
+/// Server-side apply rejects undeclared fields, regardless of `fieldValidation`.
+fn check_declared(scope: &RequestScope<'_>, applied: &Value) -> Result<(), Status> {
+    let resource = &scope.resource;
     let problems = schema::undeclared_fields(applied, &resource.schema);
     let all = match problems.as_slice() {
         [] => return Ok(()),
         [one] => one.clone(),
         many => format!("errors:\n  {}", many.join("\n  ")),
     };
-    let (namespace, name, version, kind) = (place.namespace, place.name, &resource.api_version, &resource.kind.kind);
+    let (namespace, name, version, kind) = (scope.namespace, scope.name, &resource.api_version, &resource.kind.kind);
     let message = format!("failed to create typed patch object ({namespace}/{name}; {version}, Kind={kind}): {all}");
     Err(Status::custom(500, Reason::Unknown, message))
 }
 
-/// An applied document, and the first key that it has twice.
+/// Parses an apply configuration, and returns its first duplicate key.
 fn read_applied(bytes: &[u8], schema: &Schema) -> Result<(Value, Option<String>), Status> {
     match serde_json::from_slice(bytes) {
-        // Most clients send JSON, which says much sooner that there is nothing to say.
+        // Most clients send JSON, in which duplicates are much faster to rule out.
         Ok(value) if schema::duplicates(bytes, &value).is_empty() => Ok((value, None)),
         Ok(value) => Ok((value, yaml::duplicate_key(bytes))),
         Err(_) => yaml::parse_strictly(bytes, schema)
@@ -231,10 +242,10 @@ fn read_applied(bytes: &[u8], schema: &Schema) -> Result<(Value, Option<String>)
     }
 }
 
-/// A key that an applied document has twice: an error, a warning or nothing, as the request wants.
-fn check_duplicate(call: &mut Call, twice: Option<String>) -> Result<(), Status> {
-    let validation = FieldValidation::of(call)?;
-    match twice {
+/// Reports a duplicate key according to `fieldValidation`.
+fn check_duplicate(call: &mut RequestContext, duplicate: Option<String>) -> Result<(), Status> {
+    let validation = FieldValidation::from_request(call)?;
+    match duplicate {
         Some(problem) if validation == FieldValidation::Strict => {
             Err(Status::bad_request(format!("error strict decoding YAML: {problem}")))
         }
@@ -246,8 +257,8 @@ fn check_duplicate(call: &mut Call, twice: Option<String>) -> Result<(), Status>
     }
 }
 
-/// Who applies has to say who he is.
-pub(super) fn check_manager(call: &Call) -> Result<(), Status> {
+/// Server-side apply requires a field manager.
+pub(super) fn check_manager(call: &RequestContext) -> Result<(), Status> {
     if call.query.text("fieldManager").is_some() {
         return Ok(());
     }
@@ -257,49 +268,49 @@ pub(super) fn check_manager(call: &Call) -> Result<(), Status> {
     Err(Status::invalid(kind, "", errors.as_slice()))
 }
 
-/// Server-side apply: creates what is missing, merges into what is there by field ownership.
+/// Server-side apply: creates a missing object, or merges into the existing one by field ownership.
 async fn apply(
-    call: &mut Call,
-    place: &Place<'_>,
+    call: &mut RequestContext,
+    scope: &RequestScope<'_>,
     part: Part,
     options: &WriteOptions,
     bytes: &Bytes,
 ) -> Result<Response<Body>, Status> {
     check_manager(call)?;
-    let (mut applied, twice) = read_applied(bytes, &place.resource.schema)?;
-    body::check_kind(&place.resource, &mut applied)?;
-    check_declared(place, &applied)?;
-    check_duplicate(call, twice)?;
+    let (mut applied, duplicate) = read_applied(bytes, &scope.resource.schema)?;
+    body::check_kind(&scope.resource, &mut applied)?;
+    check_declared(scope, &applied)?;
+    check_duplicate(call, duplicate)?;
     if applied.pointer("/metadata/managedFields").and_then(Value::as_array).is_some_and(|list| !list.is_empty()) {
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
     let api = call.api.clone();
     let user = call.user.clone();
-    let resource = place.resource.clone();
-    let change = Change { api: &api, user: &user, part, options, mode: Mode::Applied };
-    let next = |old: &Value| managed::apply_to(&resource, old, &applied, options, place.subresource);
-    let key = place.store_key();
-    // What this server has is most likely there: other servers need not be asked before the update does so.
+    let resource = scope.resource.clone();
+    let change = UpdateParams { api: &api, user: &user, part, options, mode: UpdateMode::Applied };
+    let next = |old: &Value| managed_fields::apply_to(&resource, old, &applied, options, scope.subresource);
+    let key = scope.store_key();
+    // An object in the local store most likely exists, so skip the read barrier; the update does its own.
     let mut is_known = part != Part::Main || store::read_local(&api, &key)?.is_some();
     loop {
         if !is_known && store::read(&api, &key).await?.is_none() {
-            let object = managed::apply_new(&resource, &applied, place.name, options)?;
-            let created = create_object(&api, &user, place, object, options, &mut call.warnings).await;
+            let object = managed_fields::apply_new(&resource, &applied, scope.name, options)?;
+            let created = create_object(&api, &user, scope, object, options, &mut call.warnings).await;
             match created {
                 Ok(Created::Stored(bytes, revision)) => {
-                    return respond::stored(call, 201, &place.resource, &bytes, revision);
+                    return respond::stored(call, 201, &scope.resource, &bytes, revision);
                 }
-                Ok(Created::Dry(value)) => return answer(call, place, update::Outcome::Dry(value)),
-                // Somebody else was quicker: merge into theirs.
+                Ok(Created::DryRun(value)) => return respond_with(call, scope, update::UpdateOutcome::DryRun(value)),
+                // Another client created it first, so merge into that object.
                 Err(status) if status.reason() == Reason::AlreadyExists => {}
                 Err(status) => return Err(status),
             }
         }
-        let outcome = update::apply(&change, place, &mut call.warnings, &next).await;
+        let outcome = update::apply(&change, scope, &mut call.warnings, &next).await;
         match outcome {
-            // It was deleted a moment ago.
+            // The object was deleted concurrently.
             Err(status) if part == Part::Main && is_known && status.is_not_found() => is_known = false,
-            outcome => return answer(call, place, outcome?),
+            outcome => return respond_with(call, scope, outcome?),
         }
     }
 }
@@ -311,19 +322,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_patch_that_says_a_thing_twice_is_told_so() {
+    fn reports_duplicate_and_unknown_fields_in_a_patch() {
         let resource =
-            crate::stored::registry::Registry::built_in().load().find("apps/v1", "deployments").cloned().unwrap();
-        let faults = |kind: BodyKind, text: &'static str| {
+            crate::persistence::registry::Registry::built_in().load().find("apps/v1", "deployments").cloned().unwrap();
+        let patch_errors = |kind: BodyKind, text: &'static str| {
             let patch = Patch::parse(Some(kind), Bytes::from_static(text.as_bytes()), &resource).unwrap();
-            patch.faults(text.as_bytes())
+            patch.strict_errors(text.as_bytes())
         };
-        let twice = r#"{"spec": {"paused": true, "paused": false}}"#;
+        let duplicate = r#"{"spec": {"paused": true, "paused": false}}"#;
         for kind in [BodyKind::MergePatch, BodyKind::StrategicMergePatch] {
-            assert_eq!(faults(kind, twice), [r#"duplicate field "spec.paused""#]);
+            assert_eq!(patch_errors(kind, duplicate), [r#"duplicate field "spec.paused""#]);
         }
         let operations = r#"[{"op": "add", "path": "/a", "value": {"x": 1}, "foo": 1}, {"op": "remove", "path": "/a", "path": "/b"}]"#;
-        let found = faults(BodyKind::JsonPatch, operations);
+        let found = patch_errors(BodyKind::JsonPatch, operations);
         assert_eq!(found, [r#"json patch unknown field "[0].foo""#, r#"json patch duplicate field "[1].path""#]);
         let (object, strict) = (json!({"spec": {"odd": 1}}), FieldValidation::Strict);
         let refused = check(&resource, &object, &json!({}), strict, &found[1..]).unwrap_err();

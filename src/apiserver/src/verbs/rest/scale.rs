@@ -17,91 +17,97 @@ use super::{
     update,
 };
 use crate::{
-    plain::{
+    persistence::{
+        convert,
+        registry::Resource,
+        table_and_metadata::{self, IncludeObject},
+    },
+    state::{
+        conversion,
+        request_scope::{RequestScope, WriteOptions},
+        store,
+    },
+    support::{
         body::Body,
         encoded::{self, child_mut, meta_str},
         negotiate::{self, BodyKind, PATCH_TYPES, View, body_kind},
     },
-    state::{
-        conversion,
-        place::{Place, WriteOptions},
-        store,
-    },
-    stored::{
-        convert,
-        registry::Resource,
-        views::{self, Include},
-    },
-    verbs::{call::Call, managed, respond},
+    verbs::{managed_fields, request_context::RequestContext, respond},
 };
 
-/// Stands in the scale of a custom resource for a number that is not there, so that who changes something else does not set one; upstream's.
-const NONE: i32 = i32::MIN;
+/// Upstream's placeholder for a custom resource without a replica count, so that an unrelated change does not set one.
+const UNSET_REPLICAS: i32 = i32::MIN;
 
-/// Answers GET, PUT and PATCH of a scale.
-pub(crate) async fn scale(call: &mut Call, place: &Place<'_>) -> Result<Response<Body>, Status> {
-    let numbers = |object: &Value| place.resource.strategy.scale(object).ok_or_else(Status::unknown_path);
+/// Serves GET, PUT and PATCH of a Scale.
+pub(crate) async fn scale(call: &mut RequestContext, scope: &RequestScope<'_>) -> Result<Response<Body>, Status> {
+    let numbers = |object: &Value| scope.resource.strategy.scale(object).ok_or_else(Status::unknown_path);
     let view = |object: &Value| Ok::<_, Status>(numbers(object)?.to_object(object));
     if call.method == Method::GET {
-        let kv = store::read(&call.api, &place.store_key()).await?.ok_or_else(|| place.not_found())?;
-        let value = conversion::shown(&call.api, &place.resource, &kv.value).await?;
-        let object = convert::from_stored(&place.resource, encoded::decode(&value, kv.mod_revision)?)?;
-        if let Some(path) = missing(&place.resource, &object) {
+        let kv = store::read(&call.api, &scope.store_key()).await?.ok_or_else(|| scope.not_found())?;
+        let value = conversion::to_request_version(&call.api, &scope.resource, &kv.value).await?;
+        let object = convert::from_stored(&scope.resource, encoded::decode(&value, kv.mod_revision)?)?;
+        if let Some(path) = unset_replicas_path(&scope.resource, &object) {
             return Err(Status::internal(format!("the spec replicas field {path:?} does not exist")));
         }
-        let form = negotiate::form(call.headers(), &call.query, true)?;
+        let form = negotiate::response_format(call.headers(), &call.query, true)?;
         let shown = match form.view {
-            View::Table => views::scale_table(&numbers(&object)?, &object, Include::of(&call.query)),
-            View::PartialMetadata | View::PartialMetadataList => views::partial(&view(&object)?),
+            View::Table => {
+                table_and_metadata::scale_table(&numbers(&object)?, &object, IncludeObject::from_query(&call.query))
+            }
+            View::PartialMetadata | View::PartialMetadataList => table_and_metadata::partial(&view(&object)?),
             View::Full => view(&object)?,
         };
         return Ok(respond::bytes(call, 200, form.encoding, respond::encode(&shown, form.encoding)?.into()));
     }
-    let options = WriteOptions::of(call)?;
-    let sent = Sent::read(call, place.resource.kind.custom).await?;
+    let options = WriteOptions::from_request(call)?;
+    let sent = ScaleUpdate::read(call, scope.resource.kind.custom).await?;
     let (api, user) = (call.api.clone(), call.user.clone());
-    let mode = if matches!(sent, Sent::Applied(_)) { update::Mode::Applied } else { update::Mode::Plain };
-    let change = update::Change { api: &api, user: &user, part: Part::Main, options: &options, mode };
+    let mode =
+        if matches!(sent, ScaleUpdate::Applied(_)) { update::UpdateMode::Applied } else { update::UpdateMode::Plain };
+    let change = update::UpdateParams { api: &api, user: &user, part: Part::Main, options: &options, mode };
     let is_put = call.method == Method::PUT;
     let next = |old: &Value| {
-        if let Sent::Applied(scale) = &sent {
-            return applied(&place.resource, place.name, old, scale, &options);
+        if let ScaleUpdate::Applied(scale) = &sent {
+            return applied(&scope.resource, scope.name, old, scale, &options);
         }
         let mut present = view(old)?;
-        let missing = missing(&place.resource, old);
+        let missing = unset_replicas_path(&scope.resource, old);
         if missing.is_some() {
-            present["spec"]["replicas"] = NONE.into();
+            present["spec"]["replicas"] = UNSET_REPLICAS.into();
         }
-        let wanted = sent.apply(present)?;
-        if let Some(path) = missing.filter(|_| wanted["spec"]["replicas"] == NONE) {
+        let expected = sent.apply(present)?;
+        if let Some(path) = missing.filter(|_| expected["spec"]["replicas"] == UNSET_REPLICAS) {
             return Err(empty(&path));
         }
-        let replicas = replicas(&wanted, place.name)?;
+        let replicas = replicas(&expected, scope.name)?;
         let mut object = old.clone();
-        place.resource.strategy.set_scale(&mut object, replicas);
-        let version = meta_str(&wanted, "resourceVersion");
-        // A patch has the present one in it unless it names another, and is made anew when somebody else is quicker.
-        let insists = !version.is_empty() && (is_put || version != meta_str(old, "resourceVersion"));
+        scope.resource.strategy.set_scale(&mut object, replicas);
+        let version = meta_str(&expected, "resourceVersion");
+        // A patched Scale has the current resourceVersion unless the patch names another, so it is retried after a
+        // conflict.
+        let is_conditional = !version.is_empty() && (is_put || version != meta_str(old, "resourceVersion"));
         let metadata = child_mut(&mut object, "metadata");
-        if insists {
+        if is_conditional {
             metadata.insert("resourceVersion".into(), version.into());
         } else {
             metadata.remove("resourceVersion");
         }
         Ok(object)
     };
-    match update::apply(&change, place, &mut call.warnings, next).await? {
-        update::Outcome::Stored(bytes, revision) => {
+    match update::apply(&change, scope, &mut call.warnings, next).await? {
+        update::UpdateOutcome::Stored(bytes, revision) => {
             respond::value(call, 200, &view(&encoded::decode(&bytes, revision)?)?)
         }
-        update::Outcome::Removed(value) | update::Outcome::Dry(value) => respond::value(call, 200, &view(&value)?),
+        update::UpdateOutcome::Removed(value) | update::UpdateOutcome::DryRun(value) => {
+            respond::value(call, 200, &view(&value)?)
+        }
     }
 }
 
-/// The number that a scale of `name` asks for.
+/// The replica count that a Scale for `name` requests.
 fn replicas(scale: &Value, name: &str) -> Result<i32, Status> {
-    let why = "Scale in version \"v1\" cannot be handled as a Scale: spec.replicas is no whole number";
-    let replicas = match said(scale) {
+    let why = "Scale in version \"v1\" cannot be handled as a Scale: spec.replicas is not an integer";
+    let replicas = match spec_replicas(scale) {
         Some(number) => number.as_i64().ok_or_else(|| Status::bad_request(why))?,
         None => 0,
     };
@@ -114,9 +120,9 @@ fn replicas(scale: &Value, name: &str) -> Result<i32, Status> {
     })
 }
 
-/// Where a custom resource would have its number, if it has none: for other kinds that means one.
-fn missing(resource: &Resource, object: &Value) -> Option<String> {
-    // The one field of an object that was nothing before is the number's.
+/// The path of a custom resource's replica count, if it is unset. Built-in kinds default to one.
+fn unset_replicas_path(resource: &Resource, object: &Value) -> Option<String> {
+    // Setting the scale on an empty object reveals the path.
     let mut sample = json!({});
     if !resource.kind.custom || !resource.strategy.set_scale(&mut sample, 1) {
         return None;
@@ -134,13 +140,13 @@ fn empty(path: &str) -> Status {
     Status::bad_request(format!("the spec replicas field {path:?} cannot be empty"))
 }
 
-/// The number in a scale, if it says one.
-fn said(scale: &Value) -> Option<&Value> {
+/// `spec.replicas`, if set.
+fn spec_replicas(scale: &Value) -> Option<&Value> {
     scale.pointer("/spec/replicas").filter(|number| !number.is_null())
 }
 
-/// What an applied scale makes of its object: it is laid over the present scale, so who says no number leaves the one that there is. Only
-/// who gives up a number that nobody else has set leaves none, which is 0 in a scale.
+/// The result of applying a Scale. It is merged into the current one, so omitting `replicas` keeps the current count.
+/// Only a manager that drops a count which no other manager owns leaves it unset, which means 0 in a Scale.
 fn applied(
     resource: &Resource,
     name: &str,
@@ -148,33 +154,33 @@ fn applied(
     scale: &Value,
     options: &WriteOptions,
 ) -> Result<Value, Status> {
-    let number = said(scale).map(|_| replicas(scale, name)).transpose()?;
-    if let Some(path) = missing(resource, old).filter(|_| number.is_none()) {
+    let number = spec_replicas(scale).map(|_| replicas(scale, name)).transpose()?;
+    if let Some(path) = unset_replicas_path(resource, old).filter(|_| number.is_none()) {
         return Err(empty(&path));
     }
     let mut configuration = configuration(resource, name, number);
     for condition in ["uid", "resourceVersion"] {
-        let wanted = meta_str(scale, condition);
-        if !wanted.is_empty() {
-            configuration["metadata"][condition] = wanted.into();
+        let expected = meta_str(scale, condition);
+        if !expected.is_empty() {
+            configuration["metadata"][condition] = expected.into();
         }
     }
-    let mut object = managed::apply_to(resource, old, &configuration, options, "scale")?;
-    if number.is_none() && has_number(resource, old) && !has_number(resource, &object) {
+    let mut object = managed_fields::apply_to(resource, old, &configuration, options, "scale")?;
+    if number.is_none() && has_replicas(resource, old) && !has_replicas(resource, &object) {
         resource.strategy.set_scale(&mut object, 0);
     }
     Ok(object)
 }
 
-/// Whether an object says how many replicas there are to be.
-fn has_number(resource: &Resource, object: &Value) -> bool {
+/// Whether the object has a replica count.
+fn has_replicas(resource: &Resource, object: &Value) -> bool {
     match resource.kind.custom {
-        true => missing(resource, object).is_none(),
-        false => said(object).is_some(),
+        true => unset_replicas_path(resource, object).is_none(),
+        false => spec_replicas(object).is_some(),
     }
 }
 
-/// What somebody who applies a scale applies to its object: the number, and nothing else.
+/// The apply configuration for the parent object, which holds only the replica count.
 fn configuration(resource: &Resource, name: &str, replicas: Option<i32>) -> Value {
     let mut applied =
         json!({"apiVersion": resource.api_version, "kind": resource.kind.kind, "metadata": {"name": name}});
@@ -187,17 +193,17 @@ fn configuration(resource: &Resource, name: &str, replicas: Option<i32>) -> Valu
     applied
 }
 
-/// What the body makes of a scale.
-enum Sent {
+/// The change that the request body makes to a Scale.
+enum ScaleUpdate {
     Whole(Value),
     Merge(Value),
     Operations(Bytes),
-    /// By server-side apply.
+    /// Server-side apply.
     Applied(Value),
 }
 
-impl Sent {
-    async fn read(call: &mut Call, custom: bool) -> Result<Self, Status> {
+impl ScaleUpdate {
+    async fn read(call: &mut RequestContext, custom: bool) -> Result<Self, Status> {
         if call.method != Method::PATCH {
             let scale = body::optional_value(call, "Scale").await?;
             return scale.map(Self::Whole).ok_or_else(|| Status::bad_request("a Scale is required"));
@@ -216,7 +222,7 @@ impl Sent {
         // A Scale has no lists, so strategic and merge patches are the same.
         let patch = serde_json::from_slice(&bytes)
             .or_else(|error| yaml::parse(&bytes, &Schema::default()).map_err(|_| error))
-            .map_err(|error| Status::bad_request(format!("cannot read the Scale: {error}")))?;
+            .map_err(|error| Status::bad_request(format!("cannot parse the Scale: {error}")))?;
         Ok(if kind == Some(BodyKind::ApplyPatch) { Self::Applied(patch) } else { Self::Merge(patch) })
     }
 
@@ -233,7 +239,7 @@ impl Sent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stored::registry::Registry;
+    use crate::persistence::registry::Registry;
 
     fn deployments() -> std::sync::Arc<Resource> {
         Registry::built_in().load().find("apps/v1", "deployments").cloned().unwrap()
@@ -250,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn who_applies_a_scale_owns_the_number_and_nothing_else() {
+    fn applying_a_scale_owns_only_replicas() {
         let new = apply(&paused(), "scaler", json!({"spec": {"replicas": 5}})).unwrap();
         assert_eq!(new["spec"], json!({"paused": true, "replicas": 5}));
         let managers = new["metadata"]["managedFields"].as_array().unwrap();
@@ -260,19 +266,19 @@ mod tests {
     }
 
     #[test]
-    fn an_applied_scale_without_a_number_leaves_that_of_others() {
+    fn applying_a_scale_without_replicas_keeps_other_managers_value() {
         let scaled = apply(&paused(), "scaler", json!({"spec": {"replicas": 5}})).unwrap();
         for nothing in [json!({}), json!({"spec": {}}), json!({"spec": {"replicas": null}})] {
             let visited = apply(&scaled, "visitor", nothing.clone()).unwrap();
             assert_eq!(visited["spec"], scaled["spec"], "{nothing}");
-            // As upstream, where the number of a Scale that has none is 0.
+            // As upstream, a Scale without replicas means 0.
             let given_up = apply(&scaled, "scaler", nothing).unwrap();
             assert_eq!(given_up["spec"]["replicas"], 0);
         }
     }
 
     #[test]
-    fn an_applied_scale_may_insist_on_a_revision_and_a_number_is_one() {
+    fn applied_scale_checks_resource_version_and_replicas_type() {
         let new = apply(&paused(), "scaler", json!({"metadata": {"resourceVersion": "3"}})).unwrap();
         assert_eq!(new["metadata"]["resourceVersion"], "3", "which is then compared with the stored one");
         assert_eq!(apply(&paused(), "scaler", json!({"spec": {"replicas": "5"}})).unwrap_err().code(), 400);

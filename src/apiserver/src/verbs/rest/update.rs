@@ -1,5 +1,5 @@
-//! PUT, and the read-modify-write loop that every other change of an object goes through: patches, status, scale,
-//! evictions, bindings. Optimistic: the store's mod revision is compared, nothing is locked.
+//! PUT, and the read-modify-write loop that all other changes use: patches, status, scale, evictions and bindings. It
+//! is optimistic: the write is conditional on the store's mod revision.
 
 use std::{
     sync::{Mutex, OnceLock, PoisonError},
@@ -21,202 +21,217 @@ use serde_json::Value;
 use storage::{Durability, KeyValue, Revision};
 
 use super::{
-    apart, body,
+    body,
     create::{Created, create_object, strategy_user},
+    offload,
 };
 use crate::{
     access::authn::User,
     admission::{
-        self, Api, Operation, Options, Review, owners,
-        quota::{self, Turn},
+        self, AdmissionContext, AdmissionOperation, Api, OperationOptions, owner_references,
+        quota::{self, QuotaLock},
     },
-    plain::{
+    persistence::{convert, crd::converter, registry::Resource},
+    state::{
+        conversion,
+        request_scope::{RequestScope, WriteOptions},
+        store::{self, ConditionalWrite, WriteOutcome},
+    },
+    support::{
         body::Body,
         encoded::{self, meta_str},
         negotiate,
     },
-    state::{
-        conversion,
-        place::{Place, WriteOptions},
-        store::{self, Write, Written},
-    },
-    stored::{convert, crd::converter, registry::Resource},
-    verbs::{call::Call, managed, respond, space},
+    verbs::{managed_fields, request_context::RequestContext, respond, storage_quota},
 };
 
-/// How often a change that does not insist on a revision is tried anew.
-const TRIES: usize = 32;
-/// How long one who was too late waits for others who were. A webhook that changes the object which it is asked about waits in vain.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How often a change without a resourceVersion precondition is attempted.
+const MAX_ATTEMPTS: usize = 32;
+/// How long an update that hit a conflict waits for the per-object lock. The limit prevents a deadlock when a webhook
+/// modifies the object that it is reviewing.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What became of an update.
-pub(crate) enum Outcome {
+/// The outcome of an update.
+pub(crate) enum UpdateOutcome {
     Stored(Bytes, Revision),
-    /// The update took away the last thing a deletion waited for; this is the final state.
+    /// The update removed the last thing that a deletion was waiting for. This is the final state.
     Removed(Value),
-    /// What would have been stored.
-    Dry(Value),
+    /// The object that a dry run would have stored.
+    DryRun(Value),
 }
 
-/// Who changes an object, and how.
-pub(crate) struct Change<'c> {
+/// The user and options of an update.
+pub(crate) struct UpdateParams<'c> {
     pub(crate) api: &'c Api,
     pub(crate) user: &'c User,
     pub(crate) part: Part,
     pub(crate) options: &'c WriteOptions,
-    pub(crate) mode: Mode,
+    pub(crate) mode: UpdateMode,
 }
 
-/// What the new state has been through already.
+/// Where the new state came from, which determines how it is processed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
-    /// Nothing: a client's object.
+pub(crate) enum UpdateMode {
+    /// A client's object, unprocessed.
     Plain,
-    /// Made from the stored state by a client's patch: when somebody else wrote in between, it is made anew.
+    /// Derived from the stored state by a client's patch, and derived again after a conflict.
     Patched,
-    /// Made from the stored state by server-side apply: as `Patched`, and its managed fields are as they should be.
+    /// Derived by server-side apply. Like `Patched`, but `managedFields` is already up to date.
     Applied,
-    /// Made by this server itself from the stored state, anew when somebody else wrote in between: written as it is.
+    /// Derived by the server itself, again after a conflict, and written without admission.
     Direct,
 }
 
-impl Mode {
-    /// Whether a resourceVersion in the new state was put there by the client. What is made from the stored state has
-    /// that state's; one that the patch itself names will differ from the next state's.
-    fn insists(self) -> bool {
+impl UpdateMode {
+    /// Whether a resourceVersion in the new state came from the client. A derived state has the stored one; if the
+    /// patch itself names one, it fails to match on the retry.
+    fn has_client_precondition(self) -> bool {
         self == Self::Plain
     }
 }
 
-/// Answers a PUT of an object or of one of its parts.
-pub(crate) async fn update(call: &mut Call, place: &Place<'_>, part: Part) -> Result<Response<Body>, Status> {
+/// Serves a PUT of an object or subresource.
+pub(crate) async fn update(
+    call: &mut RequestContext,
+    scope: &RequestScope<'_>,
+    part: Part,
+) -> Result<Response<Body>, Status> {
     let bytes = body::read(call).await?;
-    apart::run(call.api.room.for_long_work(), bytes.len(), Box::pin(replace(call, place, part, &bytes))).await
+    offload::run(call.api.limiter.for_long_work(), bytes.len(), Box::pin(replace(call, scope, part, &bytes))).await
 }
 
-async fn replace(call: &mut Call, place: &Place<'_>, part: Part, bytes: &Bytes) -> Result<Response<Body>, Status> {
-    let options = WriteOptions::of(call)?;
-    let object = body::object_of(call, place, bytes)?;
-    check_name(place, &object)?;
+async fn replace(
+    call: &mut RequestContext,
+    scope: &RequestScope<'_>,
+    part: Part,
+    bytes: &Bytes,
+) -> Result<Response<Body>, Status> {
+    let options = WriteOptions::from_request(call)?;
+    let object = body::object_of(call, scope, bytes)?;
+    check_name(scope, &object)?;
     let api = call.api.clone();
     let user = call.user.clone();
-    let wanted_version = meta_str(&object, "resourceVersion").to_owned();
+    let requested_version = meta_str(&object, "resourceVersion").to_owned();
     if part == Part::Main
-        && place.resource.strategy.facts().allow_create_on_update
-        && wanted_version.is_empty()
-        && store::read(&api, &place.store_key()).await?.is_none()
+        && scope.resource.strategy.facts().allow_create_on_update
+        && requested_version.is_empty()
+        && store::read(&api, &scope.store_key()).await?.is_none()
     {
-        let created = create_object(&api, &user, place, object, &options, &mut call.warnings).await?;
+        let created = create_object(&api, &user, scope, object, &options, &mut call.warnings).await?;
         return match created {
-            Created::Stored(bytes, revision) => respond::stored(call, 201, &place.resource, &bytes, revision),
-            Created::Dry(value) => answer(call, place, Outcome::Dry(value)),
+            Created::Stored(bytes, revision) => respond::stored(call, 201, &scope.resource, &bytes, revision),
+            Created::DryRun(value) => respond_with(call, scope, UpdateOutcome::DryRun(value)),
         };
     }
-    let change = Change { api: &api, user: &user, part, options: &options, mode: Mode::Plain };
-    // Only of an object that is there: that there is none says more.
-    let next = |_: &Value| check_version_given(place, &wanted_version).map(|()| object.clone());
-    let outcome = apply(&change, place, &mut call.warnings, next).await?;
-    answer(call, place, outcome)
+    let change = UpdateParams { api: &api, user: &user, part, options: &options, mode: UpdateMode::Plain };
+    // Check this only for an existing object, because NotFound is the more useful error.
+    let next = |_: &Value| check_version_given(scope, &requested_version).map(|()| object.clone());
+    let outcome = apply(&change, scope, &mut call.warnings, next).await?;
+    respond_with(call, scope, outcome)
 }
 
-/// Sends what an update led to.
-pub(crate) fn answer(call: &Call, place: &Place<'_>, outcome: Outcome) -> Result<Response<Body>, Status> {
+/// Responds with the outcome of an update.
+pub(crate) fn respond_with(
+    call: &RequestContext,
+    scope: &RequestScope<'_>,
+    outcome: UpdateOutcome,
+) -> Result<Response<Body>, Status> {
     match outcome {
-        Outcome::Stored(bytes, revision) => respond::stored(call, 200, &place.resource, &bytes, revision),
-        Outcome::Removed(value) | Outcome::Dry(value) => {
-            let form = negotiate::form(call.headers(), &call.query, !place.resource.kind.custom)?;
-            respond::object(call, 200, &place.resource, convert::from_stored(&place.resource, value)?, form)
+        UpdateOutcome::Stored(bytes, revision) => respond::stored(call, 200, &scope.resource, &bytes, revision),
+        UpdateOutcome::Removed(value) | UpdateOutcome::DryRun(value) => {
+            let form = negotiate::response_format(call.headers(), &call.query, !scope.resource.kind.custom)?;
+            respond::object(call, 200, &scope.resource, convert::from_stored(&scope.resource, value)?, form)
         }
     }
 }
 
-fn check_name(place: &Place<'_>, object: &Value) -> Result<(), Status> {
+fn check_name(scope: &RequestScope<'_>, object: &Value) -> Result<(), Status> {
     let (name, namespace) = (meta_str(object, "name"), meta_str(object, "namespace"));
     if name.is_empty() {
         return Err(Status::bad_request("name must be provided"));
     }
-    if name != place.name {
+    if name != scope.name {
         return Err(Status::bad_request(format!(
             "the name of the object ({name}) does not match the name on the URL ({})",
-            place.name
+            scope.name
         )));
     }
-    if place.resource.kind.is_namespaced() && !namespace.is_empty() && namespace != place.namespace {
+    if scope.resource.kind.is_namespaced() && !namespace.is_empty() && namespace != scope.namespace {
         return Err(Status::bad_request(format!(
             "the namespace of the object ({namespace}) does not match the namespace on the URL ({})",
-            place.namespace
+            scope.namespace
         )));
     }
     Ok(())
 }
 
-fn check_version_given(place: &Place<'_>, version: &str) -> Result<(), Status> {
-    let strategy = &place.resource.strategy;
+fn check_version_given(scope: &RequestScope<'_>, version: &str) -> Result<(), Status> {
+    let strategy = &scope.resource.strategy;
     if version.is_empty() && !strategy.facts().allow_unconditional_update {
         let mut errors = Errors::default();
         let metadata = Path::root("metadata");
         errors.invalid(&metadata.child("resourceVersion"), 0_i64, "must be specified for an update");
-        // Upstream names the resource here, where other refusals of this sort name the kind.
-        return Err(Status::invalid(place.resource.qualified(), place.name, errors.as_slice()));
+        // Upstream names the resource here, although similar errors name the kind.
+        return Err(Status::invalid(scope.resource.qualified(), scope.name, errors.as_slice()));
     }
     Ok(())
 }
 
-/// Reads the object, lets `next` say what it should become, and writes that; again from the start when somebody else
-/// wrote in between, unless the new state names the resourceVersion it was made from.
+/// Reads the object, computes its new state with `next`, and writes that. Retries after a conflict, unless the new
+/// state has a resourceVersion precondition.
 pub(crate) async fn apply(
-    change: &Change<'_>,
-    place: &Place<'_>,
+    change: &UpdateParams<'_>,
+    scope: &RequestScope<'_>,
     warnings: &mut Vec<String>,
     next: impl Fn(&Value) -> Result<Value, Status> + Send,
-) -> Result<Outcome, Status> {
-    let key = place.store_key();
+) -> Result<UpdateOutcome, Status> {
+    let key = scope.store_key();
     let mut found = store::read(change.api, &key).await?;
-    let mut lane = None;
-    for _ in 0..TRIES {
-        let mut kv = found.ok_or_else(|| place.not_found())?;
-        let is_outdated = conversion::is_outdated(&place.resource, &kv.value);
-        kv.value = conversion::shown(change.api, &place.resource, &kv.value).await?;
-        let mut old = encoded::decode_to_change(&kv.value, kv.mod_revision)?;
-        let outdated = convert::renew(&place.resource, &mut old) || is_outdated;
+    let mut object_lock = None;
+    for _ in 0..MAX_ATTEMPTS {
+        let mut kv = found.ok_or_else(|| scope.not_found())?;
+        let is_outdated = conversion::is_outdated(&scope.resource, &kv.value);
+        kv.value = conversion::to_request_version(change.api, &scope.resource, &kv.value).await?;
+        let mut old = encoded::decode_for_update(&kv.value, kv.mod_revision)?;
+        let outdated = convert::refresh_with_schema(&scope.resource, &mut old) || is_outdated;
         let renamed = match change.mode {
-            Mode::Applied => {
-                let writer = (change.options.field_manager.as_str(), place.subresource);
-                managed::renamed(change.api, &place.resource, &old, writer).await?
+            UpdateMode::Applied => {
+                let writer = (change.options.field_manager.as_str(), scope.subresource);
+                managed_fields::convert_managed_fields(change.api, &scope.resource, &old, writer).await?
             }
             _ => None,
         };
         let new = next(renamed.as_ref().unwrap_or(&old))?;
-        let pinned = check_preconditions(place, change.mode, &new, &old)? && change.mode.insists();
-        let (value, turn) = Box::pin(prepare(change, place, warnings, new, &old)).await?;
-        match write(change, place, (&kv, outdated), value, &old, turn).await? {
+        let pinned = check_preconditions(scope, change.mode, &new, &old)? && change.mode.has_client_precondition();
+        let (value, quota_lock) = Box::pin(prepare(change, scope, warnings, new, &old)).await?;
+        match write(change, scope, (&kv, outdated), value, &old, quota_lock).await? {
             Some(outcome) => return Ok(outcome),
-            None if pinned => return Err(Status::modified(place.resource.qualified(), place.name)),
+            None if pinned => return Err(Status::modified(scope.resource.qualified(), scope.name)),
             None => {
-                // Any number may change it at once: one after the other they get through.
-                if lane.is_none() {
+                // Serialize the contending updates, so that all succeed however many there are.
+                if object_lock.is_none() {
                     let name = String::from_utf8_lossy(&key);
-                    lane = tokio::time::timeout(PATIENCE, change.api.change_turns.take(&name)).await.ok();
+                    object_lock = tokio::time::timeout(LOCK_TIMEOUT, change.api.update_locks.lock(&name)).await.ok();
                 }
                 found = store::read(change.api, &key).await?;
             }
         }
     }
-    Err(Status::modified(place.resource.qualified(), place.name))
+    Err(Status::modified(scope.resource.qualified(), scope.name))
 }
 
-/// Whether the new state insists on a revision; an error when that, or its UID, is not the stored one's.
-fn check_preconditions(place: &Place<'_>, mode: Mode, new: &Value, old: &Value) -> Result<bool, Status> {
+/// Whether the new state has a resourceVersion precondition. Fails if that or the UID does not match the stored object.
+fn check_preconditions(scope: &RequestScope<'_>, mode: UpdateMode, new: &Value, old: &Value) -> Result<bool, Status> {
     let (uid, stored_uid) = (meta_str(new, "uid"), meta_str(old, "uid"));
     if !uid.is_empty() && uid != stored_uid {
-        // A patch says what is to become of the object, where an update says which one it means.
-        if mode == Mode::Patched {
+        // In a patch the UID is an attempted change; in an update it is a precondition.
+        if mode == UpdateMode::Patched {
             let mut errors = Errors::default();
             errors.invalid(&Path::root("metadata").child("uid"), uid, IMMUTABLE);
-            return Err(Status::invalid(place.resource.qualified_kind(), place.name, errors.as_slice()));
+            return Err(Status::invalid(scope.resource.qualified_kind(), scope.name, errors.as_slice()));
         }
         let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {stored_uid}");
-        return Err(Status::conflict(place.resource.qualified(), place.name, &why));
+        return Err(Status::conflict(scope.resource.qualified(), scope.name, &why));
     }
     let version = meta_str(new, "resourceVersion");
     if version.is_empty() || version == "0" {
@@ -226,38 +241,48 @@ fn check_preconditions(place: &Place<'_>, mode: Mode, new: &Value, old: &Value) 
         return Err(super::get::invalid_version(version));
     }
     if version != meta_str(old, "resourceVersion") {
-        return Err(Status::modified(place.resource.qualified(), place.name));
+        return Err(Status::modified(scope.resource.qualified(), scope.name));
     }
     Ok(true)
 }
 
-/// Everything between the client's new state and the one to store, and the turn to keep until it is visible.
+/// Runs admission and validation on the new state. Returns the state to store, and the quota lock to hold until it is
+/// visible.
 async fn prepare(
-    change: &Change<'_>,
-    place: &Place<'_>,
+    change: &UpdateParams<'_>,
+    scope: &RequestScope<'_>,
     warnings: &mut Vec<String>,
     mut new: Value,
     old: &Value,
-) -> Result<(Value, Option<Turn>), Status> {
-    if change.mode == Mode::Direct {
+) -> Result<(Value, Option<QuotaLock>), Status> {
+    if change.mode == UpdateMode::Direct {
         return Ok((new, None));
     }
-    managed::keep_reset(&mut new);
-    let strategy = &*place.resource.strategy;
-    let is_patched = change.mode == Mode::Patched;
-    let mut draft = strategy.draft(new).map_err(|refusal| if is_patched { unfit(place, &refusal) } else { refusal })?;
+    managed_fields::preserve_reset(&mut new);
+    let strategy = &*scope.resource.strategy;
+    let is_patched = change.mode == UpdateMode::Patched;
+    let mut draft =
+        strategy.draft(new).map_err(|refusal| if is_patched { invalid_patch(scope, &refusal) } else { refusal })?;
     let tree = draft.tree()?;
-    place.settle(tree);
-    owners::drop_repeated(tree, if is_patched { owners::Found::Made } else { owners::Found::Sent }, warnings);
-    if change.mode != Mode::Applied {
-        managed::record_update(&place.resource, tree, old, &change.options.field_manager, place.subresource);
+    scope.set_namespace(tree);
+    owner_references::remove_duplicates(
+        tree,
+        if is_patched {
+            owner_references::DuplicateSource::Mutation
+        } else {
+            owner_references::DuplicateSource::Request
+        },
+        warnings,
+    );
+    if change.mode != UpdateMode::Applied {
+        managed_fields::record_update(&scope.resource, tree, old, &change.options.field_manager, scope.subresource);
     }
-    let mut review = Review {
+    let mut review = AdmissionContext {
         api: change.api,
         user: change.user,
-        place,
-        operation: Operation::Update,
-        options: Options::Write(change.options),
+        scope,
+        operation: AdmissionOperation::Update,
+        options: OperationOptions::Write(change.options),
         old: Some(old),
         warnings,
         trail: change.options.trail.as_ref(),
@@ -265,13 +290,13 @@ async fn prepare(
     };
     admission::mutate(&mut review, &mut draft).await?;
     if change.part == Part::Main {
-        change.api.allocators.assign(change.api, &place.resource, &mut draft, Some(old))?;
+        change.api.allocators.assign(change.api, &scope.resource, &mut draft, Some(old))?;
     }
     let requester = strategy_user(change.user);
     let told = Mutex::default();
     let context = Context {
-        namespace: place.resource.kind.is_namespaced().then_some(place.namespace),
-        name: Some(place.name),
+        namespace: scope.resource.kind.is_namespaced().then_some(scope.namespace),
+        name: Some(scope.name),
         now: Timestamp::now(),
         uid: "",
         name_suffix: "",
@@ -281,28 +306,28 @@ async fn prepare(
     let revised = strategy.revise(change.part, draft, old, &context);
     review.warnings.append(&mut told.into_inner().unwrap_or_else(PoisonError::into_inner));
     let value = revised?;
-    check_view(&place.resource.kind, &value, Some(old))?;
+    check_view(&scope.resource.kind, &value, Some(old))?;
     admission::validate(&mut review, Some(&value)).await?;
-    let turn = quota::validate(&review, &value).await?;
-    Ok((value, turn))
+    let quota_lock = quota::validate(&review, &value).await?;
+    Ok((value, quota_lock))
 }
 
-/// Why nothing comes of a patch that makes another thing of the object than its kind: upstream reads such a patch, and refuses what it says.
-fn unfit(place: &Place<'_>, refusal: &Status) -> Status {
+/// The error for a patch whose result does not decode as the kind. Upstream reports it as an invalid patch.
+fn invalid_patch(scope: &RequestScope<'_>, refusal: &Status) -> Status {
     let mut errors = Errors::default();
     errors.invalid(&Path::root("patch"), BadValue::json(&Value::Null), refusal.message());
-    Status::invalid(place.resource.qualified_kind(), place.name, errors.as_slice())
+    Status::invalid(scope.resource.qualified_kind(), scope.name, errors.as_slice())
 }
 
-/// Whether a write says no more than that somebody is still there: such writes wait for each other, several seconds where
-/// there are several servers.
+/// Whether a write is only a heartbeat. Such writes are batched, for several seconds if there are several servers.
 fn is_heartbeat(resource: &Resource, new: &Value, old: &Value) -> bool {
     resource.is("coordination.k8s.io", "leases") && is_renewed(new, old)
-        || resource.is("", "nodes") && managed::only_times_differ(&without_heartbeats(new), &without_heartbeats(old))
+        || resource.is("", "nodes")
+            && managed_fields::only_times_differ(&without_heartbeats(new), &without_heartbeats(old))
 }
 
-/// Whether the holder of a Lease keeps it, in good time. Others wait for a change of the holder, and a renewal that is late
-/// cannot wait.
+/// Whether the same holder renews a Lease well before it expires. A change of holder, or a late renewal, must not be
+/// delayed.
 fn is_renewed(new: &Value, old: &Value) -> bool {
     let spec = |lease: &Value| lease.get("spec").and_then(|spec| decode_ref::<LeaseSpec>(spec).ok());
     let (Some(new), Some(old)) = (spec(new), spec(old)) else { return false };
@@ -312,7 +337,7 @@ fn is_renewed(new: &Value, old: &Value) -> bool {
     in_time && new.holder_identity == old.holder_identity
 }
 
-/// A Node without the times at which its conditions were last confirmed.
+/// A Node without the `lastHeartbeatTime` of its conditions.
 fn without_heartbeats(node: &Value) -> Value {
     let mut node = node.clone();
     let conditions = node.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
@@ -322,47 +347,47 @@ fn without_heartbeats(node: &Value) -> Value {
     node
 }
 
-/// Writes the final state; `None` when somebody else wrote in between. What is no other is written only over an outdated form.
+/// Writes the final state; `None` on a conflict. An unchanged object is written only if its stored form is outdated.
 async fn write(
-    change: &Change<'_>,
-    place: &Place<'_>,
+    change: &UpdateParams<'_>,
+    scope: &RequestScope<'_>,
     (kv, outdated): (&KeyValue, bool),
     value: Value,
     old: &Value,
-    turn: Option<Turn>,
-) -> Result<Option<Outcome>, Status> {
-    let (api, resource) = (change.api, &place.resource);
+    quota_lock: Option<QuotaLock>,
+) -> Result<Option<UpdateOutcome>, Status> {
+    let (api, resource) = (change.api, &scope.resource);
     let finished = deletion::is_finished(&*resource.strategy, &value);
-    // Before a dry run ends: it has to say what the write would be told.
-    let bytes = encoded::encode_over(&kv.value, &value, converter::written_as(resource), &resource.kind.kind)?;
+    // Encode before returning from a dry run, so that it reports the same errors as a real write.
+    let bytes = encoded::encode_over(&kv.value, &value, converter::working_version(resource), &resource.kind.kind)?;
     if change.options.dry_run {
-        return Ok(Some(Outcome::Dry(value)));
+        return Ok(Some(UpdateOutcome::DryRun(value)));
     }
     if finished {
-        let extra = api.allocators.extra(resource, None, Some(old))?;
+        let extra = api.allocators.record_changes(resource, None, Some(old))?;
         return Ok(match store::remove(api, kv.key.clone(), kv.mod_revision, extra).await? {
-            Written::At(_) => Some(Outcome::Removed(value)),
-            Written::Raced => None,
+            WriteOutcome::At(_) => Some(UpdateOutcome::Removed(value)),
+            WriteOutcome::Conflict => None,
         });
     }
-    if !outdated && (bytes == kv.value || managed::only_times_differ(&value, old)) {
-        return Ok(Some(Outcome::Stored(kv.value.clone(), kv.mod_revision)));
+    if !outdated && (bytes == kv.value || managed_fields::only_times_differ(&value, old)) {
+        return Ok(Some(UpdateOutcome::Stored(kv.value.clone(), kv.mod_revision)));
     }
-    if change.mode != Mode::Direct {
-        space::check(api, change.user, place, Some(kv.value.len()), bytes.len())?;
+    if change.mode != UpdateMode::Direct {
+        storage_quota::check(api, change.user, scope, Some(kv.value.len()), bytes.len())?;
     }
-    let mut extra = api.allocators.extra(resource, Some(&value), Some(old))?;
-    turn.iter().for_each(|turn| turn.guard(&mut extra));
+    let mut extra = api.allocators.record_changes(resource, Some(&value), Some(old))?;
+    quota_lock.iter().for_each(|quota_lock| quota_lock.guard(&mut extra));
     let durability = if is_heartbeat(resource, &value, old) { Durability::Coalesced } else { Durability::Synced };
-    let write = Write { key: kv.key.clone(), value: bytes.clone(), expected: kv.mod_revision, durability };
+    let write = ConditionalWrite { key: kv.key.clone(), value: bytes.clone(), expected: kv.mod_revision, durability };
     Ok(match store::write(api, resource, write, extra).await? {
-        Written::At(revision) => {
-            if turn.is_some() {
-                api.hub.wait_for(revision).await?;
+        WriteOutcome::At(revision) => {
+            if quota_lock.is_some() {
+                api.watch_cache.wait_for(revision).await?;
             }
-            Some(Outcome::Stored(bytes, revision))
+            Some(UpdateOutcome::Stored(bytes, revision))
         }
-        Written::Raced => None,
+        WriteOutcome::Conflict => None,
     })
 }
 
@@ -371,8 +396,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_renewal_in_good_time_by_the_same_holder_may_wait() {
-        let resource = crate::stored::registry::Registry::built_in()
+    fn only_a_timely_renewal_by_the_same_holder_is_a_heartbeat() {
+        let resource = crate::persistence::registry::Registry::built_in()
             .load()
             .find("coordination.k8s.io/v1", "leases")
             .cloned()
@@ -390,8 +415,8 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_says_what_it_said_may_wait() {
-        let nodes = crate::stored::registry::Registry::built_in().load().find("v1", "nodes").cloned().unwrap();
+    fn unchanged_node_status_is_a_heartbeat() {
+        let nodes = crate::persistence::registry::Registry::built_in().load().find("v1", "nodes").cloned().unwrap();
         let node = |ready: &str, minute: u32| {
             let time = format!("2026-01-01T00:{minute:02}:00Z");
             serde_json::json!({

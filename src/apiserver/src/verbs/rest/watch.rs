@@ -1,8 +1,8 @@
-//! WATCH: initial state where asked for, then the changes of the kind's window, each watcher at its own pace.
+//! WATCH: the initial state if requested, then the changes from the kind's event history.
 //!
-//! Nothing is queued for a watcher: it reads the window when its client takes the next chunk, so a slow client costs
-//! nothing but its place. A place that is not in the window, because the client was slow or the cache of the kind has
-//! started later, is found in the store's log ([`backlog`]); only what is compacted there is answered with a 410 event.
+//! Nothing is queued per watcher. Each reads the history when its client takes the next chunk, so a slow client costs
+//! only its position. If that position is not in the history, because the client was slow or the cache started later,
+//! the watch reads the store's log ([`backlog`]). Only a compacted revision gets a 410 event.
 
 mod backlog;
 
@@ -22,65 +22,65 @@ use self::backlog::Backlog;
 use super::get::invalid_version;
 use crate::{
     admission::Api,
-    plain::{
-        body::{Body, BoxError},
-        negotiate::{self, Encoding},
-    },
-    state::{conversion, place::Place},
-    stored::{
-        cache::{Change, Entry, KindCache, calls::Calls},
+    persistence::{
+        cache::{CacheEntry, Change, KindCache, notify::ChangeSubscription},
         crd::converter,
         registry::Resource,
         selection::Selection,
     },
+    state::{conversion, request_scope::RequestScope},
+    support::{
+        body::{Body, BoxError},
+        negotiate::{self, Encoding},
+    },
     verbs::{
-        call::Call,
-        frames::{EventType, Frames},
+        request_context::RequestContext,
+        watch_encoder::{EventType, WatchEncoder},
     },
 };
 
-const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
-/// Changes read from the window at once.
-const BATCH: usize = 256;
-/// As many where a webhook converts them: what does not fit into a chunk is converted again for the next.
-const CONVERTED: usize = 16;
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of changes to read from the history at once.
+const BATCH_SIZE: usize = 256;
+/// The batch size with a conversion webhook. Changes that do not fit a chunk are converted again for the next.
+const CONVERSION_BATCH_SIZE: usize = 16;
 /// Size at which a chunk of events is sent.
-const CHUNK: usize = 256 * 1024;
-/// A watch without timeoutSeconds ends after half an hour to an hour, so that clients spread again.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// A watch without timeoutSeconds ends after 30 to 60 minutes, so that clients rebalance across servers.
 const DEFAULT_SECONDS: std::ops::Range<u64> = 1800..3600;
-/// What is asked for beyond this means for ever, and no clock counts that far.
-const LONGEST_SECONDS: u64 = 365 * 24 * 3600;
+/// Longer timeouts mean forever, and would overflow the clock.
+const MAX_TIMEOUT_SECONDS: u64 = 365 * 24 * 3600;
 
-struct Options {
-    from: From,
+struct WatchOptions {
+    from: WatchStart,
     bookmarks: bool,
     initial_end: bool,
     lifetime: Duration,
 }
 
-enum From {
+enum WatchStart {
     /// Initial state, then changes.
     State,
     /// Changes from now on.
     Now,
-    /// Changes behind this revision.
+    /// Changes after this revision.
     Revision(Revision),
 }
 
-impl Options {
-    fn of(call: &Call) -> Result<Options, Status> {
+impl WatchOptions {
+    fn from_request(call: &RequestContext) -> Result<WatchOptions, Status> {
         let query = &call.query;
         let bookmarks = query.flag("allowWatchBookmarks");
         let initial = query.get("sendInitialEvents").map(|_| query.flag("sendInitialEvents"));
         check_initial_events(initial, query.text("resourceVersionMatch"))?;
         let from = match query.text("resourceVersion") {
-            None | Some("0") if initial != Some(false) => From::State,
-            _ if initial == Some(true) => From::State,
-            None | Some("0") => From::Now,
-            Some(version) => From::Revision(version.parse().map_err(|_| invalid_version(version))?),
+            None | Some("0") if initial != Some(false) => WatchStart::State,
+            _ if initial == Some(true) => WatchStart::State,
+            None | Some("0") => WatchStart::Now,
+            Some(version) => WatchStart::Revision(version.parse().map_err(|_| invalid_version(version))?),
         };
         let lifetime = lifetime(query.integer("timeoutSeconds")?);
-        Ok(Options { from, bookmarks, initial_end: initial == Some(true) && bookmarks, lifetime })
+        Ok(WatchOptions { from, bookmarks, initial_end: initial == Some(true) && bookmarks, lifetime })
     }
 }
 
@@ -89,7 +89,7 @@ fn lifetime(timeout_seconds: Option<i64>) -> Duration {
         Some(seconds) if seconds > 0 => seconds,
         _ => rand::random_range(DEFAULT_SECONDS),
     };
-    Duration::from_secs(seconds.min(LONGEST_SECONDS))
+    Duration::from_secs(seconds.min(MAX_TIMEOUT_SECONDS))
 }
 
 fn check_initial_events(initial: Option<bool>, rule: Option<&str>) -> Result<(), Status> {
@@ -111,29 +111,31 @@ fn check_initial_events(initial: Option<bool>, rule: Option<&str>) -> Result<(),
     Err(Status::invalid(Qualified::new("meta.k8s.io", "ListOptions"), "", errors.as_slice()))
 }
 
-/// Answers a watch.
-pub(crate) async fn watch(call: &Call, place: &Place<'_>) -> Result<Response<Body>, Status> {
-    let form = negotiate::stream(call.headers(), &call.query, !place.resource.kind.custom)?;
-    let mut selection = Selection::of(&call.query, &place.resource)?;
-    if !place.name.is_empty() {
-        selection.only(place.name);
+/// Serves a watch.
+pub(crate) async fn watch(call: &RequestContext, scope: &RequestScope<'_>) -> Result<Response<Body>, Status> {
+    let form = negotiate::stream(call.headers(), &call.query, !scope.resource.kind.custom)?;
+    let mut selection = Selection::from_query(&call.query, &scope.resource)?;
+    if !scope.name.is_empty() {
+        selection.only(scope.name);
     }
-    let options = Options::of(call)?;
+    let options = WatchOptions::from_request(call)?;
     let api = &call.api;
     match (&options.from, call.query.text("resourceVersion")) {
-        (From::Revision(revision), _) => api.hub.wait_for(*revision).await?,
-        (From::State | From::Now, None) => api.hub.linearize().await?,
-        (From::State | From::Now, Some(version)) => {
-            api.hub.wait_for(version.parse().map_err(|_| invalid_version(version))?).await?;
+        (WatchStart::Revision(revision), _) => api.watch_cache.wait_for(*revision).await?,
+        (WatchStart::State | WatchStart::Now, None) => api.watch_cache.linearize().await?,
+        (WatchStart::State | WatchStart::Now, Some(version)) => {
+            api.watch_cache.wait_for(version.parse().map_err(|_| invalid_version(version))?).await?;
         }
     }
-    let cache = api.hub.of(&place.resource)?;
-    let frames = Frames::new(&call.query, place, form, api.hub.shelf())?;
-    let mut watcher = Watcher::new(api.clone(), cache, place, selection, &options, frames);
+    let cache = api.watch_cache.for_resource(&scope.resource)?;
+    let encoder = WatchEncoder::new(&call.query, scope, form, api.watch_cache.protobuf_budget())?;
+    let mut watcher = Watcher::new(api.clone(), cache, scope, selection, &options, encoder);
     api.metrics.watchers.inc();
     let initial = std::mem::take(&mut watcher.initial).into();
-    let hold = call.hold.as_ref();
-    let initial = conversion::viewed(api, &place.resource, &watcher.selection, initial, hold, form.view).await?;
+    let reservation = call.reservation.as_ref();
+    let initial =
+        conversion::selected_for_view(api, &scope.resource, &watcher.selection, initial, reservation, form.view)
+            .await?;
     watcher.initial = initial.into();
     let chunks = stream::unfold(watcher, |mut watcher| async move {
         let chunk = watcher.next().await?;
@@ -151,26 +153,26 @@ pub(crate) async fn watch(call: &Call, place: &Place<'_>) -> Result<Response<Bod
 struct Watcher {
     api: Arc<Api>,
     cache: Arc<KindCache>,
-    calls: Calls,
+    subscription: ChangeSubscription,
     namespace: String,
     selection: Selection,
-    frames: Frames,
-    initial: VecDeque<Arc<Entry>>,
+    encoder: WatchEncoder,
+    initial: VecDeque<Arc<CacheEntry>>,
     /// Send the bookmark that ends the initial events, with this revision.
     initial_end: Option<Revision>,
-    /// Place in the window.
+    /// The position in the event history.
     next: u64,
-    /// What is to be read before the window.
+    /// Changes to read from the store's log before the history.
     backlog: Option<Backlog>,
-    /// All changes up to here have been looked at.
-    asked: Revision,
+    /// All changes up to this revision have been processed.
+    processed: Revision,
     /// Sent as the last event.
     failure: Option<Status>,
     prefix: String,
     resource: Arc<Resource>,
-    ends: Instant,
+    deadline: Instant,
     bookmark: Option<Instant>,
-    /// It is time for the bookmark, or the end.
+    /// Whether the bookmark or the deadline is due.
     due: bool,
     done: bool,
 }
@@ -185,59 +187,59 @@ impl Watcher {
     fn new(
         api: Arc<Api>,
         cache: Arc<KindCache>,
-        place: &Place<'_>,
+        scope: &RequestScope<'_>,
         selection: Selection,
-        options: &Options,
-        frames: Frames,
+        options: &WatchOptions,
+        encoder: WatchEncoder,
     ) -> Watcher {
         let now = Instant::now();
         let mut watcher = Watcher {
-            // Before anything is read.
-            calls: cache.calls(selection.common(place.namespace)),
-            namespace: place.namespace.to_owned(),
+            // Subscribe before reading, so that no change is missed.
+            subscription: cache.subscribe(selection.watch_filter(scope.namespace)),
+            namespace: scope.namespace.to_owned(),
             selection,
-            frames,
+            encoder,
             initial: VecDeque::new(),
             initial_end: None,
             next: 0,
             backlog: None,
-            asked: 0,
+            processed: 0,
             failure: None,
-            prefix: place.resource.prefix().to_owned(),
-            resource: place.resource.clone(),
-            ends: now + options.lifetime,
-            bookmark: options.bookmarks.then_some(now + BOOKMARK_EVERY),
+            prefix: scope.resource.prefix().to_owned(),
+            resource: scope.resource.clone(),
+            deadline: now + options.lifetime,
+            bookmark: options.bookmarks.then_some(now + BOOKMARK_INTERVAL),
             due: false,
             done: false,
             api,
             cache,
         };
         match options.from {
-            From::State => {
-                let seen = watcher.api.hub.revision();
-                let listing = watcher.cache.list(place.namespace, |entry| watcher.selection.may_match(entry));
+            WatchStart::State => {
+                let seen = watcher.api.watch_cache.revision();
+                let listing = watcher.cache.list(scope.namespace, |entry| watcher.selection.may_match(entry));
                 watcher.initial_end = options.initial_end.then_some(seen.max(listing.revision));
                 watcher.next = listing.next;
-                watcher.asked = seen.max(listing.revision);
+                watcher.processed = seen.max(listing.revision);
                 watcher.initial = listing.entries.into();
             }
-            From::Now => watcher.begin_after(watcher.api.hub.revision()),
-            From::Revision(revision) => watcher.begin_after(revision),
+            WatchStart::Now => watcher.begin_after(watcher.api.watch_cache.revision()),
+            WatchStart::Revision(revision) => watcher.begin_after(revision),
         }
         watcher
     }
 
     fn begin_after(&mut self, revision: Revision) {
-        self.asked = revision;
+        self.processed = revision;
         match self.cache.after(revision) {
             Ok(next) => self.next = next,
-            Err(_) => self.look_back(),
+            Err(_) => self.fall_back_to_log(),
         }
     }
 
-    /// Goes on in the store's log, from which the window has moved away.
-    fn look_back(&mut self) {
-        match Backlog::open(&self.api, &self.cache, &self.prefix, &self.namespace, self.asked) {
+    /// Falls back to the store's log, because the history no longer has the position.
+    fn fall_back_to_log(&mut self) {
+        match Backlog::open(&self.api, &self.cache, &self.prefix, &self.namespace, self.processed) {
             Ok((backlog, next)) => {
                 self.backlog = Some(backlog);
                 self.next = next;
@@ -256,19 +258,20 @@ impl Watcher {
             self.write_initial(&mut out);
             self.write_backlog(&mut out).await;
             if let Some(status) = self.failure.take() {
-                self.frames.error(&mut out, &status);
+                self.encoder.error(&mut out, &status);
                 self.done = true;
             }
             if !out.is_empty() {
                 return Some(out.into());
             }
-            // Read before the window: all changes up to this revision are in what the window yields next.
-            let seen = self.api.hub.revision();
+            // Read the revision first, so that the next read of the history covers it.
+            let seen = self.api.watch_cache.revision();
             if !self.write_changes(&mut out).await && out.is_empty() {
-                // Should the window leave it behind, the log need not go back to its last event, which may be forgotten.
-                self.asked = self.asked.max(seen);
+                // If the watcher falls out of the history, it can resume here instead of at its last event, which may
+                // be compacted.
+                self.processed = self.processed.max(seen);
                 if std::mem::take(&mut self.due) {
-                    self.mark(seen, &mut out);
+                    self.write_bookmark(seen, &mut out);
                 } else {
                     self.wait().await;
                 }
@@ -280,7 +283,7 @@ impl Watcher {
     }
 
     async fn write_backlog(&mut self, out: &mut Vec<u8>) {
-        while out.len() < CHUNK
+        while out.len() < CHUNK_BYTES
             && let Some(backlog) = self.backlog.as_mut()
         {
             match backlog.next(&self.cache).await {
@@ -301,22 +304,22 @@ impl Watcher {
     }
 
     fn write_initial(&mut self, out: &mut Vec<u8>) {
-        while out.len() < CHUNK {
+        while out.len() < CHUNK_BYTES {
             let Some(entry) = self.initial.pop_front() else { break };
-            self.frames.event(out, EventType::Added, &entry, entry.revision);
+            self.encoder.event(out, EventType::Added, &entry, entry.revision);
         }
         if self.initial.is_empty()
             && let Some(revision) = self.initial_end.take()
         {
-            self.frames.bookmark(out, revision, true);
+            self.encoder.bookmark(out, revision, true);
         }
     }
 
-    /// Writes pending changes; false when there was nothing to do.
+    /// Writes the pending changes. Returns false if there were none.
     async fn write_changes(&mut self, out: &mut Vec<u8>) -> bool {
-        let batch = if converter::is_needed(&self.resource) { CONVERTED } else { BATCH };
+        let batch = if converter::is_needed(&self.resource) { CONVERSION_BATCH_SIZE } else { BATCH_SIZE };
         let Ok(changes) = self.cache.read_changes(self.next, batch) else {
-            self.look_back();
+            self.fall_back_to_log();
             return true;
         };
         let changes = self.converted(changes).await;
@@ -324,8 +327,8 @@ impl Watcher {
             return true;
         }
         for change in &changes {
-            // The rest comes with the next chunk; what belongs to one revision stays together.
-            if out.len() >= CHUNK && change.revision != self.asked {
+            // Leave the rest for the next chunk, but never split a revision.
+            if out.len() >= CHUNK_BYTES && change.revision != self.processed {
                 break;
             }
             self.next += 1;
@@ -334,70 +337,71 @@ impl Watcher {
         !changes.is_empty()
     }
 
-    /// Changes in the version that is watched; none when that fails, which ends the watch.
+    /// Converts changes to the watched version. A failure returns none and ends the watch.
     async fn converted(&mut self, changes: Vec<Change>) -> Vec<Change> {
         if !converter::is_needed(&self.resource) {
             return changes;
         }
-        // What is in other namespaces is not sent, and an object there that cannot be converted is none of this watch's.
-        let ours = changes.iter().filter(|change| self.is_near(change)).cloned().collect();
+        // Skip other namespaces, so that an unconvertible object there does not break this watch.
+        let ours = changes.iter().filter(|change| self.is_in_scope(change)).cloned().collect();
         match conversion::changes(&self.api, &self.resource, ours).await {
             Ok(ours) => {
                 let mut ours = ours.into_iter();
                 let turned =
-                    |change: Change| if self.is_near(&change) { ours.next().unwrap_or(change) } else { change };
+                    |change: Change| if self.is_in_scope(&change) { ours.next().unwrap_or(change) } else { change };
                 changes.into_iter().map(turned).collect()
             }
-            Err(failure) => conversion::or_stored(self.frames.view(), changes, failure).unwrap_or_else(|status| {
+            Err(failure) => conversion::or_stored(self.encoder.view(), changes, failure).unwrap_or_else(|status| {
                 self.failure = Some(status);
                 Vec::new()
             }),
         }
     }
 
-    /// Whether a change is in the namespace that is watched, or all are.
-    fn is_near(&self, change: &Change) -> bool {
+    /// Whether a change is in the watched namespace, or all namespaces are watched.
+    fn is_in_scope(&self, change: &Change) -> bool {
         let entry = change.after.as_ref().or(change.before.as_ref());
         self.namespace.is_empty() || entry.is_some_and(|entry| entry.namespace() == self.namespace)
     }
 
     fn write_change(&mut self, out: &mut Vec<u8>, change: &Change) {
-        self.asked = change.revision;
-        let ours = |entry: &&Arc<Entry>| {
+        self.processed = change.revision;
+        let ours = |entry: &&Arc<CacheEntry>| {
             (self.namespace.is_empty() || entry.namespace() == self.namespace) && self.selection.matches(entry)
         };
         let (before, after) = (change.before.as_ref().filter(ours), change.after.as_ref().filter(ours));
         match (before, after) {
-            (None, Some(entry)) => self.frames.event(out, EventType::Added, entry, entry.revision),
-            (Some(_), Some(entry)) => self.frames.event(out, EventType::Modified, entry, entry.revision),
-            (Some(entry), None) => self.frames.event(out, EventType::Deleted, entry, change.revision),
+            (None, Some(entry)) => self.encoder.event(out, EventType::Added, entry, entry.revision),
+            (Some(_), Some(entry)) => self.encoder.event(out, EventType::Modified, entry, entry.revision),
+            (Some(entry), None) => self.encoder.event(out, EventType::Deleted, entry, change.revision),
             (None, None) => {}
         }
     }
 
-    /// Says how far it is when it is time for that, and notices the end.
-    fn mark(&mut self, seen: Revision, out: &mut Vec<u8>) {
+    /// Writes a bookmark if they are enabled, and checks the deadline.
+    fn write_bookmark(&mut self, seen: Revision, out: &mut Vec<u8>) {
         if self.bookmark.is_some() {
-            // Also at the end, so that the client resumes from here and not from its last event.
-            self.frames.bookmark(out, seen, false);
-            self.bookmark = Some(Instant::now() + BOOKMARK_EVERY);
+            // A bookmark is also sent when the watch ends, so that the client resumes from here and not from its last
+            // event.
+            self.encoder.bookmark(out, seen, false);
+            self.bookmark = Some(Instant::now() + BOOKMARK_INTERVAL);
         }
-        self.done = Instant::now() >= self.ends;
+        self.done = Instant::now() >= self.deadline;
     }
 
-    /// Waits for a change, the next bookmark or the end.
+    /// Waits for a change, the next bookmark or the deadline.
     async fn wait(&mut self) {
         if self.cache.is_closed() {
             self.done = true;
             return;
         }
-        self.frames.rest();
-        let bookmark = self.bookmark.unwrap_or(self.ends);
+        self.encoder.release_buffers();
+        let bookmark = self.bookmark.unwrap_or(self.deadline);
         tokio::select! {
-            () = self.calls.next() => {}
+            () = self.subscription.next() => {}
             () = self.api.stop.cancelled() => self.done = true,
-            // What others were called for is passed over first, so that the bookmark is behind it.
-            () = tokio::time::sleep_until(self.ends.min(bookmark)) => self.due = true,
+            // Skip the changes for other watchers first, so that the bookmark comes after them.
+            () = tokio::time::sleep_until(self.deadline.min(bookmark)) => self.due = true,
         }
     }
 }
@@ -407,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lifetime_is_one_that_a_clock_can_count() {
+    fn timeout_is_capped_to_avoid_overflow() {
         assert_eq!(lifetime(Some(5)), Duration::from_secs(5));
         assert!(Instant::now().checked_add(lifetime(Some(i64::MAX))).is_some());
         for unset in [None, Some(0), Some(-1)] {

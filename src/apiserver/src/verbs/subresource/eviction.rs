@@ -1,5 +1,5 @@
-//! `pods/eviction`: deletes a pod unless a disruption budget forbids it. The budget's own status is the ledger: the
-//! eviction is entered there by compare-and-swap before the pod is deleted, so that two cannot spend the same one.
+//! `pods/eviction`: deletes a pod unless a PodDisruptionBudget forbids it. The eviction is recorded in the budget's
+//! status by compare-and-swap before the pod is deleted, so that two evictions cannot use the same allowed disruption.
 
 use std::sync::{
     Arc,
@@ -22,60 +22,60 @@ use serde_json::{Value, json};
 use storage::Revision;
 
 use crate::{
-    access::{audit::trail::Trail, authn::User},
+    access::{audit::trail::AuditTrail, authn::User},
     admission::{Api, node_restriction, webhooks},
-    plain::{
+    persistence::registry::Resource,
+    state::{
+        request_scope::{RequestScope, WriteOptions},
+        store,
+    },
+    support::{
         body::Body,
         encoded::{child_mut, meta_str},
     },
-    state::{
-        place::{Place, WriteOptions},
-        store,
-    },
-    stored::registry::Resource,
     verbs::{
-        call::Call,
+        request_context::RequestContext,
         respond,
         rest::{
             body, delete, options,
-            update::{self, Change, Mode, Outcome},
+            update::{self, UpdateMode, UpdateOutcome, UpdateParams},
         },
     },
 };
 
 const DISRUPTION: &str = "DisruptionTarget";
-/// The condition of a budget that says whether it allows any.
+/// The budget condition that says whether disruptions are allowed.
 const ALLOWED: &str = "DisruptionAllowed";
-/// How often a pod is judged anew that others write meanwhile.
-const TRIES: usize = 20;
+/// How often the eviction is attempted while other clients modify the pod.
+const MAX_ATTEMPTS: usize = 20;
 
-/// Answers the POST of an Eviction.
-pub(super) async fn create(call: &mut Call, place: &Place<'_>) -> Result<Response<Body>, Status> {
-    let write = WriteOptions::of(call)?;
+/// Serves the POST of an Eviction.
+pub(super) async fn create(call: &mut RequestContext, scope: &RequestScope<'_>) -> Result<Response<Body>, Status> {
+    let write = WriteOptions::from_request(call)?;
     let mut document = body::optional_value(call, "Eviction").await?.unwrap_or_else(|| json!({}));
     let named = meta_str(&document, "name");
-    if !named.is_empty() && named != place.name {
+    if !named.is_empty() && named != scope.name {
         return Err(Status::bad_request("name in URL does not match name in Eviction object"));
     }
-    check_options(&document, place.name)?;
+    check_options(&document, scope.name)?;
     let (options, dry) = options::delete_options(&call.query, document.get("deleteOptions"))?;
     let dry_run = dry || write.dry_run;
-    webhooks::posted(call.asker(), place, dry_run, &mut document).await?;
+    webhooks::admit_body(call.requester(), scope, dry_run, &mut document).await?;
     let eviction = Eviction {
         api: call.api.clone(),
         user: call.user.clone(),
         trail: call.trail.clone(),
-        resource: place.resource.clone(),
-        namespace: place.namespace.to_owned(),
-        name: place.name.to_owned(),
+        resource: scope.resource.clone(),
+        namespace: scope.namespace.to_owned(),
+        name: scope.name.to_owned(),
         options,
         dry_run,
     };
-    // These are several writes. They are carried through though the client stops waiting, or a budget would be charged for a pod
+    // These writes run to completion even if the client disconnects. Otherwise the budget could be charged for a pod
     // that stays.
     let evicting = tokio::spawn(async move {
         let mut warnings = Vec::new();
-        (eviction.carry_out(&mut warnings).await, warnings)
+        (eviction.execute(&mut warnings).await, warnings)
     });
     let (done, mut warnings) = evicting.await.map_err(Status::internal)?;
     call.warnings.append(&mut warnings);
@@ -95,110 +95,120 @@ fn check_options(document: &Value, name: &str) -> Result<(), Status> {
     Err(Status::invalid(Qualified::new("policy", "Eviction"), name, errors.as_slice()))
 }
 
-/// One eviction, as it was asked for.
+/// One eviction request.
 struct Eviction {
     api: Arc<Api>,
     user: Arc<User>,
-    trail: Trail,
+    trail: AuditTrail,
     resource: Arc<Resource>,
     namespace: String,
     name: String,
-    /// The client's own.
+    /// The client's delete options.
     options: DeleteOptions,
     dry_run: bool,
 }
 
 impl Eviction {
-    fn place<'p>(&'p self, subresource: &'p str) -> Place<'p> {
-        Place { resource: self.resource.clone(), namespace: &self.namespace, name: &self.name, subresource }
+    fn request_scope<'p>(&'p self, subresource: &'p str) -> RequestScope<'p> {
+        RequestScope { resource: self.resource.clone(), namespace: &self.namespace, name: &self.name, subresource }
     }
 
-    async fn carry_out(&self, warnings: &mut Vec<String>) -> Result<(), Status> {
-        let (mut pod, mut revision) = self.judged(None).await?;
-        for _ in 0..TRIES {
-            if !goes_anyway(&pod) {
+    async fn execute(&self, warnings: &mut Vec<String>) -> Result<(), Status> {
+        let (mut pod, mut revision) = self.read_and_check_pod(None).await?;
+        for _ in 0..MAX_ATTEMPTS {
+            if !can_ignore_budgets(&pod) {
                 return self.within_budget(&pod, revision, warnings).await;
             }
-            // What counts for no budget since it has not started may do so by now.
-            let pinned = (!is_over(&pod)).then_some(revision);
+            // A pending pod counts for no budget, but it may have started since it was read.
+            let pinned = (!is_finished_or_terminating(&pod)).then_some(revision);
             match self.remove(&pod, pinned, warnings).await {
                 Err(status) if status.is_conflict() && self.options.resource_version.is_none() => {}
                 done => return done,
             }
-            (pod, revision) = self.judged(Some(&pod)).await?;
+            (pod, revision) = self.read_and_check_pod(Some(&pod)).await?;
         }
         Err(Status::modified(self.resource.qualified(), &self.name))
     }
 
-    /// The pod as it is, if it is the one that the client means, and that was looked at before. One that has its name by now is not
-    /// to go for it.
-    async fn judged(&self, before: Option<&Pod>) -> Result<(Pod, Revision), Status> {
-        let place = self.place("");
-        let found = store::read(&self.api, &place.store_key()).await?.ok_or_else(|| place.not_found())?;
+    /// Reads the pod, and checks that it is the one that the client means and the same as `before`. A new pod with the
+    /// same name must not be evicted.
+    async fn read_and_check_pod(&self, before: Option<&Pod>) -> Result<(Pod, Revision), Status> {
+        let scope = self.request_scope("");
+        let found = store::read(&self.api, &scope.store_key()).await?.ok_or_else(|| scope.not_found())?;
         let pod: Pod = serde_json::from_slice(&found.value).map_err(Status::internal)?;
-        node_restriction::eviction(&self.user, &place, &pod)?;
-        check_meant(&pod, found.mod_revision, &self.options)?;
+        node_restriction::eviction(&self.user, &scope, &pod)?;
+        check_pod_preconditions(&pod, found.mod_revision, &self.options)?;
         if before.is_some_and(|before| before.metadata.uid != pod.metadata.uid) {
-            return Err(place.not_found());
+            return Err(scope.not_found());
         }
         Ok((pod, found.mod_revision))
     }
 
-    /// Removes a pod that runs, if its budget has room for that.
+    /// Deletes a running pod if its budget allows that.
     async fn within_budget(&self, pod: &Pod, revision: Revision, warnings: &mut Vec<String>) -> Result<(), Status> {
         let budget = self.budget_of(pod).await?;
         let mut free = None;
         if let Some(budget) = &budget
-            && !self.spend(budget, pod, warnings).await?
+            && !self.check_and_decrement(budget, pod, warnings).await?
         {
             free = budget.metadata.name.as_deref();
         }
-        // What costs nothing since it is not ready may be so by now.
+        // An unready pod does not use the budget, but it may have become ready since it was read.
         match self.remove(pod, free.map(|_| revision), warnings).await {
             Err(status) if status.is_conflict() => {
-                self.judged(Some(pod)).await?;
-                Err(free.map_or(status, unsettled))
+                self.read_and_check_pod(Some(pod)).await?;
+                Err(free.map_or(status, budget_not_synced))
             }
             done => done,
         }
     }
 
-    /// Removes this pod, and none of the same name; with a revision, only as it was then, unless the client names another.
+    /// Deletes exactly this pod, by UID. With `pinned` it must also be unchanged, unless the client gave its own
+    /// resourceVersion.
     async fn remove(&self, pod: &Pod, pinned: Option<Revision>, warnings: &mut Vec<String>) -> Result<(), Status> {
         let mut options = self.options.clone();
         options.uid.clone_from(&pod.metadata.uid);
         options.resource_version = options.resource_version.or_else(|| pinned.map(|revision| revision.to_string()));
         if !self.dry_run {
-            self.mark(&mut options, warnings).await?;
+            self.add_disruption_condition(&mut options, warnings).await?;
         }
-        let (place, trail) = (self.place(""), Some(&self.trail));
-        delete::delete_object(&self.api, &self.user, &place, &options, self.dry_run, warnings, trail).await.map(drop)
+        let (scope, trail) = (self.request_scope(""), Some(&self.trail));
+        delete::delete_object(&self.api, &self.user, &scope, &options, self.dry_run, warnings, trail).await.map(drop)
     }
 
-    /// Says in the pod's status that it is ended from outside, so that a job does not take it for a failure.
-    async fn mark(&self, options: &mut DeleteOptions, warnings: &mut Vec<String>) -> Result<(), Status> {
+    /// Adds the DisruptionTarget condition, so that a Job does not count the pod as failed.
+    async fn add_disruption_condition(
+        &self,
+        options: &mut DeleteOptions,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), Status> {
         let write = WriteOptions::default();
-        let change =
-            Change { api: &self.api, user: &self.user, part: Part::Status, options: &write, mode: Mode::Direct };
-        let judged = options.clone();
+        let change = UpdateParams {
+            api: &self.api,
+            user: &self.user,
+            part: Part::Status,
+            options: &write,
+            mode: UpdateMode::Direct,
+        };
+        let preconditions = options.clone();
         let next = |old: &Value| {
-            check_preconditions(&*self.resource.strategy, old, &judged)?;
+            check_preconditions(&*self.resource.strategy, old, &preconditions)?;
             Ok(disrupted(old, jiff::Timestamp::now()))
         };
-        let outcome = update::apply(&change, &self.place("status"), warnings, next).await?;
-        if let (Outcome::Stored(_, revision), Some(version)) = (outcome, &mut options.resource_version) {
+        let outcome = update::apply(&change, &self.request_scope("status"), warnings, next).await?;
+        if let (UpdateOutcome::Stored(_, revision), Some(version)) = (outcome, &mut options.resource_version) {
             *version = revision.to_string();
         }
         Ok(())
     }
 
-    /// The budget that covers a pod.
+    /// Returns the PodDisruptionBudget that selects the pod.
     async fn budget_of(&self, pod: &Pod) -> Result<Option<PodDisruptionBudget>, Status> {
         if !is_selectable(pod) {
             return Ok(None);
         }
-        self.api.hub.linearize().await?;
-        let budgets = self.api.hub.kind("policy/poddisruptionbudgets")?.list(&self.namespace, |_| true).entries;
+        self.api.watch_cache.linearize().await?;
+        let budgets = self.api.watch_cache.kind("policy/poddisruptionbudgets")?.list(&self.namespace, |_| true).entries;
         let budgets = budgets.iter().filter_map(|entry| entry.typed::<PodDisruptionBudget>().ok());
         let mut covering = budgets.filter(|budget| {
             let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
@@ -214,57 +224,67 @@ impl Eviction {
         Ok(first)
     }
 
-    /// Enters the eviction into the budget, or refuses. False: it costs nothing.
-    async fn spend(&self, budget: &PodDisruptionBudget, pod: &Pod, warnings: &mut Vec<String>) -> Result<bool, Status> {
+    /// Records the eviction in the budget, or rejects it. Returns false if it does not use the budget.
+    async fn check_and_decrement(
+        &self,
+        budget: &PodDisruptionBudget,
+        pod: &Pod,
+        warnings: &mut Vec<String>,
+    ) -> Result<bool, Status> {
         let Some(resource) = self.api.registry.load().find("policy/v1", "poddisruptionbudgets").cloned() else {
             return Ok(true);
         };
         let name = budget.metadata.name.as_deref().unwrap_or_default();
-        let place = Place { resource, namespace: &self.namespace, name, subresource: "status" };
+        let scope = RequestScope { resource, namespace: &self.namespace, name, subresource: "status" };
         let options = WriteOptions { dry_run: self.dry_run, ..WriteOptions::default() };
-        let change =
-            Change { api: &self.api, user: &self.user, part: Part::Status, options: &options, mode: Mode::Direct };
+        let change = UpdateParams {
+            api: &self.api,
+            user: &self.user,
+            part: Part::Status,
+            options: &options,
+            mode: UpdateMode::Direct,
+        };
         let ready = is_ready(pod);
         let spent = AtomicBool::new(true);
         let next = |old: &Value| {
-            let new = enter(old, &self.name, ready)?;
+            let new = record_eviction(old, &self.name, ready)?;
             spent.store(new != *old, Ordering::Relaxed);
             Ok(new)
         };
-        match update::apply(&change, &place, warnings, next).await {
+        match update::apply(&change, &scope, warnings, next).await {
             Ok(_) => Ok(spent.load(Ordering::Relaxed)),
-            // Gone in between: nothing forbids it any more.
+            // The budget was deleted meanwhile, so nothing forbids the eviction.
             Err(status) if status.is_not_found() => Ok(true),
-            // Many spend it at once. `kubectl drain` asks again after this answer, and gives up after a conflict.
-            Err(status) if status.is_conflict() => Err(unsettled(name)),
+            // Many evictions are contending. `kubectl drain` retries after 429, but gives up after a conflict.
+            Err(status) if status.is_conflict() => Err(budget_not_synced(name)),
             Err(status) => Err(status),
         }
     }
 }
 
-/// Whether a pod is the one, and in the state, that the client means: before any budget is charged for it.
-fn check_meant(pod: &Pod, revision: Revision, options: &DeleteOptions) -> Result<(), Status> {
+/// Checks the client's preconditions, before any budget is charged.
+fn check_pod_preconditions(pod: &Pod, revision: Revision, options: &DeleteOptions) -> Result<(), Status> {
     let conflict = |why: String| {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         Err(Status::conflict(Qualified::new("", "Pod"), name, &why))
     };
     let (uid, version) = (pod.metadata.uid.as_deref().unwrap_or_default(), revision.to_string());
     match (options.uid.as_deref().unwrap_or_default(), options.resource_version.as_deref().unwrap_or_default()) {
-        (wanted, _) if !wanted.is_empty() && wanted != uid => conflict(format!(
-            "the UID in the precondition ({wanted}) does not match the UID in record ({uid}). The object might have been deleted and then recreated"
+        (expected, _) if !expected.is_empty() && expected != uid => conflict(format!(
+            "the UID in the precondition ({expected}) does not match the UID in record ({uid}). The object might have been deleted and then recreated"
         )),
-        (_, wanted) if !wanted.is_empty() && wanted != version => conflict(format!(
-            "the ResourceVersion in the precondition ({wanted}) does not match the ResourceVersion in record ({version}). The object might have been modified"
+        (_, expected) if !expected.is_empty() && expected != version => conflict(format!(
+            "the ResourceVersion in the precondition ({expected}) does not match the ResourceVersion in record ({version}). The object might have been modified"
         )),
         _ => Ok(()),
     }
 }
 
-/// The pod with its condition. Its resourceVersion is left out: whoever writes in between does no harm.
+/// The pod with the DisruptionTarget condition. The resourceVersion is removed, because concurrent writes are harmless.
 fn disrupted(pod: &Value, now: jiff::Timestamp) -> Value {
     let mut pod = pod.clone();
     let generation = pod.pointer("/metadata/generation").cloned().unwrap_or_default();
-    crate::plain::encoded::metadata_mut(&mut pod).remove("resourceVersion");
+    crate::support::encoded::metadata_mut(&mut pod).remove("resourceVersion");
     let mut condition = json!({
         "type": DISRUPTION,
         "status": "True",
@@ -279,7 +299,7 @@ fn disrupted(pod: &Value, now: jiff::Timestamp) -> Value {
     pod
 }
 
-/// Puts a condition in the place of the one of its type. What was so before has been so since then.
+/// Replaces the condition of the same type, keeping its transition time if the status is unchanged.
 fn set_condition(object: &mut Value, mut condition: Value) {
     let conditions = child_mut(object, "status").entry("conditions").or_insert_with(|| json!([]));
     let Value::Array(conditions) = conditions else { return };
@@ -294,13 +314,13 @@ fn set_condition(object: &mut Value, mut condition: Value) {
     }
 }
 
-/// Whether the pod does not count for any budget: it is finished, going already, or has not started yet.
-fn goes_anyway(pod: &Pod) -> bool {
-    is_over(pod) || phase(pod) == "Pending"
+/// Whether budgets do not apply to the pod: it is finished, terminating or pending.
+fn can_ignore_budgets(pod: &Pod) -> bool {
+    is_finished_or_terminating(pod) || phase(pod) == "Pending"
 }
 
-/// Whether it will never count for one again.
-fn is_over(pod: &Pod) -> bool {
+/// Whether the pod will never count for a budget again.
+fn is_finished_or_terminating(pod: &Pod) -> bool {
     is_terminal(pod) || pod.metadata.deletion_timestamp.is_some()
 }
 
@@ -308,7 +328,7 @@ fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
 }
 
-fn refusal(cause: &str) -> Status {
+fn budget_violation(cause: &str) -> Status {
     Status::too_many_requests("Cannot evict pod as it would violate the pod's disruption budget.", 0).with_cause(
         "DisruptionBudget",
         cause,
@@ -316,19 +336,20 @@ fn refusal(cause: &str) -> Status {
     )
 }
 
-/// What a budget allows is not known yet.
-fn unsettled(budget: &str) -> Status {
-    refusal(&format!("The disruption budget {budget} is still being processed by the server.")).with_retry_after(10)
+/// The error for a budget whose status is not up to date yet.
+fn budget_not_synced(budget: &str) -> Status {
+    budget_violation(&format!("The disruption budget {budget} is still being processed by the server."))
+        .with_retry_after(10)
 }
 
-/// Why a budget allows none. Its numbers say nothing where they could not be brought up to date.
-fn why_none(budget: &Value, healthy: i64, desired: i64) -> String {
+/// Why a budget allows no disruptions. Its counts are meaningless if its sync failed.
+fn no_disruptions_reason(budget: &Value, healthy: i64, desired: i64) -> String {
     let name = meta_str(budget, "name");
     let conditions = budget.pointer("/status/conditions").and_then(Value::as_array).into_iter().flatten();
-    let mut told = conditions.filter(|one| one["type"] == ALLOWED && one["status"] == "False");
-    let told = told.find_map(|one| Some((one["reason"].as_str()?, one["message"].as_str()?)));
+    let mut conditions_false = conditions.filter(|one| one["type"] == ALLOWED && one["status"] == "False");
+    let conditions_false = conditions_false.find_map(|one| Some((one["reason"].as_str()?, one["message"].as_str()?)));
     let closed = format!("The disruption budget {name} does not allow evicting pods currently");
-    match told.filter(|(_, message)| !message.is_empty()) {
+    match conditions_false.filter(|(_, message)| !message.is_empty()) {
         Some(("SyncFailed", message)) => format!("{closed} because it failed sync: {message}"),
         _ if healthy <= desired => {
             format!("The disruption budget {name} needs {desired} healthy pods and has {healthy} currently")
@@ -338,8 +359,8 @@ fn why_none(budget: &Value, healthy: i64, desired: i64) -> String {
     }
 }
 
-/// The budget after the eviction of a pod; the same, if that costs nothing.
-fn enter(old: &Value, pod: &str, ready: bool) -> Result<Value, Status> {
+/// The budget after a pod's eviction; unchanged if the eviction does not use it.
+fn record_eviction(old: &Value, pod: &str, ready: bool) -> Result<Value, Status> {
     let number = |pointer: &str| old.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
     let (allowed, healthy) = (number("/status/disruptionsAllowed"), number("/status/currentHealthy"));
     let desired = number("/status/desiredHealthy");
@@ -350,7 +371,7 @@ fn enter(old: &Value, pod: &str, ready: bool) -> Result<Value, Status> {
     let name = meta_str(old, "name");
     let seen = number("/status/observedGeneration");
     if seen < number("/metadata/generation") {
-        return Err(unsettled(name));
+        return Err(budget_not_synced(name));
     }
     let forbidden = |why: &str| Err(Status::forbidden(Qualified::new("policy", "poddisruptionbudget"), name, why));
     if allowed < 0 {
@@ -361,7 +382,7 @@ fn enter(old: &Value, pod: &str, ready: bool) -> Result<Value, Status> {
         return forbidden("DisruptedPods map too big - too many evictions not confirmed by PDB controller");
     }
     if allowed == 0 {
-        return Err(refusal(&why_none(old, healthy, desired)));
+        return Err(budget_violation(&no_disruptions_reason(old, healthy, desired)));
     }
     let (mut new, now) = (old.clone(), rfc3339(jiff::Timestamp::now()));
     if allowed == 1 {
@@ -381,21 +402,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_eviction_spends_one_disruption() {
+    fn eviction_decrements_disruptions_allowed() {
         let budget = json!({"metadata": {"name": "b", "generation": 1, "resourceVersion": "5"},
             "status": {"observedGeneration": 1, "disruptionsAllowed": 1, "currentHealthy": 3, "desiredHealthy": 2}});
-        let spent = enter(&budget, "p", true).unwrap();
+        let spent = record_eviction(&budget, "p", true).unwrap();
         assert_eq!(spent["status"]["disruptionsAllowed"], 0);
         assert!(spent["status"]["disruptedPods"]["p"].is_string());
-        assert_eq!(enter(&spent, "q", true).unwrap_err().code(), 429);
-        assert!(enter(&spent, "q", false).is_ok());
+        assert_eq!(record_eviction(&spent, "q", true).unwrap_err().code(), 429);
+        assert!(record_eviction(&spent, "q", false).is_ok());
     }
 
     #[test]
-    fn a_budget_says_why_it_allows_none() {
+    fn explains_why_a_budget_allows_no_disruptions() {
         let refused = |status: Value, ready: bool| {
             let budget = json!({"metadata": {"name": "b", "generation": 2}, "status": status});
-            let refused = enter(&budget, "p", ready).unwrap_err();
+            let refused = record_eviction(&budget, "p", ready).unwrap_err();
             let cause = refused.details().and_then(|details| details.causes.first()).map(|cause| cause.message.clone());
             (refused.code(), cause.unwrap_or_else(|| refused.message().to_owned()))
         };
@@ -420,17 +441,17 @@ mod tests {
         ] {
             assert_eq!(refused(status, true), (code, expected.to_owned()));
         }
-        // Who is not ready, where enough others are, goes whatever the budget has seen.
+        // With enough healthy pods, an unready pod is evicted even if the budget's status is outdated.
         let healthy = json!({"metadata": {"generation": 2}, "status": {"currentHealthy": 2, "desiredHealthy": 2}});
-        assert_eq!(enter(&healthy, "p", false), Ok(healthy.clone()));
+        assert_eq!(record_eviction(&healthy, "p", false), Ok(healthy.clone()));
     }
 
     #[test]
-    fn the_pod_that_is_meant_is_told_from_others_of_its_name() {
+    fn preconditions_distinguish_pods_with_the_same_name() {
         let pod: Pod = serde_json::from_value(json!({"metadata": {"name": "p", "uid": "new"}})).unwrap();
         let check = |uid: Option<&str>, version: Option<&str>| {
             let (uid, resource_version) = (uid.map(str::to_owned), version.map(str::to_owned));
-            check_meant(&pod, 7, &DeleteOptions { uid, resource_version, ..DeleteOptions::default() })
+            check_pod_preconditions(&pod, 7, &DeleteOptions { uid, resource_version, ..DeleteOptions::default() })
         };
         assert_eq!((check(None, None), check(Some("new"), Some("7"))), (Ok(()), Ok(())));
         let (other, older) = (check(Some("old"), None).unwrap_err(), check(None, Some("6")).unwrap_err());
@@ -440,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_marked_once() {
+    fn adds_the_disruption_condition_once() {
         let now = jiff::Timestamp::UNIX_EPOCH;
         let pod = json!({"metadata": {"name": "p", "generation": 3, "resourceVersion": "5"},
             "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});

@@ -10,8 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::super::backend::{Family, Port, Ports};
 use super::super::slices::{MANAGED_BY, Plan, SERVICE_NAME, endpoint_port, slice_ports};
-use super::super::trigger::LAST_CHANGE;
-use crate::claim::controller_reference;
+use super::super::trigger_time::LAST_CHANGE;
+use crate::controller_ref::controller_reference;
 
 /// Endpoints in one slice, and addresses mirrored of one subset.
 const CAPACITY: usize = 1000;
@@ -33,7 +33,7 @@ pub(super) fn plan(source: Option<&Endpoints>, existing: &[Arc<EndpointSlice>]) 
             let mut reused = old.remove(&group).unwrap_or_default().into_iter();
             for chunk in endpoints.chunks(CAPACITY) {
                 let kept = reused.next();
-                let slice = shape(source, &group, chunk.to_vec(), kept.map(|slice| &**slice));
+                let slice = build_slice(source, &group, chunk.to_vec(), kept.map(|slice| &**slice));
                 match kept {
                     None => plan.create.push(slice),
                     Some(kept) if slice != **kept => plan.update.push(slice),
@@ -67,7 +67,7 @@ fn groups(source: &Endpoints) -> BTreeMap<Group, Vec<Endpoint>> {
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let unready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
         for (address, ready) in ready.chain(unready).take(CAPACITY) {
-            // Slices take an address in one way of writing it alone.
+            // EndpointSlices accept only canonical IP addresses.
             let Ok(ip) = address.ip.parse::<IpAddr>().map(|ip| ip.to_canonical()) else { continue };
             let family = if ip.is_ipv4() { Family::V4 } else { Family::V6 };
             let group = groups.entry((family, ports.clone())).or_default();
@@ -88,8 +88,13 @@ fn endpoint(address: &EndpointAddress, ip: IpAddr, ready: bool) -> Endpoint {
     }
 }
 
-/// A slice with this content: `old` with what is ours brought up to date, or a new one.
-fn shape(source: &Endpoints, group: &Group, endpoints: Vec<Endpoint>, old: Option<&EndpointSlice>) -> EndpointSlice {
+/// Updates the managed fields of `old`, or builds a new slice.
+fn build_slice(
+    source: &Endpoints,
+    group: &Group,
+    endpoints: Vec<Endpoint>,
+    old: Option<&EndpointSlice>,
+) -> EndpointSlice {
     let (family, ports) = group;
     let name = source.metadata.name.clone().unwrap_or_default();
     let mut slice = old.cloned().unwrap_or_else(|| EndpointSlice {
@@ -129,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn families_and_ports_get_slices_of_their_own_and_then_nothing_is_to_do() {
+    fn mirrors_one_slice_per_family_and_ports() {
         let source = source(json!([
             {"addresses": [{"ip": "10.0.0.1"}, {"ip": "fd00::1"}], "notReadyAddresses": [{"ip": "10.0.0.2"}],
              "ports": [{"port": 80}]},
@@ -163,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_address_updates_the_slice_in_place_and_a_changed_port_replaces_it() {
+    fn address_change_updates_slice_and_port_change_replaces_it() {
         let of = |ip: &str, port: i32| source(json!([{"addresses": [{"ip": ip}], "ports": [{"port": port}]}]));
         let stored: Vec<_> = plan(Some(&of("10.0.0.1", 80)), &[]).create.into_iter().map(Arc::new).collect();
         let moved = plan(Some(&of("10.0.0.9", 80)), &stored);

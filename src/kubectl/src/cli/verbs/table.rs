@@ -1,101 +1,116 @@
-//! All verbs with their flags: parsing, help and completion read this table.
+//! All commands and their flags. Parsing, help and completion use this table.
 
-pub(super) mod caring;
+pub(super) mod cluster_admin;
 pub(super) mod containers;
-pub(super) mod creating;
+pub(super) mod generators;
 pub(super) mod workloads;
 
 use super::Verb;
-use crate::cli::flags::{Flag, perhaps, switch, value};
+use crate::cli::flags::{Flag, optional_value, switch, value};
 
 pub(super) const GLOBAL: &[Flag] = &[
-    value("namespace", "The namespace that is meant").or('n'),
-    value("kubeconfig", "File that says where clusters are"),
-    value("context", "Context of the kubeconfig"),
-    value("cluster", "Cluster of the kubeconfig"),
-    value("user", "User of the kubeconfig"),
-    value("server", "Address of the API server").or('s'),
-    value("token", "Bearer token"),
-    value("username", "User of a server that asks for passwords"),
-    value("password", "His password"),
-    value("as", "Act as this user"),
-    value("as-uid", "Act with this UID"),
-    value("as-group", "Act as a member of this group; may be repeated"),
-    value("as-user-extra", "Act with this KEY=VALUE; may be repeated"),
-    value("certificate-authority", "File of the CA that is trusted"),
-    value("client-certificate", "File of the client's certificate"),
-    value("client-key", "File of its key"),
-    switch("insecure-skip-tls-verify", "Take any server for the right one"),
-    value("tls-server-name", "Name that the server's certificate must be for"),
-    value("request-timeout", "How long a single request may take"),
-    switch("warnings-as-errors", "Fail where the server warns"),
-    switch("match-server-version", "Fail where the server has another version than this program"),
-    value("cache-dir", "Ignored"),
-    value("kuberc", "File with verbs and defaults of your own, ~/.kube/kuberc unless given"),
-    value("log-flush-frequency", "Ignored"),
-    value("vmodule", "Ignored"),
-    value("profile", "Ignored"),
-    value("profile-output", "Ignored"),
-    switch("disable-compression", "Always so"),
-    value("v", "Tell what goes on: 6 for each request, 7 with its headers, 8 with the answer's, 9 for curl").or('v'),
-    switch("help", "Say what a verb does").or('h'),
+    value("namespace", "Namespace to use for this command").with_short('n'),
+    value("kubeconfig", "Path to the kubeconfig file"),
+    value("context", "Name of the kubeconfig context to use"),
+    value("cluster", "Name of the kubeconfig cluster to use"),
+    value("user", "Name of the kubeconfig user to use"),
+    value("server", "URL of the API server").with_short('s'),
+    value("token", "Bearer token for the API server"),
+    value("username", "User name for basic authentication to the API server"),
+    value("password", "Password for basic authentication to the API server"),
+    value("as", "User name to impersonate"),
+    value("as-uid", "UID to impersonate"),
+    value("as-group", "Group to impersonate; can be repeated"),
+    value("as-user-extra", "Extra user attribute to impersonate, as KEY=VALUE; can be repeated"),
+    value("certificate-authority", "Path to the CA certificate that verifies the API server"),
+    value("client-certificate", "Path to the client certificate for TLS"),
+    value("client-key", "Path to the client certificate's private key"),
+    switch("insecure-skip-tls-verify", "Do not verify the API server's certificate (insecure)"),
+    value("tls-server-name", "Name to verify in the API server's certificate, instead of its host name"),
+    value("request-timeout", "Timeout for a single request, such as 30s; 0 means no timeout"),
+    switch("warnings-as-errors", "Exit with an error if the server returns warnings"),
+    switch("match-server-version", "Fail if the server version differs from the client version"),
+    value("cache-dir", "Ignored; accepted for compatibility with upstream kubectl"),
+    value("kuberc", "Path to the file with aliases and flag defaults (default ~/.kube/kuberc)"),
+    value("log-flush-frequency", "Ignored; accepted for compatibility with upstream kubectl"),
+    value("vmodule", "Ignored; accepted for compatibility with upstream kubectl"),
+    value("profile", "Ignored; accepted for compatibility with upstream kubectl"),
+    value("profile-output", "Ignored; accepted for compatibility with upstream kubectl"),
+    switch("disable-compression", "Has no effect: compression is never requested"),
+    value("v", "Log verbosity: 6 logs requests, 7 adds request headers, 8 response headers, 9 curl commands")
+        .with_short('v'),
+    switch("help", "Show help for the command").with_short('h'),
 ];
 
 const OUTPUT: &[Flag] = &[
-    value("output", "json, yaml, kyaml, name, wide, jsonpath=…, custom-columns=…, go-template=…; …-file=FILE").or('o'),
-    value("template", "The template, where -o names none"),
-    switch("allow-missing-template-keys", "A field that is not there is no error in templates, unless =false"),
-    switch("show-managed-fields", "With who set what"),
+    value(
+        "output",
+        "Output format: json, yaml, kyaml, name, wide, jsonpath=…, custom-columns=…, go-template=…, or …-file=FILE",
+    )
+    .with_short('o'),
+    value("template", "Template to use if -o does not include one"),
+    switch("allow-missing-template-keys", "Ignore missing fields in templates (default true)"),
+    switch("show-managed-fields", "Include metadata.managedFields in the output"),
 ];
 const FILES: &[Flag] = &[
-    value("filename", "File, folder, URL, or - for standard input; may be repeated").or('f'),
-    switch("recursive", "With folders below the folder").or('R'),
-    value("kustomize", "Folder with a kustomization").or('k'),
+    value("filename", "Manifest file, directory or URL, or - for standard input; can be repeated").with_short('f'),
+    switch("recursive", "Also read the subdirectories of directories given with -f").with_short('R'),
+    value("kustomize", "Kustomization directory to build the manifests from").with_short('k'),
 ];
-const SELECT: &[Flag] = &[value("selector", "Only objects with these labels: a=b,c in (d,e),!f").or('l')];
-const FIELDS: &[Flag] = &[value("field-selector", "Only objects with these fields: status.phase=Running")];
-const ALL: &[Flag] = &[switch("all", "All objects of the type, in the namespace")];
-const EVERYWHERE: &[Flag] = &[switch("all-namespaces", "In all namespaces").or('A')];
+const SELECT: &[Flag] = &[value("selector", "Label selector to filter on, such as a=b,c in (d,e),!f").with_short('l')];
+const FIELDS: &[Flag] = &[value("field-selector", "Field selector to filter on, such as status.phase=Running")];
+const ALL: &[Flag] = &[switch("all", "Select all objects of the type in the namespace")];
+const ALL_NAMESPACES: &[Flag] = &[switch("all-namespaces", "Select objects in all namespaces").with_short('A')];
 const WRITE: &[Flag] = &[
-    perhaps("dry-run", "unchanged", "none, client or server: say what would be done"),
-    value("field-manager", "Name under which fields are set"),
-    switch("record", "Note the command in the object, for rollout history"),
+    optional_value("dry-run", "unchanged", "Preview the result without changing anything: none, client or server"),
+    value("field-manager", "Field manager name that records ownership of the changed fields"),
+    switch("record", "Record this command in the object's change-cause annotation, for rollout history"),
 ];
-const MERGE: &[Flag] = &[
-    switch("server-side", "Say nothing of what was there before; conflicts are errors"),
-    switch("force-conflicts", "Take over what others have set"),
-    value("prune-allowlist", "GROUP/VERSION/KIND that is pruned; may be repeated"),
+const SERVER_SIDE: &[Flag] = &[
+    switch("server-side", "Use plain server-side apply: conflicts are errors and no last-applied annotation is added"),
+    switch("force-conflicts", "With --server-side, take ownership of fields that conflict with other managers"),
+    value(
+        "prune-allowlist",
+        "GROUP/VERSION/KIND to consider for --prune, instead of the default kinds; can be repeated",
+    ),
 ];
-const EDITED: &[Flag] = &[
-    value("field-manager", "Name under which fields are set"),
-    switch("windows-line-endings", "End lines as Windows does"),
-    switch("record", "Note the command in the object"),
+const EDITOR: &[Flag] = &[
+    value("field-manager", "Field manager name that records ownership of the changed fields"),
+    switch("windows-line-endings", "Use Windows (CRLF) line endings in the editor"),
+    switch("record", "Record this command in the object's change-cause annotation"),
 ];
-const TIMEOUT: &[Flag] = &[value("timeout", "How long to wait, such as 60s; 0 for as long as it takes")];
-const CHUNKS: &[Flag] = &[value("chunk-size", "Objects that are asked for at once; 0 for all")];
-const HEADLESS: &[Flag] = &[switch("no-headers", "Without the names of columns")];
-const LOCAL: &[Flag] = &[switch("local", "Change the objects of -f alone, without a server")];
-const RAW: &[Flag] = &[value("raw", "A path of the API that is called as it is")];
-const OVERWRITE: &[Flag] = &[switch("overwrite", "Replace what has another value")];
-const CONTAINER: &[Flag] = &[value("container", "The container that is meant").or('c')];
-const CONTAINERS: &[Flag] = &[value("containers", "The containers that are meant; * for all").or('c')];
+const TIMEOUT: &[Flag] = &[value("timeout", "How long to wait, such as 60s; 0 means no limit")];
+const CHUNKS: &[Flag] = &[value("chunk-size", "Number of objects to fetch per list request; 0 disables paging")];
+const NO_HEADERS: &[Flag] = &[switch("no-headers", "Do not print column headers")];
+const LOCAL: &[Flag] = &[switch("local", "Change the manifests from -f locally, without contacting the server")];
+const RAW: &[Flag] = &[value("raw", "Send the request directly to this API path")];
+const OVERWRITE: &[Flag] = &[switch("overwrite", "Allow existing values to be replaced")];
+const CONTAINER: &[Flag] = &[value("container", "Name of the container").with_short('c')];
+const CONTAINERS: &[Flag] =
+    &[value("containers", "Names of the containers to change; * is a wildcard").with_short('c')];
 const STREAMS: &[Flag] = &[
-    switch("stdin", "Pass standard input on").or('i'),
-    switch("tty", "As a terminal").or('t'),
-    switch("quiet", "Say less").or('q'),
+    switch("stdin", "Pass standard input to the container").with_short('i'),
+    switch("tty", "Allocate a TTY for the container").with_short('t'),
+    switch("quiet", "Print only the output of the remote session").with_short('q'),
 ];
 const METRICS: &[Flag] = &[
-    value("sort-by", "cpu or memory"),
-    switch("show-swap", "With memory on disks"),
-    switch("use-protocol-buffers", "Ignored"),
+    value("sort-by", "Sort by cpu or memory"),
+    switch("show-swap", "Also show swap usage"),
+    switch("use-protocol-buffers", "Ignored; accepted for compatibility with upstream kubectl"),
 ];
-const LEAVE: &[Flag] = &[value("detach-keys", "Keys that leave the container to itself, ctrl-p,ctrl-q unless given")];
-const VALIDATE: &[Flag] = &[perhaps("validate", "strict", "strict, warn or ignore: what to do about unknown fields")];
-const NOTES: &[Flag] = &[switch("list", "Show them"), value("resource-version", "Only if the object has this version")];
-const NOTED: &[Flag] = &[switch("save-config", "Note the object for kubectl apply")];
-const SUBRESOURCE: &[Flag] = &[value("subresource", "status or scale")];
-const PATIENCE: &[Flag] = &[value("pod-running-timeout", "How long to wait until a pod runs")];
-const POD: &[Flag] = &[value("image", "Image of the container"), value("port", "Port of the container")];
+const DETACH_KEYS: &[Flag] =
+    &[value("detach-keys", "Key sequence that detaches from the container (default ctrl-p,ctrl-q)")];
+const VALIDATE: &[Flag] =
+    &[optional_value("validate", "strict", "How to handle unknown fields: strict, warn or ignore")];
+const METADATA: &[Flag] = &[
+    switch("list", "List the current labels or annotations"),
+    value("resource-version", "Update only if the object has this resourceVersion"),
+];
+const SAVE_CONFIG: &[Flag] =
+    &[switch("save-config", "Save the object in its last-applied annotation, for a later kubectl apply")];
+const SUBRESOURCE: &[Flag] = &[value("subresource", "Subresource to use instead of the object: status or scale")];
+const POD_RUNNING_TIMEOUT: &[Flag] = &[value("pod-running-timeout", "How long to wait for a running pod, such as 1m")];
+const POD: &[Flag] = &[value("image", "Container image to run"), value("port", "Port that the container exposes")];
 
 const fn verb(name: &'static str, usage: &'static str, about: &'static str, flags: &'static [&'static [Flag]]) -> Verb {
     Verb { name, usage, about, flags }
@@ -105,40 +120,43 @@ pub(super) static VERBS: &[Verb] = &[
     verb(
         "get",
         "TYPE[,TYPE] [NAME…] | TYPE/NAME… | -f FILE",
-        "Show objects",
+        "Display one or more objects",
         &[
             OUTPUT,
             FILES,
             SELECT,
             FIELDS,
-            EVERYWHERE,
-            HEADLESS,
+            ALL_NAMESPACES,
+            NO_HEADERS,
             SUBRESOURCE,
             CHUNKS,
             &[
-                switch("watch", "Go on with each change").or('w'),
-                switch("watch-only", "Changes alone"),
-                switch("output-watch-events", "With what happened to each object"),
-                value("sort-by", "Path of a field, such as .metadata.creationTimestamp"),
-                switch("show-labels", "With all labels"),
-                switch("show-kind", "With types before names"),
-                value("label-columns", "Labels with columns of their own").or('L'),
-                switch("ignore-not-found", "What is not there is no error"),
-                value("raw", "A path of the API, as it is"),
-                switch("server-print", "=false: names and ages alone, and not the server's tables"),
+                switch("watch", "After listing the objects, watch for changes").with_short('w'),
+                switch("watch-only", "Watch for changes without listing the objects first"),
+                switch("output-watch-events", "Show the event type of each change when watching"),
+                value("sort-by", "JSONPath of the field to sort by, such as .metadata.creationTimestamp"),
+                switch("show-labels", "Show all labels in the last column"),
+                switch("show-kind", "Prefix each name with its resource type"),
+                value("label-columns", "Labels to show as columns, separated by commas").with_short('L'),
+                switch("ignore-not-found", "Do not fail if an object does not exist"),
+                value("raw", "Request this API path and print the response unchanged"),
+                switch(
+                    "server-print",
+                    "Use the server's table columns (default true); if false, show only name and age",
+                ),
             ],
         ],
     ),
     verb(
         "describe",
         "TYPE [NAME…] | TYPE/NAME | -f FILE",
-        "Show objects with all that belongs to them",
-        &[FILES, SELECT, EVERYWHERE, CHUNKS, &[switch("show-events", "With events, unless =false")]],
+        "Show details of objects, including related objects and events",
+        &[FILES, SELECT, ALL_NAMESPACES, CHUNKS, &[switch("show-events", "Show the object's events (default true)")]],
     ),
     verb(
         "apply",
         "-f FILE",
-        "Make objects as files have them",
+        "Create or update objects from manifests",
         &[
             OUTPUT,
             FILES,
@@ -148,62 +166,68 @@ pub(super) static VERBS: &[Verb] = &[
             ALL,
             TIMEOUT,
             SUBRESOURCE,
-            MERGE,
+            SERVER_SIDE,
             &[
-                switch("prune", "Delete what was applied once and is in no file now; with -l, --all or --applyset"),
+                switch(
+                    "prune",
+                    "Delete previously applied objects that are not in the manifests; requires -l, --all or --applyset",
+                ),
                 value(
                     "applyset",
-                    "[TYPE/]NAME of what notes the objects that were applied with it; a secret unless given",
+                    "ApplySet parent that tracks the applied objects for --prune, as [TYPE/]NAME (default type: secret)",
                 ),
-                switch("force", "Delete what cannot be changed, and make it anew"),
-                value("grace-period", "Seconds that pods get to end then"),
-                perhaps("cascade", "background", "background, foreground or orphan: what becomes of what they own"),
-                switch("wait", "Always done: what is deleted is waited for"),
-                switch("overwrite", "Always done: files count more than what others have set"),
-                switch("openapi-patch", "Always done: the server knows how to merge"),
+                switch("force", "Delete and recreate objects that cannot be updated"),
+                value("grace-period", "Termination grace period in seconds for objects that are deleted"),
+                optional_value("cascade", "background", "How to delete dependents: background, foreground or orphan"),
+                switch("wait", "Has no effect: --force always waits for the deletion"),
+                switch(
+                    "overwrite",
+                    "Has no effect: without --server-side, the manifest always overwrites conflicting values",
+                ),
+                switch("openapi-patch", "Has no effect: the server always merges by the resource's schema"),
             ],
         ],
     ),
     verb(
         "apply view-last-applied",
         "TYPE NAME | TYPE/NAME",
-        "Show the file that was applied last",
+        "Show the last-applied configuration of objects",
         &[OUTPUT, FILES, SELECT, ALL],
     ),
     verb(
         "apply edit-last-applied",
         "TYPE NAME | TYPE/NAME | -f FILE",
-        "Change the file that was applied last, in an editor",
-        &[OUTPUT, FILES, SELECT, VALIDATE, EDITED],
+        "Edit the last-applied configuration of objects",
+        &[OUTPUT, FILES, SELECT, VALIDATE, EDITOR],
     ),
     verb(
         "apply set-last-applied",
         "-f FILE",
-        "Note that a file was applied last, and change nothing else",
-        &[OUTPUT, FILES, WRITE, &[switch("create-annotation", "Also where nothing is noted yet")]],
+        "Set the last-applied annotation from a manifest, without other changes",
+        &[OUTPUT, FILES, WRITE, &[switch("create-annotation", "Create the last-applied annotation if it is missing")]],
     ),
     verb(
         "create",
         "-f FILE | TYPE NAME …",
-        "Make objects of files or of flags",
+        "Create objects from manifests or flags",
         &[
             OUTPUT,
             FILES,
             WRITE,
             VALIDATE,
-            NOTED,
+            SAVE_CONFIG,
             RAW,
             SELECT,
             &[
-                switch("edit", "Open them in an editor first"),
-                switch("windows-line-endings", "End lines there as Windows does"),
+                switch("edit", "Edit the manifests before creating the objects"),
+                switch("windows-line-endings", "Use Windows (CRLF) line endings with --edit"),
             ],
         ],
     ),
     verb(
         "replace",
         "-f FILE",
-        "Replace objects by those of files",
+        "Replace objects with the contents of manifests",
         &[
             OUTPUT,
             FILES,
@@ -212,25 +236,34 @@ pub(super) static VERBS: &[Verb] = &[
             TIMEOUT,
             SUBRESOURCE,
             RAW,
-            NOTED,
+            SAVE_CONFIG,
             &[
-                switch("force", "Delete first, and make anew"),
-                value("grace-period", "Seconds that pods get to end"),
-                switch("wait", "Wait until the former ones are gone"),
-                value("cascade", "background, foreground or orphan"),
+                switch("force", "Delete and recreate the objects"),
+                value("grace-period", "Termination grace period in seconds, with --force"),
+                switch("wait", "Wait until the old objects are deleted, with --force"),
+                value("cascade", "How to delete dependents with --force: background, foreground or orphan"),
             ],
         ],
     ),
     verb(
         "edit",
         "TYPE NAME | TYPE/NAME | -f FILE",
-        "Change objects in an editor (KUBE_EDITOR, EDITOR, or vi)",
-        &[OUTPUT, FILES, SUBRESOURCE, SELECT, VALIDATE, NOTED, EDITED, &[switch("output-patch", "Show what is sent")]],
+        "Edit objects in an editor (KUBE_EDITOR, EDITOR or vi)",
+        &[
+            OUTPUT,
+            FILES,
+            SUBRESOURCE,
+            SELECT,
+            VALIDATE,
+            SAVE_CONFIG,
+            EDITOR,
+            &[switch("output-patch", "Print the patch that is sent to the server")],
+        ],
     ),
     verb(
         "patch",
         "TYPE NAME -p PATCH",
-        "Change fields of objects",
+        "Update fields of objects with a patch",
         &[
             OUTPUT,
             FILES,
@@ -238,9 +271,9 @@ pub(super) static VERBS: &[Verb] = &[
             SUBRESOURCE,
             LOCAL,
             &[
-                value("patch", "The patch, JSON or YAML").or('p'),
-                value("patch-file", "File with the patch"),
-                value("type", "strategic, merge or json"),
+                value("patch", "Patch to apply, in JSON or YAML").with_short('p'),
+                value("patch-file", "Path to a file that contains the patch"),
+                value("type", "Patch type: strategic (default), merge or json"),
             ],
         ],
     ),
@@ -254,95 +287,107 @@ pub(super) static VERBS: &[Verb] = &[
             SELECT,
             FIELDS,
             ALL,
-            EVERYWHERE,
+            ALL_NAMESPACES,
             TIMEOUT,
             RAW,
             &[
-                perhaps("dry-run", "unchanged", "none, client or server: say what would be done"),
-                value("grace-period", "Seconds that pods get to end"),
-                switch("force", "Don't wait for the node: the pod may go on running there"),
-                switch("now", "Give pods one second"),
-                switch("wait", "Wait until they are gone, unless =false"),
-                perhaps("cascade", "background", "background, foreground or orphan: what becomes of what they own"),
-                switch("ignore-not-found", "What is not there is no error"),
-                switch("interactive", "Ask first").or('i'),
+                optional_value(
+                    "dry-run",
+                    "unchanged",
+                    "Preview the result without deleting anything: none, client or server",
+                ),
+                value("grace-period", "Termination grace period in seconds"),
+                switch("force", "Delete immediately, without waiting for the node; the pod may keep running there"),
+                switch("now", "Use a grace period of one second"),
+                switch("wait", "Wait until the objects are deleted (default true)"),
+                optional_value("cascade", "background", "How to delete dependents: background, foreground or orphan"),
+                switch("ignore-not-found", "Do not fail if an object does not exist"),
+                switch("interactive", "Ask for confirmation before deleting").with_short('i'),
             ],
         ],
     ),
     verb(
         "top node",
         "[NAME]",
-        "Show what nodes use",
-        &[SELECT, HEADLESS, METRICS, &[switch("show-capacity", "In parts of all there is")]],
+        "Show the CPU and memory usage of nodes",
+        &[
+            SELECT,
+            NO_HEADERS,
+            METRICS,
+            &[switch("show-capacity", "Show percentages of capacity instead of allocatable")],
+        ],
     ),
     verb(
         "top pod",
         "[NAME]",
-        "Show what pods use",
+        "Show the CPU and memory usage of pods",
         &[
             SELECT,
             FIELDS,
-            EVERYWHERE,
-            HEADLESS,
+            ALL_NAMESPACES,
+            NO_HEADERS,
             METRICS,
-            &[switch("containers", "Each container by itself"), switch("sum", "With what all use together")],
+            &[switch("containers", "Show the usage of each container"), switch("sum", "Also show the total usage")],
         ],
     ),
     verb(
         "explain",
         "TYPE[.FIELD…]",
-        "Say what fields are for",
+        "Show the documentation of a resource and its fields",
         &[&[
-            switch("recursive", "All fields below").or('R'),
-            value("max-depth", "So many levels of them; 0 for all"),
-            value("api-version", "Of this version"),
-            value("output", "plaintext or plaintext-openapiv2").or('o'),
+            switch("recursive", "List all nested fields").with_short('R'),
+            value("max-depth", "Maximum depth for --recursive; 0 means no limit"),
+            value("api-version", "API version of the resource to explain"),
+            value("output", "Output format: plaintext or plaintext-openapiv2").with_short('o'),
         ]],
     ),
     verb(
         "wait",
         "TYPE/NAME --for CONDITION",
-        "Wait for conditions",
+        "Wait until objects meet a condition",
         &[
             OUTPUT,
             FILES,
             SELECT,
             FIELDS,
             ALL,
-            EVERYWHERE,
+            ALL_NAMESPACES,
             &[
-                value("for", "create, delete, condition=NAME[=VALUE], jsonpath={PATH}[=VALUE]; may be repeated"),
-                value("timeout", "How long to wait for all of them, 30s unless given; 0 to look once"),
-                switch("local", "Look at the objects of -f as they are there, without a server"),
+                value(
+                    "for",
+                    "Condition to wait for: create, delete, condition=NAME[=VALUE] or jsonpath={PATH}[=VALUE]; can be repeated",
+                ),
+                value("timeout", "How long to wait in total (default 30s); 0 checks only once"),
+                switch("local", "Check the manifests from -f, without contacting the server"),
             ],
         ],
     ),
     verb(
         "events",
         "",
-        "Show what has happened",
+        "List events",
         &[
             OUTPUT,
-            EVERYWHERE,
-            HEADLESS,
+            ALL_NAMESPACES,
+            NO_HEADERS,
             CHUNKS,
             &[
-                value("for", "Only to this object: TYPE/NAME"),
-                value("types", "Normal, Warning"),
-                switch("watch", "Go on with what happens").or('w'),
+                value("for", "Show only the events of this object, as TYPE/NAME"),
+                value("types", "Show only these event types: Normal, Warning"),
+                switch("watch", "After listing the events, watch for new ones").with_short('w'),
             ],
         ],
     ),
     verb(
         "label",
         "TYPE NAME LABEL=VALUE… | LABEL-",
-        "Set and remove labels",
-        &[OUTPUT, FILES, SELECT, FIELDS, ALL, EVERYWHERE, WRITE, OVERWRITE, NOTES, LOCAL],
+        "Set or remove labels",
+        &[OUTPUT, FILES, SELECT, FIELDS, ALL, ALL_NAMESPACES, WRITE, OVERWRITE, METADATA, LOCAL],
     ),
     verb(
         "annotate",
         "TYPE NAME NAME=VALUE… | NAME-",
-        "Set and remove annotations",
-        &[OUTPUT, FILES, SELECT, FIELDS, ALL, EVERYWHERE, WRITE, OVERWRITE, NOTES, LOCAL],
+        "Set or remove annotations",
+        &[OUTPUT, FILES, SELECT, FIELDS, ALL, ALL_NAMESPACES, WRITE, OVERWRITE, METADATA, LOCAL],
     ),
 ];

@@ -1,21 +1,21 @@
-//! `apply --prune`: what was applied once, and is in no file any more, goes.
+//! `apply --prune`: deletes previously applied objects that are no longer in any manifest.
 
 use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::NOTE;
-use crate::cli::dry::Dry;
+use super::LAST_APPLIED;
+use crate::cli::dry_run::DryRun;
 use crate::cli::flags::Args;
 use crate::commands::delete;
-use crate::error::{Result, told};
-use crate::printers::output::say;
+use crate::error::{Result, local_error};
+use crate::printers::output::print_line;
 use crate::resource::resources::Resource;
 use crate::resource::session::{Session, Target};
-use crate::transport::api::{Call, JSON, with_query};
+use crate::transport::api::{ApiRequest, JSON, with_query};
 
-/// Kinds that are looked through unless `--prune-allowlist` names others.
-const USUAL: [&str; 16] = [
+/// The kinds that are pruned unless `--prune-allowlist` is set.
+const DEFAULT_ALLOWLIST: [&str; 16] = [
     "core/v1/ConfigMap",
     "core/v1/Endpoints",
     "core/v1/Namespace",
@@ -34,11 +34,11 @@ const USUAL: [&str; 16] = [
     "apps/v1/StatefulSet",
 ];
 
-/// What cannot be meant together.
+/// Rejects incompatible flags.
 pub(super) fn check(args: &Args) -> Result<()> {
     let (selects, all) = (args.text("selector").is_some_and(|selector| !selector.is_empty()), args.on("all"));
     let (prune, part) = (args.on("prune"), args.has("subresource"));
-    let in_set = args.filled("applyset").is_some();
+    let in_set = args.non_empty("applyset").is_some();
     let broken = [
         (all && selects, "cannot set --all and --selector at the same time"),
         (in_set && !prune, "--applyset requires --prune"),
@@ -55,50 +55,50 @@ pub(super) fn check(args: &Args) -> Result<()> {
         (part && !args.on("server-side"), "--subresource can only be specified for --server-side"),
         (part && args.on("force"), "--force cannot be used with --subresource"),
     ];
-    broken.iter().find(|(is_so, _)| *is_so).map_or(Ok(()), |(_, why)| Err(told(*why)))
+    broken.iter().find(|(is_so, _)| *is_so).map_or(Ok(()), |(_, why)| Err(local_error(*why)))
 }
 
-/// `GROUP/VERSION/KIND`, where the group `core` has no name.
+/// Parses `GROUP/VERSION/KIND`, where `core` means the empty group.
 fn kind(text: &str) -> Result<(String, &str)> {
-    let wrong = || told(format!("invalid GroupVersionKind format: {text}, please follow <group/version/kind>"));
+    let wrong = || local_error(format!("invalid GroupVersionKind format: {text}, please follow <group/version/kind>"));
     let (api_version, kind) = text.rsplit_once('/').ok_or_else(wrong)?;
     let (group, version) = api_version.split_once('/').ok_or_else(wrong)?;
     Ok((objects::kinds::api_version(if group == "core" { "" } else { group }, version), kind))
 }
 
-/// Deletes what is left of former files.
+/// Deletes the objects that are no longer in the manifests.
 pub(super) async fn run(session: &Session, applied: &[(Target, Value)]) -> Result<()> {
-    let left = left(session, applied).await?;
+    let left = candidates(session, applied).await?;
     remove(session, &left.into_iter().map(|(target, _)| target).collect::<Vec<_>>()).await
 }
 
-/// Deletes objects, and says so.
+/// Deletes the objects and prints a line for each.
 pub(super) async fn remove(session: &Session, targets: &[Target]) -> Result<()> {
-    let (dry, options) = (Dry::of(&session.args)?, delete::options(&session.args)?);
+    let (dry, options) = (DryRun::from_args(&session.args)?, delete::options(&session.args)?);
     for target in targets {
-        if dry != Dry::Client {
+        if dry != DryRun::Client {
             let path = with_query(&target.path(), &[("dryRun", dry.query())]);
-            session.api.json(Call::delete(path, &options)).await?;
+            session.api.json(ApiRequest::delete(path, &options)).await?;
         }
-        say(format!("{} {}", target.shown(), dry.told("pruned")))?;
+        print_line(format!("{} {}", target.display_name(), dry.with_suffix("pruned")))?;
     }
     Ok(())
 }
 
-/// What has the note of an apply and is not among `applied`, in the namespaces of those.
-pub(crate) async fn left(session: &Session, applied: &[(Target, Value)]) -> Result<Vec<(Target, Value)>> {
+/// Lists objects that have the last-applied annotation but are not in `applied`, in the namespaces of `applied`.
+pub(crate) async fn candidates(session: &Session, applied: &[(Target, Value)]) -> Result<Vec<(Target, Value)>> {
     let (args, mut left) = (&session.args, Vec::new());
     let namespaces: HashSet<&str> =
         applied.iter().map(|(target, _)| target.namespace.as_str()).filter(|name| !name.is_empty()).collect();
     let named = args.listed("prune-allowlist");
-    for text in if named.is_empty() { USUAL.to_vec() } else { named } {
+    for text in if named.is_empty() { DEFAULT_ALLOWLIST.to_vec() } else { named } {
         let (api_version, kind) = kind(text)?;
         let resource = session.resource_of(&api_version, kind).await?;
         if resource.namespaced {
             for namespace in &namespaces {
                 left.append(&mut of_kind(session, &resource, Some(namespace), applied).await?);
             }
-        } else if args.filled("namespace").is_none() {
+        } else if args.non_empty("namespace").is_none() {
             left.append(&mut of_kind(session, &resource, None, applied).await?);
         }
     }
@@ -116,25 +116,25 @@ async fn of_kind(
     for object in session.list(&with_query(&path, &[("labelSelector", labels)]), JSON).await? {
         let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let target = Target { resource: resource.clone(), namespace: namespace.unwrap_or_default().to_owned(), name };
-        if goes(&target, &object, applied) {
+        if should_prune(&target, &object, applied) {
             left.push((target, object));
         }
     }
     Ok(left)
 }
 
-fn goes(target: &Target, object: &Value, applied: &[(Target, Value)]) -> bool {
+fn should_prune(target: &Target, object: &Value, applied: &[(Target, Value)]) -> bool {
     let meta = &object["metadata"];
-    meta["annotations"][NOTE].is_string() && meta["uid"].is_string() && !is_applied(target, object, applied)
+    meta["annotations"][LAST_APPLIED].is_string() && meta["uid"].is_string() && !is_applied(target, object, applied)
 }
 
-/// Several groups may show one object, and a trial without the server tells no uid.
+/// Compares both UID and name: several API groups may serve one object, and a client dry run has no UID.
 pub(super) fn is_applied(target: &Target, object: &Value, applied: &[(Target, Value)]) -> bool {
-    fn place(target: &Target) -> [&str; 4] {
+    fn identity(target: &Target) -> [&str; 4] {
         [&target.resource.group, &target.resource.plural, &target.namespace, &target.name]
     }
     let uid = &object["metadata"]["uid"];
-    applied.iter().any(|(known, after)| after["metadata"]["uid"] == *uid || place(known) == place(target))
+    applied.iter().any(|(known, after)| after["metadata"]["uid"] == *uid || identity(known) == identity(target))
 }
 
 #[cfg(test)]
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_applied_and_is_no_longer_goes() {
+    fn prunes_only_applied_objects_missing_from_manifests() {
         let object = |uid: &str, notes: Value| json!({"metadata": {"uid": uid, "annotations": notes}});
         let target = |name: &str| Target {
             resource: Resource { plural: "pods".into(), ..Resource::default() },
@@ -157,23 +157,23 @@ mod tests {
             name: name.into(),
         };
         let applied = [(target("web"), object("a", json!({}))), (target("tried"), json!({"metadata": {}}))];
-        let goes = |name: &str, object: &Value| goes(&target(name), object, &applied);
-        assert!(goes("old", &object("b", json!({NOTE: "{}"}))));
-        assert!(!goes("web", &object("a", json!({NOTE: "{}"}))));
-        assert!(!goes("tried", &object("c", json!({NOTE: "{}"}))), "it was applied without the server");
+        let goes = |name: &str, object: &Value| should_prune(&target(name), object, &applied);
+        assert!(goes("old", &object("b", json!({LAST_APPLIED: "{}"}))));
+        assert!(!goes("web", &object("a", json!({LAST_APPLIED: "{}"}))));
+        assert!(!goes("tried", &object("c", json!({LAST_APPLIED: "{}"}))), "it was applied without the server");
         assert!(!goes("old", &object("b", json!({"x": "y"}))));
-        assert!(!goes("old", &json!({"metadata": {"annotations": {NOTE: "{}"}}})));
+        assert!(!goes("old", &json!({"metadata": {"annotations": {LAST_APPLIED: "{}"}}})));
     }
 
     #[test]
-    fn kinds_are_named_with_group_and_version() {
+    fn allowlist_requires_group_version_kind() {
         assert_eq!(kind("core/v1/Pod").unwrap(), ("v1".to_owned(), "Pod"));
         assert_eq!(kind("apps/v1/Deployment").unwrap(), ("apps/v1".to_owned(), "Deployment"));
         assert!(kind("Pod").is_err() && kind("v1/Pod").is_err());
     }
 
     #[test]
-    fn everything_is_pruned_on_demand_alone() {
+    fn pruning_everything_requires_all_flag() {
         assert!(checked("-f x --prune").is_err() && checked("--all -l a=b").is_err());
         assert!(checked("-f x").is_ok() && checked("--prune --all").is_ok() && checked("--prune -l a=b").is_ok());
         assert!(checked("--prune --all --server-side").is_err());
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subresource_is_merged_by_the_server_and_deletes_nothing() {
+    fn subresource_requires_server_side_and_rejects_force() {
         assert!(checked("--server-side --subresource=status").is_ok());
         assert!(checked("--subresource=status").is_err());
         assert!(checked("--server-side --force --subresource=status").is_err());

@@ -1,30 +1,30 @@
-//! Clusters and users of a kubeconfig, made and removed: `config set-cluster`, `set-credentials`, `delete-cluster`, …
+//! Commands that edit kubeconfig entries: `config set-cluster`, `set-credentials`, `delete-cluster` and others.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 
-use super::{change, holder, login};
+use super::{change, credential_plugins, file_to_modify};
 use crate::cli::flags::{Args, boolean};
 use crate::configuration::kubeconfig::Config;
-use crate::error::{Result, told};
-use crate::printers::output::say;
+use crate::error::{Result, local_error};
+use crate::printers::output::print_line;
 
-/// What entries of a list hold: the member's name, and those of its fields that flags set.
+/// Each entry type: its list, its member name, and the fields that flags set.
 const CLUSTER: (&str, &str, &[&str]) = ("clusters", "cluster", &["server", "tls-server-name", "proxy-url"]);
 const USER: (&str, &str, &[&str]) = ("users", "user", &["token", "username", "password"]);
 
 fn one_name(args: &Args) -> Result<&str> {
     match args.words.as_slice() {
         [name] if !name.is_empty() => Ok(name),
-        _ => Err(told("exactly one NAME is required")),
+        _ => Err(local_error("exactly one NAME is required")),
     }
 }
 
-/// Files are named with their whole path, or taken in with `--embed-certs`.
+/// Sets a file field to an absolute path, or embeds the file with `--embed-certs`.
 fn file(args: &Args, field: &str, fields: &mut Map<String, Value>) -> Result<()> {
     let Some(path) = args.text(field) else { return Ok(()) };
-    let failed = |error: std::io::Error| told(format!("could not read {field} data from {path}: {error}"));
+    let failed = |error: std::io::Error| local_error(format!("could not read {field} data from {path}: {error}"));
     let (name, other) = (field.to_owned(), format!("{field}-data"));
     if args.on("embed-certs") {
         fields.insert(other, STANDARD.encode(std::fs::read(path).map_err(failed)?).into());
@@ -41,19 +41,19 @@ fn file(args: &Args, field: &str, fields: &mut Map<String, Value>) -> Result<()>
     Ok(())
 }
 
-/// Adds an entry, or changes the fields of the one there is: those of flags, too.
+/// Adds or updates an entry with `fields` and the values of its flags.
 fn set(args: &Args, (list, part, flags): (&str, &str, &[&str]), mut fields: Map<String, Value>) -> Result<()> {
     for flag in flags {
         fields.extend(args.text(flag).map(|value| ((*flag).to_owned(), value.into())));
     }
-    put_in(args, (list, part), one_name(args)?, &fields)
+    upsert(args, (list, part), one_name(args)?, &fields)
 }
 
 /// `Null` removes a field.
-pub(crate) fn put_in(args: &Args, (list, part): (&str, &str), name: &str, fields: &Map<String, Value>) -> Result<()> {
+pub(crate) fn upsert(args: &Args, (list, part): (&str, &str), name: &str, fields: &Map<String, Value>) -> Result<()> {
     let config = Config::load_to_change(args)?;
     let has = |file: &Value| file[list].as_array().into_iter().flatten().any(|entry| entry["name"] == name);
-    change(&holder(&config, has)?, |file| {
+    change(&file_to_modify(&config, has)?, |file| {
         let Some(entries) = file[list].as_array_mut() else { return };
         if !entries.iter().any(|entry| entry["name"] == name) {
             entries.push(json!({"name": name, part: {}}));
@@ -64,146 +64,148 @@ pub(crate) fn put_in(args: &Args, (list, part): (&str, &str), name: &str, fields
     })
 }
 
-/// `Null` for each of them.
+/// Marks the fields for removal by setting them to `Null`.
 fn without(fields: &mut Map<String, Value>, names: &[&str]) {
     fields.extend(names.iter().map(|name| ((*name).to_owned(), Value::Null)));
 }
 
 pub(crate) fn set_cluster(args: &Args) -> Result<()> {
-    const ANY: &str = "insecure-skip-tls-verify";
-    let (any, authority) = (args.on(ANY), args.filled("certificate-authority"));
+    const INSECURE: &str = "insecure-skip-tls-verify";
+    let (any, authority) = (args.on(INSECURE), args.non_empty("certificate-authority"));
     if any && authority.is_some() {
-        return Err(told("you cannot specify a certificate authority and insecure mode at the same time"));
+        return Err(local_error("you cannot specify a certificate authority and insecure mode at the same time"));
     } else if args.on("embed-certs") && authority.is_none() {
-        return Err(told("you must specify a --certificate-authority to embed"));
+        return Err(local_error("you must specify a --certificate-authority to embed"));
     }
     let mut fields = Map::new();
     if args.has("server") {
-        // That was the name of another one.
+        // The TLS server name belonged to the previous server.
         without(&mut fields, &["tls-server-name"]);
     }
     if any {
         without(&mut fields, &["certificate-authority", "certificate-authority-data"]);
     } else if authority.is_some() {
-        without(&mut fields, &[ANY]);
+        without(&mut fields, &[INSECURE]);
     }
     file(args, "certificate-authority", &mut fields)?;
-    if args.has(ANY) {
-        fields.insert(ANY.to_owned(), any.into());
+    if args.has(INSECURE) {
+        fields.insert(INSECURE.to_owned(), any.into());
     }
     set(args, CLUSTER, fields)?;
-    say(format!("Cluster \"{}\" set.", one_name(args)?))
+    print_line(format!("Cluster \"{}\" set.", one_name(args)?))
 }
 
 pub(crate) fn set_credentials(args: &Args) -> Result<()> {
     if args.has("token") && (args.has("username") || args.has("password")) {
-        return Err(told(
+        return Err(local_error(
             "you cannot specify more than one authentication method at the same time: --token, or --username/--password",
         ));
     }
     let mut fields = Map::new();
     file(args, "client-certificate", &mut fields)?;
     file(args, "client-key", &mut fields)?;
-    // One way to log in takes the other's place.
-    if args.filled("token").is_some() {
+    // One authentication method replaces the other.
+    if args.non_empty("token").is_some() {
         without(&mut fields, &["username", "password"]);
-    } else if args.filled("username").or_else(|| args.filled("password")).is_some() {
+    } else if args.non_empty("username").or_else(|| args.non_empty("password")).is_some() {
         without(&mut fields, &["token"]);
     }
     let config = Config::load_to_change(args)?;
     let known = config.named("users", one_name(args)?).map(|entry| entry["user"].clone()).unwrap_or_default();
-    login::provider(args, &known["auth-provider"], &mut fields)?;
-    login::program(args, &known["exec"], &mut fields)?;
+    credential_plugins::provider(args, &known["auth-provider"], &mut fields)?;
+    credential_plugins::exec_plugin(args, &known["exec"], &mut fields)?;
     set(args, USER, fields)?;
-    say(format!("User \"{}\" set.", one_name(args)?))
+    print_line(format!("User \"{}\" set.", one_name(args)?))
 }
 
 /// `delete-cluster` and `delete-user`.
 pub(crate) fn remove(args: &Args, list: &str) -> Result<()> {
     let (name, word) = (one_name(args)?, list.trim_end_matches('s'));
     let config = Config::load(args)?;
-    let missing = || told(format!("cannot delete {word} {name}, not in {}", shown(&config)));
+    let missing = || local_error(format!("cannot delete {word} {name}, not in {}", shown(&config)));
     config.named(list, name).ok_or_else(missing)?;
     let has = |file: &Value| file[list].as_array().into_iter().flatten().any(|entry| entry["name"] == name);
-    let file = holder(&config, has)?;
+    let file = file_to_modify(&config, has)?;
     change(&file, |file| {
         if let Some(entries) = file[list].as_array_mut() {
             entries.retain(|entry| entry["name"] != name);
         }
     })?;
-    say(format!("deleted {word} {name} from {}", file.display()))
+    print_line(format!("deleted {word} {name} from {}", file.display()))
 }
 
 pub(super) fn shown(config: &Config) -> String {
     config.files.first().map(|file| file.display().to_string()).unwrap_or_default()
 }
 
-/// The current context stays the current one under its new name.
+/// Renames a context, and updates `current-context` if it refers to it.
 pub(crate) fn rename_context(args: &Args) -> Result<()> {
-    let [old, new] = args.words.as_slice() else { return Err(told("two names of contexts are required: OLD NEW")) };
+    let [old, new] = args.words.as_slice() else { return Err(local_error("two context names are required: OLD NEW")) };
     let config = Config::load(args)?;
-    let missing = || told(format!("cannot rename the context \"{old}\", it's not in {}", shown(&config)));
+    let missing = || local_error(format!("cannot rename the context \"{old}\", it's not in {}", shown(&config)));
     config.named("contexts", old).ok_or_else(missing)?;
     if config.named("contexts", new).is_some() {
-        return Err(told(format!(
+        return Err(local_error(format!(
             "cannot rename the context \"{old}\", the context \"{new}\" already exists in {}",
             shown(&config)
         )));
     }
     let has = |file: &Value| file["contexts"].as_array().into_iter().flatten().any(|entry| entry["name"] == *old);
-    change(&holder(&config, has)?, |file| {
+    change(&file_to_modify(&config, has)?, |file| {
         for entry in file["contexts"].as_array_mut().into_iter().flatten().filter(|entry| entry["name"] == *old) {
             entry["name"] = new.as_str().into();
         }
     })?;
     if config.value["current-context"] == *old {
-        change(&holder(&config, |file| file["current-context"] == *old)?, |file| {
+        change(&file_to_modify(&config, |file| file["current-context"] == *old)?, |file| {
             file["current-context"] = new.as_str().into();
         })?;
     }
-    say(format!("Context \"{old}\" renamed to \"{new}\"."))
+    print_line(format!("Context \"{old}\" renamed to \"{new}\"."))
 }
 
-/// What a property is.
+/// The type of a property.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Holds {
+enum PropertyType {
     Text,
-    Switch,
+    Bool,
     /// Base64 in the file.
     Bytes,
 }
 
-/// What a field of a list's entries holds; `None`: there is no such field.
-fn holds(list: &str, field: &str) -> Option<Holds> {
+/// The type of an entry's field, or `None` for an unknown field.
+fn property_type(list: &str, field: &str) -> Option<PropertyType> {
     Some(match (list, field) {
         ("clusters", "insecure-skip-tls-verify" | "disable-compression") | ("users", "exec.provideClusterInfo") => {
-            Holds::Switch
+            PropertyType::Bool
         }
         ("clusters", "certificate-authority-data") | ("users", "client-certificate-data" | "client-key-data") => {
-            Holds::Bytes
+            PropertyType::Bytes
         }
         ("clusters", "server" | "tls-server-name" | "certificate-authority" | "proxy-url")
         | ("contexts", "cluster" | "user" | "namespace")
         | ("users", "client-certificate" | "client-key" | "token" | "tokenFile" | "username" | "password")
-        | ("users", "act-as" | "act-as-uid" | "exec.command" | "exec.apiVersion" | "exec.installHint") => Holds::Text,
+        | ("users", "act-as" | "act-as-uid" | "exec.command" | "exec.apiVersion" | "exec.installHint") => {
+            PropertyType::Text
+        }
         _ => return None,
     })
 }
 
-/// `home.server`: the name, the field and what it holds. Names may have points.
-fn parted<'p>(list: &str, path: &'p str) -> Option<(&'p str, &'p str, Holds)> {
+/// Splits a path such as `home.server` into entry name, field and type. Names may contain dots.
+fn split_path<'p>(list: &str, path: &'p str) -> Option<(&'p str, &'p str, PropertyType)> {
     let mut parts = path.match_indices('.').map(|(at, _)| (&path[..at], &path[at + 1..]));
-    parts.find_map(|(name, field)| Some((name, field, holds(list, field)?)))
+    parts.find_map(|(name, field)| Some((name, field, property_type(list, field)?)))
 }
 
-/// A value as the file has it. `is_raw`: bytes are given as they are.
-fn read(text: &str, holds: Holds, is_raw: bool) -> Result<Value> {
-    Ok(match holds {
-        Holds::Text => text.into(),
-        Holds::Switch => boolean(text).map_err(told)?.into(),
-        Holds::Bytes if is_raw => STANDARD.encode(text).into(),
-        Holds::Bytes => {
-            STANDARD.decode(text).map_err(|error| told(format!("error decoding input value: {error}")))?;
+/// Converts a value to its kubeconfig form. With `is_raw`, bytes are not yet base64-encoded.
+fn read(text: &str, value_type: PropertyType, is_raw: bool) -> Result<Value> {
+    Ok(match value_type {
+        PropertyType::Text => text.into(),
+        PropertyType::Bool => boolean(text).map_err(local_error)?.into(),
+        PropertyType::Bytes if is_raw => STANDARD.encode(text).into(),
+        PropertyType::Bytes => {
+            STANDARD.decode(text).map_err(|error| local_error(format!("error decoding input value: {error}")))?;
             text.into()
         }
     })
@@ -212,46 +214,47 @@ fn read(text: &str, holds: Holds, is_raw: bool) -> Result<Value> {
 /// `set current-context home`, `set clusters.home.server https://…`
 pub(crate) fn set_property(args: &Args) -> Result<()> {
     let [path, text] = args.words.as_slice() else {
-        return Err(told("a property and its value are required: kubectl config set clusters.NAME.server URL"));
+        return Err(local_error("a property and its value are required: kubectl config set clusters.NAME.server URL"));
     };
     if text.is_empty() {
-        return Err(told("you cannot use set to unset a property"));
+        return Err(local_error("you cannot use set to unset a property"));
     }
-    match path.split_once('.').and_then(|(list, rest)| Some((list, parted(list, rest)?))) {
-        Some((list, (name, field, holds))) => {
-            let value = read(text, holds, args.on("set-raw-bytes"))?;
-            // In files, whom one acts as has a shorter name.
+    match path.split_once('.').and_then(|(list, rest)| Some((list, split_path(list, rest)?))) {
+        Some((list, (name, field, value_type))) => {
+            let value = read(text, value_type, args.on("set-raw-bytes"))?;
+            // The impersonation fields have shorter names in the file.
             let (field, value) = match field.split_once('.') {
                 Some((field, part)) => (field, json!({part: value})),
                 None => (field.trim_start_matches("act-"), value),
             };
-            put_in(args, (list, list.trim_end_matches('s')), name, &Map::from_iter([(field.to_owned(), value)]))?;
+            upsert(args, (list, list.trim_end_matches('s')), name, &Map::from_iter([(field.to_owned(), value)]))?;
         }
         None if path == "current-context" => {
             let config = Config::load_to_change(args)?;
-            let file = holder(&config, |file| file["current-context"].as_str().is_some_and(|name| !name.is_empty()))?;
+            let file =
+                file_to_modify(&config, |file| file["current-context"].as_str().is_some_and(|name| !name.is_empty()))?;
             change(&file, |file| file["current-context"] = text.as_str().into())?;
         }
-        _ => return Err(told(format!("there is no property {path}: it is current-context, or LIST.NAME.FIELD"))),
+        _ => return Err(local_error(format!("unknown property {path}: expected current-context or LIST.NAME.FIELD"))),
     }
-    say(format!("Property \"{path}\" set."))
+    print_line(format!("Property \"{path}\" set."))
 }
 
 /// `unset current-context`, `unset users.me`, `unset contexts.shop.namespace`.
 pub(crate) fn unset(args: &Args) -> Result<()> {
     let path = one_name(args)?;
     let config = Config::load(args)?;
-    let file = holder(&config, |file| cut(&mut file.clone(), path))?;
+    let file = file_to_modify(&config, |file| remove_property(&mut file.clone(), path))?;
     let mut done = false;
-    change(&file, |file| done = cut(file, path))?;
+    change(&file, |file| done = remove_property(file, path))?;
     if !done {
-        return Err(told(format!("cannot unset {path}: it's not in {}", file.display())));
+        return Err(local_error(format!("cannot unset {path}: it's not in {}", file.display())));
     }
-    say(format!("Property \"{path}\" unset."))
+    print_line(format!("Property \"{path}\" unset."))
 }
 
-/// Takes what a path names out of a kubeconfig. Whether it was there.
-fn cut(file: &mut Value, path: &str) -> bool {
+/// Removes a property from a kubeconfig. Returns whether it existed.
+fn remove_property(file: &mut Value, path: &str) -> bool {
     let (list, name) = path.split_once('.').unwrap_or((path, ""));
     let Some(entries) = file.get_mut(list).and_then(Value::as_array_mut) else {
         return file.as_object_mut().and_then(|file| file.remove(path)).is_some();
@@ -262,7 +265,7 @@ fn cut(file: &mut Value, path: &str) -> bool {
         return true;
     }
     entries.iter_mut().any(|entry| {
-        // Names may have points, too.
+        // Names may contain dots.
         let own = entry["name"].as_str().map(|own| format!("{own}."));
         let Some(field) = own.and_then(|own| name.strip_prefix(&own)) else { return false };
         let part = entry.get_mut(list.trim_end_matches('s')).and_then(Value::as_object_mut);
@@ -276,7 +279,7 @@ mod tests {
     use crate::cli::{flags, verbs};
 
     #[test]
-    fn a_kubeconfig_is_built_from_nothing() {
+    fn builds_a_kubeconfig_from_scratch() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("new/config");
         let args = |verb: &str, line: &str| {
@@ -291,7 +294,7 @@ mod tests {
         set_cluster(&args("set-cluster", &cluster)).unwrap();
         set_credentials(&args("set-credentials", "u --token=t")).unwrap();
         super::super::set(&args("set-context", "x --cluster=c --user=u")).unwrap();
-        super::super::choose(&args("use-context", "x")).unwrap();
+        super::super::use_context(&args("use-context", "x")).unwrap();
         rename_context(&args("rename-context", "x y")).unwrap();
         let config = Config::load(&args("view", "--raw")).unwrap().value;
         assert_eq!(config["current-context"], "y");

@@ -1,4 +1,4 @@
-//! Namespaces, config maps, secrets and other small objects. Files are read, nothing is sent.
+//! Generators for Namespaces, ConfigMaps, Secrets and other small objects. They read files but send no requests.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -7,15 +7,15 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::{number_or_text, pairs};
+use super::{int_or_string, pairs};
 use crate::cli::flags::Args;
-use crate::error::{Result, told};
+use crate::error::{Result, local_error};
 
-/// What a secret for registries holds.
+/// The key of a docker-registry Secret.
 const DOCKER: &str = ".dockerconfigjson";
 
-pub(super) fn of_flags(kind: &str, name: &str, args: &Args) -> Result<Value> {
-    let flag = |flag: &str| args.text(flag).ok_or_else(|| told(format!("--{flag} is required")));
+pub(super) fn from_flags(kind: &str, name: &str, args: &Args) -> Result<Value> {
+    let flag = |flag: &str| args.text(flag).ok_or_else(|| local_error(format!("--{flag} is required")));
     let meta = json!({"name": name});
     Ok(match kind {
         "namespace" => json!({"apiVersion": "v1", "kind": "Namespace", "metadata": meta}),
@@ -46,16 +46,16 @@ pub(super) fn of_flags(kind: &str, name: &str, args: &Args) -> Result<Value> {
             })
         }
         _ => {
-            match ["min-available", "max-unavailable"].map(|flag| args.filled(flag).is_some()) {
-                [false, false] => return Err(told("one of min-available or max-unavailable must be specified")),
-                [true, true] => return Err(told("min-available and max-unavailable cannot be both specified")),
+            match ["min-available", "max-unavailable"].map(|flag| args.non_empty(flag).is_some()) {
+                [false, false] => return Err(local_error("one of min-available or max-unavailable must be specified")),
+                [true, true] => return Err(local_error("min-available and max-unavailable cannot be both specified")),
                 _ => {}
             }
             let mut spec =
                 json!({"selector": {"matchLabels": pairs(&flag("selector")?.split(',').collect::<Vec<_>>())?}});
             for (field, flag) in [("minAvailable", "min-available"), ("maxUnavailable", "max-unavailable")] {
                 if let Some(value) = args.text(flag) {
-                    spec[field] = number_or_text(value);
+                    spec[field] = int_or_string(value);
                 }
             }
             json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": meta, "spec": spec})
@@ -64,12 +64,12 @@ pub(super) fn of_flags(kind: &str, name: &str, args: &Args) -> Result<Value> {
 }
 
 pub(super) fn secret(kind: &str, name: &str, args: &Args) -> Result<Value> {
-    let flag = |flag: &str| args.text(flag).ok_or_else(|| told(format!("--{flag} is required")));
+    let flag = |flag: &str| args.text(flag).ok_or_else(|| local_error(format!("--{flag} is required")));
     let (kind, entries) = match kind {
         "tls" => {
             let read = |name: &str| {
                 let file = flag(name)?;
-                std::fs::read(file).map_err(|error| told(format!("read {file}: {error}")))
+                std::fs::read(file).map_err(|error| local_error(format!("read {file}: {error}")))
             };
             ("kubernetes.io/tls", vec![("tls.crt".to_owned(), read("cert")?), ("tls.key".to_owned(), read("key")?)])
         }
@@ -97,9 +97,9 @@ pub(super) fn secret(kind: &str, name: &str, args: &Args) -> Result<Value> {
     Ok(secret)
 }
 
-/// In the order of upstream's, so that the same flags make the same secret.
+/// The fields are in upstream's order, so that the same flags produce the same Secret.
 #[derive(Serialize)]
-struct Login<'l> {
+struct DockerConfigEntry<'l> {
     username: &'l str,
     password: &'l str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -109,18 +109,18 @@ struct Login<'l> {
 
 fn registry(server: Option<&str>, username: &str, password: &str, email: Option<&str>) -> Result<Vec<u8>> {
     let auth = STANDARD.encode(format!("{username}:{password}"));
-    let login = Login { username, password, email: email.filter(|email| !email.is_empty()), auth };
+    let login = DockerConfigEntry { username, password, email: email.filter(|email| !email.is_empty()), auth };
     let all = BTreeMap::from([("auths", BTreeMap::from([(server.unwrap_or("https://index.docker.io/v1/"), login)]))]);
     Ok(serde_json::to_vec(&all)?)
 }
 
-/// What `--from-literal`, `--from-file` and `--from-env-file` name.
+/// Collects the entries from `--from-literal`, `--from-file` and `--from-env-file`.
 fn entries(args: &Args) -> Result<Vec<(String, Vec<u8>)>> {
     let mut found: Vec<(String, Vec<u8>)> = Vec::new();
     for literal in args.all("from-literal") {
         let (key, value) = literal
             .split_once('=')
-            .ok_or_else(|| told(format!("invalid literal source {literal}, expected key=value")))?;
+            .ok_or_else(|| local_error(format!("invalid literal source {literal}, expected key=value")))?;
         let value = value.trim_matches(['"', '\'']);
         found.push((key.to_owned(), value.as_bytes().to_vec()));
     }
@@ -129,14 +129,14 @@ fn entries(args: &Args) -> Result<Vec<(String, Vec<u8>)>> {
         files(key, Path::new(path), &mut found)?;
     }
     for file in args.all("from-env-file") {
-        let text = std::fs::read_to_string(file).map_err(|error| told(format!("read {file}: {error}")))?;
+        let text = std::fs::read_to_string(file).map_err(|error| local_error(format!("read {file}: {error}")))?;
         for line in text
             .trim_start_matches('\u{feff}')
             .lines()
             .map(str::trim_start)
             .filter(|line| !line.is_empty() && !line.starts_with('#'))
         {
-            // A name alone takes the value of this program's environment.
+            // A name without a value is read from the environment.
             let (key, value) = match line.split_once('=') {
                 Some((key, value)) => (key, value.to_owned()),
                 None => (line, std::env::var(line).unwrap_or_default()),
@@ -147,20 +147,20 @@ fn entries(args: &Args) -> Result<Vec<(String, Vec<u8>)>> {
     let mut names: Vec<String> = found.iter().map(|(key, _)| key.clone()).collect();
     names.sort();
     match names.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(told(format!("cannot add key {}, another key by that name already exists", pair[0]))),
+        Some(pair) => Err(local_error(format!("cannot add key {}, another key by that name already exists", pair[0]))),
         None => Ok(found),
     }
 }
 
 fn files(key: Option<&str>, path: &Path, found: &mut Vec<(String, Vec<u8>)>) -> Result<()> {
-    let failed = |error: std::io::Error| told(format!("error reading {}: {error}", path.display()));
+    let failed = |error: std::io::Error| local_error(format!("error reading {}: {error}", path.display()));
     let own = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     if !path.is_dir() {
         found.push((key.map_or_else(|| own(path), str::to_owned), std::fs::read(path).map_err(failed)?));
         return Ok(());
     }
     if key.is_some() {
-        return Err(told(format!("cannot give a key name for a directory path: {}", path.display())));
+        return Err(local_error(format!("cannot give a key name for a directory path: {}", path.display())));
     }
     let mut inside: Vec<_> = std::fs::read_dir(path).map_err(failed)?.flatten().map(|entry| entry.path()).collect();
     inside.sort();
@@ -186,11 +186,12 @@ mod tests {
         std::fs::write(folder.path().join("text"), "a\nb").unwrap();
         std::fs::write(folder.path().join("bytes"), [0xff, 0]).unwrap();
         let from = format!("--from-file={}", folder.path().display());
-        let map = of_flags("configmap", "c", &args("create configmap", &["c", "--from-literal=x=y=z", &from])).unwrap();
+        let map =
+            from_flags("configmap", "c", &args("create configmap", &["c", "--from-literal=x=y=z", &from])).unwrap();
         assert_eq!(map["data"], json!({"text": "a\nb", "x": "y=z"}));
         assert_eq!(map["binaryData"], json!({"bytes": "/wA="}));
         let twice = args("create configmap", &["c", "--from-literal=a=1", "--from-literal=a=2"]);
-        assert!(of_flags("configmap", "c", &twice).unwrap_err().to_string().contains("cannot add key a"));
+        assert!(from_flags("configmap", "c", &twice).unwrap_err().to_string().contains("cannot add key a"));
     }
 
     #[test]
@@ -214,12 +215,12 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_upstream_does_without_may_be_missing() {
-        let made = of_flags("priorityclass", "p", &args("create priorityclass", &["p"])).unwrap();
+    fn flags_optional_upstream_are_optional() {
+        let made = from_flags("priorityclass", "p", &args("create priorityclass", &["p"])).unwrap();
         assert_eq!(made["value"], 0);
         let budget = |flags: &[&str]| {
             let words = [&["b", "--selector=a=b"][..], flags].concat();
-            of_flags("poddisruptionbudget", "b", &args("create poddisruptionbudget", &words))
+            from_flags("poddisruptionbudget", "b", &args("create poddisruptionbudget", &words))
         };
         assert!(budget(&["--min-available=1"]).is_ok());
         assert!(budget(&[]).is_err() && budget(&["--min-available=1", "--max-unavailable=1"]).is_err());

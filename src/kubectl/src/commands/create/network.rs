@@ -1,18 +1,18 @@
-//! Services and ingresses. Pure.
+//! Generators for Services and Ingresses. They do no I/O.
 
 use serde_json::{Value, json};
 
-use super::{number_or_text, overridden, pairs};
+use super::{int_or_string, overridden, pairs};
 use crate::cli::flags::Args;
-use crate::error::{Result, told};
+use crate::error::{Result, local_error};
 use crate::resource::session::Target;
 
 pub(super) fn service(kind: &str, name: &str, args: &Args) -> Result<Value> {
     let mut ports = Vec::new();
     for text in args.listed("tcp") {
         let (port, target) = text.split_once(':').unwrap_or((text, text));
-        let number: u16 = port.parse().map_err(|_| told(format!("invalid port: {text}")))?;
-        let mut port = json!({"name": text.replace(':', "-"), "port": number, "protocol": "TCP", "targetPort": number_or_text(target)});
+        let number: u16 = port.parse().map_err(|_| local_error(format!("invalid port: {text}")))?;
+        let mut port = json!({"name": text.replace(':', "-"), "port": number, "protocol": "TCP", "targetPort": int_or_string(target)});
         if let Some(node) = args.number("node-port")?.filter(|port| *port > 0) {
             port["nodePort"] = node.into();
         }
@@ -26,7 +26,7 @@ pub(super) fn service(kind: &str, name: &str, args: &Args) -> Result<Value> {
     };
     let mut spec = json!({"type": kind, "selector": {"app": name}});
     if ports.is_empty() && kind != "ExternalName" && args.text("clusterip") != Some("None") {
-        return Err(told("at least one tcp port specifier must be provided"));
+        return Err(local_error("at least one tcp port specifier must be provided"));
     }
     if !ports.is_empty() {
         spec["ports"] = ports.into();
@@ -35,7 +35,8 @@ pub(super) fn service(kind: &str, name: &str, args: &Args) -> Result<Value> {
         spec["clusterIP"] = address.into();
     }
     if kind == "ExternalName" {
-        spec["externalName"] = args.text("external-name").ok_or_else(|| told("--external-name is required"))?.into();
+        spec["externalName"] =
+            args.text("external-name").ok_or_else(|| local_error("--external-name is required"))?.into();
     }
     Ok(
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "labels": {"app": name}}, "spec": spec}),
@@ -43,8 +44,8 @@ pub(super) fn service(kind: &str, name: &str, args: &Args) -> Result<Value> {
 }
 
 fn backend(text: &str) -> Result<Value> {
-    let (name, port) = text.split_once(':').ok_or_else(|| told(format!("{text:?} must be SERVICE:PORT")))?;
-    let port = match number_or_text(port) {
+    let (name, port) = text.split_once(':').ok_or_else(|| local_error(format!("{text:?} must be SERVICE:PORT")))?;
+    let port = match int_or_string(port) {
         Value::Number(number) => json!({"number": number}),
         name => json!({"name": name}),
     };
@@ -56,8 +57,11 @@ pub(super) fn ingress(name: &str, args: &Args) -> Result<Value> {
     for text in args.all("rule") {
         let (rule, secret) =
             text.split_once(",tls").map_or((text, None), |(rule, secret)| (rule, Some(secret.trim_start_matches('='))));
-        let wrong =
-            || told(format!("rule {text} is invalid and should be in format host/path=svcname:svcport[,tls[=secret]]"));
+        let wrong = || {
+            local_error(format!(
+                "rule {text} is invalid and should be in format host/path=svcname:svcport[,tls[=secret]]"
+            ))
+        };
         let (place, service) = rule.split_once('=').ok_or_else(wrong)?;
         let (host, path) = place.split_once('/').ok_or_else(wrong)?;
         let (path, kind) = path.strip_suffix('*').map_or((path, "Exact"), |path| (path, "Prefix"));
@@ -88,7 +92,7 @@ pub(super) fn ingress(name: &str, args: &Args) -> Result<Value> {
         spec["defaultBackend"] = backend(service)?;
     }
     if spec["rules"].is_null() && spec["defaultBackend"].is_null() {
-        return Err(told(
+        return Err(local_error(
             "not enough information provided: every ingress has to either specify a default-backend (which catches all traffic) or a list of rules (which catch specific paths)",
         ));
     }
@@ -102,11 +106,11 @@ pub(super) fn ingress(name: &str, args: &Args) -> Result<Value> {
     Ok(json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": meta, "spec": spec}))
 }
 
-/// Names of services are labels of DNS.
-const LONGEST_NAME: usize = 63;
+/// Service names are DNS labels.
+const MAX_NAME_LENGTH: usize = 63;
 
-/// Why there is no service of an object that selects nothing.
-fn unselective(kind: &str) -> String {
+/// The error for exposing an object without a selector.
+fn no_selector_error(kind: &str) -> String {
     let why = match kind {
         "Pod" => "the pod has no labels and cannot be exposed".to_owned(),
         "Service" => "the service has no pod selector set".to_owned(),
@@ -115,24 +119,24 @@ fn unselective(kind: &str) -> String {
     format!("couldn't retrieve selectors via --selector flag or introspection: {why}")
 }
 
-/// Number and protocol of each port: those of a service, or of the containers behind an object.
+/// The number and protocol of each port of a Service, or of an object's containers.
 fn ports_of<'o>(kind: &str, object: &'o Value) -> Vec<(&'o Value, &'o Value)> {
     let all = |list: &'o Value| list.as_array().into_iter().flatten();
     if kind == "Service" {
         return all(&object["spec"]["ports"]).map(|port| (&port["port"], &port["protocol"])).collect();
     }
-    let containers = object.pointer(&format!("{}/spec/containers", crate::commands::change::template_path(kind)));
+    let containers = object.pointer(&format!("{}/spec/containers", crate::commands::patching::template_path(kind)));
     let ports = containers.into_iter().flat_map(all).flat_map(|container| all(&container["ports"]));
     ports.map(|port| (&port["containerPort"], &port["protocol"])).collect()
 }
 
-/// The service of what selects pods, or is one.
+/// Generates the Service that exposes an object.
 pub(super) fn exposed(target: &Target, object: &Value, args: &Args) -> Result<Value> {
     const EXPOSED: [&str; 7] =
         ["Pod", "Service", "Deployment", "ReplicaSet", "ReplicationController", "StatefulSet", "DaemonSet"];
     let kind = target.resource.kind.as_str();
     if !EXPOSED.contains(&kind) {
-        return Err(told(format!("cannot expose a {kind}")));
+        return Err(local_error(format!("cannot expose a {kind}")));
     }
     let selector = match (args.text("selector"), kind) {
         (Some(selector), _) => pairs(&selector.split(',').collect::<Vec<_>>())?,
@@ -141,10 +145,10 @@ pub(super) fn exposed(target: &Target, object: &Value, args: &Args) -> Result<Va
         _ => object["spec"]["selector"]["matchLabels"].clone(),
     };
     if selector.as_object().is_none_or(serde_json::Map::is_empty) {
-        return Err(told(unselective(kind)));
+        return Err(local_error(no_selector_error(kind)));
     }
     let protocol = args.text("protocol").unwrap_or("TCP");
-    let target_port = args.text("target-port").map(number_or_text);
+    let target_port = args.text("target-port").map(int_or_string);
     let ports: Vec<Value> = if let Some(port) = args.number("port")? {
         vec![json!({"port": port, "protocol": protocol, "targetPort": target_port.unwrap_or(port.into())})]
     } else {
@@ -162,7 +166,7 @@ pub(super) fn exposed(target: &Target, object: &Value, args: &Args) -> Result<Va
         ports.iter().enumerate().map(port).collect()
     };
     if ports.is_empty() {
-        return Err(told("couldn't find port via --port flag or introspection"));
+        return Err(local_error("couldn't find port via --port flag or introspection"));
     }
     let mut spec = json!({"selector": selector, "ports": ports});
     for (field, flag) in [
@@ -178,7 +182,7 @@ pub(super) fn exposed(target: &Target, object: &Value, args: &Args) -> Result<Va
     if let Some(address) = args.text("external-ip") {
         spec["externalIPs"] = json!([address]);
     }
-    let own: String = target.name.chars().take(LONGEST_NAME).collect();
+    let own: String = target.name.chars().take(MAX_NAME_LENGTH).collect();
     let mut meta = json!({"name": args.text("name").unwrap_or(&own)});
     if args.has("labels") {
         meta["labels"] = pairs(&args.listed("labels"))?;
@@ -186,7 +190,7 @@ pub(super) fn exposed(target: &Target, object: &Value, args: &Args) -> Result<Va
         meta["labels"] = object["metadata"]["labels"].clone();
     }
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": meta, "spec": spec});
-    // Of a pod that is run, they are the pod's.
+    // With `run --expose`, the overrides apply to the pod.
     if args.on("expose") { Ok(service) } else { overridden(service, args) }
 }
 
@@ -214,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn services_lead_to_the_pods_of_an_app() {
+    fn service_selects_pods_by_app_label() {
         let made = service("nodeport", "np", &args("create service nodeport", "np --tcp=80:8080")).unwrap();
         assert_eq!(
             made["spec"]["ports"],
@@ -225,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_exposed_gives_selector_and_ports() {
+    fn expose_copies_selector_and_ports() {
         let kinds = crate::resource::resources::built_in();
         let resource = crate::resource::resources::find(&kinds, "deployments").unwrap().clone();
         let target = Target { resource, namespace: "n".into(), name: "web".into() };
@@ -242,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_exposed_with_its_own_ports_and_a_name_that_fits() {
+    fn exposing_a_service_keeps_ports_and_truncates_name() {
         let kinds = crate::resource::resources::built_in();
         let target = |kind: &str| {
             let resource = crate::resource::resources::find(&kinds, kind).unwrap().clone();

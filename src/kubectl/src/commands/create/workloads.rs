@@ -1,4 +1,4 @@
-//! Pods, and what makes pods.
+//! Generators for pods and workloads.
 
 use objects::quantity::Quantity;
 use regex_lite::Regex;
@@ -6,17 +6,17 @@ use serde_json::{Value, json};
 
 use super::{overridden, pairs};
 use crate::cli::flags::Args;
-use crate::error::{Result, told};
-use crate::resource::pods::meant;
+use crate::error::{Result, local_error};
+use crate::resource::pods::resolve;
 use crate::resource::session::{Session, Target};
-use crate::transport::api::Call;
+use crate::transport::api::ApiRequest;
 
-/// What stands after `--`.
+/// The arguments after `--`.
 fn command(args: &Args) -> &[String] {
     args.dash.and_then(|dash| args.words.get(dash..)).unwrap_or_default()
 }
 
-/// The name of a container by its image: `nginx` of `lab:5000/a/nginx:1`.
+/// Derives a container name from an image: `nginx` from `lab:5000/a/nginx:1`.
 fn container_name(image: &str) -> String {
     let name = image.rsplit('/').next().unwrap_or_default().split(['@', ':']).next().unwrap_or_default();
     name.to_lowercase().replace(['_', '.'], "-")
@@ -25,7 +25,7 @@ fn container_name(image: &str) -> String {
 fn containers(args: &Args, name: Option<&str>) -> Result<Vec<Value>> {
     let images = args.all("image");
     if images.is_empty() {
-        return Err(told("required flag(s) \"image\" not set"));
+        return Err(local_error("required flag(s) \"image\" not set"));
     }
     let port = args.number("port")?;
     let container = |image: &&str| {
@@ -41,9 +41,9 @@ fn containers(args: &Args, name: Option<&str>) -> Result<Vec<Value>> {
     Ok(images.iter().map(container).collect())
 }
 
-pub(super) fn of_flags(kind: &str, name: &str, args: &Args) -> Result<Value> {
+pub(super) fn from_flags(kind: &str, name: &str, args: &Args) -> Result<Value> {
     if kind == "cronjob" {
-        let schedule = args.text("schedule").ok_or_else(|| told("required flag(s) \"schedule\" not set"))?;
+        let schedule = args.text("schedule").ok_or_else(|| local_error("required flag(s) \"schedule\" not set"))?;
         let restart = args.text("restart").unwrap_or("OnFailure");
         let spec = json!({"containers": containers(args, Some(name))?, "restartPolicy": restart});
         let job = json!({"metadata": {"name": name}, "spec": {"template": {"spec": spec}}});
@@ -67,9 +67,9 @@ pub(super) async fn job(session: &Session, name: &str) -> Result<Value> {
             json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": name}, "spec": {"template": {"spec": spec}}}),
         );
     };
-    let source = session.api.json(Call::get(meant(session, from).await?.path())).await?;
+    let source = session.api.json(ApiRequest::get(resolve(session, from).await?.path())).await?;
     if source["kind"] != "CronJob" {
-        return Err(told("from must be an existing cronjob"));
+        return Err(local_error("from must be an existing cronjob"));
     }
     let template = &source["spec"]["jobTemplate"];
     let mut notes = template["metadata"]["annotations"].clone();
@@ -84,7 +84,7 @@ pub(super) async fn job(session: &Session, name: &str) -> Result<Value> {
     Ok(json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": meta, "spec": template["spec"]}))
 }
 
-/// Whether a registry could know an image by this name: `[HOST[:PORT]/]PATH[:TAG][@DIGEST]`.
+/// Whether the name is a valid image reference: `[HOST[:PORT]/]PATH[:TAG][@DIGEST]`.
 fn is_image(name: &str) -> bool {
     const PART: &str = "[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*";
     let host = r"(?:(?:[A-Za-z0-9](?:[A-Za-z0-9-]*[A-Za-z0-9])?(?:\.[A-Za-z0-9-]+)*|\[[0-9A-Fa-f:]+\])(?::[0-9]+)?/)?";
@@ -95,7 +95,7 @@ fn is_image(name: &str) -> bool {
 
 pub(super) fn pod(name: &str, args: &Args) -> Result<Value> {
     if let Some(image) = args.text("image").filter(|image| !is_image(image)) {
-        return Err(told(format!("Invalid image name \"{image}\": invalid reference format")));
+        return Err(local_error(format!("Invalid image name \"{image}\": invalid reference format")));
     }
     let mut container = containers(args, Some(name))?.swap_remove(0);
     if let Some(command) = container["command"].as_array().cloned()
@@ -105,7 +105,7 @@ pub(super) fn pod(name: &str, args: &Args) -> Result<Value> {
     }
     let mut env = Vec::new();
     for variable in args.all("env") {
-        let (name, value) = variable.split_once('=').ok_or_else(|| told(format!("invalid env: {variable}")))?;
+        let (name, value) = variable.split_once('=').ok_or_else(|| local_error(format!("invalid env: {variable}")))?;
         env.push(json!({"name": name, "value": value}));
     }
     let given = [
@@ -131,9 +131,9 @@ pub(super) fn pod(name: &str, args: &Args) -> Result<Value> {
     overridden(json!({"apiVersion": "v1", "kind": "Pod", "metadata": meta, "spec": spec}), args)
 }
 
-/// `80%` of what pods ask for, or an amount; without a unit it has the usual one.
-fn goal(name: &str, unit: &str, text: &str) -> Result<Value> {
-    let wrong = || told(format!("--{name}={text} must be a part such as 80%, or an amount"));
+/// Parses a metric target: a utilization such as `80%`, or a quantity. A bare number gets the default unit.
+fn metric_target(name: &str, unit: &str, text: &str) -> Result<Value> {
+    let wrong = || local_error(format!("--{name}={text} must be a percentage such as 80%, or a quantity"));
     if let Some(percent) = text.strip_suffix('%') {
         let percent: u32 = percent.parse().map_err(|_| wrong())?;
         return Ok(json!({"type": "Utilization", "averageUtilization": percent}));
@@ -143,30 +143,34 @@ fn goal(name: &str, unit: &str, text: &str) -> Result<Value> {
     Ok(json!({"type": "AverageValue", "averageValue": amount}))
 }
 
-/// What keeps the number of an object's pods right for their load.
+/// Generates a HorizontalPodAutoscaler.
 pub(super) fn autoscaler(target: &Target, args: &Args) -> Result<Value> {
-    let (least, most) = (args.number("min")?.filter(|least| *least > 0), args.number("max")?.unwrap_or(-1));
-    if most < 1 {
-        return Err(told(format!("--max=MAXPODS is required and must be at least 1, max: {most}")));
+    let (min, max) = (args.number("min")?.filter(|min| *min > 0), args.number("max")?.unwrap_or(-1));
+    if max < 1 {
+        return Err(local_error(format!("--max=MAXPODS is required and must be at least 1, max: {max}")));
     }
-    if let Some(least) = least.filter(|least| *least > most) {
-        return Err(told(format!("--max=MAXPODS must be larger or equal to --min=MINPODS, max: {most}, min: {least}")));
+    if let Some(min) = min.filter(|min| *min > max) {
+        return Err(local_error(format!(
+            "--max=MAXPODS must be larger or equal to --min=MINPODS, max: {max}, min: {min}"
+        )));
     }
     let scaled =
         json!({"apiVersion": target.resource.api_version(), "kind": target.resource.kind, "name": target.name});
-    let mut spec = json!({"scaleTargetRef": scaled, "maxReplicas": most});
-    if let Some(least) = least {
-        spec["minReplicas"] = least.into();
+    let mut spec = json!({"scaleTargetRef": scaled, "maxReplicas": max});
+    if let Some(min) = min {
+        spec["minReplicas"] = min.into();
     }
     let percent = args.number("cpu-percent")?.filter(|percent| *percent >= 0).map(|percent| format!("{percent}%"));
     if percent.is_some() && args.has("cpu") {
-        return Err(told("--cpu-percent=80 is --cpu=80%: give one of them"));
+        return Err(local_error("--cpu-percent and --cpu are mutually exclusive"));
     }
     let goals = [("cpu", "m", percent.as_deref().or(args.text("cpu"))), ("memory", "Mi", args.text("memory"))];
     let mut metrics = Vec::new();
     for (name, unit, text) in goals {
         if let Some(text) = text.filter(|text| !text.is_empty()) {
-            metrics.push(json!({"type": "Resource", "resource": {"name": name, "target": goal(name, unit, text)?}}));
+            metrics.push(
+                json!({"type": "Resource", "resource": {"name": name, "target": metric_target(name, unit, text)?}}),
+            );
         }
     }
     if !metrics.is_empty() {
@@ -187,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_has_an_image_that_can_be_asked_for() {
+    fn run_validates_the_image_reference() {
         let digest = format!("nginx@sha256:{}", "0a".repeat(32));
         for image in ["nginx", "a/b__c/d-e:1.2_3", "lab:5000/a", "Lab.local/nginx", "[::1]:5000/a", &digest] {
             assert!(is_image(image), "{image}");
@@ -199,7 +203,7 @@ mod tests {
 
     #[test]
     fn deployments_have_containers_named_for_their_images() {
-        let made = of_flags(
+        let made = from_flags(
             "deployment",
             "web",
             &args("create deployment", "web --image=lab:5000/a/nginx:1 --image=redis --replicas=2"),
@@ -211,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn an_autoscaler_has_bounds() {
+    fn autoscale_validates_min_and_max() {
         let resource =
             crate::resource::resources::find(&crate::resource::resources::built_in(), "deployments").unwrap().clone();
         let target = Target { resource, namespace: "n".into(), name: "web".into() };
@@ -227,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_dashes_is_arguments_or_a_command() {
+    fn arguments_after_dashes_become_args_or_command() {
         let made = pod("x", &args("run", "x --image=i -it --env=A=b -- sh -c ls")).unwrap();
         let container = &made["spec"]["containers"][0];
         assert_eq!(container["args"], json!(["sh", "-c", "ls"]));

@@ -1,8 +1,8 @@
-//! Autoscalers: what they go by, how it stands, and how fast they may act. Pure.
+//! The describer for HorizontalPodAutoscalers: metrics, status and scaling behavior.
 
 use serde_json::Value;
 
-use super::{conditions, head, items, marks, plain_text, time, word};
+use super::{conditions, head, items, labels_and_annotations, plain_text, str_or_empty, time};
 
 const UNKNOWN: &str = "<unknown>";
 
@@ -12,48 +12,52 @@ pub(super) fn describe(object: &Value) -> String {
     let mut text = format!(
         "{}{}CreationTimestamp:\t{}\nReference:\t{}/{}\nMetrics:\t( current / target )\n",
         head(object),
-        marks(object),
+        labels_and_annotations(object),
         time(&object["metadata"]["creationTimestamp"]),
-        word(&target["kind"]),
-        word(&target["name"]),
+        str_or_empty(&target["kind"]),
+        str_or_empty(&target["name"]),
     );
     for (at, metric) in items(&spec["metrics"]).enumerate() {
-        text.push_str(&format!("  {}\n", measured(metric, &status["currentMetrics"][at])));
+        text.push_str(&format!("  {}\n", metric_line(metric, &status["currentMetrics"][at])));
     }
     let least = spec["minReplicas"].as_i64().map_or_else(|| "<unset>".to_owned(), |least| least.to_string());
     text.push_str(&format!("Min replicas:\t{least}\nMax replicas:\t{}\n", plain_text(&spec["maxReplicas"])));
     if spec["behavior"].is_object() {
         text.push_str("Behavior:\n");
-        text.push_str(&speed("Scale Up", &spec["behavior"]["scaleUp"]));
-        text.push_str(&speed("Scale Down", &spec["behavior"]["scaleDown"]));
+        text.push_str(&scaling_rules("Scale Up", &spec["behavior"]["scaleUp"]));
+        text.push_str(&scaling_rules("Scale Down", &spec["behavior"]["scaleDown"]));
     }
     let count = |field: &str| status[field].as_i64().unwrap_or(0);
     text.push_str(&format!(
         "{} pods:\t{} current / {} desired\n",
-        word(&target["kind"]),
+        str_or_empty(&target["kind"]),
         count("currentReplicas"),
         count("desiredReplicas")
     ));
     text + &conditions(status, &["type", "status", "reason", "message"])
 }
 
-/// What a metric is called, how it stands, and what it is to be.
-fn measured(metric: &Value, now: &Value) -> String {
-    let kind = word(&metric["type"]);
+/// Formats a metric's name, current value and target.
+fn metric_line(metric: &Value, now: &Value) -> String {
+    let kind = str_or_empty(&metric["type"]);
     let field = format!("{}{}", kind.get(..1).unwrap_or_default().to_lowercase(), kind.get(1..).unwrap_or_default());
     let (source, current) = (&metric[&field], &now[&field]["current"]);
     let target = &source["target"];
-    let (name, is_average) = (word(&source["metric"]["name"]), target["averageValue"].is_string());
+    let (name, is_average) = (str_or_empty(&source["metric"]["name"]), target["averageValue"].is_string());
     let way = if is_average { "(target average value)" } else { "(target value)" };
     let title = match kind {
-        "Resource" => format!("resource {} on pods", word(&source["name"])),
+        "Resource" => format!("resource {} on pods", str_or_empty(&source["name"])),
         "ContainerResource" => {
-            format!("resource {} of container \"{}\" on pods", word(&source["name"]), word(&source["container"]))
+            format!(
+                "resource {} of container \"{}\" on pods",
+                str_or_empty(&source["name"]),
+                str_or_empty(&source["container"])
+            )
         }
         "Pods" => format!("\"{name}\" on pods"),
         "Object" => {
             let of = &source["describedObject"];
-            format!("\"{name}\" on {}/{} {way}", word(&of["kind"]), word(&of["name"]))
+            format!("\"{name}\" on {}/{} {way}", str_or_empty(&of["kind"]), str_or_empty(&of["name"]))
         }
         _ => format!("\"{name}\" {way}"),
     };
@@ -67,7 +71,7 @@ fn measured(metric: &Value, now: &Value) -> String {
     format!("{title}:\t{} / {}", current[value].as_str().unwrap_or(UNKNOWN), plain_text(&target[value]))
 }
 
-fn speed(direction: &str, rules: &Value) -> String {
+fn scaling_rules(direction: &str, rules: &Value) -> String {
     let mut text = format!("  {direction}:\n");
     if let Some(window) = rules["stabilizationWindowSeconds"].as_i64() {
         text.push_str(&format!("    Stabilization Window: {window} seconds\n"));
@@ -79,7 +83,7 @@ fn speed(direction: &str, rules: &Value) -> String {
         }
         text.push_str(&format!(
             "      - Type: {}\tValue: {}\tPeriod: {} seconds\n",
-            word(&policy["type"]),
+            str_or_empty(&policy["type"]),
             plain_text(&policy["value"]),
             plain_text(&policy["periodSeconds"])
         ));
@@ -93,18 +97,18 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn each_metric_says_how_it_stands() {
+    fn shows_current_and_target_of_each_metric() {
         let share = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 80}}});
         let now = json!({"resource": {"current": {"averageUtilization": 2, "averageValue": "1m"}}});
         let title = "resource cpu on pods  (as a percentage of request)";
-        assert_eq!(measured(&share, &now), format!("{title}:\t2% (1m) / 80%"));
-        assert_eq!(measured(&share, &Value::Null), format!("{title}:\t<unknown> / 80%"));
+        assert_eq!(metric_line(&share, &now), format!("{title}:\t2% (1m) / 80%"));
+        assert_eq!(metric_line(&share, &Value::Null), format!("{title}:\t<unknown> / 80%"));
         let of = json!({"kind": "Service", "name": "web"});
         let object = json!({"type": "Object", "object": {"metric": {"name": "reqs"}, "describedObject": of, "target": {"value": "10"}}});
         let now = json!({"object": {"current": {"value": "7"}}});
-        assert_eq!(measured(&object, &now), "\"reqs\" on Service/web (target value):\t7 / 10");
+        assert_eq!(metric_line(&object, &now), "\"reqs\" on Service/web (target value):\t7 / 10");
         let queue =
             json!({"type": "External", "external": {"metric": {"name": "q"}, "target": {"averageValue": "10"}}});
-        assert_eq!(measured(&queue, &Value::Null), "\"q\" (target average value):\t<unknown> / 10");
+        assert_eq!(metric_line(&queue, &Value::Null), "\"q\" (target average value):\t<unknown> / 10");
     }
 }

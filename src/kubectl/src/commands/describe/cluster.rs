@@ -1,4 +1,4 @@
-//! Nodes, with what their pods ask for, and namespaces.
+//! Describers for Nodes, including their pods' resource requests, and for Namespaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,32 +6,32 @@ use objects::quantity::Quantity;
 use objects::resources::{self, Amounts};
 use serde_json::Value;
 
-use super::{conditions, head, items, limits, marks, or, plain_text, since, time, word};
+use super::{conditions, head, items, labels_and_annotations, limits, plain_text, since, str_or_empty, text_or, time};
 use crate::error::Result;
 use crate::resource::session::Session;
-use crate::transport::api::{Call, JSON, with_query};
+use crate::transport::api::{ApiRequest, JSON, with_query};
 
-/// Whose requests are compared with what a node has.
+/// The resources whose requests are shown as a percentage of the node's allocatable.
 const STANDARD: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
-/// Pools of devices that are told one by one.
-const MOST_POOLS: usize = 10;
+/// The maximum number of device pools listed.
+const MAX_POOLS: usize = 10;
 
 pub(super) async fn node(session: &Session, node: &Value) -> Result<String> {
-    let (spec, status, name) = (&node["spec"], &node["status"], word(&node["metadata"]["name"]));
+    let (spec, status, name) = (&node["spec"], &node["status"], str_or_empty(&node["metadata"]["name"]));
     let labels = node["metadata"]["labels"].as_object().into_iter().flatten();
     let role = |(label, value): (&String, &Value)| match label.strip_prefix("node-role.kubernetes.io/") {
-        None if label == "kubernetes.io/role" => Some(word(value).to_owned()),
+        None if label == "kubernetes.io/role" => Some(str_or_empty(value).to_owned()),
         role => role.map(str::to_owned),
     };
     let roles: BTreeSet<String> = labels.filter_map(role).filter(|role| !role.is_empty()).collect();
     let roles = if roles.is_empty() { "<none>".to_owned() } else { roles.into_iter().collect::<Vec<_>>().join(",") };
-    let mut text = format!("{}Roles:\t{roles}\n{}", head(node), marks(node));
+    let mut text = format!("{}Roles:\t{roles}\n{}", head(node), labels_and_annotations(node));
     text.push_str(&format!("CreationTimestamp:\t{}\n", time(&node["metadata"]["creationTimestamp"])));
     let mut taints: Vec<&Value> = items(&spec["taints"]).collect();
-    taints.sort_by_key(|taint| (word(&taint["effect"]), word(&taint["key"])));
+    taints.sort_by_key(|taint| (str_or_empty(&taint["effect"]), str_or_empty(&taint["key"])));
     let taints = taints.into_iter().map(|taint| {
         let value = taint["value"].as_str().map(|value| format!("={value}")).unwrap_or_default();
-        format!("{}{value}:{}", word(&taint["key"]), word(&taint["effect"]))
+        format!("{}{value}:{}", str_or_empty(&taint["key"]), str_or_empty(&taint["effect"]))
     });
     let taints: Vec<_> = taints.collect();
     let taints = if taints.is_empty() { "<none>".to_owned() } else { taints.join("\n\t") };
@@ -41,24 +41,24 @@ pub(super) async fn node(session: &Session, node: &Value) -> Result<String> {
     text.push_str(&conditions(status, &fields));
     text.push_str("Addresses:\n");
     items(&status["addresses"])
-        .for_each(|it| text.push_str(&format!("  {}:\t{}\n", word(&it["type"]), word(&it["address"]))));
+        .for_each(|it| text.push_str(&format!("  {}:\t{}\n", str_or_empty(&it["type"]), str_or_empty(&it["address"]))));
     text.push_str(&amounts("Capacity", &status["capacity"]));
     text.push_str(&amounts("Allocatable", &status["allocatable"]));
     let own = format!("spec.nodeName={name}");
-    let slices = with_query(&session.known("resourceslices")?.path(None), &[("fieldSelector", &own)]);
-    // Who may not see them, or has a server without them, sees the rest all the same.
+    let slices = with_query(&session.built_in_resource("resourceslices")?.path(None), &[("fieldSelector", &own)]);
+    // Ignore errors: the user may lack permission, or the server may not serve ResourceSlices.
     text.push_str(&devices(&session.list(&slices, JSON).await.unwrap_or_default()));
     text.push_str(&system(node));
     Ok(text + &pods(session, &own, status).await?)
 }
 
-/// Those that a node has, and what they leave of it.
+/// Lists a node's pods and its allocated resources.
 async fn pods(session: &Session, own: &str, status: &Value) -> Result<String> {
     let selector = format!("{own},status.phase!=Succeeded,status.phase!=Failed");
-    let pods = with_query(&session.known("pods")?.path(None), &[("fieldSelector", &selector)]);
+    let pods = with_query(&session.built_in_resource("pods")?.path(None), &[("fieldSelector", &selector)]);
     match session.list(&pods, JSON).await {
         Ok(pods) => Ok(usage(&pods, status)),
-        Err(error) if error.is(403) => Ok("Pods:\tnot authorized\n".to_owned()),
+        Err(error) if error.has_code(403) => Ok("Pods:\tnot authorized\n".to_owned()),
         Err(error) => Err(error),
     }
 }
@@ -69,13 +69,13 @@ fn amounts(title: &str, list: &Value) -> String {
     format!("{title}:\n{}", list.iter().map(line).collect::<String>())
 }
 
-/// By which a node shows that it lives.
+/// Formats the node's heartbeat Lease.
 async fn lease(session: &Session, node: &str) -> Result<String> {
-    let path = format!("{}/{node}", session.known("leases")?.path(Some("kube-node-lease")));
-    Ok(match session.api.json(Call::get(path)).await {
+    let path = format!("{}/{node}", session.built_in_resource("leases")?.path(Some("kube-node-lease")));
+    Ok(match session.api.json(ApiRequest::get(path)).await {
         Ok(lease) => {
             let spec = &lease["spec"];
-            let (holder, acquired) = (or(&spec["holderIdentity"], "<unset>"), time(&spec["acquireTime"]));
+            let (holder, acquired) = (text_or(&spec["holderIdentity"], "<unset>"), time(&spec["acquireTime"]));
             let renewed = time(&spec["renewTime"]);
             format!("Lease:\n  HolderIdentity:\t{holder}\n  AcquireTime:\t{acquired}\n  RenewTime:\t{renewed}\n")
         }
@@ -97,12 +97,12 @@ fn system(node: &Value) -> String {
         ("Container Runtime Version", "containerRuntimeVersion"),
         ("Kubelet Version", "kubeletVersion"),
     ] {
-        text.push_str(&format!("  {title}:\t{}\n", word(&info[field])));
+        text.push_str(&format!("  {title}:\t{}\n", str_or_empty(&info[field])));
     }
     for (title, value) in [
-        ("PodCIDR", word(&node["spec"]["podCIDR"]).to_owned()),
-        ("PodCIDRs", items(&node["spec"]["podCIDRs"]).map(word).collect::<Vec<_>>().join(",")),
-        ("ProviderID", word(&node["spec"]["providerID"]).to_owned()),
+        ("PodCIDR", str_or_empty(&node["spec"]["podCIDR"]).to_owned()),
+        ("PodCIDRs", items(&node["spec"]["podCIDRs"]).map(str_or_empty).collect::<Vec<_>>().join(",")),
+        ("ProviderID", str_or_empty(&node["spec"]["providerID"]).to_owned()),
     ] {
         if !value.is_empty() {
             text.push_str(&format!("{title}:\t{value}\n"));
@@ -111,16 +111,16 @@ fn system(node: &Value) -> String {
     text
 }
 
-/// `250m (12%)`
+/// Formats an amount with its percentage: `250m (12%)`.
 fn share(amount: Quantity, of: &Value) -> String {
     let all = plain_text(of).parse::<Quantity>().map_or(0.0, Quantity::as_f64);
     let percent = if all > 0.0 { (amount.as_f64() * 100.0 / all).floor() } else { 0.0 };
     format!("{amount} ({percent}%)")
 }
 
-/// What a node's pods ask for and may take, each and together.
+/// Formats the requests and limits of a node's pods, per pod and in total.
 fn usage(pods: &[Value], status: &Value) -> String {
-    let room = if status["allocatable"].is_object() { &status["allocatable"] } else { &status["capacity"] };
+    let allocatable = if status["allocatable"].is_object() { &status["allocatable"] } else { &status["capacity"] };
     let amount = |amounts: &Amounts, resource: &str| amounts.get(resource).copied().unwrap_or_default();
     let mut text = format!("Non-terminated Pods:\t({} in total)\n", pods.len());
     text.push_str("  Namespace\tName\t\tCPU Requests\tCPU Limits\tMemory Requests\tMemory Limits\tAge\n");
@@ -129,20 +129,21 @@ fn usage(pods: &[Value], status: &Value) -> String {
     for pod in pods {
         let [requests, limits] = resources::of_object(pod).unwrap_or_default();
         let cells = [(&requests, "cpu"), (&limits, "cpu"), (&requests, "memory"), (&limits, "memory")]
-            .map(|(amounts, resource)| share(amount(amounts, resource), &room[resource]));
+            .map(|(amounts, resource)| share(amount(amounts, resource), &allocatable[resource]));
         let meta = &pod["metadata"];
-        let (namespace, name, age) = (word(&meta["namespace"]), word(&meta["name"]), since(&meta["creationTimestamp"]));
+        let (namespace, name, age) =
+            (str_or_empty(&meta["namespace"]), str_or_empty(&meta["name"]), since(&meta["creationTimestamp"]));
         text.push_str(&format!("  {namespace}\t{name}\t\t{}\t{age}\n", cells.join("\t")));
         resources::add(&mut all_requests, &requests);
         resources::add(&mut all_limits, &limits);
     }
     text.push_str("Allocated resources:\n  (Total limits may be over 100 percent, i.e., overcommitted.)\n");
     text.push_str("  Resource\tRequests\tLimits\n  --------\t--------\t------\n");
-    let others = || room.as_object().into_iter().flatten().map(|(name, _)| name.as_str());
+    let others = || allocatable.as_object().into_iter().flatten().map(|(name, _)| name.as_str());
     let huge = others().filter(|name| name.starts_with("hugepages-"));
     for resource in STANDARD.into_iter().chain(huge) {
         let [requests, limits] =
-            [&all_requests, &all_limits].map(|amounts| share(amount(amounts, resource), &room[resource]));
+            [&all_requests, &all_limits].map(|amounts| share(amount(amounts, resource), &allocatable[resource]));
         text.push_str(&format!("  {resource}\t{requests}\t{limits}\n"));
     }
     let is_extended = |name: &&str| !STANDARD.contains(name) && !name.starts_with("hugepages-") && *name != "pods";
@@ -153,11 +154,12 @@ fn usage(pods: &[Value], status: &Value) -> String {
     text
 }
 
-/// Devices that drivers offer on this node alone, by pool.
+/// Summarizes the node-local ResourceSlices by pool.
 fn devices(slices: &[Value]) -> String {
     let mut pools: BTreeMap<[&str; 2], (usize, usize)> = BTreeMap::new();
     for spec in slices.iter().map(|slice| &slice["spec"]) {
-        let (slices, devices) = pools.entry([word(&spec["driver"]), word(&spec["pool"]["name"])]).or_default();
+        let (slices, devices) =
+            pools.entry([str_or_empty(&spec["driver"]), str_or_empty(&spec["pool"]["name"])]).or_default();
         *slices += 1;
         *devices += items(&spec["devices"]).count();
     }
@@ -166,27 +168,32 @@ fn devices(slices: &[Value]) -> String {
     }
     let mut text =
         "Node-Local ResourceSlices:\n  Driver\tPool\tSlices\tDevices\n  ------\t----\t------\t-------\n".to_owned();
-    for ([driver, pool], (slices, devices)) in pools.iter().take(MOST_POOLS) {
+    for ([driver, pool], (slices, devices)) in pools.iter().take(MAX_POOLS) {
         text.push_str(&format!("  {driver}\t{pool}\t{slices}\t{devices}\n"));
     }
-    if pools.len() > MOST_POOLS {
-        text.push_str(&format!("  ...and {} more pools\n", pools.len() - MOST_POOLS));
+    if pools.len() > MAX_POOLS {
+        text.push_str(&format!("  ...and {} more pools\n", pools.len() - MAX_POOLS));
     }
     text
 }
 
 pub(super) async fn namespace(session: &Session, object: &Value) -> Result<String> {
     let name = object["metadata"]["name"].as_str();
-    let mut text = format!("{}{}Status:\t{}\n", head(object), marks(object), word(&object["status"]["phase"]));
+    let mut text = format!(
+        "{}{}Status:\t{}\n",
+        head(object),
+        labels_and_annotations(object),
+        str_or_empty(&object["status"]["phase"])
+    );
     text.push_str(&conditions(&object["status"], &["type", "status", "lastTransitionTime", "reason", "message"]));
-    let quotas = session.list(&session.known("resourcequotas")?.path(name), JSON).await?;
+    let quotas = session.list(&session.built_in_resource("resourcequotas")?.path(name), JSON).await?;
     text.push_str(if quotas.is_empty() { "\nNo resource quota.\n" } else { "\nResource Quotas\n" });
     for quota in &quotas {
-        let (name, scopes) = (word(&quota["metadata"]["name"]), limits::scopes(quota, "  ", "  "));
+        let (name, scopes) = (str_or_empty(&quota["metadata"]["name"]), limits::scopes(quota, "  ", "  "));
         text.push_str(&format!("  Name:\t{name}\n{scopes}  Resource\tUsed\tHard\n  --------\t---\t---\n"));
         text.push_str(&limits::used(quota, "  "));
     }
-    let ranges = session.list(&session.known("limitranges")?.path(name), JSON).await?;
+    let ranges = session.list(&session.built_in_resource("limitranges")?.path(name), JSON).await?;
     if ranges.is_empty() {
         return Ok(text + "\nNo LimitRange resource.\n");
     }
@@ -207,8 +214,9 @@ mod tests {
         let containers = json!([container("a", "250m", "16Mi"), container("b", "250m", "16Mi")]);
         let spec = json!({"containers": containers, "initContainers": [container("i", "1", "8Mi")], "overhead": {"memory": "32Mi"}});
         let pod = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": spec});
-        let room = json!({"cpu": "4", "memory": "128Mi", "pods": "110", "example.com/toy": "4", "hugepages-2Mi": "0"});
-        let text = usage(&[pod.clone(), pod], &json!({"allocatable": room}));
+        let allocatable =
+            json!({"cpu": "4", "memory": "128Mi", "pods": "110", "example.com/toy": "4", "hugepages-2Mi": "0"});
+        let text = usage(&[pod.clone(), pod], &json!({"allocatable": allocatable}));
         for line in [
             "  n\tp\t\t1 (25%)\t0 (0%)\t64Mi (50%)\t0 (0%)\t<unknown>",
             "  cpu\t2 (50%)\t0 (0%)",

@@ -1,19 +1,19 @@
-//! Containers, as pods and templates of pods show them. Pure.
+//! Describes the containers of pods and pod templates.
 
 use objects::quantity::Quantity;
 use serde_json::Value;
 
-use super::{items, plain_text, time, word};
+use super::{items, plain_text, str_or_empty, time};
 
-/// `status` is the pod's; templates have none. `pod` resolves what a variable takes from it.
+/// `status` is `None` for templates. `pod` resolves downward API variables.
 pub(super) fn describe(container: &Value, status: Option<&Value>, pod: Option<&Value>) -> String {
     let mut text = String::new();
     if let Some(status) = status {
-        text.push_str(&format!("    Container ID:\t{}\n", word(&status["containerID"])));
+        text.push_str(&format!("    Container ID:\t{}\n", str_or_empty(&status["containerID"])));
     }
-    text.push_str(&format!("    Image:\t{}\n", word(&container["image"])));
+    text.push_str(&format!("    Image:\t{}\n", str_or_empty(&container["image"])));
     if let Some(status) = status {
-        text.push_str(&format!("    Image ID:\t{}\n", word(&status["imageID"])));
+        text.push_str(&format!("    Image ID:\t{}\n", str_or_empty(&status["imageID"])));
     }
     text.push_str(&ports(container));
     let profile = &container["securityContext"]["seccompProfile"];
@@ -22,7 +22,8 @@ pub(super) fn describe(container: &Value, status: Option<&Value>, pod: Option<&V
     for (title, list) in [("Command", &container["command"]), ("Args", &container["args"])] {
         if items(list).next().is_some() {
             text.push_str(&format!("    {title}:\n"));
-            items(list).for_each(|part| text.push_str(&format!("      {}\n", word(part).replace('\n', "\n      "))));
+            items(list)
+                .for_each(|part| text.push_str(&format!("      {}\n", str_or_empty(part).replace('\n', "\n      "))));
         }
     }
     if let Some(status) = status {
@@ -46,13 +47,13 @@ pub(super) fn describe(container: &Value, status: Option<&Value>, pod: Option<&V
     text + &mounts(container) + &devices(container)
 }
 
-/// What a container or a whole pod asks for.
-pub(super) fn resources(resources: &Value, blanks: &str) -> String {
+/// Formats the limits and requests of a container or pod.
+pub(super) fn resources(resources: &Value, indent: &str) -> String {
     let mut text = String::new();
     for (title, list) in [("Limits", &resources["limits"]), ("Requests", &resources["requests"])] {
         if let Some(list) = list.as_object().filter(|list| !list.is_empty()) {
-            text.push_str(&format!("{blanks}{title}:\n"));
-            let line = |(name, amount): (&String, &Value)| format!("{blanks}  {name}:\t{}\n", plain_text(amount));
+            text.push_str(&format!("{indent}{title}:\n"));
+            let line = |(name, amount): (&String, &Value)| format!("{indent}  {name}:\t{}\n", plain_text(amount));
             text.extend(list.iter().map(line));
         }
     }
@@ -76,7 +77,7 @@ fn ports(container: &Value) -> String {
 }
 
 fn state(title: &str, state: &Value) -> String {
-    let optional = |name: &str, value: &Value| match word(value) {
+    let optional = |name: &str, value: &Value| match str_or_empty(value) {
         "" => String::new(),
         value => format!("      {name}:\t{value}\n"),
     };
@@ -105,12 +106,12 @@ fn probe(probe: &Value) -> String {
         let part = |name: &str| get.get(name).map(plain_text).unwrap_or_default();
         format!("http-get {}://{}:{}{}", part("scheme").to_lowercase(), part("host"), part("port"), part("path"))
     } else if probe["exec"].is_object() {
-        let command: Vec<_> = items(&probe["exec"]["command"]).map(word).collect();
+        let command: Vec<_> = items(&probe["exec"]["command"]).map(str_or_empty).collect();
         format!("exec [{}]", command.join(" "))
     } else if probe["tcpSocket"].is_object() {
-        format!("tcp-socket {}:{}", word(&probe["tcpSocket"]["host"]), plain_text(&probe["tcpSocket"]["port"]))
+        format!("tcp-socket {}:{}", str_or_empty(&probe["tcpSocket"]["host"]), plain_text(&probe["tcpSocket"]["port"]))
     } else {
-        format!("grpc <pod>:{} {}", plain_text(&probe["grpc"]["port"]), word(&probe["grpc"]["service"]))
+        format!("grpc <pod>:{} {}", plain_text(&probe["grpc"]["port"]), str_or_empty(&probe["grpc"]["service"]))
     };
     format!(
         "{what} delay={}s timeout={}s period={}s successThreshold={} failureThreshold={}",
@@ -134,14 +135,14 @@ fn environment(container: &Value, pod: Option<&Value>) -> String {
         let prefix = source["prefix"].as_str().filter(|prefix| !prefix.is_empty());
         let prefix = prefix.map(|prefix| format!(" with prefix '{prefix}'")).unwrap_or_default();
         let optional = about["optional"] == true;
-        text.push_str(&format!("      {}\t{kind}{prefix}\tOptional: {optional}\n", word(&about["name"])));
+        text.push_str(&format!("      {}\t{kind}{prefix}\tOptional: {optional}\n", str_or_empty(&about["name"])));
     }
     if items(&container["env"]).next().is_none() {
         return text + "    Environment:\t<none>\n";
     }
     text.push_str("    Environment:\n");
     for variable in items(&container["env"]) {
-        text.push_str(&format!("      {}:\t{}\n", word(&variable["name"]), value(variable, container, pod)));
+        text.push_str(&format!("      {}:\t{}\n", str_or_empty(&variable["name"]), value(variable, container, pod)));
     }
     text
 }
@@ -149,15 +150,19 @@ fn environment(container: &Value, pod: Option<&Value>) -> String {
 fn value(variable: &Value, container: &Value, pod: Option<&Value>) -> String {
     let from = &variable["valueFrom"];
     let key = |kind: &str| {
-        let (key, name) = (word(&from[kind]["key"]), word(&from[kind]["name"]));
+        let (key, name) = (str_or_empty(&from[kind]["key"]), str_or_empty(&from[kind]["name"]));
         (key, name, from[kind]["optional"] == true)
     };
     if from["fieldRef"].is_object() {
-        let path = word(&from["fieldRef"]["fieldPath"]);
+        let path = str_or_empty(&from["fieldRef"]["fieldPath"]);
         let known = pod.map(|pod| field(pod, path)).unwrap_or_default();
         format!("{known} ({}:{path})", from["fieldRef"]["apiVersion"].as_str().unwrap_or("v1"))
     } else if from["resourceFieldRef"].is_object() {
-        format!("{} ({})", amount(container, &from["resourceFieldRef"]), word(&from["resourceFieldRef"]["resource"]))
+        format!(
+            "{} ({})",
+            amount(container, &from["resourceFieldRef"]),
+            str_or_empty(&from["resourceFieldRef"]["resource"])
+        )
     } else if from["secretKeyRef"].is_object() {
         let (key, name, optional) = key("secretKeyRef");
         format!("<set to the key '{key}' in secret '{name}'>\tOptional: {optional}")
@@ -165,11 +170,11 @@ fn value(variable: &Value, container: &Value, pod: Option<&Value>) -> String {
         let (key, name, optional) = key("configMapKeyRef");
         format!("<set to the key '{key}' of config map '{name}'>\tOptional: {optional}")
     } else {
-        word(&variable["value"]).replace('\n', "\n      \t")
+        str_or_empty(&variable["value"]).replace('\n', "\n      \t")
     }
 }
 
-/// What a field of the pod's metadata says; of others kubectl tells the name alone.
+/// Resolves a metadata field of the pod. For other fields, kubectl prints only the path.
 fn field(pod: &Value, path: &str) -> String {
     let Some(name) = path.strip_prefix("metadata.") else { return String::new() };
     let key = name.strip_suffix("']").and_then(|name| name.split_once("['"));
@@ -184,9 +189,9 @@ fn field(pod: &Value, path: &str) -> String {
     }
 }
 
-/// A container's own amount in the units that a variable wants, rounded up.
+/// Resolves a `resourceFieldRef`: the container's quantity divided by the divisor, rounded up.
 fn amount(container: &Value, wanted: &Value) -> String {
-    let resource = word(&wanted["resource"]);
+    let resource = str_or_empty(&wanted["resource"]);
     let (kind, name) = resource.split_once('.').unwrap_or_default();
     let read = |value: &Value| plain_text(value).parse::<Quantity>().ok().filter(|amount| !amount.is_zero());
     let Some(amount) = read(&container["resources"][kind][name]) else {
@@ -198,7 +203,7 @@ fn amount(container: &Value, wanted: &Value) -> String {
 
 fn mounts(container: &Value) -> String {
     let mut mounts: Vec<_> = items(&container["volumeMounts"]).collect();
-    mounts.sort_by_key(|mount| word(&mount["mountPath"]));
+    mounts.sort_by_key(|mount| str_or_empty(&mount["mountPath"]));
     if mounts.is_empty() {
         return "    Mounts:\t<none>\n".to_owned();
     }
@@ -208,7 +213,11 @@ fn mounts(container: &Value) -> String {
         if let Some(path) = mount["subPath"].as_str().filter(|path| !path.is_empty()) {
             flags.push_str(&format!(",path=\"{path}\""));
         }
-        text.push_str(&format!("      {} from {} ({flags})\n", word(&mount["mountPath"]), word(&mount["name"])));
+        text.push_str(&format!(
+            "      {} from {} ({flags})\n",
+            str_or_empty(&mount["mountPath"]),
+            str_or_empty(&mount["name"])
+        ));
     }
     text
 }
@@ -216,7 +225,7 @@ fn mounts(container: &Value) -> String {
 /// Block devices.
 fn devices(container: &Value) -> String {
     let mut lines: Vec<String> = items(&container["volumeDevices"])
-        .map(|device| format!("      {} from {}\n", word(&device["devicePath"]), word(&device["name"])))
+        .map(|device| format!("      {} from {}\n", str_or_empty(&device["devicePath"]), str_or_empty(&device["name"])))
         .collect();
     lines.sort();
     if lines.is_empty() { String::new() } else { format!("    Devices:\n{}", lines.concat()) }
@@ -228,7 +237,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_container_that_was_killed_tells_the_signal_and_its_last_words() {
+    fn killed_container_shows_signal_and_message() {
         let end = json!({"exitCode": 137, "signal": 9, "reason": "Error", "message": "one\ntwo"});
         let text = state("Last State", &json!({"terminated": end}));
         let expected = "    Last State:\tTerminated\n      Reason:\tError\n      Message:\tone\ntwo\n      Exit Code:\t137\n      Signal:\t9\n";
@@ -237,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_say_what_they_hold() {
+    fn resolves_environment_variable_sources() {
         let limits = json!({"limits": {"cpu": "1500m", "memory": "1Gi"}});
         let container = json!({"resources": limits});
         let pod = json!({"metadata": {"name": "p", "labels": {"app.io/x": "y"}}, "status": {"podIP": "10.0.0.1"}});

@@ -1,29 +1,29 @@
-//! Ingresses, with the addresses to which each path leads.
+//! The describer for Ingresses, including the endpoints of each backend.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
 use super::network::endpoints;
-use super::{items, or, pairs, plain_text, word};
+use super::{items, pairs, plain_text, str_or_empty, text_or};
 use crate::error::Result;
 use crate::resource::session::{Session, Target};
-use crate::transport::api::{Call, JSON, with_query};
+use crate::transport::api::{ApiRequest, JSON, with_query};
 
 pub(super) async fn describe(session: &Session, ingress: &Value) -> Result<String> {
     let (meta, spec) = (&ingress["metadata"], &ingress["spec"]);
-    let namespace = word(&meta["namespace"]);
+    let namespace = str_or_empty(&meta["namespace"]);
     let addresses: BTreeSet<_> = items(&ingress["status"]["loadBalancer"]["ingress"])
-        .map(|it| it["ip"].as_str().unwrap_or_else(|| word(&it["hostname"])))
+        .map(|it| it["ip"].as_str().unwrap_or_else(|| str_or_empty(&it["hostname"])))
         .collect();
     let addresses: Vec<_> = addresses.into_iter().collect();
     let fallback = match &spec["defaultBackend"] {
         Value::Null => "<default>".to_owned(),
-        backend => led(session, namespace, backend).await,
+        backend => describe_backend(session, namespace, backend).await,
     };
     let mut text = format!(
         "Name:\t{}\n{}Namespace:\t{namespace}\nAddress:\t{}\nIngress Class:\t{}\nDefault backend:\t{fallback}\n{}",
-        word(&meta["name"]),
+        str_or_empty(&meta["name"]),
         pairs("Labels:", &meta["labels"], "="),
         addresses.join(","),
         spec["ingressClassName"].as_str().unwrap_or("<none>"),
@@ -33,8 +33,8 @@ pub(super) async fn describe(session: &Session, ingress: &Value) -> Result<Strin
     for rule in items(&spec["rules"]) {
         text.push_str(&format!("  {}\t\n", rule["host"].as_str().filter(|host| !host.is_empty()).unwrap_or("*")));
         for path in items(&rule["http"]["paths"]) {
-            let backend = led(session, namespace, &path["backend"]).await;
-            text.push_str(&format!("    \t{} \t{backend}\n", word(&path["path"])));
+            let backend = describe_backend(session, namespace, &path["backend"]).await;
+            text.push_str(&format!("    \t{} \t{backend}\n", str_or_empty(&path["path"])));
         }
     }
     if items(&spec["rules"]).next().is_none() {
@@ -47,8 +47,8 @@ fn certificates(spec: &Value) -> String {
     let mut text = String::new();
     for tls in items(&spec["tls"]) {
         text.push_str(if text.is_empty() { "TLS:\n" } else { "" });
-        let hosts = items(&tls["hosts"]).map(word).collect::<Vec<_>>().join(",");
-        match word(&tls["secretName"]) {
+        let hosts = items(&tls["hosts"]).map(str_or_empty).collect::<Vec<_>>().join(",");
+        match str_or_empty(&tls["secretName"]) {
             "" => text.push_str(&format!("  SNI routes {hosts}\n")),
             secret => text.push_str(&format!("  {secret} terminates {hosts}\n")),
         }
@@ -56,15 +56,15 @@ fn certificates(spec: &Value) -> String {
     text
 }
 
-/// A backend, and the addresses that are ready behind it, or why they are not known.
-async fn led(session: &Session, namespace: &str, backend: &Value) -> String {
+/// Formats a backend with its ready endpoints, or with the error from looking them up.
+async fn describe_backend(session: &Session, namespace: &str, backend: &Value) -> String {
     let service = &backend["service"];
     if service.is_null() {
         let resource = &backend["resource"];
-        let [kind, name] = ["kind", "name"].map(|field| word(&resource[field]));
-        return format!("APIGroup: {}, Kind: {kind}, Name: {name}", or(&resource["apiGroup"], "<none>"));
+        let [kind, name] = ["kind", "name"].map(|field| str_or_empty(&resource[field]));
+        return format!("APIGroup: {}, Kind: {kind}, Name: {name}", text_or(&resource["apiGroup"], "<none>"));
     }
-    let name = word(&service["name"]);
+    let name = str_or_empty(&service["name"]);
     let port = if service["port"]["number"].is_null() { &service["port"]["name"] } else { &service["port"]["number"] };
     let behind = match addresses(session, namespace, name, port).await {
         Ok(addresses) => addresses,
@@ -74,16 +74,19 @@ async fn led(session: &Session, namespace: &str, backend: &Value) -> String {
 }
 
 async fn addresses(session: &Session, namespace: &str, name: &str, port: &Value) -> Result<String> {
-    let target =
-        Target { resource: session.known("services")?, namespace: namespace.to_owned(), name: name.to_owned() };
-    let found = session.api.json(Call::get(target.path())).await?;
-    let path = session.known("endpointslices")?.path(Some(namespace));
+    let target = Target {
+        resource: session.built_in_resource("services")?,
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+    };
+    let found = session.api.json(ApiRequest::get(target.path())).await?;
+    let path = session.built_in_resource("endpointslices")?.path(Some(namespace));
     let label = format!("kubernetes.io/service-name={name}");
     let slices = session.list(&with_query(&path, &[("labelSelector", &label)]), JSON).await?;
     Ok(endpoints(&slices, port_name(&found, port)))
 }
 
-/// The name under which endpoints have a port of a service, which is meant by number or by name.
+/// The name of the Service port that a backend selects by number or name. EndpointSlices use this name.
 fn port_name<'s>(service: &'s Value, port: &Value) -> &'s Value {
     let is_meant = |one: &&Value| one["port"] == *port || one["name"] == *port;
     items(&service["spec"]["ports"]).find(is_meant).map_or(&Value::Null, |one| &one["name"])
@@ -95,7 +98,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn ports_are_meant_by_number_or_by_name() {
+    fn resolves_ports_by_number_or_name() {
         let service = json!({"spec": {"ports": [{"port": 80, "name": "http"}, {"port": 443, "name": "https"}]}});
         assert_eq!(port_name(&service, &json!(443)), "https");
         assert_eq!(port_name(&service, &json!("http")), "http");
@@ -103,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_say_whose_they_are() {
+    fn tls_entries_list_their_hosts() {
         let spec = json!({"tls": [{"hosts": ["a", "b"], "secretName": "s"}, {"hosts": ["c"]}]});
         assert_eq!(certificates(&spec), "TLS:\n  s terminates a,b\n  SNI routes c\n");
     }

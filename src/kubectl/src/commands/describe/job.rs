@@ -1,14 +1,14 @@
-//! Jobs, and what makes them by the clock. Pure.
+//! Describers for Jobs and CronJobs.
 
 use jiff::Timestamp;
 use serde_json::Value;
 
 use super::workload::selected;
-use super::{controller, head, items, marks, or, template, time, word};
+use super::{controller, head, items, labels_and_annotations, str_or_empty, template, text_or, time};
 
 pub(super) fn job(object: &Value) -> String {
     let (spec, status) = (&object["spec"], &object["status"]);
-    let mut text = format!("{}Selector:\t{}\n{}", head(object), selected(object), marks(object));
+    let mut text = format!("{}Selector:\t{}\n{}", head(object), selected(object), labels_and_annotations(object));
     text.push_str(&controller(object));
     text.push_str(&format!(
         "Parallelism:\t{}\nCompletions:\t{}\n",
@@ -42,17 +42,17 @@ pub(super) fn job(object: &Value) -> String {
         count("failed"),
     ));
     if spec["completionMode"] == "Indexed" {
-        text.push_str(&format!("Completed Indexes:\t{}\n", indexes(word(&status["completedIndexes"]))));
+        text.push_str(&format!("Completed Indexes:\t{}\n", indexes(str_or_empty(&status["completedIndexes"]))));
     }
     text + &template(&spec["template"])
 }
 
-/// The first of them, where there are many.
+/// Truncates a long list of indexes.
 fn indexes(all: &str) -> String {
-    const LONG: usize = 50;
-    match all.get(LONG..).and_then(|rest| rest.find(',')) {
+    const MAX_WIDTH: usize = 50;
+    match all.get(MAX_WIDTH..).and_then(|rest| rest.find(',')) {
         _ if all.is_empty() => "<none>".to_owned(),
-        Some(end) => format!("{}...", &all[..=LONG + end]),
+        Some(end) => format!("{}...", &all[..=MAX_WIDTH + end]),
         None => all.to_owned(),
     }
 }
@@ -65,12 +65,12 @@ pub(super) fn cron_job(object: &Value) -> String {
         None => "<unset>".to_owned(),
     };
     let suspended = if spec["suspend"] == true { "True" } else { "False" };
-    let active: Vec<_> = items(&object["status"]["active"]).map(|job| word(&job["name"])).collect();
+    let active: Vec<_> = items(&object["status"]["active"]).map(|job| str_or_empty(&job["name"])).collect();
     let rows = [
-        ("Schedule", word(&spec["schedule"]).to_owned()),
-        ("Concurrency Policy", word(&spec["concurrencyPolicy"]).to_owned()),
+        ("Schedule", str_or_empty(&spec["schedule"]).to_owned()),
+        ("Concurrency Policy", str_or_empty(&spec["concurrencyPolicy"]).to_owned()),
         ("Suspend", suspended.to_owned()),
-        ("Time Zone", or(&spec["timeZone"], "<unset>")),
+        ("Time Zone", text_or(&spec["timeZone"], "<unset>")),
         ("Successful Job History Limit", number(&spec["successfulJobsHistoryLimit"])),
         ("Failed Job History Limit", number(&spec["failedJobsHistoryLimit"])),
         ("Starting Deadline Seconds", deadline),
@@ -85,7 +85,7 @@ pub(super) fn cron_job(object: &Value) -> String {
     format!(
         "{}{}{rows}{}Last Schedule Time:\t{}\nActive Jobs:\t{}\n",
         head(object),
-        marks(object),
+        labels_and_annotations(object),
         template(&job["template"]),
         time(&object["status"]["lastScheduleTime"]),
         if active.is_empty() { "<none>".to_owned() } else { active.join(", ") },
@@ -96,7 +96,7 @@ fn number(value: &Value) -> String {
     value.as_i64().map_or_else(|| "<unset>".to_owned(), |number| number.to_string())
 }
 
-/// When a job was done, and how long it took.
+/// The completion time and duration of a Job.
 fn end(status: &Value) -> String {
     let at = |field: &str| status[field].as_str().and_then(|time| time.parse::<Timestamp>().ok());
     let Some(end) = at("completionTime") else { return String::new() };
@@ -113,7 +113,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_job_that_is_done_says_how_long_it_took() {
+    fn completed_job_shows_duration() {
         let status = json!({"startTime": "2026-01-01T00:00:00Z", "completionTime": "2026-01-01T00:00:07Z"});
         assert!(end(&status).ends_with("Duration:\t7s\n"));
         assert_eq!(end(&json!({"startTime": "2026-01-01T00:00:00Z"})), "");
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cron_job_tells_its_schedule_and_what_runs() {
+    fn cron_job_shows_schedule_and_active_jobs() {
         let spec = json!({"schedule": "* * * * *", "concurrencyPolicy": "Allow", "failedJobsHistoryLimit": 1, "jobTemplate": {"spec": {"template": {}}}});
         let text = cron_job(&json!({"metadata": {"name": "a"}, "spec": spec, "status": {"active": [{"name": "a-1"}]}}));
         for line in ["Schedule:\t* * * * *", "Suspend:\tFalse", "Failed Job History Limit:\t1", "Active Jobs:\ta-1"] {

@@ -1,26 +1,26 @@
-//! What namespaces may take and keep: limit ranges, quotas, disruption budgets; and priorities. Pure.
+//! Describers for LimitRanges, ResourceQuotas, PodDisruptionBudgets and PriorityClasses.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{chosen, head, items, or, plain_text, word};
+use super::{format_selector, head, items, plain_text, str_or_empty, text_or};
 use crate::printers::table::labels;
 
 const COLUMNS: [&str; 7] =
     ["Type", "Resource", "Min", "Max", "Default Request", "Default Limit", "Max Limit/Request Ratio"];
 
-/// Titles with lines below them, and a row for each resource. `blanks` stand before all of them.
-pub(super) fn table<'v>(ranges: impl Iterator<Item = &'v Value>, blanks: &str) -> String {
+/// A table with one row per resource. Every line starts with `indent`.
+pub(super) fn table<'v>(ranges: impl Iterator<Item = &'v Value>, indent: &str) -> String {
     let lines = COLUMNS.map(|title| "-".repeat(title.len()));
-    let mut text = format!("{blanks}{}\n{blanks}{}\n", COLUMNS.join("\t"), lines.join("\t"));
+    let mut text = format!("{indent}{}\n{indent}{}\n", COLUMNS.join("\t"), lines.join("\t"));
     for limit in ranges.flat_map(|range| items(&range["spec"]["limits"])) {
         let parts = ["min", "max", "defaultRequest", "default", "maxLimitRequestRatio"].map(|field| &limit[field]);
         let names: BTreeSet<&String> =
             parts.iter().flat_map(|part| part.as_object()).flat_map(|part| part.keys()).collect();
         for name in names {
-            let amounts = parts.map(|part| or(&part[name.as_str()], "-")).join("\t");
-            text.push_str(&format!("{blanks}{}\t{name}\t{amounts}\n", word(&limit["type"])));
+            let amounts = parts.map(|part| text_or(&part[name.as_str()], "-")).join("\t");
+            text.push_str(&format!("{indent}{}\t{name}\t{amounts}\n", str_or_empty(&limit["type"])));
         }
     }
     text
@@ -30,9 +30,9 @@ pub(super) fn range(object: &Value) -> String {
     head(object) + &table(std::iter::once(object), "")
 }
 
-/// Which pods a quota counts, with an explanation for each kind. `mark` stands before those.
-pub(super) fn scopes(quota: &Value, blanks: &str, mark: &str) -> String {
-    let mut scopes: Vec<&str> = items(&quota["spec"]["scopes"]).map(word).collect();
+/// Formats a quota's scopes, with an explanation of each. `mark` precedes each explanation.
+pub(super) fn scopes(quota: &Value, indent: &str, mark: &str) -> String {
+    let mut scopes: Vec<&str> = items(&quota["spec"]["scopes"]).map(str_or_empty).collect();
     if scopes.is_empty() {
         return String::new();
     }
@@ -56,14 +56,14 @@ pub(super) fn scopes(quota: &Value, blanks: &str, mark: &str) -> String {
         _ => None,
     });
     let about: String = about.map(|about| format!("{mark}* {about}\n")).collect();
-    format!("{blanks}Scopes:\t{}\n{about}", scopes.join(", "))
+    format!("{indent}Scopes:\t{}\n{about}", scopes.join(", "))
 }
 
-/// What is used of each resource, and what may be.
-pub(super) fn used(quota: &Value, blanks: &str) -> String {
+/// The used and hard quantity of each resource.
+pub(super) fn used(quota: &Value, indent: &str) -> String {
     let (hard, used) = (&quota["status"]["hard"], &quota["status"]["used"]);
     let row = |(name, hard): (&String, &Value)| {
-        format!("{blanks}{name}\t{}\t{}\n", or(&used[name.as_str()], "0"), plain_text(hard))
+        format!("{indent}{name}\t{}\t{}\n", text_or(&used[name.as_str()], "0"), plain_text(hard))
     };
     hard.as_object().into_iter().flatten().map(row).collect()
 }
@@ -81,7 +81,7 @@ pub(super) fn budget(object: &Value) -> String {
         (Value::Null, most) => format!("Max unavailable:\t{}\n", plain_text(most)),
         (least, _) => format!("Min available:\t{}\n", plain_text(least)),
     };
-    let selector = if spec["selector"].is_null() { "<unset>".to_owned() } else { chosen(&spec["selector"]) };
+    let selector = if spec["selector"].is_null() { "<unset>".to_owned() } else { format_selector(&spec["selector"]) };
     format!(
         "{}{kept}Selector:\t{selector}\nStatus:\n    Allowed disruptions:\t{}\n    Current:\t{}\n    Desired:\t{}\n    Total:\t{}\n",
         head(object),
@@ -96,10 +96,10 @@ pub(super) fn priority(class: &Value) -> String {
     format!(
         "{}Value:\t{}\nGlobalDefault:\t{}\nPreemptionPolicy:\t{}\nDescription:\t{}\nAnnotations:\t{}\n",
         head(class),
-        or(&class["value"], "0"),
+        text_or(&class["value"], "0"),
         class["globalDefault"] == true,
-        word(&class["preemptionPolicy"]),
-        word(&class["description"]),
+        str_or_empty(&class["preemptionPolicy"]),
+        str_or_empty(&class["description"]),
         labels(&class["metadata"]["annotations"]),
     )
 }
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_says_what_is_used_and_by_whom() {
+    fn quota_shows_usage_and_scopes() {
         let status = json!({"hard": {"pods": "4"}, "used": {"pods": "1"}});
         let object = json!({"metadata": {"name": "q"}, "spec": {"scopes": ["NotBestEffort"]}, "status": status});
         let text = quota(&object);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_budget_says_how_many_pods_may_go_now() {
+    fn disruption_budget_shows_allowed_disruptions() {
         let spec = json!({"maxUnavailable": 1, "selector": {"matchLabels": {"app": "web"}}});
         let text = budget(&json!({"metadata": {"name": "b"}, "spec": spec, "status": {"disruptionsAllowed": 1}}));
         assert!(

@@ -1,38 +1,38 @@
-//! Services, with the addresses behind them.
+//! The describer for Services, including their endpoints.
 
 use serde_json::Value;
 
-use super::{head, items, marks, plain_text, word};
+use super::{head, items, labels_and_annotations, plain_text, str_or_empty};
 use crate::error::Result;
 use crate::resource::pods::selector;
 use crate::resource::session::Session;
 use crate::transport::api::{JSON, with_query};
 
 pub(super) async fn service(session: &Session, service: &Value) -> Result<String> {
-    let name = word(&service["metadata"]["name"]);
-    let path = session.known("endpointslices")?.path(service["metadata"]["namespace"].as_str());
+    let name = str_or_empty(&service["metadata"]["name"]);
+    let path = session.built_in_resource("endpointslices")?.path(service["metadata"]["namespace"].as_str());
     let label = format!("kubernetes.io/service-name={name}");
     let slices = match session.list(&with_query(&path, &[("labelSelector", &label)]), JSON).await {
-        // Who may not see them sees the rest all the same.
-        Err(error) if error.is(403) => Vec::new(),
+        // Describe the Service even if the user may not list EndpointSlices.
+        Err(error) if error.has_code(403) => Vec::new(),
         slices => slices?,
     };
-    Ok(told(service, &slices))
+    Ok(format_service(service, &slices))
 }
 
-fn told(service: &Value, slices: &[Value]) -> String {
+fn format_service(service: &Value, slices: &[Value]) -> String {
     let spec = &service["spec"];
-    let mut text = format!("{}{}", head(service), marks(service));
+    let mut text = format!("{}{}", head(service), labels_and_annotations(service));
     let mut add = |title: &str, value: &str| text.push_str(&format!("{title}:\t{value}\n"));
-    let list = |value: &Value| match items(value).map(word).collect::<Vec<_>>().join(",") {
+    let list = |value: &Value| match items(value).map(str_or_empty).collect::<Vec<_>>().join(",") {
         none if none.is_empty() => "<none>".to_owned(),
         list => list,
     };
     add("Selector", &selector(service).unwrap_or_else(|| "<none>".to_owned()));
-    add("Type", word(&spec["type"]));
+    add("Type", str_or_empty(&spec["type"]));
     spec["ipFamilyPolicy"].as_str().into_iter().for_each(|policy| add("IP Family Policy", policy));
     add("IP Families", &list(&spec["ipFamilies"]));
-    add("IP", word(&spec["clusterIP"]));
+    add("IP", str_or_empty(&spec["clusterIP"]));
     add("IPs", &list(&spec["clusterIPs"]));
     if items(&spec["externalIPs"]).next().is_some() {
         add("External IPs", &list(&spec["externalIPs"]));
@@ -42,7 +42,9 @@ fn told(service: &Value, slices: &[Value]) -> String {
     }
     let mode = |it: &Value| it["ipMode"].as_str().map(|mode| format!(" ({mode})")).unwrap_or_default();
     let ingress: Vec<String> = items(&service["status"]["loadBalancer"]["ingress"])
-        .map(|it| it["ip"].as_str().map_or_else(|| word(&it["hostname"]).to_owned(), |ip| ip.to_owned() + &mode(it)))
+        .map(|it| {
+            it["ip"].as_str().map_or_else(|| str_or_empty(&it["hostname"]).to_owned(), |ip| ip.to_owned() + &mode(it))
+        })
         .collect();
     if !ingress.is_empty() {
         add("LoadBalancer Ingress", &ingress.join(", "));
@@ -57,7 +59,7 @@ fn told(service: &Value, slices: &[Value]) -> String {
         }
         add("Endpoints", &endpoints(slices, &port["name"]));
     }
-    add("Session Affinity", word(&spec["sessionAffinity"]));
+    add("Session Affinity", str_or_empty(&spec["sessionAffinity"]));
     for (title, field) in
         [("External Traffic Policy", "externalTrafficPolicy"), ("Internal Traffic Policy", "internalTrafficPolicy")]
     {
@@ -73,19 +75,21 @@ fn told(service: &Value, slices: &[Value]) -> String {
     text
 }
 
-/// Addresses that are ready, for the port of this name; the first three and how many more.
+/// The first three ready endpoints of the named port, and a count of the rest.
 pub(super) fn endpoints(slices: &[Value], name: &Value) -> String {
     if slices.is_empty() {
         return "<none>".to_owned();
     }
     let mut found = Vec::new();
     for slice in slices {
-        let port = items(&slice["ports"]).find(|port| word(&port["name"]) == word(name));
+        let port = items(&slice["ports"]).find(|port| str_or_empty(&port["name"]) == str_or_empty(name));
         let Some(port) = port.and_then(|port| port["port"].as_u64()) else { continue };
         let ready = items(&slice["endpoints"]).filter(|endpoint| endpoint["conditions"]["ready"] != false);
-        found.extend(ready.flat_map(|endpoint| items(&endpoint["addresses"])).map(|address| match word(address) {
-            v6 if v6.contains(':') => format!("[{v6}]:{port}"),
-            v4 => format!("{v4}:{port}"),
+        found.extend(ready.flat_map(|endpoint| items(&endpoint["addresses"])).map(|address| {
+            match str_or_empty(address) {
+                v6 if v6.contains(':') => format!("[{v6}]:{port}"),
+                v4 => format!("{v4}:{port}"),
+            }
         }));
     }
     match found.len() {
@@ -101,9 +105,9 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_service_that_is_a_name_has_no_addresses() {
+    fn external_name_service_has_no_addresses() {
         let spec = json!({"type": "ExternalName", "externalName": "example.com", "sessionAffinity": "None"});
-        let text = told(&json!({"metadata": {"name": "s", "namespace": "n"}, "spec": spec}), &[]);
+        let text = format_service(&json!({"metadata": {"name": "s", "namespace": "n"}, "spec": spec}), &[]);
         let expected = "Selector:\t<none>\nType:\tExternalName\nIP Families:\t<none>\nIP:\t\nIPs:\t<none>\n\
                         External Name:\texample.com\nSession Affinity:\tNone\n";
         assert!(text.ends_with(expected), "{text}");

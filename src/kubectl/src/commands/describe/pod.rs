@@ -1,9 +1,11 @@
-//! Pods and their templates. Pure.
+//! Describers for pods and pod templates.
 
 use serde_json::Value;
 
-use super::{chosen, controller, head, items, marks, pairs, phase, plain_text, time, word};
 use super::{container, volumes};
+use super::{
+    controller, format_selector, head, items, labels_and_annotations, pairs, phase, plain_text, str_or_empty, time,
+};
 
 pub(super) fn describe(pod: &Value) -> String {
     let (meta, spec, status) = (&pod["metadata"], &pod["spec"], &pod["status"]);
@@ -19,15 +21,15 @@ pub(super) fn describe(pod: &Value) -> String {
     }
     spec["serviceAccountName"].as_str().into_iter().for_each(|account| add("Service Account", account));
     match spec["nodeName"].as_str() {
-        Some(node) => add("Node", &format!("{node}/{}", word(&status["hostIP"]))),
+        Some(node) => add("Node", &format!("{node}/{}", str_or_empty(&status["hostIP"]))),
         None => add("Node", "<none>"),
     }
     if !status["startTime"].is_null() {
         add("Start Time", &time(&status["startTime"]));
     }
-    text.push_str(&marks(pod));
-    if meta["deletionTimestamp"].is_null() || matches!(word(&status["phase"]), "Failed" | "Succeeded") {
-        text.push_str(&format!("Status:\t{}\n", word(&status["phase"])));
+    text.push_str(&labels_and_annotations(pod));
+    if meta["deletionTimestamp"].is_null() || matches!(str_or_empty(&status["phase"]), "Failed" | "Succeeded") {
+        text.push_str(&format!("Status:\t{}\n", str_or_empty(&status["phase"])));
     } else {
         let grace = meta["deletionGracePeriodSeconds"].as_i64().unwrap_or(0);
         text.push_str(&format!("Status:\t{}\nTermination Grace Period:\t{grace}s\n", phase(pod)));
@@ -39,9 +41,9 @@ pub(super) fn describe(pod: &Value) -> String {
     for (title, value) in [("SeccompProfile", &profile["type"]), ("LocalhostProfile", &profile["localhostProfile"])] {
         text.extend(value.as_str().map(|value| format!("{title}:\t{value}\n")));
     }
-    text.push_str(&format!("IP:\t{}\n", word(&status["podIP"])));
+    text.push_str(&format!("IP:\t{}\n", str_or_empty(&status["podIP"])));
     text.push_str(if items(&status["podIPs"]).next().is_some() { "IPs:\n" } else { "IPs:\t<none>\n" });
-    items(&status["podIPs"]).for_each(|ip| text.push_str(&format!("  IP:\t{}\n", word(&ip["ip"]))));
+    items(&status["podIPs"]).for_each(|ip| text.push_str(&format!("  IP:\t{}\n", str_or_empty(&ip["ip"]))));
     text.push_str(&controller(pod));
     text.extend(status["nominatedNodeName"].as_str().map(|node| format!("NominatedNodeName:\t{node}\n")));
     if spec["resources"].is_object() {
@@ -50,8 +52,13 @@ pub(super) fn describe(pod: &Value) -> String {
     text.push_str(&containers(pod));
     text.push_str(&gates(pod));
     text.push_str(&conditions(status));
-    text.push_str(&volumes::of_pod(spec, ""));
-    text.push_str(&format!("QoS Class:\t{}\n{}{}", word(&status["qosClass"]), placement(spec, ""), spread(spec, "")));
+    text.push_str(&volumes::pod_volumes(spec, ""));
+    text.push_str(&format!(
+        "QoS Class:\t{}\n{}{}",
+        str_or_empty(&status["qosClass"]),
+        placement(spec, ""),
+        spread(spec, "")
+    ));
     text + &group(spec, "")
 }
 
@@ -66,8 +73,8 @@ fn containers(pod: &Value) -> String {
             if at == 0 {
                 text.push_str(&format!("{title}\n"));
             }
-            let name = word(&container["name"]);
-            // Those of a pod that no node has yet are in no state.
+            let name = str_or_empty(&container["name"]);
+            // The containers of an unscheduled pod have no status.
             let status = items(&pod["status"][statuses]).find(|status| status["name"] == name);
             text.push_str(&format!("  {name}:\n{}", container::describe(container, status, Some(pod))));
         }
@@ -75,12 +82,12 @@ fn containers(pod: &Value) -> String {
     text
 }
 
-/// Conditions of others that the pod waits for.
+/// Formats the pod's readiness gates.
 fn gates(pod: &Value) -> String {
     let gate = |gate: &Value| {
         let kind = &gate["conditionType"];
         let state = items(&pod["status"]["conditions"]).find(|condition| condition["type"] == *kind);
-        format!("  {} \t{} \n", word(kind), state.map_or("<none>", |state| word(&state["status"])))
+        format!("  {} \t{} \n", str_or_empty(kind), state.map_or("<none>", |state| str_or_empty(&state["status"])))
     };
     let gates: String = items(&pod["spec"]["readinessGates"]).map(gate).collect();
     if gates.is_empty() { gates } else { format!("Readiness Gates:\n  Type\tStatus\n{gates}") }
@@ -90,12 +97,12 @@ fn conditions(status: &Value) -> String {
     let mut text = String::new();
     for condition in items(&status["conditions"]) {
         text.push_str(if text.is_empty() { "Conditions:\n  Type\tStatus\n" } else { "" });
-        text.push_str(&format!("  {} \t{} \n", word(&condition["type"]), word(&condition["status"])));
+        text.push_str(&format!("  {} \t{} \n", str_or_empty(&condition["type"]), str_or_empty(&condition["status"])));
     }
     text
 }
 
-/// `Pod Template:` of whatever makes pods.
+/// The `Pod Template:` section of a workload.
 pub(crate) fn template(template: &Value) -> String {
     let spec = &template["spec"];
     let mut text = format!("Pod Template:\n{}", pairs("  Labels:", &template["metadata"]["labels"], "="));
@@ -110,58 +117,63 @@ pub(crate) fn template(template: &Value) -> String {
             if at == 0 {
                 text.push_str(&format!("  {title}:\n"));
             }
-            text.push_str(&format!("   {}:\n{}", word(&container["name"]), container::describe(container, None, None)));
+            text.push_str(&format!(
+                "   {}:\n{}",
+                str_or_empty(&container["name"]),
+                container::describe(container, None, None)
+            ));
         }
     }
-    text.push_str(&volumes::of_pod(spec, "  "));
+    text.push_str(&volumes::pod_volumes(spec, "  "));
     text.push_str(&spread(spec, "  "));
     text.extend(spec["priorityClassName"].as_str().map(|class| format!("  Priority Class Name:\t{class}\n")));
     text + &placement(spec, "  ") + &group(spec, "  ")
 }
 
-/// The pods that start together with it.
-fn group(spec: &Value, blanks: &str) -> String {
+/// Formats the pod's scheduling group.
+fn group(spec: &Value, indent: &str) -> String {
     let name = spec["schedulingGroup"]["podGroupName"].as_str();
-    name.map(|name| format!("{blanks}SchedulingGroup:\n  PodGroupName:\t{name}\n")).unwrap_or_default()
+    name.map(|name| format!("{indent}SchedulingGroup:\n  PodGroupName:\t{name}\n")).unwrap_or_default()
 }
 
-fn placement(spec: &Value, blanks: &str) -> String {
-    let selectors = pairs(&format!("{blanks}Node-Selectors:"), &spec["nodeSelector"], "=");
+fn placement(spec: &Value, indent: &str) -> String {
+    let selectors = pairs(&format!("{indent}Node-Selectors:"), &spec["nodeSelector"], "=");
     let mut tolerations: Vec<&Value> = items(&spec["tolerations"]).collect();
-    tolerations.sort_by_key(|toleration| word(&toleration["key"]));
+    tolerations.sort_by_key(|toleration| str_or_empty(&toleration["key"]));
     let tolerations: Vec<String> = tolerations.into_iter().map(tolerated).collect();
     let tolerations = if tolerations.is_empty() { "<none>".to_owned() } else { tolerations.join("\n\t") };
-    format!("{selectors}{blanks}Tolerations:\t{tolerations}\n")
+    format!("{selectors}{indent}Tolerations:\t{tolerations}\n")
 }
 
-/// Over which parts of the cluster pods are to be spread.
-fn spread(spec: &Value, blanks: &str) -> String {
+/// Formats the topology spread constraints.
+fn spread(spec: &Value, indent: &str) -> String {
     let mut rules: Vec<&Value> = items(&spec["topologySpreadConstraints"]).collect();
-    rules.sort_by_key(|rule| word(&rule["topologyKey"]));
-    let told = |rule: &Value| {
+    rules.sort_by_key(|rule| str_or_empty(&rule["topologyKey"]));
+    let format_rule = |rule: &Value| {
         let selector = &rule["labelSelector"];
-        let selector = if selector.is_null() { String::new() } else { format!(" for selector {}", chosen(selector)) };
-        let [key, otherwise] = ["topologyKey", "whenUnsatisfiable"].map(|field| word(&rule[field]));
+        let selector =
+            if selector.is_null() { String::new() } else { format!(" for selector {}", format_selector(selector)) };
+        let [key, otherwise] = ["topologyKey", "whenUnsatisfiable"].map(|field| str_or_empty(&rule[field]));
         format!("{key}:{otherwise} when max skew {} is exceeded{selector}", plain_text(&rule["maxSkew"]))
     };
-    let rules: Vec<String> = rules.into_iter().map(told).collect();
+    let rules: Vec<String> = rules.into_iter().map(format_rule).collect();
     if rules.is_empty() {
         return String::new();
     }
-    format!("{blanks}Topology Spread Constraints:\t{}\n", rules.join("\n\t"))
+    format!("{indent}Topology Spread Constraints:\t{}\n", rules.join("\n\t"))
 }
 
 fn tolerated(toleration: &Value) -> String {
-    let part = |field: &str, before: &str| match word(&toleration[field]) {
+    let part = |field: &str, before: &str| match str_or_empty(&toleration[field]) {
         "" => String::new(),
         value => format!("{before}{value}"),
     };
-    let exists = toleration["operator"] == "Exists" && word(&toleration["value"]).is_empty();
+    let exists = toleration["operator"] == "Exists" && str_or_empty(&toleration["value"]).is_empty();
     let seconds =
         toleration["tolerationSeconds"].as_i64().map(|seconds| format!(" for {seconds}s")).unwrap_or_default();
     let text = format!("{}{}{}", part("key", ""), part("value", "="), part("effect", ":"));
     let operator = if exists { " op=Exists" } else { "" };
-    // One that takes everything has nothing else to say.
+    // A toleration that matches every taint has only the operator.
     format!("{text}{operator}{seconds}").trim_start().to_owned()
 }
 
@@ -171,7 +183,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_pod_is_told_as_by_kubectl() {
+    fn pod_output_matches_upstream() {
         let pod = json!({
             "metadata": {"name": "a", "namespace": "n", "labels": {"app": "a"}, "ownerReferences": [{"kind": "ReplicaSet", "name": "r", "controller": true}]},
             "spec": {"nodeName": "server", "serviceAccountName": "default", "priority": 0, "schedulingGroup": {"podGroupName": "g"},
@@ -202,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_without_a_node_tells_of_no_state() {
+    fn unscheduled_pod_shows_no_container_state() {
         let text = describe(&json!({"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]},
             "status": {"phase": "Pending", "conditions": [{"type": "PodScheduled", "status": "False"}]}}));
         assert!(text.contains("  c:\n    Image:\ti\n    Port:\t<none>\n"), "{text}");
@@ -211,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_tells_where_its_pods_go_after_their_volumes() {
+    fn template_shows_placement_after_volumes() {
         let constraint = json!({"topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule", "maxSkew": 1});
         let spec =
             json!({"priorityClassName": "high", "nodeSelector": {"a": "b"}, "topologySpreadConstraints": [constraint]});

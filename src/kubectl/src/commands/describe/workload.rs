@@ -1,16 +1,19 @@
-//! Deployments and whatever else makes pods.
+//! Describers for Deployments and other workloads.
 
 use serde_json::Value;
 
 use super::volumes::class;
-use super::{conditions, controller, head, items, list, marks, or, pairs, plain_text, template, time, word};
+use super::{
+    conditions, controller, head, items, labels_and_annotations, list, pairs, plain_text, str_or_empty, template,
+    text_or, time,
+};
 use crate::error::Result;
 use crate::printers::table::labels;
 use crate::resource::pods::selector;
 use crate::resource::session::Session;
 use crate::transport::api::{JSON, with_query};
 
-/// What is told of the conditions of workloads.
+/// The condition fields shown for workloads.
 const REASONS: [&str; 3] = ["type ", "status", "reason"];
 
 pub(super) fn selected(object: &Value) -> String {
@@ -25,7 +28,7 @@ pub(super) async fn deployment(session: &Session, object: &Value) -> Result<Stri
     text.push_str(&format!(
         "CreationTimestamp:\t{}\n{}",
         time(&object["metadata"]["creationTimestamp"]),
-        marks(object)
+        labels_and_annotations(object)
     ));
     text.push_str(&format!(
         "Selector:\t{}\nReplicas:\t{} desired | {} updated | {} total | {} available | {} unavailable\nStrategyType:\t{strategy}\n\
@@ -49,9 +52,9 @@ pub(super) async fn deployment(session: &Session, object: &Value) -> Result<Stri
     Ok(format!("{text}OldReplicaSets:\t{old}\nNewReplicaSet:\t{new}\n"))
 }
 
-/// The replica sets of former templates that still have pods, and that of the present one.
+/// Formats the old ReplicaSets that still have pods, and the new ReplicaSet.
 async fn sets(session: &Session, object: &Value) -> Result<(String, String)> {
-    let path = session.known("replicasets")?.path(object["metadata"]["namespace"].as_str());
+    let path = session.built_in_resource("replicasets")?.path(object["metadata"]["namespace"].as_str());
     let selector = selector(object).unwrap_or_default();
     let sets = session.list(&with_query(&path, &[("labelSelector", &selector)]), JSON).await?;
     let revision = |object: &Value| object["metadata"]["annotations"]["deployment.kubernetes.io/revision"].clone();
@@ -64,7 +67,7 @@ async fn sets(session: &Session, object: &Value) -> Result<(String, String)> {
         let one = |set: &Value| {
             let (made, wanted) =
                 (set["status"]["replicas"].as_i64().unwrap_or(0), set["spec"]["replicas"].as_i64().unwrap_or(0));
-            format!("{} ({made}/{wanted} replicas created)", word(&set["metadata"]["name"]))
+            format!("{} ({made}/{wanted} replicas created)", str_or_empty(&set["metadata"]["name"]))
         };
         let sets: Vec<_> = sets.into_iter().map(one).collect();
         if sets.is_empty() { "<none>".to_owned() } else { sets.join(", ") }
@@ -74,7 +77,7 @@ async fn sets(session: &Session, object: &Value) -> Result<(String, String)> {
 
 /// How many of an object's pods are in each phase.
 async fn states(session: &Session, object: &Value) -> Result<String> {
-    let path = session.known("pods")?.path(object["metadata"]["namespace"].as_str());
+    let path = session.built_in_resource("pods")?.path(object["metadata"]["namespace"].as_str());
     let selector = selector(object).unwrap_or_default();
     let pods = session.list(&with_query(&path, &[("labelSelector", &selector)]), JSON).await?;
     let is_own = |pod: &&Value| {
@@ -87,23 +90,23 @@ async fn states(session: &Session, object: &Value) -> Result<String> {
     Ok(format!("Pods Status:\t{running} Running / {waiting} Waiting / {succeeded} Succeeded / {failed} Failed\n"))
 }
 
-/// Replica, stateful and daemon sets, and replication controllers.
+/// Describes a ReplicaSet, StatefulSet, DaemonSet or ReplicationController.
 pub(super) async fn other(session: &Session, object: &Value) -> Result<String> {
-    Ok(told(object, &states(session, object).await?))
+    Ok(format_workload(object, &states(session, object).await?))
 }
 
-fn told(object: &Value, pods: &str) -> String {
+fn format_workload(object: &Value, pods: &str) -> String {
     let (spec, status) = (&object["spec"], &object["status"]);
     let count = |field: &str| status[field].as_i64().unwrap_or(0);
     let wanted = spec["replicas"].as_i64().unwrap_or(0);
     let (head, selector, template) = (head(object), selected(object), template(&spec["template"]));
-    match word(&object["kind"]) {
+    match str_or_empty(&object["kind"]) {
         "DaemonSet" => format!(
             "{head}Selector:\t{selector}\nNode-Selector:\t{}\n{}Desired Number of Nodes Scheduled: {}\n\
              Current Number of Nodes Scheduled: {}\nNumber of Nodes Scheduled with Up-to-date Pods: {}\n\
              Number of Nodes Scheduled with Available Pods: {}\nNumber of Nodes Misscheduled: {}\n{pods}{template}",
             labels(&spec["template"]["spec"]["nodeSelector"]),
-            marks(object),
+            labels_and_annotations(object),
             count("desiredNumberScheduled"),
             count("currentNumberScheduled"),
             count("updatedNumberScheduled"),
@@ -113,15 +116,15 @@ fn told(object: &Value, pods: &str) -> String {
         "StatefulSet" => format!(
             "{head}CreationTimestamp:\t{}\nSelector:\t{selector}\n{}{}Replicas:\t{wanted} desired | {} total\n{}{pods}{template}{}",
             time(&object["metadata"]["creationTimestamp"]),
-            marks(object),
-            facts(spec, "", &[("Service Name", "serviceName"), ("Pod Management Policy", "podManagementPolicy")]),
+            labels_and_annotations(object),
+            field_lines(spec, "", &[("Service Name", "serviceName"), ("Pod Management Policy", "podManagementPolicy")]),
             count("replicas"),
             strategy(spec),
             claims(spec),
         ),
         _ => format!(
             "{head}Selector:\t{selector}\n{}{}Replicas:\t{} current / {wanted} desired\n{pods}{template}{}",
-            marks(object),
+            labels_and_annotations(object),
             controller(object),
             count("replicas"),
             conditions(status, &REASONS),
@@ -129,21 +132,21 @@ fn told(object: &Value, pods: &str) -> String {
     }
 }
 
-/// A line for each of the fields that say something.
-fn facts(object: &Value, blanks: &str, fields: &[(&str, &str)]) -> String {
+/// One line for each non-empty field.
+fn field_lines(object: &Value, indent: &str, fields: &[(&str, &str)]) -> String {
     let said = fields.iter().map(|(title, field)| (title, plain_text(&object[*field])));
-    said.filter(|(_, value)| !value.is_empty()).map(|(title, value)| format!("{blanks}{title}:\t{value}\n")).collect()
+    said.filter(|(_, value)| !value.is_empty()).map(|(title, value)| format!("{indent}{title}:\t{value}\n")).collect()
 }
 
-/// How a stateful set is renewed, and what becomes of its claims.
+/// Formats a StatefulSet's update strategy and PVC retention policy.
 fn strategy(spec: &Value) -> String {
     let (update, kept) = (&spec["updateStrategy"], &spec["persistentVolumeClaimRetentionPolicy"]);
-    let mut text = format!("Update Strategy:\t{}\n", word(&update["type"]));
+    let mut text = format!("Update Strategy:\t{}\n", str_or_empty(&update["type"]));
     let fields = [("Partition", "partition"), ("MaxUnavailable", "maxUnavailable")];
-    text.push_str(&facts(&update["rollingUpdate"], "  ", &fields));
+    text.push_str(&field_lines(&update["rollingUpdate"], "  ", &fields));
     if kept.is_object() {
         text.push_str("Persistent Volume Claim Retention Policy:\n");
-        text.push_str(&facts(kept, "  ", &[("WhenDeleted", "whenDeleted"), ("WhenScaled", "whenScaled")]));
+        text.push_str(&field_lines(kept, "  ", &[("WhenDeleted", "whenDeleted"), ("WhenScaled", "whenScaled")]));
     }
     text
 }
@@ -153,11 +156,11 @@ fn claims(spec: &Value) -> String {
         let (meta, spec) = (&claim["metadata"], &claim["spec"]);
         format!(
             "  Name:\t{}\n  StorageClass:\t{}\n{}{}  Capacity:\t{}\n  Access Modes:\t{}\n",
-            word(&meta["name"]),
+            str_or_empty(&meta["name"]),
             class(claim),
             pairs("  Labels:", &meta["labels"], "="),
             pairs("  Annotations:", &meta["annotations"], "="),
-            or(&spec["resources"]["requests"]["storage"], "<default>"),
+            text_or(&spec["resources"]["requests"]["storage"], "<default>"),
             list(&spec["accessModes"]),
         )
     };
@@ -171,22 +174,22 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_set_tells_whose_it_is_and_how_far() {
+    fn replica_set_shows_owner_and_replicas() {
         let set = json!({"kind": "ReplicaSet", "metadata": {"name": "a", "ownerReferences": [{"kind": "Deployment", "name": "d", "controller": true}]},
             "spec": {"replicas": 3, "selector": {"matchLabels": {"x": "y"}}, "template": {}}, "status": {"replicas": 2}});
-        let text = told(&set, "Pods Status:\t1 Running\n");
+        let text = format_workload(&set, "Pods Status:\t1 Running\n");
         for line in ["Selector:\tx=y", "Controlled By:\tDeployment/d", "Replicas:\t2 current / 3 desired"] {
             assert!(text.lines().any(|it| it == line), "{line}\n{text}");
         }
     }
 
     #[test]
-    fn a_stateful_set_tells_of_its_claims() {
+    fn stateful_set_shows_volume_claims() {
         let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
         let update = json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}});
         let spec =
             json!({"replicas": 2, "serviceName": "db", "updateStrategy": update, "volumeClaimTemplates": [claim]});
-        let text = told(&json!({"kind": "StatefulSet", "metadata": {"name": "db"}, "spec": spec}), "");
+        let text = format_workload(&json!({"kind": "StatefulSet", "metadata": {"name": "db"}, "spec": spec}), "");
         for line in [
             "Service Name:\tdb",
             "Replicas:\t2 desired | 0 total",

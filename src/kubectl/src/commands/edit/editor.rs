@@ -1,4 +1,4 @@
-//! The user's editor, and the file that it is given.
+//! Runs the user's editor on a temporary file.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use serde_json::Value;
 use tempfile::NamedTempFile;
 
 use crate::cli::flags::Args;
-use crate::error::{Result, told};
+use crate::error::{Result, local_error};
 use crate::printers::output::json_text;
 use crate::printers::yaml;
 
@@ -16,26 +16,26 @@ const HEAD: &str = "# Please edit the object below. Lines beginning with a '#' w
     # and an empty file will abort the edit. If an error occurs while saving this file will be\n\
     # reopened with the relevant failures.\n#\n";
 
-/// A shell's answer when there is no such program.
+/// The shell's exit code for a command that is not found.
 const NOT_FOUND: i32 = 127;
 
 pub(super) struct Editor {
-    /// May hold flags and quotes, as for a shell.
+    /// A shell command, which may contain flags and quotes.
     command: String,
-    /// Has no comments: neither the head nor what was wrong.
+    /// JSON has no comments, so the header and errors are omitted.
     json: bool,
     windows: bool,
 }
 
-/// What came out of the editor. Its file goes with it unless it is kept.
+/// The edited text. Its file is deleted on drop, unless [`Draft::keep`] is called.
 pub(super) struct Draft {
-    /// Without comments.
+    /// The edited text without comments.
     pub(super) text: String,
     file: NamedTempFile,
 }
 
 impl Editor {
-    pub(super) fn of(args: &Args) -> Self {
+    pub(super) fn from_args(args: &Args) -> Self {
         let named = ["KUBE_EDITOR", "EDITOR", "VISUAL"]
             .iter()
             .find_map(|name| std::env::var(name).ok().filter(|name| !name.is_empty()));
@@ -46,8 +46,8 @@ impl Editor {
         }
     }
 
-    /// The object as it is edited.
-    pub(super) fn written(&self, object: &Value) -> Result<String> {
+    /// Serializes the object for editing.
+    pub(super) fn serialize(&self, object: &Value) -> Result<String> {
         if self.json { Ok(format!("{}\n", json_text(object)?)) } else { Ok(yaml::write(object)) }
     }
 
@@ -56,7 +56,7 @@ impl Editor {
         if self.windows { text.replace('\n', "\r\n") } else { text }
     }
 
-    /// Opens the editor with `content` below the head and the `reasons` why it is there again.
+    /// Opens the editor on the header, the errors in `reasons` and `content`.
     pub(super) fn open(&self, reasons: &str, content: &str) -> Result<Draft> {
         let suffix = if self.json { ".json" } else { ".yaml" };
         let mut file = tempfile::Builder::new().prefix("kubectl-edit-").suffix(suffix).tempfile()?;
@@ -64,23 +64,26 @@ impl Editor {
         file.flush()?;
         let command = &self.command;
         let status = Command::new("sh").args(["-c", &format!("{command} \"$1\""), "sh"]).arg(file.path()).status();
-        let status =
-            status.map_err(|error| told(format!("there was a problem with the editor \"{command}\": {error}")))?;
+        let status = status
+            .map_err(|error| local_error(format!("there was a problem with the editor \"{command}\": {error}")))?;
         match status.code() {
             Some(0) => {}
-            Some(NOT_FOUND) => return Err(told(format!("unable to launch the editor \"{command}\""))),
-            _ => return Err(told(format!("there was a problem with the editor \"{command}\""))),
+            Some(NOT_FOUND) => return Err(local_error(format!("unable to launch the editor \"{command}\""))),
+            _ => return Err(local_error(format!("there was a problem with the editor \"{command}\""))),
         }
-        // Read by its name: editors put another file in its place.
+        // Reopen by path, because editors replace the file.
         let text = without_comments(&std::fs::read_to_string(file.path())?);
         Ok(Draft { text, file })
     }
 }
 
 impl Draft {
-    /// The file stays. Where it is.
+    /// Preserves the file and returns its path.
     pub(super) fn keep(self) -> Result<PathBuf> {
-        self.file.into_temp_path().keep().map_err(|error| told(format!("keep your changes: {error}")))
+        self.file
+            .into_temp_path()
+            .keep()
+            .map_err(|error| local_error(format!("cannot save a copy of your changes: {error}")))
     }
 }
 
@@ -98,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_has_a_head_and_what_was_wrong() {
+    fn file_contains_header_and_errors() {
         let text = editor("vi", false).file("# no\n#\n", "a: b\n");
         assert!(text.starts_with("# Please edit the object below.") && text.ends_with("#\n# no\n#\na: b\n"), "{text}");
         assert_eq!(without_comments(&text), "a: b\n");
@@ -108,9 +111,9 @@ mod tests {
     }
 
     #[test]
-    fn the_editor_may_have_flags_and_what_it_wrote_can_be_kept() {
+    fn editor_accepts_flags_and_draft_can_be_preserved() {
         let editor = editor("sed -i -e 's/b c/d/'", true);
-        let draft = editor.open("", &editor.written(&json!({"a": "b c"})).unwrap()).unwrap();
+        let draft = editor.open("", &editor.serialize(&json!({"a": "b c"})).unwrap()).unwrap();
         assert_eq!(draft.text, "{\n    \"a\": \"d\"\n}\n");
         let path = draft.keep().unwrap();
         assert!(std::fs::read_to_string(&path).unwrap().contains("\"d\""));
@@ -118,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn an_editor_that_fails_is_named() {
+    fn error_names_the_failing_editor() {
         let failure = |command: &str| editor(command, false).open("", "").err().unwrap().to_string();
         assert_eq!(failure("false"), "error: there was a problem with the editor \"false\"");
         assert_eq!(failure("no-such-editor"), "error: unable to launch the editor \"no-such-editor\"");

@@ -1,23 +1,23 @@
-//! A document of OpenAPI v3 as people read it: fields through references, lists and maps.
+//! Renders an OpenAPI v3 document as text, following references, lists and maps.
 
 use serde_json::Value;
 
-use super::fold::folded;
+use super::word_wrap::wrap_text;
 
-/// Of a line, with its indent.
+/// The line width, including indentation.
 const WIDTH: usize = 80;
-/// Choices that a list of fields names; a field by itself has them all.
-const FEW: usize = 4;
+/// The number of enum values shown in a field list. A field explained by itself shows all.
+const MAX_ENUM_VALUES: usize = 4;
 
 pub(super) struct Document<'d> {
     schemas: &'d Value,
 }
 
-/// How many levels of fields are listed, each field in a line; `None`: one level, with descriptions.
+/// How many levels of fields to list, one per line. `None` lists one level with descriptions.
 pub(super) type Levels = Option<usize>;
 
-/// The references that were followed on the way: some types contain themselves.
-type Way<'d> = Vec<&'d str>;
+/// The references followed so far, to detect recursive types.
+type VisitedRefs<'d> = Vec<&'d str>;
 
 impl<'d> Document<'d> {
     pub(super) fn new(document: &'d Value) -> Self {
@@ -36,88 +36,95 @@ impl<'d> Document<'d> {
         name.and_then(|name| self.schemas.get(name)).unwrap_or(schema)
     }
 
-    /// What is said of a type or of a field of it; `None`: there is no such field.
+    /// Explains a type or one of its fields. Returns `None` if the field does not exist.
     pub(super) fn explained(&self, schema: &'d Value, path: &[&str], levels: Levels) -> Option<String> {
         let field = self.find(schema, path)?;
         let head = path.last().map(|name| self.head(name, field)).unwrap_or_default();
         Some(head + &self.whole(field, levels))
     }
 
-    /// A field by its path: lists and maps are looked through.
+    /// Finds a field by path, looking through lists and maps.
     pub(super) fn find(&self, schema: &'d Value, path: &[&str]) -> Option<&'d Value> {
-        self.search(schema, path, &mut Way::new())
+        self.search(schema, path, &mut VisitedRefs::new())
     }
 
-    fn search(&self, schema: &'d Value, path: &[&str], way: &mut Way<'d>) -> Option<&'d Value> {
+    fn search(&self, schema: &'d Value, path: &[&str], visited: &mut VisitedRefs<'d>) -> Option<&'d Value> {
         let Some((name, rest)) = path.split_first() else { return Some(schema) };
-        enter(schema, way)?;
+        enter(schema, visited)?;
         let schema = self.resolved(schema);
         match schema["properties"].get(*name) {
             Some(field) => self.find(field, rest),
-            None => parts(schema).into_iter().find_map(|part| self.search(part, path, way)),
+            None => parts(schema).into_iter().find_map(|part| self.search(part, path, visited)),
         }
     }
 
     fn head(&self, name: &str, field: &'d Value) -> String {
-        let choices: String = choices(field).iter().map(|choice| format!("\n    {choice}")).collect();
+        let choices: String = enum_values(field).iter().map(|choice| format!("\n    {choice}")).collect();
         let choices = if choices.is_empty() { choices } else { format!("ENUM:{choices}") };
         format!("FIELD: {name} <{}>\n{choices}\n\n", self.type_name(field))
     }
 
     fn whole(&self, schema: &'d Value, levels: Levels) -> String {
         let (mut description, mut fields) = (String::new(), String::new());
-        self.describe(schema, &mut Way::new(), &mut description);
+        self.describe(schema, &mut VisitedRefs::new(), &mut description);
         if description.is_empty() {
             description.push_str("<empty>");
         }
-        self.fields(schema, 1, &mut Way::new(), levels, &mut fields);
+        self.fields(schema, 1, &mut VisitedRefs::new(), levels, &mut fields);
         let fields = if fields.is_empty() { fields } else { format!("FIELDS:\n{fields}") };
-        format!("DESCRIPTION:\n{}\n{fields}", folded(&description, WIDTH - 4, 4))
+        format!("DESCRIPTION:\n{}\n{fields}", wrap_text(&description, WIDTH - 4, 4))
     }
 
-    /// Its own description, and those of what it consists of.
-    fn describe(&self, schema: &'d Value, way: &mut Way<'d>, text: &mut String) {
-        let Some(before) = enter(schema, way) else { return };
+    /// Collects the descriptions of a schema and of its component schemas.
+    fn describe(&self, schema: &'d Value, visited: &mut VisitedRefs<'d>, text: &mut String) {
+        let Some(before) = enter(schema, visited) else { return };
         let schema = self.resolved(schema);
         if let Some(own) = schema["description"].as_str().filter(|own| !own.is_empty()) {
             text.push_str(own);
             text.push('\n');
         }
-        all_parts(schema).for_each(|part| self.describe(part, way, text));
-        way.truncate(before);
+        all_parts(schema).for_each(|part| self.describe(part, visited, text));
+        visited.truncate(before);
     }
 
-    fn fields(&self, schema: &'d Value, level: usize, way: &mut Way<'d>, levels: Levels, text: &mut String) {
-        let Some(before) = enter(schema, way) else { return };
+    fn fields(
+        &self,
+        schema: &'d Value,
+        level: usize,
+        visited: &mut VisitedRefs<'d>,
+        levels: Levels,
+        text: &mut String,
+    ) {
+        let Some(before) = enter(schema, visited) else { return };
         let schema = self.resolved(schema);
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
             let required = schema["required"].as_array().is_some_and(|names| names.iter().any(|it| it == name));
             text.push_str(&self.line(name, field, required, level));
             if let Some(levels) = levels {
                 if levels > 1 {
-                    self.fields(field, level + 1, way, Some(levels - 1), text);
+                    self.fields(field, level + 1, visited, Some(levels - 1), text);
                 }
             } else {
                 let description = field["description"].as_str().filter(|text| !text.is_empty());
                 let indent = 2 * level + 2;
-                text.push_str(&folded(description.unwrap_or("<no description>"), WIDTH - indent, indent));
+                text.push_str(&wrap_text(description.unwrap_or("<no description>"), WIDTH - indent, indent));
                 text.push_str("\n\n");
             }
         }
         for part in all_parts(schema) {
-            self.fields(part, level, way, levels, text);
+            self.fields(part, level, visited, levels, text);
         }
-        way.truncate(before);
+        visited.truncate(before);
     }
 
     fn line(&self, name: &str, field: &'d Value, required: bool, level: usize) -> String {
         let blanks = "  ".repeat(level);
         let need = if required { " -required-" } else { "" };
-        let choices = choices(field);
-        let more = if choices.len() > FEW { ", ...." } else { "" };
+        let choices = enum_values(field);
+        let more = if choices.len() > MAX_ENUM_VALUES { ", ...." } else { "" };
         let choices = match choices.as_slice() {
             [] => String::new(),
-            some => format!("{blanks}enum: {}{more}\n", some[..some.len().min(FEW)].join(", ")),
+            some => format!("{blanks}enum: {}{more}\n", some[..some.len().min(MAX_ENUM_VALUES)].join(", ")),
         };
         format!("{blanks}{name}\t<{}>{need}\n{choices}", self.type_name(field))
     }
@@ -135,24 +142,24 @@ impl<'d> Document<'d> {
         }
         let plain = |schema: &Value| schema["type"].as_str().filter(|name| *name != "object").map(str::to_owned);
         let link = schema["$ref"].as_str().and_then(|link| link.rsplit(['.', '/']).next());
-        // A time, say, is shown as the text that it is.
+        // Types such as Time are shown as their underlying primitive type.
         plain(self.resolved(schema)).or_else(|| link.map(str::to_owned)).unwrap_or_else(|| "Object".to_owned())
     }
 }
 
-/// Adds a reference to the way, and returns how long that was before; `None`: it has been there already.
-fn enter<'d>(schema: &'d Value, way: &mut Way<'d>) -> Option<usize> {
-    let before = way.len();
+/// Marks a reference as visited and returns the previous length. Returns `None` if it was already visited.
+fn enter<'d>(schema: &'d Value, visited: &mut VisitedRefs<'d>) -> Option<usize> {
+    let before = visited.len();
     if let Some(link) = schema["$ref"].as_str() {
-        if way.contains(&link) {
+        if visited.contains(&link) {
             return None;
         }
-        way.push(link);
+        visited.push(link);
     }
     Some(before)
 }
 
-/// Where the fields of a value are that has none itself: a list's items, else a map's values, else what it is made up of.
+/// The schemas that hold the fields of a container type: list items, map values, or else `allOf` members.
 fn parts(schema: &Value) -> Vec<&Value> {
     match ["items", "additionalProperties"].into_iter().map(|part| &schema[part]).find(|part| part.is_object()) {
         Some(inner) => vec![inner],
@@ -166,7 +173,7 @@ pub(super) fn all_parts(schema: &Value) -> impl Iterator<Item = &Value> {
     schema["allOf"].as_array().into_iter().flatten().chain(inner)
 }
 
-fn choices(field: &Value) -> Vec<String> {
+fn enum_values(field: &Value) -> Vec<String> {
     let shown = |choice: &Value| match choice.as_str() {
         Some("") => "\"\"".to_owned(),
         Some(text) => text.to_owned(),
@@ -221,20 +228,20 @@ mod tests {
     }
 
     #[test]
-    fn a_field_by_itself_has_all_its_choices() {
+    fn single_field_shows_all_enum_values() {
         let text = explained(&["spec", "kind"], None).unwrap();
         let head = "FIELD: kind <string>\nENUM:\n    \"\"\n    a\n    b\n    c\n    d\n\nDESCRIPTION:\n    <empty>\n";
         assert_eq!(text, head);
     }
 
     #[test]
-    fn types_that_contain_themselves_are_shown_once() {
+    fn recursive_types_are_shown_once() {
         let text = explained(&["spec", "list"], Some(usize::MAX)).unwrap();
         assert!(text.ends_with("FIELDS:\n  labels\t<map[string]string>\n  more\t<[]Item>\n"), "{text}");
     }
 
     #[test]
-    fn fields_are_listed_as_deep_as_is_wanted() {
+    fn lists_fields_to_the_requested_depth() {
         let labels = |levels| explained(&[], Some(levels)).unwrap().matches("labels").count();
         assert_eq!([1, 2, 3, 4].map(labels), [0, 0, 1, 1]);
     }

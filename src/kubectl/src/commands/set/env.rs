@@ -1,4 +1,4 @@
-//! `kubectl set env`: variables of containers, set, removed, taken from secrets and config maps, or listed.
+//! `kubectl set env`: sets, removes, imports and lists containers' environment variables.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -8,23 +8,23 @@ use base64::engine::general_purpose::STANDARD;
 use objects::quantity::Quantity;
 use serde_json::{Value, json};
 
-use super::{LISTS, containers, is_chosen, none_chosen, patch, save};
-use crate::error::{Result, told};
-use crate::printers::output::put;
-use crate::resource::pods::meant;
+use super::{LISTS, containers, is_selected, no_containers_error, patch, save};
+use crate::error::{Result, local_error};
+use crate::printers::output::print_text;
+use crate::resource::pods::resolve;
 use crate::resource::session::{Session, Target};
-use crate::transport::api::Call;
+use crate::transport::api::ApiRequest;
 
 /// `set env deploy/web A=b C- --from=secret/x`
 pub(crate) async fn run(session: &Session) -> Result<()> {
     let args = &session.args;
     let is_change = |word: &String| word.contains('=') || (word.len() > 1 && word.ends_with('-'));
     let begin = args.words.iter().position(is_change).unwrap_or(args.words.len());
-    let variables = wanted(session, &args.words[begin..]).await?;
+    let variables = requested_changes(session, &args.words[begin..]).await?;
     if variables.is_empty() && !args.on("list") {
-        return Err(told("at least one environment variable must be provided"));
+        return Err(local_error("at least one environment variable must be provided"));
     }
-    for (target, object) in session.whole(session.objects(&args.words[..begin], false).await?)? {
+    for (target, object) in session.require_no_errors(session.objects(&args.words[..begin], false).await?)? {
         if args.on("list") {
             list(session, &target, &object).await?;
             continue;
@@ -40,30 +40,31 @@ pub(crate) async fn run(session: &Session) -> Result<()> {
         if let Some(before) = all.find_map(known).filter(|_| !args.on_or("overwrite", true)) {
             let (name, value) =
                 (before["name"].as_str().unwrap_or_default(), before["value"].as_str().unwrap_or_default());
-            return Err(told(format!("'{name}' already has a value ({value}), and --overwrite is false")));
+            return Err(local_error(format!("'{name}' already has a value ({value}), and --overwrite is false")));
         }
-        let change = |container: &Value| is_chosen(session, container).then(|| changed(&container["env"], &variables));
-        let patch = patch(&target, &object, change).ok_or_else(|| none_chosen(session, &target))?;
+        let change =
+            |container: &Value| is_selected(session, container).then(|| changed(&container["env"], &variables));
+        let patch = patch(&target, &object, change).ok_or_else(|| no_containers_error(session, &target))?;
         save(session, &target, &object, &patch, "env updated").await?;
     }
     Ok(())
 }
 
-/// All that words and flags say, as items of a strategic merge patch.
-async fn wanted(session: &Session, words: &[String]) -> Result<Vec<Value>> {
+/// The changes from the arguments and flags, as strategic merge patch items.
+async fn requested_changes(session: &Session, words: &[String]) -> Result<Vec<Value>> {
     let args = &session.args;
     if args.has("keys") && !args.has("from") {
-        return Err(told("when specifying --keys, a configmap or secret must be provided with --from"));
+        return Err(local_error("when specifying --keys, a configmap or secret must be provided with --from"));
     }
     if args.listed("filename").contains(&"-")
         && (args.all("env").contains(&"-") || args.words.iter().any(|it| it == "-"))
     {
-        return Err(told("standard input cannot be used for multiple arguments"));
+        return Err(local_error("standard input cannot be used for multiple arguments"));
     }
     let mut found = variables(words)?;
     for word in args.all("env") {
         found.append(&mut match word {
-            "-" => of_lines(&std::io::read_to_string(std::io::stdin())?)?,
+            "-" => parse_lines(&std::io::read_to_string(std::io::stdin())?)?,
             word => variables(&[word.to_owned()])?,
         });
     }
@@ -74,12 +75,12 @@ async fn wanted(session: &Session, words: &[String]) -> Result<Vec<Value>> {
     let is_gone = |variable: &Value| variable["$patch"] == "delete";
     let mut gone = found.iter().filter(|variable| is_gone(variable));
     if gone.any(|gone| found.iter().any(|variable| !is_gone(variable) && variable["name"] == gone["name"])) {
-        return Err(told("can not both modify and remove the same environment variable in the same command"));
+        return Err(local_error("can not both modify and remove the same environment variable in the same command"));
     }
     Ok(found)
 }
 
-/// Before the names of all that are set.
+/// Adds a prefix to the name of every variable that is set.
 fn prefix(variables: &mut [Value], prefix: &str) {
     for variable in variables.iter_mut().filter(|variable| variable["$patch"].is_null()) {
         variable["name"] = format!("{prefix}{}", variable["name"].as_str().unwrap_or_default()).into();
@@ -91,18 +92,19 @@ fn variables(words: &[String]) -> Result<Vec<Value>> {
     let variable = |word: &String| match (word.split_once('='), word.strip_suffix('-')) {
         (Some((name, value)), _) if !name.is_empty() => Ok(json!({"name": name, "value": value})),
         (None, Some(name)) if !name.is_empty() => Ok(json!({"name": name, "$patch": "delete"})),
-        _ => Err(told(format!("environment variables must be of the form key=value, not {word}"))),
+        _ => Err(local_error(format!("environment variables must be of the form key=value, not {word}"))),
     };
     words.iter().map(variable).collect()
 }
 
-/// What the program `env` writes, say.
-fn of_lines(text: &str) -> Result<Vec<Value>> {
+/// Parses `KEY=VALUE` lines, such as the output of `env`.
+fn parse_lines(text: &str) -> Result<Vec<Value>> {
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default());
     variables(&lines.filter(|line| line.contains('=')).map(str::to_owned).collect::<Vec<_>>())
 }
 
-/// What becomes of a container's variables. Each keeps its place and new ones follow: a variable may be made of those before it.
+/// The patch for a container's variables. Existing ones keep their order and new ones are appended, because a variable
+/// may refer to earlier ones.
 fn changed(known: &Value, variables: &[Value]) -> Value {
     let gone: Vec<&Value> = variables.iter().filter(|it| it["$patch"] == "delete").map(|it| &it["name"]).collect();
     let names = known.as_array().into_iter().flatten().chain(variables).map(|it| &it["name"]);
@@ -113,13 +115,13 @@ fn changed(known: &Value, variables: &[Value]) -> Value {
         }
     }
     let mut env = replaced(known, variables);
-    // Servers insist on the same order here and there.
+    // The server requires the patch items in the same order as `$setElementOrder`.
     env.sort_by_key(|it| order.iter().position(|name| **name == it["name"]));
     let order: Vec<Value> = order.into_iter().map(|name| json!({"name": name})).collect();
     json!({"env": env, "$setElementOrder/env": order})
 }
 
-/// Each variable as it follows the one of its name: that has a value or a source, never both.
+/// Clears the replaced `value` or `valueFrom`, because a variable cannot have both.
 fn replaced(known: &Value, variables: &[Value]) -> Vec<Value> {
     let before = |name: &Value| known.as_array().into_iter().flatten().find(|it| it["name"] == *name);
     let new = |variable: &Value| {
@@ -135,19 +137,19 @@ fn replaced(known: &Value, variables: &[Value]) -> Vec<Value> {
     variables.iter().map(new).collect()
 }
 
-/// A variable for each key of a secret or config map.
+/// One variable for each key of a Secret or ConfigMap.
 async fn from(session: &Session, source: &str) -> Result<Vec<Value>> {
     let args = &session.args;
     if args.on("local") {
-        return Err(told("--from asks the server for its keys: leave out --local"));
+        return Err(local_error("--from cannot be used with --local, because it reads the keys from the server"));
     }
-    let target = meant(session, source).await?;
+    let target = resolve(session, source).await?;
     let reference = match target.resource.kind.as_str() {
         "Secret" => "secretKeyRef",
         "ConfigMap" => "configMapKeyRef",
-        _ => return Err(told(format!("unsupported resource specified in --from: {source}"))),
+        _ => return Err(local_error(format!("unsupported resource specified in --from: {source}"))),
     };
-    let object = session.api.json(Call::get(target.path())).await?;
+    let object = session.api.json(ApiRequest::get(target.path())).await?;
     let keys = args.listed("keys");
     let names = object["data"].as_object().into_iter().flatten().map(|(key, _)| key);
     let chosen = names.filter(|key| keys.is_empty() || keys.contains(&key.as_str()));
@@ -169,12 +171,12 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-/// `--list`; with `--resolve` the values behind references, too.
+/// `--list`. With `--resolve`, also prints the values of references.
 async fn list(session: &Session, target: &Target, object: &Value) -> Result<()> {
     let (mut lines, mut sources) = (String::new(), BTreeMap::new());
     let mut failures: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let all = LISTS.iter().flat_map(|list| containers(target, object, list));
-    for container in all.filter(|container| is_chosen(session, container)) {
+    for container in all.filter(|container| is_selected(session, container)) {
         let kind = &target.resource.kind;
         lines.push_str(&format!("# {kind} {}, container {}\n", target.name, text(&container["name"])));
         for variable in container["env"].as_array().into_iter().flatten() {
@@ -196,14 +198,14 @@ async fn list(session: &Session, target: &Target, object: &Value) -> Result<()> 
             });
         }
     }
-    put(&lines)?;
+    print_text(&lines)?;
     for (error, names) in &failures {
         eprintln!("error retrieving reference for {}: {error}", names.join(", "));
     }
-    if failures.is_empty() { Ok(()) } else { Err(told("failed to retrieve valueFrom references")) }
+    if failures.is_empty() { Ok(()) } else { Err(local_error("failed to retrieve valueFrom references")) }
 }
 
-/// Where a value comes from.
+/// Describes the source of a value.
 fn reference(from: &Value) -> String {
     let of_key = |what: &str, of: &Value| format!("{what} {}, key {}", text(&of["name"]), text(&of["key"]));
     let resource = &from["resourceFieldRef"];
@@ -220,7 +222,7 @@ fn reference(from: &Value) -> String {
     }
 }
 
-/// The value behind a reference. `sources`: what the server has told already.
+/// Resolves a reference. `sources` caches the objects already fetched.
 async fn resolved(
     session: &Session,
     sources: &mut BTreeMap<String, Value>,
@@ -231,31 +233,31 @@ async fn resolved(
     for (field, kind, word) in [("secretKeyRef", "secrets", "secret"), ("configMapKeyRef", "configmaps", "config map")]
     {
         let (Some(name), Some(key)) = (from[field]["name"].as_str(), from[field]["key"].as_str()) else { continue };
-        let source = match sources.entry(session.target(session.known(kind)?, name).path()) {
+        let source = match sources.entry(session.target(session.built_in_resource(kind)?, name).path()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(place) => {
-                let source = session.api.json(Call::get(place.key().as_str())).await?;
+                let source = session.api.json(ApiRequest::get(place.key().as_str())).await?;
                 place.insert(source)
             }
         };
         let value = source["data"][key].as_str();
-        let value = value.ok_or_else(|| told(format!("key {key} not found in {word} {name}")))?;
+        let value = value.ok_or_else(|| local_error(format!("key {key} not found in {word} {name}")))?;
         let decoded = || String::from_utf8_lossy(&STANDARD.decode(value).unwrap_or_default()).into_owned();
         return Ok(if kind == "secrets" { decoded() } else { value.to_owned() });
     }
     match from["fieldRef"]["fieldPath"].as_str() {
-        Some(path) => of_object(object, path),
-        None => of_container(container, &from["resourceFieldRef"]),
+        Some(path) => field_ref_value(object, path),
+        None => resource_field_value(container, &from["resourceFieldRef"]),
     }
 }
 
-fn of_object(object: &Value, path: &str) -> Result<String> {
+fn field_ref_value(object: &Value, path: &str) -> Result<String> {
     let meta = &object["metadata"];
     if let Some((list, key)) = path.strip_suffix("']").and_then(|path| path.split_once("['")) {
         return match list {
             "metadata.labels" => Ok(text(&meta["labels"][key])),
             "metadata.annotations" => Ok(text(&meta["annotations"][key])),
-            _ => Err(told(format!("fieldPath \"{path}\" does not support subscript"))),
+            _ => Err(local_error(format!("fieldPath \"{path}\" does not support subscript"))),
         };
     }
     let all = |list: &Value| {
@@ -268,19 +270,19 @@ fn of_object(object: &Value, path: &str) -> Result<String> {
         "metadata.name" => Ok(text(&meta["name"])),
         "metadata.namespace" => Ok(text(&meta["namespace"])),
         "metadata.uid" => Ok(text(&meta["uid"])),
-        _ => Err(told(format!("unsupported fieldPath: {path}"))),
+        _ => Err(local_error(format!("unsupported fieldPath: {path}"))),
     }
 }
 
-/// What a container gets or may use, in whole parts of the divisor.
-fn of_container(container: &Value, field: &Value) -> Result<String> {
+/// A container's request or limit, divided by the divisor and rounded up.
+fn resource_field_value(container: &Value, field: &Value) -> Result<String> {
     let amount = |value: &Value| value.as_str().and_then(|text| text.parse::<Quantity>().ok());
     let is_known =
         |name: &str| ["cpu", "memory", "ephemeral-storage"].contains(&name) || name.starts_with("hugepages-");
     let resource = text(&field["resource"]);
     let (part, name) = match resource.split_once('.') {
         Some((part @ ("limits" | "requests"), name)) if is_known(name) => (part, name),
-        _ => return Err(told(format!("Unsupported container resource : {resource}"))),
+        _ => return Err(local_error(format!("Unsupported container resource : {resource}"))),
     };
     let whole = amount(&container["resources"][part][name]).unwrap_or(Quantity::ZERO);
     let divisor = amount(&field["divisor"]).filter(|divisor| !divisor.is_zero()).unwrap_or(Quantity::from_millis(1000));
@@ -309,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn new_variables_follow_those_that_are_there() {
+    fn appends_new_variables() {
         let words = ["C=$(B)", "B=2", "X-"].map(str::to_owned);
         let known = json!([{"name": "A", "value": "1"}, {"name": "X", "value": "1"}, {"name": "B", "value": "1"}]);
         let patch = changed(&known, &variables(&words).unwrap());
@@ -334,24 +336,24 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_another_program_are_variables() {
-        let read = of_lines("A=1\n# no\nnothing\nB=x # why\n").unwrap();
+    fn parses_variables_from_lines() {
+        let read = parse_lines("A=1\n# no\nnothing\nB=x # why\n").unwrap();
         assert_eq!(read, [json!({"name": "A", "value": "1"}), json!({"name": "B", "value": "x "})]);
     }
 
     #[test]
-    fn references_are_told_and_followed() {
+    fn describes_and_resolves_references() {
         let field = json!({"containerName": "c", "resource": "limits.memory", "divisor": "1Mi"});
         assert_eq!(reference(&json!({"resourceFieldRef": field})), "resource field c/limits.memory");
         assert_eq!(reference(&json!({"secretKeyRef": {"name": "s", "key": "k"}})), "secret s, key k");
         let container = json!({"resources": {"limits": {"memory": "1500Ki", "cpu": "1500m"}}});
-        assert_eq!(of_container(&container, &field).unwrap(), "2");
-        assert_eq!(of_container(&container, &json!({"resource": "limits.cpu"})).unwrap(), "2");
-        assert_eq!(of_container(&container, &json!({"resource": "requests.cpu"})).unwrap(), "0");
-        assert!(of_container(&container, &json!({"resource": "limits.pods"})).is_err());
+        assert_eq!(resource_field_value(&container, &field).unwrap(), "2");
+        assert_eq!(resource_field_value(&container, &json!({"resource": "limits.cpu"})).unwrap(), "2");
+        assert_eq!(resource_field_value(&container, &json!({"resource": "requests.cpu"})).unwrap(), "0");
+        assert!(resource_field_value(&container, &json!({"resource": "limits.pods"})).is_err());
         let object = json!({"metadata": {"name": "a", "labels": {"x": "1", "y": "2"}}});
-        assert_eq!(of_object(&object, "metadata.labels").unwrap(), "x=\"1\"\ny=\"2\"");
-        assert_eq!(of_object(&object, "metadata.labels['y']").unwrap(), "2");
-        assert!(of_object(&object, "status.podIP").is_err());
+        assert_eq!(field_ref_value(&object, "metadata.labels").unwrap(), "x=\"1\"\ny=\"2\"");
+        assert_eq!(field_ref_value(&object, "metadata.labels['y']").unwrap(), "2");
+        assert!(field_ref_value(&object, "status.podIP").is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! What templates can call, and how values are written.
+//! Template functions and value formatting.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-/// `and` and `or` are the template's own: they look no further than they have to.
+/// All function names. The evaluator implements `and` and `or` itself, because they short-circuit.
 pub(super) const NAMES: [&str; 20] = [
     "and",
     "or",
@@ -79,7 +79,7 @@ fn order(left: &Value, right: &Value) -> Option<Ordering> {
     }
 }
 
-/// `eq` holds when the first is one of the others.
+/// `eq` is true if the first argument equals any of the others.
 fn compared(name: &str, args: Args<'_, '_>) -> Result<bool, String> {
     let [first, others @ ..] = args else { return Err("missing argument for comparison".to_owned()) };
     let [second, ..] = others else { return Err("missing argument for comparison".to_owned()) };
@@ -98,7 +98,7 @@ fn compared(name: &str, args: Args<'_, '_>) -> Result<bool, String> {
     })
 }
 
-fn place(value: &Value) -> Option<usize> {
+fn as_index(value: &Value) -> Option<usize> {
     value.as_u64().and_then(|at| usize::try_from(at).ok())
 }
 
@@ -110,7 +110,7 @@ fn index(args: Args<'_, '_>) -> Result<Value, String> {
             (Value::Object(members), Value::String(name)) => members.get(name).unwrap_or(&Value::Null),
             (Value::Array(items), at) => {
                 let out = || format!("index out of range: {}", printed(at));
-                place(at).and_then(|at| items.get(at)).ok_or_else(out)?
+                as_index(at).and_then(|at| items.get(at)).ok_or_else(out)?
             }
             (Value::Null, _) => return Err("index of untyped nil".to_owned()),
             (other, key) => return Err(format!("can't index {} with {}", printed(other), printed(key))),
@@ -121,8 +121,10 @@ fn index(args: Args<'_, '_>) -> Result<Value, String> {
 
 fn slice(args: Args<'_, '_>) -> Result<Value, String> {
     let Some((value, bounds)) = args.split_first() else { return Err("slice of untyped nil".to_owned()) };
-    let bounds: Vec<usize> =
-        bounds.iter().map(|bound| place(bound).ok_or("a bound is no place")).collect::<Result<_, _>>()?;
+    let bounds: Vec<usize> = bounds
+        .iter()
+        .map(|bound| as_index(bound).ok_or("slice bounds must be non-negative integers"))
+        .collect::<Result<_, _>>()?;
     let from = bounds.first().copied().unwrap_or(0);
     let out = || "index out of range".to_owned();
     match &**value {
@@ -138,7 +140,7 @@ fn slice(args: Args<'_, '_>) -> Result<Value, String> {
     }
 }
 
-/// As Go prints a value: `map[a:b]`, `[a b]`, `1e+06`.
+/// Formats a value as Go does: `map[a:b]`, `[a b]`, `1e+06`.
 pub(super) fn printed(value: &Value) -> String {
     match value {
         Value::Null => "<no value>".to_owned(),
@@ -157,7 +159,7 @@ fn inner(value: &Value) -> String {
     if value.is_null() { "<nil>".to_owned() } else { printed(value) }
 }
 
-/// All numbers of an object are floating ones to a template: from a million on, they have exponents.
+/// Templates see all numbers as floats, so numbers from one million up are printed with an exponent.
 fn float(number: f64) -> String {
     let scientific = format!("{number:e}");
     let (digits, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
@@ -178,8 +180,7 @@ fn format(args: Args<'_, '_>) -> Result<String, String> {
     let (mut text, mut rest, mut values) = (String::new(), form, values.iter());
     while let Some((before, after)) = rest.split_once('%') {
         text.push_str(before);
-        let end =
-            after.find(|sign: char| sign.is_ascii_alphabetic() || sign == '%').ok_or("a verb is missing after %")?;
+        let end = after.find(|sign: char| sign.is_ascii_alphabetic() || sign == '%').ok_or("missing verb after %")?;
         let (options, verb) = (&after[..end], &after[end..=end]);
         rest = &after[end + 1..];
         if verb == "%" {
@@ -202,7 +203,7 @@ fn shown(verb: &str, value: &Value, precision: Option<usize>) -> String {
         ("q", _) => Value::from(printed(value)).to_string(),
         ("d", Some(number)) => format!("{number:.0}"),
         ("f", Some(number)) => {
-            let places = precision.unwrap_or(6).min(WIDEST);
+            let places = precision.unwrap_or(6).min(MAX_WIDTH);
             format!("{number:.places$}")
         }
         ("s", _) if precision.is_some() => printed(value).chars().take(precision.unwrap_or_default()).collect(),
@@ -210,13 +211,13 @@ fn shown(verb: &str, value: &Value, precision: Option<usize>) -> String {
     }
 }
 
-/// The longest that a value is made by blanks.
-const WIDEST: usize = 1000;
+/// The limit on field width and precision.
+const MAX_WIDTH: usize = 1000;
 
 fn padded(text: &str, width: &str) -> String {
     let (left, zeros) = (width.contains('-'), width.starts_with('0'));
     let width: usize = width.trim_start_matches(['-', '+', ' ', '0', '#']).parse().unwrap_or(0);
-    let missing = width.min(WIDEST).saturating_sub(text.chars().count());
+    let missing = width.min(MAX_WIDTH).saturating_sub(text.chars().count());
     match (left, zeros) {
         (true, _) => format!("{text}{}", " ".repeat(missing)),
         (false, true) => format!("{}{text}", "0".repeat(missing)),

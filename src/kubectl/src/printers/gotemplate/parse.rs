@@ -1,11 +1,11 @@
-//! Reads templates: text and actions first, then the words of each action.
+//! The template parser. It splits the source into text and actions, then tokenizes each action.
 
 use serde_json::Value;
 
 use super::{Base, Node, Operand, Pipeline, functions};
 
-/// Groups within groups.
-const DEEPEST: usize = 100;
+/// The nesting limit.
+const MAX_DEPTH: usize = 100;
 
 enum Part {
     Text(String),
@@ -16,23 +16,23 @@ enum Part {
 enum Token {
     Word(String),
     Variable(String),
-    /// `.name`; whether it belongs to what stands right before it.
+    /// `.name`, and whether it directly follows the previous token.
     Field(String, bool),
     Dot,
     Literal(Value),
-    Sign(&'static str),
+    Punctuation(&'static str),
 }
 
 pub(super) fn template(text: &str) -> Result<Vec<Node>, String> {
     let parts = parts(text)?;
-    let mut reader = Reader { parts: parts.into_iter() };
+    let mut reader = Parser { parts: parts.into_iter() };
     match reader.nodes(0)? {
         (nodes, None) => Ok(nodes),
         (_, Some(end)) => Err(format!("unexpected {{{{{}}}}}", end.word)),
     }
 }
 
-/// Text and actions. A dash within the braces takes the blanks before or after them away.
+/// Splits the source into text and actions. A dash inside the braces trims the adjacent whitespace.
 fn parts(text: &str) -> Result<Vec<Part>, String> {
     let (mut parts, mut rest, mut trims) = (Vec::new(), text, false);
     loop {
@@ -61,7 +61,7 @@ fn parts(text: &str) -> Result<Vec<Part>, String> {
     }
 }
 
-/// Where an action ends: braces in its texts and comments don't count.
+/// Finds the end of an action, ignoring braces in strings and comments.
 fn end_of(action: &str) -> Option<usize> {
     if action.trim_start().starts_with("/*") {
         let comment = action.find("*/")?;
@@ -107,12 +107,12 @@ fn tokens(action: &str) -> Result<Vec<Token>, String> {
                 (Token::Variable(rest[1..end].to_owned()), end)
             }
             '"' | '`' | '\'' => literal(rest, first)?,
-            _ if rest.starts_with(":=") => (Token::Sign(":="), 2),
-            '=' => (Token::Sign("="), 1),
-            '|' => (Token::Sign("|"), 1),
-            '(' => (Token::Sign("("), 1),
-            ')' => (Token::Sign(")"), 1),
-            ',' => (Token::Sign(","), 1),
+            _ if rest.starts_with(":=") => (Token::Punctuation(":="), 2),
+            '=' => (Token::Punctuation("="), 1),
+            '|' => (Token::Punctuation("|"), 1),
+            '(' => (Token::Punctuation("("), 1),
+            ')' => (Token::Punctuation(")"), 1),
+            ',' => (Token::Punctuation(","), 1),
             sign if sign.is_ascii_digit() || sign == '-' || sign == '+' => {
                 let end = rest.find(|sign: char| !is_name(sign) && !".+-".contains(sign)).unwrap_or(rest.len());
                 let number = rest[..end].trim_start_matches('+');
@@ -131,14 +131,14 @@ fn tokens(action: &str) -> Result<Vec<Token>, String> {
             }
             other => return Err(format!("unexpected {other:?} in command")),
         };
-        joined = matches!(token, Token::Field(..) | Token::Variable(_) | Token::Sign(")"));
+        joined = matches!(token, Token::Field(..) | Token::Variable(_) | Token::Punctuation(")"));
         tokens.push(token);
         rest = &rest[length..];
     }
     Ok(tokens)
 }
 
-/// A text in quotes, and how long it is with them.
+/// Parses a quoted string. Returns it with its length including the quotes.
 fn literal(text: &str, quote: char) -> Result<(Token, usize), String> {
     let mut signs = text.char_indices().skip(1);
     let mut value = String::new();
@@ -150,7 +150,7 @@ fn literal(text: &str, quote: char) -> Result<(Token, usize), String> {
                 Some('t') => '\t',
                 Some('r') => '\r',
                 Some(other @ ('\\' | '"' | '\'')) => other,
-                _ => return Err("unknown escape sequence in a quoted text".to_owned()),
+                _ => return Err("unknown escape sequence in quoted string".to_owned()),
             }),
             _ => value.push(sign),
         }
@@ -158,11 +158,11 @@ fn literal(text: &str, quote: char) -> Result<(Token, usize), String> {
     Err("unterminated quoted string".to_owned())
 }
 
-struct Reader {
+struct Parser {
     parts: std::vec::IntoIter<Part>,
 }
 
-/// What ended a list of nodes: `end`, or `else` with what follows it.
+/// The action that ended a list of nodes: `end`, or `else` with its remaining tokens.
 struct End {
     word: String,
     rest: Vec<Token>,
@@ -170,10 +170,10 @@ struct End {
 
 type Branches = (Pipeline, Vec<Node>, Vec<Node>);
 
-impl Reader {
+impl Parser {
     fn nodes(&mut self, depth: usize) -> Result<(Vec<Node>, Option<End>), String> {
-        if depth > DEEPEST {
-            return Err("the template goes too deep".to_owned());
+        if depth > MAX_DEPTH {
+            return Err("template is nested too deeply".to_owned());
         }
         let mut nodes = Vec::new();
         while let Some(part) = self.parts.next() {
@@ -193,7 +193,7 @@ impl Reader {
                 "break" => Node::Break,
                 "continue" => Node::Continue,
                 "if" | "with" | "range" => self.block(&word, rest, depth)?,
-                "define" | "template" | "block" => return Err(format!("{{{{{word}}}}} is not known here")),
+                "define" | "template" | "block" => return Err(format!("{{{{{word}}}}} is not supported")),
                 _ => Node::Print(pipeline(&tokens, depth)?),
             });
         }
@@ -217,12 +217,12 @@ impl Reader {
         if end.word == "end" {
             return Ok((pipeline, then, Vec::new()));
         }
-        // `else if` has its end in common with the former.
+        // `else if` shares the `end` of the outer `if`.
         match end.rest.split_first() {
             Some((Token::Word(word), rest)) if word == "if" || word == "with" => {
                 return Ok((pipeline, then, vec![self.block(word, rest, depth + 1)?]));
             }
-            Some(_) => return Err("unexpected words in {{else}}".to_owned()),
+            Some(_) => return Err("unexpected arguments in {{else}}".to_owned()),
             None => {}
         }
         match self.nodes(depth + 1)? {
@@ -234,31 +234,31 @@ impl Reader {
 }
 
 fn pipeline(tokens: &[Token], depth: usize) -> Result<Pipeline, String> {
-    if depth > DEEPEST {
-        return Err("the template goes too deep".to_owned());
+    if depth > MAX_DEPTH {
+        return Err("template is nested too deeply".to_owned());
     }
     let (mut pipeline, mut tokens) = (Pipeline::default(), tokens);
-    let sets = |token: &Token| matches!(token, Token::Sign(":=" | "="));
+    let sets = |token: &Token| matches!(token, Token::Punctuation(":=" | "="));
     if let Some(at) = tokens.iter().position(sets) {
         for token in &tokens[..at] {
             match token {
                 Token::Variable(name) => pipeline.names.push(name.clone()),
-                Token::Sign(",") => {}
-                _ => return Err("only variables can be set".to_owned()),
+                Token::Punctuation(",") => {}
+                _ => return Err("only variables can be assigned".to_owned()),
             }
         }
-        pipeline.assigns = tokens[at] == Token::Sign("=");
+        pipeline.assigns = tokens[at] == Token::Punctuation("=");
         tokens = &tokens[at + 1..];
     }
     let mut command = Vec::new();
     while let Some((token, mut rest)) = tokens.split_first() {
         let operand = match token {
-            Token::Sign("|") => {
+            Token::Punctuation("|") => {
                 pipeline.commands.push(std::mem::take(&mut command));
                 tokens = rest;
                 continue;
             }
-            Token::Sign("(") => {
+            Token::Punctuation("(") => {
                 let end = closing(rest).ok_or("unclosed left paren")?;
                 let group = self::pipeline(&rest[..end], depth + 1)?;
                 rest = &rest[end + 1..];
@@ -270,7 +270,7 @@ fn pipeline(tokens: &[Token], depth: usize) -> Result<Pipeline, String> {
             Token::Field(name, _) => Operand::Path(Base::Dot, vec![name.clone()]),
             Token::Dot => Operand::Path(Base::Dot, Vec::new()),
             Token::Literal(value) => Operand::Literal(value.clone()),
-            Token::Sign(sign) => return Err(format!("unexpected {sign:?} in operand")),
+            Token::Punctuation(sign) => return Err(format!("unexpected {sign:?} in operand")),
         };
         command.push(operand);
         while let (Some((Token::Field(name, true), after)), Some(Operand::Path(_, fields))) =
@@ -285,13 +285,13 @@ fn pipeline(tokens: &[Token], depth: usize) -> Result<Pipeline, String> {
     Ok(pipeline)
 }
 
-/// Where the group ends that has begun before these.
+/// Finds the parenthesis that closes the group opened before these tokens.
 fn closing(tokens: &[Token]) -> Option<usize> {
     let mut open = 1_usize;
     tokens.iter().position(|token| {
         match token {
-            Token::Sign("(") => open += 1,
-            Token::Sign(")") => open -= 1,
+            Token::Punctuation("(") => open += 1,
+            Token::Punctuation(")") => open -= 1,
             _ => {}
         }
         open == 0

@@ -1,11 +1,11 @@
-//! Reading a template.
+//! The JSONPath template parser.
 
 use serde_json::Value;
 
-use super::{Operand, Part, Step, Test};
+use super::{Comparison, Operand, Part, Step};
 
-/// Paths within paths: filters have some.
-const DEEPEST: usize = 32;
+/// The nesting limit for ranges and for paths in filters.
+const MAX_DEPTH: usize = 32;
 
 pub(super) fn template(text: &str) -> Result<Vec<Part>, String> {
     let mut rest = text;
@@ -13,10 +13,10 @@ pub(super) fn template(text: &str) -> Result<Vec<Part>, String> {
     if closed { Err("{end} without a range".to_owned()) } else { Ok(parts) }
 }
 
-/// Up to `{end}` or the end of the text; tells which of them it was.
+/// Parses up to `{end}` or the end of the input. Also returns whether it found `{end}`.
 fn parts(rest: &mut &str, depth: usize) -> Result<(Vec<Part>, bool), String> {
-    if depth > DEEPEST {
-        return Err("ranges are too deep within each other".to_owned());
+    if depth > MAX_DEPTH {
+        return Err("ranges are nested too deeply".to_owned());
     }
     let mut parts = Vec::new();
     while let Some(begin) = rest.find('{') {
@@ -49,7 +49,7 @@ fn parts(rest: &mut &str, depth: usize) -> Result<(Vec<Part>, bool), String> {
     Ok((parts, false))
 }
 
-/// Where the bracket that is open closes; quotes and further brackets within count.
+/// Finds the matching closing bracket, skipping quoted text and nested brackets.
 fn closing(text: &str, open: char, close: char) -> Option<usize> {
     let (mut quote, mut escaped, mut depth) = (None, false, 0);
     for (at, character) in text.char_indices() {
@@ -69,8 +69,8 @@ fn closing(text: &str, open: char, close: char) -> Option<usize> {
 }
 
 fn steps(text: &str, depth: usize) -> Result<Vec<Step>, String> {
-    if depth > DEEPEST {
-        return Err("paths are too deep within each other".to_owned());
+    if depth > MAX_DEPTH {
+        return Err("paths are nested too deeply".to_owned());
     }
     let (mut steps, mut rest) = (Vec::new(), text.trim());
     while let Some(first) = rest.chars().next() {
@@ -86,7 +86,7 @@ fn steps(text: &str, depth: usize) -> Result<Vec<Step>, String> {
                 &rest[end + 2..]
             }
             '.' if rest.starts_with("..") => {
-                steps.push(Step::Deep);
+                steps.push(Step::Recursive);
                 field(&rest[2..], &mut steps)
             }
             '.' => field(&rest[1..], &mut steps),
@@ -97,7 +97,7 @@ fn steps(text: &str, depth: usize) -> Result<Vec<Step>, String> {
     Ok(steps)
 }
 
-/// A name up to the next step; a backslash keeps a point in it. Returns the rest.
+/// Parses a field name, in which a backslash escapes a dot. Returns the remaining input.
 fn field<'t>(text: &'t str, steps: &mut Vec<Step>) -> &'t str {
     let (mut name, mut escaped, mut end) = (String::new(), false, text.len());
     for (at, character) in text.char_indices() {
@@ -116,13 +116,13 @@ fn field<'t>(text: &'t str, steps: &mut Vec<Step>) -> &'t str {
     }
     match name.as_str() {
         "" => {}
-        "*" => steps.push(Step::Every),
+        "*" => steps.push(Step::Wildcard),
         _ => steps.push(Step::Field(name)),
     }
     text[end..].trim_start()
 }
 
-/// What stands in `[…]`.
+/// Parses the contents of `[…]`.
 fn bracket(text: &str, depth: usize) -> Result<Step, String> {
     if let Some(condition) = text.strip_prefix("?(").and_then(|condition| condition.strip_suffix(')')) {
         return filter(condition, depth + 1);
@@ -135,7 +135,7 @@ fn bracket(text: &str, depth: usize) -> Result<Step, String> {
     }
 }
 
-/// At commas outside of quotes.
+/// Splits at commas outside quotes.
 fn separated(text: &str) -> Vec<&str> {
     let (mut quote, mut begin, mut found) = (None, 0, Vec::new());
     for (at, character) in text.char_indices() {
@@ -155,7 +155,7 @@ fn separated(text: &str) -> Vec<&str> {
 
 fn one(text: &str, depth: usize) -> Result<Step, String> {
     if text == "*" {
-        return Ok(Step::Every);
+        return Ok(Step::Wildcard);
     }
     if text.starts_with(['"', '\'']) {
         let name = unquoted(text)?;
@@ -179,13 +179,13 @@ fn one(text: &str, depth: usize) -> Result<Step, String> {
 }
 
 fn filter(text: &str, depth: usize) -> Result<Step, String> {
-    const TESTS: [(&str, Test); 6] = [
-        ("==", Test::Equal),
-        ("!=", Test::Different),
-        ("<=", Test::LessOrEqual),
-        (">=", Test::GreaterOrEqual),
-        ("<", Test::Less),
-        (">", Test::Greater),
+    const TESTS: [(&str, Comparison); 6] = [
+        ("==", Comparison::Equal),
+        ("!=", Comparison::NotEqual),
+        ("<=", Comparison::LessOrEqual),
+        (">=", Comparison::GreaterOrEqual),
+        ("<", Comparison::Less),
+        (">", Comparison::Greater),
     ];
     let mut quote = None;
     for (at, character) in text.char_indices() {

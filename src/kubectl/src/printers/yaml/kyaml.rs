@@ -1,9 +1,9 @@
-//! KYAML, for `-o kyaml`: YAML that leaves nothing to guess. Texts have quotes, lists and objects brackets, and indents say
-//! nothing. Pure.
+//! KYAML for `-o kyaml`: an unambiguous subset of YAML. Strings are quoted, lists and maps use brackets, and
+//! indentation is not significant.
 
 use serde_json::Value;
 
-use super::{escaped, means_something_else};
+use super::{escaped, resolves_to_non_string};
 use crate::cli::flags::boolean;
 
 pub(crate) fn write(value: &Value) -> String {
@@ -31,7 +31,7 @@ fn put(text: &mut String, value: &Value, level: usize) {
             begin(text, level);
             text.push('}');
         }
-        // Brackets of lists and of what is in them share lines.
+        // Put the brackets of a list and of its items on the same line.
         Value::Array(items) if items.iter().all(|item| item.is_object() || item.is_array()) => {
             text.push('[');
             for (at, item) in items.iter().enumerate() {
@@ -60,8 +60,8 @@ fn quoted(content: &str) -> String {
     format!("\"{}\"", content.chars().map(escaped).collect::<String>())
 }
 
-/// Each line of a text has one here. A backslash at its end says that the text goes on, and blanks before it count for nothing
-/// unless the first has a backslash, too.
+/// Writes a multi-line string with one output line per line. A trailing backslash continues the string, and leading
+/// spaces are ignored unless the first is escaped.
 fn lines(text: &mut String, content: &str, level: usize) {
     text.push_str("\"\\\n");
     for line in content.split_inclusive('\n') {
@@ -74,13 +74,13 @@ fn lines(text: &mut String, content: &str, level: usize) {
     text.push('"');
 }
 
-/// Whether a name could be taken for something else.
+/// Whether an unquoted key would be ambiguous.
 fn needs_quotes(name: &str) -> bool {
     let is_plain = |character: char| character.is_alphanumeric() || character == '_';
     let inner = name.trim_matches(is_plain);
     let ends_plainly = name.starts_with(is_plain) && name.ends_with(is_plain);
     let is_simple = ends_plainly && inner.chars().all(|character| is_plain(character) || "-./".contains(character));
-    !is_simple || means_something_else(name) || boolean(name).is_ok() || name.parse::<f64>().is_ok()
+    !is_simple || resolves_to_non_string(name) || boolean(name).is_ok() || name.parse::<f64>().is_ok()
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn it_reads_as_upstream_writes_it_and_is_yaml() {
+    fn matches_upstream_and_is_valid_yaml() {
         let value = json!({
             "apiVersion": "v1", "data": {"a.b/c-d": "no", "e": "one\n  two\n\nthree", "no": "x\""}, "empty": [{}, []],
             "spec": {"containers": [{"args": ["a", 1]}, {"tty": true}]},
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_no_texts_elsewhere_have_quotes() {
+    fn quotes_ambiguous_keys() {
         assert!(
             ["", "y", "t", "1", "1e5", "nan", "2001-01-01", "-a", "a.", "a b", "a:b"].into_iter().all(needs_quotes)
         );

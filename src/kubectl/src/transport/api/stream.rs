@@ -1,13 +1,13 @@
-//! Answers without an end of their own: logs, watches.
+//! Streaming responses, such as logs and watches.
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 
-use super::{Sender, broken};
+use super::{Sender, connection_error};
 use crate::error::Result;
 
-/// An answer without an end of its own, in parts.
+/// A streaming response body.
 pub(crate) struct Stream {
     pub(super) body: Incoming,
     pub(super) _sender: Sender,
@@ -17,7 +17,7 @@ impl Stream {
     /// The next bytes; `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
         while let Some(frame) = self.body.frame().await {
-            if let Ok(data) = frame.map_err(broken)?.into_data()
+            if let Ok(data) = frame.map_err(connection_error)?.into_data()
                 && !data.is_empty()
             {
                 return Ok(Some(data));
@@ -35,12 +35,12 @@ impl Stream {
 pub(crate) struct Lines {
     stream: Stream,
     rest: Vec<u8>,
-    /// There is no end of a line before.
+    /// The length of the prefix of `rest` that is known to have no newline.
     searched: usize,
 }
 
 impl Lines {
-    /// The next line with its end, which the last one may lack.
+    /// Returns the next line, including its newline. The last line may have none.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<u8>>> {
         loop {
             if let Some(at) = self.rest[self.searched..].iter().position(|byte| *byte == b'\n') {

@@ -1,44 +1,49 @@
-//! What the servers' record says of the encryption keys, and what becomes of it. Pure.
+//! The state of the encryption key record and its transitions.
 
 use serde::{Deserialize, Serialize};
 
-/// One key. No `Debug`: it is a secret.
+/// An encryption key. It does not implement `Debug` because it is secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Key {
+pub(crate) struct EncryptionKey {
     pub(super) name: String,
     /// Base64 of 32 bytes.
     pub(super) secret: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct State {
+pub(super) struct EncryptionState {
     /// Whether Secrets are encrypted when they are written.
     pub(super) on: bool,
-    /// The first one writes; others are needed until everything is written anew.
-    pub(super) keys: Vec<Key>,
-    /// Whether everything is stored as this record says.
+    /// The first key encrypts. The others are needed until re-encryption is complete.
+    pub(super) keys: Vec<EncryptionKey>,
+    /// Whether re-encryption is complete.
     pub(super) written: bool,
 }
 
-/// What somebody wants.
+/// A change requested by an administrator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Change {
-    /// A new key, and everything written with it.
+pub enum EncryptionChange {
+    /// Add a new key and re-encrypt everything with it.
     Rotate,
     Enable,
-    /// Everything as it is, such as for a version that cannot decrypt.
+    /// Store everything in plaintext, for example before a downgrade.
     Disable,
 }
 
-impl State {
-    /// At the start of a server that is alone and has `kept` these keys, the newest last; `new` is for one that has none.
-    pub(super) fn at_start(found: Option<&State>, kept: &[Key], new: impl FnOnce() -> Option<Key>) -> Option<State> {
-        // Without a record something may be written with any of them, and other servers do not have these files.
-        let of_files = || State { on: true, keys: kept.iter().rev().cloned().collect(), written: false };
+impl EncryptionState {
+    /// The state for a single server at startup. `kept` holds the key file's keys, newest last. `new` generates a key
+    /// if there is none.
+    pub(super) fn at_start(
+        found: Option<&EncryptionState>,
+        kept: &[EncryptionKey],
+        new: impl FnOnce() -> Option<EncryptionKey>,
+    ) -> Option<EncryptionState> {
+        // Without a record, objects may be encrypted with any saved key, and other servers do not have the file.
+        let of_files = || EncryptionState { on: true, keys: kept.iter().rev().cloned().collect(), written: false };
         let mut state = found.cloned().unwrap_or_else(of_files);
         let first = state.keys.first();
-        // A snapshot from before a rotation was restored: the key that was given up then writes no more.
+        // A snapshot from before a rotation was restored. Do not write with the retired key again.
         let outdated = first.is_none_or(|first| kept.contains(first) && kept.last() != Some(first));
         if outdated && let Some(newest) = kept.last().cloned().or_else(new) {
             state.put_first(newest);
@@ -46,29 +51,29 @@ impl State {
         (!state.keys.is_empty()).then_some(state)
     }
 
-    fn put_first(&mut self, key: Key) {
+    fn put_first(&mut self, key: EncryptionKey) {
         self.keys.retain(|known| *known != key);
         self.keys.insert(0, key);
         self.written = false;
     }
 
-    /// `None` while a change before is not carried out yet.
-    pub(super) fn after(&self, change: Change, new: Key) -> Option<State> {
+    /// Returns `None` for a rotation while re-encryption is in progress.
+    pub(super) fn after(&self, change: EncryptionChange, new: EncryptionKey) -> Option<EncryptionState> {
         let mut next = self.clone();
         match change {
-            Change::Rotate if !self.written => return None,
-            Change::Rotate => next.put_first(new),
-            Change::Enable | Change::Disable => {
-                next.on = change == Change::Enable;
+            EncryptionChange::Rotate if !self.written => return None,
+            EncryptionChange::Rotate => next.put_first(new),
+            EncryptionChange::Enable | EncryptionChange::Disable => {
+                next.on = change == EncryptionChange::Enable;
                 next.written = self.written && next.on == self.on;
             }
         }
         Some(next)
     }
 
-    /// Everything is stored as this says: no older key is needed.
-    pub(super) fn written(&self) -> State {
-        State { written: true, keys: self.keys.iter().take(1).cloned().collect(), ..self.clone() }
+    /// The state after re-encryption, without the older keys.
+    pub(super) fn reencrypted(&self) -> EncryptionState {
+        EncryptionState { written: true, keys: self.keys.iter().take(1).cloned().collect(), ..self.clone() }
     }
 }
 
@@ -76,46 +81,46 @@ impl State {
 mod tests {
     use super::*;
 
-    fn key(name: &str) -> Key {
-        Key { name: name.into(), secret: name.into() }
+    fn key(name: &str) -> EncryptionKey {
+        EncryptionKey { name: name.into(), secret: name.into() }
     }
 
-    fn names(state: &State) -> String {
+    fn names(state: &EncryptionState) -> String {
         state.keys.iter().map(|key| key.name.as_str()).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn a_rotation_ends_before_the_next_one_begins() {
-        let first = State::at_start(None, &[], || Some(key("a"))).unwrap().written();
-        let second = first.after(Change::Rotate, key("b")).unwrap();
+    fn rotation_must_finish_before_the_next() {
+        let first = EncryptionState::at_start(None, &[], || Some(key("a"))).unwrap().reencrypted();
+        let second = first.after(EncryptionChange::Rotate, key("b")).unwrap();
         assert_eq!((names(&second).as_str(), second.written), ("b a", false));
-        assert!(second.after(Change::Rotate, key("c")).is_none());
-        assert_eq!(names(&second.written()), "b");
+        assert!(second.after(EncryptionChange::Rotate, key("c")).is_none());
+        assert_eq!(names(&second.reencrypted()), "b");
     }
 
     #[test]
-    fn a_start_changes_nothing_unless_an_older_record_came_back() {
-        let start = |found: Option<&State>, kept: &[&str]| {
-            let kept: Vec<Key> = kept.iter().map(|name| key(name)).collect();
-            State::at_start(found, &kept, || Some(key("new"))).unwrap()
+    fn startup_changes_only_a_restored_older_record() {
+        let start = |found: Option<&EncryptionState>, kept: &[&str]| {
+            let kept: Vec<EncryptionKey> = kept.iter().map(|name| key(name)).collect();
+            EncryptionState::at_start(found, &kept, || Some(key("new"))).unwrap()
         };
-        let found = State { on: true, keys: vec![key("b")], written: true };
+        let found = EncryptionState { on: true, keys: vec![key("b")], written: true };
         for kept in [&["a", "b"][..], &["a"], &[]] {
             assert!(start(Some(&found), kept) == found, "{kept:?}");
         }
         let restored = start(Some(&found), &["a", "b", "c"]);
         assert_eq!((names(&restored).as_str(), restored.written), ("c b", false));
         assert_eq!(names(&start(None, &["a", "b"])), "b a", "what the snapshot has may be of either");
-        let off = State { on: false, ..found };
+        let off = EncryptionState { on: false, ..found };
         assert!(!start(Some(&off), &["b", "c"]).on);
     }
 
     #[test]
-    fn what_is_switched_is_written_anew_and_keeps_its_key() {
-        let on = State { on: true, keys: vec![key("a")], written: true };
-        let off = on.after(Change::Disable, key("b")).unwrap();
+    fn toggling_encryption_rewrites_and_keeps_the_key() {
+        let on = EncryptionState { on: true, keys: vec![key("a")], written: true };
+        let off = on.after(EncryptionChange::Disable, key("b")).unwrap();
         assert_eq!((off.on, off.written, names(&off).as_str()), (false, false, "a"));
-        assert!(on.after(Change::Enable, key("b")).unwrap() == on);
-        assert!(off.after(Change::Enable, key("b")).unwrap().on);
+        assert!(on.after(EncryptionChange::Enable, key("b")).unwrap() == on);
+        assert!(off.after(EncryptionChange::Enable, key("b")).unwrap().on);
     }
 }

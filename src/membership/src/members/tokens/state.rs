@@ -1,6 +1,6 @@
-//! What the store holds of the tokens, and what becomes of it: at a server's start, and by `rk token rotate`. Pure.
+//! The token record and its transitions at server startup and on `rk token rotate`.
 
-use super::{Flagged, Given, Kept, NODE, SERVER, Tokens};
+use super::{FlagToken, NODE, SERVER, TokenFiles, TokenFlags, Tokens};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
@@ -9,52 +9,53 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use storage::ClusterId;
 
-/// Tokens that were replaced and are remembered, the newest; a few lines of text each.
-const MOST_RETIRED: usize = 32;
+/// How many rotated tokens are remembered.
+const MAX_RETIRED: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct State {
-    /// In which this was written: a store that was restored from a snapshot is of a later one.
+pub(super) struct TokenState {
+    /// The cluster ID and generation at the time of writing. A restored snapshot has a later generation.
     cluster: u64,
     generation: u64,
     server: String,
     node: String,
-    retired: Vec<Retired>,
+    retired: Vec<RetiredToken>,
 }
 
-/// A token that somebody has replaced, perhaps because it was no secret any more: no flag brings it back.
+/// A rotated token. It may have leaked, so no flag can restore it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Retired {
+struct RetiredToken {
     /// [`SERVER`] or [`NODE`].
     of: String,
     sha256: String,
     at: Timestamp,
 }
 
-/// A flag that does not agree with the cluster.
+/// A token flag that conflicts with the cluster.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Contradiction {
+pub(crate) enum TokenFlagConflict {
     #[error(
-        "{flag} is a token of {whom} that `rk token rotate` has replaced, {at}: leave it out (this server needs none), or \
-         give what `rk token {command}` shows on a server"
+        "{flag} is a token for {whom} that was replaced by `rk token rotate` at {at}: remove the flag (this \
+         server does not need it), or use the output of `rk token {command}` from a server"
     )]
     Retired { flag: &'static str, whom: &'static str, command: &'static str, at: Timestamp },
     #[error(
-        "{flag} differs from the cluster's token of {whom}, which all of its servers share: leave it out (this server needs \
-         none), or change it for all of them with `rk token rotate {command}` on one that runs"
+        "{flag} differs from the cluster's token for {whom}, which all servers share: remove the flag (this \
+         server does not need it), or change the token everywhere with `rk token rotate {command}` on a \
+         running server"
     )]
     Differs { flag: &'static str, whom: &'static str, command: &'static str },
 }
 
-/// New secrets.
+/// The new secrets of a token rotation.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Rotation {
+pub struct TokenRotation {
     pub server: Option<String>,
     pub node: Option<String>,
 }
 
-impl State {
-    fn of(cluster: ClusterId, tokens: &Tokens, retired: Vec<Retired>) -> Self {
+impl TokenState {
+    fn new(cluster: ClusterId, tokens: &Tokens, retired: Vec<RetiredToken>) -> Self {
         let (server, node) = (tokens.server.to_string(), tokens.node.to_string());
         Self { cluster: cluster.id, generation: cluster.generation, server, node, retired }
     }
@@ -63,8 +64,8 @@ impl State {
         Ok(Tokens { server: self.server.parse()?, node: self.node.parse()? })
     }
 
-    /// The same for a cluster that is known by another authority (DER).
-    pub(super) fn known_by(&self, ca_der: &[u8]) -> Result<Self, pki::token::TokenError> {
+    /// The same tokens with the hash of another CA (DER).
+    pub(super) fn with_ca(&self, ca_der: &[u8]) -> Result<Self, pki::token::TokenError> {
         let Tokens { server, node } = self.tokens()?;
         let anew = |token: &JoinToken| JoinToken::new(ca_der, token.user(), token.secret()).to_string();
         Ok(Self { server: anew(&server), node: anew(&node), ..self.clone() })
@@ -80,25 +81,25 @@ fn hash(secret: &str) -> String {
     STANDARD.encode(Sha256::digest(secret))
 }
 
-/// Where a server starts.
-pub(super) struct Place<'a> {
+/// The cluster in which a server starts.
+pub(super) struct StartupContext<'a> {
     pub(super) cluster: ClusterId,
     pub(super) alone: bool,
     pub(super) ca_der: &'a [u8],
 }
 
-/// What is to be in the store once a server has started that found `found` there and `kept` in its files.
-pub(super) fn settled(
-    found: Option<&State>,
-    kept: &Kept,
-    given: &Given,
-    place: &Place<'_>,
-) -> anyhow::Result<(State, Tokens)> {
+/// The state to store at startup, given the stored state `found` and the token files `kept`.
+pub(super) fn state_at_startup(
+    found: Option<&TokenState>,
+    kept: &TokenFiles,
+    given: &TokenFlags,
+    place: &StartupContext<'_>,
+) -> anyhow::Result<(TokenState, Tokens)> {
     let random = |user: &str| JoinToken::new(place.ca_der, user, &JoinToken::random_secret());
-    let known = found.map(State::tokens).transpose()?;
+    let known = found.map(TokenState::tokens).transpose()?;
     let here =
         found.is_some_and(|state| (state.cluster, state.generation) == (place.cluster.id, place.cluster.generation));
-    // After a restore, what was replaced since the snapshot must not come back: the files are as new or newer.
+    // After a restore, prefer the files, so that tokens rotated since the snapshot do not return.
     let trusted = known.clone().filter(|_| here || !place.alone);
     let first = |trusted: Option<&JoinToken>, kept: &Option<JoinToken>, known: Option<&JoinToken>, user: &str| {
         trusted.or(kept.as_ref()).or(known).cloned().unwrap_or_else(|| random(user))
@@ -108,64 +109,64 @@ pub(super) fn settled(
     let node = first(trusted.map(|t| &t.node), &kept.node, known.map(|t| &t.node), NODE);
     let fresh = found.is_none() && kept.server.is_none() && kept.node.is_none();
     let state =
-        State::of(place.cluster, &Tokens { server, node }, found.map(|f| f.retired.clone()).unwrap_or_default());
+        TokenState::new(place.cluster, &Tokens { server, node }, found.map(|f| f.retired.clone()).unwrap_or_default());
     let tokens = state.tokens()?;
     let tokens = Tokens {
-        server: by_flag(&state, SERVER, tokens.server, given.server.as_ref(), place.alone || fresh)?,
-        node: by_flag(&state, NODE, tokens.node, given.node.as_ref(), place.alone || fresh)?,
+        server: apply_flag(&state, SERVER, tokens.server, given.server.as_ref(), place.alone || fresh)?,
+        node: apply_flag(&state, NODE, tokens.node, given.node.as_ref(), place.alone || fresh)?,
     };
-    Ok((State::of(place.cluster, &tokens, state.retired), tokens))
+    Ok((TokenState::new(place.cluster, &tokens, state.retired), tokens))
 }
 
-fn by_flag(
-    state: &State,
+fn apply_flag(
+    state: &TokenState,
     of: &'static str,
     present: JoinToken,
-    given: Option<&Flagged>,
+    given: Option<&FlagToken>,
     may_change: bool,
-) -> Result<JoinToken, Contradiction> {
-    // That it is of this cluster was seen to before, and perhaps by another authority.
-    let differs = |given: &&Flagged| !present.accepts(given.token.user(), given.token.secret());
-    let Some(Flagged { flag, token }) = given.filter(differs) else { return Ok(present) };
+) -> Result<JoinToken, TokenFlagConflict> {
+    // The CA hash was checked earlier and may be that of a previous CA.
+    let differs = |given: &&FlagToken| !present.accepts(given.token.user(), given.token.secret());
+    let Some(FlagToken { flag, token }) = given.filter(differs) else { return Ok(present) };
     let (whom, command) = if of == SERVER { ("servers", "server") } else { ("agents", "agent") };
     if let Some(at) = state.retired(of, token.secret()) {
-        return Err(Contradiction::Retired { flag, whom, command, at });
+        return Err(TokenFlagConflict::Retired { flag, whom, command, at });
     }
-    if may_change { Ok(token.clone()) } else { Err(Contradiction::Differs { flag, whom, command }) }
+    if may_change { Ok(token.clone()) } else { Err(TokenFlagConflict::Differs { flag, whom, command }) }
 }
 
-/// Refuses flags that contradict the tokens of a cluster that lets this server in.
-pub(super) fn agree(tokens: &Tokens, given: &Given) -> Result<(), Contradiction> {
-    compare(&State::of(ClusterId { id: 0, generation: 0 }, tokens, Vec::new()), tokens, given)
+/// Rejects flags that conflict with the tokens of the cluster being joined.
+pub(super) fn check_flags(tokens: &Tokens, given: &TokenFlags) -> Result<(), TokenFlagConflict> {
+    compare(&TokenState::new(ClusterId { id: 0, generation: 0 }, tokens, Vec::new()), tokens, given)
 }
 
-/// Whether a server with these flags could start among several.
-pub(super) fn compare(state: &State, tokens: &Tokens, given: &Given) -> Result<(), Contradiction> {
-    by_flag(state, SERVER, tokens.server.clone(), given.server.as_ref(), false)?;
-    by_flag(state, NODE, tokens.node.clone(), given.node.as_ref(), false)?;
+/// Checks that a server with these flags could start in a multi-server cluster.
+pub(super) fn compare(state: &TokenState, tokens: &Tokens, given: &TokenFlags) -> Result<(), TokenFlagConflict> {
+    apply_flag(state, SERVER, tokens.server.clone(), given.server.as_ref(), false)?;
+    apply_flag(state, NODE, tokens.node.clone(), given.node.as_ref(), false)?;
     Ok(())
 }
 
-/// The tokens after a rotation; those that are replaced are remembered.
+/// Returns the state after a rotation. The replaced tokens are recorded as retired.
 pub(super) fn rotated(
-    state: &State,
-    rotation: &Rotation,
+    state: &TokenState,
+    rotation: &TokenRotation,
     cluster: ClusterId,
     ca_der: &[u8],
     now: Timestamp,
-) -> Result<State, pki::token::TokenError> {
+) -> Result<TokenState, pki::token::TokenError> {
     let Tokens { mut server, mut node } = state.tokens()?;
     let mut retired = state.retired.clone();
     for (of, token, secret) in [(SERVER, &mut server, &rotation.server), (NODE, &mut node, &rotation.node)] {
         let Some(secret) = secret.as_deref().filter(|secret| *secret != token.secret()) else { continue };
-        retired.push(Retired { of: of.to_owned(), sha256: hash(token.secret()), at: now });
+        retired.push(RetiredToken { of: of.to_owned(), sha256: hash(token.secret()), at: now });
         let renewed = hash(secret);
-        // Whoever names an old one again wants it.
+        // Explicitly rotating to an old secret makes it valid again.
         retired.retain(|retired| retired.of != of || retired.sha256 != renewed);
         *token = JoinToken::new(ca_der, of, secret);
     }
-    retired.drain(..retired.len().saturating_sub(MOST_RETIRED));
-    Ok(State::of(cluster, &Tokens { server, node }, retired))
+    retired.drain(..retired.len().saturating_sub(MAX_RETIRED));
+    Ok(TokenState::new(cluster, &Tokens { server, node }, retired))
 }
 
 #[cfg(test)]
@@ -175,73 +176,76 @@ mod tests {
     const CA: &[u8] = b"a certificate";
     const HERE: ClusterId = ClusterId { id: 7, generation: 0 };
 
-    fn place(alone: bool) -> Place<'static> {
-        Place { cluster: HERE, alone, ca_der: CA }
+    fn place(alone: bool) -> StartupContext<'static> {
+        StartupContext { cluster: HERE, alone, ca_der: CA }
     }
 
-    fn given(token: Option<&str>, for_agents: Option<&str>) -> Given {
-        Given::read(token, for_agents, CA).unwrap()
+    fn given(token: Option<&str>, for_agents: Option<&str>) -> TokenFlags {
+        TokenFlags::read(token, for_agents, CA).unwrap()
     }
 
-    fn start(found: Option<&State>, given: &Given, alone: bool) -> Result<(String, String), String> {
-        let settled = settled(found, &Kept::default(), given, &place(alone)).map_err(|error| error.to_string())?;
+    fn start(found: Option<&TokenState>, given: &TokenFlags, alone: bool) -> Result<(String, String), String> {
+        let settled =
+            state_at_startup(found, &TokenFiles::default(), given, &place(alone)).map_err(|error| error.to_string())?;
         Ok((settled.1.server.secret().to_owned(), settled.1.node.secret().to_owned()))
     }
 
-    fn state(server: &str, node: &str) -> State {
+    fn state(server: &str, node: &str) -> TokenState {
         let tokens = Tokens { server: JoinToken::new(CA, SERVER, server), node: JoinToken::new(CA, NODE, node) };
-        State::of(HERE, &tokens, Vec::new())
+        TokenState::new(HERE, &tokens, Vec::new())
     }
 
     fn pair(server: &str, node: &str) -> Result<(String, String), String> {
         Ok((server.to_owned(), node.to_owned()))
     }
 
-    fn rotate(state: &State, server: Option<&str>, node: Option<&str>) -> State {
-        let rotation = Rotation { server: server.map(str::to_owned), node: node.map(str::to_owned) };
+    fn rotate(state: &TokenState, server: Option<&str>, node: Option<&str>) -> TokenState {
+        let rotation = TokenRotation { server: server.map(str::to_owned), node: node.map(str::to_owned) };
         rotated(state, &rotation, HERE, CA, Timestamp::UNIX_EPOCH).unwrap()
     }
 
     #[test]
-    fn without_flags_each_has_a_secret_of_its_own_and_keeps_it() {
-        let (made, tokens) = settled(None, &Kept::default(), &Given::default(), &place(true)).unwrap();
+    fn generates_and_keeps_separate_secrets_without_flags() {
+        let (made, tokens) =
+            state_at_startup(None, &TokenFiles::default(), &TokenFlags::default(), &place(true)).unwrap();
         assert_ne!(tokens.server.secret(), tokens.node.secret());
-        let again = settled(Some(&made), &Kept::default(), &Given::default(), &place(false)).unwrap();
+        let again =
+            state_at_startup(Some(&made), &TokenFiles::default(), &TokenFlags::default(), &place(false)).unwrap();
         assert_eq!(again, (made, tokens));
     }
 
     #[test]
-    fn files_of_an_older_version_are_taken_into_the_store() {
-        let kept = Kept { server: Some(JoinToken::new(CA, SERVER, "old")), node: None };
-        let (_, tokens) = settled(None, &kept, &Given::default(), &place(true)).unwrap();
+    fn imports_token_files_of_an_older_version() {
+        let kept = TokenFiles { server: Some(JoinToken::new(CA, SERVER, "old")), node: None };
+        let (_, tokens) = state_at_startup(None, &kept, &TokenFlags::default(), &place(true)).unwrap();
         assert_eq!(tokens.server.secret(), "old");
     }
 
     #[test]
-    fn a_flag_changes_the_tokens_of_a_server_that_is_alone() {
+    fn flag_changes_the_tokens_of_a_single_server() {
         let before = state("a", "b");
         assert_eq!(start(Some(&before), &given(Some("c"), None), true), pair("c", "c"));
         assert_eq!(start(Some(&before), &given(None, Some("c")), true), pair("a", "c"));
     }
 
     #[test]
-    fn among_several_a_flag_must_agree() {
+    fn flag_must_match_with_several_servers() {
         let cluster = state("a", "b");
         assert_eq!(start(Some(&cluster), &given(Some("a"), Some("b")), false), pair("a", "b"));
         let error = start(Some(&cluster), &given(Some("c"), Some("b")), false).unwrap_err();
         assert!(error.contains("--token differs") && error.contains("rk token rotate server"), "{error}");
         let error = start(Some(&cluster), &given(Some("a"), None), false).unwrap_err();
         assert!(error.contains("--token differs") && error.contains("rk token rotate agent"), "{error}");
-        let error = agree(&cluster.tokens().unwrap(), &given(None, Some("c"))).unwrap_err().to_string();
+        let error = check_flags(&cluster.tokens().unwrap(), &given(None, Some("c"))).unwrap_err().to_string();
         assert!(error.contains("--agent-token differs"), "{error}");
     }
 
     #[test]
-    fn no_flag_brings_back_what_was_replaced() {
+    fn flag_cannot_restore_a_rotated_token() {
         let after = rotate(&state("a", "a"), Some("new"), None);
         for alone in [true, false] {
             let error = start(Some(&after), &given(Some("a"), None), alone).unwrap_err();
-            assert!(error.contains("has replaced") && error.contains("rk token server"), "{error}");
+            assert!(error.contains("was replaced") && error.contains("rk token server"), "{error}");
             assert_eq!(start(Some(&after), &given(Some("new"), Some("a")), alone), pair("new", "a"));
         }
         let back = rotate(&after, Some("a"), None);
@@ -249,18 +253,18 @@ mod tests {
     }
 
     #[test]
-    fn only_so_many_are_remembered() {
+    fn retired_tokens_are_bounded() {
         let many = (0..100).fold(state("a", "b"), |state, number| rotate(&state, Some(&number.to_string()), None));
-        assert_eq!(many.retired.len(), MOST_RETIRED);
+        assert_eq!(many.retired.len(), MAX_RETIRED);
         assert!(many.retired(SERVER, "98").is_some() && many.retired(SERVER, "a").is_none());
     }
 
     #[test]
-    fn a_restored_snapshot_does_not_bring_back_a_token_either() {
+    fn restored_snapshot_does_not_restore_a_rotated_token() {
         let of_snapshot = state("leaked", "b");
-        let place = Place { cluster: ClusterId { generation: 1, ..HERE }, ..place(true) };
-        let kept = Kept { server: Some(JoinToken::new(CA, SERVER, "new")), node: None };
-        let (state, tokens) = settled(Some(&of_snapshot), &kept, &Given::default(), &place).unwrap();
+        let place = StartupContext { cluster: ClusterId { generation: 1, ..HERE }, ..place(true) };
+        let kept = TokenFiles { server: Some(JoinToken::new(CA, SERVER, "new")), node: None };
+        let (state, tokens) = state_at_startup(Some(&of_snapshot), &kept, &TokenFlags::default(), &place).unwrap();
         assert_eq!((tokens.server.secret(), tokens.node.secret(), state.generation), ("new", "b", 1));
     }
 }

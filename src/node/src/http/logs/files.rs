@@ -1,6 +1,6 @@
-//! The files of one container's log, and the place in them from which the last lines begin.
+//! Finds the files of a container's log, and the position at which its last lines start.
 //!
-//! The log is `N.log`; the ones turned over are `N.log.<time>`, whose names sort by age, perhaps compressed (`.gz`).
+//! The current file is `N.log`. Rotated files are `N.log.<time>`, sort by age, and may be compressed (`.gz`).
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -9,39 +9,39 @@ use std::path::{Path, PathBuf};
 
 use flate2::bufread::MultiGzDecoder;
 
-use super::entry::Entry;
-use crate::http::query::Which;
+use super::entry::LogEntry;
+use crate::http::query::LogStream;
 
-const BLOCK: usize = 64 << 10;
+const BLOCK_BYTES: usize = 64 << 10;
 
 /// A file of the log, opened.
 pub(super) struct LogFile {
     pub(super) input: Box<dyn BufRead + Send>,
-    /// Identifies the file whatever its name becomes.
+    /// Identifies the file across renames.
     pub(super) inode: u64,
 }
 
-/// Where reading begins.
+/// The position at which reading starts.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Start {
+pub(super) struct ReadStart {
     pub(super) path: PathBuf,
     pub(super) at: Position,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Position {
-    /// Bytes into the file.
+    /// A byte offset into the file.
     Offset(u64),
-    /// Lines into a compressed file.
+    /// A line number in a compressed file.
     Line(usize),
 }
 
-/// All files of the log, the oldest first, the one being written last (when it exists). Empty without the folder.
-pub(super) fn all(log: &Path) -> io::Result<Vec<PathBuf>> {
-    let (Some(folder), Some(name)) = (log.parent(), log.file_name()) else { return Ok(Vec::new()) };
+/// All files of the log, oldest first and the current file last. Empty if the directory does not exist.
+pub(super) fn list_files(log: &Path) -> io::Result<Vec<PathBuf>> {
+    let (Some(dir), Some(name)) = (log.parent(), log.file_name()) else { return Ok(Vec::new()) };
     let prefix = format!("{}.", name.to_string_lossy());
     let mut files = Vec::new();
-    let entries = match fs::read_dir(folder) {
+    let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
         entries => entries?,
     };
@@ -54,7 +54,7 @@ pub(super) fn all(log: &Path) -> io::Result<Vec<PathBuf>> {
         }
     }
     files.sort();
-    // A file that is being compressed is there twice; the compressed one may be torn.
+    // A file that is being compressed exists twice, and the compressed copy may be incomplete.
     let plain: Vec<PathBuf> = files.iter().filter(|f| !is_compressed(f)).cloned().collect();
     files.retain(|f| !is_compressed(f) || !plain.contains(&f.with_extension("")));
     if log.exists() {
@@ -75,23 +75,23 @@ pub(super) fn inode(path: &Path) -> Option<u64> {
 pub(super) fn open(path: &Path) -> io::Result<LogFile> {
     let file = File::open(path)?;
     let inode = file.metadata()?.ino();
-    let plain = BufReader::with_capacity(BLOCK, file);
+    let plain = BufReader::with_capacity(BLOCK_BYTES, file);
     let input: Box<dyn BufRead + Send> = match is_compressed(path) {
-        true => Box::new(BufReader::with_capacity(BLOCK, MultiGzDecoder::new(plain))),
+        true => Box::new(BufReader::with_capacity(BLOCK_BYTES, MultiGzDecoder::new(plain))),
         false => Box::new(plain),
     };
     Ok(LogFile { input, inode })
 }
 
 /// Opens a file at a position.
-pub(super) fn open_at(start: &Start) -> io::Result<LogFile> {
+pub(super) fn open_at(start: &ReadStart) -> io::Result<LogFile> {
     match start.at {
         Position::Offset(0) => open(&start.path),
         Position::Offset(offset) => {
             let mut file = File::open(&start.path)?;
             let inode = file.metadata()?.ino();
             file.seek(SeekFrom::Start(offset))?;
-            Ok(LogFile { input: Box::new(BufReader::with_capacity(BLOCK, file)), inode })
+            Ok(LogFile { input: Box::new(BufReader::with_capacity(BLOCK_BYTES, file)), inode })
         }
         Position::Line(skip) => {
             let mut file = open(&start.path)?;
@@ -110,9 +110,9 @@ fn next_line(input: &mut dyn BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
     Ok(input.read_until(b'\n', line)? > 0)
 }
 
-/// Where the last `lines` lines of the log begin, and the files from there on. Reads backwards from the end, as little
-/// as it takes.
-pub(super) fn tail(files: &[PathBuf], lines: usize, which: Which) -> io::Result<(usize, Position)> {
+/// The file index and position at which the last `lines` lines start. Reads backwards from the end, as little as
+/// possible.
+pub(super) fn tail(files: &[PathBuf], lines: usize, which: LogStream) -> io::Result<(usize, Position)> {
     let mut wanted = lines;
     for (index, path) in files.iter().enumerate().rev() {
         if wanted == 0 {
@@ -138,23 +138,23 @@ fn end_of(path: &Path) -> io::Result<Position> {
     }
 }
 
-/// Counts lines by the entries that end one; an unfinished last line is a line.
+/// Counts log lines by their final entries. An unfinished last line also counts.
 #[derive(Debug)]
-struct Count {
-    which: Which,
+struct TailCounter {
+    which: LogStream,
     wanted: usize,
     seen: usize,
     last: bool,
 }
 
-impl Count {
-    fn new(wanted: usize, which: Which) -> Self {
+impl TailCounter {
+    fn new(wanted: usize, which: LogStream) -> Self {
         Self { which, wanted, seen: 0, last: true }
     }
 
-    /// Takes the entry before those taken so far. True: the wanted lines begin behind it.
+    /// Counts the next entry going backwards. Returns true if the requested lines start after it.
     fn is_before_wanted(&mut self, line: &[u8]) -> bool {
-        let Some(entry) = Entry::parse(line).filter(|e| e.is_from(self.which)) else { return false };
+        let Some(entry) = LogEntry::parse(line).filter(|e| e.is_from(self.which)) else { return false };
         let ends_line = !entry.partial || self.last;
         self.last = false;
         if ends_line && self.seen == self.wanted {
@@ -166,20 +166,20 @@ impl Count {
 }
 
 /// The number of lines found (at most `wanted`) and where they begin.
-fn tail_of_plain(file: &mut (impl Read + Seek), wanted: usize, which: Which) -> io::Result<(usize, Position)> {
-    let mut count = Count::new(wanted, which);
+fn tail_of_plain(file: &mut (impl Read + Seek), wanted: usize, which: LogStream) -> io::Result<(usize, Position)> {
+    let mut count = TailCounter::new(wanted, which);
     let mut start = file.seek(SeekFrom::End(0))?;
-    // Bytes from `start` on whose line begins before `start`.
+    // The bytes from `start` on that belong to a line which begins before `start`.
     let mut rest: Vec<u8> = Vec::new();
     while start > 0 {
-        let size = start.min(BLOCK as u64);
+        let size = start.min(BLOCK_BYTES as u64);
         start -= size;
-        let mut block = vec![0; usize::try_from(size).unwrap_or(BLOCK)];
+        let mut block = vec![0; usize::try_from(size).unwrap_or(BLOCK_BYTES)];
         file.seek(SeekFrom::Start(start))?;
         file.read_exact(&mut block)?;
         block.append(&mut rest);
         let mut end = block.len();
-        // A line feed at the very end closes the last line, it does not open another.
+        // A newline at the very end terminates the last line and does not start another.
         while let Some(feed) = memrchr(&block[..end.saturating_sub(1)]) {
             if count.is_before_wanted(trim(&block[feed + 1..end])) {
                 return Ok((count.seen, Position::Offset(start + end as u64)));
@@ -204,14 +204,14 @@ fn trim(line: &[u8]) -> &[u8] {
 }
 
 /// A compressed file can't be read backwards: its lines are counted first.
-fn tail_of_compressed(path: &Path, wanted: usize, which: Which) -> io::Result<(usize, Position)> {
+fn tail_of_compressed(path: &Path, wanted: usize, which: LogStream) -> io::Result<(usize, Position)> {
     let mut line = Vec::new();
     let mut ends = Vec::new();
     let mut input = open(path)?.input;
     let mut number = 0;
     while next_line(&mut *input, &mut line)? {
         number += 1;
-        if Entry::parse(trim(&line)).is_some_and(|e| e.is_from(which) && !e.partial) {
+        if LogEntry::parse(trim(&line)).is_some_and(|e| e.is_from(which) && !e.partial) {
             ends.push(number);
         }
     }

@@ -1,41 +1,41 @@
-//! Turns the files of a log into what the client sees. Blocking; runs on a thread for such work.
+//! Reads a log's files and formats them for the client. This blocks, so it runs on a blocking thread.
 
 use std::io;
 use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::entry::Entry;
-use super::files::{self, LogFile, Position, Start};
+use super::entry::LogEntry;
+use super::files::{self, LogFile, Position, ReadStart};
 use crate::http::query::LogQuery;
 
-/// Bytes sent at once.
-const PIECE: usize = 32 << 10;
-/// An entry that is longer has no line feed where one should be; it is sent in parts.
-const LONGEST: usize = 1 << 20;
+/// The size of a response chunk.
+const CHUNK_BYTES: usize = 32 << 10;
+/// A longer entry lacks its newline, and is sent in parts.
+const MAX_ENTRY_BYTES: usize = 1 << 20;
 
-/// How a reading ended.
+/// Why a read stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sent {
-    /// All there is; there may be more later.
-    All,
-    /// The limit is reached, or no more was taken.
-    Enough,
+pub(super) enum ReadOutcome {
+    /// Everything available was read. More may come later.
+    Exhausted,
+    /// The byte limit was reached, or the receiver accepts no more.
+    Stopped,
 }
 
-/// A place in a log, from which [`LogReader::read`] goes on each time.
+/// A position in a log. Each call of [`LogReader::read`] continues from it.
 pub(super) struct LogReader {
     log: PathBuf,
     query: LogQuery,
-    /// `None` until the first reading finds a file.
+    /// `None` until a read finds a file.
     file: Option<LogFile>,
-    /// Bytes of an entry whose end is not written yet.
+    /// The bytes of an entry that is not completely written yet.
     line: Vec<u8>,
-    /// The next entry begins a line.
-    fresh: bool,
-    /// Entries may still be older than asked for.
+    /// Whether the next entry starts a new line.
+    at_line_start: bool,
+    /// Entries may still be older than `since`.
     before_since: bool,
-    left: Option<u64>,
+    remaining_bytes: Option<u64>,
     out: Vec<u8>,
 }
 
@@ -45,25 +45,25 @@ impl LogReader {
             log,
             file: None,
             line: Vec::new(),
-            fresh: true,
+            at_line_start: true,
             before_since: query.since.is_some(),
-            left: query.limit,
+            remaining_bytes: query.limit,
             out: Vec::new(),
             query,
         }
     }
 
-    /// Whether as much was read as the client asked for.
+    /// Whether `limitBytes` has been reached.
     pub(super) fn is_at_limit(&self) -> bool {
-        self.left == Some(0)
+        self.remaining_bytes == Some(0)
     }
 
-    /// Reads all there is now, through files turned over meanwhile. `send` answers whether it takes more; when not, the next call
-    /// goes on there.
-    pub(super) fn read(&mut self, send: &mut dyn FnMut(Bytes) -> bool) -> io::Result<Sent> {
+    /// Reads everything available, following rotations. `send` returns whether it accepts more; if not, the next call
+    /// resumes there.
+    pub(super) fn read(&mut self, send: &mut dyn FnMut(Bytes) -> bool) -> io::Result<ReadOutcome> {
         while self.file.is_none() {
             match self.open_first() {
-                // Turned over or removed between listing and opening: listed again.
+                // The file was rotated or removed after it was listed. List again.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Ok(None) => break,
                 opened => self.file = opened?,
@@ -71,14 +71,14 @@ impl LogReader {
         }
         while let Some(file) = &mut self.file {
             let inode = file.inode;
-            if self.drain(send)? == Sent::Enough {
-                return Ok(Sent::Enough);
+            if self.drain(send)? == ReadOutcome::Stopped {
+                return Ok(ReadOutcome::Stopped);
             }
-            // Asked after the end of this file was seen: a successor means that nothing more comes to it, but what
-            // came between the two is still to be read.
+            // Checked after reaching the end of this file. If a successor exists, this file gets no more writes, but it
+            // must be read once more for writes that happened in between.
             let Some(next) = self.successor(inode)? else { break };
-            if self.drain(send)? == Sent::Enough {
-                return Ok(Sent::Enough);
+            if self.drain(send)? == ReadOutcome::Stopped {
+                return Ok(ReadOutcome::Stopped);
             }
             match files::open(&next) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -86,27 +86,27 @@ impl LogReader {
             }
             self.line.clear();
         }
-        Ok(if self.flush(send) { Sent::All } else { Sent::Enough })
+        Ok(if self.flush(send) { ReadOutcome::Exhausted } else { ReadOutcome::Stopped })
     }
 
     fn open_first(&self) -> io::Result<Option<LogFile>> {
-        let all = files::all(&self.log)?;
+        let all = files::list_files(&self.log)?;
         let (index, at) = match self.query.tail {
-            Some(lines) => files::tail(&all, lines, self.query.which)?,
+            Some(lines) => files::tail(&all, lines, self.query.stream)?,
             None => (0, Position::Offset(0)),
         };
         let Some(path) = all.get(index) else { return Ok(None) };
-        files::open_at(&Start { path: path.clone(), at }).map(Some)
+        files::open_at(&ReadStart { path: path.clone(), at }).map(Some)
     }
 
-    /// The file that follows the one with this inode; the oldest left when that one was removed.
+    /// The file after the one with this inode, or the oldest remaining file if that one was removed.
     fn successor(&self, inode: u64) -> io::Result<Option<PathBuf>> {
-        let all = files::all(&self.log)?;
-        let place = all.iter().position(|f| files::inode(f) == Some(inode));
-        Ok(all.into_iter().nth(place.map_or(0, |p| p + 1)))
+        let all = files::list_files(&self.log)?;
+        let index = all.iter().position(|f| files::inode(f) == Some(inode));
+        Ok(all.into_iter().nth(index.map_or(0, |p| p + 1)))
     }
 
-    fn drain(&mut self, send: &mut dyn FnMut(Bytes) -> bool) -> io::Result<Sent> {
+    fn drain(&mut self, send: &mut dyn FnMut(Bytes) -> bool) -> io::Result<ReadOutcome> {
         while let Some(file) = &mut self.file {
             let available = file.input.fill_buf()?;
             if available.is_empty() {
@@ -118,31 +118,31 @@ impl LogReader {
             };
             self.line.extend_from_slice(&available[..taken]);
             file.input.consume(taken);
-            if !whole && self.line.len() < LONGEST {
+            if !whole && self.line.len() < MAX_ENTRY_BYTES {
                 continue;
             }
             let mut line = std::mem::take(&mut self.line);
             self.entry(line.strip_suffix(b"\n").unwrap_or(&line));
             line.clear();
             self.line = line;
-            if (self.out.len() >= PIECE || self.left == Some(0)) && !self.flush(send) {
-                return Ok(Sent::Enough);
+            if (self.out.len() >= CHUNK_BYTES || self.remaining_bytes == Some(0)) && !self.flush(send) {
+                return Ok(ReadOutcome::Stopped);
             }
         }
-        Ok(Sent::All)
+        Ok(ReadOutcome::Exhausted)
     }
 
     fn entry(&mut self, line: &[u8]) {
-        // What is torn is left out.
-        let Some(entry) = Entry::parse(line).filter(|e| e.is_from(self.query.which)) else { return };
+        // Skip torn entries.
+        let Some(entry) = LogEntry::parse(line).filter(|e| e.is_from(self.query.stream)) else { return };
         if self.before_since && self.query.since.is_some_and(|since| entry.is_before(since)) {
             return;
         }
         self.before_since = false;
         let before = self.out.len();
-        entry.print(&mut self.out, self.query.timestamps, self.fresh);
-        self.fresh = !entry.partial;
-        if let Some(left) = &mut self.left {
+        entry.print(&mut self.out, self.query.timestamps, self.at_line_start);
+        self.at_line_start = !entry.partial;
+        if let Some(left) = &mut self.remaining_bytes {
             let printed = (self.out.len() - before) as u64;
             let kept = printed.min(*left);
             self.out.truncate(before + usize::try_from(kept).unwrap_or(usize::MAX));
@@ -150,10 +150,10 @@ impl LogReader {
         }
     }
 
-    /// False: nothing more is to be sent.
+    /// Returns false if nothing more should be sent.
     fn flush(&mut self, send: &mut dyn FnMut(Bytes) -> bool) -> bool {
         let out = std::mem::take(&mut self.out);
-        let heard = out.is_empty() || send(out.into());
-        heard && self.left != Some(0)
+        let accepted = out.is_empty() || send(out.into());
+        accepted && self.remaining_bytes != Some(0)
     }
 }

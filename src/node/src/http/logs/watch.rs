@@ -1,6 +1,6 @@
-//! Tells when something in a folder changes, by inotify. One kernel instance and one thread serve all followers of the
-//! process (the kernel allows few instances), those of logs, plugins' sockets and static pods; they are made by the first follower and
-//! sleep when there is none.
+//! Watches directories with inotify. The kernel allows few inotify instances, so one instance and one thread serve all
+//! watches of the process: logs, plugin sockets and static pods. They are created for the first watch, and sleep while
+//! there is none.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,28 +15,28 @@ static WATCHER: Mutex<Option<Arc<Watcher>>> = Mutex::new(None);
 
 struct Watcher {
     inotify: Inotify,
-    folders: Mutex<HashMap<WatchDescriptor, watch::Sender<()>>>,
+    dirs: Mutex<HashMap<WatchDescriptor, watch::Sender<()>>>,
 }
 
-/// One follower's view of a folder. The folder is given up with its last follower.
-pub(crate) struct Changes {
-    /// Taken only when this is dropped.
+/// A subscription to changes in a directory. The inotify watch is removed with its last subscriber.
+pub(crate) struct DirWatch {
+    /// Always `Some`, except during drop.
     changes: Option<watch::Receiver<()>>,
-    folder: WatchDescriptor,
+    descriptor: WatchDescriptor,
     watcher: Arc<Watcher>,
 }
 
-/// Watches a folder from now on.
-pub(crate) fn watch(folder: Option<&Path>) -> io::Result<Changes> {
-    let folder = folder.ok_or(io::ErrorKind::NotFound)?;
+/// Starts watching a directory.
+pub(crate) fn watch(dir: Option<&Path>) -> io::Result<DirWatch> {
+    let dir = dir.ok_or(io::ErrorKind::NotFound)?;
     let watcher = watcher()?;
     let what = AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVE | AddWatchFlags::IN_DELETE;
-    // Held over both, so that a follower who leaves just now does not take the new one's watch along.
-    let mut folders = lock(&watcher.folders);
-    let descriptor = watcher.inotify.add_watch(folder, what)?;
-    let changes = folders.entry(descriptor).or_insert_with(|| watch::Sender::new(())).subscribe();
-    drop(folders);
-    Ok(Changes { changes: Some(changes), folder: descriptor, watcher })
+    // Hold the lock over both steps, so that a subscriber that is being dropped cannot remove the new watch.
+    let mut dirs = lock(&watcher.dirs);
+    let descriptor = watcher.inotify.add_watch(dir, what)?;
+    let changes = dirs.entry(descriptor).or_insert_with(|| watch::Sender::new(())).subscribe();
+    drop(dirs);
+    Ok(DirWatch { changes: Some(changes), descriptor, watcher })
 }
 
 fn watcher() -> io::Result<Arc<Watcher>> {
@@ -45,7 +45,7 @@ fn watcher() -> io::Result<Arc<Watcher>> {
         return Ok(watcher.clone());
     }
     let inotify = Inotify::init(InitFlags::IN_CLOEXEC)?;
-    let watcher = Arc::new(Watcher { inotify, folders: Mutex::default() });
+    let watcher = Arc::new(Watcher { inotify, dirs: Mutex::default() });
     let on_thread = watcher.clone();
     std::thread::Builder::new().name("log-watch".into()).spawn(move || on_thread.run())?;
     Ok(running.insert(watcher).clone())
@@ -56,27 +56,28 @@ impl Watcher {
         loop {
             match self.inotify.read_events() {
                 Ok(events) => {
-                    // An overflow names no folder: everybody looks.
+                    // An overflow event names no directory, so all subscribers are notified.
                     let overflow = events.iter().any(|e| e.mask.contains(AddWatchFlags::IN_Q_OVERFLOW));
-                    for (folder, changed) in &*lock(&self.folders) {
-                        if overflow || events.iter().any(|e| e.wd == *folder) {
+                    for (dir, changed) in &*lock(&self.dirs) {
+                        if overflow || events.iter().any(|e| e.wd == *dir) {
                             changed.send_replace(());
                         }
                     }
                 }
                 Err(Errno::EINTR) => {}
                 Err(error) => {
-                    tracing::error!(%error, "log followers are no longer told of changes");
-                    // The next follower begins anew.
+                    tracing::error!(%error, "cannot read inotify events; changes to logs, plugin sockets and static pod manifests \
+                         are no longer detected");
+                    // The next subscriber creates a new watcher.
                     *lock(&WATCHER) = None;
-                    return lock(&self.folders).clear();
+                    return lock(&self.dirs).clear();
                 }
             }
         }
     }
 }
 
-impl Changes {
+impl DirWatch {
     /// Resolves when something changed since the last call. Cancel-safe.
     pub(crate) async fn changed(&mut self) {
         let closed = match &mut self.changes {
@@ -89,15 +90,15 @@ impl Changes {
     }
 }
 
-impl Drop for Changes {
+impl Drop for DirWatch {
     fn drop(&mut self) {
-        let mut folders = lock(&self.watcher.folders);
+        let mut dirs = lock(&self.watcher.dirs);
         self.changes = None;
-        if folders.get(&self.folder).is_some_and(|f| f.receiver_count() == 0) {
-            folders.remove(&self.folder);
-            if let Err(error) = self.watcher.inotify.rm_watch(self.folder) {
-                // The kernel drops the watch itself when the folder goes.
-                tracing::trace!(%error, "folder is not watched any more");
+        if dirs.get(&self.descriptor).is_some_and(|f| f.receiver_count() == 0) {
+            dirs.remove(&self.descriptor);
+            if let Err(error) = self.watcher.inotify.rm_watch(self.descriptor) {
+                // The kernel removes the watch itself when the directory is deleted.
+                tracing::trace!(%error, "cannot remove inotify watch");
             }
         }
     }

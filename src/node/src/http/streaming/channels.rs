@@ -15,9 +15,9 @@ use tokio_util::sync::{CancellationToken, PollSender};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::MAX_WEBSOCKET_MESSAGE;
-use super::command::{self, Client, Command};
-use super::verdict::Form;
-use crate::http::host::{Input, Output};
+use super::command::{self, ClientStreams, RemoteCommand};
+use super::exit_status::StatusFormat;
+use crate::http::backend::{Input, Output};
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -27,33 +27,33 @@ const RESIZE: u8 = 4;
 /// Version 5: the channel named by the next byte has ended.
 const CLOSE: u8 = 255;
 
-/// Input that waits for a slow process.
-const AHEAD: usize = 64 << 10;
-const LONGEST: usize = 32 << 10;
-/// How long a client may take to close after it was told the end.
-const LINGER: Duration = Duration::from_secs(10);
+/// The stdin buffer for a slow process.
+const INPUT_BUFFER_BYTES: usize = 64 << 10;
+const MAX_WRITE_BYTES: usize = 32 << 10;
+/// How long a client may take to close after the final status.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How messages carry channels.
+/// The encoding of channel messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Coding {
+pub(crate) enum ChannelEncoding {
     Binary,
     Base64,
 }
 
-impl Coding {
-    pub(crate) fn of(protocol: &str) -> Coding {
-        if protocol.contains("base64") { Coding::Base64 } else { Coding::Binary }
+impl ChannelEncoding {
+    pub(crate) fn for_protocol(protocol: &str) -> ChannelEncoding {
+        if protocol.contains("base64") { ChannelEncoding::Base64 } else { ChannelEncoding::Binary }
     }
 
     pub(crate) fn encode(self, channel: u8, data: &[u8]) -> Message {
         match self {
-            Coding::Binary => {
+            ChannelEncoding::Binary => {
                 let mut message = BytesMut::with_capacity(data.len() + 1);
                 message.put_u8(channel);
                 message.put_slice(data);
                 Message::Binary(message.freeze())
             }
-            Coding::Base64 => {
+            ChannelEncoding::Base64 => {
                 let mut message = String::with_capacity(data.len() * 4 / 3 + 5);
                 message.push(char::from(b'0' + channel));
                 STANDARD.encode_string(data, &mut message);
@@ -62,27 +62,27 @@ impl Coding {
         }
     }
 
-    /// Channel and data; `None` for what no client of the protocol sends.
+    /// The channel and the data, or `None` for an invalid message.
     pub(crate) fn decode(self, message: &Message) -> Option<(u8, Bytes)> {
         let (Message::Binary(data) | Message::Text(data)) = message;
         let (channel, rest) = data.split_first()?;
         match self {
-            Coding::Binary => Some((*channel, data.slice(1..))),
-            Coding::Base64 => Some((channel.checked_sub(b'0')?, STANDARD.decode(rest).ok()?.into())),
+            ChannelEncoding::Binary => Some((*channel, data.slice(1..))),
+            ChannelEncoding::Base64 => Some((channel.checked_sub(b'0')?, STANDARD.decode(rest).ok()?.into())),
         }
     }
 }
 
-/// The writing end of one channel. Ending it sends nothing: the protocol has no such message from a server.
+/// The writer of one channel. Shutting it down sends nothing, because the protocol has no such message for servers.
 pub(crate) struct ChannelWriter {
     sender: PollSender<Outgoing>,
-    coding: Coding,
+    encoding: ChannelEncoding,
     channel: u8,
 }
 
 impl ChannelWriter {
-    pub(crate) fn new(sender: &Sender, coding: Coding, channel: u8) -> Self {
-        Self { sender: PollSender::new(sender.clone()), coding, channel }
+    pub(crate) fn new(sender: &Sender, encoding: ChannelEncoding, channel: u8) -> Self {
+        Self { sender: PollSender::new(sender.clone()), encoding, channel }
     }
 }
 
@@ -93,8 +93,8 @@ impl AsyncWrite for ChannelWriter {
         }
         let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
         ready!(self.sender.poll_reserve(cx)).map_err(gone)?;
-        let taken = data.len().min(LONGEST);
-        let message = self.coding.encode(self.channel, &data[..taken]);
+        let taken = data.len().min(MAX_WRITE_BYTES);
+        let message = self.encoding.encode(self.channel, &data[..taken]);
         self.sender.send_item(Outgoing::Data(message)).map_err(gone)?;
         Poll::Ready(Ok(taken))
     }
@@ -109,53 +109,53 @@ impl AsyncWrite for ChannelWriter {
 }
 
 /// Runs a command for a client on an upgraded connection.
-pub(crate) async fn serve<I>(io: I, protocol: &'static str, command: Command)
+pub(crate) async fn serve<I>(io: I, protocol: &'static str, command: RemoteCommand)
 where
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
-    let coding = Coding::of(protocol);
+    let encoding = ChannelEncoding::for_protocol(protocol);
     let (messages, sender, writer) = websocket::open(io, Role::Server, MAX_WEBSOCKET_MESSAGE).await;
     let _writer = AbortOnDropHandle::new(writer);
-    let wanted = command.wanted;
-    let output = |channel| -> Input { Box::new(ChannelWriter::new(&sender, coding, channel)) };
-    let pipe = |wanted: bool| wanted.then(|| tokio::io::duplex(AHEAD)).unzip();
-    let (stdin_in, stdin) = pipe(wanted.stdin);
-    let (resize_in, resize) = pipe(wanted.tty);
+    let requested = command.requested;
+    let output = |channel| -> Input { Box::new(ChannelWriter::new(&sender, encoding, channel)) };
+    let pipe = |requested: bool| requested.then(|| tokio::io::duplex(INPUT_BUFFER_BYTES)).unzip();
+    let (stdin_in, stdin) = pipe(requested.stdin);
+    let (resize_in, resize) = pipe(requested.tty);
     let gone = CancellationToken::new();
-    let client = Client {
+    let client = ClientStreams {
         stdin: stdin.map(|s| Box::new(s) as Output),
-        stdout: wanted.stdout.then(|| output(STDOUT)),
-        stderr: wanted.stderr.then(|| output(STDERR)),
+        stdout: requested.stdout.then(|| output(STDOUT)),
+        stderr: requested.stderr.then(|| output(STDERR)),
         resize: resize.map(|r| Box::new(r) as Output),
         error: output(ERROR),
-        gone: gone.clone(),
-        form: Form::of(protocol),
+        disconnected: gone.clone(),
+        status_format: StatusFormat::for_protocol(protocol),
     };
     let inputs = Inputs { stdin: stdin_in, resize: resize_in };
     let reader = AbortOnDropHandle::new(tokio::spawn(async move {
-        read(messages, coding, inputs).await;
+        read(messages, encoding, inputs).await;
         gone.cancel();
     }));
-    // An empty message tells clients that the connection stands. Those of version 5 need none, and complain of one that
-    // comes before they have set up their channels.
-    let first = if wanted.stdout {
+    // An empty message tells the client that the connection is established. Version 5 clients need none, and complain
+    // if it arrives before they have set up their channels.
+    let first = if requested.stdout {
         STDOUT
-    } else if wanted.stderr {
+    } else if requested.stderr {
         STDERR
     } else {
         ERROR
     };
-    if protocol != "v5.channel.k8s.io" && sender.send(Outgoing::Data(coding.encode(first, &[]))).await.is_err() {
+    if protocol != "v5.channel.k8s.io" && sender.send(Outgoing::Data(encoding.encode(first, &[]))).await.is_err() {
         return;
     }
     command::run(command, client).await;
     let farewell = async {
         if sender.send(Outgoing::Close(close::NORMAL)).await.is_ok() {
-            // The client's own close, or the end of the connection.
+            // Wait for the client to close, or for the connection to end.
             drop(reader.await);
         }
     };
-    if tokio::time::timeout(LINGER, farewell).await.is_err() {
+    if tokio::time::timeout(CLOSE_TIMEOUT, farewell).await.is_err() {
         tracing::debug!("websocket client did not close");
     }
 }
@@ -165,10 +165,10 @@ struct Inputs {
     resize: Option<DuplexStream>,
 }
 
-/// Hands input to its channels until the client closes.
-async fn read<I: AsyncRead + AsyncWrite>(mut messages: Receiver<I>, coding: Coding, mut inputs: Inputs) {
+/// Dispatches input to its channels until the client closes.
+async fn read<I: AsyncRead + AsyncWrite>(mut messages: Receiver<I>, encoding: ChannelEncoding, mut inputs: Inputs) {
     while let Some(message) = messages.next().await {
-        let Some((channel, data)) = coding.decode(&message) else { continue };
+        let Some((channel, data)) = encoding.decode(&message) else { continue };
         let input = match (channel, data.first()) {
             (STDIN, _) => &mut inputs.stdin,
             (RESIZE, _) => &mut inputs.resize,
@@ -178,7 +178,7 @@ async fn read<I: AsyncRead + AsyncWrite>(mut messages: Receiver<I>, coding: Codi
             }
             _ => continue,
         };
-        // A process that reads no more has ended its input: what follows is dropped.
+        // If the process has closed its input, further data is dropped.
         if let Some(pipe) = input
             && pipe.write_all(&data).await.is_err()
         {

@@ -1,94 +1,95 @@
-//! One remote command: a process joined to its client's streams, whatever wire these come from.
+//! An exec or attach session: connects a process to its client's streams, independently of the transport.
 
 use std::time::Duration;
 
-use client::chain;
+use client::format_error;
 use futures::future::BoxFuture;
 use runtime::RuntimeError;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 
+use super::exit_status::{CommandStatus, StatusFormat};
 use super::resize;
-use super::verdict::{Form, Verdict};
-use crate::http::host::{Input, Output, Process};
+use crate::http::backend::{Input, Output, Process};
 
-/// What the client connects.
+/// The streams that the client requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct RequestedStreams {
     pub(crate) stdin: bool,
     pub(crate) stdout: bool,
     pub(crate) stderr: bool,
     pub(crate) tty: bool,
 }
 
-/// The client's ends. What it did not ask for is `None`.
-pub(crate) struct Client {
+/// The client's streams. Those that it did not request are `None`.
+pub(crate) struct ClientStreams {
     pub(crate) stdin: Option<Output>,
     pub(crate) stdout: Option<Input>,
     pub(crate) stderr: Option<Input>,
     pub(crate) resize: Option<Output>,
     pub(crate) error: Input,
     /// Cancelled when the connection is lost.
-    pub(crate) gone: CancellationToken,
-    pub(crate) form: Form,
+    pub(crate) disconnected: CancellationToken,
+    pub(crate) status_format: StatusFormat,
 }
 
-/// What is run, and with it what its end means.
-pub(crate) enum Kind {
+/// The kind of session, which determines how the exit code is treated.
+pub(crate) enum SessionKind {
     Exec(Vec<String>),
-    /// The container's own end is not the attachment's failure. `lasting`: it goes on when the client's input ends, as that is
-    /// the end of the container's.
+    /// The container's exit code is not an error of the attach session. With `outlives_stdin`, the session continues
+    /// after the client's stdin ends, because that also closes the container's stdin.
     Attach {
-        lasting: bool,
+        outlives_stdin: bool,
     },
 }
 
-/// What a process has to say to the last of its input gets this long.
-const LAST_WORDS: Duration = Duration::from_millis(500);
+/// How long to wait for the process's output after stdin has ended.
+const OUTPUT_DRAIN_DELAY: Duration = Duration::from_millis(500);
 
 /// A command about to run.
-pub(crate) struct Command {
-    pub(crate) kind: Kind,
-    pub(crate) wanted: Wanted,
+pub(crate) struct RemoteCommand {
+    pub(crate) kind: SessionKind,
+    pub(crate) requested: RequestedStreams,
     pub(crate) start: BoxFuture<'static, Result<Process, RuntimeError>>,
 }
 
-/// Runs it to its end and tells the client how it went. Returns early when the client is gone; dropping the process'
-/// streams is then all the process hears of it.
-pub(crate) async fn run(command: Command, client: Client) {
-    let gone = client.gone.clone();
-    let Client { stdin, stdout, stderr, resize, mut error, form, gone: _ } = client;
-    let lasting = !matches!(command.kind, Kind::Attach { lasting: false });
-    let talk = async {
-        let verdict = match command.start.await {
-            Ok(process) => match converse(process, Streams { stdin, stdout, stderr, resize }, lasting).await {
-                Ok(code) => judge(command.kind, code),
+/// Runs the session and reports its status to the client. Returns early if the client disconnects; the process then
+/// only sees its streams close.
+pub(crate) async fn run(command: RemoteCommand, client: ClientStreams) {
+    let gone = client.disconnected.clone();
+    let ClientStreams { stdin, stdout, stderr, resize, mut error, status_format, disconnected: _ } = client;
+    let outlives_stdin = !matches!(command.kind, SessionKind::Attach { outlives_stdin: false });
+    let session = async {
+        let status = match command.start.await {
+            Ok(process) => match copy_streams(process, Streams { stdin, stdout, stderr, resize }, outlives_stdin).await
+            {
+                Ok(code) => exit_status_for(command.kind, code),
                 Err(error) => failed(&error),
             },
             Err(error) => failed(&error),
         };
         let told = async {
-            error.write_all(&verdict.encode(form)).await?;
+            error.write_all(&status.encode(status_format)).await?;
             error.shutdown().await
         };
         if let Err(error) = told.await {
-            tracing::debug!(%error, "nobody is left to tell how the command ended");
+            tracing::debug!(%error, "cannot send the exit status: the client has disconnected");
         }
     };
-    if gone.run_until_cancelled(talk).await.is_none() {
-        tracing::debug!("client of a remote command is gone");
+    if gone.run_until_cancelled(session).await.is_none() {
+        tracing::debug!("exec or attach client disconnected");
     }
 }
 
-fn judge(kind: Kind, code: i32) -> Verdict {
+fn exit_status_for(kind: SessionKind, code: i32) -> CommandStatus {
     match kind {
-        Kind::Exec(command) if code != 0 => Verdict::Exit { command, code },
-        Kind::Exec(_) | Kind::Attach { .. } => Verdict::Done,
+        SessionKind::Exec(command) if code != 0 => CommandStatus::Exit { command, code },
+        SessionKind::Exec(_) | SessionKind::Attach { .. } => CommandStatus::Success,
     }
 }
 
-fn failed(error: &RuntimeError) -> Verdict {
-    Verdict::Failed(format!("error executing command in container: {}", chain(error)))
+fn failed(error: &RuntimeError) -> CommandStatus {
+    CommandStatus::Failed(format!("error executing command in container: {}", format_error(error)))
 }
 
 struct Streams {
@@ -98,22 +99,23 @@ struct Streams {
     resize: Option<Output>,
 }
 
-/// Copies until the process has ended and its output is delivered; unless `lasting`, until the input has ended.
-async fn converse(process: Process, streams: Streams, lasting: bool) -> Result<i32, RuntimeError> {
+/// Copies the streams until the process has exited and its output is delivered. Without `outlives_stdin`, it stops when
+/// stdin ends.
+async fn copy_streams(process: Process, streams: Streams, outlives_stdin: bool) -> Result<i32, RuntimeError> {
     let Process { stdin, stdout, stderr, resize, exit, resizing } = process;
     let input = async {
         copy(streams.stdin, stdin).await;
-        if lasting {
+        if outlives_stdin {
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(LAST_WORDS).await;
+        tokio::time::sleep(OUTPUT_DRAIN_DELAY).await;
     };
     let sizes = async {
         if let Some(input) = streams.resize {
             resize::forward(input, resize).await;
         }
     };
-    // The process goes on without input: carrying sizes never ends.
+    // The process continues without input. Forwarding resizes never ends.
     let sizes = async { tokio::join!(sizes, resizing) };
     let outputs = async {
         tokio::join!(copy(stdout, streams.stdout), copy(stderr, streams.stderr));
@@ -126,7 +128,7 @@ async fn converse(process: Process, streams: Streams, lasting: bool) -> Result<i
     }
 }
 
-/// Copies one stream and passes its end on. What nobody wants is read and dropped, so that the other side never waits.
+/// Copies one stream and propagates its end. Unrequested output is discarded, so that the writer never blocks.
 async fn copy(from: Option<impl AsyncRead + Unpin>, to: Option<impl AsyncWrite + Unpin>) {
     let copied = match (from, to) {
         (Some(mut from), Some(mut to)) => match tokio::io::copy(&mut from, &mut to).await {
@@ -138,6 +140,6 @@ async fn copy(from: Option<impl AsyncRead + Unpin>, to: Option<impl AsyncWrite +
         (None, None) => Ok(()),
     };
     if let Err(error) = copied {
-        tracing::debug!(%error, "stream of a remote command broke off");
+        tracing::debug!(%error, "exec or attach stream failed");
     }
 }

@@ -1,5 +1,5 @@
-//! A connection that ends by itself when nothing has come or gone for long: its client may have vanished without a word. As upstream
-//! has it, any frame counts, so whoever sends pings stays for as long as he likes.
+//! An idle timeout for streaming connections, whose client may have vanished silently. As upstream does, any frame
+//! counts as activity, so a client that sends pings can stay indefinitely.
 
 use std::io;
 use std::pin::Pin;
@@ -9,59 +9,59 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// The kubelet's `streamingConnectionIdleTimeout`, where nobody sets it.
-const PATIENCE: Duration = Duration::from_secs(4 * 3600);
+/// The default of the kubelet's `streamingConnectionIdleTimeout`.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
-/// See the module. Whoever uses it reads all the time: that is when the clock is looked at.
-pub(crate) struct Idle<S> {
+/// A connection with an idle timeout. The timeout is checked on reads, so the user must always be reading.
+pub(crate) struct IdleTimeout<S> {
     io: S,
-    /// When something last came or went.
-    last: Instant,
-    /// Set anew only once it has run out.
+    /// The time of the last read or write.
+    last_activity: Instant,
+    /// Reset only when it fires.
     timer: Pin<Box<Sleep>>,
 }
 
-impl<S: Unpin> Idle<S> {
+impl<S: Unpin> IdleTimeout<S> {
     pub(crate) fn new(io: S) -> Self {
-        Self { io, last: Instant::now(), timer: Box::pin(sleep(PATIENCE)) }
+        Self { io, last_activity: Instant::now(), timer: Box::pin(sleep(IDLE_TIMEOUT)) }
     }
 
-    /// Notes what has moved.
-    fn note<T>(&mut self, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    /// Records activity.
+    fn record_activity<T>(&mut self, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if matches!(polled, Poll::Ready(Ok(_))) {
-            self.last = Instant::now();
+            self.last_activity = Instant::now();
         }
         polled
     }
 
-    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
+    fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         loop {
             ready!(self.timer.as_mut().poll(cx));
-            let end = self.last + PATIENCE;
+            let end = self.last_activity + IDLE_TIMEOUT;
             if end <= Instant::now() {
-                return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, "nothing came or went for four hours"));
+                return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, "the connection was idle for four hours"));
             }
             self.timer.as_mut().reset(end);
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Idle<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for IdleTimeout<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let read = Pin::new(&mut this.io).poll_read(cx, buffer);
-        match this.note(read) {
-            Poll::Pending => this.poll_end(cx).map(Err),
+        match this.record_activity(read) {
+            Poll::Pending => this.poll_timeout(cx).map(Err),
             read => read,
         }
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Idle<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for IdleTimeout<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = Pin::new(&mut this.io).poll_write(cx, data);
-        this.note(written)
+        this.record_activity(written)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -81,18 +81,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_idle_for_four_hours_ends_and_what_moves_goes_on() {
+    async fn idle_connection_times_out_and_active_one_does_not() {
         let (mut client, node) = tokio::io::duplex(64);
-        let mut node = Idle::new(node);
+        let mut node = IdleTimeout::new(node);
         for _ in 0..3 {
-            advance(PATIENCE * 3 / 4).await;
+            advance(IDLE_TIMEOUT * 3 / 4).await;
             client.write_all(b"a").await.unwrap();
             assert_eq!(node.read_u8().await.unwrap(), b'a');
-            advance(PATIENCE * 3 / 4).await;
+            advance(IDLE_TIMEOUT * 3 / 4).await;
             node.write_all(b"b").await.unwrap();
         }
         let begun = Instant::now();
         assert_eq!(node.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert!(begun.elapsed() >= PATIENCE);
+        assert!(begun.elapsed() >= IDLE_TIMEOUT);
     }
 }

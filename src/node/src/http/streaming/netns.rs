@@ -1,7 +1,7 @@
-//! TCP connections made inside a pod's network namespace.
+//! Opens TCP connections inside a pod's network namespace.
 //!
-//! A thread of its own enters the namespace, makes the sockets and ends: no thread of the runtime ever changes its namespace. A
-//! socket stays in the namespace it was made in.
+//! A short-lived thread enters the namespace and creates the sockets, so that no tokio thread ever changes its
+//! namespace. A socket stays in the namespace in which it was created.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +13,7 @@ use nix::sched::{CloneFlags, setns};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 
-const CONNECT: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DialError {
@@ -21,7 +21,7 @@ pub(crate) enum DialError {
     Namespace { path: PathBuf, source: io::Error },
     #[error("failed to connect to localhost:{port} inside namespace, IPv4: {v4}, IPv6: {v6}")]
     Connect { port: u16, v4: io::Error, v6: io::Error },
-    #[error("cannot connect")]
+    #[error("cannot run the thread that enters the pod's network namespace")]
     Thread(#[source] io::Error),
 }
 
@@ -31,7 +31,7 @@ pub(crate) async fn dial_localhost(namespace: &Path, port: u16) -> Result<TcpStr
     let (done, made) = oneshot::channel();
     std::thread::Builder::new()
         .name("port-forward".into())
-        // The receiver is only gone when the client is.
+        // Sending only fails if the client has disconnected.
         .spawn(move || drop(done.send(sockets(path))))
         .map_err(DialError::Thread)?;
     let [v4, v6] = made.await.map_err(|_| DialError::Thread(io::ErrorKind::BrokenPipe.into()))??;
@@ -50,10 +50,10 @@ fn sockets(path: PathBuf) -> Result<[io::Result<TcpSocket>; 2], DialError> {
     Ok([TcpSocket::new_v4(), TcpSocket::new_v6()])
 }
 
-/// Waits without a thread: a pod may let its clients wait, and one client may ask for thousands of connections.
+/// Connects asynchronously, because a pod may be slow to accept and one client may open thousands of connections.
 async fn connect(socket: io::Result<TcpSocket>, ip: IpAddr, port: u16) -> io::Result<TcpStream> {
     let connecting = socket?.connect(SocketAddr::new(ip, port));
-    tokio::time::timeout(CONNECT, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 #[cfg(test)]
@@ -61,12 +61,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_port_that_lets_its_clients_wait_is_given_up() {
+    async fn connection_to_a_full_backlog_times_out() {
         let full = TcpSocket::new_v4().unwrap();
         full.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let full = full.listen(0).unwrap();
         let to = full.local_addr().unwrap();
-        // Those that nobody accepts fill the queue; the next waits, and no thread with it.
+        // Unaccepted connections fill the backlog. The next one waits without holding a thread.
         let mut waiting = Vec::new();
         let error = loop {
             match connect(TcpSocket::new_v4(), to.ip(), to.port()).await {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::backoff::until;
-use client::chain;
+use client::format_error;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -19,45 +19,45 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::channels::serve as serve_channels;
-use super::spdy::{self, Session, Stream, StreamReader, StreamWriter};
+use super::spdy::{self, SpdySession, Stream, StreamReader, StreamWriter};
 use super::{netns, tunnel};
 
-/// How long one half of a pair waits for the other, as the kubelet has it.
-const PAIRING: Duration = Duration::from_secs(30);
-const MAX_WAITING: usize = 256;
+/// How long one stream of a pair waits for the other. This is the kubelet's timeout.
+const PAIRING_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_UNPAIRED_STREAMS: usize = 256;
 
-/// Where connections lead, and how errors name it.
+/// The pod to connect to, with its name and UID for error messages.
 #[derive(Clone, Debug)]
-pub(crate) struct Destination {
+pub(crate) struct ForwardTarget {
     pub(crate) pod: String,
     pub(crate) uid: String,
     pub(crate) netns: PathBuf,
 }
 
-impl Destination {
+impl ForwardTarget {
     async fn dial(&self, port: u16) -> Result<TcpStream, String> {
         let failed = |why| format!("error forwarding port {port} to pod {}, uid {}: {why}", self.pod, self.uid);
-        netns::dial_localhost(&self.netns, port).await.map_err(|error| failed(chain(&error)))
+        netns::dial_localhost(&self.netns, port).await.map_err(|error| failed(format_error(&error)))
     }
 }
 
 /// Serves a connection upgraded to SPDY/3.1.
-pub(crate) async fn serve<I>(io: I, destination: Destination)
+pub(crate) async fn serve<I>(io: I, destination: ForwardTarget)
 where
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
     match spdy::open(io) {
         Ok(session) => run(session, destination).await,
-        Err(error) => tracing::warn!(%error, "spdy connection can't be set up"),
+        Err(error) => tracing::warn!(%error, "cannot set up SPDY connection"),
     }
 }
 
 /// Serves SPDY/3.1 tunnelled in a WebSocket.
-pub(crate) async fn serve_tunnel<I>(io: I, destination: Destination)
+pub(crate) async fn serve_tunnel<I>(io: I, destination: ForwardTarget)
 where
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
-    let tunnel::Tunnel { inner, carrier } = tunnel::open(io);
+    let tunnel::WebSocketTunnel { inner, carrier } = tunnel::open(io);
     serve(inner, destination).await;
     if tokio::time::timeout(Duration::from_secs(5), finished(carrier)).await.is_err() {
         tracing::debug!("port-forward client did not close its websocket");
@@ -71,41 +71,41 @@ async fn finished(carrier: AbortOnDropHandle<()>) {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Half {
+enum StreamType {
     Data,
     Error,
 }
 
-/// What a stream's headers say it is.
-struct Role {
+/// The role of a stream, from its headers.
+struct StreamRole {
     request: String,
-    half: Half,
+    half: StreamType,
     port: u16,
 }
 
-impl Role {
-    fn of(stream: &Stream) -> Option<Role> {
+impl StreamRole {
+    fn from_stream(stream: &Stream) -> Option<StreamRole> {
         let port = stream.headers.get("port")?.parse().ok().filter(|p| *p != 0)?;
         let half = match stream.headers.get("streamtype")? {
-            "data" => Half::Data,
-            "error" => Half::Error,
+            "data" => StreamType::Data,
+            "error" => StreamType::Error,
             _ => return None,
         };
         // Old clients open one pair at a time and give no id.
         let request = stream.headers.get("requestid").unwrap_or_default().to_owned();
-        Some(Role { request, half, port })
+        Some(StreamRole { request, half, port })
     }
 }
 
-struct Waiting {
-    half: Half,
+struct UnpairedStream {
+    half: StreamType,
     stream: Stream,
     since: Instant,
 }
 
-async fn run(mut session: Session, destination: Destination) {
+async fn run(mut session: SpdySession, destination: ForwardTarget) {
     let destination = Arc::new(destination);
-    let mut pairs = Pairs::default();
+    let mut pairs = PendingPairs::default();
     let mut connections = JoinSet::new();
     loop {
         let stream = tokio::select! {
@@ -115,86 +115,88 @@ async fn run(mut session: Session, destination: Destination) {
                 continue;
             }
             Some(_) = connections.join_next() => continue,
-            () = session.gone.cancelled() => None,
+            () = session.closed.cancelled() => None,
         };
         let Some(stream) = stream else { break };
-        match pairs.take(stream) {
-            Taken::Pair(pair) => {
+        match pairs.accept(stream) {
+            PairingResult::Paired(pair) => {
                 connections.spawn(forward(destination.clone(), pair));
             }
-            Taken::Waits => {}
-            Taken::Refused(stream) => stream.writer.reset().await,
+            PairingResult::Pending => {}
+            PairingResult::Refused(stream) => stream.writer.reset().await,
         }
     }
-    // The client is gone: so are its connections.
+    // The client has disconnected, so close its connections.
     drop(connections);
     session.close().await;
 }
 
 /// The two streams of one connection.
-struct Pair {
+struct StreamPair {
     port: u16,
     data: Stream,
     error: Stream,
 }
 
-enum Taken {
-    Pair(Pair),
-    Waits,
+enum PairingResult {
+    Paired(StreamPair),
+    Pending,
     Refused(Stream),
 }
 
-/// Streams whose other half has not come yet, by request.
+/// The streams whose counterpart has not arrived yet, by request ID.
 #[derive(Default)]
-struct Pairs(HashMap<String, Waiting>);
+struct PendingPairs(HashMap<String, UnpairedStream>);
 
-impl Pairs {
+impl PendingPairs {
     fn deadline(&self) -> Option<Instant> {
-        self.0.values().map(|w| w.since + PAIRING).min()
+        self.0.values().map(|w| w.since + PAIRING_TIMEOUT).min()
     }
 
-    /// Dropping a half ends it, and the client sees that nothing came of it.
+    /// Dropping a stream closes it, which tells the client that the request failed.
     fn expire(&mut self) {
-        self.0.retain(|_, w| w.since.elapsed() < PAIRING);
+        self.0.retain(|_, w| w.since.elapsed() < PAIRING_TIMEOUT);
     }
 
-    fn take(&mut self, stream: Stream) -> Taken {
-        let Some(Role { request, half, port }) = Role::of(&stream) else { return Taken::Refused(stream) };
+    fn accept(&mut self, stream: Stream) -> PairingResult {
+        let Some(StreamRole { request, half, port }) = StreamRole::from_stream(&stream) else {
+            return PairingResult::Refused(stream);
+        };
         match self.0.remove(&request) {
-            Some(first) if first.half != half => Taken::Pair(match half {
-                Half::Data => Pair { port, data: stream, error: first.stream },
-                Half::Error => Pair { port, data: first.stream, error: stream },
+            Some(first) if first.half != half => PairingResult::Paired(match half {
+                StreamType::Data => StreamPair { port, data: stream, error: first.stream },
+                StreamType::Error => StreamPair { port, data: first.stream, error: stream },
             }),
-            // The same half twice.
+            // The same stream type was sent twice.
             Some(first) => {
                 self.0.insert(request, first);
-                Taken::Refused(stream)
+                PairingResult::Refused(stream)
             }
-            None if self.0.len() >= MAX_WAITING => Taken::Refused(stream),
+            None if self.0.len() >= MAX_UNPAIRED_STREAMS => PairingResult::Refused(stream),
             None => {
-                self.0.insert(request, Waiting { half, stream, since: Instant::now() });
-                Taken::Waits
+                self.0.insert(request, UnpairedStream { half, stream, since: Instant::now() });
+                PairingResult::Pending
             }
         }
     }
 }
 
-async fn forward(destination: Arc<Destination>, pair: Pair) {
-    let Pair { port, data, error } = pair;
+async fn forward(destination: Arc<ForwardTarget>, pair: StreamPair) {
+    let StreamPair { port, data, error } = pair;
     let mut error = error.writer;
-    let told = match destination.dial(port).await {
+    let reported = match destination.dial(port).await {
         Ok(stream) => {
             copy(stream, data.reader, data.writer).await;
             Ok(())
         }
         Err(text) => error.write_all(text.as_bytes()).await,
     };
-    if told.and(error.shutdown().await).is_err() {
-        tracing::trace!("port-forward client is gone");
+    if reported.and(error.shutdown().await).is_err() {
+        tracing::trace!("port-forward client disconnected");
     }
 }
 
-/// Copies until the pod's side has ended: a client that goes on sending then would send to nobody.
+/// Copies until the pod closes its side. Any further data from the client would be discarded.
 async fn copy(stream: TcpStream, mut reader: StreamReader, mut writer: StreamWriter) {
     let (mut from_pod, mut to_pod) = stream.into_split();
     let outward = async {
@@ -210,11 +212,11 @@ async fn copy(stream: TcpStream, mut reader: StreamReader, mut writer: StreamWri
         result = &mut inward => result,
         result = &mut outward => match result {
             Ok(()) => inward.await,
-            // Reset by the client: nobody wants the rest.
+            // The client reset the stream, so the rest is not needed.
             Err(error) => Err(error),
         },
     };
     if let Err(error) = copied {
-        tracing::debug!(%error, "forwarded connection broke off");
+        tracing::debug!(%error, "forwarded connection failed");
     }
 }

@@ -1,4 +1,4 @@
-//! The names of protocols and which of them is taken. Pure.
+//! The names of the streaming protocols, and their negotiation. Pure.
 
 use egress::websocket::derive_accept_key;
 use http::{HeaderMap, HeaderName, header};
@@ -11,13 +11,13 @@ pub(crate) const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
 /// Remote commands over SPDY, as the kubelet offers them.
 pub(crate) const SPDY_COMMAND: &[&str] =
     &["v4.channel.k8s.io", "v3.channel.k8s.io", "v2.channel.k8s.io", "channel.k8s.io"];
-/// Remote commands over WebSocket. Without a protocol asked for, it is the first version.
+/// Remote commands over WebSocket. If the client names no protocol, the first version is used.
 pub(crate) const WEBSOCKET_COMMAND: &[&str] =
     &["v5.channel.k8s.io", "v4.channel.k8s.io", "v4.base64.channel.k8s.io", "channel.k8s.io", "base64.channel.k8s.io"];
 /// Port-forwards over WebSocket.
 pub(crate) const WEBSOCKET_PORT_FORWARD: &[&str] = &[TUNNEL, "v4.channel.k8s.io", "v4.base64.channel.k8s.io"];
 
-/// What a client wants to change to.
+/// The transport that a client asks to upgrade to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Upgrade {
     Spdy,
@@ -33,7 +33,7 @@ pub(crate) enum UpgradeError {
     Missing,
     #[error("unable to upgrade: unsupported WebSocket version")]
     Version,
-    #[error("unable to upgrade: no protocol that both sides know")]
+    #[error("unable to upgrade: the client and the server have no protocol in common")]
     Protocol,
 }
 
@@ -43,7 +43,7 @@ fn words(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
 }
 
 impl Upgrade {
-    pub(crate) fn of(headers: &HeaderMap) -> Result<Upgrade, UpgradeError> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Upgrade, UpgradeError> {
         if !words(headers, header::CONNECTION).any(|w| w.eq_ignore_ascii_case("upgrade")) {
             return Err(UpgradeError::Missing);
         }
@@ -63,7 +63,7 @@ impl Upgrade {
     }
 }
 
-/// The client's first choice among `offered`; `Ok(None)` when it names no protocol at all.
+/// Returns the client's most preferred protocol among `offered`, or `Ok(None)` if the client requests none.
 pub(crate) fn choose(
     headers: &HeaderMap,
     name: HeaderName,
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_the_rfc_is_accepted_with_its_answer() {
+    fn accept_key_matches_the_rfc_example() {
         let request = headers(&[
             ("connection", "keep-alive, Upgrade"),
             ("upgrade", "websocket"),
@@ -96,21 +96,24 @@ mod tests {
             ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ=="),
         ]);
         let accept = "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=".to_owned();
-        assert_eq!(Upgrade::of(&request), Ok(Upgrade::WebSocket { accept }));
+        assert_eq!(Upgrade::from_headers(&request), Ok(Upgrade::WebSocket { accept }));
     }
 
     #[test]
     fn spdy_is_recognised_and_nothing_else_is() {
         let spdy = headers(&[("connection", "Upgrade"), ("upgrade", "SPDY/3.1")]);
-        assert_eq!(Upgrade::of(&spdy), Ok(Upgrade::Spdy));
-        assert_eq!(Upgrade::of(&headers(&[("connection", "Upgrade"), ("upgrade", "h2c")])), Err(UpgradeError::Missing));
-        assert_eq!(Upgrade::of(&headers(&[("upgrade", "SPDY/3.1")])), Err(UpgradeError::Missing));
+        assert_eq!(Upgrade::from_headers(&spdy), Ok(Upgrade::Spdy));
+        assert_eq!(
+            Upgrade::from_headers(&headers(&[("connection", "Upgrade"), ("upgrade", "h2c")])),
+            Err(UpgradeError::Missing)
+        );
+        assert_eq!(Upgrade::from_headers(&headers(&[("upgrade", "SPDY/3.1")])), Err(UpgradeError::Missing));
         let old = headers(&[("connection", "upgrade"), ("upgrade", "websocket"), ("sec-websocket-version", "8")]);
-        assert_eq!(Upgrade::of(&old), Err(UpgradeError::Version));
+        assert_eq!(Upgrade::from_headers(&old), Err(UpgradeError::Version));
     }
 
     #[test]
-    fn the_clients_order_decides_among_what_is_known() {
+    fn first_supported_client_protocol_is_chosen() {
         let asked = headers(&[("sec-websocket-protocol", "v9.channel.k8s.io, v4.channel.k8s.io,v5.channel.k8s.io")]);
         let choose = |headers: &HeaderMap| choose(headers, header::SEC_WEBSOCKET_PROTOCOL, WEBSOCKET_COMMAND);
         assert_eq!(choose(&asked), Ok(Some("v4.channel.k8s.io")));

@@ -5,8 +5,8 @@ use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::mpsc;
 
-/// More than any number of sizes that can wait.
-const LONGEST: usize = 4 << 10;
+/// The limit on buffered input, far above what pending sizes need.
+const MAX_PENDING_BYTES: usize = 4 << 10;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -15,13 +15,13 @@ struct Size {
     height: u16,
 }
 
-/// Collects bytes and gives sizes as they become whole.
+/// An incremental parser for terminal sizes.
 #[derive(Debug, Default)]
-struct Sizes {
+struct SizeParser {
     pending: Vec<u8>,
 }
 
-impl Sizes {
+impl SizeParser {
     fn push(&mut self, data: &[u8]) -> Vec<TtySize> {
         self.pending.extend_from_slice(data);
         let mut sizes = Vec::new();
@@ -39,16 +39,16 @@ impl Sizes {
                 }
             }
         }
-        // What can't be a size is dropped, so that the next one can be read.
-        let drop = if broken || self.pending.len() > LONGEST { self.pending.len() } else { taken };
+        // Drop invalid input, so that the next size can be parsed.
+        let drop = if broken || self.pending.len() > MAX_PENDING_BYTES { self.pending.len() } else { taken };
         self.pending.drain(..drop);
         sizes
     }
 }
 
-/// Passes sizes on until the stream ends or nobody wants them.
+/// Forwards sizes until the stream ends or the receiver is dropped.
 pub(crate) async fn forward(mut input: impl AsyncRead + Unpin, sizes: mpsc::Sender<TtySize>) {
-    let mut pending = Sizes::default();
+    let mut pending = SizeParser::default();
     let mut buffer = [0; 512];
     while let Ok(read @ 1..) = input.read(&mut buffer).await {
         for size in pending.push(&buffer[..read]) {
@@ -64,8 +64,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_come_whole_in_pieces_and_together() {
-        let mut sizes = Sizes::default();
+    fn sizes_are_parsed_across_chunk_boundaries() {
+        let mut sizes = SizeParser::default();
         assert_eq!(sizes.push(br#"{"Width":80,"#), []);
         assert_eq!(sizes.push(b"\"Height\":24}\n"), [TtySize { width: 80, height: 24 }]);
         let two = sizes.push(br#"{"Width":1,"Height":2}{"Height":4,"Width":3}"#);
@@ -73,8 +73,8 @@ mod tests {
     }
 
     #[test]
-    fn rubbish_is_dropped() {
-        let mut sizes = Sizes::default();
+    fn invalid_input_is_dropped() {
+        let mut sizes = SizeParser::default();
         assert_eq!(sizes.push(b"hello"), []);
         assert_eq!(sizes.push(br#"{"Width":80,"Height":99999}"#), []);
         assert_eq!(sizes.push(br#"{"Width":80,"Height":24}"#), [TtySize { width: 80, height: 24 }]);

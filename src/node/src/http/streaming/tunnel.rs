@@ -1,4 +1,4 @@
-//! A byte stream inside a WebSocket: the binary messages, end to end. kubectl's port-forward sends SPDY through it.
+//! A byte stream carried in the binary messages of a WebSocket. `kubectl port-forward` sends SPDY through it.
 
 use std::io;
 
@@ -9,33 +9,33 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::MAX_WEBSOCKET_MESSAGE;
 
-const BUFFER: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
-/// The tunnel's inner end, and the tasks that carry it; dropping these cuts it.
-pub(crate) struct Tunnel {
+/// The tunnelled byte stream and the task that carries it. Dropping the task closes the tunnel.
+pub(crate) struct WebSocketTunnel {
     pub(crate) inner: DuplexStream,
     pub(crate) carrier: AbortOnDropHandle<()>,
 }
 
-pub(crate) fn open<I>(io: I) -> Tunnel
+pub(crate) fn open<I>(io: I) -> WebSocketTunnel
 where
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
-    let (inner, outer) = tokio::io::duplex(BUFFER);
+    let (inner, outer) = tokio::io::duplex(BUFFER_BYTES);
     let (from_inner, to_inner) = tokio::io::split(outer);
     let carrier = tokio::spawn(async move {
         let (messages, sender, writer) = websocket::open(io, Role::Server, MAX_WEBSOCKET_MESSAGE).await;
         let writer = AbortOnDropHandle::new(writer);
         let outward = async {
             if let Err(error) = pack(from_inner, &sender).await {
-                tracing::debug!(%error, "websocket tunnel broke off");
+                tracing::debug!(%error, "websocket tunnel failed");
             }
         };
-        // The client may still be told something after it has said its last.
+        // Keep sending after the client has finished sending.
         tokio::join!(unpack(messages, to_inner), outward);
         drop(writer);
     });
-    Tunnel { inner, carrier: AbortOnDropHandle::new(carrier) }
+    WebSocketTunnel { inner, carrier: AbortOnDropHandle::new(carrier) }
 }
 
 async fn unpack<I: AsyncRead + AsyncWrite>(mut messages: Receiver<I>, mut inner: impl AsyncWrite + Unpin) {
@@ -52,11 +52,11 @@ async fn unpack<I: AsyncRead + AsyncWrite>(mut messages: Receiver<I>, mut inner:
 
 async fn pack(mut inner: impl AsyncRead + Unpin, sender: &Sender) -> io::Result<()> {
     let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-    let mut buffer = BytesMut::with_capacity(BUFFER);
+    let mut buffer = BytesMut::with_capacity(BUFFER_BYTES);
     while inner.read_buf(&mut buffer).await? > 0 {
         let data: Bytes = buffer.split().freeze();
         sender.send(Outgoing::Data(Message::Binary(data))).await.map_err(gone)?;
-        buffer.reserve(BUFFER / 2);
+        buffer.reserve(BUFFER_BYTES / 2);
     }
     sender.send(Outgoing::Close(close::NORMAL)).await.map_err(gone)
 }

@@ -1,84 +1,88 @@
-//! The quarter of an hour that is not on disk yet, and which time it is. Pure: the clocks are parameters.
+//! Buffers the current 15-minute block and assigns its timestamp. Pure; the clocks are parameters.
 //!
-//! Steps are counted by a clock that only goes forward, and dated by the machine's own when the block is closed. So a board that
-//! begins in 1970 and hears of the time a minute later has its first minutes where they belong. One that never hears of it goes on
-//! from where its history ends.
+//! Steps are counted on the monotonic clock and dated by the wall clock when the block is closed. A board that boots in
+//! 1970 and syncs its time a minute later therefore dates its first minutes correctly. A host that never syncs
+//! continues from the end of its history.
 
-use super::block::{Block, Owner};
-use super::figures::Row;
+use super::block::{HistoryBlock, SeriesOwner};
+use super::series::SampleRow;
 
-/// Seconds from one look to the next.
-pub(super) const STEP: u64 = 60;
-/// Of a block: one write in a quarter of an hour.
-const STEPS: usize = 15;
-/// No machine with rk has lived before 2025.
-const SENSIBLE: u64 = 1_735_689_600;
+/// The seconds between samples.
+pub(super) const STEP_SECS: u64 = 60;
+/// The steps per block: one write every 15 minutes.
+const STEPS_PER_BLOCK: usize = 15;
+/// The start of 2025. An earlier wall clock has not been set.
+const MIN_PLAUSIBLE_TIME: u64 = 1_735_689_600;
 
-/// What the clocks say, in seconds.
+/// The readings of both clocks, in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Moment {
-    /// Since 1970.
+pub(super) struct ClockReading {
+    /// The Unix time.
     pub(super) wall: u64,
-    /// By a clock that nobody corrects.
-    pub(super) up: u64,
+    /// The monotonic clock.
+    pub(super) monotonic: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
-    block: Block,
-    /// When its first step began, by the clock that only goes forward.
-    begun: u64,
-    last: Option<Moment>,
-    /// When the block before it ended.
+    block: HistoryBlock,
+    /// The start of the block's first step, on the monotonic clock.
+    block_start: u64,
+    last: Option<ClockReading>,
+    /// The end of the previous block.
     end: u64,
 }
 
 impl Recorder {
-    /// `end`: when what is on disk ended, or later; `now`: when the first step begins.
-    pub(super) fn new(end: u64, now: Moment) -> Recorder {
-        Recorder { begun: now.up, end, ..Recorder::default() }
+    /// `end` is at or after the end of the data on disk. `now` is the start of the first step.
+    pub(super) fn new(end: u64, now: ClockReading) -> Recorder {
+        Recorder { block_start: now.monotonic, end, ..Recorder::default() }
     }
 
-    /// Seconds since 1970, or the best that is known of them.
-    pub(super) fn date(&self, now: Moment) -> u64 {
-        if now.wall >= SENSIBLE { now.wall } else { self.end + now.up.saturating_sub(self.begun) }
+    /// The Unix time, or the best estimate of it.
+    pub(super) fn date(&self, now: ClockReading) -> u64 {
+        if now.wall >= MIN_PLAUSIBLE_TIME {
+            now.wall
+        } else {
+            self.end + now.monotonic.saturating_sub(self.block_start)
+        }
     }
 
-    /// Takes what was looked at now. Gives back a block that is whole.
-    pub(super) fn add(&mut self, now: Moment, rows: Vec<(Owner, Row)>) -> Option<Block> {
-        let passed = now.up.saturating_sub(self.begun);
-        let mut index = usize::try_from((passed + STEP / 2) / STEP).unwrap_or(usize::MAX).saturating_sub(1);
-        // What was dated by a clock that made sense stays so; else the new time is that of the steps before it, too.
+    /// Adds a sample. Returns a block when one is complete.
+    pub(super) fn add(&mut self, now: ClockReading, rows: Vec<(SeriesOwner, SampleRow)>) -> Option<HistoryBlock> {
+        let elapsed = now.monotonic.saturating_sub(self.block_start);
+        let mut index = usize::try_from((elapsed + STEP_SECS / 2) / STEP_SECS).unwrap_or(usize::MAX).saturating_sub(1);
+        // Steps dated by a plausible clock keep their time. Otherwise the new time also applies to the earlier steps.
         let is_corrected = self.last.is_some_and(|last| {
-            let expected = last.wall.saturating_add(now.up.saturating_sub(last.up));
-            last.wall >= SENSIBLE && now.wall.abs_diff(expected) > STEP / 2
+            let expected = last.wall.saturating_add(now.monotonic.saturating_sub(last.monotonic));
+            last.wall >= MIN_PLAUSIBLE_TIME && now.wall.abs_diff(expected) > STEP_SECS / 2
         });
-        let before = if is_corrected || index >= STEPS { self.close() } else { None };
+        let before = if is_corrected || index >= STEPS_PER_BLOCK { self.close() } else { None };
         if self.block.steps == 0 {
-            self.begun = now.up.saturating_sub(STEP);
+            self.block_start = now.monotonic.saturating_sub(STEP_SECS);
             index = 0;
         }
-        self.block.step = STEP;
+        self.block.step = STEP_SECS;
         for (owner, row) in rows {
             self.block.put(index, owner, &row);
         }
         self.last = Some(now);
-        if before.is_none() && self.block.steps >= STEPS { self.close() } else { before }
+        if before.is_none() && self.block.steps >= STEPS_PER_BLOCK { self.close() } else { before }
     }
 
-    /// What there is so far.
-    pub(super) fn current(&self) -> Option<Block> {
+    /// The incomplete block.
+    pub(super) fn current(&self) -> Option<HistoryBlock> {
         let last = self.last.filter(|_| self.block.steps > 0)?;
         let length = self.block.end() - self.block.start;
-        Some(Block { start: self.date(last).saturating_sub(length), ..self.block.clone() })
+        Some(HistoryBlock { start: self.date(last).saturating_sub(length), ..self.block.clone() })
     }
 
-    /// The same, and a new block begins.
-    pub(super) fn close(&mut self) -> Option<Block> {
+    /// Returns the incomplete block and starts a new one.
+    pub(super) fn close(&mut self) -> Option<HistoryBlock> {
         let block = self.current()?;
         self.end = block.end();
-        self.begun = self.last.map_or(self.begun, |last| last.up);
-        self.block = Block::default();
+        self.block_start = self.last.map_or(self.block_start, |last| last.monotonic);
+        self.block = HistoryBlock::default();
         Some(block)
     }
 }
@@ -86,47 +90,47 @@ impl Recorder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::history::figures::KINDS;
+    use crate::metrics::history::series::METRIC_COUNT;
 
     const NOW: u64 = 1_800_000_000;
 
-    /// The starts and lengths of blocks made by looks at these moments, the unfinished one last.
-    fn blocks(end: u64, begin: (u64, u64), looks: impl IntoIterator<Item = (u64, u64)>) -> Vec<(u64, usize)> {
-        let moment = |(wall, up)| Moment { wall, up };
+    /// The starts and lengths of the blocks that samples at these times produce, the incomplete block last.
+    fn blocks(end: u64, begin: (u64, u64), samples: impl IntoIterator<Item = (u64, u64)>) -> Vec<(u64, usize)> {
+        let moment = |(wall, monotonic)| ClockReading { wall, monotonic };
         let mut recorder = Recorder::new(end, moment(begin));
-        let row = || vec![(Owner::default(), [Some(1); KINDS])];
-        let mut blocks: Vec<_> = looks.into_iter().filter_map(|look| recorder.add(moment(look), row())).collect();
+        let row = || vec![(SeriesOwner::default(), [Some(1); METRIC_COUNT])];
+        let mut blocks: Vec<_> = samples.into_iter().filter_map(|look| recorder.add(moment(look), row())).collect();
         blocks.extend(recorder.close());
         blocks.iter().map(|block| (block.start, block.steps)).collect()
     }
 
     #[test]
-    fn a_quarter_of_an_hour_is_a_block() {
-        let looks = (1..=20).map(|minute| (NOW + minute * 60, 60 * minute));
-        assert_eq!(blocks(0, (NOW, 0), looks), [(NOW, 15), (NOW + 900, 5)]);
+    fn fifteen_minutes_make_a_block() {
+        let samples = (1..=20).map(|minute| (NOW + minute * 60, 60 * minute));
+        assert_eq!(blocks(0, (NOW, 0), samples), [(NOW, 15), (NOW + 900, 5)]);
     }
 
     #[test]
-    fn a_machine_that_slept_begins_anew_when_it_wakes() {
-        let looks = [(NOW + 60, 60), (NOW + 7200, 120), (NOW + 7260, 180)];
-        assert_eq!(blocks(0, (NOW, 0), looks), [(NOW, 1), (NOW + 7140, 2)]);
+    fn resume_from_suspend_starts_a_new_block() {
+        let samples = [(NOW + 60, 60), (NOW + 7200, 120), (NOW + 7260, 180)];
+        assert_eq!(blocks(0, (NOW, 0), samples), [(NOW, 1), (NOW + 7140, 2)]);
     }
 
     #[test]
-    fn a_look_that_came_late_leaves_a_gap() {
+    fn late_sample_leaves_a_gap() {
         assert_eq!(blocks(0, (NOW, 0), [(NOW + 60, 60), (NOW + 240, 240)]), [(NOW, 4)]);
         assert_eq!(blocks(0, (NOW, 0), [(NOW + 60, 60), (NOW + 6000, 6000)]), [(NOW, 1), (NOW + 5940, 1)]);
     }
 
     #[test]
-    fn minutes_before_the_clock_was_set_are_dated_by_it() {
-        let looks = [(70, 70), (130, 130), (NOW, 190)];
-        assert_eq!(blocks(0, (10, 10), looks), [(NOW - 180, 3)]);
+    fn samples_before_clock_sync_are_dated_afterwards() {
+        let samples = [(70, 70), (130, 130), (NOW, 190)];
+        assert_eq!(blocks(0, (10, 10), samples), [(NOW - 180, 3)]);
     }
 
     #[test]
-    fn without_a_clock_time_goes_on_where_it_ended() {
-        let looks = (1..=16).map(|minute| (minute * 60, minute * 60));
-        assert_eq!(blocks(NOW, (0, 0), looks), [(NOW, 15), (NOW + 900, 1)]);
+    fn unset_clock_continues_from_end_of_history() {
+        let samples = (1..=16).map(|minute| (minute * 60, minute * 60));
+        assert_eq!(blocks(NOW, (0, 0), samples), [(NOW, 15), (NOW + 900, 1)]);
     }
 }

@@ -1,49 +1,49 @@
-//! The form of CoreDNS' configuration: lines of words, of which the last may open a block. Pure.
+//! Parses the syntax of a CoreDNS Corefile: lines of words, where the last word may open a block. Pure.
 
-/// Blocks within blocks; CoreDNS has three.
-const DEEPEST: usize = 8;
+/// The maximum nesting of blocks. CoreDNS uses three levels.
+const MAX_DEPTH: usize = 8;
 
-/// A line, with those of its block.
+/// A directive and the directives in its block.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Line {
+pub(super) struct Directive {
     pub(super) words: Vec<String>,
-    pub(super) block: Vec<Line>,
+    pub(super) block: Vec<Directive>,
 }
 
-impl Line {
+impl Directive {
     pub(super) fn name(&self) -> &str {
         self.words.first().map(String::as_str).unwrap_or_default()
     }
 
-    /// The words behind the first.
-    pub(super) fn rest(&self) -> &[String] {
+    /// The words after the first.
+    pub(super) fn args(&self) -> &[String] {
         self.words.get(1..).unwrap_or_default()
     }
 }
 
-/// Says in which line something is wrong.
-pub(super) fn parse(text: &str) -> Result<Vec<Line>, String> {
-    let mut open: Vec<Vec<Line>> = vec![Vec::new()];
+/// Errors include the line number.
+pub(super) fn parse(text: &str) -> Result<Vec<Directive>, String> {
+    let mut open: Vec<Vec<Directive>> = vec![Vec::new()];
     for (number, line) in (1..).zip(text.lines()) {
         let mut words = words(line);
         if words == ["}"] {
             let block = open.pop().unwrap_or_default();
             let owner = open.last_mut().and_then(|lines| lines.last_mut());
-            owner.ok_or_else(|| format!("line {number}: this closes no block"))?.block = block;
+            owner.ok_or_else(|| format!("line {number}: closing brace without an open block"))?.block = block;
             continue;
         }
         let opens = words.pop_if(|last| last == "{").is_some();
         if words.is_empty() && opens {
-            return Err(format!("line {number}: a block begins in the line of what it belongs to"));
+            return Err(format!("line {number}: an opening brace must be on the same line as its directive"));
         }
         if let Some(lines) = open.last_mut().filter(|_| !words.is_empty()) {
-            lines.push(Line { words, block: Vec::new() });
+            lines.push(Directive { words, block: Vec::new() });
         }
         if opens {
             open.push(Vec::new());
         }
-        if open.len() > DEEPEST {
-            return Err(format!("line {number}: too many blocks within each other"));
+        if open.len() > MAX_DEPTH {
+            return Err(format!("line {number}: blocks are nested too deeply"));
         }
     }
     match open.pop() {
@@ -54,15 +54,15 @@ pub(super) fn parse(text: &str) -> Result<Vec<Line>, String> {
 
 fn words(line: &str) -> Vec<String> {
     let (mut words, mut word, mut quoted) = (Vec::new(), None::<String>, false);
-    let mut signs = line.chars().peekable();
-    while let Some(sign) = signs.next() {
-        match sign {
+    let mut chars = line.chars().peekable();
+    while let Some(ch) = chars.next() {
+        match ch {
             '"' if quoted => quoted = false,
             '"' if word.is_none() => (quoted, word) = (true, Some(String::new())),
             '#' if word.is_none() => break,
-            '\\' if quoted && signs.peek() == Some(&'"') => word.get_or_insert_default().extend(signs.next()),
-            sign if sign.is_whitespace() && !quoted => words.extend(word.take()),
-            sign => word.get_or_insert_default().push(sign),
+            '\\' if quoted && chars.peek() == Some(&'"') => word.get_or_insert_default().extend(chars.next()),
+            ch if ch.is_whitespace() && !quoted => words.extend(word.take()),
+            ch => word.get_or_insert_default().push(ch),
         }
     }
     words.extend(word);
@@ -74,17 +74,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_have_words_and_blocks() {
+    fn parses_directives_and_blocks() {
         let text = "a.b:53 c {  # a server\n  hosts {\n    10.0.0.1 x\n  }\n\n  match \"a \\\"b\\\" #\"\n}\nd\n";
         let lines = parse(text).unwrap();
-        assert_eq!((lines[0].name(), lines[0].rest()), ("a.b:53", &["c".to_owned()][..]));
+        assert_eq!((lines[0].name(), lines[0].args()), ("a.b:53", &["c".to_owned()][..]));
         assert_eq!(lines[0].block[0].block[0].words, ["10.0.0.1", "x"]);
         assert_eq!(lines[0].block[1].words, ["match", "a \"b\" #"]);
         assert_eq!((lines.len(), lines[1].name()), (2, "d"));
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_line() {
+    fn errors_include_line_number() {
         for (text, wanted) in [("a\n}\n", "line 2"), ("\n{\n}", "line 2"), ("a {\n", "not closed")] {
             let error = parse(text).unwrap_err();
             assert!(error.contains(wanted), "{error}");

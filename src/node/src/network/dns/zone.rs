@@ -1,5 +1,5 @@
-//! Services and EndpointSlices → the cluster's DNS records, as the Kubernetes DNS specification (1.1.0) has them. Pure.
-//! Names of pods follow from their addresses and need no record.
+//! Builds the cluster's DNS records from Services and EndpointSlices, following the Kubernetes DNS specification 1.1.0.
+//! Pure. Pod names are derived from their addresses and need no record.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -9,18 +9,18 @@ use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use net::dns::{Record, Zone};
 
-use objects::endpoints::{self, Slices};
+use objects::endpoints::{self, SlicesByService};
 
-/// Records of one namespace. Those of a headless service are the product of its ports and its endpoints, of which users may
-/// have tens of thousands; and every node has the whole zone.
-const MOST_RECORDS: usize = 100_000;
+/// The maximum number of records per namespace. A headless Service has records for every combination of port and
+/// endpoint, which can be tens of thousands, and every node holds the whole zone.
+const MAX_RECORDS_PER_NAMESPACE: usize = 100_000;
 
 /// Builds the whole zone.
 pub fn build(domain: &str, services: &[Arc<Service>], slices: &[Arc<EndpointSlice>]) -> Zone {
     build_within_bounds(domain, services, slices).0
 }
 
-/// The same, with the namespaces that have more records than there is room for: of these, services are left out.
+/// Like [`build`], and also returns the namespaces that exceed the record limit. Some of their Services are omitted.
 pub fn build_within_bounds(
     domain: &str,
     services: &[Arc<Service>],
@@ -37,8 +37,8 @@ pub fn build_within_bounds(
     (zone, full)
 }
 
-/// The record of an address under its name.
-pub(super) fn forward(ip: IpAddr) -> Record {
+/// The A or AAAA record for an address.
+pub(super) fn address_record(ip: IpAddr) -> Record {
     match ip {
         IpAddr::V4(ip) => Record::A(ip),
         IpAddr::V6(ip) => Record::Aaaa(ip),
@@ -49,11 +49,11 @@ pub(super) fn forward(ip: IpAddr) -> Record {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
     Name(String, Record),
-    /// The address, and the name it leads back to.
+    /// A PTR record: the address and its name.
     Reverse(IpAddr, String),
 }
 
-/// All records, service by service; some may come more than once.
+/// Returns all records, grouped by Service. The result may contain duplicates.
 pub fn entries(domain: &str, services: &[Arc<Service>], slices: &[Arc<EndpointSlice>]) -> Vec<Entry> {
     entries_within_bounds(domain, services, slices).0
 }
@@ -63,40 +63,43 @@ fn entries_within_bounds(
     services: &[Arc<Service>],
     slices: &[Arc<EndpointSlice>],
 ) -> (Vec<Entry>, BTreeSet<String>) {
-    let slices = Slices::new(slices);
-    let mut records = Records { entries: Vec::new(), room: 0, domain };
-    let mut rooms: HashMap<&str, usize> = HashMap::new();
-    // Pods behind a virtual address come last: where there is no room for all, services keep their own names.
+    let slices = SlicesByService::new(slices);
+    let mut records = RecordBuilder { entries: Vec::new(), remaining: 0, domain };
+    let mut remaining_by_namespace: HashMap<&str, usize> = HashMap::new();
+    // The endpoints of Services with a cluster IP come last, so that Service names survive if the limit is reached.
     let parts = [false, true].into_iter().flat_map(|pods| services.iter().map(move |service| (service, pods)));
     for (service, pods) in parts {
         let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-        let room = rooms.entry(namespace).or_insert(MOST_RECORDS);
-        if *room == 0 {
+        let remaining = remaining_by_namespace.entry(namespace).or_insert(MAX_RECORDS_PER_NAMESPACE);
+        if *remaining == 0 {
             continue;
         }
-        records.room = *room;
+        records.remaining = *remaining;
         if pods {
-            records.members(service, slices.of(service));
+            records.endpoint_names(service, slices.for_service(service));
         } else {
-            records.service(service, slices.of(service));
+            records.service(service, slices.for_service(service));
         }
-        *room = records.room;
+        *remaining = records.remaining;
     }
-    let full = rooms.into_iter().filter(|(_, room)| *room == 0).map(|(namespace, _)| namespace.to_owned());
+    let full = remaining_by_namespace
+        .into_iter()
+        .filter(|(_, remaining)| *remaining == 0)
+        .map(|(namespace, _)| namespace.to_owned());
     (records.entries, full.collect())
 }
 
-struct Records<'a> {
+struct RecordBuilder<'a> {
     entries: Vec<Entry>,
-    /// For so many more in this namespace.
-    room: usize,
+    /// The number of records that this namespace may still add.
+    remaining: usize,
     domain: &'a str,
 }
 
-impl Records<'_> {
+impl RecordBuilder<'_> {
     fn push(&mut self, entry: Entry) {
-        if let Some(left) = self.room.checked_sub(1) {
-            self.room = left;
+        if let Some(left) = self.remaining.checked_sub(1) {
+            self.remaining = left;
             self.entries.push(entry);
         }
     }
@@ -105,7 +108,7 @@ impl Records<'_> {
         self.push(Entry::Name(name.to_owned(), record));
     }
 
-    fn owner(&self, service: &Service) -> String {
+    fn service_name(&self, service: &Service) -> String {
         let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
         let name = service.metadata.name.as_deref().unwrap_or_default();
         format!("{name}.{namespace}.svc.{}", self.domain)
@@ -113,7 +116,7 @@ impl Records<'_> {
 
     fn service(&mut self, service: &Service, slices: &[&EndpointSlice]) {
         let Some(spec) = service.spec.as_ref() else { return };
-        let owner = self.owner(service);
+        let owner = self.service_name(service);
         if spec.type_.as_deref() == Some("ExternalName") {
             if let Some(target) = spec.external_name.as_deref().filter(|t| !t.is_empty()) {
                 self.external(&owner, target);
@@ -121,28 +124,28 @@ impl Records<'_> {
         } else if spec.cluster_ip.as_deref() == Some("None") {
             self.endpoints(&owner, slices, true);
         } else {
-            self.virtual_address(&owner, spec);
+            self.cluster_ip_records(&owner, spec);
         }
     }
 
-    /// A name, or an address that somebody put where a name belongs.
+    /// A CNAME record, or an address record if `externalName` is an IP address.
     fn external(&mut self, owner: &str, target: &str) {
         let record = match target.parse() {
-            Ok(ip) => forward(ip),
+            Ok(ip) => address_record(ip),
             Err(_) => Record::Cname(target.to_owned()),
         };
         self.add(owner, record);
     }
 
-    fn virtual_address(&mut self, owner: &str, spec: &ServiceSpec) {
+    fn cluster_ip_records(&mut self, owner: &str, spec: &ServiceSpec) {
         let texts = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
         let mut addressed = false;
         for ip in texts.filter_map(|text| text.parse().ok()) {
             addressed = true;
-            self.add(owner, forward(ip));
+            self.add(owner, address_record(ip));
             self.push(Entry::Reverse(ip, owner.to_owned()));
         }
-        // Not allocated yet: no name either.
+        // A Service has no records until its cluster IP is allocated.
         for port in spec.ports.iter().flatten().filter(|_| addressed) {
             if let Ok(number) = u16::try_from(port.port) {
                 self.srv(owner, port.name.as_deref(), port.protocol.as_deref(), number, owner);
@@ -150,23 +153,23 @@ impl Records<'_> {
         }
     }
 
-    /// Beside the specification, CoreDNS names the pods behind a virtual address, too: members of a stateful set are found by
-    /// these names, whatever Service it has.
-    fn members(&mut self, service: &Service, slices: &[&EndpointSlice]) {
+    /// CoreDNS goes beyond the specification and also names the endpoints of a Service with a cluster IP. StatefulSet
+    /// pods are found by these names whatever their Service type.
+    fn endpoint_names(&mut self, service: &Service, slices: &[&EndpointSlice]) {
         let Some(spec) = service.spec.as_ref() else { return };
         let address = spec.cluster_ip.as_deref().and_then(|text| text.parse::<IpAddr>().ok());
         if address.is_some() && spec.type_.as_deref() != Some("ExternalName") {
-            self.endpoints(&self.owner(service), slices, false);
+            self.endpoints(&self.service_name(service), slices, false);
         }
     }
 
-    /// A name for each ready endpoint; pods that are not ready are in only when the service publishes them, which the
-    /// slices then tell as ready. Those of a headless service are its own addresses.
+    /// Adds a name for each ready endpoint. With `publishNotReadyAddresses`, the slices mark all endpoints as ready.
+    /// The name of a headless Service resolves to the same addresses.
     fn endpoints(&mut self, owner: &str, slices: &[&EndpointSlice], headless: bool) {
         for slice in slices {
             let endpoints = slice.endpoints.iter().flatten().filter(|e| endpoints::is_ready(e));
             for endpoint in endpoints {
-                if self.room == 0 {
+                if self.remaining == 0 {
                     return;
                 }
                 let Some(ip) = endpoints::address::<IpAddr>(endpoint) else { continue };
@@ -174,12 +177,12 @@ impl Records<'_> {
                 let leads_back = headless || own.is_some();
                 let label = own.unwrap_or_else(|| ip.to_string().replace(['.', ':'], "-"));
                 let host = format!("{label}.{owner}");
-                self.add(&host, forward(ip));
+                self.add(&host, address_record(ip));
                 if leads_back {
                     self.push(Entry::Reverse(ip, host.clone()));
                 }
                 if headless {
-                    self.add(owner, forward(ip));
+                    self.add(owner, address_record(ip));
                     self.ports(owner, slice, &host);
                 }
             }
@@ -194,8 +197,8 @@ impl Records<'_> {
         }
     }
 
-    /// A named port has a name of its own. All of them stand under the service's, as with CoreDNS: programs that look for their
-    /// like ask for these.
+    /// Adds SRV records. A named port has its own name. As in CoreDNS, all ports are also listed under the Service's
+    /// name, which applications use for peer discovery.
     fn srv(&mut self, owner: &str, port: Option<&str>, protocol: Option<&str>, number: u16, target: &str) {
         let record = Record::Srv { port: number, target: target.to_owned() };
         if let Some(port) = port.filter(|p| !p.is_empty()) {
@@ -230,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_virtual_address_has_a_name_both_ways_and_its_named_ports() {
+    fn cluster_ip_has_address_ptr_and_srv_records() {
         let ports = json!([{"name": "sql", "port": 5432, "targetPort": 9}, {"port": 80}, {"name": "q", "port": 53, "protocol": "UDP"}]);
         let found = records(
             json!({"clusterIP": "10.43.7.1", "clusterIPs": ["10.43.7.1", "fd00::1"], "ports": ports}),
@@ -252,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_headless_service_names_each_ready_endpoint() {
+    fn headless_service_has_record_per_ready_endpoint() {
         let endpoints = json!([
             {"addresses": ["10.42.0.7"], "hostname": "db-0"},
             {"addresses": ["10.42.0.8"], "conditions": {"ready": true}},
@@ -274,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_behind_a_virtual_address_have_names() {
+    fn endpoints_of_cluster_ip_service_have_names() {
         let endpoints = json!([
             {"addresses": ["10.42.0.7"], "hostname": "db-0"},
             {"addresses": ["10.42.0.8"]},
@@ -292,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_headless_service_names_the_addresses_of_both_families() {
+    fn headless_service_has_records_for_both_families() {
         let service = json!({"metadata": {"namespace": "prod", "name": "db"}, "spec": {"clusterIP": "None"}});
         let slice = |kind: &str, endpoints: Value| {
             let meta = json!({"namespace": "prod", "name": kind.to_lowercase(), "labels": {"kubernetes.io/service-name": "db"}});
@@ -309,7 +312,7 @@ mod tests {
         let (four, six): (IpAddr, IpAddr) = ("10.42.0.7".parse().unwrap(), "fd42::7".parse().unwrap());
         let host = "db-0.db.prod.svc.cluster.local";
         for ip in [four, six] {
-            assert!(found.contains(&Entry::Name(host.to_owned(), forward(ip))), "{ip} in {found:#?}");
+            assert!(found.contains(&Entry::Name(host.to_owned(), address_record(ip))), "{ip} in {found:#?}");
             assert!(found.contains(&Entry::Reverse(ip, host.to_owned())), "{ip} in {found:#?}");
         }
         let unnamed = "fd42--8.db.prod.svc.cluster.local";
@@ -317,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_and_endpoints_of_one_namespace_do_not_fill_every_nodes_memory() {
+    fn records_per_namespace_are_limited() {
         let headless = |namespace: &str, name: &str| -> Arc<Service> {
             let service = json!({"metadata": {"namespace": namespace, "name": name}, "spec": {"clusterIP": "None"}});
             Arc::new(serde_json::from_value(service).unwrap())
@@ -333,19 +336,19 @@ mod tests {
         let services = [headless("a", "one"), headless("a", "two"), headless("b", "web")];
         let slices = [slice("a", "one", 600), slice("a", "two", 600), slice("b", "web", 1)];
         let (entries, full) = entries_within_bounds("cluster.local", &services, &slices);
-        // Of each endpoint two addresses, the way back, and a port under two names.
-        assert_eq!(entries.len(), MOST_RECORDS + 100 * 5);
+        // Each endpoint has two address records, one PTR record and two SRV records.
+        assert_eq!(entries.len(), MAX_RECORDS_PER_NAMESPACE + 100 * 5);
         assert_eq!(full, BTreeSet::from(["a".to_owned()]));
     }
 
     #[test]
-    fn an_external_name_is_an_alias() {
+    fn external_name_is_a_cname() {
         let found = records(json!({"type": "ExternalName", "externalName": "db.example.org"}), json!([]));
         assert_eq!(found, ["db.prod.svc.cluster.local CNAME db.example.org"]);
     }
 
     #[test]
-    fn a_service_without_address_has_no_name() {
+    fn service_without_address_has_no_record() {
         assert!(records(json!({"ports": [{"name": "sql", "port": 1}]}), json!([])).is_empty());
     }
 }

@@ -1,4 +1,5 @@
-//! The ports of the node that the proxy listens on: open while there is something to serve, and left to whoever has them already.
+//! The node ports that the proxy listens on. They are open while there is something to serve, unless something else
+//! already uses them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -6,73 +7,73 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use client::{Api, EventType};
-use ingress::pieces::Datagrams;
+use ingress::table_delta::UdpPorts;
 use k8s_openapi::api::core::v1::{Node as NodeObject, Pod, Service};
 use kube::api::{Patch, PatchParams};
-use objects::gateway::CLOSED;
+use objects::gateway::CLOSED_PORTS_ANNOTATION;
 use objects::pods::is_terminal;
-use proxy::{Door, Proxy};
+use proxy::{Proxy, ProxyListener};
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::Wanted;
+use super::DesiredListeners;
+use crate::network::dual_stack::wildcard_address;
 use crate::network::ingress::IngressContext;
-use crate::network::second::any;
 
-/// Nobody tells when a port becomes free.
-const RETRY: Duration = Duration::from_secs(15);
-/// A server that is there has answered by then.
-const ANSWER: Duration = Duration::from_secs(5);
+/// The interval for retrying a busy port, since there is no notification when it becomes free.
+const RETRY_INTERVAL: Duration = Duration::from_secs(15);
+/// The timeout for patching the Node.
+const PATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens and closes them as `wanted` says.
-pub(super) async fn keep(context: &IngressContext, mut wanted: watch::Receiver<Wanted>) {
+/// Opens and closes TCP ports to match `desired`.
+pub(super) async fn sync_tcp_ports(context: &IngressContext, mut desired: watch::Receiver<DesiredListeners>) {
     let mut ports: BTreeMap<u16, Port> = BTreeMap::new();
     loop {
-        let Wanted { doors, mut addresses, .. } = wanted.borrow_and_update().clone();
-        let (stay, go) = ports.into_iter().partition(|(port, one)| doors.get(port) == Some(&one.secure));
+        let DesiredListeners { listeners, mut addresses, .. } = desired.borrow_and_update().clone();
+        let (stay, go) = ports.into_iter().partition(|(port, one)| listeners.get(port) == Some(&one.secure));
         ports = stay;
         close(go).await;
-        for (port, secure) in doors {
-            let one = ports.entry(port).or_insert(Port { port, secure, door: None, holder: None });
-            one.settle(context).await;
+        for (port, secure) in listeners {
+            let one = ports.entry(port).or_insert(Port { port, secure, listener: None, holder: None });
+            one.ensure_open(context).await;
         }
-        // What is led to a port that another program has would be that one's.
-        let is_open = |port: &u16| ports.get(port).is_some_and(|one| one.door.is_some());
-        addresses.values_mut().for_each(|wanted| wanted.retain(is_open));
-        context.ingresses.lead(|led| led.addresses = addresses);
-        let closed = ports.values().filter(|one| one.door.is_none()).map(|one| one.port.to_string());
+        // Do not redirect traffic to a port that another program holds.
+        let is_open = |port: &u16| ports.get(port).is_some_and(|one| one.listener.is_some());
+        addresses.values_mut().for_each(|desired| desired.retain(is_open));
+        context.ingresses.update_redirects(|led| led.addresses = addresses);
+        let closed = ports.values().filter(|one| one.listener.is_none()).map(|one| one.port.to_string());
         let closed = closed.collect::<Vec<_>>().join(" ");
-        let is_told = tell(context, &closed).await;
+        let is_told = publish_closed_ports(context, &closed).await;
         tokio::select! {
-            changed = wanted.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(RETRY), if !closed.is_empty() || !is_told => {}
+            changed = desired.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(RETRY_INTERVAL), if !closed.is_empty() || !is_told => {}
         }
     }
 }
 
-/// Where datagrams are taken, and from where they are led there: what comes to the address of a Gateway has any port of the node.
-type Place = (SocketAddr, Option<SocketAddr>);
+/// A UDP socket's address, and the Gateway address redirected to it, if any. A Gateway address uses an ephemeral port.
+type UdpBinding = (SocketAddr, Option<SocketAddr>);
 
-/// At each address of the node, so that who asked there is answered from there.
-fn places(ips: &[IpAddr], wanted: &Datagrams) -> BTreeSet<Place> {
+/// One socket per node address, so that replies come from the address that the client used.
+fn udp_bindings(ips: &[IpAddr], desired: &UdpPorts) -> BTreeSet<UdpBinding> {
     let at = |own: &IpAddr, (led, port): &(Option<IpAddr>, u16)| match led {
         None => Some((SocketAddr::new(*own, *port), None)),
         Some(ip) => {
             (ip.is_ipv4() == own.is_ipv4()).then(|| (SocketAddr::new(*own, 0), Some(SocketAddr::new(*ip, *port))))
         }
     };
-    ips.iter().flat_map(|own| wanted.iter().filter_map(move |one| at(own, one))).collect()
+    ips.iter().flat_map(|own| desired.iter().filter_map(move |one| at(own, one))).collect()
 }
 
-/// The same for datagrams.
-pub(super) async fn keep_datagrams(context: &IngressContext, mut wanted: watch::Receiver<Wanted>) {
-    let (mut ip, mut second) = (context.ip.subscribe(), context.second.subscribe());
-    let mut ports: BTreeMap<Place, Option<Door>> = BTreeMap::new();
+/// Opens and closes UDP ports to match `desired`.
+pub(super) async fn sync_udp_ports(context: &IngressContext, mut desired: watch::Receiver<DesiredListeners>) {
+    let (mut ip, mut second) = (context.ip.subscribe(), context.dual_stack.subscribe());
+    let mut ports: BTreeMap<UdpBinding, Option<ProxyListener>> = BTreeMap::new();
     loop {
         ip.mark_unchanged();
         second.mark_unchanged();
-        let numbers = wanted.borrow_and_update().datagrams.clone();
-        let places = if numbers.is_empty() { BTreeSet::new() } else { places(&context.ips(), &numbers) };
+        let numbers = desired.borrow_and_update().datagrams.clone();
+        let places = if numbers.is_empty() { BTreeSet::new() } else { udp_bindings(&context.ips(), &numbers) };
         let (stay, go): (BTreeMap<_, _>, BTreeMap<_, _>) =
             ports.into_iter().partition(|(place, _)| places.contains(place));
         ports = stay;
@@ -83,26 +84,26 @@ pub(super) async fn keep_datagrams(context: &IngressContext, mut wanted: watch::
             let is_new = !ports.contains_key(&place);
             let door = ports.entry(place).or_default();
             if door.is_none() {
-                *door = enter_for_datagrams(context, place, is_new).await;
+                *door = open_udp(context, place, is_new).await;
             }
         }
         let led = ports.iter().filter_map(|((_, led), door)| Some(((*led)?, door.as_ref()?.address().port())));
         let led = led.collect();
-        context.ingresses.lead(|all| all.datagrams = led);
+        context.ingresses.update_redirects(|all| all.datagrams = led);
         let is_whole = ports.values().all(Option::is_some);
         tokio::select! {
-            changed = wanted.changed() => if changed.is_err() { return },
+            changed = desired.changed() => if changed.is_err() { return },
             Ok(()) = ip.changed() => {}
             Ok(()) = second.changed() => {}
-            () = tokio::time::sleep(RETRY), if !is_whole => {}
+            () = tokio::time::sleep(RETRY_INTERVAL), if !is_whole => {}
         }
     }
 }
 
-/// Opens a port at an address; the node's owner is told once of who has it.
-async fn enter_for_datagrams(context: &IngressContext, (place, led): Place, is_new: bool) -> Option<Door> {
+/// Opens a UDP socket. If the port is busy, emits one event that names its holder.
+async fn open_udp(context: &IngressContext, (place, led): UdpBinding, is_new: bool) -> Option<ProxyListener> {
     let (port, pods) = (led.unwrap_or(place).port(), context.pods.list());
-    let mut own = pods.iter().filter(|pod| led.is_none() && context.is_mine(pod));
+    let mut own = pods.iter().filter(|pod| led.is_none() && context.is_bound_here(pod));
     let pod = own.find(|pod| has_host_port(pod, port, "UDP"));
     let holder = match (pod, super::proxy(context)) {
         (Some(pod), _) => format!("pod {}/{}", text(&pod.metadata.namespace), text(&pod.metadata.name)),
@@ -113,55 +114,55 @@ async fn enter_for_datagrams(context: &IngressContext, (place, led): Place, is_n
         },
     };
     if is_new {
-        complain(context, port, &holder);
+        report_port_in_use(context, port, &holder);
     }
     None
 }
 
-/// One of them may be wanted at once in another way.
+/// Waits until the ports are closed, because one may be reopened at once with another protocol.
 async fn close(ports: BTreeMap<u16, Port>) {
-    for door in ports.into_values().filter_map(|one| one.door) {
+    for door in ports.into_values().filter_map(|one| one.listener) {
         door.close().await;
     }
 }
 
-/// Says by an annotation of the node which ports are not to be had here; whether that is known now.
-async fn tell(context: &IngressContext, closed: &str) -> bool {
+/// Publishes the unavailable ports in a Node annotation. Returns whether the annotation is up to date.
+async fn publish_closed_ports(context: &IngressContext, closed: &str) -> bool {
     context.node.synced().await;
     let Some(node) = context.own_node() else { return closed.is_empty() };
-    let known = node.metadata.annotations.as_ref().and_then(|all| all.get(CLOSED)).map(String::as_str);
+    let known = node.metadata.annotations.as_ref().and_then(|all| all.get(CLOSED_PORTS_ANNOTATION)).map(String::as_str);
     if known.unwrap_or_default() == closed {
         return true;
     }
     let text = Some(closed).filter(|text| !text.is_empty());
-    let patch = Patch::Merge(json!({"metadata": {"annotations": {CLOSED: text}}}));
+    let patch = Patch::Merge(json!({"metadata": {"annotations": {CLOSED_PORTS_ANNOTATION: text}}}));
     let (nodes, parameters): (Api<NodeObject>, _) = (Api::all(context.client.clone()), PatchParams::default());
-    let written = tokio::time::timeout(ANSWER, nodes.patch(&context.config.name, &parameters, &patch)).await;
+    let written = tokio::time::timeout(PATCH_TIMEOUT, nodes.patch(&context.config.name, &parameters, &patch)).await;
     matches!(written, Ok(Ok(_)))
 }
 
 struct Port {
     port: u16,
     secure: bool,
-    door: Option<Door>,
-    /// Somebody else, of whom the node's owner was told.
+    listener: Option<ProxyListener>,
+    /// The holder of the port that was last reported in an event.
     holder: Option<String>,
 }
 
 impl Port {
-    /// Opens it if it is not.
-    async fn settle(&mut self, context: &IngressContext) {
-        if self.door.is_some() {
+    /// Opens the port if it is not open.
+    async fn ensure_open(&mut self, context: &IngressContext) {
+        if self.listener.is_some() {
             return;
         }
         let port = self.port;
-        match enter(context, port, self.secure).await {
+        match open_tcp(context, port, self.secure).await {
             Ok(door) => {
-                tracing::info!(port, "Ingresses and Gateways are served");
-                (self.door, self.holder) = (Some(door), None);
+                tracing::info!(port, "listening for Ingress and Gateway traffic");
+                (self.listener, self.holder) = (Some(door), None);
             }
             Err(holder) if self.holder.as_ref() != Some(&holder) => {
-                complain(context, port, &holder);
+                report_port_in_use(context, port, &holder);
                 self.holder = Some(holder);
             }
             Err(_) => {}
@@ -169,22 +170,22 @@ impl Port {
     }
 }
 
-fn complain(context: &IngressContext, port: u16, holder: &str) {
+fn report_port_in_use(context: &IngressContext, port: u16, holder: &str) {
     let what = if is_shared(port) { "Ingresses" } else { "Gateways" };
-    let message = format!("{what} are not served on port {port} of this node: {holder} has it");
+    let message = format!("{what} are not served on port {port} of this node: the port is held by {holder}");
     tracing::warn!("{message}");
     context.node_event(EventType::Warning, "IngressPortTaken", message);
 }
 
-/// Whether all Ingresses and Gateways have it together.
+/// Whether all Ingresses and Gateways share the port.
 fn is_shared(port: u16) -> bool {
     matches!(port, 80 | 443)
 }
 
-/// Opens a port, or says who has it.
-async fn enter(context: &IngressContext, port: u16, secure: bool) -> Result<Door, String> {
+/// Opens a TCP port, or returns what holds it.
+async fn open_tcp(context: &IngressContext, port: u16, secure: bool) -> Result<ProxyListener, String> {
     let pods = context.pods.list();
-    let pod = pods.iter().filter(|pod| context.is_mine(pod)).find(|pod| has_host_port(pod, port, "TCP"));
+    let pod = pods.iter().filter(|pod| context.is_bound_here(pod)).find(|pod| has_host_port(pod, port, "TCP"));
     if let Some(pod) = pod {
         return Err(format!("pod {}/{}", text(&pod.metadata.namespace), text(&pod.metadata.name)));
     }
@@ -193,10 +194,10 @@ async fn enter(context: &IngressContext, port: u16, secure: bool) -> Result<Door
         return Err(format!("Service {}/{}", text(&service.metadata.namespace), text(&service.metadata.name)));
     }
     let proxy = super::proxy(context).ok_or_else(|| "nobody".to_owned())?;
-    let all = any(&context.net);
+    let all = wildcard_address(&context.net);
     let mut opened = open(proxy, SocketAddr::new(all, port), secure).await;
     if opened.is_err() && all.is_ipv6() {
-        // Somebody may have it by IPv6 alone.
+        // Another program may hold the port on IPv6 only.
         opened = open(proxy, SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port), secure).await;
     }
     opened.map_err(|error| match error.kind() {
@@ -205,10 +206,10 @@ async fn enter(context: &IngressContext, port: u16, secure: bool) -> Result<Door
     })
 }
 
-async fn open(proxy: &Proxy, address: SocketAddr, secure: bool) -> io::Result<Door> {
+async fn open(proxy: &Proxy, address: SocketAddr, secure: bool) -> io::Result<ProxyListener> {
     match is_shared(address.port()) {
         true => proxy.open(address, secure).await,
-        false => proxy.open_apart(address, secure).await,
+        false => proxy.open_dedicated(address, secure).await,
     }
 }
 
@@ -216,7 +217,7 @@ fn text(name: &Option<String>) -> &str {
     name.as_deref().unwrap_or_default()
 }
 
-/// Whether the port of the node leads to the pod.
+/// Whether the pod uses the port as a hostPort.
 fn has_host_port(pod: &Pod, port: u16, protocol: &str) -> bool {
     let spec = pod.spec.iter().filter(|_| !is_terminal(pod));
     let sidecars = spec.clone().flat_map(|spec| spec.init_containers.iter().flatten());
@@ -226,7 +227,7 @@ fn has_host_port(pod: &Pod, port: u16, protocol: &str) -> bool {
     ports.any(|one| one.host_port == Some(i32::from(port)) && one.protocol.as_deref().unwrap_or("TCP") == protocol)
 }
 
-/// Whether a load balancer has given a Service one of the node's own addresses, with this port.
+/// Whether a load balancer publishes the Service on this port at one of the node's addresses.
 fn is_published(service: &Service, own: &[IpAddr], port: u16) -> bool {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let mut places = status.iter().flat_map(|status| status.ingress.iter().flatten());
@@ -240,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_that_lead_to_pods_and_services_are_theirs() {
+    fn detects_ports_used_by_pods_and_services() {
         let pod = |phase: &str, protocol: &str| -> Pod {
             let ports = json!([{"containerPort": 8080, "hostPort": 80, "protocol": protocol}]);
             let spec = json!({"containers": [{"name": "c", "ports": ports}]});

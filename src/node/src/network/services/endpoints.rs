@@ -17,12 +17,12 @@ pub fn protocol(name: Option<&str>) -> Option<Protocol> {
     }
 }
 
-/// The number behind a service's port in this slice. No name is the empty name.
+/// The target port of a Service port in this slice. An unnamed port has the empty name.
 pub fn target_port(slice: &EndpointSlice, name: Option<&str>, wanted: Protocol) -> Option<u16> {
     target_ports(slice).get(&(name.unwrap_or_default(), wanted)).copied().flatten()
 }
 
-/// All those numbers, by name and protocol.
+/// All target ports of the slice, by name and protocol.
 pub fn target_ports(slice: &EndpointSlice) -> HashMap<(&str, Protocol), Option<u16>> {
     let mut numbers = HashMap::new();
     for port in slice.ports.iter().flatten() {

@@ -1,10 +1,10 @@
-//! One try of a probe or hook: exec, HTTP, TCP or gRPC.
+//! Executes one attempt of a probe or lifecycle hook: exec, HTTP, TCP or gRPC.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use client::chain;
+use client::format_error;
 use k8s_openapi::api::core::v1::{Container, ExecAction, HTTPGetAction, Probe, TCPSocketAction};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use runtime::{ContainerId, ExecSpec, Runtime};
@@ -16,7 +16,7 @@ use crate::pods::probes::ProbeContext;
 use crate::spec::expand::expand;
 
 /// Bytes of output that are kept for the event.
-const MAX_OUTPUT: u64 = 10 << 10;
+const MAX_OUTPUT_BYTES: u64 = 10 << 10;
 const SIGKILL: i32 = 9;
 
 #[derive(Debug, thiserror::Error)]
@@ -27,78 +27,86 @@ pub(crate) enum ActionError {
     BadPort(i32),
     #[error("the pod has no address yet")]
     NoAddress,
-    #[error("host {0:?} is neither a name nor an address")]
+    #[error("host {0:?} is neither a host name nor an IP address")]
     BadHost(String),
     #[error("missing probe handler")]
     Missing,
 }
 
-/// What to do.
+/// The handler of a probe or hook.
 #[derive(Clone, Debug)]
-pub(crate) enum Action {
+pub(crate) enum ProbeAction {
     Exec(Vec<String>),
-    Http(http::Request),
-    Tcp { host: Host, port: u16 },
-    Grpc { to: SocketAddr, spare: Option<SocketAddr>, service: String },
+    Http(http::ProbeRequest),
+    Tcp { host: TargetHost, port: u16 },
+    Grpc { to: SocketAddr, fallback: Option<SocketAddr>, service: String },
 }
 
-/// Whom to connect to.
+/// The host to connect to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Host {
-    /// A name or an address, as messages have it.
+pub(crate) struct TargetHost {
+    /// A host name or IP address, as it appears in messages.
     pub(crate) name: String,
-    /// The pod's other address: its server may listen there alone.
-    pub(crate) spare: Option<IpAddr>,
+    /// The pod's address in the other IP family, on which its server may be listening instead.
+    pub(crate) fallback: Option<IpAddr>,
 }
 
-/// How it went; the output is fit for an event.
+/// The result of an attempt. The output is suitable for an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Outcome {
+pub(crate) struct ProbeOutcome {
     pub(crate) success: bool,
-    /// Said though it went well.
+    /// The attempt succeeded, but its output is reported as a warning.
     pub(crate) warning: bool,
     pub(crate) output: String,
 }
 
-impl Outcome {
-    pub(crate) fn fine(output: impl Into<String>) -> Outcome {
-        Outcome { success: true, warning: false, output: output.into() }
+impl ProbeOutcome {
+    pub(crate) fn succeeded(output: impl Into<String>) -> ProbeOutcome {
+        ProbeOutcome { success: true, warning: false, output: output.into() }
     }
 
-    pub(crate) fn doubtful(output: impl Into<String>) -> Outcome {
-        Outcome { success: true, warning: true, output: output.into() }
+    pub(crate) fn with_warning(output: impl Into<String>) -> ProbeOutcome {
+        ProbeOutcome { success: true, warning: true, output: output.into() }
     }
 
-    pub(crate) fn failed(output: impl Into<String>) -> Outcome {
-        Outcome { success: false, warning: false, output: output.into() }
+    pub(crate) fn failed(output: impl Into<String>) -> ProbeOutcome {
+        ProbeOutcome { success: false, warning: false, output: output.into() }
     }
 }
 
-impl Action {
-    pub(crate) fn of_probe(probe: &Probe, container: &Container, pod_ips: &[String]) -> Result<Action, ActionError> {
+impl ProbeAction {
+    pub(crate) fn from_probe(
+        probe: &Probe,
+        container: &Container,
+        pod_ips: &[String],
+    ) -> Result<ProbeAction, ActionError> {
         if let Some(exec) = &probe.exec {
-            return Ok(Action::Exec(expanded(exec, container)));
+            return Ok(ProbeAction::Exec(expanded(exec, container)));
         }
         if let Some(get) = &probe.http_get {
-            return Action::http(get, container, pod_ips, Purpose::Probe);
+            return ProbeAction::http(get, container, pod_ips, Purpose::Probe);
         }
         if let Some(tcp) = &probe.tcp_socket {
-            return Action::tcp(tcp, container, pod_ips);
+            return ProbeAction::tcp(tcp, container, pod_ips);
         }
         let grpc = probe.grpc.as_ref().ok_or(ActionError::Missing)?;
         let port = u16::try_from(grpc.port).map_err(|_| ActionError::BadPort(grpc.port))?;
-        let Host { name, spare } = host(None, pod_ips)?;
+        let TargetHost { name, fallback } = host(None, pod_ips)?;
         let to = SocketAddr::new(name.parse().map_err(|_| ActionError::NoAddress)?, port);
-        let spare = spare.map(|ip| SocketAddr::new(ip, port));
-        Ok(Action::Grpc { to, spare, service: grpc.service.clone().unwrap_or_default() })
+        let fallback = fallback.map(|ip| SocketAddr::new(ip, port));
+        Ok(ProbeAction::Grpc { to, fallback, service: grpc.service.clone().unwrap_or_default() })
     }
 
-    pub(crate) fn exec(exec: &ExecAction) -> Action {
-        Action::Exec(exec.command.clone().unwrap_or_default())
+    pub(crate) fn exec(exec: &ExecAction) -> ProbeAction {
+        ProbeAction::Exec(exec.command.clone().unwrap_or_default())
     }
 
-    pub(crate) fn tcp(tcp: &TCPSocketAction, container: &Container, ips: &[String]) -> Result<Action, ActionError> {
-        Ok(Action::Tcp { host: host(tcp.host.as_deref(), ips)?, port: port(&tcp.port, container)? })
+    pub(crate) fn tcp(
+        tcp: &TCPSocketAction,
+        container: &Container,
+        ips: &[String],
+    ) -> Result<ProbeAction, ActionError> {
+        Ok(ProbeAction::Tcp { host: host(tcp.host.as_deref(), ips)?, port: port(&tcp.port, container)? })
     }
 
     pub(crate) fn http(
@@ -106,18 +114,19 @@ impl Action {
         container: &Container,
         ips: &[String],
         purpose: Purpose,
-    ) -> Result<Action, ActionError> {
+    ) -> Result<ProbeAction, ActionError> {
         let (host, port) = (host(get.host.as_deref(), ips)?, port(&get.port, container)?);
         let tls = get.scheme.as_deref().is_some_and(|scheme| scheme.eq_ignore_ascii_case("https"));
         let path = get.path.as_deref().unwrap_or_default();
         let request =
-            http::Request::new(tls, &host, port, path, purpose).map_err(|_| ActionError::BadHost(host.name))?;
+            http::ProbeRequest::new(tls, &host, port, path, purpose).map_err(|_| ActionError::BadHost(host.name))?;
         let headers = get.http_headers.iter().flatten().map(|h| (h.name.clone(), h.value.clone()));
-        Ok(Action::Http(request.with(headers)))
+        Ok(ProbeAction::Http(request.with_headers(headers)))
     }
 }
 
-/// The command with the variables that the pod itself gives a value; others are empty, as upstream has it.
+/// Expands variables in the command. As upstream does, only literal values from the pod spec are used, and other
+/// variables are empty.
 fn expanded(exec: &ExecAction, container: &Container) -> Vec<String> {
     let variables = container.env.iter().flatten();
     let values: BTreeMap<&str, &str> =
@@ -125,12 +134,12 @@ fn expanded(exec: &ExecAction, container: &Container) -> Vec<String> {
     exec.command.iter().flatten().map(|word| expand(word, |name| values.get(name).copied())).collect()
 }
 
-fn host(given: Option<&str>, pod_ips: &[String]) -> Result<Host, ActionError> {
+fn host(given: Option<&str>, pod_ips: &[String]) -> Result<TargetHost, ActionError> {
     if let Some(given) = given.filter(|host| !host.is_empty()) {
-        return Ok(Host { name: given.to_owned(), spare: None });
+        return Ok(TargetHost { name: given.to_owned(), fallback: None });
     }
     let name = pod_ips.first().ok_or(ActionError::NoAddress)?.clone();
-    Ok(Host { name, spare: pod_ips.get(1).and_then(|ip| ip.parse().ok()) })
+    Ok(TargetHost { name, fallback: pod_ips.get(1).and_then(|ip| ip.parse().ok()) })
 }
 
 fn port(port: &IntOrString, container: &Container) -> Result<u16, ActionError> {
@@ -145,32 +154,37 @@ fn port(port: &IntOrString, container: &Container) -> Result<u16, ActionError> {
     u16::try_from(number).ok().filter(|p| *p > 0).ok_or(ActionError::BadPort(number))
 }
 
-/// Tries once, for no longer than `timeout`.
-pub(crate) async fn perform(context: &ProbeContext, id: &ContainerId, action: &Action, timeout: Duration) -> Outcome {
+/// Makes one attempt, limited to `timeout`.
+pub(crate) async fn perform(
+    context: &ProbeContext,
+    id: &ContainerId,
+    action: &ProbeAction,
+    timeout: Duration,
+) -> ProbeOutcome {
     match action {
-        Action::Exec(command) => {
-            let begun = Instant::now();
+        ProbeAction::Exec(command) => {
+            let started_at = Instant::now();
             let outcome = exec(&context.runtime, id, command, timeout).await;
-            context.deeds.runtime.observe(("exec_sync", outcome.success), begun.elapsed());
+            context.metrics.runtime.observe(("exec_sync", outcome.success), started_at.elapsed());
             outcome
         }
-        Action::Http(request) => http::get(request, timeout).await,
-        Action::Tcp { host, port } => {
-            match tokio::time::timeout(timeout, dial::connect(&host.name, host.spare, *port)).await {
-                Ok(Ok(_)) => Outcome::fine(""),
-                Ok(Err(error)) => Outcome::failed(error.to_string()),
-                Err(_) => Outcome::failed(format!("dial tcp {}:{port}: i/o timeout", host.name)),
+        ProbeAction::Http(request) => http::get(request, timeout).await,
+        ProbeAction::Tcp { host, port } => {
+            match tokio::time::timeout(timeout, dial::connect(&host.name, host.fallback, *port)).await {
+                Ok(Ok(_)) => ProbeOutcome::succeeded(""),
+                Ok(Err(error)) => ProbeOutcome::failed(error.to_string()),
+                Err(_) => ProbeOutcome::failed(format!("dial tcp {}:{port}: i/o timeout", host.name)),
             }
         }
-        Action::Grpc { to, spare, service } => grpc::check(*to, *spare, service, timeout).await,
+        ProbeAction::Grpc { to, fallback, service } => grpc::check(*to, *fallback, service, timeout).await,
     }
 }
 
-async fn exec(runtime: &Runtime, id: &ContainerId, command: &[String], timeout: Duration) -> Outcome {
+async fn exec(runtime: &Runtime, id: &ContainerId, command: &[String], timeout: Duration) -> ProbeOutcome {
     let spec = ExecSpec { args: command.to_vec(), ..ExecSpec::default() };
     let mut session = match runtime.exec(id, spec).await {
         Ok(session) => session,
-        Err(error) => return Outcome::failed(chain(&error)),
+        Err(error) => return ProbeOutcome::failed(format_error(&error)),
     };
     drop(session.stdin.take());
     let control = session.control.clone();
@@ -180,18 +194,18 @@ async fn exec(runtime: &Runtime, id: &ContainerId, command: &[String], timeout: 
         (out + &err, session.wait().await)
     };
     match tokio::time::timeout(timeout, work).await {
-        Ok((output, Ok(0))) => Outcome::fine(output),
+        Ok((output, Ok(0))) => ProbeOutcome::succeeded(output),
         Ok((output, Ok(code))) => {
             let mut output = output;
             if output.is_empty() {
                 output = format!("command terminated with exit code {code}");
             }
-            Outcome::failed(output)
+            ProbeOutcome::failed(output)
         }
-        Ok((_, Err(error))) => Outcome::failed(chain(&error)),
+        Ok((_, Err(error))) => ProbeOutcome::failed(format_error(&error)),
         Err(_) => {
             control.kill(SIGKILL).await;
-            Outcome::failed(format!(
+            ProbeOutcome::failed(format!(
                 "command timed out: \"{}\" timed out after {}s",
                 command.join(" "),
                 timeout.as_secs()
@@ -200,11 +214,11 @@ async fn exec(runtime: &Runtime, id: &ContainerId, command: &[String], timeout: 
     }
 }
 
-/// Reads to the end, keeping the beginning.
+/// Reads the stream to its end and returns the beginning.
 async fn read(stream: Option<impl AsyncRead + Unpin>) -> String {
     let Some(stream) = stream else { return String::new() };
     let mut kept = Vec::new();
-    let mut limited = stream.take(MAX_OUTPUT);
+    let mut limited = stream.take(MAX_OUTPUT_BYTES);
     if let Err(error) = limited.read_to_end(&mut kept).await {
         tracing::debug!(error = %error, "cannot read a probe's output");
     }
@@ -224,8 +238,8 @@ mod tests {
         serde_json::from_value(json!({"name": "c", "ports": [{"name": "web", "containerPort": 8080}]})).unwrap()
     }
 
-    fn action(probe: serde_json::Value) -> Result<Action, ActionError> {
-        Action::of_probe(
+    fn action(probe: serde_json::Value) -> Result<ProbeAction, ActionError> {
+        ProbeAction::from_probe(
             &serde_json::from_value(probe).unwrap(),
             &container(),
             &["10.42.0.7".to_owned(), "fd42::7".to_owned()],
@@ -233,17 +247,17 @@ mod tests {
     }
 
     #[test]
-    fn ports_may_be_named_and_hosts_given() {
-        let Action::Tcp { host, port } = action(json!({"tcpSocket": {"port": "web"}})).unwrap() else {
+    fn resolves_named_ports_and_explicit_hosts() {
+        let ProbeAction::Tcp { host, port } = action(json!({"tcpSocket": {"port": "web"}})).unwrap() else {
             panic!("not tcp")
         };
-        let pod = Host { name: "10.42.0.7".to_owned(), spare: Some("fd42::7".parse().unwrap()) };
+        let pod = TargetHost { name: "10.42.0.7".to_owned(), fallback: Some("fd42::7".parse().unwrap()) };
         assert_eq!((host, port), (pod, 8080));
         let get = json!({"httpGet": {"port": 81, "host": "127.0.0.1", "path": "/x", "scheme": "HTTPS"}});
-        let Action::Http(request) = action(get).unwrap() else { panic!("not http") };
+        let ProbeAction::Http(request) = action(get).unwrap() else { panic!("not http") };
         assert_eq!(request.address(), "https://127.0.0.1:81/x");
         let named = json!({"httpGet": {"port": 80, "host": "web.example"}});
-        let Action::Http(request) = action(named).unwrap() else { panic!("not http") };
+        let ProbeAction::Http(request) = action(named).unwrap() else { panic!("not http") };
         assert_eq!(request.address(), "http://web.example:80/");
         assert!(matches!(action(json!({"tcpSocket": {"port": "none"}})), Err(ActionError::NoPort(_))));
         assert!(matches!(action(json!({"tcpSocket": {"port": 70000}})), Err(ActionError::BadPort(70000))));
@@ -251,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_name_the_variables_of_their_container() {
+    fn commands_expand_container_variables() {
         let exec = ExecAction { command: Some(vec!["check".into(), "$(PORT)/$(FROM)/$(NONE)".into()]) };
         let env = json!({"name": "c", "env": [{"name": "PORT", "value": "80"},
             {"name": "FROM", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}]});

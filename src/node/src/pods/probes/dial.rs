@@ -1,4 +1,5 @@
-//! TCP connections of probes and hooks, to an address or a name, with errors as Go words them: people look for these texts.
+//! TCP connections for probes and hooks, to an address or a host name. Errors use Go's wording, because people search
+//! for those texts.
 
 use std::io::{Error, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,11 +17,12 @@ pub(super) enum DialError {
     NoAddress(String),
 }
 
-/// Connects to the first address of `host` that answers, or to the spare one. What the others say is told, not what that says.
-pub(super) async fn connect(host: &str, spare: Option<IpAddr>, port: u16) -> Result<TcpStream, DialError> {
+/// Connects to the first reachable address of `host`, or else to the fallback address. An error is that of the primary
+/// addresses.
+pub(super) async fn connect(host: &str, fallback: Option<IpAddr>, port: u16) -> Result<TcpStream, DialError> {
     let addresses = match host {
         "localhost" => vec![IpAddr::V4(Ipv4Addr::LOCALHOST)],
-        // Asked anew each time: a probe's server may move, and the host's resolvers too.
+        // Resolve every time, because the target and the host's resolvers may change.
         _ => {
             let lookup = Box::pin(egress::resolve(host)).await;
             lookup.map_err(|source| DialError::Lookup { host: host.to_owned(), source: Box::new(source) })?
@@ -34,7 +36,7 @@ pub(super) async fn connect(host: &str, spare: Option<IpAddr>, port: u16) -> Res
             Err(source) => last = DialError::Connect { to, source },
         }
     }
-    match spare {
+    match fallback {
         Some(ip) => TcpStream::connect(SocketAddr::new(ip, port)).await.map_err(|_| last),
         None => Err(last),
     }
@@ -55,7 +57,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_server_that_listens_at_the_pods_other_address_alone_is_found() {
+    async fn falls_back_to_the_pods_other_address() {
         let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await.unwrap();
         let (port, other) = (listener.local_addr().unwrap().port(), IpAddr::from([127, 0, 0, 2]));
         assert_eq!(connect("127.0.0.1", Some(other), port).await.unwrap().peer_addr().unwrap().ip(), other);
@@ -64,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_connections_read_as_go_words_them() {
+    fn connection_errors_use_go_wording() {
         let error = Error::from(ErrorKind::ConnectionRefused);
         let text = describe(SocketAddr::from(([10, 0, 0, 1], 80)), &error);
         assert_eq!(text, "dial tcp 10.0.0.1:80: connect: connection refused");

@@ -1,4 +1,5 @@
-//! The gRPC health check (`grpc.health.v1.Health/Check`), by hand: one request with one short message.
+//! The gRPC health check (`grpc.health.v1.Health/Check`). It is encoded by hand, because it is one request with one
+//! short message.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,10 +9,10 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
 
-use super::action::Outcome;
+use super::action::ProbeOutcome;
 use super::dial::describe;
 
-const MAX_BODY: usize = 64 << 10;
+const MAX_BODY_BYTES: usize = 64 << 10;
 /// `HealthCheckResponse.ServingStatus.SERVING`.
 const SERVING: u8 = 1;
 
@@ -23,27 +24,36 @@ enum CheckError {
     Http(#[from] hyper::Error),
     #[error(transparent)]
     Request(#[from] http::Error),
-    #[error("answer is too long or cut off")]
+    #[error("the response is too large or truncated")]
     Body,
     #[error("rpc error: code = {0}")]
     Code(String),
 }
 
-/// Asks once; where nobody listens at `to`, at the spare address.
-pub(super) async fn check(to: SocketAddr, spare: Option<SocketAddr>, service: &str, timeout: Duration) -> Outcome {
-    match tokio::time::timeout(timeout, ask(to, spare, service)).await {
-        Ok(Ok(Some(SERVING))) => Outcome::fine("service healthy"),
-        Ok(Ok(_)) => Outcome::failed("service unhealthy (responded with \"NOT_SERVING\")"),
-        Ok(Err(error)) => Outcome::failed(format!("error: this server does not serve health checks: {error}")),
-        Err(_) => Outcome::failed(format!("timeout: failed to connect service \"{to}\" within {}s", timeout.as_secs())),
+/// Makes one check. If the connection to `to` fails, it tries the fallback address.
+pub(super) async fn check(
+    to: SocketAddr,
+    fallback: Option<SocketAddr>,
+    service: &str,
+    timeout: Duration,
+) -> ProbeOutcome {
+    match tokio::time::timeout(timeout, call_check(to, fallback, service)).await {
+        Ok(Ok(Some(SERVING))) => ProbeOutcome::succeeded("service healthy"),
+        Ok(Ok(_)) => ProbeOutcome::failed("service unhealthy (responded with \"NOT_SERVING\")"),
+        Ok(Err(error)) => ProbeOutcome::failed(format!("error: health rpc probe failed: {error}")),
+        Err(_) => {
+            ProbeOutcome::failed(format!("timeout: failed to connect service \"{to}\" within {}s", timeout.as_secs()))
+        }
     }
 }
 
-async fn ask(to: SocketAddr, spare: Option<SocketAddr>, service: &str) -> Result<Option<u8>, CheckError> {
-    let stream = match (TcpStream::connect(to).await, spare) {
+async fn call_check(to: SocketAddr, fallback: Option<SocketAddr>, service: &str) -> Result<Option<u8>, CheckError> {
+    let stream = match (TcpStream::connect(to).await, fallback) {
         (Ok(stream), _) => stream,
         (Err(source), None) => return Err(CheckError::Dial { to, source }),
-        (Err(source), Some(spare)) => TcpStream::connect(spare).await.map_err(|_| CheckError::Dial { to, source })?,
+        (Err(source), Some(fallback)) => {
+            TcpStream::connect(fallback).await.map_err(|_| CheckError::Dial { to, source })?
+        }
     };
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
@@ -53,22 +63,22 @@ async fn ask(to: SocketAddr, spare: Option<SocketAddr>, service: &str) -> Result
         .header("te", "trailers")
         .header("user-agent", "kube-probe/1.37")
         .body(Full::new(request_body(service)))?;
-    let answer = sender.send_request(request).await;
-    let result = match answer {
-        Ok(answer) => read(answer).await,
+    let response = sender.send_request(request).await;
+    let result = match response {
+        Ok(response) => read(response).await,
         Err(error) => Err(error.into()),
     };
     connection.abort();
     result
 }
 
-async fn read(answer: http::Response<hyper::body::Incoming>) -> Result<Option<u8>, CheckError> {
+async fn read(response: http::Response<hyper::body::Incoming>) -> Result<Option<u8>, CheckError> {
     let code = |headers: &http::HeaderMap| {
         let status = headers.get("grpc-status").and_then(|v| v.to_str().ok()).unwrap_or("0");
         if status == "0" { Ok(()) } else { Err(CheckError::Code(status.to_owned())) }
     };
-    code(answer.headers())?;
-    let body = Limited::new(answer.into_body(), MAX_BODY).collect().await.map_err(|_| CheckError::Body)?;
+    code(response.headers())?;
+    let body = Limited::new(response.into_body(), MAX_BODY_BYTES).collect().await.map_err(|_| CheckError::Body)?;
     if let Some(trailers) = body.trailers() {
         code(trailers)?;
     }
@@ -110,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_follow_the_protocol() {
+    fn frames_match_grpc_wire_format() {
         assert_eq!(request_body("").as_ref(), [0, 0, 0, 0, 0]);
         assert_eq!(request_body("ab").as_ref(), [0, 0, 0, 0, 4, 0x0a, 2, b'a', b'b']);
         assert_eq!(status(&[0, 0, 0, 0, 2, 8, 1]), Some(SERVING));

@@ -1,5 +1,5 @@
-//! The HTTP client of probes and hooks: a connection for each request, redirects followed on the same host, and certificates
-//! unchecked as the API promises.
+//! The HTTP client for probes and hooks. It uses one connection per request, follows redirects on the same host, and
+//! does not verify certificates, as the API specifies.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
@@ -12,31 +12,32 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use url::{ParseError, Position, Url};
 
-use super::action::{Host, Outcome};
+use super::action::{ProbeOutcome, TargetHost};
 use super::dial::{DialError, connect};
 
-const MAX_BODY: usize = 10 << 10;
-const MOST_REDIRECTS: usize = 10;
-/// Headers that say how a body is sent, of which there is none, and the one that is set apart.
-const NOT_THE_USERS: [&str; 4] = ["host", "content-length", "transfer-encoding", "trailer"];
+const MAX_BODY_BYTES: usize = 10 << 10;
+const MAX_REDIRECTS: usize = 10;
+/// User headers that are not copied: those about the request body, which is absent, and `TargetHost`, which is handled
+/// separately.
+const RESERVED_HEADERS: [&str; 4] = ["host", "content-length", "transfer-encoding", "trailer"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Probe,
-    /// The answer does not matter, only that there is one.
+    /// Any response counts as success.
     Hook,
 }
 
-/// What to get.
+/// An HTTP GET request.
 #[derive(Clone, Debug)]
-pub(crate) struct Request {
+pub(crate) struct ProbeRequest {
     url: Url,
     headers: Vec<(String, String)>,
     purpose: Purpose,
-    spare: Option<IpAddr>,
+    fallback: Option<IpAddr>,
 }
 
-struct Answer {
+struct ProbeResponse {
     status: u16,
     location: Option<String>,
     body: String,
@@ -53,10 +54,10 @@ enum GetError {
     #[error(transparent)]
     Http(#[from] hyper::Error),
     #[error(transparent)]
-    Request(#[from] http::Error),
+    ProbeRequest(#[from] http::Error),
     #[error("failed to parse Location header {0:?}: {1}")]
     Location(String, ParseError),
-    #[error("stopped after {MOST_REDIRECTS} redirects")]
+    #[error("stopped after {MAX_REDIRECTS} redirects")]
     Redirects,
 }
 
@@ -69,20 +70,26 @@ impl GetError {
     }
 }
 
-impl Request {
-    pub(crate) fn new(tls: bool, host: &Host, port: u16, path: &str, purpose: Purpose) -> Result<Request, ParseError> {
+impl ProbeRequest {
+    pub(crate) fn new(
+        tls: bool,
+        host: &TargetHost,
+        port: u16,
+        path: &str,
+        purpose: Purpose,
+    ) -> Result<ProbeRequest, ParseError> {
         let scheme = if tls { "https" } else { "http" };
-        let Host { name: host, spare } = host;
+        let TargetHost { name: host, fallback } = host;
         let host = if host.parse::<Ipv6Addr>().is_ok() { format!("[{host}]") } else { host.to_owned() };
         let mut url = Url::parse(&format!("{scheme}://{host}:{port}"))?;
         let path = path.split_once('#').map_or(path, |(path, _)| path);
         let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
         url.set_path(path);
         url.set_query(query);
-        Ok(Request { url, headers: Vec::new(), purpose, spare: *spare })
+        Ok(ProbeRequest { url, headers: Vec::new(), purpose, fallback: *fallback })
     }
 
-    pub(crate) fn with(mut self, headers: impl IntoIterator<Item = (String, String)>) -> Request {
+    pub(crate) fn with_headers(mut self, headers: impl IntoIterator<Item = (String, String)>) -> ProbeRequest {
         self.headers.extend(headers);
         self
     }
@@ -103,12 +110,12 @@ impl Request {
         &self.url[Position::BeforePath..Position::AfterQuery]
     }
 
-    /// As messages name it.
+    /// The URL as it appears in messages.
     pub(super) fn address(&self) -> String {
         format!("{}://{}{}", self.url.scheme(), self.authority(), self.target())
     }
 
-    /// The user's own headers go before the usual ones; an empty one takes the usual one away.
+    /// The user's headers override the defaults. An empty value removes a default header.
     fn all_headers(&self) -> Vec<(&str, String)> {
         let own = |name: &str| self.headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, v)| v.clone());
         let agent = match self.purpose {
@@ -116,32 +123,32 @@ impl Request {
             Purpose::Hook => "kube-lifecycle/1.37",
         };
         let mut all = vec![("host", own("host").filter(|host| !host.is_empty()).unwrap_or_else(|| self.authority()))];
-        for (name, usual) in [("user-agent", agent), ("accept", "*/*"), ("connection", "close")] {
-            let value = own(name).unwrap_or_else(|| usual.to_owned());
+        for (name, default) in [("user-agent", agent), ("accept", "*/*"), ("connection", "close")] {
+            let value = own(name).unwrap_or_else(|| default.to_owned());
             all.extend((!value.is_empty()).then_some((name, value)));
         }
-        let usual = ["user-agent", "accept", "connection"];
+        let default = ["user-agent", "accept", "connection"];
         let others = self.headers.iter().filter(|(name, _)| {
             let among = |list: &[&str]| list.iter().any(|one| name.eq_ignore_ascii_case(one));
-            !among(&NOT_THE_USERS) && !among(&usual)
+            !among(&RESERVED_HEADERS) && !among(&default)
         });
         all.extend(others.map(|(name, value)| (name.as_str(), value.clone())));
         all
     }
 
-    /// Where an answer sends on to.
-    fn redirected(&self, location: &str) -> Result<Request, GetError> {
+    /// The request that follows a redirect.
+    fn redirected(&self, location: &str) -> Result<ProbeRequest, GetError> {
         let url = self.url.join(location).map_err(|error| GetError::Location(location.to_owned(), error))?;
-        let mut next = Request { url, ..self.clone() };
+        let mut next = ProbeRequest { url, ..self.clone() };
         if Url::parse(location).is_ok() {
-            // It names a server itself.
+            // An absolute URL names its own host.
             next.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
         }
         Ok(next)
     }
 
-    /// The same without TLS.
-    fn in_the_clear(&self) -> Option<Request> {
+    /// Returns the same request without TLS.
+    fn without_tls(&self) -> Option<ProbeRequest> {
         let (port, mut plain) = (self.port(), self.clone());
         plain.url.set_scheme("http").ok()?;
         plain.url.set_port(Some(port)).ok()?;
@@ -150,61 +157,61 @@ impl Request {
     }
 }
 
-/// Gets, and judges the answer by its status.
-pub(super) async fn get(request: &Request, timeout: Duration) -> Outcome {
-    match tokio::time::timeout(timeout, ask(request)).await {
-        Ok(Ok(Answer { status, body, .. })) => match status {
-            _ if request.purpose == Purpose::Hook => Outcome::fine(body),
-            200..300 => Outcome::fine(body),
-            300..400 => Outcome::doubtful(format!("Probe terminated redirects, Response body: {body}")),
-            _ => Outcome::failed(format!("HTTP probe failed with statuscode: {status}")),
+/// Sends the request and evaluates the response status.
+pub(super) async fn get(request: &ProbeRequest, timeout: Duration) -> ProbeOutcome {
+    match tokio::time::timeout(timeout, get_with_tls_fallback(request)).await {
+        Ok(Ok(ProbeResponse { status, body, .. })) => match status {
+            _ if request.purpose == Purpose::Hook => ProbeOutcome::succeeded(body),
+            200..300 => ProbeOutcome::succeeded(body),
+            300..400 => ProbeOutcome::with_warning(format!("Probe terminated redirects, Response body: {body}")),
+            _ => ProbeOutcome::failed(format!("HTTP probe failed with statuscode: {status}")),
         },
-        Ok(Err(error)) => Outcome::failed(format!("Get \"{}\": {error}", request.address())),
-        Err(_) => Outcome::failed(format!(
+        Ok(Err(error)) => ProbeOutcome::failed(format!("Get \"{}\": {error}", request.address())),
+        Err(_) => ProbeOutcome::failed(format!(
             "Get \"{}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)",
             request.address()
         )),
     }
 }
 
-async fn ask(request: &Request) -> Result<Answer, GetError> {
-    let answer = Box::pin(follow(request)).await;
+async fn get_with_tls_fallback(request: &ProbeRequest) -> Result<ProbeResponse, GetError> {
+    let response = Box::pin(follow_redirects(request)).await;
     let hook = request.purpose == Purpose::Hook;
-    match answer {
-        // As upstream does it for hooks that were written when `scheme` was ignored.
-        Err(error) if hook && error.is_plain() => match request.in_the_clear() {
-            Some(plain) => Box::pin(follow(&plain)).await,
+    match response {
+        // Upstream's fallback for hooks that were written when `scheme` was ignored.
+        Err(error) if hook && error.is_plain() => match request.without_tls() {
+            Some(plain) => Box::pin(follow_redirects(&plain)).await,
             None => Err(error),
         },
-        answer => answer,
+        response => response,
     }
 }
 
-/// Asks, and goes where it is sent on the same host.
-async fn follow(first: &Request) -> Result<Answer, GetError> {
+/// Sends the request and follows redirects on the same host.
+async fn follow_redirects(first: &ProbeRequest) -> Result<ProbeResponse, GetError> {
     let mut request = first.clone();
-    for _ in 0..MOST_REDIRECTS {
-        let answer = exchange(&request).await?;
-        let location = answer.location.as_deref().filter(|_| matches!(answer.status, 301..=303 | 307 | 308));
-        let Some(location) = location else { return Ok(answer) };
+    for _ in 0..MAX_REDIRECTS {
+        let response = exchange(&request).await?;
+        let location = response.location.as_deref().filter(|_| matches!(response.status, 301..=303 | 307 | 308));
+        let Some(location) = location else { return Ok(response) };
         let next = request.redirected(location)?;
         if next.host() != first.host() || !matches!(next.url.scheme(), "http" | "https") {
-            return Ok(answer);
+            return Ok(response);
         }
         request = next;
     }
     Err(GetError::Redirects)
 }
 
-async fn exchange(request: &Request) -> Result<Answer, GetError> {
+async fn exchange(request: &ProbeRequest) -> Result<ProbeResponse, GetError> {
     let host = request.host().trim_start_matches('[').trim_end_matches(']');
-    let stream = connect(host, request.spare, request.port()).await?;
+    let stream = connect(host, request.fallback, request.port()).await?;
     if request.url.scheme() != "https" {
         return send(request, stream).await;
     }
     let name = match ServerName::try_from(host.to_owned()) {
         Ok(name) => name,
-        // Names that no certificate could have.
+        // The name is not valid for TLS, so use the address.
         Err(_) => ServerName::from(stream.peer_addr().map_err(GetError::Tls)?.ip()),
     };
     let config = egress::tls::Verifier::no_checks().into_config()?;
@@ -213,9 +220,9 @@ async fn exchange(request: &Request) -> Result<Answer, GetError> {
 }
 
 async fn send(
-    request: &Request,
+    request: &ProbeRequest,
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-) -> Result<Answer, GetError> {
+) -> Result<ProbeResponse, GetError> {
     let (mut sender, connection) = egress::http1::handshake(stream, None).await?;
     // The connection ends with its task; both end with this future.
     let connection = AbortOnDrop(tokio::spawn(connection));
@@ -223,13 +230,13 @@ async fn send(
     for (name, value) in request.all_headers() {
         builder = builder.header(name, value);
     }
-    let answer = sender.send_request(builder.body(Empty::<Bytes>::new())?).await?;
-    let status = answer.status().as_u16();
-    let location = answer.headers().get(LOCATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let body = Limited::new(answer.into_body(), MAX_BODY).collect().await;
+    let response = sender.send_request(builder.body(Empty::<Bytes>::new())?).await?;
+    let status = response.status().as_u16();
+    let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
+    let body = Limited::new(response.into_body(), MAX_BODY_BYTES).collect().await;
     let body = body.map(|b| String::from_utf8_lossy(&b.to_bytes()).into_owned()).unwrap_or_default();
     drop(connection);
-    Ok(Answer { status, location: location.filter(|to| !to.is_empty()), body })
+    Ok(ProbeResponse { status, location: location.filter(|to| !to.is_empty()), body })
 }
 
 struct AbortOnDrop<T>(tokio::task::JoinHandle<T>);
@@ -240,6 +247,94 @@ impl<T> Drop for AbortOnDrop<T> {
     }
 }
 
+/// Tests of the probe HTTP client against small loopback servers.
 #[cfg(test)]
-#[path = "http_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+    use std::net::SocketAddr;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    const GOOD: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+
+    /// Sends the next response on each connection.
+    async fn serve(responses: impl IntoIterator<Item = &'static str>) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to = listener.local_addr().unwrap();
+        let responses: Vec<_> = responses.into_iter().collect();
+        tokio::spawn(async move {
+            for response in responses {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let mut buffer = [0; 1024];
+                assert!(stream.read(&mut buffer).await.unwrap() > 0);
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        });
+        to
+    }
+
+    fn host(name: &str) -> TargetHost {
+        TargetHost { name: name.to_owned(), fallback: None }
+    }
+
+    fn request(to: SocketAddr, purpose: Purpose) -> ProbeRequest {
+        ProbeRequest::new(false, &host(&to.ip().to_string()), to.port(), "healthz?a=b", purpose).unwrap()
+    }
+
+    async fn probe(responses: impl IntoIterator<Item = &'static str>) -> ProbeOutcome {
+        get(&request(serve(responses).await, Purpose::Probe), TIMEOUT).await
+    }
+
+    #[tokio::test]
+    async fn status_code_matters_for_probes_but_not_for_hooks() {
+        const BAD: &str = "HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n";
+        assert_eq!(probe([GOOD]).await, ProbeOutcome::succeeded("ok"));
+        assert_eq!(probe([BAD]).await, ProbeOutcome::failed("HTTP probe failed with statuscode: 503"));
+        let hook = request(serve([BAD]).await, Purpose::Hook);
+        assert!(get(&hook, TIMEOUT).await.success);
+    }
+
+    #[tokio::test]
+    async fn redirects_are_followed_on_the_same_host_only() {
+        let here = "HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 0\r\n\r\n";
+        assert_eq!(probe([here, GOOD]).await, ProbeOutcome::succeeded("ok"));
+        let gone = "HTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n";
+        assert!(!probe([here, gone]).await.success);
+        let away = "HTTP/1.1 301 Moved\r\nLocation: http://elsewhere.example/\r\nContent-Length: 0\r\n\r\n";
+        let outcome = probe([away]).await;
+        assert!(outcome.success && outcome.warning, "{outcome:?}");
+        assert!(probe([here; 10]).await.output.ends_with("stopped after 10 redirects"));
+    }
+
+    #[tokio::test]
+    async fn reports_connection_refused() {
+        let to = SocketAddr::from(([127, 0, 0, 1], 1));
+        let outcome = get(&request(to, Purpose::Probe), TIMEOUT).await;
+        let wanted = format!("Get \"http://{to}/healthz?a=b\": dial tcp {to}: connect: connection refused");
+        assert_eq!(outcome.output, wanted);
+    }
+
+    #[test]
+    fn user_headers_replace_the_defaults() {
+        let request = request(SocketAddr::from(([10, 0, 0, 1], 80)), Purpose::Probe);
+        let usual =
+            [("host", "10.0.0.1:80"), ("user-agent", "kube-probe/1.37"), ("accept", "*/*"), ("connection", "close")];
+        let headers = |request: &ProbeRequest| -> Vec<(String, String)> {
+            request.all_headers().into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+        };
+        assert_eq!(headers(&request), usual.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        let own = [("Host", "web.example"), ("Accept", ""), ("X-A", "b"), ("Content-Length", "7")];
+        let request = request.with_headers(own.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        let wanted =
+            [("host", "web.example"), ("user-agent", "kube-probe/1.37"), ("connection", "close"), ("X-A", "b")];
+        assert_eq!(headers(&request), wanted.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    }
+
+    #[test]
+    fn hook_falls_back_to_plain_http_on_the_same_port() {
+        let request = ProbeRequest::new(true, &host("fd00::1"), 443, "/a b", Purpose::Hook).unwrap();
+        assert_eq!(request.address(), "https://[fd00::1]:443/a%20b");
+        assert_eq!(request.without_tls().unwrap().address(), "http://[fd00::1]:443/a%20b");
+    }
+}

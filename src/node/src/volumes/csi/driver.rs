@@ -1,5 +1,5 @@
-//! A driver that has registered, and calls to it. Every call has a deadline and a connection of its own: a driver may have been
-//! replaced since the last one.
+//! A registered CSI driver and the gRPC calls to it. Every call has a deadline and its own connection, because the
+//! driver may have been replaced since the last one.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,44 +7,44 @@ use std::time::Duration;
 use prost::Message;
 use tokio::time::timeout;
 
-use super::wire::{Capabilities, NodeInfo, Nothing};
-use crate::plugins::grpc::client::{CallError, Connection};
-use crate::plugins::grpc::{Code, Status};
+use super::proto::{Capabilities, EmptyMessage, NodeInfo};
+use crate::plugin_watcher::grpc::client::{CallError, Connection};
+use crate::plugin_watcher::grpc::{Code, Status};
 
-/// For work on volumes: formatting one takes its time.
-pub(super) const LONG: Duration = Duration::from_secs(120);
-/// For what a driver looks up.
-pub(super) const SHORT: Duration = Duration::from_secs(10);
+/// For volume operations, which may include formatting.
+pub(super) const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// For queries.
+pub(super) const SHORT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Driver {
+pub(super) struct DriverClient {
     pub(super) name: String,
     pub(super) endpoint: PathBuf,
-    /// The socket by which it registered: with it the driver goes.
-    pub(super) registered_by: PathBuf,
-    abilities: Vec<i32>,
+    /// The registration socket. The driver is unregistered when it is deleted.
+    pub(super) registration_socket: PathBuf,
+    capabilities: Vec<i32>,
 }
 
-impl Driver {
-    /// Asks a driver who it is on this node.
-    pub(super) async fn meet(
+impl DriverClient {
+    /// Queries the driver's capabilities and node info.
+    pub(super) async fn connect(
         name: &str,
         endpoint: PathBuf,
-        registered_by: PathBuf,
-    ) -> Result<(Driver, NodeInfo), CallError> {
-        let driver = Driver { name: name.to_owned(), endpoint, registered_by, abilities: Vec::new() };
-        let said: Capabilities = driver.ask(SHORT, "NodeGetCapabilities", &Nothing {}).await?;
-        let info: NodeInfo = driver.ask(LONG, "NodeGetInfo", &Nothing {}).await?;
-        let abilities = said.capabilities.into_iter().filter_map(|one| Some(one.rpc?.kind)).collect();
-        Ok((Driver { abilities, ..driver }, info))
+        registration_socket: PathBuf,
+    ) -> Result<(DriverClient, NodeInfo), CallError> {
+        let driver = DriverClient { name: name.to_owned(), endpoint, registration_socket, capabilities: Vec::new() };
+        let response: Capabilities = driver.call(SHORT_CALL_TIMEOUT, "NodeGetCapabilities", &EmptyMessage {}).await?;
+        let info: NodeInfo = driver.call(LONG_CALL_TIMEOUT, "NodeGetInfo", &EmptyMessage {}).await?;
+        let capabilities = response.capabilities.into_iter().filter_map(|one| Some(one.rpc?.kind)).collect();
+        Ok((DriverClient { capabilities, ..driver }, info))
     }
 
-    pub(super) fn can(&self, ability: i32) -> bool {
-        self.abilities.contains(&ability)
+    pub(super) fn has_capability(&self, capability: i32) -> bool {
+        self.capabilities.contains(&capability)
     }
 
-    /// Calls a method of the node service.
-    pub(super) async fn ask<A: Message + Default>(
+    /// Calls a method of the CSI Node service.
+    pub(super) async fn call<A: Message + Default>(
         &self,
         time: Duration,
         method: &str,
@@ -56,24 +56,25 @@ impl Driver {
         timeout(time, call).await.map_err(late)?
     }
 
-    /// As [`Self::ask`], for what takes something away: what is not there any more is taken away.
-    pub(super) async fn undo(&self, method: &str, request: &impl Message) -> Result<(), CallError> {
-        match self.ask::<Nothing>(LONG, method, request).await {
+    /// Like [`Self::call`], for teardown calls: NotFound counts as success.
+    pub(super) async fn call_teardown(&self, method: &str, request: &impl Message) -> Result<(), CallError> {
+        match self.call::<EmptyMessage>(LONG_CALL_TIMEOUT, method, request).await {
             Err(CallError::Status(status)) if status.code == Code::NOT_FOUND => Ok(()),
             undone => undone.map(drop),
         }
     }
 
-    /// Whether a call that failed is over for sure: of no other it is known what the driver still does, or has done.
-    pub(super) fn is_over(code: Code) -> bool {
-        const OPEN: [Code; 5] =
+    /// Whether a failed call has definitely finished. After the other codes, the operation may still be running or may
+    /// have succeeded.
+    pub(super) fn is_final_error(code: Code) -> bool {
+        const UNCERTAIN: [Code; 5] =
             [Code::CANCELLED, Code::DEADLINE_EXCEEDED, Code::RESOURCE_EXHAUSTED, Code::ABORTED, Code::UNAVAILABLE];
-        !OPEN.contains(&code)
+        !UNCERTAIN.contains(&code)
     }
 
     #[cfg(test)]
-    pub(super) fn with(abilities: &[i32]) -> Driver {
-        let (name, endpoint, registered_by) = ("d.example".to_owned(), PathBuf::new(), PathBuf::new());
-        Driver { name, endpoint, registered_by, abilities: abilities.to_vec() }
+    pub(super) fn with_capabilities(capabilities: &[i32]) -> DriverClient {
+        let (name, endpoint, registration_socket) = ("d.example".to_owned(), PathBuf::new(), PathBuf::new());
+        DriverClient { name, endpoint, registration_socket, capabilities: capabilities.to_vec() }
     }
 }

@@ -1,4 +1,4 @@
-//! Makes a volume ready for a pod.
+//! Stages and publishes a CSI volume for a pod.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -13,142 +13,146 @@ use objects::volumes::attachment_name;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::driver::{Driver, LONG};
-use super::grow::Growth;
-use super::pass::{Strings, Tokens};
-use super::place::Place;
-use super::record::{ASKED, Record, era};
-use super::usage::Measured;
-use super::wanted::Wanted;
-use super::wire::{self, Nothing, PublishRequest, StageRequest, VolumeCapability};
-use super::{Csi, CsiError, Failure, request, unmount};
-use crate::volumes::{aside, ownership, payload, table};
+use super::driver::{DriverClient, LONG_CALL_TIMEOUT};
+use super::expand::ExpansionState;
+use super::paths::PublishPaths;
+use super::proto::{self, EmptyMessage, PublishRequest, StageRequest, VolumeCapability};
+use super::record::{PENDING, VolumeRecord, mount_epoch};
+use super::secrets_and_tokens::{CachedTokens, StringMap};
+use super::usage::CachedStats;
+use super::volume_spec::CsiVolumeSpec;
+use super::{CsiError, CsiManager, MountFailure, request, unmount};
+use crate::volumes::{fs_group, hung_io, mountinfo, payload};
 
-/// Until a pod's owner hears that it waits for a driver, and hears it again.
-const PATIENCE: Duration = Duration::from_secs(10);
-const LONG_PATIENCE: Duration = Duration::from_secs(123);
+/// The delay before the first event about a missing driver, and between the following ones.
+const FIRST_WARNING_DELAY: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(123);
 
 /// One volume of one pod.
-pub(super) struct Mount {
+pub(super) struct CsiMount {
     pub(super) pod: Arc<Pod>,
     pub(super) uid: String,
-    pub(super) wanted: Wanted,
-    pub(super) rules: CSIDriverSpec,
-    pub(super) place: Place,
-    pub(super) tokens: tokio::sync::Mutex<Option<Tokens>>,
-    pub(super) usage: tokio::sync::Mutex<Option<Measured>>,
-    pub(super) growth: Mutex<Growth>,
+    pub(super) spec: CsiVolumeSpec,
+    pub(super) driver_spec: CSIDriverSpec,
+    pub(super) paths: PublishPaths,
+    pub(super) tokens: tokio::sync::Mutex<Option<CachedTokens>>,
+    pub(super) usage: tokio::sync::Mutex<Option<CachedStats>>,
+    pub(super) expansion: Mutex<ExpansionState>,
 }
 
-impl Mount {
+impl CsiMount {
     pub(super) fn is_attached(&self) -> bool {
-        !self.wanted.is_inline() && self.rules.attach_required != Some(false)
+        !self.spec.is_inline() && self.driver_spec.attach_required != Some(false)
     }
 
-    pub(super) fn failed(&self, step: Step, source: CsiError) -> Failure {
-        let step = match (step, self.wanted.block) {
-            (Step::Device, false) => "MountVolume.MountDevice",
-            (Step::Pod, false) => "MountVolume.SetUp",
-            (Step::Device, true) => "MapVolume.SetUpDevice",
-            (Step::Pod, true) => "MapVolume.MapPodDevice",
+    pub(super) fn failed(&self, step: MountStep, source: CsiError) -> MountFailure {
+        let step = match (step, self.spec.block) {
+            (MountStep::Stage, false) => "MountVolume.MountDevice",
+            (MountStep::Publish, false) => "MountVolume.SetUp",
+            (MountStep::Stage, true) => "MapVolume.SetUpDevice",
+            (MountStep::Publish, true) => "MapVolume.MapPodDevice",
         };
-        Failure { step, volume: self.wanted.name.clone(), source }
+        MountFailure { step, volume: self.spec.name.clone(), source }
     }
 
-    /// With the policy of the driver that sees to groups itself.
-    pub(super) fn capability(&self, driver: &Driver) -> VolumeCapability {
-        let group = payload::fs_group(&self.pod).filter(|_| driver.can(wire::MOUNT_GROUP));
+    /// The volume capability, including the mount group for a driver that applies fsGroup itself.
+    pub(super) fn capability(&self, driver: &DriverClient) -> VolumeCapability {
+        let group = payload::fs_group(&self.pod).filter(|_| driver.has_capability(proto::MOUNT_GROUP));
         let enforced = Path::new("/sys/fs/selinux/enforce").exists();
-        let context = request::context(&self.rules, &self.wanted, &self.pod, enforced);
-        request::capability(&self.wanted, driver, group, context.as_deref())
+        let context = request::selinux_context(&self.driver_spec, &self.spec, &self.pod, enforced);
+        request::capability(&self.spec, driver, group, context.as_deref())
     }
 }
 
-/// How the volume was attached to the node. Of one that needs no attachment there is nothing to say.
+/// The volume's attachment to the node. It is empty for a volume that needs none.
 #[derive(Default)]
-pub(super) struct Attachment {
+pub(super) struct AttachmentInfo {
     uid: String,
-    /// What the driver's control side said.
-    pub(super) context: Strings,
+    /// The publish context from the driver's controller.
+    pub(super) context: StringMap,
 }
 
-/// What a driver does: once for the node, then for each pod.
+/// The driver's steps: stage once per node, then publish for each pod.
 #[derive(Clone, Copy)]
-pub(super) enum Step {
-    Device,
-    Pod,
+pub(super) enum MountStep {
+    Stage,
+    Publish,
 }
 
-impl Csi {
-    /// Makes the volume ready and says where it is: a folder, or a device. Waits for the driver and the attachment for as long as it
-    /// takes, and tells the pod's owner so; dropped meanwhile, it has asked the driver for nothing, or sees that through.
-    pub(crate) async fn set_up(self: &Arc<Self>, pod: &Pod, wanted: Wanted) -> Result<PathBuf, Failure> {
+impl CsiManager {
+    /// Sets up the volume and returns its path, a directory or a device. It waits indefinitely for the driver and the
+    /// attachment, and records events meanwhile. If the future is dropped, either no driver call has started or the
+    /// call runs to completion.
+    pub(crate) async fn set_up(self: &Arc<Self>, pod: &Pod, spec: CsiVolumeSpec) -> Result<PathBuf, MountFailure> {
         let uid = pod.metadata.uid.clone().unwrap_or_default();
-        let place = self.places.of(&uid, &wanted.name, wanted.block);
-        let rules = self.rules(&wanted.driver).await;
-        let mut mount = Mount {
+        let paths = self.paths.publish(&uid, &spec.name, spec.block);
+        let driver_spec = self.driver_spec(&spec.driver).await;
+        let mut mount = CsiMount {
             pod: Arc::new(pod.clone()),
             uid,
-            wanted,
-            rules: CSIDriverSpec::default(),
-            place,
+            spec,
+            driver_spec: CSIDriverSpec::default(),
+            paths,
             tokens: tokio::sync::Mutex::default(),
             usage: tokio::sync::Mutex::default(),
-            growth: Mutex::default(),
+            expansion: Mutex::default(),
         };
-        mount.rules = rules.map_err(|error| mount.failed(Step::Pod, error))?;
-        let (mode, driver) = (mount.wanted.lifecycle(), mount.wanted.driver.clone());
-        if !request::serves(&mount.rules, mode) {
-            return Err(mount.failed(Step::Pod, CsiError::Lifecycle { driver, mode }));
+        mount.driver_spec = driver_spec.map_err(|error| mount.failed(MountStep::Publish, error))?;
+        let (mode, driver) = (mount.spec.lifecycle(), mount.spec.driver.clone());
+        if !request::supports_lifecycle(&mount.driver_spec, mode) {
+            return Err(mount.failed(MountStep::Publish, CsiError::Lifecycle { driver, mode }));
         }
         let mount = Arc::new(mount);
-        let done = Record::read(&mount.place.record()).is_some_and(|record| record.done == era());
+        let done = VolumeRecord::read(&mount.paths.record()).is_some_and(|record| record.done == mount_epoch());
         if !done {
-            self.make(&mount).await?;
+            self.attach_and_mount(&mount).await?;
         }
-        let target = mount.place.target.clone();
-        self.mounts.send_modify(|all| drop(all.insert((mount.uid.clone(), mount.wanted.name.clone()), mount.clone())));
+        let target = mount.paths.target.clone();
+        self.mounts.send_modify(|all| drop(all.insert((mount.uid.clone(), mount.spec.name.clone()), mount.clone())));
         Ok(target)
     }
 
-    async fn make(self: &Arc<Self>, mount: &Arc<Mount>) -> Result<(), Failure> {
-        let wanted = &mount.wanted;
+    async fn attach_and_mount(self: &Arc<Self>, mount: &Arc<CsiMount>) -> Result<(), MountFailure> {
+        let spec = &mount.spec;
         self.await_driver(mount).await;
         if mount.is_attached() {
-            self.use_for(&mount.uid, &wanted.unique());
-            // Then the driver's rules are read anew: it may need no attachment by now.
-            if timeout(LONG_PATIENCE, self.attached(&wanted.unique())).await.is_err() {
-                return Err(mount.failed(Step::Pod, Box::pin(self.unattached(mount)).await));
+            self.mark_in_use(&mount.uid, &spec.unique_name());
+            // After the timeout the CSIDriver is read again, because it may no longer require attachment.
+            if timeout(WARNING_INTERVAL, self.wait_for_attach(&spec.unique_name())).await.is_err() {
+                return Err(mount.failed(MountStep::Publish, Box::pin(self.attach_error(mount)).await));
             }
         } else {
-            self.spare(&mount.uid, &wanted.unique());
+            self.unmark_in_use(&mount.uid, &spec.unique_name());
         }
-        let record = wanted.record(&self.node_name, mount.is_attached());
-        let path = mount.place.record();
-        // One that is there belongs to whoever has the volume's turn.
-        if !Record::read(&path).is_some_and(|record| record.is_ours()) {
-            record.write(&path).map_err(CsiError::at(&path)).map_err(|error| mount.failed(Step::Pod, error))?;
+        let record = spec.record(&self.node_name, mount.is_attached());
+        let path = mount.paths.record();
+        // An existing record may only be changed under the volume's lock.
+        if !VolumeRecord::read(&path).is_some_and(|record| record.is_ours()) {
+            record
+                .write(&path)
+                .map_err(CsiError::at(&path))
+                .map_err(|error| mount.failed(MountStep::Publish, error))?;
         }
-        // From here on the pod's end finds the record, and waits for its turn.
+        // From here on, the pod's teardown finds the record and waits for the lock.
         let abandoned = CancellationToken::new();
         let _guard = abandoned.clone().drop_guard();
         let (csi, own) = (self.clone(), mount.clone());
         let work = tokio::spawn(async move { csi.mount(&own, record, &abandoned).await });
-        work.await.unwrap_or_else(|_| Err(mount.failed(Step::Pod, CsiError::BrokeOff)))
+        work.await.unwrap_or_else(|_| Err(mount.failed(MountStep::Publish, CsiError::Interrupted)))
     }
 
-    /// Waits for the driver, and tells the pod's owner every now and then.
-    async fn await_driver(&self, mount: &Mount) {
-        let (name, mut patience) = (&mount.wanted.driver, PATIENCE);
-        while timeout(patience, self.registered(name)).await.is_err() {
-            let missing = mount.failed(Step::Pod, CsiError::NoDriver(name.clone()));
-            self.warn(&mount.pod, "FailedMount", missing.told());
-            patience = LONG_PATIENCE;
+    /// Waits for the driver, and records a warning event periodically.
+    async fn await_driver(&self, mount: &CsiMount) {
+        let (name, mut delay) = (&mount.spec.driver, FIRST_WARNING_DELAY);
+        while timeout(delay, self.wait_for_driver(name)).await.is_err() {
+            let missing = mount.failed(MountStep::Publish, CsiError::NoDriver(name.clone()));
+            self.warn(&mount.pod, "FailedMount", missing.event_message());
+            delay = WARNING_INTERVAL;
         }
     }
 
-    /// Waits until the control plane says that the volume is attached, and knows that it is in use.
-    async fn attached(&self, unique: &str) {
+    /// Waits until the Node's status lists the volume as attached and in use.
+    async fn wait_for_attach(&self, unique: &str) {
         let holds = |node: &Node| {
             let Some(status) = &node.status else { return false };
             status.volumes_attached.iter().flatten().any(|volume| volume.name == unique)
@@ -159,155 +163,173 @@ impl Csi {
         }
     }
 
-    /// Why the volume does not come. If the node takes no more of them, schedulers are told how many it takes.
-    async fn unattached(&self, mount: &Mount) -> CsiError {
-        let wanted = &mount.wanted;
+    /// Determines why the volume is not attached. If the node has reached its attach limit, the limit is updated for
+    /// the scheduler.
+    async fn attach_error(&self, mount: &CsiMount) -> CsiError {
+        let spec = &mount.spec;
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
-        let name = attachment_name(&wanted.driver, &wanted.handle, &self.node_name);
+        let name = attachment_name(&spec.driver, &spec.handle, &self.node_name);
         let found = api.get_opt(&name).await.ok().flatten();
-        if !request::has_no_room(&mount.rules, found.as_ref()) {
-            return CsiError::Late(wanted.volume.clone());
+        if !request::is_attach_limit_error(&mount.driver_spec, found.as_ref()) {
+            return CsiError::AttachTimeout(spec.volume.clone());
         }
-        if let Err(error) = self.renew_limit(&wanted.driver, &mut None).await {
-            tracing::debug!(driver = %wanted.driver, error, "how many volumes the node takes is not known anew");
+        if let Err(error) = self.update_attach_limit(&spec.driver, &mut None).await {
+            tracing::debug!(driver = %spec.driver, error, "cannot update the CSI driver's attach limit");
         }
-        CsiError::Full(wanted.volume.clone())
+        CsiError::AttachLimit(spec.volume.clone())
     }
 
-    async fn mount(&self, mount: &Mount, record: Record, abandoned: &CancellationToken) -> Result<(), Failure> {
-        let wanted = &mount.wanted;
-        let _turn = self.turn(&wanted.unique()).await;
+    async fn mount(
+        &self,
+        mount: &CsiMount,
+        record: VolumeRecord,
+        abandoned: &CancellationToken,
+    ) -> Result<(), MountFailure> {
+        let spec = &mount.spec;
+        let _guard = self.lock_volume(&spec.unique_name()).await;
         if abandoned.is_cancelled() {
             return Ok(());
         }
-        let device = |error| mount.failed(Step::Device, error);
-        let pod = |error| mount.failed(Step::Pod, error);
-        let driver = self.known(&wanted.driver).ok_or_else(|| device(CsiError::NoDriver(wanted.driver.clone())))?;
-        let Attachment { uid, context } = self.attachment(mount).await.map_err(device)?;
-        let record = Record { attached_as: uid, ..record };
-        let staged = driver.can(wire::STAGE) && !wanted.is_inline();
+        let device = |error| mount.failed(MountStep::Stage, error);
+        let pod = |error| mount.failed(MountStep::Publish, error);
+        let driver = self.driver(&spec.driver).ok_or_else(|| device(CsiError::NoDriver(spec.driver.clone())))?;
+        let AttachmentInfo { uid, context } = self.attachment(mount).await.map_err(device)?;
+        let record = VolumeRecord { attached_as: uid, ..record };
+        let staged = driver.has_capability(proto::STAGE) && !spec.is_inline();
         if staged {
             self.stage(mount, &driver, &record, &context).await.map_err(device)?;
         }
-        // Some drivers grow a file system only while no pod has it.
-        let early = staged && !wanted.block;
+        // Some drivers can expand a file system only while no pod uses it.
+        let early = staged && !spec.block;
         if early {
-            let target = self.places.stage(&record, wanted.block).target;
-            Box::pin(self.grow(mount, &driver, &target)).await;
+            let target = self.paths.stage(&record, spec.block).target;
+            Box::pin(self.expand_if_due(mount, &driver, &target)).await;
         }
         self.publish(mount, &driver, &context).await.map_err(pod)?;
-        let path = mount.place.record();
-        Record { done: era(), ..record }.write(&path).map_err(CsiError::at(&path)).map_err(pod)?;
+        let path = mount.paths.record();
+        VolumeRecord { done: mount_epoch(), ..record }.write(&path).map_err(CsiError::at(&path)).map_err(pod)?;
         if !early {
-            Box::pin(self.grow(mount, &driver, &mount.place.target)).await;
+            Box::pin(self.expand_if_due(mount, &driver, &mount.paths.target)).await;
         }
         Ok(())
     }
 
-    /// Fails unless the volume is attached, or need not be.
-    pub(super) async fn attachment(&self, mount: &Mount) -> Result<Attachment, CsiError> {
+    /// Fails unless the volume is attached or needs no attachment.
+    pub(super) async fn attachment(&self, mount: &CsiMount) -> Result<AttachmentInfo, CsiError> {
         if !mount.is_attached() {
-            return Ok(Attachment::default());
+            return Ok(AttachmentInfo::default());
         }
-        let name = attachment_name(&mount.wanted.driver, &mount.wanted.handle, &self.node_name);
+        let name = attachment_name(&mount.spec.driver, &mount.spec.handle, &self.node_name);
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
         let found = api.get_opt(&name).await.map_err(CsiError::api(format!("VolumeAttachment {name}")))?;
         let found = found.map(|object| (object.metadata.uid.unwrap_or_default(), object.status));
         let Some((uid, Some(status))) = found.filter(|(_, status)| status.as_ref().is_some_and(|s| s.attached)) else {
             return Err(CsiError::NotAttached(name));
         };
-        Ok(Attachment { uid, context: status.attachment_metadata.unwrap_or_default() })
+        Ok(AttachmentInfo { uid, context: status.attachment_metadata.unwrap_or_default() })
     }
 
-    /// Once for all pods of the node.
-    async fn stage(&self, mount: &Mount, driver: &Driver, record: &Record, context: &Strings) -> Result<(), CsiError> {
-        let wanted = &mount.wanted;
-        let stage = self.places.stage(record, wanted.block);
-        let now = era();
-        match Record::read(&stage.record).filter(|before| before.done == now || before.done == ASKED) {
+    /// Calls NodeStageVolume, once for all pods on the node.
+    async fn stage(
+        &self,
+        mount: &CsiMount,
+        driver: &DriverClient,
+        record: &VolumeRecord,
+        context: &StringMap,
+    ) -> Result<(), CsiError> {
+        let spec = &mount.spec;
+        let stage = self.paths.stage(record, spec.block);
+        let now = mount_epoch();
+        match VolumeRecord::read(&stage.record).filter(|before| before.done == now || before.done == PENDING) {
             Some(before) if before.is_outdated(record) => {
                 if self.is_published(&mount.uid, record) {
-                    return Err(CsiError::Detached(wanted.name.clone()));
+                    return Err(CsiError::Detached(spec.name.clone()));
                 }
-                self.unstage(driver, &before, wanted.block).await?;
+                self.unstage(driver, &before, spec.block).await?;
             }
             Some(before) if before.done == now => return Ok(()),
             _ => {}
         }
-        // What an earlier attempt has mounted there may be of a server that does not answer.
+        // An earlier attempt may have left a mount of an unresponsive server there.
         let target = stage.target.clone();
-        let made = aside::run(&stage.target, aside::LOOK, move || make_folder(&target)).await;
+        let made = hung_io::run(&stage.target, hung_io::STAT_TIMEOUT, move || create_dir(&target)).await;
         made.and_then(|made| made).map_err(CsiError::at(&stage.target))?;
         record.write(&stage.record).map_err(CsiError::at(&stage.record))?;
         let request = StageRequest {
-            volume_id: wanted.handle.clone(),
+            volume_id: spec.handle.clone(),
             publish_context: context.clone(),
-            staging_target_path: text(&stage.target),
+            staging_target_path: path_string(&stage.target),
             volume_capability: Some(mount.capability(driver)),
-            secrets: self.secret(wanted.stage_secret.as_ref()).await?,
-            volume_context: wanted.attributes.clone(),
+            secrets: self.secret(spec.stage_secret.as_ref()).await?,
+            volume_context: spec.attributes.clone(),
         };
-        if let Err(error) = driver.ask::<Nothing>(LONG, "NodeStageVolume", &request).await {
-            // A driver that refuses has staged nothing, and is not asked to undo it; unless something is there all the same.
-            if error.code().is_some_and(Driver::is_over) && table::is_listed(&stage.target).is_ok_and(|listed| !listed)
+        if let Err(error) = driver.call::<EmptyMessage>(LONG_CALL_TIMEOUT, "NodeStageVolume", &request).await {
+            // After a final error the driver has staged nothing, so no unstage is needed, unless a mount exists anyway.
+            if error.code().is_some_and(DriverClient::is_final_error)
+                && mountinfo::is_listed(&stage.target).is_ok_and(|listed| !listed)
             {
                 drop(unmount::clear_stage(&stage).await);
             }
             return Err(error.into());
         }
-        let done = Record { done: era(), ..record.clone() };
+        let done = VolumeRecord { done: mount_epoch(), ..record.clone() };
         done.write(&stage.record).map_err(CsiError::at(&stage.record))
     }
 
-    /// For one pod; again and again, where the driver wants that.
-    pub(super) async fn publish(&self, mount: &Mount, driver: &Driver, context: &Strings) -> Result<(), CsiError> {
-        let wanted = &mount.wanted;
-        let (mut secrets, mut attributes) =
-            (self.secret(wanted.publish_secret.as_ref()).await?, wanted.attributes.clone());
-        attributes.extend(request::pod_info(&mount.rules, &mount.pod, wanted.is_inline()));
+    /// Calls NodePublishVolume for one pod. It is repeated if the driver requires republishing.
+    pub(super) async fn publish(
+        &self,
+        mount: &CsiMount,
+        driver: &DriverClient,
+        context: &StringMap,
+    ) -> Result<(), CsiError> {
+        let spec = &mount.spec;
+        let (mut secrets, mut attributes) = (self.secret(spec.publish_secret.as_ref()).await?, spec.attributes.clone());
+        attributes.extend(request::pod_info(&mount.driver_spec, &mount.pod, spec.is_inline()));
         if let Some(tokens) = self.tokens(mount).await? {
-            let to_secrets = mount.rules.service_account_token_in_secrets == Some(true);
+            let to_secrets = mount.driver_spec.service_account_token_in_secrets == Some(true);
             let place = if to_secrets { &mut secrets } else { &mut attributes };
-            place.insert(request::TOKENS.to_owned(), tokens);
+            place.insert(request::TOKENS_KEY.to_owned(), tokens);
         }
-        let record = wanted.record(&self.node_name, mount.is_attached());
-        let staged = driver.can(wire::STAGE) && !wanted.is_inline();
-        let stage = staged.then(|| text(&self.places.stage(&record, wanted.block).target));
-        if let Some(parent) = mount.place.target.parent() {
-            make_folder(parent).map_err(CsiError::at(parent))?;
+        let record = spec.record(&self.node_name, mount.is_attached());
+        let staged = driver.has_capability(proto::STAGE) && !spec.is_inline();
+        let stage = staged.then(|| path_string(&self.paths.stage(&record, spec.block).target));
+        if let Some(parent) = mount.paths.target.parent() {
+            create_dir(parent).map_err(CsiError::at(parent))?;
         }
         let request = PublishRequest {
-            volume_id: wanted.handle.clone(),
+            volume_id: spec.handle.clone(),
             publish_context: context.clone(),
             staging_target_path: stage.unwrap_or_default(),
-            target_path: text(&mount.place.target),
+            target_path: path_string(&mount.paths.target),
             volume_capability: Some(mount.capability(driver)),
-            readonly: wanted.read_only,
+            readonly: spec.read_only,
             secrets,
             volume_context: attributes,
         };
-        driver.ask::<Nothing>(LONG, "NodePublishVolume", &request).await?;
-        give_to_group(mount, driver).await
+        driver.call::<EmptyMessage>(LONG_CALL_TIMEOUT, "NodePublishVolume", &request).await?;
+        apply_fs_group(mount, driver).await
     }
 }
 
-/// `fsGroup`, where that is not the driver's work.
-async fn give_to_group(mount: &Mount, driver: &Driver) -> Result<(), CsiError> {
-    let owned = !driver.can(wire::MOUNT_GROUP) && request::owned_by_group(&mount.rules, &mount.wanted);
+/// Applies `fsGroup`, unless the driver does that.
+async fn apply_fs_group(mount: &CsiMount, driver: &DriverClient) -> Result<(), CsiError> {
+    let owned = !driver.has_capability(proto::MOUNT_GROUP) && request::owned_by_group(&mount.driver_spec, &mount.spec);
     let Some(group) = payload::fs_group(&mount.pod).filter(|_| owned) else { return Ok(()) };
     let policy = mount.pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     let on_mismatch = policy.and_then(|c| c.fs_group_change_policy.as_deref()) == Some("OnRootMismatch");
-    let path = mount.place.target.clone();
-    // A volume may have millions of files, or a server that no longer answers.
-    let work = Path::new("group").join(&mount.uid).join(&mount.wanted.name);
-    let given = aside::run(&work, aside::LONG, move || ownership::give(&path, group, on_mismatch)).await;
-    given.and_then(|given| given).map_err(CsiError::at(&mount.place.target))
+    let path = mount.paths.target.clone();
+    // A volume may have millions of files, or an unresponsive server.
+    let work = Path::new("group").join(&mount.uid).join(&mount.spec.name);
+    let result =
+        hung_io::run(&work, hung_io::BULK_TIMEOUT, move || fs_group::set_ownership(&path, group, on_mismatch)).await;
+    result.and_then(|result| result).map_err(CsiError::at(&mount.paths.target))
 }
 
-fn make_folder(path: &Path) -> std::io::Result<()> {
+fn create_dir(path: &Path) -> std::io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o750).create(path)
 }
 
-pub(super) fn text(path: &Path) -> String {
+pub(super) fn path_string(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }

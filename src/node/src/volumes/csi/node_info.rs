@@ -1,12 +1,12 @@
-//! Which drivers this node has, and by which names they know it: the node's `CSINode`, its topology labels, and the annotation that
-//! older drivers look at.
+//! Publishes this node's CSI drivers and their node IDs: the `CSINode` object, the topology labels, and the annotation
+//! that older drivers read.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Api, chain, retry_on_conflict};
+use client::{Api, format_error, retry_on_conflict};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, CSINodeSpec, VolumeNodeResources};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -15,59 +15,68 @@ use objects::names;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::Csi;
-use super::driver::Driver;
-use super::wire::NodeInfo;
-use crate::plugins::wire::PluginInfo;
+use super::CsiManager;
+use super::driver::DriverClient;
+use super::proto::NodeInfo;
+use crate::plugin_watcher::proto::PluginInfo;
 
-const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
-const MAX_NAME: usize = 63;
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const NODE_ID_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
+const MAX_DRIVER_NAME_LEN: usize = 63;
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// What happens to the list of drivers.
+/// A change to the list of drivers.
 #[derive(Clone, Copy)]
-pub(super) enum Change<'a> {
+pub(super) enum DriverChange<'a> {
     Nothing,
     Install(&'a CSINodeDriver),
     Remove(&'a str),
 }
 
-impl Csi {
-    /// Sees to it that the node has its `CSINode`, by which schedulers know that it can have drivers. Tries until it works.
-    pub(crate) async fn announce_node(self: Arc<Self>) {
-        self.persist(Change::Nothing).await;
+impl CsiManager {
+    /// Creates the node's `CSINode`, from which the scheduler knows that it supports CSI. Retries until it succeeds.
+    pub(crate) async fn ensure_csi_node(self: Arc<Self>) {
+        self.edit_with_retry(DriverChange::Nothing).await;
     }
 
-    /// Takes up a driver that registered by `socket`. An error is for the driver to read.
-    pub(crate) async fn welcome(&self, info: &PluginInfo, endpoint: PathBuf, socket: &Path) -> Result<(), String> {
+    /// Adds a driver that registered through `socket`. An error is sent back to the driver.
+    pub(crate) async fn register_driver(
+        &self,
+        info: &PluginInfo,
+        endpoint: PathBuf,
+        socket: &Path,
+    ) -> Result<(), String> {
         let name = &info.name;
-        check(name, &info.supported_versions)?;
-        let met = Driver::meet(name, endpoint, socket.to_owned()).await;
-        let (driver, said) = met.map_err(|error| chain(&error))?;
-        let entry = entry(name, &said)?;
-        // Those who take drivers away look here first.
+        validate_driver(name, &info.supported_versions)?;
+        let met = DriverClient::connect(name, endpoint, socket.to_owned()).await;
+        let (driver, node_info) = met.map_err(|error| format_error(&error))?;
+        let entry = entry(name, &node_info)?;
+        // Add it first, because a concurrent removal checks this map.
         self.drivers.send_modify(|all| drop(all.insert(name.clone(), driver)));
-        let labels = said.accessible_topology.unwrap_or_default().segments;
-        let told = match self.label(name, Some(&said.node_id), &labels).await {
-            Ok(()) => self.edit(Change::Install(&entry)).await.map_err(|error| chain(&error)),
+        let labels = node_info.accessible_topology.unwrap_or_default().segments;
+        let told = match self.label(name, Some(&node_info.node_id), &labels).await {
+            Ok(()) => self.edit(DriverChange::Install(&entry)).await.map_err(|error| format_error(&error)),
             refused => refused,
         };
         if let Err(error) = told {
             self.drivers.send_modify(|all| drop(all.remove(name)));
             return Err(format!("error updating CSINode object with CSI driver node info: {error}"));
         }
-        tracing::info!(driver = %name, node = %said.node_id, "storage driver registers");
+        tracing::info!(driver = %name, node = %node_info.node_id, "registered CSI driver");
         Ok(())
     }
 
-    /// The socket is gone, and with it the driver that registered by it.
-    pub(crate) fn withdraw(self: &Arc<Self>, socket: &Path) {
+    /// Removes the driver whose registration socket was deleted.
+    pub(crate) fn unregister_driver(self: &Arc<Self>, socket: &Path) {
         let gone: Vec<String> = {
             let drivers = self.drivers.borrow();
-            drivers.values().filter(|driver| driver.registered_by == socket).map(|driver| driver.name.clone()).collect()
+            drivers
+                .values()
+                .filter(|driver| driver.registration_socket == socket)
+                .map(|driver| driver.name.clone())
+                .collect()
         };
         for name in gone {
-            tracing::info!(driver = %name, "storage driver is gone");
+            tracing::info!(driver = %name, "unregistered CSI driver");
             self.drivers.send_modify(|all| drop(all.remove(&name)));
             let csi = self.clone();
             tokio::spawn(async move { csi.uninstall(&name).await });
@@ -75,30 +84,30 @@ impl Csi {
     }
 
     async fn uninstall(&self, name: &str) {
-        self.persist(Change::Remove(name)).await;
-        if self.known(name).is_none()
+        self.edit_with_retry(DriverChange::Remove(name)).await;
+        if self.driver(name).is_none()
             && let Err(error) = self.label(name, None, &BTreeMap::new()).await
         {
-            tracing::debug!(driver = name, error, "the node keeps a driver's annotation");
+            tracing::debug!(driver = name, error, "cannot remove the CSI driver's node ID annotation");
         }
     }
 
-    async fn persist(&self, change: Change<'_>) {
-        let mut pause = Duration::from_millis(100);
+    async fn edit_with_retry(&self, change: DriverChange<'_>) {
+        let mut backoff = Duration::from_millis(100);
         while let Err(error) = self.edit(change).await {
-            tracing::debug!(error = %chain(&error), "cannot say which storage drivers the node has yet");
-            sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            tracing::debug!(error = %format_error(&error), "cannot update the CSINode object; retrying");
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_RETRY_DELAY);
         }
     }
 
-    pub(super) async fn edit(&self, change: Change<'_>) -> kube::Result<()> {
-        let _alone = self.node_info.lock().await;
+    pub(super) async fn edit(&self, change: DriverChange<'_>) -> kube::Result<()> {
+        let _guard = self.node_info.lock().await;
         retry_on_conflict(|| self.try_edit(change)).await
     }
 
-    /// Changes the list of drivers in the node's `CSINode`, which is made if need be.
-    async fn try_edit(&self, change: Change<'_>) -> kube::Result<()> {
+    /// Changes the list of drivers in the node's `CSINode`, creating it if needed.
+    async fn try_edit(&self, change: DriverChange<'_>) -> kube::Result<()> {
         let name = self.node_name.as_str();
         let nodes: Api<Node> = Api::all(self.client.clone());
         let objects: Api<CSINode> = Api::all(self.client.clone());
@@ -106,25 +115,25 @@ impl Csi {
         let mut found = objects.get_opt(name).await?;
         let owned = |object: &CSINode| object.metadata.owner_references.iter().flatten().any(|owner| owner.uid == uid);
         if found.as_ref().is_some_and(|object| !owned(object)) {
-            // That of a former node of this name.
+            // It belongs to a previous Node of the same name.
             objects.delete(name, &DeleteParams::default()).await?;
             found = None;
         }
         let fresh = found.is_none();
-        let mut object = found.unwrap_or_else(|| new(name, &uid));
+        let mut object = found.unwrap_or_else(|| new_csi_node(name, &uid));
         let before = object.spec.drivers.clone();
         match change {
-            Change::Install(entry) => {
+            DriverChange::Install(entry) => {
                 if !fresh {
-                    object = make_way(&objects, object, entry).await?;
+                    object = remove_conflicting_entry(&objects, object, entry).await?;
                 }
                 install(&mut object.spec.drivers, entry);
             }
-            // One that is back stays.
-            Change::Remove(driver) if self.known(driver).is_none() => {
+            // Keep a driver that has registered again.
+            DriverChange::Remove(driver) if self.driver(driver).is_none() => {
                 object.spec.drivers.retain(|entry| entry.name != driver);
             }
-            Change::Remove(_) | Change::Nothing => {}
+            DriverChange::Remove(_) | DriverChange::Nothing => {}
         }
         if fresh {
             objects.create(&PostParams::default(), &object).await?;
@@ -134,11 +143,12 @@ impl Csi {
         Ok(())
     }
 
-    /// Tells the node's labels and the annotation of the driver's name for it; without a name, only that one goes.
+    /// Sets the node's topology labels and the driver's node ID annotation. Without an ID, it only removes the
+    /// annotation entry.
     async fn label(&self, driver: &str, id: Option<&str>, labels: &BTreeMap<String, String>) -> Result<(), String> {
-        let _alone = self.node_info.lock().await;
+        let _guard = self.node_info.lock().await;
         let api: Api<Node> = Api::all(self.client.clone());
-        let node = api.get(&self.node_name).await.map_err(|error| chain(&error))?;
+        let node = api.get(&self.node_name).await.map_err(|error| format_error(&error))?;
         let known = node.metadata.labels.unwrap_or_default();
         for (key, value) in labels {
             if let Some(other) = known.get(key).filter(|other| *other != value) {
@@ -148,20 +158,20 @@ impl Csi {
                 ));
             }
         }
-        let annotation = node.metadata.annotations.as_ref().and_then(|all| all.get(NODE_IDS));
+        let annotation = node.metadata.annotations.as_ref().and_then(|all| all.get(NODE_ID_ANNOTATION));
         let ids = node_ids(annotation.map(String::as_str), driver, id);
         if ids.as_ref() == annotation && labels.keys().all(|key| known.contains_key(key)) {
             return Ok(());
         }
-        let patch = json!({"metadata": {"labels": labels, "annotations": {NODE_IDS: ids}}});
+        let patch = json!({"metadata": {"labels": labels, "annotations": {NODE_ID_ANNOTATION: ids}}});
         let patched = api.patch(&self.node_name, &PatchParams::default(), &Patch::Merge(patch)).await;
-        patched.map(drop).map_err(|error| chain(&error))
+        patched.map(drop).map_err(|error| format_error(&error))
     }
 }
 
-/// Whether a driver may be called that, and speaks a version that rk does. The wording is the kubelet's.
-fn check(name: &str, versions: &[String]) -> Result<(), String> {
-    if name.len() > MAX_NAME || !names::dns1123_subdomain(&name.to_lowercase()).is_empty() {
+/// Validates the driver's name and versions. The messages are the kubelet's.
+fn validate_driver(name: &str, versions: &[String]) -> Result<(), String> {
+    if name.len() > MAX_DRIVER_NAME_LEN || !names::dns1123_subdomain(&name.to_lowercase()).is_empty() {
         return Err(format!("validation failed for CSI Driver {name:?}: the name is invalid"));
     }
     if versions.is_empty() {
@@ -179,7 +189,7 @@ fn check(name: &str, versions: &[String]) -> Result<(), String> {
     Ok(())
 }
 
-fn new(name: &str, uid: &str) -> CSINode {
+fn new_csi_node(name: &str, uid: &str) -> CSINode {
     let owner = OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Node".to_owned(),
@@ -198,40 +208,45 @@ fn new(name: &str, uid: &str) -> CSINode {
     }
 }
 
-pub(super) fn entry(name: &str, said: &NodeInfo) -> Result<CSINodeDriver, String> {
-    if said.node_id.is_empty() {
+pub(super) fn entry(name: &str, node_info: &NodeInfo) -> Result<CSINodeDriver, String> {
+    if node_info.node_id.is_empty() {
         return Err("error adding CSI driver node info: driverNodeID must not be empty".to_owned());
     }
-    let most = i32::try_from(said.max_volumes_per_node).unwrap_or(i32::MAX);
-    let topology = said.accessible_topology.as_ref().map(|topology| topology.segments.keys().cloned().collect());
+    let max_volumes = i32::try_from(node_info.max_volumes_per_node).unwrap_or(i32::MAX);
+    let topology = node_info.accessible_topology.as_ref().map(|topology| topology.segments.keys().cloned().collect());
     Ok(CSINodeDriver {
         name: name.to_owned(),
-        node_id: said.node_id.clone(),
+        node_id: node_info.node_id.clone(),
         topology_keys: topology.filter(|keys: &Vec<String>| !keys.is_empty()),
-        allocatable: (most > 0).then_some(VolumeNodeResources { count: Some(most) }),
+        allocatable: (max_volumes > 0).then_some(VolumeNodeResources { count: Some(max_volumes) }),
     })
 }
 
-/// What a driver said of itself does not change in a `CSINode`: where it says something else now, its former entry goes first.
-async fn make_way(objects: &Api<CSINode>, mut object: CSINode, entry: &CSINodeDriver) -> kube::Result<CSINode> {
-    let says_otherwise =
-        |former: &CSINodeDriver| (&former.node_id, &former.topology_keys) != (&entry.node_id, &entry.topology_keys);
-    if !object.spec.drivers.iter().any(|former| former.name == entry.name && says_otherwise(former)) {
+/// A `CSINode` entry's node ID and topology keys are immutable, so a changed entry must be removed first.
+async fn remove_conflicting_entry(
+    objects: &Api<CSINode>,
+    mut object: CSINode,
+    entry: &CSINodeDriver,
+) -> kube::Result<CSINode> {
+    let conflicts = |existing: &CSINodeDriver| {
+        (&existing.node_id, &existing.topology_keys) != (&entry.node_id, &entry.topology_keys)
+    };
+    if !object.spec.drivers.iter().any(|existing| existing.name == entry.name && conflicts(existing)) {
         return Ok(object);
     }
-    object.spec.drivers.retain(|former| former.name != entry.name);
+    object.spec.drivers.retain(|existing| existing.name != entry.name);
     let name = object.metadata.name.clone().unwrap_or_default();
     objects.replace(&name, &PostParams::default(), &object).await
 }
 
 fn install(drivers: &mut Vec<CSINodeDriver>, entry: &CSINodeDriver) {
     match drivers.iter_mut().find(|driver| driver.name == entry.name) {
-        Some(former) => former.clone_from(entry),
+        Some(existing) => existing.clone_from(entry),
         None => drivers.push(entry.clone()),
     }
 }
 
-/// The annotation with the driver's name for the node, or without it; `None` when nothing is left.
+/// The annotation with the driver's node ID added or removed. `None` if it would be empty.
 fn node_ids(annotation: Option<&str>, driver: &str, id: Option<&str>) -> Option<String> {
     let mut all: BTreeMap<String, String> =
         annotation.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
@@ -244,30 +259,30 @@ fn node_ids(annotation: Option<&str>, driver: &str, id: Option<&str>) -> Option<
 
 #[cfg(test)]
 mod tests {
-    use super::super::wire::Topology;
+    use super::super::proto::Topology;
     use super::*;
 
     #[test]
-    fn drivers_are_checked_before_they_are_taken_up() {
+    fn drivers_are_validated_before_registration() {
         let versions = |all: &[&str]| all.iter().map(|version| (*version).to_owned()).collect::<Vec<_>>();
-        check("hostpath.csi.k8s.io", &versions(&["0.3.0", "1.0.0"])).unwrap();
-        assert!(check("..", &versions(&["1.0.0"])).unwrap_err().contains("the name is invalid"));
-        assert!(check("a/b", &versions(&["1.0.0"])).is_err());
-        assert!(check("d", &versions(&["0.3.0"])).unwrap_err().contains("are supported"));
-        assert!(check("d", &[]).unwrap_err().contains("empty list"));
+        validate_driver("hostpath.csi.k8s.io", &versions(&["0.3.0", "1.0.0"])).unwrap();
+        assert!(validate_driver("..", &versions(&["1.0.0"])).unwrap_err().contains("the name is invalid"));
+        assert!(validate_driver("a/b", &versions(&["1.0.0"])).is_err());
+        assert!(validate_driver("d", &versions(&["0.3.0"])).unwrap_err().contains("are supported"));
+        assert!(validate_driver("d", &[]).unwrap_err().contains("empty list"));
     }
 
     #[test]
-    fn the_nodes_entry_says_where_it_is_and_how_many_volumes_it_takes() {
+    fn csi_node_entry_has_topology_keys_and_attach_limit() {
         let segments = BTreeMap::from([("zone".to_owned(), "a".to_owned())]);
-        let said = NodeInfo {
+        let node_info = NodeInfo {
             node_id: "id".into(),
             max_volumes_per_node: i64::MAX,
             accessible_topology: Some(Topology { segments }),
         };
         let mut drivers = vec![entry("d", &NodeInfo { node_id: "old".into(), ..NodeInfo::default() }).unwrap()];
         assert_eq!((&drivers[0].allocatable, &drivers[0].topology_keys), (&None, &None));
-        install(&mut drivers, &entry("d", &said).unwrap());
+        install(&mut drivers, &entry("d", &node_info).unwrap());
         assert_eq!((drivers.len(), drivers[0].node_id.as_str()), (1, "id"));
         assert_eq!(drivers[0].topology_keys.as_deref(), Some(&["zone".to_owned()][..]));
         assert_eq!(drivers[0].allocatable.as_ref().unwrap().count, Some(i32::MAX));
@@ -275,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_annotation_goes_with_its_last_driver() {
+    fn annotation_is_removed_with_its_last_driver() {
         let one = node_ids(None, "a", Some("1")).unwrap();
         let two = node_ids(Some(&one), "b", Some("2")).unwrap();
         assert_eq!(two, r#"{"a":"1","b":"2"}"#);

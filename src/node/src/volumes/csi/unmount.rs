@@ -1,7 +1,8 @@
-//! Takes a pod's volumes away again, by what the records say: also those of pods that nobody knows any more.
+//! Tears down a pod's CSI volumes according to their records, including those of pods that no longer exist.
 //!
-//! A pod has ended when its driver has unmounted its volumes from it. A volume that stays staged, since the driver refuses to take that
-//! back, holds up no pod: it is put away in its own time, and until then counts as in use, so that nobody detaches it.
+//! A pod has terminated once its volumes are unpublished. A volume that the driver fails to unstage does not block the
+//! pod: unstaging is retried in the background, and until then the volume is reported as in use, so that it is not
+//! detached.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,130 +10,137 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use client::chain;
+use client::format_error;
 use nix::mount::{MntFlags, umount2};
 use objects::volumes::unique_name;
 use tokio::time::{sleep, timeout};
 
-use super::driver::{Driver, LONG};
-use super::mount::text;
-use super::place::{Place, Stage};
-use super::record::{ASKED, EPHEMERAL, Record, era};
-use super::wire::{UnpublishRequest, UnstageRequest};
-use super::{Csi, CsiError};
-use crate::volumes::{aside, table};
+use super::driver::{DriverClient, LONG_CALL_TIMEOUT};
+use super::mount::path_string;
+use super::paths::{PublishPaths, StagingPaths};
+use super::proto::{UnpublishRequest, UnstageRequest};
+use super::record::{EPHEMERAL, PENDING, VolumeRecord, mount_epoch};
+use super::{CsiError, CsiManager};
+use crate::volumes::{hung_io, mountinfo};
 
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(120);
-/// A driver that mounted again and again has to be undone as often.
-const MAX_LAYERS: usize = 64;
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(120);
+/// A driver may have stacked several mounts on one path, and each must be unmounted.
+const MAX_STACKED_MOUNTS: usize = 64;
 
-impl Csi {
-    /// Returns when drivers have taken back all that the pod had; its containers must have ended. Without drivers' volumes that is at
-    /// once.
+impl CsiManager {
+    /// Returns when the drivers have unpublished all of the pod's volumes, or at once if it has none. Its containers
+    /// must have stopped.
     pub(crate) async fn tear_down(self: &Arc<Self>, uid: &str) {
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = INITIAL_RETRY_DELAY;
         while let Err(error) = self.try_tear_down(uid).await {
-            let why = chain(&error);
-            if pause == FIRST_PAUSE {
-                tracing::warn!(uid, error = %why, "a volume cannot be unmounted yet; trying again");
+            let why = format_error(&error);
+            if backoff == INITIAL_RETRY_DELAY {
+                tracing::warn!(uid, error = %why, "cannot unmount CSI volume; retrying");
             }
-            self.complain(uid, &why);
-            sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            self.report_unmount_failure(uid, &why);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_RETRY_DELAY);
         }
         self.forget(uid);
     }
 
-    /// Tells a pod's owner what its end waits for.
-    fn complain(&self, uid: &str, why: &str) {
+    /// Records an event that says why the pod's termination is blocked.
+    fn report_unmount_failure(&self, uid: &str, why: &str) {
         let known = self.mounts.borrow().iter().find(|((of, _), _)| of == uid).map(|(_, mount)| mount.clone());
         if let Some(mount) = known {
-            let text = format!("the pod ends when its storage driver has unmounted its volumes: {why}");
+            let text = format!("the pod cannot terminate until its CSI driver has unmounted its volumes: {why}");
             self.warn(&mount.pod, "FailedUnmount", text);
         }
     }
 
     async fn try_tear_down(self: &Arc<Self>, uid: &str) -> Result<(), CsiError> {
-        let places = self.places.of_pod(uid);
-        if places.is_empty() {
+        let volumes = self.paths.pod_volumes(uid);
+        if volumes.is_empty() {
             return Ok(());
         }
         let mut result = Ok(());
-        for (place, record) in places {
+        for (paths, record) in volumes {
             let released = match record {
-                Some(record) => self.release(uid, &place, &record).await,
-                None => discard(&place).await,
+                Some(record) => self.unpublish(uid, &paths, &record).await,
+                None => discard(&paths).await,
             };
-            // The others need not wait for this one's driver.
+            // Continue with the other volumes, whose drivers may work.
             result = result.and(released);
         }
-        self.places.tidy(uid);
+        self.paths.remove_empty_dirs(uid);
         result
     }
 
-    /// Takes away what former processes left of pods that are no longer here.
-    pub(crate) fn sweep(self: &Arc<Self>, known: &BTreeSet<String>) {
-        for uid in self.places.ours().into_iter().filter(|uid| !known.contains(uid)) {
+    /// Tears down the volumes of pods that disappeared while rk was not running.
+    pub(crate) fn clean_up_orphans(self: &Arc<Self>, known: &BTreeSet<String>) {
+        for uid in self.paths.rk_pods().into_iter().filter(|uid| !known.contains(uid)) {
             let csi = self.clone();
             tokio::spawn(async move { csi.tear_down(&uid).await });
         }
-        for (record, block) in self.places.staged() {
+        for (record, block) in self.paths.staged() {
             if self.is_shared("", &record) {
-                // A pod has it by now, and sees to it at its end.
+                // A pod uses it now, and unstages it when it terminates.
                 self.forget(&unique_name(&record.driver, &record.handle));
             } else {
-                self.put_away(record, block);
+                self.unstage_in_background(record, block);
             }
         }
     }
 
-    async fn driver_of(&self, record: &Record) -> Result<Driver, CsiError> {
-        let registered = timeout(LONG, self.registered(&record.driver)).await;
+    async fn driver_of(&self, record: &VolumeRecord) -> Result<DriverClient, CsiError> {
+        let registered = timeout(LONG_CALL_TIMEOUT, self.wait_for_driver(&record.driver)).await;
         registered.map_err(|_| CsiError::NoDriver(record.driver.clone()))
     }
 
-    async fn release(self: &Arc<Self>, uid: &str, place: &Place, record: &Record) -> Result<(), CsiError> {
+    async fn unpublish(
+        self: &Arc<Self>,
+        uid: &str,
+        paths: &PublishPaths,
+        record: &VolumeRecord,
+    ) -> Result<(), CsiError> {
         let driver = self.driver_of(record).await?;
-        let _turn = self.turn(&unique_name(&record.driver, &record.handle)).await;
-        let request = UnpublishRequest { volume_id: record.handle.clone(), target_path: text(&place.target) };
-        self.deeds.unmounted("csi", driver.undo("NodeUnpublishVolume", &request)).await?;
-        clear(&place.target).await?;
+        let _guard = self.lock_volume(&unique_name(&record.driver, &record.handle)).await;
+        let request = UnpublishRequest { volume_id: record.handle.clone(), target_path: path_string(&paths.target) };
+        self.metrics.volume_unmount("csi", driver.call_teardown("NodeUnpublishVolume", &request)).await?;
+        remove_target(&paths.target).await?;
         if record.lifecycle != EPHEMERAL
             && !self.is_shared(uid, record)
-            && let Err(error) = self.unstage(&driver, record, place.block).await
+            && let Err(error) = self.unstage(&driver, record, paths.block).await
         {
-            tracing::warn!(volume = %record.name, error = %chain(&error), "a volume stays staged; trying again");
-            self.put_away(record.clone(), place.block);
+            tracing::warn!(volume = %record.name, error = %format_error(&error), "cannot unstage CSI volume; retrying in the background");
+            self.unstage_in_background(record.clone(), paths.block);
         }
-        // The last of it: until here, all of the above can be done again.
-        discard(place).await
+        // Remove the record last, so that all steps above can be repeated until here.
+        discard(paths).await
     }
 
-    /// Unstages a volume that no pod of this node has any more, as soon as its driver does it.
-    fn put_away(self: &Arc<Self>, record: Record, block: bool) {
+    /// Unstages a volume that no pod on this node uses, retrying in the background.
+    fn unstage_in_background(self: &Arc<Self>, record: VolumeRecord, block: bool) {
         let unique = unique_name(&record.driver, &record.handle);
         if !record.attachment.is_empty() {
-            self.use_for(&unique, &unique);
+            self.mark_in_use(&unique, &unique);
         }
         let csi = self.clone();
         tokio::spawn(async move {
-            let mut pause = FIRST_PAUSE;
+            let mut backoff = INITIAL_RETRY_DELAY;
             loop {
-                sleep(pause).await;
-                match csi.try_put_away(&record, block, &unique).await {
+                sleep(backoff).await;
+                match csi.try_unstage_unused(&record, block, &unique).await {
                     Ok(()) => return,
-                    Err(error) => tracing::debug!(volume = %record.name, error = %chain(&error), "still staged"),
+                    Err(error) => {
+                        tracing::debug!(volume = %record.name, error = %format_error(&error), "cannot unstage CSI volume; retrying")
+                    }
                 }
-                pause = (pause * 2).min(LONGEST_PAUSE);
+                backoff = (backoff * 2).min(MAX_RETRY_DELAY);
             }
         });
     }
 
-    async fn try_put_away(&self, record: &Record, block: bool, unique: &str) -> Result<(), CsiError> {
+    async fn try_unstage_unused(&self, record: &VolumeRecord, block: bool, unique: &str) -> Result<(), CsiError> {
         let driver = self.driver_of(record).await?;
-        let _turn = self.turn(unique).await;
-        // A pod that came meanwhile has it now, and sees to it at its end.
+        let _guard = self.lock_volume(unique).await;
+        // A new pod may use it by now, and then unstages it when it terminates.
         if !self.is_shared("", record) {
             self.unstage(&driver, record, block).await?;
         }
@@ -140,75 +148,81 @@ impl Csi {
         Ok(())
     }
 
-    /// Whether another pod of this node has the volume, too, or is about to get it.
-    fn is_shared(&self, uid: &str, record: &Record) -> bool {
-        self.others(uid, record).next().is_some()
+    /// Whether another pod on this node uses the volume or is about to.
+    fn is_shared(&self, uid: &str, record: &VolumeRecord) -> bool {
+        self.records_of_other_pods(uid, record).next().is_some()
     }
 
-    /// Whether the driver has given the volume to another pod of this node.
-    pub(super) fn is_published(&self, uid: &str, record: &Record) -> bool {
-        let now = era();
-        self.others(uid, record).any(|other| other.done == now)
+    /// Whether the volume is published for another pod on this node.
+    pub(super) fn is_published(&self, uid: &str, record: &VolumeRecord) -> bool {
+        let now = mount_epoch();
+        self.records_of_other_pods(uid, record).any(|other| other.done == now)
     }
 
-    fn others(&self, uid: &str, record: &Record) -> impl Iterator<Item = Record> {
-        let same = move |other: &Record| (&other.driver, &other.handle) == (&record.driver, &record.handle);
-        let others = self.places.pods().into_iter().filter(move |other| other != uid);
-        others.flat_map(move |other| self.places.of_pod(&other)).filter_map(|(_, other)| other).filter(same)
+    fn records_of_other_pods(&self, uid: &str, record: &VolumeRecord) -> impl Iterator<Item = VolumeRecord> {
+        let same = move |other: &VolumeRecord| (&other.driver, &other.handle) == (&record.driver, &record.handle);
+        let others = self.paths.pods().into_iter().filter(move |other| other != uid);
+        others.flat_map(move |other| self.paths.pod_volumes(&other)).filter_map(|(_, other)| other).filter(same)
     }
 
-    /// Has the driver take back what it made for all pods of the node; the volume's turn is the caller's.
-    pub(super) async fn unstage(&self, driver: &Driver, record: &Record, block: bool) -> Result<(), CsiError> {
-        let stage = self.places.stage(record, block);
+    /// Calls NodeUnstageVolume. The caller must hold the volume's lock.
+    pub(super) async fn unstage(
+        &self,
+        driver: &DriverClient,
+        record: &VolumeRecord,
+        block: bool,
+    ) -> Result<(), CsiError> {
+        let stage = self.paths.stage(record, block);
         if !stage.record.exists() {
             return Ok(());
         }
-        // Should that fail, nobody knows what is there: the next pod has the volume staged anew.
-        let open = Record { done: ASKED.to_owned(), ..record.clone() };
+        // If the call fails, the state is unknown, so the next pod stages the volume again.
+        let open = VolumeRecord { done: PENDING.to_owned(), ..record.clone() };
         open.write(&stage.record).map_err(CsiError::at(&stage.record))?;
-        let request = UnstageRequest { volume_id: record.handle.clone(), staging_target_path: text(&stage.target) };
-        driver.undo("NodeUnstageVolume", &request).await?;
+        let request =
+            UnstageRequest { volume_id: record.handle.clone(), staging_target_path: path_string(&stage.target) };
+        driver.call_teardown("NodeUnstageVolume", &request).await?;
         clear_stage(&stage).await
     }
 }
 
-/// Removes the place of a volume that is not staged any more, and its record.
-pub(super) async fn clear_stage(stage: &Stage) -> Result<(), CsiError> {
-    clear(&stage.target).await?;
+/// Removes the staging path and the record of an unstaged volume.
+pub(super) async fn clear_stage(stage: &StagingPaths) -> Result<(), CsiError> {
+    remove_target(&stage.target).await?;
     remove(&stage.record).map_err(CsiError::at(&stage.record))?;
-    // The folders above are other volumes', too.
-    for folder in stage.record.ancestors().skip(1).take(2) {
-        drop(fs::remove_dir(folder));
+    // The parent directories are shared with other volumes.
+    for dir in stage.record.ancestors().skip(1).take(2) {
+        drop(fs::remove_dir(dir));
     }
     Ok(())
 }
 
-/// Removes the record, with the folder that it is in.
-async fn discard(place: &Place) -> Result<(), CsiError> {
-    clear(&place.target).await?;
-    if let Some(parent) = place.target.parent().filter(|_| place.block) {
+/// Removes the record and its directory.
+async fn discard(paths: &PublishPaths) -> Result<(), CsiError> {
+    remove_target(&paths.target).await?;
+    if let Some(parent) = paths.target.parent().filter(|_| paths.block) {
         drop(fs::remove_dir(parent));
     }
-    let record = place.record();
+    let record = paths.record();
     remove(&record.with_extension("tmp")).and_then(|()| remove(&record)).map_err(CsiError::at(&record))?;
-    match fs::remove_dir(&place.folder) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(CsiError::at(&place.folder)(error)),
+    match fs::remove_dir(&paths.dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(CsiError::at(&paths.dir)(error)),
         _ => Ok(()),
     }
 }
 
-/// As [`take_away`], off the async threads: what is still mounted may be of a server that does not answer.
-async fn clear(target: &Path) -> Result<(), CsiError> {
+/// Runs [`unmount_and_remove`] on its own thread, because a remaining mount may belong to an unresponsive server.
+async fn remove_target(target: &Path) -> Result<(), CsiError> {
     let work = Path::new("clear").join(target.strip_prefix("/").unwrap_or(target));
     let at = target.to_owned();
-    let cleared = aside::run(&work, LONG, move || take_away(&at)).await;
+    let cleared = hung_io::run(&work, LONG_CALL_TIMEOUT, move || unmount_and_remove(&at)).await;
     cleared.and_then(|cleared| cleared).map_err(CsiError::at(target))
 }
 
-/// Unmounts what a driver said it had unmounted, and removes the place. Never deletes what is in it.
-fn take_away(target: &Path) -> io::Result<()> {
-    for _ in 0..MAX_LAYERS {
-        if !table::is_mounted(target) {
+/// Unmounts anything that the driver left mounted, and removes the mount point. It never deletes the contents.
+fn unmount_and_remove(target: &Path) -> io::Result<()> {
+    for _ in 0..MAX_STACKED_MOUNTS {
+        if !mountinfo::is_mounted(target) {
             break;
         }
         umount2(target, MntFlags::UMOUNT_NOFOLLOW)?;
@@ -233,15 +247,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_driver_left_in_a_folder_is_not_deleted() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = folder.path().join("mount");
-        take_away(&target).unwrap();
+    fn files_left_in_the_target_directory_are_not_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("mount");
+        unmount_and_remove(&target).unwrap();
         fs::create_dir(&target).unwrap();
         fs::write(target.join("data"), "").unwrap();
-        assert!(take_away(&target).is_err() && target.join("data").exists());
+        assert!(unmount_and_remove(&target).is_err() && target.join("data").exists());
         fs::remove_file(target.join("data")).unwrap();
-        take_away(&target).unwrap();
+        unmount_and_remove(&target).unwrap();
         assert!(!target.exists());
     }
 }

@@ -1,16 +1,16 @@
-//! What one JSON patch may cost. Its operations are short, but each can copy, move or shift a large part of the object, and
-//! there may be thousands: so all that they touch is counted, and what they put somewhere has to fit there.
+//! Work limits for one JSON patch. Each of thousands of short operations can copy, move or shift a large part of the
+//! object, so every touched value is counted and every inserted value is checked for depth.
 
 use super::PatchError;
 use crate::nesting::MAX_LEVELS;
 use serde_json::Value;
 
-/// What all copies of a patch together may add, about as many bytes as the JSON text of it has.
+/// Limit on the approximate JSON bytes that all copy operations may add.
 const MAX_COPIED: usize = 3 << 20;
-/// How many values a patch may look at or move; a tenth of a second or two.
+/// The maximum number of values that a patch may visit or move. This takes 0.1 to 0.2 seconds.
 const MAX_STEPS: usize = 10_000_000;
-/// Items of a list that are shifted in the time in which one value is looked at.
-const SHIFTED: usize = 16;
+/// How many shifted list items cost as much as visiting one value.
+const SHIFTS_PER_STEP: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct Budget {
@@ -18,18 +18,18 @@ pub(super) struct Budget {
     steps: usize,
 }
 
-/// The levels above what `path` points to.
+/// The nesting depth of `path`.
 pub(super) fn levels_above(path: &str) -> usize {
     path.bytes().filter(|byte| *byte == b'/').count()
 }
 
 impl Budget {
-    /// Checks that `value` may stand at `path`.
+    /// Checks that `value` can be placed at `path` within the limits.
     pub(super) fn admit(&mut self, value: &Value, path: &str) -> Result<(), PatchError> {
         self.measure(value, MAX_LEVELS.saturating_sub(levels_above(path))).map(drop)
     }
 
-    /// Checks that a copy of `value` may stand at `path`.
+    /// Checks that a copy of `value` can be placed at `path` within the limits.
     pub(super) fn admit_copy(&mut self, value: &Value, path: &str) -> Result<(), PatchError> {
         self.copied += self.measure(value, MAX_LEVELS.saturating_sub(levels_above(path)))?;
         if self.copied > MAX_COPIED {
@@ -38,15 +38,15 @@ impl Budget {
         Ok(())
     }
 
-    /// Counts the items behind one that is put into a list or taken out.
+    /// Charges for the items that an insertion or removal shifts in a list.
     pub(super) fn shift(&mut self, items: usize) -> Result<(), PatchError> {
-        self.spend(items / SHIFTED)
+        self.spend(items / SHIFTS_PER_STEP)
     }
 
     fn spend(&mut self, steps: usize) -> Result<(), PatchError> {
         self.steps += steps;
         if self.steps > MAX_STEPS {
-            let text = "the operations of the patch are too much work: send the object whole, or fewer operations";
+            let text = "the JSON patch is too expensive to apply: use fewer operations, or update the whole object";
             return Err(PatchError::Unprocessable(text.to_owned()));
         }
         Ok(())

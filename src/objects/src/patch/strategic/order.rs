@@ -4,7 +4,7 @@
 use serde_json::Value;
 use std::collections::HashMap;
 
-/// What tells items apart: the value of the merge key, or the item itself in a list of scalars.
+/// The identity of an item: the value of its merge key, or the item itself in a list of scalars.
 fn identity<'i>(item: &'i Value, merge_key: Option<&str>) -> &'i Value {
     merge_key.map_or(item, |key| item.get(key).unwrap_or(&Value::Null))
 }
@@ -13,14 +13,14 @@ pub(super) fn identities(items: &[Value], merge_key: Option<&str>) -> Vec<Value>
     items.iter().map(|item| identity(item, merge_key).clone()).collect()
 }
 
-/// Where each is first.
-fn places(identities: &[Value]) -> HashMap<&Value, usize> {
+/// The index of the first occurrence of each identity.
+fn first_indices(identities: &[Value]) -> HashMap<&Value, usize> {
     identities.iter().enumerate().rev().map(|(place, identity)| (identity, place)).collect()
 }
 
 /// Orders the items of a merged list. `order` has the identities that the patch names, `former` those of the list before.
 pub(super) fn ordered(items: Vec<Value>, order: &[Value], former: &[Value], merge_key: Option<&str>) -> Vec<Value> {
-    let (order, former) = (places(order), places(former));
+    let (order, former) = (first_indices(order), first_indices(former));
     let (mut named, mut others) = (Vec::with_capacity(items.len()), Vec::new());
     for item in items {
         let identity = identity(&item, merge_key);

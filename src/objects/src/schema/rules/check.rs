@@ -1,34 +1,38 @@
-//! The rules of a definition that is being written: whether each compiles, and what all may cost at most.
+//! Validates a CRD's CEL rules: compilation and estimated cost limits.
 
 use expressions::{Environment, Occurrence, Type, limits};
 use serde_json::Value;
 
 use super::{
-    compile, compile_message, entries, environment, is_resource, of_elements, of_property, path::normalized, text,
+    compile, compile_message, element_type, entries, environment, is_resource, path::normalized, property_type, text,
 };
 use crate::field::{BadValue, Errors, Path};
 
 const REASONS: [&str; 4] = ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
-/// So many rules are named when all together cost too much, and only those that make up a part of it.
-const DEAREST: usize = 4;
+/// How many of the most expensive rules are reported when the total cost exceeds the limit.
+const MAX_REPORTED_RULES: usize = 4;
 
-/// Checks the rules in one version's schema; `path` is where it stands in the definition.
+/// Checks the rules in one version's schema. `path` is the schema's path in the CRD.
 pub fn check_rules(errors: &mut Errors, schema: &Value, path: &Path<'_>) {
-    let mut check = Check { errors: &mut *errors, total: 0, dear: Vec::new() };
-    check.place(schema, Around { occurrence: Occurrence::ONCE, is_resource: true, apart: None, of: None }, path);
-    let Check { total, mut dear, .. } = check;
+    let mut check = Check { errors: &mut *errors, total: 0, expensive_rules: Vec::new() };
+    check.check_node(
+        schema,
+        ParentContext { occurrence: Occurrence::ONCE, is_resource: true, apart: None, of: None },
+        path,
+    );
+    let Check { total, mut expensive_rules, .. } = check;
     let what = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
     let Some(excess) = limits::excess(what, total, limits::SCHEMA) else { return };
-    dear.sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
-    for (_, place) in dear.iter().take(DEAREST) {
+    expensive_rules.sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
+    for (_, place) in expensive_rules.iter().take(MAX_REPORTED_RULES) {
         let why = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
         errors.forbidden(&Path::root(place), why);
     }
     errors.forbidden(path, &excess);
 }
 
-/// The form of one rule, whatever it says.
-pub(in crate::schema) fn form(errors: &mut Errors, rule: &Value, path: &Path<'_>) {
+/// Validates the fields of one rule without compiling it.
+pub(in crate::schema) fn validate_rule_fields(errors: &mut Errors, rule: &Value, path: &Path<'_>) {
     let breaks = |text: &str| text.contains(['\n', '\r']);
     let (source, message) = (text(rule, "rule").trim(), text(rule, "message"));
     let expression = text(rule, "messageExpression");
@@ -56,59 +60,59 @@ pub(in crate::schema) fn form(errors: &mut Errors, rule: &Value, path: &Path<'_>
     }
 }
 
-/// What the schemas around a place say of it.
+/// What a node inherits from its ancestors.
 #[derive(Clone, Copy)]
-struct Around<'p> {
+struct ParentContext<'p> {
     occurrence: Occurrence,
     is_resource: bool,
-    /// The outermost list around it whose items cannot be told apart after an update.
+    /// The outermost enclosing list whose items cannot be correlated in an update.
     apart: Option<&'p Path<'p>>,
-    /// The type of the values here, where that around them has it.
+    /// This node's CEL type, taken from its parent's type.
     of: Option<&'p Type>,
 }
 
-impl<'p> Around<'p> {
-    fn below(self, schema: &Value) -> Around<'p> {
-        Around { is_resource: is_resource(schema), ..self }
+impl<'p> ParentContext<'p> {
+    fn below(self, schema: &Value) -> ParentContext<'p> {
+        ParentContext { is_resource: is_resource(schema), ..self }
     }
 }
 
 struct Check<'e> {
     errors: &'e mut Errors,
     total: u64,
-    /// Rules that cost much, with their places.
-    dear: Vec<(u64, String)>,
+    /// Expensive rules and their paths.
+    expensive_rules: Vec<(u64, String)>,
 }
 
 impl Check<'_> {
-    fn place(&mut self, schema: &Value, around: Around<'_>, path: &Path<'_>) {
+    fn check_node(&mut self, schema: &Value, around: ParentContext<'_>, path: &Path<'_>) {
         let is_known = around.of.is_some() || entries(schema).is_empty();
         let made = if is_known { None } else { Type::from_schema(schema, around.is_resource) };
-        let around = Around { of: around.of.or(made.as_ref()), ..around };
-        self.own(schema, around, path);
+        let around = ParentContext { of: around.of.or(made.as_ref()), ..around };
+        self.check_node_rules(schema, around, path);
         let properties = path.child("properties");
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
-            let of = of_property(around.of, name, around.is_resource);
-            self.place(property, Around { of, ..around.below(property) }, &properties.key(name));
+            let of = property_type(around.of, name, around.is_resource);
+            self.check_node(property, ParentContext { of, ..around.below(property) }, &properties.key(name));
         }
-        let of = of_elements(around.of);
+        let of = element_type(around.of);
         let elements = || around.occurrence.of_elements(schema);
         let values = &schema["additionalProperties"];
         if values.is_object() {
-            let around = Around { occurrence: elements(), of, ..around.below(values) };
-            self.place(values, around, &path.child("additionalProperties"));
+            let around = ParentContext { occurrence: elements(), of, ..around.below(values) };
+            self.check_node(values, around, &path.child("additionalProperties"));
         }
         let items = &schema["items"];
         if items.is_object() {
             let is_keyed = schema["x-kubernetes-list-type"] == "map";
             let apart = if is_keyed { around.apart } else { around.apart.or(Some(path)) };
-            let around = Around { occurrence: elements(), is_resource: is_resource(items), apart, of };
-            self.place(items, around, &path.child("items"));
+            let around = ParentContext { occurrence: elements(), is_resource: is_resource(items), apart, of };
+            self.check_node(items, around, &path.child("items"));
         }
     }
 
-    /// The rules of one place.
-    fn own(&mut self, schema: &Value, around: Around<'_>, path: &Path<'_>) {
+    /// Checks the rules declared on one node.
+    fn check_node_rules(&mut self, schema: &Value, around: ParentContext<'_>, path: &Path<'_>) {
         let entries = entries(schema);
         if entries.is_empty() {
             return;
@@ -121,7 +125,7 @@ impl Check<'_> {
         };
         for (index, rule) in entries.iter().enumerate() {
             let path = path.index(index);
-            form(self.errors, rule, &path);
+            validate_rule_fields(self.errors, rule, &path);
             let field = text(rule, "fieldPath");
             if !field.is_empty() && normalized(field, schema).is_none() {
                 self.errors.invalid(&path.child("fieldPath"), field, "must be a valid path");
@@ -135,7 +139,13 @@ impl Check<'_> {
         }
     }
 
-    fn rule(&mut self, rule: &Value, known: &Environment, (schema, around): (&Value, Around<'_>), path: &Path<'_>) {
+    fn rule(
+        &mut self,
+        rule: &Value,
+        known: &Environment,
+        (schema, around): (&Value, ParentContext<'_>),
+        path: &Path<'_>,
+    ) {
         let place = path.child("rule");
         let program = match compile(known, text(rule, "rule")) {
             Ok(program) => program,
@@ -153,7 +163,13 @@ impl Check<'_> {
         }
     }
 
-    fn message(&mut self, rule: &Value, known: &Environment, (schema, around): (&Value, Around<'_>), path: &Path<'_>) {
+    fn message(
+        &mut self,
+        rule: &Value,
+        known: &Environment,
+        (schema, around): (&Value, ParentContext<'_>),
+        path: &Path<'_>,
+    ) {
         let source = text(rule, "messageExpression");
         if source.trim().is_empty() {
             return;
@@ -174,7 +190,7 @@ impl Check<'_> {
         }
         self.total = self.total.saturating_add(cost);
         if cost >= limits::SCHEMA / 100 {
-            self.dear.push((cost, place.to_string()));
+            self.expensive_rules.push((cost, place.to_string()));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `fieldPath` of a rule: `.spec.ports` or `.labels['a.b/c']`, from the place of the rule on.
+//! Parses a rule's `fieldPath`, such as `.spec.ports` or `.labels['a.b/c']`, relative to the rule's node.
 
 use serde_json::Value;
 
@@ -22,7 +22,7 @@ pub(super) fn normalized(path: &str, schema: &Value) -> Option<String> {
     Some(shown)
 }
 
-/// The first name of a path, and what comes behind it.
+/// Splits a path into its first name and the remainder.
 fn step(path: &str) -> Option<(String, &str)> {
     let Some(quoted) = path.strip_prefix("['") else {
         let name = path.strip_prefix('.')?;
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_lead_to_fields_that_the_schema_has() {
+    fn paths_must_name_schema_fields() {
         let schema = json!({"type": "object", "properties": {
             "spec": {"type": "object", "properties": {"a.b": {"type": "string"}}},
             "labels": {"type": "object", "additionalProperties": {"type": "string"}},

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::{Json, below, flag, list, object, text};
+use super::{Json, flag, list, object, text, visit_children};
 use crate::field::{BadValue, Errors, Path};
 
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
@@ -14,7 +14,7 @@ pub(super) fn check(errors: &mut Errors, schema: &Json, path: &Path<'_>) {
     map_type(errors, schema, path);
     list_type(errors, schema, path);
     rules(errors, schema, path);
-    below(schema, path, &mut |child, at| check(errors, child, at));
+    visit_children(schema, path, &mut |child, at| check(errors, child, at));
 }
 
 fn unsupported(errors: &mut Errors, schema: &Json, path: &Path<'_>) {
@@ -160,10 +160,10 @@ fn map_items(errors: &mut Errors, schema: &Json, keys: &[Value], path: &Path<'_>
     }
 }
 
-/// `x-kubernetes-validations`: their form; what they say is [`crate::schema::check_rules`]'s matter.
+/// Checks the structure of `x-kubernetes-validations`. [`crate::schema::check_rules`] checks the expressions.
 fn rules(errors: &mut Errors, schema: &Json, path: &Path<'_>) {
     let all = path.child("x-kubernetes-validations");
     for (index, rule) in list(schema, "x-kubernetes-validations").iter().enumerate() {
-        crate::schema::rules::form(errors, rule, &all.index(index));
+        crate::schema::rules::validate_rule_fields(errors, rule, &all.index(index));
     }
 }

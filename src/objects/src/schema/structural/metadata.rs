@@ -1,7 +1,7 @@
-//! What a schema says of the kind, version and metadata of resources: those of the object itself get no defaults, and nothing in them is a
-//! resource of its own.
+//! Schema restrictions for `apiVersion`, `kind` and `metadata`: no defaults at the root, and no embedded resources
+//! inside them.
 
-use super::{Json, below, flag, object};
+use super::{Json, flag, object, visit_children};
 use crate::field::{Errors, Path};
 
 const OWN: [&str; 3] = ["apiVersion", "kind", "metadata"];
@@ -14,7 +14,7 @@ pub(super) fn check(errors: &mut Errors, schema: &Json, is_root: bool, path: &Pa
             |name: &&str| properties.and_then(|all| object(all, name)).is_some_and(|one| std::ptr::eq(one, child));
         OWN.into_iter().find(is_it)
     };
-    below(schema, path, &mut |child, at| match own(child) {
+    visit_children(schema, path, &mut |child, at| match own(child) {
         Some(name) => {
             let place = format!("in top-level {name}");
             within(errors, child, is_root.then_some(place.as_str()), at);
@@ -23,7 +23,7 @@ pub(super) fn check(errors: &mut Errors, schema: &Json, is_root: bool, path: &Pa
     });
 }
 
-/// `undefaulted`: the place in which no default may stand.
+/// `undefaulted` names the location, if defaults are forbidden there.
 fn within(errors: &mut Errors, schema: &Json, undefaulted: Option<&str>, path: &Path<'_>) {
     if let Some(place) = undefaulted.filter(|_| schema.contains_key("default")) {
         errors.forbidden(&path.child("default"), &format!("must not be set {place}"));
@@ -32,7 +32,7 @@ fn within(errors: &mut Errors, schema: &Json, undefaulted: Option<&str>, path: &
         errors.forbidden(&path.child("x-kubernetes-embedded-resource"), "must not be used inside of resource meta");
     }
     let values = object(schema, "additionalProperties");
-    below(schema, path, &mut |child, at| {
+    visit_children(schema, path, &mut |child, at| {
         let is_value = values.is_some_and(|values| std::ptr::eq(values, child));
         let place =
             if is_value { Some("inside additionalProperties applying to object metadata") } else { undefaulted };

@@ -8,7 +8,7 @@ use crate::field::{Errors, Path};
 const JUNCTIONS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 
 pub(super) fn check(errors: &mut Errors, schema: &Json, level: Level, path: &Path<'_>) {
-    // As upstream has it: what stands further below may speak of fields that nothing specifies.
+    // As upstream, value validations below the root may mention unspecified fields.
     let is_root = level == Level::Root;
     for junction in JUNCTIONS {
         let at = path.child(junction);
@@ -40,7 +40,7 @@ fn is_integer_or_string(value: Option<&Value>) -> bool {
     value == Some(&json!([{"type": "integer"}, {"type": "string"}]))
 }
 
-/// What would add structure inside a value validation.
+/// Rejects keywords that would add structure inside a value validation.
 fn forbidden(errors: &mut Errors, part: &Json, path: &Path<'_>) {
     let mut refuse = |key: &str, why: &str| errors.forbidden(&path.child(key), why);
     for key in ["type", "title", "description"] {
@@ -93,7 +93,7 @@ fn forbidden(errors: &mut Errors, part: &Json, path: &Path<'_>) {
     }
 }
 
-/// Every field that a value validation at the root speaks of must be specified in the structure too.
+/// Every field that a root value validation mentions must also be in the structural schema.
 fn complete(errors: &mut Errors, schema: &Json, part: &Json, schema_path: &Path<'_>, part_path: &Path<'_>) {
     let (schema_fields, part_fields) = (schema_path.child("properties"), part_path.child("properties"));
     for (name, property) in object(part, "properties").into_iter().flatten() {

@@ -94,13 +94,13 @@ fn list(errors: &mut Errors, items: &[Value], limits: &Limits, path: &Path<'_>) 
         errors.too_many(path, items.len(), usize::try_from(max).unwrap_or(usize::MAX));
     }
     let mut seen = HashSet::new();
-    if limits.unique_items && items.iter().any(|item| !seen.insert(by_worth(item))) {
+    if limits.unique_items && items.iter().any(|item| !seen.insert(equality_key(item))) {
         errors.invalid(path, "", &format!("{path} in body shouldn't contain duplicates"));
     }
 }
 
-/// What is equal of values that are the [`same`](super::same).
-fn by_worth(value: &Value) -> Value {
+/// A key that is equal for values that are the [`same`](super::same).
+fn equality_key(value: &Value) -> Value {
     match value.as_f64() {
         Some(number) => number.into(),
         None => value.clone(),

@@ -1,4 +1,4 @@
-//! Whole resources within custom ones (`x-kubernetes-embedded-resource`): what every object has must be as in any.
+//! Validates the type and object metadata of embedded resources (`x-kubernetes-embedded-resource`).
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Map, Value};
@@ -15,7 +15,7 @@ pub(super) fn check(errors: &mut Errors, resource: &Map<String, Value>, path: &P
             None => errors.required(&place, ""),
             Some(Value::String(text)) if text.is_empty() => errors.invalid(&place, text, "must not be empty"),
             Some(Value::String(text)) => spelling(errors, name, text, &place),
-            // That it is a text the schema says itself.
+            // The schema already checks that the value is a string.
             Some(_) => {}
         }
     }
@@ -23,7 +23,7 @@ pub(super) fn check(errors: &mut Errors, resource: &Map<String, Value>, path: &P
     match decode_ref::<ObjectMeta>(found) {
         Err(error) => errors.invalid(&path.child("metadata"), BadValue::json(found), &error.to_string()),
         Ok(mut found) => {
-            // It need not have one, but a wrong one is refused.
+            // The name is optional, but must be valid if present.
             if found.name.as_deref().unwrap_or_default().is_empty() {
                 found.name = Some("fakename".to_owned());
             }

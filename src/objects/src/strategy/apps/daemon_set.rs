@@ -1,4 +1,4 @@
-//! Daemon sets.
+//! Strategy for DaemonSets.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetUpdateStrategy, RollingUpdateDaemonSet};
@@ -17,7 +17,7 @@ use crate::validation::workloads::{
 use crate::validation::{immutable, non_negative, shown};
 use crate::warnings::template;
 
-/// Counts the templates that a set has had. Pods carry the number as a label.
+/// Annotation with the template generation, which pods carry as a label.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 pub struct DaemonSetRules;
@@ -51,7 +51,7 @@ impl Rules for DaemonSetRules {
     fn prepare_update(new: &mut DaemonSet, old: &DaemonSet) {
         let is_changed = new.spec.template != old.spec.template;
         let generation = template_generation(old).saturating_add(i64::from(is_changed));
-        // Sets of older versions have none until their template changes.
+        // DaemonSets from older releases lack it until their template changes.
         if generation > 0 {
             set_template_generation(new, generation);
         }
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn either_a_surge_or_pods_that_lack() {
+    fn requires_either_max_surge_or_max_unavailable() {
         let refused = |surge: &str, lacking: &str| {
             let rolling = json!({"maxSurge": surge, "maxUnavailable": lacking});
             create(json!({"updateStrategy": {"rollingUpdate": rolling}})).err().unwrap_or_default()
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_are_counted() {
+    fn increments_template_generation() {
         const COUNT: &str = "/metadata/annotations/deprecated.daemonset.template.generation";
         let old = create(json!({})).unwrap();
         assert_eq!(old.pointer(COUNT), Some(&json!("1")));
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_with_a_selector_that_older_versions_took_can_change_otherwise() {
+    fn ratchets_invalid_selector() {
         let mut old = create(json!({})).unwrap();
         let odd = |values: &str| json!([{"key": "k", "operator": "NotIn", "values": [values]}]);
         old["spec"]["selector"]["matchExpressions"] = odd("bad value");
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn collisions_are_not_forgotten() {
+    fn collision_count_cannot_decrease() {
         let mut old = create(json!({})).unwrap();
         old["status"]["collisionCount"] = json!(2);
         for (count, is_fine) in [(json!(3), true), (json!(2), true), (json!(1), false), (Value::Null, false)] {

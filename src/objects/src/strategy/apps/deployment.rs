@@ -1,4 +1,4 @@
-//! Deployments.
+//! Strategy for Deployments.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{

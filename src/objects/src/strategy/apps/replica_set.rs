@@ -1,4 +1,4 @@
-//! Replica sets and, with the same rules, replication controllers.
+//! Strategies for ReplicaSets and ReplicationControllers.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
@@ -90,14 +90,14 @@ impl Rules for ReplicaSetRules {
     }
 }
 
-/// What is told of the pods to come.
+/// Warnings about the pod template.
 fn pods(meta: &ObjectMeta, template: Option<&PodTemplateSpec>, is_new: bool) -> Vec<String> {
     let name = is_new.then(|| host_name(meta, PODS_OF_OTHERS)).flatten();
     let pods = template.map(|template| warnings::template(&Path::root("spec.template"), template));
     name.into_iter().chain(pods.into_iter().flatten()).collect()
 }
 
-/// Counts of a status: none negative, none more than there are.
+/// Status counts must be between 0 and `status.replicas`.
 fn counts(errors: &mut Errors, total: i32, labeled: i32, ready: i32, available: i32, observed: Option<i64>) {
     let path = &Path::root("status");
     let all = [

@@ -1,4 +1,4 @@
-//! Stateful sets.
+//! Strategy for StatefulSets.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetUpdateStrategy};
@@ -44,7 +44,7 @@ impl Rules for StatefulSetRules {
             fill(&mut strategy.type_, "RollingUpdate");
             strategy.rolling_update.get_or_insert_default();
         }
-        // Who names the strategy and says no more of it gets no more.
+        // An explicit strategy type gets no further defaults.
         if let (Some("RollingUpdate"), Some(rolling)) = (strategy.type_.as_deref(), &mut strategy.rolling_update) {
             fill_value(&mut rolling.partition, 0);
         }
@@ -61,7 +61,7 @@ impl Rules for StatefulSetRules {
         spec(errors, &Path::root("spec"), &set.spec);
     }
 
-    /// Of fields that no update can change.
+    /// Also validates the immutable fields.
     fn validate_create(set: &StatefulSet, errors: &mut Errors) {
         Self::validate(set, errors);
         let path = Path::root("spec");
@@ -178,7 +178,7 @@ fn spec(errors: &mut Errors, path: &Path<'_>, spec: &StatefulSetSpec) {
     let mut template = spec.template.clone();
     // Pods get a volume for each claim template, which their mounts refer to.
     let pod = template.spec.get_or_insert_default();
-    // Each pod has these of the set.
+    // The StatefulSet controller sets these on each pod.
     (pod.hostname, pod.subdomain) = (None, None);
     for claim in spec.volume_claim_templates.iter().flatten() {
         let name = claim.metadata.name.clone().unwrap_or_default();
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn the_update_strategy_is_filled_in_where_nobody_names_one() {
+    fn defaults_update_strategy_only_when_unset() {
         for (given, made) in [
             (json!({}), json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}})),
             (json!({"type": "RollingUpdate"}), json!({"type": "RollingUpdate"})),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_set_cannot_have_is_named() {
+    fn rejects_invalid_spec() {
         let size = json!({"requests": {"storage": "1Gi"}});
         for fine in [
             json!({"revisionHistoryLimit": -2}),
@@ -282,12 +282,12 @@ mod tests {
     }
 
     #[test]
-    fn a_set_that_older_versions_took_can_be_scaled() {
+    fn ratcheting_allows_scaling_invalid_set() {
         let mut old = create(json!({"serviceName": "a"})).unwrap();
         old["spec"]["serviceName"] = json!("a.b");
         old["spec"]["volumeClaimTemplates"] = claim(json!({}))["volumeClaimTemplates"].clone();
         old["spec"]["template"]["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "lost", "mountPath": "/x"}]);
-        // As it is read and stored again.
+        // Round-trip the object, as a read and a write would.
         let old = strategy().decode(old).unwrap();
         let update = |replicas: i32| {
             let mut new = old.clone();

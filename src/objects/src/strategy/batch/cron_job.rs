@@ -1,4 +1,4 @@
-//! Cron jobs.
+//! Strategy for CronJobs.
 
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, JobSpec};
@@ -13,7 +13,7 @@ use crate::strategy::typed::{Generation, Rules, StatusPolicy};
 use crate::validation::{labels, non_negative, required_one_of, shown, text};
 use crate::warnings::{self, PODS_OF_OTHERS, host_name};
 
-/// Jobs are called after their cron job, with eleven characters more.
+/// Job names add eleven characters to the CronJob's name.
 const MAX_NAME: usize = 52;
 
 const OLD_ZONE: &str = "cannot use TZ or CRON_TZ in spec.spec.schedule, use timeZone instead, see \
@@ -63,7 +63,7 @@ impl Rules for CronJobRules {
         let name = host_name(&job.metadata, PODS_OF_OTHERS).filter(|_| old.is_none());
         let path = Path::root("spec.jobTemplate.spec");
         let jobs = job.spec.job_template.spec.iter().flat_map(|spec| warnings::job(&path, spec));
-        // New ones are refused.
+        // A `TZ` in the schedule is rejected for new CronJobs.
         let zone = job.spec.schedule.contains("TZ").then(|| OLD_ZONE.to_owned());
         name.into_iter().chain(jobs).chain(zone).collect()
     }
@@ -73,7 +73,7 @@ impl Rules for CronJobRules {
     }
 }
 
-/// The limits of the jobs to come.
+/// Checks the limits of the Jobs that the CronJob will create.
 fn limits(errors: &mut Errors, job: &CronJob) {
     let Some(spec) = &job.spec.job_template.spec else { return };
     let path = &Path::root("spec.jobTemplate.spec");
@@ -81,7 +81,7 @@ fn limits(errors: &mut Errors, job: &CronJob) {
     job_limits::success_policy(errors, path, spec);
 }
 
-/// `may_have_zone`: the schedule, as it had one before there was a field for it.
+/// `may_have_zone`: the old schedule already contained `TZ` or `CRON_TZ`.
 fn spec(errors: &mut Errors, path: &Path<'_>, spec: &CronJobSpec, may_have_zone: bool) {
     schedule(errors, path, spec, may_have_zone);
     non_negative(errors, &path.child("startingDeadlineSeconds"), spec.starting_deadline_seconds.unwrap_or(0));
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn time_zones_are_known_ones() {
+    fn time_zone_must_be_known() {
         for zone in ["Europe/Berlin", "UTC", "Etc/GMT+1", "America/Argentina/Buenos_Aires"] {
             assert!(create(json!({"timeZone": zone})).is_ok(), "{zone}");
         }
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_in_the_schedule_stays_where_it_is() {
+    fn existing_time_zone_in_schedule_is_allowed() {
         let strategy = strategy_for("batch", "v1", "CronJob").unwrap();
         let stored = create(json!({})).unwrap();
         let (plain, zoned, other) = ("0 * * * *", "TZ=UTC 0 * * * *", "CRON_TZ=UTC 5 * * * *");
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn cron_jobs_default_and_refuse() {
+    fn cron_job_defaults_and_validation() {
         let created = create(json!({})).unwrap();
         assert_eq!(created["spec"]["concurrencyPolicy"], "Allow");
         assert_eq!(created["spec"]["successfulJobsHistoryLimit"], 3);

@@ -1,4 +1,4 @@
-//! Jobs: generated selectors and labels, immutability.
+//! Strategy for Jobs: generated selectors and labels, and immutability.
 
 use std::collections::BTreeMap;
 
@@ -110,7 +110,7 @@ pub(super) fn failure_policy_defaults(spec: &mut JobSpec) {
     }
 }
 
-/// Pods of a job carry its name and UID, and its selector asks for the UID.
+/// Labels the Job's pods with its name and UID, and selects them by the UID.
 fn generate_selector(spec: &mut JobSpec, name: &str, uid: &str) {
     let labels = spec.template.metadata.get_or_insert_default().labels.get_or_insert_default();
     for (key, value) in
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_get_a_selector_of_their_own() {
+    fn job_selector_is_generated() {
         let job = create(json!({"template": template(json!("Never"))})).unwrap();
         assert_eq!(job["spec"]["selector"], json!({"matchLabels": {"batch.kubernetes.io/controller-uid": "u-1"}}));
         assert_eq!(job["spec"]["template"]["metadata"]["labels"]["job-name"], "j");
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_restart_policy_has_to_let_jobs_end() {
+    fn restart_policy_must_let_the_job_finish() {
         assert_eq!(
             create(json!({"template": template(Value::Null)})).unwrap_err(),
             "Job.batch \"j\" is invalid: spec.template.spec.restartPolicy: Required value: valid values: \"OnFailure\", \"Never\""
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_may_say_what_is_generated_and_nothing_else() {
+    fn selector_may_contain_only_generated_labels() {
         let with = |labels: Value| {
             create(json!({"template": template(json!("Never")), "selector": {"matchLabels": labels}})).err()
         };
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_of_an_indexed_job_must_be_able_to_have_their_names() {
+    fn indexed_job_pod_hostnames_must_be_valid() {
         let strategy = strategy_for("batch", "v1", "Job").unwrap();
         let refused = |name: &str| {
             let spec = json!({"template": template(json!("Never")), "completionMode": "Indexed", "completions": 100});
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_sizes_the_containers_of_a_suspended_job() {
+    fn suspended_job_resources_are_mutable() {
         let mut template = template(json!("Never"));
         template["spec"]["initContainers"] = json!([{"name": "i", "image": "b"}]);
         let mut old = create(json!({"suspend": true, "template": template})).unwrap();
@@ -211,7 +211,7 @@ mod tests {
             new["spec"]["template"]["spec"][list][0]["resources"] = json!({"requests": {"cpu": "1"}});
         }
         assert!(strategy.update(Part::Main, new.clone(), &old, &context()).is_ok());
-        // One that has run before is as free once nothing of it runs any more.
+        // The same applies to a Job that has run before, once it has no active pods.
         let mut stopped = old.clone();
         stopped["status"] = json!({"startTime": "2026-01-02T03:04:05Z", "active": 1,
             "conditions": [{"type": "Suspended", "status": "True"}]});
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_says_on_which_nodes_a_suspended_job_runs_and_no_more() {
+    fn suspended_job_scheduling_directives_are_mutable() {
         let strategy = strategy_for("batch", "v1", "Job").unwrap();
         let on = |zone: &str| {
             let term = json!({"matchExpressions": [{"key": "zone", "operator": "In", "values": [zone]}]});

@@ -1,25 +1,25 @@
-//! How many indexes a job may have fail, and which ones its success policy may name: its status has to list them.
+//! Limits on a Job's failed indexes and success policy, which keep its status small enough to store.
 //!
-//! A job that was stored before there were these limits can still be suspended, released and deleted.
+//! A Job stored before these limits existed can still be suspended, resumed and deleted.
 
 use k8s_openapi::api::batch::v1::{JobSpec, SuccessPolicyRule};
 
 use crate::field::{Errors, Path};
 use crate::validation::non_negative;
 
-const MOST_FAILED: i32 = 100_000;
-/// With more completions than this and a back-off limit per index, less may run and fail.
-const MANY: i32 = 100_000;
-const MOST_OF_MANY: i32 = 10_000;
-pub(super) const MOST_RULES: usize = 20;
-/// Bytes of one rule's `succeededIndexes`.
-const LONGEST: usize = 64 * 1024;
+const MAX_FAILED_INDEXES: i32 = 100_000;
+/// Above this many completions, `backoffLimitPerIndex` lowers the limits on parallelism and failed indexes.
+const COMPLETIONS_SOFT_LIMIT: i32 = 100_000;
+const HIGH_COMPLETIONS_LIMIT: i32 = 10_000;
+pub(super) const MAX_SUCCESS_RULES: usize = 20;
+/// The maximum length of a rule's `succeededIndexes`, in bytes.
+const MAX_SUCCEEDED_INDEXES_BYTES: usize = 64 * 1024;
 
 fn is_indexed(spec: &JobSpec) -> bool {
     spec.completion_mode.as_deref() == Some("Indexed")
 }
 
-/// The numbers of a job, each in its place with the others.
+/// Validates a Job's counts against each other.
 pub(super) fn numbers(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec) {
     let failed_path = &path.child("maxFailedIndexes");
     if let Some(failed) = spec.max_failed_indexes {
@@ -31,21 +31,21 @@ pub(super) fn numbers(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec) {
         } else if spec.completions.is_some_and(|completions| failed > completions) {
             errors.invalid(failed_path, failed, "must be less than or equal to completions");
         }
-        if failed > MOST_FAILED {
-            errors.invalid(failed_path, failed, &format!("must be less than or equal to {MOST_FAILED}"));
+        if failed > MAX_FAILED_INDEXES {
+            errors.invalid(failed_path, failed, &format!("must be less than or equal to {MAX_FAILED_INDEXES}"));
         }
     }
-    let many = spec.completions.is_some_and(|completions| completions > MANY);
+    let many = spec.completions.is_some_and(|completions| completions > COMPLETIONS_SOFT_LIMIT);
     if !many || !is_indexed(spec) || spec.backoff_limit_per_index.is_none() {
         return;
     }
     if spec.max_failed_indexes.is_none() {
-        errors.required(failed_path, &format!("must be specified when completions is above {MANY}"));
+        errors.required(failed_path, &format!("must be specified when completions is above {COMPLETIONS_SOFT_LIMIT}"));
     }
     for (field, number) in [("parallelism", spec.parallelism), ("maxFailedIndexes", spec.max_failed_indexes)] {
-        if let Some(number) = number.filter(|number| *number > MOST_OF_MANY) {
+        if let Some(number) = number.filter(|number| *number > HIGH_COMPLETIONS_LIMIT) {
             let detail = format!(
-                "must be less than or equal to {MOST_OF_MANY} when completions are above {MANY} and used with backoff \
+                "must be less than or equal to {HIGH_COMPLETIONS_LIMIT} when completions are above {COMPLETIONS_SOFT_LIMIT} and used with backoff \
                  limit per index"
             );
             errors.invalid(&path.child(field), number, &detail);
@@ -60,10 +60,10 @@ pub(super) fn success_policy(errors: &mut Errors, path: &Path<'_>, spec: &JobSpe
     };
     let path = path.child("successPolicy");
     let rules = path.child("rules");
-    if policy.rules.len() > MOST_RULES {
-        errors.too_many(&rules, policy.rules.len(), MOST_RULES);
+    if policy.rules.len() > MAX_SUCCESS_RULES {
+        errors.too_many(&rules, policy.rules.len(), MAX_SUCCESS_RULES);
     }
-    for (n, rule) in policy.rules.iter().enumerate().take(MOST_RULES) {
+    for (n, rule) in policy.rules.iter().enumerate().take(MAX_SUCCESS_RULES) {
         success_rule(errors, &rules.index(n), rule, completions);
     }
 }
@@ -71,8 +71,8 @@ pub(super) fn success_policy(errors: &mut Errors, path: &Path<'_>, spec: &JobSpe
 fn success_rule(errors: &mut Errors, path: &Path<'_>, rule: &SuccessPolicyRule, completions: i32) {
     let named = rule.succeeded_indexes.as_ref().map(|text| {
         let path = path.child("succeededIndexes");
-        if text.len() > LONGEST {
-            errors.too_long(&path, LONGEST);
+        if text.len() > MAX_SUCCEEDED_INDEXES_BYTES {
+            errors.too_long(&path, MAX_SUCCEEDED_INDEXES_BYTES);
             return i64::from(completions);
         }
         count(text, completions).unwrap_or_else(|error| {
@@ -99,7 +99,7 @@ fn disordered(previous: i64, current: i64) -> String {
     format!("non-increasing order, previous: {previous}, current: {current}")
 }
 
-/// The first and the last index of a text such as `3-5`, or why it is none.
+/// Parses an interval such as `3-5` into its first and last index.
 pub(super) fn interval(part: &str, completions: i32) -> Result<(i64, i64), String> {
     let index = |text: &str| match text.parse::<i64>() {
         Ok(index) if index >= i64::from(completions) => Err(format!("too large index: {text:?}")),
@@ -122,7 +122,7 @@ pub(super) fn interval(part: &str, completions: i32) -> Result<(i64, i64), Strin
     }
 }
 
-/// How many indexes a text such as `1,3-5` names, or why it is none.
+/// Counts the indexes in a string such as `1,3-5`.
 pub(super) fn count(text: &str, completions: i32) -> Result<i64, String> {
     let (mut total, mut before) = (0, None);
     for part in text.split(',').filter(|_| !text.is_empty()) {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_success_policy_names_indexes_that_there_are() {
+    fn success_policy_indexes_must_be_in_range() {
         let rule = |indexes: &str| json!({"successPolicy": {"rules": [{"succeededIndexes": indexes}]}});
         for good in ["", "0", "0-4", "1,3-4"] {
             assert_eq!(refused(rule(good)), "", "{good}");
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_has_room_for_the_indexes_that_may_fail() {
+    fn limits_max_failed_indexes() {
         let many = |extra: Value| {
             let mut all = json!({"completions": 200_000, "backoffLimitPerIndex": 1});
             all.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_stored_before_the_limits_stays_usable() {
+    fn ratchets_jobs_stored_before_limits() {
         let strategy = strategy_for("batch", "v1", "Job").unwrap();
         let context = Context { uid: "u-1", ..Context::sample(Some("default")) };
         let spec = json!({"completionMode": "Indexed", "completions": 5, "successPolicy": {"rules": [{"succeededIndexes": "0-4"}]},

@@ -9,14 +9,14 @@ use k8s_openapi::api::batch::v1::{
 use k8s_openapi::api::core::v1::{Affinity, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::job_limits::MOST_RULES;
+use super::job_limits::MAX_SUCCESS_RULES;
 use crate::field::{Errors, Path};
 use crate::names;
 use crate::selector::Selector;
 use crate::validation::workloads::domain_prefixed_path;
 use crate::validation::{check, immutable, labels, non_negative, one_of, pod, required_one_of, shown, text};
 
-/// A job that is created: its selector was generated, or is the user's.
+/// Validates the selector of a new Job, whether generated or manual.
 pub(super) fn generated_selector(errors: &mut Errors, meta: &ObjectMeta, spec: &JobSpec) {
     if spec.manual_selector == Some(true) {
         return;
@@ -44,7 +44,7 @@ pub(super) fn generated_selector(errors: &mut Errors, meta: &ObjectMeta, spec: &
     }
 }
 
-/// Pods of an indexed job are hosts called after it and their index.
+/// The host name of an indexed Job's pod is the Job name plus the index.
 pub(super) fn host_names(errors: &mut Errors, meta: &ObjectMeta, spec: &JobSpec) {
     let indexed = spec.completion_mode.as_deref() == Some("Indexed");
     let Some(completions) = spec.completions.filter(|count| indexed && *count > 0) else { return };
@@ -72,7 +72,7 @@ pub(super) fn spec(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec) {
     without_selector(errors, path, spec);
 }
 
-/// What holds for the job of a cron job too, whose selector comes later.
+/// The checks that also apply to a CronJob's job template, which has no selector yet.
 pub(super) fn without_selector(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec) {
     let numbers = [
         ("parallelism", spec.parallelism),
@@ -88,7 +88,7 @@ pub(super) fn without_selector(errors: &mut Errors, path: &Path<'_>, spec: &JobS
     non_negative(errors, &path.child("activeDeadlineSeconds"), spec.active_deadline_seconds.unwrap_or(0));
     if let Some(manager) = &spec.managed_by {
         let path = &path.child("managedBy");
-        errors.recently(|errors| domain_prefixed_path(errors, path, manager));
+        errors.with_new_rule(|errors| domain_prefixed_path(errors, path, manager));
         if manager.len() > 63 {
             errors.too_long(path, 63);
         }
@@ -146,7 +146,7 @@ fn template(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec) {
     let policy = text(spec.template.spec.as_ref().unwrap_or(&default).restart_policy.as_ref());
     let path = &path.child("spec.restartPolicy");
     match policy {
-        // Nobody says `Always` of a job: that is the default of templates.
+        // `Always` is only the template default, so it is reported as missing.
         "" | "Always" => errors.required(path, "valid values: \"OnFailure\", \"Never\""),
         "OnFailure" if spec.pod_failure_policy.is_some() => {
             errors.invalid(path, policy, "only \"Never\" is supported when podFailurePolicy is specified");
@@ -158,11 +158,11 @@ fn template(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec) {
 
 fn failure_policy(errors: &mut Errors, path: &Path<'_>, policy: &PodFailurePolicy, spec: &JobSpec) {
     let path = path.child("rules");
-    if policy.rules.len() > MOST_RULES {
-        errors.too_many(&path, policy.rules.len(), MOST_RULES);
+    if policy.rules.len() > MAX_SUCCESS_RULES {
+        errors.too_many(&path, policy.rules.len(), MAX_SUCCESS_RULES);
     }
-    // Each is held against all containers: thousands of them are not read.
-    for (n, rule) in policy.rules.iter().enumerate().take(MOST_RULES) {
+    // Each rule is checked against all containers, so excess rules are skipped.
+    for (n, rule) in policy.rules.iter().enumerate().take(MAX_SUCCESS_RULES) {
         failure_rule(errors, &path.index(n), rule, spec);
     }
 }
@@ -187,15 +187,15 @@ fn failure_rule(errors: &mut Errors, path: &Path<'_>, rule: &PodFailurePolicyRul
         }
         _ => {}
     }
-    errors.recently(|errors| pod_conditions(errors, &path.child("onPodConditions"), conditions));
+    errors.with_new_rule(|errors| pod_conditions(errors, &path.child("onPodConditions"), conditions));
     if let Some(codes) = &rule.on_exit_codes {
         exit_codes(errors, &path.child("onExitCodes"), codes, spec);
     }
 }
 
 fn pod_conditions(errors: &mut Errors, path: &Path<'_>, conditions: &[PodFailurePolicyOnPodConditionsPattern]) {
-    if conditions.len() > MOST_RULES {
-        errors.too_many(path, conditions.len(), MOST_RULES);
+    if conditions.len() > MAX_SUCCESS_RULES {
+        errors.too_many(path, conditions.len(), MAX_SUCCESS_RULES);
     }
     for (n, condition) in conditions.iter().enumerate() {
         let path = path.index(n);
@@ -235,12 +235,12 @@ fn exit_codes(errors: &mut Errors, path: &Path<'_>, codes: &PodFailurePolicyOnEx
         if all.all(|container| container.name != name) {
             let detail = "must be one of the container or initContainer names in the pod template";
             let path = path.child("containerName");
-            errors.recently(|errors| errors.invalid(&path, name, detail));
+            errors.with_new_rule(|errors| errors.invalid(&path, name, detail));
         }
     }
 }
 
-/// `ValidateJobUpdate`: what may change while a job is there.
+/// `ValidateJobUpdate`: checks the immutable fields.
 pub(super) fn update(errors: &mut Errors, new: &JobSpec, old: &JobSpec, status: Option<&JobStatus>) {
     let path = &Path::root("spec");
     let completions = &path.child("completions");
@@ -270,7 +270,7 @@ pub(super) fn update(errors: &mut Errors, new: &JobSpec, old: &JobSpec, status: 
     immutable(errors, &path.child("successPolicy"), &new.success_policy, &old.success_policy);
 }
 
-/// A queue may direct a job of which nothing runs: labels, node selection, gates and resources.
+/// While no pod runs, a queue controller may change labels, node selection, scheduling gates and resources.
 fn take_directives(template: &mut k8s_openapi::api::core::v1::PodTemplateSpec, new: &JobSpec) {
     let meta = template.metadata.get_or_insert_default();
     let new_meta = new.template.metadata.clone().unwrap_or_default();
@@ -302,7 +302,7 @@ mod tests {
 
     use super::*;
 
-    /// What is wrong with a failure policy of these rules.
+    /// The validation errors of a pod failure policy with these rules.
     fn faults(rules: &[Value]) -> Errors {
         let template = json!({"spec": {"containers": [{"name": "a"}]}});
         let spec = json!({"podFailurePolicy": {"rules": rules}, "template": template});
@@ -313,20 +313,20 @@ mod tests {
     }
 
     #[test]
-    fn rules_beyond_the_most_are_counted_and_not_read() {
+    fn excess_rules_are_counted_but_not_validated() {
         let rule = json!({"action": "Count", "onExitCodes": {"operator": "In", "values": [0]}});
-        let rules: Vec<Value> = std::iter::repeat_n(rule, MOST_RULES + 9).collect();
+        let rules: Vec<Value> = std::iter::repeat_n(rule, MAX_SUCCESS_RULES + 9).collect();
         assert_eq!(faults(&rules[..2]).len(), 2);
-        assert_eq!(faults(&rules).len(), 1 + MOST_RULES);
+        assert_eq!(faults(&rules).len(), 1 + MAX_SUCCESS_RULES);
     }
 
     #[test]
-    fn conditions_that_earlier_versions_took_still_make_jobs() {
+    fn legacy_pod_conditions_still_create_jobs() {
         let rule = |status: &str| json!({"action": "Count", "onPodConditions": [{"type": "Ready", "status": status}]});
         assert!(faults(&[rule("True")]).is_empty());
         let mut told = faults(&[rule("Yes")]);
         assert_eq!(told.as_slice()[0].field, "p.rules[0].onPodConditions[0].status");
-        told.pass_recent();
+        told.drop_new_rule_errors();
         assert!(told.is_empty());
     }
 }

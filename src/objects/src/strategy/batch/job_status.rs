@@ -1,7 +1,7 @@
-//! What a job's status may say, and how it may go on.
+//! Validation of Job status and its transitions.
 //!
-//! Whoever else runs a job (`managedBy`) is held to all of it. The server's own controller counts pods in steps that are
-//! not told apart here, so of its jobs the conditions and plain numbers are looked at.
+//! External controllers (`managedBy`) must satisfy all rules. The built-in controller counts pods in several steps, so
+//! only its conditions and simple counts are validated.
 
 use std::collections::HashSet;
 
@@ -42,17 +42,20 @@ pub(super) fn check(errors: &mut Errors, new: &Job, old: &Job) {
     }
 }
 
-fn is(status: &JobStatus, kind: &str) -> bool {
+fn is_condition_true(status: &JobStatus, kind: &str) -> bool {
     status.conditions.iter().flatten().any(|condition| condition.type_ == kind && condition.status == "True")
 }
 
-fn has_ended(status: &JobStatus) -> bool {
-    is(status, "Complete") || is(status, "Failed")
+fn is_finished(status: &JobStatus) -> bool {
+    is_condition_true(status, "Complete") || is_condition_true(status, "Failed")
 }
 
-/// An end is announced, comes, and stays. What has long been so is not looked at again.
+/// A terminal condition follows its interim condition and cannot be removed. Unchanged conditions are not validated
+/// again.
 fn conditions(spec: &JobSpec, status: &JobStatus, before: &JobStatus) -> impl Iterator<Item = &'static str> {
-    let of = |status| ["Complete", "Failed", "SuccessCriteriaMet", "FailureTarget"].map(|kind| is(status, kind));
+    let of = |status| {
+        ["Complete", "Failed", "SuccessCriteriaMet", "FailureTarget"].map(|kind| is_condition_true(status, kind))
+    };
     let ([complete, failed, met, doomed], [was_complete, had_failed, was_met, was_doomed]) = (of(status), of(before));
     let is_new = [complete, failed, met, doomed] != [was_complete, had_failed, was_met, was_doomed];
     let faults = [
@@ -97,8 +100,8 @@ fn times(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status: &JobStatu
     let (start, end) = (&status.start_time, &status.completion_time);
     let (start_path, end_path) = (&path.child("startTime"), &path.child("completionTime"));
     let (is_started_anew, is_ended_anew) = (*start != before.start_time, *end != before.completion_time);
-    let is_complete = is(status, "Complete");
-    if is_ended_anew || is_complete != is(before, "Complete") {
+    let is_complete = is_condition_true(status, "Complete");
+    if is_ended_anew || is_complete != is_condition_true(before, "Complete") {
         match end {
             Some(_) if !is_complete => {
                 let detail = "cannot set completionTime when there is no Complete=True condition";
@@ -113,8 +116,8 @@ fn times(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status: &JobStatu
     }
     let is_suspended = spec.suspend == Some(true);
     let may_end_unstarted = is_suspended && spec.completions == Some(0);
-    let is_news = is_started_anew || has_ended(status) != has_ended(before);
-    if is_news && start.is_none() && has_ended(status) && !may_end_unstarted {
+    let is_news = is_started_anew || is_finished(status) != is_finished(before);
+    if is_news && start.is_none() && is_finished(status) && !may_end_unstarted {
         errors.required(start_path, "startTime is required for finished job");
     }
     let suspended = |status: &JobStatus, value: &str| {
@@ -127,20 +130,20 @@ fn times(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status: &JobStatu
 }
 
 fn numbers(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status: &JobStatus, before: &JobStatus) {
-    let ends = has_ended(status) && !has_ended(before);
+    let ends = is_finished(status) && !is_finished(before);
     let of = |count: Option<i32>| count.unwrap_or(0);
     let (active, ready) = (of(status.active), of(status.ready));
     for (field, now, then) in
         [("active", status.active, before.active), ("terminating", status.terminating, before.terminating)]
     {
-        if has_ended(status) && of(now) > 0 && (ends || now != then) {
+        if is_finished(status) && of(now) > 0 && (ends || now != then) {
             errors.invalid(&path.child(field), of(now), &format!("{field}>0 is invalid for finished job"));
         }
     }
     let pods = &status.uncounted_terminated_pods;
     let is_open =
         pods.as_ref().is_some_and(|pods| pods.succeeded.iter().chain(&pods.failed).any(|all| !all.is_empty()));
-    if has_ended(status) && is_open && (ends || *pods != before.uncounted_terminated_pods) {
+    if is_finished(status) && is_open && (ends || *pods != before.uncounted_terminated_pods) {
         errors.invalid(&path.child("uncountedTerminatedPods"), shown(pods), "must be empty for finished job");
     }
     if ready > active && (status.ready, status.active) != (before.ready, before.active) {
@@ -149,7 +152,7 @@ fn numbers(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status: &JobSta
     if of(status.failed) < of(before.failed) {
         errors.invalid(&path.child("failed"), of(status.failed), "cannot decrease the failed counter");
     }
-    // Such a job may be made smaller.
+    // Such a Job may be scaled down.
     let is_elastic = is_indexed(spec) && spec.completions == spec.parallelism;
     if of(status.succeeded) < of(before.succeeded) && !is_elastic {
         errors.invalid(&path.child("succeeded"), of(status.succeeded), "cannot decrease the succeeded counter");
@@ -190,7 +193,7 @@ fn indexes(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status: &JobSta
     }
 }
 
-/// The first index that is in both texts. What cannot be read is told elsewhere.
+/// The first index in both lists. Parse errors are reported elsewhere.
 fn common(completed: &str, failed: &str, completions: i32) -> Option<i64> {
     let ranges = |text: &str| -> Vec<(i64, i64)> {
         text.split(',').filter_map(|part| interval(part, completions).ok()).collect()
@@ -216,8 +219,8 @@ mod tests {
 
     use super::*;
 
-    /// What is wrong with the status after another; `spec` is what a job run by others has beside its manager.
-    fn told(spec: &Value, before: &Value, after: &Value) -> String {
+    /// The errors of a status update. `spec` is merged into a Job with `managedBy`.
+    fn status_errors(spec: &Value, before: &Value, after: &Value) -> String {
         let job = |status: &Value| -> Job {
             let mut spec = spec.clone();
             spec["template"] = json!({});
@@ -234,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_announced_and_stays() {
+    fn terminal_conditions_follow_interim_and_are_final() {
         let cases: [(&[&str], &[&str], &str); 10] = [
             (&[], &["SuccessCriteriaMet"], ""),
             (&["SuccessCriteriaMet"], &["SuccessCriteriaMet", "Complete"], ""),
@@ -248,13 +251,13 @@ mod tests {
             (&["Complete"], &["Complete", "SuccessCriteriaMet"], "already has Complete=true conditions"),
         ];
         for (before, after, why) in cases {
-            let told = told(&json!({}), &conditions(before), &conditions(after));
+            let told = status_errors(&json!({}), &conditions(before), &conditions(after));
             assert!(told.contains(why) && told.is_empty() == why.is_empty(), "{before:?} {after:?}: {told}");
         }
     }
 
     #[test]
-    fn who_runs_a_job_for_the_server_counts_well() {
+    fn validates_counts_of_externally_managed_jobs() {
         let spec = json!({"managedBy": "example.com/far", "completionMode": "Indexed", "completions": 5, "parallelism": 2,
                           "backoffLimitPerIndex": 1});
         let (early, late) = ("2026-01-02T03:04:05Z", "2026-01-02T03:04:06Z");
@@ -275,17 +278,17 @@ mod tests {
                 "succeeded[1]: Invalid value: \"\": must not be empty; status.uncountedTerminatedPods.failed[0]: Duplicate value: \"a\"",
             ),
         ] {
-            let told = told(&spec, &before, &after);
+            let told = status_errors(&spec, &before, &after);
             assert!(told.contains(why) && told.is_empty() == why.is_empty(), "{before} {after}: {told}");
         }
     }
 
     #[test]
-    fn a_finished_job_has_begun_and_nothing_of_it_runs() {
+    fn finished_job_has_start_time_and_no_active_pods() {
         let spec = json!({"managedBy": "example.com/far"});
         let mut after = conditions(&["SuccessCriteriaMet", "Complete"]);
         after["active"] = json!(1);
-        let told_of = |after: &Value| told(&spec, &json!({}), after);
+        let told_of = |after: &Value| status_errors(&spec, &json!({}), after);
         assert_eq!(
             told_of(&after),
             "status.completionTime: Required value: completionTime is required for Complete jobs; \
@@ -297,6 +300,6 @@ mod tests {
         assert_eq!(told_of(&after), "");
         let none = json!({"managedBy": "example.com/far", "suspend": true, "completions": 0});
         after["startTime"] = Value::Null;
-        assert_eq!(told(&none, &json!({}), &after), "");
+        assert_eq!(status_errors(&none, &json!({}), &after), "");
     }
 }

@@ -1,5 +1,5 @@
-//! Requests for certificates of pods: made by nodes, answered once by a signer. What the request and the answer hold is read by the
-//! API server's admission.
+//! Strategy for PodCertificateRequests, which nodes create and a signer resolves once. The API server's admission
+//! validates the key and the certificate.
 
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::{
@@ -16,13 +16,12 @@ use crate::names;
 use crate::selector::format_labels;
 use crate::strategy::typed::{Rules, StatusPolicy};
 use crate::strategy::{Absent, Part, SelectableField};
-use crate::validation::pod::volumes::certificate::{DAY, HOUR, longest, user_annotations};
+use crate::validation::pod::volumes::certificate::{DAY, HOUR, max_lifetime, user_annotations};
 use crate::validation::{check, conditions, immutable};
 
 const MAX_UID: usize = 128;
 const MAX_REQUEST: usize = 10 << 10;
-/// How a request ends.
-const ENDS: &[&str] = &["Denied", "Failed", "Issued"];
+const TERMINAL_CONDITIONS: &[&str] = &["Denied", "Failed", "Issued"];
 
 const fn field(label: &'static str, path: &'static [&'static str]) -> SelectableField {
     SelectableField { label, path, absent: Absent::Text("") }
@@ -60,7 +59,7 @@ impl Rules for PodCertificateRequestRules {
             spec.service_account_name.clone().into(),
             spec.node_name.clone().into(),
             spec.signer_name.clone().into(),
-            request.status.as_ref().and_then(end).unwrap_or("Pending").into(),
+            request.status.as_ref().and_then(terminal_condition).unwrap_or("Pending").into(),
             format_labels(spec.unverified_user_annotations.as_ref()).into(),
         ]
     }
@@ -80,8 +79,8 @@ impl Rules for PodCertificateRequestRules {
     fn validate_part(_part: Part, new: &PodCertificateRequest, old: &PodCertificateRequest, errors: &mut Errors) {
         let default = PodCertificateRequestStatus::default();
         let (status, before) = (new.status.as_ref().unwrap_or(&default), old.status.as_ref().unwrap_or(&default));
-        answer(errors, &Path::root("status"), status, before);
-        if errors.is_empty() && end(status) == Some("Issued") && end(before).is_none() {
+        validate_status(errors, &Path::root("status"), status, before);
+        if errors.is_empty() && terminal_condition(status) == Some("Issued") && terminal_condition(before).is_none() {
             issued(errors, &Path::root("status"), status, new.spec.max_expiration_seconds.unwrap_or(DAY));
         }
     }
@@ -103,7 +102,7 @@ fn spec(errors: &mut Errors, path: &Path<'_>, spec: &PodCertificateRequestSpec) 
             _ => errors.too_long(&path.child(uid_field), MAX_UID),
         }
     }
-    let most = longest(&spec.signer_name);
+    let most = max_lifetime(&spec.signer_name);
     let life = spec.max_expiration_seconds.unwrap_or(DAY);
     if !(HOUR..=most).contains(&life) {
         errors.invalid(&path.child("maxExpirationSeconds"), life, &format!("must be in the range [{HOUR}, {most}]"));
@@ -115,14 +114,14 @@ fn spec(errors: &mut Errors, path: &Path<'_>, spec: &PodCertificateRequestSpec) 
     }
 }
 
-/// The condition that a request ended with.
-fn end(status: &PodCertificateRequestStatus) -> Option<&str> {
+/// The request's terminal condition.
+fn terminal_condition(status: &PodCertificateRequestStatus) -> Option<&str> {
     let mut conditions = status.conditions.iter().flatten().filter(|condition| condition.status == "True");
-    conditions.find_map(|condition| ENDS.iter().find(|end| **end == condition.type_).copied())
+    conditions.find_map(|condition| TERMINAL_CONDITIONS.iter().find(|end| **end == condition.type_).copied())
 }
 
-/// A request is answered once, and by one condition.
-fn answer(
+/// A request gets exactly one terminal condition and is then immutable.
+fn validate_status(
     errors: &mut Errors,
     path: &Path<'_>,
     status: &PodCertificateRequestStatus,
@@ -131,8 +130,8 @@ fn answer(
     let (at, conditions) = (path.child("conditions"), status.conditions.as_deref().unwrap_or_default());
     for (n, Condition { type_, status, .. }) in conditions.iter().enumerate() {
         let path = at.index(n);
-        if !ENDS.contains(&type_.as_str()) {
-            errors.not_supported(&path.child("type"), type_, ENDS);
+        if !TERMINAL_CONDITIONS.contains(&type_.as_str()) {
+            errors.not_supported(&path.child("type"), type_, TERMINAL_CONDITIONS);
         } else if n > 0 {
             let detail = "There may be at most one condition with type \"Issued\", \"Denied\", or \"Failed\"";
             errors.invalid(&path.child("type"), type_, detail);
@@ -145,7 +144,7 @@ fn answer(
         conditions::conditions(errors, &at, conditions);
     }
     let only_conditions = PodCertificateRequestStatus { conditions: status.conditions.clone(), ..Default::default() };
-    let detail = match (end(before), end(status)) {
+    let detail = match (terminal_condition(before), terminal_condition(status)) {
         (Some(_), _) if status != before => "immutable after PodCertificateRequest is issued, denied, or failed",
         (None, None) if status != before => {
             "status is immutable unless transitioning to \"Issued\", \"Denied\", or \"Failed\""
@@ -158,7 +157,7 @@ fn answer(
     errors.invalid(path, "<value omitted>", detail);
 }
 
-/// What is said of the certificate's life.
+/// Validates the issued certificate's validity period.
 fn issued(errors: &mut Errors, path: &Path<'_>, status: &PodCertificateRequestStatus, most: i32) {
     if status.certificate_chain.as_ref().is_none_or(|chain| chain.is_empty()) {
         errors.required(&path.child("certificateChain"), "must be present when the request is issued");

@@ -1,5 +1,4 @@
-//! Trust bundles: authorities that pods and clients are to trust, of a signer or of nobody in particular. That a bundle holds
-//! certificates of authorities is seen to by the API server's admission, which can read them.
+//! Strategy for ClusterTrustBundles. The API server's admission checks that a bundle contains CA certificates.
 
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
@@ -13,8 +12,7 @@ use crate::strategy::SelectableField;
 use crate::strategy::typed::Rules;
 use crate::validation::{check, immutable, text};
 
-/// Bytes of a bundle.
-const MOST: usize = 1 << 20;
+const MAX_BUNDLE_BYTES: usize = 1 << 20;
 
 pub struct ClusterTrustBundleRules;
 
@@ -31,8 +29,8 @@ impl Rules for ClusterTrustBundleRules {
         if !signer.is_empty() {
             signer_name(errors, &path.child("signerName"), signer);
         }
-        if bundle.spec.trust_bundle.len() > MOST {
-            errors.too_long(&path.child("trustBundle"), MOST);
+        if bundle.spec.trust_bundle.len() > MAX_BUNDLE_BYTES {
+            errors.too_long(&path.child("trustBundle"), MAX_BUNDLE_BYTES);
         }
     }
 
@@ -46,7 +44,7 @@ impl Rules for ClusterTrustBundleRules {
     }
 }
 
-/// A signer's bundles begin with its name, and no others do.
+/// A bundle's name has a signer prefix if and only if it has a signer.
 fn named_for(signer: &str, name: &str) -> Messages {
     if signer.is_empty() {
         if name.contains(':') {
@@ -66,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signers_bundles_begin_with_its_name() {
+    fn bundle_name_must_have_the_signer_prefix() {
         assert!(named_for("", "mine").is_empty());
         assert!(named_for("example.com/ca", "example.com:ca:v1").is_empty());
         assert!(named_for("", "example.com:ca:v1")[0].contains("must not have \":\""));

@@ -16,8 +16,8 @@ use crate::strategy::{Absent, Context, SelectableField};
 use crate::validation::{check, immutable, text};
 
 const MAX_SIZE: usize = 1024 * 1024;
-const LISTED_ONLY: &str = "kubernetes.io/enforce-mountable-secrets";
-const FROZEN: &str = "field is immutable when `immutable` is set";
+const ENFORCE_MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
+const IMMUTABLE_MESSAGE: &str = "field is immutable when `immutable` is set";
 
 pub struct ConfigMapRules;
 
@@ -51,10 +51,10 @@ impl Rules for ConfigMapRules {
         if old.immutable == Some(true) {
             still_immutable(errors, new.immutable);
             if new.data != old.data {
-                errors.forbidden(&Path::root("data"), FROZEN);
+                errors.forbidden(&Path::root("data"), IMMUTABLE_MESSAGE);
             }
             if new.binary_data != old.binary_data {
-                errors.forbidden(&Path::root("binaryData"), FROZEN);
+                errors.forbidden(&Path::root("binaryData"), IMMUTABLE_MESSAGE);
             }
         }
         Self::validate(new, errors);
@@ -67,7 +67,7 @@ impl Rules for ConfigMapRules {
 
 fn still_immutable(errors: &mut Errors, new: Option<bool>) {
     if new != Some(true) {
-        errors.forbidden(&Path::root("immutable"), FROZEN);
+        errors.forbidden(&Path::root("immutable"), IMMUTABLE_MESSAGE);
     }
 }
 
@@ -103,7 +103,7 @@ impl Rules for SecretRules {
         if size > MAX_SIZE {
             errors.too_long(&path, MAX_SIZE);
         }
-        of_type(errors, &path, secret);
+        validate_secret_type(errors, &path, secret);
     }
 
     fn validate_update(new: &Secret, old: &Secret, errors: &mut Errors) {
@@ -111,7 +111,7 @@ impl Rules for SecretRules {
         if old.immutable == Some(true) {
             still_immutable(errors, new.immutable);
             if new.data != old.data {
-                errors.forbidden(&Path::root("data"), FROZEN);
+                errors.forbidden(&Path::root("data"), IMMUTABLE_MESSAGE);
             }
         }
         Self::validate(new, errors);
@@ -122,8 +122,8 @@ impl Rules for SecretRules {
     }
 }
 
-/// What each well-known type has to hold.
-fn of_type(errors: &mut Errors, path: &Path<'_>, secret: &Secret) {
+/// Checks the required keys of each well-known Secret type.
+fn validate_secret_type(errors: &mut Errors, path: &Path<'_>, secret: &Secret) {
     let empty = BTreeMap::new();
     let data = secret.data.as_ref().unwrap_or(&empty);
     let missing = |keys: &[&'static str]| -> Vec<&'static str> {
@@ -180,13 +180,14 @@ impl Rules for ServiceAccountRules {
     }
 
     fn warnings(account: &ServiceAccount, old: Option<&Self::Object>) -> Vec<String> {
-        let is_annotated =
-            |account: &ServiceAccount| account.metadata.annotations.iter().any(|all| all.contains_key(LISTED_ONLY));
+        let is_annotated = |account: &ServiceAccount| {
+            account.metadata.annotations.iter().any(|all| all.contains_key(ENFORCE_MOUNTABLE_SECRETS))
+        };
         if !is_annotated(account) || old.is_some_and(is_annotated) {
             return Vec::new();
         }
         let instead = "prefer separate namespaces to isolate access to mounted secrets";
-        vec![format!("metadata.annotations[{LISTED_ONLY}]: deprecated in v1.32+; {instead}")]
+        vec![format!("metadata.annotations[{ENFORCE_MOUNTABLE_SECRETS}]: deprecated in v1.32+; {instead}")]
     }
 
     fn cells(account: &ServiceAccount, now: Timestamp) -> Vec<Value> {
@@ -226,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn immutable_maps_stay_as_they_are() {
+    fn immutable_config_maps_cannot_change() {
         let map = strategy_for("", "v1", "ConfigMap").unwrap();
         let old = create(map, json!({"metadata": {"name": "a"}, "data": {"k": "v"}, "immutable": true})).unwrap();
         let mut new = old.clone();

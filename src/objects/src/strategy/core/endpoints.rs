@@ -93,7 +93,7 @@ fn port(errors: &mut Errors, path: &Path<'_>, port: &EndpointPort, named: bool) 
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_ADDRESSES: usize = 100;
 const MAX_PORTS: usize = 20_000;
-/// Zones, and nodes, that an endpoint is for.
+/// The maximum number of zone hints, and of node hints, per endpoint.
 const MAX_HINTS: usize = 8;
 const HOST: &str = "kubernetes.io/hostname";
 
@@ -161,7 +161,7 @@ impl Rules for EndpointSliceRules {
     }
 }
 
-/// The field was for an older version of the API. Who writes back what it read there keeps the nodes' names.
+/// `deprecatedTopology` belongs to an older API version. The node name is preserved for clients that write it back.
 fn drop_topology(new: &mut EndpointSlice, old: &EndpointSlice) {
     let host = |endpoint: &Endpoint| endpoint.deprecated_topology.as_ref().and_then(|all| all.get(HOST)).cloned();
     let known: HashSet<String> = old.endpoints.iter().flatten().filter_map(host).collect();
@@ -229,7 +229,7 @@ fn domain_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
     }
 }
 
-/// For whom an endpoint is: each named once.
+/// Validates topology hints, which must be unique.
 fn hints(errors: &mut Errors, path: &Path<'_>, names: &[&str], rule: fn(&str) -> names::Messages) {
     if names.len() > MAX_HINTS {
         return errors.too_many(path, names.len(), MAX_HINTS);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_where_their_slice_says() {
+    fn addresses_must_match_address_type() {
         let hints = |field: &str, names: &[&str]| {
             let names: Vec<Value> = names.iter().map(|name| json!({ "name": name })).collect();
             json!({"addresses": ["10.0.0.1"], "hints": {field: names}})
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_older_versions_took_may_stay() {
+    fn ratchets_invalid_address() {
         let mut old = slice("IPv6", &json!({"addresses": ["2001:DB8::1"]}));
         old["metadata"]["resourceVersion"] = json!("1");
         old["metadata"]["generation"] = json!(4);
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_nodes_move_out_of_the_field_that_is_given_up() {
+    fn moves_node_name_out_of_deprecated_topology() {
         let at = |address: &str, node: &str| json!({"addresses": [address], "deprecatedTopology": {"kubernetes.io/hostname": node}});
         let made = strategy().create(slice("IPv4", &at("10.0.0.1", "a")), &Context::sample(Some("n"))).unwrap();
         assert_eq!(made["endpoints"], json!([{"addresses": ["10.0.0.1"]}]));

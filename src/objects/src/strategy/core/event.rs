@@ -64,8 +64,8 @@ pub const VIEW_FIELDS: &[SelectableField] = &[
     of_view("type", &["type"]),
 ];
 
-const LONGEST_NAME: usize = 128;
-const LONGEST_NOTE: usize = 1024;
+const MAX_NAME_LEN: usize = 128;
+const MAX_NOTE_LEN: usize = 1024;
 
 fn at_most(errors: &mut Errors, path: &Path<'_>, value: &str, most: usize) {
     if value.len() > most {
@@ -73,8 +73,8 @@ fn at_most(errors: &mut Errors, path: &Path<'_>, value: &str, most: usize) {
     }
 }
 
-/// What `events.k8s.io` asks for beyond that of an event that is written through it, new or in place of `old`. Fields
-/// are called as in the stored form, also by upstream.
+/// Extra validation for events created or updated through `events.k8s.io`. Like upstream, errors use the core field
+/// names.
 pub fn check_view(event: &Event, old: Option<&Event>) -> Errors {
     let mut errors = Errors::default();
     match old {
@@ -107,7 +107,7 @@ fn check_new(event: &Event, errors: &mut Errors) {
     }
 }
 
-/// Only the series goes on.
+/// Only the series may change.
 fn check_changed(new: &Event, old: &Event, errors: &mut Errors) {
     if new.series != old.series {
         series(new, errors);
@@ -179,9 +179,9 @@ impl Rules for EventRules {
             if value.is_empty() {
                 errors.required(&path, "");
             }
-            at_most(errors, &path, value, LONGEST_NAME);
+            at_most(errors, &path, value, MAX_NAME_LEN);
         }
-        at_most(errors, &Path::root("message"), text(event.message.as_ref()), LONGEST_NOTE);
+        at_most(errors, &Path::root("message"), text(event.message.as_ref()), MAX_NOTE_LEN);
     }
 
     fn cells(event: &Event, now: Timestamp) -> Vec<Value> {
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn events_of_the_newer_kind_say_who_reports_them() {
+    fn new_style_events_require_reporter() {
         assert_eq!(legacy(&json!({})), Vec::<String>::new());
         let empty = json!({"reportingComponent": null, "reportingInstance": "", "action": null, "reason": ""});
         let missing = legacy(&empty);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_by_the_newer_api_is_of_the_newer_kind() {
+    fn events_api_requires_new_style_fields() {
         assert!(check_view(&event(&json!({})), None).is_empty());
         let old = json!({"eventTime": null, "type": "Odd", "firstTimestamp": "2026-01-01T00:00:00Z", "count": 1,
             "source": {"component": "c"}, "series": {"count": 1}});
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_series_of_an_event_goes_on() {
+    fn only_series_is_mutable() {
         let stored = event(&json!({}));
         let series = json!({"series": {"count": 2, "lastObservedTime": "2026-01-01T00:00:01.000000Z"}});
         assert!(check_view(&event(&series), Some(&stored)).is_empty());

@@ -98,7 +98,7 @@ impl Rules for NamespaceRules {
     }
 }
 
-/// Upstream reports them at the list when a namespace is made, and each by itself later.
+/// Upstream reports errors on the whole list on create, and per item on later writes.
 fn finalizers(namespace: &Namespace, errors: &mut Errors, one_by_one: bool) {
     let default = NamespaceSpec::default();
     let spec = namespace.spec.as_ref().unwrap_or(&default);
@@ -121,7 +121,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_namespace_gets_its_finalizer_label_and_phase_and_keeps_them() {
+    fn namespace_keeps_default_finalizer_label_and_phase() {
         let strategy = strategy_for("", "v1", "Namespace").unwrap();
         let context = Context::sample(None);
         let mut created = strategy.create(json!({"metadata": {"generateName": "team-"}}), &context).unwrap();
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_labels() {
+    fn names_must_be_dns_labels() {
         let strategy = strategy_for("", "v1", "Namespace").unwrap();
         let context = Context::sample(None);
         let error = strategy.create(json!({"metadata": {"name": "a.b"}}), &context).unwrap_err();

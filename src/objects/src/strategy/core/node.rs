@@ -1,4 +1,4 @@
-//! Nodes.
+//! Strategy for Nodes.
 
 use std::collections::HashSet;
 
@@ -30,7 +30,7 @@ impl Rules for NodeRules {
 
     fn default(node: &mut Node) {
         let spec = node.spec.get_or_insert_default();
-        // The two spellings of the pod network are one.
+        // Keep `podCIDR` and `podCIDRs` in sync.
         match (&spec.pod_cidr, spec.pod_cidrs.as_ref().and_then(|all| all.first())) {
             (Some(one), None) if !one.is_empty() => spec.pod_cidrs = Some(vec![one.clone()]),
             (None, Some(first)) => spec.pod_cidr = Some(first.clone()),
@@ -69,7 +69,7 @@ impl Rules for NodeRules {
         let (spec, before) = (new.spec.as_ref().unwrap_or(&default), old.spec.as_ref().unwrap_or(&default));
         let path = Path::root("spec");
         let [ranges, known] = [spec, before].map(|spec| spec.pod_cidrs.as_deref().unwrap_or_default());
-        // Beyond upstream: a cluster may get its second family when it has nodes.
+        // Unlike upstream, a second CIDR may be added, so that a cluster with nodes can become dual-stack.
         let is_kept = ranges == known || (known.len() == 1 && ranges.len() == 2 && ranges.starts_with(known));
         if !known.is_empty() && !is_kept {
             let detail = "node updates may not change podCIDR except from \"\" to valid";
@@ -121,12 +121,12 @@ fn taints(errors: &mut Errors, taints: &[Taint]) {
         pod::taint_effect(errors, &path.child("effect"), &taint.effect);
         if !seen.insert((&taint.key, &taint.effect)) {
             let detail = "taints must be unique by key and effect pair";
-            errors.explained(field::ErrorKind::Duplicate, &path, field::BadValue::json(taint), detail);
+            errors.add_with_detail(field::ErrorKind::Duplicate, &path, field::BadValue::json(taint), detail);
         }
     }
 }
 
-/// What a node can do that others cannot: named once each, in order.
+/// Declared features must be unique and sorted.
 fn features(errors: &mut Errors, node: &Node) {
     let Some(status) = &node.status else { return };
     let path = Path::root("status");
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn features_are_named_in_order() {
+    fn declared_features_must_be_sorted() {
         let faults = |names: &[&str]| {
             let mut errors = Errors::default();
             let node = serde_json::json!({"metadata": {"name": "a"}, "status": {"declaredFeatures": names}});
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_range_stays_and_one_of_the_other_family_may_join_it() {
+    fn pod_cidr_is_immutable_except_for_adding_a_family() {
         let node = |ranges: &[&str]| {
             serde_json::from_value::<Node>(serde_json::json!({"metadata": {"name": "a"}, "spec": {"podCIDRs": ranges}}))
                 .unwrap()

@@ -58,7 +58,7 @@ impl Rules for PodRules {
         context.warn(app_armor::synchronise(pod));
         let Some(spec) = &mut pod.spec else { return };
         merge_label_keys(spec, pod.metadata.labels.as_ref());
-        defaults::pod::whole_pod(spec);
+        defaults::pod::pod_level_resources(spec);
         let gated = spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty());
         pod.status = Some(PodStatus {
             phase: Some("Pending".to_owned()),
@@ -68,7 +68,7 @@ impl Rules for PodRules {
         });
     }
 
-    /// A client that does not know of the resources of whole pods leaves them out.
+    /// Clients that are unaware of pod-level resources omit them.
     fn prepare_update(new: &mut Pod, old: &Pod) {
         if let (Some(new), Some(old)) = (&mut new.spec, &old.spec)
             && new.resources.is_none()
@@ -125,7 +125,7 @@ impl Rules for PodRules {
         }
     }
 
-    /// Programs change pods, and often: who makes one is told.
+    /// Warn only on create: controllers update pods often.
     fn warnings(pod: &Pod, old: Option<&Self::Object>) -> Vec<String> {
         if old.is_none() { warnings::pod(pod) } else { Vec::new() }
     }
@@ -134,7 +134,7 @@ impl Rules for PodRules {
         columns::pods::cells(pod, now)
     }
 
-    /// Nothing runs for a pod without a node, nor for one that has ended: it goes at once.
+    /// An unscheduled or terminal pod runs nothing and is deleted immediately.
     fn grace(pod: &Value, requested: Option<i64>) -> Grace {
         let text = |path| pod.pointer(path).and_then(Value::as_str).unwrap_or_default();
         let own = || pod.pointer("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64);
@@ -146,7 +146,7 @@ impl Rules for PodRules {
     }
 }
 
-/// Takes everything from the old pod: who may add a container or change amounts has no say in labels either.
+/// Resets everything to the old pod, so that a subresource update cannot change labels either.
 fn restore(new: &mut Pod, old: &Pod) {
     new.metadata.labels.clone_from(&old.metadata.labels);
     new.metadata.annotations.clone_from(&old.metadata.annotations);
@@ -156,7 +156,7 @@ fn restore(new: &mut Pod, old: &Pod) {
     new.status.clone_from(&old.status);
 }
 
-/// Resources of the containers and of the pod as a whole, and resize policies.
+/// Copies the container resources, pod-level resources and resize policies for a resize.
 fn take_resources(spec: &mut PodSpec, wanted: PodSpec) {
     if wanted.resources.is_some() {
         spec.resources = wanted.resources;
@@ -167,7 +167,7 @@ fn take_resources(spec: &mut PodSpec, wanted: PodSpec) {
     }
 }
 
-/// Other containers than before are left for validation to refuse.
+/// If the containers differ from the old ones, validation rejects the update.
 fn take_all(own: &mut Vec<Container>, wanted: Vec<Container>) {
     if own.len() != wanted.len() || own.iter().zip(&wanted).any(|(own, wanted)| own.name != wanted.name) {
         *own = wanted;
@@ -179,7 +179,7 @@ fn take_all(own: &mut Vec<Container>, wanted: Vec<Container>) {
     }
 }
 
-/// Keeps the generations that a writer of the status does not know of.
+/// Keeps the old `observedGeneration` values when a status update omits them.
 fn keep_observed(new: &mut PodStatus, old: Option<&PodStatus>) {
     let Some(old) = old else { return };
     let before = old.conditions.iter().flatten().map(|one| (one.type_.as_str(), one.observed_generation));
@@ -273,7 +273,7 @@ pub fn bind(pod: &Value, binding: &Value, now: Timestamp) -> Result<Value, Statu
     if let Some(annotations) = binding.metadata.annotations {
         pod.metadata.annotations.get_or_insert_default().extend(annotations);
     }
-    // Being placed is no change of the desired state: the generation stays.
+    // Binding does not increment the generation.
     mark_scheduled(pod.status.get_or_insert_default(), now, pod.metadata.generation);
     serde_json::to_value(&pod).map_err(Status::internal)
 }
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_without_generations_keeps_those_that_were_there() {
+    fn status_update_keeps_omitted_observed_generations() {
         let status = |value| serde_json::from_value::<PodStatus>(value).unwrap();
         let condition =
             |generation: Value| json!({"type": "PodScheduled", "status": "True", "observedGeneration": generation});

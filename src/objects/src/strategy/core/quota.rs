@@ -125,7 +125,7 @@ fn scopes(errors: &mut Errors, path: &Path<'_>, spec: &ResourceQuotaSpec) {
 
 const OUT_OF_SCOPE: &str = "unsupported scope applied to resource";
 
-/// The limited resources that nothing within the scope uses.
+/// The resources in `spec.hard` that the scope does not support.
 fn out_of_scope<'s>(scope: &'s str, spec: &'s ResourceQuotaSpec) -> impl Iterator<Item = &'s String> {
     let names = spec.hard.iter().flatten().map(|(name, _)| name);
     names.filter(move |name| resources::is_standard_in_quota(name) && !in_scope(scope, name))
@@ -236,7 +236,7 @@ fn in_order(errors: &mut Errors, path: &Path<'_>, item: &LimitRangeItem, name: &
     let get = |map: &Option<BTreeMap<String, Wire>>| map.as_ref()?.get(name).map(Quantity::of);
     let (min, max) = (get(&item.min), get(&item.max));
     let (limit, request) = (get(&item.default), get(&item.default_request));
-    // The field at fault, the smaller and the greater with what they are called.
+    // The invalid field, then the lower and the upper value with their labels.
     let orders = [
         ("min", (min, "min value"), (max, "max value")),
         ("defaultRequest", (min, "min value"), (request, "default request value")),
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_limits_only_what_is_used_within_it() {
+    fn scope_allows_only_supported_resources() {
         let refused =
             errors(json!({"hard": {"pods": "1", "cpu": "1", "example.com/x": "1"}, "scopes": ["BestEffort"]}));
         assert_eq!(refused, ["spec.scopes: Invalid value: [\"BestEffort\"]: unsupported scope applied to resource"]);

@@ -86,7 +86,7 @@ impl Rules for ServiceRules {
             sync_cluster_ips(new, Some(old));
             drop_unused(new, Some(old));
         }
-        // Whoever gave the addresses takes them back later, which is not for the user to see.
+        // Hide load balancer addresses that their controller will only remove later.
         let is_balanced = new.spec.as_ref().is_some_and(|spec| text(spec.type_.as_ref()) == "LoadBalancer");
         if let Some(status) = new.status.as_mut().filter(|_| !is_balanced) {
             status.load_balancer = Some(LoadBalancerStatus::default());
@@ -169,7 +169,7 @@ fn keep_allocated(new: &mut ServiceSpec, old: &ServiceSpec) {
 
 fn keep_node_ports(new: &mut ServiceSpec, old: &ServiceSpec) {
     let old_ports = old.ports.as_deref().unwrap_or_default();
-    // The first of each.
+    // Iterate in reverse, so that the first of any duplicates wins.
     let all = || old_ports.iter().rev();
     let by_number: HashMap<_, _> = all().map(|port| ((port.port, &port.protocol), port.node_port)).collect();
     let by_name: HashMap<_, _> = all().map(|port| ((&port.name, &port.protocol), port.node_port)).collect();
@@ -182,7 +182,7 @@ fn keep_node_ports(new: &mut ServiceSpec, old: &ServiceSpec) {
     }
 }
 
-/// `clusterIP` is the first of `clusterIPs`: whichever the client set or changed leads.
+/// `clusterIP` is the first of `clusterIPs`. The field that the client set or changed takes precedence.
 fn sync_cluster_ips(spec: &mut ServiceSpec, old: Option<&ServiceSpec>) {
     let single = text(spec.cluster_ip.as_ref()).to_owned();
     let first = spec.cluster_ips.as_ref().and_then(|ips| ips.first()).cloned().unwrap_or_default();
@@ -208,7 +208,7 @@ fn sync_cluster_ips(spec: &mut ServiceSpec, old: Option<&ServiceSpec>) {
     }
 }
 
-/// Drops what the new type has no use for, where the client has not set it anew.
+/// Drops fields that the new type does not use, unless the client changed them.
 fn drop_unused(spec: &mut ServiceSpec, old: Option<&ServiceSpec>) {
     let Some(old) = old else { return };
     if needs_cluster_ip(old) && !needs_cluster_ip(spec) {
@@ -223,7 +223,7 @@ fn drop_unused(spec: &mut ServiceSpec, old: Option<&ServiceSpec>) {
             spec.ip_family_policy = None;
         }
     }
-    // Also those that a balancer was given by hand.
+    // This includes node ports that were set explicitly on a load balancer.
     let has_node_ports = |spec: &ServiceSpec| matches!(text(spec.type_.as_ref()), "NodePort" | "LoadBalancer");
     if has_node_ports(old) && !has_node_ports(spec) {
         let before: HashSet<Option<i32>> = old.ports.iter().flatten().map(|port| port.node_port).collect();
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn the_annotation_for_source_ranges_is_checked_where_the_field_is_empty() {
+    fn validates_source_ranges_annotation_if_field_is_empty() {
         let strategy = strategy_for("", "v1", "Service").unwrap();
         let told = |kind: &str, text: &str, field: Value| {
             let annotations = json!({"service.beta.kubernetes.io/load-balancer-source-ranges": text});
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_ip_stays_and_node_ports_come_and_go() {
+    fn updates_keep_cluster_ip_and_adjust_node_ports() {
         let strategy = strategy_for("", "v1", "Service").unwrap();
         let mut old =
             create(json!({"type": "NodePort", "clusterIP": "10.43.0.9", "ports": [{"port": 80, "nodePort": 30080}]}))

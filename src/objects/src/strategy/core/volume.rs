@@ -46,7 +46,7 @@ impl Rules for PersistentVolumeRules {
     }
 
     fn validate_update(new: &PersistentVolume, old: &PersistentVolume, errors: &mut Errors) {
-        // Earlier versions filled in less.
+        // Older releases set fewer defaults.
         let [new, old] = [new, old].map(|volume| {
             let mut volume = volume.clone();
             Self::default(&mut volume);
@@ -82,7 +82,7 @@ impl Rules for PersistentVolumeClaimRules {
         claim.status = Some(PersistentVolumeClaimStatus { phase, ..PersistentVolumeClaimStatus::default() });
         if let Some(spec) = &mut claim.spec {
             ignore_unknown_source(spec);
-            same_source(spec);
+            sync_data_sources(spec);
         }
     }
 
@@ -93,7 +93,7 @@ impl Rules for PersistentVolumeClaimRules {
             if !had_one {
                 ignore_unknown_source(spec);
             }
-            same_source(spec);
+            sync_data_sources(spec);
         }
     }
 
@@ -103,10 +103,10 @@ impl Rules for PersistentVolumeClaimRules {
     }
 
     fn validate_update(new: &PersistentVolumeClaim, old: &PersistentVolumeClaim, errors: &mut Errors) {
-        // Earlier versions filled in one of the two for some kinds alone.
+        // Older releases synchronized the two fields only for some kinds.
         let [new, old] = [new, old].map(|claim| {
             let mut claim = claim.clone();
-            claim.spec.iter_mut().for_each(same_source);
+            claim.spec.iter_mut().for_each(sync_data_sources);
             claim
         });
         storage::claim_update(errors, &new, &old);
@@ -125,13 +125,13 @@ impl Rules for PersistentVolumeClaimRules {
     }
 }
 
-/// What can be said by `dataSource` alone; `dataSourceRef` can name anything.
+/// Whether `dataSource` supports this kind; `dataSourceRef` can name any kind.
 fn is_known(group: Option<&String>, kind: &str) -> bool {
     let known = [("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")];
     known.contains(&(text(group), kind))
 }
 
-/// In `dataSource`, anything else counts as nothing, as it always has upstream.
+/// Drops a `dataSource` of an unsupported kind, as upstream always has.
 fn ignore_unknown_source(spec: &mut PersistentVolumeClaimSpec) {
     let unknown = |source: &TypedLocalObjectReference| !is_known(source.api_group.as_ref(), &source.kind);
     if spec.data_source_ref.is_none() && spec.data_source.as_ref().is_some_and(unknown) {
@@ -139,8 +139,8 @@ fn ignore_unknown_source(spec: &mut PersistentVolumeClaimSpec) {
     }
 }
 
-/// `dataSource` and `dataSourceRef` say the same, but for other namespaces.
-fn same_source(spec: &mut PersistentVolumeClaimSpec) {
+/// Keeps `dataSource` and `dataSourceRef` equal, except for cross-namespace references.
+fn sync_data_sources(spec: &mut PersistentVolumeClaimSpec) {
     let source = spec.data_source_ref.as_ref();
     if source.is_some_and(|source| !text(source.namespace.as_ref()).is_empty()) {
         return;
@@ -174,7 +174,7 @@ mod tests {
     use crate::strategy::typed::Typed;
 
     #[test]
-    fn what_a_claim_begins_with_is_named_in_both_fields_or_in_the_one_that_takes_anything() {
+    fn syncs_data_source_and_data_source_ref() {
         let made = |field: &str, source: Value| {
             let mut spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
             spec[field] = source;

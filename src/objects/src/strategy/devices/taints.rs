@@ -1,4 +1,4 @@
-//! Rules that taint devices: whoever runs the cluster makes them, not the devices' drivers.
+//! Strategy for DeviceTaintRules, with which administrators taint devices.
 
 use jiff::Timestamp;
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule};
@@ -11,9 +11,9 @@ use crate::strategy::typed::{Generation, Rules, StatusPolicy};
 use crate::strategy::{Context, Part};
 use crate::validation::{conditions, devices};
 
-const MOST_CONDITIONS: usize = 8;
+const MAX_CONDITIONS: usize = 8;
 
-/// Gives a taint without a time that of the former one, if it is the same.
+/// Copies `timeAdded` from the old taint if the new taint is the same and has none.
 pub(super) fn keep_time(taint: &mut DeviceTaint, former: &DeviceTaint) {
     let is_same = taint.key == former.key && taint.value == former.value && taint.effect == former.effect;
     if taint.time_added.is_none() && is_same {
@@ -36,13 +36,13 @@ impl Rules for DeviceTaintRuleRules {
         Column::AGE,
     ];
 
-    /// Tolerations with an end count from here.
+    /// `tolerationSeconds` counts from this time.
     fn prepare_create(rule: &mut DeviceTaintRule, context: &Context<'_>) {
         rule.spec.taint.time_added.get_or_insert(Time(context.now));
     }
 
-    /// An update that leaves the time out keeps it, unless it makes another taint. Another effect counts from now, unless a new time
-    /// comes with it.
+    /// An update that omits `timeAdded` keeps it, unless the taint changes. A changed effect resets it to now, unless
+    /// the update sets a new time.
     fn stamp(part: Part, new: &mut DeviceTaintRule, old: &DeviceTaintRule, now: Timestamp) {
         if part != Part::Main {
             return;
@@ -64,8 +64,8 @@ impl Rules for DeviceTaintRuleRules {
         let path = path.child("conditions");
         let listed = new.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
         conditions::conditions(errors, &path, listed);
-        if listed.len() > MOST_CONDITIONS {
-            errors.too_many(&path, listed.len(), MOST_CONDITIONS);
+        if listed.len() > MAX_CONDITIONS {
+            errors.too_many(&path, listed.len(), MAX_CONDITIONS);
         }
     }
 

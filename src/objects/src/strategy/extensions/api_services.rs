@@ -1,4 +1,4 @@
-//! Aggregated APIs.
+//! Strategy for APIServices (aggregated APIs).
 
 use jiff::Timestamp;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceSpec};
@@ -98,7 +98,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::strategy::typed::faults;
+    use crate::strategy::typed::update_errors;
 
     fn service(group: &str, version: &str, port: i32) -> APIService {
         let target = json!({"namespace": "n", "name": "s", "port": port});
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn an_api_has_a_group_and_its_service_a_port() {
+    fn api_service_needs_group_and_service_port() {
         let found = |service: &APIService| {
             let mut errors = Errors::default();
             ApiServiceRules::validate(service, &mut errors);
@@ -122,9 +122,9 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_was_accepted_once_stays() {
+    fn ratchets_invalid_port() {
         let old = service("a.example", "v1", 0);
-        let told = |new: &APIService| faults::<ApiServiceRules>(new, &old).len();
+        let told = |new: &APIService| update_errors::<ApiServiceRules>(new, &old).len();
         assert_eq!((told(&old), told(&service("a.example", "v1", 70_000))), (0, 1));
     }
 }

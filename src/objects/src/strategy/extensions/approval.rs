@@ -1,17 +1,16 @@
-//! The groups of the Kubernetes community are for kinds that it has approved. A definition in one of them says in an annotation where
-//! that was done, or that it was not.
+//! The `api-approved.kubernetes.io` annotation, which CRDs in protected Kubernetes API groups must have.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
 use crate::field::{Errors, Path};
 
 pub const ANNOTATION: &str = "api-approved.kubernetes.io";
-/// The condition that repeats it.
+/// The condition that reports the annotation's state.
 pub const CONDITION: &str = "KubernetesAPIApprovalPolicyConformant";
 const MISSING: &str = "MissingAnnotation";
 const INVALID: &str = "InvalidAnnotation";
 
-/// What an annotation says, as the condition tells it.
+/// The approval state, as reported in the condition.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Approval {
     pub holds: bool,
@@ -19,7 +18,7 @@ pub struct Approval {
     pub message: String,
 }
 
-/// For definitions in groups of the community; none for those in others.
+/// `None` for CRDs outside protected groups.
 pub fn approval(group: &str, annotation: &str) -> Option<Approval> {
     let is_protected =
         |domain: &str| group.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
@@ -44,7 +43,7 @@ fn is_url(text: &str) -> bool {
     is_scheme && !rest.is_empty() && !rest.starts_with('/') && !rest.contains(char::is_whitespace)
 }
 
-/// Checks the annotation of a definition that is new, or has another one than before.
+/// Validates the annotation if the CRD is new or the annotation changed.
 pub(super) fn validate(errors: &mut Errors, new: &CustomResourceDefinition, old: Option<&CustomResourceDefinition>) {
     let text = annotation(new);
     if old.is_some_and(|old| annotation(old) == text) {
@@ -69,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_of_the_community_want_a_word() {
+    fn protected_groups_require_annotation() {
         for group in ["example.com", "my-k8s.io", "k8s.io.example.com"] {
             assert_eq!(approval(group, ""), None, "{group}");
         }
@@ -81,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_without_it_is_refused_unless_it_was_there_before() {
+    fn missing_annotation_is_rejected_unless_unchanged() {
         let definition = |annotation: Option<&str>| {
             let mut definition = CustomResourceDefinition::default();
             definition.spec.group = "lab.k8s.io".to_owned();

@@ -1,11 +1,11 @@
-//! How a definition's objects are converted from version to version.
+//! Validation of a CRD's `spec.conversion`.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceConversion, CustomResourceDefinitionSpec, WebhookClientConfig,
 };
 
 use crate::field::{Errors, Path};
-use crate::validation::{callout, one_of};
+use crate::validation::{one_of, webhook_client_config};
 
 pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, conversion: &CustomResourceConversion) {
     one_of(errors, &path.child("strategy"), &conversion.strategy, &["None", "Webhook"]);
@@ -17,7 +17,7 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, conversion: &Custom
         }
         ("Webhook", Some(hook)) => {
             let versions = webhook.child("conversionReviewVersions");
-            callout::review_versions(errors, &versions, &hook.conversion_review_versions, "");
+            webhook_client_config::review_versions(errors, &versions, &hook.conversion_review_versions, "");
             match &hook.client_config {
                 None => errors.required(&webhook.child("clientConfig"), "required when strategy is set to Webhook"),
                 Some(client) if client.url.is_some() == client.service.is_some() => {
@@ -30,8 +30,8 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, conversion: &Custom
     }
 }
 
-/// Where the webhook is, unless an update leaves that alone: it was accepted once.
-pub(super) fn place(
+/// Validates the webhook's client config if it is new or changed.
+pub(super) fn validate_client_config(
     errors: &mut Errors,
     new: &CustomResourceDefinitionSpec,
     old: Option<&CustomResourceDefinitionSpec>,
@@ -47,13 +47,13 @@ pub(super) fn place(
         errors.invalid(&path.child("url"), scheme, detail);
     }
     if let Some(service) = &client.service {
-        callout::service(errors, &path.child("service"), &service.name, &service.namespace, service.port);
+        webhook_client_config::service(errors, &path.child("service"), &service.name, &service.namespace, service.port);
     }
     let target = client.service.as_ref().and_then(|service| service.path.as_deref());
     if let Some(target) = target.filter(|target| !target.is_empty() && !target.starts_with('/')) {
         errors.invalid(&path.child("service.path"), target, "must start with a '/'");
     }
-    callout::place(errors, &path, client.url.as_deref(), target);
+    webhook_client_config::validate_endpoint(errors, &path, client.url.as_deref(), target);
 }
 
 fn client(spec: &CustomResourceDefinitionSpec) -> Option<&WebhookClientConfig> {
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_a_webhook_is_matters_when_that_is_new() {
+    fn validates_client_config_only_when_changed() {
         let spec = |client: serde_json::Value| -> CustomResourceDefinitionSpec {
             let webhook = json!({"clientConfig": client, "conversionReviewVersions": ["v1"]});
             let conversion = json!({"strategy": "Webhook", "webhook": webhook});
@@ -78,7 +78,7 @@ mod tests {
         };
         let count = |new: &CustomResourceDefinitionSpec, old: Option<&CustomResourceDefinitionSpec>| {
             let mut errors = Errors::default();
-            place(&mut errors, new, old);
+            validate_client_config(&mut errors, new, old);
             errors.len()
         };
         let service = |path: &str| spec(json!({"service": {"namespace": "n", "name": "s", "path": path}}));

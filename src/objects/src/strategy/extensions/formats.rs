@@ -1,4 +1,5 @@
-//! Formats of a definition's schemas that nobody checks, and that are told in upstream's words. One that the definition had is not told again.
+//! Upstream's warnings for unrecognized formats in CRD schemas. Formats that the old CRD already had are not reported
+//! again.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +8,10 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     JSONSchemaPropsOrStringArray,
 };
 
-use crate::warnings::MOST;
+use crate::warnings::MAX_WARNINGS;
 
-/// Of texts, without their hyphens.
-const TEXTS: [&str; 26] = [
+/// Without hyphens.
+const STRING_FORMATS: [&str; 26] = [
     "bsonobjectid",
     "byte",
     "cidr",
@@ -45,7 +46,7 @@ pub(super) fn warnings(crd: &CustomResourceDefinition, old: Option<&CustomResour
         return Vec::new();
     }
     let known = old.map(unknown).unwrap_or_default();
-    found.difference(&known).take(MOST).map(|format| format!("unrecognized format {format:?}")).collect()
+    found.difference(&known).take(MAX_WARNINGS).map(|format| format!("unrecognized format {format:?}")).collect()
 }
 
 fn unknown(crd: &CustomResourceDefinition) -> BTreeSet<&str> {
@@ -56,11 +57,11 @@ fn unknown(crd: &CustomResourceDefinition) -> BTreeSet<&str> {
     found
 }
 
-/// Schemas within schemas are as deep as documents may be.
+/// The nesting limit for documents bounds this recursion.
 fn collect<'s>(found: &mut BTreeSet<&'s str>, schema: &'s JSONSchemaProps) {
     if let Some(format) = schema.format.as_deref().filter(|format| !format.is_empty()) {
         let is_known = match schema.type_.as_deref().unwrap_or_default() {
-            "" | "string" => TEXTS.contains(&format.replace('-', "").as_str()),
+            "" | "string" => STRING_FORMATS.contains(&format.replace('-', "").as_str()),
             "integer" => ["int32", "int64"].contains(&format),
             "number" => ["float", "double"].contains(&format),
             _ => false,
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_format_that_nobody_checks_is_told_when_it_comes() {
+    fn warns_about_new_unrecognized_formats() {
         let fine = json!({"a": {"type": "string", "format": "date-time"}, "b": {"type": "integer", "format": "int32"}});
         let fine = definition(fine);
         assert!(warnings(&fine, None).is_empty());

@@ -1,5 +1,4 @@
-//! Whether the schemas of versions are ones that definitions may have: looked at when they are new or have changed. What was wrong before
-//! a change as well passes, for the definition may be older than the rule.
+//! Validates new or changed CRD schemas. Existing errors are ratcheted, because the CRD may be older than the rule.
 
 use std::collections::HashMap;
 
@@ -9,7 +8,7 @@ use serde_json::Value;
 use crate::field::{Errors, Path};
 use crate::schema::{Patterns, check_rules, check_structural};
 
-/// What the root of a schema may say where the status is a part of its own: nothing that would bind it to the rest. With upstream's names.
+/// The keywords allowed at the schema root when the status subresource is enabled, by upstream's names.
 const AT_ROOT: [(&str, &str); 22] = [
     ("description", "Description"),
     ("type", "Type"),
@@ -36,7 +35,7 @@ const AT_ROOT: [(&str, &str); 22] = [
 ];
 
 pub(super) fn validate(told: &mut Errors, new: &[Version], old: &[Version]) {
-    // A new definition that is refused anyway is not looked at any longer. Of others, what was told so far may have been so before.
+    // Skip a new CRD that is already invalid. On update, the errors so far may still be ratcheted.
     if old.is_empty() && !told.is_empty() {
         return;
     }
@@ -62,13 +61,13 @@ fn check(errors: &mut Errors, new: &[Version], old: &[Version]) {
         let place = place.child("schema.openAPIV3Schema");
         let Some(schema) = schema(version) else { return };
         patterns.add(errors, &schema, &place);
-        // Defaults are held against patterns, which compiles them: only where all of them were found small enough.
+        // Validating defaults compiles the patterns, so do it only if they passed the size check.
         if !is_fresh || !errors.is_empty() {
             return;
         }
-        let mut found = faults(&schema, has_status(version), &place);
+        let mut found = schema_errors(&schema, has_status(version), &place);
         if let Some(old) = before(version).filter(|_| !found.is_empty()) {
-            found.forgive(|before| before.extend(accepted(old, &place)));
+            found.ratchet(|before| before.extend(accepted(old, &place)));
         }
         errors.extend(found);
     };
@@ -88,8 +87,8 @@ fn has_status(version: &Version) -> bool {
     version.subresources.as_ref().is_some_and(|parts| parts.status.is_some())
 }
 
-/// What is wrong with a schema, its patterns aside.
-fn faults(schema: &Value, has_status: bool, path: &Path<'_>) -> Errors {
+/// The errors in a schema, excluding its patterns.
+fn schema_errors(schema: &Value, has_status: bool, path: &Path<'_>) -> Errors {
     let mut errors = check_structural(schema, path);
     if errors.is_empty() {
         check_rules(&mut errors, schema, path);
@@ -100,11 +99,11 @@ fn faults(schema: &Value, has_status: bool, path: &Path<'_>) -> Errors {
     errors
 }
 
-/// The faults with which a version was accepted.
+/// The errors that the stored version already has.
 fn accepted(version: &Version, path: &Path<'_>) -> Errors {
     let (mut refused, schema) = (Errors::default(), schema(version).unwrap_or_default());
     Patterns::default().add(&mut refused, &schema, path);
-    if refused.is_empty() { faults(&schema, has_status(version), path) } else { Errors::default() }
+    if refused.is_empty() { schema_errors(&schema, has_status(version), path) } else { Errors::default() }
 }
 
 fn root(errors: &mut Errors, schema: &Value, path: &Path<'_>) {
@@ -146,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_of_its_own_is_not_bound_to_the_rest_of_the_object() {
+    fn status_subresource_restricts_root_keywords() {
         let schema = |more: Value| {
             let mut schema =
                 json!({"type": "object", "properties": {"spec": {"type": "object"}}, "required": ["spec"]});
@@ -162,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_wrong_before_keeps_nobody_from_changing_the_rest() {
+    fn ratchets_existing_schema_errors() {
         let of = |fields: Value| version(json!({"type": "object", "properties": fields}), false);
         let odd = json!({"type": "object", "properties": {"name": {"type": "string", "default": "a"}}});
         let stored = of(json!({"metadata": odd}));
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn resources_within_have_metadata_of_their_own_kind() {
+    fn validates_metadata_schema_of_embedded_resources() {
         let of = |metadata: Value| {
             let template = json!({"type": "object", "x-kubernetes-embedded-resource": true,
                 "properties": {"metadata": metadata, "spec": {"type": "object"}}});

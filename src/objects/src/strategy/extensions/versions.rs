@@ -1,4 +1,4 @@
-//! What a version of a definition says beside its schema: looked at when it is new or has changed, for what was accepted once stays.
+//! Validates the fields of a new or changed CRD version other than its schema.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,9 +9,8 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use crate::field::{Errors, Path};
 
 const FORMATS: [&str; 8] = ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
-const MOST_SELECTABLE: usize = 8;
-/// Longest warning, in bytes.
-const WARNING: usize = 256;
+const MAX_SELECTABLE_FIELDS: usize = 8;
+const MAX_WARNING_BYTES: usize = 256;
 const NO_PATH: &str = "must be a simple json path starting with .";
 
 type Versions = [CustomResourceDefinitionVersion];
@@ -36,7 +35,7 @@ fn warning(errors: &mut Errors, path: &Path<'_>, version: &CustomResourceDefinit
     if text.is_empty() {
         errors.invalid(path, text, "must not be an empty string");
     }
-    if text.len() > WARNING {
+    if text.len() > MAX_WARNING_BYTES {
         errors.invalid(path, text, "must be <= 256 characters long");
     }
     if let Some(at) = text.find(char::is_control) {
@@ -69,7 +68,7 @@ fn scale_selector(errors: &mut Errors, path: &Path<'_>, version: &CustomResource
 }
 
 fn selectable(errors: &mut Errors, path: &Path<'_>, version: &CustomResourceDefinitionVersion) {
-    // That there has to be a schema is said elsewhere.
+    // A missing schema is reported elsewhere.
     let Some(schema) = version.schema.as_ref().and_then(|schema| schema.open_api_v3_schema.as_ref()) else { return };
     let mut known = HashSet::new();
     for (n, field) in version.selectable_fields.iter().flatten().enumerate() {
@@ -99,8 +98,8 @@ fn selectable(errors: &mut Errors, path: &Path<'_>, version: &CustomResourceDefi
             errors.duplicate(path, text);
         }
     }
-    if known.len() > MOST_SELECTABLE {
-        errors.too_many(path, known.len(), MOST_SELECTABLE);
+    if known.len() > MAX_SELECTABLE_FIELDS {
+        errors.too_many(path, known.len(), MAX_SELECTABLE_FIELDS);
     }
 }
 
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_to_select_by_are_scalars_that_the_schema_has() {
+    fn selectable_fields_must_be_scalars_in_the_schema() {
         let paths = |paths: &[&str]| {
             let fields: Vec<Value> = paths.iter().map(|path| json!({ "jsonPath": path })).collect();
             found(json!({ "selectableFields": fields })).join("; ")
@@ -165,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_formats_and_warnings_are_of_use() {
+    fn validates_paths_formats_and_warnings() {
         let column = |path: &str, format: &str| {
             let column = json!({"name": "A", "type": "string", "jsonPath": path, "format": format});
             found(json!({ "additionalPrinterColumns": [column] })).join("; ")
@@ -188,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_accepted_once_stays() {
+    fn ratchets_unchanged_versions() {
         let odd = version(json!({"selectableFields": [{"jsonPath": ".spec.size"}]}));
         let mut errors = Errors::default();
         validate(&mut errors, std::slice::from_ref(&odd), std::slice::from_ref(&odd));

@@ -1,5 +1,4 @@
-//! What every cluster has: the schema and the level of whoever must always get through, and those of everybody who is left. Nobody
-//! changes them.
+//! The mandatory `exempt` and `catch-all` flow schemas and priority levels, whose specs are fixed.
 
 use k8s_openapi::api::flowcontrol::v1::{
     FlowSchema, FlowSchemaSpec, PriorityLevelConfiguration, PriorityLevelConfigurationSpec,
@@ -40,7 +39,7 @@ pub(super) fn schema(errors: &mut Errors, schema: &FlowSchema) {
     }
 }
 
-/// What is exempt may have its share of the seats changed.
+/// Only `spec.exempt` of the exempt level may change.
 pub(super) fn level(errors: &mut Errors, level: &PriorityLevelConfiguration) {
     let (name, spec) = (text(level.metadata.name.as_ref()), &level.spec);
     let detail = match name {

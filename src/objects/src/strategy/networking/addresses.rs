@@ -18,7 +18,7 @@ fn ip_name(name: &str, _prefix: bool) -> Messages {
     canonical_address(name)
 }
 
-/// An address as there is one way to write it.
+/// Requires the canonical form of an IP address.
 pub(crate) fn canonical_address(ip: &str) -> Messages {
     let wanted = ip.parse::<IpAddr>().map(|ip| ip.to_string());
     match (names::ip(ip), wanted) {
@@ -46,7 +46,7 @@ fn cidrs(errors: &mut Errors, cidrs: &[String]) {
     }
 }
 
-/// A range as there is one way to write it.
+/// Requires the canonical form of a CIDR.
 fn canonical(cidr: &str) -> Messages {
     let wanted = cidr.parse::<IpNet>().map(|range| range.to_string());
     match (names::cidr(cidr), wanted) {
@@ -57,8 +57,8 @@ fn canonical(cidr: &str) -> Messages {
     }
 }
 
-/// A range stays; one of the other family may join it.
-fn kept_cidrs(errors: &mut Errors, new: &[String], old: &[String]) {
+/// CIDRs are immutable, except that one of the other IP family may be added.
+fn validate_cidrs_update(errors: &mut Errors, new: &[String], old: &[String]) {
     let path = Path::root("spec");
     let path = path.child("cidrs");
     if new.len() != old.len() && (old.len(), new.len()) != (1, 2) {
@@ -86,7 +86,7 @@ impl Rules for ServiceCidrRules {
 
     fn validate_update(new: &ServiceCIDR, old: &ServiceCIDR, errors: &mut Errors) {
         let [new, old] = [new, old].map(|range| range.spec.as_ref().and_then(|spec| spec.cidrs.as_deref()));
-        kept_cidrs(errors, new.unwrap_or_default(), old.unwrap_or_default());
+        validate_cidrs_update(errors, new.unwrap_or_default(), old.unwrap_or_default());
     }
 
     fn cells(range: &ServiceCIDR, now: Timestamp) -> Vec<Value> {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_canonical_and_one_of_its_family() {
+    fn requires_one_canonical_cidr_per_family() {
         let of = |texts: &[&str]| faults(|errors| cidrs(errors, &list(texts)));
         assert!(of(&["10.99.0.0/16"]).is_empty() && of(&["10.99.0.0/16", "2001:db8::/112"]).is_empty());
         assert_eq!(
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_called_by_its_one_name_and_says_whose_it_is() {
+    fn ip_address_needs_canonical_name_and_parent() {
         for (name, why) in [
             ("192.168.1.1", ""),
             ("2001:4860:4860::8888", ""),
@@ -188,8 +188,8 @@ mod tests {
     }
 
     #[test]
-    fn a_range_stays_and_another_family_may_join_it() {
-        let of = |new: &[&str], old: &[&str]| faults(|errors| kept_cidrs(errors, &list(new), &list(old)));
+    fn cidrs_are_immutable_except_for_adding_a_family() {
+        let of = |new: &[&str], old: &[&str]| faults(|errors| validate_cidrs_update(errors, &list(new), &list(old)));
         let both = ["10.99.0.0/16", "2001:db8::/112"];
         assert!(of(&both, &both[..1]).is_empty() && of(&both, &both).is_empty());
         assert_eq!(of(&["10.98.0.0/16"], &both[..1]).len(), 1);

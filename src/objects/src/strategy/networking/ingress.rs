@@ -56,7 +56,7 @@ impl Rules for IngressRules {
         let points = balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();
         let path = Path::root("status.loadBalancer.ingress");
         for (n, point) in points.iter().enumerate() {
-            entrance(errors, &path.index(n), point);
+            load_balancer_ingress(errors, &path.index(n), point);
         }
     }
 
@@ -74,8 +74,8 @@ impl Rules for IngressRules {
     }
 }
 
-/// Where clients come in.
-fn entrance(errors: &mut Errors, path: &Path<'_>, point: &IngressLoadBalancerIngress) {
+/// Validates an address in the load balancer status.
+fn load_balancer_ingress(errors: &mut Errors, path: &Path<'_>, point: &IngressLoadBalancerIngress) {
     let (ip, host) = (text(point.ip.as_ref()), text(point.hostname.as_ref()));
     if !ip.is_empty() {
         check(errors, &path.child("ip"), ip, names::ip(ip));
@@ -196,7 +196,7 @@ fn backend(errors: &mut Errors, path: &Path<'_>, backend: &IngressBackend) {
     }
 }
 
-/// What another controller knows how to read.
+/// Validates a typed object reference.
 fn reference(errors: &mut Errors, path: &Path<'_>, group: Option<&str>, kind: &str, name: &str) {
     if let Some(group) = group {
         check(errors, &path.child("apiGroup"), group, names::dns1123_subdomain(group));
@@ -266,7 +266,7 @@ mod tests {
     use crate::strategy::{Context, Part, strategy_for};
 
     #[test]
-    fn a_class_names_its_controller_and_what_that_reads() {
+    fn validates_class_controller_and_parameters() {
         let strategy = strategy_for("networking.k8s.io", "v1", "IngressClass").unwrap();
         let refused = |controller: &str, parameters: Value| {
             let spec = json!({"controller": controller, "parameters": parameters});
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_come_in_by_an_address_or_a_name() {
+    fn validates_load_balancer_status() {
         let strategy = strategy_for("networking.k8s.io", "v1", "Ingress").unwrap();
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let object = json!({"metadata": {"name": "i"}, "spec": {"defaultBackend": backend}});
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_class_may_be_named_twice_and_a_backend_says_what_it_lacks() {
+    fn validates_class_annotation_and_backends() {
         let refused = |class: &str, backend: Value| {
             let metadata = json!({"name": "i", "annotations": {"kubernetes.io/ingress.class": class}});
             let spec = json!({"ingressClassName": "rk", "defaultBackend": backend});

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_and_ports_are_told_as_upstream_does() {
+    fn cidr_and_port_errors_match_upstream() {
         let strategy = strategy_for("networking.k8s.io", "v1", "NetworkPolicy").unwrap();
         let refused = |object: Value| {
             let told = strategy.create(object, &Context::sample(Some("n"))).err();
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_older_versions_took_may_stay_wherever_it_stands() {
+    fn ratchets_invalid_cidr_at_any_position() {
         let strategy = strategy_for("networking.k8s.io", "v1", "NetworkPolicy").unwrap();
         let mut old = policy(&json!({"cidr": "192.168.1.5/24"}));
         old["metadata"]["resourceVersion"] = json!("1");

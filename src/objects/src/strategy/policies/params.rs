@@ -1,4 +1,4 @@
-//! By which objects a policy is set, and which of them a binding chooses.
+//! Validation of a policy's `paramKind` and a binding's `paramRef`.
 
 use k8s_openapi::api::admissionregistration::v1::{ParamKind, ParamRef};
 
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kind_of_parameters_is_one_that_can_be() {
+    fn validates_param_kind() {
         let told = |version: &str, kind: &str| {
             let kind = ParamKind { api_version: Some(version.to_owned()), kind: Some(kind.to_owned()) };
             let mut errors = Errors::default();

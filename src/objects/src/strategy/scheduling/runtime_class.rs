@@ -66,7 +66,7 @@ mod tests {
     use crate::strategy::{Context, strategy_for};
 
     #[test]
-    fn a_runtime_class_says_what_its_pods_need_once() {
+    fn validates_runtime_class() {
         let strategy = strategy_for("node.k8s.io", "v1", "RuntimeClass").unwrap();
         let tolerate = json!({"key": "a", "operator": "Exists"});
         for (more, why) in [

@@ -1,4 +1,4 @@
-//! What storage classes, drivers and the attachments of their volumes may say.
+//! Validation of StorageClasses, CSI drivers and VolumeAttachments.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,11 +10,11 @@ use crate::names;
 use crate::validation::storage::driver_name;
 use crate::validation::{check, labels, non_negative, text};
 
-const MOST_PARAMETERS: usize = 512;
-/// Bytes of parameters, and of what a driver says of an attachment.
-const LONGEST: usize = 256 << 10;
-const LONGEST_MESSAGE: usize = 1 << 10;
-const LONGEST_ID: usize = 256;
+const MAX_PARAMETERS: usize = 512;
+/// Size limit for parameters and attachment metadata.
+const MAX_MAP_BYTES: usize = 256 << 10;
+const MAX_MESSAGE_LEN: usize = 1 << 10;
+const MAX_NODE_ID_LEN: usize = 256;
 const INLINE: &str = "may not be specified in the context of inline volumes";
 
 /// `validateProvisioner`.
@@ -27,14 +27,14 @@ pub(super) fn provisioner(errors: &mut Errors, path: &Path<'_>, name: &str) {
 
 /// `validateParameters`.
 pub(super) fn parameters(errors: &mut Errors, path: &Path<'_>, parameters: Option<&BTreeMap<String, String>>) {
-    if parameters.is_some_and(|parameters| parameters.len() > MOST_PARAMETERS) {
-        return errors.too_long(path, MOST_PARAMETERS);
+    if parameters.is_some_and(|parameters| parameters.len() > MAX_PARAMETERS) {
+        return errors.too_long(path, MAX_PARAMETERS);
     }
     if parameters.is_some_and(|parameters| parameters.contains_key("")) {
         errors.invalid(path, "", "field can not be empty.");
     }
-    if size(parameters) > LONGEST {
-        errors.too_long(path, LONGEST);
+    if size(parameters) > MAX_MAP_BYTES {
+        errors.too_long(path, MAX_MAP_BYTES);
     }
 }
 
@@ -47,8 +47,8 @@ pub(super) fn driver_of_node(errors: &mut Errors, path: &Path<'_>, driver: &CSIN
     driver_name(errors, &path.child("name"), &driver.name);
     if driver.node_id.is_empty() {
         errors.required(&path.child("nodeID"), "");
-    } else if driver.node_id.len() > LONGEST_ID {
-        let detail = format!("must be {LONGEST_ID} characters or less");
+    } else if driver.node_id.len() > MAX_NODE_ID_LEN {
+        let detail = format!("must be {MAX_NODE_ID_LEN} characters or less");
         errors.invalid(&path.child("nodeID"), &driver.node_id, &detail);
     }
     if let Some(count) = driver.allocatable.as_ref().and_then(|allocatable| allocatable.count) {
@@ -82,7 +82,7 @@ pub(super) fn attached(errors: &mut Errors, path: &Path<'_>, source: &VolumeAtta
     }
 }
 
-/// What of a volume's specification makes no sense where a pod has the volume to itself.
+/// Rejects PersistentVolume fields that do not apply to inline volumes.
 fn inline(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolumeSpec) {
     let empty_class = text(spec.storage_class_name.as_ref()).is_empty();
     let set = [
@@ -113,8 +113,8 @@ fn inline(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolumeSpec) {
 /// `validateVolumeAttachmentStatus`.
 pub(super) fn attachment_status(errors: &mut Errors, status: Option<&VolumeAttachmentStatus>) {
     let (Some(status), path) = (status, Path::root("status")) else { return };
-    if size(status.attachment_metadata.as_ref()) > LONGEST {
-        errors.too_long(&path.child("attachmentMetadata"), LONGEST);
+    if size(status.attachment_metadata.as_ref()) > MAX_MAP_BYTES {
+        errors.too_long(&path.child("attachmentMetadata"), MAX_MAP_BYTES);
     }
     for (field, error) in [("attachError", &status.attach_error), ("detachError", &status.detach_error)] {
         if let Some(error) = error {
@@ -124,8 +124,8 @@ pub(super) fn attachment_status(errors: &mut Errors, status: Option<&VolumeAttac
 }
 
 fn volume_error(errors: &mut Errors, path: &Path<'_>, error: &VolumeError) {
-    if text(error.message.as_ref()).len() > LONGEST_MESSAGE {
-        errors.too_long(&path.child("message"), LONGEST_MESSAGE);
+    if text(error.message.as_ref()).len() > MAX_MESSAGE_LEN {
+        errors.too_long(&path.child("message"), MAX_MESSAGE_LEN);
     }
     if let Some(code) = error.error_code.filter(|code| *code < 0) {
         errors.invalid(&path.child("errorCode"), code, "must be between 0 and 2147483647, inclusive");

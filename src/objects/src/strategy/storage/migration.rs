@@ -1,4 +1,4 @@
-//! Migrations of stored objects to the form that is stored today.
+//! Strategy for StorageVersionMigrations.
 
 use jiff::Timestamp;
 use k8s_openapi::api::storagemigration::v1::{StorageVersionMigration, StorageVersionMigrationStatus};
@@ -41,7 +41,7 @@ impl Rules for StorageVersionMigrationRules {
         if before.resource_version.is_some() && before.resource_version != status.resource_version {
             errors.invalid(&path.child("resourceVersion"), version, IMMUTABLE);
         }
-        let (is, was) = (|kind| holds(status, kind), |kind| holds(before, kind));
+        let (is, was) = (|kind| is_condition_true(status, kind), |kind| is_condition_true(before, kind));
         let faults = [
             (is("Succeeded") && is("Failed"), "Both success and failed conditions cannot be true at the same time"),
             (is("Succeeded") && is("Running"), "Running condition cannot be true when success condition is true"),
@@ -59,13 +59,13 @@ impl Rules for StorageVersionMigrationRules {
             (resource, group) if group.is_empty() => resource.clone(),
             (resource, group) => format!("{resource}.{group}"),
         });
-        let is = |kind: &&str| migration.status.as_ref().is_some_and(|status| holds(status, kind));
+        let is = |kind: &&str| migration.status.as_ref().is_some_and(|status| is_condition_true(status, kind));
         let state = ["Succeeded", "Failed", "Running"].into_iter().find(is).unwrap_or("Unknown");
         vec![columns::name(&migration.metadata), resource.unwrap_or_default().into(), state.into()]
     }
 }
 
-fn holds(status: &StorageVersionMigrationStatus, kind: &str) -> bool {
+fn is_condition_true(status: &StorageVersionMigrationStatus, kind: &str) -> bool {
     status.conditions.iter().flatten().any(|condition| condition.type_ == kind && condition.status == "True")
 }
 
@@ -76,7 +76,7 @@ mod tests {
     use crate::strategy::{Context, Part, strategy_for};
 
     #[test]
-    fn a_migration_shows_what_it_is_about_and_how_far_it_is() {
+    fn table_shows_resource_and_status() {
         let strategy = strategy_for("storagemigration.k8s.io", "v1", "StorageVersionMigration").unwrap();
         let condition = |kind: &str, status: &str| json!({"type": kind, "status": status, "lastTransitionTime": "2026-01-02T03:04:05Z"});
         let conditions = json!([condition("Running", "False"), condition("Succeeded", "True")]);
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_migration_that_has_ended_stays_ended() {
+    fn terminal_conditions_are_final() {
         let strategy = strategy_for("storagemigration.k8s.io", "v1", "StorageVersionMigration").unwrap();
         let context = Context::sample(None);
         let object = json!({"metadata": {"name": "m"}, "spec": {"resource": {"group": "", "resource": "secrets"}}});

@@ -1,4 +1,4 @@
-//! What a built-in kind states of itself.
+//! The [`Rules`] trait, which each built-in kind implements.
 
 use std::marker::PhantomData;
 
@@ -39,7 +39,7 @@ impl<T> Object for T where
 {
 }
 
-/// When an update makes a new generation.
+/// Which updates increment `metadata.generation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Generation {
     /// The kind has none.
@@ -57,7 +57,7 @@ pub enum StatusPolicy {
     None,
     /// Dropped on create, kept from the old object on update.
     Own,
-    /// As `Own`, and who writes it has no say in the object's labels, annotations, finalizers and owners.
+    /// Like `Own`, but a status update cannot change labels, annotations, finalizers or owners.
     Apart,
     /// Taken on create, kept from the old object on update (nodes).
     SetOnCreate,
@@ -76,7 +76,7 @@ pub trait Rules: Send + Sync + 'static {
     const GENERATION: Generation = Generation::None;
     const NAMES: NameRule = names::subdomain;
     const CREATE_ON_UPDATE: bool = false;
-    /// Whether a finalizer without a domain has to be one that upstream knows.
+    /// Whether a finalizer without a domain must be a standard finalizer.
     const KNOWN_FINALIZERS: bool = true;
     const UNCONDITIONAL_UPDATE: bool = true;
     const FIELDS: &'static [SelectableField] = METADATA_FIELDS;
@@ -107,7 +107,7 @@ pub trait Rules: Send + Sync + 'static {
         let (_, _) = (new, old);
     }
 
-    /// Times that the server says of an updated object or part, before anything else is done with it.
+    /// Sets server-generated timestamps on an update, before any other step.
     fn stamp(part: Part, new: &mut Self::Object, old: &Self::Object, now: Timestamp) {
         let (_, _, _, _) = (part, new, old, now);
     }
@@ -118,17 +118,17 @@ pub trait Rules: Send + Sync + 'static {
         Self::validate(new, errors);
     }
 
-    /// What is told of an object that was taken: a new one, or one whose desired state differs from the `old` one.
+    /// Warnings for an accepted object that is new or whose spec differs from `old`.
     fn warnings(object: &Self::Object, old: Option<&Self::Object>) -> Vec<String> {
         let (_, _) = (object, old);
         Vec::new()
     }
 
-    /// Whether [`Rules::take_status`] and [`Rules::take_spec`] do something. Where they do not, an object that gets a part of
-    /// another is read again for that.
+    /// Whether [`Rules::take_status`] and [`Rules::take_spec`] are implemented. If not, the object is decoded again
+    /// after a part is copied into it.
     const HAS_PARTS: bool = false;
 
-    /// Takes the status of another object, or has none from now on.
+    /// Copies the status from another object, or clears it if `from` is `None`.
     fn take_status(object: &mut Self::Object, from: Option<&Self::Object>) {
         let (_, _) = (object, from);
     }
@@ -155,14 +155,14 @@ pub trait Rules: Send + Sync + 'static {
         columns::name_and_created(object.metadata())
     }
 
-    /// See [`Strategy::grace`](crate::strategy::Strategy::grace). This and the next two are asked of every object that goes:
-    /// they look at the few fields that matter, not at all of its type.
+    /// See [`Strategy::grace`](crate::strategy::Strategy::grace). This and the next two methods run on every delete, so
+    /// they read single fields instead of decoding the object.
     fn grace(object: &Value, requested: Option<i64>) -> Grace {
         let (_, _) = (object, requested);
         Grace::Immediate
     }
 
-    /// What becomes of dependents when a delete does not say.
+    /// The propagation policy of a delete that does not specify one.
     const PROPAGATION: Propagation = Propagation::Background;
 
     /// See [`Strategy::is_held`](crate::strategy::Strategy::is_held).
@@ -187,7 +187,7 @@ pub trait Rules: Send + Sync + 'static {
     }
 }
 
-/// For the rules of kinds that are written all the time. It is code for each type, so others do without.
+/// An optimization for frequently written kinds. It adds code per type, so other kinds omit it.
 macro_rules! has_parts {
     () => {
         const HAS_PARTS: bool = true;

@@ -1,4 +1,4 @@
-//! Claims: what is asked for, and the status, by which scheduler, drivers and controller say what was given and to whom.
+//! Validation of ResourceClaim spec and status.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
@@ -11,7 +11,8 @@ use k8s_openapi::api::resource::v1::{
 };
 
 use super::{
-    MAX_ITEMS, binding, driver, fits, fully_qualified, label, opaque, pool, raw, selectors, share, tolerations,
+    MAX_ITEMS, binding, check_max_items, driver, fully_qualified, label, opaque, pool, raw, selectors, share,
+    tolerations,
 };
 use crate::devices::{MAX_CONSUMERS, MAX_RESULTS};
 use crate::field::{Errors, Path};
@@ -27,7 +28,7 @@ const REFERENCE: &str = "must be the name of a request in the claim or the name 
 struct Requests<'a>(BTreeMap<&'a str, Vec<&'a str>>);
 
 impl<'a> Requests<'a> {
-    fn of(claim: Option<&'a DeviceClaim>) -> Self {
+    fn from_claim(claim: Option<&'a DeviceClaim>) -> Self {
         let requests = claim.into_iter().flat_map(|claim| claim.requests.iter().flatten());
         let alternatives = |request: &'a DeviceRequest| {
             request.first_available.iter().flatten().map(|alternative| alternative.name.as_str()).collect()
@@ -42,7 +43,7 @@ impl<'a> Requests<'a> {
         }
     }
 
-    /// A reference to one of them.
+    /// Validates a reference to a request or subrequest.
     fn check(&self, errors: &mut Errors, path: &Path<'_>, reference: &str) {
         if reference.split('/').count() > 2 {
             return errors.invalid(path, reference, REFERENCE);
@@ -56,7 +57,7 @@ impl<'a> Requests<'a> {
     fn check_all(&self, errors: &mut Errors, path: &Path<'_>, references: Option<&Vec<String>>) {
         let path = path.child("requests");
         let references = references.map_or(&[][..], Vec::as_slice);
-        if fits(errors, &path, references.len(), MAX_ITEMS) {
+        if check_max_items(errors, &path, references.len(), MAX_ITEMS) {
             references.iter().enumerate().for_each(|(n, name)| self.check(errors, &path.index(n), name));
             unique(errors, &path, references.iter().map(String::as_str));
         }
@@ -66,21 +67,21 @@ impl<'a> Requests<'a> {
 /// `validateResourceClaimSpec`.
 pub fn spec(errors: &mut Errors, path: &Path<'_>, spec: &ResourceClaimSpec) {
     let Some(claim) = &spec.devices else { return };
-    let (path, names) = (&path.child("devices"), Requests::of(Some(claim)));
+    let (path, names) = (&path.child("devices"), Requests::from_claim(Some(claim)));
     let list = claim.requests.as_deref().unwrap_or_default();
     let at = path.child("requests");
-    if fits(errors, &at, list.len(), MAX_ITEMS) {
+    if check_max_items(errors, &at, list.len(), MAX_ITEMS) {
         list.iter().enumerate().for_each(|(n, one)| request(errors, &at.index(n), one));
         unique(errors, &at, list.iter().map(|request| request.name.as_str()));
     }
     let list = claim.constraints.as_deref().unwrap_or_default();
     let at = path.child("constraints");
-    if fits(errors, &at, list.len(), MAX_ITEMS) {
+    if check_max_items(errors, &at, list.len(), MAX_ITEMS) {
         list.iter().enumerate().for_each(|(n, one)| constraint(errors, &at.index(n), one, &names));
     }
     let list = claim.config.as_deref().unwrap_or_default();
     let at = path.child("config");
-    if fits(errors, &at, list.len(), MAX_ITEMS) {
+    if check_max_items(errors, &at, list.len(), MAX_ITEMS) {
         for (n, config) in list.iter().enumerate() {
             names.check_all(errors, &at.index(n), config.requests.as_ref());
             opaque(errors, &at.index(n), config.opaque.as_ref());
@@ -88,8 +89,8 @@ pub fn spec(errors: &mut Errors, path: &Path<'_>, spec: &ResourceClaimSpec) {
     }
 }
 
-/// What requests and their alternatives have in common.
-struct Wanted<'a> {
+/// The fields that requests and subrequests share.
+struct RequestFields<'a> {
     class: &'a str,
     selectors: Option<&'a Vec<DeviceSelector>>,
     mode: Option<&'a String>,
@@ -109,37 +110,37 @@ fn request(errors: &mut Errors, path: &Path<'_>, request: &DeviceRequest) {
             errors.invalid(path, crate::field::BadValue::display("null"), detail);
         }
         Some(exact) => {
-            let wanted = Wanted {
+            let wanted = RequestFields {
                 class: &exact.device_class_name,
                 selectors: exact.selectors.as_ref(),
                 mode: exact.allocation_mode.as_ref(),
                 count: exact.count.unwrap_or(0),
                 tolerations: exact.tolerations.as_ref(),
             };
-            self::wanted(errors, &path.child("exactly"), &wanted);
+            self::common_request(errors, &path.child("exactly"), &wanted);
         }
         None => {
             let path = path.child("firstAvailable");
-            if !fits(errors, &path, alternatives.len(), MAX_ALTERNATIVES) {
+            if !check_max_items(errors, &path, alternatives.len(), MAX_ALTERNATIVES) {
                 return;
             }
             for (n, one) in alternatives.iter().enumerate() {
                 label(errors, &path.index(n).child("name"), &one.name);
-                let wanted = Wanted {
+                let wanted = RequestFields {
                     class: &one.device_class_name,
                     selectors: one.selectors.as_ref(),
                     mode: one.allocation_mode.as_ref(),
                     count: one.count.unwrap_or(0),
                     tolerations: one.tolerations.as_ref(),
                 };
-                self::wanted(errors, &path.index(n), &wanted);
+                self::common_request(errors, &path.index(n), &wanted);
             }
             unique(errors, &path, alternatives.iter().map(|one| one.name.as_str()));
         }
     }
 }
 
-fn wanted(errors: &mut Errors, path: &Path<'_>, wanted: &Wanted<'_>) {
+fn common_request(errors: &mut Errors, path: &Path<'_>, wanted: &RequestFields<'_>) {
     match wanted.class {
         "" => errors.required(&path.child("deviceClassName"), ""),
         class => check(errors, &path.child("deviceClassName"), class, names::dns1123_subdomain(class)),
@@ -167,7 +168,7 @@ fn constraint(errors: &mut Errors, path: &Path<'_>, constraint: &DeviceConstrain
     }
 }
 
-/// `validateResourceClaimStatusUpdate`: an allocation doesn't change, and consumers have one.
+/// `validateResourceClaimStatusUpdate`: the allocation is immutable, and only an allocated claim can have consumers.
 pub fn status(errors: &mut Errors, new: &ResourceClaim, old: &ResourceClaim) {
     let (path, empty) = (&Path::root("status"), ResourceClaimStatus::default());
     let (status, former) = (new.status.as_ref().unwrap_or(&empty), old.status.as_ref().unwrap_or(&empty));
@@ -176,7 +177,7 @@ pub fn status(errors: &mut Errors, new: &ResourceClaim, old: &ResourceClaim) {
     let at = path.child("allocation");
     match (&status.allocation, &former.allocation) {
         (Some(_), Some(_)) => immutable(errors, &at, &status.allocation, &former.allocation),
-        (Some(allocation), None) => self::allocation(errors, &at, allocation, crate::devices::wanted(new)),
+        (Some(allocation), None) => self::allocation(errors, &at, allocation, crate::devices::device_requests(new)),
         (None, _) => {}
     }
 }
@@ -189,7 +190,7 @@ fn consumers(
     going: bool,
 ) {
     let consumers = status.reserved_for.as_deref().unwrap_or_default();
-    if !fits(errors, path, consumers.len(), MAX_CONSUMERS) || consumers.is_empty() {
+    if !check_max_items(errors, path, consumers.len(), MAX_CONSUMERS) || consumers.is_empty() {
         return;
     }
     for (n, consumer) in consumers.iter().enumerate() {
@@ -208,7 +209,7 @@ fn consumers(
     }
 }
 
-/// What drivers say of the devices they gave.
+/// Validates the device status that drivers report.
 fn devices(errors: &mut Errors, path: &Path<'_>, status: &ResourceClaimStatus) {
     const MAX_CONDITIONS: usize = 8;
     let devices = status.devices.as_deref().unwrap_or_default();
@@ -229,7 +230,7 @@ fn devices(errors: &mut Errors, path: &Path<'_>, status: &ResourceClaimStatus) {
         }
         let conditions = device.conditions.as_deref().unwrap_or_default();
         let at = path.child("conditions");
-        if fits(errors, &at, conditions.len(), MAX_CONDITIONS) {
+        if check_max_items(errors, &at, conditions.len(), MAX_CONDITIONS) {
             conditions::conditions(errors, &at, conditions);
         }
         share(errors, &path, device.share_id.as_ref());
@@ -252,7 +253,7 @@ fn network(errors: &mut Errors, path: &Path<'_>, data: &NetworkDeviceData) {
         }
     }
     let (path, addresses) = (path.child("ips"), data.ips.as_deref().unwrap_or_default());
-    if fits(errors, &path, addresses.len(), 16) {
+    if check_max_items(errors, &path, addresses.len(), 16) {
         for (n, address) in addresses.iter().enumerate() {
             let canonical = address.parse().map(canonical);
             match canonical.as_ref() {
@@ -271,7 +272,7 @@ fn network(errors: &mut Errors, path: &Path<'_>, data: &NetworkDeviceData) {
     }
 }
 
-/// An address as Go writes it, which makes one of IPv4 of those that IPv6 has for them.
+/// Formats an address as Go does, with IPv4-mapped IPv6 addresses as IPv4.
 fn canonical(address: IpNet) -> String {
     match address.addr() {
         IpAddr::V6(ip) if ip.to_ipv4_mapped().is_some() && address.prefix_len() > 96 => {
@@ -282,15 +283,15 @@ fn canonical(address: IpNet) -> String {
 }
 
 fn allocation(errors: &mut Errors, path: &Path<'_>, allocation: &AllocationResult, claim: Option<&DeviceClaim>) {
-    let (names, at) = (Requests::of(claim), path.child("devices"));
+    let (names, at) = (Requests::from_claim(claim), path.child("devices"));
     let given = allocation.devices.clone().unwrap_or_default();
     let (results, configs) = (given.results.unwrap_or_default(), given.config.unwrap_or_default());
     let path_of_results = at.child("results");
-    if fits(errors, &path_of_results, results.len(), MAX_RESULTS) {
+    if check_max_items(errors, &path_of_results, results.len(), MAX_RESULTS) {
         results.iter().enumerate().for_each(|(n, one)| result(errors, &path_of_results.index(n), one, &names));
     }
     let path_of_configs = at.child("config");
-    if fits(errors, &path_of_configs, configs.len(), 2 * MAX_ITEMS) {
+    if check_max_items(errors, &path_of_configs, configs.len(), 2 * MAX_ITEMS) {
         for (n, config) in configs.iter().enumerate() {
             let path = path_of_configs.index(n);
             required_one_of(errors, &path.child("source"), Some(&config.source), &["FromClaim", "FromClass"]);

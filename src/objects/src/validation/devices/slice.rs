@@ -1,4 +1,4 @@
-//! Slices: the devices that a driver offers, their attributes, taints, shared counters and capacities.
+//! Validation of ResourceSlices: devices, attributes, taints, shared counters and capacities.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +8,17 @@ use k8s_openapi::api::resource::v1::{
     ResourceSliceSpec,
 };
 
-use super::{binding, driver, fits, label, pool, qualified};
+use super::{binding, check_max_items, driver, label, pool, qualified};
 use crate::field::{BadValue, Errors, Path};
 use crate::names;
 use crate::quantity::Quantity;
 use crate::validation::{check, immutable, unique};
 
 const MAX_DEVICES: usize = 128;
-/// When any of them has taints, counters or lists as attributes.
+/// The device limit if any device has taints, counters or list attributes.
 const MAX_DEVICES_WITH_MORE: usize = 64;
 const MAX_ATTRIBUTES: usize = 32;
-/// Each item of a list is one.
+/// Each item of a list attribute counts as one value.
 const MAX_ATTRIBUTE_VALUES: usize = 48;
 const MAX_VALUE: usize = 64;
 const MAX_COUNTERS: usize = 32;
@@ -41,27 +41,27 @@ pub fn slice(errors: &mut Errors, slice: &ResourceSlice, old: Option<&ResourceSl
         immutable(errors, &path.child("driver"), &spec.driver, &old.driver);
         immutable(errors, &path.child("nodeName"), &spec.node_name, &old.node_name);
     }
-    place(errors, path, spec);
+    node_selection(errors, path, spec);
     let devices = spec.devices.as_deref().unwrap_or_default();
     if spec.shared_counters.is_some() && spec.devices.is_some() {
         errors.invalid(path, "", "only one of `sharedCounters` or `devices` is allowed");
     }
-    // Devices that are as they were stay accepted, whatever was added to the rules.
+    // Unchanged devices are not revalidated, because the rules may have become stricter.
     if old.is_none_or(|old| old.spec.devices != spec.devices) {
         let path = path.child("devices");
-        if fits(errors, &path, devices.len(), most_devices(devices)) {
+        if check_max_items(errors, &path, devices.len(), max_devices(devices)) {
             devices.iter().enumerate().for_each(|(n, one)| device(errors, &path.index(n), one));
             unique(errors, &path, devices.iter().map(|device| device.name.as_str()));
         }
     }
     let each = spec.per_device_node_selection == Some(true);
     for (n, device) in devices.iter().enumerate() {
-        place_of_device(errors, &path.child("devices").index(n), device, each);
+        device_node_selection(errors, &path.child("devices").index(n), device, each);
     }
     counters(errors, path, spec);
 }
 
-fn most_devices(devices: &[Device]) -> usize {
+fn max_devices(devices: &[Device]) -> usize {
     let listed = |attribute: &DeviceAttribute| {
         attribute.bools.is_some()
             || attribute.ints.is_some()
@@ -76,7 +76,7 @@ fn most_devices(devices: &[Device]) -> usize {
     if devices.iter().any(more) { MAX_DEVICES_WITH_MORE } else { MAX_DEVICES }
 }
 
-/// Selectors of several slices are put together.
+/// A node selector must have exactly one term, because the selectors of several slices are combined.
 fn one_term(errors: &mut Errors, path: &Path<'_>, selector: &NodeSelector) {
     if selector.node_selector_terms.len() != 1 {
         let terms = BadValue::json(&selector.node_selector_terms);
@@ -84,8 +84,8 @@ fn one_term(errors: &mut Errors, path: &Path<'_>, selector: &NodeSelector) {
     }
 }
 
-/// Names of the fields that say where something is; a flag that is false says nothing.
-fn places(
+/// The node selection fields that are set. A false flag counts as unset.
+fn node_selection_fields(
     errors: &mut Errors,
     path: &Path<'_>,
     node: Option<&String>,
@@ -115,24 +115,25 @@ fn places(
     set
 }
 
-fn place(errors: &mut Errors, path: &Path<'_>, spec: &ResourceSliceSpec) {
-    const WANTED: &str = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
+fn node_selection(errors: &mut Errors, path: &Path<'_>, spec: &ResourceSliceSpec) {
+    const NODE_SELECTION_REQUIRED: &str =
+        "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
     let flags = [("allNodes", spec.all_nodes), ("perDeviceNodeSelection", spec.per_device_node_selection)];
-    let set = places(errors, path, spec.node_name.as_ref(), spec.node_selector.as_ref(), &flags);
+    let set = node_selection_fields(errors, path, spec.node_name.as_ref(), spec.node_selector.as_ref(), &flags);
     if let Some(selector) = &spec.node_selector {
         one_term(errors, &path.child("nodeSelector"), selector);
     }
     match set.as_slice() {
-        [] => errors.required(path, WANTED),
+        [] => errors.required(path, NODE_SELECTION_REQUIRED),
         [_] => {}
         several => {
             let several = format!("{{`{}`}}", several.join("`, `"));
-            errors.invalid(path, &several, &format!("{WANTED}, but multiple fields are set"));
+            errors.invalid(path, &several, &format!("{NODE_SELECTION_REQUIRED}, but multiple fields are set"));
         }
     }
 }
 
-fn place_of_device(errors: &mut Errors, path: &Path<'_>, device: &Device, each: bool) {
+fn device_node_selection(errors: &mut Errors, path: &Path<'_>, device: &Device, each: bool) {
     let (node, selector) = (device.node_name.as_ref(), device.node_selector.as_ref());
     if !each {
         if node.is_some() || selector.is_some() || device.all_nodes.is_some() {
@@ -144,7 +145,7 @@ fn place_of_device(errors: &mut Errors, path: &Path<'_>, device: &Device, each: 
     }
     let detail = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is \
                   set to true in the ResourceSlice spec";
-    match places(errors, path, node, selector, &[("allNodes", device.all_nodes)]).as_slice() {
+    match node_selection_fields(errors, path, node, selector, &[("allNodes", device.all_nodes)]).as_slice() {
         [] => errors.required(path, detail),
         [_] => {}
         several => errors.invalid(path, &format!("{{`{}`}}", several.join("`, `")), detail),
@@ -183,7 +184,7 @@ fn device(errors: &mut Errors, path: &Path<'_>, device: &Device) {
     taints(errors, &path.child("taints"), device.taints.as_deref().unwrap_or_default());
     let consumed = device.consumes_counters.as_deref().unwrap_or_default();
     let at = path.child("consumesCounters");
-    if fits(errors, &at, consumed.len(), 2) {
+    if check_max_items(errors, &at, consumed.len(), 2) {
         for (n, one) in consumed.iter().enumerate() {
             counter_set(errors, &at.index(n), "counterSet", &one.counter_set, &one.counters);
         }
@@ -245,7 +246,7 @@ fn version(errors: &mut Errors, path: &Path<'_>, value: &str) {
 
 fn taints(errors: &mut Errors, path: &Path<'_>, taints: &[DeviceTaint]) {
     const MAX_TAINTS: usize = 16;
-    if !fits(errors, path, taints.len(), MAX_TAINTS) {
+    if !check_max_items(errors, path, taints.len(), MAX_TAINTS) {
         return;
     }
     for (n, taint) in taints.iter().enumerate() {
@@ -256,7 +257,7 @@ fn taints(errors: &mut Errors, path: &Path<'_>, taints: &[DeviceTaint]) {
 fn counters(errors: &mut Errors, path: &Path<'_>, spec: &ResourceSliceSpec) {
     const MAX_SETS: usize = 8;
     let (path, sets) = (path.child("sharedCounters"), spec.shared_counters.as_deref().unwrap_or_default());
-    if fits(errors, &path, sets.len(), MAX_SETS) {
+    if check_max_items(errors, &path, sets.len(), MAX_SETS) {
         for (n, set) in sets.iter().enumerate() {
             counter_set(errors, &path.index(n), "name", &set.name, &set.counters);
         }
@@ -273,12 +274,12 @@ fn counter_set(errors: &mut Errors, path: &Path<'_>, field: &str, name: &str, co
     if counters.is_empty() {
         errors.required(&path, "");
     }
-    if fits(errors, &path, counters.len(), MAX_COUNTERS) {
+    if check_max_items(errors, &path, counters.len(), MAX_COUNTERS) {
         counters.keys().for_each(|name| label(errors, &path, name));
     }
 }
 
-/// How much of a shared device's capacity can be asked for.
+/// Validates the request policy for a shared device's capacity.
 fn policy(errors: &mut Errors, path: &Path<'_>, policy: &CapacityRequestPolicy, all: Quantity) {
     const MAX_OPTIONS: usize = 10;
     let values = policy.valid_values.as_deref().unwrap_or_default();
@@ -301,7 +302,7 @@ fn policy(errors: &mut Errors, path: &Path<'_>, policy: &CapacityRequestPolicy, 
         return errors.required(&path.child("default"), "required when validValues is defined");
     };
     let path = path.child("validValues");
-    if !fits(errors, &path, values.len(), MAX_OPTIONS) {
+    if !check_max_items(errors, &path, values.len(), MAX_OPTIONS) {
         return;
     }
     let options: Vec<Quantity> = values.iter().map(Quantity::of).collect();

@@ -104,7 +104,7 @@ fn label_keys(errors: &mut Errors, path: &Path<'_>, term: &PodAffinityTerm) {
 /// A key in `matchLabelKeys` has become one requirement of the selector; a second one was the user's.
 pub(super) fn repeated_keys(errors: &mut Errors, path: &Path<'_>, keys: &[String], selector: Option<&LabelSelector>) {
     let Some(selector) = selector else { return };
-    // Where a key stands first.
+    // The index of each key's first occurrence.
     let places: HashMap<&str, usize> = keys.iter().enumerate().rev().map(|(n, key)| (key.as_str(), n)).collect();
     let mut seen: HashSet<&str> = selector.match_labels.iter().flatten().map(|(key, _)| key.as_str()).collect();
     for expression in selector.match_expressions.iter().flatten() {

@@ -1,4 +1,4 @@
-//! Containers of all three kinds.
+//! Validation of regular, init and ephemeral containers.
 
 use std::collections::HashSet;
 
@@ -86,7 +86,7 @@ impl Common<'_> {
     }
 }
 
-/// Pods, unlike templates, are held to this; templates may use a blank image as a marker.
+/// Applies to pods only. Templates may use a blank image as a placeholder.
 pub(super) fn image_has_no_padding(errors: &mut Errors, path: &Path<'_>, image: &str) {
     if image.trim() != image {
         errors.invalid(&path.child("image"), image, "must not have leading or trailing whitespace");
@@ -137,7 +137,7 @@ fn resize_policy(errors: &mut Errors, path: &Path<'_>, policies: &[ContainerResi
     }
 }
 
-/// Host ports that two containers of a list want at once.
+/// Reports host ports that two containers in the list both use.
 fn host_port_conflicts(errors: &mut Errors, path: &Path<'_>, containers: &[Container]) {
     let mut seen = HashSet::new();
     for (n, container) in containers.iter().enumerate() {
@@ -174,8 +174,8 @@ pub(super) fn regular(errors: &mut Errors, path: &Path<'_>, scope: &Scope<'_>) {
 
 /// A container's own restart policy, and rules for single exit codes.
 fn restart_policy(errors: &mut Errors, path: &Path<'_>, container: &Container) {
-    const MOST_RULES: usize = 20;
-    const MOST_CODES: usize = 255;
+    const MAX_RESTART_RULES: usize = 20;
+    const MAX_EXIT_CODES: usize = 255;
     let rules = container.restart_policy_rules.as_deref().unwrap_or_default();
     if let Some(policy) = &container.restart_policy {
         one_of(errors, &path.child("restartPolicy"), policy, &["Always", "Never", "OnFailure"]);
@@ -183,8 +183,8 @@ fn restart_policy(errors: &mut Errors, path: &Path<'_>, container: &Container) {
         errors.required(&path.child("restartPolicy"), "must specify restartPolicy when restart rules are used");
     }
     let path = path.child("restartPolicyRules");
-    if rules.len() > MOST_RULES {
-        errors.recently(|errors| errors.too_many(&path, rules.len(), MOST_RULES));
+    if rules.len() > MAX_RESTART_RULES {
+        errors.with_new_rule(|errors| errors.too_many(&path, rules.len(), MAX_RESTART_RULES));
     }
     for (n, rule) in rules.iter().enumerate() {
         let path = path.index(n);
@@ -196,8 +196,8 @@ fn restart_policy(errors: &mut Errors, path: &Path<'_>, container: &Container) {
         };
         one_of(errors, &path.child("operator"), &codes.operator, &["In", "NotIn"]);
         let count = codes.values.as_ref().map_or(0, Vec::len);
-        if count > MOST_CODES {
-            errors.recently(|errors| errors.too_many(&path.child("values"), count, MOST_CODES));
+        if count > MAX_EXIT_CODES {
+            errors.with_new_rule(|errors| errors.too_many(&path.child("values"), count, MAX_EXIT_CODES));
         }
     }
 }
@@ -226,7 +226,7 @@ pub(super) fn init(errors: &mut Errors, path: &Path<'_>, scope: &Scope<'_>) {
                 errors.forbidden(&item.child(field), "may not be set for init containers without restartPolicy=Always");
             }
         }
-        // What runs once is not run again for an amount.
+        // A non-sidecar init container cannot be restarted for a resize.
         let restarts =
             |policy: &ContainerResizePolicy| policy.restart_policy == "RestartContainer" && !is_sidecar(container);
         let policies = item.child("resizePolicy");
@@ -255,7 +255,7 @@ pub(super) fn ephemeral(errors: &mut Errors, path: &Path<'_>, scope: &Scope<'_>)
     }
 }
 
-/// What ephemeral containers may not have: they are guests, and no part of the workload.
+/// Fields that are forbidden on ephemeral containers.
 fn ephemeral_fields(errors: &mut Errors, path: &Path<'_>, container: &EphemeralContainer) {
     const REFUSED: &str = "cannot be set for an Ephemeral Container";
     let resources = container.resources.as_ref().is_some_and(|r| *r != ResourceRequirements::default());

@@ -83,7 +83,7 @@ fn value_from(errors: &mut Errors, path: &Path<'_>, source: &EnvVarSource, value
     }
 }
 
-/// A variable of a file that another container writes.
+/// Validates a `fileKeyRef`, which reads a variable from a file that another container writes.
 fn file_key(errors: &mut Errors, path: &Path<'_>, file: &FileKeySelector, scope: &Scope<'_>) {
     match file.key.as_str() {
         "" => errors.required(&path.child("key"), ""),

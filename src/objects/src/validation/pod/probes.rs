@@ -54,7 +54,7 @@ fn stop_signal(errors: &mut Errors, path: &Path<'_>, signal: &str, system: Optio
         None => return errors.forbidden(path, "may not be set for containers with empty `spec.os.name`"),
         Some("windows") => ["SIGKILL", "SIGTERM"].map(str::to_owned).into(),
         Some("linux") => SIGNALS.split_whitespace().map(|name| format!("SIG{name}")).collect(),
-        // Which is refused itself.
+        // An unknown OS is reported by the `spec.os` check.
         Some(_) => return,
     };
     if system == Some("linux") {
@@ -63,7 +63,7 @@ fn stop_signal(errors: &mut Errors, path: &Path<'_>, signal: &str, system: Optio
         known.sort_unstable();
     }
     let known: Vec<&str> = known.iter().map(String::as_str).collect();
-    errors.recently(|errors| one_of(errors, path, signal, &known));
+    errors.with_new_rule(|errors| one_of(errors, path, signal, &known));
 }
 
 fn succeeds_once(errors: &mut Errors, path: &Path<'_>, probe: &Probe) {
@@ -124,7 +124,7 @@ impl<'a> From<&'a LifecycleHandler> for Handler<'a> {
 }
 
 impl Handler<'_> {
-    /// Exactly one handler, and that one sound.
+    /// Requires exactly one valid handler.
     fn validate(&self, errors: &mut Errors, path: &Path<'_>, grace: Option<i64>) {
         let mut first = true;
         let mut only = |errors: &mut Errors, path: &Path<'_>| {

@@ -25,7 +25,7 @@ pub fn node_selector(errors: &mut Errors, path: &Path<'_>, selector: &NodeSelect
     }
 }
 
-/// A term whose label values have to be sound.
+/// A term whose label values must be valid.
 pub fn node_selector_term(errors: &mut Errors, path: &Path<'_>, term: &NodeSelectorTerm) {
     self::term(errors, path, term, true);
 }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, PodSpec, SeccompProfile, SecurityContext, Sysctl};
 
-use super::systems;
+use super::os;
 use super::volumes::local_descending_path;
 use crate::field::{BadValue, Errors, Path};
 use crate::validation::{one_of, shown};
@@ -43,7 +43,7 @@ pub(super) fn pod(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
         }
     }
     seccomp(errors, &path.child("seccompProfile"), context.seccomp_profile.as_ref());
-    systems::options(errors, &path.child("windowsOptions"), context.windows_options.as_ref());
+    os::options(errors, &path.child("windowsOptions"), context.windows_options.as_ref());
     app_armor(errors, &path.child("appArmorProfile"), context.app_armor_profile.as_ref());
 }
 
@@ -142,6 +142,6 @@ pub(super) fn container(errors: &mut Errors, path: &Path<'_>, context: Option<&S
             errors.invalid(path, shown(context), detail);
         }
     }
-    systems::options(errors, &path.child("windowsOptions"), context.windows_options.as_ref());
+    os::options(errors, &path.child("windowsOptions"), context.windows_options.as_ref());
     app_armor(errors, &path.child("appArmorProfile"), context.app_armor_profile.as_ref());
 }

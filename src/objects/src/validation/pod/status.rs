@@ -10,7 +10,7 @@ use crate::field::{Errors, Path};
 use crate::names;
 use crate::validation::{check, immutable, text};
 
-/// `ValidatePodStatusUpdate`, metadata apart.
+/// `ValidatePodStatusUpdate`, excluding metadata.
 pub fn update(errors: &mut Errors, new: &Pod, old: &Pod) {
     let (default_spec, default) = (PodSpec::default(), PodStatus::default());
     let spec = old.spec.as_ref().unwrap_or(&default_spec);
@@ -56,7 +56,7 @@ fn observed(errors: &mut Errors, path: &Path<'_>, generation: Option<i64>) {
     }
 }
 
-/// Claims that were made for the pod are for those that it asks for.
+/// Claim statuses must refer to claims in the spec.
 fn claims(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, status: &PodStatus) {
     let asked: HashSet<&str> = spec.resource_claims.iter().flatten().map(|claim| claim.name.as_str()).collect();
     let mut seen = HashSet::new();
@@ -75,7 +75,7 @@ fn claims(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, status: &PodStat
     }
 }
 
-/// A container that has ended for good stays ended.
+/// A terminated container that cannot restart must stay terminated.
 fn transitions(
     errors: &mut Errors,
     path: &Path<'_>,
@@ -103,7 +103,7 @@ fn transitions(
     }
 }
 
-/// By its own rules for exit codes, its own policy, or else that of its pod.
+/// Decided by the container's restart rules, then its restart policy, then the pod's.
 fn may_restart(container: &Container, policy: &str, code: i32) -> bool {
     let applies = |codes: &ContainerRestartRuleOnExitCodes| {
         codes.values.iter().flatten().any(|one| *one == code) == (codes.operator == "In")
@@ -148,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    /// What is at fault when a container that has ended with `code` runs again.
+    /// The errors when a container that exited with `code` runs again.
     fn again(field: &str, policy: &str, container: Value, code: i32) -> usize {
         let mut own = json!({"name": "c"});
         crate::patch::merge_patch(&mut own, container);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_for_good_stays_so() {
+    fn terminated_container_stays_terminated() {
         let (main, init) = ("containerStatuses", "initContainerStatuses");
         let rule = |action: &str| {
             let codes = json!({"operator": "In", "values": [3]});

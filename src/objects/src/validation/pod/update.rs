@@ -1,4 +1,4 @@
-//! What may change in a pod that exists.
+//! Validation of pod updates, including resize and ephemeral containers.
 
 use std::collections::{HashMap, HashSet};
 
@@ -8,13 +8,13 @@ use k8s_openapi::api::core::v1::{
 };
 
 use crate::field::{Errors, Path};
-use crate::pods::{is_mirror, lasting_annotation};
+use crate::pods::{immutable_annotation, is_mirror};
 use crate::resources::{QosClass, is_sidecar};
 use crate::validation::shown;
 
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-/// `ValidatePodUpdate`, metadata apart.
+/// `ValidatePodUpdate`, excluding metadata.
 pub fn update(errors: &mut Errors, new: &Pod, old: &Pod) {
     super::of_pod(errors, new);
     let default = PodSpec::default();
@@ -56,7 +56,7 @@ pub fn update(errors: &mut Errors, new: &Pod, old: &Pod) {
     }
 }
 
-/// Clients in Go leave out what these fields are without a word, whatever the object said that they read.
+/// Go clients omit false values of these fields, even if the stored object has them.
 fn leave_out_false(spec: &mut PodSpec) {
     let plain = |flag: &mut Option<bool>| *flag = flag.filter(|is_set| *is_set);
     [&mut spec.host_network, &mut spec.host_pid, &mut spec.host_ipc].into_iter().for_each(plain);
@@ -87,19 +87,19 @@ fn leave_out_false(spec: &mut PodSpec) {
     }
 }
 
-/// Refuses to add, change or remove annotations that last.
+/// Rejects adding, changing or removing immutable annotations.
 pub fn annotations(errors: &mut Errors, new: &Pod, old: &Pod) {
     let path = &Path::root("metadata.annotations");
     let (new, old) = (new.metadata.annotations.as_ref(), old.metadata.annotations.as_ref());
     for (key, value) in old.into_iter().flatten() {
-        if let Some(what) = lasting_annotation(key)
+        if let Some(what) = immutable_annotation(key)
             && new.and_then(|all| all.get(key)) != Some(value)
         {
             errors.forbidden(&path.key(key), &format!("may not remove or update {what}"));
         }
     }
     for (key, _) in new.into_iter().flatten() {
-        if let Some(what) = lasting_annotation(key)
+        if let Some(what) = immutable_annotation(key)
             && old.is_none_or(|all| !all.contains_key(key))
         {
             errors.forbidden(&path.key(key), &format!("may not add {what}"));
@@ -148,7 +148,7 @@ fn take_images(spec: &mut PodSpec, old: &PodSpec) {
     }
 }
 
-/// May be set, and made sooner.
+/// `activeDeadlineSeconds` may be set or decreased.
 fn deadline(errors: &mut Errors, path: &Path<'_>, new: &PodSpec, old: &PodSpec) -> bool {
     match (new.active_deadline_seconds, old.active_deadline_seconds) {
         (Some(new), _) if !(0..=i64::from(i32::MAX)).contains(&new) => {
@@ -237,7 +237,7 @@ fn narrowed(errors: &mut Errors, path: &Path<'_>, new: Option<&NodeAffinity>, ol
     }
 }
 
-/// Whether a term has what it had, and only then more. An empty one chooses no node, and more would let it choose some.
+/// Whether a term only gained requirements. An empty term matches no node, so adding to it would widen it.
 fn is_narrowed(after: &NodeSelectorTerm, before: &NodeSelectorTerm) -> bool {
     fn lists(term: &NodeSelectorTerm) -> [&[NodeSelectorRequirement]; 2] {
         [&term.match_expressions, &term.match_fields].map(|list| list.as_deref().unwrap_or_default())
@@ -298,7 +298,7 @@ pub fn resize(errors: &mut Errors, new: &Pod, old: &Pod) {
     }
     let containers = path.child("initContainers");
     for (n, (new, old)) in super::init_containers(new).iter().zip(super::init_containers(old)).enumerate() {
-        resize_before(errors, &containers.index(n), new, old);
+        init_container_resize(errors, &containers.index(n), new, old);
     }
     let whole = [&new.resources, &old.resources].map(|r| r.clone().unwrap_or_default());
     not_removed(errors, &path.child("resources"), "pod-level resource", &whole[0], &whole[1]);
@@ -345,8 +345,8 @@ fn is_resized(errors: &mut Errors, path: &Path<'_>, new: &Container, old: &Conta
     munged == Container { resources: Some(former), ..old.clone() }
 }
 
-/// As [`is_resized`], of an init container. One that runs once cannot be run again for its new size.
-fn resize_before(errors: &mut Errors, path: &Path<'_>, new: &Container, old: &Container) {
+/// Like [`is_resized`] for an init container. A non-sidecar cannot be restarted for a resize.
+fn init_container_resize(errors: &mut Errors, path: &Path<'_>, new: &Container, old: &Container) {
     if !is_resized(errors, path, new, old) {
         errors.forbidden(path, "only cpu and memory resources for init or sidecar containers are mutable");
     }
@@ -399,7 +399,7 @@ fn not_removed(
     }
 }
 
-/// `new` with the cpu and memory of `old`: what must not have changed.
+/// `new` with the CPU and memory of `old`, to check that nothing else changed.
 fn other_resources(new: &ResourceRequirements, old: &ResourceRequirements) -> ResourceRequirements {
     let mut munged = new.clone();
     for (list, old) in [(&mut munged.requests, &old.requests), (&mut munged.limits, &old.limits)] {

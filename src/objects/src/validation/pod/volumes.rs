@@ -14,7 +14,7 @@ use crate::field::{Errors, Path};
 use crate::names;
 use crate::validation::{check, one_of, text};
 
-/// Checks all volumes and returns the sound ones by name, which is what mounts may refer to.
+/// Validates all volumes and returns the valid ones by name. Mounts may refer only to those.
 pub(super) fn volumes<'a>(
     errors: &mut Errors,
     path: &Path<'_>,
@@ -37,7 +37,7 @@ pub(super) fn volumes<'a>(
         if found.contains_key(volume.name.as_str()) {
             errors.duplicate(&path.child("name"), &volume.name);
         }
-        if errors.are_recent_from(before) {
+        if errors.only_new_rule_errors_since(before) {
             found.insert(volume.name.as_str(), volume);
         }
         let made_for = |claim: &str| {
@@ -52,7 +52,7 @@ pub(super) fn volumes<'a>(
     found
 }
 
-/// Tokens need an account to be of.
+/// Token projections require a service account.
 pub(super) fn no_tokens(errors: &mut Errors, path: &Path<'_>, volumes: &[Volume]) {
     for (n, volume) in volumes.iter().enumerate() {
         let volume_path = path.index(n);
@@ -183,7 +183,7 @@ pub(crate) fn no_backsteps(errors: &mut Errors, path: &Path<'_>, target: &str) {
     }
 }
 
-/// Relative, and without a way up.
+/// A relative path without `..`.
 pub(super) fn local_descending_path(errors: &mut Errors, path: &Path<'_>, target: &str) {
     if target.starts_with('/') {
         errors.invalid(path, target, "must be a relative path");
@@ -191,7 +191,7 @@ pub(super) fn local_descending_path(errors: &mut Errors, path: &Path<'_>, target
     no_backsteps(errors, path, target);
 }
 
-/// [`local_descending_path`], and no name that the writer of volumes uses itself.
+/// [`local_descending_path`], excluding names that the atomic writer reserves.
 pub(super) fn local_path(errors: &mut Errors, path: &Path<'_>, target: &str) {
     local_descending_path(errors, path, target);
     if target.starts_with("..") && !target.starts_with("../") {

@@ -1,16 +1,16 @@
-//! What a persistent volume consists of: exactly one source, and that one sound.
+//! Validation of a PersistentVolume's source, of which there must be exactly one.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec, SecretReference};
 
 use crate::field::{Errors, Path};
 use crate::names;
 use crate::validation::pod::volumes::no_backsteps;
-use crate::validation::sources::{self, Target, required};
+use crate::validation::volume_sources::{self, Target, required};
 use crate::validation::{check, text};
 
 type IsSet = fn(&PersistentVolumeSpec) -> bool;
 
-/// In upstream's order; drivers' volumes are looked at apart.
+/// In upstream's order. CSI volumes are validated separately.
 const SOURCES: &[(&str, IsSet)] = &[
     ("hostPath", |v| v.host_path.is_some()),
     ("gcePersistentDisk", |v| v.gce_persistent_disk.is_some()),
@@ -40,7 +40,7 @@ pub(super) fn source(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolu
     let mut set = SOURCES.iter().filter(|(_, is_set)| is_set(spec)).map(|(name, _)| *name);
     match set.next() {
         None => errors.required(path, "must specify a volume type"),
-        // Which upstream calls so below.
+        // Upstream uses a different field name in the path.
         Some("gcePersistentDisk") => own(errors, &path.child("persistentDisk"), "gcePersistentDisk", spec),
         Some(name) => own(errors, &path.child(name), name, spec),
     }
@@ -62,18 +62,20 @@ pub(super) fn source(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolu
 /// Sources that pods can name as well.
 fn own(errors: &mut Errors, path: &Path<'_>, name: &str, spec: &PersistentVolumeSpec) {
     match name {
-        "hostPath" => spec.host_path.iter().for_each(|s| sources::host_path(errors, path, s)),
-        "gcePersistentDisk" => spec.gce_persistent_disk.iter().for_each(|s| sources::google_disk(errors, path, s)),
-        "awsElasticBlockStore" => {
-            spec.aws_elastic_block_store.iter().for_each(|s| sources::amazon_disk(errors, path, s));
+        "hostPath" => spec.host_path.iter().for_each(|s| volume_sources::host_path(errors, path, s)),
+        "gcePersistentDisk" => {
+            spec.gce_persistent_disk.iter().for_each(|s| volume_sources::google_disk(errors, path, s))
         }
-        "flocker" => spec.flocker.iter().for_each(|s| sources::flocker(errors, path, s)),
-        "nfs" => spec.nfs.iter().for_each(|s| sources::nfs(errors, path, s)),
-        "quobyte" => spec.quobyte.iter().for_each(|s| sources::quobyte(errors, path, s)),
-        "fc" => spec.fc.iter().for_each(|s| sources::fibre_channel(errors, path, s)),
-        "azureDisk" => spec.azure_disk.iter().for_each(|s| sources::azure_disk(errors, path, s)),
+        "awsElasticBlockStore" => {
+            spec.aws_elastic_block_store.iter().for_each(|s| volume_sources::amazon_disk(errors, path, s));
+        }
+        "flocker" => spec.flocker.iter().for_each(|s| volume_sources::flocker(errors, path, s)),
+        "nfs" => spec.nfs.iter().for_each(|s| volume_sources::nfs(errors, path, s)),
+        "quobyte" => spec.quobyte.iter().for_each(|s| volume_sources::quobyte(errors, path, s)),
+        "fc" => spec.fc.iter().for_each(|s| volume_sources::fibre_channel(errors, path, s)),
+        "azureDisk" => spec.azure_disk.iter().for_each(|s| volume_sources::azure_disk(errors, path, s)),
         "flexVolume" => {
-            spec.flex_volume.iter().for_each(|s| sources::flex(errors, path, &s.driver, s.options.as_ref()));
+            spec.flex_volume.iter().for_each(|s| volume_sources::flex(errors, path, &s.driver, s.options.as_ref()));
         }
         "vsphereVolume" => {
             spec.vsphere_volume.iter().for_each(|s| required(errors, path, &[("volumePath", &s.volume_path)]));
@@ -92,7 +94,7 @@ fn own(errors: &mut Errors, path: &Path<'_>, name: &str, spec: &PersistentVolume
     }
 }
 
-/// Sources that are in no namespace, so that what they refer to has to say its own.
+/// Sources whose references need a namespace, because PersistentVolumes are cluster-scoped.
 fn shared(errors: &mut Errors, path: &Path<'_>, name: &str, spec: &PersistentVolumeSpec) {
     let secret = &path.child("secretRef");
     match name {
@@ -130,7 +132,7 @@ fn shared(errors: &mut Errors, path: &Path<'_>, name: &str, spec: &PersistentVol
             required(errors, path, &[("gateway", &s.gateway), ("system", &s.system), ("volumeName", name)]);
         }),
         "storageos" => spec.storageos.iter().for_each(|s| {
-            sources::storage_os(errors, path, s.volume_name.as_ref(), s.volume_namespace.as_ref());
+            volume_sources::storage_os(errors, path, s.volume_name.as_ref(), s.volume_namespace.as_ref());
             if let Some(reference) = &s.secret_ref {
                 let (name, namespace) = (text(reference.name.as_ref()), text(reference.namespace.as_ref()));
                 required(errors, secret, &[("name", name), ("namespace", namespace)]);
@@ -146,7 +148,7 @@ fn monitors(errors: &mut Errors, path: &Path<'_>, all: &[String]) {
     }
 }
 
-/// A driver's Secret, which is one of any namespace.
+/// Validates a driver's Secret reference, which may be in any namespace.
 pub(super) fn secret(errors: &mut Errors, path: &Path<'_>, secret: &SecretReference) {
     let (name, namespace) = (text(secret.name.as_ref()), text(secret.namespace.as_ref()));
     required(errors, path, &[("name", name), ("namespace", namespace)]);
@@ -158,7 +160,7 @@ pub(super) fn secret(errors: &mut Errors, path: &Path<'_>, secret: &SecretRefere
     }
 }
 
-/// The node's interface for an iSCSI target is called by the volume and the target, and has room for so much.
+/// The iSCSI interface name consists of the volume name and the target, and has a length limit.
 pub(crate) fn interface(errors: &mut Errors, volume: &PersistentVolume) {
     let Some(source) = volume.spec.as_ref().and_then(|spec| spec.iscsi.as_ref()) else { return };
     let target = Target::from(source);
@@ -174,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_has_one_source_which_says_where_its_secrets_are() {
+    fn pv_needs_one_source_with_valid_secret_references() {
         let faults = |change: Value| {
             let mut errors = Errors::default();
             source(&mut errors, &Path::root("spec"), &serde_json::from_value(change).unwrap());

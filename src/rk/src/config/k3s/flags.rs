@@ -1,19 +1,19 @@
-//! Every flag of `k3s server` and `k3s agent` that rk does not have by the same name, and what becomes of it.
+//! The flags of `k3s server` and `k3s agent` that rk does not have under the same name, and how each is handled.
 
-/// What becomes of a flag.
+/// How a k3s flag maps to rk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
-    /// Another flag is the same thing.
+pub(super) enum FlagMapping {
+    /// The same as this rk flag.
     Is(&'static str),
-    /// Switched on, it is this argument.
+    /// When enabled, the same as this argument.
     Means(&'static str),
-    /// Each of these values is this argument, or none; others cannot be had: what to do.
+    /// Each listed value maps to an argument, or to none. Other values get the advice.
     Words(&'static [(&'static str, &'static str)], &'static str),
-    /// A setting of the node's, by the kubelet's name for it.
+    /// Maps to this kubelet setting.
     Kubelet(&'static str),
-    /// Where the images of k3s's own parts come from: here that is Helm's alone.
+    /// The registry of k3s's system images. In rk it affects only the Helm image.
     Registry,
-    /// A schedule for snapshots, in cron's form.
+    /// A snapshot schedule as a cron expression.
     Schedule,
     /// Settings of the API server, each `name=value`.
     Api,
@@ -21,51 +21,53 @@ pub(super) enum Fate {
     Controllers,
     /// Settings of another component.
     Component,
-    /// rk does that anyway, or needs not be told.
+    /// Accepted and ignored, because rk does this anyway.
     Needless,
-    /// The same with these values; others cannot be had: what to do.
+    /// Ignored with these values. Other values get the advice.
     Only(&'static [&'static str], &'static str),
-    /// It cannot be had: what to do.
+    /// Not supported, with advice.
     Refused(&'static str),
 }
 
-use Fate::{Api, Component, Controllers, Is, Kubelet, Means, Needless, Only, Refused, Registry, Schedule, Words};
+use FlagMapping::{
+    Api, Component, Controllers, Is, Kubelet, Means, Needless, Only, Refused, Registry, Schedule, Words,
+};
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Row {
+pub(super) struct K3sFlag {
     pub(super) name: &'static str,
-    /// It is on or off, and takes no value after a blank.
+    /// Boolean, so it does not consume the next argument.
     pub(super) is_switch: bool,
-    pub(super) fate: Fate,
+    pub(super) mapping: FlagMapping,
 }
 
-const fn switch(name: &'static str, fate: Fate) -> Row {
-    Row { name, is_switch: true, fate }
+const fn switch(name: &'static str, mapping: FlagMapping) -> K3sFlag {
+    K3sFlag { name, is_switch: true, mapping }
 }
 
-const fn value(name: &'static str, fate: Fate) -> Row {
-    Row { name, is_switch: false, fate }
+const fn value(name: &'static str, mapping: FlagMapping) -> K3sFlag {
+    K3sFlag { name, is_switch: false, mapping }
 }
 
-const STORE: Fate = Refused("the store is built in: remove it");
-const RUNTIME: Fate = Refused("the container runtime is built in: remove it");
-const NETWORK: Fate = Refused("the pod network is built in: remove it");
-const WHOLE: Fate = Refused("every server is a whole one: remove it");
-const CREDENTIALS: Fate = Refused("registries.yaml holds credentials: remove it");
-const VPN: Fate = Refused("set up the VPN yourself, and name its interface with iface");
-const NAMES: Fate = Refused("nodes are found by addresses: remove it");
+const STORE: FlagMapping = Refused("the datastore is built in: remove it");
+const RUNTIME: FlagMapping = Refused("the container runtime is built in: remove it");
+const NETWORK: FlagMapping = Refused("the pod network is built in: remove it");
+const NO_SPLIT_ROLES: FlagMapping = Refused("every server runs all control plane components: remove it");
+const CREDENTIALS: FlagMapping = Refused("put registry credentials in registries.yaml, and remove it");
+const VPN: FlagMapping = Refused("set up the VPN yourself, and select its interface with iface");
+const NO_NODE_DNS_NAMES: FlagMapping = Refused("nodes are reached by IP address: remove it");
 
-/// In the order of k3s's manual.
-pub(super) const ROWS: &[Row] = &[
+/// The flags, in the order of the k3s documentation.
+pub(super) const K3S_FLAGS: &[K3sFlag] = &[
     switch("debug", Means("--verbose")),
-    value("v", Refused("RK_LOG takes a filter, such as debug")),
-    value("vmodule", Refused("RK_LOG takes a filter, such as node=debug")),
-    value("log", Refused("it goes to standard error, which the service's journal keeps: remove it")),
+    value("v", Refused("set RK_LOG to a log filter, such as debug")),
+    value("vmodule", Refused("set RK_LOG to a log filter, such as node=debug")),
+    value("log", Refused("logs go to standard error and from there to the journal: remove it")),
     switch("alsologtostderr", Needless),
-    value("advertise-port", Refused("others reach a server by the port that it listens on, https-listen-port")),
+    value("advertise-port", Refused("a server always advertises the port it listens on: use https-listen-port")),
     switch(
         "tls-san-security",
-        Only(&["true"], "a certificate has the names that tls-san lists, and never others: list them"),
+        Only(&["true"], "the certificate never includes names that are not in tls-san: list them there"),
     ),
     value(
         "flannel-backend",
@@ -76,11 +78,11 @@ pub(super) const ROWS: &[Row] = &[
                 ("wireguard-native", "--network=wireguard"),
                 ("none", "--network=cni"),
             ],
-            "write vxlan, host-gw, wireguard-native, or none for CNI plugins",
+            "use vxlan, host-gw, wireguard-native, or none for CNI plugins",
         ),
     ),
     switch("flannel-ipv6-masq", Needless),
-    // By WireGuard, nodes look for each other at both addresses.
+    // With WireGuard, nodes try both addresses.
     switch("flannel-external-ip", Needless),
     value("flannel-iface", Is("iface")),
     value("flannel-conf", NETWORK),
@@ -92,13 +94,14 @@ pub(super) const ROWS: &[Row] = &[
         "write-kubeconfig-name",
         Only(
             &["default"],
-            "the context is called default, and `kubectl config rename-context default NAME` renames it: remove it",
+            "the context is always called default (rename it with `kubectl config rename-context default \
+             NAME`): remove it",
         ),
     ),
     value("cluster-secret", Is("token")),
     switch("cluster-init", Needless),
-    switch("cluster-reset", Refused("`rk member recover` does it")),
-    value("cluster-reset-restore-path", Refused("`rk snapshot restore` does it")),
+    switch("cluster-reset", Refused("use `rk member recover`")),
+    value("cluster-reset-restore-path", Refused("use `rk snapshot restore`")),
     value("kube-apiserver-arg", Api),
     value("etcd-arg", Component),
     value("helm-controller-arg", Component),
@@ -113,9 +116,9 @@ pub(super) const ROWS: &[Row] = &[
     value("datastore-certfile", STORE),
     value("datastore-keyfile", STORE),
     switch("kine-tls", STORE),
-    switch("etcd-expose-metrics", Refused("/metrics of the API has the store's figures: remove it")),
+    switch("etcd-expose-metrics", Refused("datastore metrics are served at the API server's /metrics: remove it")),
     switch("etcd-disable-snapshots", Means("--snapshot-interval=0")),
-    value("etcd-snapshot-name", Refused("snapshots are named for their server and time: remove it")),
+    value("etcd-snapshot-name", Refused("snapshots are named after their server and time: remove it")),
     value("etcd-snapshot-schedule-cron", Schedule),
     value("etcd-snapshot-reconcile-interval", Needless),
     value("etcd-snapshot-retention", Is("snapshot-retention")),
@@ -124,7 +127,7 @@ pub(super) const ROWS: &[Row] = &[
     switch("etcd-s3", Means("--s3=true")),
     value("etcd-s3-endpoint", Is("s3-endpoint")),
     value("etcd-s3-endpoint-ca", Is("s3-endpoint-ca")),
-    switch("etcd-s3-skip-ssl-verify", Refused("s3-endpoint-ca names the authority of the service's certificate")),
+    switch("etcd-s3-skip-ssl-verify", Refused("set s3-endpoint-ca to the CA of the S3 endpoint")),
     value("etcd-s3-access-key", Is("s3-access-key")),
     value("etcd-s3-secret-key", Is("s3-secret-key")),
     value("etcd-s3-session-token", Is("s3-session-token")),
@@ -133,15 +136,15 @@ pub(super) const ROWS: &[Row] = &[
     value("etcd-s3-region", Is("s3-region")),
     value("etcd-s3-folder", Is("s3-folder")),
     value("etcd-s3-retention", Is("snapshot-retention")),
-    value("etcd-s3-proxy", Refused("HTTPS_PROXY in the service's environment names it")),
+    value("etcd-s3-proxy", Refused("set HTTPS_PROXY in the service's environment")),
     value("etcd-s3-config-secret", Is("s3-config-secret")),
     switch("etcd-s3-insecure", Means("--s3-insecure=true")),
     value("etcd-s3-timeout", Is("s3-timeout")),
     value("no-deploy", Is("disable")),
-    switch("disable-scheduler", WHOLE),
-    switch("disable-apiserver", WHOLE),
-    switch("disable-controller-manager", WHOLE),
-    switch("disable-etcd", WHOLE),
+    switch("disable-scheduler", NO_SPLIT_ROLES),
+    switch("disable-apiserver", NO_SPLIT_ROLES),
+    switch("disable-controller-manager", NO_SPLIT_ROLES),
+    switch("disable-etcd", NO_SPLIT_ROLES),
     switch("disable-cloud-controller", Needless),
     switch("disable-helm-controller", Means("--disable=helm-controller")),
     switch("supervisor-metrics", Needless),
@@ -151,56 +154,55 @@ pub(super) const ROWS: &[Row] = &[
     value("container-runtime-endpoint", RUNTIME),
     value("image-service-endpoint", RUNTIME),
     value("default-runtime", Only(&["nvidia", "runc"], "the container runtime is built in: remove it")),
-    value("snapshotter", Only(&["overlayfs"], "layers are put together by overlayfs: remove it")),
-    switch("nonroot-devices", Refused("a pod's supplementalGroups open its devices: remove it")),
+    value("snapshotter", Only(&["overlayfs"], "only overlayfs is supported: remove it")),
+    switch("nonroot-devices", Refused("use a pod's supplementalGroups for device access: remove it")),
     value("pause-image", Needless),
     value("private-registry", Is("registries")),
     value("system-default-registry", Registry),
-    value("airgap-extra-registry", Refused("registries.yaml names registries")),
-    value("node-internal-dns", NAMES),
-    value("node-external-dns", NAMES),
+    value("airgap-extra-registry", Refused("configure registries in registries.yaml")),
+    value("node-internal-dns", NO_NODE_DNS_NAMES),
+    value("node-external-dns", NO_NODE_DNS_NAMES),
     value("resolv-conf", Kubelet("resolv-conf")),
     switch("protect-kernel-defaults", Needless),
     switch("secrets-encryption", Needless),
     value("secrets-encryption-provider", Needless),
-    switch("enable-pprof", Refused("there are no profiles: remove it")),
-    switch("rootless", Refused("rk needs root: remove it")),
+    switch("enable-pprof", Refused("pprof is not supported: remove it")),
+    switch("rootless", Refused("rootless mode is not supported: remove it")),
     switch("prefer-bundled-bin", Needless),
-    switch("selinux", Refused("containers are not confined by SELinux: remove it")),
+    switch("selinux", Refused("SELinux confinement is not supported: remove it")),
     value("lb-server-port", Needless),
     switch("disable-apiserver-lb", Needless),
     value("vpn-auth", VPN),
     value("vpn-auth-file", VPN),
 ];
 
-/// Flags of upstream's API server that hardening guides and k3s's users name, and that rk does not have.
-pub(super) const API: &[(&str, Fate)] = &[
+/// The kube-apiserver flags that hardening guides and k3s users commonly set and that rk does not have.
+pub(super) const API: &[(&str, FlagMapping)] = &[
     (
         "authorization-mode",
-        Only(&["Node", "RBAC"], "Node and RBAC are always on, and authorization-config adds webhooks: remove it"),
+        Only(&["Node", "RBAC"], "Node and RBAC are always enabled (add webhooks with authorization-config): remove it"),
     ),
-    ("enable-admission-plugins", Only(ADMISSION, "what is there is always on: remove it")),
-    ("disable-admission-plugins", Refused("what is there is always on: remove it")),
+    ("enable-admission-plugins", Only(ADMISSION, "all supported admission plugins are always enabled: remove it")),
+    ("disable-admission-plugins", Refused("admission plugins cannot be disabled: remove it")),
     ("admission-control-config-file", LABELS),
     ("pod-security-admission-config-file", LABELS),
     (
         "token-auth-file",
-        Refused("there are no files of fixed tokens; `kubectl create token` makes one for a service account"),
+        Refused("static token files are not supported; create a ServiceAccount token with `kubectl create token`"),
     ),
-    ("profiling", Only(&["false"], "there is none: remove it")),
-    ("service-account-lookup", Only(&["true"], "it is always on: remove it")),
-    ("allow-privileged", Only(&["true"], "labels of namespaces say what pods may do: remove it")),
-    ("audit-log-format", Only(&["json"], "the log is JSON, and no request waits for it: remove it")),
-    ("audit-log-mode", Only(&["batch"], "the log is JSON, and no request waits for it: remove it")),
-    ("audit-webhook-mode", Only(&["batch"], "the log is JSON, and no request waits for it: remove it")),
-    ("encryption-provider-config-automatic-reload", Refused("a changed file counts after a restart: remove it")),
+    ("profiling", Only(&["false"], "profiling is not supported: remove it")),
+    ("service-account-lookup", Only(&["true"], "it is always enabled: remove it")),
+    ("allow-privileged", Only(&["true"], "restrict privileged pods with Pod Security labels on namespaces: remove it")),
+    ("audit-log-format", Only(&["json"], "the audit log is always JSON and written asynchronously: remove it")),
+    ("audit-log-mode", Only(&["batch"], "the audit log is always JSON and written asynchronously: remove it")),
+    ("audit-webhook-mode", Only(&["batch"], "the audit log is always JSON and written asynchronously: remove it")),
+    ("encryption-provider-config-automatic-reload", Refused("changes to the file apply after a restart: remove it")),
 ];
 
-const LABELS: Fate = Refused(
-    "labels of namespaces say what pods may do, such as pod-security.kubernetes.io/enforce=restricted: remove it",
-);
+const LABELS: FlagMapping =
+    Refused("use Pod Security labels on namespaces, such as pod-security.kubernetes.io/enforce=restricted: remove it");
 
-/// Checks of upstream's that are always made.
+/// Upstream admission plugins that are always enabled.
 const ADMISSION: &[&str] = &[
     "LimitRanger",
     "MutatingAdmissionWebhook",

@@ -1,13 +1,13 @@
-//! Files of the kubelet's (KubeletConfiguration, `kubelet.config.k8s.io`), as the arguments that say the same: their fields are flags in
-//! another spelling. Later files go before earlier ones, and what is typed before all of them, as with the kubelet.
+//! Converts KubeletConfiguration files to the equivalent kubelet arguments. As in the kubelet, later files override
+//! earlier ones, and arguments override all files.
 
 use anyhow::{Context, anyhow, ensure};
 use objects::yaml;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 
-/// Fields that are not spelled as their flags.
-const SPELLED: &[(&str, &str)] = &[
+/// Fields whose flag name does not follow from the field name.
+const IRREGULAR_FIELDS: &[(&str, &str)] = &[
     ("eventRecordQPS", "event-qps"),
     ("imageGCHighThresholdPercent", "image-gc-high-threshold"),
     ("imageGCLowThresholdPercent", "image-gc-low-threshold"),
@@ -18,17 +18,17 @@ const SPELLED: &[(&str, &str)] = &[
     ("staticPodURL", "manifest-url"),
     ("staticPodURLHeader", "manifest-url-header"),
 ];
-/// Fields within others, and their flags.
-const WITHIN: &[(&str, &str)] = &[
+/// Nested fields and their flags.
+const NESTED_FIELDS: &[(&str, &str)] = &[
     ("/authentication/anonymous/enabled", "anonymous-auth"),
     ("/authentication/webhook/enabled", "authentication-token-webhook"),
     ("/authorization/mode", "authorization-mode"),
 ];
 
-/// What k3s writes itself into the folder in which its users have theirs, at each start.
-const OF_K3S: &str = "00-k3s-defaults.conf";
+/// The file that k3s generates in the drop-in directory on every start. It is skipped.
+const K3S_DEFAULTS_FILE: &str = "00-k3s-defaults.conf";
 
-/// The arguments, with `config=FILE` and `config-dir=FOLDER` replaced by what is there.
+/// Replaces `config=FILE` and `config-dir=DIR` with the settings in those files.
 pub(crate) fn expanded(arguments: Vec<String>) -> anyhow::Result<Vec<String>> {
     let is_place = |one: &String| ["config", "config-dir"].contains(&name_of(one));
     let (places, typed): (Vec<_>, Vec<_>) = arguments.into_iter().partition(is_place);
@@ -53,17 +53,19 @@ fn name_of(argument: &str) -> &str {
     argument.trim_start_matches('-').split('=').next().unwrap_or_default().trim()
 }
 
-/// Adds arguments, which take the place of those of the same names.
+/// Adds arguments, replacing those of the same name.
 fn put(all: &mut Vec<String>, more: Vec<String>) {
     all.retain(|one| !more.iter().any(|other| name_of(other) == name_of(one)));
     all.extend(more);
 }
 
-/// In the order of their names.
+/// Returns the drop-in files, sorted by name.
 fn drop_ins(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path()));
     let mut files = entries.collect::<Result<Vec<_>, _>>()?;
-    files.retain(|file| file.extension().is_some_and(|extension| extension == "conf") && !file.ends_with(OF_K3S));
+    files.retain(|file| {
+        file.extension().is_some_and(|extension| extension == "conf") && !file.ends_with(K3S_DEFAULTS_FILE)
+    });
     files.sort();
     Ok(files)
 }
@@ -75,26 +77,27 @@ fn value(file: &[u8]) -> anyhow::Result<Value> {
 }
 
 fn arguments_of(file: &Value) -> anyhow::Result<Vec<String>> {
-    ensure!(file.is_null() || file["kind"] == "KubeletConfiguration", "it is no KubeletConfiguration");
-    let within = WITHIN.iter().filter_map(|(place, flag)| Some(format!("{flag}={}", plain(file.pointer(place)?))));
+    ensure!(file.is_null() || file["kind"] == "KubeletConfiguration", "the file is not a KubeletConfiguration");
+    let within =
+        NESTED_FIELDS.iter().filter_map(|(place, flag)| Some(format!("{flag}={}", plain(file.pointer(place)?))));
     let mut arguments: Vec<String> = within.collect();
     for (field, value) in file.as_object().into_iter().flatten() {
         if ["apiVersion", "kind", "authentication", "authorization"].contains(&field.as_str()) || is_unset(value) {
             continue;
         }
-        let spelled = SPELLED.iter().find(|(known, _)| known == field).map(|(_, flag)| (*flag).to_owned());
-        let text = text(field, value).ok_or_else(|| anyhow!("{field}: there is no such setting here"))?;
+        let spelled = IRREGULAR_FIELDS.iter().find(|(known, _)| known == field).map(|(_, flag)| (*flag).to_owned());
+        let text = text(field, value).ok_or_else(|| anyhow!("{field}: this setting is not supported"))?;
         arguments.push(format!("{}={text}", spelled.unwrap_or_else(|| flag_of(field))));
     }
     Ok(arguments)
 }
 
-/// Programs write all fields there are: to the kubelet, a duration of nothing is as good as none.
+/// Generated files list every field. The kubelet treats a zero duration as unset.
 fn is_unset(value: &Value) -> bool {
     value.is_null() || value == "0s"
 }
 
-/// Lists and maps of plain values are written with commas.
+/// Formats a field as a flag value. Lists and maps of scalars are joined with commas.
 fn text(field: &str, value: &Value) -> Option<String> {
     let is_plain = |value: &Value| !value.is_object() && !value.is_array();
     let sign = if field.starts_with("eviction") { "<" } else { "=" };
@@ -113,7 +116,7 @@ fn plain(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// `containerLogMaxSize` is `container-log-max-size`, `providerID` is `provider-id`.
+/// Converts a field name to its flag: `containerLogMaxSize` to `container-log-max-size`, `providerID` to `provider-id`.
 fn flag_of(field: &str) -> String {
     let letters: Vec<char> = field.chars().collect();
     let mut flag = String::new();
@@ -134,7 +137,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn fields_are_flags_in_another_spelling() {
+    fn converts_fields_to_flags() {
         let names = ["maxPods", "containerLogMaxSize", "providerID", "clusterDNS", "imageMinimumGCAge"].map(flag_of);
         let flags = ["max-pods", "container-log-max-size", "provider-id", "cluster-dns", "image-minimum-gc-age"];
         assert_eq!(names, flags);
@@ -157,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_typed_goes_before_files_and_later_files_before_earlier_ones() {
+    fn arguments_override_files_and_later_files_win() {
         let folder = std::env::temp_dir().join(format!("rk-kubelet-{}", std::process::id()));
         std::fs::create_dir_all(&folder).unwrap();
         for (name, fields) in [

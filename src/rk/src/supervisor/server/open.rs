@@ -1,46 +1,46 @@
-//! Opens the store, and serves what the other servers need of this one.
+//! Opens the datastore and starts serving the server-to-server endpoints.
 
-use super::{PATIENCE, Server};
+use super::{SLOW_START_THRESHOLD, Server};
 use crate::config::ServerConfig;
-use crate::config::sign_in;
-use crate::process::threads::Beside;
+use crate::config::auth_config;
+use crate::process::threads::SecondaryRuntime;
+use crate::supervisor::admin_policy_server::AdminPolicyServer;
 use crate::supervisor::api_config::api_config;
-use crate::supervisor::dialer::Dialer;
-use crate::supervisor::directory::Directory;
-use crate::supervisor::network_policies::NetworkPolicies;
-use crate::supervisor::place::{check_place, hints, with_way_out};
+use crate::supervisor::data_dir_check::{known_server_urls, validate, with_recovery_advice};
+use crate::supervisor::dialer::KubeletDialer;
+use crate::supervisor::pod_index_server::PodIndexServer;
 use crate::supervisor::routes::{PREFIX, Routes};
-use crate::supervisor::serving::Serving;
+use crate::supervisor::serving_certificate::ServingCertificate;
 use crate::web::dashboard::{self, Pages};
 use crate::web::static_files::{self, StaticFiles};
 use anyhow::Context;
 use apiserver::{ApiServer, Encryption, KEYS_RECORD, User};
-use backup::snapshot::Snapshots;
+use backup::snapshot::Snapshotter;
 use client::Informers;
 use host::preflight;
-use ingress::controller::Ingresses;
-use ingress::gateways::OwnPorts;
+use ingress::controller::IngressServer;
+use ingress::gateways::ReservedPorts;
 use jiff::Timestamp;
-use membership::join::server::Joins;
-use membership::members::authority::Authority;
-use membership::members::credentials::Credentials;
+use membership::join::server::JoinService;
+use membership::members::cluster_ca::ClusterCa;
+use membership::members::credentials::PeerCredentials;
+use membership::members::custom_ca;
 use membership::members::encryption::{self, ClusterKeys};
-use membership::members::gate::Gate;
-use membership::members::given;
-use membership::members::kept;
-use membership::members::presence::Presence;
-use membership::members::record::Record;
+use membership::members::join_api::MembershipApi;
+use membership::members::local_state;
+use membership::members::sealed_record::SealedRecord;
+use membership::members::self_registration::SelfRegistration;
 use membership::members::tokens;
-use membership::members::tokens::shared::ClusterTokens;
-use membership::peers::Peers;
+use membership::members::tokens::replicated::ClusterTokens;
+use membership::raft_transport::Peers;
 use pki::Ca;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use storage::{ClusterId, Member, Store, StoreThread};
 
-/// Waits for `work`, and says once what for if it takes long.
-async fn said<F: Future + Unpin>(what: &str, mut work: F) -> F::Output {
-    if let Ok(done) = tokio::time::timeout(PATIENCE, &mut work).await {
+/// Awaits `work`, and logs once if it is slow.
+async fn await_with_warning<F: Future + Unpin>(what: &str, mut work: F) -> F::Output {
+    if let Ok(done) = tokio::time::timeout(SLOW_START_THRESHOLD, &mut work).await {
         return done;
     }
     tracing::warn!("waiting for {what}");
@@ -48,65 +48,65 @@ async fn said<F: Future + Unpin>(what: &str, mut work: F) -> F::Output {
 }
 
 impl Server {
-    /// Opens the store and serves what the other servers need of this one; the API itself comes later.
+    /// Opens the datastore and serves the server-to-server endpoints. The Kubernetes API starts later.
     pub(super) async fn open(
         config: &ServerConfig,
         listener: std::net::TcpListener,
         join: Option<ClusterId>,
     ) -> anyhow::Result<Self> {
         let folder = config.data_dir.join("server");
-        // Keys, and the store with every secret in it.
-        preflight::private_folder(&folder)?;
+        // It holds the keys and the datastore, with all Secrets.
+        preflight::create_private_dir(&folder)?;
         let tls = folder.join("tls");
         let now = Timestamp::now();
         let port = listener.local_addr().context("read the listener's address")?.port();
         let me =
             Member { name: config.name.clone(), addresses: vec![SocketAddr::new(config.advertise, port).to_string()] };
         let peers = Arc::new(Peers::default());
-        let thread = StoreThread::start().context("start the store's thread")?;
+        let thread = StoreThread::start().context("start the datastore's thread")?;
         let opening = Store::open(storage::Config {
             member: me.clone(),
             join,
             transport: Some(peers.clone()),
-            ..storage::Config::new(kept::store_folder(&config.data_dir), 0)
+            ..storage::Config::new(local_state::store_dir(&config.data_dir), 0)
         });
-        let place = kept::store_folder(&config.data_dir);
-        let what = format!("the store in {}: it is read from its disk, which may be busy", place.display());
-        let opened = said(&what, thread.handle().spawn(opening)).await?;
-        let store = opened.map_err(|error| with_way_out(config, error)).context("open the store")?;
-        check_place(config, &store, join.is_some())?;
-        given::take(&tls)?;
+        let place = local_state::store_dir(&config.data_dir);
+        let what = format!("the datastore in {} to load; its disk may be busy", place.display());
+        let opened = await_with_warning(&what, thread.handle().spawn(opening)).await?;
+        let store = opened.map_err(|error| with_recovery_advice(config, error)).context("open the datastore")?;
+        validate(config, &store, join.is_some())?;
+        custom_ca::import(&tls)?;
         let ca = Ca::load_or_create(&tls, "ca", &format!("rk-{:016x}", store.cluster_id()), now)?;
-        let credentials = Credentials::issue(&ca, &config.name)?;
+        let credentials = PeerCredentials::issue(&ca, &config.name)?;
         peers.start(credentials.clone())?;
         let key_path = tls.join("service-account.key");
         let signing_key = pki::authority::load_or_create_signing_key(&key_path)?;
-        // What was decided while this server was away.
-        let authority = Authority::new(store.clone(), ca.clone(), tls.clone());
+        // Adopt any CA rotation that happened while this server was down.
+        let authority = ClusterCa::new(store.clone(), ca.clone(), tls.clone());
         authority.catch_up();
-        let given_tokens = tokens::Given::of(&config.join_options(), ca.cert_der())?;
+        let token_flags = tokens::TokenFlags::from_config(&config.join_options(), ca.cert_der())?;
         let tokens = ClusterTokens::new(store.clone(), &ca, authority.clone(), &config.data_dir);
         let keys = cluster_keys(config, &authority, &ca, &store, &credentials);
         let encryption = Encryption::new(Arc::new(keys.clone()), config.encryption.clone());
-        let dialer = Dialer::default();
-        let serving = Serving::issue(config, &ca)?;
-        let crowd = Beside::start("rk-users").context("start the threads for users' requests")?;
+        let dialer = KubeletDialer::default();
+        let serving = ServingCertificate::issue(config, &ca)?;
+        let crowd = SecondaryRuntime::start("rk-users").context("start the threads for users' requests")?;
         let mut api = api_config(config, port, &store, &ca, &signing_key, serving.clone(), &dialer)?;
         api.limits.crowd = Some(crowd.handle());
         let api = ApiServer::encrypting(api, encryption).context("start the API server")?;
-        sign_in::start(&config.sign_in, &api)?;
+        auth_config::start(&config.sign_in, &api)?;
         let observer = User::new("system:rk:informers", &["system:masters".to_owned()]);
-        let node_threads = Beside::start("rk-node").context("start the node's threads")?;
+        let node_threads = SecondaryRuntime::start("rk-node").context("start the node's threads")?;
         let informers = Informers::on(node_threads.handle(), client::in_process(api.service_for(observer)));
         let settings = config.cluster_settings();
         let schedule = config.snapshots.clone();
-        let snapshots = Snapshots::new(store.clone(), schedule, &config.data_dir, &config.name, settings.clone());
-        let presence = Presence {
+        let snapshots = Snapshotter::new(store.clone(), schedule, &config.data_dir, &config.name, settings.clone());
+        let registration = SelfRegistration {
             store: store.clone(),
             credentials,
             peers,
             me,
-            hints: hints(config)?,
+            hints: known_server_urls(config)?,
             data_dir: config.data_dir.clone(),
             settings,
         };
@@ -118,38 +118,38 @@ impl Server {
             authority,
             serving,
             dialer,
-            presence,
-            ingresses: Ingresses::new(
+            registration,
+            ingresses: IngressServer::new(
                 informers.clone(),
                 node_threads.handle(),
                 config.ingress,
-                OwnPorts { api: port, node_ports: config.node_ports.clone() },
+                ReservedPorts { api: port, node_ports: config.node_ports.clone() },
                 config.load_balancers.clone().unwrap_or_default(),
             ),
-            policies: NetworkPolicies::new(
+            policies: AdminPolicyServer::new(
                 informers.clone(),
                 node_threads.handle(),
-                config.network_policies && config.network.pods.is_own(),
+                config.network_policies && config.network.pods.is_built_in(),
             ),
             informers,
             snapshots,
             tokens,
             keys,
-            given_tokens,
+            token_flags,
             port,
-            _crowd: crowd,
+            _user_threads: crowd,
             node_threads,
         };
         server.add_routes(config, &signing_key);
-        let listener = tokio::net::TcpListener::from_std(listener).context("hand over the listener")?;
+        let listener = tokio::net::TcpListener::from_std(listener).context("register the API listener")?;
         let serving = server.api.clone();
         tokio::spawn(async move { serving.serve(listener).await });
         Ok(server)
     }
 
     fn add_routes(&self, config: &ServerConfig, service_account_key: &str) {
-        let client = self.doorkeeper();
-        let joins = Joins {
+        let client = self.join_client();
+        let joins = JoinService {
             ca: self.ca.clone(),
             authority: self.authority.clone(),
             tokens: self.tokens.clone(),
@@ -160,25 +160,25 @@ impl Server {
             exclusions: self.api.exclusions().clone(),
             names: self.serving.names().into(),
         };
-        let gate = Gate {
+        let gate = MembershipApi {
             store: self.store.clone(),
             ca: self.ca.clone(),
             authority: self.authority.clone(),
-            own_leaves: self.own_leaves(config),
+            own_leaves: self.own_certificates(config),
             service_account_key: service_account_key.into(),
             tokens: self.tokens.clone(),
             keys: self.keys.clone(),
-            settings: self.presence.settings.clone(),
+            settings: self.registration.settings.clone(),
             name: config.name.clone(),
             data_dir: config.data_dir.clone(),
-            credentials: self.presence.credentials.clone(),
-            peers: self.presence.peers.clone(),
+            credentials: self.registration.credentials.clone(),
+            peers: self.registration.peers.clone(),
             client,
             api: self.api.clone(),
             joins: joins.clone(),
         };
         let (dialer, snapshots) = (self.dialer.clone(), self.snapshots.clone());
-        let directory = Directory::new(self.informers.clone(), config.network_policies);
+        let directory = PodIndexServer::new(self.informers.clone(), config.network_policies);
         self.api.add_route(
             PREFIX,
             Arc::new(Routes::new(
@@ -200,15 +200,15 @@ impl Server {
     }
 }
 
-/// The keys with which Secrets lie in the store.
+/// The keys for encrypting Secrets at rest.
 fn cluster_keys(
     config: &ServerConfig,
-    authority: &Authority,
+    authority: &ClusterCa,
     ca: &Ca,
     store: &Store,
-    credentials: &Arc<Credentials>,
+    credentials: &Arc<PeerCredentials>,
 ) -> ClusterKeys {
     let (store, ca, authority) = (store.clone(), ca.clone(), authority.clone());
-    let record = Record { store, ca, authority, key: KEYS_RECORD, purpose: encryption::PURPOSE };
+    let record = SealedRecord { store, ca, authority, key: KEYS_RECORD, purpose: encryption::PURPOSE };
     ClusterKeys::new(record, credentials.clone(), config.data_dir.clone(), config.encryption.clone())
 }

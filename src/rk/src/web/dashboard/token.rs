@@ -1,5 +1,5 @@
-//! `rk dashboard`: where the dashboard is, and a token for a person. Browsers cannot use the administrator's kubeconfig, so the
-//! token is one of a service account with his rights, which ends by itself.
+//! `rk dashboard`: prints the dashboard URL and a login token. Browsers cannot use the admin kubeconfig, so the command
+//! creates an expiring token for an admin ServiceAccount.
 
 use super::PREFIX;
 use crate::cli::dashboard::DashboardArgs;
@@ -12,51 +12,54 @@ use jiff::SignedDuration;
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use membership::https::{Https, Refused};
+use membership::https::{ErrorResponse, HttpsClient};
 use membership::kubeconfig;
 
-/// As in `embedded::DASHBOARD_ACCOUNT`.
+/// The ServiceAccount that `embedded::DASHBOARD_ACCOUNT` defines.
 const ACCOUNT: (&str, &str) = ("kube-system", "dashboard-admin");
-/// The API makes none that ends sooner.
-const SHORTEST: SignedDuration = SignedDuration::from_mins(10);
+/// The minimum that the TokenRequest API allows.
+const MIN_TTL: SignedDuration = SignedDuration::from_mins(10);
 
 pub(crate) async fn run(args: DashboardArgs) -> anyhow::Result<()> {
     let life = life(&args.ttl)?;
     let config = kubeconfig::read(&args.api.kubeconfig)?;
-    let https = Https::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?);
+    let https = HttpsClient::new(&config.server, tls::trusting(&config.ca_pem, Some(config.identity()))?);
     if let Err(error) = https.send(Request::get(PREFIX).body(Bytes::new())?).await {
-        if error.downcast_ref::<Refused>().is_some_and(|refused| refused.status == StatusCode::NOT_FOUND) {
-            bail!("this server has no dashboard: take dashboard out of --disable, or update it");
+        if error.downcast_ref::<ErrorResponse>().is_some_and(|refused| refused.status == StatusCode::NOT_FOUND) {
+            bail!(
+                "the dashboard is not available on this server: remove dashboard from --disable, or upgrade \
+                 the server"
+            );
         }
         return Err(error);
     }
     let fallback = config.server.clone();
     let client = client::https(config.into_https())?;
-    manifests::supply(&client, embedded::DASHBOARD_ACCOUNT).await?;
+    manifests::create_missing(&client, embedded::DASHBOARD_ACCOUNT).await?;
     let slices: Api<EndpointSlice> = Api::namespaced(client.clone(), "default");
-    let servers = slices.get_opt("kubernetes").await.context("ask for the servers' addresses")?;
+    let servers = slices.get_opt("kubernetes").await.context("get the API server addresses")?;
     let accounts: Api<ServiceAccount> = Api::namespaced(client, ACCOUNT.0);
     let wanted = TokenRequest {
         spec: Some(TokenRequestSpec { expiration_seconds: Some(life.as_secs()), ..TokenRequestSpec::default() }),
         ..TokenRequest::default()
     };
-    let made = accounts.create_token_request(ACCOUNT.1, &wanted).await.context("make a token")?;
+    let made = accounts.create_token_request(ACCOUNT.1, &wanted).await.context("create a token")?;
     let token = made.status.unwrap_or_default().token.unwrap_or_default();
     for address in servers.map(|slice| addresses(&slice)).filter(|all| !all.is_empty()).unwrap_or(vec![fallback]) {
         println!("{address}{PREFIX}");
     }
     println!("\n{token}");
-    eprintln!("\nrk: sign in with this token; it has all rights, for {}", args.ttl);
+    eprintln!("\nrk: sign in with this token; it has full admin access and is valid for {}", args.ttl);
     Ok(())
 }
 
 fn life(ttl: &str) -> anyhow::Result<SignedDuration> {
     let life = objects::duration::parse(ttl).with_context(|| format!("--ttl {ttl:?} must look like 30m or 8h"))?;
-    ensure!(life >= SHORTEST, "--ttl must be 10m or more");
+    ensure!(life >= MIN_TTL, "--ttl must be 10m or more");
     Ok(life)
 }
 
-/// Where the API's servers are, as others reach them.
+/// The external URLs of the API servers.
 fn addresses(slice: &EndpointSlice) -> Vec<String> {
     let port = slice.ports.iter().flatten().find_map(|port| port.port).unwrap_or(6443);
     let all = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
@@ -73,7 +76,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn every_server_is_named_as_a_browser_wants_it() {
+    fn formats_a_url_for_every_server() {
         let slice = json!({"addressType": "IPv4", "ports": [{"port": 7443}],
             "endpoints": [{"addresses": ["192.0.2.1"]}, {"addresses": ["fd00::1"]}]});
         let slice: EndpointSlice = serde_json::from_value(slice).unwrap();
@@ -81,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_that_the_api_would_change_is_refused() {
+    fn rejects_a_ttl_below_the_minimum() {
         assert_eq!(life("8h").unwrap(), SignedDuration::from_hours(8));
         for bad in ["5m", "soon", "-1h"] {
             assert!(life(bad).is_err(), "{bad}");

@@ -1,4 +1,5 @@
-//! Capacity: how much a request takes of a device, rounded as the device's policy says, and whether that is left.
+//! Consumable capacity: how much of a device a request consumes after rounding by the request policy, and whether that
+//! much is free.
 
 use k8s_openapi::api::resource::v1::{Device, DeviceCapacity};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Wire;
@@ -10,13 +11,13 @@ use std::collections::{BTreeMap, HashMap};
 pub(super) type Consumed<'a> = HashMap<(&'a str, &'a str), Quantity>;
 
 /// What a request takes of each capacity, by the device's own names. `None` if the device cannot serve it.
-pub(super) fn taken<'a>(
+pub(super) fn consumed_by_request<'a>(
     driver: &'a str,
     device: &'a Device,
-    asked: Option<&BTreeMap<String, Wire>>,
+    requested: Option<&BTreeMap<String, Wire>>,
 ) -> Option<BTreeMap<&'a str, Quantity>> {
     let mut wanted: HashMap<(&str, &str), Quantity> = HashMap::new();
-    for (name, amount) in asked.into_iter().flatten() {
+    for (name, amount) in requested.into_iter().flatten() {
         wanted.insert(qualified(name, driver), Quantity::of(amount));
     }
     let mut taken = BTreeMap::new();
@@ -24,12 +25,12 @@ pub(super) fn taken<'a>(
         let amount = rounded(wanted.remove(&qualified(name, driver)), capacity)?;
         taken.insert(name.as_str(), amount);
     }
-    // The rest is asked for, and not there.
+    // Any remaining entry is a capacity that the device lacks.
     wanted.is_empty().then_some(taken)
 }
 
 /// Whether that much is left, where others have `used` some.
-pub(super) fn is_left(
+pub(super) fn has_remaining(
     driver: &str,
     device: &Device,
     taken: &BTreeMap<&str, Quantity>,
@@ -42,24 +43,24 @@ pub(super) fn is_left(
 }
 
 /// All of it, the policy's default, or what was asked for, rounded up.
-fn rounded(asked: Option<Quantity>, capacity: &DeviceCapacity) -> Option<Quantity> {
+fn rounded(requested: Option<Quantity>, capacity: &DeviceCapacity) -> Option<Quantity> {
     let policy = capacity.request_policy.as_ref();
-    let Some(asked) = asked else {
+    let Some(requested) = requested else {
         let default = policy.and_then(|policy| policy.default.as_ref());
         return Some(Quantity::of(default.unwrap_or(&capacity.value)));
     };
-    let Some(policy) = policy else { return Some(asked) };
+    let Some(policy) = policy else { return Some(requested) };
     if let Some(range) = &policy.valid_range {
         let least = Quantity::of(&range.min);
-        let above = (asked - least).max(Quantity::ZERO);
+        let above = (requested - least).max(Quantity::ZERO);
         let amount = least + range.step.as_ref().map_or(above, |step| above.round_up_to(Quantity::of(step)));
         return Some(amount).filter(|amount| range.max.as_ref().is_none_or(|most| *amount <= Quantity::of(most)));
     }
     let values = policy.valid_values.as_deref().unwrap_or_default();
     if values.is_empty() {
-        return Some(asked);
+        return Some(requested);
     }
-    values.iter().map(Quantity::of).filter(|value| *value >= asked).min()
+    values.iter().map(Quantity::of).filter(|value| *value >= requested).min()
 }
 
 #[cfg(test)]
@@ -67,15 +68,15 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn consumed(policy: Value, asked: Value) -> Option<String> {
+    fn consumed(policy: Value, requested: Value) -> Option<String> {
         let device = json!({"name": "d", "capacity": {"memory": {"value": "10Gi", "requestPolicy": policy}}});
         let device: Device = serde_json::from_value(device).unwrap();
-        let asked: BTreeMap<String, Wire> = serde_json::from_value(asked).unwrap();
-        taken("v.com", &device, Some(&asked)).map(|taken| taken["memory"].to_string())
+        let requested: BTreeMap<String, Wire> = serde_json::from_value(requested).unwrap();
+        consumed_by_request("v.com", &device, Some(&requested)).map(|taken| taken["memory"].to_string())
     }
 
     #[test]
-    fn amounts_are_rounded_up_to_what_the_device_gives_out() {
+    fn rounds_up_by_request_policy() {
         let some = |text: &str| Some(text.to_owned());
         assert_eq!(consumed(Value::Null, json!({})), some("10Gi"), "nothing said is all of it");
         assert_eq!(consumed(Value::Null, json!({"memory": "3Gi"})), some("3Gi"));

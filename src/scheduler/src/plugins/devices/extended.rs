@@ -1,41 +1,42 @@
-//! Extended resources that device classes stand for: `nvidia.com/gpu: 1` in an old manifest and a claim for a GPU draw from
-//! one pool. The pod gets a claim of its own, made by the scheduler.
+//! Extended resources backed by DRA. A request such as `nvidia.com/gpu: 1` and a ResourceClaim draw from the same pool;
+//! the scheduler creates a claim for the pod.
 
-use crate::devices::Devices;
+use crate::devices::DeviceCache;
 use crate::state::{NodeInfo, PodInfo};
 use k8s_openapi::api::core::v1::{Container, ContainerExtendedResourceRequest};
 use k8s_openapi::api::resource::v1::{
     DeviceClaim, DeviceClass, DeviceRequest, ExactDeviceRequest, ResourceClaim, ResourceClaimSpec,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use objects::devices::{EXTENDED_CLAIM, UNITS_OF, is_extended_resource};
+use objects::devices::{EXTENDED_CLAIM, EXTENDED_RESOURCES_ANNOTATION, is_extended_resource};
 use objects::quantity::Quantity;
 use objects::resources::is_sidecar;
 use std::collections::HashSet;
 
-/// A resource that the pod asks for, with the class behind it.
+/// A requested extended resource and its DeviceClass.
 #[derive(Debug, Clone)]
-pub(super) struct Extended<'a> {
+pub(super) struct ExtendedResource<'a> {
     pub(super) resource: &'a str,
     class: &'a DeviceClass,
 }
 
-pub(super) fn wanted<'a>(pod: &'a PodInfo, devices: &'a Devices) -> Vec<Extended<'a>> {
+pub(super) fn requested_resources<'a>(pod: &'a PodInfo, devices: &'a DeviceCache) -> Vec<ExtendedResource<'a>> {
     if devices.classes.is_empty() {
         return Vec::new();
     }
     let asked = pod.requests.iter().filter(|(name, amount)| !amount.is_zero() && is_extended_resource(name));
     let of_class = |(resource, _): (&'a String, &Quantity)| {
-        Some(Extended { resource, class: devices.class_of(resource)?.as_ref() })
+        Some(ExtendedResource { resource, class: devices.class_of(resource)?.as_ref() })
     };
     asked.filter_map(of_class).collect()
 }
 
-/// Nodes with the resources whose units their slices have as devices.
-pub(super) fn units(devices: &Devices) -> HashSet<(&str, &str)> {
+/// The (node, resource) pairs whose units are also published as devices in ResourceSlices.
+pub(super) fn units(devices: &DeviceCache) -> HashSet<(&str, &str)> {
     let mut units = HashSet::new();
     for slice in devices.slices.values() {
-        let named = slice.metadata.annotations.as_ref().and_then(|annotations| annotations.get(UNITS_OF));
+        let named =
+            slice.metadata.annotations.as_ref().and_then(|annotations| annotations.get(EXTENDED_RESOURCES_ANNOTATION));
         if let (Some(named), Some(node)) = (named, &slice.spec.node_name) {
             units.extend(named.split(',').map(|resource| (node.as_str(), resource.trim())));
         }
@@ -43,7 +44,8 @@ pub(super) fn units(devices: &Devices) -> HashSet<(&str, &str)> {
     units
 }
 
-/// Whether the node has the resource as devices, and not as a plugin's units. A plugin that has gone leaves a zero behind.
+/// Whether the node provides the resource through DRA and not a device plugin. A removed plugin leaves an allocatable
+/// of zero.
 pub(super) fn is_served(node: &NodeInfo, resource: &str, units: &HashSet<(&str, &str)>) -> bool {
     let status = node.node.status.as_ref();
     let counted = status.and_then(|status| status.allocatable.as_ref()?.get(resource));
@@ -53,7 +55,7 @@ pub(super) fn is_served(node: &NodeInfo, resource: &str, units: &HashSet<(&str, 
 /// The claim for the pod's extended resources, and which container gets which of its requests.
 pub(super) fn claim(
     pod: &PodInfo,
-    extended: &[&Extended<'_>],
+    extended: &[&ExtendedResource<'_>],
 ) -> (ResourceClaim, Vec<ContainerExtendedResourceRequest>) {
     let (mut requests, mut mappings) = (Vec::new(), Vec::new());
     for one in extended {
@@ -79,11 +81,11 @@ pub(super) fn claim(
     (ResourceClaim { metadata, spec: Some(ResourceClaimSpec { devices }), status: None }, mappings)
 }
 
-/// One request for each container that wants the resource. An init container has ended when the others start: it
-/// gets the devices of one that wants as many.
+/// Adds one request per container that uses the resource. An init container reuses the devices of a container with the
+/// same count, because it exits first.
 fn add(
     pod: &PodInfo,
-    extended: &Extended<'_>,
+    extended: &ExtendedResource<'_>,
     requests: &mut Vec<DeviceRequest>,
     mappings: &mut Vec<ContainerExtendedResourceRequest>,
 ) {

@@ -1,4 +1,4 @@
-//! How many volumes of a CSI driver a node can have at once, by what its CSINode says; and none of a driver that wants to be there first.
+//! Enforces the CSINode volume limit of each driver, and `preventPodSchedulingIfMissing`.
 
 use crate::plugins::Rejection;
 use crate::state::{ClaimName, Cluster, NodeInfo, PodInfo};
@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 
 const TOO_MANY: &str = "node(s) exceed max volume count";
 
-/// Driver and volume. One that is still to be made goes by its claim.
+/// A driver and a volume handle. A volume that is not provisioned yet is identified by its PVC.
 type Used<'a> = (&'a str, String);
 
 pub(super) fn filter(pod: &PodInfo, node: &NodeInfo, cluster: &Cluster) -> Result<(), Rejection> {
@@ -21,7 +21,7 @@ pub(super) fn filter(pod: &PodInfo, node: &NodeInfo, cluster: &Cluster) -> Resul
         first && !drivers.iter().any(|there| there.name == **driver)
     });
     if let Some(driver) = missing {
-        return Err(Rejection::fixed(&format!("{driver} CSI driver is not installed on the node")));
+        return Err(Rejection::unresolvable(&format!("{driver} CSI driver is not installed on the node")));
     }
     let limits = drivers.iter().filter_map(|driver| Some((driver.name.as_str(), driver.allocatable.as_ref()?.count?)));
     let mut limits = limits.peekable();
@@ -33,14 +33,14 @@ pub(super) fn filter(pod: &PodInfo, node: &NodeInfo, cluster: &Cluster) -> Resul
         return Ok(());
     }
     let mut attached: HashSet<Used<'_>> = node.pods.iter().flat_map(|other| used(other, cluster)).collect();
-    // What its last pod has left takes its place until it is detached.
+    // A volume without pods still counts until it is detached.
     attached.extend(attachments(node, cluster));
     for (driver, limit) in limits {
         let of_driver = |used: &&Used<'_>| used.0 == driver;
         let more = new.difference(&attached).filter(of_driver).count();
         let all = attached.iter().filter(of_driver).count() + more;
         if more > 0 && all > usize::try_from(limit).unwrap_or(0) {
-            return Err(Rejection::by_pods(vec![TOO_MANY.to_owned()]));
+            return Err(Rejection::resolvable(vec![TOO_MANY.to_owned()]));
         }
     }
     Ok(())

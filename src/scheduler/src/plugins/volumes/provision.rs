@@ -1,6 +1,6 @@
-//! Whether a volume can be made for a node: by the class's topologies, and by the space that its CSI driver reports.
+//! Checks whether a volume can be provisioned for a node, from `allowedTopologies` and CSIStorageCapacity.
 
-use super::{FULL, NONE};
+use super::{BIND_CONFLICT, NOT_ENOUGH_SPACE};
 use crate::state::{Cluster, NodeInfo};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, TopologySelectorTerm};
 use k8s_openapi::api::storage::v1::{CSIStorageCapacity, StorageClass};
@@ -18,9 +18,9 @@ pub(super) fn possible(
     let topologies = class.allowed_topologies.as_deref().unwrap_or_default();
     let allowed = topologies.is_empty() || topologies.iter().any(|term| includes(term, node));
     if class.provisioner.is_empty() || class.provisioner == NO_PROVISIONER || !allowed {
-        return Err(NONE);
+        return Err(BIND_CONFLICT);
     }
-    // Only drivers that say so report their space.
+    // Only drivers with `storageCapacity` report capacity.
     let driver = cluster.csi_drivers.get(&class.provisioner);
     if driver.is_none_or(|driver| driver.spec.storage_capacity != Some(true)) {
         return Ok(());
@@ -30,7 +30,7 @@ pub(super) fn possible(
     let mut capacities = cluster.capacities.values().filter(|capacity| capacity.storage_class_name == name);
     match capacities.any(|capacity| suffices(capacity, size) && is_near(capacity, node)) {
         true => Ok(()),
-        false => Err(FULL),
+        false => Err(NOT_ENOUGH_SPACE),
     }
 }
 
@@ -46,7 +46,7 @@ fn suffices(capacity: &CSIStorageCapacity, size: Quantity) -> bool {
     limit.is_some_and(|limit| Quantity::of(limit) >= size)
 }
 
-/// Without a topology, the space can be reached from nowhere.
+/// A capacity without a topology is accessible from no node.
 fn is_near(capacity: &CSIStorageCapacity, node: &NodeInfo) -> bool {
     let Some(topology) = &capacity.node_topology else { return false };
     Selector::from_label_selector(Some(topology)).is_ok_and(|selector| selector.matches_labels(node.labels()))

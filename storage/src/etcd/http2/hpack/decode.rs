@@ -1,18 +1,18 @@
-//! Reads a client's header blocks, RFC 7541, 6.
+//! The HPACK decoder (RFC 7541, section 6).
 
 use super::table::Table;
 use super::{MAX_LIST, Malformed, OVERHEAD, TABLE_SIZE, huffman};
 
-/// Room for a field in work that is kept from one block to the next.
-const KEPT: usize = 4096;
+/// The capacity of the field buffer that is retained between blocks.
+const RETAINED_BUFFER_BYTES: usize = 4096;
 
-/// What a connection knows of its client's headers.
+/// The HPACK decoding state of one connection.
 #[derive(Debug)]
 pub(in crate::etcd) struct Decoder {
     table: Table,
-    /// What the client may make of the table's size.
+    /// The maximum table size that the client may set.
     limit: usize,
-    /// A field that does not stand in a table: its name, and its value behind that.
+    /// A buffer for a literal field: its name followed by its value.
     field: Vec<u8>,
 }
 
@@ -27,8 +27,8 @@ impl Decoder {
         Self { table: Table::new(limit), limit, field: Vec::new() }
     }
 
-    /// Decodes a whole header block, and hands each field over, in order. An error is one of the connection
-    /// (`COMPRESSION_ERROR`): the table is out of step for good.
+    /// Decodes a header block and passes each field to `field` in order. An error is a connection error
+    /// (`COMPRESSION_ERROR`).
     pub(in crate::etcd) fn decode(
         &mut self,
         block: &[u8],
@@ -45,9 +45,9 @@ impl Decoder {
                     self.table.insert(&self.field, name);
                     self.field.split_at(name)
                 }
-                // At the head of a block only: there it has been read already.
+                // A table size update is valid only at the start of a block, where it was already consumed.
                 0x20..0x40 => return Err(Malformed::TableSize),
-                // Without indexing, and never to be indexed: the same to one that passes nothing on.
+                // "Without indexing" and "never indexed" differ only for intermediaries.
                 ..0x20 => {
                     let name = self.literal(&mut input, first, 4)?;
                     self.field.split_at(name)
@@ -56,13 +56,14 @@ impl Decoder {
             room = room.checked_sub(name.len() + value.len() + OVERHEAD).ok_or(Malformed::Large)?;
             field(name, value);
         }
-        if self.field.capacity() > KEPT {
+        if self.field.capacity() > RETAINED_BUFFER_BYTES {
             self.field = Vec::new();
         }
         Ok(())
     }
 
-    /// Changes of the table's size, of which there may be two: the smallest since the last block, and the last (4.2).
+    /// Reads up to two table size updates: the smallest size since the previous block, and the final size (section
+    /// 4.2).
     fn resize(&mut self, input: &mut Input<'_>) -> Result<(), Malformed> {
         for _ in 0..2 {
             let Some(&first @ 0x20..0x40) = input.rest.first() else { break };
@@ -76,7 +77,8 @@ impl Decoder {
         Ok(())
     }
 
-    /// Reads name and value into `self.field`, and says how long the name is. `bits` of the first byte are an index.
+    /// Reads a literal name and value into `self.field`, and returns the name's length. The lower `bits` of `first` are
+    /// an index.
     fn literal(&mut self, input: &mut Input<'_>, first: u8, bits: u32) -> Result<usize, Malformed> {
         self.field.clear();
         match input.number(first, bits)? {
@@ -89,7 +91,7 @@ impl Decoder {
     }
 }
 
-/// What is left of a block.
+/// The unread part of a block.
 struct Input<'a> {
     rest: &'a [u8],
 }
@@ -102,7 +104,7 @@ impl Input<'_> {
         Some(*first)
     }
 
-    /// The number that begins in the lower `bits` of a byte (5.1).
+    /// Decodes an integer whose prefix is the low `bits` of a byte (section 5.1).
     #[inline]
     fn number(&mut self, first: u8, bits: u32) -> Result<usize, Malformed> {
         let most = (1_u8 << bits) - 1;
@@ -110,7 +112,7 @@ impl Input<'_> {
         if low < most { Ok(usize::from(low)) } else { self.rest_of_number(most) }
     }
 
-    /// Five bytes more at the most: what does not fit them is more than anything here can mean.
+    /// Reads at most five continuation bytes, which covers every valid value.
     fn rest_of_number(&mut self, low: u8) -> Result<usize, Malformed> {
         let mut value = u64::from(low);
         for shift in [0, 7, 14, 21, 28] {
@@ -124,7 +126,7 @@ impl Input<'_> {
         Err(Malformed::Number)
     }
 
-    /// Appends a string (5.2). It is taken no longer than what has come in of it.
+    /// Appends a string (5.2). Its length is checked against the remaining input.
     fn string(&mut self, out: &mut Vec<u8>) -> Result<(), Malformed> {
         let first = self.take().ok_or(Malformed::Truncated)?;
         let length = self.number(first, 7)?;
@@ -140,12 +142,12 @@ impl Input<'_> {
 
 #[cfg(test)]
 impl Decoder {
-    /// The decoder of one that has announced a table of another size.
+    /// A decoder that has announced a non-default table size.
     pub(super) fn announced(limit: usize) -> Self {
         Self::with_table(limit)
     }
 
-    /// Announces another size, as a client's end of a connection does.
+    /// Announces a new table size, as a client does.
     pub(super) fn announce(&mut self, limit: usize) {
         self.limit = limit;
     }

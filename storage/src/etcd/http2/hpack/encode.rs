@@ -1,9 +1,8 @@
-//! Writes a server's header blocks.
+//! The HPACK encoder for responses.
 //!
-//! A server of gRPC says two fields again and again: what its content is, and that all is well. Those two are put into
-//! the client's table when they are said first, and nothing else ever is; so they stay there, and are one byte each. A
-//! client whose table has no room for both gets all fields in full. Nothing is Huffman-coded: what is not in a table is
-//! rare.
+//! A gRPC server sends two fields repeatedly: `content-type` and `grpc-status: 0`. Only these two are added to the
+//! dynamic table, so they are never evicted and take one byte each. If the client's table is too small for both, all
+//! fields are sent as literals. Huffman coding is not used, because literals are rare.
 
 use bytes::{BufMut, BytesMut};
 
@@ -12,9 +11,9 @@ use super::{OVERHEAD, TABLE_SIZE};
 
 const GRPC: (&str, &[u8]) = ("content-type", b"application/grpc");
 const OK: (&str, &[u8]) = ("grpc-status", b"0");
-/// What the client's table must have room for.
+/// The table size needed for both fields.
 const NEEDED: usize = GRPC.0.len() + GRPC.1.len() + OK.0.len() + OK.1.len() + 2 * OVERHEAD;
-/// The field with the newest entry of the client's table.
+/// An indexed field that refers to the newest entry of the client's dynamic table.
 const NEWEST: u8 = 0x80 | 62;
 const STATUS_200: u8 = 0x80 | 8;
 /// Indices of the static table.
@@ -34,16 +33,16 @@ const _: () = assert!(same(STATIC[STATUS as usize - 1].0, ":status") && same(STA
 const _: () = assert!(same(STATIC[CONTENT_LENGTH as usize - 1].0, "content-length"));
 const _: () = assert!(same(STATIC[CONTENT_TYPE as usize - 1].0, "content-type"));
 
-/// What a connection knows of its client's table.
+/// The HPACK encoding state of one connection.
 #[derive(Debug)]
 pub(in crate::etcd) struct Encoder {
-    /// The byte that says [`GRPC`], 0 while it is not in the table (or the table's size is to be written first).
+    /// The indexed representation of [`GRPC`], or 0 if it is not in the table or a size update is pending.
     grpc: u8,
     /// The same for [`OK`].
     ok: u8,
-    /// What the client has been told that its table has.
+    /// The table size last signalled to the client.
     size: usize,
-    /// The smallest and the last that the client has allowed since it was told.
+    /// The smallest and the latest limit that the client has set since then.
     lowest: usize,
     limit: usize,
 }
@@ -55,18 +54,19 @@ impl Default for Encoder {
 }
 
 impl Encoder {
-    /// The client's `SETTINGS_HEADER_TABLE_SIZE`. Told in the next block, if that is a must (RFC 7541, 4.2).
+    /// Applies the client's `SETTINGS_HEADER_TABLE_SIZE`. If required, the next block signals the change (RFC 7541,
+    /// 4.2).
     pub(in crate::etcd) fn table_size(&mut self, announced: u32) {
-        // More than we use need not be told, and is not.
+        // A limit above the size in use needs no update.
         self.limit = usize::try_from(announced).map_or(TABLE_SIZE, |announced| announced.min(TABLE_SIZE));
         self.lowest = self.lowest.min(self.limit);
         if self.lowest < self.size {
-            // They may be gone from the table. If they are not, they become old there, and do no harm.
+            // The entries may have been evicted. If not, the stale copies are harmless.
             (self.grpc, self.ok) = (0, 0);
         }
     }
 
-    /// The head of an answer that has messages: `:status` 200 and gRPC's content type.
+    /// Writes the headers of a gRPC response: `:status` 200 and the content type.
     #[inline]
     pub(in crate::etcd) fn answer_head(&mut self, out: &mut BytesMut) {
         if self.grpc == 0 {
@@ -76,7 +76,7 @@ impl Encoder {
         }
     }
 
-    /// The trailers of a call that went well.
+    /// Writes the trailers of a successful call.
     #[inline]
     pub(in crate::etcd) fn ok_trailers(&mut self, out: &mut BytesMut) {
         if self.ok == 0 {
@@ -86,7 +86,7 @@ impl Encoder {
         }
     }
 
-    /// Begins a block of other fields. Whoever begins one sends it, before another is begun.
+    /// Starts a block of other fields. The caller must send it before starting another.
     pub(in crate::etcd) fn block<'a>(&'a mut self, out: &'a mut BytesMut) -> Block<'a> {
         if self.lowest < self.size {
             number(out, 0x20, 5, self.lowest);
@@ -108,7 +108,7 @@ pub(in crate::etcd) struct Block<'a> {
 }
 
 impl Block<'_> {
-    /// `:status`, the first of an answer.
+    /// Writes `:status`, which must be the first field.
     pub(in crate::etcd) fn status(&mut self, code: u16) -> &mut Self {
         match code {
             200 => self.out.put_u8(STATUS_200),
@@ -124,7 +124,7 @@ impl Block<'_> {
         self
     }
 
-    /// Any field. Its name has to be in lower case, and its value one that may stand in a field.
+    /// Writes a field. The name must be lower case and the value must be a valid field value.
     pub(in crate::etcd) fn field(&mut self, name: &'static str, value: &[u8]) -> &mut Self {
         debug_assert!(!name.bytes().any(|byte| byte.is_ascii_uppercase()), "{name} is not in lower case");
         let Self { encoder, out } = self;
@@ -152,7 +152,7 @@ impl Block<'_> {
         self
     }
 
-    /// The name of a field whose value follows; `kind` and `bits` say whether it is put into the table.
+    /// Writes a field name. `kind` and `bits` select whether the field is indexed.
     fn name(&mut self, kind: u8, bits: u32, name: &'static str) {
         match name {
             "content-type" => number(self.out, kind, bits, usize::from(CONTENT_TYPE)),
@@ -165,7 +165,7 @@ impl Block<'_> {
     }
 }
 
-/// A number in the lower `bits` of a byte whose others are `kind`, and in bytes behind it if it has to be (5.1).
+/// Writes an integer with a `bits`-bit prefix; `kind` supplies the upper bits of the first byte (5.1).
 #[expect(clippy::cast_possible_truncation, reason = "what is cast is below 256")]
 pub(super) fn number(out: &mut BytesMut, kind: u8, bits: u32, value: usize) {
     let most = (1_usize << bits) - 1;

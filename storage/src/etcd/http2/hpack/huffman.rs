@@ -1,16 +1,15 @@
-//! The Huffman code of RFC 7541, appendix B, of which only reading is needed.
+//! A decoder for the Huffman code of RFC 7541, appendix B.
 //!
-//! The code is canonical: codes of one length follow each other in the order of their symbols, and longer ones are
-//! greater. So the lengths say all. Codes of up to eight bits, which is nearly all of text, are looked up; for others
-//! the lengths are gone through.
+//! The code is canonical, so the code lengths define it completely. Codes of up to eight bits, which cover nearly all
+//! text, use a lookup table; longer codes are searched by length.
 
 use super::Malformed;
 
-/// The symbol that must not occur.
+/// The end-of-string symbol, which must not occur in the input.
 const EOS: usize = 256;
 const LONGEST: usize = 30;
 
-/// Of each symbol's code, in bits.
+/// The length of each symbol's code, in bits.
 const LENGTHS: [u8; 257] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28,
     28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5, 5, 6, 6, 6, 6, 6, 6, 6, 7, 8, 15, 6, 12,
@@ -23,12 +22,12 @@ const LENGTHS: [u8; 257] = [
     27, 27, 27, 27, 27, 26, 30,
 ];
 
-/// What is known of the codes of one length.
+/// The range of the codes of one length.
 #[derive(Clone, Copy)]
 struct Codes {
-    /// The first code above them and all shorter ones, in the upper bits of 32.
+    /// The first code after all codes of this length or shorter, left-aligned in 32 bits.
     end: u64,
-    /// What turns a code into the place of its symbol.
+    /// Added to a code to get its symbol's index.
     offset: u32,
 }
 
@@ -36,7 +35,7 @@ struct Code {
     /// Symbols in the order of their codes.
     symbols: [u8; 256],
     by_length: [Codes; LONGEST + 1],
-    /// By the next eight bits: the symbol and the length of its code, which is 0 for one that is longer.
+    /// Maps the next eight bits to a symbol and its code length. The length is 0 for longer codes.
     short: [(u8, u8); 256],
 }
 
@@ -53,7 +52,7 @@ const fn code() -> Code {
         let mut symbol = 0;
         while symbol < LENGTHS.len() {
             if LENGTHS[symbol] as usize == length {
-                // The last place of all is for EOS, which is none of a byte.
+                // The last index is EOS, which is not a byte.
                 if symbol != EOS {
                     code.symbols[place] = symbol as u8;
                 }
@@ -74,10 +73,10 @@ const fn code() -> Code {
     code
 }
 
-/// Appends what a string stands for: at most eight bytes for five.
+/// Appends the decoded string, which is at most 8/5 of the input's length.
 pub(super) fn decode(mut string: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
     out.reserve(string.len() + string.len() / 2);
-    // The next `count` bits, from the top, each turned over: so behind the last there are ones, as in padding.
+    // The next `count` bits, left-aligned and inverted, so that the bits after them read as ones, like padding.
     let (mut bits, mut count) = (0_u64, 0_u32);
     loop {
         while count <= 56
@@ -93,7 +92,7 @@ pub(super) fn decode(mut string: &[u8], out: &mut Vec<u8>) -> Result<(), Malform
             (symbol, length) => (Some(symbol), u32::from(length)),
         };
         if length > count {
-            // Padding: the beginning of EOS, and less than a byte (5.2).
+            // Padding must be a prefix of EOS and shorter than a byte (section 5.2).
             return if count < 8 && bits == 0 { Ok(()) } else { Err(Malformed::Huffman) };
         }
         out.push(symbol.ok_or(Malformed::Huffman)?);
@@ -102,7 +101,7 @@ pub(super) fn decode(mut string: &[u8], out: &mut Vec<u8>) -> Result<(), Malform
     }
 }
 
-/// The symbol of a code of more than eight bits, none for EOS, and the code's length.
+/// Decodes a code of more than eight bits. Returns the symbol (`None` for EOS) and the code length.
 fn long(window: u32) -> (Option<u8>, u32) {
     let mut length = 9_u32;
     for codes in &CODE.by_length[9..] {

@@ -1,7 +1,6 @@
-//! The two tables that an index points into: the one of RFC 7541, appendix A, and the one that the sender fills.
+//! The HPACK static table (RFC 7541, appendix A) and dynamic table, used by the decoder.
 //!
-//! All entries lie in one piece of memory, oldest first, so that an entry costs no allocation, and reading one no copy.
-//! Used by the decoder.
+//! All dynamic entries share one buffer, oldest first, so inserting needs no allocation and reading needs no copy.
 
 use std::collections::VecDeque;
 
@@ -72,7 +71,7 @@ pub(super) const STATIC: [(&str, &str); 61] = [
     ("www-authenticate", ""),
 ];
 
-/// Where an entry lies in the table's bytes.
+/// An entry's position in the buffer.
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     start: usize,
@@ -87,14 +86,14 @@ impl Entry {
     }
 }
 
-/// The dynamic table, and behind it the static one.
+/// The dynamic table. Lookups also cover the static table.
 #[derive(Debug)]
 pub(super) struct Table {
-    /// Entries one behind the other. Those before the oldest one are gone, and their bytes go when there are many.
+    /// The entries' bytes. Evicted entries stay at the front until enough have accumulated.
     bytes: Vec<u8>,
     /// Oldest first.
     entries: VecDeque<Entry>,
-    /// Of all entries, never above `max`.
+    /// The total size of the entries, at most `max`.
     size: usize,
     max: usize,
 }
@@ -119,7 +118,8 @@ impl Table {
         }
     }
 
-    /// Adds an entry whose name takes the first bytes of `field`. One that is too large leaves the table empty (4.4).
+    /// Adds an entry whose name is the first `name` bytes of `field`. An oversized entry empties the table (section
+    /// 4.4).
     pub(super) fn insert(&mut self, field: &[u8], name: usize) {
         let size = field.len() + OVERHEAD;
         self.evict(self.max.saturating_sub(size));
@@ -127,7 +127,7 @@ impl Table {
             return;
         }
         let gone = self.entries.front().map_or(self.bytes.len(), |oldest| oldest.start);
-        // What is moved is never more than what has come in since the last time.
+        // Amortized: this never moves more bytes than were inserted since the last move.
         if gone >= self.max {
             self.bytes.drain(..gone);
             for entry in &mut self.entries {
@@ -165,7 +165,7 @@ impl Table {
         self.max
     }
 
-    /// What it holds in memory, beside places of entries.
+    /// The buffer's memory use, excluding entry positions.
     #[cfg(test)]
     pub(super) fn held(&self) -> usize {
         self.bytes.len()

@@ -1,29 +1,29 @@
-//! A call's two ends, for the task that works for it: what the client sends, and the answer that it is owed.
+//! The request body and the response handle of one stream, used by its handler task.
 
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 
-use super::super::super::grpc::Gone;
+use super::super::super::grpc::Disconnected;
 use super::super::super::limits::STREAM_WINDOW;
 use super::super::super::status::Status;
 use super::super::frame::{self, Reason};
 use super::{Shared, Streams};
 
-/// What a client sends on one stream.
+/// The request body of one stream.
 pub(in crate::etcd) struct Body {
     streams: Shared,
     id: u32,
 }
 
 impl Body {
-    /// Takes what has come in; nothing at the end.
-    pub(in crate::etcd) fn poll(&mut self, cx: &Context<'_>) -> Poll<Option<Result<BytesMut, Gone>>> {
+    /// Returns the buffered data, or `None` at the end of the stream.
+    pub(in crate::etcd) fn poll(&mut self, cx: &Context<'_>) -> Poll<Option<Result<BytesMut, Disconnected>>> {
         let id = self.id;
-        self.streams.tell(|streams| {
+        self.streams.with_streams(|streams| {
             let Some(stream) = streams.open.get_mut(&id).filter(|stream| !stream.reset) else {
-                return Poll::Ready(Some(Err(Gone)));
+                return Poll::Ready(Some(Err(Disconnected)));
             };
             if stream.body.is_empty() {
                 if stream.ended {
@@ -44,28 +44,28 @@ impl Body {
     }
 }
 
-/// The answer that a call owes; it is broken off when this is dropped before.
+/// The response handle. Dropping it before the response ends resets the stream.
 pub(in crate::etcd) struct Respond {
     streams: Shared,
     id: u32,
 }
 
 impl Shared {
-    /// Does something to a stream from another task than the connection's, which then sends what there is.
-    pub(super) fn tell<R>(&self, what: impl FnOnce(&mut Streams) -> R) -> R {
+    /// Changes the streams from a handler task, and wakes the connection task if there is new output.
+    pub(super) fn with_streams<R>(&self, what: impl FnOnce(&mut Streams) -> R) -> R {
         let (done, connection) = {
             let mut streams = self.lock();
             let before = streams.out.len();
             let done = what(&mut streams);
             let told = streams.out.len() != before;
-            streams.told |= told;
+            streams.has_new_output |= told;
             (done, if told { streams.connection.take() } else { None })
         };
         connection.into_iter().for_each(Waker::wake);
         done
     }
 
-    /// For a call that another task works for.
+    /// Creates the handles for a handler task.
     pub(in crate::etcd) fn call(&self, id: u32) -> (Body, Respond) {
         (Body { streams: self.clone(), id }, Respond { streams: self.clone(), id })
     }
@@ -73,45 +73,45 @@ impl Shared {
 
 impl Respond {
     pub(in crate::etcd) fn answer(self, message: &impl Message) {
-        self.streams.tell(|streams| streams.answer(self.id, message));
+        self.streams.with_streams(|streams| streams.answer(self.id, message));
     }
 
     pub(in crate::etcd) fn refuse(self, status: &Status) {
-        self.streams.tell(|streams| streams.refuse(self.id, status));
+        self.streams.with_streams(|streams| streams.refuse(self.id, status));
     }
 
-    /// Begins an answer of several pieces.
-    pub(in crate::etcd) fn begin(&self) -> Result<(), Gone> {
-        self.streams.tell(|streams| {
-            streams.answerable(self.id).ok_or(Gone)?;
+    /// Sends the headers of a streamed response.
+    pub(in crate::etcd) fn begin(&self) -> Result<(), Disconnected> {
+        self.streams.with_streams(|streams| {
+            streams.answerable(self.id).ok_or(Disconnected)?;
             streams.head(self.id);
             Ok(())
         })
     }
 
-    /// Sends a piece, or what there is room for.
-    pub(in crate::etcd) fn poll_send(&self, cx: &Context<'_>, piece: &mut Bytes) -> Poll<Result<(), Gone>> {
-        self.streams.tell(|streams| {
+    /// Sends as much of `piece` as flow control allows.
+    pub(in crate::etcd) fn poll_send(&self, cx: &Context<'_>, piece: &mut Bytes) -> Poll<Result<(), Disconnected>> {
+        self.streams.with_streams(|streams| {
             let crowded = streams.is_full();
             if !crowded {
-                streams.answerable(self.id).ok_or(Gone)?;
+                streams.answerable(self.id).ok_or(Disconnected)?;
                 streams.put(self.id, piece);
                 if piece.is_empty() {
                     return Poll::Ready(Ok(()));
                 }
             }
-            streams.crowded |= crowded;
+            streams.backpressured |= crowded;
             streams.wait(self.id, cx).map(Err)
         })
     }
 
-    /// Waits until the client gives the call up.
-    pub(in crate::etcd) fn poll_gone(&self, cx: &Context<'_>) -> Poll<Gone> {
+    /// Waits until the client resets the stream.
+    pub(in crate::etcd) fn poll_gone(&self, cx: &Context<'_>) -> Poll<Disconnected> {
         self.streams.lock().wait(self.id, cx)
     }
 
     pub(in crate::etcd) fn finish(self, status: &Status) {
-        self.streams.tell(|streams| {
+        self.streams.with_streams(|streams| {
             if streams.answerable(self.id).is_some() {
                 streams.end(self.id, status);
             }
@@ -121,8 +121,8 @@ impl Respond {
 
 impl Drop for Respond {
     fn drop(&mut self) {
-        self.streams.tell(|streams| {
-            // An answer that only waits for a window is done for.
+        self.streams.with_streams(|streams| {
+            // A response that only waits for window space is already complete.
             if streams.open.get(&self.id).is_some_and(|stream| stream.left.is_none())
                 && streams.open.remove(&self.id).is_some_and(|stream| !stream.reset)
             {
@@ -133,9 +133,11 @@ impl Drop for Respond {
 }
 
 impl Streams {
-    /// Has a call's task woken when it may send more, or has lost its client.
-    fn wait(&mut self, id: u32, cx: &Context<'_>) -> Poll<Gone> {
-        let Some(stream) = self.open.get_mut(&id).filter(|stream| !stream.reset) else { return Poll::Ready(Gone) };
+    /// Wakes the handler when it can send more or the stream is reset.
+    fn wait(&mut self, id: u32, cx: &Context<'_>) -> Poll<Disconnected> {
+        let Some(stream) = self.open.get_mut(&id).filter(|stream| !stream.reset) else {
+            return Poll::Ready(Disconnected);
+        };
         stream.writer = Some(cx.waker().clone());
         Poll::Pending
     }

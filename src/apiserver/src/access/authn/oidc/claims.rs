@@ -1,79 +1,79 @@
-//! From what an issuer says of somebody to a user, by upstream's rules. Pure: the time is a parameter.
+//! Validates OIDC claims and maps them to a user, by upstream's rules. No I/O: the time is a parameter.
 
 use serde_json::{Map, Value};
 use thiserror::Error;
 
-use super::expressions::Expressions;
+use super::expressions::JwtExpressions;
 use crate::access::authn::{User, user::INTERNAL};
 
-/// Clocks differ: a token may be of so many seconds in the future.
-const LEEWAY: f64 = 60.0;
+/// Allowed clock skew for the `nbf` claim.
+const CLOCK_SKEW_SECONDS: f64 = 60.0;
 
-/// A claim, and what is put in front of its value.
+/// A claim name and the prefix to add to its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Prefixed {
+pub(crate) struct PrefixedClaim {
     pub(crate) claim: String,
     pub(crate) prefix: String,
 }
 
-/// What an issuer's tokens must say, and what becomes of it.
+/// An issuer's claim validation rules and claim mappings.
 #[derive(Debug, Default)]
-pub(crate) struct Mapping {
+pub(crate) struct ClaimRules {
     pub(crate) audiences: Vec<String>,
-    /// None where an expression makes the name.
-    pub(crate) username: Option<Prefixed>,
-    pub(crate) groups: Option<Prefixed>,
+    /// `None` if a CEL expression computes the name.
+    pub(crate) username: Option<PrefixedClaim>,
+    pub(crate) groups: Option<PrefixedClaim>,
     pub(crate) uid: Option<String>,
-    /// Claims with the text that each must be.
+    /// Required claims and their values.
     pub(crate) required: Vec<(String, String)>,
-    pub(crate) expressions: Expressions,
+    pub(crate) expressions: JwtExpressions,
 }
 
-/// Why a token of a known issuer signs nobody in.
+/// Why the claims of a verified token were rejected.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub(crate) enum ClaimError {
-    #[error("the token is over, or not valid yet")]
+    #[error("the token has expired or is not valid yet")]
     Time,
-    #[error("the token is for another audience")]
+    #[error("the token's audience does not match")]
     Audience,
-    #[error("the claim {0:?} is missing, or of another type")]
+    #[error("the claim {0:?} is missing or has the wrong type")]
     Claim(String),
     #[error("the email address is not verified")]
     Email,
-    #[error("the claim {0:?} has another value than the required one")]
+    #[error("the claim {0:?} does not have the required value")]
     Required(String),
     #[error("{0}")]
     Expression(String),
-    #[error("names that begin with {INTERNAL} are the cluster's own")]
+    #[error("names that begin with {INTERNAL} are reserved for cluster components")]
     Internal,
 }
 
 type Claims = Map<String, Value>;
 
-/// Whether a token is meant for one of these audiences, and for now.
+/// Checks the token's validity period and audience.
 pub(crate) fn check(claims: &Claims, audiences: &[String], now: i64) -> Result<(), ClaimError> {
     check_time(claims, now)?;
-    let is_meant = strings(claims.get("aud")).is_some_and(|said| said.iter().any(|one| audiences.contains(one)));
+    let is_meant = strings(claims.get("aud")).is_some_and(|claimed| claimed.iter().any(|one| audiences.contains(one)));
     if is_meant { Ok(()) } else { Err(ClaimError::Audience) }
 }
 
-/// The user that a token's claims name. Signature and issuer have been seen to, and it has passed [`check`].
-pub(crate) fn user(claims: &Claims, mapping: &Mapping) -> Result<User, ClaimError> {
-    let made = mapping.expressions.mapped(claims)?;
+/// Maps claims to a user. The caller has verified the signature and issuer and called [`check`].
+pub(crate) fn user(claims: &Claims, mapping: &ClaimRules) -> Result<User, ClaimError> {
+    let mapped = mapping.expressions.mapped(claims)?;
     let name = match &mapping.username {
         Some(from) => username(claims, from)?,
-        None => made.name,
+        None => mapped.name,
     };
     let mut groups: Vec<String> = match &mapping.groups {
-        Some(Prefixed { claim, prefix }) if claims.get(claim).is_some_and(|said| !said.is_null()) => {
-            let said = strings(claims.get(claim)).ok_or_else(|| ClaimError::Claim(claim.clone()))?;
-            said.iter().map(|group| format!("{prefix}{group}")).collect()
+        Some(PrefixedClaim { claim, prefix }) if claims.get(claim).is_some_and(|claimed| !claimed.is_null()) => {
+            let claimed = strings(claims.get(claim)).ok_or_else(|| ClaimError::Claim(claim.clone()))?;
+            claimed.iter().map(|group| format!("{prefix}{group}")).collect()
         }
         _ => Vec::new(),
     };
-    groups.extend(made.groups);
+    groups.extend(mapped.groups);
     let uid = mapping.uid.as_deref().map(|claim| text(claims, claim)).transpose()?;
-    let uid = uid.map_or(made.uid, str::to_owned);
+    let uid = uid.map_or(mapped.uid, str::to_owned);
     for (claim, value) in &mapping.required {
         if text(claims, claim)? != value {
             return Err(ClaimError::Required(claim.clone()));
@@ -84,21 +84,21 @@ pub(crate) fn user(claims: &Claims, mapping: &Mapping) -> Result<User, ClaimErro
     }
     let mut user = User::new(name, groups);
     user.uid = uid;
-    user.extra = made.extra;
+    user.extra = mapped.extra;
     mapping.expressions.check(&user)?;
     Ok(user)
 }
 
 fn check_time(claims: &Claims, now: i64) -> Result<(), ClaimError> {
-    // Some write fractions of seconds.
+    // Some providers use fractional seconds.
     let seconds = |claim: &str| claims.get(claim).and_then(Value::as_f64);
     let now = now as f64;
     let alive = seconds("exp").is_some_and(|end| now <= end);
-    let begun = seconds("nbf").is_none_or(|begin| begin <= now + LEEWAY);
+    let begun = seconds("nbf").is_none_or(|begin| begin <= now + CLOCK_SKEW_SECONDS);
     if alive && begun { Ok(()) } else { Err(ClaimError::Time) }
 }
 
-fn username(claims: &Claims, Prefixed { claim, prefix }: &Prefixed) -> Result<String, ClaimError> {
+fn username(claims: &Claims, PrefixedClaim { claim, prefix }: &PrefixedClaim) -> Result<String, ClaimError> {
     let name = text(claims, claim)?;
     if name.is_empty() {
         return Err(ClaimError::Claim(claim.clone()));
@@ -113,7 +113,7 @@ fn text<'c>(claims: &'c Claims, claim: &str) -> Result<&'c str, ClaimError> {
     claims.get(claim).and_then(Value::as_str).ok_or_else(|| ClaimError::Claim(claim.to_owned()))
 }
 
-/// A list of texts, or one text.
+/// Reads a string or a list of strings.
 fn strings(value: Option<&Value>) -> Option<Vec<String>> {
     match value? {
         Value::String(one) => Some(vec![one.clone()]),
@@ -128,16 +128,16 @@ mod tests {
 
     use super::*;
 
-    fn mapping() -> Mapping {
-        Mapping {
+    fn mapping() -> ClaimRules {
+        ClaimRules {
             audiences: vec!["kubernetes".into(), "other".into()],
-            username: Some(Prefixed { claim: "sub".into(), prefix: "lab:".into() }),
-            groups: Some(Prefixed { claim: "groups".into(), prefix: "lab:".into() }),
-            ..Mapping::default()
+            username: Some(PrefixedClaim { claim: "sub".into(), prefix: "lab:".into() }),
+            groups: Some(PrefixedClaim { claim: "groups".into(), prefix: "lab:".into() }),
+            ..ClaimRules::default()
         }
     }
 
-    fn with(change: &Value, mapping: &Mapping) -> Result<User, ClaimError> {
+    fn with(change: &Value, mapping: &ClaimRules) -> Result<User, ClaimError> {
         let mut claims = json!({"sub": "jane", "aud": "kubernetes", "exp": 1000, "groups": ["dev", "ops"]});
         for (name, value) in change.as_object().unwrap() {
             claims[name] = value.clone();
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_has_the_prefixed_name_and_groups() {
+    fn adds_prefixes_to_user_name_and_groups() {
         let user = with(&json!({}), &mapping()).unwrap();
         assert_eq!(user, User::new("lab:jane", ["lab:dev", "lab:ops"]));
         let user = with(&json!({"groups": "dev"}), &mapping()).unwrap();
@@ -169,9 +169,9 @@ mod tests {
     }
 
     #[test]
-    fn an_email_address_that_is_said_not_to_be_verified_is_no_name() {
-        let username = Some(Prefixed { claim: "email".into(), prefix: String::new() });
-        let mapping = Mapping { username, ..mapping() };
+    fn rejects_unverified_email_as_user_name() {
+        let username = Some(PrefixedClaim { claim: "email".into(), prefix: String::new() });
+        let mapping = ClaimRules { username, ..mapping() };
         let with = |change| with(&change, &mapping).map(|user| user.name);
         assert_eq!(with(json!({"email": "a@b.c"})).as_deref(), Ok("a@b.c"));
         assert_eq!(with(json!({"email": "a@b.c", "email_verified": true})).as_deref(), Ok("a@b.c"));
@@ -181,15 +181,15 @@ mod tests {
     }
 
     #[test]
-    fn required_claims_must_be_these_texts() {
-        let mapping = Mapping { required: vec![("hd".into(), "lab".into())], ..mapping() };
+    fn enforces_required_claim_values() {
+        let mapping = ClaimRules { required: vec![("hd".into(), "lab".into())], ..mapping() };
         assert_eq!(with(&json!({}), &mapping), Err(ClaimError::Claim("hd".into())));
         assert_eq!(with(&json!({"hd": "home"}), &mapping), Err(ClaimError::Required("hd".into())));
         assert!(with(&json!({"hd": "lab"}), &mapping).is_ok());
     }
 
     #[test]
-    fn nobody_signs_in_as_a_part_of_the_cluster() {
+    fn rejects_reserved_component_names() {
         let mut mapping = mapping();
         mapping.username.as_mut().unwrap().prefix.clear();
         assert_eq!(with(&json!({"sub": "system:rk:join"}), &mapping), Err(ClaimError::Internal));

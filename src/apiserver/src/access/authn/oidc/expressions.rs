@@ -1,5 +1,5 @@
-//! What an AuthenticationConfiguration says by expressions: over `claims`, what a user is called and what a token must say; over `user`,
-//! who may come of it. Compiled when the document is read.
+//! The CEL expressions of an AuthenticationConfiguration: claim mappings and claim validation rules over `claims`, and
+//! user validation rules over `user`. Compiled when the configuration is loaded.
 
 use std::collections::BTreeMap;
 
@@ -13,77 +13,78 @@ use serde_json::{Map, Value, json};
 use super::claims::ClaimError;
 use crate::access::authn::{User, config::JwtAuthenticator};
 
-/// Those of one issuer.
+/// The compiled expressions of one issuer.
 #[derive(Debug, Default)]
-pub(crate) struct Expressions {
+pub(crate) struct JwtExpressions {
     username: Option<Program>,
     groups: Option<Program>,
     uid: Option<Program>,
-    /// By their keys.
+    /// Keyed by the `extra` key.
     extra: Vec<(String, Program)>,
-    /// With what to say when they do not hold.
-    of_claims: Vec<(Program, String)>,
-    of_user: Vec<(Program, String)>,
+    /// Each rule has the message to report when it fails.
+    claim_rules: Vec<(Program, String)>,
+    user_rules: Vec<(Program, String)>,
 }
 
-/// What of a user expressions have made.
+/// The user attributes that the expressions computed.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Mapped {
+pub(super) struct MappedUser {
     pub(super) name: String,
     pub(super) groups: Vec<String>,
     pub(super) uid: String,
     pub(super) extra: BTreeMap<String, Vec<String>>,
 }
 
-/// What an expression has to come to; what is not known before is checked when it is there.
+/// The required result type of an expression. Dynamic types are checked at evaluation.
 #[derive(Clone, Copy)]
-enum Wanted {
+enum ResultType {
     Bool,
     Text,
     Texts,
 }
 
-impl Expressions {
-    pub(crate) fn read(one: &JwtAuthenticator, path: &Path<'_>, errors: &mut Errors) -> Expressions {
+impl JwtExpressions {
+    pub(crate) fn read(one: &JwtAuthenticator, path: &Path<'_>, errors: &mut Errors) -> JwtExpressions {
         let claims = Environment::new().variable("claims", Type::map(Type::STRING, Type::DYN));
         let mappings = &one.claim_mappings;
         let at = path.child("claimMappings");
-        let mut compile = |source: &str, wanted, path: &Path<'_>| compile(&claims, source, wanted, path, errors);
-        let username = compile(&mappings.username.expression, Wanted::Text, &at.child("username.expression"));
-        let groups = compile(&mappings.groups.expression, Wanted::Texts, &at.child("groups.expression"));
-        let uid = compile(&mappings.uid.expression, Wanted::Text, &at.child("uid.expression"));
+        let mut compile = |source: &str, expected, path: &Path<'_>| compile(&claims, source, expected, path, errors);
+        let username = compile(&mappings.username.expression, ResultType::Text, &at.child("username.expression"));
+        let groups = compile(&mappings.groups.expression, ResultType::Texts, &at.child("groups.expression"));
+        let uid = compile(&mappings.uid.expression, ResultType::Text, &at.child("uid.expression"));
         let (extra_at, rules_at) = (at.child("extra"), path.child("claimValidationRules"));
         let mut extra = Vec::new();
         for (n, mapping) in mappings.extra.iter().enumerate() {
-            let made = compile(&mapping.value_expression, Wanted::Texts, &extra_at.index(n).child("valueExpression"));
+            let made =
+                compile(&mapping.value_expression, ResultType::Texts, &extra_at.index(n).child("valueExpression"));
             extra.extend(made.map(|program| (mapping.key.clone(), program)));
         }
-        let mut of_claims = Vec::new();
+        let mut claim_rules = Vec::new();
         for (n, rule) in one.claim_validation_rules.iter().enumerate() {
-            let made = compile(&rule.expression, Wanted::Bool, &rules_at.index(n).child("expression"));
-            of_claims.extend(made.map(|program| (program, rule.message.clone())));
+            let made = compile(&rule.expression, ResultType::Bool, &rules_at.index(n).child("expression"));
+            claim_rules.extend(made.map(|program| (program, rule.message.clone())));
         }
-        keys(one, &extra_at, errors);
-        email(one, &at.child("username.expression"), errors);
-        let of_user = of_user(one, &path.child("userValidationRules"), errors);
-        Expressions { username, groups, uid, extra, of_claims, of_user }
+        validate_extra_keys(one, &extra_at, errors);
+        validate_email_verified(one, &at.child("username.expression"), errors);
+        let user_rules = compile_user_rules(one, &path.child("userValidationRules"), errors);
+        JwtExpressions { username, groups, uid, extra, claim_rules, user_rules }
     }
 
-    /// What the claims come to.
+    /// Evaluates the claim mappings and claim validation rules.
     ///
     /// # Errors
-    /// When an expression fails or has no text, or a rule does not hold.
-    pub(super) fn mapped(&self, claims: &Map<String, Value>) -> Result<Mapped, ClaimError> {
-        let mut mapped = Mapped::default();
+    /// If an expression fails or does not return a string, or a rule is false.
+    pub(super) fn mapped(&self, claims: &Map<String, Value>) -> Result<MappedUser, ClaimError> {
+        let mut mapped = MappedUser::default();
         let makes_nothing = self.username.is_none() && self.groups.is_none() && self.uid.is_none();
-        if makes_nothing && self.extra.is_empty() && self.of_claims.is_empty() {
+        if makes_nothing && self.extra.is_empty() && self.claim_rules.is_empty() {
             return Ok(mapped);
         }
         let claims = Value::Object(claims.clone());
         if let Some(program) = &self.username {
             mapped.name = text(program, &claims)?;
             if mapped.name.is_empty() {
-                return Err(ClaimError::Expression("the expression for the user's name makes an empty one".into()));
+                return Err(ClaimError::Expression("the username expression evaluated to an empty string".into()));
             }
         }
         if let Some(program) = &self.groups {
@@ -98,28 +99,28 @@ impl Expressions {
                 mapped.extra.insert(key.clone(), values);
             }
         }
-        hold(&self.of_claims, "claims", &claims)?;
+        check_rules(&self.claim_rules, "claims", &claims)?;
         Ok(mapped)
     }
 
-    /// Whether the user may be.
+    /// Evaluates the user validation rules.
     ///
     /// # Errors
-    /// Which rule does not hold.
+    /// Names the rule that failed.
     pub(super) fn check(&self, user: &User) -> Result<(), ClaimError> {
-        if self.of_user.is_empty() {
+        if self.user_rules.is_empty() {
             return Ok(());
         }
         let user = json!({"username": user.name, "uid": user.uid, "groups": user.groups, "extra": user.extra});
-        hold(&self.of_user, "user", &user)
+        check_rules(&self.user_rules, "user", &user)
     }
 }
 
-/// None where there is no expression, or one with a fault.
+/// `None` if the expression is empty or invalid.
 fn compile(
     environment: &Environment,
     source: &str,
-    wanted: Wanted,
+    expected: ResultType,
     path: &Path<'_>,
     errors: &mut Errors,
 ) -> Option<Program> {
@@ -133,19 +134,19 @@ fn compile(
             return None;
         }
     };
-    let why = match (wanted, program.result_type()) {
-        (Wanted::Bool, Type::Bool)
-        | (Wanted::Text, Type::String(_) | Type::Dyn(_))
-        | (Wanted::Texts, Type::String(_) | Type::Dyn(_) | Type::List(_) | Type::Null) => return Some(program),
-        (Wanted::Bool, _) => "must evaluate to bool",
-        (Wanted::Text, _) => "must evaluate to a string",
-        (Wanted::Texts, _) => "must evaluate to a string or a list of strings",
+    let why = match (expected, program.result_type()) {
+        (ResultType::Bool, Type::Bool)
+        | (ResultType::Text, Type::String(_) | Type::Dyn(_))
+        | (ResultType::Texts, Type::String(_) | Type::Dyn(_) | Type::List(_) | Type::Null) => return Some(program),
+        (ResultType::Bool, _) => "must evaluate to bool",
+        (ResultType::Text, _) => "must evaluate to a string",
+        (ResultType::Texts, _) => "must evaluate to a string or a list of strings",
     };
     errors.invalid(path, source, why);
     None
 }
 
-fn of_user(one: &JwtAuthenticator, path: &Path<'_>, errors: &mut Errors) -> Vec<(Program, String)> {
+fn compile_user_rules(one: &JwtAuthenticator, path: &Path<'_>, errors: &mut Errors) -> Vec<(Program, String)> {
     let texts = || Type::list(Type::STRING);
     let user = Type::object([
         ("username", Type::STRING),
@@ -161,13 +162,13 @@ fn of_user(one: &JwtAuthenticator, path: &Path<'_>, errors: &mut Errors) -> Vec<
         if rule.expression.is_empty() {
             errors.required(&path, "expression is required");
         }
-        let made = compile(&environment, &rule.expression, Wanted::Bool, &path, errors);
+        let made = compile(&environment, &rule.expression, ResultType::Bool, &path, errors);
         rules.extend(made.map(|program| (program, rule.message.clone())));
     }
     rules
 }
 
-fn keys(one: &JwtAuthenticator, path: &Path<'_>, errors: &mut Errors) {
+fn validate_extra_keys(one: &JwtAuthenticator, path: &Path<'_>, errors: &mut Errors) {
     let extra = &one.claim_mappings.extra;
     for (n, mapping) in extra.iter().enumerate() {
         let path = path.index(n);
@@ -190,14 +191,15 @@ fn keys(one: &JwtAuthenticator, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-/// Of these the cluster itself says what a user is, such as the pod that a token is bound to.
+/// Keys in these domains are set by the cluster itself, for example the pod that a token is bound to.
 fn is_reserved(domain: &str) -> bool {
     let is_below = |own: &str| domain.strip_suffix(own).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
     is_below("k8s.io") || is_below("kubernetes.io")
 }
 
-/// Who is called by an email address that nobody has verified could be anybody.
-fn email(one: &JwtAuthenticator, path: &Path<'_>, errors: &mut Errors) {
+/// Requires a check of `email_verified` if the user name comes from `validate_email_verified`. An unverified address
+/// could belong to anyone.
+fn validate_email_verified(one: &JwtAuthenticator, path: &Path<'_>, errors: &mut Errors) {
     let username = one.claim_mappings.username.expression.as_str();
     let extra = one.claim_mappings.extra.iter().map(|mapping| mapping.value_expression.as_str());
     let rules = one.claim_validation_rules.iter().map(|rule| rule.expression.as_str());
@@ -227,7 +229,7 @@ fn evaluate<'v>(program: &Program, name: &str, value: &'v Value) -> Result<Cel<'
     })
 }
 
-fn hold(rules: &[(Program, String)], name: &str, value: &Value) -> Result<(), ClaimError> {
+fn check_rules(rules: &[(Program, String)], name: &str, value: &Value) -> Result<(), ClaimError> {
     for (program, message) in rules {
         if evaluate(program, name, value)?.as_bool() != Some(true) {
             let why = if message.is_empty() { program.source() } else { message };
@@ -239,16 +241,16 @@ fn hold(rules: &[(Program, String)], name: &str, value: &Value) -> Result<(), Cl
 
 fn text(program: &Program, claims: &Value) -> Result<String, ClaimError> {
     let value = evaluate(program, "claims", claims)?;
-    value.as_str().map(str::to_owned).ok_or_else(|| no_text(program))
+    value.as_str().map(str::to_owned).ok_or_else(|| not_a_string(program))
 }
 
-/// One text, many, or none at all.
+/// Evaluates to a string, a list of strings or null.
 fn texts(program: &Program, claims: &Value) -> Result<Vec<String>, ClaimError> {
     match &evaluate(program, "claims", claims)? {
         Cel::Null => Ok(Vec::new()),
-        Cel::List(list) => texts_of(list).ok_or_else(|| no_text(program)),
+        Cel::List(list) => texts_of(list).ok_or_else(|| not_a_string(program)),
         value => {
-            let text = value.as_str().ok_or_else(|| no_text(program))?;
+            let text = value.as_str().ok_or_else(|| not_a_string(program))?;
             Ok(Some(text.to_owned()).filter(|text| !text.is_empty()).into_iter().collect())
         }
     }
@@ -258,24 +260,24 @@ fn texts_of(list: &List<'_>) -> Option<Vec<String>> {
     list.iter().map(|value| value.as_str().map(str::to_owned)).collect()
 }
 
-fn no_text(program: &Program) -> ClaimError {
-    ClaimError::Expression(format!("expression '{}' makes no text", program.source()))
+fn not_a_string(program: &Program) -> ClaimError {
+    ClaimError::Expression(format!("expression '{}' did not evaluate to a string", program.source()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(document: Value) -> Expressions {
+    fn read(document: Value) -> JwtExpressions {
         let one: JwtAuthenticator = serde_json::from_value(document).unwrap();
         let mut errors = Errors::default();
-        let expressions = Expressions::read(&one, &Path::root("jwt"), &mut errors);
+        let expressions = JwtExpressions::read(&one, &Path::root("jwt"), &mut errors);
         assert!(errors.is_empty(), "{errors:?}");
         expressions
     }
 
     #[test]
-    fn users_come_of_expressions() {
+    fn maps_claims_with_expressions() {
         let expressions = read(json!({
             "claimMappings": {
                 "username": {"expression": "claims.sub + '@lab'"},
@@ -298,12 +300,12 @@ mod tests {
     }
 
     #[test]
-    fn no_provider_says_what_the_cluster_says_of_a_user() {
+    fn rejects_reserved_extra_keys() {
         let faults = |key: &str| {
             let extra = json!([{"key": key, "valueExpression": "'a'"}]);
             let one = serde_json::from_value(json!({"claimMappings": {"extra": extra}})).unwrap();
             let mut errors = Errors::default();
-            keys(&one, &Path::root("extra"), &mut errors);
+            validate_extra_keys(&one, &Path::root("extra"), &mut errors);
             errors.into_vec().len()
         };
         assert_eq!(faults("authentication.kubernetes.io/pod-name"), 1);
@@ -311,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_found_however_they_are_written() {
+    fn detects_claim_references_in_any_syntax() {
         for (source, expected) in [
             ("claims.email", true),
             ("claims .email + 'x'", true),

@@ -1,5 +1,5 @@
-//! Signed tokens of others (RFC 7515, compact form) and the keys that verify them (RFC 7517). Asymmetric algorithms alone:
-//! whoever knows a public key could make tokens for `none`, and for an HMAC that took it as its secret. Pure.
+//! Verifies third-party JWTs (RFC 7515, compact form) against a key set (RFC 7517). Only asymmetric algorithms are
+//! accepted: anyone could forge a token for `none`, or for an HMAC that uses the public key as its secret. No I/O.
 
 use std::fmt;
 
@@ -11,18 +11,18 @@ use ring::{
 use serde::Deserialize;
 use thiserror::Error;
 
-/// Why a token was not signed by one of these keys.
+/// Why signature verification failed.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub(crate) enum JwsError {
     #[error("malformed token")]
     Malformed,
-    #[error("tokens signed by {0} are not taken")]
+    #[error("the signing algorithm {0} is not allowed")]
     Algorithm(String),
-    #[error("the token was signed by none of the issuer's keys")]
+    #[error("the token was not signed by any of the issuer's keys")]
     Key,
 }
 
-/// An algorithm that tokens may be signed by (RFC 7518).
+/// A JWT signing algorithm (RFC 7518).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Algorithm {
     /// RSA, PKCS #1.
@@ -44,7 +44,7 @@ pub enum Algorithm {
 }
 
 impl Algorithm {
-    /// All that can be verified.
+    /// All supported algorithms.
     pub const ALL: [Algorithm; 8] = [
         Algorithm::Rs256,
         Algorithm::Rs384,
@@ -56,7 +56,7 @@ impl Algorithm {
         Algorithm::Es384,
     ];
 
-    /// The one of that name.
+    /// Looks up an algorithm by its JWA name, such as `RS256`.
     pub fn named(name: &str) -> Option<Algorithm> {
         Algorithm::ALL.into_iter().find(|algorithm| algorithm.name() == name)
     }
@@ -99,7 +99,7 @@ enum Scheme {
     Ec(&'static str, &'static EcdsaVerificationAlgorithm),
 }
 
-/// A token taken apart. Nothing in it is true until [`KeySet::verify`] says so.
+/// A parsed token. Its contents are untrusted until [`KeySet::verify`] succeeds.
 pub(crate) struct Jws<'t> {
     algorithm: String,
     key: String,
@@ -113,7 +113,7 @@ struct Header {
     alg: String,
     #[serde(default)]
     kid: String,
-    /// Extensions that must be understood; none is.
+    /// Critical extensions. None is supported.
     crit: Option<serde_json::Value>,
 }
 
@@ -135,7 +135,7 @@ impl<'t> Jws<'t> {
         })
     }
 
-    /// The algorithm that the token names, if it is one of these.
+    /// The token's algorithm, if it is allowed.
     pub(crate) fn algorithm(&self, allowed: &[Algorithm]) -> Result<Algorithm, JwsError> {
         let named = Algorithm::named(&self.algorithm).filter(|algorithm| allowed.contains(algorithm));
         named.ok_or_else(|| JwsError::Algorithm(self.algorithm.chars().take(16).collect()))
@@ -160,7 +160,7 @@ struct Key {
 }
 
 impl KeySet {
-    /// The keys for signatures in an issuer's document. What is not understood is for others, as RFC 7517 has it.
+    /// Parses the signing keys of a JWKS document. Unknown keys are ignored, as RFC 7517 requires.
     pub(crate) fn parse(document: &[u8]) -> Result<KeySet, serde_json::Error> {
         #[derive(Deserialize)]
         struct Document {
@@ -171,10 +171,10 @@ impl KeySet {
         Ok(KeySet(keys.filter(|key: &Key| matches!(key.purpose.as_str(), "" | "sig")).collect()))
     }
 
-    /// Whether one of the keys, the named one if the token names any, has signed the token.
+    /// Verifies the signature with the key that the token names, or with any key if it names none.
     pub(crate) fn verify(&self, token: &Jws<'_>, algorithm: Algorithm) -> Result<(), JwsError> {
-        let mut asked = self.0.iter().filter(|key| token.key.is_empty() || key.kid == token.key);
-        let signed = asked.any(|key| key.has_signed(token, algorithm).is_some());
+        let mut candidates = self.0.iter().filter(|key| token.key.is_empty() || key.kid == token.key);
+        let signed = candidates.any(|key| key.has_signed(token, algorithm).is_some());
         if signed { Ok(()) } else { Err(JwsError::Key) }
     }
 }
@@ -196,7 +196,7 @@ impl Key {
     }
 }
 
-/// A number, big end first. Some issuers write zeros in front, which ring does not take.
+/// Decodes a big-endian integer. Some issuers add leading zeros, which ring rejects.
 fn number(text: &str) -> Option<Vec<u8>> {
     let bytes = B64.decode(text.trim_end_matches('=')).ok()?;
     let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_issuers_signature_counts_and_no_other() {
+    fn accepts_only_the_issuers_signature() {
         let own = SigningKey::from_pkcs8(&test_key()).unwrap();
         let other = SigningKey::from_pkcs8(&test_key()).unwrap();
         let token = own.sign(&json!({"sub": "me"})).unwrap();
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_none_nor_a_secret_signs() {
+    fn rejects_none_and_hmac_algorithms() {
         let keys = keys(&SigningKey::from_pkcs8(&test_key()).unwrap());
         for name in ["none", "None", "HS256", "ES512", ""] {
             let header = B64.encode(json!({ "alg": name }).to_string());
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn an_algorithm_that_was_not_asked_for_is_refused() {
+    fn rejects_algorithm_that_is_not_allowed() {
         let key = SigningKey::from_pkcs8(&test_key()).unwrap();
         let token = key.sign(&json!({})).unwrap();
         let token = Jws::parse(&token).unwrap();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_in_front_of_a_number_say_nothing() {
+    fn ignores_leading_zeros_in_key_parameters() {
         assert_eq!(number("AAEAAQ"), Some(vec![1, 0, 1]));
         assert_eq!(number("AQAB"), Some(vec![1, 0, 1]));
     }

@@ -1,29 +1,34 @@
-//! Local volumes and their snapshots: the node that one is labelled with has the data, and sees to it. It may watch these, and
-//! write what `admission::node_restriction` lets through; of all others it sees nothing by this.
+//! Node access to local volumes and their snapshots. The node named in the label holds the data and manages the object.
+//! It may watch these objects and make the changes that `admission::node_restriction` allows. This rule grants nothing
+//! on other nodes' objects.
 
 use objects::{local_volumes::NODE, snapshots, status::Status};
 
 use super::Attributes;
-use crate::stored::cache::Hub;
+use crate::persistence::cache::WatchCache;
 
-/// Whether the node looks after what the request is about.
-pub(super) fn is_keeper(hub: &Hub, node: &str, wanted: &Attributes<'_>) -> Result<bool, Status> {
-    let prefix = match (wanted.group, wanted.resource, wanted.subresource) {
+/// Whether the request is for local volumes or snapshots that the node manages.
+pub(super) fn is_managed_by_node(
+    watch_cache: &WatchCache,
+    node: &str,
+    attributes: &Attributes<'_>,
+) -> Result<bool, Status> {
+    let prefix = match (attributes.group, attributes.resource, attributes.subresource) {
         ("", "persistentvolumes", "") => "persistentvolumes",
         (snapshots::GROUP, "volumesnapshotcontents", "" | "status") => "snapshot.storage.k8s.io/volumesnapshotcontents",
         _ => return Ok(false),
     };
-    match wanted.verb {
-        "list" | "watch" => Ok(wanted.selected_node == node),
-        "get" | "patch" | "update" if !wanted.name.is_empty() => {
-            let found = hub.kind(prefix)?.get(wanted.name);
-            Ok(found.is_some_and(|entry| entry.projection.labels.get(NODE).is_some_and(|keeper| keeper == node)))
+    match attributes.verb {
+        "list" | "watch" => Ok(attributes.selected_node == node),
+        "get" | "patch" | "update" if !attributes.name.is_empty() => {
+            let found = watch_cache.kind(prefix)?.get(attributes.name);
+            Ok(found.is_some_and(|entry| entry.projection.labels.get(NODE).is_some_and(|owner| owner == node)))
         }
         _ => Ok(false),
     }
 }
 
-/// Whether a node narrows its lists of these by [`NODE`].
-pub(crate) fn are_kept(group: &str, resource: &str) -> bool {
+/// Whether nodes list this resource with a selector on the [`NODE`] label.
+pub(crate) fn is_selected_by_node_label(group: &str, resource: &str) -> bool {
     matches!((group, resource), ("", "persistentvolumes") | (snapshots::GROUP, "volumesnapshotcontents"))
 }

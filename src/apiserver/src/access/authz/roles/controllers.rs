@@ -1,11 +1,11 @@
-//! Rules of the controllers' roles `system:controller:<name>`, bound to the service account of that name; and which of them the
-//! user has that all of rk's controllers are together.
+//! The rules of the `system:controller:<name>` roles, each bound to the service account of that name, and the subset
+//! that is granted to the user that all of rk's controllers share.
 
 const EVENTS: &str = "create,patch,update core,events.k8s.io events";
 
-/// What runs in the server's process, as `system:kube-controller-manager`: upstream's way without
-/// `--use-service-account-credentials`. Accounts of their own would keep nothing apart that shares its memory.
-pub(super) const TOGETHER: &[&str] = &[
+/// The controllers that run in the server process as `system:kube-controller-manager`, like upstream without
+/// `--use-service-account-credentials`. Separate accounts would not isolate controllers that share memory.
+pub(super) const IN_PROCESS: &[&str] = &[
     "attachdetach-controller",
     "certificate-controller",
     "cronjob-controller",
@@ -199,7 +199,7 @@ pub(super) const ROLES: &[(&str, &[&str])] = &[
         "legacy-service-account-token-cleaner",
         &["get core configmaps kube-apiserver-legacy-service-account-token-tracking", "delete,patch core secrets"],
     ),
-    // rk's own.
+    // Specific to rk.
     (
         "local-volume-provisioner",
         &[
@@ -326,7 +326,7 @@ pub(super) const ROLES: &[(&str, &[&str])] = &[
             EVENTS,
         ],
     ),
-    // Upstream's comes with its storage drivers, outside of Kubernetes.
+    // Upstream ships this controller with the CSI drivers, outside Kubernetes.
     (
         "snapshot-controller",
         &[

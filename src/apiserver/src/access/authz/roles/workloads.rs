@@ -1,6 +1,6 @@
 //! Rules of the user-facing roles (view, edit, admin) and of the larger components.
 
-/// What `view` reads: everything in a namespace but Secrets and RBAC.
+/// The rules of `view`: read access to everything in a namespace except Secrets and RBAC objects.
 pub(super) const VIEW: &[&str] = &[
     "get,list,watch core configmaps,endpoints,persistentvolumeclaims,persistentvolumeclaims/status,pods,replicationcontrollers,replicationcontrollers/scale,serviceaccounts,services,services/status",
     "get,list,watch core bindings,events,limitranges,namespaces/status,pods/log,pods/status,replicationcontrollers/status,resourcequotas,resourcequotas/status",
@@ -16,7 +16,7 @@ pub(super) const VIEW: &[&str] = &[
     "get,list,watch scheduling.k8s.io podgroups,podgroups/status,workloads",
 ];
 
-/// What `edit` adds.
+/// The rules that `edit` adds to `view`.
 pub(super) const EDIT: &[&str] = &[
     "get,list,watch core pods/attach,pods/exec,pods/portforward,pods/proxy,secrets,services/proxy",
     "impersonate core serviceaccounts",
@@ -35,13 +35,14 @@ pub(super) const EDIT: &[&str] = &[
     "create,delete,deletecollection,patch,update scheduling.k8s.io podgroups,workloads",
 ];
 
-/// What `admin` adds.
+/// The rules that `admin` adds to `edit`.
 pub(super) const ADMIN: &[&str] = &[
     "create authorization.k8s.io localsubjectaccessreviews",
     "create,delete,deletecollection,get,list,patch,update,watch rbac.authorization.k8s.io rolebindings,roles",
 ];
 
-/// The role of a node where it is bound; the node authorizer grants these by what a node's pods need instead.
+/// The `system:node` role, for clusters that bind it. The Node authorizer instead grants these permissions only as a
+/// node's pods need them.
 pub(super) const NODE: &[&str] = &[
     "create authentication.k8s.io tokenreviews",
     "create authorization.k8s.io localsubjectaccessreviews,subjectaccessreviews",

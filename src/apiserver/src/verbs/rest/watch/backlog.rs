@@ -1,35 +1,35 @@
-//! The part of a watch that lies before the kind's window: read from the store's log up to the place from which the
-//! window has everything.
+//! The part of a watch that precedes the kind's event history. It is read from the store's log, up to the revision from
+//! which the history is complete.
 
 use objects::status::Status;
 use storage::{Event, EventKind, KeyValue, Revision, WatchError, WatchRequest, prefix_end};
 
 use crate::{
-    plain::keys,
-    state::State,
-    stored::cache::{Change, KindCache},
+    persistence::cache::{Change, KindCache},
+    state::ServerState,
+    support::keys,
 };
 
-/// How often the place in the window is looked for while the window moves on.
-const TRIES: usize = 8;
+/// How often to look for a position in the history while it keeps advancing.
+const MAX_ATTEMPTS: usize = 8;
 
 /// Changes from the log, revision by revision.
 pub(super) struct Backlog {
     log: storage::Watcher,
-    /// Behind this the window goes on.
+    /// The history takes over after this revision.
     until: Revision,
-    /// Length of the part of a key that names the kind.
+    /// The length of the kind's key prefix.
     skip: usize,
-    asked: Revision,
+    processed: Revision,
 }
 
 impl Backlog {
-    /// The changes behind `after`, and the place in the window that follows them.
+    /// The changes after `after`, and the history position that follows them.
     ///
     /// # Errors
-    /// When the log does not reach back so far.
+    /// If the log is compacted beyond `after`.
     pub(super) fn open(
-        state: &State,
+        state: &ServerState,
         cache: &KindCache,
         prefix: &str,
         namespace: &str,
@@ -39,25 +39,25 @@ impl Backlog {
         let end = Some(prefix_end(scope.as_bytes()));
         let request = WatchRequest { key: scope.into(), end, from: after + 1, prev_kv: true };
         let log = state.config.store.watch(request).map_err(|error| ended(after, &error))?;
-        // Comes behind everything that has happened up to now.
+        // The progress notification arrives after all changes so far.
         log.progress_handle().request();
-        for _ in 0..TRIES {
-            let until = state.hub.revision();
+        for _ in 0..MAX_ATTEMPTS {
+            let until = state.watch_cache.revision();
             if let Ok(next) = cache.after(until) {
                 let skip = keys::collection(prefix, "").len();
-                return Ok((Backlog { log, until, skip, asked: after }, next));
+                return Ok((Backlog { log, until, skip, processed: after }, next));
             }
         }
         Err(Status::too_old(after, state.config.store.compacted() + 1))
     }
 
-    /// The next revision's changes; `None` when the window has the rest.
+    /// The next revision's changes; `None` when the history has the rest.
     pub(super) async fn next(&mut self, cache: &KindCache) -> Result<Option<Vec<Change>>, Status> {
-        let batch = self.log.next().await.map_err(|error| ended(self.asked, &error))?;
+        let batch = self.log.next().await.map_err(|error| ended(self.processed, &error))?;
         if batch.events.is_empty() || batch.revision > self.until {
             return Ok(None);
         }
-        self.asked = batch.revision;
+        self.processed = batch.revision;
         Ok(Some(batch.events.iter().filter_map(|event| self.change(event, cache)).collect()))
     }
 

@@ -7,47 +7,47 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Destination;
+use super::ForwardTarget;
 use crate::http::streaming::MAX_WEBSOCKET_MESSAGE;
-use crate::http::streaming::channels::{ChannelWriter, Coding};
+use crate::http::streaming::channels::{ChannelEncoding, ChannelWriter};
 
-/// Bytes that wait for a slow pod, per port.
-const AHEAD: usize = 64 << 10;
+/// The buffer per port for a slow pod.
+const INPUT_BUFFER_BYTES: usize = 64 << 10;
 /// Channel numbers are one byte.
 pub(crate) const MAX_PORTS: usize = 127;
 
 /// Serves the ports until the client closes. There is one connection for each port.
-pub(crate) async fn serve<I>(io: I, protocol: &'static str, ports: Vec<u16>, destination: Destination)
+pub(crate) async fn serve<I>(io: I, protocol: &'static str, ports: Vec<u16>, destination: ForwardTarget)
 where
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
-    let coding = Coding::of(protocol);
+    let encoding = ChannelEncoding::for_protocol(protocol);
     let (messages, sender, writer) = websocket::open(io, Role::Server, MAX_WEBSOCKET_MESSAGE).await;
     let _writer = AbortOnDropHandle::new(writer);
     let mut connections = JoinSet::new();
     let mut inputs = Vec::new();
     for (port, data) in ports.into_iter().take(MAX_PORTS).zip((0u8..).step_by(2)) {
         for channel in [data, data + 1] {
-            let greeting = coding.encode(channel, &port.to_le_bytes());
+            let greeting = encoding.encode(channel, &port.to_le_bytes());
             if sender.send(Outgoing::Data(greeting)).await.is_err() {
                 return;
             }
         }
-        let (input, from_client) = tokio::io::duplex(AHEAD);
+        let (input, from_client) = tokio::io::duplex(INPUT_BUFFER_BYTES);
         inputs.push(Some(input));
-        let to_client = ChannelWriter::new(&sender, coding, data);
-        let errors = ChannelWriter::new(&sender, coding, data + 1);
+        let to_client = ChannelWriter::new(&sender, encoding, data);
+        let errors = ChannelWriter::new(&sender, encoding, data + 1);
         connections.spawn(connection(destination.clone(), port, from_client, to_client, errors));
     }
-    read(messages, coding, inputs).await;
+    read(messages, encoding, inputs).await;
     drop(connections);
     if sender.send(Outgoing::Close(close::NORMAL)).await.is_err() {
-        tracing::trace!("port-forward client is gone");
+        tracing::trace!("port-forward client disconnected");
     }
 }
 
 async fn connection(
-    destination: Destination,
+    destination: ForwardTarget,
     port: u16,
     mut from_client: impl AsyncRead + Unpin,
     mut to_client: ChannelWriter,
@@ -68,24 +68,24 @@ async fn connection(
     if let Some(text) = problem
         && errors.write_all(text.as_bytes()).await.is_err()
     {
-        tracing::trace!("port-forward client is gone");
+        tracing::trace!("port-forward client disconnected");
     }
 }
 
 async fn read<I: AsyncRead + AsyncWrite>(
     mut messages: Receiver<I>,
-    coding: Coding,
+    encoding: ChannelEncoding,
     mut inputs: Vec<Option<tokio::io::DuplexStream>>,
 ) {
     while let Some(message) = messages.next().await {
-        let Some((channel, data)): Option<(u8, Bytes)> = coding.decode(&message) else { continue };
+        let Some((channel, data)): Option<(u8, Bytes)> = encoding.decode(&message) else { continue };
         // Clients send nothing on error channels.
-        let place = if channel % 2 == 0 { inputs.get_mut(usize::from(channel) / 2) } else { None };
-        if let Some(place @ Some(_)) = place
-            && let Some(pipe) = place
+        let slot = if channel % 2 == 0 { inputs.get_mut(usize::from(channel) / 2) } else { None };
+        if let Some(slot @ Some(_)) = slot
+            && let Some(pipe) = slot
             && pipe.write_all(&data).await.is_err()
         {
-            *place = None;
+            *slot = None;
         }
     }
 }

@@ -7,7 +7,7 @@ use std::io;
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::header::{Decoder, Encoder, Headers, MAX_BLOCK};
+use super::header::{Decoder, Encoder, Headers, MAX_BLOCK_BYTES};
 
 const VERSION: u16 = 3;
 const FLAG_FIN: u8 = 1;
@@ -59,19 +59,19 @@ pub(crate) enum Frame {
         id: u32,
         delta: u32,
     },
-    /// The head of a data frame; so many bytes follow.
+    /// The header of a data frame, which is followed by `length` bytes.
     Data {
         id: u32,
         fin: bool,
         length: u32,
     },
-    /// A kind that this side does not know.
+    /// An unknown frame type.
     Other(u16),
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SpdyError {
-    #[error("connection")]
+    #[error("the connection failed")]
     Io(#[from] io::Error),
     #[error("the client sent {0}")]
     Malformed(&'static str),
@@ -100,7 +100,7 @@ pub(crate) async fn read(
     if u16::from_be_bytes([a & 0x7f, b]) != VERSION {
         return Err(SpdyError::Malformed("a frame of another protocol version"));
     }
-    if length as usize > MAX_BLOCK {
+    if length as usize > MAX_BLOCK_BYTES {
         return Err(SpdyError::TooBig);
     }
     let mut payload = Vec::new();
@@ -113,11 +113,11 @@ pub(crate) async fn read(
 fn control(kind: u16, fin: bool, payload: &[u8], decoder: &mut Decoder) -> Result<Frame, SpdyError> {
     let number = |at: usize| {
         let bytes = payload.get(at..at + 4).and_then(|b| b.try_into().ok());
-        bytes.map(u32::from_be_bytes).ok_or(SpdyError::Malformed("a control frame that ends early"))
+        bytes.map(u32::from_be_bytes).ok_or(SpdyError::Malformed("a truncated control frame"))
     };
     let id = |at| number(at).map(|n| n & ID_MASK);
     let mut block = |at: usize| {
-        let block = payload.get(at..).ok_or(SpdyError::Malformed("a control frame that ends early"))?;
+        let block = payload.get(at..).ok_or(SpdyError::Malformed("a truncated control frame"))?;
         decoder.decode(block)
     };
     Ok(match kind {
@@ -140,7 +140,7 @@ fn control(kind: u16, fin: bool, payload: &[u8], decoder: &mut Decoder) -> Resul
     })
 }
 
-/// Adds a frame; the payload of a data frame is to follow.
+/// Encodes a frame. The payload of a data frame must be appended afterwards.
 pub(crate) fn encode(out: &mut Vec<u8>, frame: &Frame, encoder: &mut Encoder) -> Result<(), SpdyError> {
     match frame {
         Frame::SynStream { id, fin, headers } => {
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_survive_the_wire() {
+    async fn frames_round_trip() {
         let headers = Headers(vec![("streamtype".into(), "data".into())]);
         let frames = vec![
             Frame::SynStream { id: 1, fin: false, headers: headers.clone() },
@@ -242,8 +242,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_bytes_make_the_reader_panic() {
-        // A fixed generator: the same inputs each time.
+    async fn arbitrary_input_does_not_panic() {
+        // A fixed seed, so that every run has the same inputs.
         let mut state = 0x2545_f491_4f6c_dd1d_u64;
         for _ in 0..2_000 {
             let mut wire: Vec<u8> = (0..64)

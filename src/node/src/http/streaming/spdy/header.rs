@@ -6,8 +6,8 @@ use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, 
 
 use super::frame::SpdyError;
 
-/// A block takes this much at most, compressed or not.
-pub(crate) const MAX_BLOCK: usize = 64 << 10;
+/// The maximum size of a block, compressed or not.
+pub(crate) const MAX_BLOCK_BYTES: usize = 64 << 10;
 const MAX_HEADERS: u32 = 256;
 
 /// The Adler-32 checksum that names the dictionary in the zlib header.
@@ -108,7 +108,7 @@ impl Headers {
 }
 
 fn push_text(out: &mut Vec<u8>, text: &str) {
-    // Nothing here comes near four gigabytes.
+    // No header comes close to four gigabytes.
     out.extend_from_slice(&u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes());
     out.extend_from_slice(text.as_bytes());
 }
@@ -149,7 +149,7 @@ impl Decoder {
         Decoder(Decompress::new(true))
     }
 
-    /// Every block must come here, in order, wanted or not: they share one compression state.
+    /// Every block must be decoded in order, even if it is ignored, because they share one compression state.
     pub(crate) fn decode(&mut self, block: &[u8]) -> Result<Headers, SpdyError> {
         parse(&self.inflate(block)?)
     }
@@ -161,7 +161,7 @@ impl Decoder {
             let taken = usize::try_from(self.0.total_in() - start).unwrap_or(block.len());
             match self.0.decompress_vec(&block[taken..], &mut out, FlushDecompress::Sync) {
                 Ok(Status::Ok | Status::BufError) if out.len() < out.capacity() => return Ok(out),
-                Ok(Status::Ok | Status::BufError) if out.len() > MAX_BLOCK => return Err(SpdyError::TooBig),
+                Ok(Status::Ok | Status::BufError) if out.len() > MAX_BLOCK_BYTES => return Err(SpdyError::TooBig),
                 Ok(Status::Ok | Status::BufError) => out.reserve(out.len()),
                 Ok(Status::StreamEnd) => return Err(SpdyError::Compression),
                 Err(error) if error.needs_dictionary() == Some(DICTIONARY_ID) => {
@@ -188,14 +188,14 @@ fn parse(mut block: &[u8]) -> Result<Headers, SpdyError> {
 }
 
 fn take_number(block: &mut &[u8]) -> Result<u32, SpdyError> {
-    let (number, rest) = block.split_first_chunk().ok_or(SpdyError::Malformed("a header block that ends early"))?;
+    let (number, rest) = block.split_first_chunk().ok_or(SpdyError::Malformed("a truncated header block"))?;
     *block = rest;
     Ok(u32::from_be_bytes(*number))
 }
 
 fn take_text(block: &mut &[u8]) -> Result<String, SpdyError> {
     let length = take_number(block)? as usize;
-    let text = block.split_at_checked(length).ok_or(SpdyError::Malformed("a header block that ends early"))?;
+    let text = block.split_at_checked(length).ok_or(SpdyError::Malformed("a truncated header block"))?;
     *block = text.1;
     Ok(String::from_utf8_lossy(text.0).into_owned())
 }
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dictionary_is_the_one_of_the_draft() {
+    fn dictionary_matches_spdy_draft() {
         assert_eq!(DICTIONARY.len(), 1423);
         assert_eq!(adler32(&DICTIONARY), DICTIONARY_ID);
     }
@@ -240,10 +240,10 @@ mod tests {
     }
 
     #[test]
-    fn broken_and_swollen_blocks_are_refused() {
+    fn rejects_malformed_and_oversized_blocks() {
         assert!(matches!(Decoder::new().decode(b"rubbish"), Err(SpdyError::Compression)));
         let swollen = Encoder::new().unwrap().encode(&headers(&[("bomb", &"0".repeat(4 << 20))])).unwrap();
-        assert!(swollen.len() < MAX_BLOCK);
+        assert!(swollen.len() < MAX_BLOCK_BYTES);
         assert!(matches!(Decoder::new().decode(&swollen), Err(SpdyError::TooBig)));
         for block in [&[0, 0, 0, 1][..], &[0, 0, 0, 1, 0xff, 0xff, 0xff, 0xff, b'x'], &[0, 0]] {
             assert!(matches!(parse(block), Err(SpdyError::Malformed(_))));

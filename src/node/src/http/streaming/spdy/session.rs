@@ -1,6 +1,7 @@
-//! One SPDY connection: a task that reads frames and hands them to streams, and one that writes what streams send.
+//! One SPDY connection: a task that reads frames and dispatches them to streams, and a task that writes the streams'
+//! frames.
 //!
-//! What waits to be read is bounded for the whole session: a client that sends more waits, windows or not.
+//! Unread data is bounded for the whole session. A client that sends more is blocked, even if it ignores flow control.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,19 +17,19 @@ use tokio_util::task::AbortOnDropHandle;
 use super::frame::{self, Frame, INITIAL_WINDOW, Reset, SpdyError};
 use super::header::{Decoder, Encoder, Headers};
 use super::stream::{Chunk, Stream};
-use super::window::Windows;
+use super::window::SendWindows;
 
-/// Frames that wait for a slow client.
-const AHEAD: usize = 32;
-/// New streams nobody has looked at.
-const BACKLOG: usize = 16;
-/// Bytes of all streams that wait to be read.
-const UNREAD: usize = 1 << 20;
-const PIECE: usize = 32 << 10;
+/// The number of frames that are queued for a slow client.
+const WRITE_QUEUE_FRAMES: usize = 32;
+/// The number of new streams that wait to be accepted.
+const ACCEPT_BACKLOG: usize = 16;
+/// The limit on unread bytes across all streams.
+const MAX_UNREAD_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 32 << 10;
 const MAX_STREAMS: usize = 2_048;
-const BATCH: usize = 64 << 10;
-/// How long the client may take to hang up after the last frame.
-const LINGER: Duration = Duration::from_secs(10);
+const WRITE_BATCH_BYTES: usize = 64 << 10;
+/// How long the client may take to close after the last frame.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A frame, and the payload of a data frame.
 #[derive(Debug)]
@@ -43,14 +44,14 @@ pub(super) enum Outgoing {
     Close,
 }
 
-/// What session and streams share.
+/// The state that the session shares with its streams.
 pub(super) struct Shared {
     pub(super) out: mpsc::Sender<Outgoing>,
-    pub(super) windows: Mutex<Windows>,
-    streams: Mutex<HashMap<u32, Entry>>,
+    pub(super) windows: Mutex<SendWindows>,
+    streams: Mutex<HashMap<u32, StreamEntry>>,
 }
 
-struct Entry {
+struct StreamEntry {
     /// `None` once the client has ended its side.
     chunks: Option<mpsc::UnboundedSender<Chunk>>,
     /// This side has ended.
@@ -58,15 +59,15 @@ struct Entry {
 }
 
 impl Shared {
-    pub(super) fn windows(&self) -> MutexGuard<'_, Windows> {
+    pub(super) fn windows(&self) -> MutexGuard<'_, SendWindows> {
         self.windows.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn streams(&self) -> MutexGuard<'_, HashMap<u32, Entry>> {
+    fn streams(&self) -> MutexGuard<'_, HashMap<u32, StreamEntry>> {
         self.streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This side of the stream is over.
+    /// Closes this side of the stream.
     pub(super) fn finish(&self, id: u32) {
         let mut streams = self.streams();
         if let Some(entry) = streams.get_mut(&id) {
@@ -79,7 +80,7 @@ impl Shared {
         self.windows().close(id);
     }
 
-    /// The client's side of the stream is over.
+    /// Closes the client's side of the stream.
     fn finish_remote(&self, id: u32) {
         let mut streams = self.streams();
         if let Some(entry) = streams.get_mut(&id) {
@@ -90,7 +91,7 @@ impl Shared {
         }
     }
 
-    /// Both sides are over at once.
+    /// Closes both sides of the stream.
     fn drop_stream(&self, id: u32) {
         if let Some(chunks) = self.streams().remove(&id).and_then(|e| e.chunks) {
             drop(chunks.send(Chunk::Reset));
@@ -99,49 +100,49 @@ impl Shared {
     }
 }
 
-/// A connection as its server sees it.
-pub(crate) struct Session {
-    /// The client's streams, as it opens them. Refused from the time this is dropped.
+/// The server side of a connection.
+pub(crate) struct SpdySession {
+    /// The streams that the client opens. New streams are refused once this is dropped.
     pub(crate) incoming: mpsc::Receiver<Stream>,
     /// Cancelled when the connection has ended.
-    pub(crate) gone: CancellationToken,
+    pub(crate) closed: CancellationToken,
     shared: Arc<Shared>,
     reader: AbortOnDropHandle<()>,
     writer: AbortOnDropHandle<()>,
 }
 
 /// Takes over a connection that has been upgraded to SPDY/3.1.
-pub(crate) fn open<I>(io: I) -> Result<Session, SpdyError>
+pub(crate) fn open<I>(io: I) -> Result<SpdySession, SpdyError>
 where
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (input, output) = tokio::io::split(io);
-    let (out, queue) = mpsc::channel(AHEAD);
-    let (backlog, incoming) = mpsc::channel(BACKLOG);
-    let shared = Arc::new(Shared { out, windows: Mutex::new(Windows::new()), streams: Mutex::default() });
-    let gone = CancellationToken::new();
+    let (out, queue) = mpsc::channel(WRITE_QUEUE_FRAMES);
+    let (backlog, incoming) = mpsc::channel(ACCEPT_BACKLOG);
+    let shared = Arc::new(Shared { out, windows: Mutex::new(SendWindows::new()), streams: Mutex::default() });
+    let closed = CancellationToken::new();
     let encoder = Encoder::new()?;
-    let written = gone.clone();
+    let written = closed.clone();
     let writer = tokio::spawn(async move {
         if let Err(error) = write(output, queue, encoder).await {
-            tracing::debug!(%error, "spdy connection can't be written to");
+            tracing::debug!(%error, "cannot write to SPDY connection");
             written.cancel();
         }
     });
     let mut reader = Reader {
-        input: BufReader::with_capacity(PIECE, input),
+        input: BufReader::with_capacity(CHUNK_BYTES, input),
         decoder: Decoder::new(),
         shared: shared.clone(),
         backlog,
-        unread: Arc::new(Semaphore::new(UNREAD)),
+        unread: Arc::new(Semaphore::new(MAX_UNREAD_BYTES)),
         last: 0,
         closing: false,
     };
-    let ended = gone.clone();
+    let ended = closed.clone();
     let reader = tokio::spawn(async move {
         let stop = ended.clone();
         if let Some(Err(error)) = stop.run_until_cancelled(reader.run()).await {
-            tracing::debug!(%error, "spdy connection broken off");
+            tracing::debug!(%error, "SPDY connection failed");
             let status = u32::from(!matches!(error, SpdyError::Io(_)));
             reader.send(Frame::GoAway { last: reader.last, status }).await;
             reader.shared.out.send(Outgoing::Close).await.unwrap_or_default();
@@ -151,25 +152,25 @@ where
         ended.cancel();
     });
     let (reader, writer) = (AbortOnDropHandle::new(reader), AbortOnDropHandle::new(writer));
-    Ok(Session { incoming, gone, shared, reader, writer })
+    Ok(SpdySession { incoming, closed, shared, reader, writer })
 }
 
-impl Session {
-    /// Sends what streams have left to send, says good-bye, and waits a while for the client to hang up.
+impl SpdySession {
+    /// Flushes the streams' pending frames, sends GOAWAY, and waits briefly for the client to close.
     pub(crate) async fn close(self) {
-        let Session { incoming, gone, shared, reader, writer } = self;
+        let SpdySession { incoming, closed, shared, reader, writer } = self;
         drop(incoming);
-        let farewell = async {
-            let goodbye = Frame::GoAway { last: 0, status: 0 };
-            for last in [Outgoing::Frame(goodbye), Outgoing::Close] {
+        let shutdown = async {
+            let go_away = Frame::GoAway { last: 0, status: 0 };
+            for last in [Outgoing::Frame(go_away), Outgoing::Close] {
                 if shared.out.send(last).await.is_err() {
                     return;
                 }
             }
-            gone.cancelled().await;
+            closed.cancelled().await;
         };
-        if tokio::time::timeout(LINGER, farewell).await.is_err() {
-            tracing::debug!("spdy client did not hang up");
+        if tokio::time::timeout(CLOSE_TIMEOUT, shutdown).await.is_err() {
+            tracing::debug!("SPDY client did not close the connection");
         }
         drop((reader, writer));
     }
@@ -194,14 +195,14 @@ async fn write(
                 }
                 Outgoing::Close => closes = true,
             }
-            if !closes && batch.len() < BATCH {
+            if !closes && batch.len() < WRITE_BATCH_BYTES {
                 next = queue.try_recv().ok();
             }
         }
         output.write_all(&batch).await?;
         output.flush().await?;
         batch.clear();
-        batch.shrink_to(BATCH);
+        batch.shrink_to(WRITE_BATCH_BYTES);
         if closes {
             break;
         }
@@ -215,9 +216,9 @@ struct Reader<I> {
     shared: Arc<Shared>,
     backlog: mpsc::Sender<Stream>,
     unread: Arc<Semaphore>,
-    /// The newest stream of the client.
+    /// The client's highest stream ID.
     last: u32,
-    /// The client has said good-bye: no new streams.
+    /// The client has sent GOAWAY, so no new streams are accepted.
     closing: bool,
 }
 
@@ -229,7 +230,7 @@ impl<I: AsyncRead + Unpin> Reader<I> {
                 Frame::Data { id, fin, length } => self.data(id, fin, length).await?,
                 Frame::RstStream { id, .. } => self.shared.drop_stream(id),
                 Frame::Headers { id, fin: true, .. } => self.shared.finish_remote(id),
-                // Even numbers would be answers to pings of this side, which sends none.
+                // Even IDs would be replies to this side's pings, and it sends none.
                 Frame::Ping(id) if id % 2 == 1 => self.send(Frame::Ping(id)).await,
                 Frame::Settings(settings) => {
                     let initial = settings.iter().find(|(id, _)| *id == INITIAL_WINDOW);
@@ -247,7 +248,7 @@ impl<I: AsyncRead + Unpin> Reader<I> {
 
     async fn send(&mut self, frame: Frame) {
         if self.shared.out.send(Outgoing::Frame(frame)).await.is_err() {
-            tracing::trace!("spdy connection is closed already");
+            tracing::trace!("SPDY connection is already closed");
         }
     }
 
@@ -256,10 +257,10 @@ impl<I: AsyncRead + Unpin> Reader<I> {
     }
 
     async fn accept(&mut self, id: u32, fin: bool, headers: Headers) -> Result<(), SpdyError> {
-        // Numbers may come out of order: Kubernetes' client draws them before it queues for the connection.
+        // IDs may arrive out of order, because Kubernetes' client allocates them before it queues for the connection.
         if id.is_multiple_of(2) || self.shared.streams().contains_key(&id) {
             self.reset(id, Reset::Protocol).await;
-            return Err(SpdyError::Malformed("a stream number that can't be"));
+            return Err(SpdyError::Malformed("an invalid stream ID"));
         }
         self.last = self.last.max(id);
         if self.closing || self.backlog.is_closed() || self.shared.streams().len() >= MAX_STREAMS {
@@ -268,7 +269,7 @@ impl<I: AsyncRead + Unpin> Reader<I> {
         }
         let (chunks, receiver) = mpsc::unbounded_channel();
         self.shared.windows().open(id);
-        self.shared.streams().insert(id, Entry { chunks: (!fin).then_some(chunks), finished: false });
+        self.shared.streams().insert(id, StreamEntry { chunks: (!fin).then_some(chunks), finished: false });
         self.send(Frame::SynReply { id, fin: false, headers: Headers::default() }).await;
         if self.backlog.send(Stream::new(id, headers, receiver, &self.shared)).await.is_err() {
             self.shared.drop_stream(id);
@@ -284,17 +285,17 @@ impl<I: AsyncRead + Unpin> Reader<I> {
         }
         let mut left = length as usize;
         while left > 0 {
-            let size = left.min(PIECE);
+            let size = left.min(CHUNK_BYTES);
             let mut piece = vec![0; size];
             self.input.read_exact(&mut piece).await?;
             left -= size;
             let Some(chunks) = &chunks else { continue };
-            // Waits for readers; a stream whose reader is gone holds nothing.
+            // Wait for the readers. A stream without a reader holds no permits.
             let hold = u32::try_from(size).unwrap_or(u32::MAX);
             let permit = self.unread.clone().acquire_many_owned(hold).await;
             let permit = permit.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
             if chunks.send(Chunk::Data(piece.into(), permit)).is_err() {
-                tracing::trace!(id, "data for a stream that nobody reads");
+                tracing::trace!(id, "dropping data for a stream without a reader");
             }
         }
         if fin {

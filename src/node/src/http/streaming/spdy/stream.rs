@@ -14,9 +14,9 @@ use super::frame::{Frame, Reset};
 use super::header::Headers;
 use super::session::{Outgoing, Shared};
 
-const LONGEST: usize = 32 << 10;
-/// Bytes read before they are granted anew.
-const GRANT: u32 = 32 << 10;
+const MAX_WRITE_BYTES: usize = 32 << 10;
+/// The number of bytes that are read before a window update is sent.
+const WINDOW_UPDATE_BYTES: u32 = 32 << 10;
 
 pub(super) enum Chunk {
     /// Counts as unread for as long as the permit is held.
@@ -41,12 +41,12 @@ impl Stream {
     }
 }
 
-/// What the client sends. Ends when the client ends its side.
+/// The reading half of a stream. It reaches EOF when the client half-closes.
 pub(crate) struct StreamReader {
     id: u32,
     chunks: mpsc::UnboundedReceiver<Chunk>,
     current: Option<(Bytes, OwnedSemaphorePermit)>,
-    /// Bytes not granted to the client again yet.
+    /// The bytes read since the last window update.
     consumed: u32,
     shared: Arc<Shared>,
 }
@@ -74,25 +74,25 @@ impl AsyncRead for StreamReader {
 }
 
 impl StreamReader {
-    /// Lets the client send as much again, now and then. When the queue is full, a later read does it.
+    /// Sends a window update once enough has been read. If the queue is full, a later read sends it.
     fn grant(&mut self, taken: usize) {
         self.consumed = self.consumed.saturating_add(u32::try_from(taken).unwrap_or(u32::MAX));
-        if self.consumed < GRANT {
+        if self.consumed < WINDOW_UPDATE_BYTES {
             return;
         }
         let update = |id| Outgoing::Frame(Frame::WindowUpdate { id, delta: self.consumed });
-        let Ok(mut room) = self.shared.out.try_reserve_many(2) else { return };
+        let Ok(mut permits) = self.shared.out.try_reserve_many(2) else { return };
         for id in [self.id, 0] {
-            if let Some(slot) = room.next() {
+            if let Some(slot) = permits.next() {
                 slot.send(update(id));
             }
         }
-        drop(room);
+        drop(permits);
         self.consumed = 0;
     }
 }
 
-/// What goes to the client. Shutting it down ends this side of the stream; so does dropping it.
+/// The writing half of a stream. Shutting it down or dropping it half-closes the stream.
 pub(crate) struct StreamWriter {
     id: u32,
     sender: PollSender<Outgoing>,
@@ -101,45 +101,45 @@ pub(crate) struct StreamWriter {
 }
 
 impl StreamWriter {
-    /// Breaks the stream off, both ways.
+    /// Resets the stream in both directions.
     pub(crate) async fn reset(mut self) {
         self.finished = true;
         let reset = Frame::RstStream { id: self.id, status: Reset::Cancel as u32 };
         if self.shared.out.send(Outgoing::Frame(reset)).await.is_err() {
-            tracing::trace!("spdy connection is closed already");
+            tracing::trace!("SPDY connection is already closed");
         }
         self.shared.finish(self.id);
     }
 }
 
-fn gone<T>(_: T) -> io::Error {
+fn broken_pipe<T>(_: T) -> io::Error {
     io::ErrorKind::BrokenPipe.into()
 }
 
 impl AsyncWrite for StreamWriter {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         if self.finished {
-            return Poll::Ready(Err(gone(())));
+            return Poll::Ready(Err(broken_pipe(())));
         }
         if data.is_empty() {
             return Poll::Ready(Ok(0));
         }
         let id = self.id;
-        // The place in the queue comes first: room that is seen now must still be there when it is used.
-        ready!(self.sender.poll_reserve(cx)).map_err(gone)?;
-        let room = self.shared.windows().poll_room(id, cx);
-        let room = match room {
-            Poll::Ready(Some(room)) => room,
-            Poll::Ready(None) => return Poll::Ready(Err(gone(()))),
+        // Reserve the queue slot first, so that the window cannot shrink between checking and using it.
+        ready!(self.sender.poll_reserve(cx)).map_err(broken_pipe)?;
+        let permits = self.shared.windows().poll_capacity(id, cx);
+        let permits = match permits {
+            Poll::Ready(Some(permits)) => permits,
+            Poll::Ready(None) => return Poll::Ready(Err(broken_pipe(()))),
             Poll::Pending => {
                 self.sender.abort_send();
                 return Poll::Pending;
             }
         };
-        let taken = data.len().min(LONGEST).min(room);
+        let taken = data.len().min(MAX_WRITE_BYTES).min(permits);
         self.shared.windows().take(id, taken);
         let payload = Bytes::copy_from_slice(&data[..taken]);
-        self.sender.send_item(Outgoing::Data { id, fin: false, payload }).map_err(gone)?;
+        self.sender.send_item(Outgoing::Data { id, fin: false, payload }).map_err(broken_pipe)?;
         Poll::Ready(Ok(taken))
     }
 
@@ -149,9 +149,9 @@ impl AsyncWrite for StreamWriter {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.finished {
-            ready!(self.sender.poll_reserve(cx)).map_err(gone)?;
+            ready!(self.sender.poll_reserve(cx)).map_err(broken_pipe)?;
             let id = self.id;
-            self.sender.send_item(Outgoing::Data { id, fin: true, payload: Bytes::new() }).map_err(gone)?;
+            self.sender.send_item(Outgoing::Data { id, fin: true, payload: Bytes::new() }).map_err(broken_pipe)?;
             self.finished = true;
             self.shared.finish(id);
         }
@@ -162,11 +162,11 @@ impl AsyncWrite for StreamWriter {
 impl Drop for StreamWriter {
     fn drop(&mut self) {
         if !self.finished {
-            // Only a client that reads nothing has a full queue; it is told when the connection ends.
+            // The queue is full only if the client is not reading. It then sees the end when the connection closes.
             self.sender.abort_send();
             let end = Outgoing::Data { id: self.id, fin: true, payload: Bytes::new() };
             if self.shared.out.try_send(end).is_err() {
-                tracing::trace!(id = self.id, "end of a spdy stream is not told");
+                tracing::trace!(id = self.id, "cannot send the end of a SPDY stream");
             }
             self.shared.finish(self.id);
         }

@@ -1,4 +1,4 @@
-//! A SPDY client as Kubernetes' own is: it grants no windows and keeps to none.
+//! A SPDY client for tests. Like Kubernetes' own, it neither sends window updates nor obeys windows.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,7 @@ pub(crate) struct Client<I = DuplexStream> {
     encoder: Encoder,
     decoder: Decoder,
     next: u32,
-    /// What came on each stream, and whether it has ended.
+    /// The data received on each stream, and whether the stream has ended.
     received: HashMap<u32, (Vec<u8>, bool)>,
     pub(crate) frames: Vec<Frame>,
 }
@@ -51,7 +51,7 @@ impl<I: AsyncRead + AsyncWrite> Client<I> {
         self.output.write_all(data).await.unwrap();
     }
 
-    /// Reads one frame; data goes to its stream. False at the end.
+    /// Reads one frame and appends any data to its stream. Returns false at the end of the connection.
     pub(crate) async fn step(&mut self) -> bool {
         let Ok(Some(frame)) = frame::read(&mut self.input, &mut self.decoder).await else { return false };
         match frame {

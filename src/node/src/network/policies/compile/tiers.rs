@@ -1,135 +1,154 @@
-//! What administrators' policies make of the table. They have a budget of their own, several times that of a namespace: nobody
-//! who writes in namespaces can use it up.
+//! Compiles the tiers of admin network policies. They have their own budget, several times that of a namespace, so
+//! namespace users cannot exhaust it.
 //!
-//! A rule that is too large for it accepts nothing, or refuses everything, as one that is not known; rules that are too large
-//! for the kernel all refuse everything.
+//! Like an unsupported rule, a rule that exceeds the budget accepts nothing or denies everything. If the rules are too
+//! large for the kernel, they all deny everything.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use net::{Peers, Ports, Ruling, Rulings, Step, Tiers, Verdict};
+use net::{AdminRuleAction, AdminRuleGroup, AdminRuleList, Peers, PodAdminTiers, Ports, Tiers};
 
-use super::{BUDGET, KERNEL, LINE, Made, PolicyName, add};
-use crate::network::family::Family;
-use crate::network::policies::decrees::{Clause, Decree, Tier};
-use crate::network::policies::facts::PodFacts;
-use crate::network::policies::model::{Direction, Port, World};
+use super::{CompileState, MAX_KERNEL_ENTRIES, NAMESPACE_BUDGET, PORT_RANGE_COST, PolicyName, add_rule};
+use crate::network::ip_family::Family;
+use crate::network::policies::admin_policies::{AdminPolicy, AdminRule, Tier};
+use crate::network::policies::model::{Direction, PolicyModel, PortMatch};
+use crate::network::policies::peer_info::PodPeerInfo;
 
-/// As [`BUDGET`], for all of them.
-const LARGE_BUDGET: usize = 4 * BUDGET;
-/// Namespaces share the rest of what the kernel takes.
-const SHARE: usize = KERNEL / 2;
+/// The counterpart of [`NAMESPACE_BUDGET`] for all admin policies together.
+const ADMIN_BUDGET: usize = 4 * NAMESPACE_BUDGET;
+/// The admin policies' share of the kernel's capacity. The namespaces share the rest.
+const ADMIN_KERNEL_SHARE: usize = MAX_KERNEL_ENTRIES / 2;
 
-/// What is said of the pod. `own`: whether policies of its namespace restrict what reaches it, and what it sends.
-pub(super) fn rulings<A: Family>(world: &World, pod: &PodFacts, own: (bool, bool), made: &mut Made<A>) -> Rulings<A> {
-    if world.decrees.is_empty() {
-        return Rulings::default();
+/// The admin rules for the pod. `own` says whether NetworkPolicies isolate it for ingress and for egress.
+pub(super) fn admin_rules_for_pod<A: Family>(
+    model: &PolicyModel,
+    pod: &PodPeerInfo,
+    own: (bool, bool),
+    state: &mut CompileState<A>,
+) -> PodAdminTiers<A> {
+    if model.admin_policies.is_empty() {
+        return PodAdminTiers::default();
     }
     let mut tiers = |direction, has_own| {
-        let first = ruling(world, pod, direction, Tier::Admin, made);
-        let last = if has_own { None } else { ruling(world, pod, direction, Tier::Baseline, made) };
+        let first = tier_rules(model, pod, direction, Tier::Admin, state);
+        let last = if has_own { None } else { tier_rules(model, pod, direction, Tier::Baseline, state) };
         Tiers { first, last }
     };
-    Rulings { ingress: tiers(Direction::Ingress, own.0), egress: tiers(Direction::Egress, own.1) }
+    PodAdminTiers { ingress: tiers(Direction::Ingress, own.0), egress: tiers(Direction::Egress, own.1) }
 }
 
-fn ruling<A: Family>(
-    world: &World,
-    pod: &PodFacts,
+fn tier_rules<A: Family>(
+    model: &PolicyModel,
+    pod: &PodPeerInfo,
     direction: Direction,
     tier: Tier,
-    made: &mut Made<A>,
-) -> Option<Arc<Ruling<A>>> {
-    let clauses = world.clauses(pod, direction, tier);
+    state: &mut CompileState<A>,
+) -> Option<Arc<AdminRuleList<A>>> {
+    let clauses = model.admin_rules(pod, direction, tier);
     if clauses.is_empty() {
         return None;
     }
-    let name = name(pod, direction, tier, &clauses);
-    if let Some(ruling) = made.rulings.get(&name) {
+    let name = rule_set_name(pod, direction, tier, &clauses);
+    if let Some(ruling) = state.admin_rules.get(&name) {
         return Some(ruling.clone());
     }
-    let budget = made.budgets.entry(String::new()).or_insert(LARGE_BUDGET);
-    let mut steps: Vec<Step<A>> = Vec::new();
-    for (decree, clause) in clauses {
+    let budget = state.budgets.entry(String::new()).or_insert(ADMIN_BUDGET);
+    let mut steps: Vec<AdminRuleGroup<A>> = Vec::new();
+    for (policy, clause) in clauses {
         let mut connections = BTreeMap::new();
-        if add(world, pod, direction, "", &clause.rule, budget, &mut connections).is_some() {
+        if add_rule(model, pod, direction, "", &clause.rule, budget, &mut connections).is_some() {
             push(&mut steps, clause.verdict, connections);
             continue;
         }
-        made.too_large.insert(policy_name(decree));
-        if clause.verdict != Verdict::Accept {
-            steps.push(nothing());
+        state.too_large.insert(policy_name(policy));
+        if clause.verdict != AdminRuleAction::Accept {
+            steps.push(deny_all_step());
             break;
         }
     }
-    let ruling = Arc::new(Ruling { name: name.clone(), steps });
-    made.rulings.insert(name, ruling.clone());
+    let ruling = Arc::new(AdminRuleList { name: name.clone(), steps });
+    state.admin_rules.insert(name, ruling.clone());
     Some(ruling)
 }
 
-/// Rules that follow each other and say the same have no order between them.
-fn push<A: Family>(steps: &mut Vec<Step<A>>, verdict: Verdict, connections: BTreeMap<Ports, Peers<A>>) {
+/// Merges consecutive rules with the same action, because their order does not matter.
+fn push<A: Family>(
+    steps: &mut Vec<AdminRuleGroup<A>>,
+    verdict: AdminRuleAction,
+    connections: BTreeMap<Ports, Peers<A>>,
+) {
     match steps.last_mut().filter(|step| step.verdict == verdict) {
         Some(step) => connections.iter().for_each(|(ports, peers)| super::merge(&mut step.connections, *ports, peers)),
-        None => steps.push(Step { verdict, connections }),
+        None => steps.push(AdminRuleGroup { verdict, connections }),
     }
 }
 
-/// Refuses everything.
-fn nothing<A: Family>() -> Step<A> {
+/// A step that denies all traffic.
+fn deny_all_step<A: Family>() -> AdminRuleGroup<A> {
     let everybody = Peers { everybody: true, ..Peers::default() };
-    Step { verdict: Verdict::Refuse, connections: BTreeMap::from([(Ports::All, everybody)]) }
+    AdminRuleGroup { verdict: AdminRuleAction::Refuse, connections: BTreeMap::from([(Ports::All, everybody)]) }
 }
 
-fn policy_name(decree: &Decree) -> PolicyName {
-    (String::new(), decree.title.clone())
+fn policy_name(policy: &AdminPolicy) -> PolicyName {
+    (String::new(), policy.title.clone())
 }
 
-/// Says what the ruling depends on beside the state of the cluster.
-fn name(pod: &PodFacts, direction: Direction, tier: Tier, clauses: &[(&Decree, &Clause)]) -> String {
+/// The rule set's name, which encodes everything that it depends on apart from the cluster state.
+fn rule_set_name(
+    pod: &PodPeerInfo,
+    direction: Direction,
+    tier: Tier,
+    clauses: &[(&AdminPolicy, &AdminRule)],
+) -> String {
     let word = if direction == Direction::Ingress { "to" } else { "from" };
-    let mut policies: Vec<&str> = clauses.iter().map(|(decree, _)| decree.title.as_str()).collect();
+    let mut policies: Vec<&str> = clauses.iter().map(|(policy, _)| policy.title.as_str()).collect();
     policies.dedup();
     let mut name = format!("{tier:?} {word}: {}", policies.join(", "));
     if direction == Direction::Ingress {
-        let asked = clauses.iter().flat_map(|(_, clause)| &clause.rule.ports).filter_map(|port| match port {
-            Port::Named { name, .. } => Some(name.as_str()),
-            Port::Numbers { .. } => None,
+        let used_names = clauses.iter().flat_map(|(_, clause)| &clause.rule.ports).filter_map(|port| match port {
+            PortMatch::Named { name, .. } => Some(name.as_str()),
+            PortMatch::Numbers { .. } => None,
         });
-        let asked: BTreeSet<&str> = asked.collect();
-        // Others would make a ruling for each program there is, all at the cost of the one budget.
-        for port in pod.ports.iter().filter(|port| asked.contains(port.name.as_str())) {
+        let used_names: BTreeSet<&str> = used_names.collect();
+        // Include only the port names that rules use. Otherwise every application would get its own rule set, all from
+        // the one budget.
+        for port in pod.ports.iter().filter(|port| used_names.contains(port.name.as_str())) {
             name.push_str(&format!(" {}={:?}/{}", port.name, port.protocol, port.number));
         }
     }
     name
 }
 
-/// Sees to it that the kernel takes them: what they have of it then.
-pub(super) fn fit<A: Family>(world: &World, made: &mut Made<A>, rulings: &mut BTreeMap<String, Rulings<A>>) -> usize {
-    let size = size(made.rulings.values().map(AsRef::as_ref));
-    if size <= SHARE {
+/// Makes the rule sets fit into their share of the kernel's capacity, and returns their size.
+pub(super) fn fit<A: Family>(
+    model: &PolicyModel,
+    state: &mut CompileState<A>,
+    rulings: &mut BTreeMap<String, PodAdminTiers<A>>,
+) -> usize {
+    let size = size(state.admin_rules.values().map(AsRef::as_ref));
+    if size <= ADMIN_KERNEL_SHARE {
         return size;
     }
-    made.too_large.extend(world.decrees.iter().map(policy_name));
-    let shut = |ruling: &mut Option<Arc<Ruling<A>>>| {
+    state.too_large.extend(model.admin_policies.iter().map(policy_name));
+    let deny_all = |ruling: &mut Option<Arc<AdminRuleList<A>>>| {
         if let Some(ruling) = ruling {
-            *ruling = Arc::new(Ruling { name: ruling.name.clone(), steps: vec![nothing()] });
+            *ruling = Arc::new(AdminRuleList { name: ruling.name.clone(), steps: vec![deny_all_step()] });
         }
     };
-    for Rulings { ingress, egress } in rulings.values_mut() {
-        [&mut ingress.first, &mut ingress.last, &mut egress.first, &mut egress.last].into_iter().for_each(shut);
+    for PodAdminTiers { ingress, egress } in rulings.values_mut() {
+        [&mut ingress.first, &mut ingress.last, &mut egress.first, &mut egress.last].into_iter().for_each(deny_all);
     }
     0
 }
 
-/// In addresses. The same ones are there once, whoever names them.
-fn size<'a, A: Family>(rulings: impl Iterator<Item = &'a Ruling<A>>) -> usize {
+/// The size in addresses. Identical address sets are counted once.
+fn size<'a, A: Family>(rulings: impl Iterator<Item = &'a AdminRuleList<A>>) -> usize {
     let mut seen = HashSet::new();
     let peers = rulings.flat_map(|ruling| &ruling.steps).flat_map(|step| step.connections.values());
     let sizes = peers.map(|peers| {
         let addresses = if seen.insert(&peers.addresses) { peers.addresses.len() } else { 0 };
-        LINE + peers.ranges.len() + addresses
+        PORT_RANGE_COST + peers.ranges.len() + addresses
     });
     sizes.sum()
 }

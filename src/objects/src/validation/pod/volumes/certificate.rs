@@ -1,4 +1,4 @@
-//! Certificates that a pod mounts (`podCertificate`), and what its requests for them have in common with these volumes.
+//! Validation of `podCertificate` projections, shared in part with PodCertificateRequests.
 
 use std::collections::BTreeMap;
 
@@ -8,21 +8,21 @@ use crate::field::{Errors, Path};
 use crate::strategy::certificates::signer_name;
 use crate::validation::labels;
 
-/// The bounds of a certificate's life in seconds: the least, the most of the cluster's own signers, and of others.
+/// Certificate lifetime bounds in seconds: the minimum, the maximum for built-in signers, and the maximum for others.
 pub(crate) const HOUR: i32 = 3600;
 pub(crate) const DAY: i32 = 24 * HOUR;
-pub(crate) const MOST_DAYS: i32 = 91 * DAY;
+pub(crate) const MAX_LIFETIME_SECONDS: i32 = 91 * DAY;
 
 const KEY_TYPES: &[&str] = &["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
 
-/// The longest life that may be asked of a signer.
-pub(crate) fn longest(signer: &str) -> i32 {
+/// The maximum certificate lifetime for a signer.
+pub(crate) fn max_lifetime(signer: &str) -> i32 {
     let domain = signer.split('/').next().unwrap_or_default();
     let is_own = domain == "kubernetes.io" || domain.ends_with(".kubernetes.io");
-    if is_own { DAY } else { MOST_DAYS }
+    if is_own { DAY } else { MAX_LIFETIME_SECONDS }
 }
 
-/// What a pod tells the signer beside.
+/// Validates the annotations that are passed to the signer.
 pub(crate) fn user_annotations(errors: &mut Errors, path: &Path<'_>, all: Option<&BTreeMap<String, String>>) {
     labels::annotations(errors, path, all);
     for key in all.into_iter().flatten().map(|(key, _)| key).filter(|key| !key.contains('/')) {
@@ -30,7 +30,7 @@ pub(crate) fn user_annotations(errors: &mut Errors, path: &Path<'_>, all: Option
     }
 }
 
-/// The fields that name files, as far as they do.
+/// The file path fields that are set.
 pub(super) fn paths(source: &PodCertificateProjection) -> impl Iterator<Item = (&'static str, &str)> {
     let all = [
         ("credentialBundlePath", &source.credential_bundle_path),
@@ -46,7 +46,7 @@ pub(super) fn projection(errors: &mut Errors, path: &Path<'_>, source: &PodCerti
     if !KEY_TYPES.contains(&source.key_type.as_str()) {
         errors.not_supported(&path.child("keyType"), &source.key_type, KEY_TYPES);
     }
-    let (life, most) = (source.max_expiration_seconds.unwrap_or(HOUR), longest(&source.signer_name));
+    let (life, most) = (source.max_expiration_seconds.unwrap_or(HOUR), max_lifetime(&source.signer_name));
     let bound = match life {
         ..HOUR => Some(format!(">= {HOUR}")),
         _ if life > most => Some(format!("<= {most}")),
@@ -80,12 +80,12 @@ mod tests {
 
     #[test]
     fn a_projection_names_signer_key_and_a_file() {
-        assert_eq!(faults(json!({"maxExpirationSeconds": MOST_DAYS})), "");
+        assert_eq!(faults(json!({"maxExpirationSeconds": MAX_LIFETIME_SECONDS})), "");
         assert!(faults(json!({"keyType": "RSA1024"})).starts_with("c.keyType: Unsupported value: \"RSA1024\""));
         assert!(faults(json!({"credentialBundlePath": null})).contains("specify at least one of"));
         assert!(faults(json!({"keyPath": "../key"})).contains("must not contain '..'"));
         assert!(faults(json!({"maxExpirationSeconds": 60})).contains("must be >= 3600"));
-        let own = json!({"signerName": "kubernetes.io/x", "maxExpirationSeconds": MOST_DAYS});
+        let own = json!({"signerName": "kubernetes.io/x", "maxExpirationSeconds": MAX_LIFETIME_SECONDS});
         assert!(faults(own).contains("must be <= 86400"));
         assert!(faults(json!({"userAnnotations": {"a": "b"}})).contains("domain-prefixed key"));
     }

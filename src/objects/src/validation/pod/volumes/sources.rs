@@ -1,4 +1,4 @@
-//! One volume: exactly one source, and that one sound.
+//! Validation of a pod volume, which must have exactly one valid source.
 
 use std::collections::HashSet;
 
@@ -14,8 +14,8 @@ use crate::names;
 use crate::quantity::Quantity;
 use crate::strategy::certificates::signer_name;
 use crate::validation::pod::env;
-use crate::validation::sources::{self, Target, required};
 use crate::validation::storage::{claim_spec, driver_name};
+use crate::validation::volume_sources::{self, Target, required};
 use crate::validation::{check, labels, one_of, text};
 
 const FILE_MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
@@ -37,7 +37,7 @@ pub(super) fn volume(errors: &mut Errors, path: &Path<'_>, volume: &Volume, pod_
     match set.first() {
         None => errors.required(path, "must specify a volume type"),
         Some(name) => {
-            // Which upstream calls so below.
+            // Upstream uses a different field name in the path.
             let name = if *name == "gcePersistentDisk" { "persistentDisk" } else { *name };
             let path = &path.child(name);
             local(errors, path, name, volume, pod_name.is_some());
@@ -45,7 +45,7 @@ pub(super) fn volume(errors: &mut Errors, path: &Path<'_>, volume: &Volume, pod_
         }
     }
     if volume.iscsi.as_ref().is_some_and(|source| Target::from(source).is_long_for(&volume.name)) {
-        errors.recently(|errors| errors.invalid(&path.child("name"), &volume.name, Target::LONG));
+        errors.with_new_rule(|errors| errors.invalid(&path.child("name"), &volume.name, Target::LONG));
     }
     if let Some(ephemeral) = &volume.ephemeral {
         let pod_name = pod_name.unwrap_or_default();
@@ -94,7 +94,7 @@ const SOURCES: &[(&str, IsSet)] = &[
     ("image", |v| v.image.is_some()),
 ];
 
-/// Sources that the node makes itself.
+/// Validates the sources that the node provides itself.
 fn local(errors: &mut Errors, path: &Path<'_>, name: &str, volume: &Volume, is_pod: bool) {
     if let Some(limit) = volume.empty_dir.as_ref().and_then(|dir| dir.size_limit.as_ref())
         && Quantity::of(limit).is_negative()
@@ -102,7 +102,7 @@ fn local(errors: &mut Errors, path: &Path<'_>, name: &str, volume: &Volume, is_p
         errors.forbidden(&path.child("sizeLimit"), "SizeLimit field must be a valid resource quantity");
     }
     match name {
-        "hostPath" => volume.host_path.iter().for_each(|source| sources::host_path(errors, path, source)),
+        "hostPath" => volume.host_path.iter().for_each(|source| volume_sources::host_path(errors, path, source)),
         "secret" => {
             let Some(source) = &volume.secret else { return };
             required(errors, path, &[("secretName", text(source.secret_name.as_ref()))]);
@@ -127,7 +127,7 @@ fn local(errors: &mut Errors, path: &Path<'_>, name: &str, volume: &Volume, is_p
         }
         "image" => {
             let Some(source) = &volume.image else { return };
-            // Who fills in a template may know the image later.
+            // A template may leave the image to be filled in later.
             if is_pod {
                 required(errors, path, &[("reference", text(source.reference.as_ref()))]);
             }
@@ -138,34 +138,34 @@ fn local(errors: &mut Errors, path: &Path<'_>, name: &str, volume: &Volume, is_p
     }
 }
 
-/// Sources that lie elsewhere.
+/// Remote storage.
 fn remote(errors: &mut Errors, path: &Path<'_>, name: &str, volume: &Volume) {
     match name {
         "csi" => volume.csi.iter().for_each(|source| csi(errors, path, source)),
-        "nfs" => volume.nfs.iter().for_each(|source| sources::nfs(errors, path, source)),
+        "nfs" => volume.nfs.iter().for_each(|source| volume_sources::nfs(errors, path, source)),
         "iscsi" => volume.iscsi.iter().for_each(|source| Target::from(source).validate(errors, path)),
         "gitRepo" => volume.git_repo.iter().for_each(|source| {
             required(errors, path, &[("repository", &source.repository)]);
             local_descending_path(errors, &path.child("directory"), text(source.directory.as_ref()));
         }),
         "persistentDisk" => {
-            volume.gce_persistent_disk.iter().for_each(|source| sources::google_disk(errors, path, source));
+            volume.gce_persistent_disk.iter().for_each(|source| volume_sources::google_disk(errors, path, source));
         }
         "awsElasticBlockStore" => {
-            volume.aws_elastic_block_store.iter().for_each(|source| sources::amazon_disk(errors, path, source));
+            volume.aws_elastic_block_store.iter().for_each(|source| volume_sources::amazon_disk(errors, path, source));
         }
-        "azureDisk" => volume.azure_disk.iter().for_each(|source| sources::azure_disk(errors, path, source)),
-        "quobyte" => volume.quobyte.iter().for_each(|source| sources::quobyte(errors, path, source)),
-        "flocker" => volume.flocker.iter().for_each(|source| sources::flocker(errors, path, source)),
-        "fc" => volume.fc.iter().for_each(|source| sources::fibre_channel(errors, path, source)),
+        "azureDisk" => volume.azure_disk.iter().for_each(|source| volume_sources::azure_disk(errors, path, source)),
+        "quobyte" => volume.quobyte.iter().for_each(|source| volume_sources::quobyte(errors, path, source)),
+        "flocker" => volume.flocker.iter().for_each(|source| volume_sources::flocker(errors, path, source)),
+        "fc" => volume.fc.iter().for_each(|source| volume_sources::fibre_channel(errors, path, source)),
         "flexVolume" => volume.flex_volume.iter().for_each(|source| {
-            sources::flex(errors, path, &source.driver, source.options.as_ref());
+            volume_sources::flex(errors, path, &source.driver, source.options.as_ref());
         }),
         _ => named(errors, path, name, volume),
     }
 }
 
-/// Sources of which little more is asked than names.
+/// Sources that mostly need only required names.
 fn named(errors: &mut Errors, path: &Path<'_>, name: &str, volume: &Volume) {
     let mut monitors = |all: &[String]| {
         if all.is_empty() {
@@ -202,7 +202,7 @@ fn named(errors: &mut Errors, path: &Path<'_>, name: &str, volume: &Volume) {
             required(errors, path, &[("gateway", &s.gateway), ("system", &s.system), ("volumeName", name)]);
         }),
         "storageos" => volume.storageos.iter().for_each(|s| {
-            sources::storage_os(errors, path, s.volume_name.as_ref(), s.volume_namespace.as_ref());
+            volume_sources::storage_os(errors, path, s.volume_name.as_ref(), s.volume_namespace.as_ref());
             lacks_secret = secret(s.secret_ref.as_ref());
         }),
         _ => {}
@@ -262,7 +262,7 @@ fn projected(errors: &mut Errors, path: &Path<'_>, source: &ProjectedVolumeSourc
     }
 }
 
-/// The files that a projection names, each after what is shown where there is such a one already.
+/// The file paths of a projection, each with the value to report on a conflict.
 fn projected_paths(source: &VolumeProjection) -> Vec<(&str, &str)> {
     let secret = source.secret.iter().flat_map(|s| s.items.iter().flatten().map(move |item| (&*s.name, &*item.path)));
     let map = source.config_map.iter().flat_map(|s| s.items.iter().flatten().map(move |item| (&*s.name, &*item.path)));
@@ -328,14 +328,14 @@ fn trust_bundle(errors: &mut Errors, path: &Path<'_>, bundle: &ClusterTrustBundl
             if name.is_empty() {
                 errors.required(&path.child("name"), "must be a valid object name");
             }
-            // The signer's name may stand before it.
+            // The name may have the signer name as a prefix.
             let own = name.rsplit_once(':').map_or(name.as_str(), |(_, own)| own);
             for message in names::dns1123_subdomain(own) {
                 errors.invalid(&path.child("name"), name, &format!("not a valid clustertrustbundlename: {message}"));
             }
             if let Some(selector) = &bundle.label_selector {
                 let (path, detail) = (path.child("labelSelector"), "labelSelector must be unset if name is specified");
-                errors.recently(|errors| errors.invalid(&path, BadValue::json(selector), detail));
+                errors.with_new_rule(|errors| errors.invalid(&path, BadValue::json(selector), detail));
             }
         }
         (None, Some(signer)) => {
@@ -352,12 +352,12 @@ fn ephemeral_claim(errors: &mut Errors, path: &Path<'_>, source: &EphemeralVolum
     let path = &path.child("volumeClaimTemplate");
     let Some(template) = &source.volume_claim_template else { return errors.required(path, "") };
     if let Some(meta) = &template.metadata {
-        errors.recently(|errors| claim_metadata(errors, &path.child("metadata"), meta));
+        errors.with_new_rule(|errors| claim_metadata(errors, &path.child("metadata"), meta));
     }
     claim_spec(errors, &path.child("spec"), &template.spec);
 }
 
-/// A claim has labels and annotations of its template, and all else of its pod.
+/// A claim template may set only labels and annotations.
 fn claim_metadata(errors: &mut Errors, path: &Path<'_>, meta: &ObjectMeta) {
     labels::annotations(errors, &path.child("annotations"), meta.annotations.as_ref());
     labels::labels(errors, &path.child("labels"), meta.labels.as_ref());

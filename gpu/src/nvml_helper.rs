@@ -1,0 +1,182 @@
+//! Runs the embedded helper program `query`, which loads NVML on behalf of the statically linked rk.
+//!
+//! The helper is held in memory and started by the host's dynamic loader, which finds the host's libc. It has no
+//! privileges beyond access to the device nodes, receives only a socket, and exits when the socket closes. A hung
+//! helper is killed after a timeout. If it hangs in the kernel and cannot be killed, no second helper is started.
+
+use crate::host::Host;
+use crate::nvml_output::{self, Event, NvmlError, NvmlOutput};
+use nix::sys::memfd::{MemFdCreateFlag, memfd_create};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream as Socket;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+static PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/ask"));
+
+/// Larger than the output for any machine.
+const MAX_OUTPUT_BYTES: u64 = 1 << 20;
+
+const NOBODY: u32 = 65534;
+
+/// How long to wait for a killed process to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(crate) struct NvmlHelper {
+    patience: Duration,
+    /// Killed processes that still hang in the driver.
+    stuck: Vec<Child>,
+}
+
+impl NvmlHelper {
+    pub(crate) fn new(patience: Duration) -> Self {
+        Self { patience, stuck: Vec::new() }
+    }
+
+    /// `inventory` or `samples`.
+    pub(crate) async fn query(&mut self, host: &Host, question: &str) -> Result<NvmlOutput, NvmlError> {
+        let (child, socket) = self.start(host, &[question])?;
+        let mut text = Vec::new();
+        let answered = timeout(self.patience, socket.take(MAX_OUTPUT_BYTES).read_to_end(&mut text)).await;
+        self.end(child).await;
+        match answered {
+            Ok(Ok(_)) => nvml_output::read(&String::from_utf8_lossy(&text)),
+            Ok(Err(error)) => Err(helper_error(error.to_string())),
+            Err(_) => Err(helper_error(format!("no response within {:?}", self.patience))),
+        }
+    }
+
+    /// Kills the process, and tracks it if it does not exit.
+    async fn end(&mut self, mut child: Child) {
+        if child.start_kill().is_err() || timeout(KILL_TIMEOUT, child.wait()).await.is_err() {
+            tracing::debug!(pid = child.id(), "the NVML helper did not exit after being killed");
+        }
+        // A child without a PID has exited and been reaped.
+        if child.id().is_some() {
+            self.stuck.push(child);
+        }
+    }
+
+    /// Ends a process that watches.
+    pub(crate) async fn stop_watcher(&mut self, watcher: Watcher) {
+        self.end(watcher.child).await;
+    }
+
+    /// Begins to watch these devices.
+    pub(crate) async fn watch(&mut self, host: &Host, buses: Vec<String>) -> Result<Watcher, NvmlError> {
+        let arguments: Vec<&str> = std::iter::once("watch").chain(buses.iter().map(String::as_str)).collect();
+        let (child, socket) = self.start(host, &arguments)?;
+        let mut watcher = Watcher { buses, lines: BufReader::new(socket).lines(), child };
+        let mut last = String::new();
+        let ready = async {
+            while let Some(line) = watcher.lines.next_line().await.ok().flatten() {
+                if line == "end" {
+                    return true;
+                }
+                last = line;
+            }
+            false
+        };
+        let refused = match timeout(self.patience, ready).await {
+            Ok(true) => return Ok(watcher),
+            Ok(false) => nvml_output::read(&last)
+                .err()
+                .unwrap_or_else(|| helper_error("the event watcher exited immediately".into())),
+            Err(_) => helper_error("timed out starting the event watcher".into()),
+        };
+        self.stop_watcher(watcher).await;
+        Err(refused)
+    }
+
+    fn start(&mut self, host: &Host, arguments: &[&str]) -> Result<(Child, UnixStream), NvmlError> {
+        self.stuck.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+        if !self.stuck.is_empty() {
+            let text = "the driver hangs in the kernel: see `dmesg`, and restart the machine";
+            return Err(helper_error(text.into()));
+        }
+        let library = host.library.as_ref().ok_or_else(|| helper_error("libnvidia-ml.so.1 is not installed".into()))?;
+        let loader = host.loader().ok_or_else(|| helper_error("this machine has no glibc to load it with".into()))?;
+        let prepare = || -> io::Result<(Command, Socket)> {
+            let mut program = File::from(memfd_create(c"rk-gpu-ask", MemFdCreateFlag::MFD_CLOEXEC)?);
+            program.write_all(PROGRAM)?;
+            let (ours, theirs) = Socket::pair()?;
+            ours.set_nonblocking(true)?;
+            let mut command = Command::new(&loader);
+            if host.driver_root != host.root && loader.starts_with(&host.driver_root) {
+                command.arg("--library-path").arg(library.with_file_name(""));
+            }
+            command.args(["/proc/self/fd/0".as_ref(), library.as_os_str()]).args(arguments);
+            command.env_clear().current_dir("/").kill_on_drop(true);
+            command.stdin(program).stdout(OwnedFd::from(theirs.try_clone()?)).stderr(OwnedFd::from(theirs));
+            if let Some((user, group)) = identity(host) {
+                command.uid(user).gid(group);
+            }
+            Ok((command, ours))
+        };
+        let start = || {
+            let (mut command, ours) = prepare()?;
+            // The command holds the other end until it is dropped, right after this.
+            Ok((command.spawn()?, UnixStream::from_std(ours)?))
+        };
+        start().map_err(|error: io::Error| helper_error(format!("start {}: {error}", loader.display())))
+    }
+}
+
+/// An unprivileged user and group that can open the device nodes. `None` keeps the current identity.
+fn identity(host: &Host) -> Option<(u32, u32)> {
+    if !nix::unistd::geteuid().is_root() {
+        return None;
+    }
+    match fs::metadata(host.root.join("dev/nvidiactl")).map(|node| (node.mode(), node.gid())) {
+        Ok((mode, group)) if mode & 0o006 != 0o006 => (mode & 0o060 == 0o060 && group != 0).then_some((NOBODY, group)),
+        _ => Some((NOBODY, NOBODY)),
+    }
+}
+
+fn helper_error(text: String) -> NvmlError {
+    NvmlError { code: 0, function: "ask".into(), text }
+}
+
+/// A running `ask … watch`; ends when dropped.
+#[derive(Debug)]
+pub(crate) struct Watcher {
+    pub(crate) buses: Vec<String>,
+    lines: tokio::io::Lines<BufReader<UnixStream>>,
+    child: Child,
+}
+
+impl Watcher {
+    /// The next event; `None` once it has died. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Option<Event> {
+        loop {
+            let line = self.lines.next_line().await.ok().flatten()?;
+            match nvml_output::event(&line) {
+                Some(event) => return Some(event),
+                None => tracing::debug!(line, "unrecognized output from the NVML event watcher"),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PROGRAM;
+    use std::collections::BTreeSet;
+
+    /// RHEL 8 has glibc 2.28. The helper requires only the architecture's oldest symbol version.
+    #[test]
+    fn the_program_runs_with_the_oldest_c_library() {
+        let words = PROGRAM.split(|byte| *byte == 0).filter(|word| word.starts_with(b"GLIBC_"));
+        let asked: BTreeSet<&[u8]> = words.collect();
+        let oldest: &[u8] = if cfg!(target_arch = "aarch64") { b"GLIBC_2.17" } else { b"GLIBC_2.2.5" };
+        assert_eq!(asked, BTreeSet::from([oldest]));
+        assert!(PROGRAM.len() < 128 << 10);
+    }
+}

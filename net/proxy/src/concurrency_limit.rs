@@ -1,0 +1,60 @@
+//! Per-key concurrency limits, so that a slow client or service cannot use more than its share of a common resource.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// In-flight counts by key hash.
+#[derive(Default)]
+pub(crate) struct ConcurrencyLimiter(Mutex<HashMap<u64, u32>>);
+
+/// Counts as in flight until dropped.
+pub(crate) struct ConcurrencyPermit {
+    limiter: Arc<ConcurrencyLimiter>,
+    key: u64,
+}
+
+impl ConcurrencyLimiter {
+    fn all(&self) -> MutexGuard<'_, HashMap<u64, u32>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns `None` if the key has reached its limit.
+    pub(crate) fn try_acquire(self: &Arc<Self>, who: impl Hash, limit: u32) -> Option<ConcurrencyPermit> {
+        let mut hasher = DefaultHasher::new();
+        who.hash(&mut hasher);
+        let key = hasher.finish();
+        let mut all = self.all();
+        let count = all.get(&key).copied().unwrap_or_default();
+        if count >= limit {
+            return None;
+        }
+        all.insert(key, count + 1);
+        Some(ConcurrencyPermit { limiter: Arc::clone(self), key })
+    }
+}
+
+impl Drop for ConcurrencyPermit {
+    fn drop(&mut self) {
+        let mut all = self.limiter.all();
+        match all.get(&self.key).copied() {
+            Some(count) if count > 1 => drop(all.insert(self.key, count - 1)),
+            _ => drop(all.remove(&self.key)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_each_key_separately() {
+        let queues = Arc::new(ConcurrencyLimiter::default());
+        let (one, _two) = (queues.try_acquire("anna", 2), queues.try_acquire("anna", 2));
+        assert!(queues.try_acquire("anna", 2).is_none() && queues.try_acquire("bert", 2).is_some());
+        drop(one);
+        assert!(queues.try_acquire("anna", 2).is_some());
+        assert_eq!(queues.all().len(), 1, "who has nothing under way is forgotten");
+    }
+}

@@ -1,0 +1,59 @@
+//! Host name ownership by namespace. A request that matches none of a host's own paths may only fall through to routes
+//! of the owning namespaces or of `kube-system`, because serving any path of a host allows obtaining certificates for
+//! it and reading its cookies.
+
+use std::collections::{BTreeMap, HashMap};
+
+/// The namespace whose routes may serve any host's unmatched requests.
+pub(crate) const ADMIN_NAMESPACE: &str = "kube-system";
+
+#[derive(Default)]
+pub(crate) struct HostOwners {
+    by_host: HashMap<String, Vec<String>>,
+    /// Wildcard entries by domain; each covers all subdomains.
+    by_domain: HashMap<String, Vec<String>>,
+}
+
+impl HostOwners {
+    pub(crate) fn new(hosts: BTreeMap<String, Vec<String>>) -> Self {
+        let mut claims = Self::default();
+        for (host, namespaces) in hosts {
+            match host.strip_prefix("*.") {
+                Some(domain) => claims.by_domain.insert(domain.to_owned(), namespaces),
+                None => claims.by_host.insert(host, namespaces),
+            };
+        }
+        claims
+    }
+
+    /// The namespaces that own a host. Empty means that any namespace may use it.
+    pub(crate) fn owners(&self, host: &str) -> &[String] {
+        let mut domains = host.match_indices('.').map(|(at, _)| &host[at + 1..]);
+        let found = self.by_host.get(host).or_else(|| domains.find_map(|domain| self.by_domain.get(domain)));
+        found.map(Vec::as_slice).unwrap_or_default()
+    }
+}
+
+/// Whether a host with these owners may be used by one of the namespaces.
+pub(crate) fn allow<'n>(owners: &[String], mut namespaces: impl Iterator<Item = &'n str>) -> bool {
+    owners.is_empty() || namespaces.any(|namespace| owners.iter().any(|holder| holder == namespace))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn most_specific_owner_wins() {
+        let hosts = [("pay.a.b", "shop"), ("*.a.b", "other"), ("*.free.a.b", "")];
+        let namespaces = |text: &str| -> Vec<String> { text.split_whitespace().map(str::to_owned).collect() };
+        let claims = HostOwners::new(hosts.map(|(host, text)| (host.to_owned(), namespaces(text))).into());
+        for (host, wanted) in
+            [("pay.a.b", Some("shop")), ("x.pay.a.b", Some("other")), ("x.free.a.b", None), ("a.b", None), ("", None)]
+        {
+            let owners = claims.owners(host);
+            assert_eq!(owners.first().map(String::as_str), wanted, "{host}");
+            assert_eq!(allow(owners, ["shop", "infra"].into_iter()), wanted != Some("other"), "{host}");
+        }
+    }
+}

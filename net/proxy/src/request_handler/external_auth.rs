@@ -1,0 +1,378 @@
+//! External authentication, like nginx's `auth_request`. The auth service receives each request's headers and allows it
+//! with a 2xx status. If the service fails, the request is denied.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::response;
+use http::uri::PathAndQuery;
+use http::{Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Limited};
+use tokio::time::timeout;
+
+use super::admission::refuse;
+use super::target::RequestTarget;
+use super::{AttemptContext, ProxyFailure, RouteMatch, find, text_response};
+use crate::active_config::ActiveConfig;
+use crate::body::{self, Body};
+use crate::early_response::{self, ClientConnection, LocalResponse, RequestInfo};
+use crate::headers::{self, value};
+use crate::serve::ProxyState;
+use crate::table::{ExternalAuthConfig, Options, Protocol};
+use crate::variables;
+
+/// How much of the auth response body is read, to return it to the client or to reuse the connection.
+const MAX_BODY_BYTES: usize = 64 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Per auth service, so that a hung service ties up a bounded number of clients and leaves capacity for others.
+const MAX_IN_FLIGHT: u32 = 1024;
+/// Headers that describe the original request to the auth service. Clients may not set them.
+const ORIGINAL_REQUEST_HEADERS: [&str; 7] = [
+    "x-original-url",
+    "x-original-method",
+    "x-original-uri",
+    "x-forwarded-method",
+    "x-forwarded-uri",
+    "x-auth-request-redirect",
+    "x-scheme",
+];
+
+/// The auth service's response to an allowed request.
+#[derive(Clone, Debug)]
+pub(super) struct AuthGrant {
+    /// The names of the headers to copy to the backend request.
+    names: Vec<HeaderName>,
+    response_headers: HeaderMap,
+}
+
+impl AuthGrant {
+    fn new(auth: &ExternalAuthConfig, mut response_headers: HeaderMap) -> Self {
+        if auth.speaks {
+            // Its cookies are only passed on with its own responses.
+            response_headers.remove(header::SET_COOKIE);
+        }
+        let names = auth.told.iter().filter_map(|name| name.parse::<HeaderName>().ok());
+        Self { names: names.filter(|name| !headers::is_framing(name)).collect(), response_headers }
+    }
+
+    /// Sets the backend's headers, and removes the client's headers of the same names, in any spelling.
+    pub(super) fn apply_to(&self, headers: &mut HeaderMap) {
+        remove_headers(headers, self.names.iter().map(HeaderName::as_str));
+        for name in &self.names {
+            for value in self.response_headers.get_all(name) {
+                headers.try_append(name, value.clone()).ok();
+            }
+        }
+    }
+
+    /// The `Set-Cookie` headers for the client.
+    pub(super) fn cookies(&self) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
+        cookies(&self.response_headers)
+    }
+}
+
+/// Removes these headers in any spelling: many servers treat `_` and `.` as `-`.
+pub(super) fn remove_headers<'n>(headers: &mut HeaderMap, names: impl Iterator<Item = &'n str>) {
+    let plain = |name: &str| name.replace(['_', '.'], "-");
+    let names: Vec<String> = names.map(plain).collect();
+    let claimed = headers.keys().filter(|name| names.contains(&plain(name.as_str())));
+    for name in claimed.cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+}
+
+fn cookies(auth_response: &HeaderMap) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
+    auth_response.get_all(header::SET_COOKIE).iter().map(|cookie| (header::SET_COOKIE, cookie.clone()))
+}
+
+/// A request to the auth service.
+struct AuthRequest {
+    backend: String,
+    protocol: Protocol,
+    request: Request<Body>,
+}
+
+impl ProxyState {
+    /// Asks the auth service whether the request is allowed. The error is the response for the client.
+    pub(super) async fn check_external_auth(
+        &self,
+        live: &ActiveConfig,
+        options: &Options,
+        auth: &ExternalAuthConfig,
+        original: &RequestInfo<'_>,
+    ) -> Result<AuthGrant, Box<Response<Body>>> {
+        let auth_response = match build_auth_request(live, auth, original) {
+            Some(question) => self.send_auth_request(live, options, question).await,
+            None => Err(ProxyFailure::Missing),
+        };
+        let mut answer = match auth_response {
+            Ok((head, _)) if head.status.is_success() => return Ok(AuthGrant::new(auth, head.headers)),
+            Ok((head, Some(text))) if auth.speaks && !redirects_to_sign_in(auth, head.status) => {
+                relay_response(head, text)
+            }
+            Ok((head, _)) => text_response(denial(auth, original, &head)),
+            Err(failure) => {
+                tracing::debug!(?failure, "external authentication request failed");
+                text_response(auth_failed())
+            }
+        };
+        // Add CORS headers so that cross-origin pages can see the denial.
+        answer
+            .headers_mut()
+            .extend(options.cors.iter().flat_map(|cors| early_response::cors_headers(cors, original.headers)));
+        Err(Box::new(answer))
+    }
+
+    async fn send_auth_request(
+        &self,
+        live: &ActiveConfig,
+        options: &Options,
+        question: AuthRequest,
+    ) -> Result<(response::Parts, Option<Bytes>), ProxyFailure> {
+        let backend = live.backends.get(&question.backend).ok_or(ProxyFailure::Missing)?;
+        let _ticket =
+            self.concurrency.try_acquire(("inquiry", &question.backend), MAX_IN_FLIGHT).ok_or(ProxyFailure::Timeout)?;
+        let (head, body) = question.request.into_parts();
+        let retry_head = head.method.is_idempotent().then(|| head.clone());
+        let (protocol, trust) = (question.protocol, backend.trust.as_ref());
+        let attempt = AttemptContext { options, protocol, trust, sent: Arc::default(), retry_head };
+        let answer = self.send_to_backend(backend, None, Request::from_parts(head, body), &attempt);
+        let (response, link) = timeout(RESPONSE_TIMEOUT, answer).await.map_err(|_| ProxyFailure::Timeout)??;
+        let (head, body) = response.into_parts();
+        let read = timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_BYTES).collect()).await;
+        let text = read.ok().and_then(Result::ok).map(|text| text.to_bytes());
+        if text.is_some() {
+            self.pool.checkin(link);
+        }
+        Ok((head, text))
+    }
+}
+
+/// `None` if there is no route to the auth service.
+fn build_auth_request(
+    live: &ActiveConfig,
+    auth: &ExternalAuthConfig,
+    original: &RequestInfo<'_>,
+) -> Option<AuthRequest> {
+    let fill = |text: &str| variables::fill(text, original).ok();
+    let place = format!("http://{}{}", fill(&auth.host)?, fill(&auth.target)?);
+    let mut request = Request::builder().method(auth.method.as_str()).uri(place).body(body::empty()).ok()?;
+    let mut target = RequestTarget::from_request(&request)?;
+    *request.headers_mut() = auth_request_headers(auth, original, &target);
+    let (backend, protocol, beyond) = match &auth.backend {
+        Some(backend) => {
+            (backend.clone(), auth.protocol, PathAndQuery::try_from(target.with_query(&target.path)).ok()?)
+        }
+        None => {
+            let RouteMatch { entry, target_entry } = route_to_service(live, auth, &target, &request, original.visitor)?;
+            let options = &entry.route.options;
+            if let Some(host) = &options.host {
+                target.host = value(host);
+                request.headers_mut().insert(header::HOST, target.host.clone());
+            }
+            headers::edit(request.headers_mut(), &options.request_headers);
+            let beyond = target.backend_path(&entry, request.headers_mut()).ok()?;
+            (target_entry.route.backend.clone(), target_entry.route.protocol, beyond)
+        }
+    };
+    let (mut head, body) = request.into_parts();
+    target.apply_to(&mut head, beyond, protocol)?;
+    Some(AuthRequest { backend, protocol, request: Request::from_parts(head, body) })
+}
+
+/// The auth request's headers: the client's, plus the description of the original request.
+fn auth_request_headers(auth: &ExternalAuthConfig, original: &RequestInfo<'_>, target: &RequestTarget) -> HeaderMap {
+    let mut all = original.headers.clone();
+    headers::forward(&mut all, original.visitor, &value(original.host));
+    remove_headers(&mut all, ORIGINAL_REQUEST_HEADERS.into_iter());
+    if !auth.heard.is_empty() {
+        headers::keep(&mut all, &auth.heard);
+    }
+    all.remove(header::CONTENT_LENGTH);
+    if !auth.speaks {
+        // Keep the service from redirecting plain HTTP requests instead of deciding on them.
+        all.remove("x-forwarded-proto");
+    }
+    all.insert(header::HOST, target.host.clone());
+    let place = format!("{}://{}{}", original.scheme(), original.host, original.target);
+    all.insert("x-original-url", value(&place));
+    for name in ["x-original-method", "x-forwarded-method"] {
+        all.insert(name, value(original.method.as_str()));
+    }
+    for name in ["x-original-uri", "x-forwarded-uri", "x-auth-request-redirect"] {
+        all.insert(name, value(original.target));
+    }
+    all.insert("x-scheme", value(original.scheme()));
+    all
+}
+
+/// This proxy's route to the auth service, if the client could use that route without any authentication.
+fn route_to_service(
+    live: &ActiveConfig,
+    auth: &ExternalAuthConfig,
+    target: &RequestTarget,
+    request: &Request<Body>,
+    visitor: &ClientConnection,
+) -> Option<RouteMatch> {
+    let visitor = ClientConnection { port: None, secure: auth.protocol == Protocol::Https, ..visitor.clone() };
+    let way = find(live, target, request, &visitor).ok().flatten()?;
+    let whole = target.with_query(&target.path);
+    let original = RequestInfo {
+        method: request.method(),
+        headers: request.headers(),
+        host: target.host.to_str().unwrap_or_default(),
+        path: &target.path,
+        target: &whole,
+        rewritten: &whole,
+        visitor: &visitor,
+    };
+    let options = &way.entry.route.options;
+    let is_open =
+        options.inquiry.is_none() && options.sign_in.is_none() && refuse(live, &way.entry, &original).is_none();
+    is_open.then_some(way)
+}
+
+/// Whether the client is redirected to the sign-in URL.
+fn redirects_to_sign_in(auth: &ExternalAuthConfig, status: StatusCode) -> bool {
+    status == StatusCode::UNAUTHORIZED && auth.sign_in.is_some()
+}
+
+/// Returns the auth service's own response to the client.
+fn relay_response(mut head: response::Parts, text: Bytes) -> Response<Body> {
+    headers::strip(&mut head.headers);
+    head.headers.remove(header::CONTENT_LENGTH);
+    let mut answer = Response::new(body::text(text));
+    (*answer.status_mut(), *answer.headers_mut()) = (head.status, head.headers);
+    answer
+}
+
+fn denial(auth: &ExternalAuthConfig, original: &RequestInfo<'_>, head: &response::Parts) -> LocalResponse {
+    let (status, auth_response) = (head.status, &head.headers);
+    let mut refusal = match (status, &auth.sign_in) {
+        (StatusCode::UNAUTHORIZED, Some(place)) => variables::fill(place, original)
+            .map_or_else(|_| early_response::too_long(), |place| LocalResponse::redirect(302, &place)),
+        (StatusCode::UNAUTHORIZED, None) => LocalResponse::new(status, "authentication required\n"),
+        (StatusCode::FORBIDDEN, _) => LocalResponse::new(status, "access denied\n"),
+        _ => return auth_failed(),
+    };
+    if refusal.status == StatusCode::UNAUTHORIZED {
+        let schemes = auth_response.get_all(header::WWW_AUTHENTICATE).iter();
+        refusal.headers.extend(schemes.map(|scheme| (header::WWW_AUTHENTICATE, scheme.clone())));
+    }
+    refusal.headers.extend(cookies(auth_response));
+    refusal
+}
+
+fn auth_failed() -> LocalResponse {
+    LocalResponse::new(StatusCode::INTERNAL_SERVER_ERROR, "the external authentication service failed\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::*;
+
+    /// An auth service that identifies users by cookie and echoes the request it got.
+    async fn auth_service() -> SocketAddr {
+        raw(|mut stream| async move {
+            let mut question = Vec::new();
+            while !question.ends_with(b"\r\n\r\n") {
+                question.push(stream.read_u8().await.unwrap());
+            }
+            let question = String::from_utf8(question).unwrap().to_lowercase();
+            let place = question.lines().find_map(|line| line.strip_prefix("x-original-url: ")).unwrap();
+            let is_known = |name: &str| question.contains(&format!("cookie: session={name}"));
+            let (status, told) = if !question.starts_with("get /auth ") || is_known("carl") {
+                ("503 Busy", "")
+            } else if is_known("anna") {
+                ("202 Accepted", "X-User: anna\r\nSet-Cookie: session=anna2\r\n")
+            } else if is_known("bert") {
+                ("403 Forbidden", "X-User: bert\r\n")
+            } else {
+                ("401 Unauthorized", "WWW-Authenticate: Bearer\r\nSet-Cookie: csrf=1\r\n")
+            };
+            let answer = format!(
+                "HTTP/1.1 {status}\r\n{told}X-Place: {place}\r\nContent-Length: 2\r\nConnection: close\r\n\r\nno"
+            );
+            stream.write_all(answer.as_bytes()).await.unwrap();
+        })
+        .await
+    }
+
+    fn inquiry(backend: Option<&str>, host: &str) -> ExternalAuthConfig {
+        ExternalAuthConfig {
+            backend: backend.map(str::to_owned),
+            protocol: Protocol::Http,
+            host: host.to_owned(),
+            target: "/auth".to_owned(),
+            method: "GET".to_owned(),
+            heard: Vec::new(),
+            told: vec!["X-User".to_owned(), "X-Place".to_owned(), "Content-Length".to_owned()],
+            sign_in: None,
+            speaks: false,
+        }
+    }
+
+    async fn table_with_auth(inquiry: ExternalAuthConfig) -> Table {
+        let mut table =
+            table(&[reflecting().await], Protocol::Http, Options { inquiry: Some(inquiry), ..Options::default() });
+        table.backends.insert("door".to_owned(), vec![auth_service().await]);
+        table
+    }
+
+    /// A request that also forges the identity header.
+    fn from(name: &str) -> String {
+        let claims = format!("Cookie: session={name}\r\nX-User: root\r\nX_User: root\r\nConnection: X-User, close\r\n");
+        get("/a?b=1").replace("Connection: close\r\n", &claims)
+    }
+
+    #[tokio::test]
+    async fn passes_identity_to_backend_and_denies_others() {
+        let asked = inquiry(Some("door"), "door.auth.svc");
+        let (proxy, door) = proxy(table_with_auth(asked.clone()).await).await;
+        let answer = exchange(&door, &from("anna")).await.to_lowercase();
+        assert!(answer.starts_with("http/1.1 200") && answer.contains("set-cookie: session=anna2"), "{answer}");
+        assert!(answer.contains("x-user: anna") && !answer.contains("root"), "{answer}");
+        assert!(answer.contains("x-place: http://shop.example/a?b=1"), "{answer}");
+        for (name, status) in [("bert", "403"), ("carl", "500"), ("dora", "401")] {
+            let answer = exchange(&door, &from(name)).await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {status}")) && !answer.contains("x-user"), "{answer}");
+            assert_eq!(answer.contains("www-authenticate: Bearer"), status == "401", "{answer}");
+        }
+        let sign_in = Some("https://sign.in/?rd=$scheme://$http_host$escaped_request_uri".to_owned());
+        proxy.set(table_with_auth(ExternalAuthConfig { sign_in, ..asked.clone() }).await);
+        let answer = exchange(&door, &from("dora")).await;
+        let place = "location: https://sign.in/?rd=http://shop.example%2Fa%3Fb%3D1\r\n";
+        assert!(answer.starts_with("HTTP/1.1 302") && answer.contains(place), "{answer}");
+        assert!(answer.contains("set-cookie: csrf=1"), "{answer}");
+        proxy.set(table_with_auth(ExternalAuthConfig { speaks: true, ..asked.clone() }).await);
+        for (name, status) in [("anna", "200"), ("bert", "403"), ("carl", "503"), ("dora", "401")] {
+            let answer = exchange(&door, &from(name)).await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
+            assert_eq!(answer.ends_with("\r\n\r\nno"), name != "anna", "{answer}");
+        }
+        for (heard, status) in [("COOKIE", "200"), ("Accept", "401")] {
+            proxy.set(table_with_auth(ExternalAuthConfig { heard: vec![heard.to_owned()], ..asked.clone() }).await);
+            let answer = exchange(&door, &from("anna")).await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "it hears {heard}: {answer}");
+        }
+        let gone = ExternalAuthConfig { backend: Some("gone".to_owned()), ..asked };
+        proxy.set(table_with_auth(gone).await);
+        assert!(exchange(&door, &from("anna")).await.starts_with("HTTP/1.1 500"));
+    }
+
+    #[tokio::test]
+    async fn reaches_auth_service_through_routes() {
+        let mut table = table_with_auth(inquiry(None, "$host")).await;
+        let (proxy, door) = proxy(table.clone()).await;
+        assert!(exchange(&door, &from("anna")).await.starts_with("HTTP/1.1 500"), "it would be asked about itself");
+        let (path, backend) = (PathRule::Prefix("/auth".to_owned()), "door".to_owned());
+        let options = Arc::new(Options::default());
+        table.routes.push(Route { path, backend, options, ..table.routes[0].clone() });
+        proxy.set(table);
+        assert!(exchange(&door, &from("anna")).await.starts_with("HTTP/1.1 200"));
+        assert!(exchange(&door, &from("dora")).await.starts_with("HTTP/1.1 401"));
+    }
+}

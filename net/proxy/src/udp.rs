@@ -1,0 +1,247 @@
+//! The UDP proxy. Each client gets its own socket to an endpoint, which is closed after an idle timeout.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::net::UdpSocket;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::concurrency_limit::ConcurrencyPermit;
+use super::conditions::ListenAddress;
+use super::l4_routes::{admits, choose};
+use super::rate_limit::client_network;
+use super::serve::ProxyState;
+use super::table::L4Protocol;
+
+/// Per listener port.
+const MAX_SESSIONS: usize = 4096;
+/// Keeps one client IP from using all sessions.
+const MAX_SESSIONS_PER_IP: u32 = 1024;
+/// The same as conntrack's timeout for Service flows with replies.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// For clients that sent only one datagram: DNS clients use a new port for every query.
+const SINGLE_DATAGRAM_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_DATAGRAM_BYTES: usize = 64 << 10;
+
+struct UdpSession {
+    /// Connected to the endpoint.
+    socket: UdpSocket,
+    /// Whether the client has sent another datagram since the last check.
+    is_active: AtomicBool,
+    _ticket: ConcurrencyPermit,
+}
+
+type UdpSessions = Arc<Mutex<HashMap<SocketAddr, Arc<UdpSession>>>>;
+
+fn locked(clients: &UdpSessions) -> MutexGuard<'_, HashMap<SocketAddr, Arc<UdpSession>>> {
+    clients.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The port and address that clients send to.
+type Destination = (u16, ListenAddress);
+
+/// Proxies the datagrams received on a port until `stop` is cancelled.
+pub(crate) async fn serve(
+    socket: UdpSocket,
+    destination: Destination,
+    shared: Arc<ProxyState>,
+    stop: CancellationToken,
+) {
+    let (socket, clients, mut answers) = (Arc::new(socket), UdpSessions::default(), JoinSet::new());
+    let mut bytes = vec![0_u8; MAX_DATAGRAM_BYTES];
+    while let Some(received) = stop.run_until_cancelled(socket.recv_from(&mut bytes)).await {
+        // Errors refer to datagrams sent earlier.
+        let Ok((length, from)) = received else { continue };
+        let known = locked(&clients).get(&from).cloned();
+        let client = match known {
+            Some(client) => {
+                client.is_active.store(true, Ordering::Relaxed);
+                client
+            }
+            None if locked(&clients).len() >= MAX_SESSIONS => continue,
+            None => match open_session(destination, from, &shared).await {
+                Ok(client) => {
+                    let client = Arc::new(client);
+                    locked(&clients).insert(from, Arc::clone(&client));
+                    let (socket, clients) = (Arc::clone(&socket), Arc::clone(&clients));
+                    let answered = Arc::clone(&client);
+                    while answers.try_join_next().is_some() {}
+                    answers.spawn(async move {
+                        relay_replies(&socket, from, &answered).await;
+                        locked(&clients).remove(&from);
+                    });
+                    client
+                }
+                Err(error) => {
+                    tracing::debug!(%from, %error, "dropping UDP datagram: cannot connect to a backend");
+                    continue;
+                }
+            },
+        };
+        // Lost datagrams are not reported.
+        client.socket.send(&bytes[..length]).await.ok();
+    }
+    // These tasks hold the socket too.
+    answers.shutdown().await;
+}
+
+/// Connects a new socket for a client to an endpoint of the port's backend.
+async fn open_session((port, spot): Destination, from: SocketAddr, shared: &ProxyState) -> io::Result<UdpSession> {
+    let who = ("datagrams", port, client_network(from.ip().to_canonical()));
+    let ticket = shared.concurrency.try_acquire(who, MAX_SESSIONS_PER_IP).ok_or(io::ErrorKind::ResourceBusy)?;
+    let live = shared.live.load_full();
+    let tunnel = live.tunnels.bare(L4Protocol::Udp, Some(port), spot).filter(|tunnel| admits(tunnel, from));
+    let backend = tunnel.and_then(|tunnel| {
+        let name = choose(&tunnel, rand::random())?;
+        live.backends.get(name).cloned()
+    });
+    let endpoint = backend.and_then(|backend| backend.endpoints.candidates(None, shared.now()).first().copied());
+    let endpoint = endpoint.ok_or(io::ErrorKind::HostUnreachable)?;
+    let any: IpAddr = if endpoint.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(endpoint).await?;
+    Ok(UdpSession { socket, is_active: AtomicBool::default(), _ticket: ticket })
+}
+
+/// Relays replies to the client until the session is idle.
+async fn relay_replies(socket: &UdpSocket, to: SocketAddr, client: &UdpSession) {
+    let mut idle_timeout = SINGLE_DATAGRAM_TIMEOUT;
+    loop {
+        let found = timeout(idle_timeout, client.socket.readable()).await;
+        let speaks = client.is_active.swap(false, Ordering::Relaxed);
+        if speaks {
+            idle_timeout = IDLE_TIMEOUT;
+        }
+        match found {
+            Ok(Ok(())) => {}
+            Err(_) if speaks => continue,
+            Ok(Err(_)) | Err(_) => return,
+        }
+        // Allocate only once data is ready: thousands of sessions may be waiting.
+        let mut bytes = Vec::with_capacity(MAX_DATAGRAM_BYTES);
+        match client.socket.try_recv_buf(&mut bytes) {
+            Ok(_) => drop(socket.send_to(&bytes, to).await),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            // The endpoint is not listening; the next datagram selects another.
+            Err(_) => return,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::*;
+
+    use tokio::net::UdpSocket;
+
+    fn tunnel(kind: L4Protocol, port: u16) -> Tunnel {
+        Tunnel {
+            port: Some(port),
+            addresses: None,
+            host: None,
+            namespaces: vec!["shop".to_owned()],
+            ends_tls: false,
+            bare: Some(kind),
+            backends: vec![("db".to_owned(), 1)],
+            gate: None,
+        }
+    }
+
+    #[tokio::test]
+    async fn forwards_tcp_unchanged() {
+        let greeting = raw(|mut stream| async move {
+            stream.write_all(b"hello, ").await.unwrap();
+            let mut name = [0; 4];
+            stream.read_exact(&mut name).await.unwrap();
+            stream.write_all(&name).await.unwrap();
+        });
+        let (proxy, _door) = proxy(Table::default()).await;
+        let door = proxy.open_dedicated(LOOPBACK.into(), false).await.unwrap();
+        let tunnels = vec![tunnel(L4Protocol::Tcp, door.address().port())];
+        let backends = [("db".to_owned(), vec![greeting.await])].into();
+        proxy.set(Table { tunnels, backends, ..Table::default() });
+        // The server speaks first, as databases do.
+        let mut stream = TcpStream::connect(door.address()).await.unwrap();
+        let mut answer = [0; 7];
+        stream.read_exact(&mut answer).await.unwrap();
+        stream.write_all(b"anna").await.unwrap();
+        let mut name = String::new();
+        stream.read_to_string(&mut name).await.unwrap();
+        assert_eq!((&answer[..], name.as_str()), (&b"hello, "[..], "anna"));
+    }
+
+    #[tokio::test]
+    async fn returns_udp_replies_to_sender() {
+        let server = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
+        let address = server.local_addr().unwrap();
+        tokio::spawn(async move {
+            let mut bytes = [0; 64];
+            while let Ok((length, from)) = server.recv_from(&mut bytes).await {
+                bytes[..length].reverse();
+                server.send_to(&bytes[..length], from).await.unwrap();
+            }
+        });
+        let (proxy, _door) = proxy(Table::default()).await;
+        let door = proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap();
+        let tunnels = vec![tunnel(L4Protocol::Udp, door.address().port())];
+        proxy.set(Table { tunnels, backends: [("db".to_owned(), vec![address])].into(), ..Table::default() });
+        let ask = async |text: &str| {
+            let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
+            client.connect(door.address()).await.unwrap();
+            let mut bytes = [0; 64];
+            client.send(text.as_bytes()).await.unwrap();
+            let length = client.recv(&mut bytes).await.unwrap();
+            String::from_utf8_lossy(&bytes[..length]).into_owned()
+        };
+        assert_eq!((ask("anna").await, ask("bert").await), ("anna".to_owned(), "treb".to_owned()));
+        let address = door.address();
+        door.close().await;
+        assert!(proxy.open_datagrams(address, None).await.is_ok(), "the port is to be had at once");
+    }
+
+    #[tokio::test]
+    async fn single_datagram_session_expires_quickly() {
+        let server = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
+        let (proxy, _door) = proxy(Table::default()).await;
+        let door = proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap();
+        let port = door.address().port();
+        let backends = [("db".to_owned(), vec![server.local_addr().unwrap()])].into();
+        proxy.set(Table { tunnels: vec![tunnel(L4Protocol::Udp, port)], backends, ..Table::default() });
+        let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
+        client.send_to(b"anna", door.address()).await.unwrap();
+        server.recv_from(&mut [0; 4]).await.unwrap();
+        let is_known = || proxy.shared.concurrency.try_acquire(("datagrams", port, door.address().ip()), 1).is_none();
+        assert!(is_known());
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(11)).await;
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
+        assert!(!is_known());
+    }
+
+    #[tokio::test]
+    async fn routes_udp_by_gateway_address() {
+        let server = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
+        let (proxy, _door) = proxy(Table::default()).await;
+        let led = SocketAddr::from(([192, 0, 2, 240], 53));
+        let door = proxy.open_datagrams(LOOPBACK.into(), Some(led)).await.unwrap();
+        let tunnels = vec![
+            Tunnel { backends: Vec::new(), ..tunnel(L4Protocol::Udp, 53) },
+            Tunnel { addresses: Some(vec![led.ip()]), ..tunnel(L4Protocol::Udp, 53) },
+        ];
+        let backends = [("db".to_owned(), vec![server.local_addr().unwrap()])].into();
+        proxy.set(Table { tunnels, backends, apart: [led.ip()].into(), ..Table::default() });
+        let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
+        client.send_to(b"anna", door.address()).await.unwrap();
+        let mut bytes = [0; 4];
+        server.recv_from(&mut bytes).await.unwrap();
+        assert_eq!(&bytes, b"anna");
+    }
+}

@@ -1,0 +1,194 @@
+//! Adds exceptions for pod traffic to other firewalls on the host, such as Docker's and ufw's DROP policies or a final
+//! reject rule.
+//!
+//! Each base chain decides independently, so an accept in rk's table cannot override a drop in another. `plan` finds
+//! chains that deny by default, and rk keeps one accept rule there for each kind of its traffic (`accept_rules`). These
+//! rules are identified by their comment, come first in the chain, and are removed with the network. Other programs'
+//! rules and policies are never changed.
+//!
+//! rk watches for ruleset changes and restores its rules as soon as a firewall is reloaded. If it may not change a
+//! chain, a [`FirewallConflict`] says how to fix it. Called by [`crate::Net`] and [`crate::remove`].
+
+mod accept_rules;
+mod iptables_legacy;
+mod plan;
+mod ruleset;
+mod tables;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::errno::Errno;
+use tokio::sync::{Mutex, Notify, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::{debug, info, warn};
+
+use self::accept_rules::TrafficSelectors;
+pub use self::plan::FirewallConflict;
+use self::plan::plan;
+use crate::config::{NetConfig, Peer};
+use crate::netlink::nftables::RulesetMonitor;
+use crate::netlink::{self, Nftables};
+use crate::netns::Netns;
+use crate::policies;
+
+/// A firewall is loaded in many steps, so notifications are coalesced.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// `iptables-legacy` sends no notifications.
+const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(30);
+
+pub(crate) struct HostFirewall {
+    config: NetConfig,
+    host: Netns,
+    state: Mutex<State>,
+    conflicts: watch::Sender<Vec<FirewallConflict>>,
+    changes: Arc<Notify>,
+}
+
+struct State {
+    connection: Nftables,
+    /// `None` while there is no network; nothing is changed then.
+    links: Option<TrafficSelectors>,
+    /// The conflicts in nftables, without those in legacy iptables.
+    conflicts: Vec<FirewallConflict>,
+}
+
+impl HostFirewall {
+    /// Watches for ruleset changes until the guard is dropped.
+    pub(crate) fn start(config: &NetConfig, host: &Netns) -> netlink::Result<(Arc<Self>, DropGuard)> {
+        let passage = Arc::new(Self {
+            config: config.clone(),
+            host: host.clone(),
+            state: Mutex::new(State { connection: host.nftables()?, links: None, conflicts: Vec::new() }),
+            conflicts: watch::channel(Vec::new()).0,
+            changes: Arc::default(),
+        });
+        let stop = CancellationToken::new();
+        let (own, stopped) = (Arc::clone(&passage), stop.clone());
+        tokio::spawn(async move { stopped.run_until_cancelled(own.watch_rulesets()).await });
+        Ok((passage, stop.drop_guard()))
+    }
+
+    pub(crate) fn conflicts(&self) -> watch::Receiver<Vec<FirewallConflict>> {
+        self.conflicts.subscribe()
+    }
+
+    /// Notified when tables change, which may have deleted rk's own.
+    pub(crate) fn changes(&self) -> Arc<Notify> {
+        Arc::clone(&self.changes)
+    }
+
+    /// Starts maintaining the accept rules.
+    pub(crate) async fn open(&self, peers: Option<Vec<Peer>>) {
+        self.state.lock().await.links = Some(TrafficSelectors::from_config(&self.config, peers));
+        self.reconcile(true).await;
+    }
+
+    /// Stops maintaining the accept rules.
+    pub(crate) async fn close(&self) {
+        self.state.lock().await.links = None;
+    }
+
+    async fn watch_rulesets(&self) {
+        let mut logged = false;
+        loop {
+            match self.host.ruleset_changes() {
+                Ok(events) => self.listen(events).await,
+                Err(error) if !std::mem::replace(&mut logged, true) => {
+                    warn!(%error, "cannot watch nftables for changes by other firewalls; retrying");
+                }
+                Err(_) => {}
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Runs until the socket fails.
+    async fn listen(&self, mut events: RulesetMonitor) {
+        // Something may have changed before the subscription.
+        self.changes.notify_one();
+        self.reconcile(true).await;
+        loop {
+            match tokio::time::timeout(LEGACY_POLL_INTERVAL, changed(&mut events, &self.config.table)).await {
+                Ok(true) => {
+                    self.changes.notify_one();
+                    let more = async { while events.next().await.is_ok() {} };
+                    tokio::time::timeout(DEBOUNCE_DELAY, more).await.ok();
+                    self.changes.notify_one();
+                    self.reconcile(true).await;
+                }
+                Ok(false) => return,
+                Err(_) => self.reconcile(false).await,
+            }
+        }
+    }
+
+    /// Reconciles the accept rules in the legacy tables and, if `nftables` is set or earlier changes failed, in
+    /// nftables too.
+    async fn reconcile(&self, nftables: bool) {
+        let mut state = self.state.lock().await;
+        let State { connection, links: Some(links), conflicts } = &mut *state else { return };
+        let links = &*links;
+        if nftables || !conflicts.is_empty() {
+            match reconcile_nftables(connection, &self.config.table, Some(links)).await {
+                Ok(found) => *conflicts = found,
+                Err(error) => warn!(%error, "cannot read other firewalls' nftables rules; they may block pod traffic"),
+            }
+        }
+        let mut all = conflicts.clone();
+        all.extend(iptables_legacy::reconcile(Some(links)).await);
+        self.publish_conflicts(all);
+    }
+
+    fn publish_conflicts(&self, now: Vec<FirewallConflict>) {
+        self.conflicts.send_if_modified(|known| {
+            for conflict in now.iter().filter(|one| !known.contains(one)) {
+                warn!("{conflict}");
+            }
+            let differs = *known != now;
+            *known = now;
+            differs
+        });
+    }
+}
+
+/// Waits for a change to another program's table, or the deletion of one of rk's. Returns false if the socket has
+/// failed.
+async fn changed(events: &mut RulesetMonitor, own: &str) -> bool {
+    loop {
+        match events.next().await {
+            Ok(all) if all.iter().any(|one| one.is_gone || !policies::is_own(&one.table, own)) => return true,
+            Ok(_) => {}
+            // Notifications were lost in an overflow.
+            Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => return true,
+            Err(_) => return false,
+        }
+    }
+}
+
+async fn reconcile_nftables(
+    connection: &Nftables,
+    own: &str,
+    links: Option<&TrafficSelectors>,
+) -> netlink::Result<Vec<FirewallConflict>> {
+    let plan = plan(&tables::read(connection, own).await?, links);
+    let mut conflicts = plan.conflicts;
+    for change in &plan.changes {
+        let (table, chain, rules) = (&change.table, &change.chain, change.insert.len());
+        match tables::apply(connection, change).await {
+            Ok(()) => info!(%table, %chain, rules, "updated the rules that allow pod traffic in a host firewall chain"),
+            // The firewall is being reloaded; another notification will follow.
+            Err(error) if error.is_not_found() => debug!(%table, %chain, "the firewall chain or rule no longer exists"),
+            Err(error) => conflicts.push(change.to_conflict(error.to_string())),
+        }
+    }
+    Ok(conflicts)
+}
+
+/// Removes rk's rules from all other firewalls.
+pub(crate) async fn remove(connection: &Nftables, own: &str) -> netlink::Result<Vec<FirewallConflict>> {
+    let mut left = reconcile_nftables(connection, own, None).await?;
+    left.extend(iptables_legacy::reconcile(None).await);
+    Ok(left)
+}

@@ -1,0 +1,256 @@
+//! Detects missing kernel features by trying each one in a temporary network namespace.
+//!
+//! This is more reliable than reading the kernel configuration: modules load on demand, and a sandbox may forbid what
+//! the kernel supports. Everything is destroyed with the namespace. `rk` calls it before starting the network, or to
+//! explain a failure.
+
+use std::io;
+use std::path::PathBuf;
+use std::thread::JoinHandle;
+
+use nix::sched::{CloneFlags, unshare};
+use rtnetlink::{LinkVxlan, LinkWireguard};
+
+use crate::Net;
+use crate::error::NetError;
+use crate::links::{NetlinkContext as _, index_of, pod};
+use crate::netlink::nftables::{Batch, Family};
+use crate::netlink::route::{Change as Link, bridge, pair};
+use crate::netlink::{self, Conntrack, Nftables, RouteSocket};
+use crate::netns::Netns;
+use crate::nft::diff::Change;
+use crate::nft::encode::TableRef;
+use crate::nft::firewall::commit;
+use crate::nft::model::{Action, ChainKind, Fields, Hook, Match, Rule, SetName};
+
+/// A required kernel feature that is missing. Displays as one line with the feature, the error and the fix.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{feature} ({reason}): {fix}")]
+pub struct MissingFeature {
+    /// The feature's name, such as `bridge interfaces`.
+    pub feature: &'static str,
+    /// The kernel module that provides it, or empty.
+    pub module: &'static str,
+    /// The kernel's error.
+    pub reason: String,
+    pub fix: String,
+}
+
+/// Returns all missing features. Blocks for a few milliseconds.
+pub fn probe() -> Vec<MissingFeature> {
+    probe_on_new_thread(FEATURES)
+}
+
+/// Returns the additional features that are missing for [`crate::Backend::Wireguard`].
+pub fn probe_wireguard() -> Vec<MissingFeature> {
+    const WIREGUARD: &[Feature] = &[needed("WireGuard", "wireguard", "CONFIG_WIREGUARD", Attempt::Wireguard)];
+    probe_on_new_thread(WIREGUARD)
+}
+
+fn probe_on_new_thread(features: &'static [Feature]) -> Vec<MissingFeature> {
+    let tried = std::thread::Builder::new().name("probe".into()).spawn(move || try_all(features)).map(JoinHandle::join);
+    match tried {
+        Ok(Ok(missing)) => missing,
+        Ok(Err(_)) => vec![no_namespace(&"the probing thread failed")],
+        Err(error) => vec![no_namespace(&error)],
+    }
+}
+
+fn no_namespace(error: &dyn std::fmt::Display) -> MissingFeature {
+    MissingFeature {
+        feature: "network namespaces",
+        module: "",
+        reason: error.to_string(),
+        fix: "run as root, on a kernel with CONFIG_NET_NS".into(),
+    }
+}
+
+/// Must run on its own thread, which permanently leaves the host's namespace.
+fn try_all(features: &[Feature]) -> Vec<MissingFeature> {
+    if let Err(error) = unshare(CloneFlags::CLONE_NEWNET) {
+        return vec![no_namespace(&error)];
+    }
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return vec![no_namespace(&error)],
+    };
+    runtime.block_on(async {
+        let mut missing = Vec::new();
+        for feature in features {
+            // Without nftables all rules fail, so report only the first.
+            if matches!(feature.attempt, Attempt::Rule(_))
+                && missing.iter().any(|m: &MissingFeature| m.feature == NFTABLES)
+            {
+                continue;
+            }
+            if let Err(error) = attempt(feature.attempt).await {
+                missing.push(MissingFeature {
+                    feature: feature.name,
+                    module: feature.module,
+                    reason: error.to_string(),
+                    fix: format!("try `modprobe {}`, or a kernel with {}", feature.module, feature.option),
+                });
+            }
+        }
+        missing
+    })
+}
+
+impl Net {
+    /// Tests whether pods can be attached, by connecting a temporary namespace to the bridge.
+    pub async fn try_pod(&self) -> Result<(), NetError> {
+        let up = self.inner.fabric.lock().await.up.clone().ok_or(NetError::NotReady)?;
+        let route = &self.inner.route;
+        // The name is specific to this pod network, because a host may have several.
+        let name = pod::interface_name(&format!("trial of {}", self.inner.config.bridge));
+        let doing = || format!("connect a pod to {}", self.inner.config.bridge);
+        route.remove_link_named(&name).await.doing(doing)?;
+        let inside = namespace().await?;
+        let peer = Link::new().name("eth0").mtu(up.mtu).setns_by_fd(inside.fd());
+        route.add_link(pair(&name, peer).mtu(up.mtu)).await.doing(doing)?;
+        let index = index_of(route, &name).await?;
+        let tried = pod::attach_to_bridge(route, index, up.bridge, None).await.doing(doing);
+        route.remove_link_named(&name).await.doing(doing)?;
+        tried
+    }
+}
+
+/// Creates a network namespace that exists until the handle is dropped.
+async fn namespace() -> Result<Netns, NetError> {
+    fn failed(source: io::Error) -> NetError {
+        NetError::Netns { path: PathBuf::from("/proc/thread-self/ns/net"), source }
+    }
+    let (done, made) = tokio::sync::oneshot::channel();
+    let make =
+        || unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed(errno.into())).and_then(|()| Netns::current());
+    let thread = std::thread::Builder::new().name("netns".into());
+    // Sending only fails if the caller's future was dropped.
+    thread.spawn(move || drop(done.send(make()))).map_err(failed)?;
+    made.await.map_err(|_| NetError::ThreadEnded)?
+}
+
+struct Feature {
+    name: &'static str,
+    module: &'static str,
+    option: &'static str,
+    attempt: Attempt,
+}
+
+#[derive(Clone, Copy)]
+enum Attempt {
+    Bridge,
+    Veth,
+    Vxlan,
+    Wireguard,
+    Conntrack,
+    Rule(fn() -> (ChainKind, Rule)),
+}
+
+const fn needed(name: &'static str, module: &'static str, option: &'static str, attempt: Attempt) -> Feature {
+    Feature { name, module, option, attempt }
+}
+
+const NFTABLES: &str = "nftables";
+
+const FEATURES: &[Feature] = &[
+    needed("bridge interfaces", "bridge", "CONFIG_BRIDGE", Attempt::Bridge),
+    needed("veth interfaces", "veth", "CONFIG_VETH", Attempt::Veth),
+    needed("vxlan interfaces", "vxlan", "CONFIG_VXLAN", Attempt::Vxlan),
+    needed(NFTABLES, "nf_tables", "CONFIG_NF_TABLES and CONFIG_NF_TABLES_IPV4", Attempt::Rule(plain)),
+    needed("nftables connection tracking", "nft_ct", "CONFIG_NFT_CT", Attempt::Rule(tracked)),
+    needed("nftables address translation", "nft_chain_nat", "CONFIG_NFT_NAT", Attempt::Rule(translated)),
+    needed("nftables masquerade", "nft_masq", "CONFIG_NFT_MASQ", Attempt::Rule(masqueraded)),
+    needed("nftables route lookups", "nft_fib_ipv4", "CONFIG_NFT_FIB_IPV4", Attempt::Rule(local)),
+    needed("nftables number generator", "nft_numgen", "CONFIG_NFT_NUMGEN", Attempt::Rule(balanced)),
+    needed("nftables reject", "nft_reject_ipv4", "CONFIG_NFT_REJECT_IPV4", Attempt::Rule(rejected)),
+    needed("connection tracking over netlink", "nf_conntrack_netlink", "CONFIG_NF_CT_NETLINK", Attempt::Conntrack),
+];
+
+const FORWARD: ChainKind = ChainKind::Filter(Hook::Forward, 0);
+const PREROUTING: ChainKind = ChainKind::Nat(Hook::Prerouting, -100);
+
+fn plain() -> (ChainKind, Rule) {
+    (FORWARD, Rule::new([], Action::Dispatch(Fields::DestinationProtocolPort, SetName::Services)))
+}
+
+fn tracked() -> (ChainKind, Rule) {
+    (FORWARD, Rule::new([Match::NewConnection], Action::Accept))
+}
+
+fn translated() -> (ChainKind, Rule) {
+    (PREROUTING, Rule::new([], Action::Translate(Fields::ProtocolPort, SetName::HostPorts)))
+}
+
+fn masqueraded() -> (ChainKind, Rule) {
+    (ChainKind::Nat(Hook::Postrouting, 100), Rule::new([Match::Marked], Action::Masquerade))
+}
+
+fn local() -> (ChainKind, Rule) {
+    (PREROUTING, Rule::new([Match::DestinationIsLocal], Action::Accept))
+}
+
+fn balanced() -> (ChainKind, Rule) {
+    (PREROUTING, Rule::new([], Action::Balance { group: 0, size: 1 }))
+}
+
+fn rejected() -> (ChainKind, Rule) {
+    (FORWARD, Rule::new([], Action::Reject))
+}
+
+async fn attempt(what: Attempt) -> netlink::Result<()> {
+    const ID: u32 = 1;
+    match what {
+        Attempt::Bridge => RouteSocket::open()?.add_link(bridge("probe-br")).await,
+        Attempt::Veth => RouteSocket::open()?.add_link(pair("probe-a", Link::new().name("probe-b"))).await,
+        Attempt::Vxlan => {
+            let link = LinkVxlan::new("probe-vx", ID).port(crate::NetConfig::default().vxlan_port);
+            RouteSocket::open()?.add_link(link).await
+        }
+        Attempt::Wireguard => RouteSocket::open()?.add_link(LinkWireguard::new("probe-wg")).await,
+        Attempt::Conntrack => Conntrack::open()?.flows(false, |_| false).await.map(drop),
+        Attempt::Rule(make) => {
+            let (kind, rule) = make();
+            let connection = Nftables::open()?;
+            let (family, table) = (Family::Ip, "probe");
+            connection.remove_table(family, table).await?;
+            let mut changes: Vec<Change<'_>> = SetName::ALL.map(Change::AddSet).into();
+            changes.extend([Change::AddChain("chain", kind), Change::AddRule("chain", &rule)]);
+            let batch = Batch::new().add_table(family, table);
+            commit(&connection, TableRef { family, table }, batch, &changes).await
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    #[test]
+    fn test_machine_has_all_features() {
+        if !nix::unistd::geteuid().is_root() {
+            drop(writeln!(std::io::stderr(), "SKIPPED: making network namespaces needs root"));
+            return;
+        }
+        assert_eq!(probe(), []);
+    }
+
+    #[test]
+    fn rejected_rule_reports_kernel_error() {
+        if !nix::unistd::geteuid().is_root() {
+            drop(writeln!(std::io::stderr(), "SKIPPED: making network namespaces needs root"));
+            return;
+        }
+        // The kernel rejects a number generator with an empty range, as a kernel without `numgen` would.
+        fn impossible() -> (ChainKind, Rule) {
+            (PREROUTING, Rule::new([], Action::Balance { group: 0, size: 0 }))
+        }
+        let outcome = std::thread::spawn(|| {
+            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(attempt(Attempt::Rule(impossible)))
+        });
+        assert!(outcome.join().unwrap().is_err());
+    }
+}

@@ -1,0 +1,253 @@
+//! Layer 2 announcement of load balancer IPs. The host answers ARP and NDP requests for IPs that are not assigned to
+//! any interface, and the Service rules forward the traffic. One host at a time announces each IP.
+//!
+//! `failover` decides which IPs to announce, `frame` and `ndp` encode the packets, and each IP family has one raw
+//! socket.
+//!
+//! The primary host announces an IP. The standby host probes it several times a second and takes over when nobody
+//! replies; it yields when it sees another host's announcement. Announcements end with the process, so a host on which
+//! rk has died stops attracting traffic. Without IPs, no socket is open and no timer runs.
+
+mod failover;
+mod frame;
+mod local_subnets;
+mod ndp;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::net::UnixDatagram as StdDatagram;
+use std::time::Duration;
+
+use nix::sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockType, recvfrom, sendto};
+use socket2::{Domain, Protocol, Type};
+use tokio::io::Interest;
+use tokio::net::UnixDatagram;
+use tokio::sync::watch;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tracing::{debug, info, warn};
+
+use self::failover::{FailoverAction, FailoverState};
+use self::frame::{Message, NeighborProtocol, ZERO_MAC};
+use self::local_subnets::LocalSubnets;
+use crate::family::Address;
+use crate::route_monitor::Changes;
+
+/// A host's role in announcing an IP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// The primary: always announces the IP.
+    First,
+    /// The standby: announces the IP only while no other host does.
+    Deputy,
+}
+
+type DesiredRoles<A> = BTreeMap<A, Role>;
+
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Announces IPs until it is dropped.
+#[derive(Debug)]
+pub struct Announcer {
+    ipv4: watch::Sender<DesiredRoles<Ipv4Addr>>,
+    ipv6: watch::Sender<DesiredRoles<Ipv6Addr>>,
+}
+
+impl Announcer {
+    /// Must be called within a tokio runtime whose threads are in the host's network namespace.
+    pub fn start() -> Self {
+        Self { ipv4: start(), ipv6: start() }
+    }
+
+    /// Replaces the set of IPs to announce.
+    pub fn set(&self, desired: &BTreeMap<IpAddr, Role>) {
+        publish(&self.ipv4, desired);
+        publish(&self.ipv6, desired);
+    }
+}
+
+fn start<A: NeighborProtocol>() -> watch::Sender<DesiredRoles<A>> {
+    let (desired, changes) = watch::channel(DesiredRoles::new());
+    tokio::spawn(run(changes));
+    desired
+}
+
+fn publish<A: Address>(to: &watch::Sender<DesiredRoles<A>>, desired: &BTreeMap<IpAddr, Role>) {
+    let desired: DesiredRoles<A> = desired.iter().filter_map(|(ip, role)| Some((A::of(*ip)?, *role))).collect();
+    to.send_if_modified(|known| {
+        let differs = *known != desired;
+        *known = desired;
+        differs
+    });
+}
+
+async fn run<A: NeighborProtocol>(mut desired: watch::Receiver<DesiredRoles<A>>) {
+    loop {
+        let is_asked = desired.wait_for(|all| !all.is_empty()).await.is_ok();
+        if !is_asked || desired.has_changed().is_err() {
+            return;
+        }
+        if let Err(error) = announce(&mut desired).await {
+            warn!(%error, "cannot announce load balancer IPs; retrying");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Announces IPs until none are left.
+async fn announce<A: NeighborProtocol>(desired: &mut watch::Receiver<DesiredRoles<A>>) -> io::Result<()> {
+    let changes = Changes::watch()?;
+    let (socket, failover, subnets) = (Socket::open::<A>()?, FailoverState::default(), LocalSubnets::discover()?);
+    let mut desk = Responder { socket, failover, subnets, _groups: None };
+    let mut ticks = tokio::time::interval(failover::TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut all = desired.borrow_and_update().clone();
+    while !all.is_empty() {
+        desk.set_desired(&all)?;
+        // The desired IPs and the local subnets do not change within this loop.
+        let event = loop {
+            match next(desired, &changes, &desk, &mut ticks).await? {
+                Event::Received(heard) => desk.handle_message(&heard),
+                Event::Tick => desk.run_tick(),
+                other => break other,
+            }
+        };
+        match event {
+            Event::Ended => return Ok(()),
+            Event::NetworkChanged => desk.subnets = LocalSubnets::discover()?,
+            _ => all = desired.borrow_and_update().clone(),
+        }
+    }
+    Ok(())
+}
+
+enum Event<A> {
+    DesiredChanged,
+    /// The `Announcer` was dropped.
+    Ended,
+    /// The host's addresses or routes may have changed.
+    NetworkChanged,
+    Received(ReceivedMessage<A>),
+    Tick,
+}
+
+async fn next<A: NeighborProtocol>(
+    desired: &mut watch::Receiver<DesiredRoles<A>>,
+    changes: &Changes,
+    desk: &Responder<A>,
+    ticks: &mut Interval,
+) -> io::Result<Event<A>> {
+    let is_awake = desk.failover.needs_tick();
+    tokio::select! {
+        changed = desired.changed() => Ok(if changed.is_ok() { Event::DesiredChanged } else { Event::Ended }),
+        moved = changes.next() => moved.map(|()| Event::NetworkChanged),
+        heard = desk.socket.receive::<A>() => heard.map(Event::Received),
+        _ = ticks.tick(), if is_awake => Ok(Event::Tick),
+    }
+}
+
+/// A message and its ingress interface, if the kernel reports one.
+struct ReceivedMessage<A> {
+    message: Message<A>,
+    interface: Option<usize>,
+}
+
+struct Responder<A> {
+    socket: Socket,
+    failover: FailoverState<A>,
+    subnets: LocalSubnets<A>,
+    /// Holds the multicast group memberships through which requests for the IPs reach this host.
+    _groups: Option<socket2::Socket>,
+}
+
+impl<A: NeighborProtocol> Responder<A> {
+    fn set_desired(&mut self, desired: &DesiredRoles<A>) -> io::Result<()> {
+        for ip in desired.keys().filter(|ip| self.subnets.containing(**ip).is_none()) {
+            debug!(%ip, "no interface of this host is in the subnet of the load balancer IP");
+        }
+        // A host outside the subnet can neither reply nor see other hosts' replies.
+        let asked = desired.keys().filter_map(|ip| Some((*ip, self.subnets.containing(*ip)?.link.ifindex())));
+        self._groups = A::join(&asked.collect::<Vec<_>>())?;
+        let near = desired.iter().filter(|(ip, _)| self.subnets.containing(**ip).is_some());
+        self.failover.set(near.map(|(ip, role)| (*ip, *role)).collect(), Instant::now());
+        self.run_tick();
+        Ok(())
+    }
+
+    fn run_tick(&mut self) {
+        for step in self.failover.tick(Instant::now()) {
+            let (FailoverAction::TakeOver(ip) | FailoverAction::Announce(ip) | FailoverAction::Probe(ip, _)) = step;
+            let Some(place) = self.subnets.containing(ip) else { continue };
+            match step {
+                FailoverAction::TakeOver(_) => {
+                    info!(%ip, interface = %place.name, "this node is now announcing a load balancer IP")
+                }
+                FailoverAction::Announce(_) => {
+                    for frame in A::announcements((place.mac, ip)) {
+                        self.socket.send(&frame, &place.link);
+                    }
+                }
+                FailoverAction::Probe(_, whom) => {
+                    self.socket.send(&A::request(whom, (place.mac, place.ip), ip), &place.link);
+                }
+            }
+        }
+    }
+
+    fn handle_message(&mut self, heard: &ReceivedMessage<A>) {
+        let Message { is_request, sender, target } = heard.message;
+        let is_here =
+            |place: &local_subnets::LocalSubnet<A>| heard.interface.is_none_or(|index| index == place.link.ifindex());
+        if let Some(place) = self.subnets.containing(sender.1).filter(|place| is_here(place))
+            && sender.0 != place.mac
+            && sender.0 != ZERO_MAC
+        {
+            self.failover.observe_announcement(sender.1, sender.0, Instant::now());
+        }
+        if is_request
+            && sender.1 != target
+            && self.failover.answers_for(target)
+            && let Some(place) = self.subnets.containing(target).filter(|place| is_here(place))
+        {
+            self.socket.send(&A::reply((place.mac, target), sender), &place.link);
+        }
+    }
+}
+
+/// A packet socket that receives one IP family's messages on all interfaces, because binding it to one interface
+/// differs between kernel versions.
+///
+/// It is wrapped in `UnixDatagram` because tokio treats all datagram sockets alike.
+struct Socket(UnixDatagram);
+
+impl Socket {
+    fn open<A: NeighborProtocol>() -> io::Result<Self> {
+        let (domain, kind) = (Domain::from(AddressFamily::Packet as i32), Type::from(SockType::Raw as i32));
+        let socket = socket2::Socket::new(domain, kind, Some(Protocol::from(i32::from(A::ETHER_TYPE.to_be()))))?;
+        if !A::FILTER.is_empty() {
+            socket.attach_filter(A::FILTER)?;
+        }
+        socket.set_nonblocking(true)?;
+        Ok(Self(UnixDatagram::from_std(StdDatagram::from(OwnedFd::from(socket)))?))
+    }
+
+    /// Returns the next valid message. Cancel safe.
+    async fn receive<A: NeighborProtocol>(&self) -> io::Result<ReceivedMessage<A>> {
+        let mut buffer = [0; 256];
+        loop {
+            let receive = || recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut buffer).map_err(io::Error::from);
+            let (length, from) = self.0.async_io(Interest::READABLE, receive).await?;
+            if let Some(message) = buffer.get(..length).and_then(A::parse) {
+                return Ok(ReceivedMessage { message, interface: from.map(|from| from.ifindex()) });
+            }
+        }
+    }
+
+    /// Best effort: lost frames are sent again later.
+    fn send(&self, frame: &[u8], by: &LinkAddr) {
+        if let Err(error) = sendto(self.0.as_raw_fd(), frame, by, MsgFlags::MSG_DONTWAIT) {
+            debug!(%error, "cannot send ARP or NDP packet");
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Keeps one IP family's nftables table in sync with Services, host ports and the DNS redirect.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use tracing::{debug, warn};
+
+use crate::config::{HostPort, PortConflict, Protocol};
+use crate::conntrack::{self, Flows};
+use crate::error::NetError;
+use crate::family::Address;
+use crate::listeners::SocketTables;
+use crate::netlink::Conntrack;
+use crate::nft::firewall::Firewall;
+use crate::nft::port_conflicts::PortArbiter;
+use crate::nft::render::{Inputs, StableIds, render};
+use crate::service::ServiceTable;
+
+pub(crate) struct ServiceRules<A: Address = Ipv4Addr> {
+    firewall: Firewall,
+    conntrack: Conntrack,
+    sockets: SocketTables,
+    inputs: Inputs<A>,
+    numbers: StableIds<A>,
+    flows: Flows<A>,
+    /// Unreachable node ports that have already been logged.
+    unreachable: BTreeSet<(String, u16)>,
+    /// False until the first Service update. Until then, a previous process's table is kept, rather than replaced by
+    /// one without Services.
+    services_synced: bool,
+    /// Whether the table only exists while the node has a pod CIDR in this family. Otherwise Services need it even with
+    /// a third-party CNI.
+    is_optional: bool,
+}
+
+impl<A: Address> ServiceRules<A> {
+    pub(crate) fn new(
+        firewall: Firewall,
+        conntrack: Conntrack,
+        sockets: SocketTables,
+        inputs: Inputs<A>,
+        is_optional: bool,
+    ) -> Self {
+        let flows = Flows::from_inputs(&inputs);
+        let (numbers, unreachable) = (StableIds::default(), BTreeSet::new());
+        Self { firewall, conntrack, sockets, inputs, numbers, flows, unreachable, services_synced: false, is_optional }
+    }
+
+    /// Whether the family is unused on this node.
+    fn is_off(&self) -> bool {
+        self.is_optional && self.inputs.pod_cidr.is_none()
+    }
+
+    /// Changes the inputs and updates the table. The change is kept even if the kernel rejects it, so the next update
+    /// retries it.
+    pub(crate) async fn update(&mut self, change: impl FnOnce(&mut Inputs<A>)) -> Result<(), NetError> {
+        change(&mut self.inputs);
+        if self.is_off() {
+            return Ok(());
+        }
+        if !self.services_synced && !self.firewall.wrote() && self.firewall.exists().await.unwrap_or(false) {
+            return Ok(());
+        }
+        self.refresh_listeners();
+        self.report_unreachable();
+        let wanted = render(&self.inputs, &mut self.numbers);
+        self.firewall.apply(wanted).await?;
+        let flows = Flows::from_inputs(&self.inputs);
+        let stale = conntrack::stale(&self.flows, &flows);
+        self.flows = flows;
+        if stale.is_empty() {
+            return Ok(());
+        }
+        match conntrack::delete_stale(&self.conntrack, &stale).await {
+            Ok(0) => {}
+            Ok(deleted) => debug!(deleted, "deleted conntrack entries of removed endpoints"),
+            // New flows are correct; the old ones will time out.
+            Err(error) => warn!(%error, "cannot delete conntrack entries of removed endpoints; they will time out"),
+        }
+        Ok(())
+    }
+
+    /// Reloads the host's listening sockets. A process that starts later gets its port at the next update.
+    fn refresh_listeners(&mut self) {
+        match self.sockets.read() {
+            Ok(listeners) => self.inputs.listeners = listeners,
+            Err(error) => warn!(%error, "cannot list the host's listening sockets; using the previous list"),
+        }
+    }
+
+    fn report_unreachable(&mut self) {
+        let now = PortArbiter::new(&self.inputs).unreachable();
+        for (service, port) in now.difference(&self.unreachable) {
+            warn!(%service, port, "the Service's node port is unreachable on this node: a host process is listening on it");
+        }
+        self.unreachable = now;
+    }
+
+    /// Fails if a host process listens on one of these host ports.
+    pub(crate) fn check_host_ports(&mut self, ports: &[HostPort]) -> Result<(), NetError> {
+        if self.is_off() {
+            return Ok(());
+        }
+        self.refresh_listeners();
+        let guard = PortArbiter::new(&self.inputs);
+        match ports.iter().find(|port| guard.is_host_port_taken(port)) {
+            None => Ok(()),
+            Some(taken) => Err(NetError::HostPortTaken { port: taken.host_port, protocol: taken.protocol }),
+        }
+    }
+
+    /// The ports that a Service could not use on the node IP.
+    pub(crate) fn taken_ports(&mut self, ports: &[(String, Protocol, u16)]) -> BTreeSet<(Protocol, u16)> {
+        self.refresh_listeners();
+        let (guard, ip) = (PortArbiter::new(&self.inputs), self.inputs.node_ip);
+        let taken = ports.iter().filter(|(name, protocol, port)| guard.is_taken(name, *protocol, *port, ip));
+        taken.map(|(_, protocol, port)| (*protocol, *port)).collect()
+    }
+
+    /// Sets the Services, and from then on allows replacing a previous process's table.
+    pub(crate) async fn set_services(&mut self, services: ServiceTable<A>) -> Result<(), NetError> {
+        self.services_synced = true;
+        self.update(|inputs| inputs.services = services).await
+    }
+
+    /// Rewrites the table if another program removed it, and returns whether it did.
+    pub(crate) async fn repair(&mut self) -> Result<bool, NetError> {
+        let is_due = self.inputs.pod_cidr.is_some() || (self.services_synced && !self.is_optional);
+        if !is_due || self.firewall.exists().await.unwrap_or(false) {
+            return Ok(false);
+        }
+        self.firewall.invalidate();
+        // Flows created in the meantime have no NAT.
+        self.flows = Flows::default();
+        self.update(|_| ()).await.map(|()| true)
+    }
+
+    /// Makes the next update rewrite the table. Call after teardown.
+    pub(crate) fn invalidate(&mut self) {
+        self.inputs.pod_cidr = None;
+        self.services_synced = false;
+        self.firewall.invalidate();
+    }
+
+    /// The conflicts of host ports that were accepted.
+    pub(crate) fn conflicts(&self, ports: &[HostPort]) -> Vec<PortConflict> {
+        if self.is_off() {
+            return Vec::new();
+        }
+        let guard = PortArbiter::new(&self.inputs);
+        ports.iter().flat_map(|port| guard.conflicts(port)).collect()
+    }
+}

@@ -1,0 +1,15 @@
+//! The storage layer: the resource registry, the watch cache, encryption at rest, and conversion between stored and
+//! served formats.
+
+pub(crate) mod cache;
+pub(crate) mod convert;
+pub(crate) mod crd;
+pub(crate) mod encryption;
+pub(crate) mod events;
+pub(crate) mod excluded_nodes;
+pub(crate) mod namespaces;
+pub(crate) mod protobuf_objects;
+pub(crate) mod registry;
+pub(crate) mod selection;
+pub(crate) mod strategies;
+pub(crate) mod table_and_metadata;

@@ -1,0 +1,386 @@
+//! The cache of one kind: its objects sorted by key, and their recent changes.
+
+use std::{
+    collections::BTreeMap,
+    ops::Bound,
+    sync::{
+        Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use storage::{Event, EventKind, KeyValue, Revision};
+use tokio::sync::watch;
+
+use super::{
+    CacheEntry, Projector,
+    event_history::{Change, EventHistory, Expired},
+    node_index::NodeIndex,
+    notify::{ChangeNotifier, ChangeSubscription, WatchIndex},
+};
+use crate::{persistence::encryption::Encryption, support::keys};
+
+/// Objects of one kind at one revision.
+pub(crate) struct Listing {
+    pub(crate) entries: Vec<Arc<CacheEntry>>,
+    /// The number of remaining objects, up to the requested count limit.
+    pub(crate) remaining: usize,
+    /// The revision of the kind's latest change. The watch cache's revision may be higher.
+    pub(crate) revision: Revision,
+    /// The sequence number after the last change that `entries` reflects.
+    pub(crate) next: u64,
+}
+
+struct KindState {
+    objects: BTreeMap<Box<str>, Arc<CacheEntry>>,
+    nodes: NodeIndex,
+    history: EventHistory,
+    revision: Revision,
+    /// The revision at which the cache was filled.
+    filled_at: Revision,
+    /// The history position at which all watchers were last woken.
+    last_woken: u64,
+    /// The position at the last trim. By the next trim, every watcher has passed it.
+    trimmed: u64,
+}
+
+impl KindState {
+    fn new(
+        objects: BTreeMap<Box<str>, Arc<CacheEntry>>,
+        projector: &Projector,
+        revision: Revision,
+        first: u64,
+    ) -> KindState {
+        let (nodes, history) = (NodeIndex::build(&objects, projector), EventHistory::new(revision, first));
+        KindState { objects, nodes, history, revision, filled_at: revision, last_woken: first, trimmed: first }
+    }
+
+    /// Applies an event and returns the resulting change, if any.
+    fn apply(&mut self, key: &str, revision: Revision, after: Option<Arc<CacheEntry>>) -> Option<Change> {
+        // The store watch may be behind the revision at which the cache was filled.
+        if revision <= self.filled_at {
+            return None;
+        }
+        let before = match &after {
+            Some(entry) => self.objects.insert(key.into(), entry.clone()),
+            None => self.objects.remove(key),
+        };
+        self.nodes.change(before.as_ref(), after.as_ref());
+        self.revision = revision;
+        let change = (before.is_some() || after.is_some()).then_some(Change { revision, before, after })?;
+        self.history.push(change.clone());
+        Some(change)
+    }
+
+    /// Whether all watchers must be woken, so that idle filtered watchers do not fall out of the history.
+    fn should_wake_all(&mut self) -> bool {
+        let is_lagging = self.history.is_lagging(self.last_woken);
+        if is_lagging {
+            self.last_woken = self.history.next();
+        }
+        is_lagging
+    }
+}
+
+/// Written only by the [`super::WatchCache`], and read by everything else.
+pub(crate) struct KindCache {
+    projector: Projector,
+    encryption: Arc<Encryption>,
+    state: RwLock<KindState>,
+    notifier: Arc<ChangeNotifier>,
+    closed: AtomicBool,
+}
+
+impl KindCache {
+    pub(crate) fn new(projector: Projector, encryption: Arc<Encryption>) -> KindCache {
+        KindCache {
+            state: RwLock::new(KindState::new(BTreeMap::new(), &projector, 0, 0)),
+            projector,
+            encryption,
+            notifier: ChangeNotifier::new(),
+            closed: AtomicBool::new(false),
+        }
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, KindState> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, KindState> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn projector(&self) -> &Projector {
+        &self.projector
+    }
+
+    /// Builds an entry from a current or past value in the store.
+    pub(crate) fn entry(&self, key: &str, kv: &KeyValue) -> Arc<CacheEntry> {
+        Arc::new(CacheEntry::new(key, kv, &self.projector, &self.encryption))
+    }
+
+    /// Replaces all contents. Readers of the history expire.
+    pub(super) fn reset(&self, prefix: &str, kvs: Vec<KeyValue>, revision: Revision) {
+        let skip = keys::collection(prefix, "").len();
+        let objects = kvs
+            .iter()
+            .filter_map(|kv| {
+                let key = std::str::from_utf8(kv.key.get(skip..)?).ok()?;
+                Some((key.into(), self.entry(key, kv)))
+            })
+            .collect();
+        let mut state = self.write();
+        let first = state.history.next() + 1;
+        *state = KindState::new(objects, &self.projector, revision, first);
+        drop(state);
+        self.notifier.notify_all();
+    }
+
+    /// Applies this kind's events of one revision atomically. A client that lists at a revision watches from there, and
+    /// would miss the rest of a partial revision.
+    pub(super) fn apply<'e>(&self, events: impl Iterator<Item = (&'e str, &'e Event)>) {
+        let read = events.map(|(key, event)| {
+            let after = match event.kind {
+                EventKind::Put => Some(self.entry(key, &event.kv)),
+                EventKind::Delete => None,
+            };
+            (key, event.kv.mod_revision, after)
+        });
+        let read: Vec<_> = read.collect();
+        let mut state = self.write();
+        let changes = read.into_iter().filter_map(|(key, revision, after)| state.apply(key, revision, after));
+        let changes: Vec<Change> = changes.collect();
+        let everybody = state.should_wake_all();
+        drop(state);
+        if everybody {
+            self.notifier.notify_all();
+        } else {
+            self.notifier.notify(&changes);
+        }
+    }
+
+    /// Whether applying a change would be slow: the cache is being read, or has many watchers.
+    pub(super) fn is_busy(&self) -> bool {
+        self.notifier.has_high_fanout() || matches!(self.state.try_write(), Err(TryLockError::WouldBlock))
+    }
+
+    /// Drops changes up to `revision`. Changes since the last trim stay, because filtered watchers have not been woken
+    /// to pass them, and the store that they would fall back to no longer has them.
+    pub(super) fn trim(&self, revision: Revision) {
+        let mut state = self.write();
+        let passed = state.trimmed;
+        state.history.trim(revision, passed);
+        drop(state);
+        self.advance_watchers();
+    }
+
+    /// Wakes all watchers so that they pass the recent changes, which can then be dropped.
+    pub(super) fn advance_watchers(&self) {
+        let mut state = self.write();
+        let next = state.history.next();
+        if state.trimmed == next {
+            return;
+        }
+        (state.last_woken, state.trimmed) = (next, next);
+        drop(state);
+        self.notifier.notify_all();
+    }
+
+    /// Evicts the protobuf encodings that were not read since the previous call.
+    pub(super) fn evict_unused_encodings(&self) {
+        let state = self.read();
+        state.objects.values().chain(state.history.superseded()).for_each(|entry| entry.encodings.evict_unused());
+    }
+
+    pub(super) fn close(&self) {
+        self.closed.store(true, Ordering::Release);
+        self.notifier.notify_all();
+    }
+
+    /// Whether the kind was removed.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
+    /// Notifies of every change.
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+        self.notifier.all()
+    }
+
+    /// Notifies of changes to objects that match the filter, and only occasionally of others.
+    pub(crate) fn subscribe(&self, filter: Option<(WatchIndex, &str)>) -> ChangeSubscription {
+        self.notifier.subscribe(filter)
+    }
+
+    /// One object by its key (`namespace/name` or `name`).
+    pub(crate) fn get(&self, key: &str) -> Option<Arc<CacheEntry>> {
+        self.read().objects.get(key).cloned()
+    }
+
+    /// One object by namespace and name.
+    pub(crate) fn get_in(&self, namespace: &str, name: &str) -> Option<Arc<CacheEntry>> {
+        if namespace.is_empty() { self.get(name) } else { self.get(&[namespace, "/", name].concat()) }
+    }
+
+    /// Like [`get_in`](Self::get_in), but waits up to `timeout` for the object to appear.
+    pub(crate) async fn wait_for_object(
+        &self,
+        namespace: &str,
+        name: &str,
+        timeout: Duration,
+    ) -> Option<Arc<CacheEntry>> {
+        let mut subscription = self.subscribe(Some((WatchIndex::Name, name)));
+        let there = async {
+            loop {
+                if let Some(entry) = self.get_in(namespace, name) {
+                    return entry;
+                }
+                subscription.next().await;
+            }
+        };
+        tokio::time::timeout(timeout, there).await.ok()
+    }
+
+    /// Returns the objects whose `spec.nodeName` is `node`.
+    pub(crate) fn on_node(&self, node: &str) -> Vec<Arc<CacheEntry>> {
+        self.read().nodes.on(node)
+    }
+
+    /// The objects of a namespace (all if empty) that `filter` accepts.
+    pub(crate) fn list(&self, namespace: &str, filter: impl Fn(&CacheEntry) -> bool) -> Listing {
+        self.page(namespace, "", 0, 0, filter)
+    }
+
+    /// The first `limit` matching objects (all if 0), starting at a key within the namespace. At most `counted` further
+    /// objects are counted, because writes are blocked meanwhile.
+    pub(crate) fn page(
+        &self,
+        namespace: &str,
+        start: &str,
+        limit: usize,
+        counted: usize,
+        filter: impl Fn(&CacheEntry) -> bool,
+    ) -> Listing {
+        let state = self.read();
+        let (from, to) = ([namespace, "/"].concat(), [namespace, "0"].concat());
+        let bounds = match namespace {
+            "" => (Bound::Included(start), Bound::Unbounded),
+            _ => (Bound::Included(start.max(&from)), Bound::Excluded(to.as_str())),
+        };
+        let mut within = state.objects.range::<str, _>(bounds).map(|(_, entry)| entry).filter(|entry| filter(entry));
+        let max_entries = if limit == 0 { usize::MAX } else { limit };
+        let entries = within.by_ref().take(max_entries).cloned().collect();
+        Listing {
+            entries,
+            remaining: within.take(counted).count(),
+            revision: state.revision,
+            next: state.history.next(),
+        }
+    }
+
+    /// Returns the number of objects.
+    pub(crate) fn count(&self) -> usize {
+        self.read().objects.len()
+    }
+
+    /// Revision of the newest change.
+    pub(crate) fn revision(&self) -> Revision {
+        self.read().revision
+    }
+
+    /// The history position for a watch that has seen `revision`.
+    pub(crate) fn after(&self, revision: Revision) -> Result<u64, Expired> {
+        self.read().history.after(revision)
+    }
+
+    /// About `max` changes from a history position; see [`EventHistory::read`].
+    pub(crate) fn read_changes(&self, from: u64, max: usize) -> Result<Vec<Change>, Expired> {
+        Ok(self.read().history.read(from, max)?.cloned().collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use bytes::Bytes;
+    use futures::FutureExt;
+
+    use super::*;
+
+    fn event() -> Event {
+        let value = Bytes::from_static(br#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{}}"#);
+        let kv = KeyValue { key: Bytes::new(), value, create_revision: 7, mod_revision: 7, version: 1, lease: 0 };
+        Event { kind: EventKind::Put, kv, prev: None }
+    }
+
+    #[test]
+    fn page_scans_no_further_than_the_count_limit() {
+        let (cache, event) = (KindCache::new(Projector::default(), Arc::new(Encryption::none())), event());
+        cache.apply(["n/a", "n/b", "n/c", "n/d"].into_iter().map(|key| (key, &event)));
+        let page = |counted| {
+            let seen = Cell::new(0);
+            let listing = cache.page("n", "", 1, counted, |_| {
+                seen.set(seen.get() + 1);
+                true
+            });
+            (listing.entries.len(), listing.remaining, seen.get())
+        };
+        assert_eq!((page(usize::MAX), page(1)), ((1, 3, 4), (1, 1, 2)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_for_object_returns_when_it_appears() {
+        let (cache, event) = (KindCache::new(Projector::default(), Arc::new(Encryption::none())), event());
+        let make = async { cache.apply([("n/a", &event)].into_iter()) };
+        let (early, ()) = tokio::join!(cache.wait_for_object("n", "a", Duration::from_secs(2)), make);
+        assert!(early.is_some());
+        assert!(cache.wait_for_object("n", "b", Duration::from_secs(2)).await.is_none());
+    }
+
+    #[test]
+    fn filtered_watcher_is_woken_for_its_objects_and_does_not_expire() {
+        let (cache, event) = (KindCache::new(Projector::default(), Arc::new(Encryption::none())), event());
+        let mut subscription =
+            [(WatchIndex::Name, "a"), (WatchIndex::Namespace, "n")].map(|filter| cache.subscribe(Some(filter)));
+        let mut apply = |key| {
+            cache.apply([(key, &event)].into_iter());
+            subscription.each_mut().map(|subscription| subscription.next().now_or_never().is_some())
+        };
+        assert_eq!(apply("m/b"), [false, false]);
+        assert_eq!(apply("n/b"), [false, true]);
+        assert_eq!(apply("m/a"), [true, false]);
+        let mut place = cache.read().history.next();
+        for _ in 0..20_000 {
+            if apply("m/b") == [true, true] {
+                assert!(cache.read_changes(place, 1).is_ok(), "the window has moved on without a word");
+                place = cache.read().history.next();
+            }
+        }
+        assert!(cache.read_changes(place, 1).is_ok());
+        assert!(cache.read_changes(0, 1).is_err());
+    }
+
+    #[test]
+    fn idle_watcher_does_not_expire_when_history_is_trimmed() {
+        let (cache, event) = (KindCache::new(Projector::default(), Arc::new(Encryption::none())), event());
+        let mut subscription = cache.subscribe(Some((WatchIndex::Name, "a")));
+        cache.apply([("n/b", &event)].into_iter());
+        assert!(subscription.next().now_or_never().is_none());
+        cache.trim(event.kv.mod_revision);
+        assert!(cache.read_changes(0, 1).is_ok(), "he was never called");
+        assert!(subscription.next().now_or_never().is_some());
+        cache.trim(event.kv.mod_revision);
+        assert!(cache.read_changes(0, 1).is_err());
+    }
+
+    #[test]
+    fn readers_never_see_a_partial_revision() {
+        let (cache, event) = (KindCache::new(Projector::default(), Arc::new(Encryption::none())), event());
+        let events = ["n/a", "n/b"].map(|key| (key, &event));
+        cache.apply(events.into_iter().inspect(|_| assert_eq!(cache.count(), 0)));
+        assert_eq!((cache.count(), cache.revision()), (2, 7));
+        assert_eq!(cache.read_changes(0, 1).unwrap().len(), 2);
+    }
+}

@@ -1,0 +1,157 @@
+//! Wakes the watchers of a kind. A change wakes those that watch the whole kind, and only those filtered watchers whose
+//! key it matches. So a thousand nodes that each watch their own pods do not wake each other.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use tokio::sync::watch;
+
+use super::{CacheEntry, Change};
+
+/// Waking more watchers than this takes as long as a write.
+const HIGH_FANOUT: usize = 100;
+
+/// The attribute that a watcher filters on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum WatchIndex {
+    Namespace,
+    Name,
+    /// A field, by its position in projections.
+    Field(usize),
+}
+
+impl WatchIndex {
+    fn value_of(self, entry: &CacheEntry) -> &str {
+        match self {
+            WatchIndex::Namespace => entry.namespace(),
+            WatchIndex::Name => entry.name(),
+            WatchIndex::Field(position) => entry.projection.fields.get(position).map_or("", AsRef::as_ref),
+        }
+    }
+}
+
+/// The watchers of one index value.
+struct WatcherGroup {
+    changed: watch::Sender<()>,
+    watchers: usize,
+}
+
+/// All watchers of a kind.
+pub(super) struct ChangeNotifier {
+    all: watch::Sender<()>,
+    groups: Mutex<HashMap<WatchIndex, HashMap<Box<str>, WatcherGroup>>>,
+    /// The number of groups with more than `HIGH_FANOUT` watchers.
+    large_groups: AtomicUsize,
+}
+
+impl ChangeNotifier {
+    pub(super) fn new() -> Arc<ChangeNotifier> {
+        Arc::new(ChangeNotifier {
+            all: watch::Sender::new(()),
+            groups: Mutex::default(),
+            large_groups: AtomicUsize::new(0),
+        })
+    }
+
+    fn groups(&self) -> MutexGuard<'_, HashMap<WatchIndex, HashMap<Box<str>, WatcherGroup>>> {
+        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notifies of every change.
+    pub(super) fn all(&self) -> watch::Receiver<()> {
+        self.all.subscribe()
+    }
+
+    /// Notifies of changes to objects that match the filter, and occasionally of others. Without a filter, notifies of
+    /// every change.
+    pub(super) fn subscribe(self: &Arc<Self>, filter: Option<(WatchIndex, &str)>) -> ChangeSubscription {
+        let Some((by, value)) = filter else { return ChangeSubscription { changed: self.all(), group: None } };
+        let mut groups = self.groups();
+        let new = || WatcherGroup { changed: watch::Sender::new(()), watchers: 0 };
+        let group = groups.entry(by).or_default().entry(value.into()).or_insert_with(new);
+        if group.watchers == HIGH_FANOUT {
+            self.large_groups.fetch_add(1, Ordering::Relaxed);
+        }
+        group.watchers += 1;
+        ChangeSubscription { changed: group.changed.subscribe(), group: Some((self.clone(), by, value.into())) }
+    }
+
+    /// Whether one change may wake many watchers.
+    pub(super) fn has_high_fanout(&self) -> bool {
+        self.all.receiver_count() > HIGH_FANOUT || self.large_groups.load(Ordering::Relaxed) > 0
+    }
+
+    pub(super) fn notify(&self, changes: &[Change]) {
+        self.all.send_replace(());
+        for (by, groups) in self.groups().iter().filter(|(_, groups)| !groups.is_empty()) {
+            let entries = changes.iter().flat_map(|change| [&change.before, &change.after]).flatten();
+            entries.filter_map(|entry| groups.get(by.value_of(entry))).for_each(|group| {
+                group.changed.send_replace(());
+            });
+        }
+    }
+
+    pub(super) fn notify_all(&self) {
+        self.all.send_replace(());
+        self.groups().values().flat_map(HashMap::values).for_each(|group| {
+            group.changed.send_replace(());
+        });
+    }
+}
+
+/// Notifies one watcher that there may be changes for it.
+pub(crate) struct ChangeSubscription {
+    changed: watch::Receiver<()>,
+    /// The group that it belongs to.
+    group: Option<(Arc<ChangeNotifier>, WatchIndex, Box<str>)>,
+}
+
+impl ChangeSubscription {
+    /// Completes when there may be changes since the last call. Cancel-safe.
+    pub(crate) async fn next(&mut self) {
+        if self.changed.changed().await.is_err() {
+            // The kind is gone, so no notification can come.
+            std::future::pending().await
+        }
+    }
+}
+
+impl Drop for ChangeSubscription {
+    fn drop(&mut self) {
+        let Some((notifier, by, value)) = &self.group else { return };
+        let mut groups = notifier.groups();
+        let Some(of_kind) = groups.get_mut(by) else { return };
+        if let Some(group) = of_kind.get_mut(value) {
+            group.watchers -= 1;
+            match group.watchers {
+                0 => drop(of_kind.remove(value)),
+                HIGH_FANOUT => {
+                    notifier.large_groups.fetch_sub(1, Ordering::Relaxed);
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn detects_high_fanout_until_the_watchers_leave() {
+        let notifier = ChangeNotifier::new();
+        let follow = |name| notifier.subscribe(Some((WatchIndex::Name, name)));
+        let _apart: Vec<_> = (0..HIGH_FANOUT).flat_map(|_| ["a", "b"].map(follow)).collect();
+        assert!(!notifier.has_high_fanout());
+        let one_more = follow("a");
+        assert!(notifier.has_high_fanout());
+        drop(one_more);
+        assert!(!notifier.has_high_fanout());
+    }
+}

@@ -1,0 +1,187 @@
+//! The client for a CRD's conversion webhook, and the ConversionReview documents. [`crate::state::conversion`] decides
+//! when to call it.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, value::RawValue};
+
+use crate::{
+    persistence::registry::Resource,
+    support::{
+        outbound::CallLimits,
+        webhook_client::{ClientConfig, WebhookClient},
+    },
+};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The response may be this many times larger than the request or [`BATCH_BYTES`], whichever is larger.
+const MAX_RESPONSE_FACTOR: usize = 4;
+/// The approximate size of the objects in one call.
+pub(crate) const BATCH_BYTES: usize = 4 << 20;
+const KIND: &str = "ConversionReview";
+
+/// The conversion webhook of a CRD.
+pub(crate) struct Converter {
+    config: ClientConfig,
+    /// The first of its review versions that this server supports.
+    version: Option<&'static str>,
+    /// Created on first use.
+    client: OnceLock<Result<WebhookClient, String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct WebhookSpec {
+    client_config: ClientConfig,
+    #[serde(default)]
+    conversion_review_versions: Vec<String>,
+}
+
+impl Converter {
+    /// The CRD's conversion webhook, if it has one.
+    pub(super) fn from_crd(definition: &Value) -> Option<Arc<Converter>> {
+        let conversion = definition.pointer("/spec/conversion").filter(|one| one["strategy"] == "Webhook")?;
+        let spec = WebhookSpec::deserialize(&conversion["webhook"]);
+        let spec = spec.unwrap_or_else(|_| WebhookSpec {
+            client_config: ClientConfig::default(),
+            conversion_review_versions: Vec::new(),
+        });
+        let known = |version: &String| match version.as_str() {
+            "v1" => Some("apiextensions.k8s.io/v1"),
+            "v1beta1" => Some("apiextensions.k8s.io/v1beta1"),
+            _ => None,
+        };
+        let version = spec.conversion_review_versions.iter().find_map(known);
+        Some(Arc::new(Converter { config: spec.client_config, version, client: OnceLock::new() }))
+    }
+
+    /// Converts objects to the `desired` version. `new_client` creates the client on first use.
+    pub(crate) async fn convert(
+        &self,
+        new_client: impl FnOnce(&ClientConfig) -> Result<WebhookClient, String>,
+        objects: &[Box<RawValue>],
+        desired: &str,
+    ) -> Result<Vec<Box<RawValue>>, String> {
+        let version = self.version.ok_or("no supported conversion review versions")?;
+        let client = self.client.get_or_init(|| new_client(&self.config));
+        let client = client.as_ref().map_err(Clone::clone)?;
+        let uid = uuid::Uuid::new_v4().to_string();
+        let request = Request { uid: &uid, desired_api_version: desired, objects };
+        let review = Review { kind: KIND, api_version: version, request };
+        let max_response_bytes =
+            objects.iter().map(|object| object.get().len()).sum::<usize>().max(BATCH_BYTES) * MAX_RESPONSE_FACTOR;
+        let answer = client
+            .call(&review, CallLimits { timeout: CALL_TIMEOUT, max_response_bytes }, false)
+            .await
+            .map_err(|error| error.why)?;
+        let converted = read(version, &uid, &answer)?;
+        if converted.len() != objects.len() {
+            return Err(format!("returned {} objects, expected {}", converted.len(), objects.len()));
+        }
+        Ok(converted)
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Review<'r> {
+    kind: &'static str,
+    api_version: &'static str,
+    request: Request<'r>,
+}
+
+#[derive(Serialize)]
+struct Request<'r> {
+    uid: &'r str,
+    #[serde(rename = "desiredAPIVersion")]
+    desired_api_version: &'r str,
+    objects: &'r [Box<RawValue>],
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ReviewResponse {
+    #[serde(default)]
+    kind: String,
+    #[serde(default)]
+    api_version: String,
+    response: Option<Response>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Response {
+    #[serde(default)]
+    uid: String,
+    #[serde(default)]
+    result: Outcome,
+    converted_objects: Option<Vec<Box<RawValue>>>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct Outcome {
+    status: String,
+    message: String,
+}
+
+fn read(version: &str, uid: &str, answer: &[u8]) -> Result<Vec<Box<RawValue>>, String> {
+    let answer: ReviewResponse =
+        serde_json::from_slice(answer).map_err(|error| format!("cannot parse the response: {error}"))?;
+    let response = answer.response.ok_or("no response provided")?;
+    if version.ends_with("/v1") {
+        let (kind, got) = (&answer.kind, &answer.api_version);
+        if kind != KIND || got != version {
+            return Err(format!("expected webhook response of {version}, Kind={KIND}, got {got}, Kind={kind}"));
+        }
+        if response.uid != uid {
+            return Err(format!("expected response.uid=\"{uid}\", got \"{}\"", response.uid));
+        }
+    }
+    match response.result {
+        Outcome { status, .. } if status == "Success" => Ok(response.converted_objects.unwrap_or_default()),
+        Outcome { message, .. } if !message.is_empty() => Err(message),
+        Outcome { status, .. } => Err(format!("response.result.status was '{status}', not 'Success'")),
+    }
+}
+
+/// Returns the resource's conversion webhook, if any.
+pub(crate) fn converter(resource: &Resource) -> Option<&Converter> {
+    resource.custom.as_ref()?.converter.as_deref()
+}
+
+/// Whether the resource has a conversion webhook.
+pub(crate) fn is_needed(resource: &Resource) -> bool {
+    converter(resource).is_some()
+}
+
+/// The `apiVersion` of an in-flight object.
+pub(crate) fn working_version(resource: &Resource) -> &str {
+    if converter(resource).is_some() { &resource.api_version } else { &resource.storage_api_version }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn rejects_invalid_responses() {
+        let version = "apiextensions.k8s.io/v1";
+        let answer = |response: Value| {
+            let whole = json!({"kind": KIND, "apiVersion": version, "response": response});
+            read(version, "u", whole.to_string().as_bytes()).map(|objects| objects.len())
+        };
+        let success = json!({"status": "Success"});
+        assert_eq!(answer(json!({"uid": "u", "result": success, "convertedObjects": [{}, {}]})), Ok(2));
+        let error = |response| answer(response).unwrap_err();
+        assert_eq!(error(json!(null)), "no response provided");
+        assert_eq!(error(json!({"uid": "x", "result": success})), "expected response.uid=\"u\", got \"x\"");
+        assert_eq!(error(json!({"uid": "u", "result": {"status": "Failure", "message": "no"}})), "no");
+        assert_eq!(error(json!({"uid": "u"})), "response.result.status was '', not 'Success'");
+    }
+}

@@ -1,0 +1,194 @@
+//! Tracks field ownership in `managedFields`, for server-side apply. Every write passes through here once.
+
+use jiff::Timestamp;
+use objects::{
+    apply::{Writer, apply, former_version, rename_applied, track, without_applied},
+    status::Status,
+};
+use serde_json::Value;
+
+use crate::{
+    persistence::{convert, crd::converter, registry::Resource},
+    state::{ServerState, conversion, request_scope::WriteOptions},
+    support::encoded::{meta_str, metadata_mut},
+};
+
+/// The fields that an endpoint resets to their stored values, and which therefore cannot be owned through it.
+fn resets(resource: &Resource, subresource: &str) -> &'static [&'static str] {
+    match subresource {
+        "" if resource.kind.subresource("status").is_some() => &["status"],
+        "status" if resource.strategy.facts().status_is_apart => &["metadata", "spec"],
+        "status" if resource.is("apps", "deployments") => &["spec", "metadata.labels"],
+        "status" if resource.is("", "pods") => &["spec", "metadata.deletionTimestamp", "metadata.ownerReferences"],
+        "status" => &["spec"],
+        "approval" => &["spec", "status.certificate"],
+        "finalize" => &["status"],
+        _ => &[],
+    }
+}
+
+fn writer<'w>(resource: &Resource, manager: &'w str, subresource: &'w str) -> Writer<'w> {
+    Writer { manager, subresource, now: Timestamp::now(), resets: resets(resource, subresource) }
+}
+
+/// Records the creator as the manager of all fields, before the server adds its own.
+pub(crate) fn record_create(resource: &Resource, object: &mut Value, manager: &str, subresource: &str) {
+    if is_applied(object, manager) {
+        return;
+    }
+    track(None, object, &resource.schema, &writer(resource, manager, subresource));
+}
+
+/// Whether server-side apply created this object and has already recorded the manager.
+fn is_applied(object: &Value, manager: &str) -> bool {
+    let entries = object.pointer("/metadata/managedFields").and_then(Value::as_array).into_iter().flatten();
+    entries.into_iter().any(|entry| entry["operation"] == "Apply" && entry["manager"] == manager)
+}
+
+/// Records the manager of the changed fields, before the server adds its own.
+pub(crate) fn record_update(resource: &Resource, new: &mut Value, old: &Value, manager: &str, subresource: &str) {
+    track(Some(old), new, &resource.schema, &writer(resource, manager, subresource));
+}
+
+/// Preserves a reset of `managedFields`. An empty list would be lost in typed decoding, so it becomes one empty entry,
+/// which means the same.
+pub(crate) fn preserve_reset(object: &mut Value) {
+    if let Some(Value::Array(managers)) = object.pointer_mut("/metadata/managedFields")
+        && managers.is_empty()
+    {
+        managers.push(Value::Object(serde_json::Map::new()));
+    }
+}
+
+/// The object that server-side apply creates if none exists.
+pub(crate) fn apply_new(
+    resource: &Resource,
+    applied: &Value,
+    name: &str,
+    options: &WriteOptions,
+) -> Result<Value, Status> {
+    let mut applied = applied.clone();
+    let given = meta_str(&applied, "name");
+    if !given.is_empty() && given != name {
+        return Err(Status::bad_request(format!(
+            "the name of the object ({given}) does not match the name on the URL ({name})"
+        )));
+    }
+    let uid = meta_str(&applied, "uid");
+    if !uid.is_empty() {
+        let why = format!("uid mismatch: the provided object specified uid {uid}, and no existing object was found");
+        return Err(Status::conflict(resource.qualified(), name, &why));
+    }
+    metadata_mut(&mut applied).insert("name".into(), name.into());
+    let writer = writer(resource, &options.field_manager, "");
+    let object = apply(None, applied, &resource.schema, &writer, options.force)?;
+    convert::to_stored(resource, object)
+}
+
+/// The result of server-side apply on an existing object.
+pub(crate) fn apply_to(
+    resource: &Resource,
+    old: &Value,
+    applied: &Value,
+    options: &WriteOptions,
+    subresource: &str,
+) -> Result<Value, Status> {
+    let live = convert::from_stored(resource, old.clone())?;
+    let writer = writer(resource, &options.field_manager, subresource);
+    let object = apply(Some(&live), applied.clone(), &resource.schema, &writer, options.force)?;
+    convert::to_stored(resource, object)
+}
+
+/// Translates the manager's fields if it last applied in another version of a resource with a conversion webhook.
+/// Returns the object with `managedFields` in this version's names, or `None` if nothing needs translating.
+pub(crate) async fn convert_managed_fields(
+    state: &ServerState,
+    resource: &Resource,
+    old: &Value,
+    (manager, subresource): (&str, &str),
+) -> Result<Option<Value>, Status> {
+    if !converter::is_needed(resource) {
+        return Ok(None);
+    }
+    Box::pin(translate_fields(state, resource, old, &writer(resource, manager, subresource))).await
+}
+
+async fn translate_fields(
+    state: &ServerState,
+    resource: &Resource,
+    old: &Value,
+    writer: &Writer<'_>,
+) -> Result<Option<Value>, Status> {
+    let own = resource.api_version.as_str();
+    let Some(former) = former_version(old, writer, own) else { return Ok(None) };
+    // The fields of a removed version are unknown.
+    let Some(schema) = resource.custom.as_ref().and_then(|custom| custom.schema(&former)) else { return Ok(None) };
+    let live = convert::from_stored(resource, old.clone())?;
+    let there = conversion::convert_to_version(state, resource, &[&live], &former).await?;
+    let Some(there) = there.first() else { return Ok(None) };
+    let Some(rest) = without_applied(there, schema, writer, own) else { return Ok(None) };
+    let mut here = conversion::convert_to_version(state, resource, &[there, &rest], own).await?.into_iter();
+    let (Some(whole), Some(rest)) = (here.next(), here.next()) else { return Ok(None) };
+    let mut renamed = old.clone();
+    rename_applied(&mut renamed, (whole, rest), &resource.schema, writer);
+    Ok(Some(renamed))
+}
+
+/// Whether the new object differs from the old one only in the timestamps of `managedFields`.
+pub(crate) fn only_times_differ(new: &Value, old: &Value) -> bool {
+    let (Some(new), Some(old)) = (new.as_object(), old.as_object()) else { return false };
+    let header = |name: &str| matches!(name, "apiVersion" | "kind");
+    let same = |name: &String, value: &Value| match name.as_str() {
+        "metadata" => same_metadata(value, old.get("metadata").unwrap_or(&Value::Null)),
+        _ => old.get(name) == Some(value),
+    };
+    let count = |map: &serde_json::Map<String, Value>| map.keys().filter(|name| !header(name)).count();
+    count(new) == count(old) && new.iter().filter(|(name, _)| !header(name)).all(|(name, value)| same(name, value))
+}
+
+fn same_metadata(new: &Value, old: &Value) -> bool {
+    let (Some(new), Some(old)) = (new.as_object(), old.as_object()) else { return false };
+    let skipped = |name: &str| matches!(name, "resourceVersion" | "managedFields");
+    let count = |map: &serde_json::Map<String, Value>| map.keys().filter(|name| !skipped(name)).count();
+    count(new) == count(old)
+        && new.iter().filter(|(name, _)| !skipped(name)).all(|(name, value)| old.get(name) == Some(value))
+        && same_managers(new.get("managedFields"), old.get("managedFields"))
+}
+
+fn same_managers(new: Option<&Value>, old: Option<&Value>) -> bool {
+    let list = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
+    let (new, old) = (list(new), list(old));
+    new.len() == old.len()
+        && new.iter().zip(&old).all(|(new, old)| {
+            ["manager", "operation", "apiVersion", "subresource", "fieldsV1"]
+                .iter()
+                .all(|key| new.get(*key) == old.get(*key))
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn apply_with_uid_does_not_recreate_a_deleted_object() {
+        let maps = crate::persistence::registry::Registry::built_in().load().find("v1", "configmaps").cloned().unwrap();
+        let applied = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "a", "uid": "1-2"}});
+        let refused = apply_new(&maps, &applied, "a", &WriteOptions::default()).unwrap_err();
+        assert_eq!((refused.code(), refused.reason()), (409, objects::status::Reason::Conflict));
+        assert!(refused.message().contains("uid mismatch: the provided object specified uid 1-2"), "{refused:?}");
+    }
+
+    #[test]
+    fn timestamp_only_change_is_a_no_op() {
+        let old = json!({"kind": "K", "metadata": {"name": "a", "resourceVersion": "1",
+            "managedFields": [{"manager": "m", "time": "x", "fieldsV1": {}}]}, "spec": {"a": 1}});
+        let mut new = old.clone();
+        new["metadata"]["managedFields"][0]["time"] = "y".into();
+        new["metadata"].as_object_mut().unwrap().remove("resourceVersion");
+        assert!(only_times_differ(&new, &old));
+        new["spec"]["a"] = 2.into();
+        assert!(!only_times_differ(&new, &old));
+    }
+}

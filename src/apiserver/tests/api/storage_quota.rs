@@ -1,0 +1,113 @@
+//! The storage quota.
+
+use apiserver::Limits;
+use http::Method;
+use http_body_util::BodyExt;
+use serde_json::{Value, json};
+
+use crate::server::{Client, Server};
+
+const BLUE: &str = "/api/v1/namespaces/blue/configmaps";
+const RED: &str = "/api/v1/namespaces/red/configmaps";
+const MERGE: &str = "application/merge-patch+json";
+const FULL: &str = "etcdserver: mvcc: database space exceeded: ";
+
+/// A server with this storage limit, its administrator, and a tenant with two namespaces.
+async fn start(stored: u64) -> (Server, Client, Client) {
+    let server = Server::start_with(Limits { stored, ..Limits::default() }).await;
+    let admin = server.admin();
+    for name in ["blue", "red"] {
+        admin.create("/api/v1/namespaces", json!({"metadata": {"name": name}})).await;
+    }
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    let rules = json!([{"verbs": ["*"], "apiGroups": [""], "resources": ["configmaps"]}]);
+    admin.create(&format!("{rbac}/clusterroles"), json!({"metadata": {"name": "tenant"}, "rules": rules})).await;
+    let binding = json!({"metadata": {"name": "tenant"},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "tenant"},
+        "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "tenant"}]});
+    admin.create(&format!("{rbac}/clusterrolebindings"), binding).await;
+    let tenant = server.client("tenant", &[]);
+    (server, admin, tenant)
+}
+
+fn config_map(name: &str, bytes: usize) -> Value {
+    json!({"metadata": {"name": name}, "data": {"text": "x".repeat(bytes)}})
+}
+
+fn is_full(answer: &(u16, Value)) -> bool {
+    answer.0 == 500 && answer.1["message"].as_str().is_some_and(|message| message.starts_with(FULL))
+}
+
+#[tokio::test]
+async fn full_namespace_leaves_space_for_others() {
+    let (_server, _admin, tenant) = start(8 << 20).await;
+    let mut stored = 0;
+    for number in 0..12 {
+        let answer = tenant.post(BLUE, config_map(&format!("c{number}"), 1_000_000)).await;
+        assert!(answer.0 == 201 || is_full(&answer), "{answer:?}");
+        stored += usize::from(answer.0 == 201);
+    }
+    assert!((4..=6).contains(&stored), "{stored}");
+    tenant.create(RED, config_map("c", 1_000_000)).await;
+    for name in ["c0", "c1"] {
+        assert_eq!(tenant.delete(&format!("{BLUE}/{name}")).await.0, 200);
+    }
+    tenant.create(BLUE, config_map("again", 500_000)).await;
+}
+
+#[tokio::test]
+async fn writes_that_do_not_grow_succeed_over_quota() {
+    let (server, admin, tenant) = start(0).await;
+    admin.create(BLUE, config_map("c", 1000)).await;
+    let own = format!("{BLUE}/c");
+    let refused = tenant.post(BLUE, config_map("d", 1)).await;
+    assert!(is_full(&refused), "{refused:?}");
+    let refused = tenant.patch(&own, MERGE, json!({"data": {"more": "x".repeat(1000)}})).await;
+    assert!(is_full(&refused), "{refused:?}");
+    assert_eq!(tenant.get(&own).await.0, 200);
+    let answer = tenant.patch(&own, MERGE, json!({"data": {"text": "less"}})).await;
+    assert_eq!(answer.0, 200, "{answer:?}");
+    assert_eq!(tenant.delete(&own).await.0, 200);
+
+    admin.create("/api/v1/nodes", json!({"metadata": {"name": "a"}})).await;
+    let node = server.client("system:node:a", &["system:nodes"]);
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+    node.create(leases, json!({"metadata": {"name": "a"}, "spec": {"holderIdentity": "a"}})).await;
+    let status = json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+    let answer = node.patch("/api/v1/nodes/a/status", MERGE, status).await;
+    assert_eq!(answer.0, 200, "{answer:?}");
+}
+
+#[tokio::test]
+async fn metrics_report_the_stored_bytes() {
+    let (_server, admin, _) = start(8 << 20).await;
+    admin.create(BLUE, config_map("c", 1_000_000)).await;
+    let body = admin.send(Method::GET, "/metrics", "text/plain", None).await.into_body();
+    let text = String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap();
+    let stored = text.lines().find_map(|line| line.strip_prefix("apiserver_storage_size_bytes ")).unwrap();
+    assert!(stored.parse::<u64>().unwrap() > 1_000_000, "{stored}");
+}
+
+#[tokio::test]
+async fn namespace_named_like_a_kind_has_own_quota_and_tenant_leases_count() {
+    let (_server, admin, tenant) = start(8 << 20).await;
+    admin.create("/api/v1/namespaces", json!({"metadata": {"name": "nodes"}})).await;
+    // Enough to fill the namespace, if it were counted there.
+    for number in 0..33 {
+        let metadata = json!({"name": format!("n{number}"), "annotations": {"a": "x".repeat(200_000)}});
+        admin.create("/api/v1/nodes", json!({"metadata": metadata})).await;
+    }
+    tenant.create("/api/v1/namespaces/nodes/configmaps", config_map("c", 100_000)).await;
+
+    let rbac = "/apis/rbac.authorization.k8s.io/v1/clusterroles/tenant";
+    let rules =
+        json!([{"verbs": ["*"], "apiGroups": ["", "coordination.k8s.io"], "resources": ["configmaps", "leases"]}]);
+    assert_eq!(admin.patch(rbac, MERGE, json!({"rules": rules})).await.0, 200);
+    let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+    let mut refused = false;
+    for number in 0..40 {
+        let metadata = json!({"name": format!("l{number}"), "annotations": {"a": "x".repeat(200_000)}});
+        refused |= is_full(&tenant.post(leases, json!({"metadata": metadata})).await);
+    }
+    assert!(refused, "Leases take no room");
+}

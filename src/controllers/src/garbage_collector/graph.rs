@@ -1,0 +1,192 @@
+//! The ownership graph, built on metadata-only informers of every deletable resource.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
+
+use client::{Index, Informer, ObjectKey};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use kube::core::DynamicObject;
+use kube::core::metadata::PartialObjectMeta;
+use kube::discovery::ApiResource;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::controller_ref::has_finalizer;
+
+pub(super) type Meta = PartialObjectMeta<DynamicObject>;
+
+const BY_UID: Index<Meta> = Index { name: "uid", values: |object| object.metadata.uid.iter().cloned().collect() };
+
+/// A watched kind.
+#[derive(Clone)]
+pub(super) struct WatchedResource {
+    pub(super) resource: ApiResource,
+    pub(super) namespaced: bool,
+    pub(super) informer: Informer<Meta>,
+    pub(super) since: Instant,
+    pub(super) stop: CancellationToken,
+}
+
+/// An object found in the graph.
+#[derive(Clone)]
+pub(super) struct GraphNode {
+    pub(super) resource: ApiResource,
+    pub(super) object: Arc<Meta>,
+}
+
+/// The name of a kind within the graph: `plural.group/version`.
+pub(super) fn kind_key(resource: &ApiResource) -> String {
+    format!("{}.{}/{}", resource.plural, resource.group, resource.version)
+}
+
+/// An object's key in the work queue: its kind and namespace, then its name.
+pub(super) fn queue_key(resource: &ApiResource, meta: &ObjectMeta) -> ObjectKey {
+    let namespace = meta.namespace.as_deref().unwrap_or_default();
+    ObjectKey::new(format!("{}|{namespace}", kind_key(resource)), meta.name.clone().unwrap_or_default())
+}
+
+pub(super) fn block_owner_deletion(meta: &ObjectMeta, owner: &str) -> bool {
+    meta.owner_references.iter().flatten().any(|r| r.uid == owner && r.block_owner_deletion == Some(true))
+}
+
+/// Whether the object is being deleted and waits until its dependents are gone.
+pub(super) fn waits_for_dependents(meta: &ObjectMeta) -> bool {
+    meta.deletion_timestamp.is_some() && has_finalizer(meta, super::FOREGROUND)
+}
+
+type Kinds = BTreeMap<String, WatchedResource>;
+
+/// A cheap, shared handle. It is queried for every added or deleted object, so it copies only the results.
+#[derive(Clone, Default)]
+pub(super) struct OwnershipGraph {
+    kinds: Arc<RwLock<Kinds>>,
+    /// UIDs of deleted objects that are still referenced as owners.
+    gone: Arc<Mutex<HashSet<String>>>,
+}
+
+/// The watched kind that an owner reference means, in whatever version it names.
+fn resolve_kind<'k>(kinds: &'k Kinds, reference: &OwnerReference) -> Option<&'k WatchedResource> {
+    let group = reference.api_version.split_once('/').map_or("", |(group, _)| group);
+    kinds.values().find(|w| w.resource.group == group && w.resource.kind == reference.kind)
+}
+
+impl OwnershipGraph {
+    fn read(&self) -> RwLockReadGuard<'_, Kinds> {
+        self.kinds.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn kinds(&self) -> Vec<WatchedResource> {
+        self.read().values().cloned().collect()
+    }
+
+    pub(super) fn kind(&self, key: &str) -> Option<WatchedResource> {
+        self.read().get(key).cloned()
+    }
+
+    pub(super) fn insert(&self, watched: WatchedResource) {
+        let key = kind_key(&watched.resource);
+        self.kinds.write().unwrap_or_else(PoisonError::into_inner).insert(key, watched);
+    }
+
+    pub(super) fn remove(&self, key: &str) {
+        let removed = self.kinds.write().unwrap_or_else(PoisonError::into_inner).remove(key);
+        if let Some(watched) = removed {
+            watched.stop.cancel();
+        }
+        let gone: Vec<String> = self.gone().iter().cloned().collect();
+        gone.iter().for_each(|uid| self.forget_deleted(uid));
+    }
+
+    fn gone(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.gone.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a deletion and returns the object's dependents.
+    pub(super) fn record_deleted(&self, uid: &str) -> Vec<GraphNode> {
+        // Insert before the lookup, so that a concurrently deleted dependent removes the entry.
+        self.gone().insert(uid.to_owned());
+        let dependents = self.dependents(uid);
+        if dependents.is_empty() {
+            self.gone().remove(uid);
+        }
+        dependents
+    }
+
+    pub(super) fn was_deleted(&self, uid: &str) -> bool {
+        self.gone().contains(uid)
+    }
+
+    /// Forgets a deleted object that is no longer referenced.
+    pub(super) fn forget_deleted(&self, uid: &str) {
+        if self.was_deleted(uid) && !self.read().values().any(|watched| watched.informer.has_owner(uid)) {
+            self.gone().remove(uid);
+        }
+    }
+
+    /// See [`resolve_kind`].
+    pub(super) fn kind_of(&self, reference: &OwnerReference) -> Option<WatchedResource> {
+        resolve_kind(&self.read(), reference).cloned()
+    }
+
+    /// Whether an informer younger than `timeout` has not synced yet, so that dependents may be missing.
+    pub(super) fn may_miss(&self, timeout: Duration) -> bool {
+        self.read().values().any(|watched| !watched.informer.is_synced() && watched.since.elapsed() < timeout)
+    }
+
+    /// Whether the object with this UID waits for dependents that wait for theirs, and so on, back to itself.
+    pub(super) fn waits_for_itself(&self, uid: &str) -> bool {
+        let (mut seen, mut open) = (HashSet::new(), vec![uid.to_owned()]);
+        while let Some(owner) = open.pop() {
+            for dependent in self.dependents(&owner) {
+                let meta = &dependent.object.metadata;
+                if !waits_for_dependents(meta) || !block_owner_deletion(meta, &owner) {
+                    continue;
+                }
+                let own = meta.uid.clone().unwrap_or_default();
+                if own == uid {
+                    return true;
+                }
+                if seen.insert(own.clone()) {
+                    open.push(own);
+                }
+            }
+        }
+        false
+    }
+
+    pub(super) fn dependents(&self, uid: &str) -> Vec<GraphNode> {
+        let kinds = self.read();
+        let of = |watched: &WatchedResource| {
+            let found = |object| GraphNode { resource: watched.resource.clone(), object };
+            watched.informer.by_owner(uid).into_iter().map(found).collect::<Vec<_>>()
+        };
+        kinds.values().flat_map(of).collect()
+    }
+
+    /// The owner's dependents, excluding invalid cross-namespace references.
+    pub(super) fn dependents_of(&self, owner: &ObjectMeta) -> Vec<GraphNode> {
+        let mut found = self.dependents(owner.uid.as_deref().unwrap_or_default());
+        found.retain(|dependent| owner.namespace.is_none() || dependent.object.metadata.namespace == owner.namespace);
+        found
+    }
+
+    /// Whether the owner that a reference of an object in `namespace` names is in another one.
+    pub(super) fn is_cross_namespace(&self, reference: &OwnerReference, namespace: Option<&str>) -> bool {
+        let kinds = self.read();
+        let Some(watched) = resolve_kind(&kinds, reference).filter(|watched| watched.namespaced) else { return false };
+        let named = watched.informer.by_index(&BY_UID, &reference.uid);
+        named.iter().any(|owner| owner.metadata.namespace.as_deref() != namespace)
+    }
+
+    /// The owner a reference of an object in `namespace` means, if the graph has it. An owner in another namespace is
+    /// no owner.
+    pub(super) fn owner(&self, reference: &OwnerReference, namespace: Option<&str>) -> Option<GraphNode> {
+        let kinds = self.read();
+        let watched = resolve_kind(&kinds, reference)?;
+        let object = watched.informer.by_index(&BY_UID, &reference.uid).into_iter().next()?;
+        let reachable = !watched.namespaced || object.metadata.namespace.as_deref() == namespace;
+        (reachable && object.metadata.name.as_deref() == Some(&reference.name))
+            .then(|| GraphNode { resource: watched.resource.clone(), object })
+    }
+}

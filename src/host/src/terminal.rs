@@ -1,0 +1,52 @@
+//! Terminal output. Untrusted text, such as container messages or S3 object names, may contain control characters,
+//! which are replaced.
+
+/// The exit status after SIGPIPE, as in shells and kubectl.
+const EXIT_BROKEN_PIPE: i32 = 141;
+
+/// Exits quietly on a broken pipe (`rk crictl ps -q | head -1`), where `println!` would panic.
+pub fn exit_on_broken_pipe() {
+    let otherwise = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let why = panic.payload().downcast_ref::<String>();
+        if why.is_some_and(|why| why.starts_with("failed printing to stdout: Broken pipe")) {
+            std::process::exit(EXIT_BROKEN_PIPE);
+        }
+        otherwise(panic);
+    }));
+}
+
+/// Replaces all control characters, including newlines.
+pub fn sanitize_line(text: &str) -> String {
+    text.chars().map(|letter| if letter.is_control() { char::REPLACEMENT_CHARACTER } else { letter }).collect()
+}
+
+/// Replaces control characters but keeps newlines.
+pub fn sanitize_lines(text: &str) -> String {
+    text.split('\n').map(sanitize_line).collect::<Vec<_>>().join("\n")
+}
+
+/// Aligns the columns, three spaces apart.
+pub fn format_table<const N: usize>(rows: &[[String; N]]) -> String {
+    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|cell| sanitize_line(cell))).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let widths: Vec<_> = (0..N).map(width).collect();
+    let line = |row: &[String; N]| {
+        let cells: Vec<_> = row.iter().zip(&widths).map(|(cell, &width)| format!("{cell:<width$}")).collect();
+        format!("{}\n", cells.join("   ").trim_end())
+    };
+    rows.iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaces_control_characters() {
+        assert_eq!(sanitize_line("a\x1b[2J\nb\u{9b}c"), "a\u{fffd}[2J\u{fffd}b\u{fffd}c");
+        assert_eq!(sanitize_lines("a\r\nb\n"), "a\u{fffd}\nb\n");
+        let rows = [["A", "B"], ["x\ny", "z\x07"]].map(|row| row.map(str::to_owned));
+        assert_eq!(format_table(&rows), "A     B\nx\u{fffd}y   z\u{fffd}\n");
+    }
+}

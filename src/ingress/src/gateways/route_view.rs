@@ -1,0 +1,89 @@
+//! A common view of all route kinds, for listener attachment and host ownership.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use objects::gateway::{GRPCRouteRule, HTTPRouteRule, Reference, TLSRouteRule};
+use serde_json::Value;
+
+use super::Gateways;
+
+#[derive(Clone, Copy)]
+pub(crate) enum RouteRules<'a> {
+    Http(&'a [HTTPRouteRule]),
+    Grpc(&'a [GRPCRouteRule]),
+    Tls(&'a [TLSRouteRule]),
+    Tcp(&'a [TLSRouteRule]),
+    Udp(&'a [TLSRouteRule]),
+}
+
+impl RouteRules<'_> {
+    pub(crate) fn count(&self) -> usize {
+        match self {
+            Self::Http(rules) => rules.len(),
+            Self::Grpc(rules) => rules.len(),
+            Self::Tls(rules) | Self::Tcp(rules) | Self::Udp(rules) => rules.len(),
+        }
+    }
+}
+
+/// A route of any kind.
+#[derive(Clone, Copy)]
+pub(crate) struct RouteView<'a> {
+    pub(crate) meta: &'a ObjectMeta,
+    pub(crate) parents: &'a [Reference],
+    pub(crate) hosts: &'a [String],
+    pub(crate) status: &'a Value,
+    pub(crate) rules: RouteRules<'a>,
+}
+
+impl RouteView<'_> {
+    pub(crate) fn kind(&self) -> &'static str {
+        match self.rules {
+            RouteRules::Http(_) => "HTTPRoute",
+            RouteRules::Grpc(_) => "GRPCRoute",
+            RouteRules::Tls(_) => "TLSRoute",
+            RouteRules::Tcp(_) => "TCPRoute",
+            RouteRules::Udp(_) => "UDPRoute",
+        }
+    }
+}
+
+impl Gateways {
+    pub(crate) fn route_views(&self) -> impl Iterator<Item = RouteView<'_>> {
+        let http = self.routes.iter().map(|route| RouteView {
+            meta: &route.metadata,
+            parents: &route.spec.parent_refs,
+            hosts: &route.spec.hostnames,
+            status: &route.status,
+            rules: RouteRules::Http(&route.spec.rules),
+        });
+        let grpc = self.grpc_routes.iter().map(|route| RouteView {
+            meta: &route.metadata,
+            parents: &route.spec.parent_refs,
+            hosts: &route.spec.hostnames,
+            status: &route.status,
+            rules: RouteRules::Grpc(&route.spec.rules),
+        });
+        let tls = self.tls_routes.iter().map(|route| RouteView {
+            meta: &route.metadata,
+            parents: &route.spec.parent_refs,
+            hosts: &route.spec.hostnames,
+            status: &route.status,
+            rules: RouteRules::Tls(&route.spec.rules),
+        });
+        let tcp = self.tcp_routes.iter().map(|route| RouteView {
+            meta: &route.metadata,
+            parents: &route.spec.parent_refs,
+            hosts: &[],
+            status: &route.status,
+            rules: RouteRules::Tcp(&route.spec.rules),
+        });
+        let udp = self.udp_routes.iter().map(|route| RouteView {
+            meta: &route.metadata,
+            parents: &route.spec.parent_refs,
+            hosts: &[],
+            status: &route.status,
+            rules: RouteRules::Udp(&route.spec.rules),
+        });
+        http.chain(grpc).chain(tls).chain(tcp).chain(udp)
+    }
+}

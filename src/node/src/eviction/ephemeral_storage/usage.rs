@@ -1,0 +1,82 @@
+//! Measures a pod's ephemeral storage usage: writable layers, logs and local ephemeral volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::Pod;
+use runtime::PodId;
+use tokio::task::JoinHandle;
+
+use crate::eviction::node_pressure::EvictionContext;
+use crate::spec::container::log_directory;
+use crate::volumes::{PV_LINK_KIND, mountinfo};
+
+/// Bytes by name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StorageUsage {
+    pub(super) volumes: BTreeMap<String, u64>,
+    /// Per container: the writable layer of its newest instance plus all its logs.
+    pub(crate) containers: BTreeMap<String, u64>,
+}
+
+impl StorageUsage {
+    pub(crate) fn total(&self) -> u64 {
+        self.volumes.values().chain(self.containers.values()).sum()
+    }
+}
+
+/// Walks the pod's files on a blocking thread. If `time_limit` expires, the files seen so far count.
+pub(crate) fn measure(context: &EvictionContext, pod: &Pod, time_limit: Option<Duration>) -> JoinHandle<StorageUsage> {
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let volumes = context.config.pod_root(uid).join("volumes");
+    let logs = log_directory(&context.config.pod_logs, pod);
+    let mut containers = context.runtime.pod_status(&PodId::new(uid)).map(|s| s.containers).unwrap_or_default();
+    // The newest instance of each container comes last and overwrites the others.
+    containers.sort_by_key(|container| container.spec.attempt);
+    let layers: BTreeMap<String, Option<PathBuf>> =
+        containers.iter().map(|c| (c.spec.name.clone(), context.runtime.writable_layer(&c.id).ok())).collect();
+    let walk = move || {
+        let end = time_limit.map(|time_limit| Instant::now() + time_limit);
+        let disk = |path: &Path| match end {
+            Some(end) => runtime::disk_usage_until(path, end).used_bytes,
+            None => runtime::disk_usage(path).used_bytes,
+        };
+        let containers = layers.into_iter().map(|(name, layer)| {
+            let bytes = layer.map_or(0, |layer| disk(&layer)) + disk(&logs.join(&name));
+            (name, bytes)
+        });
+        StorageUsage {
+            containers: containers.collect(),
+            volumes: on_disk(&volumes).into_iter().map(|(name, path)| (name, disk(&path))).collect(),
+        }
+    };
+    tokio::task::spawn_blocking(walk)
+}
+
+/// The volumes in `<root>/<kind>/<name>`, except mount points: tmpfs uses no disk, and accessing the mount of an
+/// unresponsive file server blocks.
+fn on_disk(root: &Path) -> Vec<(String, PathBuf)> {
+    let mounts: BTreeSet<PathBuf> = mountinfo::mounts_below(root).unwrap_or_default().into_iter().collect();
+    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    // CSI volumes are mounted one directory deeper.
+    let shown = format!("kubernetes.io~{PV_LINK_KIND}");
+    let kinds = entries(root).filter(|kind| !kind.ends_with(&shown));
+    let volumes = kinds.flat_map(|kind| entries(&kind).collect::<Vec<_>>()).filter(|path| !mounts.contains(path));
+    volumes.filter_map(|path| Some((path.file_name()?.to_str()?.to_owned(), path))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn csi_volumes_do_not_count_as_ephemeral_storage() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("kubernetes.io~claim/pv/mount")).unwrap();
+        let cache = root.path().join("kubernetes.io~empty-dir/cache");
+        fs::create_dir_all(&cache).unwrap();
+        assert_eq!(on_disk(root.path()), [("cache".to_owned(), cache)]);
+    }
+}

@@ -1,0 +1,337 @@
+//! Node-pressure eviction. Monitors memory, disk and PIDs, reports the pressure conditions, garbage-collects images,
+//! and evicts pods as a last resort.
+
+mod message;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use client::{EventType, format_error};
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::Pod;
+use runtime::{ContainerId, PodId, Runtime};
+use tokio::sync::watch;
+
+use crate::config::Eviction;
+use crate::context::{Context, deref_to_base};
+use crate::eviction::ephemeral_storage;
+use crate::eviction::reserved_memory::PodsMemoryLimit;
+use crate::images::ImagePuller;
+use crate::metrics::kubelet_metrics::{EvictionSignal, KubeletMetrics};
+use crate::node_status::health::NodeHealth;
+use crate::node_status::machine::{self, MachineInfo, meminfo};
+use crate::plan::PodFailure;
+use crate::pods::cleanup;
+use crate::pods::static_pods::is_static;
+use crate::pods::workers::PodWorkers;
+use crate::spec::resources::{self, CRITICAL_PRIORITY, QosClass};
+use crate::status::phase;
+use crate::volumes::volume_stats::MountedVolumes;
+use message::Shortage;
+
+/// The total time for measuring all pods' disk usage, so that pods with very many files cannot delay reclaiming disk
+/// space.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of pods that are measured concurrently.
+const MAX_CONCURRENT_SCANS: usize = 4;
+
+/// The handles that eviction and ephemeral storage limits need.
+pub(crate) struct EvictionContext {
+    pub(crate) base: Arc<Context>,
+    pub(crate) runtime: Runtime,
+    pub(crate) machine: Arc<MachineInfo>,
+    pub(crate) health: watch::Sender<NodeHealth>,
+    pub(crate) volumes: Arc<MountedVolumes>,
+    pub(crate) puller: Arc<ImagePuller>,
+    pub(crate) metrics: Arc<KubeletMetrics>,
+    pub(crate) workers: Arc<PodWorkers>,
+}
+
+deref_to_base!(EvictionContext);
+
+/// The host's available resources at one instant.
+#[derive(Clone, Copy, Debug)]
+struct ResourceSample {
+    memory_available: u64,
+    nodefs_available_percent: u64,
+    inodes_free_percent: u64,
+    imagefs_available_percent: u64,
+    pids_available_percent: u64,
+}
+
+impl ResourceSample {
+    fn has_disk_pressure(&self, eviction: &Eviction) -> bool {
+        self.nodefs_available_percent < u64::from(eviction.nodefs_available_percent)
+            || self.imagefs_available_percent < u64::from(eviction.imagefs_available_percent)
+            || self.inodes_free_percent < u64::from(eviction.inodes_free_percent)
+    }
+}
+
+/// Checks the host periodically. Never returns.
+pub(crate) fn task(context: &Arc<EvictionContext>) -> futures::future::BoxFuture<'static, ()> {
+    let context = context.clone();
+    Box::pin(run(context))
+}
+
+async fn run(context: Arc<EvictionContext>) {
+    let mut ticks = tokio::time::interval(context.config.timing.pressure_check);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let (mut last_seen, mut memory_limit) = (PressureLastSeen::default(), PodsMemoryLimit::default());
+    loop {
+        ticks.tick().await;
+        let left_to_pods = memory_limit.enforce(&context).unwrap_or(u64::MAX);
+        let mut sample = sample_now(&context);
+        if sample.imagefs_available_percent < 100 - u64::from(context.config.image_gc.high_percent.min(100)) {
+            collect_images(&context, image_bytes_to_free(&context)).await;
+        }
+        let now = Instant::now();
+        let eviction = &context.config.eviction;
+        let memory_available = sample.memory_available.min(left_to_pods);
+        let memory = memory_available < eviction.memory_available;
+        let disk = sample.has_disk_pressure(eviction);
+        if disk {
+            // Reclaim unused files before evicting any pod.
+            remove_exited_container_files(&context).await;
+            collect_images(&context, u64::MAX).await;
+            sample = sample_now(&context);
+        }
+        let told = NodeHealth {
+            memory_pressure: last_seen.observe(0, memory, now, eviction.settle),
+            disk_pressure: last_seen.observe(1, disk, now, eviction.settle),
+            pid_pressure: last_seen.observe(2, sample.pids_available_percent < 5, now, eviction.settle),
+            ..NodeHealth::default()
+        };
+        context.health.send_if_modified(|health| {
+            let next = NodeHealth { network_ready: health.network_ready, shutting_down: health.shutting_down, ..told };
+            let changed = *health != next;
+            *health = next;
+            changed
+        });
+        if memory {
+            let shortage = Shortage { threshold: eviction.memory_available, available: memory_available };
+            evict(&context, "memory", Some(shortage)).await;
+        } else if sample.has_disk_pressure(eviction) {
+            evict(&context, "ephemeral-storage", disk_shortage(&context)).await;
+        }
+    }
+}
+
+/// When each kind of pressure was last observed. The condition stays true a while longer, so that pods are not
+/// scheduled straight back.
+#[derive(Default)]
+struct PressureLastSeen([Option<Instant>; 3]);
+
+impl PressureLastSeen {
+    fn observe(&mut self, kind: usize, under_pressure: bool, now: Instant, transition_period: Duration) -> bool {
+        let Some(seen) = self.0.get_mut(kind) else { return under_pressure };
+        if under_pressure {
+            *seen = Some(now);
+        }
+        seen.is_some_and(|at| now.duration_since(at) < transition_period)
+    }
+}
+
+fn sample_now(context: &EvictionContext) -> ResourceSample {
+    let percent = |part: u64, whole: u64| part.saturating_mul(100).checked_div(whole).unwrap_or(100);
+    let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let (size, free, inodes, inodes_free) = machine::file_system(&context.config.root).unwrap_or((0, 0, 0, 0));
+    let images = context.runtime.images().fs_usage().ok();
+    let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let running = load.split(['/', ' ']).nth(4).and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
+    let max = context.machine.max_pids;
+    ResourceSample {
+        memory_available: meminfo(&memory, "MemAvailable").unwrap_or(u64::MAX),
+        nodefs_available_percent: percent(free, size),
+        inodes_free_percent: percent(inodes_free, inodes),
+        imagefs_available_percent: images.map_or(100, |(_, available, capacity)| percent(available, capacity)),
+        pids_available_percent: percent(max.saturating_sub(running), max),
+    }
+}
+
+/// `None` unless the pods' file system is short of bytes.
+fn disk_shortage(context: &EvictionContext) -> Option<Shortage> {
+    let (size, available, ..) = machine::file_system(&context.config.root)?;
+    let threshold = size / 100 * u64::from(context.config.eviction.nodefs_available_percent);
+    (available < threshold).then_some(Shortage { threshold, available })
+}
+
+/// The bytes to free on the image file system to reach the low threshold.
+fn image_bytes_to_free(context: &EvictionContext) -> u64 {
+    let (_, available, capacity) = context.runtime.images().fs_usage().unwrap_or_default();
+    bytes_above_threshold(context.config.image_gc.low_percent, available, capacity)
+}
+
+fn bytes_above_threshold(low_percent: u8, available: u64, capacity: u64) -> u64 {
+    (capacity / 100).saturating_mul(100 - u64::from(low_percent.min(100))).saturating_sub(available)
+}
+
+/// Removes unused images, oldest first, until this many bytes are freed.
+async fn collect_images(context: &Arc<EvictionContext>, bytes: u64) {
+    let pods = context.runtime.list_pods();
+    let mut used: std::collections::HashSet<String> =
+        pods.iter().flat_map(|p| p.containers.iter().map(|c| c.image_id.clone())).collect();
+    let young = jiff::SignedDuration::try_from(context.config.image_gc.minimum_age).unwrap_or_default();
+    let now = jiff::Timestamp::now();
+    let images = context.runtime.images().list();
+    used.extend(context.volumes.images());
+    used.extend(images.into_iter().filter(|i| now.duration_since(i.added_at) < young).map(|i| i.id));
+    let store = context.runtime.images().clone();
+    match tokio::task::spawn_blocking(move || store.free(bytes, &used)).await {
+        Ok(Ok(0)) => {}
+        Ok(Ok(freed)) => {
+            tracing::info!(bytes = freed, "removed unused images");
+            context.puller.notify_changed();
+        }
+        Ok(Err(error)) => tracing::warn!(error = %format_error(&error), "cannot remove unused images"),
+        Err(error) => tracing::warn!(error = %error, "image garbage collection task failed"),
+    }
+}
+
+/// Removes the writable layers of exited containers, including crashed ones that were restarted.
+async fn remove_exited_container_files(context: &EvictionContext) {
+    for pod in context.runtime.list_pods() {
+        cleanup::remove_exited_container_files(&context.runtime, &pod.spec.id).await;
+    }
+}
+
+/// Evicts the highest-ranked pod; the next check shows whether that was enough. Under disk pressure, all pods that
+/// exceed their own limits are evicted first.
+async fn evict(context: &Arc<EvictionContext>, resource: &'static str, shortage: Option<Shortage>) {
+    context.node_event(EventType::Warning, "EvictionThresholdMet", format!("Attempting to reclaim {resource}"));
+    let mut pods = context.pods.list();
+    pods.retain(|pod| context.is_bound_here(pod) && is_active(pod));
+    let on_disk = if resource == "memory" { Vec::new() } else { measure(context, &pods).await };
+    let mut ranked = Vec::new();
+    let mut offenders = 0;
+    for (at, pod) in pods.iter().enumerate() {
+        let (usage, containers) = match on_disk.get(at) {
+            Some(usage) => {
+                offenders += usize::from(ephemeral_storage::enforce(context, pod, usage));
+                (usage.total(), usage.containers.clone())
+            }
+            None => memory_usage(context, pod),
+        };
+        if !is_critical(pod) {
+            ranked.push((rank(pod, usage, resource), pod, usage, containers));
+        }
+    }
+    ranked.sort_by_key(|(rank, ..)| *rank);
+    if let Some((_, pod, usage, containers)) = ranked.last().filter(|_| offenders == 0) {
+        let signal = if resource == "memory" { EvictionSignal::Memory } else { EvictionSignal::Disk };
+        evict_pod(context, pod, signal, message::evicted(pod, resource, shortage, *usage, containers));
+    }
+}
+
+/// The disk usage of each pod, as far as it can be measured in its share of the time.
+async fn measure(context: &EvictionContext, pods: &[Arc<Pod>]) -> Vec<ephemeral_storage::StorageUsage> {
+    let mut found = Vec::with_capacity(pods.len());
+    for some in pods.chunks(MAX_CONCURRENT_SCANS) {
+        let walks = join_all(
+            some.iter().map(|pod| ephemeral_storage::measure(context, pod, Some(time_limit_per_pod(pods.len())))),
+        );
+        found.extend(walks.await.into_iter().map(Result::unwrap_or_default));
+    }
+    found
+}
+
+/// The time limit for measuring one of this many pods.
+fn time_limit_per_pod(pods: usize) -> Duration {
+    let rounds = u32::try_from(pods.div_ceil(MAX_CONCURRENT_SCANS)).unwrap_or(u32::MAX);
+    MEASURE_TIMEOUT / rounds.max(1)
+}
+
+/// Evicts a pod with this message.
+pub(crate) fn evict_pod(context: &EvictionContext, pod: &Pod, signal: EvictionSignal, message: String) {
+    context.metrics.record_eviction(signal);
+    context.pod_event(pod, EventType::Warning, "Evicted", message.clone());
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    context.workers.fail_pod(uid, PodFailure { reason: "Evicted".to_owned(), message });
+}
+
+/// Whether the pod is neither finished nor terminating.
+pub(crate) fn is_active(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or_default();
+    !phase::is_final(phase) && pod.metadata.deletion_timestamp.is_none()
+}
+
+/// Whether the pod is exempt from node-pressure eviction, as static pods are. Its own limits still apply, because any
+/// user can give a pod a critical priority.
+pub(crate) fn is_critical(pod: &Pod) -> bool {
+    is_static(pod) || pod.spec.as_ref().and_then(|s| s.priority).unwrap_or(0) >= CRITICAL_PRIORITY
+}
+
+/// The memory usage of the pod and of each container.
+fn memory_usage(context: &EvictionContext, pod: &Pod) -> (u64, BTreeMap<String, u64>) {
+    let id = PodId::new(pod.metadata.uid.clone().unwrap_or_default());
+    let (Ok(status), Ok(stats)) = (context.runtime.pod_status(&id), context.runtime.pod_usage(&id)) else {
+        return (0, BTreeMap::new());
+    };
+    let of = |id: &ContainerId| {
+        stats.containers.iter().find(|(one, _)| one == id).map(|(_, stats)| stats.memory.working_set)
+    };
+    let containers = status.containers.iter().filter_map(|one| Some((one.spec.name.clone(), of(&one.id)?)));
+    (stats.memory.working_set, containers.collect())
+}
+
+/// The eviction rank, highest first: usage above the request, then low priority, then the amount above the request.
+fn rank(pod: &Pod, usage: u64, resource: &str) -> (bool, std::cmp::Reverse<i32>, i128) {
+    let spec = pod.spec.as_ref();
+    let requested = spec.map_or(0, |s| resources::request(s, resource)) / 1000;
+    let above = i128::from(usage) - requested;
+    let best_effort = QosClass::of(pod) == QosClass::BestEffort;
+    let priority = spec.and_then(|s| s.priority).unwrap_or(0);
+    (above > 0 || best_effort, std::cmp::Reverse(priority), above)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pod(priority: i32, memory: &str) -> Pod {
+        serde_json::from_value(serde_json::json!({"metadata": {}, "spec": {"priority": priority, "containers": [
+            {"name": "c", "resources": {"requests": {"memory": memory}}}]}}))
+        .unwrap()
+    }
+
+    #[test]
+    fn evicts_pods_above_their_request_first_then_by_priority() {
+        let above_low = rank(&pod(0, "1Mi"), 5 << 20, "memory");
+        let above_high = rank(&pod(100, "1Mi"), 9 << 20, "memory");
+        let below = rank(&pod(0, "1Gi"), 5 << 20, "memory");
+        assert!(above_low > above_high && above_high > below);
+    }
+
+    #[test]
+    fn static_pods_are_always_critical() {
+        let mut static_pod = pod(0, "1Mi");
+        assert!(!is_critical(&static_pod) && is_critical(&pod(CRITICAL_PRIORITY, "1Mi")));
+        static_pod.metadata.uid = Some("0123456789abcdef0123456789abcdef".to_owned());
+        assert!(is_critical(&static_pod));
+    }
+
+    #[test]
+    fn disk_measurement_time_does_not_grow_with_pods() {
+        assert_eq!(
+            [0, 1, 4, 5, 40].map(time_limit_per_pod),
+            [10_000, 10_000, 10_000, 5_000, 1_000].map(Duration::from_millis)
+        );
+    }
+
+    #[test]
+    fn images_are_removed_down_to_the_low_threshold() {
+        assert_eq!(bytes_above_threshold(80, 10_000, 100_000), 10_000);
+        assert_eq!(bytes_above_threshold(80, 20_000, 100_000), 0);
+        assert_eq!(bytes_above_threshold(0, 0, 100_000), 100_000);
+    }
+
+    #[test]
+    fn pressure_condition_outlasts_the_pressure() {
+        let mut last_seen = PressureLastSeen::default();
+        let (start, transition_period) = (Instant::now(), Duration::from_secs(10));
+        assert!(!last_seen.observe(0, false, start, transition_period));
+        assert!(last_seen.observe(0, true, start, transition_period));
+        assert!(last_seen.observe(0, false, start + Duration::from_secs(5), transition_period));
+        assert!(!last_seen.observe(0, false, start + Duration::from_secs(11), transition_period));
+    }
+}

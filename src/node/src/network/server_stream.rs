@@ -1,0 +1,37 @@
+//! The client for streams that servers send to nodes for data that has no API kind. The response never ends: it has one
+//! JSON line per existing item, then one per change. The caller starts again from the beginning if the stream breaks.
+
+use std::io;
+use std::time::Duration;
+
+use client::backoff::Backoff;
+use futures::{AsyncBufReadExt as _, Stream};
+
+/// Why a stream ended.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ServerStreamError {
+    #[error(transparent)]
+    Request(#[from] http::Error),
+    #[error(transparent)]
+    Api(#[from] kube::Error),
+    #[error("cannot read from the server's stream")]
+    Read(#[from] io::Error),
+    #[error("cannot parse the server's stream")]
+    Line(#[from] serde_json::Error),
+    #[error("the server closed the stream")]
+    Ended,
+}
+
+/// Opens the stream at `path` and returns its lines.
+pub(crate) async fn lines(
+    client: &kube::Client,
+    path: &str,
+) -> Result<impl Stream<Item = io::Result<String>> + Unpin + use<>, ServerStreamError> {
+    let request = http::Request::get(path).body(Vec::new())?;
+    Ok(Box::pin(client.request_stream(request).await?).lines())
+}
+
+/// The back-off for reopening a stream.
+pub(crate) fn backoff() -> Backoff {
+    Backoff::new(Duration::from_millis(200), Duration::from_secs(15))
+}

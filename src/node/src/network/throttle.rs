@@ -1,0 +1,69 @@
+//! Throttles tables that are rebuilt in full on every change in the cluster: Services, DNS records and network
+//! policies. Users control both the cost and the frequency of a rebuild. Continuous changes get at most half of one
+//! thread on each node, while a short burst, as in a rollout, is applied without extra delay.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+/// Changes within this time are handled together.
+const DEBOUNCE: Duration = Duration::from_millis(10);
+/// The idle time that may be owed before throttling starts. Each rebuild owes as much idle time as it took.
+const BURST_ALLOWANCE: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(crate) struct RebuildThrottle {
+    /// The start of the current rebuild.
+    rebuild_started: Option<Instant>,
+    /// When the owed idle time is paid off.
+    idle_until: Option<Instant>,
+}
+
+impl RebuildThrottle {
+    /// Waits for a change and then until the next rebuild is allowed. Calling it marks the previous rebuild as
+    /// finished.
+    pub(crate) async fn after<T>(&mut self, change: impl Future<Output = T>) -> T {
+        if let Some(began) = self.rebuild_started.take() {
+            self.idle_until = Some(self.idle_until.map_or(began, |rested| rested.max(began)) + began.elapsed() * 2);
+        }
+        let changed = change.await;
+        let owed = self.idle_until.map(|rested| rested.saturating_duration_since(Instant::now())).unwrap_or_default();
+        sleep(owed.saturating_sub(BURST_ALLOWANCE).max(DEBOUNCE)).await;
+        self.rebuild_started = Some(Instant::now());
+        changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn continuous_changes_use_half_the_time_and_single_change_is_prompt() {
+        let (mut pace, second, start) = (RebuildThrottle::default(), Duration::from_secs(1), Instant::now());
+        for _ in 0..10 {
+            pace.after(async {}).await;
+            advance(second).await;
+        }
+        assert!((second * 18..second * 19).contains(&start.elapsed()), "{:?}", start.elapsed());
+        let start = Instant::now();
+        pace.after(advance(second * 3)).await;
+        assert!(start.elapsed() < second * 3 + second / 10, "{:?}", start.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_burst_is_not_throttled() {
+        let (mut pace, work) = (RebuildThrottle::default(), BURST_ALLOWANCE / 10);
+        for round in 0..3 {
+            let start = Instant::now();
+            for _ in 0..10 {
+                pace.after(async {}).await;
+                advance(work).await;
+            }
+            assert!(start.elapsed() < (work + DEBOUNCE * 2) * 10, "round {round}: {:?}", start.elapsed());
+            pace.after(advance(BURST_ALLOWANCE * 2)).await;
+        }
+    }
+}

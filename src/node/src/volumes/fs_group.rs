@@ -1,0 +1,163 @@
+//! Applies `fsGroup`: changes the group and permissions of a volume's files.
+//!
+//! Other pods may use the volume and modify it concurrently. Each step therefore starts from an open file descriptor
+//! and follows no symlink. Otherwise, a symlink swapped in for a directory at the right moment would hand the host's
+//! files to the group.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, lchown};
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::OFlag;
+use runtime::dir_tree;
+
+use super::volume_plugins::VolumeTarget;
+use super::{VolumeError, hung_io, io_error};
+
+/// Owner and group access to a directory, and setgid so that new files inherit the group.
+const DIR_MODE_MASK: u32 = 0o2770;
+
+/// A pod's fsGroup and its change policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FsGroup {
+    pub(super) id: u32,
+    /// Change the volume only if its root does not match (`OnRootMismatch`).
+    pub(super) on_mismatch: bool,
+}
+
+/// Applies the pod's fsGroup to the volume at `path`, however many files it has.
+pub(super) async fn apply(path: &Path, target: &VolumeTarget) -> Result<(), VolumeError> {
+    let Some(FsGroup { id, on_mismatch }) = target.group else { return Ok(()) };
+    let root = path.to_owned();
+    let result = hung_io::run(&target.operation_key("group"), hung_io::BULK_TIMEOUT, move || {
+        set_ownership(&root, id, on_mismatch)
+    })
+    .await;
+    result.and_then(|result| result).map_err(io_error(path))
+}
+
+/// Makes everything below `root` owned by, readable and writable for `group`, and makes new files inherit it. With
+/// `on_mismatch`, it does nothing if the root already matches.
+pub(crate) fn set_ownership(root: &Path, group: u32, on_mismatch: bool) -> io::Result<()> {
+    let top = fs::OpenOptions::new().read(true).custom_flags(OFlag::O_PATH.bits()).open(root)?;
+    let meta = top.metadata()?;
+    if on_mismatch && meta.gid() == group && meta.mode() & DIR_MODE_MASK == DIR_MODE_MASK {
+        return Ok(());
+    }
+    if meta.is_dir() {
+        dir_tree::walk(top.try_clone()?, &mut SetOwnership { group })?;
+    }
+    // Change the root last, because it marks the whole volume as done and this walk may be interrupted.
+    chown(fd_path(&top), None, Some(group))?;
+    grant_group_access(&top).map(drop)
+}
+
+struct SetOwnership {
+    group: u32,
+}
+
+impl dir_tree::Visitor for SetOwnership {
+    fn entry(&mut self, entry: &dir_tree::Entry<'_>) -> io::Result<bool> {
+        let at = entry.path();
+        lchown(&at, None, Some(self.group))?;
+        grant_group_access(&open_no_follow(&at)?)
+    }
+}
+
+/// A path to an open file that is independent of its name.
+fn fd_path(file: &File) -> PathBuf {
+    PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
+}
+
+/// Opens a path with `O_PATH`, without following a final symlink.
+fn open_no_follow(at: &Path) -> io::Result<File> {
+    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW;
+    fs::OpenOptions::new().read(true).custom_flags(flags.bits()).open(at)
+}
+
+/// Grants the group access to a file or directory, and returns true for a directory. Symlinks are left unchanged.
+fn grant_group_access(file: &File) -> io::Result<bool> {
+    let meta = file.metadata()?;
+    if meta.is_symlink() {
+        return Ok(false);
+    }
+    let extra = if meta.is_dir() { DIR_MODE_MASK & !0o700 } else { 0o060 };
+    fs::set_permissions(fd_path(file), fs::Permissions::from_mode(meta.mode() & 0o7777 | extra))?;
+    Ok(meta.is_dir())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nix::mount::{MsFlags, mount};
+    use nix::sched::{CloneFlags, unshare};
+    use std::os::unix::fs::symlink;
+
+    fn mode(path: &Path) -> u32 {
+        fs::metadata(path).unwrap().mode() & 0o7777
+    }
+
+    #[test]
+    fn group_gets_access_to_the_volume_but_not_to_symlink_targets() {
+        let (volume, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (file, secret) = (volume.path().join("a/b/file"), outside.path().join("secret"));
+        fs::create_dir_all(volume.path().join("a/b")).unwrap();
+        for path in [&file, &secret] {
+            fs::write(path, "").unwrap();
+            fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
+        }
+        symlink(outside.path(), volume.path().join("a/folder")).unwrap();
+        symlink(&secret, volume.path().join("a/link")).unwrap();
+        set_ownership(volume.path(), fs::metadata(volume.path()).unwrap().gid(), false).unwrap();
+        assert_eq!((mode(&file), mode(&secret)), (0o660, 0o600));
+        assert_eq!(mode(&volume.path().join("a/b")) & DIR_MODE_MASK, DIR_MODE_MASK);
+    }
+
+    #[test]
+    fn interrupted_change_is_repeated() {
+        if !nix::unistd::geteuid().is_root() {
+            println!("SKIPPED: mounts take root");
+            return;
+        }
+        let volume = tempfile::tempdir().unwrap();
+        let (root, sealed) = (volume.path().to_owned(), volume.path().join("sealed"));
+        fs::create_dir(&sealed).unwrap();
+        let group = fs::metadata(&root).unwrap().gid() + 1;
+        let at = sealed.clone();
+        // The mount is private to this thread and ends with it.
+        let tried = std::thread::spawn(move || {
+            let none: Option<&str> = None;
+            unshare(CloneFlags::CLONE_NEWNS).unwrap();
+            mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+            mount(Some(&at), &at, none, MsFlags::MS_BIND, none).unwrap();
+            mount(none, &at, none, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY, none).unwrap();
+            set_ownership(&root, group, true)
+        });
+        tried.join().unwrap().unwrap_err();
+        set_ownership(volume.path(), group, true).unwrap();
+        assert_eq!(fs::metadata(&sealed).unwrap().gid(), group);
+    }
+
+    #[test]
+    fn directory_depth_is_not_limited_by_open_files() {
+        let volume = tempfile::tempdir().unwrap();
+        let deep = (0..1500).fold(volume.path().to_owned(), |path: PathBuf, _| path.join("d"));
+        fs::create_dir_all(&deep).unwrap();
+        fs::set_permissions(&deep, fs::Permissions::from_mode(0o700)).unwrap();
+        set_ownership(volume.path(), fs::metadata(volume.path()).unwrap().gid(), false).unwrap();
+        assert_eq!(mode(&deep) & DIR_MODE_MASK, DIR_MODE_MASK);
+        dir_tree::remove(&volume.path().join("d")).unwrap();
+    }
+
+    #[test]
+    fn symlink_in_place_of_a_directory_is_not_followed() {
+        let (volume, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let link = volume.path().join("folder");
+        symlink(outside.path(), &link).unwrap();
+        let before = mode(outside.path());
+        assert!(!grant_group_access(&open_no_follow(&link).unwrap()).unwrap());
+        assert_eq!(mode(outside.path()), before);
+    }
+}

@@ -1,0 +1,117 @@
+//! The node side of `rk volume`: lists the volume and snapshot directories on its disks with their usage, and removes
+//! orphaned ones that no API object refers to.
+
+use std::collections::{BTreeSet, HashSet};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::{LocalVolumeError, directory, in_background, io_error, known_dirs};
+use crate::volumes::VolumeContext;
+
+/// The directory of a volume or snapshot, with its usage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct VolumeDirectory {
+    pub path: PathBuf,
+    pub used_bytes: u64,
+}
+
+/// The directories of known volumes, and those in `places` that follow rk's and k3s's naming.
+pub(crate) async fn list_directories(
+    context: &VolumeContext,
+    places: Vec<PathBuf>,
+) -> Result<Vec<VolumeDirectory>, LocalVolumeError> {
+    let mut found: BTreeSet<PathBuf> = known_dirs(&context.local).into_iter().collect();
+    // The default storage directory.
+    let default_dir = context.config.root.with_file_name("storage");
+    in_background(Path::new("volumes"), move || {
+        found.extend(places.iter().chain([&default_dir]).flat_map(|place| volume_dirs_in(place)));
+        found.retain(|path| path.is_dir());
+        let used =
+            |path: &Path| runtime::project_quota::used(path).unwrap_or_else(|| runtime::disk_usage(path).used_bytes);
+        Ok(found.into_iter().map(|path| VolumeDirectory { used_bytes: used(&path), path }).collect())
+    })
+    .await
+}
+
+fn volume_dirs_in(place: &Path) -> Vec<PathBuf> {
+    let below = |dir: PathBuf, prefix: &'static str| {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        entries.filter(move |entry| entry.file_name().to_string_lossy().starts_with(prefix)).map(|entry| entry.path())
+    };
+    below(place.to_owned(), "pvc-").chain(below(place.join(".snapshots"), "snapcontent-")).collect()
+}
+
+fn has_volume_dir_name(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    path.is_absolute() && (name.starts_with("pvc-") || name.starts_with("snapcontent-"))
+}
+
+/// Removes a directory that belongs to no volume or snapshot of this node.
+pub(crate) async fn remove_orphan(context: &VolumeContext, path: PathBuf) -> Result<(), LocalVolumeError> {
+    let local = &context.local;
+    let is_synced = local.volumes.is_synced_from_server()
+        && local.snapshots.get().is_some_and(client::Informer::is_synced_from_server);
+    if !is_synced {
+        return Err(LocalVolumeError::Busy(path));
+    }
+    if !has_volume_dir_name(&path) {
+        return Err(LocalVolumeError::Refused(path));
+    }
+    let turn = local.try_lock(&path)?;
+    let (gone, known) = (path.clone(), known_dirs(local));
+    in_background(&path, move || {
+        let _alone = turn;
+        remove_unknown(&gone, &known)
+    })
+    .await
+}
+
+/// Compares canonical paths, because symlinks give a known directory other names. Anything inside a known directory
+/// belongs to that volume, whatever it is called.
+fn remove_unknown(path: &Path, known: &HashSet<PathBuf>) -> Result<(), LocalVolumeError> {
+    let real = match path.canonicalize() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        real => real.map_err(io_error(path))?,
+    };
+    let mut known = known.iter().filter_map(|known| known.canonicalize().ok());
+    if known.any(|known| known.starts_with(&real) || real.starts_with(&known)) {
+        return Err(LocalVolumeError::Refused(real));
+    }
+    directory::remove(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn known_volume_is_recognized_through_symlinks() {
+        let top = tempfile::tempdir().unwrap();
+        let (disk, alias) = (top.path().join("disk"), top.path().join("alias"));
+        for name in ["pvc-1", "pvc-2"] {
+            fs::create_dir_all(disk.join(name)).unwrap();
+        }
+        std::os::unix::fs::symlink(&disk, &alias).unwrap();
+        fs::create_dir(disk.join("pvc-1/pvc-old")).unwrap();
+        let known = HashSet::from([disk.join("pvc-1")]);
+        for path in [alias.join("pvc-1"), disk.join("../disk/pvc-1"), disk.join("pvc-1/pvc-old")] {
+            assert!(matches!(remove_unknown(&path, &known), Err(LocalVolumeError::Refused(_))));
+        }
+        remove_unknown(&alias.join("pvc-2"), &known).unwrap();
+        assert!(disk.join("pvc-1/pvc-old").exists() && !disk.join("pvc-2").exists());
+    }
+
+    #[test]
+    fn lists_only_volume_and_snapshot_directories() {
+        let top = tempfile::tempdir().unwrap();
+        for name in ["pvc-1_default_data", "photos", ".snapshots/snapcontent-1"] {
+            fs::create_dir_all(top.path().join(name)).unwrap();
+        }
+        let found = volume_dirs_in(top.path());
+        assert_eq!(found, [top.path().join("pvc-1_default_data"), top.path().join(".snapshots/snapcontent-1")]);
+        assert!(found.iter().all(|path| has_volume_dir_name(path)) && !has_volume_dir_name(&top.path().join("photos")));
+    }
+}

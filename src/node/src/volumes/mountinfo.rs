@@ -1,0 +1,170 @@
+//! Reads the kernel's mount table, for setting up and tearing down a pod's volumes.
+//!
+//! The table is parsed as bytes, not as UTF-8: once a subPath is mounted, it contains names that pods have chosen.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::OFlag;
+use nix::mount::{MsFlags, mount};
+use nix::sys::stat::{major, minor};
+
+const MOUNTINFO_PATH: &str = "/proc/self/mountinfo";
+
+/// Mount points at or below `root`, the newest first.
+pub(crate) fn mounts_below(root: &Path) -> io::Result<Vec<PathBuf>> {
+    Ok(parse(&fs::read(MOUNTINFO_PATH)?, root))
+}
+
+fn lines(mountinfo: &[u8]) -> impl Iterator<Item = &[u8]> {
+    mountinfo.split(|byte| *byte == b'\n')
+}
+
+fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    line.split(|byte| *byte == b' ')
+}
+
+fn parse(mountinfo: &[u8], root: &Path) -> Vec<PathBuf> {
+    let points = lines(mountinfo).filter_map(|line| words(line).nth(4)).map(unescape);
+    let mut found: Vec<PathBuf> = points.filter(|p| p.starts_with(root)).collect();
+    found.reverse();
+    found
+}
+
+/// The kernel writes blanks and backslashes as octal.
+fn unescape(path: &[u8]) -> PathBuf {
+    let mut out = Vec::with_capacity(path.len());
+    let mut rest = path;
+    while let [first, after @ ..] = rest {
+        let digits = after.get(..3).filter(|_| *first == b'\\').and_then(|digits| std::str::from_utf8(digits).ok());
+        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
+            Some(code) => {
+                out.push(code);
+                rest = &after[3..];
+            }
+            None => {
+                out.push(*first);
+                rest = after;
+            }
+        }
+    }
+    PathBuf::from(OsString::from_vec(out))
+}
+
+/// Whether `path` is a mount point. It checks only that path, because the whole table grows with every volume.
+pub(crate) fn is_mounted(path: &Path) -> bool {
+    let parent = path.parent().and_then(|parent| mount_id(parent).ok());
+    mount_id(path).is_ok_and(|mount| parent.is_some_and(|parent| parent != mount))
+}
+
+/// The ID of the mount that contains `path`.
+pub(super) fn mount_id(path: &Path) -> io::Result<String> {
+    let file = fs::OpenOptions::new().read(true).custom_flags(OFlag::O_PATH.bits()).open(path)?;
+    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
+    let number = info.lines().find_map(|line| line.strip_prefix("mnt_id:"));
+    number.map(|number| number.trim().to_owned()).ok_or_else(|| io::ErrorKind::Unsupported.into())
+}
+
+/// Mounts a tmpfs at `path`, unless one is there. As upstream does, it is world-writable with the sticky bit.
+pub(crate) fn mount_tmpfs(path: &Path, size: Option<u64>) -> io::Result<()> {
+    if is_mounted(path) {
+        return Ok(());
+    }
+    let options = match size {
+        Some(size) => format!("mode=1777,size={size}"),
+        None => "mode=1777".to_owned(),
+    };
+    mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))?;
+    Ok(())
+}
+
+/// Whether `path` is a mount point, without accessing it, because that would block on a dead file server.
+pub(crate) fn is_listed(path: &Path) -> io::Result<bool> {
+    Ok(mounts_below(path)?.iter().any(|point| point == path))
+}
+
+/// Whether the block device with this number is mounted anywhere.
+pub(crate) fn is_device_mounted(device: u64) -> io::Result<bool> {
+    let number = format!("{}:{}", major(device), minor(device));
+    let table = fs::read(MOUNTINFO_PATH)?;
+    Ok(lines(&table).any(|line| words(line).nth(2) == Some(number.as_bytes())))
+}
+
+/// The mount point that contains `path`, and whether it has shared propagation.
+pub(crate) fn propagation(path: &Path) -> io::Result<Option<(PathBuf, bool)>> {
+    Ok(propagation_in(&fs::read(MOUNTINFO_PATH)?, path))
+}
+
+fn propagation_in(mountinfo: &[u8], path: &Path) -> Option<(PathBuf, bool)> {
+    let mounts = lines(mountinfo).filter_map(|line| {
+        let point = unescape(words(line).nth(4)?);
+        let shared = words(line).skip(6).take_while(|tag| *tag != b"-").any(|tag| tag.starts_with(b"shared:"));
+        path.starts_with(&point).then_some((point, shared))
+    });
+    // Of several mounts at one path, the last is on top.
+    mounts.max_by_key(|(point, _)| point.components().count())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+
+    #[test]
+    fn detects_mount_point_without_the_table() {
+        assert!(is_mounted(Path::new("/proc")));
+        assert!(!is_mounted(Path::new("/proc/self")) && !is_mounted(Path::new("/no/such/path")));
+    }
+
+    #[test]
+    fn tmpfs_is_world_writable_and_sticky() {
+        if !nix::unistd::geteuid().is_root() {
+            println!("SKIPPED: mounts take root");
+            return;
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let at = folder.path().to_owned();
+        // The mount is private to this thread and ends with it.
+        let mode = std::thread::spawn(move || {
+            let none: Option<&str> = None;
+            unshare(CloneFlags::CLONE_NEWNS).unwrap();
+            mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+            mount_tmpfs(&at, None).unwrap();
+            fs::metadata(&at).unwrap().permissions().mode() & 0o7777
+        });
+        assert_eq!(mode.join().unwrap(), 0o1777);
+    }
+
+    #[test]
+    fn finds_mounts_below_a_directory_newest_first() {
+        let table = b"36 35 98:0 / /pods/u1/a rw - tmpfs tmpfs rw\n37 35 98:0 / /pods/u1/a/b\\040c rw - ext4 x rw\n\
+                      38 35 98:0 / /pods/u10 rw - ext4 x rw\n";
+        let found = parse(table, Path::new("/pods/u1"));
+        assert_eq!(found, [Path::new("/pods/u1/a/b c"), Path::new("/pods/u1/a")]);
+    }
+
+    #[test]
+    fn non_utf8_names_hide_no_other_mounts() {
+        let table = b"1 0 8:1 /cache/\xff /pods/u2/part rw - ext4 x rw\n2 0 8:1 / /pods/u1/\xfe rw - ext4 x rw\n\
+                      3 0 8:1 / /pods/u1/a rw - ext4 x rw\n";
+        let odd = PathBuf::from(OsString::from_vec(b"/pods/u1/\xfe".to_vec()));
+        assert_eq!(parse(table, Path::new("/pods/u1")), [PathBuf::from("/pods/u1/a"), odd]);
+    }
+
+    #[test]
+    fn topmost_mount_determines_shared_propagation() {
+        let table =
+            b"1 0 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n2 1 8:2 / /data rw,noatime master:3 - ext4 /dev/sda2 rw\n";
+        let of = |path: &str| propagation_in(table, Path::new(path)).unwrap();
+        assert_eq!(of("/var/lib"), (PathBuf::from("/"), true));
+        assert_eq!(of("/data/x"), (PathBuf::from("/data"), false));
+    }
+}

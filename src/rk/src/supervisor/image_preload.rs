@@ -1,0 +1,144 @@
+//! Preloads images from `agent/images`, at startup and on changes: archives are imported, and images in `.txt` lists
+//! are pulled.
+
+use crate::manifests::{Events, events};
+use admin::images;
+use anyhow::Context;
+use futures::future::join;
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use runtime::{Auth, ImageRef, Images};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio_util::sync::CancellationToken;
+
+/// A broken archive is logged and does not block startup. Lists are pulled in the background.
+pub(super) async fn load(images: Images, folder: &Path, stop: CancellationToken) -> anyhow::Result<()> {
+    std::fs::create_dir_all(folder).with_context(|| format!("create directory {}", folder.display()))?;
+    // Watch before listing, so that no file is missed.
+    let changes = watch(folder);
+    let mut files: Vec<_> = std::fs::read_dir(folder)?.flatten().map(|entry| entry.path()).collect();
+    files.retain(|path| is_image_source(path));
+    files.sort();
+    let (lists, archives): (Vec<_>, Vec<_>) = files.into_iter().partition(|path| is_list(path));
+    for file in archives {
+        import(&images, file).await;
+    }
+    let folder = folder.to_owned();
+    let rest = async move {
+        // Pull in a separate task, so that an unreachable registry does not delay archive imports.
+        let (wanted, listed) = unbounded_channel();
+        lists.into_iter().for_each(|list| wanted.send(list).unwrap_or_default());
+        let following = async {
+            match changes {
+                Ok(changes) => follow(&images, &folder, changes, wanted).await,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot watch the images directory; new files are imported only at the next start")
+                }
+            }
+        };
+        join(pull_listed(&images, listed), following).await;
+    };
+    tokio::spawn(async move { stop.run_until_cancelled(Box::pin(rest)).await });
+    Ok(())
+}
+
+/// Watches for complete files: closed after writing, or renamed into place.
+fn watch(folder: &Path) -> nix::Result<Events> {
+    let inotify = Inotify::init(InitFlags::IN_CLOEXEC)?;
+    inotify.add_watch(folder, AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVED_TO)?;
+    Ok(events(Arc::new(inotify)))
+}
+
+/// Imports new archives and sends new lists to `wanted`.
+async fn follow(images: &Images, folder: &Path, mut changes: Events, wanted: UnboundedSender<PathBuf>) {
+    while let Some(events) = changes.recv().await {
+        for name in events.into_iter().filter_map(|event| event.name) {
+            match folder.join(name) {
+                file if !is_image_source(&file) => {}
+                file if is_list(&file) => wanted.send(file).unwrap_or_default(),
+                file => import(images, file).await,
+            }
+        }
+    }
+}
+
+async fn import(images: &Images, file: PathBuf) {
+    match images::import(images.clone(), file.clone()).await {
+        Ok(records) => tracing::info!(file = %file.display(), images = records.len(), "images imported"),
+        Err(error) => {
+            tracing::error!(file = %file.display(), error = format!("{error:#}"), "cannot import the image archive")
+        }
+    }
+}
+
+/// Whether this is a file or an unpacked OCI layout. Hidden files, such as k3s's `.cache.json`, are skipped.
+fn is_image_source(path: &Path) -> bool {
+    let is_hidden = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+    !is_hidden && (path.is_file() || path.join("index.json").is_file())
+}
+
+/// Whether this is an image list as in k3s: a text file with one image per line.
+fn is_list(path: &Path) -> bool {
+    path.is_file() && path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("txt"))
+}
+
+async fn pull_listed(images: &Images, mut lists: UnboundedReceiver<PathBuf>) {
+    while let Some(list) = lists.recv().await {
+        let text = std::fs::read(&list).unwrap_or_else(|error| {
+            tracing::error!(file = %list.display(), %error, "cannot read the image list");
+            Vec::new()
+        });
+        for name in &listed(&text) {
+            if let Err(error) = pull(images, name).await {
+                let error = format!("{error:#}");
+                tracing::warn!(file = %list.display(), name, error, "cannot pull an image from the image list");
+            }
+        }
+    }
+}
+
+/// The image names in a list, in any text encoding that YAML allows.
+fn listed(text: &[u8]) -> Vec<String> {
+    let text = objects::yaml::lossy_text(text);
+    let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    lines.map(str::to_owned).collect()
+}
+
+/// Pulls the image unless it is present.
+async fn pull(images: &Images, name: &str) -> anyhow::Result<()> {
+    let name: ImageRef = name.parse()?;
+    if images.get(&name.to_string()).is_none() {
+        images.pull(&name, &Auth::Anonymous, |_| ()).await?;
+        tracing::info!(%name, "image pulled");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_allow_windows_encodings_and_comments() {
+        let text = "\u{feff}busybox:1\r\n\r\n# for the shop\r\nreg.lab/app\r\n";
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for text in [text.as_bytes(), &utf16[..]] {
+            assert_eq!(listed(text), ["busybox:1", "reg.lab/app"]);
+        }
+    }
+
+    #[test]
+    fn classifies_the_files_of_a_k3s_images_directory() {
+        let folder = std::env::temp_dir().join(format!("rk-images-{}", std::process::id()));
+        std::fs::create_dir_all(folder.join("layout")).unwrap();
+        for name in [".cache.json", "images.tar.zst", "layout/index.json", "more.TXT"] {
+            std::fs::write(folder.join(name), "").unwrap();
+        }
+        let names = ["images.tar.zst", "layout", ".cache.json", "more.TXT"].map(|name| folder.join(name));
+        let (taken, lists) =
+            (names.each_ref().map(|path| is_image_source(path)), names.each_ref().map(|path| is_list(path)));
+        std::fs::remove_dir_all(&folder).unwrap();
+        assert_eq!((taken, lists), ([true, true, false, true], [false, false, false, true]));
+    }
+}

@@ -1,0 +1,88 @@
+//! Runs the controllers and the scheduler on one server at a time, each under upstream's Lease in `kube-system`.
+//!
+//! Invariant: a server's identity is stable across restarts, so it resumes its Leases immediately.
+
+use client::Election;
+use kube::Client;
+use std::time::Duration;
+use storage::Store;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+pub(super) const CONTROLLERS: &str = "kube-controller-manager";
+pub(super) const SCHEDULER: &str = "kube-scheduler";
+const NAMESPACE: &str = "kube-system";
+/// Time for a stopped component's memory to be freed.
+const HEAP_TRIM_DELAY: Duration = Duration::from_secs(2);
+
+/// This server as a leader election candidate.
+pub(super) struct Candidate {
+    identity: String,
+    alone: watch::Receiver<bool>,
+    stop: CancellationToken,
+}
+
+impl Candidate {
+    pub(super) fn new(store: &Store, name: &str, stop: &CancellationToken) -> Self {
+        Self {
+            identity: identity(name, store.cluster_id(), store.node_id()),
+            alone: watch_sole_member(store),
+            stop: stop.clone(),
+        }
+    }
+
+    /// Runs `work` whenever this server holds the Lease, until shutdown.
+    pub(super) fn run<W, F>(&self, lease: &str, client: Client, mut work: W) -> JoinHandle<()>
+    where
+        W: FnMut(CancellationToken) -> F + Send + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let election = Election::new(client, NAMESPACE, lease, self.identity.clone(), self.alone.clone());
+        let work = move |leading| {
+            let work = work(leading);
+            async move {
+                work.await;
+                tokio::spawn(trim_heap_later());
+            }
+        };
+        tokio::spawn(election.run(self.stop.clone(), work))
+    }
+}
+
+/// The stopped component's informers may have been most of the heap.
+async fn trim_heap_later() {
+    tokio::time::sleep(HEAP_TRIM_DELAY).await;
+    super::heap::trim().await;
+}
+
+/// Upstream's format, hostname and UUID. The UUID derives from the cluster and member IDs.
+fn identity(name: &str, cluster: u64, member: u64) -> String {
+    let hex = format!("{cluster:016x}{member:016x}");
+    format!("{name}_{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
+}
+
+/// True while the datastore has no other member, so no other candidate can exist.
+fn watch_sole_member(store: &Store) -> watch::Receiver<bool> {
+    let (mut members, me) = (store.member_changes(), store.node_id());
+    let (sender, receiver) = watch::channel(store.is_sole_member());
+    tokio::spawn(async move {
+        while let Some(members) = members.next().await {
+            let alone = members == [me];
+            sender.send_if_modified(|before| std::mem::replace(before, alone) != alone);
+        }
+    });
+    receiver
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn identity_is_the_name_and_a_stable_uuid() {
+        let one = identity("a", 0x0123_4567_89ab_cdef, 1);
+        assert_eq!(one, "a_01234567-89ab-cdef-0000-000000000001");
+        assert_ne!(one, identity("a", 0x0123_4567_89ab_cdef, 2));
+    }
+}

@@ -1,0 +1,158 @@
+//! Starts the node of a server or agent: container runtime, images, pod network, DNS, and then the kubelet.
+
+use super::image_preload;
+use crate::config::{NodeConfig, kubelet};
+use admin::{admin_socket, check, images};
+use anyhow::Context;
+use client::{Informers, Scope};
+use host::preflight;
+use host::registries;
+use kube::Client;
+use membership::network::{ClusterNetwork, PodNetwork};
+use net::cni::Cni;
+use net::{Backend, Net, NetConfig};
+use node::Node;
+use runtime::{Runtime, RuntimeConfig};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// The address that leads to other nodes' DNS servers. It is link-local, so no Service or pod has it.
+const REMOTE_DNS_V4: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 20, 11));
+/// The IPv6 equivalent, from the discard prefix (RFC 6666), because pods cannot route to link-local IPv6 addresses.
+const REMOTE_DNS_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0xb));
+/// The node's DNS address when pods use CNI plugins. NodeLocal DNSCache uses the same one.
+const NODE_LOCAL_DNS: Ipv4Addr = Ipv4Addr::new(169, 254, 20, 10);
+const CNI_BIN_DIRS: [&str; 3] =
+    ["/opt/cni/bin", "/var/lib/rancher/k3s/data/cni", "/var/lib/rancher/k3s/data/current/bin"];
+const CNI_CONF_DIR: &str = "/etc/cni/net.d";
+
+/// A running node and its container runtime.
+pub(crate) struct Worker {
+    pub(crate) node: Node,
+    pub(crate) runtime: Runtime,
+}
+
+/// Runs the preflight checks. `network` is `None` on an agent, which does not know it yet.
+pub(crate) fn check(what: &str, node: &mut NodeConfig, network: Option<&ClusterNetwork>) -> anyhow::Result<()> {
+    preflight::require_root(what)?;
+    node.preflight_errors = check::before_start(&node.check_options(), network)?;
+    Ok(())
+}
+
+/// The node's IPv4 address (unspecified in an IPv6-only cluster) and its IPv6 address.
+fn addresses(config: &NodeConfig, network: &ClusterNetwork) -> anyhow::Result<(Ipv4Addr, Option<Ipv6Addr>)> {
+    match config.ip {
+        IpAddr::V4(ip) => Ok((ip, config.ip6)),
+        IpAddr::V6(ip) if network.is_ipv6_only() => Ok((Ipv4Addr::UNSPECIFIED, Some(ip))),
+        IpAddr::V6(ip) => anyhow::bail!(
+            "node address {ip} is IPv6, but nodes of a cluster with IPv4 communicate over IPv4: set both \
+             addresses, as in --node-ip 192.0.2.1,{ip}"
+        ),
+    }
+}
+
+/// Starts the node and adopts its existing pods. `pods_scope` is the scope of a pod informer that this process already
+/// has. With `None`, the node watches only its own pods.
+pub(crate) async fn start(
+    config: &NodeConfig,
+    network: &ClusterNetwork,
+    client: Client,
+    informers: Informers,
+    pods_scope: Option<Scope>,
+    stop: CancellationToken,
+) -> anyhow::Result<Worker> {
+    // It holds container root file systems, with setuid programs, and Secret volumes.
+    preflight::create_private_dir(&config.data_dir.join("agent"))?;
+    network.exempt_from_proxies();
+    egress::exempt(std::iter::once(config.ip).chain(config.ip6.map(IpAddr::V6)).map(|ip| ip.to_string()));
+    let listener = admin_socket::bind(&config.state_dir)?;
+    let mut registries = registries::load(&config.registries)?;
+    if !config.embedded_registry {
+        registries.shared.clear();
+    }
+    registries.only_mirrors = config.only_mirrors;
+    let turn = images::lock_store(&config.data_dir).await?;
+    let runtime = Runtime::open(RuntimeConfig {
+        root: images::store_path(&config.data_dir),
+        state: config.state_dir.clone(),
+        exe: std::env::current_exe().context("find rk's own executable")?,
+        cgroup_parent: config.cgroup_root.clone(),
+        registries,
+    })
+    .await
+    .context("start the container runtime")?;
+    drop(turn);
+    let running = admin_socket::AdminState { runtime: runtime.clone(), node: Arc::default() };
+    tokio::spawn(admin_socket::serve(listener, running.clone(), stop.clone()));
+    image_preload::load(runtime.images().clone(), &config.images_dir(), stop.clone()).await?;
+    let (node_ip, node_ip6) = addresses(config, network)?;
+    let usual = NetConfig::default();
+    let (cluster_cidr, service_cidr) = network.ipv4_cidrs().unwrap_or((usual.cluster_cidr, usual.service_cidr));
+    let by_plugins = !network.pods.is_built_in();
+    let net = Net::start(NetConfig {
+        state_dir: config.data_dir.join("agent/net"),
+        node_ip,
+        cluster_cidr,
+        service_cidr,
+        second: network.ipv6_cidrs().map(|(cluster_cidr, service_cidr)| net::Ipv6Cidrs { cluster_cidr, service_cidr }),
+        ipv6_alone: network.is_ipv6_only(),
+        node_ip6,
+        backend: match network.pods {
+            PodNetwork::Rk | PodNetwork::Cni => Backend::Vxlan,
+            PodNetwork::HostGw => Backend::HostGw,
+            PodNetwork::Wireguard => Backend::Wireguard,
+        },
+        wireguard_port: config.wireguard_port,
+        stand: by_plugins.then_some(NODE_LOCAL_DNS),
+        services: !network.no_kube_proxy,
+        ..usual
+    })
+    .await
+    .context("start the pod network")?;
+    let cni = Cni::open(CNI_BIN_DIRS.map(PathBuf::from).to_vec(), config.data_dir.join("agent/net/cni"));
+    let mut settings = node::NodeConfig {
+        name: config.name.clone(),
+        // Use the node name for kubernetes.io/hostname, so that it is unique even if hostnames are not.
+        hostname: Some(config.name.clone()),
+        ip: config.ip,
+        external_ip: config.external_ips.first().copied(),
+        second_external_ip: config.external_ips.get(1).copied(),
+        labels: config.labels.clone(),
+        taints: config.taints.clone(),
+        cluster_domain: network.domain.clone(),
+        // A replacement Service proxy has no endpoints for the cluster DNS address.
+        cluster_dns: vec![if by_plugins && network.no_kube_proxy { NODE_LOCAL_DNS.into() } else { network.dns }],
+        dns_elsewhere: (!by_plugins).then_some(if network.dns.is_ipv4() { REMOTE_DNS_V4 } else { REMOTE_DNS_V6 }),
+        ipv6_first: network.is_ipv6_primary(),
+        cni: Some(cni.context("load the pods' saved CNI state")?),
+        network_folder: by_plugins.then(|| PathBuf::from(CNI_CONF_DIR)),
+        // A server's own node calls the API in-process.
+        client_certificate: pods_scope.is_none().then(|| config.data_dir.join("agent/pki/client.crt")),
+        pods: pods_scope,
+        static_pods: Some(config.data_dir.join("agent/pod-manifests")),
+        root: config.data_dir.join("agent"),
+        pod_logs: config.log_dir.join("pods"),
+        container_logs: config.log_dir.join("containers"),
+        cgroup_parent: config.cgroup_root.clone(),
+        kubelet_root: config.kubelet_dir.clone(),
+        gpus: gpu::Settings { config: Some(config.gpu_config.clone()), ..gpu::Settings::default() },
+        seccomp_root: config.data_dir.join("agent/seccomp"),
+        max_pods: config.max_pods,
+        pod_pids_limit: config.pod_max_pids,
+        reserved: config.reserved.clone(),
+        image_verification: config.image_verification.clone(),
+        image_gc: config.image_gc.clone(),
+        history: config.history,
+        version: host::version(),
+        unfit: config.preflight_errors.clone(),
+        mark: Some(check::mark(&config.check_options())),
+        port_owner: |port| preflight::port_owner(port, preflight::Protocol::Tcp),
+        ..node::NodeConfig::default()
+    };
+    kubelet::apply(&config.kubelet_args, &mut settings)?;
+    let node = Node::start(settings, client, informers, runtime.clone(), net, stop).await.context("start the node")?;
+    running.node.get_or_init(|| node.clone());
+    Ok(Worker { node, runtime })
+}

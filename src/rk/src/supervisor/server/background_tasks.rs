@@ -1,0 +1,107 @@
+//! Starts a server's long-running tasks: controllers, scheduler, manifests and maintenance.
+
+use super::Server;
+use crate::addons::{helm_charts, ingress_class, local_storage};
+use crate::config::ServerConfig;
+use crate::manifests;
+use crate::supervisor::heap;
+use crate::supervisor::leader_election::{self, Candidate};
+use client::restart_on_panic::run_with_restart;
+use pki::{Ca, Identity};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+impl Server {
+    /// The controllers and the scheduler run only on the leader. Each task waits for its own dependencies.
+    pub(super) fn start_background_tasks(
+        &self,
+        config: &ServerConfig,
+        stop: &CancellationToken,
+    ) -> Vec<JoinHandle<()>> {
+        let controllers = self.client(&Identity::new("system:kube-controller-manager", &[]));
+        let mut settings = controllers::Config::new(self.ca.cert_pem().to_owned(), config.network.cluster_cidr);
+        settings.second_cidr = config.network.second.map(|second| second.cluster_cidr);
+        settings.node_grace = config.waits.node_monitor_grace_period;
+        settings.signer = Some(self.ca.clone());
+        settings.api_addresses = self.serving.names().iter().filter_map(|name| name.parse().ok()).collect();
+        settings.local_storage.clone_from(&config.local_storage);
+        settings.load_balancers.clone_from(&config.load_balancers);
+        settings.helm_charts = config.helm_image.clone().map(|image| controllers::HelmCharts {
+            client: self.client(&Identity::new("system:rk:helm", &[])),
+            image,
+            environment: helm_charts::proxies(helm_charts::environment(), &config.network),
+            without_services: config.network.no_kube_proxy.then(|| helm_charts::local_api_address(config.listen)),
+        });
+        self.api.extend_metrics(|registry| settings.metrics.register(registry));
+        let scheduler = self.client(&Identity::new("system:kube-scheduler", &[]));
+        let scheduling = scheduler::Config::default();
+        self.api.extend_metrics(|registry| scheduling.metrics.register(registry));
+        let (informers, watched) = (self.informers.clone(), self.informers.clone());
+        let admin = self.manifests_client();
+        let folder = config.data_dir.join("server/manifests");
+        let dns = embedded::KUBE_DNS.replace("${CLUSTER_DNS}", &config.network.dns.to_string());
+        let classes = [embedded::RUNTIME_CLASSES, embedded::DEVICE_CLASSES].join("---\n");
+        let own = admin.clone();
+        let (ingresses, policies, reporter) = (self.ingresses.clone(), self.policies.clone(), admin.clone());
+        let (authority, ca, api) = (self.authority.clone(), self.ca.clone(), self.api.clone());
+        let trust = move |ca: &Ca| {
+            if let Err(error) = api.trust(ca.cert_pem()) {
+                tracing::error!(%error, "cannot load the cluster CA into the API server");
+            }
+        };
+        let candidate = Candidate::new(&self.store, &config.name, stop);
+        vec![
+            candidate.run(leader_election::CONTROLLERS, controllers.clone(), move |leading| {
+                let (client, informers, settings, ca) =
+                    (controllers.clone(), watched.clone(), settings.clone(), ca.clone());
+                let reports = ingresses.clone().report(reporter.clone(), leading.clone());
+                let findings = policies.clone().report(reporter.clone(), leading.clone());
+                // The controllers get the CA bundle at startup, so restart them when it changes.
+                let controllers = authority.clone().restart_on_ca_change(leading, move |turn| {
+                    let settings = controllers::Config { root_ca_pem: ca.cert_pem().to_owned(), ..settings.clone() };
+                    controllers::run(client.clone(), informers.borrowed(), settings, turn)
+                });
+                async move {
+                    tokio::join!(controllers, reports, findings);
+                }
+            }),
+            candidate.run(leader_election::SCHEDULER, scheduler.clone(), move |leading| {
+                let (scheduler, informers, scheduling) = (scheduler.clone(), informers.borrowed(), scheduling.clone());
+                run_with_restart("scheduler", move || {
+                    scheduler::run(scheduler.clone(), informers.clone(), scheduling.clone(), leading.clone())
+                })
+            }),
+            // Runs on the node's runtime, because it parses arbitrary user files.
+            self.node_threads.handle().spawn(manifests::watch_directory(
+                self.informers.clone(),
+                admin,
+                folder,
+                config.name.clone(),
+                config.disable.clone(),
+                stop.clone(),
+            )),
+            tokio::spawn(self.snapshots.clone().run_schedule(self.manifests_client(), stop.clone())),
+            tokio::spawn(self.authority.clone().watch(trust, stop.clone())),
+            tokio::spawn(self.tokens.clone().watch(self.token_flags.clone(), stop.clone())),
+            tokio::spawn(self.keys.clone().watch(stop.clone())),
+            tokio::spawn(heap::trim_periodically(stop.clone())),
+            tokio::spawn(manifests::apply_with_retry(own.clone(), dns, "the DNS service", stop.clone())),
+            tokio::spawn(local_storage::ensure(own.clone(), config.local_storage.is_some(), stop.clone())),
+            tokio::spawn(ingress_class::ensure(own.clone(), config.ingress, self.ingresses.clone(), stop.clone())),
+            tokio::spawn(manifests::create_missing_with_retry(
+                own.clone(),
+                embedded::NETWORK_DEFINITIONS,
+                "the NetworkAttachmentDefinition CRD",
+                stop.clone(),
+            )),
+            tokio::spawn(manifests::create_missing_with_retry(
+                own.clone(),
+                self.policies.definitions(),
+                "the admin network policy CRDs",
+                stop.clone(),
+            )),
+            tokio::spawn(helm_charts::define(own.clone(), config.helm_image.is_some(), stop.clone())),
+            tokio::spawn(manifests::apply_with_retry(own, classes, "the GPU DeviceClasses", stop.clone())),
+        ]
+    }
+}

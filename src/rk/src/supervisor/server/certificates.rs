@@ -1,0 +1,64 @@
+//! The certificates that a server issues for itself and for local clients.
+
+use super::Server;
+use crate::config::ServerConfig;
+use crate::supervisor::certificate_files::ManagedCertificate;
+use crate::supervisor::etcd;
+use apiserver::FRONT_PROXY;
+use client::Kubeconfig;
+use jiff::Timestamp;
+use membership::join::certificates::CertificateInfo;
+use membership::kubeconfig;
+use pki::{Identity, KeyCert, Leaf};
+use std::sync::Arc;
+
+impl Server {
+    /// Lists the serving and admin kubeconfig certificates, for `rk certificate check`.
+    pub(super) fn own_certificates(
+        &self,
+        config: &ServerConfig,
+    ) -> Arc<dyn Fn() -> Vec<CertificateInfo> + Send + Sync> {
+        let (ca, serving, name, path) =
+            (self.ca.clone(), self.serving.clone(), config.name.clone(), config.kubeconfig.clone());
+        Arc::new(move || {
+            let administrator = kubeconfig::read(&path).ok().and_then(|file| String::from_utf8(file.cert_pem).ok());
+            let held = [("API", Some(serving.pem())), ("kubeconfig", administrator)].into_iter();
+            held.filter_map(|(what, pem)| Some(CertificateInfo::from_pem(format!("server {name}: {what}"), &pem?, &ca)))
+                .collect()
+        })
+    }
+
+    /// Issues the certificates that are renewed in the background.
+    pub(super) fn issue_files(&self, config: &ServerConfig) -> anyhow::Result<Vec<ManagedCertificate>> {
+        let etcd = config.etcd_listen.map(|_| etcd::credentials(config, &self.ca));
+        [self.write_kubeconfig(config), self.issue_proxy()].into_iter().chain(etcd).collect()
+    }
+
+    /// The front-proxy client certificate, for aggregated API servers.
+    fn issue_proxy(&self) -> anyhow::Result<ManagedCertificate> {
+        let (ca, api, leaf) = (self.ca.clone(), self.api.clone(), Leaf::Client(Identity::new(FRONT_PROXY, &[])));
+        ManagedCertificate::new("front proxy", &self.ca, Timestamp::now(), move |now| {
+            let KeyCert { key_pem, cert_pem } = ca.issue(&leaf, now)?;
+            api.set_front_proxy_certificate(cert_pem.clone(), key_pem);
+            Ok(cert_pem)
+        })
+    }
+
+    fn write_kubeconfig(&self, config: &ServerConfig) -> anyhow::Result<ManagedCertificate> {
+        let admin = Leaf::Client(Identity::new("system:admin", &["system:masters"]));
+        let local = self.local_address(config);
+        let (ca, path, mode) = (self.ca.clone(), config.kubeconfig.clone(), config.kubeconfig_mode);
+        let group = config.kubeconfig_group;
+        ManagedCertificate::new("kubeconfig", &self.ca, Timestamp::now(), move |now| {
+            let KeyCert { key_pem, cert_pem } = ca.issue(&admin, now)?;
+            let kubeconfig = Kubeconfig {
+                server: format!("https://{local}"),
+                ca_pem: ca.cert_pem().into(),
+                cert_pem: cert_pem.clone().into(),
+                key_pem: key_pem.into(),
+            };
+            kubeconfig::write(&path, &kubeconfig, mode, group)?;
+            Ok(cert_pem)
+        })
+    }
+}

@@ -1,0 +1,50 @@
+//! Member state that is not replicated: client URLs and leader reachability.
+//!
+//! Client URLs come from each member's configuration and may change at every start, so they are queried on demand.
+
+use std::sync::PoisonError;
+
+use openraft::ServerState;
+
+use super::Cluster;
+use crate::members::MemberId;
+use crate::rpc::{Request, Response};
+
+impl Cluster {
+    /// Sets the client URLs that this member reports to its peers.
+    pub(crate) fn advertise(&self, urls: Vec<String>) {
+        *self.advertised.lock().unwrap_or_else(PoisonError::into_inner) = urls;
+    }
+
+    pub(crate) fn advertised(&self) -> Vec<String> {
+        self.advertised.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Queries a member's client URLs. Returns `None` on timeout.
+    pub(crate) async fn advertised_by(&self, id: MemberId) -> Option<Vec<String>> {
+        if id == self.me() {
+            return Some(self.advertised());
+        }
+        let member = self.metrics().borrow().membership_config.membership().get_node(&id).cloned()?;
+        match self.link.call(id, &member, &Request::Describe, self.timing.heartbeat * 2).await {
+            Ok(Response::Described(urls)) => Some(urls),
+            Ok(_) | Err(_) => None,
+        }
+    }
+
+    /// The leader, if it is reachable. Raft's own state is not enough: a partitioned follower still names the last
+    /// leader, and a leader without a quorum names itself.
+    pub(crate) fn reachable_leader(&self) -> Option<MemberId> {
+        let (leader, leads) = {
+            let metrics = self.metrics();
+            let metrics = metrics.borrow();
+            (metrics.current_leader?, metrics.state == ServerState::Leader)
+        };
+        let in_touch = match leads {
+            true => self.has_quorum(None),
+            // A candidate has no leader.
+            false => leader != self.me() && self.heard_leader().elapsed() < self.timing.election.1,
+        };
+        in_touch.then_some(leader)
+    }
+}
