@@ -471,8 +471,8 @@ mod tests {
         fn plugin(&self, name: &str, answer: &str) {
             let (path, text) = (self.dir.path().join(name), self.dir.path().join("plugin"));
             fs::write(&text, PLUGIN).unwrap();
-            // Copy in a child process: a file open for writing cannot be executed, and concurrent tests could inherit the
-            // descriptor.
+            // Copy in a child process: a file open for writing cannot be executed, and concurrent tests could inherit
+            // the descriptor.
             let made = std::process::Command::new("install").args(["-m", "755"]).args([&text, &path]).status().unwrap();
             assert!(made.success());
             fs::write(path.with_extension("answer"), answer).unwrap();

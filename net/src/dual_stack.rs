@@ -1,6 +1,6 @@
 //! IPv6 pod networking, on the same interfaces as IPv4. In an IPv6-only cluster, failures here keep pods from starting.
 //!
-//! IPv6 has no leases of its own: a pod's IPv6 address has the same index in the IPv6 pod CIDR as its IPv4 address has
+//! IPv6 has no separate leases: a pod's IPv6 address has the same index in the IPv6 pod CIDR as its IPv4 address has
 //! in the IPv4 one ([`ipam::matching_ipv6`]). The rules are the same as for IPv4, in `ip6` tables. In a dual-stack
 //! cluster a failure leaves IPv4 working, and is retried by [`Net::set_pod_cidr6`] or the next repair.
 

@@ -4,8 +4,8 @@
 //! `failover` decides which IPs to announce, `frame` and `ndp` encode the packets, and each IP family has one raw
 //! socket.
 //!
-//! The primary host announces an IP. The standby host probes it several times a second and takes over when nobody
-//! replies; it yields when it sees another host's announcement. Announcements end with the process, so a host on which
+//! The primary host announces an IP. The standby host probes it several times a second and takes over when it gets
+//! no reply. It yields when it sees another host's announcement. Announcements end with the process, so a host on which
 //! rk has died stops attracting traffic. Without IPs, no socket is open and no timer runs.
 
 mod failover;

@@ -1,7 +1,7 @@
 //! Handles to network namespaces, the host's and the pods'.
 //!
 //! Invariant: no thread of the async runtime ever changes its namespace. Work inside a namespace runs on a short-lived
-//! thread of its own. Sockets opened there stay in that namespace.
+//! dedicated thread. Sockets opened there stay in that namespace.
 
 use std::fs::File;
 use std::io;

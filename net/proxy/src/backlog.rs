@@ -1,12 +1,13 @@
 //! Limits what clients can hold in the proxy by not reading their responses.
 //!
-//! A response is *waiting* while the proxy has body data for it that is not yet written to the client's socket. A response that
-//! only waits for its backend (a long poll, an idle gRPC stream) is not waiting, and neither is an upgraded connection.
+//! A response is *waiting* while the proxy has body data for it that is not yet written to the client's socket. A
+//! response that only waits for its backend (a long poll, an idle gRPC stream) is not waiting, and neither is an
+//! upgraded connection.
 //!
 //! - The proxy stops reading from the backend while a response has [`HIGH_WATERMARK`] unwritten bytes.
-//! - All waiting responses share [`MEMORY_LIMIT`]. Above it, the proxy picks the client address that holds the most, and closes
-//!   the connection of that client's response that has made no progress for the longest time.
-//!   Only closing the connection frees the data that is queued in the HTTP/2 library.
+//! - All waiting responses share [`MEMORY_LIMIT`]. Above it, the proxy picks the client address that holds the most,
+//!   and closes the connection of that client's response that has made no progress for the longest time. Only closing
+//!   the connection frees the data that is queued in the HTTP/2 library.
 //! - A response that makes no progress for [`DEADLINE`] is aborted. Other streams of its HTTP/2 connection continue.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -34,10 +35,11 @@ const HIGH_WATERMARK: usize = 32 << 10;
 const MIN_CHUNK_COST: usize = 4 << 10;
 /// The estimated memory of a stream and its headers.
 const RESPONSE_COST: usize = 16 << 10;
-/// A larger HTTP/2 response head counts as unwritten data. Smaller heads add up to at most 1 MiB on a connection's 128 streams.
+/// A larger HTTP/2 response head counts as unwritten data. Smaller heads add up to at most 1 MiB on a connection's 128
+/// streams.
 const MAX_UNTRACKED_HEAD: usize = 8 << 10;
-/// The memory of a backend connection: its read buffer, and one chunk that it has read ahead. Because every unfinished response
-/// is charged for this, the memory limit also limits backend connections.
+/// The memory of a backend connection: its read buffer, and one chunk that it has read ahead. Because every unfinished
+/// response is charged for this, the memory limit also limits backend connections.
 pub(crate) const BACKEND_COST: usize = 2 * READ_BUFFER;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -176,7 +178,8 @@ impl Backlog {
         })
     }
 
-    /// Aborts responses that miss the deadline. This needs its own task, because nothing polls the body of a blocked response.
+    /// Aborts responses that miss the deadline. This needs its own task, because nothing polls the body of a blocked
+    /// response.
     pub(crate) async fn enforce_deadline(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.deadline / 10).await;
@@ -243,8 +246,8 @@ impl Tracker {
         evicted.iter().filter_map(Weak::upgrade).for_each(|tracker| tracker.disconnect.cancel());
     }
 
-    /// Releases the backend connection. An HTTP/2 client gets a stream reset when it reads again; until then, the unwritten chunks
-    /// still count against the memory limit.
+    /// Releases the backend connection. An HTTP/2 client gets a stream reset when it reads again; until then, the
+    /// unwritten chunks still count against the memory limit.
     fn abort(self: &Arc<Self>) {
         if self.version != Version::HTTP_2 {
             self.disconnect.cancel();
@@ -351,7 +354,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_client_that_holds_the_most_is_evicted() {
-        // There is room for three responses.
+        // The limit allows three responses.
         let backlog = Arc::new(Backlog::new(256 << 10, DEADLINE));
         let addresses = ["192.0.2.1", "2001:db8::1", "2001:db8::2", "2001:db8::3", "2001:db8::4"];
         let responses = addresses.map(|address| unread(&backlog, address));
@@ -414,8 +417,9 @@ mod loopback_tests {
         }
     }
 
-    /// Starts a proxy in front of a backend with three paths: `/endless`, `/file`, and `/idle`, which sends one chunk and then nothing.
-    /// The receiver gets a message whenever the proxy closes a backend connection of `/endless` or `/idle`.
+    /// Starts a proxy in front of a backend with three paths: `/endless`, `/file`, and `/idle`, which sends one chunk
+    /// and then nothing. The receiver gets a message whenever the proxy closes a backend connection of `/endless` or
+    /// `/idle`.
     async fn proxy_with(backlog: Backlog) -> (Proxy, ProxyListener, mpsc::UnboundedReceiver<&'static str>) {
         let (closed, receiver) = mpsc::unbounded_channel();
         let backend = raw(move |mut stream| {
@@ -467,7 +471,7 @@ mod loopback_tests {
 
     #[tokio::test]
     async fn unread_responses_of_all_connections_share_one_limit() {
-        // Each connection stays below the limit by itself. The limit has room for at most 14 unread responses.
+        // Each connection stays below the limit by itself. The limit allows at most 14 unread responses.
         let (_proxy, door, mut closed) = proxy_with(Backlog::new(2 << 20, NO_DEADLINE)).await;
         let reader = connect(&door).await;
         let mut idle = request(&reader, "/idle").await.unwrap();

@@ -28,7 +28,8 @@ const MAX_IDLE_PER_ENDPOINT: usize = 256;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The read buffer of an HTTP/1.1 connection to a backend. This is also the size limit of a response head.
 pub(crate) const READ_BUFFER: usize = 64 << 10;
-/// The flow-control window of an HTTP/2 connection to a backend. Unread responses reach their memory limit long before they fill it.
+/// The flow-control window of an HTTP/2 connection to a backend. Unread responses reach their memory limit long before
+/// they fill it.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -191,7 +192,8 @@ async fn handshake(stream: impl http1::Stream, http2: bool) -> io::Result<Sender
     if http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.timer(TokioTimer::new()).keep_alive_interval(KEEPALIVE_INTERVAL);
-        // An unread stream buffers only what the backlog charges for it, and leaves the connection window to the other streams.
+        // An unread stream buffers only what the backlog charges for it, and leaves the connection window to the other
+        // streams.
         builder.initial_stream_window_size(u32::try_from(BACKEND_COST).ok());
         builder.initial_connection_window_size(CONNECTION_WINDOW);
         let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;

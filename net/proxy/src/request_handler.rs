@@ -186,7 +186,7 @@ impl ProxyState {
             response = text_response(ProxyFailure::ResponseHeadersTooLarge.into());
         }
         if !is_secure {
-            // HSTS must only be sent over TLS (RFC 6797 section 7.2), whoever set the header.
+            // HSTS must only be sent over TLS (RFC 6797 section 7.2), even if the backend set the header.
             response.headers_mut().remove(header::STRICT_TRANSPORT_SECURITY);
         }
         self.metrics.count(&route_match.target_entry.route.owner, response.status().as_u16(), began.elapsed());

@@ -269,8 +269,8 @@ impl Router {
     }
 }
 
-/// What a canary must share with its main route. It includes the namespace, so that a canary cannot take another
-/// namespace's traffic.
+/// The key that a canary must share with its main route. It includes the namespace, so that a canary cannot take
+/// another namespace's traffic.
 #[derive(PartialEq, Eq, Hash)]
 struct CanaryKey {
     host: Option<String>,

@@ -19,7 +19,7 @@ const MAX_CNAME_DEPTH: usize = 8;
 const UDP_LIMIT: u16 = 1232;
 const UDP_MINIMUM: u16 = 512;
 
-/// What to do with a query.
+/// How to handle a query.
 #[derive(Debug)]
 pub(super) enum QueryAction {
     Reply(Message),

@@ -58,7 +58,7 @@ pub(crate) enum Action {
     Goto(String),
 }
 
-/// What denies packets that no specific rule matches.
+/// The rule or policy that denies packets that no specific rule matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DefaultDeny {
     Policy,
@@ -66,7 +66,7 @@ pub(crate) enum DefaultDeny {
     Rule(usize),
 }
 
-/// What a rule does with such packets.
+/// A rule's effect on packets that no specific rule matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RuleOutcome {
     Accepted,
@@ -81,7 +81,7 @@ enum RuleOutcome {
 const MAX_JUMP_DEPTH: usize = 16;
 
 impl Table {
-    /// What blocks rk's traffic in a base chain, ignoring rk's own rules.
+    /// The rule or policy that blocks rk's traffic in a base chain, ignoring rk's own rules.
     pub(crate) fn default_deny(&self, chain: &Chain) -> Option<DefaultDeny> {
         let (_, drops) = chain.base?;
         for (position, rule) in chain.rules.iter().enumerate() {

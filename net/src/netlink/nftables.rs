@@ -483,7 +483,8 @@ mod tests {
     use super::*;
     use crate::netlink::expression::{self, Base as Header, Op, ParsedExpression, Register, ct, meta};
 
-    /// What `nft` sends for `add rule ip rk in ip saddr 10.42.0.0/17 iifname "rk0" ct state new goto svc comment "why"`.
+    /// The bytes that `nft` sends for
+    /// `add rule ip rk in ip saddr 10.42.0.0/17 iifname "rk0" ct state new goto svc comment "why"`.
     const RULE: &str = "07000100726b000007000200696e0000cc010480340001800c0001007061796c6f6164002400028008000100000000010800\
  020000000001080003000000000c0800040000000004440001800c0001006269747769736500340002800800010000000001\
  080002000000000108000300000000040c00048008000100ffff80000c00058008000100000000002c00018008000100636d\

@@ -45,7 +45,7 @@ pub(super) struct AntiSpoofing<A: Address> {
     table: String,
     /// The cluster CIDR.
     range: A::Net,
-    /// What this process has written. Until then, a previous process's table stays in effect.
+    /// The state that this process last wrote. Before the first write, a previous process's table stays in effect.
     written: Option<Pods<A>>,
     /// Whether the kernel lacks bridge tables, which has been logged.
     is_unavailable: bool,

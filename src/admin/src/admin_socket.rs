@@ -76,7 +76,7 @@ pub fn bind(state_dir: &Path) -> anyhow::Result<UnixListener> {
     Ok(listener)
 }
 
-/// What the socket serves. The node is set once it has started.
+/// The state behind the socket's handlers. The node is set once it has started.
 #[derive(Clone)]
 pub struct AdminState {
     pub runtime: Runtime,

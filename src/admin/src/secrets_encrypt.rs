@@ -1,5 +1,4 @@
-//! `rk secrets-encrypt`: shows and changes encryption at rest through the local server's API. Also loads
-//! `--encryption-provider-config`.
+//! `rk secrets-encrypt`: shows and changes encryption at rest through the local server's API.
 
 use crate::member_command::{admin_post, admin_request};
 use http::Method;

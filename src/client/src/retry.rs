@@ -24,7 +24,7 @@ where
     attempt().await
 }
 
-/// Whether the server refused a write because the object has changed since it was read.
+/// Whether the server rejected a write because the object has changed since it was read.
 pub fn is_conflict(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 409 && status.reason != "AlreadyExists")
 }

@@ -3,7 +3,8 @@
 //!
 //! [`Proxies`] selects a proxy (`HTTPS_PROXY` and related variables), [`Route`] opens the connection, [`resolve`]
 //! resolves names without the C library, and [`connect_first`] tries several addresses in parallel. Callers set up TLS
-//! themselves, with [`system_roots()`] or [`InsecureVerifier`]. This crate depends on no other rk crate.
+//! themselves, with [`system_roots()`] and [`tls::Verifier`]. [`websocket`] implements WebSocket connections. This
+//! crate depends on no other rk crate.
 //!
 //! Proxy credentials never appear in errors or in printable types.
 #![forbid(unsafe_code)]

@@ -1,4 +1,5 @@
-//! Verification of server certificates, for every TLS client in rk. Each caller builds a [`Verifier`] with its own trust rules.
+//! Verification of server certificates, for every TLS client in rk. Each caller builds a [`Verifier`] with its own
+//! trust rules.
 
 use std::sync::Arc;
 
@@ -70,8 +71,8 @@ impl Verifier {
         Self::any_certificate_signed_with(Some(ring::default_provider().signature_verification_algorithms))
     }
 
-    /// Checks nothing, so that X.509 v1 certificates and key types that ring lacks work too. For probes, lifecycle hooks and
-    /// Ingress backends, which do not authenticate the pod. Send nothing secret over such a connection.
+    /// Checks nothing, so that X.509 v1 certificates and key types that ring lacks work too. For probes, lifecycle
+    /// hooks and Ingress backends, which do not authenticate the pod. Send nothing secret over such a connection.
     pub fn no_checks() -> Self {
         Self::any_certificate_signed_with(None)
     }
@@ -81,15 +82,16 @@ impl Verifier {
         Self { roots: None, pinned, exemption: Exemption::Issuer, allow_not_yet_valid: false, names, algorithms }
     }
 
-    /// Also accepts a server that presents exactly one of these certificates. Users often list a self-signed certificate
-    /// from `openssl req -x509` as the CA. It is marked as a CA certificate, so standard verification rejects it.
+    /// Also accepts a server that presents exactly one of these certificates. Users often list a self-signed
+    /// certificate from `openssl req -x509` as the CA. It is marked as a CA certificate, so standard verification
+    /// rejects it.
     #[must_use]
     pub fn with_pinned(self, pinned: Vec<CertificateDer<'static>>, exemption: Exemption) -> Self {
         Self { pinned, exemption, ..self }
     }
 
-    /// Accepts a certificate whose validity period has not started. A host without a hardware clock boots with a time in the
-    /// past. Expired certificates are still rejected.
+    /// Accepts a certificate whose validity period has not started. A host without a hardware clock boots with a time
+    /// in the past. Expired certificates are still rejected.
     #[must_use]
     pub fn allow_not_yet_valid(self) -> Self {
         Self { allow_not_yet_valid: true, ..self }

@@ -1,7 +1,8 @@
-//! WebSocket connections (RFC 6455) after the HTTP upgrade, for servers and clients. `tungstenite` parses and formats the frames.
+//! WebSocket connections (RFC 6455) after the HTTP upgrade, for servers and clients. `tungstenite` parses and formats
+//! the frames.
 //!
-//! Reading and writing are independent of each other. Replies to pings and close frames go through the same bounded queue as
-//! data. This keeps them in order, and a peer that sends pings without reading cannot make a buffer grow.
+//! Reading and writing are independent of each other. Replies to pings and close frames go through the same bounded
+//! queue as data. This keeps them in order, and a peer that sends pings without reading cannot make a buffer grow.
 
 use std::io;
 
@@ -94,7 +95,8 @@ impl Outgoing {
     }
 }
 
-/// Reads messages and never writes: the caller replies to pings and close frames. The library's own replies are discarded.
+/// Reads messages and never writes: the caller replies to pings and close frames. The library's own replies are
+/// discarded.
 pub struct Reader<R>(Box<WebSocketStream<Join<R, Sink>>>);
 
 impl<R: AsyncRead + Unpin> Reader<R> {
@@ -159,7 +161,8 @@ async fn write(mut output: impl AsyncWrite + Unpin, role: Role, mut queue: mpsc:
 }
 
 impl<I: AsyncRead> Receiver<I> {
-    /// The next data message, or `None` when the connection has ended. An invalid message is answered with a close frame.
+    /// The next data message, or `None` when the connection has ended. An invalid message is answered with a close
+    /// frame.
     pub async fn try_next(&mut self) -> io::Result<Option<Message>> {
         loop {
             match self.reader.read().await {

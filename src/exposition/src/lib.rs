@@ -47,8 +47,8 @@ pub trait Exposition {
         self.sample(name, &[], value);
     }
 
-    /// The samples of one histogram, with [encoded](labels) labels. `buckets` has each upper bound with its own count, which
-    /// is not cumulative. `count` includes the observations above the last bound.
+    /// The samples of one histogram, with [encoded](labels) labels. `buckets` has each upper bound with its own count,
+    /// which is not cumulative. `count` includes the observations above the last bound.
     fn histogram(
         &mut self,
         name: &str,

@@ -1,4 +1,4 @@
-//! What rk and its commands need from the local machine: the node name, paths, preflight checks, `registries.yaml`
+//! Host utilities shared by rk and its commands: the node name, paths, preflight checks, `registries.yaml`
 //! and terminal output. It also defines rk's version and the outcome of a command.
 #![forbid(unsafe_code)]
 
@@ -16,7 +16,7 @@ pub fn version() -> String {
     format!("v{KUBERNETES_VERSION}+rk{}", env!("CARGO_PKG_VERSION"))
 }
 
-/// What the process does after a command returns.
+/// The action that the process takes after a command returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitAction {
     Success,

@@ -521,8 +521,8 @@ mod tests {
         pki::Ca::from_pem(&pki::Ca::generate("test", jiff::Timestamp::now()).unwrap()).unwrap().cert_pem().to_owned()
     }
 
-    /// Compiles in a namespace that has the Service `web`, with one of two pods ready, and Secrets with a password and a
-    /// CA.
+    /// Compiles in a namespace that has the Service `web`, with one of two pods ready, and Secrets with a password and
+    /// a CA.
     pub(super) fn compiled(ingresses: &[Arc<Ingress>]) -> Compiled {
         compiled_with(ingresses, &[])
     }

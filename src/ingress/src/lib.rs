@@ -2,8 +2,8 @@
 //! for the `proxy` crate, writes their status, and gets their certificates through ACME.
 //!
 //! ```text
-//! on servers:  controller (watches the API) ─► compile, gateways, traefik ─► pieces ─┐ GET /rk/v1/ingress
-//! on nodes:                                            proxy::Proxy ◄─ pieces::table ◄┘
+//! on servers:  controller (watches the API) ─► compile, gateways, traefik ─► table_delta ─┐ GET /rk/v1/ingress
+//! on nodes:                                                 proxy::Proxy ◄─ table_delta ◄─┘
 //! ```
 //!
 //! Servers do the translation, so a node receives only the certificates that it serves and no other Secret. Nodes use

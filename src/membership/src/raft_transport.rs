@@ -230,7 +230,7 @@ mod tests {
         peers
     }
 
-    /// What a peer does with requests.
+    /// How a peer handles requests.
     #[derive(Clone, Copy, PartialEq)]
     enum PeerBehaviour {
         /// Sends the bytes back.

@@ -1,7 +1,7 @@
 //! The handles that every subsystem of the node needs: configuration, node addresses, API access, events and shutdown.
 //!
-//! Each subsystem has its own context struct, such as `VolumeContext`, which adds only the handles that it needs and dereferences
-//! to [`Context`]. `node::wiring` builds them all. This module must not import from any subsystem.
+//! Each subsystem has its own context struct, such as `VolumeContext`, which adds only the handles that it needs and
+//! dereferences to [`Context`]. `node::wiring` builds them all. This module must not import from any subsystem.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use tokio_util::task::TaskTracker;
 
 use crate::config::NodeConfig;
 
-/// Makes a subsystem's context dereference to its `base` field, so that it can be used wherever a [`Context`] is expected.
+/// Makes a subsystem's context dereference to its `base` field, so that it can be used wherever a [`Context`] is
+/// expected.
 macro_rules! deref_to_base {
     ($context:ty) => {
         impl std::ops::Deref for $context {

@@ -2,7 +2,7 @@
 //!
 //! It is served on any byte stream that is already authenticated. The API server calls through the agent's tunnel, and
 //! pods through the node's [`kubelet_port`]. Client requests arrive unchanged from the API server, including upgrades,
-//! so every streaming protocol is implemented here (see [`crate::streaming`]).
+//! so every streaming protocol is implemented here (see [`streaming`]).
 //!
 //! Errors are worded for the end user. Log errors are Status objects, which the API server passes on. Upgrade errors
 //! are plain text, which kubectl prints after "unable to upgrade connection".
@@ -823,8 +823,8 @@ mod kubectl_tests {
         assert!(tokio::time::timeout(TIMEOUT, follower.wait()).await.unwrap().unwrap().success());
     }
 
-    /// Parses the port that kubectl listens on from its output. The reader is returned too, because kubectl exits if its
-    /// output is closed.
+    /// Parses the port that kubectl listens on from its output. The reader is returned too, because kubectl exits if
+    /// its output is closed.
     async fn forwarding(child: &mut Child) -> (u16, Lines<BufReader<ChildStdout>>) {
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await.unwrap().unwrap().unwrap_or_default();

@@ -1,8 +1,8 @@
-//! The node agent: pod sync, volumes, probes, images, status.
+//! The node agent, rk's counterpart of the kubelet and kube-proxy. It runs pods and manages their volumes and network.
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`spec`], [`plan`], [`status`] | Pure functions: a pod's runtime configuration, its next actions, and its status. They use no tokio, files or clock. |
+//! | [`spec`], [`plan`], [`status`] | Pure functions: a pod's runtime configuration, next actions and status |
 //! | `pods` | One event-driven worker task per pod UID; admission, probes and static pods |
 //! | `volumes`, `images`, `devices` | The volume manager, image pulls and the device manager |
 //! | `plugin_watcher` | Registration of CSI, DRA and device plugins over gRPC |
@@ -13,9 +13,11 @@
 //! | [`offline`] | The cache that lets a node start while no server is reachable |
 //! | `node`, `context` | Start-up and wiring; the handles that all subsystems share |
 //!
-//! Invariants: the API is seen through `client` alone; containers outlive the process and are re-adopted by the
-//! runtime's records; a pod is its UID, never its name; nothing polls, but `pressure` and `history` look at the machine
-//! now and then.
+//! Invariants:
+//! - All API access goes through the `client` crate.
+//! - Containers outlive the process. The next start adopts them from the runtime's records.
+//! - A pod is identified by its UID, never by its name.
+//! - Pod sync is event-driven. Eviction and the usage history sample the host periodically.
 #![forbid(unsafe_code)]
 
 mod compat;

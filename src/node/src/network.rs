@@ -1,7 +1,7 @@
-//! Networking of the node: the pod network, CNI plugins, Services, load balancers, DNS, NetworkPolicies and the Ingress proxy.
+//! Node networking: the pod network, CNI plugins, Services, load balancers, DNS, NetworkPolicies and the Ingress proxy.
 //!
-//! Feeds the node network what the API says of nodes, as far as it can be believed ([`ranges`]): its own pod range and the
-//! other nodes as peers.
+//! This module configures the `net` crate from Node objects: this node's pod CIDR, and the other nodes as peers.
+//! `pod_cidrs` validates the CIDRs first.
 
 pub(crate) mod cni_networks;
 pub mod dns;

@@ -172,7 +172,7 @@ async fn register(handlers: &PluginHandlers, socket: &Path) -> Result<Option<Box
     };
     let error = accepted.as_ref().err().cloned().unwrap_or_default();
     let status = RegistrationStatus { plugin_registered: accepted.is_ok(), error };
-    // A plugin that is told of its rejection exits, and may register again later.
+    // A plugin exits when it is notified of its rejection, and may register again later.
     call_plugin::<RegistrationStatusResponse>(socket, "NotifyRegistrationStatus", &status).await?;
     accepted.map_err(|text| Status::new(Code::UNKNOWN, text).into())
 }

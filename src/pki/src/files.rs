@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Makes temporary file names unique within the process.
 static TEMP_FILE_COUNTER: AtomicU64 = AtomicU64::new(0);
 
-/// A file operation that failed, with the path it was about.
+/// A failed file operation and its path.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} {path}")]
 pub struct FileError {

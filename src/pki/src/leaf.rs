@@ -60,7 +60,7 @@ impl Identity {
         Self::of_subject(certificate.subject())
     }
 
-    /// Reads the identity that a signing request (PEM) asks for.
+    /// Reads the requested identity from a certificate signing request (PEM).
     pub(crate) fn of_request(pem: &str) -> Option<Self> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).ok()?;
         let (_, request) = X509CertificationRequest::from_der(&pem.contents).ok()?;

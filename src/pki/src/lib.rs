@@ -1,9 +1,9 @@
 //! The cluster's certificate authority, the leaf certificates it issues, and join tokens.
 //!
-//! One CA signs every certificate of a cluster; what a leaf may be used for is decided by its extended key usage
-//! (client or server), never by a second CA. Private keys are only ever written through [`files::write_private`]
-//! (mode 0600, atomic, synced). Time is a parameter throughout. Callers: `rk` (start, join), `controllers` (CSR
-//! signing) and `node` (its own certificates).
+//! One CA signs all certificates of a cluster. The extended key usage distinguishes client from serving certificates.
+//! Private keys are written only through [`files::write_private`] (mode 0600, atomic, synced). The current time is
+//! always a parameter. The main callers are `rk` (startup), `membership` (join and rotation), `controllers` (CSR
+//! signing) and `node` (the node's certificates).
 #![forbid(unsafe_code)]
 
 pub mod authority;

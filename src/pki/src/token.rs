@@ -1,7 +1,7 @@
 //! Join tokens: `K10<hex sha256 of the CA certificate>::<user>:<secret>`.
 //!
 //! The hash lets a joining machine verify the server before it sends the secret; the secret lets the server verify
-//! the machine. The shape is the one k3s users have in their scripts.
+//! the machine. The format is the same as in k3s.
 
 use rand::Rng;
 use sha2::{Digest, Sha256};

@@ -1,6 +1,6 @@
 //! `rk`: a whole Kubernetes cluster in one executable.
 //!
-//! The hidden `shim` subcommand is taken before anything else happens in the process: the shim must stay
+//! The hidden `shim` subcommand is dispatched first, because the shim must stay
 //! single-threaded, so neither the async runtime nor the argument parser may run in it.
 #![forbid(unsafe_code)]
 

@@ -96,7 +96,7 @@ struct AuthRequest {
 }
 
 impl ProxyState {
-    /// Asks the auth service whether the request is allowed. The error is the response for the client.
+    /// Authorizes the request with the external auth service. The error is the response for the client.
     pub(super) async fn check_external_auth(
         &self,
         live: &ActiveConfig,

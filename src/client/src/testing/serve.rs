@@ -108,7 +108,7 @@ fn take_failure(state: &mut State, method: &str, path: &str) -> Option<Failure> 
     Some(state.failures.remove(position).2)
 }
 
-/// JSON merge patch (RFC 7386); strategic patches are taken for merge patches.
+/// JSON merge patch (RFC 7386); strategic patches are treated as merge patches.
 fn merge(into: &mut Value, patch: &Value) {
     let Value::Object(fields) = patch else {
         *into = patch.clone();

@@ -92,7 +92,8 @@ impl Account {
         email: Option<&str>,
         pause: Duration,
     ) -> anyhow::Result<Self> {
-        // The library panics on a URL that is not a valid `Uri`. Parsing as a `Url` also removes surrounding whitespace.
+        // The library panics on a URL that is not a valid `Uri`. Parsing as a `Url` also removes surrounding
+        // whitespace.
         let invalid = || format!("invalid ACME directory URL {directory:?}");
         let url = String::from(Url::parse(directory).with_context(invalid)?);
         url.parse::<Uri>().with_context(invalid)?;

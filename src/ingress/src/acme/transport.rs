@@ -1,4 +1,5 @@
-//! The HTTP client that `instant-acme` uses. It applies rk's proxy settings, trusted CAs, timeout and response size limit.
+//! The HTTP client that `instant-acme` uses. It applies rk's proxy settings, trusted CAs, timeout and response size
+//! limit.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -66,8 +67,8 @@ impl HttpClient for Transport {
     }
 }
 
-/// A transport that adds a contact to the `newAccount` request. The library cannot register an existing key together with a
-/// contact, and some CAs require one.
+/// A transport that adds a contact to the `newAccount` request. The library cannot register an existing key together
+/// with a contact, and some CAs require one.
 #[derive(Clone)]
 pub(super) struct WithContact {
     transport: Transport,
@@ -82,7 +83,8 @@ impl WithContact {
         Ok(Self { transport, key: Arc::new(key), contact: format!("mailto:{email}") })
     }
 
-    /// Adds the contact to the signed body of a `newAccount` request and signs it again. Other bodies are returned unchanged.
+    /// Adds the contact to the signed body of a `newAccount` request and signs it again. Other bodies are returned
+    /// unchanged.
     fn add_contact(&self, body: &[u8]) -> anyhow::Result<Vec<u8>> {
         let signed: Value = serde_json::from_slice(body)?;
         let protected = signed.get("protected").and_then(Value::as_str).context("the ACME request is not signed")?;

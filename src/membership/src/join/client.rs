@@ -122,7 +122,7 @@ pub(crate) fn basic(token: &JoinToken) -> String {
     format!("Basic {}", STANDARD.encode(format!("{}:{}", token.user(), token.secret())))
 }
 
-/// What the agent authenticates with.
+/// The agent's credentials.
 #[derive(Clone, Copy)]
 enum JoinCredential<'a> {
     /// The CA is verified by the token's hash or is already stored. In the latter case the token may name a previous
@@ -186,7 +186,7 @@ pub async fn rejoin_when_rejected(
 
 /// Whether the server is reachable but rejects the certificate, in the handshake or with 403.
 async fn is_certificate_rejected(server: &str, membership: &Membership, presented: &Arc<RotatingClientCert>) -> bool {
-    // A valid node gets an error that asks for an upgrade.
+    // A valid node gets an error that requests an upgrade.
     let Err(error) = get(server, tunnel::PATH, membership, Some(presented)).await else { return false };
     match error.downcast_ref::<ErrorResponse>() {
         // An expired certificate can still be renewed while the Node exists.

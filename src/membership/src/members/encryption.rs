@@ -57,7 +57,7 @@ pub struct FileKey {
     pub writes: bool,
 }
 
-/// What `rk secrets-encrypt status` shows.
+/// The status that `rk secrets-encrypt status` shows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EncryptionStatus {
     pub enabled: bool,

@@ -230,7 +230,7 @@ fn next_step(status: &Status, me: &Member) -> anyhow::Result<RegistrationStep> {
     })
 }
 
-/// What a starting server is waiting for. `None` if it depends on no other server.
+/// Describes what a starting server is waiting for. `None` if it depends on no other server.
 pub fn waiting_for(status: &Status) -> Option<String> {
     let voters: Vec<_> = status.members.iter().filter(|member| member.role == Role::Voter).collect();
     if voters.is_empty() {

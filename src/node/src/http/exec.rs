@@ -1,5 +1,5 @@
 //! The handlers for exec, attach, run and port-forward. They look up the target and negotiate the protocol;
-//! [`crate::streaming`] runs the session on the upgraded connection.
+//! [`super::streaming`] runs the session on the upgraded connection.
 
 use std::error::Error;
 use std::fmt::Display;

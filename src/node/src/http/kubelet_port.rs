@@ -1,6 +1,6 @@
 //! The kubelet's HTTPS port, for pods that scrape nodes. It listens only on the pods' gateway address. Traffic from the
-//! cluster's pods and nodes to the node's own address is redirected there ([`crate::services::kubelet_port`]); for
-//! everyone else the port is closed.
+//! cluster's pods and nodes to the node's own address is redirected there ([`crate::network::services::kubelet_port`]);
+//! for everyone else the port is closed.
 //!
 //! Callers present a client certificate of the cluster or a bearer token, and need the same permissions as with
 //! upstream's kubelet ([`authorization`]). `CONNECT` is reserved for the API server and is not available here. The `rk`

@@ -1,9 +1,9 @@
 //! Exec, attach and port-forward sessions, in every protocol that API server clients use.
 //!
-//! There are two transports: WebSocket ([`websocket`], RFC 6455) with one channel byte per message, and SPDY/3.1
-//! ([`spdy`]), either bare or tunnelled in a WebSocket. The transport-independent parts are [`command`] (a process and
-//! its client's streams) and [`port_forward`] (connections into a pod's network namespace). [`crate::http`] negotiates
-//! the protocol and hands over the upgraded connection.
+//! There are two transports: WebSocket ([`egress::websocket`], RFC 6455) with one channel byte per message, and
+//! SPDY/3.1 ([`spdy`]), either bare or tunnelled in a WebSocket. The transport-independent parts are [`command`] (a
+//! process and its client's streams) and [`port_forward`] (connections into a pod's network namespace). [`crate::http`]
+//! negotiates the protocol and hands over the upgraded connection.
 //!
 //! All input is bounded: frames, headers, streams and unread data. Idle connections time out ([`idle`]).
 

@@ -30,7 +30,7 @@ const SIGNALS: [(EvictionSignal, &str); 3] = [
 type RuntimeOperation = (&'static str, bool);
 /// The operation, the volume plugin, and whether the operation succeeded.
 type VolumeOperation = (&'static str, &'static str, bool);
-/// What was started, whether it has a user namespace, and whether the start succeeded.
+/// The kind of object that was started, whether it has a user namespace, and whether the start succeeded.
 type StartAttempt = (&'static str, bool, bool);
 /// Selects the starts that a counter includes.
 type StartFilter = fn(&StartAttempt) -> bool;

@@ -18,11 +18,11 @@ use nix::ifaddrs::getifaddrs;
 use crate::context::Ipv6State;
 use crate::network::{NetworkContext, sleep};
 
-/// The kernel's list of IPv6 addresses, of this process's network namespace.
+/// The kernel's list of the IPv6 addresses in this process's network namespace.
 const IF_INET6_PATH: &str = "/proc/self/net/if_inet6";
 /// Whether sockets that are bound to `::` exclude IPv4.
 const BINDV6ONLY_PATH: &str = "/proc/sys/net/ipv6/bindv6only";
-/// Flags of addresses, of linux/if_addr.h: `IFA_F_TEMPORARY`, `IFA_F_DADFAILED`, `IFA_F_DEPRECATED` and `IFA_F_TENTATIVE`.
+/// Address flags from linux/if_addr.h: `IFA_F_TEMPORARY`, `IFA_F_DADFAILED`, `IFA_F_DEPRECATED` and `IFA_F_TENTATIVE`.
 const TEMPORARY_FLAG: u32 = 0x01;
 const UNUSABLE_FLAGS: u32 = 0x08 | 0x20 | 0x40;
 const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! on servers:  Ingresses, Services, Secrets ─► compile ─► table_delta ─┐ (/rk/v1/ingress)
-//! on nodes:                                           net::ingress::Proxy ◄┘
+//! on nodes:                                              proxy::Proxy ◄┘
 //! ```
 //!
 //! Servers compile the Ingresses, so that nodes receive the certificates that they need and no other Secrets.

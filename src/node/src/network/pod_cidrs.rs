@@ -1,6 +1,6 @@
 //! Validates the pod CIDRs in Node objects. The control plane gives each node a part of the cluster CIDR. A route to
-//! anything else would hijack traffic, so no host creates one, whoever wrote the CIDR. If a node reports an address
-//! inside a pod CIDR, that node is ignored, not the node that owns the CIDR. Pure.
+//! anything else would hijack traffic, so no host creates one, regardless of who set the CIDR. If a node reports an
+//! address inside a pod CIDR, that node is ignored, not the node that owns the CIDR. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};

@@ -344,7 +344,7 @@ impl PodWorker {
         let changed = self.sync_state.references != references;
         if changed {
             self.sync_state.references = references;
-            // What failed because of a missing object may work now.
+            // Steps that failed because of a missing object may succeed now.
             self.sandbox_retry = None;
             let waiting = &self.sync_state.waiting;
             self.sync_state

@@ -47,7 +47,7 @@ pub struct EnvSources {
     pub files: BTreeMap<(String, String), Result<String, String>>,
 }
 
-/// What the environment is computed from.
+/// The inputs for computing the environment.
 pub struct EnvInput<'a> {
     pub pod: &'a Pod,
     pub container: &'a Container,

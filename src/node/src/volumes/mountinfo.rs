@@ -36,7 +36,7 @@ fn parse(mountinfo: &[u8], root: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The kernel writes blanks and backslashes as octal.
+/// The kernel escapes spaces and backslashes in octal.
 fn unescape(path: &[u8]) -> PathBuf {
     let mut out = Vec::with_capacity(path.len());
     let mut rest = path;
@@ -106,7 +106,7 @@ fn propagation_in(mountinfo: &[u8], path: &Path) -> Option<(PathBuf, bool)> {
         let shared = words(line).skip(6).take_while(|tag| *tag != b"-").any(|tag| tag.starts_with(b"shared:"));
         path.starts_with(&point).then_some((point, shared))
     });
-    // Of several mounts at one path, the last is on top.
+    // If a path has several mounts, the last one is on top.
     mounts.max_by_key(|(point, _)| point.components().count())
 }
 

@@ -19,7 +19,7 @@ use crate::volumes::VolumeContext;
 
 /// The same interval as upstream's.
 const CACHE_TTL: Duration = Duration::from_secs(60);
-/// The caller has a deadline of its own.
+/// The caller has its own deadline.
 const STAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]

@@ -282,7 +282,7 @@ impl TestHost {
         assert!(seen.is_some(), "no {reason} with {contains:?} about {name}: {:#?}", self.events(name));
     }
 
-    /// What the pod's container has logged so far, without the format's prefixes.
+    /// The container's log so far, without the CRI prefixes.
     pub(crate) fn log(&self, pod: &str, container: &str, attempt: u32) -> String {
         let dir = self.path("logs/pods").join(format!("default_{pod}_{}", self.uid(pod)));
         let text = fs::read_to_string(dir.join(container).join(format!("{attempt}.log"))).unwrap_or_default();

@@ -154,7 +154,7 @@ fn advice(mapping: FlagMapping) -> String {
     }
 }
 
-/// What to use in rk instead. `None` if k3s does not have the name either.
+/// The replacement in rk. `None` if k3s does not have the name either.
 pub(super) fn alternative(name: &str) -> Option<String> {
     if let Some((_, way_out)) = COMMANDS.iter().find(|(command, _)| *command == name) {
         return Some((*way_out).to_owned());
@@ -242,7 +242,8 @@ mod tests {
     use crate::cli::Cli;
     use clap::CommandFactory;
 
-    /// The flags that `k3s server --help` and `k3s agent --help` list, and those that k3s's manual calls outdated.
+    /// The flags that `k3s server --help` and `k3s agent --help` list, and those that the k3s documentation lists as
+    /// deprecated.
     const DOCUMENTED: &str = "config debug v vmodule log alsologtostderr bind-address https-listen-port advertise-address \
     advertise-port tls-san tls-san-security data-dir cluster-cidr service-cidr service-node-port-range cluster-dns \
     cluster-domain flannel-backend flannel-ipv6-masq flannel-external-ip egress-selector-mode servicelb-namespace \

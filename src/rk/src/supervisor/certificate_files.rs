@@ -2,8 +2,8 @@
 //!
 //! They are reissued at two thirds of their lifetime, when a clock change makes them invalid, and when the CA bundle
 //! changes. Certificates used in connections are renewed elsewhere: the serving certificate in
-//! [`super::serving_certificate`], the peer certificate in [`crate::members::credentials`], and agents' in
-//! [`crate::join::renewal`].
+//! [`super::serving_certificate`], the peer certificate in `membership::members::credentials`, and agents' in
+//! `membership::join::renewal`.
 
 use jiff::Timestamp;
 use pki::Ca;

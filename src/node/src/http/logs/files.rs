@@ -71,7 +71,7 @@ pub(super) fn inode(path: &Path) -> Option<u64> {
     fs::metadata(path).ok().map(|m| m.ino())
 }
 
-/// Opens a file from its beginning, decompressing where need be.
+/// Opens a file from its beginning, decompressing if necessary.
 pub(super) fn open(path: &Path) -> io::Result<LogFile> {
     let file = File::open(path)?;
     let inode = file.metadata()?.ino();

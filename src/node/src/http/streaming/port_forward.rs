@@ -1,7 +1,7 @@
-//! Port-forward: connections of a client to ports in a pod's network namespace.
+//! Port-forward: connects a client to ports in a pod's network namespace.
 //!
 //! Over SPDY (bare or tunnelled) each connection is a pair of streams, data and error, with the same `requestid`
-//! header; over the channels of a WebSocket, two channels for each port named in the query.
+//! header. Over WebSocket, each port in the query has two channels.
 
 mod channels;
 

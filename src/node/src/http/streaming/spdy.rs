@@ -1,7 +1,7 @@
-//! SPDY/3.1 as a server: many streams over one connection.
+//! The server side of SPDY/3.1, which multiplexes streams over one connection.
 //!
 //! [`frame`] is the wire format, [`header`] the compressed name/value blocks, [`session`] reads and writes frames,
-//! [`stream`] is what the rest of the node sees. Source: the SPDY protocol drafts 3 and 3.1.
+//! and [`stream`] is the interface for the rest of the node. See the SPDY protocol drafts 3 and 3.1.
 
 pub(crate) mod frame;
 pub(crate) mod header;

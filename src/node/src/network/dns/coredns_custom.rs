@@ -56,7 +56,7 @@ impl HostRecord {
 pub(super) struct CustomDnsConfig {
     pub(super) custom: Custom,
     pub(super) hosts: Vec<HostRecord>,
-    /// What was ignored, and why.
+    /// The ignored entries, with reasons.
     pub(super) problems: Vec<String>,
 }
 

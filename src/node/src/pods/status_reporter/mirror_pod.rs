@@ -1,5 +1,5 @@
 //! Maintains the mirror pod of a static pod in the API. A deleted mirror pod is recreated and an outdated one is
-//! replaced; neither stops the static pod. [`crate::static_pods`] deletes the mirror pods of removed manifests.
+//! replaced; neither stops the static pod. [`crate::pods::static_pods`] deletes the mirror pods of removed manifests.
 
 use std::sync::Arc;
 use std::time::Duration;

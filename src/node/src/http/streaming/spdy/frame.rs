@@ -24,7 +24,7 @@ pub(crate) enum Reset {
     FlowControl = 7,
 }
 
-/// Of the settings, only the window matters here.
+/// The only setting that is used: the initial window size.
 pub(crate) const INITIAL_WINDOW: u32 = 7;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
