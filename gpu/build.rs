@@ -42,7 +42,7 @@ fn compile(source: &str, result: &Path, arguments: &[&str]) -> Result<(), Box<dy
     let mut command = Command::new(compiler.path());
     // rk is linked statically, but the helper must load shared libraries.
     command.args(compiler.args().iter().filter(|argument| *argument != "-static"));
-    // Libraries come after what needs them.
+    // The linker needs libraries after the source that uses them.
     command.args(COMMON_FLAGS).arg(source).args(arguments).arg("-o").arg(result);
     let status = command.status().map_err(|error| format!("the C compiler does not start: {command:?}: {error}"))?;
     if status.success() { Ok(()) } else { Err(format!("the C compiler failed: {command:?}").into()) }

@@ -1,16 +1,18 @@
-/* Asks NVIDIA's management library (NVML), which a static executable cannot load, and writes what it says.
+/* The NVML helper: queries NVIDIA's management library (NVML), which a static executable cannot load, and prints the
+ * results.
  *
- * rk starts it through the host's program loader, with this program as standard input and a socket as standard output:
+ * rk starts it through the host's dynamic loader, with this program as standard input and a socket as standard output:
  *
- *     ask LIBRARY inventory          what there is, then ends
- *     ask LIBRARY samples            figures for metrics, then ends
- *     ask LIBRARY watch BUS...       a line for each event of these devices, until rk closes the socket
+ *     ask LIBRARY inventory          prints the devices, then exits
+ *     ask LIBRARY samples            prints metric samples, then exits
+ *     ask LIBRARY watch BUS...       prints a line for each event of these devices, until rk closes the socket
  *
- * An answer is lines of a word and a value; the last one is "end", or "failed CODE FUNCTION TEXT". `gpu` and `mig` begin
- * a device; what follows is about it. gpu/src/answer.rs reads this.
+ * Each output line has a key and a value. The last line is "end", or "failed CODE FUNCTION TEXT". `gpu` and `mig` start
+ * a device, and the following lines describe it. gpu/src/nvml_output.rs parses the output.
  *
- * No header of the C library is used: stubs.c says which of its functions there are, so that the program runs with any
- * glibc, whatever the build machine has (docs/internals/adr/0024-nvidia-driver-helper.md). Declarations below are NVML's ABI. */
+ * No C library header is used. stubs.c lists the available functions, so that the program runs with any glibc,
+ * regardless of the build machine's version (docs/internals/adr/0024-nvidia-driver-helper.md). The declarations below
+ * are NVML's ABI. */
 
 typedef unsigned int u32;
 typedef unsigned long long u64;
@@ -44,7 +46,7 @@ struct process { u32 id; u64 memory; u32 gpu_instance, compute_instance; };
 struct fabric { unsigned char cluster[16]; int status; u32 clique; unsigned char state; };
 struct gpm_support { u32 version, yes; };
 struct gpm_metric { u32 id; int result; double value; const char *names[3]; };
-/* As long as in the first version; the driver looks at `count` of them. */
+/* The array has its size from the first API version; the driver reads only `count` entries. */
 struct gpm { u32 version, count; void *before, *after; struct gpm_metric metrics[98]; };
 
 #define FUNCTIONS(F) \
@@ -101,7 +103,7 @@ struct gpm { u32 version, count; void *before, *after; struct gpm_metric metrics
 FUNCTIONS(DECLARE)
 static const char *(*nvmlErrorString)(int);
 
-/* Stands in for what an older library lacks. */
+/* Replaces a function that an older library does not have. */
 static int lacking(void) { return NO_FUNCTION; }
 
 static void text(const char *line) {
@@ -139,7 +141,7 @@ static void name_and_id(device device) {
     if (!nvmlDeviceGetName(device, buffer, sizeof buffer)) say("name %s\n", buffer);
 }
 
-/* Each MIG instance of a GPU that is divided. */
+/* Calls `about` for each MIG instance of a GPU. */
 static void instances(device gpu, void (*about)(device, u32, device)) {
     u32 now = 0, later = 0, most = 0;
     if (nvmlDeviceGetMigMode(gpu, &now, &later) || !now || nvmlDeviceGetMaxMigDeviceCount(gpu, &most)) return;
@@ -188,7 +190,7 @@ static void state(device gpu) {
     if (!nvmlDeviceGetFieldValues(gpu, 1, &recovery) && !recovery.result) say("recovery %u\n", recovery.value.i);
 }
 
-/* The NVLink network between machines that the device belongs to. */
+/* Prints the multi-node NVLink fabric that the device belongs to. */
 static void network(device gpu) {
     struct fabric fabric = {.state = 0};
     char id[33];
@@ -213,7 +215,8 @@ static void inventory(u32 index, device gpu) {
     instances(gpu, instance);
 }
 
-/* Who works on the device. `before` is the function's name in older libraries; memory is -1 where nobody may know. */
+/* Prints the processes that use the device. `before` is the function's name in older libraries. Memory is -1 if NVML
+ * does not report it. */
 static void processes(device gpu, int (*now)(device, u32 *, struct process *),
                       int (*before)(device, u32 *, struct process *)) {
     static struct process all[256];
@@ -224,8 +227,8 @@ static void processes(device gpu, int (*now)(device, u32 *, struct process *),
         say("process %u %lld %d\n", all[i].id, (long long)all[i].memory, (int)all[i].gpu_instance);
 }
 
-/* How busy the parts of a processor are, where the card counts that (GPM, since Hopper), comes from two looks at its counters. The
- * first ones are taken of all devices before anything else is asked. */
+/* GPU performance metrics (GPM, Hopper and later) are computed from two samples of the counters. The first sample of
+ * every device is taken before any other query. */
 enum { WHOLE = ~0u };
 static struct { device gpu; u32 instance; void *counters; } looks[128];
 static u32 looked;
@@ -258,7 +261,7 @@ static void first_looks(void) {
         first_look(gpu, WHOLE);
         instances(gpu, first_look_at_instance);
     }
-    /* The counters are renewed ten times a second. */
+    /* The counters are updated ten times a second. */
     if (looked) usleep(120000);
 }
 
@@ -277,7 +280,7 @@ static void second_look(device gpu, u32 instance) {
         if (!gpm.metrics[i].result) say("figure %s %f\n", parts[i].name, gpm.metrics[i].value);
 }
 
-/* Of a GPU or an instance. */
+/* Prints the memory usage of a GPU or MIG instance. */
 static void memory(device any) {
     struct memory2 memory = {.version = sizeof memory | 2 << 24};
     struct memory old;
@@ -344,7 +347,7 @@ static void each(void (*about)(u32, device)) {
     text("end\n");
 }
 
-/* rk has closed its end, or has died. */
+/* Exits if rk has closed its end of the socket or has died. */
 static void hung_up(int signal) {
     char byte;
     (void)signal;
@@ -392,11 +395,11 @@ int main(int count, char **arguments) {
     int is_for_samples = !strcmp(arguments[2], "samples");
     if (is_for_samples) first_looks();
     each(is_for_samples ? samples : inventory);
-    /* Without NVML's farewell: what it holds goes with the process, and a sick device could keep it here. */
+    /* Skip nvmlShutdown: exiting releases all resources, and the call could hang on a faulty device. */
     _exit(0);
 }
 
-/* What the C library's own start file does, which asks for the build machine's version of it. */
+/* Replaces the C library's start file, which would require the build machine's glibc version. */
 #if defined(__x86_64__)
 __asm__(".globl _start\n"
         "_start: xor %ebp, %ebp\n"

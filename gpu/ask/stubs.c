@@ -1,5 +1,6 @@
-/* The functions of the C library that `ask` may use, without what they do. Built twice at build time, as libc.so.6 and as
- * libdl.so.2, with the oldest version that glibc has for the architecture: the linker notes names and versions from here. */
+/* Empty stubs of the C library functions that `ask` may use. The build compiles them twice, as libc.so.6 and as
+ * libdl.so.2, with the oldest glibc symbol version of the architecture. The linker takes symbol names and versions from
+ * these stubs. */
 
 #ifdef DL
 void dlopen(void) {}

@@ -157,7 +157,7 @@ fn libraries(dir: &Path, version: Option<&str>) -> Vec<(String, PathBuf)> {
         let Some((stem, suffix)) = name.split_once(".so") else { continue };
         let Ok(file) = fs::canonicalize(dir.join(&name)) else { continue };
         let of_driver = version.is_none_or(|version| {
-            // A few have versions of their own.
+            // A few libraries are versioned independently of the driver.
             file.to_string_lossy().ends_with(&format!(".so.{version}"))
                 || stem == "libnvidia-nvvm70"
                 || stem.starts_with("libnvidia-egl-")

@@ -89,7 +89,7 @@ pub(crate) enum MigStrategy {
     #[default]
     #[serde(alias = "None")]
     None,
-    /// All instances are alike and are called `nvidia.com/gpu`.
+    /// All MIG instances have the same profile and are advertised as `nvidia.com/gpu`.
     #[serde(alias = "Single")]
     Single,
     /// `nvidia.com/mig-1g.5gb` and so on.
@@ -128,7 +128,7 @@ pub(crate) struct ReplicatedResource {
     pub(crate) replicas: u32,
 }
 
-/// A resource's name in NVIDIA's domain, which the file may leave out.
+/// A resource name in the `nvidia.com` domain. The file may omit the domain.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(try_from = "String")]
 struct Name(String);

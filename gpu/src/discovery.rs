@@ -93,7 +93,7 @@ impl GpuDiscovery {
         }
         let mut inventory = Inventory::build(seen.host.clone(), &seen.answer, gpus, &self.config, self.since);
         let lacking = self.lacks_channel().then(|| {
-            // As with NVIDIA's plugin, which does not start then.
+            // NVIDIA's device plugin refuses to start in this case.
             inventory.resources.iter_mut().flat_map(|one| &mut one.units).for_each(|unit| unit.healthy = false);
             "imex.required is true, and there is no /dev/nvidia-caps-imex-channels/channel0: no pod gets a GPU"
                 .to_owned()
@@ -140,7 +140,7 @@ impl GpuDiscovery {
         }
     }
 
-    /// Ends the process that watches, if there is one.
+    /// Stops the event watcher process, if there is one.
     pub(crate) async fn stop_watcher(&mut self, watcher: Option<Watcher>) {
         if let Some(watcher) = watcher {
             self.helper.stop_watcher(watcher).await;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Of the architecture that rk itself runs on.
+    /// The architecture that rk itself runs on.
     Native,
     /// 32 bits.
     Compat,

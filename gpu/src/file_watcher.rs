@@ -53,7 +53,8 @@ impl FileWatcher {
     }
 }
 
-/// Of each `struct inotify_event`: 16 bytes, the last four of them the length of the name, which is padded with zeros.
+/// The file name in each `struct inotify_event`. The header has 16 bytes; its last four are the length of the
+/// zero-padded name.
 fn names(mut events: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (head, rest) = events.split_first_chunk::<16>()?;

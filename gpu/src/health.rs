@@ -151,7 +151,7 @@ mod tests {
             found.iter().map(|gpu| (gpu.uuid.as_str(), gpu.lost)).collect::<Vec<_>>(),
             [("a", None), ("b", Some(16))]
         );
-        // Those behind it have moved up.
+        // The GPUs after the lost one now have lower indexes.
         assert!(retain_lost(&known, vec![gpu(0, "b")]).contains(&Gpu { lost: Some(LOST), ..gpu(0, "a") }));
     }
 }

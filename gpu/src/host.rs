@@ -30,7 +30,7 @@ const LIBRARY_DIRS: &[&str] = &[
 
 const NVML: &str = "libnvidia-ml.so.1";
 
-/// Roots of the driver's files, below the machine's.
+/// Possible driver roots, relative to the host's root.
 const ROOTS: [&str; 2] = ["", "run/nvidia/driver"];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -51,12 +51,12 @@ pub(crate) struct Host {
     pub(crate) machine: String,
 }
 
-/// Whether the machine has the driver's module or a card of NVIDIA's.
+/// Whether the host has the NVIDIA kernel module or an NVIDIA card.
 pub(crate) fn present(root: &Path) -> bool {
     root.join("proc/driver/nvidia/version").exists() || root.join("dev/nvidiactl").exists() || card(root)
 }
 
-/// A display controller of NVIDIA's on the PCI bus.
+/// Whether there is an NVIDIA display controller on the PCI bus.
 fn card(root: &Path) -> bool {
     let devices = fs::read_dir(root.join("sys/bus/pci/devices")).into_iter().flatten().flatten();
     devices.into_iter().any(|device| {
@@ -91,18 +91,18 @@ impl Host {
         host
     }
 
-    /// The version that the library's file name tells.
+    /// The version in the library's file name.
     pub(crate) fn library_version(&self) -> Option<String> {
         let file = fs::canonicalize(self.library.as_ref()?).ok()?;
         let (_, version) = file.file_name()?.to_str()?.split_once(".so.")?;
         version.contains('.').then(|| version.to_owned())
     }
 
-    /// Adds what the PCI bus knows of a device.
+    /// Adds the device's PCI information from sysfs.
     pub(crate) fn add_pci_info(&self, gpu: &mut Gpu) {
         let folder = self.pci(gpu);
         let read = |file: &str| fs::read_to_string(folder.join(file)).unwrap_or_default().trim().to_owned();
-        // -1 where there is but one node.
+        // The value is -1 on a host with a single NUMA node.
         gpu.numa = read("numa_node").parse().ok();
         gpu.class = u32::from_str_radix(read("class").trim_start_matches("0x"), 16).unwrap_or_default();
         gpu.hypervisor = vgpu::hypervisor(&fs::read(folder.join("config")).unwrap_or_default());
@@ -161,7 +161,7 @@ fn library_dirs(root: &Path) -> Vec<(PathBuf, bool)> {
         let folder = root.join(folder);
         let kind = elf::kind(&folder.join(NVML)).or_else(|| elf::kind(&folder.join("libcuda.so.1")));
         let Some(kind) = kind.filter(|kind| *kind != Kind::Foreign) else { continue };
-        // `/lib64` and `/usr/lib64` are often one folder.
+        // `/lib64` and `/usr/lib64` are often the same directory.
         if seen.insert(fs::canonicalize(&folder).unwrap_or_else(|_| folder.clone())) {
             found.push((folder, kind == Kind::Native));
         }
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(version(""), None);
     }
 
-    /// Folder of the driver's libraries, and what the configuration says of the driver's place.
+    /// The distribution, the directory of the driver's libraries, and the configured driver root.
     const MACHINES: &[(&str, &str, Option<&str>)] = &[
         ("Debian, Ubuntu", "usr/lib/x86_64-linux-gnu", None),
         ("Debian's alternatives", "usr/lib/x86_64-linux-gnu/nvidia/current", None),

@@ -24,13 +24,13 @@ pub struct Inventory {
     pub is_settled: bool,
     pub(crate) host: Arc<Host>,
     pub(crate) companions: CompanionDevices,
-    /// Shared devices are filled one after the other.
+    /// Whether all replicas of one shared device are allocated before the next device is used.
     pub(crate) is_packed: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Driver {
-    /// Of the kernel's module, such as `570.124.06`.
+    /// The kernel module's version, such as `570.124.06`.
     pub version: String,
     /// The library's version, which differs after an upgrade without a reboot.
     pub library: Option<String>,
@@ -38,7 +38,7 @@ pub struct Driver {
     pub cuda: Option<(u32, u32)>,
 }
 
-/// What pods ask for: `nvidia.com/gpu`, `nvidia.com/mig-1g.5gb`, `nvidia.com/gpu.shared`.
+/// The resource name that pods request: `nvidia.com/gpu`, `nvidia.com/mig-1g.5gb`, `nvidia.com/gpu.shared`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resource {
     pub name: String,
@@ -57,7 +57,7 @@ pub struct Unit {
     pub numa: Option<u32>,
 }
 
-/// A device under the name that it has before sharing.
+/// A device with its resource name before time slicing is applied.
 pub(crate) struct Device {
     pub(crate) resource: String,
     index: String,
@@ -164,7 +164,7 @@ fn unit(uuid: &str, healthy: bool, numa: Option<u32>) -> Unit {
     Unit { id: uuid.into(), device: uuid.into(), healthy, numa }
 }
 
-/// Replaces shared devices by their replicas, under the name that these have.
+/// Replaces each shared device with its replicas, under the replicas' resource name.
 fn share(devices: Vec<Device>, config: &Config) -> Vec<Resource> {
     let slicing = config.time_slicing();
     let mut resources: Vec<Resource> = Vec::new();

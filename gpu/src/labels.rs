@@ -26,7 +26,7 @@ pub(crate) fn node_labels(host: &Host, driver: &Driver, gpus: &[Gpu], config: &C
     if config.mig_strategy() != MigStrategy::None {
         set("mig.strategy", if config.mig_strategy() == MigStrategy::Single { "single" } else { "mixed" }.into());
     }
-    // Where there are several models, the last whole GPU's counts.
+    // With several models, the labels describe the last GPU that is not in MIG mode.
     let (sliced, whole): (Vec<&Gpu>, Vec<&Gpu>) = gpus.iter().partition(|gpu| gpu.mig == Some(true));
     for gpu in sliced.iter().chain(&whole) {
         let count = gpus.iter().filter(|other| other.name == gpu.name).count();
@@ -140,7 +140,7 @@ fn single(labels: &mut Labels, sliced: &[&Gpu], whole: &[&Gpu], config: &Config)
     labels.insert(format!("{GPU}.sharing-strategy"), String::new());
 }
 
-/// By the class of the PCI device: with a display's connector or without.
+/// The GPU mode (graphics or compute), from the PCI device class.
 fn mode(gpus: &[Gpu]) -> &'static str {
     let all = |class: u32| !gpus.is_empty() && gpus.iter().all(|gpu| gpu.class >> 8 == class);
     match () {
@@ -166,7 +166,7 @@ pub(crate) fn family(compute: (u32, u32)) -> &'static str {
     }
 }
 
-/// What a label's value may hold, with dashes for spaces.
+/// Converts text to a valid label value, with dashes for spaces.
 fn sanitize(text: &str) -> String {
     let allowed = |letter: &char| letter.is_ascii_alphanumeric() || "-_. ".contains(*letter);
     let clean: String = text.chars().filter(allowed).collect();

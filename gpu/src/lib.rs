@@ -36,7 +36,7 @@ pub fn check(configuration: &str, name: &str) -> Result<(), String> {
     config::Config::parse(configuration, Path::new(name)).map(drop).map_err(|error| error.to_string())
 }
 
-/// What a container gets so that it can use the units it was given.
+/// The container edits that give a container access to its allocated devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Edits {
     /// Overrides variables of the same name in the image and the pod.

@@ -4,7 +4,7 @@ use crate::health::Health;
 use crate::nvml_output::{Gpu, Measurements};
 use crate::{Load, Sample};
 
-/// Name, help, whether it only grows, and the value in the exporter's unit.
+/// Name, help text, whether it is a counter, and the value in the exporter's unit.
 type Metric = (&'static str, &'static str, bool, fn(&Measurements) -> Option<f64>);
 
 /// The exporter's default metrics that NVML can provide.
@@ -57,7 +57,7 @@ const METRICS: &[Metric] = &[
 
 const MIB: f64 = 1_048_576.0;
 
-/// Of the GPU, then of its MIG instances.
+/// The load of the GPU, followed by the load of each MIG instance.
 pub(crate) fn loads(gpu: &Gpu) -> Vec<Load> {
     let instances = gpu.instances.iter().map(|instance| load(&instance.uuid, &instance.figures));
     std::iter::once(load(&gpu.uuid, &gpu.figures)).chain(instances).collect()

@@ -64,12 +64,12 @@ impl NvmlHelper {
         }
     }
 
-    /// Ends a process that watches.
+    /// Stops an event watcher process.
     pub(crate) async fn stop_watcher(&mut self, watcher: Watcher) {
         self.end(watcher.child).await;
     }
 
-    /// Begins to watch these devices.
+    /// Starts an event watcher process for these devices.
     pub(crate) async fn watch(&mut self, host: &Host, buses: Vec<String>) -> Result<Watcher, NvmlError> {
         let arguments: Vec<&str> = std::iter::once("watch").chain(buses.iter().map(String::as_str)).collect();
         let (child, socket) = self.start(host, &arguments)?;

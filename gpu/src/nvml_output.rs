@@ -10,7 +10,7 @@ use std::str::FromStr;
 pub struct Gpu {
     /// The NVML index, as shown by `nvidia-smi`.
     pub index: u32,
-    /// Such as `GPU-604ac76c-d9cf-fef3-62e9-d92044ab6e52`; empty if the device did not answer.
+    /// Such as `GPU-604ac76c-d9cf-fef3-62e9-d92044ab6e52`; empty if the device did not respond.
     pub uuid: String,
     /// Such as `NVIDIA A100-SXM4-40GB`.
     pub name: String,

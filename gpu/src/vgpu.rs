@@ -1,6 +1,6 @@
 //! Detects a vGPU from the capability that the hypervisor adds to its PCI configuration space. No I/O.
 
-/// More than fit into the configuration.
+/// More capabilities than fit in a PCI configuration space.
 const MAX_CAPABILITIES: usize = 64;
 /// The ID of a vendor-specific PCI capability.
 const VENDOR_SPECIFIC_ID: u8 = 9;
@@ -24,7 +24,7 @@ pub(crate) fn hypervisor(configuration: &[u8]) -> Option<(String, String)> {
     None
 }
 
-/// `VF`, then records with number, length and content; number 0 has two texts of ten bytes.
+/// Parses `VF`, followed by records of ID, length and content. Record 0 has two strings of ten bytes.
 fn driver(capability: &[u8]) -> Option<(String, String)> {
     let mut records = capability.get(3..)?.strip_prefix(b"VF")?;
     while *records.first()? != 0 {
@@ -41,7 +41,7 @@ fn driver(capability: &[u8]) -> Option<(String, String)> {
 mod tests {
     use super::*;
 
-    /// With a capability of another kind before the vendor's.
+    /// A PCI configuration space with an unrelated capability before the vendor-specific one.
     fn configuration(own: &[u8]) -> Vec<u8> {
         let mut bytes = vec![0; 256];
         (bytes[6], bytes[0x34], bytes[0x68], bytes[0x69]) = (0x10, 0x68, 5, 0xd0);

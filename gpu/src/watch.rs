@@ -50,7 +50,7 @@ pub struct Gpus {
 }
 
 impl Gpus {
-    /// Must be called within a tokio runtime. Ends when the last copy is dropped.
+    /// Must be called within a tokio runtime. Watching stops when the last clone is dropped.
     pub fn watch(settings: Settings) -> Self {
         let (publish, inventory) = watch::channel(Arc::default());
         let (requests, inbox) = mpsc::channel(8);
@@ -65,7 +65,7 @@ impl Gpus {
         machine.inventory()
     }
 
-    /// Empty without a driver, and until the driver has answered for the first time (see `changes`).
+    /// Empty without a driver, and until the driver has responded for the first time (see `changes`).
     pub fn current(&self) -> Arc<Inventory> {
         self.inventory.borrow().clone()
     }
@@ -79,7 +79,7 @@ impl Gpus {
         self.read().await.map(|reading| reading.samples)
     }
 
-    /// How busy each GPU is, read from the driver for each call.
+    /// The utilization of each GPU, read from the driver on each call.
     pub async fn loads(&self) -> Result<Vec<Load>, Error> {
         self.read().await.map(|reading| reading.loads)
     }

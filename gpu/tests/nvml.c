@@ -1,23 +1,23 @@
-/* Stands in for NVIDIA's management library: the same entry points, and devices as the file `script` beside it describes
- * them, which is read anew at each call. Lines are a key and a value:
+/* A mock of NVIDIA's management library, with the same entry points. The file `script` in the same directory describes
+ * the devices, and is read again on each call. Each line has a key and a value:
  *
- *     gpus 4              how many there are
+ *     gpus 4              the number of GPUs
  *     init 18             nvmlInit fails with this code
  *     count hang          the driver hangs
- *     gpu1.lost 15        a device that gives no handle
- *     gpu1.recovery 1     what the driver wants done about it
- *     gpu0.links 3 3      NVLinks, by the far GPU
- *     gpu0.mig 1g.5gb …   divided into these instances
- *     gpu0.processes 7 8  who works on it
- *     gpu0.ecc 2          memory errors that nothing could correct
- *     gpu0.remapping-failed 1    nor set bad memory aside
- *     gpu0.clique 3       its place in an NVLink network of several machines
- *     gpm yes             the cards count how busy their parts are
- *     crash nvmlInit_v2   this call ends the process
+ *     gpu1.lost 15        getting the device's handle fails with this code
+ *     gpu1.recovery 1     the recovery action that the driver reports
+ *     gpu0.links 3 3      NVLinks, by remote GPU
+ *     gpu0.mig 1g.5gb …   the MIG instances
+ *     gpu0.processes 7 8  the processes that use the GPU
+ *     gpu0.ecc 2          uncorrectable memory errors
+ *     gpu0.remapping-failed 1    row remapping has failed
+ *     gpu0.clique 3       the clique ID in a multi-node NVLink fabric
+ *     gpm yes             the GPUs support performance metrics (GPM)
+ *     crash nvmlInit_v2   this call terminates the process
  *     hang nvmlInit_v2    this call does not return
  *
- * Events come by the pipe `events`: type, data, GPU, GPU instance; type 0 kills the process. With OLD it is a library from
- * before 2020. Declarations are NVML's, as `ask/ask.c` has them. */
+ * Events are read from the pipe `events`: type, data, GPU, GPU instance. Type 0 kills the process. With OLD defined,
+ * this mocks a library from before 2020. The declarations are NVML's, as in `ask/ask.c`. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -68,7 +68,7 @@ static const char *get(const char *key) {
     return found;
 }
 
-/* What the script wants to happen in this function. */
+/* Crashes or hangs if the script requests it for this function. */
 static void called(const char *function) {
     const char *dies = get("crash");
     if (dies && !strcmp(dies, function)) kill(getpid(), SIGKILL);
@@ -99,7 +99,7 @@ static int word(const char *text, u32 n, char *out) {
 }
 
 int nvmlInit_v2(void) { called(__func__);
-    /* Held until the process ends, as by the real one. */
+    /* Stays open until the process exits, as in the real library. */
     open(beside("../../dev/nvidiactl"), O_RDWR);
     return (int)number(get("init"), 0);
 }
@@ -187,7 +187,7 @@ int nvmlEventSetCreate(void **set) { called(__func__); return *set = "set", 0; }
 int nvmlDeviceGetSupportedEventTypes(device handle, u64 *types) { called(__func__); return (void)handle, *types = 0x1ff, 0; }
 int nvmlDeviceRegisterEvents(device handle, u64 types, void *set) { called(__func__); return (void)handle, (void)set, types & ~0x1ffull ? 2 : 0; }
 
-/* An old library knows nothing of instances: it writes the first three members only. */
+/* An old library has no MIG support: it writes only the first three members. */
 static int next(struct event *event, int old) {
     static int pipe = -1;
     char line[64] = "";
@@ -255,7 +255,7 @@ int nvmlGpmQueryDeviceSupport(device handle, struct gpm_support *support) { call
     return (void)handle, support->yes = !!get("gpm"), 0;
 }
 
-/* Counters are the time and the instance at which somebody looked. */
+/* A counter sample is just its timestamp and its MIG instance. */
 struct counters { struct timespec at; u32 instance; };
 int nvmlGpmSampleAlloc(void **counters) { called(__func__); return *counters = calloc(1, sizeof(struct counters)), 0; }
 int nvmlGpmMigSampleGet(device handle, u32 instance, void *counters) { called(__func__);
@@ -268,7 +268,7 @@ int nvmlGpmMetricsGet(struct gpm *gpm) { called(__func__);
     struct counters *before = gpm->before, *after = gpm->after;
     long long passed = (after->at.tv_sec - before->at.tv_sec) * 1000000000ll + after->at.tv_nsec - before->at.tv_nsec;
     if (gpm->version != 1 || passed < 100000000ll) return 2;
-    /* The PCIe bus carries no data of single instances. */
+    /* There are no PCIe metrics for individual MIG instances. */
     for (u32 i = 0; i < gpm->count; i++) {
         gpm->metrics[i].result = gpm->metrics[i].id >= 20 && after->instance ? 3 : 0;
         gpm->metrics[i].value = gpm->metrics[i].id + 0.5 + after->instance;

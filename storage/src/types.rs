@@ -219,7 +219,7 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeResponse {
-    /// The store's revision when the range was read, whatever revision was asked for.
+    /// The store's revision when the range was read, regardless of the requested revision.
     pub revision: Revision,
     pub kvs: Vec<KeyValue>,
     /// The result was truncated by the limit.
@@ -228,7 +228,7 @@ pub struct RangeResponse {
     pub count: u64,
 }
 
-/// Asks for the changes of one key, or of `key..end`.
+/// A request to watch one key, or `key..end`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchRequest {
     pub key: Bytes,

@@ -435,7 +435,7 @@ impl Watcher {
         None
     }
 
-    /// Reads one step of history, and goes live at its end.
+    /// Reads one batch of history, and switches to live events when the history is exhausted.
     fn step(&mut self, next: Revision) -> Result<(), WatchError> {
         let state = self.shared.read();
         let request = &self.slot.request;

@@ -1,5 +1,5 @@
-/* Adds two vectors on the GPU and compares with the processor's sums. It needs the driver alone: the kernel is PTX, which the
- * driver translates, and libcuda is found by the container's own loader. */
+/* Adds two vectors on the GPU and compares the result with the CPU's. Only the driver is required: the kernel is PTX,
+ * which the driver compiles, and the container's own dynamic loader finds libcuda. */
 #include <dlfcn.h>
 #include <stdio.h>
 #include <stdlib.h>

@@ -1,4 +1,4 @@
-/* The same loop on the GPU, by OpenMP's `target`, and on the processor. */
+/* Runs the same loop on the GPU, with OpenMP `target`, and on the CPU. */
 #include <omp.h>
 #include <stdio.h>
 

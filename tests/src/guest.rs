@@ -272,7 +272,7 @@ fn contents(kernel: &Kernel, folder: &Path) -> Vec<u8> {
     archive.file("init", 0o755, UNPACK.as_bytes());
     archive.file("sbin/init", 0o755, INIT.as_bytes());
     archive.file("bin/busybox", 0o755, &read(Path::new("/bin/busybox")));
-    // The kernel asks for modules by way of /sbin/modprobe.
+    // The kernel loads modules through /sbin/modprobe.
     archive.link("sbin/modprobe", "/bin/busybox");
     archive.link("bin/sh", "busybox");
     archive.link("bin/mkdir", "busybox");

@@ -1,8 +1,8 @@
 //! `cargo xtask gen-tables`: facts about the API's types, from published descriptions to `embedded/tables/*.txt`.
 //!
 //! Only facts are written (names, types, tags, keys, defaults, enumerations), never prose. `objects::schema` and
-//! `objects::protobuf` parse the results; their grammar is described there and in each file's header. Running it again on the same
-//! sources gives the same bytes.
+//! `objects::protobuf` parse the results; their grammar is described there and in each file's header. Running it again
+//! on the same sources gives the same bytes.
 
 mod definitions;
 mod go;

@@ -249,7 +249,7 @@ async fn metrics_use_dcgm_names() {
     assert!(value("DCGM_FI_PROF_PIPE_TENSOR_ACTIVE").is_empty());
 }
 
-/// All that Grafana's dashboard 12239 asks for.
+/// All metrics that Grafana dashboard 12239 queries.
 const DASHBOARD: [&str; 6] = [
     "DCGM_FI_DEV_GPU_TEMP",
     "DCGM_FI_DEV_POWER_USAGE",
@@ -273,7 +273,7 @@ async fn exports_all_metrics_of_grafana_dashboard() {
     }
     assert_eq!(of("DCGM_FI_PROF_PIPE_TENSOR_ACTIVE", "GPU-0"), Some(0.055));
     assert_eq!(of("DCGM_FI_PROF_PCIE_TX_BYTES", "GPU-0"), Some(20.5 * 1_048_576.0));
-    // Instances have figures of their own, with the labels by which the exporter tells them apart.
+    // MIG instances have separate metrics, with the same identifying labels as in the exporter.
     assert_eq!(of("DCGM_FI_PROF_PIPE_TENSOR_ACTIVE", "MIG-1-1"), Some(0.075));
     assert_eq!(of("DCGM_FI_PROF_PCIE_TX_BYTES", "MIG-1-1"), None);
     let part = samples.iter().find(|sample| sample.metric == "DCGM_FI_DEV_FB_USED" && sample.device == "MIG-1-1");

@@ -40,7 +40,7 @@ async fn reports_driver_upgrade_without_reboot() {
     machine.write("proc/driver/nvidia/version", "NVRM version: NVIDIA UNIX x86_64 Kernel Module  550.54.14  Thu\n");
     let problem = Gpus::look(machine.settings()).await.problem.unwrap();
     assert!(problem.contains(VERSION) && problem.contains("550.54.14") && problem.contains("restart"), "{problem}");
-    // While rk runs, the next container that wants a GPU finds out.
+    // If this happens while rk runs, it is detected when the next container requests a GPU.
     let machine = Machine::new("gpus 1\n");
     let inventory = Gpus::look(machine.settings()).await;
     assert!(inventory.edits(&["GPU-0".to_owned()], None).is_ok());
@@ -157,7 +157,7 @@ async fn reports_library_without_required_function() {
     assert!(problem.contains("lacks nvmlInit") && problem.contains("reinstall the driver"), "{problem}");
 }
 
-/// What the program calls to learn what there is, with a divided GPU and a neighbour.
+/// The NVML functions that the helper calls for an inventory of a MIG GPU and a second GPU.
 const CALLS: [&str; 20] = [
     "nvmlInit_v2",
     "nvmlSystemGetDriverVersion",
@@ -234,7 +234,7 @@ async fn labels_survive_unresponsive_driver_but_not_removal() {
     let gpus = Gpus::watch(machine.settings());
     let now = when(&gpus, |now| !now.gpus.is_empty()).await;
     assert!(now.is_settled && now.labels.contains_key("nvidia.com/gpu.product"));
-    // The process that watches has to be there before the driver refuses all others.
+    // The event watcher must be running before the driver starts to reject new clients.
     let mut events = machine.events().await;
     machine.script("gpus 1\ninit 999\n");
     events.send("32768 0 0 -1");

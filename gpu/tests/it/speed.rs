@@ -25,7 +25,7 @@ async fn discovery_takes_under_50_ms_and_allocation_under_20() {
     assert!(found <= Duration::from_millis(50) && given <= Duration::from_millis(20), "{found:?}, {given:?}");
 }
 
-/// What the kernel says of the process that waits for the driver's events.
+/// A field of the `/proc` status of the process that waits for the driver's events.
 fn watching(machine: &Machine, field: &str) -> u64 {
     let place = machine.path("").display().to_string();
     let processes = fs::read_dir("/proc").unwrap().flatten();
@@ -47,7 +47,7 @@ async fn event_watcher_is_small_and_idle() {
     let _events = machine.events().await;
     let kilobytes = watching(&machine, "VmRSS:");
     assert!(kilobytes <= 8 << 10, "{kilobytes}");
-    // At first it may still have something to do.
+    // The watcher may still be initializing at first.
     let begun = Instant::now();
     let mut woken = watching(&machine, "voluntary_ctxt_switches:");
     loop {

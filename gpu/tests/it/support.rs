@@ -25,7 +25,7 @@ impl Machine {
         Self::with(script, &[])
     }
 
-    /// With a library that lacks what came after 2020.
+    /// A host whose NVML library lacks the functions added after 2020.
     pub(crate) fn old(script: &str) -> Self {
         Self::with(script, &["-DOLD"])
     }
@@ -99,14 +99,14 @@ impl Machine {
         Settings { root: self.path(""), config, patience: Duration::from_secs(5), ..Settings::default() }
     }
 
-    /// The pipe by which events reach the process that watches; waits until there is one.
+    /// The pipe that delivers events to the event watcher. Waits until a watcher is running.
     pub(crate) async fn events(&self) -> Events {
         let path = self.path(LIBRARIES).join("events");
         let (opened, pipe) = tokio::sync::oneshot::channel();
-        // A thread of its own: the runtime would wait for one that never opens.
+        // Use a separate thread, because the async runtime would wait forever if the pipe is never opened.
         std::thread::spawn(move || {
             let pipe = File::options().write(true).open(&path);
-            // The next process gets one of its own: so it shows when this one has gone.
+            // Create a new pipe for the next process, so that the exit of this one can be detected.
             make_pipe(&path);
             opened.send(pipe)
         });
@@ -119,7 +119,7 @@ impl Machine {
 fn make_pipe(path: &Path) {
     let new = path.with_extension("new");
     nix::unistd::mkfifo(&new, Mode::from_bits_truncate(0o600)).unwrap();
-    // Beyond what the process's mask lets through.
+    // Set the mode explicitly, because the umask restricts it.
     fs::set_permissions(&new, Permissions::from_mode(0o666)).unwrap();
     fs::rename(new, path).unwrap();
 }

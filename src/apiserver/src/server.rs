@@ -246,7 +246,7 @@ impl ApiServer {
         self.port.metrics.extend(register);
     }
 
-    /// Whether the server answers `/readyz` with ok.
+    /// Whether `/readyz` returns ok.
     pub fn is_ready(&self) -> bool {
         self.port.ready.load(Ordering::Acquire) && !self.port.stop.is_cancelled()
     }

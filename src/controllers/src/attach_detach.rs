@@ -177,7 +177,7 @@ impl Controller {
         self.node_states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node as it is, or was before it was deleted.
+    /// The current Node, or its last known state if it was deleted.
     fn last_known_node(&self, name: &str, node: Option<&Arc<Node>>) -> Option<Arc<Node>> {
         let mut nodes = self.node_states();
         let memory = nodes.entry(name.to_owned()).or_default();
@@ -210,7 +210,7 @@ impl Controller {
         unneeded.into_iter().map(|(name, since)| (name, now - since)).collect()
     }
 
-    /// What the node's pods need, by the attachment's name.
+    /// The attachments that the node's pods need, by VolumeAttachment name.
     fn desired_attachments(&self, node: &str) -> BTreeMap<String, DesiredAttachment> {
         let mut needs: BTreeMap<String, DesiredAttachment> = BTreeMap::new();
         for pod in self.pods.on_node(node).into_iter().filter(|pod| !pods::is_terminal(pod)) {
@@ -232,7 +232,7 @@ impl Controller {
         needs
     }
 
-    /// The volume that the claim is bound to, from both sides.
+    /// The PV that the PVC is bound to, if each refers to the other.
     fn volume(&self, namespace: &str, claim: &str) -> Option<Arc<PersistentVolume>> {
         let claim = self.claims.get(namespace, claim)?;
         let volume = self.volumes.get("", claim.spec.as_ref()?.volume_name.as_deref()?)?;
@@ -303,7 +303,7 @@ impl Controller {
         }
     }
 
-    /// Pods on other nodes that have the volume.
+    /// Pods that use the volume on other nodes.
     fn pods_of(&self, need: &DesiredAttachment) -> Vec<Arc<Pod>> {
         let claim = self.volumes.get("", &need.volume).and_then(|volume| volume.spec.as_ref()?.claim_ref.clone());
         let Some(claim) = claim.filter(|_| !need.elsewhere.is_empty()) else { return Vec::new() };
@@ -328,7 +328,7 @@ mod tests {
     use crate::Config;
     use crate::context::Context;
 
-    /// A claim, its volume, and the driver's handle of that.
+    /// Creates a PVC and its bound PV with this CSI volume handle.
     fn bound(fake: &FakeApi, name: &str, volume: &str, handle: &str) {
         let claim = json!({"metadata": {"name": name, "namespace": "ns"}, "spec": {"volumeName": volume},
                        "status": {"phase": "Bound"}});
@@ -384,7 +384,7 @@ mod tests {
         let both = |fake: &FakeApi| Some(fake.list::<VolumeAttachment>()).filter(|all| all.len() == 2);
         let mut both = fake.wait_for(both).await.expect("both in the end");
         both.sort_by_key(|object| object.metadata.resource_version.as_ref().and_then(|text| text.parse::<u64>().ok()));
-        // They are attached in the order of their names, of which the first was refused.
+        // Volumes are attached in name order, and the first request was rejected.
         assert!(both[0].metadata.name > both[1].metadata.name, "the other waited for the next try");
     }
 

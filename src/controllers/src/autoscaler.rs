@@ -307,7 +307,7 @@ impl HpaSync<'_> {
         self.warn("FailedComputeMetricsReplicas", message);
     }
 
-    /// The target's pods, and what selects them.
+    /// The target's label selector and the pods that it selects.
     fn pods(&mut self, target: &ScaleTarget) -> Option<(String, Vec<Arc<Pod>>)> {
         match self.selected(target.selector()) {
             Ok(pods) => Some((target.selector().to_owned(), pods)),

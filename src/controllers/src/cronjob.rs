@@ -193,7 +193,7 @@ mod tests {
         stop
     }
 
-    /// Due for the first time long ago.
+    /// A CronJob whose first scheduled time is long past.
     fn cron(schedule: &str) -> CronJob {
         CronJob {
             metadata: ObjectMeta {

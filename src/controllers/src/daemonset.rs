@@ -302,7 +302,7 @@ mod tests {
         put_node(&fake, "a");
         fake.put(&agent()).unwrap();
         let mut pod = fake.wait_for(|f| f.list::<Pod>().pop()).await.expect("a pod");
-        // What `kubectl delete --cascade=orphan` leaves.
+        // The state after `kubectl delete --cascade=orphan`.
         fake.delete::<DaemonSet>("ns", "agent").unwrap();
         let mut revision = fake.list::<ControllerRevision>().pop().unwrap();
         (pod.metadata.owner_references, revision.metadata.owner_references) = (None, None);

@@ -95,7 +95,7 @@ struct Controller {
     rules: Informer<DeviceTaintRule>,
     events: EventRecorder,
     evictions: EvictionCounts,
-    /// Since when taints without a time are known, by claim, device and key.
+    /// When each taint without `timeAdded` was first seen, by claim, device and key.
     seen: Mutex<HashMap<(ObjectKey, String), Timestamp>>,
     /// ResourceClaims whose pods are scheduled for later eviction.
     pending_evictions: Mutex<HashSet<ObjectKey>>,

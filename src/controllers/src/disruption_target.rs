@@ -43,7 +43,7 @@ pub(crate) fn marked(pod: &Pod, disruption: Option<Disruption>, fail: bool, now:
     changed.then_some(marked)
 }
 
-/// Writes what [`marked`] makes of the pod. False if the pod is gone.
+/// Writes the pod status that [`marked`] returns. Returns false if the pod no longer exists.
 pub(crate) async fn mark(
     api: &Api<Pod>,
     pod: &Pod,

@@ -128,7 +128,7 @@ fn services_affected_by_node(
     near
 }
 
-/// Whether a change of a pod can change what services list of it.
+/// Whether a pod update can change the endpoints of a Service.
 fn affects_endpoints(old: &Pod, new: &Pod) -> bool {
     let face = |pod: &Pod| (pods::is_ready(pod), pods::is_terminating(pod), pods::is_terminal(pod));
     face(old) != face(new)

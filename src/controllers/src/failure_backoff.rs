@@ -29,7 +29,7 @@ const PROBE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 /// Consecutive failures.
 struct FailureStreak {
     count: u32,
-    /// When the last was noticed.
+    /// When the last failure was observed.
     at: Timestamp,
 }
 

@@ -38,7 +38,7 @@ const STARTUP_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a deletion waits for a resource's informer to sync. A resource that cannot be listed must not block the
 /// others; its objects are collected later.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
-/// Dependents treated for one owner at a time.
+/// The maximum number of one owner's dependents that are processed at a time.
 const BURST: usize = 500;
 
 pub(crate) fn start(context: &Context) {
@@ -505,7 +505,7 @@ mod tests {
             .unwrap()
         };
         fake.put(&stray("unknown", "Widget", "example.com")).unwrap();
-        // Of its kind another version is served than the one that was asked for.
+        // The owner's kind is now served in a different version than the requested one.
         for _ in 0..1000 {
             fake.fail_once("GET", "/deployments/x", Failure::new(404, "NotFound", Status::unknown_path().message()));
         }

@@ -8,7 +8,7 @@ fn fnv32a(bytes: &[u8], start: u32) -> u32 {
     bytes.iter().fold(start, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(16_777_619))
 }
 
-/// A name for `template`, another for each `collision` count.
+/// The hash of `template`. Each `collision` count gives a different hash.
 pub(crate) fn template_hash<T: Serialize>(template: &T, collision: Option<i32>) -> Result<String, serde_json::Error> {
     let mut hash = fnv32a(&serde_json::to_vec(template)?, 2_166_136_261);
     if let Some(collision) = collision {

@@ -241,7 +241,7 @@ impl HelmChartController {
         Ok(())
     }
 
-    /// Whether a job of this name is there that is not the chart's.
+    /// Whether a Job with this name exists and does not belong to the chart.
     fn is_taken(&self, chart: &HelmChart, job: &str) -> bool {
         self.jobs.get(namespace(chart), job).is_some_and(|job| !belongs_to(&job.metadata, chart))
     }
@@ -807,7 +807,7 @@ mod tests {
         stop.cancel();
     }
 
-    /// Once the status of the chart says so.
+    /// `Some` once the chart's status reports the rejection.
     fn refused(fake: &FakeApi) -> Option<()> {
         let status = fake.get::<HelmChart>("kube-system", "web")?.status;
         status.conditions.iter().any(|one| one.reason == "UnsupportedVersion").then_some(())

@@ -191,7 +191,7 @@ impl Controller {
         self.events.event(service, EventType::Warning, "SyncLoadBalancerFailed", text);
     }
 
-    /// Takes rk's addresses from a Service that it no longer serves.
+    /// Removes rk's addresses from the status of a Service that rk no longer serves.
     async fn clear_status(&self, service: &Service) -> Result<(), ReconcileError> {
         self.write(service, &[], None).await?;
         self.events.event(service, EventType::Normal, "DeletedLoadBalancer", "Deleted load balancer");
@@ -235,7 +235,7 @@ impl Controller {
     }
 }
 
-/// The status with these addresses; conditions of others stay.
+/// The status with these addresses. Conditions set by other controllers are kept.
 fn status(service: &Service, ips: &[IpAddr], reason: Option<&str>, now: Timestamp) -> Value {
     let known = service.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     let mut conditions: Vec<Condition> = known.iter().filter(|one| one.type_ != shared::CONDITION).cloned().collect();

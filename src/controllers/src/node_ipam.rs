@@ -113,12 +113,12 @@ impl CidrAllocator {
         Self { pool, pending: HashMap::new(), waiting: HashSet::new(), cursor: 0 }
     }
 
-    /// Whether the node has a range of this family, wherever it is from.
+    /// Whether the node has a pod CIDR of this IP family, regardless of what assigned it.
     fn has_cidr(&self, node: &Node) -> bool {
         ranges_of(node).into_iter().any(|range| range.parse().is_ok_and(|range: IpNet| self.pool.is_same_family(range)))
     }
 
-    /// The range for `node`: the same one until it is written.
+    /// The pod CIDR for `node`. Repeated calls return the same CIDR until it is written.
     fn assign(&mut self, node: &Node, nodes: &[Arc<Node>]) -> Allocation {
         let key = ObjectKey::of(node);
         let unwritten: HashMap<&str, &str> = nodes

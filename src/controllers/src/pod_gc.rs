@@ -43,7 +43,7 @@ struct Controller {
     missing: Missing,
 }
 
-/// Since when the nodes that pods name have been missing, by pod.
+/// When each pod's node was first found missing, by pod.
 type Missing = Arc<Mutex<HashMap<ObjectKey, Instant>>>;
 
 fn lock(missing: &Missing) -> MutexGuard<'_, HashMap<ObjectKey, Instant>> {

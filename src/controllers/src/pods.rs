@@ -78,7 +78,7 @@ pub(crate) fn container_statuses(pod: &Pod) -> &[ContainerStatus] {
     pod.status.as_ref().and_then(|s| s.container_statuses.as_deref()).unwrap_or_default()
 }
 
-/// When a pod's last container ended; of one that never had any, when it was made or deleted.
+/// When a pod's last container terminated. If no container ever ran, the pod's creation or deletion time.
 pub(crate) fn ended_at(pod: &Pod) -> Option<Timestamp> {
     let ended = container_statuses(pod)
         .iter()
@@ -92,7 +92,7 @@ pub(crate) fn restarts(pod: &Pod) -> i32 {
     container_statuses(pod).iter().map(|c| c.restart_count).max().unwrap_or(0)
 }
 
-/// The addresses of a pod, the first family's first.
+/// The IP addresses of a pod, primary IP family first.
 pub(crate) fn addresses(pod: &Pod) -> Vec<&str> {
     let Some(status) = &pod.status else { return Vec::new() };
     let listed: Vec<&str> = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str()).collect();

@@ -15,13 +15,13 @@ pub(crate) use self::stored::store;
 use crate::controller_ref::{controller_of, controller_reference};
 use crate::hash::template_hash;
 
-/// The label by which pods and revisions say which template they are of.
+/// The label that identifies the template of a pod or ControllerRevision.
 pub(crate) const HASH: &str = "controller-revision-hash";
 
 /// The current revision and the write that it needs.
 #[derive(Debug)]
 pub(crate) struct History {
-    /// The present template's revision: an existing one, renumbered if it comes back, or a new one.
+    /// The current template's revision: an existing one (renumbered after a rollback) or a new one.
     pub(crate) current: ControllerRevision,
     pub(crate) change: Change,
 }

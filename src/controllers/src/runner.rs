@@ -17,14 +17,14 @@ use crate::queue::Queue;
 /// Whether to requeue a key after a successful reconciliation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Nothing until something changes.
+    /// No requeue: the key is reconciled again only after a change.
     Done,
     /// It is to be reconciled again after this time, changed or not.
     After(Duration),
 }
 
 impl Next {
-    /// After the shorter of two waits, where there are any.
+    /// Requeues after the shortest of the delays, if there is any.
     pub(crate) fn soonest(waits: impl IntoIterator<Item = Option<Duration>>) -> Self {
         waits.into_iter().flatten().min().map_or(Self::Done, Self::After)
     }

@@ -84,7 +84,7 @@ impl Controller {
         Ok(api.replace_status(&name, &PostParams::default(), &migration).await?)
     }
 
-    /// The kind that is meant, if it is served and can be written.
+    /// The resource to migrate, if it is served and writable.
     async fn kind(&self, migration: &StorageVersionMigration) -> Result<Option<ServedResource>, ReconcileError> {
         let Some(wanted) = migration.spec.as_ref().map(|spec| &spec.resource) else { return Ok(None) };
         let discovery::Discovered { kinds, failed } = discovery::discover(&self.context.client).await?;
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
     use crate::Config;
 
-    /// The condition that the migration of a resource with two objects ends with, and the writes of these objects.
+    /// Migrates a resource with two objects. Returns the final condition and the number of object writes.
     async fn migrated(resource: &str, failure: Option<(&str, &str, Failure)>) -> (Condition, usize) {
         let (fake, stop) = (FakeApi::new(), CancellationToken::new());
         for name in ["a", "b"] {

@@ -2,7 +2,8 @@
 //! upstream Kustomize.
 //!
 //! [`loader`] reads the files and [`build`] processes them. The other modules do no I/O. Objects are unordered JSON,
-//! and [`crate::yaml`] serializes them as upstream does. Nothing is fetched from the network and no programs are run.
+//! and [`crate::printers::yaml`] serializes them as upstream does. Nothing is fetched from the network and no programs
+//! are run.
 
 mod build;
 mod crds;

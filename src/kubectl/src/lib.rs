@@ -1,8 +1,9 @@
 //! `rk kubectl`: the kubectl commands, for hosts that have only rk.
 //!
-//! The crate uses no server code. It parses the arguments ([`flags`], [`verbs`]), reads a kubeconfig, sends requests
-//! over one HTTP/1.1 connection ([`api`]) and prints the results in upstream's format. Tables are rendered by the
-//! server. Resource names come from `objects`, and discovery is used only for unknown names ([`session`]).
+//! The crate uses no server code. It parses the arguments (`cli`), reads a kubeconfig (`configuration`), runs the
+//! command (`commands`), sends requests over one HTTP/1.1 connection (`transport`) and prints the results in upstream's
+//! format (`printers`). Tables are rendered by the server. Resource names come from `objects`, and discovery is used
+//! only for unknown names (`resource::session`).
 //!
 //! Only the `rk` executable calls this crate, before it starts anything else.
 #![deny(unsafe_code)]

@@ -1,5 +1,5 @@
-//! The kubeconfig file format: the model and the parser that kubectl, rk's own commands and the API server's webhooks share.
-//! The caller reads the files. The types do not implement `Debug`, because they contain credentials.
+//! The kubeconfig file format: the model and the parser that kubectl, rk's own commands and the API server's webhooks
+//! share. The caller reads the files. The types do not implement `Debug`, because they contain credentials.
 
 use std::path::PathBuf;
 
@@ -76,15 +76,15 @@ pub fn parse(text: &str) -> Result<Config, yaml::Error> {
     yaml::configuration(text)
 }
 
-/// Parses a file and keeps its unknown fields, for callers that write it back or use only some [entries](entry). Returns `None`
-/// for an empty file.
+/// Parses a file and keeps its unknown fields, for callers that write it back or use only some [entries](entry).
+/// Returns `None` for an empty file.
 pub fn document(text: &[u8]) -> Result<Option<Value>, yaml::Error> {
     let text = yaml::text(text)?;
     yaml::single(&text)?.map(|document| document.value(None)).transpose()
 }
 
-/// Converts a part of a [`document`] to a [`Context`], [`Cluster`] or [`User`]. A number counts as a string. Other fields of
-/// the wrong type are ignored.
+/// Converts a part of a [`document`] to a [`Context`], [`Cluster`] or [`User`]. A number counts as a string. Other
+/// fields of the wrong type are ignored.
 pub fn entry<T: DeserializeOwned + Default>(part: &Value) -> T {
     let fields = part.as_object().into_iter().flatten().filter_map(|(name, value)| {
         let value = if value.is_number() { value.to_string().into() } else { value.clone() };

@@ -412,7 +412,8 @@ mod tests {
         assert!(out.windows(enveloped.len()).any(|window| window == enveloped));
     }
 
-    /// How long a list of 2,000 pods takes: `cargo test --release -p objects -- --ignored --nocapture pods_are_written`.
+    /// How long a list of 2,000 pods takes:
+    /// `cargo test --release -p objects -- --ignored --nocapture pods_are_written`.
     #[test]
     #[ignore = "a measurement"]
     fn pods_are_written() {

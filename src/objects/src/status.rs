@@ -1,8 +1,8 @@
 //! `metav1.Status` as an error: every failure a user sees is one of these.
 //!
-//! Constructors use the wording of upstream's `apimachinery/pkg/api/errors`, which clients compare. The HTTP
-//! code travels inside, so that the server's edge only has to write it out. Used by the API server for every
-//! error answer, by strategies for validation, and by clients that read a Status back.
+//! Constructors use the wording of upstream's `apimachinery/pkg/api/errors`, which clients compare. A Status includes
+//! its HTTP status code, so the transport only has to write it out. Used by the API server for every error response, by
+//! strategies for validation, and by clients that parse a Status.
 
 use std::fmt;
 

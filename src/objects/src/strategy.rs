@@ -197,7 +197,7 @@ pub trait Strategy: Send + Sync {
     /// `Invalid` with every refused field, or `BadRequest`.
     fn update(&self, part: Part, new: Value, old: &Value, context: &Context<'_>) -> Result<Value, Status>;
 
-    /// [`Strategy::update`] by a draft.
+    /// Like [`Strategy::update`], but takes a draft.
     ///
     /// # Errors
     /// Those of [`Strategy::update`].

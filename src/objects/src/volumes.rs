@@ -192,7 +192,7 @@ fn attributes_differ(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -
     of_volume.unwrap_or_default() != of_claim.unwrap_or_default()
 }
 
-/// How many access modes the volume has beyond those the claim asks for; `None` when it lacks one.
+/// How many access modes the PV has beyond those that the PVC requests; `None` if it lacks one.
 fn extra_modes(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<usize> {
     let has = volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
     let wants = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();

@@ -118,7 +118,8 @@ pub fn parse(yaml: &[u8], schema: &Schema) -> Result<Value, Error> {
     }
 }
 
-/// As [`parse`], with the first key that a mapping of the document has twice, worded as upstream's YAML library words it.
+/// As [`parse`], with the first key that a mapping of the document has twice, worded as upstream's YAML library words
+/// it.
 pub fn parse_strictly(yaml: &[u8], schema: &Schema) -> Result<(Value, Option<String>), Error> {
     match read(&text(yaml)?, 1)?.first() {
         Some(document) => {

@@ -178,7 +178,7 @@ type Table = HashMap<String, (String, usize)>;
 pub(crate) struct AssumedVolumes {
     /// The PVC UID for each reserved PV.
     volumes: Table,
-    /// The node that a volume is being made for, by the claim's uid.
+    /// The node that a volume is being provisioned for, by PVC UID.
     nodes: Table,
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn topology(group: &PodGroup) -> Option<&str> {
 /// A topology domain: the nodes with the same value of a label.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TopologyDomain {
-    /// How many more pods they take.
+    /// How many more pods fit on these nodes.
     pub(crate) free_slots: i64,
     pub(crate) value: String,
     pub(crate) nodes: Vec<String>,

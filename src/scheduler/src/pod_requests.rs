@@ -21,7 +21,7 @@ pub(crate) fn requests_and_scored(pod: &Pod) -> (Amounts, Amounts) {
     effective_spec(pod).map(|spec| (pod_requests(&spec), pod_requests_or(&spec, &SCORING_DEFAULTS))).unwrap_or_default()
 }
 
-/// Whether there is less of anything.
+/// Whether the amount of any resource has decreased.
 pub(crate) fn is_less(before: &Amounts, now: &Amounts) -> bool {
     before.iter().any(|(name, amount)| now.get(name).copied().unwrap_or_default() < *amount)
 }

@@ -66,7 +66,7 @@ impl Budgets {
         near.filter_map(|known| known.read.get_or_init(|| Budget::new(&known.budget)).as_ref()).collect()
     }
 
-    /// Uids of those pods, taken in this order, whose removal goes beyond what is allowed.
+    /// The UIDs of the pods whose eviction, in the given order, would violate a PodDisruptionBudget.
     fn violated_by(&self, pods: &[Arc<PodInfo>]) -> HashSet<String> {
         let budgets = self.in_namespaces_of(pods);
         let mut left: Vec<i32> = budgets.iter().map(|budget| budget.allowed).collect();
@@ -157,7 +157,7 @@ pub(crate) fn plan(
 struct AtomicGroup {
     pods: Vec<Arc<PodInfo>>,
     priority: i32,
-    /// Since when the first of them runs.
+    /// The earliest start time of these pods.
     started: Option<jiff::Timestamp>,
 }
 
@@ -176,7 +176,7 @@ impl AtomicGroup {
 /// A candidate victim, with the pods that must be removed with it.
 struct VictimUnit {
     pod: Arc<PodInfo>,
-    /// Others of its group on the same node.
+    /// The other pods of its group on the same node.
     more: Vec<Arc<PodInfo>>,
     atomic_group: Option<Rc<AtomicGroup>>,
 }

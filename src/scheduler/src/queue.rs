@@ -40,7 +40,7 @@ pub(crate) struct SchedulingQueue {
     waiting: HashMap<String, QueuedPod>,
     /// Excludes the pod that is being scheduled.
     active: FairOrder,
-    /// Those that back off, by when their turn comes.
+    /// Pods in back-off, ordered by when the back-off expires.
     due: BTreeSet<(Timestamp, String)>,
     unschedulable: BTreeSet<String>,
     held: BTreeSet<String>,
@@ -198,7 +198,7 @@ impl SchedulingQueue {
         }
     }
 
-    /// The same for the held pods of a group.
+    /// Releases the held pods of a group.
     pub(crate) fn release_members(&mut self, group: &GroupKey) {
         let held = self.members.in_group(group).filter(|member| self.held.contains(member.uid()));
         let held: Vec<String> = held.map(|member| member.uid().to_owned()).collect();
@@ -326,7 +326,7 @@ mod tests {
         let mut now = at(100);
         for wait in [1, 2, 4, 8, 10, 10] {
             queue.pop().expect("its turn");
-            // It comes back as the API has it by now: another state, or even another spec.
+            // The pod is requeued in its latest version, which may have a different status or spec.
             queue.put(pod("a", wait));
             queue.retry("a", now);
             assert!(queue.pop().is_none(), "tried again without a pause");

@@ -44,7 +44,7 @@ fn claims_of(pod: &Pod) -> Vec<ClaimName> {
         }
         (None, None) => None,
     };
-    // Two volumes may be of one claim.
+    // Two volumes may use the same PVC.
     let mut seen = HashSet::new();
     volumes.filter_map(claim).filter(|claim| seen.insert(claim.name.clone())).collect()
 }
@@ -105,7 +105,7 @@ impl PodInfo {
         started.map(|time| time.0).or_else(|| self.created())
     }
 
-    /// Ports of the host it takes as long as it runs: (address, protocol, port).
+    /// The host ports that the pod occupies while it runs: (address, protocol, port).
     pub(crate) fn host_ports(&self) -> impl Iterator<Item = (&str, &str, i32)> {
         let sidecars = self.spec().and_then(|spec| spec.init_containers.as_deref()).unwrap_or_default().iter();
         let sidecars = sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
@@ -192,7 +192,7 @@ pub(crate) struct Cluster {
     pub(crate) volumes: VolumeCache,
     pub(crate) claims: HashMap<(String, String), Arc<PersistentVolumeClaim>>,
     pub(crate) classes: HashMap<String, Arc<StorageClass>>,
-    /// What CSI drivers say of nodes, by the node's name.
+    /// CSINode objects, by node name.
     pub(crate) csi_nodes: HashMap<String, Arc<CSINode>>,
     pub(crate) csi_drivers: HashMap<String, Arc<CSIDriver>>,
     pub(crate) capacities: HashMap<(String, String), Arc<CSIStorageCapacity>>,

@@ -1,5 +1,5 @@
-//! The state machine behind openraft's traits: applies committed entries to the multi-version map and feeds the watches,
-//! in one critical section per call.
+//! The state machine behind openraft's traits: applies committed entries to the multi-version map and feeds the
+//! watches, in one critical section per call.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -143,7 +143,8 @@ fn the_shared_context_of_the_node_imports_no_subsystem() {
     assert!(!source.contains("super::"));
 }
 
-/// The files below `directory` whose code contains `text`, sorted and relative to `directory`. Comment lines are ignored.
+/// The files below `directory` whose code contains `text`, sorted and relative to `directory`. Comment lines are
+/// ignored.
 fn files_that_mention(directory: &str, text: &str) -> Vec<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ is in the workspace").join(directory);
     let mentions = |path: &PathBuf| {

@@ -1,8 +1,9 @@
-//! Fails when a public item of a released version is no longer there. `released/public-items.txt` has one line for each released
-//! item: its path, followed by its public fields, variants, methods and associated items.
+//! Fails when a public item of a released version is no longer there. `released/public-items.txt` has one line for each
+//! released item: its path, followed by its public fields, variants, methods and associated items.
 //!
-//! The check reads the sources with `syn` and follows `pub use`. It compares names, not signatures, and it does not see items that
-//! a macro generates. To record a release, run this test with `RECORD_RELEASE` set to a checkout of that release.
+//! The check reads the sources with `syn` and follows `pub use`. It compares names, not signatures, and it does not see
+//! items that a macro generates. To record a release, run this test with `RECORD_RELEASE` set to a checkout of that
+//! release.
 
 use anyhow::Context;
 use std::collections::{BTreeMap, BTreeSet};
@@ -163,8 +164,8 @@ impl Workspace {
         self.modules.insert(module, bindings);
     }
 
-    /// The definitions that a path means in a module: several if, say, a function and a module share the name, and none for other
-    /// projects' crates. `active` holds the lookups in progress, because glob imports can form cycles.
+    /// The definitions that a path means in a module: several if, say, a function and a module share the name, and none
+    /// for other projects' crates. `active` holds the lookups in progress, because glob imports can form cycles.
     fn resolve(&self, module: &[String], path: &[String], active: &mut Vec<Vec<String>>) -> Vec<DefinitionPath> {
         let mut found = vec![module.to_vec()];
         for (index, segment) in path.iter().enumerate() {

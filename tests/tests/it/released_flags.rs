@@ -1,6 +1,6 @@
-//! Fails when a command, flag or variable of a released version is no longer there. `released/flags.txt` has one line for each
-//! command of `rk` and `rk kubectl`, taken from its `--help`, and one for the variables of `install.sh`. To record a release, run
-//! this test with `RECORD_RELEASE` set at the release's commit.
+//! Fails when a command, flag or variable of a released version is no longer there. `released/flags.txt` has one line
+//! for each command of `rk` and `rk kubectl`, taken from its `--help`, and one for the variables of `install.sh`. To
+//! record a release, run this test with `RECORD_RELEASE` set at the release's commit.
 
 use rk_tests::process::check;
 use std::collections::{BTreeMap, BTreeSet};

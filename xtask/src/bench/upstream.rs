@@ -1,4 +1,5 @@
-//! Upstream's API server with an etcd of its own, on the host of the server under test, so that both are loaded by the same client.
+//! Upstream's API server with its own etcd. It runs on the host of the server under test, so that the same client loads
+//! both.
 
 use std::fs;
 use std::net::Ipv4Addr;

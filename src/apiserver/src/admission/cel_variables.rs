@@ -13,7 +13,7 @@ use crate::{
     state::ServerState,
 };
 
-/// The variables of [`objects::policies::Scope`], without those that a policy defines itself.
+/// The variables of [`objects::admission_cel::Scope`], without those that a policy defines itself.
 pub(super) struct RequestVariables<'f> {
     request: &'f Value,
     object: Option<&'f Value>,

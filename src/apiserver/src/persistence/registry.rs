@@ -183,7 +183,7 @@ impl Registry {
         self.update_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces all custom rows.
+    /// Replaces all custom resources.
     pub(crate) fn set_custom(&self, custom: Vec<Arc<Resource>>) {
         let rows = self.built_in.iter().cloned().chain(custom).collect();
         self.table.store(Arc::new(RegistrySnapshot::new(rows)));

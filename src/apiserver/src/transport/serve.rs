@@ -120,7 +120,7 @@ async fn serve(port: Arc<ListenerState>, stream: TcpStream, permit: Option<Permi
     let session = tls.get_ref().1;
     let leaf = session.peer_certificates().and_then(|chain| chain.first());
     let node_certificate = leaf.and_then(|leaf| NodeCertificate::parse(leaf));
-    // An excluded node connects as anonymous, so that it can be told about its exclusion.
+    // An excluded node connects as anonymous, so that the response can report its exclusion.
     let leaf = leaf.filter(|_| !port.exclusions.is_denied(node_certificate.as_ref()));
     let left = leaf.and_then(|leaf| certificate::seconds_until_expiry(leaf, Timestamp::now()));
     left.into_iter().for_each(|left| port.metrics.certificates.observe(left));

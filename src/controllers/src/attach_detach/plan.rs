@@ -25,10 +25,10 @@ pub(super) struct DesiredAttachment {
     handle: String,
     /// The persistent volume's name.
     pub(super) volume: String,
-    /// One node at a time may have it.
+    /// The volume can be attached to only one node at a time.
     pub(super) exclusive: bool,
     pub(super) pods: Vec<Arc<Pod>>,
-    /// Nodes that have it, if it is exclusive.
+    /// Other nodes that the volume is attached to, if it is exclusive.
     pub(super) elsewhere: Vec<String>,
 }
 
@@ -67,7 +67,7 @@ pub(super) fn name_of(attachment: &VolumeAttachment) -> &str {
 pub(super) struct NodeSnapshot<'a> {
     /// `None`: deleted.
     pub(super) node: Option<&'a Node>,
-    /// The same, or as it was before it was deleted, as far as that is known.
+    /// The current Node, or its last known state if it was deleted.
     pub(super) last: Option<&'a Node>,
     pub(super) name: &'a str,
     pub(super) needs: &'a BTreeMap<String, DesiredAttachment>,
@@ -80,7 +80,7 @@ pub(super) struct NodeSnapshot<'a> {
 #[derive(Debug, PartialEq)]
 pub(super) enum AttachOutcome {
     Attached,
-    /// The driver's attacher has not answered.
+    /// The CSI attacher did not respond in time.
     TimedOut,
     Failed(String),
     /// Another node has the volume.

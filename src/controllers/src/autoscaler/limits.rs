@@ -24,7 +24,7 @@ pub(super) struct ScaleHistory {
 /// A reason and its message.
 pub(super) type ConditionReason = (&'static str, &'static str);
 
-/// The number to set, and what the conditions `AbleToScale` and `ScalingLimited` say of it.
+/// The replica count to set, and the reasons for the `AbleToScale` and `ScalingLimited` conditions.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct NormalizedReplicas {
     pub(super) replicas: i32,
@@ -51,7 +51,7 @@ const TOO_FAST_UP: ConditionReason =
 const TOO_FAST_DOWN: ConditionReason =
     ("ScaleDownLimit", "the desired replica count is decreasing faster than the maximum scale rate");
 
-/// The sum of what lies less than `seconds` back.
+/// The sum of the replica changes in the last `seconds`.
 fn within(events: &[Dated], seconds: i32, now: Timestamp) -> i32 {
     let window = SignedDuration::from_secs(seconds.into());
     let recent = events.iter().filter(|(at, _)| now.duration_since(*at) < window);
@@ -66,7 +66,7 @@ impl ScaleHistory {
         }
     }
 
-    /// Remembers that the number was changed.
+    /// Records a scale event.
     pub(super) fn scaled(&mut self, from: i32, to: i32, now: Timestamp) {
         let (events, change) =
             if to > from { (&mut self.added, to - from) } else { (&mut self.removed, from.saturating_sub(to)) };
@@ -181,7 +181,7 @@ pub(super) fn min_replicas(spec: &HorizontalPodAutoscalerSpec) -> i32 {
     spec.min_replicas.unwrap_or(1)
 }
 
-/// Without a behaviour: no more than twice as many at once, or four.
+/// The limit without `spec.behavior`: one step scales up to at most twice the current replicas, or to four.
 fn bounded(spec: &HorizontalPodAutoscalerSpec, current: i32, desired: i32) -> (i32, ConditionReason) {
     let step = current.saturating_mul(2).max(4);
     let (most, why) = if spec.max_replicas > step { (step, TOO_FAST_UP) } else { (spec.max_replicas, TOO_MANY) };
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(history.normalize(&spec, 10, 2, at(301)).replicas, 2);
     }
 
-    /// Steps up and down from 10 replicas, of which 5 came and 2 went ten seconds ago.
+    /// The limit for scaling up or down from 10 replicas, after 5 were added and 2 removed ten seconds ago.
     fn policy_limit(policies: &[(&str, i32, i32)], select: &str, is_up: bool) -> i32 {
         let rules: HPAScalingRules = serde_json::from_value(rules(policies, select, 0)).unwrap();
         let mut history = ScaleHistory::default();

@@ -26,7 +26,7 @@ pub(super) struct Proposal {
 /// Why a metric gives no recommendation.
 #[derive(Debug)]
 pub(super) struct MetricError {
-    /// Of the condition and the event.
+    /// The reason of the condition and the event.
     pub(super) reason: &'static str,
     pub(super) failure: HpaError,
     /// The failed operation, which prefixes the error in the summary event.
@@ -202,7 +202,7 @@ impl MetricEvaluator<'_> {
     }
 }
 
-/// A [`Proposal`] before its status is whole.
+/// A [`Proposal`] whose metric status is not complete yet.
 struct PartialProposal {
     replicas: i32,
     metric: String,
@@ -215,7 +215,7 @@ impl PartialProposal {
     }
 }
 
-/// Validation leaves no target without an amount above zero.
+/// The target amount. Validation guarantees that it is above zero.
 fn amount(target: Option<&k8s_openapi::apimachinery::pkg::api::resource::Quantity>) -> Result<i64, HpaError> {
     let amount = target.map(|target| Quantity::of(target).millis()).filter(|amount| *amount > 0);
     amount.ok_or_else(|| {

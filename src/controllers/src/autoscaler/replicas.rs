@@ -26,7 +26,7 @@ pub(super) struct PodMetric {
 /// By the pod's name.
 pub(super) type PodMetrics = BTreeMap<String, PodMetric>;
 
-/// How far off the target the ratio of use may be.
+/// How far the usage ratio may deviate from the target without causing scaling.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tolerances {
     pub(super) down: f64,
@@ -71,7 +71,7 @@ pub(super) struct UtilizationReplicas {
     pub(super) average: i64,
 }
 
-/// For a target in percent of what pods, or one container of each, request.
+/// Replicas for a utilization target: a percentage of the requests of the pods, or of one container in each.
 pub(super) fn by_utilization(
     present: &CurrentScale<'_>,
     metrics: PodMetrics,
@@ -118,7 +118,7 @@ pub(super) fn by_average(
     Ok((replicas, shown))
 }
 
-/// For a target that is an amount for all pods together. A target without pods gets as many as the amount is worth.
+/// Replicas for a target that is a total over all pods. At zero replicas, the count follows from the usage ratio alone.
 pub(super) fn by_total(present: &CurrentScale<'_>, usage: i64, target: i64) -> Result<i32, CalculationError> {
     let ratio = usage as f64 / target as f64;
     if present.replicas == 0 {
@@ -218,7 +218,7 @@ impl PodGroups {
         Ok(groups)
     }
 
-    /// The amounts that count.
+    /// The metric values that are included in the calculation.
     fn countable(&self, mut metrics: PodMetrics) -> Result<Values, CalculationError> {
         metrics.retain(|pod, _| !self.unready.contains(pod) && !self.ignored.contains(pod));
         if metrics.is_empty() {
@@ -265,14 +265,14 @@ fn is_unready(pod: &Pod, metric: &PodMetric, now: Timestamp) -> bool {
     let (is_false, changed) =
         (condition.status == "False", condition.last_transition_time.as_ref().map_or(started, |time| time.0));
     if now.duration_since(started) < INITIALIZATION {
-        // A whole window must lie behind the change.
+        // A full metric window must have passed since the readiness change.
         return is_false || metric.at.duration_since(changed) < metric.window;
     }
     is_false && changed.duration_since(started) < FIRST_READINESS
 }
 
-/// Upstream's cases for its replica calculator, as tables. Pods are one letter each: ready, unready since their start, hot (just
-/// started), pending, failed, deleted. Amounts are thousandths, of the first pods in this order.
+/// Upstream's cases for its replica calculator, as tables. Pods are one letter each: ready, unready since their start,
+/// hot (just started), pending, failed, deleted. Amounts are thousandths, of the first pods in this order.
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::core::v1::{Container, PodCondition, PodStatus, ResourceRequirements};
@@ -327,12 +327,13 @@ mod tests {
 
     const CORES: &[i64] = &[1000; 10];
 
-    /// Present and wanted replicas, pods, their requests and use; the target in percent; what is shown in percent and on average.
+    /// Current and desired replicas, pods, their requests and usage, the target utilization, and the reported
+    /// utilization and average value.
     type Utilization = (i32, i32, &'static str, &'static [i64], &'static [i64], i32, i32, i64);
 
     const UTILIZATION: &[Utilization] = &[
         (3, 5, "rrr", CORES, &[300, 500, 700], 30, 50, 500),
-        // Up: unready and hot pods are taken to use nothing.
+        // When scaling up, pods that are unready or still starting count as zero usage.
         (3, 4, "urr", CORES, &[300, 500, 700], 30, 60, 600),
         (3, 4, "hrr", CORES, &[300, 500, 700], 30, 60, 600),
         (3, 3, "ruu", CORES, &[400, 500, 700], 30, 40, 400),
@@ -435,7 +436,8 @@ mod tests {
 
     #[test]
     fn cpu_counts_after_one_full_window() {
-        // Seconds since the start and since the condition's change, its status, the window; whether the pod is left out.
+        // Seconds since the start and since the condition's change, its status, the window; whether the pod is left
+        // out.
         for case in [
             (60, 30, "True", 30, false),
             (60, 30, "True", 60, true),

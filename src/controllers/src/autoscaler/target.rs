@@ -79,7 +79,7 @@ impl ScaleTarget {
         self.scale.status.as_ref().map_or(0, |status| status.replicas)
     }
 
-    /// Selects its pods; empty where it does not say.
+    /// The label selector of the target's pods; empty if the Scale has none.
     pub(super) fn selector(&self) -> &str {
         self.scale.status.as_ref().and_then(|status| status.selector.as_deref()).unwrap_or_default()
     }

@@ -18,7 +18,7 @@ use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
 
-/// A certificate is good for a year unless its request asks for less.
+/// A certificate is valid for a year unless the CSR requests less.
 const MAX_LIFETIME: SignedDuration = SignedDuration::from_hours(24 * 365);
 const MIN_LIFETIME: SignedDuration = SignedDuration::from_mins(10);
 
@@ -36,7 +36,7 @@ pub(super) fn start(context: &Context, ca: Ca) {
     context.run(queue, Controller { context: context.clone(), requests, ca }, ready);
 }
 
-/// Whether it is for this controller to sign the request now.
+/// Whether this controller should sign the CSR now.
 fn is_due(csr: &CertificateSigningRequest) -> bool {
     [CLIENT, KUBELET_CLIENT, KUBELET_SERVING, LEGACY].contains(&csr.spec.signer_name.as_str())
         && condition(csr, "Approved").is_some()
@@ -45,7 +45,7 @@ fn is_due(csr: &CertificateSigningRequest) -> bool {
         && !is_issued(csr)
 }
 
-/// Why the signer does not sign such a request.
+/// The reason why the signer rejects the CSR, if any.
 fn rejection_reason(signer: &str, request: &Request, usages: &[&str]) -> Option<&'static str> {
     let subject = &request.subject;
     if is_reserved(&subject.user) || subject.groups.iter().any(|group| is_reserved(group)) {
@@ -63,7 +63,7 @@ fn rejection_reason(signer: &str, request: &Request, usages: &[&str]) -> Option<
     }
 }
 
-/// The certificate, or why there will never be one.
+/// Issues the certificate. An error is a permanent failure.
 fn certify(ca: &Ca, csr: &CertificateSigningRequest, now: Timestamp) -> Result<String, String> {
     let pem = String::from_utf8_lossy(&csr.spec.request.0);
     let shown = |error: pki::CaError| {

@@ -110,7 +110,7 @@ fn bare(schedule: &str) -> &str {
     prefixed_zone(schedule).map_or(schedule, |(_, rest)| rest)
 }
 
-/// Brings the list of active jobs in line with the jobs there are.
+/// Updates `status.active` to match the existing Jobs.
 fn sync_active_jobs(jobs: &[Arc<Job>], plan: &mut CronJobPlan) {
     let mut active = plan.status.active.take().unwrap_or_default();
     let listed: HashSet<Option<&str>> = active.iter().map(|reference| reference.uid.as_deref()).collect();
@@ -145,7 +145,7 @@ fn sync_active_jobs(jobs: &[Arc<Job>], plan: &mut CronJobPlan) {
     plan.status.active = Some(active).filter(|active| !active.is_empty());
 }
 
-/// Deletes the oldest ended jobs beyond the limits.
+/// Deletes the oldest finished Jobs that exceed the history limits.
 fn prune_history(spec: &CronJobSpec, jobs: &[Arc<Job>], plan: &mut CronJobPlan) {
     let limits = [
         ("Complete", spec.successful_jobs_history_limit.unwrap_or(3)),
@@ -162,14 +162,14 @@ fn prune_history(spec: &CronJobSpec, jobs: &[Arc<Job>], plan: &mut CronJobPlan) 
     }
 }
 
-/// The time for which a job is due by `now`, and the next after that.
+/// The most recent scheduled time up to `now`, and the next one.
 struct Due {
     at: Option<Timestamp>,
     next: Option<Timestamp>,
     missed: i64,
 }
 
-/// What upstream says of a schedule that never comes, such as the 31st of February.
+/// Upstream's message for a schedule that never fires, such as February 31.
 const NEVER: &str = "time difference between two schedules is less than 1 second";
 
 /// Finds the last scheduled time up to `now`, without stepping through all that were missed.

@@ -2,7 +2,7 @@
 
 use jiff::tz::TimeZone;
 
-/// `None` if no table knows the name.
+/// Looks up a time zone; `None` if no time zone database has the name.
 pub(super) fn find(name: &str) -> Option<TimeZone> {
     if let Ok(zone) = TimeZone::get(name) {
         return Some(zone);

@@ -94,7 +94,7 @@ fn update(set: &DaemonSet, desired: i32) -> UpdateLimits {
 struct NodePods<'a> {
     node: &'a str,
     should_run: bool,
-    /// Whether one that runs there may stay.
+    /// Whether a pod that already runs on the node may keep running.
     may_stay: bool,
     pods: Vec<Arc<Pod>>,
 }

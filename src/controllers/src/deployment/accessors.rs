@@ -87,7 +87,7 @@ pub(super) fn name(set: &ReplicaSet) -> &str {
     set.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// Whether two templates make the same pods, the hash label aside.
+/// Whether two pod templates are equal, ignoring the hash label.
 pub(super) fn same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
     let plain = |template: &PodTemplateSpec| {
         let mut meta = template.metadata.clone().unwrap_or_default();

@@ -31,7 +31,7 @@ pub(super) struct Plan {
     pub(super) requeue_after: Option<Duration>,
 }
 
-/// What becomes of the rollout in this step.
+/// How this sync treats the rollout.
 enum SyncMode {
     StatusOnly,
     /// Scale without advancing the rollout.

@@ -58,7 +58,7 @@ pub(super) fn annotate(deployment: &Deployment, set: &mut ReplicaSet, highest_ol
     }
 }
 
-/// The latest revisions that fit.
+/// Keeps the latest revisions that fit in the history annotation.
 fn truncate_history(mut history: String) -> String {
     if history.len() <= HISTORY_LENGTH {
         return history;

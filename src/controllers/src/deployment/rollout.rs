@@ -103,7 +103,7 @@ fn shrink(deployment: &Deployment, sets: &mut ReplicaSets) -> bool {
     changed
 }
 
-/// Takes all old replica sets to zero. Whether any was not.
+/// Scales all old ReplicaSets to zero. Returns whether any size changed.
 pub(super) fn stop_old(deployment: &Deployment, sets: &mut ReplicaSets) -> bool {
     let mut changed = false;
     for set in sets.old.iter_mut().filter(|set| set_replicas(set) > 0) {
@@ -112,7 +112,8 @@ pub(super) fn stop_old(deployment: &Deployment, sets: &mut ReplicaSets) -> bool 
     changed
 }
 
-/// Follows a change of the deployment's size without moving the rollout: all active replica sets keep their share.
+/// Applies a change of the Deployment's replicas without advancing the rollout: active ReplicaSets scale
+/// proportionally.
 pub(super) fn scale(deployment: &Deployment, sets: &mut ReplicaSets) {
     // Always update the desired-replicas annotation of active sets, or every sync would be treated as a scaling event.
     if let Some(set) = sole(sets) {
@@ -153,7 +154,7 @@ fn scale_in_proportion(deployment: &Deployment, sets: &mut ReplicaSets) {
     let allowed = if wanted > 0 { wanted + i64::from(accessors::max_surge(deployment)) } else { 0 };
     let mut active: Vec<&mut ReplicaSet> = sets.all_mut().filter(|set| set_replicas(set) > 0).collect();
     let to_add = allowed - total_replicas(active.iter().map(|set| &**set));
-    // The largest first; of equals the newest when growing, the oldest when shrinking.
+    // Largest first. On a tie, the newest comes first when scaling up, and the oldest when scaling down.
     active.sort_by_key(|set| age_key(set));
     if to_add > 0 {
         active.reverse();
@@ -182,7 +183,7 @@ fn proportion(deployment: &Deployment, set: &ReplicaSet, to_add: i64, added: i64
     if to_add > 0 { part.min(left) } else { part.max(left) }
 }
 
-/// How much the replica set would grow to keep its share of the deployment's largest size.
+/// How many replicas the ReplicaSet must gain to keep its proportion of the Deployment's maximum size.
 fn fraction(deployment: &Deployment, set: &ReplicaSet) -> i64 {
     let (wanted, size) = (i64::from(accessors::replicas(deployment)), i64::from(set_replicas(set)));
     if wanted == 0 {

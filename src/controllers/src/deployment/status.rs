@@ -27,7 +27,7 @@ pub(super) fn condition(type_: &str, status: &str, reason: &str, message: impl I
     }
 }
 
-/// Puts a condition in unless one with the same status and reason is there.
+/// Sets a condition, unless one with the same status and reason exists.
 pub(super) fn set(conditions: &mut Vec<DeploymentCondition>, mut new: DeploymentCondition, now: Timestamp) {
     let old = conditions::find(conditions, new.type_());
     if old.is_some_and(|old| old.status == new.status && old.reason == new.reason) {

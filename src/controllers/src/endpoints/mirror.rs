@@ -66,7 +66,7 @@ fn is_mirrored(endpoints: &Endpoints) -> bool {
     !skipped && !leader && meta.deletion_timestamp.is_none()
 }
 
-/// The service's selector fills slices by itself; without one they are for others to write.
+/// Whether the Service has a selector. Only Endpoints of Services without one are mirrored.
 fn has_selector(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.selector.as_ref()).is_some_and(|selector| !selector.is_empty())
 }

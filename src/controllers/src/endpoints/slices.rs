@@ -112,7 +112,7 @@ fn fill(
         .map(|slice| slice.endpoints.iter().flatten().filter_map(|e| wanted.remove(&endpoint_key(e))).collect())
         .collect();
     let mut rest = wanted.into_values().peekable();
-    // The fullest first, so that the emptiest may run empty.
+    // Fill the fullest slices first, so that the emptiest can drain.
     let mut order: Vec<usize> = (0..contents.len()).filter(|i| !contents[*i].is_empty()).collect();
     order.sort_by_key(|i| std::cmp::Reverse(contents[*i].len()));
     if order.is_empty() && !contents.is_empty() {
@@ -143,7 +143,7 @@ fn fill(
 
 type EndpointKey = (Option<String>, Vec<String>);
 
-/// An endpoint is the same while pod and address are.
+/// An endpoint is identified by its pod and address.
 fn endpoint_key(endpoint: &Endpoint) -> EndpointKey {
     (endpoint.target_ref.as_ref().and_then(|t| t.uid.clone()), endpoint.addresses.clone())
 }

@@ -56,7 +56,7 @@ pub(super) fn decide(meta: &ObjectMeta, owners: &[OwnerState], dependents_deleti
     }
 }
 
-/// What its own finalizers ask for, or background.
+/// The propagation policy that the object's finalizers select. The default is background.
 fn policy(meta: &ObjectMeta) -> Policy {
     if has_finalizer(meta, super::ORPHAN) {
         Policy::Orphan

@@ -169,7 +169,7 @@ fn is_typed_value(text: &str) -> bool {
     ["true", "false", "null"].iter().any(|word| text.eq_ignore_ascii_case(word))
 }
 
-/// Helm splits at commas, unless an odd number of backslashes stands before them.
+/// Helm splits at commas, unless an odd number of backslashes precedes them.
 fn escape_commas(text: &str) -> String {
     let (mut escaped, mut slashes) = (String::with_capacity(text.len()), 0_usize);
     for character in text.chars() {

@@ -17,12 +17,12 @@ use super::job_spec::{self, JobResources, hash_of, name, namespace, target};
 use crate::job::accessors::finished;
 
 pub(super) const SYSTEM: &str = "kube-system";
-/// On a namespace whose charts may install anywhere.
+/// The label of a namespace whose charts may install into any namespace.
 const CLUSTER_CHARTS_LABEL: &str = "rk.io/cluster-charts";
 /// Upstream's finalizer, which charts migrated from k3s already have.
 pub(super) const FINALIZER: &str = "wrangler.cattle.io/on-helm-chart-remove";
 const FINALIZERS: [&str; 2] = [FINALIZER, "wrangler.cattle.io/helm-controller"];
-/// Says which of several controllers of these kinds a chart is for.
+/// Selects the controller that manages a chart, if there are several.
 pub(super) const MANAGED_BY: &str = "helmcharts.cattle.io/managed-by";
 pub(super) const MANAGER: &str = "helm-controller";
 const UNMANAGED: &str = "helmcharts.helm.cattle.io/unmanaged";
@@ -190,7 +190,7 @@ fn is_managed_elsewhere(meta: &ObjectMeta) -> bool {
     note(UNMANAGED).is_some() || note(MANAGED_BY).is_some_and(|manager| manager != MANAGER)
 }
 
-/// What the chart's status says of its job.
+/// Derives the HelmChart status from its Job.
 fn status_from_job(chart: &HelmChart, job: &Job) -> HelmChartStatus {
     let failed = finished(job).is_some_and(|end| end.type_ == "Failed");
     let why = "Job has reached configured number of retries without succeeding".to_owned();

@@ -79,7 +79,8 @@ pub(super) fn wait_after(last: Timestamp, failures: i32, now: Timestamp) -> Opti
     left.is_positive().then_some(left)
 }
 
-/// A pod of the job, for a completion index where it has them; `count` are the index's failures where they are limited.
+/// Builds a pod for the Job. `index` is the completion index of an Indexed Job, and `count` is that index's failure
+/// count if `backoffLimitPerIndex` is set.
 pub(super) fn pod(job: &Job, index: Option<i32>, count: Option<IndexFailureCount>) -> Pod {
     let (name, namespace) = (job.metadata.name.as_deref().unwrap_or_default(), job.metadata.namespace.as_deref());
     let template = job.spec.as_ref().map(|s| s.template.clone()).unwrap_or_default();

@@ -35,9 +35,9 @@ pub(super) struct Plan {
     pub(super) create: Vec<Option<i32>>,
     /// More pods are needed, but must wait until pending ones are scheduled.
     pub(super) throttled: bool,
-    /// How often the indexes in `create` have failed, where that is limited.
+    /// The failure counts of the indexes in `create`, if `backoffLimitPerIndex` is set.
     counts: Option<BTreeMap<i32, IndexFailureCount>>,
-    /// Pods that are not needed: finalizer off, then deleted.
+    /// Excess pods. Their finalizer is removed, and then they are deleted.
     pub(super) delete: Vec<Arc<Pod>>,
     /// Pods that are accounted for once `status` is written.
     pub(super) release: Vec<Arc<Pod>>,
@@ -684,7 +684,7 @@ mod tests {
             ([Some(0), Some(1)].as_slice(), Some(""))
         );
         let (first, other) = (made(&job, &plan, "a", "Failed", 0), made(&job, &plan, "b", "Succeeded", 1));
-        // The failure keeps its finalizer, with it the count, until its index has another pod.
+        // The failed pod keeps its finalizer, and so its failure count, until its index has a replacement pod.
         let plan = step(&mut job, &[first.clone(), other.clone()], 5);
         assert_eq!((plan.create.len(), plan.requeue_after), (0, Some(Duration::from_secs(5))));
         assert_eq!(plan.release.iter().map(|p| uid(p)).collect::<Vec<_>>(), ["b"]);

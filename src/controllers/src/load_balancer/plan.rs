@@ -73,7 +73,7 @@ impl fmt::Display for AssignmentProblem {
                 match owner {
                     PortOwner::Service(other) => write!(f, "already used by Service {other}"),
                     PortOwner::NodePort(other) => write!(f, "the node port of Service {other}"),
-                    // Those that rk itself opens.
+                    // rk's Ingress proxy listens on these ports.
                     PortOwner::Host if matches!(*port, 80 | 443) => {
                         f.write_str("in use by the Ingress proxy, a process on the node or a pod's hostPort")
                     }
@@ -164,7 +164,7 @@ struct AddressAllocator<'v, 'a> {
     node_ports: HashMap<Port, ObjectKey>,
     /// Ports that each node reports as in use.
     taken: BTreeMap<&'a str, BTreeSet<Port>>,
-    /// All of these together.
+    /// The ports that are in use on any node.
     taken_somewhere: HashSet<Port>,
 }
 
@@ -311,7 +311,7 @@ impl<'v, 'a> AddressAllocator<'v, 'a> {
         is_free.then_some(ip)
     }
 
-    /// `None`: the Service is not of that family.
+    /// An address from the pool; `None` if the Service does not use that IP family.
     fn pool_address(&mut self, service: &Service, is_ipv4: bool) -> Option<Result<IpAddr, AssignmentProblem>> {
         let pool = self.view.pool;
         let any: IpAddr = if is_ipv4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -356,7 +356,8 @@ fn conflict(holders: &[(Port, Holders)], ip: IpAddr) -> Option<AssignmentProblem
     ))
 }
 
-/// The external addresses of the nodes, or where none has one, the internal ones; of a family, if the Service is of it.
+/// The nodes' external addresses, or their internal addresses if no node has an external one. Only the Service's IP
+/// families are included.
 fn free_on(
     nodes: &[Candidate],
     service: &Service,

@@ -92,7 +92,7 @@ impl VolumeState<'_> {
     }
 }
 
-/// A claim's conditions, apart from those of growth.
+/// A PVC's conditions, except those for resizing.
 fn other_conditions(claim: &PersistentVolumeClaim) -> Vec<PersistentVolumeClaimCondition> {
     let conditions = claim.status.iter().flat_map(|status| status.conditions.iter().flatten());
     conditions.filter(|condition| !RESIZE_CONDITIONS.contains(&condition.type_.as_str())).cloned().collect()

@@ -63,7 +63,7 @@ pub(super) struct ProvisionRequest<'o> {
     pub(super) origin: Option<DataSource>,
 }
 
-/// What a claim asks for.
+/// The storage size that a PVC requests.
 pub(super) fn requested(claim: &PersistentVolumeClaim) -> Option<&Wire> {
     claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")
 }
@@ -164,7 +164,7 @@ impl ProvisionRequest<'_> {
         Err(ProvisionError::AnyNode(self.missing_source_node().unwrap_or_default()))
     }
 
-    /// Why a copy has no node.
+    /// The error message if the node that holds the data source is not in the cluster.
     fn missing_source_node(&self) -> Option<String> {
         let DataSource { what, node, .. } = self.origin.as_ref()?;
         Some(format!("the data of {what} is on node {node}, which is not in the cluster"))

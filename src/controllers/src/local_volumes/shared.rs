@@ -40,7 +40,7 @@ pub(super) fn assign_node(
     Ok(volume)
 }
 
-/// Whether another volume's files are in the folder of this one, or the other way round.
+/// Whether another volume's directory is inside this volume's directory, or the reverse.
 fn paths_overlap(other: &PersistentVolume, volume: &PersistentVolume) -> bool {
     let (Some(theirs), Some(own)) = (path(other).map(Path::new), path(volume).map(Path::new)) else { return false };
     other.metadata.name != volume.metadata.name

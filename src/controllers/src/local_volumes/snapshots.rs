@@ -456,7 +456,7 @@ impl ContentController {
         })
     }
 
-    /// Deletes a content whose snapshot has gone first.
+    /// Deletes a VolumeSnapshotContent whose VolumeSnapshot was already deleted.
     async fn delete_if_orphaned(&self, key: &ObjectKey) -> Result<(), ReconcileError> {
         if !self.orphaned.lock().contains(key) {
             return Ok(());

@@ -124,7 +124,7 @@ impl NodeHealthMap {
         }
     }
 
-    /// The UID of the node that is forgotten, if it was known.
+    /// Stops tracking a node. Returns its UID if it was tracked.
     pub(super) fn forget(&mut self, name: &str) -> Option<String> {
         self.nodes.remove(name).map(|entry| entry.uid)
     }

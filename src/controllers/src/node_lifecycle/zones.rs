@@ -11,7 +11,7 @@ use objects::nodes::is_ready;
 use tokio::time::Instant;
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// In a large zone of which most nodes are down.
+/// The interval between evictions in a large zone where most nodes are unhealthy.
 const SLOW_INTERVAL: Duration = Duration::from_secs(100);
 const LARGE_ZONE_NODES: usize = 50;
 
@@ -78,7 +78,7 @@ pub(super) fn count(nodes: &[Arc<Node>]) -> HashMap<Zone, ZoneCounts> {
 pub(super) enum Admission {
     Now,
     In(Duration),
-    /// Not before other nodes change.
+    /// The node may not be tainted until the state of other nodes changes.
     Held,
 }
 

@@ -77,7 +77,7 @@ fn age_step(since: Option<Timestamp>, now: Timestamp) -> u32 {
     u64::try_from(seconds).unwrap_or(0).checked_ilog10().map_or(0, |log| log + 1)
 }
 
-/// What the status says of the pods.
+/// The pod counts for the ReplicaSet's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ReplicaCounts {
     pub(super) replicas: i32,

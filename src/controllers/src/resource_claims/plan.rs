@@ -29,7 +29,7 @@ pub(super) enum Step {
     TemplateMissing(String),
 }
 
-/// What a claim of a pod lacks. `own` are the claims that the pod owns.
+/// The next step for one resource claim of a pod. `own` are the ResourceClaims that the pod owns.
 pub(super) fn step(
     pod: &Pod,
     claim: &PodResourceClaim,
@@ -58,7 +58,7 @@ pub(super) fn shared_step(pod: &Pod, claim: &PodResourceClaim, group: &PodGroup)
     }
 }
 
-/// What a claim of a group lacks. `own` are the claims that the group owns.
+/// The next step for one resource claim of a PodGroup. `own` are the ResourceClaims that the group owns.
 pub(super) fn group_step(
     group: &PodGroup,
     claim: &PodGroupResourceClaim,
@@ -69,13 +69,13 @@ pub(super) fn group_step(
     find_or_create(group, (&claim.name, wanted), generated_name(group, &claim.name).cloned(), own, template)
 }
 
-/// The object behind a group's claim that is made of a template.
+/// The name of the ResourceClaim that was generated from a template for a group's claim.
 fn generated_name<'g>(group: &'g PodGroup, claim: &str) -> Option<&'g String> {
     let mut statuses = group.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
     statuses.find(|status| status.name == claim)?.resource_claim_name.as_ref()
 }
 
-/// `named` is what the owner's status says.
+/// `named` is the claim name recorded in the owner's status.
 fn find_or_create<K: Resource<DynamicType = ()>>(
     owner: &K,
     (claim, wanted): (&str, &str),

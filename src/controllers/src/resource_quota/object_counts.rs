@@ -39,7 +39,7 @@ struct Kinds {
     watched: BTreeMap<Source, Watched>,
     /// Cached discovery and its expiry, because a quota may name any number of unknown resources.
     served: Option<(Instant, Arc<Discovered>)>,
-    /// How many definitions have changed.
+    /// The number of CRD changes seen so far.
     changes: u64,
 }
 
@@ -123,7 +123,7 @@ impl ObjectCounter {
         lock(&self.kinds).watched.get(source).map(|watched| watched.informer.clone())
     }
 
-    /// What the API serves.
+    /// The resources that the API server serves, from discovery.
     async fn served(&self) -> Result<Arc<Discovered>, ReconcileError> {
         let changes = {
             let kinds = lock(&self.kinds);
@@ -142,7 +142,7 @@ impl ObjectCounter {
         Ok(found)
     }
 
-    /// Starts to watch a kind, if there is such a one.
+    /// Starts watching a kind, if it exists.
     async fn watch(
         &self,
         source: &Source,
@@ -193,7 +193,7 @@ fn forget(kinds: &Shared, definition: &Definition) {
     }
 }
 
-/// Whether a quota counts the objects of a definition.
+/// Whether a quota counts the objects of a CRD.
 fn counts_kind_of(quota: &ResourceQuota, change: &Change<Definition>) -> bool {
     let source = source_of(change.object());
     let hard = quota.spec.iter().flat_map(|spec| spec.hard.iter().flatten());

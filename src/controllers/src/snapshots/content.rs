@@ -10,12 +10,12 @@ use objects::snapshots::{
 
 use super::HOLDS_CONTENT;
 
-/// Label: the node whose sidecar takes the snapshot, of drivers that have one on every node.
+/// Label: the node whose sidecar takes the snapshot, for drivers that run a sidecar on every node.
 const MANAGED_BY: &str = "snapshot.storage.kubernetes.io/managed-by";
 /// Annotations: the Secret by which the driver deletes the snapshot.
 const SECRET: [&str; 2] =
     ["snapshot.storage.kubernetes.io/deletion-secret-name", "snapshot.storage.kubernetes.io/deletion-secret-namespace"];
-/// Parameters of a class that name it.
+/// The VolumeSnapshotClass parameters that name that Secret.
 const SECRET_OF_CLASS: [&str; 2] =
     ["csi.storage.k8s.io/snapshotter-secret-name", "csi.storage.k8s.io/snapshotter-secret-namespace"];
 
@@ -25,7 +25,7 @@ pub(crate) fn name_for(snapshot: &VolumeSnapshot) -> String {
     given.unwrap_or_else(|| format!("snapcontent-{}", snapshot.metadata.uid.as_deref().unwrap_or_default()))
 }
 
-/// `node` is the only one that can have the volume, if there is such a node.
+/// `node` is set if the volume is accessible from only one node.
 pub(super) fn make(
     snapshot: &VolumeSnapshot,
     class: &VolumeSnapshotClass,

@@ -33,7 +33,7 @@ const BY_ACCOUNT: Index<Pod> = Index {
     values: |pod| account(pod).map(|account| account.to_string()).into_iter().collect(),
 };
 
-/// The account of a pod that seems to do this controller's work.
+/// The ServiceAccount of a pod that appears to be an external snapshot-controller.
 fn account(pod: &Pod) -> Option<ObjectKey> {
     let spec = pod.spec.as_ref()?;
     let mut images = spec.containers.iter().filter_map(|container| container.image.as_deref());
@@ -60,7 +60,7 @@ fn concerned(change: &Change<Pod>) -> Vec<ObjectKey> {
 struct ExternalDetector {
     context: Context,
     pods: Informer<Pod>,
-    /// Accounts whose pods do the work.
+    /// The ServiceAccounts of running external snapshot-controllers.
     active_accounts: Mutex<BTreeSet<ObjectKey>>,
     active: watch::Sender<bool>,
 }

@@ -32,7 +32,7 @@ pub(super) struct SnapshotState<'a> {
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
-    /// Until something changes.
+    /// Nothing to do until an object changes.
     Nothing,
     /// Merge patches of the snapshot and of its content.
     Patch(Value),

@@ -36,7 +36,7 @@ pub(super) enum Step<'a> {
         ordinal: i32,
         pod: Arc<Pod>,
     },
-    /// It is of another revision.
+    /// The pod has an outdated revision.
     Update(Arc<Pod>),
     /// Its labels were changed.
     Repair {
@@ -56,7 +56,7 @@ pub(super) struct StatefulSetState<'a> {
     pub(super) update: &'a TemplateRevision,
     /// The wanted ordinals.
     range: Range<i32>,
-    /// The pods there are within that range, by ordinal.
+    /// The existing pods within that range, by ordinal.
     pub(super) in_range: BTreeMap<i32, Arc<Pod>>,
     /// Pods beyond it, the highest ordinal first.
     pub(super) condemned: Vec<(i32, Arc<Pod>)>,
@@ -147,7 +147,7 @@ impl<'a> StatefulSetState<'a> {
         self.missing() > 0 && self.creation_budget() == 0
     }
 
-    /// What comes next. Nothing for a set that is being deleted.
+    /// The next steps. Empty for a StatefulSet that is being deleted.
     pub(super) fn steps(&self) -> Vec<Step<'_>> {
         if self.set.metadata.deletion_timestamp.is_some() {
             return Vec::new();
@@ -259,7 +259,7 @@ impl<'a> StatefulSetState<'a> {
         let mut above = self.range.end;
         for (ordinal, pod) in self.in_range.range(self.first_updated()..).rev() {
             if most == 1 && ordinal.saturating_add(1) != above {
-                // One is missing in between.
+                // A pod with an ordinal in between is missing.
                 return;
             }
             above = *ordinal;

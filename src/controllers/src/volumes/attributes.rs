@@ -41,7 +41,7 @@ pub(super) fn start(context: &Context) {
     context.run(queue, AttributesClassProtection { context: context.clone(), classes, claims, volumes }, ready);
 }
 
-/// The classes that a claim asks for, has, or is being changed to.
+/// The VolumeAttributesClasses that a PVC requests, has, or is being changed to.
 fn named_by_claim(claim: &PersistentVolumeClaim) -> Vec<String> {
     let asked = claim.spec.as_ref().and_then(|spec| spec.volume_attributes_class_name.as_ref());
     let status = claim.status.as_ref();

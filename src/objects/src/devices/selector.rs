@@ -1,5 +1,6 @@
-//! Selectors of devices: expressions over `device.driver`, `device.attributes["domain"].name`, `device.capacity["domain"].name` and
-//! `device.allowMultipleAllocations`. Domains that a device does not have are empty maps.
+//! Selectors of devices: expressions over `device.driver`, `device.attributes["domain"].name`,
+//! `device.capacity["domain"].name` and `device.allowMultipleAllocations`. Domains that a device does not have are
+//! empty maps.
 
 use std::sync::{Arc, LazyLock};
 

@@ -21,8 +21,8 @@ const SPECIAL: [IpNet; 8] = [
 ];
 
 impl AddressPool {
-    /// Reads `192.168.1.240-192.168.1.250`, `192.168.1.240/28`, `2001:db8::/112` and single addresses. The error says what is
-    /// wrong with which.
+    /// Reads `192.168.1.240-192.168.1.250`, `192.168.1.240/28`, `2001:db8::/112` and single addresses. The error says
+    /// what is wrong with which.
     pub fn parse<'t>(texts: impl IntoIterator<Item = &'t str>) -> Result<Self, String> {
         texts.into_iter().map(str::trim).filter(|text| !text.is_empty()).map(range).collect::<Result<_, _>>().map(Self)
     }

@@ -1,5 +1,6 @@
-//! The Swagger document in protobuf, as client-go's discovery client asks for it: messages of the gnostic project's
-//! `openapi.v2` package. Field numbers are those of its OpenAPIv2.proto. Only what our documents hold is encoded.
+//! The Swagger document in protobuf, as client-go's discovery client requests it: messages of the gnostic project's
+//! `openapi.v2` package. Field numbers are those of its OpenAPIv2.proto. Only the fields that rk's documents use are
+//! encoded.
 
 use serde_json::{Map, Value};
 

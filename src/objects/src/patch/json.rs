@@ -124,8 +124,8 @@ fn unescape(token: &str) -> String {
     token.replace("~1", "/").replace("~0", "~")
 }
 
-/// The index a token names in a list of `len` items; the canonical decimal form only. A negative one counts from the end, as with the
-/// library that upstream uses: `-1` is the last.
+/// The index a token names in a list of `len` items; the canonical decimal form only. A negative one counts from the
+/// end, as with the library that upstream uses: `-1` is the last.
 fn index(token: &str, len: usize) -> Option<usize> {
     let digits = token.strip_prefix('-').unwrap_or(token);
     let plain = digits == "0" || (!digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit()));

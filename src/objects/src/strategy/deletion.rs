@@ -1,4 +1,4 @@
-//! What a DELETE does to an object: remove it now, mark it, or leave it be.
+//! The effect of a DELETE on an object: remove it now, mark it for deletion, or leave it unchanged.
 //!
 //! The pure core of the delete verb: preconditions, grace periods, finalizers and the garbage-collection policy.
 //! The API server stores or removes according to the [`Deletion`] it gets.

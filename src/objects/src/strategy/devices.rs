@@ -1,4 +1,5 @@
-//! Dynamic resource allocation: device classes, claims and their templates, resource slices; taints by rule: [`taints`].
+//! Dynamic resource allocation: device classes, claims and their templates, resource slices; taints by rule:
+//! [`taints`].
 
 pub mod taints;
 

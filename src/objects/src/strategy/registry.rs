@@ -135,12 +135,13 @@ static PLAIN_WITH_STATUS: &[&dyn Strategy] = wrapped![PlainWithStatus:
     api::storagemigration::v1beta1::StorageVersionMigration,
 ];
 
-/// The strategy of a row of the KINDS table: that of the form its objects are stored in. `None` for rows of custom resources and for kinds that are not stored.
+/// The strategy of a row of the KINDS table: that of the form its objects are stored in. `None` for rows of custom
+/// resources and for kinds that are not stored.
 pub fn for_kind(kind: &Kind) -> Option<&'static dyn Strategy> {
     strategy_for(&kind.storage_group, &kind.storage_version, &kind.kind)
 }
 
-/// The fields that a field selector may name on a row of the KINDS table: its own names for what is stored.
+/// The selectable fields of a row of the KINDS table. A view has its own names for the stored fields.
 pub fn fields_of(kind: &Kind) -> &'static [SelectableField] {
     match (&*kind.group, &*kind.kind) {
         ("events.k8s.io", "Event") => core::event::VIEW_FIELDS,

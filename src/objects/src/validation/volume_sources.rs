@@ -240,7 +240,7 @@ fn is_qualified(rest: &str) -> bool {
         && !name.contains(is_strange)
 }
 
-/// One letter, a dot as a rule, and a number of so many digits.
+/// Whether `rest` is one character (usually a dot) followed by a number of `length` digits.
 fn is_number(rest: &str, length: usize) -> bool {
     let mut letters = rest.chars();
     let (first, number) = (letters.next(), letters.as_str());

@@ -1,5 +1,5 @@
-//! What workload kinds and their neighbours share: selectors that match their template, counts and percentages, and names
-//! with a domain.
+//! Validation shared by workload kinds and related kinds: selectors that match their template, counts and percentages,
+//! and domain-prefixed names.
 
 use k8s_openapi::api::core::v1::{PodSpec, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;

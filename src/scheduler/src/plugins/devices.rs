@@ -646,7 +646,7 @@ mod tests {
     fn unsolvable_claim_times_out_quickly() {
         let mut world = TestCluster::new();
         world.gpus("n1", &["a"; 64]);
-        // 64 over 30 ways, none of which has one model twice and another once.
+        // There are 64 choose 30 combinations, and none satisfies the constraints.
         let requests: Vec<Value> = (0..30).map(|n| request(&format!("r{n}"), json!({}))).collect();
         let constraints = json!([{"requests": ["r28", "r29"], "distinctAttribute": "v.com/model"}]);
         let error = world.place(json!({"requests": requests, "constraints": constraints})).unwrap_err();

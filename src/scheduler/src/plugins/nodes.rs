@@ -10,7 +10,7 @@ use objects::resources::Amounts;
 use std::collections::HashMap;
 
 const UNSCHEDULABLE_TAINT: &str = "node.kubernetes.io/unschedulable";
-/// Image sizes between these count for locality; the larger for each image.
+/// The range of image sizes that affects the ImageLocality score. The upper bound is per image.
 const SMALL_IMAGE: i64 = 23 << 20;
 const LARGE_IMAGE: i64 = 1000 << 20;
 
@@ -85,7 +85,7 @@ pub(super) fn fit(pod: &PodInfo, node: &NodeInfo, elsewhere: impl Fn(&str) -> bo
     if reasons.is_empty() { Ok(()) } else { Err(Rejection { reasons, preemptable, is_final: false }) }
 }
 
-/// Of these, what a node has left counts for its score.
+/// The resources whose free amount counts toward a node's score.
 const SCORED: [&str; 2] = ["cpu", "memory"];
 
 fn amount(amounts: &Amounts, resource: &str) -> Quantity {

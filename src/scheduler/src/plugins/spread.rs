@@ -209,7 +209,8 @@ impl SpreadState {
 /// Scores count in thousandths.
 const UNIT: i64 = 1000;
 
-/// A pod in one of many domains counts for more than in one of a few, which have more of them anyway: as upstream, by the logarithm.
+/// Weights a pod count by the logarithm of the number of domains, as upstream does. With fewer domains, each has more
+/// pods, so one pod counts for less.
 #[expect(clippy::cast_possible_truncation, reason = "the logarithm of a number of domains")]
 fn weighted(pods: i64, domains: usize) -> i64 {
     let domains = f64::from(u32::try_from(domains).unwrap_or(u32::MAX));

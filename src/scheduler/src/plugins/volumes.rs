@@ -46,7 +46,7 @@ struct UnboundClaim<'a> {
     chosen: Option<&'a str>,
     /// A PV that is pre-bound or assumed for it.
     own: Option<&'a Arc<PersistentVolume>>,
-    /// Free ones, the best first.
+    /// Available PVs, best match first.
     free: Vec<&'a Arc<PersistentVolume>>,
 }
 
@@ -74,7 +74,7 @@ impl<'a> VolumeState<'a> {
         Ok(Self { pod, cluster, bound, unbound_claims, conflicting_pods })
     }
 
-    /// The same, as if the pods with these uids were gone.
+    /// A copy of this state without the pods with these UIDs.
     pub(super) fn without(&self, gone: &HashSet<String>) -> Self {
         let conflicting_pods = self.conflicting_pods.iter().filter(|uid| !gone.contains(*uid)).cloned().collect();
         Self { conflicting_pods, ..self.clone() }
@@ -94,7 +94,7 @@ impl<'a> VolumeState<'a> {
         }
     }
 
-    /// What is to be bound for the pod to run on the node.
+    /// The volume bindings that the pod needs to run on the node.
     pub(super) fn choose(&self, node: &NodeInfo) -> Result<Vec<VolumeBinding>, Rejection> {
         if !self.bound.iter().all(|volume| reaches(volume, node)) {
             return Err(Rejection::unresolvable(NODE_AFFINITY_CONFLICT));

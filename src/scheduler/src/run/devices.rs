@@ -196,7 +196,7 @@ impl Scheduler {
         let is_own = |claim: &&Arc<ResourceClaim>| {
             is_allocated(claim) && uses(pod, claim) && consumers(claim).iter().all(is_free)
         };
-        // One is enough to change something.
+        // Releasing one claim is enough to allow a new attempt.
         let claim = self.cluster.devices.claims.values().find(is_own);
         if let Some(claim) = claim {
             self.writer.free(pod.clone(), claim.clone());
@@ -349,7 +349,7 @@ mod tests {
         let running = tokio::spawn(running);
         let refused = |fake: &FakeApi| fake.get::<Pod>("ns", "a")?.status?.conditions;
         let conditions = fake.wait_for(refused).await.expect("it is told that it waits");
-        // Its name in the status is all that changes: it needs none.
+        // Only the status changes: it lists the claim as not needing a ResourceClaim.
         pod["status"] = json!({"conditions": conditions, "resourceClaimStatuses": [{"name": "gpu"}]});
         put::<Pod>(&fake, pod);
         let node = |fake: &FakeApi| fake.get::<Pod>("ns", "a")?.spec?.node_name;

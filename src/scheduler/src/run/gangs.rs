@@ -336,7 +336,7 @@ mod tests {
     use serde_json::{Value, json};
     use tokio_util::sync::CancellationToken;
 
-    /// A node of a rack, with places for so many pods.
+    /// Creates a node in a rack, with capacity for `places` pods.
     fn node(fake: &FakeApi, name: &str, rack: &str, places: usize) {
         let room = json!({"cpu": "9", "memory": "9Gi", "pods": places.to_string()});
         let meta = json!({"name": name, "labels": {"example.com/rack": rack}});
@@ -380,7 +380,7 @@ mod tests {
             let node = fake.wait_for(|fake| node_of(fake, name)).await.expect("a node");
             assert!(node.starts_with('b'), "{name} is on {node}");
         }
-        // Others that come later follow them, or wait.
+        // Members that are created later join the same rack, or stay pending.
         for (name, fits) in [("v", true), ("w", false)] {
             member(&fake, "train", name, 0);
             assert!(scheduler.pods.until("ns", name, |_| true).await);

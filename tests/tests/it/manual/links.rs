@@ -67,8 +67,8 @@ fn anchors(markdown: &str) -> BTreeSet<String> {
     anchors
 }
 
-/// Checks one link of `page`. A page in the `book` directory must not link out of it, because mdBook publishes only that
-/// directory.
+/// Checks one link of `page`. A page in the `book` directory must not link out of it, because mdBook publishes only
+/// that directory.
 fn check_link(page: &Path, link: &str, book: &Path) -> Result<(), &'static str> {
     let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
     let target = if file.is_empty() { page.to_owned() } else { page.with_file_name(file) };

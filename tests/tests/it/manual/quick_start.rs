@@ -1,6 +1,7 @@
 //! Follows the quick start on a new cluster, and compares the output of each command with the `text` block after it.
 //!
-//! The harness replaces the installation steps: it starts the server, and it starts an agent where the page installs one.
+//! The harness replaces the installation steps: it starts the server, and it starts an agent where the page installs
+//! one.
 
 use super::{Block, NEEDS, Shell, TIMEOUT, blocks, repository};
 use rk_tests::{Cluster, beside_others, need, until};

@@ -18,7 +18,7 @@ pub(crate) const GROUP: &str = "metrics.k8s.io";
 pub(crate) const VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 const VERBS: &[Verb] = &[Verb::Get, Verb::List];
 
-/// The rows, for the registry.
+/// The resources of the metrics API, for the registry.
 pub(crate) fn rows() -> Vec<Resource> {
     let usage = json!({
         "type": "object",

@@ -17,10 +17,10 @@ use crate::controller_ref::controller_reference;
 const CAPACITY: usize = 1000;
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Slices are told apart by address family and ports.
+/// EndpointSlices are keyed by address family and ports.
 type Group = (Family, Ports);
 
-/// Without a source all slices go.
+/// Without a source, all mirrored EndpointSlices are deleted.
 pub(super) fn plan(source: Option<&Endpoints>, existing: &[Arc<EndpointSlice>]) -> Plan {
     let mut plan = Plan::default();
     let mut old: BTreeMap<Group, Vec<&Arc<EndpointSlice>>> = BTreeMap::new();
@@ -47,8 +47,8 @@ pub(super) fn plan(source: Option<&Endpoints>, existing: &[Arc<EndpointSlice>]) 
     plan
 }
 
-/// What the subsets list, by family and ports. An address that two subsets have with the same ports counts once; not
-/// ready where one of them says so.
+/// The endpoints in the subsets, by address family and ports. An address that is in two subsets with the same ports
+/// counts once, and is not ready if either subset lists it as not ready.
 fn groups(source: &Endpoints) -> BTreeMap<Group, Vec<Endpoint>> {
     let mut groups: BTreeMap<Group, BTreeMap<String, Endpoint>> = BTreeMap::new();
     for subset in source.subsets.iter().flatten() {

@@ -34,9 +34,9 @@ pub(super) enum Step {
     MarkLost(ClaimEvent),
     /// It stays pending until something changes.
     Wait(Option<ClaimEvent>),
-    /// It asked for no class, and now there is a default.
+    /// The PVC has no StorageClass, and a default class now exists.
     SetDefaultClass(String),
-    /// Ask this provisioner for a volume.
+    /// Request a volume from this provisioner.
     Provision(String),
 }
 
@@ -199,7 +199,7 @@ pub(super) fn bound_status(claim: &PersistentVolumeClaim, volume: &PersistentVol
     Some(json!({"metadata": {"uid": claim.metadata.uid}, "status": new}))
 }
 
-/// The status of a claim without a volume; `None` if it is so.
+/// The status of an unbound PVC; `None` if it already has that status.
 pub(super) fn unbound_status(claim: &PersistentVolumeClaim, phase: &str) -> Option<Value> {
     let status = claim.status.clone().unwrap_or_default();
     let empty = status.access_modes.is_none()

@@ -1,5 +1,5 @@
-//! The order of a merged list: items that the patch names come in its order, all others keep their place before the first
-//! named item that they preceded.
+//! The order of a merged list: items that the patch names come in its order, all others keep their place before the
+//! first named item that they preceded.
 
 use serde_json::Value;
 use std::collections::HashMap;
@@ -18,7 +18,8 @@ fn first_indices(identities: &[Value]) -> HashMap<&Value, usize> {
     identities.iter().enumerate().rev().map(|(place, identity)| (identity, place)).collect()
 }
 
-/// Orders the items of a merged list. `order` has the identities that the patch names, `former` those of the list before.
+/// Orders the items of a merged list. `order` has the identities that the patch names, `former` those of the list
+/// before.
 pub(super) fn ordered(items: Vec<Value>, order: &[Value], former: &[Value], merge_key: Option<&str>) -> Vec<Value> {
     let (order, former) = (first_indices(order), first_indices(former));
     let (mut named, mut others) = (Vec::with_capacity(items.len()), Vec::new());

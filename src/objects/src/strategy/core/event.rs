@@ -48,7 +48,7 @@ const fn of_view(label: &'static str, path: &'static [&'static str]) -> Selectab
     SelectableField { label, path, absent: Absent::Text("") }
 }
 
-/// What `events.k8s.io` calls the fields of an event, which is stored in its core form.
+/// The `events.k8s.io` names of the fields of an Event, which is stored in its core form.
 pub const VIEW_FIELDS: &[SelectableField] = &[
     of_view("metadata.name", &["metadata", "name"]),
     of_view("metadata.namespace", &["metadata", "namespace"]),

@@ -50,10 +50,10 @@ pub enum Generation {
     SpecAndAnnotations,
 }
 
-/// What becomes of `status` when an object is created or its main part updated.
+/// How `status` is treated when an object is created or its main resource is updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StatusPolicy {
-    /// The kind has no status part of its own.
+    /// The kind has no status subresource.
     None,
     /// Dropped on create, kept from the old object on update.
     Own,

@@ -103,7 +103,7 @@ impl<'s, 'a> DeviceAllocator<'s, 'a> {
         Self { claims, needs, supply, candidates, views, selector_results, all, chosen: Vec::new(), limits }
     }
 
-    /// The devices for all needs, if there are enough.
+    /// The devices that satisfy all requests, if there are enough.
     ///
     /// # Errors
     /// When an expression fails, or the search takes too long.

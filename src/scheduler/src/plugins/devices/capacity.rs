@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 /// Amounts by domain and name.
 pub(super) type Consumed<'a> = HashMap<(&'a str, &'a str), Quantity>;
 
-/// What a request takes of each capacity, by the device's own names. `None` if the device cannot serve it.
+/// The amount of each capacity that a request consumes, by the device's capacity names. `None` if the device cannot
+/// satisfy the request.
 pub(super) fn consumed_by_request<'a>(
     driver: &'a str,
     device: &'a Device,
@@ -29,7 +30,7 @@ pub(super) fn consumed_by_request<'a>(
     wanted.is_empty().then_some(taken)
 }
 
-/// Whether that much is left, where others have `used` some.
+/// Whether enough capacity remains, given that other allocations consume `used`.
 pub(super) fn has_remaining(
     driver: &str,
     device: &Device,
@@ -42,7 +43,7 @@ pub(super) fn has_remaining(
     })
 }
 
-/// All of it, the policy's default, or what was asked for, rounded up.
+/// The whole capacity, the policy's default, or the requested amount rounded up.
 fn rounded(requested: Option<Quantity>, capacity: &DeviceCapacity) -> Option<Quantity> {
     let policy = capacity.request_policy.as_ref();
     let Some(requested) = requested else {

@@ -16,7 +16,7 @@ use std::rc::Rc;
 /// Driver, pool, device.
 pub(super) type DeviceId<'a> = (&'a str, &'a str, &'a str);
 
-/// What is left of the counters that devices share, by set and counter.
+/// The remaining shared counters, by counter set and counter.
 pub(super) type Counters<'a> = HashMap<(&'a str, &'a str), Quantity>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(super) struct DevicePools<'a> {
     taken: Rc<HashSet<DeviceId<'a>>>,
     /// Devices in `taken` that a simulated preemption has released.
     released: HashSet<DeviceId<'a>>,
-    /// What is used of devices that several claims may have.
+    /// The consumed capacity of devices that allow multiple allocations.
     pub(super) shares: Rc<HashMap<DeviceId<'a>, Consumed<'a>>>,
     taint_rules: Rc<[&'a DeviceTaintRule]>,
 }
@@ -140,7 +140,7 @@ impl<'a> DevicePools<'a> {
         candidate.device.taints.iter().flatten().chain(by_rule.map(|rule| &rule.spec.taint))
     }
 
-    /// All devices that the node can reach, in the order in which they are given.
+    /// All devices that the node can access, in allocation order.
     pub(super) fn candidates(&self, node: &NodeInfo) -> Vec<Candidate<'a>> {
         let mut found = Vec::new();
         for pool in self.pools_for(node).into_iter().filter(|pool| self.pools[*pool].state == PoolState::Usable) {
@@ -160,7 +160,7 @@ impl<'a> DevicePools<'a> {
     }
 }
 
-/// The node whose devices alone are in the slice.
+/// The node name of a node-local ResourceSlice.
 fn only_node(slice: &ResourceSlice) -> Option<&str> {
     slice.spec.node_name.as_deref().filter(|name| !name.is_empty())
 }
@@ -249,7 +249,7 @@ impl<'a> Pool<'a> {
     }
 }
 
-/// What a device consumes of shared counters.
+/// The shared counters that a device consumes.
 pub(super) fn consumed(device: &Device) -> impl Iterator<Item = ((&str, &str), Quantity)> {
     device.consumes_counters.iter().flatten().flat_map(|set| {
         let amounts = set.counters.iter();

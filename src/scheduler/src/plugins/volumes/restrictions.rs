@@ -45,7 +45,7 @@ fn is_disk(volume: &Volume) -> bool {
         || volume.rbd.is_some()
 }
 
-/// Whether both are the same disk, and not all only read it.
+/// Whether both volumes are the same disk and at least one is writable.
 fn conflicts(a: &Volume, b: &Volume) -> bool {
     let written = |a: Option<bool>, b: Option<bool>| !(a == Some(true) && b == Some(true));
     if let (Some(a), Some(b)) = (&a.gce_persistent_disk, &b.gce_persistent_disk) {
