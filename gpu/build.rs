@@ -44,6 +44,6 @@ fn compile(source: &str, result: &Path, arguments: &[&str]) -> Result<(), Box<dy
     command.args(compiler.args().iter().filter(|argument| *argument != "-static"));
     // The linker needs libraries after the source that uses them.
     command.args(COMMON_FLAGS).arg(source).args(arguments).arg("-o").arg(result);
-    let status = command.status().map_err(|error| format!("the C compiler does not start: {command:?}: {error}"))?;
+    let status = command.status().map_err(|error| format!("cannot run the C compiler: {command:?}: {error}"))?;
     if status.success() { Ok(()) } else { Err(format!("the C compiler failed: {command:?}").into()) }
 }

@@ -191,7 +191,7 @@ fn deserialize_replicas<'de, D: serde::Deserializer<'de>>(value: D) -> Result<u3
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConfigError {
-    #[error("read {file}")]
+    #[error("cannot read the GPU configuration {file}")]
     Read { file: String, source: std::io::Error },
     #[error("{file}: {what}")]
     Syntax { file: String, what: String },

@@ -95,7 +95,7 @@ impl GpuDiscovery {
         let lacking = self.lacks_channel().then(|| {
             // NVIDIA's device plugin refuses to start in this case.
             inventory.resources.iter_mut().flat_map(|one| &mut one.units).for_each(|unit| unit.healthy = false);
-            "imex.required is true, and there is no /dev/nvidia-caps-imex-channels/channel0: no pod gets a GPU"
+            "imex.required is true, but /dev/nvidia-caps-imex-channels/channel0 is missing: no GPU is allocatable"
                 .to_owned()
         });
         let idle = self.config.ignored_setting_warning().map(str::to_owned);

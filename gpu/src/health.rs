@@ -75,11 +75,11 @@ fn driver_reported_problem(gpu: &Gpu) -> Option<String> {
         (Some(LOST), _) => "fell off the bus: restart the machine",
         (Some(RESET_REQUIRED), _) | (None, 1 | 4) => "needs a reset: `nvidia-smi --gpu-reset`",
         (Some(code), _) => return Some(format!("does not respond (NVML error {code})")),
-        (None, 2) => "needs a restart of the machine",
+        (None, 2) => "requires a reboot of the machine",
         (None, 0) if gpu.remapping_failed => "has memory that cannot be remapped any more: replace the card",
         // Before Ampere only a reset takes the bad memory out of use.
         (None, 0) if gpu.uncorrected > 0 && !gpu.remaps => {
-            "has had an uncorrectable memory error: `nvidia-smi --gpu-reset`"
+            "had an uncorrectable memory error: run `nvidia-smi --gpu-reset`"
         }
         (None, 0) => return None,
         (None, action) => return Some(format!("needs attention (NVML recovery action {action})")),

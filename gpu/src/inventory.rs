@@ -117,7 +117,7 @@ fn problem(host: &Host, refusal: Option<&NvmlError>) -> Option<String> {
             Some("an NVIDIA GPU is present, but its driver is not installed: libnvidia-ml.so.1 was not found".into())
         }
         Some(refusal) if refusal.code == VERSION_MISMATCH => {
-            Some("the driver's module and its library are of different versions: restart the machine".into())
+            Some("the driver's kernel module and library versions differ: restart the machine".into())
         }
         Some(refusal) if refusal.code == NO_FUNCTION => {
             Some(format!("the driver's library lacks {}: reinstall the driver", refusal.function))
@@ -154,7 +154,7 @@ fn devices(gpus: &[Gpu], strategy: MigStrategy) -> (Vec<Device>, Option<String>)
     let alike = profiles.windows(2).all(|two| two[0] == two[1]);
     let uniform = gpus.iter().all(|gpu| sliced(gpu) && !gpu.instances.is_empty());
     if strategy == MigStrategy::Single && gpus.iter().any(sliced) && !(alike && uniform) {
-        let reason = "migStrategy is single, but not every GPU is divided into the same MIG instances: use mixed";
+        let reason = "migStrategy is single, but not all GPUs have identical MIG instances: use mixed";
         return (Vec::new(), Some(reason.into()));
     }
     (found, None)

@@ -99,7 +99,7 @@ pub enum Error {
     #[error("there is no GPU {0:?} on this machine; `rk gpu ls` lists them")]
     UnknownUnit(String),
     #[error(
-        "NVIDIA_DRIVER_CAPABILITIES has {0:?}: it takes compute, compat32, graphics, utility, video, display, ngx, all"
+        "invalid NVIDIA_DRIVER_CAPABILITIES {0:?}: use compute, compat32, graphics, utility, video, display, ngx, all"
     )]
     Capability(String),
     #[error("{0}")]

@@ -102,7 +102,7 @@ impl NvmlHelper {
             return Err(helper_error(text.into()));
         }
         let library = host.library.as_ref().ok_or_else(|| helper_error("libnvidia-ml.so.1 is not installed".into()))?;
-        let loader = host.loader().ok_or_else(|| helper_error("this machine has no glibc to load it with".into()))?;
+        let loader = host.loader().ok_or_else(|| helper_error("cannot load NVML: glibc is not installed".into()))?;
         let prepare = || -> io::Result<(Command, Socket)> {
             let mut program = File::from(memfd_create(c"rk-gpu-ask", MemFdCreateFlag::MFD_CLOEXEC)?);
             program.write_all(PROGRAM)?;

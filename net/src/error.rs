@@ -47,6 +47,6 @@ pub enum NetError {
     File { path: PathBuf, source: io::Error },
     #[error("cannot parse IP lease file {}", path.display())]
     Leases { path: PathBuf, source: serde_json::Error },
-    #[error("the network namespace thread exited unexpectedly")]
+    #[error("internal error: the network namespace thread exited unexpectedly")]
     ThreadEnded,
 }

@@ -52,7 +52,7 @@ pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
     walk(top, &mut copy)?;
     if copy.links.left_out > 0 {
         let names = copy.links.left_out;
-        tracing::warn!(folder = ?to, names, "too many hard links to track; some were copied as separate files");
+        tracing::warn!(folder = ?to, names, "too many hard links in a copied directory; some became separate files");
     }
     copy_metadata(to, &metadata)?;
     calls::sync_file_system(File::open(to)?)

@@ -26,7 +26,7 @@ pub enum RuntimeError {
     NotRunning(ContainerId),
     #[error("the shim of pod {pod} is no longer running: {reason}")]
     ShimGone { pod: PodId, reason: String },
-    #[error("shim did not start: {0}")]
+    #[error("the pod's shim did not start: {0}")]
     ShimStart(String),
     /// containerd's wording, which users search for.
     #[error("failed to get container spec opts: failed to generate apparmor spec opts")]

@@ -180,7 +180,7 @@ pub enum ImageError {
     BrokenArchive { entry: String, offset: u64, reason: String },
     #[error("{what}: digest is {actual}, expected {expected}")]
     DigestMismatch { what: String, expected: String, actual: String },
-    #[error("{0} is not a docker-archive or OCI-archive: it holds neither manifest.json nor index.json")]
+    #[error("{0} is not a docker-archive or OCI-archive: it contains neither manifest.json nor index.json")]
     UnknownArchive(String),
     #[error("{0} is not supported")]
     Unsupported(String),

@@ -22,9 +22,9 @@ static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
 pub enum ProjectQuotaError {
     #[error("the file system has no project quotas, or they are not enforced")]
     Off,
-    #[error("it already belongs to quota project {0}, which rk does not manage")]
+    #[error("the directory already belongs to quota project {0}, which rk does not manage")]
     Others(u32),
-    #[error("it already holds {0} bytes, which exceeds the limit")]
+    #[error("the directory already holds {0} bytes, which exceeds the quota")]
     Full(u64),
     #[error(transparent)]
     Io(#[from] io::Error),

@@ -34,9 +34,9 @@ const MAX_HEAD: u32 = 256 << 20;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ArchiveError {
-    #[error("cannot use {path}", path = path.display())]
+    #[error("cannot access snapshot or datastore path {path}", path = path.display())]
     Io { path: PathBuf, source: io::Error },
-    #[error("{path} is not a snapshot of rk", path = path.display())]
+    #[error("{path} is not an rk snapshot", path = path.display())]
     Foreign { path: PathBuf },
     #[error(
         "{path} has format {found}, written by version {writer}, and this version reads up to format {FORMAT}; use \
@@ -46,11 +46,11 @@ pub enum ArchiveError {
     Newer { path: PathBuf, found: u8, writer: String },
     #[error("{path} is damaged at offset {offset}: {what}; use another snapshot", path = path.display())]
     Damaged { path: PathBuf, offset: u64, what: &'static str },
-    #[error("there is no store in {dir}", dir = dir.display())]
+    #[error("there is no datastore in {dir}", dir = dir.display())]
     NoStore { dir: PathBuf },
     #[error(transparent)]
     Open(#[from] OpenError),
-    #[error("the snapshot task failed")]
+    #[error("internal error: the datastore snapshot task panicked or was cancelled")]
     Task(#[from] tokio::task::JoinError),
 }
 

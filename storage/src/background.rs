@@ -30,7 +30,7 @@ pub(crate) async fn flush_coalesced(files: Arc<LogFiles>, after: Duration) {
         files.unsynced.notified().await;
         tokio::time::sleep(after).await;
         if let Err(error) = files.flush().await {
-            tracing::error!(%error, "cannot flush the log");
+            tracing::error!(%error, "cannot flush the Raft log to disk");
         }
     }
 }
@@ -112,7 +112,7 @@ pub(crate) async fn expire_leases(shared: Arc<Shared>, requests: Requests) {
                 Ok(_) | Err(crate::error::StoreError::LeaseNotFound(_)) => shared.deadlines().remove(id),
                 Err(crate::error::StoreError::Closed) => return,
                 Err(error) => {
-                    tracing::warn!(lease = id, %error, "cannot revoke an expired lease; retrying");
+                    tracing::warn!(lease = id, %error, "cannot revoke an expired datastore lease; retrying");
                     shared.deadlines().end_later(id, Duration::from_secs(1), Instant::now());
                 }
             }
@@ -166,7 +166,7 @@ impl Snapshots {
             Ok(Err(error)) => {
                 tracing::warn!(%error, "cannot write a Raft snapshot; the log keeps growing until a snapshot succeeds")
             }
-            Err(error) => tracing::error!(%error, "the snapshot task failed"),
+            Err(error) => tracing::error!(%error, "internal error: the Raft snapshot task panicked or was cancelled"),
         }
         None
     }

@@ -30,7 +30,7 @@ pub enum OpenError {
     WrongGeneration { dir: PathBuf, found: u64, expected: u64 },
     #[error("{file} is damaged at offset {offset}: {what}", file = file.display())]
     Corrupt { file: PathBuf, offset: u64, what: &'static str },
-    #[error("cannot use {path}", path = path.display())]
+    #[error("cannot access datastore path {path}", path = path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error("the Raft core did not start: {0}")]
     Raft(Box<dyn std::error::Error + Send + Sync>),
@@ -60,13 +60,13 @@ pub enum StoreError {
     FutureRevision { revision: Revision, current: Revision },
     #[error("lease {0} does not exist")]
     LeaseNotFound(LeaseId),
-    #[error("lease {0} exists already")]
+    #[error("lease {0} already exists")]
     LeaseExists(LeaseId),
     /// Nothing was written.
     #[error("no leader: a majority of the voting members is unreachable")]
     NoLeader,
     /// The leader or its disk timed out. The write may or may not have been applied; read before retrying.
-    #[error("the outcome is unknown: the leader did not answer in time")]
+    #[error("the outcome is unknown: the leader did not respond in time")]
     Unknown,
     /// Nothing was written, and this member will never serve again.
     #[error(transparent)]
@@ -94,7 +94,7 @@ pub enum WatchError {
     #[error("revision {revision} has been compacted; the oldest is {oldest}")]
     Compacted { revision: Revision, oldest: Revision },
     /// More changes were pending than the watcher's buffer holds. All before `resume_from` were delivered.
-    #[error("the watcher fell behind; it may watch again from revision {resume_from}")]
+    #[error("the watcher fell behind; restart the watch from revision {resume_from}")]
     TooSlow { resume_from: Revision },
     #[error("the store is closed")]
     Closed,

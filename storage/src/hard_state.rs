@@ -33,7 +33,7 @@ pub(crate) struct HardState {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HardStateError {
-    #[error("cannot use {path}", path = path.display())]
+    #[error("cannot access the Raft hard state file {path}", path = path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error("{path} is damaged: neither of its slots is valid", path = path.display())]
     Corrupt { path: PathBuf },

@@ -35,13 +35,13 @@ const PREFILL_STEP_BYTES: u64 = 128 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogError {
-    #[error("cannot use {path}", path = path.display())]
+    #[error("cannot access the Raft log at {path}", path = path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error("{path} is damaged at offset {offset}: {what}", path = path.display())]
     Corrupt { path: PathBuf, offset: u64, what: &'static str },
-    #[error("entry {index} is not in the log")]
+    #[error("entry {index} is not in the Raft log")]
     Missing { index: u64 },
-    #[error("entry {index} does not follow entry {last}")]
+    #[error("Raft log entry {index} does not follow entry {last}")]
     Gap { index: u64, last: u64 },
 }
 
@@ -190,7 +190,7 @@ impl Log {
         }
         if let Some(closed) = segments.back().filter(|newest| newest.is_closed()) {
             let path = dir.join(segment::file_name(closed.next()));
-            return Err(LogError::Corrupt { path, offset: 0, what: "the file is missing, with the newest entries" });
+            return Err(LogError::Corrupt { path, offset: 0, what: "the file with the newest entries is missing" });
         }
         Ok(Self {
             disk,

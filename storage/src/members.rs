@@ -99,7 +99,7 @@ pub enum Exclusion {
 pub enum MemberError {
     #[error("member id {id:016x} belongs to {name:?}; a new member needs an empty data directory")]
     IdInUse { id: MemberId, name: String },
-    #[error("a member {name:?} exists already, with id {id:016x}; remove it first, or choose another name")]
+    #[error("a member {name:?} already exists with id {id:016x}; remove it first, or choose another name")]
     NameInUse { name: String, id: MemberId },
     #[error("a member needs a name and an address")]
     Incomplete,
@@ -120,10 +120,10 @@ pub enum MemberError {
     NotTakenOver(MemberId),
     #[error("another membership change is in progress; try again")]
     Busy,
-    #[error("no leader")]
+    #[error("no leader: the datastore has no reachable Raft leader")]
     NoLeader,
     /// The change may still take effect.
-    #[error("the outcome of the membership change is unknown: the leader did not answer in time")]
+    #[error("the outcome of the membership change is unknown: the leader did not respond in time")]
     Unknown,
     #[error("the store has stopped, or is closed")]
     Closed,

@@ -110,7 +110,7 @@ pub(crate) fn read(
         }
         state = read;
     } else if hard_state.state.purged.is_some() {
-        let what = "the snapshot that the log builds on is missing";
+        let what = "the snapshot that precedes the log is missing";
         return Err(OpenError::Corrupt { file: dir.snapshots(), offset: 0, what });
     }
     let purged = hard_state.state.purged.map(|purged| purged.index);

@@ -18,9 +18,9 @@ use crate::transport::{Transport, TransportError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CallError {
     /// The request had no effect.
-    #[error("the member cannot be reached")]
+    #[error("the Raft member cannot be reached")]
     Unreachable,
-    #[error("no response was received")]
+    #[error("no response was received from the Raft member")]
     Lost,
     /// The request had no effect.
     #[error("the member refused the request: {0}")]
@@ -137,7 +137,11 @@ impl PeerClient {
         match refusal {
             Refusal::DiskFull => {
                 if self.full().insert(by) {
-                    tracing::warn!(member = by, "a member's disk is full; it cannot replicate until space is freed");
+                    tracing::warn!(
+                        member = by,
+                        "a Raft member's disk is full; it cannot replicate until space is \
+                        freed"
+                    );
                 }
                 // The member is still alive and following.
                 self.last_response.lock().unwrap_or_else(PoisonError::into_inner).insert(by, Instant::now());

@@ -28,7 +28,7 @@ const LEVEL: i32 = 1;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
-    #[error("cannot use {path}", path = path.display())]
+    #[error("cannot access the Raft snapshot at {path}", path = path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error("{path} is damaged at offset {offset}: {what}", path = path.display())]
     Corrupt { path: PathBuf, offset: u64, what: &'static str },

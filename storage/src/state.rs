@@ -237,7 +237,7 @@ impl Shared {
         };
         for follower in followers {
             if catch_unwind(AssertUnwindSafe(|| follower.follow())).is_err() {
-                tracing::error!("a store change callback panicked");
+                tracing::error!("internal error: a datastore change callback panicked");
             }
         }
     }

@@ -175,7 +175,10 @@ impl Store {
         };
         let store = Self { inner: Arc::new(inner) };
         if power_cut {
-            tracing::info!("the machine was not shut down cleanly; skipping revisions that may have been lost");
+            tracing::info!(
+                "the machine was not shut down cleanly; skipping datastore revisions that may have been \
+                lost"
+            );
             let skipped = store.submit(Command::Skip(SKIPPED_REVISIONS)).await;
             skipped.map_err(|error| OpenError::Raft(Box::new(error)))?;
             let files = store.inner.files.clone();
@@ -418,6 +421,6 @@ impl Store {
 /// Logs an error during shutdown, when there is no caller to return it to.
 fn report<T, E: std::fmt::Display>(what: &str, outcome: Result<T, E>) {
     if let Err(error) = outcome {
-        tracing::error!(%error, "{what} failed");
+        tracing::error!(%error, "datastore shutdown: {what} failed");
     }
 }

@@ -17,10 +17,10 @@ pub const MAX_RPC_BYTES: usize = 16 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
     /// The request was not sent: there is no connection, or it was refused.
-    #[error("the member cannot be reached")]
+    #[error("the Raft member cannot be reached")]
     Unreachable,
     /// The peer may have executed the request.
-    #[error("no response was received")]
+    #[error("no response was received from the Raft member")]
     Lost,
 }
 

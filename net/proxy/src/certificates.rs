@@ -22,7 +22,7 @@ use super::table::{Certificate, TlsProtocolConfig};
 
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    #[error("invalid PEM data")]
+    #[error("invalid PEM data in the TLS certificate or key")]
     Pem(#[from] rustls::pki_types::pem::Error),
     #[error("the certificate and key do not match, or their type is not supported")]
     Key(#[from] rustls::Error),

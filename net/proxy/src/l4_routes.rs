@@ -302,7 +302,7 @@ mod tests {
                 assert!(guard.is_none());
                 None
             }
-            TlsDestination::AcmeChallenge(_) => panic!("nobody asks for it"),
+            TlsDestination::AcmeChallenge(_) => panic!("no client requests an ACME challenge"),
         })
     }
 

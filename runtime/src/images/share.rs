@@ -173,7 +173,7 @@ impl std::fmt::Debug for PeerConnector {
 impl PeerConnector {
     pub(super) fn set(&self, peers: Peers) {
         if self.0.set(peers).is_err() {
-            tracing::error!("the connector for image sharing was set twice");
+            tracing::error!("internal error: the connector for image sharing was set twice");
         }
     }
 

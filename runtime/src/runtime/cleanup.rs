@@ -108,7 +108,7 @@ pub(super) async fn kill_leftovers(inner: &Arc<Inner>, pod: &Arc<Pod>) {
         }
     });
     if let Err(error) = killed.await {
-        tracing::error!(%error, "killing a pod's processes panicked");
+        tracing::error!(%error, "internal error: the task that kills a pod's processes panicked");
     }
 }
 
@@ -171,7 +171,7 @@ pub(super) fn unmount(path: &Path) {
             // The path is not a mount point, or does not exist.
             Err(Errno::EINVAL | Errno::ENOENT) => return,
             Err(errno) => {
-                tracing::warn!(?path, %errno, "cannot unmount");
+                tracing::warn!(?path, %errno, "cannot unmount a path during pod or container cleanup");
                 return;
             }
         }

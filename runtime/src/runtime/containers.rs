@@ -145,7 +145,7 @@ impl Runtime {
         let (inner, owner) = (Arc::clone(&self.inner), Arc::clone(pod));
         let removed = tokio::task::spawn_blocking(move || cleanup::container_files(&inner, &owner, &record)).await;
         if let Err(error) = removed {
-            tracing::error!(container = %id, %error, "removing a container panicked");
+            tracing::error!(container = %id, %error, "internal error: the task that removes a container panicked");
         }
         pod.forget(id);
     }

@@ -128,7 +128,7 @@ async fn handle(running: &AdminState, request: Request<Incoming>) -> Response<Fu
             Ok(node) => return upgrade_to_node(Api::for_node(node), request),
             Err(error) => Err(error),
         },
-        _ => Err(anyhow::anyhow!("no such path")),
+        _ => Err(anyhow::anyhow!("no such path in the admin socket's API")),
     };
     let (status, body) = match result {
         Ok(body) => (StatusCode::OK, body),

@@ -69,7 +69,7 @@ fn table(list: &MemberList) -> String {
         None if row.name == list.told_by => "-".to_owned(),
         None => "never".to_owned(),
     };
-    let mut rows = vec![["NAME", "ID", "ROLE", "LEADER", "ADDRESS", "LAG", "HEARD"].map(str::to_owned)];
+    let mut rows = vec![["NAME", "ID", "ROLE", "LEADER", "ADDRESS", "LAG", "LAST-CONTACT"].map(str::to_owned)];
     rows.extend(list.members.iter().map(|row| {
         [
             row.name.clone(),
@@ -148,7 +148,7 @@ mod tests {
         let list = MemberList { cluster: "1/0".into(), told_by: "a".into(), members };
         assert_eq!(
             table(&list),
-            "NAME        ID                 ROLE    LEADER   ADDRESS         LAG   HEARD\n\
+            "NAME        ID                 ROLE    LEADER   ADDRESS         LAG   LAST-CONTACT\n\
              a           00000000000000ab   voter   *        10.0.0.1:6443   0     -\n\
              long-name   00000000000000ab   voter            10.0.0.1:6443   7     0.2s\n\
              c           00000000000000ab   voter            10.0.0.1:6443   -     never\n"

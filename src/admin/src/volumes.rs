@@ -233,7 +233,7 @@ fn merge(mut owned: Vec<VolumeRow>, folders: &BTreeMap<String, Vec<KeptFolder>>)
 
 fn table(rows: &[VolumeRow]) -> String {
     let text = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
-    let mut lines = vec![["NODE", "OWNER", "SIZE", "USED", "STATE", "VOLUME", "FOLDER"].map(str::to_owned)];
+    let mut lines = vec![["NODE", "OWNER", "SIZE", "USED", "STATE", "VOLUME", "DIRECTORY"].map(str::to_owned)];
     lines.extend(rows.iter().map(|row| {
         [
             if row.node.is_empty() { "-".to_owned() } else { row.node.clone() },

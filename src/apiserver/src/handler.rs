@@ -105,7 +105,7 @@ pub(crate) async fn handle(handler: Arc<ApiHandler>, origin: Origin, request: Re
         Err(_) => {
             handler.metrics.panics.inc();
             trail.record_panic();
-            tracing::error!(%method, path = uri.path(), "request panicked");
+            tracing::error!(%method, path = uri.path(), "internal error: the handler of an API request panicked");
             respond::status(&Status::internal(format!("this request caused apiserver to panic: {}", uri.path())))
         }
     };
@@ -190,7 +190,7 @@ async fn process_request(
         && (!path::is_health(uri.path()) || uri.path().starts_with("/readyz"))
     {
         // RBAC roles are not loaded yet, and cached data may be stale.
-        let why = format!("the server is starting, and waits for {what}");
+        let why = format!("the server is starting: waiting for {what}");
         return Err(Status::unavailable(why).with_retry_after(RETRY_AFTER_SECONDS));
     }
     let asking = user.clone();

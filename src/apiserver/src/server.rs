@@ -68,7 +68,7 @@ pub enum StartError {
     #[error("invalid certificate in the client CA bundle")]
     Certificate(#[source] rustls::Error),
     /// TLS cannot be set up.
-    #[error("cannot set up TLS")]
+    #[error("cannot set up TLS for the API server")]
     Tls(#[source] rustls::Error),
     /// The service account signing key is invalid.
     #[error("invalid service account signing key")]
@@ -266,7 +266,7 @@ impl ApiServer {
         if tokio::time::timeout(grace, self.port.tasks.wait()).await.is_err() {
             tracing::warn!(
                 open = self.port.tasks.len(),
-                "requests are still running at the end of the shutdown grace period"
+                "API requests are still running at the end of the shutdown grace period"
             );
         }
     }

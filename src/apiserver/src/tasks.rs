@@ -57,7 +57,8 @@ async fn run_while_leader(handler: Arc<ApiHandler>) {
             () = handler.stop.cancelled() => return,
             Some(ended) = work.join_next() => {
                 if let Err(error) = ended && error.is_panic() {
-                    tracing::error!(%error, "a leader-only task panicked; it restarts at the next leader change");
+                    tracing::error!(%error, "internal error: a leader-only API server task panicked; it restarts at \
+                        the next leader change");
                 }
             }
             leader = leaders.next() => {
@@ -115,7 +116,7 @@ async fn compact(api: Arc<Api>) {
             && store.is_leader()
             && let Err(error) = store.compact(previous).await
         {
-            tracing::warn!(revision = previous, %error, "cannot compact the store");
+            tracing::warn!(revision = previous, %error, "cannot compact the datastore's history");
         }
         // Watches are woken to advance, and will reach at least this revision.
         previous = api.watch_cache.revision();

@@ -151,7 +151,7 @@ async fn delete(dir: &Path, name: &str, bucket: Option<&S3Bucket>) -> anyhow::Re
     if there {
         // Do not delete files that are not snapshots.
         let foreign = matches!(archive::describe(&path), Err(archive::ArchiveError::Foreign { .. }));
-        ensure!(!foreign, "{} is not a snapshot of rk: remove it manually", path.display());
+        ensure!(!foreign, "{} is not an rk snapshot: remove it manually", path.display());
         std::fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
         println!("removed {}", path.display());
     }

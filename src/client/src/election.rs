@@ -197,7 +197,7 @@ impl Election {
         loop {
             let failed = match timeout(ATTEMPT_TIMEOUT, self.attempt(&mut seen)).await {
                 Ok(Ok(Some(held))) => {
-                    tracing::info!(lease = %self.name, identity = %self.identity, "elected");
+                    tracing::info!(lease = %self.name, identity = %self.identity, "acquired the leader lease");
                     return held;
                 }
                 Ok(Ok(None)) => false,
@@ -341,7 +341,7 @@ impl Election {
                     return true;
                 }
                 Ok(Err(error @ RenewError::Lost(_))) => {
-                    tracing::warn!(lease = %self.name, %error, "lost");
+                    tracing::warn!(lease = %self.name, %error, "lost the leader lease; stepping down as leader");
                     return false;
                 }
                 Ok(Err(error)) => tracing::debug!(lease = %self.name, %error, "cannot renew the lease"),

@@ -16,7 +16,7 @@ pub async fn run_with_restart<F: Future<Output = ()>>(what: &str, mut make: impl
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     while AssertUnwindSafe(async { make().await }).catch_unwind().await.is_err() {
         let pause = backoff.next_delay();
-        tracing::error!(what, ?pause, "task panicked; restarting it");
+        tracing::error!(what, ?pause, "internal error: a background task panicked; restarting it");
         tokio::time::sleep(pause).await;
     }
 }

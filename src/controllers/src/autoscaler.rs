@@ -253,7 +253,7 @@ impl HpaSync<'_> {
     async fn compute_replicas_for_metrics(&mut self, target: &ScaleTarget) -> Option<(Proposal, Vec<MetricStatus>)> {
         let count = self.autoscaler.spec.metrics.as_ref().map_or(0, Vec::len);
         if count > MAX_METRICS {
-            let message = format!("spec.metrics has {count} metrics, and an autoscaler may have {MAX_METRICS} at most");
+            let message = format!("spec.metrics has {count} metrics, but at most {MAX_METRICS} are supported");
             self.warn("TooManyMetrics", message.clone());
             self.set(ACTIVE, false, "TooManyMetrics", message);
             return None;
@@ -545,7 +545,7 @@ mod tests {
         fake.put(&greedy).unwrap();
         run(&fake);
         let message = condition_message(&fake, "web", "TooManyMetrics").await;
-        assert_eq!(message, "spec.metrics has 5000 metrics, and an autoscaler may have 100 at most");
+        assert_eq!(message, "spec.metrics has 5000 metrics, but at most 100 are supported");
     }
 
     #[test]

@@ -5,11 +5,11 @@ use kube::core::ParseExpressionError;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReconcileError {
-    #[error("request failed")]
+    #[error("API request failed")]
     Api(#[from] kube::Error),
-    #[error("selector is not valid")]
+    #[error("the label selector is not valid")]
     Selector(#[from] ParseExpressionError),
-    #[error("serialisation failed")]
+    #[error("cannot convert an object to or from JSON")]
     Json(#[from] serde_json::Error),
     #[error("{0}")]
     Blocked(String),

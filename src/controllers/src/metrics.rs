@@ -44,7 +44,7 @@ impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         registry.register("workqueue_depth", "Keys waiting to be reconciled", self.depth.clone());
         registry.register("workqueue_adds", "Keys added to the queue", self.adds.clone());
-        registry.register("workqueue_retries", "Reconciliations tried again after a failure", self.retries.clone());
+        registry.register("workqueue_retries", "Reconciliations retried after a failure", self.retries.clone());
         registry.register("workqueue_panics", "Reconciliations that panicked", self.panics.clone());
         let (waited, worked) = (self.queue_duration.clone(), self.work_duration.clone());
         registry.register("workqueue_queue_duration_seconds", "How long keys wait to be reconciled", waited);

@@ -168,7 +168,7 @@ impl Reconcile for Controller {
             GcAction::Remove => self.remove(&pod, None).await?,
             GcAction::Orphan(node) => {
                 if self.node_exists(node).await? {
-                    return Err(ReconcileError::Blocked(format!("node {node} exists but is not seen yet")));
+                    return Err(ReconcileError::Blocked(format!("node {node} is not in the informer yet")));
                 }
                 self.remove(&pod, Some(NODE_GONE)).await?;
             }

@@ -87,7 +87,7 @@ fn finish_task(queue: &Queue, keys: &mut HashMap<Id, ObjectKey>, ended: Result<(
             queue.failed(&key);
         }
         Err(error) => {
-            tracing::error!(controller = queue.name(), %key, %error, "reconciliation panicked");
+            tracing::error!(controller = queue.name(), %key, %error, "internal error: reconciliation panicked");
             queue.panicked(&key);
         }
     }

@@ -367,14 +367,14 @@ mod tests {
         };
         let next = |turns| next_in_turn(&due, &turns, now).map(|one| one.namespace.as_str());
         assert_eq!((next(turns(false, 1)), next(turns(false, 3))), (Some("few"), Some("many")));
-        assert_eq!(next(turns(true, 3)), Some("few"), "one has its order under way");
+        assert_eq!(next(turns(true, 3)), Some("few"), "the other namespace has an order in progress");
         assert_eq!(next_in_turn(&due[..3], &turns(true, 3), now), None);
         let mut greedy = turns(false, 3);
         greedy.insert(
             "many".to_owned(),
             NamespaceTurn { number: 2, in_flight: false, paced: now + ORDER_INTERVAL * (ORDER_BURST + 1) },
         );
-        assert_eq!(next_in_turn(&due[..3], &greedy, now), None, "it leaves some to others");
+        assert_eq!(next_in_turn(&due[..3], &greedy, now), None, "one namespace must not use all order slots");
         assert!(next_in_turn(&due[..3], &greedy, now + ORDER_INTERVAL).is_some());
     }
 
@@ -411,7 +411,7 @@ mod tests {
         let chain = ca.issue(&pki::Leaf::Client(pki::Identity::new("web", &[])), now).unwrap().cert_pem;
         let (_, end) = pki::leaf::validity(&chain).unwrap();
         assert_eq!([Timestamp::UNIX_EPOCH, now, end].map(|clock| is_due(&chain, clock)), [false, false, true]);
-        assert!(is_due("", Timestamp::UNIX_EPOCH), "it is for other hosts");
+        assert!(is_due("", Timestamp::UNIX_EPOCH), "the certificate is for other hosts");
     }
 
     #[test]

@@ -77,7 +77,7 @@ impl Peers {
         let mut tls = credentials.client_tls()?;
         tls.alpn_protocols = vec![b"h2".to_vec()];
         let calling = PeerConnector { credentials, dialer: Dialer::new(tls) };
-        ensure!(self.connector.set(Arc::new(calling)).is_ok(), "the Raft transport was started twice");
+        ensure!(self.connector.set(Arc::new(calling)).is_ok(), "internal error: the Raft transport was started twice");
         Ok(())
     }
 
@@ -161,12 +161,12 @@ impl PeerConnector {
     /// Connects to the first address at which the member responds.
     async fn connect(&self, member: &Member) -> anyhow::Result<Sender> {
         self.credentials.refresh()?;
-        let mut last = anyhow::anyhow!("the member has no address");
+        let mut last = anyhow::anyhow!("the Raft member has no address");
         for address in &member.addresses {
             match tokio::time::timeout(CONNECT_TIMEOUT, self.connect_to(&member.name, address)).await {
                 Ok(Ok(sender)) => return Ok(sender),
                 Ok(Err(error)) => last = error,
-                Err(_) => last = anyhow::anyhow!("{address} did not respond in time"),
+                Err(_) => last = anyhow::anyhow!("the Raft member at {address} did not respond in time"),
             }
         }
         Err(last)

@@ -112,7 +112,10 @@ fn validated_cidrs(context: &NetworkContext) -> ValidatedCidrs {
 
 /// The host's networks, except those that rk creates.
 fn host_networks(config: &NetConfig) -> Vec<IpNet> {
-    let interfaces = getifaddrs().inspect_err(|error| tracing::warn!(%error, "cannot list this host's networks"));
+    let interfaces = getifaddrs().inspect_err(|error| {
+        tracing::warn!(%error, "cannot list this host's networks to \
+        check pod CIDRs for overlaps")
+    });
     let others = interfaces.into_iter().flatten();
     let others =
         others.filter(|one| ![&config.bridge, &config.overlay, &config.wireguard].contains(&&one.interface_name));
@@ -211,7 +214,8 @@ impl AppliedNetwork {
             return true;
         }
         if let Err(error) = context.net.set_peers(wanted.clone()).await {
-            tracing::error!(error = %format_error(&error), "cannot set the peers of the overlay");
+            tracing::error!(error = %format_error(&error), "cannot update the overlay network's peers; pods on other \
+                nodes may be unreachable");
             return false;
         }
         self.peers = Some(wanted);

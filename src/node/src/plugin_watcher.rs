@@ -146,7 +146,8 @@ async fn register_with_retry(handlers: PluginHandlers, socket: PathBuf) {
             Ok(Some(plugin_task)) => return plugin_task.await,
             Ok(None) => return,
             Err(error) if backoff == INITIAL_RETRY_DELAY => {
-                tracing::warn!(socket = %socket.display(), error = %format_error(&error), "cannot register plugin; retrying");
+                tracing::warn!(socket = %socket.display(), error = %format_error(&error), "cannot register a kubelet \
+                    plugin; retrying");
             }
             Err(error) => {
                 tracing::debug!(socket = %socket.display(), error = %format_error(&error), "cannot register plugin")

@@ -194,7 +194,13 @@ fn dispatch(context: &Arc<PodContext>, change: &Change<Pod>) {
 /// Reports a lost sandbox. Without an event, the following restarts would be unexplained.
 fn report_sandbox_loss(context: &PodContext, uid: &str, reason: &str) {
     let Some(pod) = context.workers.pod(uid) else { return };
-    tracing::warn!(namespace = pod.metadata.namespace, name = pod.metadata.name, reason, "pod lost its sandbox");
+    tracing::warn!(
+        namespace = pod.metadata.namespace,
+        name = pod.metadata.name,
+        reason,
+        "pod sandbox was lost; its \
+        containers were killed"
+    );
     let message = format!("Pod sandbox was lost and its containers were killed: {reason}");
     context.pod_event(&pod, EventType::Warning, "SandboxLost", message);
 }

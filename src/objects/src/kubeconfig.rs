@@ -15,15 +15,15 @@ use crate::yaml;
 #[serde(rename_all = "kebab-case", default)]
 pub struct Config {
     pub current_context: String,
-    pub contexts: Vec<RegistryCertVerifier>,
-    pub clusters: Vec<RegistryCertVerifier>,
-    pub users: Vec<RegistryCertVerifier>,
+    pub contexts: Vec<NamedEntry>,
+    pub clusters: Vec<NamedEntry>,
+    pub users: Vec<NamedEntry>,
 }
 
 /// An entry of `contexts`, `clusters` or `users`. Only the matching field is set.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub struct RegistryCertVerifier {
+pub struct NamedEntry {
     pub name: String,
     pub context: Context,
     pub cluster: Cluster,

@@ -59,10 +59,10 @@ impl Default for Metrics {
 impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         let (durations, ways) = (self.durations.clone(), self.end_to_end_duration.clone());
-        registry.register("scheduler_schedule_attempts", "Attempts to find a node for a pod", self.attempts.clone());
-        registry.register("scheduler_scheduling_attempt_duration_seconds", "Time to find a node", durations);
+        registry.register("scheduler_schedule_attempts", "Number of scheduling attempts", self.attempts.clone());
+        registry.register("scheduler_scheduling_attempt_duration_seconds", "Scheduling attempt latency", durations);
         let choices = self.algorithm_duration.clone();
-        registry.register("scheduler_scheduling_algorithm_duration_seconds", "Time to choose a node", choices);
+        registry.register("scheduler_scheduling_algorithm_duration_seconds", "Scheduling algorithm latency", choices);
         registry.register(
             "scheduler_pod_scheduling_sli_duration_seconds",
             "Time from a pod's creation until it is scheduled",

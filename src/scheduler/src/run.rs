@@ -516,7 +516,7 @@ mod tests {
             let conditions = fake.get::<PodGroup>("ns", "train")?.status?.conditions?;
             conditions.into_iter().find(|condition| condition.status == status)
         };
-        let lacks = "only 2 of 3 pods fit that PodGroup \"train\" needs";
+        let lacks = "only 2 of the 3 pods that PodGroup \"train\" needs fit";
         let told = |f: &FakeApi| said(f, "False").filter(|condition| condition.message.starts_with(lacks));
         fake.wait_for(told).await.expect("the group is told that it does not fit");
         assert!(MEMBERS.iter().all(|name| node_of(&fake, name).is_none()));

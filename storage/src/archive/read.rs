@@ -83,7 +83,7 @@ impl<R: Read> Archive<R> {
         if *tail == *self.reader.input.hash.clone().finalize() {
             return Ok(());
         }
-        Err(self.reader.damaged("it fails the checksum at its end: it was cut short or changed").into())
+        Err(self.reader.damaged("the final checksum does not match: it is truncated or modified").into())
     }
 
     /// Reads and verifies the whole archive. `each` receives the keys in order, one block at a time; they are valid
@@ -117,11 +117,11 @@ impl<R: Read> Archive<R> {
         let at = self.reader.offset;
         if *self.reader.take(CHECKSUM)? != *expected {
             self.reader.offset = at;
-            return Err(self.reader.damaged("it fails the checksum at its end").into());
+            return Err(self.reader.damaged("the final checksum does not match").into());
         }
         if self.reader.take(1).is_ok() {
             self.reader.offset = at + CHECKSUM as u64;
-            return Err(self.reader.damaged("something follows its end").into());
+            return Err(self.reader.damaged("there is trailing data after its end").into());
         }
         Ok(())
     }

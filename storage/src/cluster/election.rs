@@ -152,9 +152,9 @@ impl Cluster {
             let proposed = self.requests.submit(Command::Skip(0)).await.is_ok();
             if proposed && self.barrier().await.is_ok() {
                 match self.files.recovered() {
-                    Ok(()) => tracing::info!("recovered from log corruption"),
+                    Ok(()) => tracing::info!("recovered from Raft log corruption"),
                     Err(error) => {
-                        tracing::warn!(%error, "cannot record that the recovery from log corruption is complete")
+                        tracing::warn!(%error, "cannot record that the recovery from Raft log corruption is complete")
                     }
                 }
             }
@@ -184,7 +184,7 @@ impl Cluster {
         if !self.would_win().await || *self.heard_leader() + self.timing.election.0 > Instant::now() {
             return true;
         }
-        tracing::info!(member = self.me(), "no heartbeat from the leader; starting an election");
+        tracing::info!(member = self.me(), "no heartbeat from the Raft leader; starting an election");
         let before = self.raft.metrics().borrow().current_term;
         self.campaigning.store(true, Ordering::Relaxed);
         self.trigger_election().await;

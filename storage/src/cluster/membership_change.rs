@@ -239,7 +239,7 @@ impl Cluster {
             tokio::time::timeout(self.timing.election.0, self.change_as_leader(Change::Transfer(successor))).await;
         if !matches!(handed, Ok(Ok(()))) {
             tracing::info!(
-                "leadership transfer failed; the other members will elect a leader after the election timeout"
+                "Raft leadership transfer failed; the other members will elect a leader after the election timeout"
             );
         }
     }
@@ -259,10 +259,11 @@ impl Cluster {
             }
             if self.shared.wait_applied(index, Instant::now() + self.timing.answer).await {
                 let Ok(_one) = self.changing.try_lock() else { return };
-                tracing::info!("completing an interrupted membership change");
+                tracing::info!("completing an interrupted Raft membership change");
                 match self.reconfigure(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await {
                     Ok(()) | Err(MemberError::Closed | MemberError::NoLeader) => return,
-                    Err(error) => tracing::warn!(%error, "cannot complete the interrupted membership change; retrying"),
+                    Err(error) => tracing::warn!(%error, "cannot complete the interrupted Raft membership change; \
+                        retrying"),
                 }
             }
         }

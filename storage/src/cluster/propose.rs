@@ -132,7 +132,7 @@ impl Cluster {
             Ok(()) => Ok(()),
             Err(error) if is_full(&error) => Err(StoreError::DiskFull { dir: self.dir.clone() }),
             Err(error) => {
-                tracing::error!(%error, "cannot allocate a log segment");
+                tracing::error!(%error, "cannot allocate a Raft log segment");
                 Err(StoreError::Failed)
             }
         }
@@ -175,7 +175,7 @@ impl Cluster {
             first
         };
         if first {
-            tracing::warn!(%error, "the leader's disk is full; transferring leadership");
+            tracing::warn!(%error, "the Raft leader's disk is full; transferring leadership");
             self.hand_over().await;
         } else {
             drop(tokio::time::timeout(self.timing.election.0, self.proposing.read()).await);

@@ -53,15 +53,15 @@ fn write(file: &dyn DiskFile, offset: u64, data: &[u8]) -> io::Result<()> {
 /// Why a received snapshot is rejected.
 #[derive(Debug, thiserror::Error)]
 enum InvalidSnapshot {
-    #[error("it cannot be read")]
+    #[error("the snapshot cannot be read")]
     Io(#[from] io::Error),
-    #[error("its checksum is wrong")]
+    #[error("the snapshot's checksum is wrong")]
     Checksum,
-    #[error("it is damaged")]
+    #[error("the snapshot is damaged")]
     Damaged(#[from] SnapshotError),
-    #[error("it belongs to cluster {0:016x}")]
+    #[error("the snapshot belongs to cluster {0:016x}")]
     Foreign(u64),
-    #[error("it does not match the snapshot that the leader offered")]
+    #[error("the snapshot does not match the one that the leader offered")]
     Another,
 }
 
@@ -97,7 +97,8 @@ impl Cluster {
             known.offer = offer;
             return Response::Have { vote, offset: known.length };
         }
-        tracing::info!(bytes = offer.size, snapshot = %offer.meta.snapshot_id, "receiving a snapshot from the leader");
+        tracing::info!(bytes = offer.size, snapshot = %offer.meta.snapshot_id, "receiving a snapshot from the Raft \
+            leader");
         let (disk, dir) = (self.files.disk.clone(), self.snapshots.clone());
         match blocking(&*self.files.disk, move || begin(&*disk, &dir, offer)).await {
             Ok(begun) => {
@@ -139,7 +140,7 @@ impl Cluster {
         let (meta, state) = match verified {
             Ok(Ok(verified)) => verified,
             Ok(Err(error)) => {
-                tracing::warn!(%error, file = %path.display(), "rejected the snapshot received from the leader");
+                tracing::warn!(%error, file = %path.display(), "rejected the snapshot received from the Raft leader");
                 drop(disk.remove(&path));
                 return Response::Restart;
             }

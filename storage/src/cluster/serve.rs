@@ -117,7 +117,11 @@ impl Cluster {
             return Ok(());
         }
         if envelope.session <= known.0 {
-            tracing::warn!(member = envelope.from, "two processes use the same member ID; rejecting the older one");
+            tracing::warn!(
+                member = envelope.from,
+                "two processes use the same Raft member ID; rejecting the older \
+                one"
+            );
             return Err(Refusal::Twin);
         }
         *known = (envelope.session, envelope.process);
@@ -233,7 +237,7 @@ impl Cluster {
         match self.raft.append_entries(request).await {
             Ok(response) => {
                 if size > 0 && self.full.swap(false, Ordering::Relaxed) {
-                    tracing::info!("disk space is available again; resuming replication");
+                    tracing::info!("disk space is available again; resuming Raft replication");
                 }
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                     self.mark_leader_alive();

@@ -30,9 +30,9 @@ const STEP: usize = 4096;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("cannot write a backup")]
+    #[error("cannot write an etcd backup")]
     Io(#[from] io::Error),
-    #[error("the backup task failed")]
+    #[error("internal error: the etcd backup task panicked or was cancelled")]
     Task(#[from] tokio::task::JoinError),
 }
 

@@ -13,11 +13,11 @@ use super::grpc;
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    #[error("HTTP/2 failed")]
+    #[error("HTTP/2 error on the connection to the etcd API")]
     Http(#[from] h2::Error),
     #[error("{message} (code {code})")]
     Status { code: u16, message: String },
-    #[error("malformed response: {0}")]
+    #[error("malformed response from the etcd API: {0}")]
     Malformed(&'static str),
 }
 

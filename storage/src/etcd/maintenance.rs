@@ -88,7 +88,7 @@ impl Endpoint {
             return Ok(status);
         }
         let failed = |error: backup::BackupError| {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot write a backup");
+            tracing::warn!(error = &error as &dyn std::error::Error, "cannot write a backup for an etcd client");
             Status::new(Code::Internal, format!("etcdserver: {error}"))
         };
         let members = self.members().await;

@@ -33,11 +33,11 @@ const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Why a connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    #[error("the client did not speak HTTP/2 in time")]
+    #[error("the etcd client did not start HTTP/2 in time")]
     Slow,
-    #[error("HTTP/2 failed")]
+    #[error("HTTP/2 error on an etcd client's connection")]
     Http(#[from] Violation),
-    #[error("the connection failed")]
+    #[error("the etcd client's connection failed")]
     Io(#[from] std::io::Error),
 }
 

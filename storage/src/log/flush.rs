@@ -50,7 +50,7 @@ impl SyncState {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("an earlier flush of the log failed")]
+#[error("an earlier flush of the Raft log failed")]
 struct EarlierFailure;
 
 /// A pending flush. Call [`Flush::sync`], then [`Log::synced`](super::Log::synced).

@@ -168,7 +168,8 @@ impl Segment {
         let named = path.file_name().and_then(|name| name.to_str()).and_then(parse_name);
         let first = named.ok_or_else(|| damaged(0, "the file name is not that of a segment"))?;
         let stamp = stamp_of(&content, cluster_id, first);
-        let (stamp, length) = stamp.ok_or_else(|| damaged(0, "the segment header is wrong, or of another cluster"))?;
+        let (stamp, length) =
+            stamp.ok_or_else(|| damaged(0, "the segment header is invalid or from another cluster"))?;
         if content.len() < length as usize {
             return Err(damaged(content.len() as u64, "the end of the file is missing"));
         }

@@ -210,7 +210,7 @@ impl LogFiles {
         let places = self.log().recycle_capacity();
         match self.while_held(|| log::retire(&*self.disk, stale, places)) {
             Ok(old) => self.log().reuse(old.unwrap_or_default()),
-            Err(error) => tracing::warn!(%error, "cannot remove log segments that a snapshot has replaced"),
+            Err(error) => tracing::warn!(%error, "cannot remove Raft log segments that a snapshot has replaced"),
         }
     }
 

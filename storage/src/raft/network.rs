@@ -36,7 +36,7 @@ const MAX_ATTEMPTS: u32 = 5;
 struct WrongAnswer(u64);
 
 #[derive(Debug, thiserror::Error)]
-#[error("member {0:016x} found the snapshot damaged; it is sent again from the start")]
+#[error("member {0:016x} received a damaged snapshot; resending it from the start")]
 struct Damaged(u64);
 
 #[derive(Debug, Clone)]

@@ -114,7 +114,7 @@ impl SingleNodeFlush {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("cannot write to the log after a panic")]
+#[error("internal error: cannot write to the Raft log after a panic")]
 struct Panicked;
 
 fn panicked() -> StorageError {

@@ -145,7 +145,7 @@ impl StateMachine {
 type SnapshotCheck = fn(&dyn Disk, &Path) -> Result<Meta, SnapshotError>;
 
 #[derive(Debug, thiserror::Error)]
-#[error("the snapshot that was just written is gone")]
+#[error("the Raft snapshot that was just written is missing")]
 struct SnapshotGone;
 
 /// Snapshots are received only as a whole, by `cluster::receive`.

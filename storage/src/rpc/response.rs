@@ -13,9 +13,9 @@ use crate::members::{MemberError, MemberId};
 /// Why a request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("the message is malformed")]
+    #[error("the Raft message is malformed")]
     Malformed,
-    #[error("protocol version {0} is not supported")]
+    #[error("Raft protocol version {0} is not supported")]
     Version(u8),
     #[error("this member belongs to cluster {0:016x}")]
     OtherCluster(u64),

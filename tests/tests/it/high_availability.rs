@@ -194,7 +194,7 @@ fn full_outage_loses_nothing_and_lone_server_reports_no_quorum() {
         if told && log.contains("server") && log.contains("three") { Ok(()) } else { Err(log) }
     });
     let ready = two.kubectl(|kubectl| kubectl.fails(&["get", "--raw", "/readyz"], None));
-    assert!(ready.contains("waits for a leader: 1 of 3 servers"), "{ready}");
+    assert!(ready.contains("waiting for a leader: 1 of 3 servers"), "{ready}");
     assert_eq!(two.kubectl(|kubectl| kubectl.ok(&["get", "--raw", "/livez"])), "ok");
     assert_eq!(members(two).expect("it still lists the members").len(), 3);
     cluster.server.start();
@@ -317,7 +317,7 @@ fn rejected_server_gets_a_reason_and_no_secrets() {
     let new = cluster.servers.first_mut().expect("it is there");
     new.set_flag(&format!("--server={url}"));
     let log = new.refused();
-    assert!(log.contains("holds a cluster of its own"), "{log}");
+    assert!(log.contains("already contains a different cluster"), "{log}");
     new.set_flag(&format!("--token={own_token}"));
     let log = new.refused();
     assert!(log.contains("holds the data of another cluster"), "{log}");

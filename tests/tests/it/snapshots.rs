@@ -225,7 +225,7 @@ fn list_reports_corrupt_snapshots_and_prune_keeps_them() {
     };
     let name_of = |path: &Path| path.file_name().expect("it has a name").to_string_lossy().into_owned();
     assert!(entry(&name_of(&saved[0]))["error"].as_str().is_some_and(|error| error.contains("damaged at offset")));
-    assert!(entry("holiday.jpg")["error"].as_str().is_some_and(|error| error.contains("not a snapshot of rk")));
+    assert!(entry("holiday.jpg")["error"].as_str().is_some_and(|error| error.contains("not an rk snapshot")));
     assert!(entry(&name_of(&saved[2]))["revision"].as_u64().is_some_and(|revision| revision > 0));
     let table = ok(&mut server.snapshot(&["ls"]));
     assert!(table.starts_with("NAME ") && table.contains("damaged at offset"), "{table}");
@@ -233,7 +233,7 @@ fn list_reports_corrupt_snapshots_and_prune_keeps_them() {
     let refused = fails(&mut server.snapshot(&["restore", text(&saved[0])]));
     assert!(refused.contains(text(&saved[0])) && refused.contains("use another snapshot"), "{refused}");
     let refused = fails(&mut server.snapshot(&["restore", text(&folder.join("holiday.jpg"))]));
-    assert!(refused.contains("not a snapshot of rk"), "{refused}");
+    assert!(refused.contains("not an rk snapshot"), "{refused}");
     let refused = fails(&mut server.snapshot(&["restore", "nowhere"]));
     assert!(refused.contains("rk snapshot ls"), "{refused}");
 

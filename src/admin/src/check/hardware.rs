@@ -61,7 +61,7 @@ impl HardwareCheck {
         let keep = |setting: &str| format!("`sysctl -w {setting}`, and add the setting to /etc/sysctl.d/90-rk.conf");
         let memory = || {
             let message =
-                format!("only {} MiB of memory: rk will run, but there is room for few pods", self.memory >> 20);
+                format!("only {} MiB of memory: rk will run, but only a few pods will fit", self.memory >> 20);
             Finding::warning(message, "allow 512 MiB for a server or 256 MiB for an agent, plus what the pods need")
         };
         let swap = || Finding::note("swap is on: rk and the host may use it, but pods do not (with cgroup v2)");

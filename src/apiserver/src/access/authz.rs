@@ -216,7 +216,7 @@ impl Authorizer {
 
 fn or_no_opinion(result: Result<Decision, Status>) -> Decision {
     result.unwrap_or_else(|status| {
-        tracing::warn!(error = %status, "authorization failed");
+        tracing::warn!(error = %status, "an authorizer returned an error; treating it as no opinion");
         Decision::NoOpinion(status.to_string())
     })
 }

@@ -289,7 +289,7 @@ pub(crate) async fn to_storage_version(
 /// version is used.
 pub(crate) async fn convert_for_delete(state: &ServerState, resource: &Resource, stored: &Bytes) -> Bytes {
     to_request_version(state, resource, stored).await.unwrap_or_else(|status| {
-        tracing::warn!(%status, "conversion failed; deleting the object in its stored version");
+        tracing::warn!(%status, "custom resource conversion failed; deleting the object in its stored version");
         stored.clone()
     })
 }
@@ -374,7 +374,7 @@ pub(crate) fn or_stored<T>(view: View, stored: T, failure: Status) -> Result<T, 
     if !is_metadata_view(view) || failure.code() != 500 {
         return Err(failure);
     }
-    tracing::warn!(%failure, "conversion failed; returning the metadata of the stored version");
+    tracing::warn!(%failure, "custom resource conversion failed; returning the metadata of the stored version");
     Ok(stored)
 }
 

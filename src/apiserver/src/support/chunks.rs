@@ -61,7 +61,7 @@ impl Iterator for Chunks {
         match self.fill(CHUNK_BYTES) {
             Ok(chunk) => Some(Ok(chunk)),
             Err(status) => {
-                tracing::warn!(error = %status, "cannot generate the rest of a streamed response; truncating it");
+                tracing::warn!(error = %status, "cannot generate the rest of a streamed API response; truncating it");
                 Some(Err(status.into()))
             }
         }

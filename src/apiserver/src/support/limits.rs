@@ -87,7 +87,7 @@ impl ResourceLimiter {
         if let Ok(permit) = self.connections.clone().try_acquire_owned() {
             return Some(permit);
         }
-        tracing::warn!("connection limit reached; new connections wait until others close");
+        tracing::warn!("API server connection limit reached; new connections wait until others close");
         self.connections.clone().acquire_owned().await.ok()
     }
 }

@@ -57,19 +57,19 @@ pub(crate) struct CallLimits {
 pub(crate) enum CallError {
     #[error("no response within {0:?}")]
     Timeout(Duration),
-    #[error("the connection failed")]
+    #[error("the connection to the remote server failed")]
     Connection(#[source] legacy::Error),
     #[error("the response was interrupted or is larger than {most} bytes")]
     Response { most: usize, source: BoxError },
-    #[error("the service responded with {0}")]
+    #[error("the remote server responded with HTTP {0}")]
     ErrorStatus(StatusCode),
-    #[error("the service redirects too often, or to a URL that is not https://")]
+    #[error("the remote server redirects too often, or to a URL that is not https://")]
     BadRedirect,
-    #[error("cannot build the request")]
+    #[error("cannot build the HTTP request to the remote server")]
     Request(#[source] http::Error),
     #[error("cannot encode the request as JSON")]
     Json(#[source] serde_json::Error),
-    #[error("cannot load the credential for the service")]
+    #[error("cannot load the credential for the remote server")]
     Credential(#[source] KubeconfigError),
 }
 

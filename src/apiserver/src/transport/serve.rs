@@ -89,7 +89,7 @@ pub(crate) async fn accept(port: &Arc<ListenerState>, listener: TcpListener) {
                 tokio::spawn(serve(port.clone(), stream, permit));
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
+                tracing::warn!(%error, "the API server cannot accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }

@@ -48,7 +48,7 @@ impl Database {
         let places = std::iter::once(0).chain(PAGE_SIZES);
         let newest = places.filter_map(|at| meta(&file, at)).max_by_key(|(written, ..)| *written);
         let (_, page_size, root) = newest.context("the file is not an etcd database, or it is damaged")?;
-        ensure!(PAGE_SIZES.contains(&page_size), "unsupported page size");
+        ensure!(PAGE_SIZES.contains(&page_size), "unsupported page size in the etcd database");
         Ok(Self { file, page_size, root })
     }
 
@@ -131,7 +131,7 @@ fn key_value(message: &[u8]) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
             continue;
         }
         let field = usize::try_from(length).ok().and_then(|length| rest.split_at_checked(length));
-        let (field, after) = field.context("a revision is damaged")?;
+        let (field, after) = field.context("an etcd revision is damaged")?;
         match tag >> 3 {
             1 => key = field.to_vec(),
             5 => value = field.to_vec(),
@@ -145,14 +145,14 @@ fn key_value(message: &[u8]) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
 fn varint(from: &mut &[u8]) -> anyhow::Result<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
-        let (byte, rest) = from.split_first().context("a revision is damaged")?;
+        let (byte, rest) = from.split_first().context("an etcd revision is damaged")?;
         *from = rest;
         value |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             return Ok(value);
         }
     }
-    bail!("a revision is damaged")
+    bail!("an etcd revision is damaged")
 }
 
 fn bytes<const N: usize>(page: &[u8], at: usize) -> anyhow::Result<[u8; N]> {

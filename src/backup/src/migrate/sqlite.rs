@@ -51,9 +51,9 @@ impl Database {
             1 => 65536,
             size => usize::from(size),
         };
-        ensure!(page_size >= 512 && page_size.is_power_of_two(), "its header is damaged");
+        ensure!(page_size >= 512 && page_size.is_power_of_two(), "the SQLite header is damaged");
         let usable = page_size - usize::from(header[20]);
-        ensure!(usable >= 480, "its header is damaged");
+        ensure!(usable >= 480, "the SQLite header is damaged");
         let mut log = path.as_os_str().to_owned();
         log.push("-wal");
         let log = match File::open(&log) {
@@ -65,7 +65,7 @@ impl Database {
     }
 
     fn page(&self, number: u32) -> anyhow::Result<Vec<u8>> {
-        ensure!(number > 0, "a page is missing");
+        ensure!(number > 0, "an SQLite page is missing");
         let mut page = vec![0; self.page_size];
         let logged = self.log.as_ref().and_then(|log| Some((&log.file, *log.pages.get(&number)?)));
         let (file, at) = logged.unwrap_or((&self.file, u64::from(number - 1) * self.page_size as u64));
@@ -162,9 +162,9 @@ impl Log {
             return Ok(Self { file, pages });
         }
         let magic = read_u32(&header, 0)?;
-        ensure!(magic | 1 == LOG_MAGIC | 1, "it is damaged");
+        ensure!(magic | 1 == LOG_MAGIC | 1, "the write-ahead log is damaged");
         let (is_big, salts) = (magic != LOG_MAGIC, &header[16..24]);
-        ensure!(read_u32(&header, 8)? as usize == page_size, "it belongs to another database");
+        ensure!(read_u32(&header, 8)? as usize == page_size, "the write-ahead log belongs to another database");
         let mut sum = checksum((0, 0), &header[..24], is_big);
         if sum != (read_u32(&header, 24)?, read_u32(&header, 28)?) {
             return Ok(Self { file, pages });
@@ -225,7 +225,7 @@ fn read_varint(page: &[u8], at: usize) -> anyhow::Result<(i64, usize)> {
             return Ok((value, at + index + 1));
         }
     }
-    bail!("a number is damaged")
+    bail!("an integer in an SQLite record is damaged")
 }
 
 /// The columns of a record. A rowid alias column is not stored.

@@ -248,7 +248,7 @@ mod tests {
         let found = list(&dir).unwrap();
         let errors: Vec<_> = found.iter().map(|entry| serde_json::to_value(entry).unwrap()["error"].clone()).collect();
         assert_eq!(found.len(), 2);
-        assert!(errors.iter().any(|error| error.as_str().unwrap().contains("not a snapshot of rk")), "{errors:?}");
+        assert!(errors.iter().any(|error| error.as_str().unwrap().contains("not an rk snapshot")), "{errors:?}");
         assert!(prune(&dir, "snapshot", "a", 0).unwrap().is_empty() && dir.join("photo").exists());
         remove_partial_files(&dir).unwrap();
         assert!(!dir.join(".snapshot-a-1.tmp").exists() && dir.join("photo").exists());

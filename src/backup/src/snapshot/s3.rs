@@ -179,7 +179,7 @@ impl S3Bucket {
     async fn read_state(&self, key: &str, size: u64) -> SnapshotState {
         let S3Settings { bucket, credentials, .. } = &self.settings;
         if !is_key(key) || size == 0 {
-            return SnapshotState::Bad { error: "the object is not a snapshot of rk".to_owned() };
+            return SnapshotState::Bad { error: "the object is not an rk snapshot".to_owned() };
         }
         let sign = || bucket.get_object(Some(credentials), key).sign(SIGNED_URL_TTL);
         let head = async {

@@ -29,7 +29,7 @@ struct SaveRequest {
 pub enum SaveError {
     #[error("a snapshot contains every Secret: only members of {ADMINISTRATORS} may take one")]
     NotAdministrator,
-    #[error("the request is malformed")]
+    #[error("the snapshot request is malformed")]
     Malformed(#[source] serde_json::Error),
     #[error("{0:#}")]
     Failed(anyhow::Error),

@@ -37,7 +37,7 @@ impl Snapshotter {
             let wait = match self.run_once(&client, &mut pending).await {
                 Ok(()) => next(Duration::ZERO),
                 Err(error) => {
-                    tracing::error!(error = format!("{error:#}"), "the scheduled snapshot failed");
+                    tracing::error!(error = format!("{error:#}"), "the scheduled datastore snapshot failed");
                     next(Duration::ZERO).min(RETRY_DELAY)
                 }
             };
@@ -63,7 +63,8 @@ impl Snapshotter {
                 None
             }
             Err(error) => {
-                tracing::error!(%error, "the task that lists the snapshot directory failed");
+                tracing::error!(%error, "internal error: the task that lists the snapshot directory panicked or was \
+                    cancelled");
                 None
             }
         }
@@ -78,7 +79,7 @@ impl Snapshotter {
             tracing::debug!("skipping the scheduled snapshot: nothing has changed");
         } else {
             let SavedSnapshot { path, revision, size, .. } = self.save(BASE, None).await?;
-            tracing::info!(path = %path.display(), revision, size, "snapshot taken");
+            tracing::info!(path = %path.display(), revision, size, "datastore snapshot taken");
             *pending = Some(path);
             self.prune().await?;
         }

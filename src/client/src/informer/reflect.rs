@@ -109,11 +109,11 @@ enum ReflectError {
     Expired,
     #[error(transparent)]
     Api(#[from] kube::Error),
-    #[error("the server closed the watch immediately")]
+    #[error("the API server closed the watch immediately")]
     EndedAtOnce,
     #[error("cannot decode a watch event")]
     Event(#[from] serde_json::Error),
-    #[error("cannot build the request")]
+    #[error("cannot build the list or watch request")]
     Request(#[from] http::Error),
 }
 

@@ -21,7 +21,7 @@ pub(super) async fn serve(api: FakeApi, request: Request<Body>) -> Result<Reply,
     let (parts, body) = request.into_parts();
     let body = body.collect_bytes().await?;
     if api.state().silent {
-        return Err(kube::Error::Service("nobody listens".into()));
+        return Err(kube::Error::Service("connection refused".into()));
     }
     let body: Value = if body.is_empty() { Value::Null } else { serde_json::from_slice(&body).unwrap_or_default() };
     let path = parts.uri.path().to_owned();

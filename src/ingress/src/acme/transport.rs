@@ -79,7 +79,7 @@ pub(super) struct WithContact {
 impl WithContact {
     pub(super) fn new(transport: Transport, pkcs8: &[u8], email: &str) -> anyhow::Result<Self> {
         let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8, &SystemRandom::new())
-            .map_err(|error| anyhow!("parse the ACME account key: {error}"))?;
+            .map_err(|error| anyhow!("cannot parse the ACME account key: {error}"))?;
         Ok(Self { transport, key: Arc::new(key), contact: format!("mailto:{email}") })
     }
 
@@ -96,7 +96,7 @@ impl WithContact {
         let payload = json!({"termsOfServiceAgreed": true, "contact": [self.contact]});
         let payload = BASE64_URL_SAFE_NO_PAD.encode(payload.to_string());
         let signature = self.key.sign(&SystemRandom::new(), format!("{protected}.{payload}").as_bytes());
-        let signature = signature.map_err(|error| anyhow!("sign the ACME request: {error}"))?;
+        let signature = signature.map_err(|error| anyhow!("cannot sign the ACME request: {error}"))?;
         let signature = BASE64_URL_SAFE_NO_PAD.encode(signature);
         Ok(json!({"protected": protected, "payload": payload, "signature": signature}).to_string().into_bytes())
     }

@@ -136,7 +136,7 @@ async fn try_renew(
     // New connections use the new certificate.
     match renewed.and_then(|renewed| presented.set(&renewed.client).map(|()| renewed)) {
         Ok(renewed) => {
-            tracing::info!("certificates renewed");
+            tracing::info!("node certificates renewed");
             Some(renewed)
         }
         Err(error) => {

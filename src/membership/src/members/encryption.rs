@@ -37,9 +37,9 @@ pub enum EncryptionError {
     Record(#[from] RecordError),
     #[error("the cluster is still creating its first encryption key; try again in a minute")]
     None,
-    #[error("the previous change is still in progress: check with `rk secrets-encrypt status`")]
+    #[error("the previous encryption change is still in progress: check with `rk secrets-encrypt status`")]
     Underway,
-    #[error("the keys were changed concurrently; try again")]
+    #[error("the encryption keys were changed concurrently; try again")]
     Raced,
     #[error("cannot read the stored objects: {0}")]
     Objects(String),
@@ -246,7 +246,7 @@ impl ClusterKeys {
                      servers the same keys, in any order, and restart them"
                 ),
                 Err(error) if peer_requests::is_unsupported(&error) => {
-                    bail!("server {name} runs a version that cannot decrypt: upgrade it")
+                    bail!("server {name} runs a version that cannot decrypt stored Secrets: upgrade it")
                 }
                 Err(error) => return Err(error.context(format!("cannot check whether server {name} can decrypt"))),
             }

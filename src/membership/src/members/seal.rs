@@ -20,7 +20,7 @@ pub(super) enum SealError {
     Key,
     #[error("the system random number generator failed")]
     Random,
-    #[error("cannot initialize the cipher")]
+    #[error("cannot initialize the cipher that protects the cluster's keys and tokens")]
     Cipher,
     #[error("cannot decrypt the record: it is damaged or was not encrypted with this cluster's CA key")]
     Foreign,

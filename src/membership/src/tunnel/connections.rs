@@ -37,7 +37,7 @@ pub fn serve(caller: ClientFactory, node: Node) -> TunnelFn {
         let (caller, node) = (caller.clone(), node.clone());
         Box::pin(async move {
             let connection = caller(&server)?.upgrade(PATH, PROTOCOL).await?;
-            tracing::info!(%server, "tunnel open");
+            tracing::info!(%server, "opened the node's tunnel to a server");
             agent::accept(connection, |stream| {
                 let node = node.clone();
                 tokio::spawn(async move { node.serve(stream).await });
@@ -73,7 +73,7 @@ pub async fn maintain(
     }
     for (_, tunnel) in tunnels {
         if let Err(error) = tunnel.await {
-            tracing::error!(%error, "a tunnel task failed");
+            tracing::error!(%error, "internal error: the task for a tunnel to a server panicked or was cancelled");
         }
     }
 }
@@ -102,7 +102,7 @@ impl TunnelTask {
                 match ended {
                     Ok(Ok(())) => tracing::debug!(%server, "tunnel ended"),
                     Ok(Err(error)) => tracing::debug!(%server, error = format!("{error:#}"), "tunnel ended"),
-                    Err(_) => tracing::error!(%server, "tunnel panicked"),
+                    Err(_) => tracing::error!(%server, "internal error: the node's tunnel to a server panicked"),
                 }
                 tokio::time::sleep(backoff.next_delay()).await;
             }

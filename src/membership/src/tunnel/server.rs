@@ -80,13 +80,14 @@ impl Tunnels {
         if let Some(former) = self.nodes().insert(node.clone(), tunnel) {
             former.replaced.cancel();
         }
-        tracing::info!(%node, "node connected");
+        tracing::info!(%node, "node connected its tunnel to this server");
         let (connection, pulse) = keepalive::monitor(connection.compat());
         let (connection, relief) = deadlock_guard::guard(connection);
         let connection = yamux::Connection::new(connection, yamux_config(), yamux::Mode::Client);
         let ended = replaced.run_until_cancelled(drive(connection, (pulse, relief), requests)).await.unwrap_or(Ok(()));
         self.forget(&node, &sender);
-        tracing::info!(%node, error = ended.err().map(tracing::field::display), "node disconnected");
+        tracing::info!(%node, error = ended.err().map(tracing::field::display), "node disconnected from its tunnel to \
+            this server");
     }
 
     /// Removes the tunnel unless it was replaced.

@@ -184,7 +184,8 @@ async fn collect_images(context: &Arc<EvictionContext>, bytes: u64) {
             context.puller.notify_changed();
         }
         Ok(Err(error)) => tracing::warn!(error = %format_error(&error), "cannot remove unused images"),
-        Err(error) => tracing::warn!(error = %error, "image garbage collection task failed"),
+        Err(error) => tracing::warn!(error = %error, "internal error: the image garbage collection task panicked or \
+            was cancelled"),
     }
 }
 

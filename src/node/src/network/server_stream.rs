@@ -14,11 +14,11 @@ pub(crate) enum ServerStreamError {
     Request(#[from] http::Error),
     #[error(transparent)]
     Api(#[from] kube::Error),
-    #[error("cannot read from the server's stream")]
+    #[error("cannot read the stream of updates from the API server")]
     Read(#[from] io::Error),
-    #[error("cannot parse the server's stream")]
+    #[error("cannot parse the stream of updates from the API server")]
     Line(#[from] serde_json::Error),
-    #[error("the server closed the stream")]
+    #[error("the API server closed the stream of updates")]
     Ended,
 }
 

@@ -274,7 +274,8 @@ async fn run(context: &ServiceContext) {
             }
             Err(error) => {
                 let delay = backoff.next_delay();
-                tracing::warn!(error = %format_error(&error), ?delay, "cannot apply the service table; retrying");
+                tracing::warn!(error = %format_error(&error), ?delay, "cannot apply the forwarding rules for \
+                    Services; retrying");
                 Some(delay)
             }
         };

@@ -38,10 +38,10 @@ pub(super) async fn remove_orphans(context: &Arc<PodContext>) {
     context.cni_networks.retain(&found).await;
     block_in_place::run(|| remove_orphaned_logs(context, &found));
     match context.net.retain(&found).await {
-        Ok(gone) if !gone.is_empty() => tracing::info!(pods = gone.len(), "released the addresses of deleted pods"),
+        Ok(gone) if !gone.is_empty() => tracing::info!(pods = gone.len(), "released the IP addresses of deleted pods"),
         // Without a pod CIDR, no address has been allocated yet.
         Ok(_) | Err(NetError::NotReady) => {}
-        Err(error) => tracing::warn!(error = %format_error(&error), "cannot release the addresses of deleted pods"),
+        Err(error) => tracing::warn!(error = %format_error(&error), "cannot release the IP addresses of deleted pods"),
     }
 }
 
@@ -55,7 +55,8 @@ pub(crate) fn stop_orphans(context: &Arc<PodContext>, is_meant: impl Fn(&str) ->
         let context = context.clone();
         let stop = context.stop.clone();
         let task = async move {
-            tracing::info!(uid = %pod.spec.id, name = %pod.spec.name, "stopping a pod that was deleted while rk was not watching");
+            tracing::info!(uid = %pod.spec.id, name = %pod.spec.name, "stopping an orphaned pod that no longer exists \
+                in the API server");
             stop_containers(&context, &pod).await;
             remove(&context, pod.spec.id.as_str(), None).await;
             context.workers.remove(pod.spec.id.as_str());
@@ -142,7 +143,7 @@ pub(super) async fn remove(context: &PodContext, uid: &str, pod: Option<&Pod>) {
 
 fn log_cleanup_error(uid: &str, part: &str, error: Option<impl std::error::Error>) {
     if let Some(error) = error {
-        tracing::warn!(uid, part, error = %format_error(&error), "cannot clean up part of a pod");
+        tracing::warn!(uid, part, error = %format_error(&error), "cannot clean up a resource of a deleted pod");
     }
 }
 

@@ -15,7 +15,7 @@ pub(super) enum HookError {
     Failed(String),
     #[error(transparent)]
     Action(#[from] ActionError),
-    #[error("invalid handler")]
+    #[error("invalid handler in the lifecycle hook")]
     Invalid,
 }
 

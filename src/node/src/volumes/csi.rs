@@ -79,7 +79,7 @@ pub(crate) enum CsiError {
     Call(#[from] CallError),
     #[error("{}", path.display())]
     Io { path: PathBuf, source: std::io::Error },
-    #[error("the volume operation ended unexpectedly")]
+    #[error("internal error: the background task for the CSI volume panicked or was cancelled")]
     Interrupted,
 }
 

@@ -52,7 +52,7 @@ pub(super) async fn run<T: Send + 'static>(
         drop(sender.send(result));
     })?;
     match tokio::time::timeout(limit, receiver).await {
-        Ok(answer) => answer.map_err(|_| io::Error::other("the volume operation ended unexpectedly")),
+        Ok(answer) => answer.map_err(|_| io::Error::other("internal error: the thread for a volume's I/O panicked")),
         Err(_) => {
             let text = format!("the volume did not respond within {} seconds", limit.as_secs());
             Err(io::Error::new(io::ErrorKind::TimedOut, text))

@@ -53,7 +53,7 @@ pub(crate) enum IscsiError {
     Name(String),
     #[error("secret {0:?} not found")]
     NoSecret(String),
-    #[error("cannot query the API server")]
+    #[error("cannot query the API server for the iSCSI volume")]
     Api(#[source] Box<kube::Error>),
     #[error("{}", path.display())]
     Io { path: PathBuf, source: io::Error },

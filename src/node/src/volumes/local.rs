@@ -59,11 +59,11 @@ pub(crate) enum LocalVolumeError {
     NoSource(PathBuf),
     #[error("not enough free disk space to copy {}", .0.display())]
     NoSpace(PathBuf),
-    #[error("{} is being filled, copied or removed", .0.display())]
+    #[error("volume directory {} is being filled, copied or removed", .0.display())]
     Busy(PathBuf),
     #[error("{} contains the directories of other volumes, and will be removed after them", .0.display())]
     ContainsVolumes(PathBuf),
-    #[error("cannot tell yet whether {} is still needed; waiting for the API server", .0.display())]
+    #[error("cannot determine yet whether {} is still needed; waiting for the API server", .0.display())]
     NotSynced(PathBuf),
     #[error("refusing to remove {}: it is still in use, or is not a volume directory", .0.display())]
     Refused(PathBuf),
@@ -71,7 +71,7 @@ pub(crate) enum LocalVolumeError {
     System(PathBuf),
     #[error("{}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    #[error("the operation on {} ended unexpectedly", .0.display())]
+    #[error("internal error: the background task for volume directory {} panicked or was cancelled", .0.display())]
     Interrupted(PathBuf),
     #[error("cannot update the volume's API object")]
     Api(#[source] Box<kube::Error>),

@@ -165,7 +165,7 @@ mod tests {
                 watched.changed.notified().await;
             }
         };
-        tokio::time::timeout(RETRY_DELAY, noticed).await.expect("it is told of the claim");
+        tokio::time::timeout(RETRY_DELAY, noticed).await.expect("the worker is notified of the claim");
         assert!(watched.claims.values().all(|claimed| claimed.volume.is_some()));
         watched.back_off(&volume);
         assert!(!watched.needs_expansion(&references, &volume), "it has failed just now");

@@ -30,7 +30,7 @@ pub(crate) enum PvcError {
     NodeAffinity(String),
     #[error("volume uses the ReadWriteOncePod access mode and is already in use by another pod")]
     InUse,
-    #[error("cannot query the API server")]
+    #[error("cannot query the API server for the pod's claim or its volume")]
     Api(#[source] Box<kube::Error>),
 }
 

@@ -199,7 +199,7 @@ fn defaults(errors: &mut Errors, raw: &Json, parsed: &Schema, path: &Path<'_>) {
         let (mut value, mut room) = (wanted.clone(), MAX_DEFAULT_VALUES);
         super::defaulting::default_within(&mut value, parsed, &mut room);
         if room == 0 {
-            let why = format!("must not set {MAX_DEFAULT_VALUES} values or more, with the defaults of what it sets");
+            let why = format!("must not set {MAX_DEFAULT_VALUES} values or more, including nested defaults");
             return errors.invalid(&at, "", &why);
         }
         for error in super::validate(&value, parsed).into_vec() {

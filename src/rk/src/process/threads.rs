@@ -57,7 +57,7 @@ impl SecondaryRuntime {
         let Some(runtime) = self.runtime.take() else { return };
         let ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT));
         if let Err(error) = ended.await {
-            tracing::error!(%error, "cannot shut down the runtime");
+            tracing::error!(%error, "internal error: cannot shut down an async runtime's threads");
         }
     }
 }

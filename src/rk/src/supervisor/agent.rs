@@ -58,7 +58,8 @@ pub(crate) async fn run(mut config: AgentConfig) -> anyhow::Result<ExitAction> {
         stopped = &mut shutdown => return stopped.map(|()| ExitAction::Success),
         joined = membership(&options, &servers) => joined?,
     };
-    tracing::info!(node = %config.node.name, servers = %servers.candidates().join(" "), "joined");
+    tracing::info!(node = %config.node.name, servers = %servers.candidates().join(" "), "joined the cluster as an \
+        agent");
     machine_name::save(&config.node.data_dir, &config.node.name)?;
     config.node.select_address(&membership.network)?;
     // The servers' names may not have resolved earlier.

@@ -30,7 +30,7 @@ pub(super) fn validate(config: &ServerConfig, store: &Store, joining: bool) -> a
     let folder = config.data_dir.join("server");
     ensure!(
         joining || members > 1 || config.servers.is_empty() || config.token.is_some(),
-        "{0} holds a cluster of its own: remove --server to keep it, or move {0} away and add --token to join \
+        "{0} already contains a different cluster: remove --server to keep it, or move {0} away and add --token to join \
          another cluster",
         folder.display()
     );

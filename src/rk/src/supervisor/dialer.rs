@@ -44,7 +44,7 @@ impl KubeletDialer {
     pub(crate) fn set_local(&self, name: &str, node: Node) {
         let local = LocalNode { name: name.to_owned(), node, threads: Handle::current() };
         if self.local.set(local).is_err() {
-            tracing::error!("the local node was set twice");
+            tracing::error!("internal error: the local node was registered twice with the API server's dialer");
         }
     }
 }

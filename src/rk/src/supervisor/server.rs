@@ -120,7 +120,7 @@ impl Components {
         }
         for task in self.background_tasks.drain(..) {
             if let Err(error) = task.await {
-                tracing::error!(%error, "a component's task failed");
+                tracing::error!(%error, "internal error: a background task of the server panicked or was cancelled");
             }
         }
     }

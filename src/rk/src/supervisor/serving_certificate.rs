@@ -73,12 +73,12 @@ impl ServingCertificate {
     fn renew(&self, leaf: &Leaf, now: Timestamp) -> Option<Arc<CertifiedKey>> {
         match IssuedCertificate::issue(&self.ca, leaf, now) {
             Ok(renewed) => {
-                tracing::info!("renewed the serving certificate");
+                tracing::info!("renewed the API server's serving certificate");
                 *self.current.write().unwrap_or_else(PoisonError::into_inner) = renewed.clone();
                 Some(renewed.key)
             }
             Err(error) => {
-                tracing::error!(error = format!("{error:#}"), "cannot renew the serving certificate");
+                tracing::error!(error = format!("{error:#}"), "cannot renew the API server's serving certificate");
                 None
             }
         }

@@ -19,7 +19,7 @@ pub(super) async fn stop_pods_if_host_shuts_down(node: Option<&Node>) -> &'stati
     {
         tracing::info!("the host is shutting down; stopping its pods");
         node.stop_pods_for_shutdown().await;
-        return "stopping with the machine";
+        return "stopping because the host is shutting down";
     }
     "stopping; containers keep running (rk kill-all stops them)"
 }

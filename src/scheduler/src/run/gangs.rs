@@ -304,7 +304,7 @@ impl Scheduler {
     fn give_up(&mut self, attempt: &GangAttempt<'_>, until: Timestamp) {
         let (fits, needed, name) = (attempt.placed.len(), attempt.needed, attempt.group.name_any());
         let why = attempt.unschedulable.first().map(|(_, why)| why.message(None)).unwrap_or_default();
-        let message = format!("only {fits} of {needed} pods fit that PodGroup \"{name}\" needs: {why}");
+        let message = format!("only {fits} of the {needed} pods that PodGroup \"{name}\" needs fit: {why}");
         for member in attempt.members {
             self.queue.mark_unschedulable(member.uid(), until);
             self.writer.report_unschedulable(member.clone(), message.clone(), None);
@@ -452,7 +452,7 @@ mod tests {
         let running = tokio::spawn(running);
         let condition =
             fake.wait_for(|fake| group_condition(fake, "large")).await.expect("it is told that it does not fit");
-        assert!(condition.message.starts_with("only 0 of 5 pods fit"), "{condition:?}");
+        assert!(condition.message.starts_with("only 0 of the 5 pods"), "{condition:?}");
         let ending = |fake: &FakeApi| {
             let pods = fake.list::<Pod>().into_iter().filter(|pod| pod.metadata.deletion_timestamp.is_some());
             pods.map(|pod| pod.name_any()).collect::<Vec<_>>()

@@ -47,7 +47,7 @@ pub(crate) enum Reason {
 
 /// A protocol violation by the peer, which closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the client {what}")]
+#[error("protocol violation: the etcd client {what}")]
 pub struct Violation {
     pub(crate) reason: Reason,
     what: &'static str,
@@ -63,7 +63,7 @@ impl Violation {
     }
 
     pub(super) fn size() -> Self {
-        Self::new(Reason::FrameSize, "sent a frame of a wrong size")
+        Self::new(Reason::FrameSize, "sent a frame with an invalid size")
     }
 }
 

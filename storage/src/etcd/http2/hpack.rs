@@ -31,9 +31,9 @@ pub(in crate::etcd) enum Malformed {
     Number,
     #[error("a header block refers to an entry that is not in the table")]
     Index,
-    #[error("a header block has a string that is not Huffman-coded as it says")]
+    #[error("a header block has a string with invalid Huffman coding")]
     Huffman,
-    #[error("a header block changes the table's size where it must not, or beyond what is allowed")]
+    #[error("a header block has a misplaced or too large dynamic table size update")]
     TableSize,
     #[error("a header block exceeds the decoded size limit")]
     Large,

@@ -180,7 +180,7 @@ async fn slow_request_times_out() {
     let (mut near, far) = tokio::io::duplex(1024);
     near.write_all(b"PRI * HTTP/2.0").await.unwrap();
     let error = server.endpoint.serve(far).await.unwrap_err();
-    assert_eq!(error.to_string(), "the client did not speak HTTP/2 in time");
+    assert_eq!(error.to_string(), "the etcd client did not start HTTP/2 in time");
     let requests = raw(&server).await;
     let (response, mut body) = begin(&requests, "KV/Put").await;
     body.send_data(announcing(100, b"half"), false).unwrap();

@@ -75,7 +75,7 @@ fn snapshot_is_uploaded_and_restored_on_a_machine_without_a_copy() {
         found.unwrap_or_else(|| panic!("no {name} in {entries:?}"))
     };
     assert!(remote(&here[0])["revision"].as_u64().is_some_and(|revision| revision > 0));
-    assert!(remote("photo")["error"].as_str().is_some_and(|error| error.contains("not a snapshot of rk")));
+    assert!(remote("photo")["error"].as_str().is_some_and(|error| error.contains("not an rk snapshot")));
 
     let pruned = ok(&mut snapshot(server, &config, &["prune", "--keep=1"]));
     assert_eq!(pruned, format!("removed {0}\nremoved {0} from the bucket\n", here[1]));

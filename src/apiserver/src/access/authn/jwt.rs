@@ -19,7 +19,7 @@ pub enum JwtError {
     #[error("the signing key is neither an ECDSA P-256 nor an RSA key in PKCS#8")]
     Key,
     /// The `ring` signing operation failed.
-    #[error("signing failed")]
+    #[error("cannot sign the service account token")]
     Sign,
     /// Not three base64url parts with a JSON header.
     #[error("malformed token")]

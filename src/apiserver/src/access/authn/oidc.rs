@@ -46,11 +46,11 @@ const GOOGLE: &str = "https://accounts.google.com";
 /// Why an OIDC token was rejected.
 #[derive(Debug, Error)]
 pub(crate) enum OidcError {
-    #[error("the token cannot be verified")]
+    #[error("the OIDC token cannot be verified")]
     Jws(#[from] JwsError),
-    #[error("malformed claims")]
+    #[error("malformed claims in the OIDC token")]
     Payload(#[source] serde_json::Error),
-    #[error("invalid token claims")]
+    #[error("invalid claims in the OIDC token")]
     Claims(#[from] ClaimError),
     #[error("cannot resolve the distributed groups claim")]
     DistributedClaims(#[from] DistributedClaimError),
@@ -63,7 +63,7 @@ pub(crate) enum OidcError {
 enum FetchError {
     #[error("cannot fetch {url}")]
     Call { url: String, source: CallError },
-    #[error("cannot parse the document at {url}")]
+    #[error("cannot parse the OIDC provider's document at {url}")]
     Document { url: String, source: serde_json::Error },
     #[error("the discovery document names the issuer {said:?}, which must exactly match the configured issuer URL")]
     OidcIssuer { said: String },

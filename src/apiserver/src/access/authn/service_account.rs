@@ -105,9 +105,9 @@ struct VerifiedToken {
 /// Why a token is not accepted.
 #[derive(Debug, Error)]
 pub(crate) enum TokenError {
-    #[error("the token cannot be verified")]
+    #[error("the service account token cannot be verified")]
     Jwt(#[from] JwtError),
-    #[error("the token has a different issuer")]
+    #[error("the service account token has a different issuer")]
     Issuer,
     #[error("the token has expired or is not valid yet")]
     Time,
@@ -117,7 +117,7 @@ pub(crate) enum TokenError {
     Gone { kind: &'static str },
     #[error("the secret that holds the token is marked as invalid")]
     Invalidated,
-    #[error("cannot read the watch cache")]
+    #[error("cannot read the watch cache to validate the service account token")]
     Cache(#[source] objects::status::Status),
 }
 

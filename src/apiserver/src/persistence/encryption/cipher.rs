@@ -28,7 +28,7 @@ const TAG_LEN: usize = 16;
 pub(crate) enum CipherError {
     #[error("cannot get random bytes from the system")]
     Random,
-    #[error("the cipher rejected the value")]
+    #[error("the cipher for encryption at rest rejected the value")]
     Refused,
 }
 

@@ -11,7 +11,7 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{HeaderValue, Uri};
 use objects::{
-    kubeconfig::{self, Cluster, Config, RegistryCertVerifier, User},
+    kubeconfig::{self, Cluster, Config, NamedEntry, User},
     yaml,
 };
 use rustls::pki_types::ServerName;
@@ -115,7 +115,7 @@ impl Reader<'_> {
     }
 
     fn describe(&self, parsed: &Config) -> Result<WebhookConnection, KubeconfigError> {
-        let find = |list: &'_ [RegistryCertVerifier], name: &str| list.iter().position(|one| one.name == name);
+        let find = |list: &'_ [NamedEntry], name: &str| list.iter().position(|one| one.name == name);
         if parsed.current_context.is_empty() {
             return Err(self.field_error("current-context", "is missing: set it to the name of the context to use"));
         }

@@ -40,7 +40,7 @@ pub enum TlsError {
     #[error("cannot read the client certificate or its key")]
     Identity(#[source] PemError),
     /// rustls rejected the configuration.
-    #[error("cannot set up TLS")]
+    #[error("cannot set up TLS for connections to the remote server")]
     Rustls(#[from] rustls::Error),
 }
 

@@ -27,7 +27,7 @@ pub enum TokensError {
     None,
     #[error("cannot read the cluster's tokens: {0}")]
     Unreadable(String),
-    #[error("the tokens were changed concurrently; try again")]
+    #[error("the join tokens were changed concurrently; try again")]
     Raced,
     #[error("a token secret must have 1 to {MAX_SECRET_LENGTH} characters and no whitespace")]
     Secret,
@@ -166,7 +166,8 @@ impl ClusterTokens {
     fn warn_if_flags_conflict(&self, given: &TokenFlags) {
         let Ok((_, Some(state))) = self.read() else { return };
         if let Some(error) = state.tokens().ok().and_then(|tokens| state::compare(&state, &tokens, given).err()) {
-            tracing::warn!(%error, "the configured token no longer matches the cluster's; the next restart will fail");
+            tracing::warn!(%error, "the configured token no longer matches the cluster's join token; the next restart \
+                will fail");
         }
     }
 

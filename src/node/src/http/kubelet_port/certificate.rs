@@ -38,17 +38,17 @@ pub enum ServingCertIssuer {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CertificateError {
-    #[error("cannot issue the serving certificate")]
+    #[error("cannot issue the kubelet serving certificate")]
     Issue(#[from] pki::CaError),
-    #[error("cannot request a serving certificate")]
+    #[error("cannot request a kubelet serving certificate")]
     Api(#[source] Box<kube::Error>),
     #[error("CertificateSigningRequest {0} is not signed: approve it with `kubectl certificate approve {0}`")]
     Unsigned(String),
-    #[error("cannot parse a certificate")]
+    #[error("cannot parse a certificate for the kubelet port")]
     Pem(#[from] pem::Error),
     #[error("cannot load the cluster's CA certificates")]
     ClientCas(#[from] VerifierBuilderError),
-    #[error("cannot build the TLS configuration")]
+    #[error("cannot build the TLS configuration of the kubelet port")]
     Tls(#[from] rustls::Error),
 }
 

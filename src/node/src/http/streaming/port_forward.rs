@@ -48,7 +48,7 @@ where
 {
     match spdy::open(io) {
         Ok(session) => run(session, destination).await,
-        Err(error) => tracing::warn!(%error, "cannot set up SPDY connection"),
+        Err(error) => tracing::warn!(%error, "cannot set up the SPDY connection for port-forward"),
     }
 }
 

@@ -57,7 +57,7 @@ where
 {
     let mut session = match spdy::open(io) {
         Ok(session) => session,
-        Err(error) => return tracing::warn!(%error, "cannot set up SPDY connection"),
+        Err(error) => return tracing::warn!(%error, "cannot set up the SPDY connection for exec or attach"),
     };
     // Terminal sizes came with version 3.
     let resizes = command.requested.tty && matches!(protocol, "v4.channel.k8s.io" | "v3.channel.k8s.io");

@@ -107,7 +107,7 @@ async fn open_udp(context: &IngressContext, (place, led): UdpBinding, is_new: bo
     let pod = own.find(|pod| has_host_port(pod, port, "UDP"));
     let holder = match (pod, super::proxy(context)) {
         (Some(pod), _) => format!("pod {}/{}", text(&pod.metadata.namespace), text(&pod.metadata.name)),
-        (None, None) => "nobody".to_owned(),
+        (None, None) => "no process (the Ingress proxy is not running)".to_owned(),
         (None, Some(proxy)) => match proxy.open_datagrams(place, led).await {
             Ok(door) => return Some(door),
             Err(error) => format!("another program ({error})"),
@@ -193,7 +193,7 @@ async fn open_tcp(context: &IngressContext, port: u16, secure: bool) -> Result<P
     if let Some(service) = services.iter().find(|service| is_published(service, &ips, port)) {
         return Err(format!("Service {}/{}", text(&service.metadata.namespace), text(&service.metadata.name)));
     }
-    let proxy = super::proxy(context).ok_or_else(|| "nobody".to_owned())?;
+    let proxy = super::proxy(context).ok_or_else(|| "no process (the Ingress proxy is not running)".to_owned())?;
     let all = wildcard_address(&context.net);
     let mut opened = open(proxy, SocketAddr::new(all, port), secure).await;
     if opened.is_err() && all.is_ipv6() {

@@ -24,7 +24,7 @@ pub(crate) enum CallError {
     Connect { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Status(#[from] Status),
-    #[error("the connection failed")]
+    #[error("the gRPC connection to the plugin failed")]
     Http(#[from] hyper::Error),
     #[error("invalid gRPC method name")]
     Method(#[from] http::Error),

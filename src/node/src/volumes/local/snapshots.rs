@@ -161,7 +161,12 @@ async fn report_error(context: &VolumeContext, content: &VolumeSnapshotContent, 
     if !matches!(error, LocalVolumeError::Api(_))
         && let Err(error) = write_error(context, content, &text).await
     {
-        tracing::warn!(content = name, error = format_error(&error), "cannot write the error to the snapshot's status");
+        tracing::warn!(
+            content = name,
+            error = format_error(&error),
+            "cannot write the error to the \
+            VolumeSnapshotContent's status"
+        );
     }
 }
 

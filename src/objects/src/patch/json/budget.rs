@@ -78,5 +78,5 @@ impl Budget {
 }
 
 fn too_deep() -> PatchError {
-    PatchError::Unprocessable(format!("the patch would make an object of more than {MAX_LEVELS} levels"))
+    PatchError::Unprocessable(format!("the patch would nest the object more than {MAX_LEVELS} levels"))
 }

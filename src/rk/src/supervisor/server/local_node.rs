@@ -60,7 +60,7 @@ impl Server {
             return Ok(());
         }
         let is_up = self.informers.of::<NodeObject>().until("", &node_config.name, is_ready).await;
-        ensure!(is_up, "the node did not become ready");
+        ensure!(is_up, "this server's local node did not become ready");
         progress.step(&format!("node {} ready", node_config.name));
         if config.demo {
             demo::build_image(worker.runtime.images().clone()).await?;

@@ -45,19 +45,19 @@ const MAX_CACHED_ISSUERS: usize = 16;
 /// Why a distributed claim could not be resolved. The token is then rejected.
 #[derive(Debug, Error)]
 pub(crate) enum DistributedClaimError {
-    #[error("malformed {0}")]
+    #[error("malformed {0} in the OIDC token")]
     Malformed(&'static str, #[source] serde_json::Error),
-    #[error("_claim_names without _claim_sources")]
+    #[error("the OIDC token has _claim_names without _claim_sources")]
     NoSources,
     #[error("_claim_names refers to the source {0:?}, which is missing from _claim_sources")]
     ClaimSource(String),
     #[error("the groups endpoint {0:?} is not an https:// URL")]
     Address(String),
-    #[error("cannot fetch the groups from {endpoint}")]
+    #[error("cannot fetch the user's OIDC groups from {endpoint}")]
     Call { endpoint: String, source: CallError },
     #[error("{endpoint} did not return a signed token with the groups claim")]
     Answer { endpoint: String },
-    #[error("a recent attempt to fetch the groups failed")]
+    #[error("a recent attempt to fetch the user's OIDC groups failed")]
     RecentFailure,
 }
 

@@ -71,13 +71,13 @@ pub(crate) enum Frame {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SpdyError {
-    #[error("the connection failed")]
+    #[error("the SPDY connection failed")]
     Io(#[from] io::Error),
-    #[error("the client sent {0}")]
+    #[error("protocol violation: the SPDY client sent {0}")]
     Malformed(&'static str),
-    #[error("the client sent a control frame that is too big")]
+    #[error("the SPDY client sent a control frame that is too big")]
     TooBig,
-    #[error("header compression failed")]
+    #[error("SPDY header compression failed")]
     Compression,
 }
 
