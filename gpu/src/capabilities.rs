@@ -4,7 +4,7 @@
 //! the image is hidden.
 
 use crate::config::CompanionDevices;
-use crate::host::Host;
+use crate::driver_installation::Host;
 use crate::{Error, Mount, elf};
 use std::collections::BTreeMap;
 use std::fs;

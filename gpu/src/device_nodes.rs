@@ -5,7 +5,7 @@
 
 use crate::DeviceNode;
 use crate::config::CompanionDevices;
-use crate::host::Host;
+use crate::driver_installation::Host;
 use crate::nvml_output::{Gpu, Instance};
 use nix::sys::stat::{Mode, SFlag, major, makedev, minor, mknod};
 use std::fs::{self, Permissions};

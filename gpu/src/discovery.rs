@@ -1,11 +1,11 @@
 //! Discovers GPUs through the host's files and NVML, and keeps state between scans.
 
 use crate::config::{CompanionDevices, Config, ConfigError};
+use crate::driver_installation::{self, Host};
 use crate::health::{self, Health};
-use crate::host::{self, Host};
+use crate::inventory_refresh::Reading;
 use crate::nvml_helper::{NvmlHelper, Watcher};
 use crate::nvml_output::{Event, Gpu, NvmlError, NvmlOutput};
-use crate::watch::Reading;
 use crate::{Error, Inventory, Settings, metrics};
 use std::path::Path;
 use std::time::{Instant, SystemTime};
@@ -41,7 +41,7 @@ impl GpuDiscovery {
     /// Rescans the host. Without a driver nothing is started or read.
     pub(crate) async fn scan(&mut self) {
         let root = self.settings.root.clone();
-        if !host::present(&root) {
+        if !driver_installation::present(&root) {
             self.seen = None;
             return;
         }

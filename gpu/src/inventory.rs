@@ -1,7 +1,7 @@
 //! The GPU inventory: extended resources built from the NVML output and the sharing configuration. No I/O.
 
 use crate::config::{CompanionDevices, Config, MigStrategy};
-use crate::host::Host;
+use crate::driver_installation::Host;
 use crate::nvml_output::{Gpu, NO_FUNCTION, NvmlError, NvmlOutput, VERSION_MISMATCH};
 use crate::{labels, preferred_allocation};
 use std::collections::BTreeMap;

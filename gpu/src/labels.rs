@@ -1,7 +1,7 @@
 //! Node labels compatible with GPU Feature Discovery, used by charts and node selectors. No I/O.
 
 use crate::config::{Config, MigStrategy};
-use crate::host::Host;
+use crate::driver_installation::Host;
 use crate::inventory::{Driver, GPU};
 use crate::nvml_output::{Gpu, Instance};
 use std::collections::BTreeMap;

@@ -12,24 +12,24 @@ mod container_edits;
 mod device_nodes;
 mod discovery;
 mod dra_attributes;
+mod driver_installation;
 mod elf;
 mod file_watcher;
 mod health;
-mod host;
 mod inventory;
+mod inventory_refresh;
 mod labels;
 mod metrics;
 mod nvml_helper;
 mod nvml_output;
 mod preferred_allocation;
 mod vgpu;
-mod watch;
 
 use std::path::{Path, PathBuf};
 
 pub use inventory::{Driver, Inventory, Resource, Unit};
+pub use inventory_refresh::{Gpus, Settings};
 pub use nvml_output::{Gpu, Instance, Process};
-pub use watch::{Gpus, Settings};
 
 /// Validates a configuration in the format of NVIDIA's device plugin. An error includes `name` and the line number.
 pub fn check(configuration: &str, name: &str) -> Result<(), String> {

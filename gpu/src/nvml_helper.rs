@@ -4,7 +4,7 @@
 //! privileges beyond access to the device nodes, receives only a socket, and exits when the socket closes. A hung
 //! helper is killed after a timeout. If it hangs in the kernel and cannot be killed, no second helper is started.
 
-use crate::host::Host;
+use crate::driver_installation::Host;
 use crate::nvml_output::{self, Event, NvmlError, NvmlOutput};
 use nix::sys::memfd::{MemFdCreateFlag, memfd_create};
 use std::fs::{self, File};

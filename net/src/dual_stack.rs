@@ -16,10 +16,10 @@ use crate::config::{Backend, DnsRedirect, HostPort, Ipv6Cidrs, NetConfig, Peer, 
 use crate::error::NetError;
 use crate::links::ipv6::{self as links, AddressPair};
 use crate::links::{NetlinkContext as _, pod, wireguard};
-use crate::listeners::SocketTables;
+use crate::listening_ports::SocketTables;
 use crate::netlink::nftables::Family;
 use crate::netns::Netns;
-use crate::nft::firewall::Firewall;
+use crate::nft::apply::Firewall;
 use crate::nft::render::Inputs;
 use crate::pods::host_ports;
 use crate::policies::{AttachedPods, Policies, PolicyTable};

@@ -18,9 +18,9 @@ use crate::netlink::nftables::{Batch, Family};
 use crate::netlink::route::{Change as Link, bridge, pair};
 use crate::netlink::{self, Conntrack, Nftables, RouteSocket};
 use crate::netns::Netns;
+use crate::nft::apply::commit;
 use crate::nft::diff::Change;
 use crate::nft::encode::TableRef;
-use crate::nft::firewall::commit;
 use crate::nft::model::{Action, ChainKind, Fields, Hook, Match, Rule, SetName};
 
 /// A required kernel feature that is missing. Displays as one line with the feature, the error and the fix.

@@ -1,12 +1,12 @@
 //! rk's nftables table for Services, node ports, host ports and masquerading.
 //!
 //! [`render`] turns inputs into a [`model::Ruleset`], and [`diff`] turns two rulesets into changes. [`port_conflicts`]
-//! decides who gets a contested port. [`encode`] converts changes to netlink, and [`firewall`] holds the socket and the
+//! decides who gets a contested port. [`encode`] converts changes to netlink, and [`apply`] holds the socket and the
 //! last applied ruleset. Other programs' tables are handled by [`crate::host_firewall`].
 
+pub(crate) mod apply;
 pub(crate) mod diff;
 pub(crate) mod encode;
-pub(crate) mod firewall;
 pub(crate) mod model;
 pub(crate) mod port_conflicts;
 pub(crate) mod render;

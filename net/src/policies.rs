@@ -28,7 +28,7 @@ use crate::family::{self, Address};
 use crate::ipam::Ipam;
 use crate::netlink;
 use crate::netns::Netns;
-use crate::nft::firewall::Firewall;
+use crate::nft::apply::Firewall;
 use crate::nft::model::{Chain, Ruleset};
 
 /// Appended to the Service table's name.

@@ -7,8 +7,8 @@ use crate::links::{self, NetlinkContext as _, overlay, pod};
 use crate::netlink::RouteSocket;
 use crate::netlink::nftables::Family;
 use crate::netns::Netns;
+use crate::nft::apply;
 use crate::nft::encode::TableRef;
-use crate::nft::firewall;
 use crate::{host_firewall, policies, secondary_interfaces};
 
 /// Removes pod interfaces, routes, devices, tables and the rules in other firewalls. Missing objects are ignored.
@@ -29,7 +29,7 @@ pub(crate) async fn everything(config: &NetConfig, host: &Netns) -> Result<(), N
     let nftables = host.nftables().doing(opening)?;
     for family in [Family::Ip, Family::Ip6] {
         let table = config.table.as_str();
-        let removed = firewall::remove(&nftables, TableRef { family, table }).await;
+        let removed = apply::remove(&nftables, TableRef { family, table }).await;
         removed.doing(|| format!("delete nftables table {} {table}", family.name()))?;
     }
     policies::remove(host, &config.table).await.doing(|| "remove the rules of network policies".into())?;
@@ -46,6 +46,6 @@ pub(crate) async fn ipv6(config: &NetConfig, host: &Netns, route: &RouteSocket) 
     overlay::remove_routes6(route).await?;
     let nftables = host.nftables().doing(|| "open a netlink socket".into())?;
     let place = TableRef { family: Family::Ip6, table: &config.table };
-    firewall::remove(&nftables, place).await.doing(|| format!("delete nftables table ip6 {}", config.table))?;
+    apply::remove(&nftables, place).await.doing(|| format!("delete nftables table ip6 {}", config.table))?;
     policies::remove6(host, &config.table).await.doing(|| "remove the rules of network policies for IPv6".into())
 }

@@ -2,7 +2,7 @@
 //!
 //! Layout below `RuntimeConfig::root`: `images/<digest>.json` (records), `snapshots/<layer>/fs` (unpacked layers, one
 //! per chain ID, shared between images), `blobs/<digest>` (configs, plus manifests and compressed layers if nodes
-//! [`share`] images), `ingest/` (downloads in progress). Files are renamed into place when complete. Layers are
+//! [`peer_registry`] images), `ingest/` (downloads in progress). Files are renamed into place when complete. Layers are
 //! verified while they are unpacked.
 
 mod archive_dir;
@@ -18,12 +18,12 @@ mod gc;
 mod import;
 mod manifest;
 mod mount;
+mod peer_registry;
 mod platform;
 mod pull;
 pub mod reference;
 mod registries;
 mod registry;
-mod share;
 mod sniff;
 mod store;
 mod unpack;
@@ -36,9 +36,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use archive_dir::open_archive;
+pub use peer_registry::{MARKS, PEERS_PATH, PeerConnecting, PeerStream, Peers, SharedPart};
 pub use reference::{ImageRef, ParseRefError};
 pub use registries::{Identity, RegistriesConfig, Rewrite};
-pub use share::{MARKS, PEERS_PATH, PeerConnecting, PeerStream, Peers, SharedPart};
 pub(crate) use store::LayerLease;
 use store::Store;
 

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::disk::{Disk, Files};
 use crate::error::OpenError;
-use crate::members::MemberId;
+use crate::member_types::MemberId;
 use crate::snapshot::{self, SnapshotError};
 use crate::types::Revision;
 

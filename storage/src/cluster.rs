@@ -1,16 +1,16 @@
 //! The parts of replication that rk adds around the Raft core.
 //!
 //! openraft replicates the log. This module adds elections with pre-vote ([`election`]), forwarding to the leader
-//! ([`propose`]), linearizable reads ([`reads`]), the peer RPC server ([`serve`]), snapshot transfer ([`receive`]),
-//! membership changes ([`membership_change`]) and client URLs ([`client_urls`]). openraft's timers are disabled, so
-//! that an idle single member never wakes up.
+//! ([`propose`]), linearizable reads ([`reads`]), the peer RPC server ([`serve`]), snapshot transfer
+//! ([`receive_snapshot`]), membership changes ([`membership_change`]) and client URLs ([`client_urls`]). openraft's
+//! timers are disabled, so that an idle single member never wakes up.
 
 pub(crate) mod client_urls;
 pub(crate) mod election;
 pub(crate) mod membership_change;
 pub(crate) mod propose;
 pub(crate) mod reads;
-pub(crate) mod receive;
+pub(crate) mod receive_snapshot;
 pub(crate) mod serve;
 
 use std::collections::HashMap;
@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::error::StoreError;
-use crate::members::{Member, MemberId};
+use crate::member_types::{Member, MemberId};
 use crate::peer_client::PeerClient;
 use crate::raft::Raft;
 use crate::raft::log_files::LogFiles;
@@ -93,7 +93,7 @@ pub(crate) struct Cluster {
     processes: Mutex<HashMap<MemberId, (u64, u64)>>,
     /// When this member last transferred leadership because its disk was full.
     last_full_disk_transfer: Mutex<Option<Instant>>,
-    receiving: tokio::sync::Mutex<Option<receive::IncomingSnapshot>>,
+    receiving: tokio::sync::Mutex<Option<receive_snapshot::IncomingSnapshot>>,
     /// Serializes membership changes.
     changing: tokio::sync::Mutex<()>,
     /// Proposals in flight hold a read lock; a leadership transfer holds the write lock. Waiters wake in FIFO order.

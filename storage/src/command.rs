@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{DecodeError, Decoder, put_bytes, put_i64, put_option, put_u64};
 use crate::error::StoreError;
 use crate::mvcc::Mvcc;
-use crate::request::MAX_TXN_DEPTH;
+use crate::request_validation::MAX_TXN_DEPTH;
 use crate::types::{Compare, Durability, Event, LeaseId, Op, Ordering, RangeRequest, Revision, Txn, TxnResponse};
 
 /// One deterministic change of the state machine.

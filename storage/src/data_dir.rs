@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::disk::{self, Disk, Mode};
 use crate::error::OpenError;
 use crate::log::segment;
-use crate::members::ClusterId;
+use crate::member_types::ClusterId;
 
 /// The format that this version reads and writes.
 pub(crate) const FORMAT: u32 = 3;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::members::Exclusion;
+use crate::member_types::Exclusion;
 use crate::types::{LeaseId, Revision};
 
 /// Why the data directory could not be opened.

@@ -12,12 +12,12 @@ mod fast_path;
 mod grpc;
 mod http2;
 mod http_endpoints;
-mod keys;
-mod leader;
+mod kv;
 mod lease;
 mod limits;
 mod maintenance;
 mod range;
+mod require_leader;
 mod serve;
 mod status;
 mod txn;
@@ -36,7 +36,7 @@ pub use limits::{MAX_CALLS, MAX_READERS, MAX_WATCHES};
 pub use serve::ServeError;
 
 use crate::error::StoreError;
-use crate::members::MemberId;
+use crate::member_types::MemberId;
 use crate::store::Store;
 
 /// The version of etcd whose behaviour clients may expect.
@@ -93,7 +93,7 @@ impl Endpoint {
             full: AtomicBool::new(false),
             leaderless: tokio::sync::watch::Sender::new(false),
         });
-        tokio::spawn(leader::track_leader(Arc::downgrade(&inner), inner.store.metrics()));
+        tokio::spawn(require_leader::track_leader(Arc::downgrade(&inner), inner.store.metrics()));
         Ok(Self { inner })
     }
 

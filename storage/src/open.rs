@@ -16,7 +16,7 @@ use crate::disk::{self, Disk};
 use crate::error::OpenError;
 use crate::hard_state::{HardStateError, HardStateFile};
 use crate::log::{self, Log, LogError};
-use crate::members::{self, Membership};
+use crate::member_types::{self, Membership};
 use crate::peer_client::PeerClient;
 use crate::raft::log_files::LogFiles;
 use crate::raft::log_store::LogStore;
@@ -161,7 +161,7 @@ fn recover(config: &Config) -> Result<Recovered, OpenError> {
     let alone = match &membership {
         // The intact part of a corrupt log may end at a time when this member was still the only voter.
         _ if hard_state.state.recovering => false,
-        Some((_, membership)) => members::alone(membership, dir.node_id),
+        Some((_, membership)) => member_types::alone(membership, dir.node_id),
         None => !dir.joined,
     };
     let changed = if alone { replay(&mut state, &log)? } else { state.mvcc.revision() };

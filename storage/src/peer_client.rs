@@ -9,7 +9,7 @@ use openraft::metrics::RaftServerMetrics;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::members::{ClusterId, Exclusion, Member, MemberId};
+use crate::member_types::{ClusterId, Exclusion, Member, MemberId};
 use crate::rpc::frame::{self, Envelope};
 use crate::rpc::{Refusal, Request, Response};
 use crate::transport::{Transport, TransportError};

@@ -18,7 +18,7 @@ use crate::command::{Applied, Batch};
 use crate::disk::DiskFile;
 use crate::log::Log;
 use crate::log::record::{Head, MEMBERSHIP};
-use crate::members::Member;
+use crate::member_types::Member;
 use crate::proposal::Proposal;
 
 openraft::declare_raft_types!(

@@ -17,7 +17,7 @@ use crate::disk::{Disk, Mode, Sequential};
 use crate::error::OpenError;
 use crate::hard_state::HardStateFile;
 use crate::log::{self, Append, segment};
-use crate::members::{ClusterId, Membership};
+use crate::member_types::{ClusterId, Membership};
 use crate::open;
 use crate::raft;
 use crate::snapshot;

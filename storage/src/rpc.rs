@@ -28,7 +28,7 @@ mod tests {
 
     use super::*;
     use crate::command::Command;
-    use crate::members::{ClusterId, Member};
+    use crate::member_types::{ClusterId, Member};
 
     fn framed(request: &Request) -> Bytes {
         let cluster = ClusterId { id: 7, generation: 1 };

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{DecodeError, Decoder, put_bytes, put_i64, put_option, put_u64};
 use crate::disk::{self, Disk, Mode, Sequential};
-use crate::members::Member;
+use crate::member_types::Member;
 use crate::mvcc::{Mvcc, Version, Versions};
 use crate::state::{Applied, Pinned, Shared};
 use crate::types::{LeaseId, Revision};

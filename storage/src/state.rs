@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::error::RangeError;
 use crate::lease_deadlines::Deadlines;
-use crate::members::Member;
+use crate::member_types::Member;
 use crate::mvcc::{Hashing, Mvcc, RangeScan};
 use crate::types::{RangeRequest, RangeResponse, Revision, StateHash};
 use crate::watch::Hub;

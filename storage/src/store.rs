@@ -26,7 +26,7 @@ use crate::types::{
 };
 use crate::watch::{Ready, Watcher};
 use crate::writer::Writer;
-use crate::{disk, request};
+use crate::{disk, request_validation};
 
 pub use config::Config;
 pub use membership::{LeaderChanges, MemberChanges};
@@ -60,7 +60,7 @@ impl Requests {
 
     async fn send(&self, command: Command, here_only: bool) -> Result<ReplyReceiver, StoreError> {
         // Validate before waiting for queue space.
-        let size = request::check(&command)?;
+        let size = request_validation::check(&command)?;
         let permit = self.sender.reserve().await.map_err(|_| StoreError::Closed)?;
         Ok(Slot { permit }.take(command, size, here_only))
     }
@@ -74,7 +74,7 @@ pub(crate) struct Slot<'a> {
 impl Slot<'_> {
     /// Queues a request and returns the receiver for its result.
     pub(crate) fn submit(self, command: Command) -> Result<ReplyReceiver, StoreError> {
-        let size = request::check(&command)?;
+        let size = request_validation::check(&command)?;
         Ok(self.take(command, size, false))
     }
 
@@ -203,7 +203,7 @@ impl Store {
     /// [`StoreError::Closed`] or [`StoreError::Unknown`] the transaction may or may not have happened; after any other
     /// error it has not.
     pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, StoreError> {
-        if request::only_reads(&txn) {
+        if request_validation::only_reads(&txn) {
             self.read_barrier().await?;
             return self.inner.shared.read().mvcc.read_only(&txn);
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::members::{Member, MemberId};
+use crate::member_types::{Member, MemberId};
 
 /// Largest request that a transport must carry, in bytes.
 pub const MAX_RPC_BYTES: usize = 16 << 20;

@@ -9,8 +9,8 @@ use http::{Method, StatusCode};
 use ipnet::IpNet;
 
 use super::client_certificates::ClientIdentity;
-use super::conditions::ListenAddress;
 use super::headers::value;
+use super::match_conditions::ListenAddress;
 use super::table::{Cors, NO_CLIENTS, Options, UrlRedirect};
 use super::{path, variables};
 

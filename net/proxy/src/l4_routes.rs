@@ -17,9 +17,9 @@ use super::active_config::{Backend, Endpoints};
 use super::body::BoxError;
 use super::client_certificates::ClientCertPolicy;
 use super::client_socket::ClientSocket;
-use super::conditions::ListenAddress;
 use super::early_response::cidrs_contain;
 use super::host_ownership::allow;
+use super::match_conditions::ListenAddress;
 use super::serve::{HANDSHAKE_TIMEOUT, ProxyState};
 use super::table::{L4Protocol, Route, Tunnel};
 

@@ -3,8 +3,8 @@
 
 use http::HeaderMap;
 
-use super::conditions::MatchRequest;
 use super::early_response::ClientConnection;
+use super::match_conditions::MatchRequest;
 use super::router::Router;
 use super::table::{PathRule, Route};
 

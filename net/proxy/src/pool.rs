@@ -18,9 +18,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::backend_tls::BackendTlsClient;
-use super::backlog::BACKEND_COST;
 use super::body::Body;
 use super::table::Protocol;
+use super::unread_responses::BACKEND_COST;
 
 /// If this is lower than the number of busy clients, connections are constantly closed and reopened.
 const MAX_IDLE_PER_ENDPOINT: usize = 256;

@@ -3,7 +3,7 @@
 //! A request is retried on another endpoint only if none of it was sent, or if it is idempotent, has no body, and a
 //! pooled connection was closed under it.
 
-mod admission;
+mod access_checks;
 mod error_pages;
 mod external_auth;
 mod session_affinity;
@@ -32,10 +32,10 @@ use self::target::RequestTarget;
 use super::active_config::{ActiveConfig, Backend};
 use super::backend_tls::BackendTlsClient;
 use super::body::{self, Body, Download, Upload, UploadProgress};
-use super::conditions::MatchRequest;
 use super::early_response::{self, ClientConnection, LocalResponse, RequestInfo};
 use super::headers::{self, value};
 use super::match_budget::TooLong;
+use super::match_conditions::MatchRequest;
 use super::mirror::MirrorSinks;
 use super::pool::{ConnectTarget, Pool, PooledConnection};
 use super::router::CompiledRoute;
@@ -301,7 +301,7 @@ impl ProxyState {
         if let Some(consent) = head.extensions.remove::<AuthGrant>() {
             consent.apply_to(&mut head.headers);
         }
-        admission::set_user_header(&mut head.headers, options);
+        access_checks::set_user_header(&mut head.headers, options);
         headers::edit(&mut head.headers, &options.request_headers);
         head.extensions.clear();
         let is_bare = incoming.is_end_stream();

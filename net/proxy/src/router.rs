@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use regex_lite::Regex;
 
-use super::conditions::{Checks, HOST, MatchRequest};
 use super::host_ownership::{ADMIN_NAMESPACE, HostOwners, allow};
 use super::match_budget::{MatchBudget, TooLong};
+use super::match_conditions::{Checks, HOST, MatchRequest};
 use super::path_rewrite::{CompiledStep, RewrittenPath};
 use super::patterns::{RegexCache, RegexCompiler};
 use super::table::{Canary, Conditions, PathRule, Route};
@@ -305,7 +305,7 @@ impl CanaryKey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conditions::ListenAddress;
+    use crate::match_conditions::ListenAddress;
     use crate::patterns::check_pattern;
     use crate::table::{Options, Protocol, Value};
     use http::HeaderMap;

@@ -23,21 +23,21 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::active_config::ActiveConfig;
-use super::backlog::Backlog;
 use super::basic_auth::BasicAuthenticator;
 use super::body::{Body, BoxError};
 use super::client_certificates::ClientIdentity;
 use super::client_hello::PeekedHello;
 use super::client_socket::ClientSocket;
 use super::concurrency_limit::{ConcurrencyLimiter, ConcurrencyPermit};
-use super::conditions::ListenAddress;
 use super::early_response::{self, ClientConnection};
 use super::l4_routes::{self, TlsDestination};
+use super::match_conditions::ListenAddress;
 use super::metrics::Metrics;
 use super::mirror::Mirrors;
 use super::pool::Pool;
 use super::rate_limit::RateLimiter;
 use super::table::L4Protocol;
+use super::unread_responses::Backlog;
 use super::{acme_tls_alpn, client_hello, proxy_protocol};
 
 pub(crate) const MAX_CONNECTIONS: usize = 16_384;

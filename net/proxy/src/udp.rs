@@ -13,8 +13,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::concurrency_limit::ConcurrencyPermit;
-use super::conditions::ListenAddress;
 use super::l4_routes::{admits, choose};
+use super::match_conditions::ListenAddress;
 use super::rate_limit::client_network;
 use super::serve::ProxyState;
 use super::table::L4Protocol;

@@ -15,7 +15,7 @@ use super::model::{Action, Chain, ChainKind, Data, Elements, Fields, Hook, Match
 use super::port_conflicts::{self, PortArbiter};
 use crate::config::{DnsRedirect, HostPort, Protocol};
 use crate::family::Address;
-use crate::listeners::Listeners;
+use crate::listening_ports::Listeners;
 use crate::service::{Endpoint, ServicePort, ServiceTable, TrafficPolicy};
 
 const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));

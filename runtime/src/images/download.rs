@@ -4,8 +4,8 @@
 use super::archive_limits::DiskBudget;
 use super::digest;
 use super::manifest::Descriptor;
+use super::peer_registry::is_stale;
 use super::registry::Session;
-use super::share::is_stale;
 use super::store::{Store, bad_digest};
 use super::{ImageError, Progress};
 use crate::dir_tree::discard;

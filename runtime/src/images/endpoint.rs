@@ -2,7 +2,7 @@
 
 use super::RegistriesConfig;
 use super::connect::{TransportSecurity, is_loopback};
-use super::share::PEERS_PATH;
+use super::peer_registry::PEERS_PATH;
 use http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 

@@ -5,8 +5,8 @@ use super::digest;
 use super::download::{Blob, download};
 use super::endpoint::Endpoint;
 use super::manifest::{self, ConfigFile, Descriptor, Document, MAX_DOCUMENT, MEDIA_TYPES};
+use super::peer_registry::{self, Peers};
 use super::registry::{ATTEMPTS, Client, Session, read_body};
-use super::share::{self, Peers};
 use super::store::{Origin, Store, layer_dirs};
 use super::{Auth, ImageError, ImageRecord, ImageRef, Progress, RegistriesConfig};
 use crate::shim_client::lock;
@@ -278,7 +278,7 @@ impl Puller {
                 for (digest, document) in &found.documents {
                     store.write_blob(digest, document)?;
                 }
-                store.set_shared_blobs(&id, share::parts(&found.documents, &found.manifest))?;
+                store.set_shared_blobs(&id, peer_registry::parts(&found.documents, &found.manifest))?;
             }
             Ok(record)
         })

@@ -7,7 +7,7 @@ use self::auth::Challenge;
 use self::retry::{response_error, retry_delay};
 use super::connect::{Dialer, Io, TransportSecurity};
 use super::endpoint::{Endpoint, PEERS, split_port};
-use super::share::{MARKS, PeerConnector};
+use super::peer_registry::{MARKS, PeerConnector};
 use super::{Auth, ImageError, RegistriesConfig};
 use crate::shim_client::lock;
 use bytes::Bytes;

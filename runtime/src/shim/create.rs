@@ -2,11 +2,11 @@
 //! its limits, and has libcontainer set it up to wait for the start.
 
 use super::diagnostics::Diagnostics;
-use super::executor::Launcher;
 use super::fork_job::SpawnedProcess;
 use super::host_dev::HostDevMount;
 use super::idmapped_staging;
 use super::libraries;
+use super::process_setup::Launcher;
 use super::rootfs;
 use super::streams::ChildEnds;
 use super::user_namespace::UserNamespace;

@@ -1,8 +1,8 @@
 //! Starts an exec process from a forked child of the shim: joins the container's cgroup and namespaces, forks again to
 //! enter its PID namespace, switches user, and launches like the container's init process, including seccomp.
 
-use super::executor::Launcher;
 use super::fork_job::SpawnedProcess;
+use super::process_setup::Launcher;
 use super::rootfs;
 use super::streams::ChildEnds;
 use super::user_namespace;

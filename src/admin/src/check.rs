@@ -9,15 +9,15 @@ mod clock;
 mod conflicts;
 mod disk;
 mod hardware;
+mod host_network;
 mod kernel;
-mod name;
+mod node_name;
 mod report;
-mod routes;
 
 use anyhow::bail;
 use host::machine_name;
 use ipnet::IpNet;
-use membership::network::{ClusterNetwork, PodNetwork};
+use membership::network_settings::{ClusterNetwork, PodNetwork};
 use std::fmt;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -144,9 +144,9 @@ fn run_checks(plan: &CheckConfig, depth: Depth) -> Vec<Finding> {
     add("data folder", disk::DiskCheck::read(plan, depth).evaluate());
     add("clock", clock::evaluate(clock::now(), clock::last_write_time(&plan.data_dir)));
     if plan.node {
-        add("network", routes::NetworkCheck::read().evaluate(&plan.ranges));
+        add("network", host_network::NetworkCheck::read().evaluate(&plan.ranges));
         if nix::unistd::geteuid().is_root() || !machine_name::is_saved(&plan.data_dir) {
-            add("node name", name::evaluate(&effective_node_name(&plan.data_dir, plan.node_name.clone())));
+            add("node name", node_name::evaluate(&effective_node_name(&plan.data_dir, plan.node_name.clone())));
         }
     }
     add("other clusters", conflicts::ConflictCheck::read(depth).evaluate());

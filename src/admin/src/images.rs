@@ -114,7 +114,7 @@ pub async fn pull(store: &StoreOptions, image: String, creds: Option<String>) ->
 }
 
 async fn open_as_root(store: &StoreOptions) -> anyhow::Result<StoreAccess> {
-    host::preflight::require_root("rk images")?;
+    host::startup_requirements::require_root("rk images")?;
     StoreAccess::open(store).await
 }
 

@@ -5,7 +5,7 @@
 
 use crate::images;
 use anyhow::{Context, bail};
-use host::preflight;
+use host::startup_requirements;
 use net::{Net, NetConfig};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
@@ -24,7 +24,7 @@ pub struct KillAllOptions {
 
 pub async fn run(args: KillAllOptions) -> anyhow::Result<()> {
     let KillAllOptions { data_dir, state_dir, cgroup_root, kubelet_dir } = args;
-    preflight::require_root("rk kill-all")?;
+    startup_requirements::require_root("rk kill-all")?;
     let data_dir = host::paths::real_path(&data_dir)?;
     let state_dir = host::paths::real_path(&state_dir)?;
     let kubelet_dir = host::paths::real_path(&kubelet_dir)?;

@@ -14,7 +14,7 @@ pub mod kill_all;
 pub mod manifest_events;
 pub mod member_command;
 pub mod net_why;
-pub mod nodes;
+pub mod node_exclusion;
 pub mod secrets_encrypt;
 pub mod status;
 pub mod token;

@@ -4,7 +4,7 @@ use crate::ListFormat;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use client::tls;
-use host::preflight;
+use host::startup_requirements;
 use host::terminal::format_table;
 use http::{Method, Request, header};
 use membership::https::HttpsClient;
@@ -97,7 +97,7 @@ fn removal_message(removed: &MemberRow) -> String {
 
 /// Recovers a stopped server after the cluster has lost quorum.
 pub fn recover(data_dir: &Path) -> anyhow::Result<()> {
-    preflight::require_root("rk member recover")?;
+    startup_requirements::require_root("rk member recover")?;
     let data_dir = host::paths::real_path(data_dir)?;
     let folder = local_state::store_dir(&data_dir);
     ensure!(local_state::has_store(&data_dir), "{} contains no server datastore: check --data-dir", folder.display());

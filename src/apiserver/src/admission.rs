@@ -11,10 +11,10 @@ mod defaults;
 mod device_admin_access;
 mod escalation;
 mod external_addresses;
-mod finalizers;
+mod finalizer_warnings;
 mod limit_ranger;
 mod match_conditions;
-mod namespace;
+mod namespace_lifecycle;
 pub(crate) mod node_restriction;
 pub(crate) mod owner_references;
 mod pod_certificates;
@@ -22,6 +22,7 @@ mod pod_complexity;
 mod pod_groups;
 mod pod_resize;
 mod pod_security;
+pub(crate) mod pod_topology_labels;
 mod pods;
 pub(crate) mod policies;
 mod pvc_resize;
@@ -32,7 +33,6 @@ mod resource_claim_status;
 mod rules;
 mod service_account;
 mod tls_secrets;
-pub(crate) mod topology;
 mod trust_bundles;
 mod unsupported_warnings;
 pub(crate) mod webhooks;
@@ -55,8 +55,8 @@ use self::{
     webhooks::Webhooks,
 };
 use crate::{
-    access::{audit::trail::AuditTrail, authn::User},
-    persistence::namespaces,
+    access::{audit::request_context::AuditTrail, authn::User},
+    persistence::system_namespaces,
     state::{
         ServerState,
         alloc::Allocators,
@@ -185,7 +185,7 @@ impl AdmissionContext<'_> {
 /// storage.
 pub(crate) async fn mutate(review: &mut AdmissionContext<'_>, draft: &mut Draft) -> Result<(), Status> {
     review.api.watch_cache.sync_with_store().await;
-    namespace::check(review, draft.tree()?).await?;
+    namespace_lifecycle::check(review, draft.tree()?).await?;
     let (mut policy_reinvocation, mut webhook_reinvocation) =
         (ReinvocationState::default(), ReinvocationState::default());
     for _ in 0..2 {
@@ -223,7 +223,7 @@ async fn mutate_built_in(review: &mut AdmissionContext<'_>, draft: &mut Draft) -
 pub(crate) async fn validate(review: &mut AdmissionContext<'_>, object: Option<&Value>) -> Result<(), Status> {
     if review.operation == AdmissionOperation::Delete {
         review.api.watch_cache.sync_with_store().await;
-        namespaces::check_delete(&review.scope.resource, review.scope.name)?;
+        system_namespaces::check_delete(&review.scope.resource, review.scope.name)?;
     }
     node_restriction::validate(review, object)?;
     let Some(object) = object else { return webhooks::admit_delete(review).await };
@@ -256,7 +256,7 @@ pub(crate) async fn validate(review: &mut AdmissionContext<'_>, object: Option<&
     trust_bundles::validate(review, object).await?;
     conversion_ca_bundle::validate(review, object)?;
     unsupported_warnings::warn(review, object)?;
-    finalizers::warn(review, object);
+    finalizer_warnings::warn(review, object);
     policies::validate(review, object).await?;
     webhooks::validate(review, object).await
 }

@@ -29,7 +29,7 @@ use objects::status::Status;
 
 use crate::{
     access::{
-        audit::trail::{AuditTrail, AuditedRequest},
+        audit::request_context::{AuditTrail, AuditedRequest},
         authn::{User, user::SERVERS},
     },
     handler::{
@@ -41,7 +41,7 @@ use crate::{
     support::{
         body::{Body, RequestBody, request_body},
         browser,
-        memory::MemoryReservation,
+        memory_budget::MemoryReservation,
         metrics::{ClientLabels, RequestLabels, ResponseLabels, verb_label},
         path::{self, Target},
         query::Query,

@@ -42,12 +42,12 @@ use crate::{
     persistence::{
         cache::{ProtobufBudget, WatchCache},
         encryption::Encryption,
-        events::TtlLeases,
+        event_ttl::TtlLeases,
         excluded_nodes::Exclusions,
         registry::Registry,
     },
     state::ServerState,
-    support::{limits::ResourceLimiter, memory::MemoryBudget, metrics::Metrics, node_stats::NodeStatsClient},
+    support::{limits::ResourceLimiter, memory_budget::MemoryBudget, metrics::Metrics, node_stats::NodeStatsClient},
     tasks::{self, bootstrap, reencryption},
     transport::{
         in_process::InProcess,

@@ -18,9 +18,9 @@ use crate::{
         authz::Authorizer,
         config::Config,
     },
-    persistence::{cache::WatchCache, events::TtlLeases, registry::Registry},
+    persistence::{cache::WatchCache, event_ttl::TtlLeases, registry::Registry},
     support::{
-        dial::SharedDialer, limits::ResourceLimiter, memory::MemoryBudget, metrics::Metrics,
+        dial::SharedDialer, limits::ResourceLimiter, memory_budget::MemoryBudget, metrics::Metrics,
         node_stats::NodeStatsClient,
     },
 };

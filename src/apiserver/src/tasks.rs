@@ -7,8 +7,8 @@
 //! `cluster-info` ConfigMap, CRD status and finalization, the status of admission policies and flow schemas,
 //! ClusterRole aggregation, legacy token Secrets, re-encryption, and the endpoints of the `kubernetes` Service.
 
+pub(crate) mod api_service_availability;
 pub(crate) mod api_services;
-pub(crate) mod availability;
 pub(crate) mod bootstrap;
 pub(crate) mod cluster_info;
 pub(crate) mod clusterrole_aggregation;
@@ -84,7 +84,7 @@ fn start_leader_tasks(handler: &Arc<ApiHandler>, work: &mut JoinSet<()>) {
     work.spawn(after_cache_sync(of(), crd_finalizer::run(of())));
     work.spawn(after_cache_sync(of(), crate::tasks::policy_status::run(of())));
     work.spawn(after_cache_sync(of(), crate::tasks::clusterrole_aggregation::run(of())));
-    work.spawn(after_cache_sync(of(), crate::tasks::availability::run(handler.clone())));
+    work.spawn(after_cache_sync(of(), crate::tasks::api_service_availability::run(handler.clone())));
     work.spawn(after_cache_sync(of(), crate::tasks::flow_schema_status::run(of())));
     work.spawn(after_cache_sync(of(), crate::tasks::legacy_tokens::run(of())));
     work.spawn(after_cache_sync(of(), crate::tasks::bootstrap::publish_client_cas(of())));

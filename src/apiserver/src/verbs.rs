@@ -28,7 +28,7 @@ use crate::{
     support::{body::Body, path::ResourcePath},
     verbs::{
         request_context::{RequestContext, verb_of},
-        rest::{collection, create, delete, get, list, patch, update, watch},
+        rest::{create, delete, delete_collection, get, list, patch, update, watch},
     },
 };
 
@@ -69,7 +69,7 @@ pub(crate) async fn dispatch(call: &mut RequestContext, at: &ResourcePath<'_>) -
         Verb::Update => Box::pin(update::update(call, &scope, Part::Main)).await,
         Verb::Patch => Box::pin(patch::patch(call, &scope, Part::Main)).await,
         Verb::Delete => Box::pin(delete::delete(call, &scope)).await,
-        Verb::DeleteCollection => Box::pin(collection::delete_collection(call, &scope)).await,
+        Verb::DeleteCollection => Box::pin(delete_collection::delete_collection(call, &scope)).await,
     }
 }
 

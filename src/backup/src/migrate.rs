@@ -4,19 +4,19 @@
 //! The command can be repeated: existing objects are left unchanged, and rejected ones are retried.
 
 mod bolt;
+mod create_objects;
 mod filter;
 mod nodes;
-mod send;
 mod source;
 mod sqlite;
 mod volumes;
 
 use anyhow::{Context, ensure};
+use create_objects::{ImportItem, Importer};
 use filter::{ImportFilter, cleaned, rank, text};
 use host::{machine_name, terminal};
 use membership::kubeconfig;
 use pki::JoinToken;
-use send::{ImportItem, Importer};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -2,12 +2,12 @@
 //! number of readers and subscribers (`subscription`).
 
 mod batching;
-mod endpoint;
 mod event;
 mod feed;
+mod list_watch;
 mod object;
 mod offline_cache;
-mod reflect;
+mod reflector;
 mod store;
 mod subscription;
 
@@ -25,8 +25,8 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
-pub use self::endpoint::{Endpoint, escape};
 pub use self::feed::Feed;
+pub use self::list_watch::{Endpoint, escape};
 pub use self::offline_cache::{ObjectCacheBackend, OfflineCache};
 pub use self::store::Index;
 use self::store::Store;
@@ -78,7 +78,7 @@ impl<K: Observed> Informer<K> {
         kept: Option<OfflineCache>,
     ) -> Self {
         let store = Arc::new(Store::new());
-        let reflector = reflect::Reflector::new::<K>(client.clone(), endpoint, store.clone(), kept);
+        let reflector = reflector::Reflector::new::<K>(client.clone(), endpoint, store.clone(), kept);
         tasks.spawn(reflector.run_until(stop));
         Self::from_store(store)
     }

@@ -4,7 +4,7 @@
 
 mod approve;
 mod clean;
-mod clean_pods;
+mod clean_pod_requests;
 mod serving;
 mod sign;
 
@@ -22,7 +22,7 @@ const LEGACY: &str = "kubernetes.io/legacy-unknown";
 pub(crate) fn start(context: &Context) {
     approve::start(context);
     clean::start(context);
-    clean_pods::start(context);
+    clean_pod_requests::start(context);
     if let Some(ca) = context.config.signer.clone() {
         sign::start(context, ca);
     }

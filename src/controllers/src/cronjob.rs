@@ -3,7 +3,7 @@
 
 mod plan;
 mod schedule_changes;
-mod zone;
+mod time_zone;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::error::ReconcileError;
 use crate::expectations::{Expectations, RECHECK_DELAY};
 use crate::job::accessors::finished;
 use crate::runner::{Next, Reconcile};
-use crate::{controller_ref, template};
+use crate::{controller_ref, pod_control};
 
 /// Timers use the monotonic clock, but schedules use the wall clock, which can be adjusted. This bounds the drift.
 const MAX_REQUEUE_DELAY: Duration = Duration::from_secs(600);
@@ -60,7 +60,7 @@ fn zone_of(cron: &CronJob) -> Result<TimeZone, String> {
     let spec = &cron.spec;
     let prefixed = plan::prefixed_zone(&spec.schedule).map(|(zone, _)| zone);
     let Some(name) = spec.time_zone.as_deref().or(prefixed) else { return Ok(TimeZone::UTC) };
-    zone::find(name).ok_or_else(|| format!("invalid timeZone: \"{name}\": unknown time zone {name}"))
+    time_zone::find(name).ok_or_else(|| format!("invalid timeZone: \"{name}\": unknown time zone {name}"))
 }
 
 impl Controller {
@@ -74,7 +74,7 @@ impl Controller {
                     cron,
                     EventType::Warning,
                     "FailedDelete",
-                    format!("Deleted job: {}", template::message(&error)),
+                    format!("Deleted job: {}", pod_control::message(&error)),
                 );
                 Err(error.into())
             }
@@ -103,13 +103,13 @@ impl Controller {
                 if controller_ref::is_controlled_by(&found.metadata, cron.metadata.uid.as_deref().unwrap_or_default()) {
                     return Ok(Some(found));
                 }
-                let message = format!("Error creating job: {}", template::message(&error));
+                let message = format!("Error creating job: {}", pod_control::message(&error));
                 self.events.event(cron, EventType::Warning, "FailedCreate", message);
                 Err(error.into())
             }
             Err(error) if is_namespace_terminating(&error) => Ok(None),
             Err(error) => {
-                let message = format!("Error creating job: {}", template::message(&error));
+                let message = format!("Error creating job: {}", pod_control::message(&error));
                 self.events.event(cron, EventType::Warning, "FailedCreate", message);
                 Err(error.into())
             }

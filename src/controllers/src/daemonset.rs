@@ -20,7 +20,7 @@ use crate::error::ReconcileError;
 use crate::expectations::{Expectations, RECHECK_DELAY};
 use crate::failure_backoff::FailureBackoff;
 use crate::runner::{Next, Reconcile};
-use crate::{controller_ref, pods, revisions, template};
+use crate::{controller_ref, pod_control, pods, revisions};
 
 struct Controller {
     context: Context,
@@ -164,7 +164,7 @@ impl Controller {
         }
         let mut refused = None;
         for pod in &plan.delete {
-            if let Err(error) = template::delete_own_pod(&api, (key, &self.expectations), pod).await {
+            if let Err(error) = pod_control::delete_own_pod(&api, (key, &self.expectations), pod).await {
                 // Continue with the other nodes.
                 refused = Some(error);
                 continue;
@@ -174,7 +174,7 @@ impl Controller {
         }
         let pod = |at: usize| daemon_pod::pod_for(set, &plan.create[at], hash);
         let told = (&self.expectations, &self.events);
-        let error = template::slow_start_create(&api, set, told, plan.create.len(), &pod).await.or(refused);
+        let error = pod_control::slow_start_create(&api, set, told, plan.create.len(), &pod).await.or(refused);
         error.map_or(Ok(()), |error| Err(error.into()))
     }
 }

@@ -22,9 +22,9 @@ use crate::context::{Context, synced};
 use crate::controller_ref;
 use crate::error::ReconcileError;
 use crate::expectations::Expectations;
+use crate::pod_control::message;
 use crate::pods;
 use crate::runner::{Next, Reconcile};
-use crate::template::message;
 
 struct Controller {
     context: Context,

@@ -22,7 +22,7 @@ use crate::context::{Context, synced};
 use crate::disruption_target::{self, Disruption};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
-use crate::{pods, resource_claims, template};
+use crate::{pod_control, pods, resource_claims};
 
 const TAINTED: Disruption = Disruption {
     reason: "DeletionByDeviceTaintManager",
@@ -191,7 +191,7 @@ impl Controller {
         for pod in self.users(key, claim) {
             self.events.event(&*pod, EventType::Normal, "DeviceTaintManagerEviction", "Marking for deletion");
             if disruption_target::mark(&api, &pod, Some(TAINTED), false, now).await? {
-                template::delete_pod(&api, &pod).await?;
+                pod_control::delete_pod(&api, &pod).await?;
                 self.evictions.add(&self.rules.list(), claim);
             }
         }

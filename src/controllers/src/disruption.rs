@@ -4,7 +4,7 @@
 
 mod plan;
 mod scale;
-mod stale;
+mod stale_conditions;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -36,7 +36,7 @@ struct Controller {
 }
 
 pub(crate) fn start(context: &Context) {
-    stale::start(context);
+    stale_conditions::start(context);
     let (budgets, pods) = (context.informers.of::<PodDisruptionBudget>(), context.informers.of::<Pod>());
     let scales = ScaleFinder::new(context);
     let queue = context.queue("disruption");

@@ -1,9 +1,9 @@
 //! The EndpointSlice and Endpoints controller for Services with a selector. One reconciliation updates both kinds.
 
 mod backend;
+mod endpoints_object;
 mod hint_events;
 mod hints;
-mod legacy;
 mod mirror;
 mod slices;
 mod subsets;
@@ -26,9 +26,9 @@ use self::hints::ZoneTopology;
 use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::expectations::Expectations;
+use crate::pod_control;
 use crate::pods;
 use crate::runner::{Next, Reconcile};
-use crate::template;
 
 /// Managed slices by `namespace/service`.
 const BY_SERVICE: Index<EndpointSlice> = Index {
@@ -182,14 +182,14 @@ impl Controller {
         if let ReconcileError::Api(cause) = error
             && !error.is_expected()
         {
-            let message = format!("Error updating Endpoint Slices for Service {key}: {}", template::message(cause));
+            let message = format!("Error updating Endpoint Slices for Service {key}: {}", pod_control::message(cause));
             self.events.event(service, EventType::Warning, "FailedToUpdateEndpointSlices", message);
         }
     }
 
     async fn write_endpoints(&self, key: &ObjectKey, service: &Service, all: &[Backend]) -> Result<(), ReconcileError> {
         let old = self.endpoints.get_key(key);
-        let new = legacy::endpoints(service, all, old.as_deref());
+        let new = endpoints_object::endpoints(service, all, old.as_deref());
         let api = self.context.api::<Endpoints>(&key.namespace);
         match old {
             None => drop(api.create(&PostParams::default(), &new).await?),

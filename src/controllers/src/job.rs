@@ -24,7 +24,7 @@ use crate::context::{Context, synced};
 use crate::error::ReconcileError;
 use crate::expectations::{Expectations, RECHECK_DELAY};
 use crate::runner::{Next, Reconcile};
-use crate::{controller_ref, pods, template};
+use crate::{controller_ref, pod_control, pods};
 
 struct Controller {
     context: Context,
@@ -83,7 +83,7 @@ impl Controller {
 
     async fn delete(&self, api: &Api<Pod>, key: &ObjectKey, job: &Job, pod: &Pod) -> Result<(), ReconcileError> {
         self.remove_tracking_finalizer(api, pod).await?;
-        template::delete_own_pod(api, (key, &self.expectations), pod).await?;
+        pod_control::delete_own_pod(api, (key, &self.expectations), pod).await?;
         self.events.event(job, EventType::Normal, "SuccessfulDelete", format!("Deleted pod: {}", pods::name(pod)));
         Ok(())
     }
@@ -121,11 +121,11 @@ impl Controller {
             return Err(error);
         }
         if plan.throttled {
-            template::report_throttled(&self.events, job);
+            pod_control::report_throttled(&self.events, job);
         }
         let pod = |at: usize| accessors::pod(job, plan.create[at], plan.count_before(plan.create[at]));
         let told = (&self.expectations, &self.events);
-        let error = template::slow_start_create(&api, job, told, plan.create.len(), &pod).await;
+        let error = pod_control::slow_start_create(&api, job, told, plan.create.len(), &pod).await;
         error.map_or(Ok(()), |error| Err(error.into()))
     }
 }

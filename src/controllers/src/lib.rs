@@ -18,14 +18,14 @@ mod disruption_target;
 mod error;
 mod expectations;
 mod failure_backoff;
-mod hash;
 mod intstr;
 mod metrics;
+mod pod_control;
 mod pods;
 mod queue;
 mod revisions;
 mod runner;
-mod template;
+mod template_hash;
 
 mod attach_detach;
 mod autoscaler;

@@ -10,7 +10,7 @@
 mod claims;
 mod lifecycle;
 mod node_paths;
-mod pattern;
+mod path_pattern;
 mod provision;
 mod shared;
 mod snapshots;

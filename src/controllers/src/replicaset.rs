@@ -18,9 +18,9 @@ use crate::controller_ref;
 use crate::error::ReconcileError;
 use crate::expectations::Expectations;
 use crate::failure_backoff::FailureBackoff;
+use crate::pod_control;
 use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
-use crate::template;
 
 pub(crate) fn start(context: &Context) {
     Controller::<ReplicaSet>::start(context, "replicaset");
@@ -81,24 +81,25 @@ impl<K: Replicated> Controller<K> {
         let api: Api<Pod> = self.context.api(&key.namespace);
         let mut refused = None;
         if plan.throttled {
-            template::report_throttled(&self.events, owner);
+            pod_control::report_throttled(&self.events, owner);
         }
         if plan.create > 0
             && let Some(template) = owner.template()
         {
-            let pod = template::pod(template, &key.name, &key.namespace, controller_ref::controller_reference(owner));
+            let pod =
+                pod_control::pod(template, &key.name, &key.namespace, controller_ref::controller_reference(owner));
             let told = (&self.expectations, &self.events);
-            refused = template::slow_start_create(&api, owner, told, plan.create, &|_| pod.clone()).await;
+            refused = pod_control::slow_start_create(&api, owner, told, plan.create, &|_| pod.clone()).await;
         }
         for pod in &plan.delete {
             let name = pod.metadata.name.as_deref().unwrap_or_default();
-            match template::delete_own_pod(&api, (key, &self.expectations), pod).await {
+            match pod_control::delete_own_pod(&api, (key, &self.expectations), pod).await {
                 Ok(_) => {
                     let message = format!("Deleted pod: {name}");
                     self.events.event(owner, EventType::Normal, "SuccessfulDelete", message);
                 }
                 Err(error) => {
-                    let message = format!("Error deleting: {}", template::message(&error));
+                    let message = format!("Error deleting: {}", pod_control::message(&error));
                     self.events.event(owner, EventType::Warning, "FailedDelete", message);
                     // Continue with the other pods.
                     refused = Some(error);
@@ -131,7 +132,7 @@ impl<K: Replicated> Reconcile for Controller<K> {
             refused = self.scale(&owner, &key, &plan).await;
         }
         let status = plan::count(&pods, owner.template(), owner.min_ready_seconds(), now);
-        owner.write_status(&self.context, &status, refused.as_ref().map(template::message), now).await?;
+        owner.write_status(&self.context, &status, refused.as_ref().map(pod_control::message), now).await?;
         match refused {
             Some(error) => Err(error.into()),
             None => Ok(Next::soonest([

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::stored::store;
 use crate::controller_ref::{controller_of, controller_reference};
-use crate::hash::template_hash;
+use crate::template_hash::template_hash;
 
 /// The label that identifies the template of a pod or ControllerRevision.
 pub(crate) const HASH: &str = "controller-revision-hash";

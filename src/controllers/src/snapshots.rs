@@ -7,7 +7,7 @@
 pub(crate) mod content;
 pub(crate) mod external_controller;
 mod plan;
-mod sources;
+mod source_protection;
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ use crate::error::ReconcileError;
 use crate::queue::Queue;
 use crate::runner::{Next, Reconcile};
 use crate::volumes::owner;
-use crate::{affinity, template};
+use crate::{affinity, pod_control};
 
 pub(crate) const DEFAULT_CLASS: &str = "snapshot.storage.kubernetes.io/is-default-class";
 /// Annotation of a content: its snapshot is being deleted.
@@ -105,7 +105,7 @@ fn start_now(context: &Context, external: &ExternalControllerActive) {
         external: external.clone(),
         events: context.recorder("snapshot-controller"),
     };
-    sources::start(context, external);
+    source_protection::start(context, external);
     start_contents(context, external, controller.events.clone());
     let SnapshotController { snapshots, contents, classes, claims, volumes, nodes, .. } = &controller;
     let queue = context.queue("volume-snapshot");
@@ -263,7 +263,7 @@ impl SnapshotController {
                 }
                 Err(error) if is_already_exists(&error) => {}
                 Err(error) => {
-                    let why = template::message(&error);
+                    let why = pod_control::message(&error);
                     let text = format!("Error creating volume snapshot content object for snapshot {key}: {why}.");
                     self.events.event(snapshot, EventType::Warning, "CreateSnapshotContentFailed", text);
                     return Err(error.into());

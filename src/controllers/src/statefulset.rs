@@ -26,7 +26,7 @@ use crate::error::ReconcileError;
 use crate::expectations::{Expectations, RECHECK_DELAY};
 use crate::failure_backoff::FailureBackoff;
 use crate::runner::{Next, Reconcile};
-use crate::{controller_ref, pods, revisions, template};
+use crate::{controller_ref, pod_control, pods, revisions};
 
 struct Controller {
     context: Context,
@@ -167,7 +167,7 @@ impl Controller {
             self.update_pvc_owners(key, view).await?;
         }
         if view.is_throttled() {
-            template::report_throttled(&self.events, view.set);
+            pod_control::report_throttled(&self.events, view.set);
         }
         for step in view.steps() {
             match step {
@@ -245,7 +245,7 @@ impl Controller {
             let (kind, reason, message) = match api.create(&PostParams::default(), &claim).await {
                 Err(error) if is_already_exists(&error) => continue,
                 Err(error) => {
-                    let why = template::message(&error);
+                    let why = pod_control::message(&error);
                     let text =
                         format!("Create Claim {name} for Pod {pod} in StatefulSet {} failed error: {why}", key.name);
                     self.events.event(set, EventType::Warning, "FailedCreate", text);
@@ -263,7 +263,7 @@ impl Controller {
 
     async fn delete(&self, key: &ObjectKey, set: &StatefulSet, pod: &Pod) -> Result<(), ReconcileError> {
         let api = self.context.api::<Pod>(&key.namespace);
-        let deleted = template::delete_own_pod(&api, (key, &self.expectations), pod).await;
+        let deleted = pod_control::delete_own_pod(&api, (key, &self.expectations), pod).await;
         self.record_pod_event(set, "Delete", pods::name(pod), deleted.as_ref().err());
         deleted?;
         Ok(())
@@ -277,7 +277,7 @@ impl Controller {
                 self.events.event(set, EventType::Normal, &format!("Successful{verb}"), message);
             }
             Some(error) => {
-                let why = template::message(error);
+                let why = pod_control::message(error);
                 let message = format!("{verb} Pod {pod} in StatefulSet {name} failed error: {why}");
                 self.events.event(set, EventType::Warning, &format!("Failed{verb}"), message);
             }

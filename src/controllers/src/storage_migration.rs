@@ -18,8 +18,8 @@ use crate::conditions;
 use crate::context::{Context, synced};
 use crate::discovery::{self, ServedResource};
 use crate::error::ReconcileError;
+use crate::pod_control::message;
 use crate::runner::{Next, Reconcile};
-use crate::template::message;
 
 const PAGE_SIZE: u32 = 500;
 /// Objects written at the same time.

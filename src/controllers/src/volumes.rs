@@ -4,10 +4,10 @@
 //! As upstream, the binder requests a volume from a provisioner through annotations on the PVC, and accepts any PV that
 //! references the PVC. There is no periodic resync: the indexes here map each change to the affected objects.
 
-mod attributes;
+mod attributes_class_protection;
 mod binder;
 mod ephemeral;
-mod release;
+mod reclaim;
 
 use client::{Index, ObjectKey};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -37,9 +37,9 @@ const BY_VOLUME: Index<PersistentVolumeClaim> =
 
 pub(crate) fn start(context: &Context) {
     binder::start(context);
-    release::start(context);
+    reclaim::start(context);
     ephemeral::start(context);
-    attributes::start(context);
+    attributes_class_protection::start(context);
 }
 
 /// The PVC that a PV is bound or pre-bound to.

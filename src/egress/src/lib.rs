@@ -18,7 +18,7 @@ mod no_proxy;
 mod proxy;
 mod resolve;
 mod route;
-mod special;
+mod special_addresses;
 mod system_roots;
 pub mod tls;
 mod tunnel;
@@ -33,7 +33,7 @@ pub use no_proxy::exempt;
 pub use proxy::Proxies;
 pub use resolve::{ResolveError, resolve};
 pub use route::Route;
-pub use special::is_special;
+pub use special_addresses::is_special;
 pub use system_roots::system_roots;
 
 /// A connection error. Each message includes its cause.

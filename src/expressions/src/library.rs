@@ -13,11 +13,11 @@ mod operator;
 mod optional;
 pub(crate) mod pattern;
 mod quantity;
+mod semantic_version;
 mod signature;
 mod string;
 pub(crate) mod time;
 mod url;
-mod version;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -71,7 +71,7 @@ static FUNCTIONS: LazyLock<HashMap<&'static str, Overloads>> = LazyLock::new(|| 
         network::TABLE,
         url::TABLE,
         quantity::TABLE,
-        version::TABLE,
+        semantic_version::TABLE,
         named_formats::TABLE,
         authz::TABLE,
     ];

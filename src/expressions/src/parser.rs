@@ -295,7 +295,7 @@ impl Parser<'_> {
             let args = self.args()?;
             return self.node(open, Kind::Call { target: None, name, args });
         }
-        if crate::names::is_reserved(&name) {
+        if crate::field_escaping::is_reserved(&name) {
             return Err((at, format!("reserved identifier: {name}")));
         }
         self.node(at, Kind::Name(name))

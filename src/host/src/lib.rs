@@ -4,8 +4,8 @@
 
 pub mod machine_name;
 pub mod paths;
-pub mod preflight;
 pub mod registries;
+pub mod startup_requirements;
 pub mod terminal;
 
 /// The Kubernetes API version served.

@@ -4,10 +4,10 @@ mod conflicts;
 mod credentials;
 mod custom_responses;
 mod ingress_routes;
+mod l4_routes;
 mod passthrough;
 mod priorities;
 mod settings;
-mod streams;
 mod tls_options;
 
 pub use crate::compat::in_compile::*;

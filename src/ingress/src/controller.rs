@@ -4,11 +4,11 @@
 //! Services, EndpointSlices and referenced Secrets are watched only while rk has an Ingress to serve.
 
 mod gateway_services;
+mod informers;
 mod report;
-mod sources;
 
+use self::informers::{GatewayApi, SYNC_TIMEOUT, Sources};
 use self::report::StatusReporter;
-use self::sources::{GatewayApi, SYNC_TIMEOUT, Sources};
 use crate::acme::CertificateRenewer;
 use crate::classes::{is_served, missing};
 use crate::compile::{Compiled, Problem, class_config_maps, config_maps, secrets};

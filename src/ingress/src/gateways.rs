@@ -45,8 +45,8 @@ pub(super) use self::listener_sets::ListenerSetView;
 use self::rules::Problem;
 pub(super) use self::rules::{Share, split};
 use super::compile::{CompileInputs, age};
-use super::grants::permit;
 use super::namespace_budgets::TOO_LARGE;
+use super::reference_grants::permit;
 use super::table_delta::{TableEntries, TableEntry};
 
 pub const CONTROLLER: &str = "rk.io/gateway";

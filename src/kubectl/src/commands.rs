@@ -2,8 +2,10 @@
 
 pub(crate) mod apply;
 pub(crate) mod auth;
+pub(crate) mod auth_reconcile;
 pub(crate) mod certificates;
 pub(crate) mod cluster;
+pub(crate) mod cluster_info_dump;
 pub(crate) mod completion;
 pub(crate) mod config;
 pub(crate) mod copy;
@@ -13,7 +15,6 @@ pub(crate) mod delete;
 pub(crate) mod describe;
 pub(crate) mod diff;
 pub(crate) mod drain;
-pub(crate) mod dump;
 pub(crate) mod edit;
 pub(crate) mod events;
 pub(crate) mod exec;
@@ -24,7 +25,6 @@ pub(crate) mod node_exec;
 pub(crate) mod patching;
 pub(crate) mod port_forward;
 pub(crate) mod proxy;
-pub(crate) mod reconcile;
 pub(crate) mod rollout;
 pub(crate) mod scale;
 pub(crate) mod set;

@@ -4,17 +4,17 @@
 //! before it sends any secret. `POST /rk/v1/join` takes the token as Basic authorization and a [`JoinRequest`]. Private
 //! keys never leave the agent. Renewal uses the same request, authenticated with the current certificate ([`renewal`]).
 
-mod bootstrap;
+mod bootstrap_tokens;
 pub mod certificates;
 pub mod client;
+pub mod client_certificate;
 pub mod exclusion;
-pub mod identity;
 pub mod network_switch;
 pub mod previous_cas;
 pub mod renewal;
 pub mod server;
 
-use crate::network::ClusterNetwork;
+use crate::network_settings::ClusterNetwork;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 

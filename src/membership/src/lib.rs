@@ -9,7 +9,7 @@ pub mod https;
 pub mod join;
 pub mod kubeconfig;
 pub mod members;
-pub mod network;
+pub mod network_settings;
 pub mod options;
 pub mod raft_transport;
 pub mod server_list;

@@ -202,7 +202,7 @@ impl PeerConnector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::join::identity::certified_key;
+    use crate::join::client_certificate::certified_key;
     use http::{Response, StatusCode};
     use http_body_util::BodyExt;
     use hyper::body::Incoming;

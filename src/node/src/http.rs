@@ -17,7 +17,7 @@ pub(crate) mod interface_counters;
 pub mod kubelet_port;
 pub(crate) mod logs;
 mod metrics;
-mod node;
+mod node_backend;
 mod pods;
 mod query;
 mod responses;

@@ -1,14 +1,14 @@
 //! Ensures that a container's image is present: pull policy, pull secrets, back-off and events.
 //!
-//! A pod may use a present image only if it could have pulled it ([`access`]); otherwise the registry decides. While no
-//! server has responded since startup, pods run as before, and present images are not pulled again whatever the pull
-//! policy.
+//! A pod may use a present image only if it could have pulled it ([`pull_authorization`]); otherwise the registry
+//! decides. While no server has responded since startup, pods run as before, and present images are not pulled again
+//! whatever the pull policy.
 //!
 //! The pod worker calls this before each container start. Concurrent pulls are limited, but one slow registry cannot
 //! block other namespaces ([`ImagePuller::acquire_permit`]). The runtime deduplicates concurrent pulls of the same
 //! image.
 
-pub(crate) mod access;
+pub(crate) mod pull_authorization;
 mod secrets;
 
 use std::collections::HashMap;
@@ -202,7 +202,8 @@ pub(crate) async fn ensure(
     let credentials = credentials(&reference, pull_secrets);
     let grants: Vec<String> = credentials.iter().flat_map(|(_, grants)| grants.iter().cloned()).collect();
     let verification = &context.config.image_verification;
-    let accessible = present.filter(|record| own || access::may_use(verification, record, &reference, &grants));
+    let accessible =
+        present.filter(|record| own || pull_authorization::may_use(verification, record, &reference, &grants));
     let suffices = own || context.is_offline() || !should_pull(container, &reference, true);
     if let Some(record) = accessible.filter(|_| suffices) {
         let message = format!("Container image \"{image}\" already present on machine and can be accessed by the pod");
@@ -225,13 +226,13 @@ type Credential = (Auth, Vec<String>);
 /// All credentials that match the registry, or anonymous access if none does.
 fn credentials(reference: &ImageRef, pull_secrets: &[std::sync::Arc<Secret>]) -> Vec<Credential> {
     let marked = |(auth, secret): (Auth, &Secret)| {
-        let grants = access::grants_for(&auth, Some(secret));
+        let grants = pull_authorization::grants_for(&auth, Some(secret));
         (auth, grants)
     };
     let mut found: Vec<Credential> =
         secrets::matching(&reference.to_string(), pull_secrets).into_iter().map(marked).collect();
     if found.is_empty() {
-        found.push((Auth::Anonymous, access::grants_for(&Auth::Anonymous, None)));
+        found.push((Auth::Anonymous, pull_authorization::grants_for(&Auth::Anonymous, None)));
     }
     found
 }

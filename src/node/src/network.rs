@@ -12,10 +12,10 @@ pub mod ip_family;
 pub(crate) mod load_balancers;
 mod pod_cidrs;
 pub mod policies;
+pub(crate) mod rebuild_throttle;
 pub(crate) mod self_test;
 pub(crate) mod server_stream;
 pub mod services;
-pub(crate) mod throttle;
 mod wireguard_key;
 
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ use self::policies::peer_info::PodPeerInfo;
 use self::self_test::RuntimeReadiness;
 use crate::context::{Context, deref_to_base};
 use crate::node_status::health::NodeHealth;
-use crate::pods::workers::PodWorkers;
+use crate::pods::worker_registry::PodWorkers;
 
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
 

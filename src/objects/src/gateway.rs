@@ -1,6 +1,6 @@
 //! Gateway API types (`gateway.networking.k8s.io`), limited to the fields that rk reads. Status is written as JSON.
 
-mod streams;
+mod l4_routes;
 
 pub use crate::compat::in_gateway::*;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-pub use self::streams::{ListenerSet, ListenerSetSpec, StreamRouteSpec, TCPRoute, UDPRoute};
+pub use self::l4_routes::{ListenerSet, ListenerSetSpec, StreamRouteSpec, TCPRoute, UDPRoute};
 use crate::custom_resources::custom_resources;
 
 pub const GROUP: &str = "gateway.networking.k8s.io";

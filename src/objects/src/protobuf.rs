@@ -6,8 +6,8 @@
 
 mod decode;
 mod encode;
-mod scan;
-mod special;
+mod json_tokenizer;
+mod special_types;
 mod table;
 mod wire;
 

@@ -5,17 +5,17 @@
 //! `openAPIV3Schema` ([`Schema::from_crd`]). References between built-in definitions are followed by every accessor,
 //! so callers never see them. Facts only: descriptions are joined in by [`crate::openapi`] when a document is served.
 
+mod cel_types;
 mod crd;
 mod defaulting;
-mod duplicate;
+mod duplicate_keys;
 mod format;
 mod patterns;
 mod pruning;
 mod rules;
+mod strict_validation;
 mod structural;
 mod table;
-mod types;
-mod unknown;
 mod validation;
 
 use std::sync::Arc;
@@ -25,15 +25,15 @@ use serde_json::Value;
 pub use crate::kinds::Text;
 pub use crd::CrdSchemaError;
 pub use defaulting::default;
-pub use duplicate::{duplicate_fields, duplicates};
+pub use duplicate_keys::{duplicate_fields, duplicates};
 pub use patterns::{Pattern, Patterns};
 pub use pruning::prune;
 pub use rules::{Findings, Rules, check_rules};
 pub use structural::check_structural;
 
+pub use strict_validation::{strict_error, undeclared_fields, unknown_fields};
 pub(crate) use table::text as table_text;
 pub use table::{definition, definition_names};
-pub use unknown::{strict_error, undeclared_fields, unknown_fields};
 pub use validation::{validate, validate_change, validate_status};
 
 /// JSON shape of a node. References are never a shape: accessors follow them.

@@ -8,10 +8,10 @@
 mod addon;
 mod dependencies;
 mod dir_watcher;
+mod k3s_packaged;
 mod object;
-mod packaged;
 mod pending;
-mod send;
+mod server_side_apply;
 
 pub(crate) use dir_watcher::{Events, events};
 
@@ -26,7 +26,7 @@ use kube::Client;
 use kube::api::ListParams;
 use object::{encoding_error, objects};
 use pending::{ApplyFailure, ApplyQueue};
-use send::FieldOwner;
+use server_side_apply::FieldOwner;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -47,7 +47,9 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 pub(crate) async fn apply(client: &Client, text: &str) -> anyhow::Result<()> {
     for object in objects(text) {
         let object = object.context("parse the manifest")?;
-        send::apply(client, &object, FieldOwner::Manifest).await.with_context(|| format!("apply {:?}", object.name))?;
+        server_side_apply::apply(client, &object, FieldOwner::Manifest)
+            .await
+            .with_context(|| format!("apply {:?}", object.name))?;
     }
     Ok(())
 }
@@ -58,11 +60,11 @@ pub(crate) async fn create_missing(client: &Client, text: &str) -> anyhow::Resul
     for object in objects(text) {
         let supplied = async {
             let object = object.context("parse the manifest")?;
-            let missing = !send::exists(client, &object)
+            let missing = !server_side_apply::exists(client, &object)
                 .await
                 .with_context(|| format!("check whether {:?} exists", object.name))?;
             if missing {
-                send::apply(client, &object, FieldOwner::User)
+                server_side_apply::apply(client, &object, FieldOwner::User)
                     .await
                     .with_context(|| format!("apply {:?}", object.name))?;
             }
@@ -221,7 +223,7 @@ fn load_files(root: &Path, files: Vec<FoundFile>, queue: &mut ApplyQueue, report
         };
         // As in kubectl, which reads whole lines, the last line always ends in a newline.
         let text = objects::yaml::lossy_text(&bytes).into_owned() + "\n";
-        if packaged::is_k3s_packaged(&file, &text) {
+        if k3s_packaged::is_k3s_packaged(&file, &text) {
             tracing::warn!(file = %file.display(), "skipping a k3s packaged manifest because rk has this component built in; remove the file");
             queue.replace(&file, Vec::new(), None);
             continue;

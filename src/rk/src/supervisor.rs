@@ -14,7 +14,7 @@ mod certificate_files;
 mod data_dir_check;
 pub(crate) mod dialer;
 mod etcd;
-mod heap;
+mod heap_trim;
 mod image_preload;
 mod leader_election;
 pub(crate) mod node_startup;

@@ -7,20 +7,20 @@
 #![forbid(unsafe_code)]
 
 mod affinity;
-mod binding;
 mod compat;
 mod cycle;
 mod devices;
 mod fair_order;
-mod groups;
 mod metrics;
 pub mod node_rejection;
 mod plugins;
+mod pod_groups;
 mod pod_requests;
 mod preempt;
 mod queue;
 mod run;
 mod state;
+mod volume_binding;
 mod volumes;
 
 pub use compat::*;

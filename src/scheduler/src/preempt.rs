@@ -3,8 +3,8 @@
 //! A PodGroup with `disruptionMode: all` loses all its pods, on any node, or none.
 
 use crate::cycle::{FitError, histogram};
-use crate::groups::GroupKey;
 use crate::plugins::CycleState;
+use crate::pod_groups::GroupKey;
 use crate::state::{Cluster, NodeInfo, PodInfo};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use objects::pods::is_selectable;

@@ -2,8 +2,8 @@
 //! change. No I/O: the time is a parameter.
 
 use crate::fair_order::{FairOrder, Rank};
-use crate::groups::{GroupKey, GroupMembers};
 use crate::metrics::Pending;
+use crate::pod_groups::{GroupKey, GroupMembers};
 use crate::state::PodInfo;
 use jiff::{SignedDuration, Timestamp};
 use std::cmp::Reverse;
@@ -268,7 +268,7 @@ fn backoff(attempts: u32) -> SignedDuration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::groups::tests::{key, member};
+    use crate::pod_groups::tests::{key, member};
     use serde_json::json;
 
     fn pod(uid: &str, priority: i32) -> Arc<PodInfo> {

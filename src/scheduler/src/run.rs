@@ -9,13 +9,13 @@ mod volumes;
 mod writes;
 
 use crate::Config;
-use crate::binding::{PendingBindings, VolumeBinding};
 use crate::cycle::{FitError, schedule};
 use crate::plugins::required_bindings;
 use crate::pod_requests;
 use crate::preempt::{self, Budgets, SearchLimits};
 use crate::queue::SchedulingQueue;
 use crate::state::{Cluster, PodInfo};
+use crate::volume_binding::{PendingBindings, VolumeBinding};
 use client::{Change, EventRecorder, Informer, Informers, ObjectKey, Subscription};
 use devices::DeviceChanges;
 use gangs::DomainSearches;

@@ -1,10 +1,10 @@
 //! The scheduler's cache: nodes, their pods, and the objects that volumes and affinity refer to.
 
 use crate::affinity::AffinityTerms;
-use crate::binding::AssumedVolumes;
 use crate::devices::DeviceCache;
-use crate::groups::{GroupKey, GroupMembers, TopologyDomain, group_of, topology};
+use crate::pod_groups::{GroupKey, GroupMembers, TopologyDomain, group_of, topology};
 use crate::pod_requests;
+use crate::volume_binding::AssumedVolumes;
 use crate::volumes::VolumeCache;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolumeClaim, Pod, PodSpec, Service, Volume};
@@ -371,7 +371,7 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::groups::tests::{key, member};
+    use crate::pod_groups::tests::{key, member};
 
     #[test]
     fn pods_of_a_group_count_while_their_nodes_are_there() {

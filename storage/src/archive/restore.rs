@@ -17,7 +17,7 @@ use crate::data_dir::RestoreTarget;
 use crate::disk::{Disk, Mode, Sequential};
 use crate::error::OpenError;
 use crate::hard_state::HardStateFile;
-use crate::members::{ClusterId, Membership};
+use crate::member_types::{ClusterId, Membership};
 use crate::snapshot::{self, Blocks, Meta};
 use crate::store::Config;
 use crate::types::Revision;

@@ -11,7 +11,7 @@ use crate::data_dir::{DataDir, ExpectedIdentity};
 use crate::disk::{Disk, DiskFile, Mode, Sequential};
 use crate::error::OpenError;
 use crate::hard_state::HardStateFile;
-use crate::members::ClusterId;
+use crate::member_types::ClusterId;
 use crate::open;
 use crate::replay::replay;
 use crate::snapshot;

@@ -7,7 +7,7 @@ use std::sync::PoisonError;
 use openraft::ServerState;
 
 use super::Cluster;
-use crate::members::MemberId;
+use crate::member_types::MemberId;
 use crate::rpc::{Request, Response};
 
 impl Cluster {

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::Cluster;
 use crate::command::Command;
-use crate::members::{Member, MemberId};
+use crate::member_types::{Member, MemberId};
 use crate::rpc::{Request, Response};
 use crate::writer::is_full;
 

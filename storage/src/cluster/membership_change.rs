@@ -12,7 +12,7 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::time::Instant;
 
 use super::{Cluster, LeaderLocation};
-use crate::members::{Member, MemberError, MemberId, MemberStatus, Role, Status, list};
+use crate::member_types::{Member, MemberError, MemberId, MemberStatus, Role, Status, list};
 use crate::peer_client::CallError;
 use crate::rpc::{Change, Request, Response};
 

@@ -17,7 +17,7 @@ use super::{Cluster, LeaderLocation};
 use crate::command::{Batch, Reply};
 use crate::error::StoreError;
 use crate::log::Log;
-use crate::members::{Member, MemberId};
+use crate::member_types::{Member, MemberId};
 use crate::peer_client::CallError;
 use crate::proposal::{Pending, Proposal, RequestQueue, answer};
 use crate::raft;

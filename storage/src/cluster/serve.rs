@@ -15,7 +15,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteResponse};
 use super::Cluster;
 use crate::codec::Decoder;
 use crate::error::StoreError;
-use crate::members::Exclusion;
+use crate::member_types::Exclusion;
 use crate::raft::{self, Types, message_validation};
 use crate::rpc::frame::{self, Envelope};
 use crate::rpc::{Forward, Refusal, Request, Response};

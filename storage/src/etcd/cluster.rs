@@ -8,7 +8,7 @@ use std::sync::PoisonError;
 
 use tokio::task::JoinSet;
 
-use crate::members::{Member, MemberError, MemberId, MemberStatus, Role};
+use crate::member_types::{Member, MemberError, MemberId, MemberStatus, Role};
 
 use super::serve::Call;
 use super::status::{Code, Status};

@@ -23,7 +23,7 @@ use super::limits::{Limits, SMALL};
 use super::serve::deadline_exceeded;
 use super::status::Status;
 use super::txn::TxnFormat;
-use super::{Endpoint, keys, txn, wire};
+use super::{Endpoint, kv, txn, wire};
 
 /// The methods that can take the fast path.
 const WRITES: [&str; 3] = ["Put", "DeleteRange", "Txn"];
@@ -60,7 +60,7 @@ fn read(method: &str, framed: &[u8]) -> Option<Result<(Txn, ResponseKind), Statu
             request.and_then(txn::put).map(|put| (one(put), ResponseKind::Put))
         }
         "DeleteRange" => {
-            let request = whole(framed, |request| !keys::may_be_large(request))?;
+            let request = whole(framed, |request| !kv::may_be_large(request))?;
             request.and_then(txn::delete).map(|delete| (one(delete), ResponseKind::Delete))
         }
         "Txn" => {
@@ -130,12 +130,10 @@ impl Writes {
                 endpoint.record_write_result(outcome.map_err(|_| StoreError::Closed).flatten().and_then(Reply::txn));
             let mut reply = Answer { streams: &mut streams, to, limits, id: write.id };
             match &write.form {
-                ResponseKind::Put => reply.send_response(outcome.and_then(|done| keys::put_answer(done, endpoint))),
-                ResponseKind::Delete => {
-                    reply.send_response(outcome.and_then(|done| keys::delete_answer(done, endpoint)))
-                }
+                ResponseKind::Put => reply.send_response(outcome.and_then(|done| kv::put_answer(done, endpoint))),
+                ResponseKind::Delete => reply.send_response(outcome.and_then(|done| kv::delete_answer(done, endpoint))),
                 ResponseKind::Txn(forms) => {
-                    reply.send_response(outcome.map(|done| keys::txn_answer(done, forms, endpoint)))
+                    reply.send_response(outcome.map(|done| kv::txn_answer(done, forms, endpoint)))
                 }
             }
             false

@@ -17,7 +17,7 @@ use super::limits::{Limits, SMALL};
 use super::status::{Code, Status};
 
 /// The maximum request size: the store's largest transaction plus encoding overhead.
-pub const MAX_MESSAGE: usize = crate::request::MAX_TXN_BYTES + (512 << 10);
+pub const MAX_MESSAGE: usize = crate::request_validation::MAX_TXN_BYTES + (512 << 10);
 /// The maximum size of a streamed request, which holds at most two keys.
 const MAX_STREAMED: usize = 64 << 10;
 /// Encoding a response above this size takes about a millisecond.

@@ -13,7 +13,7 @@ use exposition::Exposition;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use super::{Endpoint, VERSION};
-use crate::members::Role;
+use crate::member_types::Role;
 
 /// The first bytes of the HTTP/2 preface, with which no HTTP/1.1 request starts.
 const HTTP2: &[u8; 3] = b"PRI";

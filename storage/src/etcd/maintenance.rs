@@ -1,6 +1,6 @@
 //! The Maintenance service: status, checksums, alarms, backups.
 
-use crate::members::{MemberError, MemberStatus, Role};
+use crate::member_types::{MemberError, MemberStatus, Role};
 
 use super::grpc::{Disconnected, Inbound, Outbound};
 use super::serve::Call;
@@ -38,7 +38,7 @@ impl Endpoint {
         let mut errors = Vec::new();
         let leader = self.store().reachable_leader();
         if leader.is_none() {
-            errors.push(super::leader::no_leader().message);
+            errors.push(super::require_leader::no_leader().message);
         }
         if self.alarmed() {
             errors.push("etcdserver: mvcc: database space exceeded".to_owned());

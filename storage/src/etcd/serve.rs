@@ -20,7 +20,7 @@ use super::http2::receive::{self, Head, Method, NewRequest, Receiver};
 use super::http2::streams::{Respond, Shared};
 use super::limits::Limits;
 use super::status::{Code, Status};
-use super::{Endpoint, leader};
+use super::{Endpoint, require_leader};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for sending GOAWAY after a protocol error.
@@ -256,7 +256,7 @@ impl Endpoint {
         }
         let timeout = head.timeout.clone().map_err(EarlyResponse::Grpc)?;
         if head.wants_leader && self.store().reachable_leader().is_none() {
-            return Err(EarlyResponse::Grpc(leader::no_leader()));
+            return Err(EarlyResponse::Grpc(require_leader::no_leader()));
         }
         // A deadline that overflows the clock is treated as none.
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));

@@ -3,7 +3,7 @@
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::error::{RangeError, StoreError};
-use crate::members::MemberError;
+use crate::member_types::MemberError;
 
 /// The characters that must be percent-encoded in `grpc-message`.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');

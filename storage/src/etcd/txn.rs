@@ -2,7 +2,7 @@
 
 use crate::types::{self, Bytes, Op, OpResult};
 
-use super::keys;
+use super::kv;
 use super::range::{self, RangeOptions};
 use super::status::Status;
 use super::wire::{self, CompareResult, CompareTarget, Compared, Request, Response};
@@ -29,7 +29,7 @@ pub(super) struct TxnFormat {
 pub(super) fn may_be_large(request: &wire::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(Request::Range(range)) => range::may_be_large(range),
-        Some(Request::DeleteRange(delete)) => keys::may_be_large(delete),
+        Some(Request::DeleteRange(delete)) => kv::may_be_large(delete),
         Some(Request::Txn(_)) => true,
         Some(Request::Put(_)) | None => false,
     })

@@ -361,12 +361,12 @@ fn assert_matches_model(mvcc: &Mvcc, model: &Model) -> Result<(), TestCaseError>
 fn transact(mvcc: &mut Mvcc, model: &mut Model, branches: &Branches) -> Result<(), TestCaseError> {
     let command = Command::Txn(txn(branches));
     let Command::Txn(txn) = &command else { return Ok(()) };
-    if let Err(error) = crate::request::check(&command) {
+    if let Err(error) = crate::request_validation::check(&command) {
         prop_assert!(matches!(error, StoreError::DuplicateKey), "{}", error);
         return Ok(());
     }
     let before = (mvcc.revision(), mvcc.live(), mvcc.version_count());
-    let read = crate::request::only_reads(txn).then(|| mvcc.read_only(txn).ok());
+    let read = crate::request_validation::only_reads(txn).then(|| mvcc.read_only(txn).ok());
     let mut events = Vec::new();
     match (mvcc.txn(txn, &mut events), model.run(branches)) {
         (Ok(response), Some((wanted, changes))) => {

@@ -24,7 +24,7 @@ use crate::disk::Disk;
 use crate::hard_state::HardStateFile;
 use crate::log::record::Head;
 use crate::log::{self, Append, Flush, Log, LogError, SyncState};
-use crate::members::{self, Membership};
+use crate::member_types::{self, Membership};
 use crate::proposal::Proposal;
 
 /// Larger encoding buffers are freed, to keep an idle store small.
@@ -157,7 +157,7 @@ impl LogFiles {
     /// Handles a committed membership, which may make this member the only voter again.
     pub(crate) fn committed_membership(&self, index: u64, membership: &Membership) {
         if index >= self.membership.load(Ordering::Relaxed) && !self.recovering() {
-            let alone = members::alone(membership, self.me);
+            let alone = member_types::alone(membership, self.me);
             self.note_peers(!alone);
             self.sole_voter.store(alone, Ordering::Relaxed);
         }
@@ -189,7 +189,7 @@ impl LogFiles {
     pub(crate) fn new_membership(&self, index: u64, membership: &Membership) {
         self.membership.store(index, Ordering::Relaxed);
         self.peers.store(membership.nodes().any(|(id, _)| *id != self.me), Ordering::Relaxed);
-        if !members::alone(membership, self.me) {
+        if !member_types::alone(membership, self.me) {
             self.sole_voter.store(false, Ordering::Relaxed);
         }
     }

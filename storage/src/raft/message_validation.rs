@@ -7,7 +7,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteResponse};
 use openraft::{LogId, Vote};
 
 use super::Types;
-use crate::members::MemberId;
+use crate::member_types::MemberId;
 use crate::rpc::Request;
 
 /// The parts of an append request that its response is checked against.

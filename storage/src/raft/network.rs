@@ -17,7 +17,7 @@ use super::Types;
 use super::log_files::LogFiles;
 use super::message_validation::{self, SentAppend};
 use crate::disk::{self, Disk, DiskFile};
-use crate::members::Member;
+use crate::member_types::Member;
 use crate::peer_client::{CallError, PeerClient};
 use crate::rpc::{Offer, Request, Response};
 

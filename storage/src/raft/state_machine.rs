@@ -18,7 +18,7 @@ use super::{SnapshotFile, StorageError, Types};
 use crate::command::{Applied, Command, Reply};
 use crate::disk::{self, Disk, Mode};
 use crate::error::StoreError;
-use crate::members::Member;
+use crate::member_types::Member;
 use crate::mvcc::Mvcc;
 use crate::snapshot::{self, Meta, SnapshotError};
 use crate::state::Shared;

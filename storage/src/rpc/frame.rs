@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Refusal, Request, Response};
 use crate::codec::Decoder;
-use crate::members::{ClusterId, MemberId};
+use crate::member_types::{ClusterId, MemberId};
 use crate::transport::MAX_RPC_BYTES;
 
 const MAGIC: [u8; 3] = *b"rkr";

@@ -6,8 +6,8 @@ use super::fields::text;
 use crate::codec::{DecodeError, Decoder, put_bytes, put_i64, put_u64};
 use crate::command::Reply;
 use crate::error::StoreError;
-use crate::members::MemberError;
-use crate::request::MAX_TXN_DEPTH;
+use crate::member_types::MemberError;
+use crate::request_validation::MAX_TXN_DEPTH;
 use crate::types::{KeyValue, OpResult, RangeResponse, TxnResponse};
 
 pub(super) fn put(out: &mut Vec<u8>, outcome: &Result<Reply, StoreError>) {

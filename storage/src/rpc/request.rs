@@ -7,7 +7,7 @@ use openraft::{LogId, SnapshotMeta, Vote};
 use super::fields::{log_id, put_log_id, put_texts, put_vote, text, texts, vote};
 use crate::codec::{DecodeError, Decoder, put_bytes, put_i64, put_u64};
 use crate::command::Command;
-use crate::members::{Member, MemberId};
+use crate::member_types::{Member, MemberId};
 use crate::raft::{self, Types};
 
 /// Announces a snapshot. Its size and checksum identify it, so that an interrupted transfer can resume.

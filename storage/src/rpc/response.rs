@@ -8,7 +8,7 @@ use super::outcome;
 use crate::codec::{DecodeError, Decoder, put_u64};
 use crate::command::Reply;
 use crate::error::StoreError;
-use crate::members::{MemberError, MemberId};
+use crate::member_types::{MemberError, MemberId};
 
 /// Why a request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::cluster::Timing;
 use crate::disk::{Disk, Files};
-use crate::members::{ClusterId, Member};
+use crate::member_types::{ClusterId, Member};
 use crate::transport::Transport;
 
 /// Options for opening a store.

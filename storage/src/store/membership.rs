@@ -5,7 +5,7 @@ use openraft::ServerState;
 use tokio::sync::watch;
 
 use super::Store;
-use crate::members::{ClusterId, Exclusion, Member, MemberError, MemberId, MemberStatus, Status};
+use crate::member_types::{ClusterId, Exclusion, Member, MemberError, MemberId, MemberStatus, Status};
 use crate::rpc::Change;
 use crate::transport::PeerIdentity;
 

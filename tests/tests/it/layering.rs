@@ -113,7 +113,7 @@ fn the_ingress_controller_uses_only_the_client_and_the_proxy() {
 
 #[test]
 fn only_the_wiring_of_the_node_sees_all_subsystems() {
-    let wiring = ["compat.rs", "http/node.rs", "node.rs", "node/wiring.rs"];
+    let wiring = ["compat.rs", "http/node_backend.rs", "node.rs", "node/wiring.rs"];
     for text in ["Subsystems", ".subsystems", "crate::Node", "crate::node::"] {
         let mut files = files_that_mention("src/node/src", text);
         files.retain(|file| !wiring.contains(&file.as_str()));

@@ -12,7 +12,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
 use tokio::time::timeout;
 
-use super::admission::refuse;
+use super::access_checks::refuse;
 use super::target::RequestTarget;
 use super::{AttemptContext, ProxyFailure, RouteMatch, find, text_response};
 use crate::active_config::ActiveConfig;

@@ -1,8 +1,8 @@
 //! Checks for conflicts: other Kubernetes distributions, their leftovers, and ports that are in use.
 
 use super::{CheckConfig, Depth, Finding};
-use host::preflight::{Protocol, port_owner};
-use membership::network::PodNetwork;
+use host::startup_requirements::{Protocol, port_owner};
+use membership::network_settings::PodNetwork;
 use std::fs;
 use std::path::Path;
 

@@ -1,17 +1,17 @@
-//! The audit log: one `audit.k8s.io/v1` Event per line. [`trail`] follows a request and produces its events, and
-//! [`policy`] selects the requests to log. Each backend has a [`queue`] and a task that drains it, into a
+//! The audit log: one `audit.k8s.io/v1` Event per line. [`request_context`] follows a request and produces its events,
+//! and [`policy`] selects the requests to log. Each backend has a [`queue`] and a task that drains it, into a
 //! [`file`](mod@file) or to a [`webhook`]. Auditing never delays or fails a request: dropped events are counted, and
 //! logged once.
 
-pub(crate) mod content;
+pub(crate) mod body_decoder;
 pub(crate) mod event;
 pub(crate) mod file;
 mod origin;
 pub(crate) mod policy;
 mod queue;
-mod reader;
+pub(crate) mod request_context;
+mod response_decoder;
 mod sink;
-pub(crate) mod trail;
 pub(crate) mod webhook;
 
 use std::{
@@ -32,11 +32,11 @@ use self::{
     event::Event,
     file::{AuditFile, LogFile},
     policy::{AuditAttributes, Level, Policy, RequestAuditConfig},
-    reader::ResponseDecoder,
+    response_decoder::ResponseDecoder,
     sink::Sink,
     webhook::AuditWebhook,
 };
-use crate::support::memory::MemoryBudget;
+use crate::support::memory_budget::MemoryBudget;
 
 /// How long events are batched before a write. Events of this period are lost if the process is killed.
 const BATCH_DELAY: Duration = Duration::from_millis(50);

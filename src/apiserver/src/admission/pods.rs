@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Wire;
 use objects::{quantity::Quantity, status::Status, strategy::Draft};
 use serde_json::{Value, json};
 
-use super::{AdmissionContext, limit_ranger, service_account, topology};
+use super::{AdmissionContext, limit_ranger, pod_topology_labels, service_account};
 use crate::{access::config::TolerationSeconds, persistence::cache::CacheEntry, support::encoded::metadata_mut};
 
 type Amounts = BTreeMap<String, Wire>;
@@ -36,7 +36,7 @@ pub(super) async fn mutate(review: &AdmissionContext<'_>, draft: &mut Draft) -> 
         annotations["kubernetes.io/limit-ranger"] = note.into();
     }
     if let Some(node) = node {
-        topology::label(review.api, draft.tree()?, &node)?;
+        pod_topology_labels::label(review.api, draft.tree()?, &node)?;
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     access::{
-        audit::trail::AuditTrail,
+        audit::request_context::AuditTrail,
         authn::{User, user::MASTERS},
     },
     admission::Api,

@@ -1,7 +1,7 @@
 //! The aggregation layer, which proxies to extension API servers such as `metrics.k8s.io`. An APIService with a
 //! `service` names the backend of a group version. [`remote`] finds the backend, [`proxy`] forwards the request with
-//! the user's identity, [`documents`] merges discovery and OpenAPI, and [`crate::tasks::availability`] reports
-//! availability in the APIService status.
+//! the user's identity, [`documents`] merges discovery and OpenAPI, and [`crate::tasks::api_service_availability`]
+//! reports availability in the APIService status.
 //!
 //! Backends trust the identity headers because this server presents a [`FRONT_PROXY`] client certificate from the
 //! cluster CA, as published in the ConfigMap `extension-apiserver-authentication`. Group versions that this server

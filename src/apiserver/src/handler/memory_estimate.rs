@@ -12,7 +12,7 @@ use crate::{
     persistence::{cache::CacheEntry, convert, crd::converter, registry::Resource},
     support::{
         keys,
-        memory::{MAX_ESTIMATE, json_tree_size, tree_of},
+        memory_budget::{MAX_ESTIMATE, json_tree_size, tree_of},
         negotiate::{self, BodyKind, Encoding, View},
         path::ResourcePath,
     },

@@ -7,7 +7,7 @@ use super::authorization::selected_fields;
 use crate::{
     persistence::{cache::CacheEntry, crd::converter, registry::Resource, selection::Selection},
     support::{path::ResourcePath, query::Query},
-    verbs::{request_context::RequestContext, rest::collection::MAX_CONCURRENT_DELETES},
+    verbs::{request_context::RequestContext, rest::delete_collection::MAX_CONCURRENT_DELETES},
 };
 
 /// The number of listed objects per seat. This and the maximum below are upstream's values.

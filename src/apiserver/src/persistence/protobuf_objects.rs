@@ -16,7 +16,7 @@ use crate::{
         registry::Resource,
         table_and_metadata,
     },
-    support::wire,
+    support::protobuf_envelope,
 };
 
 /// Encodes the objects of one resource, in full or as metadata only.
@@ -45,7 +45,7 @@ impl ProtobufEncoder {
         budget: Arc<ProtobufBudget>,
     ) -> Result<ProtobufEncoder, Status> {
         let (version, kind) = types(&resource, partial);
-        let unknown = || wire::encode_error(ProtobufError::Unknown(format!("{version}, Kind={kind}")));
+        let unknown = || protobuf_envelope::encode_error(ProtobufError::Unknown(format!("{version}, Kind={kind}")));
         let definition = definition_of(version, kind).ok_or_else(unknown)?;
         Ok(ProtobufEncoder::with_definition(resource, partial, definition, budget))
     }
@@ -81,7 +81,7 @@ impl ProtobufEncoder {
             convert::write(&mut self.json, &self.resource, &entry.value, revision)?;
         }
         let written = self.transcoder.part(&mut self.message, self.key.definition, &self.json);
-        written.map_err(wire::encode_error)?;
+        written.map_err(protobuf_envelope::encode_error)?;
         Ok(match is_own {
             true => entry.encodings.insert(self.key, &self.message, &self.budget),
             false => Bytes::copy_from_slice(&self.message),

@@ -32,7 +32,7 @@ use crate::{
     state::{ServerState, service_resolver},
     support::{
         encoded::{self, metadata_mut},
-        memory::{MAX_ESTIMATE, MemoryReservation, json_tree_size},
+        memory_budget::{MAX_ESTIMATE, MemoryReservation, json_tree_size},
         negotiate::View,
     },
 };
@@ -488,7 +488,7 @@ mod tests {
 
     #[test]
     fn reserves_memory_for_webhook_request_and_response() {
-        let reservation = crate::support::memory::MemoryBudget::new().reserve("u").unwrap();
+        let reservation = crate::support::memory_budget::MemoryBudget::new().reserve("u").unwrap();
         let object = Bytes::from(format!("{{\"a\":\"{}\"}}", "x".repeat(1 << 20)));
         let reserved = reserve_for_conversion(&reservation, [&object, &object].into_iter()).unwrap();
         assert!(reserved > 2 * COPIES_PER_OBJECT * (1 << 20) + (1 << 20), "{reserved}");

@@ -6,7 +6,7 @@ use objects::status::Status;
 use serde_json::Value;
 
 use crate::{
-    access::audit::trail::AuditTrail,
+    access::audit::request_context::AuditTrail,
     persistence::registry::Resource,
     support::{encoded::metadata_mut, keys},
 };

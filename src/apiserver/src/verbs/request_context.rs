@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use http::{HeaderMap, Method, Uri, request::Parts};
 
 use crate::{
-    access::{audit::trail::AuditTrail, authn::User},
+    access::{audit::request_context::AuditTrail, authn::User},
     admission::{Api, webhooks::Requester},
-    support::{body::RequestBody, memory::MemoryReservation, path::ResourcePath, query::Query},
+    support::{body::RequestBody, memory_budget::MemoryReservation, path::ResourcePath, query::Query},
 };
 
 /// One authenticated request.

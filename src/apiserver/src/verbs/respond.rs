@@ -20,7 +20,7 @@ use crate::{
         chunks::{Chunks, Gzipped, unpacked},
         encoded,
         negotiate::{self, Encoding, ResponseFormat, View, words},
-        wire,
+        protobuf_envelope,
     },
     verbs::request_context::RequestContext,
 };
@@ -176,7 +176,7 @@ pub(crate) fn stored(
             let mut json = Vec::with_capacity(stored.len() + 64);
             convert::write(&mut json, resource, stored, revision)?;
             let written = Transcoder::default().object(&mut out, &resource.api_version, &resource.kind.kind, &json);
-            written.map_err(wire::encode_error)?;
+            written.map_err(protobuf_envelope::encode_error)?;
         }
         _ => {
             let value = convert::from_stored(resource, encoded::decode(stored, revision)?)?;
@@ -221,7 +221,7 @@ pub(crate) fn encode(value: &Value, encoding: Encoding) -> Result<Vec<u8>, Statu
             })
             .map_err(Status::internal),
         Encoding::Yaml => serde_yaml_ng::to_string(value).map(String::into_bytes).map_err(Status::internal),
-        Encoding::Protobuf => wire::to_protobuf(value),
+        Encoding::Protobuf => protobuf_envelope::to_protobuf(value),
     }
 }
 

@@ -1,10 +1,10 @@
 //! The generic verbs, with one code path for all resources. [`crate::verbs`] dispatches to the module of each verb.
 
 pub(crate) mod body;
-pub(crate) mod collection;
 pub(crate) mod continue_token;
 pub(crate) mod create;
 pub(crate) mod delete;
+pub(crate) mod delete_collection;
 pub(crate) mod get;
 pub(crate) mod list;
 pub(crate) mod list_encoder;

@@ -2,12 +2,12 @@
 //! ([`crate::support::limits::Limits::stored`]), as with etcd's `--quota-backend-bytes`. At the limit nothing may grow,
 //! but objects can still be read and deleted.
 //!
-//! The quota is shared like [`crate::support::memory`]: a namespace may use at most three times the space that remains
-//! free, so that one namespace cannot starve the others. Each cluster-scoped kind counts like a separate namespace,
-//! even if a namespace has the same name.
+//! The quota is shared like [`crate::support::memory_budget`]: a namespace may use at most three times the space that
+//! remains free, so that one namespace cannot starve the others. Each cluster-scoped kind counts like a separate
+//! namespace, even if a namespace has the same name.
 //!
 //! Checked before each write, except for deletes and the server's own additions (a binding, an eviction's condition).
-//! Concurrent writes in flight are not counted; [`crate::support::memory`] limits those.
+//! Concurrent writes in flight are not counted; [`crate::support::memory_budget`] limits those.
 
 use std::collections::BTreeSet;
 

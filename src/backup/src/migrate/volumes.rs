@@ -43,7 +43,7 @@ impl VolumeMove {
         }
         // Volumes are world-writable for pods, so the parent directory keeps other host users out.
         if let Some(folder) = self.to.parent().filter(|folder| !folder.exists()) {
-            host::preflight::create_private_dir(folder)?;
+            host::startup_requirements::create_private_dir(folder)?;
         }
         std::fs::rename(&self.from, &self.to).map_err(|error| match error.kind() {
             ErrorKind::CrossesDevices => {

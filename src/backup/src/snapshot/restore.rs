@@ -93,7 +93,7 @@ async fn find(dir: &Path, snapshot: &str, s3: S3Options) -> anyhow::Result<Snaps
 }
 
 fn download_path(dir: &Path) -> anyhow::Result<PathBuf> {
-    host::preflight::create_private_dir(dir)?;
+    host::startup_requirements::create_private_dir(dir)?;
     let target = dir.join(format!(".download-{}.tmp", std::process::id()));
     if target.exists() {
         std::fs::remove_file(&target).with_context(|| format!("remove {}", target.display()))?;
@@ -137,7 +137,7 @@ fn restore(data_dir: &Path, node: &str, file: &Path, token: Option<&str>) -> any
             )
         })?;
         let opened = keys::unseal(&about.keys, token, &about.ca)?;
-        host::preflight::create_private_dir(&data_dir.join("server"))?;
+        host::startup_requirements::create_private_dir(&data_dir.join("server"))?;
         written = opened.write_missing(data_dir)?;
     }
     if let Some(settings) = about.cluster.clone().filter(|_| !local_state::exists(data_dir)) {

@@ -4,7 +4,7 @@ use super::catalog;
 use super::metadata::SnapshotMetadata;
 use super::settings::SnapshotSettings;
 use anyhow::{Context, ensure};
-use host::preflight;
+use host::startup_requirements;
 use jiff::Timestamp;
 use membership::members::local_state;
 use serde::{Deserialize, Serialize};
@@ -102,7 +102,7 @@ impl SnapshotTarget {
         );
         ensure!(dir.is_absolute(), "the snapshot directory {} must be an absolute path", dir.display());
         if !dir.is_dir() {
-            preflight::create_private_dir(dir)?;
+            startup_requirements::create_private_dir(dir)?;
         }
         catalog::remove_partial_files(dir).with_context(|| format!("remove partial snapshots in {}", dir.display()))?;
         let now = Timestamp::now().as_second();

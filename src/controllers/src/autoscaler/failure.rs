@@ -4,7 +4,7 @@
 use std::fmt::Display;
 
 use super::replicas::CalculationError;
-use crate::template;
+use crate::pod_control;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -23,7 +23,7 @@ impl HpaError {
 
 impl From<kube::Error> for HpaError {
     fn from(error: kube::Error) -> HpaError {
-        HpaError(template::message(&error))
+        HpaError(pod_control::message(&error))
     }
 }
 

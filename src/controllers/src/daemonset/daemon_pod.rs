@@ -4,7 +4,7 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration};
 
 use crate::controller_ref::controller_reference;
-use crate::{pods, revisions, template};
+use crate::{pod_control, pods, revisions};
 
 const NAME: &str = "metadata.name";
 
@@ -49,7 +49,7 @@ pub(super) fn pod_for(set: &DaemonSet, node: &str, hash: &str) -> Pod {
     let meta = &set.metadata;
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     let name = meta.name.as_deref().unwrap_or_default();
-    let mut pod = template::pod(&set.spec.template, name, namespace, controller_reference(set));
+    let mut pod = pod_control::pod(&set.spec.template, name, namespace, controller_reference(set));
     let labels = pod.metadata.labels.get_or_insert_default();
     labels.insert(revisions::HASH.to_owned(), hash.to_owned());
     let generation = meta.annotations.as_ref().and_then(|a| a.get("deprecated.daemonset.template.generation"));

@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::accessors::{self, DESIRED, HASH, MAX, REVISION, REVISION_HISTORY};
 use crate::controller_ref::controller_reference;
-use crate::hash::template_hash;
+use crate::template_hash::template_hash;
 
 /// Maximum length of the revision history annotation.
 const HISTORY_LENGTH: usize = 2_000;

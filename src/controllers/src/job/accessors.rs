@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod}
 
 use super::per_index::{self, IndexFailureCount};
 use crate::controller_ref::{self, controller_reference};
-use crate::{conditions, pods, template};
+use crate::{conditions, pod_control, pods};
 
 pub(super) const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
@@ -85,7 +85,7 @@ pub(super) fn pod(job: &Job, index: Option<i32>, count: Option<IndexFailureCount
     let (name, namespace) = (job.metadata.name.as_deref().unwrap_or_default(), job.metadata.namespace.as_deref());
     let template = job.spec.as_ref().map(|s| s.template.clone()).unwrap_or_default();
     let prefix = index.map_or_else(|| name.to_owned(), |index| with_index(name, index));
-    let mut pod = template::pod(&template, &prefix, namespace.unwrap_or_default(), controller_reference(job));
+    let mut pod = pod_control::pod(&template, &prefix, namespace.unwrap_or_default(), controller_reference(job));
     let finalizers = pod.metadata.finalizers.get_or_insert_default();
     if !finalizers.iter().any(|f| f == FINALIZER) {
         finalizers.push(FINALIZER.to_owned());
@@ -115,7 +115,7 @@ pub(super) fn pod(job: &Job, index: Option<i32>, count: Option<IndexFailureCount
 /// The pod name prefix. A long Job name is truncated, never the index.
 fn with_index(name: &str, index: i32) -> String {
     let index = format!("-{index}");
-    let room = template::MAX_PREFIX_LENGTH.saturating_sub(index.len());
+    let room = pod_control::MAX_PREFIX_LENGTH.saturating_sub(index.len());
     let name = name.char_indices().nth(room).map_or(name, |(end, _)| &name[..end]);
     format!("{name}{index}")
 }

@@ -16,7 +16,7 @@ use objects::local_volumes::{FINALIZER, NODE, PROVISIONED_BY, PROVISIONER, SOURC
 use objects::quantity::Quantity;
 
 use super::node_paths::{LocalPathConfig, PathQuery, VolumeLocation};
-use super::pattern;
+use super::path_pattern;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Maximum bytes of a directory name. Filesystems allow 255, and the temporary name during population is longer.
@@ -179,7 +179,7 @@ impl ProvisionRequest<'_> {
         };
         let free = parameters.get("allowUnsafePathPattern").map(String::as_str);
         let free = free.or_else(|| non_empty_value(&self.class.metadata, "allowUnsafePathPattern"));
-        pattern::expand(pattern, volume, meta, free.and_then(boolean::parse).unwrap_or(false))
+        path_pattern::expand(pattern, volume, meta, free.and_then(boolean::parse).unwrap_or(false))
     }
 
     /// A shared-filesystem volume uses `hostPath`, because a `local` volume requires node affinity.

@@ -9,7 +9,7 @@ use kube::api::{DeleteParams, DynamicObject, ListParams};
 use kube::discovery::ApiResource;
 
 use crate::discovery;
-use crate::template::message;
+use crate::pod_control::message;
 
 /// Kinds deleted at the same time.
 const PARALLEL: usize = 8;

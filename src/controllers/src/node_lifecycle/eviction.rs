@@ -15,7 +15,7 @@ use crate::context::{Context, synced};
 use crate::disruption_target::{self, Disruption};
 use crate::error::ReconcileError;
 use crate::runner::{Next, Reconcile};
-use crate::{pods, template};
+use crate::{pod_control, pods};
 
 const BY_TAINT: Disruption =
     Disruption { reason: "DeletionByTaintManager", message: "Taint manager: deleting due to NoExecute taint" };
@@ -81,7 +81,7 @@ impl Controller {
         self.events.event(pod, EventType::Normal, "TaintManagerEviction", format!("Marking for deletion Pod {key}"));
         let api = self.context.api::<Pod>(&key.namespace);
         if disruption_target::mark(&api, pod, Some(BY_TAINT), false, Timestamp::now()).await? {
-            template::delete_pod(&api, pod).await?;
+            pod_control::delete_pod(&api, pod).await?;
         }
         Ok(())
     }

@@ -335,7 +335,7 @@ mod tests {
         let config = Config::new(String::new(), "10.42.0.0/16".parse().unwrap());
         let context = Context::new(fake.client(), Informers::new(fake.client()), config, stop.clone());
         start(&context);
-        crate::volumes::release::start(&context);
+        crate::volumes::reclaim::start(&context);
         (fake, stop)
     }
 

@@ -13,8 +13,8 @@ use serde::Serialize;
 
 use super::{ACME_DIRECTORY, AcmeCertificate, Compiler, ISSUED, SourceObject, TLS_ACME, endpoints, find, text};
 use crate::annotations::{ExternalAuthService, PREFIX};
-use crate::grants::{INGRESSES, Referrer, TRAEFIK, permit};
 use crate::namespace_budgets::TOO_LARGE;
+use crate::reference_grants::{INGRESSES, Referrer, TRAEFIK, permit};
 use crate::table_delta::TableEntry;
 
 /// The annotations that name Secrets.

@@ -9,7 +9,7 @@ use proxy::{ErrorPagesConfig, Protocol};
 use super::credentials::own_object;
 use super::{Compiler, SourceObject};
 use crate::annotations::{ErrorPages, PREFIX, is_token};
-use crate::grants::TRAEFIK;
+use crate::reference_grants::TRAEFIK;
 use crate::table_delta::TableEntry;
 
 /// Returns the namespace and name of each ConfigMap that the Ingresses reference.

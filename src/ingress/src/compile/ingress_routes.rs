@@ -13,7 +13,7 @@ use super::priorities::{Priority, has_unsupported_priority};
 use super::{Compiler, SourceObject, age};
 use crate::annotations::{ParsedAnnotations, is_token};
 use crate::gateways::{Share, split};
-use crate::grants::TRAEFIK;
+use crate::reference_grants::TRAEFIK;
 use crate::table_delta::TableEntry;
 use crate::traefik::{Match, hosts, parse, with_legacy_rewrite};
 

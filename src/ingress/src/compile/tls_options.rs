@@ -4,7 +4,7 @@ use objects::traefik::{IngressRouteSpec, Named, TLSOption};
 use proxy::{Certificate, ClientAuthConfig, ClientAuthMode, TlsProtocolConfig, has_ca_certificate};
 
 use super::{Compiler, SourceObject, text};
-use crate::grants::{INGRESSES, TRAEFIK, permit};
+use crate::reference_grants::{INGRESSES, TRAEFIK, permit};
 use crate::table_delta::TableEntry;
 use crate::traefik::handshake;
 

@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use super::{PROVIDER, Traefik, error_pages, headers, paths, rate_limit, resolve_reference};
 use crate::annotations::{ExternalAuthService, ParsedAnnotations, is_token, ranges};
-use crate::grants::{INGRESSES, Referrer, TRAEFIK, permit};
 use crate::namespace_budgets::Budget;
+use crate::reference_grants::{INGRESSES, Referrer, TRAEFIK, permit};
 
 /// The limit on Middlewares per route, because every request runs all of them.
 const MAX_MIDDLEWARES: usize = 64;

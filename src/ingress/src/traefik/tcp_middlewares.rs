@@ -8,7 +8,7 @@ use objects::traefik::Named;
 
 use super::Traefik;
 use super::middlewares::listed_addresses;
-use crate::grants::{Referrer, TRAEFIK, permit};
+use crate::reference_grants::{Referrer, TRAEFIK, permit};
 
 impl Traefik {
     /// The source addresses that the middlewares allow. Empty means all. An unsupported middleware is an error, because

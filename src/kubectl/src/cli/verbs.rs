@@ -8,8 +8,9 @@ use std::pin::Pin;
 use crate::cli::flags::{self, Args, Flag, FlagArity};
 use crate::cli::{flag_conflicts, plugins, record};
 use crate::commands::{
-    apply, auth, certificates, cluster, completion, config, copy, create, debug, delete, describe, diff, drain, dump,
-    edit, events, exec, explain, get, logs, patching, port_forward, proxy, reconcile, rollout, scale, set, top, wait,
+    apply, auth, auth_reconcile, certificates, cluster, cluster_info_dump, completion, config, copy, create, debug,
+    delete, describe, diff, drain, edit, events, exec, explain, get, logs, patching, port_forward, proxy, rollout,
+    scale, set, top, wait,
 };
 use crate::configuration::credential_plugin_policy::PluginPolicy;
 use crate::configuration::kuberc::{self, Preferences};
@@ -286,11 +287,11 @@ fn other_command<'s>(name: &str, session: &'s Session) -> Option<CommandFuture<'
         "explain" => Box::pin(explain::run(session)),
         "auth can-i" => Box::pin(auth::can_i(session)),
         "auth whoami" => Box::pin(auth::whoami(session)),
-        "auth reconcile" => Box::pin(reconcile::run(session)),
+        "auth reconcile" => Box::pin(auth_reconcile::run(session)),
         "api-resources" => Box::pin(cluster::resources(session)),
         "api-versions" => Box::pin(cluster::versions(session)),
         "cluster-info" => Box::pin(cluster::info(session)),
-        "cluster-info dump" => Box::pin(dump::run(session)),
+        "cluster-info dump" => Box::pin(cluster_info_dump::run(session)),
         "proxy" => Box::pin(proxy::run(session)),
         _ => return None,
     };

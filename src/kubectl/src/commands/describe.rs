@@ -11,10 +11,10 @@ mod field_labels;
 mod ingress;
 mod job;
 mod limits;
-mod network;
 mod network_policy;
 mod pod;
 mod rbac;
+mod service;
 mod volumes;
 mod workload;
 
@@ -77,7 +77,7 @@ async fn describe_one(session: &Session, target: &Target) -> Result<String> {
     let mut text = match kind {
         ("", "Node") => cluster::node(session, &object).await?,
         ("", "Namespace") => cluster::namespace(session, &object).await?,
-        ("", "Service") => network::service(session, &object).await?,
+        ("", "Service") => service::service(session, &object).await?,
         ("", "PersistentVolumeClaim") => configuration::claim(session, &object).await?,
         ("networking.k8s.io", "Ingress") => ingress::describe(session, &object).await?,
         ("apps", "Deployment") => workload::deployment(session, &object).await?,

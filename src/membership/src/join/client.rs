@@ -3,8 +3,8 @@
 use super::previous_cas;
 use super::{CA_PATH, JOIN_PATH, JoinRequest, JoinResponse};
 use crate::https::{ErrorResponse, HttpsClient};
-use crate::join::identity::{RotatingClientCert, certified_key};
-use crate::network::ClusterNetwork;
+use crate::join::client_certificate::{RotatingClientCert, certified_key};
+use crate::network_settings::ClusterNetwork;
 use crate::options::AgentOptions;
 use crate::tunnel;
 use anyhow::{Context, bail};
@@ -392,7 +392,7 @@ impl AgentPki {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::network::PodNetwork;
+    use crate::network_settings::PodNetwork;
     use pki::{Ca, Leaf};
 
     #[test]

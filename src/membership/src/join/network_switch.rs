@@ -5,7 +5,7 @@
 
 use super::certificates::renewal_patch;
 use super::renewal::CONTROL_PLANE_LABEL;
-use crate::network::PodNetwork;
+use crate::network_settings::PodNetwork;
 use client::Api;
 use client::backoff::Backoff;
 use jiff::Timestamp;

@@ -6,8 +6,8 @@
 
 use super::certificates::RENEW_ANNOTATION;
 use super::client::{Membership, check_backoff, rejoin_when_rejected, renew};
-use super::identity::RotatingClientCert;
-use crate::network::{ClusterNetwork, PodNetwork};
+use super::client_certificate::RotatingClientCert;
+use crate::network_settings::{ClusterNetwork, PodNetwork};
 use crate::options::AgentOptions;
 use client::{Informer, Informers, OfflineCache, ServerList, Subscription};
 use host::ExitAction;

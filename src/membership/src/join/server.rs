@@ -3,11 +3,11 @@
 //! A node authenticates with a token, or with its certificate, even an expired one, as long as its Node object exists.
 //! After the Node is deleted, it needs a valid token. Nodes on the [`super::exclusion`] list are always rejected.
 
-use super::{JoinRequest, JoinResponse, bootstrap};
+use super::{JoinRequest, JoinResponse, bootstrap_tokens};
 use crate::members::cluster_ca::ClusterCa;
 use crate::members::dual_stack;
 use crate::members::tokens::replicated::{ClusterTokens, TokensError};
-use crate::network::ClusterNetwork;
+use crate::network_settings::ClusterNetwork;
 use crate::server_list;
 use apiserver::{EXPIRED_NODE, Exclusions, User};
 use base64::Engine;
@@ -205,7 +205,7 @@ impl JoinService {
             return Err(JoinError::Token);
         }
         let stored = self.secrets().get_opt(&format!("bootstrap-token-{user}")).await.map_err(JoinError::Store)?;
-        bootstrap::check(&stored.ok_or(JoinError::Token)?, user, secret, Timestamp::now())
+        bootstrap_tokens::check(&stored.ok_or(JoinError::Token)?, user, secret, Timestamp::now())
     }
 
     /// Binds the name to the first machine that joins with it, so that a stolen token cannot take over an existing

@@ -12,7 +12,7 @@ use crate::options::{LocalServer, ServerOptions};
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use client::backoff::Backoff;
-use host::preflight;
+use host::startup_requirements;
 use http::{Request, header};
 use jiff::Timestamp;
 use pki::{Ca, JoinToken, KeyCert, files};
@@ -224,7 +224,7 @@ fn store_bootstrap_data(
     let own = local.own_address();
     let servers = response.servers.into_iter().filter(|address| *address != own).collect();
     let folder = tls_dir(config);
-    preflight::create_private_dir(&config.data_dir.join("server"))?;
+    startup_requirements::create_private_dir(&config.data_dir.join("server"))?;
     // Write the certificates first. If this is interrupted, an older key still matches one of them.
     files::write_private(&folder.join("ca.crt"), pair.cert_pem.as_bytes())?;
     files::write_private(&folder.join("ca.key"), pair.key_pem.as_bytes())?;

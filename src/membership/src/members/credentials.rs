@@ -2,7 +2,7 @@
 //! it, when due, before connecting.
 
 use crate::join::client::verified_tls;
-use crate::join::identity::RotatingClientCert;
+use crate::join::client_certificate::RotatingClientCert;
 use jiff::Timestamp;
 use pki::{Ca, Identity, Leaf};
 use rustls::ClientConfig;

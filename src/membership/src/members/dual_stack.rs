@@ -4,7 +4,7 @@
 //! restart one at a time. Agents learn them from any server ([`crate::join::renewal`]).
 
 use super::local_state::LocalClusterState;
-use crate::network::SecondaryCidrs;
+use crate::network_settings::SecondaryCidrs;
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! The cluster state that a server persists outside the datastore, in `server/cluster.json`: the cluster-wide settings
 //! and the last known server addresses.
 
-use crate::network::ClusterNetwork;
+use crate::network_settings::ClusterNetwork;
 use anyhow::Context;
 use pki::files;
 use runtime::block_in_place;

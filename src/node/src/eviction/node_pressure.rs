@@ -24,7 +24,7 @@ use crate::node_status::machine::{self, MachineInfo, meminfo};
 use crate::plan::PodFailure;
 use crate::pods::cleanup;
 use crate::pods::static_pods::is_static;
-use crate::pods::workers::PodWorkers;
+use crate::pods::worker_registry::PodWorkers;
 use crate::spec::resources::{self, CRITICAL_PRIORITY, QosClass};
 use crate::status::phase;
 use crate::volumes::volume_stats::MountedVolumes;

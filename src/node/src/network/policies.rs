@@ -36,8 +36,8 @@ use self::model::PolicyModel;
 use self::peer_info::{NodePeerInfo, PodPeerInfo};
 use self::pod_index::{PodIndex, PodIndexCache};
 use crate::context::{Context, deref_to_base};
+use crate::network::rebuild_throttle::RebuildThrottle;
 use crate::network::sleep;
-use crate::network::throttle::RebuildThrottle;
 
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);

@@ -30,7 +30,7 @@ pub use crate::compat::services::*;
 use crate::context::{Context, deref_to_base};
 use crate::network::ingress::{Ingresses, ProxyRedirects};
 use crate::network::ip_family::Family;
-use crate::network::throttle::RebuildThrottle;
+use crate::network::rebuild_throttle::RebuildThrottle;
 use crate::network::{dual_stack, sleep};
 
 const TOO_LARGE_MESSAGE: &str = "some or all ports of this Service are not served: the Services of this namespace exceed the limit on \

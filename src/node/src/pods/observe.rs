@@ -8,7 +8,7 @@ use std::path::Path;
 use jiff::Timestamp;
 use runtime::{ContainerSpec, ContainerStatus, PodId};
 
-use super::users::ContainerUsers;
+use super::container_users::ContainerUsers;
 use crate::plan::view::{ContainerExit, ContainerView, InstanceState, PodView};
 use crate::pods::PodContext;
 use crate::spec::pod::labels;

@@ -27,7 +27,7 @@ use self::source_merge::PodCandidates;
 pub(crate) use self::source_merge::mirrored;
 use crate::context::{Context, deref_to_base};
 use crate::pods::cleanup;
-use crate::pods::workers::PodWorkers;
+use crate::pods::worker_registry::PodWorkers;
 
 /// The source component of events about manifest files. `rk status` selects by it.
 const EVENT_SOURCE: &str = "manifests";

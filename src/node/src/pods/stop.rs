@@ -362,7 +362,7 @@ impl PodWorker {
     }
 }
 
-async fn object_deleted(mut desired: watch::Receiver<super::workers::DesiredPodState>) {
+async fn object_deleted(mut desired: watch::Receiver<super::worker_registry::DesiredPodState>) {
     if desired.wait_for(|d| d.gone).await.is_err() {
         std::future::pending::<()>().await;
     }

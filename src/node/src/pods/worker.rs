@@ -19,7 +19,7 @@ use tokio::sync::{Notify, watch};
 use super::observe::PodObserver;
 use super::resize::AppliedResources;
 use super::status_reporter::StatusReporter;
-use super::workers::DesiredPodState;
+use super::worker_registry::DesiredPodState;
 use crate::network::cni_networks;
 use crate::offline;
 use crate::plan::actions::{self, PodActions};

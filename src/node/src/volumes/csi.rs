@@ -23,12 +23,12 @@ mod mount;
 mod node_info;
 mod paths;
 mod proto;
-mod record;
 mod request;
 pub(crate) mod resync;
 mod secrets_and_tokens;
 mod unmount;
 mod usage;
+mod vol_data;
 mod volume_spec;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -2,7 +2,7 @@
 
 use super::table::{Definition, FieldRow, Shape, Type};
 use super::wire::{Field, Reader};
-use super::{MAX_DEPTH, ProtobufError, special};
+use super::{MAX_DEPTH, ProtobufError, special_types};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
@@ -114,7 +114,7 @@ fn single(row: &FieldRow, name: &str, field: Field<'_>, depth: usize) -> Result<
         (Type::Double, Field::Fixed64(bits)) => Value::from(f64::from_bits(bits)),
         (Type::Message(definition), Field::Bytes(bytes)) => object(bytes, definition, depth + 1)?,
         (Type::Special(special), Field::Bytes(bytes)) => {
-            return special::decode(bytes, special, &|bytes, schema| object(bytes, schema, depth + 2).map(Some));
+            return special_types::decode(bytes, special, &|bytes, schema| object(bytes, schema, depth + 2).map(Some));
         }
         (ty, field) => return Err(mismatch(name, field, describe(ty))),
     };

@@ -3,7 +3,7 @@
 #![expect(clippy::cast_possible_truncation, reason = "the numbers are small")]
 
 use super::table::{self, Definition, FieldRow, Shape, Type};
-use super::{Transcoder, decode, special::Special};
+use super::{Transcoder, decode, special_types::Special};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
@@ -65,7 +65,7 @@ fn single(number: u32, ty: Type, value: &Value) -> Vec<u8> {
 }
 
 fn special_message(value: &Value, special: Special) -> Vec<u8> {
-    let schema = || super::special::schema().unwrap();
+    let schema = || super::special_types::schema().unwrap();
     let each = |number, items: &[Value]| items.iter().flat_map(|item| single(number, Type::String, item)).collect();
     match (special, value) {
         (Special::Time(_), Value::String(text)) => {
@@ -163,7 +163,7 @@ impl TestRng {
     }
 
     fn special(&mut self, special: Special, depth: usize) -> Value {
-        let schema = |dice: &mut TestRng| dice.object(super::special::schema().unwrap(), depth + 1);
+        let schema = |dice: &mut TestRng| dice.object(super::special_types::schema().unwrap(), depth + 1);
         let plain = self.below(2) == 0;
         match special {
             Special::Time(0) => {

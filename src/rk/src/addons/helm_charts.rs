@@ -2,7 +2,7 @@
 
 use crate::manifests;
 use kube::Client;
-use membership::network::ClusterNetwork;
+use membership::network_settings::ClusterNetwork;
 use std::net::{Ipv4Addr, SocketAddr};
 use tokio_util::sync::CancellationToken;
 
@@ -58,7 +58,7 @@ pub(crate) async fn define(client: Client, wanted: bool, stop: CancellationToken
 #[cfg(test)]
 mod tests {
     use super::*;
-    use membership::network::PodNetwork;
+    use membership::network_settings::PodNetwork;
 
     #[test]
     fn disabled_by_the_k3s_component_name() {

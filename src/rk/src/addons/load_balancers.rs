@@ -2,7 +2,7 @@
 
 use anyhow::{anyhow, ensure};
 use controllers::AddressPool;
-use membership::network::ClusterNetwork;
+use membership::network_settings::ClusterNetwork;
 
 /// The component name for `--disable`, as in k3s.
 pub(crate) const PART: &str = "servicelb";
@@ -26,7 +26,7 @@ pub(crate) fn resolve(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use membership::network::{PodNetwork, SecondaryCidrs};
+    use membership::network_settings::{PodNetwork, SecondaryCidrs};
     use std::net::Ipv4Addr;
 
     #[test]

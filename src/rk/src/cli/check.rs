@@ -4,7 +4,7 @@ use crate::config;
 use crate::config::ip_families::CidrPair;
 use admin::check::Form;
 use clap::{Args, ValueEnum};
-use membership::network::PodNetwork;
+use membership::network_settings::PodNetwork;
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]

@@ -17,10 +17,12 @@ use crate::address::{self, AddressSource};
 use crate::config::cluster::ClusterFlags;
 use admin::check::CheckOptions;
 use admin::token::TokenRole;
-use admin::{certificates, check, crictl, images, member_command, net_why, nodes, secrets_encrypt, token, volumes};
+use admin::{
+    certificates, check, crictl, images, member_command, net_why, node_exclusion, secrets_encrypt, token, volumes,
+};
 use backup::{migrate, snapshot};
 use futures::future::LocalBoxFuture;
-use host::{ExitAction, preflight};
+use host::{ExitAction, startup_requirements};
 use std::net::Ipv4Addr;
 
 pub(super) async fn certificate(command: CertificateCommand) -> anyhow::Result<()> {
@@ -62,7 +64,7 @@ pub(super) fn check(args: CheckArgs) -> anyhow::Result<()> {
 }
 
 pub(super) async fn crictl(args: CrictlArgs) -> anyhow::Result<ExitAction> {
-    preflight::require_root("rk crictl")?;
+    startup_requirements::require_root("rk crictl")?;
     let store = &args.store.into();
     let done: LocalBoxFuture<'_, anyhow::Result<ExitAction>> = match args.command {
         CrictlCommand::Ps(which) => Box::pin(crictl::list_containers(store, which.into())),
@@ -136,9 +138,9 @@ pub(super) async fn net(command: NetCommand) -> anyhow::Result<()> {
 
 pub(super) async fn node(command: NodeCommand) -> anyhow::Result<()> {
     match command {
-        NodeCommand::Exclude { api, node } => nodes::exclude(&api.kubeconfig, &node).await,
-        NodeCommand::Admit { api, node } => nodes::admit(&api.kubeconfig, &node).await,
-        NodeCommand::Excluded { api } => nodes::list_excluded(&api.kubeconfig).await,
+        NodeCommand::Exclude { api, node } => node_exclusion::exclude(&api.kubeconfig, &node).await,
+        NodeCommand::Admit { api, node } => node_exclusion::admit(&api.kubeconfig, &node).await,
+        NodeCommand::Excluded { api } => node_exclusion::list_excluded(&api.kubeconfig).await,
     }
 }
 

@@ -5,7 +5,7 @@ use super::node_flags::NodeArgs;
 use super::{audit, authentication, encryption, snapshot};
 use crate::config::ip_families::{AddressPair, CidrPair};
 use clap::Args;
-use membership::network::PodNetwork;
+use membership::network_settings::PodNetwork;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use super::ip_families::{self, AddressPair, CidrPair};
 use anyhow::{bail, ensure};
 use membership::members::local_state::ClusterSettings;
-use membership::network::{ClusterNetwork, PodNetwork, nth_address};
+use membership::network_settings::{ClusterNetwork, PodNetwork, nth_address};
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;

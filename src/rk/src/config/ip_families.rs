@@ -5,7 +5,7 @@
 
 use anyhow::ensure;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use membership::network::SecondaryCidrs;
+use membership::network_settings::SecondaryCidrs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 

@@ -10,7 +10,7 @@ use host::machine_name;
 use host::paths::real_path;
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use membership::network::ClusterNetwork;
+use membership::network_settings::ClusterNetwork;
 use node::{ImageGc, ImageVerification};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};

@@ -9,7 +9,7 @@ use crate::cli::server::{ServerArgs, TimeoutArgs, TlsArgs};
 use anyhow::{Context, bail, ensure};
 use jiff::SignedDuration;
 use membership::members::local_state::{ClusterSettings, LocalClusterState, has_store};
-use membership::network::ClusterNetwork;
+use membership::network_settings::ClusterNetwork;
 use membership::options::{LocalServer, ServerOptions};
 use rustls::SupportedCipherSuite;
 use rustls::crypto::ring::DEFAULT_CIPHER_SUITES;

@@ -3,7 +3,7 @@
 
 use super::object::{ManifestObject, objects};
 use super::pending::ApplyQueue;
-use super::send::{self, ApplyError};
+use super::server_side_apply::{self, ApplyError};
 use super::{BACKOFF_RANGE, create_missing};
 use crate::addons::local_storage::is_component;
 use client::backoff::Backoff;
@@ -95,7 +95,7 @@ pub(super) async fn withdraw(client: &Client, root: &Path, files: Vec<PathBuf>, 
 
 async fn withdraw_one(client: &Client, root: &Path, file: &Path, kept: &HashSet<ObjectId>) -> Result<(), ApplyError> {
     let (found, Some(record)) = read_file(root, file) else { return Ok(()) };
-    match send::exists(client, &record).await {
+    match server_side_apply::exists(client, &record).await {
         Ok(true) => {}
         Err(refusal) if refusal.is_transient => return Err(refusal),
         Ok(false) | Err(_) => return Ok(()),
@@ -107,7 +107,7 @@ async fn withdraw_one(client: &Client, root: &Path, file: &Path, kept: &HashSet<
     }
     tracing::info!(file = %file.display(), "deleted the objects of a disabled manifest");
     // `a/b.yaml` and `a.b.yaml` share one Addon.
-    if kept.contains(&identity(&record)) { Ok(()) } else { send::delete(client, &record).await }
+    if kept.contains(&identity(&record)) { Ok(()) } else { server_side_apply::delete(client, &record).await }
 }
 
 /// Namespaces and CRDs are kept, because deleting them would delete other objects too.
@@ -118,7 +118,7 @@ fn should_delete(object: &ManifestObject, kept: &HashSet<ObjectId>) -> bool {
 
 /// A permanent failure is logged and does not block the other deletions.
 async fn remove(client: &Client, file: &Path, object: &ManifestObject) -> Result<(), ApplyError> {
-    match send::delete(client, object).await {
+    match server_side_apply::delete(client, object).await {
         Err(refusal) if !refusal.is_transient => {
             tracing::warn!(file = %file.display(), name = object.name, %refusal, "cannot delete an object of a disabled manifest; skipping it");
             Ok(())

@@ -2,7 +2,7 @@
 //! have created their namespace or CRD.
 
 use super::object::ManifestObject;
-use super::send::{self, ApplyError, FieldOwner};
+use super::server_side_apply::{self, ApplyError, FieldOwner};
 use kube::Client;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -67,7 +67,7 @@ impl ApplyQueue {
                     self.0.push(pending);
                     continue;
                 }
-                if let Err(refusal) = send::apply(client, &pending.object, FieldOwner::Manifest).await {
+                if let Err(refusal) = server_side_apply::apply(client, &pending.object, FieldOwner::Manifest).await {
                     pending.refusal = Some(refusal);
                     self.0.push(pending);
                 }

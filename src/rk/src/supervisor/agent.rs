@@ -1,7 +1,7 @@
 //! `rk agent`: joins the cluster and runs a node. Servers reach its kubelet API through tunnels that the agent opens.
 
 use super::address_change;
-use super::heap;
+use super::heap_trim;
 use super::node_startup::{self, Worker};
 use super::reaper;
 use super::registry_mirror;
@@ -13,12 +13,12 @@ use client::{Credentials, HttpsConfig, Informers, OfflineCache, ServerList};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use host::ExitAction;
-use host::{machine_name, preflight};
+use host::{machine_name, startup_requirements};
 use membership::https::HttpsClient;
 use membership::join::client::{
     Membership, check_backoff, machine_secret, membership, rejoin_when_rejected, renew, verified_tls,
 };
-use membership::join::identity::RotatingClientCert;
+use membership::join::client_certificate::RotatingClientCert;
 use membership::join::renewal;
 use membership::server_list;
 use membership::tunnel::connections::{self, ClientFactory};
@@ -44,7 +44,7 @@ pub(crate) struct DuplicateNode {
 
 pub(crate) async fn run(mut config: AgentConfig) -> anyhow::Result<ExitAction> {
     node_startup::check("rk agent", &mut config.node, None)?;
-    let _alone = preflight::lock_data_dir(&config.node.data_dir)?;
+    let _alone = startup_requirements::lock_data_dir(&config.node.data_dir)?;
     runtime::open_files::raise().context("raise the open file limit")?;
     reaper::start();
     let kept = server_list::path(&config.node.data_dir);
@@ -90,7 +90,7 @@ async fn run_node(
     let informers =
         Informers::with_offline_cache(client.clone(), store.clone().map(|store| OfflineCache::new(Arc::new(store))));
     tokio::spawn(server_list::watch(servers.clone(), informers.clone(), Some(kept)));
-    tokio::spawn(heap::trim_periodically(stop.clone()));
+    tokio::spawn(heap_trim::trim_periodically(stop.clone()));
     let worker = node_startup::start(&config.node, &membership.network, client, informers.clone(), None, stop.clone());
     let started = tokio::select! {
         started = Box::pin(start_or_rejoin(worker, &config, &servers, &membership, &presented, informers.offline_cache())) => started?,

@@ -7,7 +7,7 @@ use super::certificate_files::ManagedCertificate;
 use crate::config::ServerConfig;
 use anyhow::{Context, anyhow, ensure};
 use apiserver::ETCD_CLIENTS;
-use host::preflight;
+use host::startup_requirements;
 use jiff::Timestamp;
 use membership::https::set_keepalive;
 use pki::{Ca, Identity, KeyCert, Leaf, files};
@@ -37,13 +37,13 @@ const MAX_HANDSHAKES: usize = 256;
 const MAX_CLIENTS: usize = 1024;
 
 pub(super) fn bind(address: SocketAddr) -> anyhow::Result<std::net::TcpListener> {
-    preflight::bind(address).context("--etcd-listen")
+    startup_requirements::bind(address).context("--etcd-listen")
 }
 
 /// Issues the etcd client certificate files, which are then renewed automatically.
 pub(super) fn credentials(config: &ServerConfig, ca: &Ca) -> anyhow::Result<ManagedCertificate> {
     let folder = cert_dir(config);
-    preflight::create_private_dir(&folder)?;
+    startup_requirements::create_private_dir(&folder)?;
     let (own, ca, client) = (ca, ca.clone(), Leaf::Client(Identity::new("system:rk:etcd-client", &[ETCD_CLIENTS])));
     ManagedCertificate::new("etcd client", own, Timestamp::now(), move |now| {
         let KeyCert { key_pem, cert_pem } = ca.issue(&client, now)?;

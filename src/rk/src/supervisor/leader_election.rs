@@ -53,7 +53,7 @@ impl Candidate {
 /// The stopped component's informers may have been most of the heap.
 async fn trim_heap_later() {
     tokio::time::sleep(HEAP_TRIM_DELAY).await;
-    super::heap::trim().await;
+    super::heap_trim::trim().await;
 }
 
 /// Upstream's format, hostname and UUID. The UUID derives from the cluster and member IDs.

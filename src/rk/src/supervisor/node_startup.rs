@@ -5,10 +5,10 @@ use crate::config::{NodeConfig, kubelet};
 use admin::{admin_socket, check, images};
 use anyhow::Context;
 use client::{Informers, Scope};
-use host::preflight;
 use host::registries;
+use host::startup_requirements;
 use kube::Client;
-use membership::network::{ClusterNetwork, PodNetwork};
+use membership::network_settings::{ClusterNetwork, PodNetwork};
 use net::cni::Cni;
 use net::{Backend, Net, NetConfig};
 use node::Node;
@@ -36,7 +36,7 @@ pub(crate) struct Worker {
 
 /// Runs the preflight checks. `network` is `None` on an agent, which does not know it yet.
 pub(crate) fn check(what: &str, node: &mut NodeConfig, network: Option<&ClusterNetwork>) -> anyhow::Result<()> {
-    preflight::require_root(what)?;
+    startup_requirements::require_root(what)?;
     node.preflight_errors = check::before_start(&node.check_options(), network)?;
     Ok(())
 }
@@ -64,7 +64,7 @@ pub(crate) async fn start(
     stop: CancellationToken,
 ) -> anyhow::Result<Worker> {
     // It holds container root file systems, with setuid programs, and Secret volumes.
-    preflight::create_private_dir(&config.data_dir.join("agent"))?;
+    startup_requirements::create_private_dir(&config.data_dir.join("agent"))?;
     network.exempt_from_proxies();
     egress::exempt(std::iter::once(config.ip).chain(config.ip6.map(IpAddr::V6)).map(|ip| ip.to_string()));
     let listener = admin_socket::bind(&config.state_dir)?;
@@ -148,7 +148,7 @@ pub(crate) async fn start(
         version: host::version(),
         unfit: config.preflight_errors.clone(),
         mark: Some(check::mark(&config.check_options())),
-        port_owner: |port| preflight::port_owner(port, preflight::Protocol::Tcp),
+        port_owner: |port| startup_requirements::port_owner(port, startup_requirements::Protocol::Tcp),
         ..node::NodeConfig::default()
     };
     kubelet::apply(&config.kubelet_args, &mut settings)?;

@@ -7,7 +7,7 @@ use client::{Informers, ServerList};
 use jiff::Timestamp;
 use membership::https::HttpsClient;
 use membership::join::client::verified_tls;
-use membership::join::identity::RotatingClientCert;
+use membership::join::client_certificate::RotatingClientCert;
 use membership::server_list;
 use membership::tunnel::connections::{self, ClientFactory};
 use node::Node;

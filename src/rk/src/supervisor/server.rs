@@ -3,7 +3,7 @@
 mod background_tasks;
 mod certificates;
 mod local_node;
-mod open;
+mod open_datastore;
 mod startup;
 
 use super::address_change::AddressUpdater;
@@ -21,7 +21,7 @@ use anyhow::{Context, anyhow, bail};
 use apiserver::{ApiServer, User};
 use backup::snapshot::Snapshotter;
 use client::Informers;
-use host::{ExitAction, machine_name, preflight};
+use host::{ExitAction, machine_name, startup_requirements};
 use ingress::controller::IngressServer;
 use jiff::Timestamp;
 use kube::Client;
@@ -33,7 +33,7 @@ use membership::members::local_state::{self, LocalClusterState};
 use membership::members::self_registration::SelfRegistration;
 use membership::members::tokens::replicated::ClusterTokens;
 use membership::members::{dual_stack, tokens};
-use membership::network::SecondaryCidrs;
+use membership::network_settings::SecondaryCidrs;
 use pki::{Ca, Identity, files};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -56,13 +56,13 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitAction> 
         node_startup::check("rk server", node, Some(&config.network))?;
     }
     let listen = config.listen;
-    let mut listener = preflight::bind(listen)?;
+    let mut listener = startup_requirements::bind(listen)?;
     let etcd_listener = config.etcd_listen.map(etcd::bind).transpose()?;
     let joining = resolve_cluster(&config.join_options(), &mut config).await?;
     if config.listen != listen {
         // The joined cluster uses IPv6, so bind the listener again.
         drop(listener);
-        listener = preflight::bind(config.listen)?;
+        listener = startup_requirements::bind(config.listen)?;
     }
     let server = Server::open(&config, listener, joining).await?;
     machine_name::save(&config.data_dir, &config.name)?;
@@ -226,7 +226,7 @@ impl Server {
 
     /// The API address for clients on this host.
     fn local_address(&self, config: &ServerConfig) -> SocketAddr {
-        SocketAddr::new(preflight::local_address(config.listen).ip(), self.port)
+        SocketAddr::new(startup_requirements::local_address(config.listen).ip(), self.port)
     }
 
     fn address_updater(&self) -> AddressUpdater {

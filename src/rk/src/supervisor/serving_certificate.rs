@@ -2,10 +2,10 @@
 //! identity. It is renewed during the first handshake after it becomes due.
 
 use crate::config::ServerConfig;
-use host::preflight;
+use host::startup_requirements;
 use jiff::Timestamp;
-use membership::join::identity::certified_key;
-use membership::network::nth_address;
+use membership::join::client_certificate::certified_key;
+use membership::network_settings::nth_address;
 use pki::{Ca, Identity, Leaf};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -106,7 +106,7 @@ fn leaf(config: &ServerConfig) -> Leaf {
     dns_names.push(config.name.clone());
     let mut addresses = vec![
         IpAddr::V4(Ipv4Addr::LOCALHOST),
-        preflight::local_address(config.listen).ip(),
+        startup_requirements::local_address(config.listen).ip(),
         nth_address(config.network.service_cidr, 1),
         config.advertise,
     ];

@@ -1,7 +1,7 @@
 //! Enforces a PodGroup's topology constraint: all its pods go to one domain, such as a rack or a zone.
 
 use super::Rejection;
-use crate::groups::group_of;
+use crate::pod_groups::group_of;
 use crate::state::{Cluster, NodeInfo, PodInfo};
 
 #[derive(Debug, Clone, Copy)]

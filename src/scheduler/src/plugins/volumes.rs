@@ -10,8 +10,8 @@ mod restrictions;
 
 use super::Rejection;
 use crate::affinity::selector_matches;
-use crate::binding::VolumeBinding;
 use crate::state::{ClaimName, Cluster, NodeInfo, PodInfo};
+use crate::volume_binding::VolumeBinding;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use objects::volumes::{

@@ -7,7 +7,7 @@ mod preemption;
 use super::writes::GroupStatus;
 use super::{AssumedPod, EventSources, Scheduler};
 use crate::cycle::FitError;
-use crate::groups::{GroupKey, TopologyDomain, domains, group_of, min_count};
+use crate::pod_groups::{GroupKey, TopologyDomain, domains, group_of, min_count};
 use crate::state::PodInfo;
 use client::{Change, ObjectKey};
 use jiff::{SignedDuration, Timestamp};

@@ -2,8 +2,8 @@
 //! blocking others.
 
 use super::Scheduler;
-use crate::binding::{BindProgress, PodBinding, VolumeBinding};
 use crate::state::PodInfo;
+use crate::volume_binding::{BindProgress, PodBinding, VolumeBinding};
 use client::{Change, Informers, ObjectKey, Subscription};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};

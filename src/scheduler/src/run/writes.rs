@@ -1,9 +1,9 @@
 //! The scheduler's API writes: bindings, nominations, conditions and events. Each runs in its own task.
 
 use super::claim_prebind::ClaimPreBind;
-use crate::binding::VolumeBinding;
 use crate::preempt::PreemptionPlan;
 use crate::state::PodInfo;
+use crate::volume_binding::VolumeBinding;
 use client::Api;
 use client::retry::is_conflict;
 use client::{EventRecorder, EventType, ObjectKey};

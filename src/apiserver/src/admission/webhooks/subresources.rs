@@ -6,9 +6,9 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
 use crate::{
-    access::{audit::trail::AuditTrail, authn::User},
+    access::{audit::request_context::AuditTrail, authn::User},
     admission::{
-        Api, namespace, policies,
+        Api, namespace_lifecycle, policies,
         request::{AdmissionRequest, CONNECT, CREATE, ObjectForm},
     },
     state::request_scope::RequestScope,
@@ -92,7 +92,7 @@ async fn admit(
     // An eviction creates nothing. Upstream rejects it in a terminating namespace anyway, which makes nodes hard to
     // drain.
     if operation == CREATE && scope.subresource != "eviction" {
-        namespace::check_accepts_new_content(api, scope, scope.name).await?;
+        namespace_lifecycle::check_accepts_new_content(api, scope, scope.name).await?;
     }
     if api.webhooks.are_none(api)? && policies::are_none(api)? {
         return Ok(());

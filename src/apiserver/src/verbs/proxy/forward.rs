@@ -21,7 +21,7 @@ use crate::{
     support::{
         body::{Body, BoxError, RequestBody},
         dial::NodeStream,
-        memory::MemoryReservation,
+        memory_budget::MemoryReservation,
     },
     verbs::request_context::RequestContext,
 };

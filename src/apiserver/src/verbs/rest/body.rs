@@ -21,7 +21,7 @@ use crate::{
         body::RequestBody,
         encoded::meta_str,
         negotiate::{BodyKind, OBJECT_TYPES, body_kind},
-        wire,
+        protobuf_envelope,
     },
     verbs::request_context::RequestContext,
 };
@@ -97,7 +97,7 @@ fn parse(kind: BodyKind, bytes: &Bytes, expected: &str, schema: &Schema) -> Resu
             let (value, twice) = yaml::parse_strictly(bytes, schema).map_err(|error| unreadable("yaml", &error))?;
             Ok((value, twice.into_iter().collect()))
         }
-        BodyKind::Protobuf => Ok((wire::from_protobuf(bytes)?, Vec::new())),
+        BodyKind::Protobuf => Ok((protobuf_envelope::from_protobuf(bytes)?, Vec::new())),
         _ => Err(Status::unsupported_media_type(&OBJECT_TYPES)),
     }
 }

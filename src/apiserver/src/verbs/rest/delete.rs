@@ -13,7 +13,7 @@ use storage::{Durability, KeyValue, Revision};
 
 use super::{body, options};
 use crate::{
-    access::{audit::trail::AuditTrail, authn::User},
+    access::{audit::request_context::AuditTrail, authn::User},
     admission::{self, AdmissionContext, AdmissionOperation, Api, OperationOptions},
     persistence::convert,
     state::{

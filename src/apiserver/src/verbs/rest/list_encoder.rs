@@ -16,7 +16,7 @@ use crate::{
         body::Body,
         chunks::{Chunks, Pieces},
         negotiate::{Encoding, ResponseFormat, View},
-        wire,
+        protobuf_envelope,
     },
     verbs::{request_context::RequestContext, respond},
 };
@@ -116,13 +116,13 @@ fn protobuf(call: &RequestContext, page: &ListPage, partial: bool) -> Result<Lis
         true => ("meta.k8s.io/v1".to_owned(), "PartialObjectMetadataList".into()),
         false => (resource.api_version.clone(), resource.kind.list_kind.clone()),
     };
-    let form = ListForm::of(&version, &kind).map_err(wire::encode_error)?;
+    let form = ListForm::of(&version, &kind).map_err(protobuf_envelope::encode_error)?;
     let budget = call.api.watch_cache.protobuf_budget().clone();
     let mut messages = ProtobufEncoder::with_definition(resource, partial, form.item_definition(), budget);
     let size = page.entries.iter().map(|entry| messages.size(entry)).sum::<Result<usize, Status>>()?;
     let own = serde_json::json!({ "metadata": page.metadata }).to_string();
     let (mut head, mut end) = (Vec::new(), Vec::new());
-    form.head(&mut head, (&version, &kind), own.as_bytes(), size).map_err(wire::encode_error)?;
+    form.head(&mut head, (&version, &kind), own.as_bytes(), size).map_err(protobuf_envelope::encode_error)?;
     ListForm::end(&mut end);
     let write = move |out: &mut Vec<u8>, entry: &CacheEntry| {
         messages.encode(entry, entry.revision).map(|item| out.extend_from_slice(&item))

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    admission::{topology, webhooks},
+    admission::{pod_topology_labels, webhooks},
     state::request_scope::{RequestScope, WriteOptions},
     support::{
         body::Body,
@@ -56,7 +56,7 @@ pub(crate) async fn create(call: &mut RequestContext, scope: &RequestScope<'_>) 
     let (api, user) = (call.api.clone(), call.user.clone());
     let change = UpdateParams { api: &api, user: &user, part: Part::Main, options: &options, mode: UpdateMode::Direct };
     // The binding's own labels take precedence.
-    let mut labels = topology::node_labels(&api, &node)?;
+    let mut labels = pod_topology_labels::node_labels(&api, &node)?;
     labels.extend(string_map(&binding, "labels")?);
     let annotations = string_map(&binding, "annotations")?;
     let next = |old: &Value| -> Result<Value, Status> {

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use storage::Revision;
 
 use crate::{
-    access::{audit::trail::AuditTrail, authn::User},
+    access::{audit::request_context::AuditTrail, authn::User},
     admission::{Api, node_restriction, webhooks},
     persistence::registry::Resource,
     state::{

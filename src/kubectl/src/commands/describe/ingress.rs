@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::network::endpoints;
+use super::service::endpoints;
 use super::{items, pairs, plain_text, str_or_empty, text_or};
 use crate::error::Result;
 use crate::resource::session::{Session, Target};

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
 
-use super::record::VolumeRecord;
+use super::vol_data::VolumeRecord;
 
 const RECORD_FILE: &str = "vol_data.json";
 const FILESYSTEM_DIR: &str = "volumes/kubernetes.io~csi";

@@ -19,7 +19,7 @@ use super::driver::{DriverClient, LONG_CALL_TIMEOUT};
 use super::mount::path_string;
 use super::paths::{PublishPaths, StagingPaths};
 use super::proto::{UnpublishRequest, UnstageRequest};
-use super::record::{EPHEMERAL, PENDING, VolumeRecord, mount_epoch};
+use super::vol_data::{EPHEMERAL, PENDING, VolumeRecord, mount_epoch};
 use super::{CsiError, CsiManager};
 use crate::volumes::{hung_io, mountinfo};
 

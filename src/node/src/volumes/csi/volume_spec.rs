@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::volumes::{attachment_name, unique_name};
 
 use super::paths;
-use super::record::{EPHEMERAL, PENDING, PERSISTENT, VolumeRecord};
+use super::vol_data::{EPHEMERAL, PENDING, PERSISTENT, VolumeRecord};
 
 /// A Secret, by namespace and name.
 pub(super) type SecretName = (String, String);

@@ -4,7 +4,7 @@ use super::Server;
 use crate::addons::{helm_charts, ingress_class, local_storage};
 use crate::config::ServerConfig;
 use crate::manifests;
-use crate::supervisor::heap;
+use crate::supervisor::heap_trim;
 use crate::supervisor::leader_election::{self, Candidate};
 use client::restart_on_panic::run_with_restart;
 use pki::{Ca, Identity};
@@ -84,7 +84,7 @@ impl Server {
             tokio::spawn(self.authority.clone().watch(trust, stop.clone())),
             tokio::spawn(self.tokens.clone().watch(self.token_flags.clone(), stop.clone())),
             tokio::spawn(self.keys.clone().watch(stop.clone())),
-            tokio::spawn(heap::trim_periodically(stop.clone())),
+            tokio::spawn(heap_trim::trim_periodically(stop.clone())),
             tokio::spawn(manifests::apply_with_retry(own.clone(), dns, "the DNS service", stop.clone())),
             tokio::spawn(local_storage::ensure(own.clone(), config.local_storage.is_some(), stop.clone())),
             tokio::spawn(ingress_class::ensure(own.clone(), config.ingress, self.ingresses.clone(), stop.clone())),

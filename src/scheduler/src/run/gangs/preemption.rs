@@ -3,7 +3,7 @@
 
 use super::{GangAttempt, GroupStatus};
 use crate::cycle::schedule;
-use crate::groups::{TopologyDomain, domains};
+use crate::pod_groups::{TopologyDomain, domains};
 use crate::preempt::{Budgets, PreemptionPlan, SearchLimits, plan};
 use crate::run::{AssumedPod, Scheduler};
 use crate::state::PodInfo;

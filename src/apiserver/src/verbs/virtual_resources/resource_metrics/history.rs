@@ -30,7 +30,7 @@ use crate::{
     persistence::registry::resource_metrics::{GROUP, VERSIONS},
     support::{
         body::{Body, BoxError, RequestBody, request_body},
-        memory::MemoryReservation,
+        memory_budget::MemoryReservation,
         negotiate::Encoding,
         path::ResourcePath,
     },
@@ -221,7 +221,7 @@ mod tests {
 
     use super::*;
     use crate::support::{
-        memory::MemoryBudget,
+        memory_budget::MemoryBudget,
         path::{Target, parse},
     };
 

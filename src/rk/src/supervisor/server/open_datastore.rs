@@ -17,7 +17,7 @@ use anyhow::Context;
 use apiserver::{ApiServer, Encryption, KEYS_RECORD, User};
 use backup::snapshot::Snapshotter;
 use client::Informers;
-use host::preflight;
+use host::startup_requirements;
 use ingress::controller::IngressServer;
 use ingress::gateways::ReservedPorts;
 use jiff::Timestamp;
@@ -56,7 +56,7 @@ impl Server {
     ) -> anyhow::Result<Self> {
         let folder = config.data_dir.join("server");
         // It holds the keys and the datastore, with all Secrets.
-        preflight::create_private_dir(&folder)?;
+        startup_requirements::create_private_dir(&folder)?;
         let tls = folder.join("tls");
         let now = Timestamp::now();
         let port = listener.local_addr().context("read the listener's address")?.port();

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use super::Api;
 use super::backend::{DiskStats, Host, Input, MachineStats, Output, Process, VolumeStats};
 use super::cpu_rates::CpuMeter;
-use crate::images::access;
+use crate::images::pull_authorization;
 use crate::node_status::machine::{self, meminfo};
 use crate::pods::termination_metrics::TerminationCounts;
 use crate::volumes::local::inventory;
@@ -139,7 +139,7 @@ impl Host for Node {
     fn image_part(&self, repository: &str, part: &str, proofs: &[&str]) -> Option<SharedPart> {
         let config = self.config();
         self.runtime().images().shared(repository, part, &|image, name| {
-            access::may_share(&config.image_verification, image, name, (&config.name, proofs))
+            pull_authorization::may_share(&config.image_verification, image, name, (&config.name, proofs))
         })
     }
 

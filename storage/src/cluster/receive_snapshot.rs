@@ -12,7 +12,7 @@ use openraft::Snapshot;
 
 use super::Cluster;
 use crate::disk::{self, Disk, DiskFile, Mode};
-use crate::members::ClusterId;
+use crate::member_types::ClusterId;
 use crate::raft::{SnapshotFile, network};
 use crate::rpc::{Offer, Refusal, Response};
 use crate::snapshot::{self, Meta, SnapshotError};

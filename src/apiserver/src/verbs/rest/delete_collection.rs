@@ -11,13 +11,13 @@ use serde_json::Value;
 
 use super::{body, delete, options};
 use crate::{
-    access::{audit::trail::AuditTrail, authn::User},
+    access::{audit::request_context::AuditTrail, authn::User},
     admission::Api,
     persistence::{cache::CacheEntry, registry::Resource, selection::Selection},
     state::{conversion, request_scope::RequestScope},
     support::{
         body::Body,
-        memory::{MAX_ESTIMATE, MemoryReservation, json_tree_size},
+        memory_budget::{MAX_ESTIMATE, MemoryReservation, json_tree_size},
     },
     verbs::{request_context::RequestContext, respond},
 };
@@ -212,7 +212,7 @@ mod tests {
     use tokio::task::yield_now;
 
     use super::*;
-    use crate::support::memory::MemoryBudget;
+    use crate::support::memory_budget::MemoryBudget;
 
     /// Counts the deletes in flight.
     #[derive(Default)]

@@ -12,7 +12,7 @@ use super::settings::{TCP, UDP, class_problem, referenced_config_map};
 use super::{Compiler, SourceObject, age, endpoints, find};
 use crate::annotations::ParsedAnnotations;
 use crate::classes;
-use crate::grants::TRAEFIK;
+use crate::reference_grants::TRAEFIK;
 use crate::table_delta::{ListenPorts, TableEntry};
 use crate::traefik::sni_hosts;
 

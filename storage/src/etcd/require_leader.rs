@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::status::{Code, Status};
 use super::{Endpoint, Inner};
-use crate::members::Member;
+use crate::member_types::Member;
 
 pub(super) fn no_leader() -> Status {
     Status::new(Code::Unavailable, "etcdserver: no leader")

@@ -1,7 +1,7 @@
 //! Checks the host network: default route, DNS, and routes that overlap the pod or Service CIDRs.
 
 use super::Finding;
-use host::preflight::{Protocol, socket_inode};
+use host::startup_requirements::{Protocol, socket_inode};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

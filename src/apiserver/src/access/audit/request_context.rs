@@ -23,11 +23,11 @@ use serde_json::{
 };
 
 use super::{
-    Audit, content,
+    Audit, body_decoder,
     event::{self, Event, ObjectReference, ResponseStatus, UserInfo},
     origin::{attempted, sources},
     policy::{AuditAttributes, Level, RequestAuditConfig, Stage},
-    reader::DecodedBody,
+    response_decoder::DecodedBody,
 };
 use crate::support::{
     body::Body,
@@ -199,7 +199,7 @@ impl AuditTrail {
         if !self.wants_body() {
             return;
         }
-        if size > content::MAX_BODY_BYTES {
+        if size > body_decoder::MAX_BODY_BYTES {
             self.annotate(TRUNCATED, || "true".to_owned());
         } else {
             self.annotate(name, text);
@@ -221,12 +221,12 @@ impl AuditTrail {
     /// Records the complete request body.
     pub(crate) fn record_request_body(&self, headers: &HeaderMap, body: &Bytes) {
         let Some(record) = &self.record else { return };
-        if body.len() > content::MAX_BODY_BYTES {
+        if body.len() > body_decoder::MAX_BODY_BYTES {
             record.outcome().annotations.insert(TRUNCATED.into(), "true".to_owned());
             return;
         }
         // Store it encoded: a JSON tree is many times larger, and the request may be long-running.
-        let document = content::document(headers, body).map(|document| record.apply_policy(document));
+        let document = body_decoder::document(headers, body).map(|document| record.apply_policy(document));
         record.outcome().request_object = document.and_then(|document| to_raw_value(&document).ok());
     }
 
@@ -266,7 +266,7 @@ impl AuditRecord {
         let (headers, code) = (response.headers(), response.status().as_u16());
         let mut outcome = self.outcome();
         let body = if let Body::Full(bytes) = response.body() { bytes.clone() } else { Bytes::new() };
-        let reported = content::status(&body).filter(|_| self.user.is_some());
+        let reported = body_decoder::status(&body).filter(|_| self.user.is_some());
         let mut status = reported.or(outcome.status.take()).unwrap_or_default();
         status.code = code;
         if self.verb == "create" {
@@ -274,7 +274,7 @@ impl AuditRecord {
             match code {
                 // The create handler has recorded the name, so the body need not be parsed.
                 201 if !outcome.created_name.is_empty() => {}
-                201 => outcome.created_name = content::name(headers, &body),
+                201 => outcome.created_name = body_decoder::name(headers, &body),
                 _ => outcome.created_name = reported.unwrap_or_default().to_owned(),
             }
         }
@@ -282,7 +282,7 @@ impl AuditRecord {
         outcome.served = code < 400;
         if self.config.level >= Level::RequestResponse && !self.long_running && self.user.is_some() {
             outcome.response =
-                Some((headers.clone(), BytesMut::from(&body[..body.len().min(content::MAX_BODY_BYTES + 1)])));
+                Some((headers.clone(), BytesMut::from(&body[..body.len().min(body_decoder::MAX_BODY_BYTES + 1)])));
         }
     }
 
@@ -293,7 +293,7 @@ impl AuditRecord {
         }
         // One byte over the limit is enough to detect that the body is too large.
         if let Some((_, captured)) = &mut self.outcome().response {
-            let remaining = (content::MAX_BODY_BYTES + 1).saturating_sub(captured.len());
+            let remaining = (body_decoder::MAX_BODY_BYTES + 1).saturating_sub(captured.len());
             captured.extend_from_slice(&piece[..piece.len().min(remaining)]);
         }
     }
@@ -308,7 +308,7 @@ impl AuditRecord {
 impl RequestInfo {
     /// Removes `managedFields` if the policy omits them.
     fn apply_policy(&self, document: Value) -> Value {
-        if self.config.omit_managed_fields { content::without_managed_fields(document) } else { document }
+        if self.config.omit_managed_fields { body_decoder::without_managed_fields(document) } else { document }
     }
 
     /// Whether an unauthenticated request was rejected. Anyone can cause any number of such events.
@@ -401,8 +401,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        access::audit::{Policy, reader::ResponseDecoder, sink::Sink},
-        support::memory::MemoryBudget,
+        access::audit::{Policy, response_decoder::ResponseDecoder, sink::Sink},
+        support::memory_budget::MemoryBudget,
     };
 
     /// An audit log, its main sink and its sink for unauthenticated requests.

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::event::ResponseStatus;
-use crate::support::wire;
+use crate::support::protobuf_envelope;
 
 /// Larger bodies are omitted, and the event is marked as truncated. The request body limit is higher.
 pub(super) const MAX_BODY_BYTES: usize = 1 << 20;
@@ -41,7 +41,7 @@ pub(super) fn document(headers: &HeaderMap, bytes: &Bytes) -> Option<Value> {
     if bytes.is_empty() || bytes.len() > MAX_BODY_BYTES {
         None
     } else if kind.contains("protobuf") {
-        wire::from_protobuf(bytes).ok()
+        protobuf_envelope::from_protobuf(bytes).ok()
     } else if kind.contains("yaml") {
         yaml::read(&yaml::text(bytes).ok()?, 1).ok()?.first()?.value(None).ok()
     } else {
@@ -120,7 +120,7 @@ mod tests {
             (headers("application/merge-patch+json"), json.clone()),
             (packed, Body::gzip(&json).unwrap()),
             (headers("application/apply-patch+yaml"), yaml),
-            (headers("application/vnd.kubernetes.protobuf"), wire::to_protobuf(&object).unwrap().into()),
+            (headers("application/vnd.kubernetes.protobuf"), protobuf_envelope::to_protobuf(&object).unwrap().into()),
         ] {
             assert_eq!(document(&headers, &bytes).unwrap()["metadata"], object["metadata"], "{headers:?}");
             assert_eq!(name(&headers, &bytes), "a");

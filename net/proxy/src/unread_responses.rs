@@ -370,7 +370,7 @@ mod loopback_tests {
     use tokio::sync::mpsc;
     use tokio::time::timeout;
 
-    use crate::backlog::Backlog;
+    use crate::unread_responses::Backlog;
 
     /// Only reached when a test fails.
     const TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,6 +1,6 @@
 //! Decodes response objects for the audit log. Small responses are decoded inline. Larger ones are decoded one at a
-//! time on a blocking thread and charged to the request memory budget ([`crate::support::memory`]). An object that does
-//! not fit the budget is omitted.
+//! time on a blocking thread and charged to the request memory budget ([`crate::support::memory_budget`]). An object
+//! that does not fit the budget is omitted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,9 +10,9 @@ use serde_json::Value;
 use tokio::{runtime::Handle, sync::Semaphore};
 use tokio_util::task::TaskTracker;
 
-use super::content;
+use super::body_decoder;
 use crate::support::{
-    memory::{MemoryBudget, tree_of},
+    memory_budget::{MemoryBudget, tree_of},
     negotiate::body_kind,
 };
 
@@ -44,11 +44,11 @@ impl ResponseDecoder {
         let is_short = bytes.len() <= MAX_INLINE_BYTES && !headers.contains_key(CONTENT_ENCODING);
         let runtime = match Handle::try_current() {
             Ok(runtime) if !is_short => runtime,
-            _ => return then(DecodedBody::Whole(content::document(&headers, &bytes))),
+            _ => return then(DecodedBody::Whole(body_decoder::document(&headers, &bytes))),
         };
         let reservation =
             self.memory.reserve(OWNER).and_then(|reservation| reservation.grow(bytes.len()).map(|()| reservation));
-        let (Ok(reservation), true) = (reservation, bytes.len() <= content::MAX_BODY_BYTES) else {
+        let (Ok(reservation), true) = (reservation, bytes.len() <= body_decoder::MAX_BODY_BYTES) else {
             return then(DecodedBody::TooLarge);
         };
         let turn = self.permit.clone();
@@ -56,11 +56,11 @@ impl ResponseDecoder {
             // The semaphore is never closed. If it were, decoding would proceed without a permit.
             let _turn = turn.acquire().await;
             let read = tokio::task::spawn_blocking(move || {
-                let plain = content::decompressed(&headers, &bytes);
+                let plain = body_decoder::decompressed(&headers, &bytes);
                 let weight = plain.as_ref().map_or(0, |plain| tree_of(body_kind(&headers), plain));
                 let fits = reservation.grow(weight).is_ok();
                 then(if fits {
-                    DecodedBody::Whole(content::document(&headers, &bytes))
+                    DecodedBody::Whole(body_decoder::document(&headers, &bytes))
                 } else {
                     DecodedBody::TooLarge
                 });

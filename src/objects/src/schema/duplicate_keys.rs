@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::nesting::end_of_string;
 
-use super::unknown::{LIMIT, push_index, push_name};
+use super::strict_validation::{LIMIT, push_index, push_name};
 
 /// Like [`duplicate_fields`], with a fast path: if `parsed` has as many members as the raw document, there are no
 /// duplicates.
