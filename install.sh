@@ -416,7 +416,7 @@ TimeoutStartSec=0
 TimeoutStopSec=90
 # The OOM killer should choose pods before rk.
 OOMScoreAdjust=-999
-# LimitNOFILE is not set: rk raises its own limit, and containers get the usual one, which many programs rely on.
+# The open file limit is not set here: rk raises its own limit, and containers get the usual one, which many programs rely on.
 LimitNPROC=infinity
 LimitCORE=infinity
 TasksMax=infinity

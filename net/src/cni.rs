@@ -598,7 +598,7 @@ mod tests {
         let network = Network::parse(r#"{"type": "calico"}"#, "lab").unwrap();
         let error = bench.open().status(&network).await.unwrap_err().to_string();
         assert!(
-            error.contains("no plugin calico in ") && error.contains(&*bench.dir.path().to_string_lossy()),
+            error.contains("CNI plugin calico not found in ") && error.contains(&*bench.dir.path().to_string_lossy()),
             "{error}"
         );
     }

@@ -360,7 +360,10 @@ mod tests {
         let changes = plan(&tables(DOCKER), Some(&links(&[]))).changes;
         let text = changes[0].to_conflict("Operation not permitted".to_owned()).to_string();
         let command = "nft 'insert rule ip filter FORWARD iifname rk0 accept' && nft 'insert rule ip filter FORWARD oifname rk0 accept'";
-        assert!(text.starts_with("table ip filter, chain FORWARD refuses") && text.ends_with(command), "{text}");
+        assert!(
+            text.starts_with("table ip filter, chain FORWARD blocks pod traffic") && text.ends_with(command),
+            "{text}"
+        );
     }
 
     #[test]

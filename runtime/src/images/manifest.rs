@@ -213,7 +213,7 @@ mod tests {
     fn parse_error_does_not_quote_document() {
         let error = parse::<Document>("manifest", br#"{"manifests": "hush"}"#).unwrap_err().to_string();
         assert_eq!(error, "manifest is malformed: unexpected value at line 1 column 20");
-        assert!(parse::<Document>("manifest", b"<html>").unwrap_err().to_string().contains("no JSON at line 1"));
+        assert!(parse::<Document>("manifest", b"<html>").unwrap_err().to_string().contains("invalid JSON at line 1"));
     }
 
     #[test]

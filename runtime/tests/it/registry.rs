@@ -377,7 +377,7 @@ async fn tries_mirrors_before_registry() {
     let told = format!("{} (/v2): {}/absent/app: not found", urls[2], mirror.address);
     for words in [
         "cannot reach 127.0.0.1:1:",
-        "\"ftp://a.lab\" begins with ftp://",
+        "\"ftp://a.lab\" has the unsupported scheme ftp://",
         "http://127.0.0.1:2 (/v2): cannot reach",
         &told,
     ] {

@@ -1,10 +1,9 @@
 //! Deprecated names from earlier releases. The modules that had them re-export them. New code must not use them.
 
 #[deprecated(note = "use `apiserver::external_auth`")]
-pub use crate::external_auth as sign_in;
+pub mod sign_in {
+    pub use crate::external_auth::*;
 
-/// Former items of [`crate::access::external_auth`].
-pub(crate) mod in_access_external_auth {
     #[deprecated(note = "use `apiserver::external_auth::ExternalAuthConfig`")]
     pub use crate::external_auth::ExternalAuthConfig as SignIn;
     #[deprecated(note = "use `apiserver::external_auth::ExternalAuthError`")]

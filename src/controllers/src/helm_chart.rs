@@ -604,7 +604,7 @@ mod tests {
         };
         let again = plan::RETRY_INTERVAL;
         assert_eq!(after("retry", "failed", again / 2), ("True".to_owned(), Some(again / 2)));
-        assert_eq!(after("retry", "failed", again), (r#"Clear("helm-install-web")"#.to_owned(), None));
+        assert_eq!(after("retry", "failed", again), (r#"DeleteJob("helm-install-web")"#.to_owned(), None));
         assert_eq!(after("retry", "deployed", again), ("False".to_owned(), None));
         assert_eq!(after("reinstall", "failed", again), ("True".to_owned(), None));
     }

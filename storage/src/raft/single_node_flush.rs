@@ -38,7 +38,7 @@ pub(crate) struct SingleNodeFlush {
     state: Mutex<State>,
     /// Notified when a flush or an apply ends. Wakes waiters in FIFO order.
     progress: Notify,
-    /// The index of the last entry left to the Raft core, which applies it asynchronously.
+    /// The index of the last entry left to the Raft core, which applies it later.
     left: AtomicU64,
 }
 

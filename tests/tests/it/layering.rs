@@ -247,7 +247,7 @@ fn layer_violations(layer: usize, source: &str) -> Vec<String> {
 #[test]
 fn imports_from_higher_layers_and_from_the_crate_root_are_violations() {
     let admission = LAYERS.iter().position(|layer| *layer == "admission").expect("admission is a layer");
-    assert!(layer_violations(admission, "use crate::{admission::Api, stored::cache};").is_empty());
+    assert!(layer_violations(admission, "use crate::{admission::Api, persistence::cache};").is_empty());
     let violations = layer_violations(admission, "use crate::{definitions::f, tasks::definitions::g};");
     assert_eq!(
         violations,

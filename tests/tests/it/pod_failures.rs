@@ -66,7 +66,7 @@ fn pod_follows_restart_policy_when_its_shim_is_killed() {
                 kubectl.until(TIMEOUT, &["get", "events", &selector, "-o", "jsonpath={.items[*].message}"], |text| {
                     !text.is_empty()
                 });
-            assert_eq!(told, "Pod sandbox was lost and its containers were ended: the shim died");
+            assert_eq!(told, "Pod sandbox was lost and its containers were killed: the shim died");
         }
     });
 }

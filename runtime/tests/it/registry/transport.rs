@@ -149,7 +149,7 @@ async fn uses_proxy_and_reports_its_refusal() {
     };
     let runtime = fresh(&host, config("hush")).await;
     let error = runtime.images().pull(&name, &Auth::Anonymous, |_| ()).await.unwrap_err().to_string();
-    assert!(error.contains(&format!("proxy {proxy} answered 407")) && !error.contains("hush"), "{error}");
+    assert!(error.contains(&format!("proxy {proxy} responded with status 407")) && !error.contains("hush"), "{error}");
     assert_eq!(heads.lock().unwrap().len(), 1, "a refusal is final");
     drop(runtime);
     let runtime = fresh(&host, config("secret")).await;

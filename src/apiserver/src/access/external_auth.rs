@@ -2,7 +2,6 @@
 //! The executable passes it to [`crate::ApiServer::configure_external_auth`] at startup and whenever the files change.
 //! An invalid configuration is rejected, and the previous one stays in effect.
 
-pub use crate::compat::in_access_external_auth::*;
 use std::{path::PathBuf, time::Duration};
 
 use objects::{

@@ -313,7 +313,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let resolv_conf = folder.path().join("resolv.conf");
         fs::write(&resolv_conf, b"# B\xfcro\nnameserver 192.0.2.1\n").unwrap();
-        let config = crate::config::NodeConfig { resolv_conf, ..crate::NodeConfig::default() };
+        let config = crate::config::NodeConfig { resolv_conf, ..Default::default() };
         assert_eq!(ResolvConf::parse(&host_resolver(&config)).nameservers, ["192.0.2.1"]);
     }
 

@@ -136,7 +136,7 @@ mod tests {
         std::fs::write(conf.join("10-lab.conf"), r#"{"name": "lab", "type": "lab-plugin"}"#).unwrap();
         let (state, again) = load_state(&cni, &conf).await;
         assert!(
-            again && matches!(&state, PrimaryNetworkState::NotReady(why) if why.contains("no plugin lab-plugin")),
+            again && matches!(&state, PrimaryNetworkState::NotReady(why) if why.contains("lab-plugin not found")),
             "{state:?}"
         );
         std::fs::create_dir_all(&programs).unwrap();
