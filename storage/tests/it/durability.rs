@@ -102,7 +102,7 @@ async fn rejects_log_of_another_cluster() {
     fs::copy(theirs, &ours).unwrap();
     let error = Store::open(small(dirs[0].path())).await.unwrap_err();
     assert!(matches!(&error, OpenError::Corrupt { file, .. } if *file == ours), "{error}");
-    assert!(error.to_string().contains("of another cluster"), "{error}");
+    assert!(error.to_string().contains("from another cluster"), "{error}");
 }
 
 fn below(dir: &Path, found: &mut Vec<PathBuf>) {
