@@ -1,14 +1,20 @@
-//! Developer tasks: gen-tables, bench, chaos.
+//! Developer tasks: `cargo xtask --help` lists them.
 #![forbid(unsafe_code)]
 
-mod bench;
-mod chaos;
+mod arch;
+mod cargo;
+mod dist;
 mod gen_tables;
+mod vm;
 
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+
+use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 
 #[derive(Parser)]
-#[command(name = "xtask", about = "Developer tasks")]
+#[command(name = "xtask", bin_name = "cargo xtask", about = "Developer tasks")]
 struct Cli {
     #[command(subcommand)]
     task: Task,
@@ -16,23 +22,42 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
+    /// Build the files of a release.
+    Dist(dist::Args),
+    /// Install a release in Debian virtual machines and test it there.
+    Vm(vm::Args),
     /// Rebuild embedded/tables from published API descriptions.
     GenTables(gen_tables::Args),
-    /// Measure the release executable against the budgets of docs/reference/benchmarks.md. Requires root and takes
-    /// about twenty minutes.
-    Bench(bench::Args),
+    /// Measure the release executable against the budgets of docs/reference/benchmarks.md.
+    Bench(Forwarded),
     /// Run thousands of power failure or cluster simulations of the store, or timed tests with real processes.
-    Chaos(chaos::Args),
-    /// One member of the clusters of `chaos --model processes`.
-    #[command(hide = true)]
-    ChaosMember,
+    Chaos(Forwarded),
+}
+
+/// The arguments of a task of the package `xtask-load`.
+#[derive(clap::Args)]
+#[command(disable_help_flag = true)]
+struct Forwarded {
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    arguments: Vec<OsString>,
+}
+
+impl Forwarded {
+    fn run(&self, task: &str) -> anyhow::Result<()> {
+        let mut command = cargo::command();
+        command.args(["run", "--package", "xtask-load"]);
+        // `cargo run --release -p xtask` asks for optimized tasks.
+        command.args((!cfg!(debug_assertions)).then_some("--release"));
+        Err(command.args(["--", task]).args(&self.arguments).exec()).context("run cargo")
+    }
 }
 
 fn main() -> anyhow::Result<()> {
     match Cli::parse().task {
+        Task::Dist(args) => dist::run(&args),
+        Task::Vm(args) => vm::run(&args),
         Task::GenTables(args) => gen_tables::run(&args),
-        Task::Bench(args) => bench::run(&args),
-        Task::Chaos(args) => chaos::run(&args),
-        Task::ChaosMember => proof::processes::main().map_err(|error| anyhow::anyhow!(error)),
+        Task::Bench(args) => args.run("bench"),
+        Task::Chaos(args) => args.run("chaos"),
     }
 }
