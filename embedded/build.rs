@@ -1,39 +1,104 @@
 //! Packs the API's field descriptions for `kubectl explain`, and the dashboard's files.
 //!
-//! The prose is not in this repository: it is taken, at build time, from the JSON schemas of the `k8s-openapi` crate,
-//! and compressed. One line a definition or field: `@<definition>\t<text>`, then `<field>\t<text>`; line breaks in a
-//! text are written `\n`.
+//! The descriptions are not in this repository. They are read from the JSON schemas in the generated source of the
+//! `k8s-openapi` crate, because compiling that crate a second time for this script takes two minutes. The result has
+//! one line for each definition or field: `@<definition>\t<text>`, then `<field>\t<text>`. In a text, a line break is
+//! written `\n` and a backslash `\\`.
 
-use std::collections::BTreeMap;
 use std::env;
 use std::error::Error;
 use std::ffi::OsStr;
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use k8s_openapi::schemars::generate::{SchemaGenerator, SchemaSettings};
 use serde_json::Value;
+
+/// The directory of `k8s-openapi` with the Kubernetes version that rk serves.
+const API_SOURCES: &str = "src/v1_37";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=build.rs");
-    let mut generator = SchemaSettings::openapi3().into_generator();
-    add_workloads(&mut generator);
-    add_core(&mut generator);
-    add_policies(&mut generator);
-    add_machinery(&mut generator);
-    let definitions: BTreeMap<String, Value> =
-        generator.take_definitions(true).into_iter().filter(|(name, _)| name.starts_with("io.k8s.")).collect();
-    let mut out = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
-    for (name, definition) in &definitions {
-        line(&mut out, &format!("@{name}"), definition)?;
-        for (field, property) in definition.get("properties").and_then(Value::as_object).into_iter().flatten() {
-            line(&mut out, field, property)?;
+    let out = PathBuf::from(env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
+    pack_descriptions(&out)?;
+    pack_dashboard(&out)
+}
+
+fn pack_descriptions(out: &Path) -> Result<(), Box<dyn Error>> {
+    let sources = k8s_openapi_directory()?.join(API_SOURCES);
+    let mut definitions = Vec::new();
+    let mut pending = vec![sources.clone()];
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            for entry in fs::read_dir(path)? {
+                pending.push(entry?.path());
+            }
+        } else {
+            let source = fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+            definitions.extend(describe(&source));
         }
     }
-    let dir = PathBuf::from(env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?);
-    fs::write(dir.join("descriptions.gz"), out.finish()?)?;
-    pack_dashboard(&dir)
+    if !definitions.iter().any(|lines| lines.starts_with("@io.k8s.api.core.v1.Pod\tPod ") && lines.contains("\nspec\t")) {
+        return Err(format!("found no description of Pod in {}; has the format changed?", sources.display()).into());
+    }
+    definitions.sort();
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
+    gzip.write_all(definitions.concat().as_bytes())?;
+    Ok(fs::write(out.join("descriptions.gz"), gzip.finish()?)?)
+}
+
+fn k8s_openapi_directory() -> Result<PathBuf, Box<dyn Error>> {
+    let mut command = Command::new(env::var_os("CARGO").ok_or("CARGO is not set")?);
+    command.args(["metadata", "--format-version=1", "--locked", "--filter-platform", &env::var("TARGET")?]);
+    let output = command.stderr(Stdio::inherit()).output()?;
+    if !output.status.success() {
+        return Err("cargo metadata failed; to build without a network, run `cargo fetch` first".into());
+    }
+    let metadata: Value = serde_json::from_slice(&output.stdout)?;
+    let package = metadata["packages"].as_array().into_iter().flatten().find(|package| package["name"] == "k8s-openapi");
+    let manifest = package.and_then(|package| package["manifest_path"].as_str()).ok_or("k8s-openapi was not found")?;
+    Ok(Path::new(manifest).with_file_name(""))
+}
+
+/// The lines for the definition in one generated file. The indentation gives a line's depth in the schema.
+fn describe(source: &str) -> Option<String> {
+    let name = source.lines().next()?.strip_prefix("// Generated from definition ")?;
+    let schema = source.split_once("fn json_schema(")?.1;
+    let mut entries = vec![(format!("@{name}"), String::new())];
+    let mut in_properties = false;
+    for line in schema.lines() {
+        let text = line.trim_start();
+        let description = text
+            .strip_prefix("\"description\": \"")
+            .or_else(|| text.strip_prefix("schema_obj.ensure_object().insert(\"description\".into(), \""));
+        match (line.len() - text.len(), description) {
+            (12, None) => in_properties = text.starts_with("\"properties\""),
+            (12, Some(literal)) => entries.first_mut()?.1 = unescape(literal),
+            (16, _) if in_properties => entries.extend(text.split('"').nth(1).map(|field| (field.into(), String::new()))),
+            (20, Some(literal)) if in_properties => entries.last_mut()?.1 = unescape(literal),
+            _ => {}
+        }
+    }
+    Some(entries.iter().map(|(name, text)| format!("{name}\t{text}\n")).collect())
+}
+
+/// The text of a Rust string literal up to its closing quote. `\n` and `\\` stay escaped.
+fn unescape(literal: &str) -> String {
+    let mut text = String::new();
+    let mut characters = literal.chars();
+    while let Some(character) = characters.next().filter(|character| *character != '"') {
+        if character != '\\' {
+            text.push(character);
+            continue;
+        }
+        match characters.next() {
+            Some('t') => text.push('\t'),
+            Some(kept @ ('n' | '\\')) => text.extend(['\\', kept]),
+            other => text.extend(other),
+        }
+    }
+    text
 }
 
 /// Generates the value of `DASHBOARD`: each file both uncompressed and gzipped.
@@ -56,75 +121,4 @@ fn pack_dashboard(out: &Path) -> Result<(), Box<dyn Error>> {
     }
     pages.push(']');
     Ok(fs::write(out.join("dashboard.rs"), pages)?)
-}
-
-fn line(out: &mut impl std::io::Write, name: &str, node: &Value) -> std::io::Result<()> {
-    let text = node.get("description").and_then(Value::as_str).unwrap_or("");
-    writeln!(out, "{name}\t{}", text.replace('\\', "\\\\").replace('\n', "\\n"))
-}
-
-macro_rules! roots {
-    ($generator:ident, $($module:path { $($name:ident)* })*) => {
-        $({
-            use $module as module;
-            $($generator.subschema_for::<module::$name>();)*
-        })*
-    };
-}
-
-fn add_core(generator: &mut SchemaGenerator) {
-    roots! { generator,
-        k8s_openapi::api::core::v1 {
-            Binding ComponentStatus ConfigMap Endpoints Event LimitRange Namespace Node PersistentVolume
-            PersistentVolumeClaim Pod PodTemplate ReplicationController ResourceQuota Secret Service ServiceAccount
-        }
-        k8s_openapi::api::events::v1 { Event }
-        k8s_openapi::api::discovery::v1 { EndpointSlice }
-        k8s_openapi::api::coordination::v1 { Lease }
-        k8s_openapi::api::node::v1 { RuntimeClass }
-        k8s_openapi::api::scheduling::v1 { PriorityClass }
-        k8s_openapi::api::scheduling::v1beta1 { PodGroup Workload }
-        k8s_openapi::api::storage::v1 {
-            CSIDriver CSINode CSIStorageCapacity StorageClass VolumeAttachment VolumeAttributesClass
-        }
-    }
-}
-
-fn add_workloads(generator: &mut SchemaGenerator) {
-    roots! { generator,
-        k8s_openapi::api::apps::v1 { ControllerRevision DaemonSet Deployment ReplicaSet StatefulSet }
-        k8s_openapi::api::batch::v1 { CronJob Job }
-        k8s_openapi::api::autoscaling::v1 { HorizontalPodAutoscaler Scale }
-        k8s_openapi::api::autoscaling::v2 { HorizontalPodAutoscaler }
-        k8s_openapi::api::resource::v1 {
-            DeviceClass DeviceTaintRule ResourceClaim ResourceClaimTemplate ResourceSlice
-        }
-    }
-}
-
-fn add_policies(generator: &mut SchemaGenerator) {
-    roots! { generator,
-        k8s_openapi::api::networking::v1 { IPAddress Ingress IngressClass NetworkPolicy ServiceCIDR }
-        k8s_openapi::api::policy::v1 { Eviction PodDisruptionBudget }
-        k8s_openapi::api::rbac::v1 { ClusterRole ClusterRoleBinding Role RoleBinding }
-        k8s_openapi::api::authentication::v1 { SelfSubjectReview TokenRequest TokenReview }
-        k8s_openapi::api::authorization::v1 {
-            LocalSubjectAccessReview SelfSubjectAccessReview SelfSubjectRulesReview SubjectAccessReview
-        }
-        k8s_openapi::api::certificates::v1 { CertificateSigningRequest ClusterTrustBundle PodCertificateRequest }
-        k8s_openapi::api::storagemigration::v1 { StorageVersionMigration }
-        k8s_openapi::api::flowcontrol::v1 { FlowSchema PriorityLevelConfiguration }
-        k8s_openapi::api::admissionregistration::v1 {
-            MutatingAdmissionPolicy MutatingAdmissionPolicyBinding MutatingWebhookConfiguration
-            ValidatingAdmissionPolicy ValidatingAdmissionPolicyBinding ValidatingWebhookConfiguration
-        }
-    }
-}
-
-fn add_machinery(generator: &mut SchemaGenerator) {
-    roots! { generator,
-        k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 { CustomResourceDefinition }
-        k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1 { APIService }
-        k8s_openapi::apimachinery::pkg::apis::meta::v1 { DeleteOptions ListMeta Status }
-    }
 }

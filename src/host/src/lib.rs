@@ -9,9 +9,9 @@ pub mod startup_requirements;
 pub mod terminal;
 
 /// The Kubernetes API version served.
-const KUBERNETES_VERSION: &str = "1.37.0";
+pub const KUBERNETES_VERSION: &str = "1.37.0";
 
-/// The version that servers and nodes report, such as `v1.37.0+rk0.1.0`.
+/// The version that servers and nodes report, such as `v1.37.0+rk0.2.0`.
 pub fn version() -> String {
     format!("v{KUBERNETES_VERSION}+rk{}", env!("CARGO_PKG_VERSION"))
 }

@@ -5,6 +5,7 @@ pub(crate) mod audit;
 pub(crate) mod authentication;
 pub(crate) mod certificates;
 pub(crate) mod check;
+mod completion;
 pub(crate) mod crictl;
 pub(crate) mod dashboard;
 mod dispatch;
@@ -32,14 +33,22 @@ use crate::addons::demo_app;
 use crate::config::{self, AgentConfig, ServerConfig};
 use crate::process::logging;
 use crate::supervisor;
+use anyhow::Context as _;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use host::ExitAction;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::LazyLock;
+
+/// What `rk --version` prints after the name. The installer reads the first word.
+static VERSION: LazyLock<String> = LazyLock::new(|| {
+    let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("RK_SHORT_COMMIT"));
+    format!("{version} (commit {commit}, Kubernetes v{})", host::KUBERNETES_VERSION)
+});
 
 #[derive(Debug, Parser)]
-#[command(name = "rk", version, about = "A whole Kubernetes cluster in one executable", propagate_version = true)]
+#[command(name = "rk", version = VERSION.as_str(), about = "A whole Kubernetes cluster in one executable", propagate_version = true)]
 #[command(args_override_self = true)]
 pub(crate) struct Cli {
     #[command(subcommand)]
@@ -92,6 +101,17 @@ pub(crate) enum Command {
     Gpu(gpu::GpuArgs),
     /// Kill all containers on this host and remove rk's mounts, interfaces, nftables table and cgroups; data is kept
     KillAll(kill_all::KillAllArgs),
+    /// Print a completion script for a shell
+    Completion {
+        /// The shell
+        shell: completion::Shell,
+    },
+    /// Print the completions of the last word (used by the completion scripts)
+    #[command(name = "__complete", hide = true)]
+    Complete { words: Vec<String> },
+    /// Write a man page for each command to a directory (used to build packages)
+    #[command(hide = true)]
+    ManPages { directory: PathBuf },
     /// Serve a page that shows the pod's name, node and IP address (used by --demo)
     #[command(hide = true)]
     Hello(HelloArgs),
@@ -166,6 +186,13 @@ impl Command {
             Self::Net(args) => Box::pin(dispatch::net(args.command)).await?,
             Self::Gpu(args) => Box::pin(dispatch::gpu(args)).await?,
             Self::KillAll(args) => Box::pin(admin::kill_all::run(args.into())).await?,
+            Self::Completion { shell } => print!("{}", shell.script()),
+            Self::Complete { words } => {
+                completion::candidates(Cli::command(), &words).iter().for_each(|word| println!("{word}"));
+            }
+            Self::ManPages { directory } => std::fs::create_dir_all(&directory)
+                .and_then(|()| clap_mangen::generate_to(Cli::command(), &directory))
+                .with_context(|| format!("cannot write man pages to {}", directory.display()))?,
             Self::Hello(args) => demo_app::serve(args.listen).await?,
         }
         Ok(ExitAction::Success)

@@ -22,9 +22,8 @@ const SHORT: [(&str, &str); 7] = [
 ];
 
 /// The k3s commands that rk does not have, with their replacements.
-const COMMANDS: [(&str, &str); 8] = [
+const COMMANDS: [(&str, &str); 7] = [
     ("check-config", "use `rk check`"),
-    ("completion", "use `rk kubectl completion bash` (or zsh, or fish)"),
     (
         "ctr",
         "there is no containerd; use `rk images` to import, list, pull and remove images, and `rk crictl` to \
@@ -367,7 +366,6 @@ mod tests {
             ("rk secrets-encrypt prepare", "rotate-keys"),
             ("rk ctr images import a.tar", "rk images"),
             ("rk check-config", "rk check"),
-            ("rk completion bash", "rk kubectl completion"),
             ("rk server --authorization-mode=Node,RBAC", "always enabled"),
             ("rk server --admission-control-config-file=/psa.yaml", "Pod Security labels on namespaces"),
             ("rk snapshot --etcd-s3-bucket=b ls", "s3-bucket"),
