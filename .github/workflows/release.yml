@@ -144,10 +144,10 @@ jobs:
     needs: sign
     runs-on: ubuntu-24.04
     timeout-minutes: 240
-    # The guests are built from the host's Debian repositories, and mmdebstrap mounts file systems.
+    # The guests are built from the host's Debian repositories.
     container:
       image: rust:1.95.0-bookworm
-      options: --privileged --init
+      options: --init
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
@@ -162,12 +162,13 @@ jobs:
           path: dist
       - name: Prepare the container
         run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
           install /tmp/input/xtask /usr/local/bin/
           # Artifacts do not keep file modes.
           chmod +x dist/install.sh dist/rk-{amd64,arm64,ppc64le}
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends cpio e2fsprogs ipxe-qemu kmod mmdebstrap \
-            qemu-system-arm qemu-system-ppc qemu-system-x86 qemu-user-static qemu-utils
+          apt-get install -y -qq --no-install-recommends cpio debian-archive-keyring e2fsprogs ipxe-qemu kmod \
+            qemu-system-arm qemu-system-ppc qemu-system-x86
       - name: Run the release tests
         run: |
           url=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/latest/download/rk-amd64
