@@ -12,8 +12,13 @@
 #   RK_*                      saved for the service (RK_TOKEN, RK_NODE_NAME, …) in a file that only root can read
 #   RK_TOKEN_FILE             file that contains the token, instead of RK_TOKEN
 #   INSTALL_RK_EXEC           subcommand and flags of the service, for example "server --disable-agent"
-#   INSTALL_RK_VERSION        release to install                               [the latest]
-#   INSTALL_RK_BASE_URL       base URL of the releases                         [the project's own]
+#   INSTALL_RK_VERSION        release to install, such as v0.2.0 or 0.2.0      [the latest]
+#   INSTALL_RK_BASE_URL       mirror, with latest/download/ and download/TAG/  [the project's releases]
+#   INSTALL_RK_FROM           directory or URL with the files of one release, instead of a mirror
+#   INSTALL_RK_PUBLIC_KEY     PEM file with the key that verifies the release  [the key in this script]
+#   INSTALL_RK_SKIP_SIGNATURE true: verify only the checksum, not the signature
+#   INSTALL_RK_STALL_TIMEOUT  seconds without data until a download fails      [30]
+#   INSTALL_RK_TIMEOUT        seconds to wait for the service; 0: no limit     [300]
 #   INSTALL_RK_SKIP_DOWNLOAD  true: use the rk that is already in the bin directory
 #   INSTALL_RK_SKIP_START     true: install the service, but do not start it
 #   RK_SKIP_CHECK             true: install even if `rk check` finds errors
@@ -31,13 +36,45 @@ BIN_DIR=${INSTALL_RK_BIN_DIR:-/usr/local/bin}
 SYSTEMD_DIR=${INSTALL_RK_SYSTEMD_DIR:-/etc/systemd/system}
 OPENRC_DIR=${INSTALL_RK_OPENRC_DIR:-/etc/init.d}
 CONFIG_DIR=${INSTALL_RK_CONFIG_DIR:-/etc/rk}
+TIMEOUT=${INSTALL_RK_TIMEOUT:-300}
+STALL_TIMEOUT=${INSTALL_RK_STALL_TIMEOUT:-30}
+# `cargo xtask dist` replaces the next line with the release key. A key is never taken from the download location.
+PUBLIC_KEY=''
+NEWLINE='
+'
+# The staging directory, the files that wait for `commit`, and the directories that this run created.
+staging='' staged='' created=''
+# If true, `write_file` leaves the rename to `commit`.
+deferred=false
 
-info() { echo "[rk] $*"; }
-fatal() { echo "[rk] error: $*" >&2; exit 1; }
+# Hides passwords in URLs, join tokens, and the values of flags and log fields that are named like secrets.
+redact() {
+    sed -E -e 's#(://)[^/@ ]*@#\1***@#g' -e 's/[0-9a-f]{32,}::[^ "]*/***/g' \
+        -e 's/((token|secret|password|secret[-_]key|access[-_]key)(=|":))("[^"]*"|[^ ]*)/\1***/g' \
+        -e 's/(--[a-z0-9-]*(secret|password|secret-key|access-key|session-token) )[^ ]*/\1***/g'
+}
+info() { printf '[rk] %s\n' "$*" | redact; }
+warn() { info "warning: $*" >&2; }
+fatal() { info "error: $*" >&2; exit 1; }
+# Fails before any installed file has been replaced.
+abort() { fatal "$*; nothing was installed or changed"; }
 is_true() { [ "${1:-}" = true ] || [ "${1:-}" = 1 ]; }
 
 need_root() {
     [ "$(id -u)" = 0 ] || fatal "must run as root: pipe into 'sudo sh -'"
+}
+
+check_timeouts() {
+    case "$TIMEOUT" in *[!0-9]*) fatal "INSTALL_RK_TIMEOUT must be a number of seconds, not '$TIMEOUT'" ;; esac
+    case "$STALL_TIMEOUT" in *[!0-9]*) fatal "INSTALL_RK_STALL_TIMEOUT must be a number of seconds, not '$STALL_TIMEOUT'" ;; esac
+}
+
+# This script's unit and executable would hide the package's, and package upgrades would have no effect.
+refuse_package() {
+    if [ ! -e /usr/bin/rk ] || [ -e /usr/bin/rk-uninstall.sh ]; then return 0; fi
+    for unit in /usr/lib/systemd/system/rk.service /usr/lib/systemd/system/rk-agent.service; do
+        [ ! -e "$unit" ] || fatal "rk is installed by a .deb or .rpm package (/usr/bin/rk, $unit): upgrade it with the package manager, or remove the package first"
+    done
 }
 
 # If /usr is read-only, as on Flatcar, local programs go to /opt/bin.
@@ -45,10 +82,79 @@ choose_bin_dir() {
     [ -z "${INSTALL_RK_BIN_DIR:-}" ] || return 0
     if (mkdir -p "$BIN_DIR" && : >"$BIN_DIR/.rk.new") 2>/dev/null; then
         rm -f "$BIN_DIR/.rk.new"
+    elif [ -e "$BIN_DIR/rk" ] && { [ -e "$BIN_DIR/rk-uninstall.sh" ] || [ ! -e /opt/bin/rk ]; }; then
+        abort "rk is installed in $BIN_DIR, which is read-only or full: make it writable, or set INSTALL_RK_BIN_DIR"
     else
         info "$BIN_DIR is not writable; installing rk to /opt/bin"
         BIN_DIR=/opt/bin
     fi
+}
+
+# Runs a function for each line of a list.
+each() { # FUNCTION LIST
+    rest=$2
+    while [ -n "$rest" ]; do
+        "$1" "${rest%%"$NEWLINE"*}"
+        rest=${rest#*"$NEWLINE"}
+    done
+}
+
+make_directory() { # DIRECTORY
+    [ ! -d "$1" ] || return 0
+    make_directory "$(dirname "$1")"
+    error=$(mkdir -p "$1" 2>&1) || abort "cannot create $1: ${error##*: }"
+    created=$1$NEWLINE$created
+}
+
+# Writes a directory's entries to disk. Some file systems cannot sync a directory.
+sync_directory() { sync "$1" 2>/dev/null || true; }
+sync_parent() { sync_directory "$(dirname "$1")"; }
+
+temporary_name() { printf '%s/.%s.new' "${1%/*}" "${1##*/}"; }
+
+# Writes a command's output to a temporary file, syncs it and renames it. A full disk or a power cut therefore leaves
+# either the old file or the new file.
+write_file() { # FILE MODE COMMAND...
+    target=$1 mode=$2
+    shift 2
+    content=$("$@" && echo .)
+    make_directory "${target%/*}"
+    temporary=$(temporary_name "$target")
+    staged=$staged$target$NEWLINE
+    error=$({ umask 077 && rm -f "$temporary" && printf %s "${content%.}" | cat >"$temporary" &&
+        chmod "$mode" "$temporary" && sync "$temporary"; } 2>&1) || abort "cannot write $target: ${error##*: }"
+    "$deferred" || commit
+}
+
+rename_staged() { # FILE
+    mv -f "$(temporary_name "$1")" "$1" || fatal "cannot replace $1: fix the error above and run this script again"
+    sync_parent "$1"
+}
+
+# Replaces the installed files. All new files are complete and on disk by now, so a full disk cannot leave a mix of two
+# versions. A running executable must not be overwritten, so it is also replaced by a rename.
+commit() {
+    if [ -n "$staging" ] && [ -e "$staging/rk" ]; then
+        if [ -e "$staging/previous" ]; then
+            error=$(mv -f "$staging/previous" "$BIN_DIR/rk.previous" 2>&1) || abort "cannot replace $BIN_DIR/rk.previous: ${error##*: }"
+            info "kept the previous executable as $BIN_DIR/rk.previous"
+        fi
+        error=$(mv -f "$staging/rk" "$BIN_DIR/rk" 2>&1) || fatal "cannot replace $BIN_DIR/rk: ${error##*: }"
+        sync_directory "$BIN_DIR"
+    fi
+    each rename_staged "$staged"
+    each sync_parent "$created"
+    staged='' created='' executable=$BIN_DIR/rk
+}
+
+discard_staged() { rm -f "$(temporary_name "$1")" 2>/dev/null || true; }
+discard_directory() { rmdir "$1" 2>/dev/null || true; }
+
+# Removes everything that was not committed.
+clean_up() {
+    [ -z "$staging" ] || rm -rf "$staging"
+    each discard_staged "$staged"
+    each discard_directory "$created"
 }
 
 # rk does not read K3S_URL and related variables. Ignoring them would install a server when the user meant an agent.
@@ -283,60 +389,207 @@ choose_init() {
     fi
 }
 
+# Sets the release's name for this architecture, and the e_machine bytes of its ELF header.
 choose_arch() {
     case "$(uname -m)" in
-        x86_64 | amd64) arch=amd64 ;;
-        aarch64 | arm64) arch=arm64 ;;
-        armv7l | armv6l | arm) arch=arm ;;
-        riscv64) arch=riscv64 ;;
-        *) fatal "no release for $(uname -m)" ;;
+        x86_64 | amd64) arch=amd64 elf_machine=3e00 ;;
+        aarch64 | arm64) arch=arm64 elf_machine=b700 ;;
+        ppc64le) arch=ppc64le elf_machine=1500 ;;
+        *) fatal "no release for $(uname -m): releases are built for amd64, arm64 and ppc64le. Use a 64-bit operating system on ARM, or build rk yourself, copy it to $BIN_DIR/rk and set INSTALL_RK_SKIP_DOWNLOAD=true" ;;
     esac
 }
 
-fetch() { # URL FILE
-    if command -v curl >/dev/null 2>&1; then
-        curl -sSfL -o "$2" "$1" || fatal "download failed: $1"
-    elif command -v wget >/dev/null 2>&1; then
-        # With -q, GNU wget does not print why it failed.
-        output=$(wget -O "$2" "$1" 2>&1) || { printf '%s\n' "$output" | tail -n 3 >&2; fatal "download failed: $1"; }
+# Sets the file with the key that must have signed the release. It is empty if only the checksum is verified.
+choose_key() {
+    key=''
+    if is_true "${INSTALL_RK_SKIP_SIGNATURE:-}"; then
+        unsigned="INSTALL_RK_SKIP_SIGNATURE is set"
+        return 0
+    elif [ -n "${INSTALL_RK_PUBLIC_KEY:-}" ]; then
+        key=$INSTALL_RK_PUBLIC_KEY
+        [ -f "$key" ] || abort "INSTALL_RK_PUBLIC_KEY must name a local file, and $key is not one"
+    elif [ -n "$PUBLIC_KEY" ]; then
+        key=$staging/key.pem
+        error=$({ printf '%s\n' "$PUBLIC_KEY" | cat >"$key"; } 2>&1) || abort "cannot write to $BIN_DIR: ${error##*: }"
     else
-        fatal "needs curl or wget"
+        unsigned="this copy of the script has no public key (set INSTALL_RK_PUBLIC_KEY to a key file)"
+        return 0
     fi
+    command -v openssl >/dev/null 2>&1 ||
+        abort "openssl is needed to verify the release's signature: install it, or set INSTALL_RK_SKIP_SIGNATURE=true to verify only the checksum"
+    openssl rsa -pubin -noout -in "$key" >/dev/null 2>&1 ||
+        abort "${INSTALL_RK_PUBLIC_KEY:-the key in this script} is not an RSA public key in PEM format"
 }
 
-download() {
-    choose_arch
-    if [ -n "${INSTALL_RK_VERSION:-}" ]; then
+file_size() { if [ -f "$1" ]; then wc -c <"$1"; else echo 0; fi; }
+
+# Runs wget, and stops it when the file does not grow. wget's own -T crashes some builds of BusyBox.
+run_wget() { # URL FILE
+    # With -q, GNU wget does not print why it failed.
+    wget -O "$2" "$1" &
+    wget=$!
+    trap 'kill "$wget" 2>/dev/null' HUP INT TERM
+    (
+        size=0 idle=0
+        while sleep 1 && kill -0 "$wget"; do
+            now=$(file_size "$2")
+            if [ "$now" = "$size" ]; then idle=$((idle + 1)); else size=$now idle=0; fi
+            if [ "$idle" -eq "$STALL_TIMEOUT" ] && [ "$idle" -gt 0 ]; then
+                : >"$staging/stalled"
+                kill "$wget"
+            fi
+        done
+    ) >/dev/null 2>&1 &
+    watchdog=$! status=0
+    wait "$wget" 2>/dev/null || status=$?
+    kill "$watchdog" 2>/dev/null || true
+    if rm "$staging/stalled" 2>/dev/null; then printf '\ntimed out: no data for %s seconds\n' "$STALL_TIMEOUT"; fi
+    return "$status"
+}
+
+# Copies a file of the release into the staging directory. On failure, sets `error`.
+try_fetch() { # NAME STAGED_NAME
+    set -- "$from/$1" "$staging/$2"
+    if "$is_local"; then
+        error=$(cat -- "$1" 2>&1 >"$2") && return 0
+    elif command -v curl >/dev/null 2>&1; then
+        error=$(curl -sSfL --connect-timeout "$STALL_TIMEOUT" --speed-limit 1 --speed-time "$STALL_TIMEOUT" -o "$2" "$1" 2>&1) && return 0
+    elif command -v wget >/dev/null 2>&1; then
+        error=$(run_wget "$1" "$2" 2>&1) && return 0
+        error=$(printf '%s\n' "$error" | grep . | tail -n 3 | tr '\n' ' ')
+    else
+        abort "needs curl or wget to download $1: install one, or set INSTALL_RK_FROM to a local directory"
+    fi
+    # curl reports only that a write failed, so repeat a write to get the reason.
+    if disk=$(dd if=/dev/zero of="$staging/probe" bs=65536 count=1 2>&1); then
+        rm -f "$staging/probe"
+    else
+        abort "cannot write to $BIN_DIR: $(printf '%s\n' "$disk" | sed -n '1s/.*: //p')"
+    fi
+    error="download failed: $1: $error"
+    return 1
+}
+
+# Sets the location of the release, and fetches its checksum file.
+fetch_checksums() {
+    is_local=false
+    if [ -n "${INSTALL_RK_FROM:-}" ]; then
+        from=${INSTALL_RK_FROM#file://}
+        case "$from" in
+            *://*) ;;
+            *) is_local=true; [ -d "$from" ] || abort "INSTALL_RK_FROM must be a directory or a URL, and $from is not a directory" ;;
+        esac
+        from=${from%/}
+    elif [ -n "${INSTALL_RK_VERSION:-}" ]; then
         from=$BASE_URL/download/$INSTALL_RK_VERSION
+        # Tags begin with v, but a mirror may have a directory without it.
+        case "$INSTALL_RK_VERSION" in [0-9]*) try_fetch "$sums" sums || from=$BASE_URL/download/v$INSTALL_RK_VERSION ;; esac
     else
         from=$BASE_URL/latest/download
     fi
-    tmp=$(mktemp -d)
-    trap 'rm -rf "$tmp"' EXIT
-    info "downloading rk from $from"
-    fetch "$from/sha256sum-$arch.txt" "$tmp/sums"
-    fetch "$from/rk-$arch" "$tmp/rk"
-    want=$(sed -n "s/^\([0-9a-f]\{64\}\) [ *]rk-$arch\$/\1/p" "$tmp/sums")
-    [ -n "$want" ] || fatal "$from/sha256sum-$arch.txt has no line for rk-$arch"
-    got=$(sha256sum "$tmp/rk" | cut -d' ' -f1)
-    [ "$want" = "$got" ] || fatal "sha256 of rk-$arch is $got, not $want: the download is damaged, nothing was installed"
-    chmod 755 "$tmp/rk"
-    mkdir -p "$BIN_DIR"
-    # Replace the file by a rename, because a running executable must not be overwritten.
-    cp "$tmp/rk" "$BIN_DIR/.rk.new"
-    mv -f "$BIN_DIR/.rk.new" "$BIN_DIR/rk"
+    info "getting rk from $from"
+    try_fetch "$sums" sums || abort "$error"
 }
 
-install_binary() {
+verify_signature() {
+    try_fetch "$sums.sig" sums.sig ||
+        abort "cannot get the release's signature (for an unsigned release, set INSTALL_RK_SKIP_SIGNATURE=true): $error"
+    openssl dgst -sha256 -verify "$key" -signature "$staging/sums.sig" "$staging/sums" >/dev/null 2>&1 ||
+        abort "the signature of $from/$sums is not valid: the release is damaged, was modified, or was signed with another key"
+}
+
+sha256() { sha256sum <"$1" | cut -d' ' -f1; }
+hex_bytes() { od -An -tx1 -j "$2" -N "$3" "$1" 2>/dev/null | tr -d ' \n'; } # FILE OFFSET COUNT
+
+# Prints an executable's version, such as 0.2.0, or nothing.
+version_of() { "$1" --version </dev/null 2>/dev/null | sed -n '1s/^rk \([0-9][^ +]*\).*/\1/p'; }
+
+check_runs() { # FILE NAME
+    error=$("$1" --version </dev/null 2>&1) ||
+        abort "$2 does not run on this machine ($(uname -m)); check its architecture, and that $BIN_DIR is not mounted noexec: ${error:-no output}"
+}
+
+is_older() { # VERSION VERSION
+    if [ "${1%%-*}" = "${2%%-*}" ]; then
+        # A pre-release is older than its release.
+        [ "$1" != "${1%%-*}" ] && [ "$2" = "${2%%-*}" ]
+    else
+        [ "$(printf '%s\n' "$1" "$2" | sort -t. -k1,1n -k2,2n -k3,3n | head -n 1)" = "$1" ]
+    fi
+}
+
+# A signature does not show which release was requested, so a mirror could serve an older signed release.
+check_version() {
+    version=$(version_of "$staging/rk")
+    requested=${INSTALL_RK_VERSION:-}
+    requested=${requested#v}
+    case "$requested" in
+        '') ;;
+        [0-9]*.[0-9]*.[0-9]*)
+            [ "$version" = "${requested%%+*}" ] ||
+                abort "INSTALL_RK_VERSION is $INSTALL_RK_VERSION, but $from/rk-$arch is version ${version:-unknown}" ;;
+        *) warn "INSTALL_RK_VERSION=$INSTALL_RK_VERSION is not a full version number, so it was not compared with the executable's version (${version:-unknown})" ;;
+    esac
+    current=$(version_of "$BIN_DIR/rk")
+    if [ -n "$version" ] && [ -n "$current" ] && is_older "$version" "$current"; then
+        warn "this is a downgrade from $current to $version; the older version may be unable to read the data (see the upgrade notes)"
+    fi
+}
+
+# Stages the executable in the bin directory, because /tmp may be small or noexec, and a rename needs one file system.
+download() {
+    choose_arch
+    make_directory "$BIN_DIR"
+    # A power cut may have left an earlier staging directory.
+    rm -rf "$BIN_DIR"/.rk-install.* 2>/dev/null || true
+    error=$(mkdir -m 700 "$BIN_DIR/.rk-install.$$" 2>&1) || abort "cannot write to $BIN_DIR: ${error##*: }"
+    staging=$BIN_DIR/.rk-install.$$ sums=sha256sum-$arch.txt
+    choose_key
+    fetch_checksums
+    [ -z "$key" ] || verify_signature
+    want=$(sed -n "s/^\([0-9a-f]\{64\}\) [ *]rk-$arch\$/\1/p" "$staging/sums")
+    [ -n "$want" ] || abort "$from/$sums has no line for rk-$arch"
+    try_fetch "rk-$arch" rk || abort "$error"
+    got=$(sha256 "$staging/rk")
+    [ "$want" = "$got" ] || abort "sha256 of rk-$arch is $got, not $want: the file is truncated or damaged"
+    if [ -n "$key" ]; then
+        info "verified the signature and the checksum"
+    else
+        warn "only the checksum was verified, not the signature, because $unsigned"
+    fi
+    # With binfmt_misc, an executable for another architecture could run in an emulator.
+    if [ "$(hex_bytes "$staging/rk" 0 4)" = 7f454c46 ] && [ "$(hex_bytes "$staging/rk" 18 2)" != "$elf_machine" ]; then
+        abort "$from/rk-$arch is built for another architecture than this machine's ($(uname -m))"
+    fi
+    chmod 755 "$staging/rk"
+    check_runs "$staging/rk" "rk-$arch"
+    check_version
+    error=$(sync "$staging/rk" 2>&1) || abort "cannot write to $BIN_DIR: ${error##*: }"
+    executable=$staging/rk
+    if [ -f "$BIN_DIR/rk" ] && [ "$(sha256 "$BIN_DIR/rk")" != "$got" ]; then
+        # A hard link needs no space.
+        error=$({ { ln "$BIN_DIR/rk" "$staging/previous" || cp -p "$BIN_DIR/rk" "$staging/previous"; } &&
+            sync "$staging/previous"; } 2>&1) || abort "cannot keep a copy of $BIN_DIR/rk: ${error##*: }"
+    fi
+}
+
+stage_executable() {
     if is_true "${INSTALL_RK_SKIP_DOWNLOAD:-}"; then
-        [ -x "$BIN_DIR/rk" ] || fatal "INSTALL_RK_SKIP_DOWNLOAD is set, but $BIN_DIR/rk does not exist"
-        info "using $BIN_DIR/rk"
+        executable=$BIN_DIR/rk
+        [ -x "$executable" ] || fatal "INSTALL_RK_SKIP_DOWNLOAD is set, but $executable does not exist"
+        # A disk image for another architecture is prepared without starting the service.
+        is_true "${INSTALL_RK_SKIP_START:-}" || check_runs "$executable" "$executable"
+        info "using $executable"
     else
         download
     fi
+}
+
+link_commands() {
     # Older releases lack these commands and get no symlink.
     if "$BIN_DIR/rk" kubectl version --client >/dev/null 2>&1; then link kubectl; fi
     if "$BIN_DIR/rk" crictl --help >/dev/null 2>&1; then link crictl; fi
+    sync_directory "$BIN_DIR"
 }
 
 # Creates a kubectl or crictl symlink to rk, unless the host already has that program.
@@ -351,7 +604,7 @@ link() { # NAME
 # another host (INSTALL_RK_SKIP_START).
 check_machine() {
     # Older releases lack `rk check`.
-    "$BIN_DIR/rk" check --help >/dev/null 2>&1 || return 0
+    "$executable" check --help >/dev/null 2>&1 || return 0
     set -- "$role"
     flag=''
     set -f
@@ -367,33 +620,30 @@ check_machine() {
         esac
     done
     set +f
-    if "$BIN_DIR/rk" check "$@"; then return 0; fi
+    if "$executable" check "$@"; then return 0; fi
     if is_true "${RK_SKIP_CHECK:-}" || is_true "${INSTALL_RK_SKIP_START:-}" || [ -e "$SYSTEMD_DIR/$NAME.service" ] ||
         [ -e "$OPENRC_DIR/$NAME" ] || [ -d "${RK_DATA_DIR:-/var/lib/rk}/agent/net" ]; then
         info "continuing despite the errors"
         return 0
     fi
+    # Install only the executable, so that the administrator can repeat `rk check`.
+    commit
+    link_commands
     fatal "no service was installed: fix the errors above and run this script again, or set RK_SKIP_CHECK=true to install anyway"
 }
 
-# Writes the service's environment file with mode 0600, because it can contain RK_TOKEN.
-write_environment() {
-    mkdir -p "$CONFIG_DIR"
-    environment=$CONFIG_DIR/$NAME.env
-    rm -f "$environment"
-    kept=$(env | sed -n 's/^\([A-Za-z_][A-Za-z0-9_]*\)=.*/\1/p' | service_variables | sort -u)
-    (umask 077 && {
-        printf %s "$others"
-        for name in $kept; do
-            eval "value=\${$name-}"
-            variable "$name" "$value"
-        done
-    } >"$environment")
+print_environment() {
+    printf %s "$others"
+    for name in $(env | sed -n 's/^\([A-Za-z_][A-Za-z0-9_]*\)=.*/\1/p' | service_variables | sort -u); do
+        eval "value=\${$name-}"
+        variable "$name" "$value"
+    done
 }
 
+# `cargo xtask dist` also calls this function, unprivileged, for the units of the packages. It sets only BIN_DIR,
+# SYSTEMD_DIR, CONFIG_DIR, NAME, role and in_unit.
 write_systemd() {
-    mkdir -p "$SYSTEMD_DIR"
-    cat >"$SYSTEMD_DIR/$NAME.service" <<EOF
+    write_file "$SYSTEMD_DIR/$NAME.service" 644 cat <<EOF
 [Unit]
 Description=rk, lightweight Kubernetes ($role)
 Wants=network-online.target
@@ -428,7 +678,7 @@ EOF
 
 # supervise-daemon restarts a service after any exit status, so a wrapper script handles status 78.
 write_supervised() {
-    cat >"$BIN_DIR/rk-supervised.sh" <<'EOF'
+    write_file "$BIN_DIR/rk-supervised.sh" 755 cat <<'EOF'
 #!/bin/sh
 # rk-supervised.sh SERVICE COMMAND...: runs rk for openrc. If rk exits with status 78, as a server does after its
 # removal from the cluster, the service is stopped instead of restarted.
@@ -444,6 +694,8 @@ while kill -0 "$rk" 2>/dev/null; do
     wait "$rk"
     status=$?
 done
+# The installer counts these lines to detect a crash loop.
+[ "$status" = 0 ] || echo "rk exited with status $status"
 [ "$status" = 78 ] || exit "$status"
 echo "rk must not be restarted (exit status 78); stopping the service $service"
 # When the service is stopped, kill the background job and exit. A child that has just been forked could miss TERM, so
@@ -457,13 +709,11 @@ while :; do
     wait $!
 done
 EOF
-    chmod 755 "$BIN_DIR/rk-supervised.sh"
 }
 
 write_openrc() {
-    mkdir -p "$OPENRC_DIR"
     write_supervised
-    cat >"$OPENRC_DIR/$NAME" <<EOF
+    write_file "$OPENRC_DIR/$NAME" 755 cat <<EOF
 #!/sbin/openrc-run
 description="rk, lightweight Kubernetes ($role)"
 supervisor=supervise-daemon
@@ -489,11 +739,10 @@ depend() {
     want cgroups
 }
 EOF
-    chmod 755 "$OPENRC_DIR/$NAME"
 }
 
 # Prints shell code that finds the service's directories, for the killall and uninstall scripts.
-write_directories() {
+print_directories() {
     cat <<EOF
 config="$CONFIG_DIR/config.yaml"
 if [ -f "$CONFIG_DIR/$NAME.env" ]; then
@@ -524,8 +773,8 @@ configured RK_CGROUP_ROOT cgroup-root
 EOF
 }
 
-write_killall() {
-    cat >"$BIN_DIR/rk-killall.sh" <<EOF
+print_killall() {
+    cat <<EOF
 #!/bin/sh
 # Stops rk and kills all containers on this host. Removes rk's mounts, interfaces, nftables table and cgroups. Keeps the
 # data.
@@ -537,21 +786,20 @@ for script in "$OPENRC_DIR"/rk "$OPENRC_DIR"/rk-agent "$OPENRC_DIR/$NAME"; do
     [ -x "\$script" ] && "\$script" stop
 done
 EOF
-    write_directories >>"$BIN_DIR/rk-killall.sh"
-    echo "\"$BIN_DIR/rk\" kill-all" >>"$BIN_DIR/rk-killall.sh"
-    chmod 755 "$BIN_DIR/rk-killall.sh"
+    print_directories
+    echo "\"$BIN_DIR/rk\" kill-all"
 }
 
-write_uninstall() {
-    cat >"$BIN_DIR/rk-uninstall.sh" <<EOF
+print_uninstall() {
+    cat <<EOF
 #!/bin/sh
 # Removes rk and all its data from this host, including the cluster's data. Removes nothing while containers or mounts
 # remain. --force ignores remaining containers, but never remaining mounts.
 [ "\$(id -u)" = 0 ] || exec sudo "\$0" "\$@"
 BIN_DIR="$BIN_DIR" CONFIG_DIR="$CONFIG_DIR" SYSTEMD_DIR="$SYSTEMD_DIR" OPENRC_DIR="$OPENRC_DIR" NAME="$NAME"
 EOF
-    write_directories >>"$BIN_DIR/rk-uninstall.sh"
-    cat >>"$BIN_DIR/rk-uninstall.sh" <<'EOF'
+    print_directories
+    cat <<'EOF'
 stop() {
     echo "rk-uninstall.sh: $1. Nothing was removed." >&2
     exit 1
@@ -578,6 +826,67 @@ remove() {
     fi
 }
 
+# Lists the records of CSI volumes. Only rk's records have the key rk.io/done.
+volume_records() {
+    find "$kubelet/pods" "$kubelet/plugins/kubernetes.io/csi" -xdev -maxdepth 5 \
+        \( -name mount -o -name globalmount \) -prune -o -type f -name vol_data.json -print 2>/dev/null
+}
+
+# Prints the entries of the kubelet directory that show that another program, such as k3s, also uses it.
+foreign_entries() {
+    find "$kubelet" -mindepth 1 -maxdepth 1 ! -name device-plugins ! -name pod-resources ! -name plugins \
+        ! -name plugins_registry ! -name pods ! -name lost+found
+    find "$kubelet/device-plugins" -maxdepth 1 -name kubelet_internal_checkpoint
+    find "$kubelet/pods" -mindepth 2 -maxdepth 2 ! -name volumes ! -name volumeDevices
+    for entry in "$kubelet"/pods/*/volumes/*; do
+        [ ! -e "$entry" ] || [ "${entry##*/}" = 'kubernetes.io~csi' ] || echo "$entry"
+    done
+    volume_records | while read -r record; do grep -qF '"rk.io/done"' "$record" || echo "$record"; done
+    # rk has stopped, so a socket that is still open belongs to another kubelet.
+    grep -oF "$kubelet/device-plugins/kubelet.sock" /proc/net/unix
+}
+
+remove_kubelet_directory() { # DIRECTORY
+    [ -d "$1" ] || return 0
+    kubelet=$(readlink -f "$1")
+    foreign=$(foreign_entries 2>/dev/null | head -n 1)
+    if [ -n "$foreign" ]; then
+        volume_records | while read -r record; do
+            volume=${record%/*}
+            if grep -qF '"rk.io/done"' "$record" && [ -z "$(mounted_at "$volume")" ]; then
+                rm -f "$record"
+                rmdir "$volume/mount" "$volume/globalmount" "$volume"
+                case "$volume" in "$kubelet"/pods/*) rmdir "${volume%/*}" "${volume%/*/*}" "${volume%/*/*/*}" ;; esac
+            fi 2>/dev/null
+        done
+        echo "kept $1, because another kubelet or program also uses it (found $foreign)"
+        return 0
+    fi
+    for entry in device-plugins pod-resources plugins_registry plugins pods; do
+        left=$(mounted_at "$kubelet/$entry" | tr '\n' ' ')
+        if [ -n "$left" ]; then
+            echo "kept $kubelet/$entry, because it contains mounts: $left"
+        else
+            remove "$kubelet/$entry"
+        fi
+    done
+    if rmdir "$kubelet" 2>/dev/null && [ -L "$1" ]; then rm -f "$1"; fi
+}
+
+# rk loads its profile directly into the kernel, and writes no file to /etc/apparmor.d.
+unload_apparmor_profile() {
+    apparmor=/sys/kernel/security/apparmor
+    grep -qs '^rk-default (' "$apparmor/profiles" || return 0
+    # Unloading the profile would leave the remaining containers unconfined.
+    if grep -qs '^rk-default (' /proc/[0-9]*/attr/current /proc/[0-9]*/attr/apparmor/current; then
+        echo "kept the AppArmor profile rk-default until the next boot, because processes still use it"
+    elif printf rk-default >"$apparmor/.remove"; then
+        echo "unloaded the AppArmor profile rk-default"
+    else
+        echo "cannot unload the AppArmor profile rk-default; it stays loaded until the next boot" >&2
+    fi
+}
+
 "$BIN_DIR/rk-killall.sh" || [ "${1:-}" = --force ] ||
     stop "rk-killall.sh failed, see above (--force continues if nothing is still mounted)"
 data=${RK_DATA_DIR:-/var/lib/rk} state=${RK_STATE_DIR:-/run/rk} log=${RK_LOG_DIR:-/var/log}
@@ -592,6 +901,7 @@ if [ -e "$SYSTEMD_DIR/$NAME.service" ]; then
     [ -d /run/systemd/system ] && systemctl disable "$NAME"
     rm -f "$SYSTEMD_DIR/$NAME.service"
     [ -d /run/systemd/system ] && systemctl daemon-reload
+    [ -d /run/systemd/system ] && systemctl reset-failed "$NAME" 2>/dev/null
 fi
 if [ -e "$OPENRC_DIR/$NAME" ]; then
     rc-update delete "$NAME" default
@@ -600,6 +910,8 @@ fi
 for directory in "$@"; do
     remove "$directory"
 done
+remove_kubelet_directory "${RK_KUBELET_DIR:-/var/lib/kubelet}"
+unload_apparmor_profile
 if [ -n "$(ls -A "$data" 2>/dev/null)" ]; then
     echo "kept $data, because it contains files that do not belong to rk"
 else
@@ -611,41 +923,228 @@ fi
 for name in kubectl crictl; do
     [ "$(readlink "$BIN_DIR/$name")" != rk ] || rm -f "$BIN_DIR/$name"
 done
-rm -f "$BIN_DIR/rk" "$BIN_DIR/rk-killall.sh" "$BIN_DIR/rk-uninstall.sh"
+rm -rf "$BIN_DIR"/.rk-install.*
+rm -f "$BIN_DIR/rk" "$BIN_DIR/rk.previous" "$BIN_DIR/rk-killall.sh" "$BIN_DIR/rk-uninstall.sh"
+echo "rk changes these sysctls when it runs pods. They were not reset, because other programs may depend on them.
+They return to their default or configured values at the next boot:
+  net.ipv4.ip_forward
+  net.ipv4.conf.all.send_redirects
+  net.netfilter.nf_conntrack_max
+  net.netfilter.nf_conntrack_tcp_timeout_close_wait
+  net.ipv6.conf.all.forwarding (only with IPv6)
+  net.ipv6.conf.INTERFACE.accept_ra (only with IPv6)"
 EOF
-    chmod 755 "$BIN_DIR/rk-uninstall.sh"
 }
 
-install_service() {
+write_files() {
+    # Only root can read the environment file, because it can contain RK_TOKEN.
+    write_file "$CONFIG_DIR/$NAME.env" 600 print_environment
+    write_file "$BIN_DIR/rk-killall.sh" 755 print_killall
+    write_file "$BIN_DIR/rk-uninstall.sh" 755 print_uninstall
     case "$init" in
-        systemd)
-            write_systemd
-            [ -d /run/systemd/system ] || return 0
-            systemctl daemon-reload
-            is_true "${INSTALL_RK_SKIP_ENABLE:-}" || systemctl enable "$NAME"
-            is_true "${INSTALL_RK_SKIP_START:-}" || { info "starting $NAME"; systemctl restart "$NAME"; }
-            ;;
-        openrc)
-            write_openrc
-            is_true "${INSTALL_RK_SKIP_ENABLE:-}" || rc-update add "$NAME" default
-            is_true "${INSTALL_RK_SKIP_START:-}" || { info "starting $NAME"; "$OPENRC_DIR/$NAME" restart; }
-            ;;
+        systemd) write_systemd ;;
+        openrc) write_openrc ;;
+    esac
+}
+
+# Prints a text without the values of the service's secret variables and token files.
+without_secrets() { # TEXT
+    text=$1
+    for name in $(env | sed -n 's/^\(RK_[A-Z0-9_]*\)=.*/\1/p' | grep -E 'TOKEN|SECRET|PASSWORD|ACCESS_KEY'); do
+        eval "value=\${$name-}"
+        case "$name" in *_FILE) value=$(head -n 1 "$value" 2>/dev/null) || value='' ;; esac
+        # Replacing a very short value would make the text unreadable.
+        [ "${#value}" -ge 4 ] || continue
+        before=''
+        while [ "${text#*"$value"}" != "$text" ]; do
+            before="$before${text%%"$value"*}***" text=${text#*"$value"}
+        done
+        text=$before$text
+    done
+    printf %s "$text"
+}
+
+# Reads a log, and prints its last warning or error. The time is removed, so that a repeated message is the same reason.
+last_problem() {
+    grep -E '(^| )(WARN|ERROR) |"level":"(WARN|ERROR)"|^rk: |^error: |panicked at' | tail -n 1 |
+        sed -E 's/^[0-9]{4}-[^ ]* +//; s/"timestamp":"[^"]*",//'
+}
+
+property() { printf '%s\n' "$properties" | sed -n "s/^$1=//p"; }
+
+# Reads the unit's properties. `instance` changes whenever systemd starts a new process.
+read_unit() {
+    properties=$(systemctl show -p ActiveState -p SubState -p StatusText -p InvocationID -p ExecMainPID \
+        -p ExecMainStatus -p Job "$NAME") || properties=''
+    instance=$(property InvocationID)/$(property ExecMainPID)
+}
+
+# The poll functions set `state` (starting, ready or stopped), `problem` (may be empty) and `restarts`.
+poll_systemd() {
+    read_unit
+    state=starting problem=''
+    if [ -z "$properties" ]; then
+        problem="systemctl cannot read the state of the service"
+        return 0
+    elif [ "$(property ActiveState)" = inactive ] && property Job | grep -q "^[1-9]"; then
+        problem="the start is queued behind other units, such as network-online.target (see: systemctl list-jobs)"
+        return 0
+    elif [ "$instance" = "$old_instance" ]; then
+        # The restart is still queued, so the state belongs to the previous process.
+        [ "$(property ActiveState)" != deactivating ] || problem="the previous process is still stopping"
+        return 0
+    fi
+    if [ "$instance" != "$last_instance" ]; then
+        [ -z "$last_instance" ] || restarts=$((restarts + 1))
+        last_instance=$instance ready_polls=0
+    fi
+    exited=true
+    case "$(property ActiveState)/$(property SubState)" in
+        active/*) state=ready; return 0 ;;
+        *auto-restart*) ;;
+        failed/* | inactive/*) state=stopped ;;
+        *) exited=false ;;
+    esac
+    logged=$(journalctl -q --no-pager -o cat -n 500 "_SYSTEMD_INVOCATION_ID=$(property InvocationID)" 2>/dev/null | last_problem)
+    if "$exited"; then
+        problem=${logged:-rk exited with status $(property ExecMainStatus)}
+    else
+        problem=$(property StatusText)
+        problem=${problem:-$logged}
+    fi
+}
+
+# OpenRC has no readiness notification, so the state comes from the lines that were logged since the start.
+poll_openrc() {
+    [ "$(file_size "$log")" -ge "$log_start" ] || log_start=0
+    lines=$(tail -c "+$((log_start + 1))" "$log" 2>/dev/null) || lines=''
+    restarts=$(printf '%s\n' "$lines" | grep -c '^rk exited with status') || true
+    # Release 0.1.0 logs only "joined".
+    ready='server ready at |joined the cluster as an agent|: joined node=|"message":"joined"'
+    event=$(printf '%s\n' "$lines" | grep -E "^rk exited with status|^rk must not be restarted|$ready" | tail -n 1)
+    problem=$(printf '%s\n' "$lines" | last_problem)
+    case "$event" in
+        '') state=starting ;;
+        'rk exited'*) state=starting problem=${problem:-$event} ;;
+        'rk must not'*) state=stopped ;;
+        *) state=ready ;;
+    esac
+}
+
+# The wall clock can jump, for example on a Raspberry Pi at its first NTP synchronization.
+uptime_seconds() { cut -d. -f1 /proc/uptime; }
+
+give_up() { # MESSAGE
+    {
+        info "error: $1: ${reason:-it logged no warning or error}"
+        if [ "$state" = stopped ]; then
+            info "the service is installed, but is not restarted automatically. Fix the cause, then run: $restart"
+        else
+            info "the service is installed and keeps retrying in the background"
+        fi
+        info "to read its log, run: $read_log"
+        if [ -e "$BIN_DIR/rk.previous" ]; then
+            previous=$(version_of "$BIN_DIR/rk.previous")
+            info "to roll back to ${previous:-the previous version}, run: mv $BIN_DIR/rk.previous $BIN_DIR/rk && $restart"
+        fi
+    } >&2
+    exit 1
+}
+
+wait_until_ready() {
+    began=$(uptime_seconds) reason='' restarts=0 ready_polls=0 last_instance='' crashing=false
+    while :; do
+        "poll_$init"
+        if [ "$state" = ready ]; then
+            # A server is ready before its node has started, so check that the process keeps running.
+            ready_polls=$((ready_polls + 1))
+            [ "$ready_polls" -lt 3 ] || break
+        else
+            ready_polls=0
+            problem=$(without_secrets "$problem")
+            if [ -n "$problem" ] && [ "$problem" != "$reason" ]; then
+                reason=$problem
+                info "$NAME is not ready: $reason"
+            fi
+            [ "$state" != stopped ] || give_up "$NAME has stopped"
+        fi
+        # A new process may be the one that succeeds, so only a process that is not ready counts as a crash loop.
+        if [ "$state" != ready ] && [ "$restarts" -ge 3 ] && ! "$crashing"; then
+            [ "$TIMEOUT" -eq 0 ] || give_up "$NAME keeps crashing ($restarts restarts)"
+            crashing=true
+            warn "$NAME keeps crashing ($restarts restarts); still waiting, because INSTALL_RK_TIMEOUT is 0"
+        fi
+        # A process that has just become ready gets the time for its remaining checks.
+        allowed=$((ready_polls > 0 ? 10 : 0))
+        if [ "$TIMEOUT" -ne 0 ] && [ $(($(uptime_seconds) - began - allowed)) -ge "$TIMEOUT" ]; then
+            give_up "$NAME is not ready after $TIMEOUT seconds (INSTALL_RK_TIMEOUT)"
+        fi
+        sleep 1
+    done
+    info "$NAME is ready"
+}
+
+start_systemd() {
+    if [ ! -d /run/systemd/system ]; then
+        info "systemd is not running, so $NAME was not enabled or started"
+        return 0
+    fi
+    systemctl daemon-reload
+    if ! is_true "${INSTALL_RK_SKIP_ENABLE:-}"; then
+        systemctl enable "$NAME"
+        sync_directory "$SYSTEMD_DIR/multi-user.target.wants"
+        sync_directory "$SYSTEMD_DIR"
+    fi
+    if is_true "${INSTALL_RK_SKIP_START:-}"; then return 0; fi
+    restart="systemctl restart $NAME" read_log="journalctl -u $NAME"
+    read_unit
+    [ -n "$properties" ] || { state=stopped reason="see the error above"; give_up "cannot read the state of $NAME"; }
+    old_instance=$instance
+    info "starting $NAME"
+    # Without --no-block, systemctl waits silently until rk is ready, which may never happen.
+    systemctl restart --no-block "$NAME" || { state=stopped reason="see the error above"; give_up "cannot start $NAME"; }
+    wait_until_ready
+}
+
+start_openrc() {
+    if ! is_true "${INSTALL_RK_SKIP_ENABLE:-}"; then
+        rc-update add "$NAME" default
+        sync_directory "${OPENRC_DIR%/*}/runlevels/default"
+    fi
+    if is_true "${INSTALL_RK_SKIP_START:-}"; then return 0; fi
+    log=/var/log/$NAME.log
+    restart="rc-service $NAME restart" read_log="tail $log" log_start=$(file_size "$log")
+    info "starting $NAME"
+    "$OPENRC_DIR/$NAME" restart || { state=stopped reason="see the error above"; give_up "cannot start $NAME"; }
+    case "$role,${RK_LOG:-info}," in
+        server,* | *,info,* | *,debug,* | *,trace,*) wait_until_ready ;;
+        *) warn "the readiness of $NAME was not checked, because RK_LOG may hide the log message that reports it; run: rk status" ;;
     esac
 }
 
 main() {
     need_root
+    check_timeouts
+    refuse_package
     choose_bin_dir
     refuse_k3s
     choose_command "$@"
     refuse_second
     choose_init
-    install_binary
+    deferred=true
+    trap clean_up EXIT
+    trap 'exit 129' HUP
+    trap 'exit 130' INT
+    trap 'exit 143' TERM
+    stage_executable
     check_machine
-    write_environment
-    write_killall
-    write_uninstall
-    install_service
+    write_files
+    commit
+    link_commands
+    case "$init" in
+        systemd) start_systemd ;;
+        openrc) start_openrc ;;
+    esac
     info "installed: $BIN_DIR/rk $command"
     if [ "$role" = server ] && "$BIN_DIR/rk" dashboard --help >/dev/null 2>&1; then
         info "to open the dashboard, run: rk dashboard"

@@ -1,22 +1,35 @@
-//! Tests `install.sh` against a release served on loopback: the files that it writes, and its uninstall script.
+//! Tests `install.sh` against a release served on loopback: the files that it writes. The script always runs in its own
+//! network and mount namespaces.
 #![expect(clippy::panic, reason = "a broken expectation ends the test that has it")]
 
+mod bad_input;
+mod release;
+mod service;
+mod signature;
+mod sources;
 mod uninstall;
 
 use rk_tests::http_server::{Pages, Site};
 use rk_tests::image::digest;
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, check, output};
-use rk_tests::until;
+use rk_tests::{Host, Network, until};
 use std::fs;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
-const NEEDS: &[Need] = &[Need::Root, Need::Program("curl"), Need::Program("sha256sum")];
+const NEEDS: &[Need] = &[
+    Need::Root,
+    Need::Program("curl"),
+    Need::Program("sha256sum"),
+    Need::Program("ip"),
+    Need::Program("nsenter"),
+    Need::Program("unshare"),
+    Need::Program("mount"),
+];
 /// A stand-in for rk, for tests that only install.
 const FAKE: &[u8] = b"#!/bin/sh\necho fake rk\n";
 
@@ -28,6 +41,7 @@ fn arch() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
+        "powerpc64" => "ppc64le",
         other => other,
     }
 }
@@ -36,13 +50,15 @@ fn arch() -> &'static str {
 struct InstallEnv {
     folder: TempDir,
     site: Site,
+    host: Host,
+    _network: Network,
 }
 
 impl InstallEnv {
     /// Serves `rk` as release `v1` and as the latest release. `sum` is the published checksum.
     fn new(rk: &[u8], sum: &str) -> Self {
         let folder = tempfile::Builder::new().prefix("rkinstall").tempdir_in("/tmp").expect("make a folder");
-        for name in ["bin", "systemd", "config"] {
+        for name in ["bin", "systemd", "config", "tools"] {
             fs::create_dir(folder.path().join(name)).expect("make a folder");
         }
         let mut pages = Pages::default();
@@ -51,8 +67,9 @@ impl InstallEnv {
             pages.add(format!("{release}/sha256sum-{}.txt", arch()), "text/plain", sums);
             pages.add(format!("{release}/rk-{}", arch()), "application/octet-stream", rk);
         }
-        let listener = TcpListener::bind("127.0.0.1:0").expect("listen on loopback");
-        Self { folder, site: Site::start(listener, pages) }
+        let mut network = Network::new();
+        let host = network.host();
+        Self { folder, site: Site::start(host.listen(), pages), host, _network: network }
     }
 
     fn fake() -> Self {
@@ -69,10 +86,19 @@ impl InstallEnv {
 
     /// Runs `cat install.sh | sh -s - arguments` with only `variables` in its environment.
     fn command(&self, variables: &[(&str, &str)], arguments: &str) -> Command {
-        let mut command = Command::new("sh");
-        let script = script();
-        command.args(["-c", &format!("cat {} | sh -s - {arguments}", script.display())]);
-        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
+        self.shell(variables, &format!("install_rk {arguments}"))
+    }
+
+    /// Runs shell code in the test's directory, with an empty `/run`. Its function `install_rk` pipes `$SCRIPT` into
+    /// `$INTERPRETER`. Programs in `tools` replace the machine's.
+    fn shell(&self, variables: &[(&str, &str)], code: &str) -> Command {
+        let mut command = self.host.command("unshare");
+        let prelude = r#"set -e; mount -t tmpfs tmpfs /run
+            install_rk() { cat "$SCRIPT" | env PATH="${ONLY_PATH:-$PATH}" $INTERPRETER -s - "$@"; }"#;
+        command.args(["--mount", "--propagation=private", "sh", "-c", &format!("{prelude}\n{code}")]);
+        let path = format!("{}:{}", self.path("tools").display(), std::env::var("PATH").expect("there is a PATH"));
+        command.current_dir(self.folder.path()).env_clear().env("PATH", path);
+        command.env("SCRIPT", script()).env("INTERPRETER", "/bin/sh");
         command.env("INSTALL_RK_BASE_URL", format!("http://{}", self.site.address));
         command.env("INSTALL_RK_SKIP_START", "true").env("INSTALL_RK_SKIP_ENABLE", "true");
         command.env("INSTALL_RK_BIN_DIR", self.path("bin")).env("INSTALL_RK_SYSTEMD_DIR", self.path("systemd"));
@@ -90,6 +116,22 @@ impl InstallEnv {
         assert!(!output.status.success(), "the script succeeded");
         String::from_utf8_lossy(&output.stderr).into_owned()
     }
+
+    /// Runs [`Self::shell`], which must succeed. Returns standard output and standard error.
+    #[track_caller]
+    fn run(&self, variables: &[(&str, &str)], code: &str) -> String {
+        match check(&mut self.shell(variables, &format!("exec 2>&1\n{code}")), None) {
+            Ok(text) => text,
+            Err(error) => panic!("{error:#}"),
+        }
+    }
+}
+
+#[track_caller]
+fn assert_contains(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "no {part:?} in:\n{text}");
+    }
 }
 
 #[test]
@@ -98,6 +140,37 @@ fn script_passes_lint() {
         return;
     }
     check(Command::new("shellcheck").arg("--shell=sh").arg(script()), None).unwrap_or_else(|error| panic!("{error:#}"));
+}
+
+#[test]
+fn the_package_builder_gets_only_the_unit() {
+    if !need::met("the_package_builder_gets_only_the_unit", &[NEEDS, &[Need::Program("setpriv")]].concat()) {
+        return;
+    }
+    let place = InstallEnv::fake();
+    let text = fs::read_to_string(script()).expect("read the script");
+    assert_eq!(text.matches("PUBLIC_KEY=''").count(), 1);
+    assert_contains(&text, &["\nPUBLIC_KEY=''\n"]);
+    let functions = text.strip_suffix("main \"$@\"\n").expect("the last line calls main");
+    let call = "BIN_DIR=/usr/bin SYSTEMD_DIR=systemd/new CONFIG_DIR=/etc/rk NAME=rk-agent role=agent in_unit=' agent'";
+    fs::write(place.path("build.sh"), format!("{functions}{call}\nwrite_systemd\n")).expect("write the script");
+    let code = "chmod 755 .; chown 65534 systemd; setpriv --reuid=65534 sh build.sh; find systemd ! -type d";
+    assert_eq!(place.run(&[], code), "systemd/new/rk-agent.service\n");
+    assert_contains(&place.read("systemd/new/rk-agent.service"), &["ExecStart=/usr/bin/rk agent\n"]);
+}
+
+#[test]
+fn refuses_to_install_over_a_package() {
+    if !need::met("refuses_to_install_over_a_package", NEEDS) {
+        return;
+    }
+    let place = InstallEnv::fake();
+    let code = "mkdir -p /run/package/bin /run/package/lib/systemd/system
+        touch /run/package/bin/rk /run/package/lib/systemd/system/rk.service
+        mount -t overlay overlay -o lowerdir=/run/package:/usr /usr
+        ! install_rk";
+    assert_contains(&place.run(&[], code), &["installed by a .deb or .rpm package", "package manager"]);
+    assert!(place.site.asked().is_empty() && !place.path("systemd/rk.service").exists());
 }
 
 #[test]
@@ -254,20 +327,13 @@ fn refuses_agent_install_next_to_enabled_server() {
 
 #[test]
 fn installs_to_opt_when_usr_is_read_only() {
-    let needs = [NEEDS, &[Need::Program("unshare")]].concat();
-    if !need::met("installs_to_opt_when_usr_is_read_only", &needs) {
+    if !need::met("installs_to_opt_when_usr_is_read_only", NEEDS) {
         return;
     }
     let place = InstallEnv::fake();
-    // The mounts are visible only to these programs.
-    let mounts = "mount --bind /usr/local/bin /usr/local/bin && mount -o remount,bind,ro /usr/local/bin && mount -t tmpfs tmpfs /opt";
-    let run = format!("{mounts} && cat {} | sh -s - && cat /opt/bin/rk", script().display());
-    let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", &run]).env_clear();
-    let usual = place.command(&[], "");
-    let variables = usual.get_envs().filter(|(name, _)| *name != "INSTALL_RK_BIN_DIR");
-    command.envs(variables.filter_map(|(name, value)| Some((name, value?))));
-    let said = check(&mut command, None).unwrap_or_else(|error| panic!("{error:#}"));
+    let code =
+        "mount -t tmpfs -o ro tmpfs /usr/local/bin; mount -t tmpfs tmpfs /opt; install_rk; install_rk; cat /opt/bin/rk";
+    let said = place.run(&[("INSTALL_RK_BIN_DIR", "")], code);
     assert!(said.contains("installed: /opt/bin/rk server") && said.contains("echo fake rk"), "{said}");
     assert!(place.read("systemd/rk.service").contains("ExecStart=/opt/bin/rk server\n"));
 }

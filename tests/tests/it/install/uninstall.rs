@@ -1,6 +1,6 @@
 //! The uninstall script that `install.sh` writes removes all of rk's files and nothing else.
 
-use super::{InstallEnv, NEEDS, script_at};
+use super::{InstallEnv, NEEDS, assert_contains, script_at};
 use rk_tests::need::{self, Need};
 use rk_tests::process::{Background, check, output};
 use rk_tests::{Host, Network, beside_others, until};
@@ -9,6 +9,74 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+
+/// Hides the kernel's AppArmor interface behind an empty directory.
+const FAKE_APPARMOR: &str = "mount -t tmpfs tmpfs /sys/kernel; mkdir -p /sys/kernel/security/apparmor";
+/// What rk and a CSI driver leave in the kubelet directory.
+const OWN_FILES: &str = r#"k=/var/lib/kubelet v=/var/lib/kubelet/pods/own/volumes/kubernetes.io~csi/pv
+    mkdir -p $k/device-plugins $k/pod-resources $k/plugins_registry $k/plugins/driver $v/mount
+    touch $k/device-plugins/kubelet.sock $k/pod-resources/kubelet.sock $k/plugins/driver/csi.sock
+    echo '{"driverName":"d","rk.io/done":"1"}' >$v/vol_data.json"#;
+
+/// Installs with the default data directories, which are empty and private, and uninstalls between two commands.
+fn uninstall_between(before: &str, after: &str) -> String {
+    let code = format!(
+        "mount -t tmpfs tmpfs /var/lib; mount -t tmpfs tmpfs /var/log; {FAKE_APPARMOR}
+        install_rk
+        {OWN_FILES}
+        {before}
+        bin/rk-uninstall.sh
+        {after}"
+    );
+    InstallEnv::fake().run(&[], &code)
+}
+
+#[test]
+fn uninstall_removes_the_kubelet_directory_profile_and_previous_executable() {
+    if !need::met("uninstall_removes_the_kubelet_directory_profile_and_previous_executable", NEEDS) {
+        return;
+    }
+    let said = uninstall_between(
+        "touch bin/rk.previous; echo 'rk-default (enforce)' >/sys/kernel/security/apparmor/profiles",
+        r#"echo "left: [$(find /var/lib bin -mindepth 1)]"; echo "removed: $(cat /sys/kernel/security/apparmor/.remove)""#,
+    );
+    assert_contains(&said, &["left: []", "net.ipv4.ip_forward", "nf_conntrack_max", "at the next boot"]);
+    // The containers of other tests may use the real profile.
+    assert!(said.contains("removed: rk-default") || said.contains("processes still use it"), "{said}");
+}
+
+#[test]
+fn uninstall_keeps_the_data_of_another_kubelet() {
+    if !need::met("uninstall_keeps_the_data_of_another_kubelet", NEEDS) {
+        return;
+    }
+    for file in [
+        "cpu_manager_state",
+        "device-plugins/kubelet_internal_checkpoint",
+        "pods/other/etc-hosts",
+        "pods/other/volumes/kubernetes.io~empty-dir/v/file",
+        "pods/other/volumes/kubernetes.io~csi/pv/vol_data.json",
+    ] {
+        let said = uninstall_between(
+            &format!("f=$k/{file}; mkdir -p ${{f%/*}}; echo precious >$f"),
+            "cat $f; test -e $k/plugins/driver/csi.sock; test ! -e $k/pods/own",
+        );
+        assert_contains(&said, &["kept /var/lib/kubelet, because another kubelet", "precious"]);
+    }
+}
+
+#[test]
+fn uninstall_does_not_delete_through_a_mount_in_the_kubelet_directory() {
+    if !need::met("uninstall_does_not_delete_through_a_mount_in_the_kubelet_directory", NEEDS) {
+        return;
+    }
+    // A bind mount from the same file system does not stop `find -xdev`.
+    let said = uninstall_between(
+        "mkdir /var/lib/disk; echo precious >/var/lib/disk/file; mount --bind /var/lib/disk $v/mount",
+        "cat /var/lib/disk/file; test ! -e $k/device-plugins",
+    );
+    assert_contains(&said, &["kept /var/lib/kubelet/pods, because it contains mounts", "precious"]);
+}
 
 #[test]
 fn uninstall_removes_nothing_through_a_mount_or_link() {
@@ -19,7 +87,8 @@ fn uninstall_removes_nothing_through_a_mount_or_link() {
     let place = InstallEnv::fake();
     let (state, log) = (place.path("run").display().to_string(), place.path("log").display().to_string());
     let data = format!("server --data-dir={}", place.path("data").display());
-    place.install(&[("RK_STATE_DIR", &state), ("RK_LOG_DIR", &log)], &data);
+    let kubelet = place.path("kubelet").display().to_string();
+    place.install(&[("RK_STATE_DIR", &state), ("RK_LOG_DIR", &log), ("RK_KUBELET_DIR", &kubelet)], &data);
     let (volume, theirs) = (place.path("data/agent/pods/u/volume-subpaths/v"), place.path("theirs"));
     for folder in [&volume, &theirs] {
         fs::create_dir_all(folder).expect("make a folder");
@@ -41,8 +110,7 @@ fn uninstall_removes_nothing_through_a_mount_or_link() {
     }
     fs::write(place.path("data/photo"), "precious").expect("write a file");
     std::os::unix::fs::symlink(&theirs, place.path("data/storage")).expect("make a link");
-    let said = check(&mut Command::new(place.path("bin/rk-uninstall.sh")), None);
-    let said = said.unwrap_or_else(|error| panic!("{error:#}"));
+    let said = place.run(&[], &format!("{FAKE_APPARMOR}; bin/rk-uninstall.sh"));
     assert!(said.contains(&format!("kept {},", theirs.display())), "{said}");
     assert!(["data/agent", "data/storage", "bin/rk"].iter().all(|path| !place.path(path).exists()));
     assert_eq!(place.read("data/photo"), "precious", "a disk may hold more than what is rk's");
@@ -90,6 +158,7 @@ fn uninstall_leaves_nothing() {
         ("INSTALL_RK_EXEC", &format!("server --node-name=box {data_flag}")),
         ("RK_STATE_DIR", &state.display().to_string()),
         ("RK_LOG_DIR", &log.display().to_string()),
+        ("RK_KUBELET_DIR", &place.path("kubelet").display().to_string()),
         ("RK_CGROUP_ROOT", &format!("/{cgroup}")),
     ];
     place.install(&variables, "");
