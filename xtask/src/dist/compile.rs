@@ -1,0 +1,100 @@
+//! Compiles rk so that the executable does not depend on the build's directories or environment.
+
+use std::env;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+
+use super::commit::Commit;
+use super::toolchain::Toolchain;
+use super::{elf, programs};
+use crate::arch::Arch;
+use crate::cargo;
+
+/// Returns the path of the executable.
+pub(super) fn run(
+    workspace: &Path,
+    target_directory: &Path,
+    arch: Arch,
+    toolchain: &Toolchain,
+    commit: &Commit,
+) -> anyhow::Result<PathBuf> {
+    eprintln!("compiling rk for {arch} with {}", toolchain.query(&["--version"])?);
+    let triple = arch.triple();
+    let target_directory = target_directory.canonicalize()?;
+    let prefixes = prefix_map(vec![
+        (workspace.to_owned(), "/rk".into()),
+        (programs::user_directory("CARGO_HOME", ".cargo")?, "/cargo".into()),
+        (target_directory.clone(), "/target".into()),
+        // If the component rust-src is installed, rustc uses its path for the standard library's generic code.
+        (
+            Path::new(&toolchain.query(&["--print", "sysroot"])?).join("lib/rustlib/src/rust"),
+            format!("/rustc/{}", toolchain.version_field("commit-hash")?),
+        ),
+    ]);
+    let mut rustflags: Vec<_> = prefixes.iter().map(|prefix| format!("--remap-path-prefix={prefix}")).collect();
+    rustflags.push(format!("-Clink-arg=-Wl,-z,max-page-size={}", elf::largest_page_size(arch)));
+    let cflags: Vec<_> =
+        prefixes.iter().map(|prefix| format!("'-ffile-prefix-map={}'", prefix.replace('\'', r"'\''"))).collect();
+
+    let mut command = cargo::command();
+    for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(|name| changes_code(name)) {
+        eprintln!("warning: ignoring {name}, because it would change the executable");
+        command.env_remove(name);
+    }
+    command
+        .current_dir(workspace)
+        .args(["build", "--locked", "--release", "--package", "rk", "--target", triple, "--target-dir"])
+        .arg(&target_directory)
+        // Cargo adds these flags to those in .cargo/config.toml. RUSTFLAGS would replace them.
+        .args(["--config", &format!("target.{triple}.rustflags={}", serde_json::to_string(&rustflags)?)])
+        .env("RUSTC", &toolchain.rustc)
+        .env("CARGO_INCREMENTAL", "0")
+        .env(format!("CC_{}", triple.replace('-', "_")), programs::c_compiler(arch))
+        .env(format!("CFLAGS_{}", triple.replace('-', "_")), cflags.join(" "))
+        .env("CC_SHELL_ESCAPED_FLAGS", "1")
+        .env("SOURCE_DATE_EPOCH", commit.time.to_string())
+        .env("RK_COMMIT", &commit.id)
+        .env_remove("RK_RELEASE_KEY");
+    // Naming a linker would turn off rustc's own choice for the host, which is LLD on x86-64.
+    if !programs::is_native(arch) {
+        command.args(["--config", &format!("target.{triple}.linker=\"{}\"", programs::c_compiler(arch))]);
+    }
+    programs::run(&mut command).with_context(|| format!("cannot compile rk for {arch}"))?;
+    Ok(target_directory.join(triple).join("release/rk"))
+}
+
+/// Returns `FROM=TO` pairs. A directory follows its parents, because rustc and GCC use the last match.
+fn prefix_map(mut directories: Vec<(PathBuf, String)>) -> Vec<String> {
+    directories.sort();
+    directories.iter().map(|(from, to)| format!("{}={to}", from.display())).collect()
+}
+
+fn changes_code(variable: &str) -> bool {
+    variable.ends_with("RUSTFLAGS")
+        || variable.split('_').any(|word| word == "CFLAGS")
+        || variable.starts_with("CARGO_PROFILE_RELEASE_")
+        || (variable.starts_with("CARGO_TARGET_") && variable.ends_with("_LINKER"))
+        || variable.starts_with("CC_") && variable.contains("linux")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn maps_a_subdirectory_after_its_parent() {
+        let directories = vec![("/a/target".into(), "/target".into()), ("/a".into(), "/rk".into())];
+        assert_eq!(prefix_map(directories), ["/a=/rk", "/a/target=/target"]);
+    }
+
+    #[test]
+    fn ignores_only_variables_that_change_the_code() {
+        for name in ["RUSTFLAGS", "CARGO_ENCODED_RUSTFLAGS", "TARGET_CFLAGS", "CARGO_PROFILE_RELEASE_LTO"] {
+            assert!(changes_code(name), "{name}");
+        }
+        for name in ["CARGO_BUILD_JOBS", "CARGO_TARGET_DIR", "CARGO_HOME"] {
+            assert!(!changes_code(name), "{name}");
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! `install.sh`: the released copy contains the public key, and the packages take their systemd units from it.
+
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+
+use super::{file_tree, programs};
+
+const KEY_LINE: &str = "PUBLIC_KEY=''";
+const LAST_LINE: &str = "main \"$@\"";
+
+pub(super) struct Installer(String);
+
+/// A systemd service of the packages.
+pub(super) struct Service {
+    pub(super) name: &'static str,
+    pub(super) unit: String,
+    /// Shell code that exports the directories that are configured for the service.
+    pub(super) directories: String,
+}
+
+impl Installer {
+    pub(super) fn read(workspace: &Path) -> anyhow::Result<Self> {
+        file_tree::read_text(&workspace.join("install.sh")).map(Self)
+    }
+
+    pub(super) fn with_public_key(&self, pem: &str) -> anyhow::Result<String> {
+        let count = self.0.lines().filter(|line| *line == KEY_LINE).count();
+        ensure!(count == 1, "install.sh must contain the line {KEY_LINE} exactly once, but contains it {count} times");
+        let assignment = format!("PUBLIC_KEY='{}'", pem.trim_end());
+        Ok(self.0.lines().flat_map(|line| [if line == KEY_LINE { &assignment } else { line }, "\n"]).collect())
+    }
+
+    pub(super) fn services(&self) -> anyhow::Result<[Service; 2]> {
+        Ok([self.service("rk", "server")?, self.service("rk-agent", "agent")?])
+    }
+
+    fn service(&self, name: &'static str, role: &str) -> anyhow::Result<Service> {
+        let definitions = self.0.trim_end().strip_suffix(LAST_LINE).filter(|rest| rest.ends_with('\n'));
+        let definitions = definitions.with_context(|| format!("the last line of install.sh must be {LAST_LINE}"))?;
+        let scratch = tempfile::tempdir()?;
+        let script = format!(
+            "{definitions}BIN_DIR=/usr/bin SYSTEMD_DIR=$HOME CONFIG_DIR=/etc/rk NAME={name} role={role} in_unit=' {role}'\n\
+             write_systemd >&2\nwrite_directories\n"
+        );
+        let path = scratch.path().join("units.sh");
+        std::fs::write(&path, script)?;
+        let directories = programs::text(programs::isolated("sh", scratch.path()).arg(path))
+            .context("cannot generate the systemd units with install.sh")?;
+        Ok(Service { name, unit: file_tree::read_text(&scratch.path().join(format!("{name}.service")))?, directories })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn embeds_the_key_exactly_once() {
+        let embed = |script: &str| Installer(script.into()).with_public_key("A\nB\n");
+        assert_eq!(embed("# PUBLIC_KEY=''\nPUBLIC_KEY=''\n").unwrap(), "# PUBLIC_KEY=''\nPUBLIC_KEY='A\nB'\n");
+        assert!(embed("main\n").is_err());
+        assert!(embed("PUBLIC_KEY=''\nPUBLIC_KEY=''\n").is_err());
+    }
+
+    #[test]
+    fn generates_units_with_the_real_script() {
+        let [server, agent] = Installer::read(crate::cargo::workspace()).unwrap().services().unwrap();
+        assert!(server.unit.contains("\nExecStart=/usr/bin/rk server\n"));
+        assert!(agent.unit.contains("\nExecStart=/usr/bin/rk agent\n"));
+        assert!(agent.unit.contains("/etc/rk/rk-agent.env") && agent.directories.contains("/etc/rk/rk-agent.env"));
+    }
+
+    #[test]
+    fn does_not_evaluate_a_script_with_another_ending() {
+        let error = Installer("main \"$@\"\nexit\n".into()).services().err().unwrap();
+        assert!(error.to_string().contains("last line"));
+    }
+}
