@@ -41,7 +41,7 @@ impl Installer {
         let scratch = tempfile::tempdir()?;
         let script = format!(
             "{definitions}BIN_DIR=/usr/bin SYSTEMD_DIR=$HOME CONFIG_DIR=/etc/rk NAME={name} role={role} in_unit=' {role}'\n\
-             write_systemd >&2\nwrite_directories\n"
+             write_systemd >&2\nprint_directories\n"
         );
         let path = scratch.path().join("units.sh");
         std::fs::write(&path, script)?;
