@@ -7,19 +7,15 @@ use std::path::{Path, PathBuf};
 
 /// For data that can be recreated. Does not sync, so the file may be empty after a power failure.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let (_, fresh) = write_temporary(path, content)?;
-    fs::rename(fresh, path)
+    fs::rename(write_temporary(path, content)?, path)
 }
 
 /// For data that cannot be recreated. The file is on disk when this returns.
 pub(crate) fn replace_durably(path: &Path, content: &[u8]) -> io::Result<()> {
-    let (file, fresh) = write_temporary(path, content)?;
-    file.sync_all()?;
-    fs::rename(fresh, path)?;
-    File::open(path.parent().unwrap_or(path))?.sync_all()
+    durable::replace_via(&path.with_extension("new"), path, content)
 }
 
-fn write_temporary(path: &Path, content: &[u8]) -> io::Result<(File, PathBuf)> {
+fn write_temporary(path: &Path, content: &[u8]) -> io::Result<PathBuf> {
     let fresh = path.with_extension("new");
     // Always create a new file: an existing one may be readable by others.
     match fs::remove_file(&fresh) {
@@ -28,7 +24,7 @@ fn write_temporary(path: &Path, content: &[u8]) -> io::Result<(File, PathBuf)> {
     }
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&fresh)?;
     file.write_all(content)?;
-    Ok((file, fresh))
+    Ok(fresh)
 }
 
 #[cfg(test)]

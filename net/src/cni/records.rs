@@ -52,7 +52,7 @@ pub(super) struct Records {
 impl Records {
     /// Unreadable records are logged and skipped.
     pub(super) fn open(dir: PathBuf) -> Result<Self, NetError> {
-        fs::create_dir_all(&dir).map_err(|source| NetError::File { path: dir.clone(), source })?;
+        durable::create_dir_all(&dir).map_err(|source| NetError::File { path: dir.clone(), source })?;
         let entries = fs::read_dir(&dir).map_err(|source| NetError::File { path: dir.clone(), source })?;
         let mut known = BTreeMap::new();
         for path in entries.flatten().map(|entry| entry.path()) {

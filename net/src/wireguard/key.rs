@@ -116,7 +116,7 @@ impl Identity {
     }
 
     fn write(&self, path: &Path) -> io::Result<()> {
-        fs::create_dir_all(path.parent().unwrap_or(path))?;
+        durable::create_dir_all(path.parent().unwrap_or(path))?;
         atomic_file::replace_durably(path, format!("{}\n", STANDARD.encode(self.key.0)).as_bytes())
     }
 }

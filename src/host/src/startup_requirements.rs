@@ -19,9 +19,9 @@ pub fn require_root(what: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a directory with mode 0700.
+/// Creates a directory with mode 0700. A new directory survives a power failure.
 pub fn create_private_dir(path: &Path) -> anyhow::Result<()> {
-    fs::create_dir_all(path)
+    durable::create_dir_all(path)
         .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o700)))
         .with_context(|| format!("create the private directory {}", path.display()))
 }

@@ -45,7 +45,12 @@ pub fn write(path: &Path, config: &Kubeconfig, mut mode: u32, mut group: Option<
         fchown(&file, owner, group).with_context(|| format!("set the owner and group of {}", path.display()))?;
     }
     file.set_permissions(Permissions::from_mode(mode))
-        .with_context(|| format!("set mode {mode:o} on {}", path.display()))
+        .with_context(|| format!("set mode {mode:o} on {}", path.display()))?;
+    // The next start sets the mode and group again, but it takes the owner from the file.
+    if owner.is_some() {
+        file.sync_all().with_context(|| format!("sync {}", path.display()))?;
+    }
+    Ok(())
 }
 
 /// Limits mode and group so that no additional user can read other clusters' credentials.

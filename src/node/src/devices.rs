@@ -19,7 +19,7 @@ mod proto;
 pub(crate) mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
@@ -502,13 +502,7 @@ fn write_json(file: &Path, record: &impl Serialize) -> io::Result<()> {
 
 /// Replaces the file atomically and durably.
 fn write_atomically(file: &Path, content: &[u8]) -> io::Result<()> {
-    let new = file.with_extension("new");
-    block_in_place::run(|| {
-        let mut out = std::fs::File::create(&new)?;
-        out.write_all(content)?;
-        out.sync_data()?;
-        std::fs::rename(&new, file)
-    })
+    block_in_place::run(|| durable::replace_via(&file.with_extension("new"), file, content))
 }
 
 #[cfg(test)]

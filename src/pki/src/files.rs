@@ -1,13 +1,7 @@
 //! Reads and writes key and certificate files. Writes are atomic and synced, with mode 0600.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-
-/// Makes temporary file names unique within the process.
-static TEMP_FILE_COUNTER: AtomicU64 = AtomicU64::new(0);
+use std::{fs, io};
 
 /// A failed file operation and its path.
 #[derive(Debug, thiserror::Error)]
@@ -47,26 +41,8 @@ pub fn read_if_present(path: &Path) -> Result<Option<String>, FileError> {
 /// After a power failure the file is either the old or the new one.
 pub fn write_private(path: &Path, content: &[u8]) -> Result<(), FileError> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::create_dir_all(dir).map_err(|source| FileError::new("create directory", dir, source))?;
-    let turn = TEMP_FILE_COUNTER.fetch_add(1, Ordering::Relaxed);
-    let temporary = path.with_extension(format!("tmp{}-{turn}", std::process::id()));
-    // The name is never reused, so remove the file on failure.
-    let written = write_by(&temporary, path, content)
-        .inspect_err(|_| drop(fs::remove_file(&temporary)))
-        .and_then(|()| File::open(dir)?.sync_all());
-    written.map_err(|source| FileError::new("write", path, source))
-}
-
-fn write_by(temporary: &Path, path: &Path, content: &[u8]) -> io::Result<()> {
-    // Always create a new file. An existing one is left over from a crash or is a planted symlink.
-    match fs::remove_file(temporary) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(temporary)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(temporary, path)
+    durable::create_dir_all(dir).map_err(|source| FileError::new("create directory", dir, source))?;
+    durable::replace(path, content).map_err(|source| FileError::new("write", path, source))
 }
 
 #[cfg(test)]
@@ -83,10 +59,6 @@ mod tests {
         assert_eq!(read(&path).unwrap(), "two");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(dir.join("a")).unwrap().count(), 1, "no temporary file stays behind");
-        let leftover = path.with_extension("tmp");
-        std::os::unix::fs::symlink(dir.join("elsewhere"), &leftover).unwrap();
-        write_by(&leftover, &path, b"three").unwrap();
-        assert!(!dir.join("elsewhere").exists() && !leftover.exists(), "a link in the way is not followed");
         assert_eq!(read_if_present(&dir.join("absent")).unwrap(), None);
         fs::remove_dir_all(&dir).unwrap();
     }

@@ -22,6 +22,7 @@ const CRATES: &[(&str, &str)] = &[
     ("gpu", "gpu"),
     ("egress", "src/egress"),
     ("exposition", "src/exposition"),
+    ("durable", "src/durable"),
     ("expressions", "src/expressions"),
     ("kubectl", "src/kubectl"),
     ("embedded", "embedded"),
@@ -174,6 +175,11 @@ fn base_crate_depends_on_no_other_crate() {
 #[test]
 fn the_metrics_writer_has_no_dependencies() {
     assert_eq!(dependencies("src/exposition"), BTreeSet::new());
+}
+
+#[test]
+fn the_durable_file_operations_have_no_dependencies() {
+    assert_eq!(dependencies("src/durable"), BTreeSet::new());
 }
 
 #[test]

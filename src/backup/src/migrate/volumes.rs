@@ -45,7 +45,7 @@ impl VolumeMove {
         if let Some(folder) = self.to.parent().filter(|folder| !folder.exists()) {
             host::startup_requirements::create_private_dir(folder)?;
         }
-        std::fs::rename(&self.from, &self.to).map_err(|error| match error.kind() {
+        durable::rename(&self.from, &self.to).map_err(|error| match error.kind() {
             ErrorKind::CrossesDevices => {
                 anyhow::anyhow!(
                     "{from} and {to} are on different file systems: move the directory with `mv`, then run \

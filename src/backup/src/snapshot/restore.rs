@@ -148,12 +148,7 @@ fn restore(data_dir: &Path, node: &str, file: &Path, token: Option<&str>) -> any
     let config = Config { member, ..Config::new(local_state::store_dir(data_dir), 0) };
     let restored = archive::restore(&config, file)?;
     // This server may have been removed from the old cluster, but it is the first member of the restored one.
-    match std::fs::remove_file(local_state::removed_path(data_dir)) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(error).context("delete the marker file server/removed");
-        }
-        Ok(()) | Err(_) => {}
-    }
+    durable::remove_file(&local_state::removed_path(data_dir)).context("delete the marker file server/removed")?;
     Ok(RestoreReport { restored, about, node: node.to_owned(), keys: written })
 }
 

@@ -111,10 +111,7 @@ fn write_config(file: &Path, text: Option<&str>) -> io::Result<()> {
     match text {
         Some(text) if block_in_place::run(|| fs::read_to_string(file)).is_ok_and(|there| there == text) => Ok(()),
         Some(text) => write_atomically(file, text.as_bytes()),
-        None => match block_in_place::run(|| fs::remove_file(file)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        },
+        None => block_in_place::run(|| durable::remove_file(file)),
     }
 }
 

@@ -6,7 +6,7 @@
 //! While nothing changes, there is no task, no thread and no object in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -90,8 +90,8 @@ impl Store {
     /// Deletes the cache in `folder`.
     pub fn remove(folder: &Path) -> io::Result<()> {
         match fs::remove_dir_all(folder) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.and_then(|()| durable::sync_parent(folder)),
         }
     }
 
@@ -187,7 +187,7 @@ fn prepare(folder: &Path, cipher: &CacheCipher) -> io::Result<()> {
         return Ok(());
     }
     Store::remove(folder)?;
-    fs::create_dir_all(folder)?;
+    durable::create_dir_all(folder)?;
     fs::set_permissions(folder, Permissions::from_mode(0o700))?;
     let sealed = cipher.encrypt(KEY_CHECK_FILE, b"").unwrap_or_default();
     pki::files::write_private(&mark, &sealed).map_err(io::Error::other)
@@ -258,7 +258,7 @@ impl Shared {
         for ((folder, file), content) in batch.files {
             let written = match content {
                 Some(content) => self.put(&folder, &file, &content),
-                None => ignore_not_found(fs::remove_file(self.dir.join(folder).join(file))).map_err(Into::into),
+                None => durable::remove_file(&self.dir.join(folder).join(file)).map_err(Into::into),
             };
             outcome = written.and(outcome);
         }
@@ -274,21 +274,24 @@ impl Shared {
     /// Creates a collection's directory durably.
     fn ensure_dir(&self, folder: &str) -> io::Result<PathBuf> {
         let path = self.dir.join(folder);
-        if !path.is_dir() {
-            fs::create_dir_all(&path)?;
-            File::open(&self.dir)?.sync_all()?;
-        }
+        durable::create_dir_all(&path)?;
         Ok(path)
     }
 
     /// Removes the entries for which `stays` is false.
     fn clear(&self, folder: &Path, stays: impl Fn(&str) -> bool) -> Result<(), Box<dyn std::error::Error>> {
+        let mut changed = false;
         for entry in fs::read_dir(folder)? {
             let path = entry?.path();
             if path.file_name().and_then(|name| name.to_str()).is_some_and(&stays) {
                 continue;
             }
             ignore_not_found(if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) })?;
+            changed = true;
+        }
+        // Otherwise a deleted pod could start again after a power failure.
+        if changed {
+            durable::sync(folder)?;
         }
         Ok(())
     }
@@ -402,7 +405,7 @@ mod tests {
         store.flush();
         let torn = store.shared.location(PODS, &key("a"));
         let torn = folder.path().join("kept").join(torn.0).join(torn.1);
-        File::options().write(true).open(&torn).unwrap().set_len(20).unwrap();
+        fs::File::options().write(true).open(&torn).unwrap().set_len(20).unwrap();
         fs::write(torn.with_extension("tmp7-0"), "half").unwrap();
         assert_eq!(recalled(&store, PODS).unwrap(), [text("b", "one")]);
         assert_eq!(files(&folder.path().join("kept")).len(), 1, "what is of no use is removed");

@@ -197,11 +197,7 @@ impl HistoryFiles {
 
 /// Writes atomically with fsync, because the replacement must be on disk before the original is deleted.
 fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let unfinished = path.with_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&unfinished, path)
+    durable::replace_via(&path.with_extension("new"), path, bytes)
 }
 
 #[cfg(test)]

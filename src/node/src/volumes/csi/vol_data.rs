@@ -1,10 +1,8 @@
 //! A CSI volume's record on disk, the kubelet's `vol_data.json`. It has enough to tear the volume down after a crash.
 //! The record is written before the driver is called, and removed after the driver has undone its work.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
+use std::{fs, io};
 
 use runtime::block_in_place;
 use serde::{Deserialize, Serialize};
@@ -59,15 +57,11 @@ impl VolumeRecord {
 
     /// Writes the record atomically and durably.
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
-        let dir = path.parent().unwrap_or(path);
-        fs::DirBuilder::new().recursive(true).mode(0o750).create(dir)?;
-        let fresh = path.with_extension("tmp");
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        block_in_place::run(|| file.sync_all())?;
-        fs::rename(&fresh, path)?;
-        let dir = File::open(dir)?;
-        block_in_place::run(|| dir.sync_all())
+        let content = serde_json::to_vec(self)?;
+        block_in_place::run(|| {
+            durable::create_dir_all_with_mode(path.parent().unwrap_or(path), 0o750)?;
+            durable::replace_via(&path.with_extension("tmp"), path, &content)
+        })
     }
 }
 

@@ -93,8 +93,8 @@ pub(super) fn create_private_dir(dir: &Path) -> Result<(), LocalVolumeError> {
     if dir.exists() {
         return Ok(());
     }
-    fs::create_dir_all(dir).map_err(io_error(dir))?;
-    fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(io_error(dir))
+    durable::create_dir_all(dir).map_err(io_error(dir))?;
+    fs::set_permissions(dir, Permissions::from_mode(0o700)).and_then(|()| durable::sync(dir)).map_err(io_error(dir))
 }
 
 /// Atomically creates a directory, either empty or as a copy of `source`.
@@ -120,9 +120,9 @@ pub(super) fn populate(
             return Err(io_error(source)(error));
         }
     }
-    fs::rename(&part, path).map_err(io_error(path))?;
-    let parent = path.parent().unwrap_or(Path::new("/"));
-    fs::File::open(parent).and_then(|dir| dir.sync_all()).map_err(io_error(parent))
+    // A copy is already synced. This covers the mode and the quota project of an empty directory.
+    durable::sync(&part).map_err(io_error(&part))?;
+    durable::rename(&part, path).map_err(io_error(path))
 }
 
 /// The temporary path of a directory while it is being populated.
@@ -208,7 +208,8 @@ pub(super) fn remove(path: &Path) -> Result<(), LocalVolumeError> {
     if let Err(error) = project_quota::release(&real) {
         tracing::debug!(path = %real.display(), %error, "cannot remove the directory's project quota");
     }
-    remove_tree(&real).map_err(io_error(&real))
+    // The PersistentVolume is deleted next. After that, nothing would remove a directory that a power failure restores.
+    remove_tree(&real).and_then(|()| durable::sync_parent(&real)).map_err(io_error(&real))
 }
 
 /// Whether the path does not exist, or cannot exist because its name is too long.
