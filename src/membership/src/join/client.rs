@@ -305,6 +305,9 @@ pub fn verified_tls(ca_pem: &str, identity: Option<&Arc<RotatingClientCert>>) ->
     Ok(tls)
 }
 
+/// A new client certificate, until its key is in place.
+const NEXT_CLIENT_CERT: &str = "client.crt.next";
+
 /// The agent's key and certificate directory.
 struct AgentPki {
     dir: PathBuf,
@@ -339,12 +342,18 @@ impl AgentPki {
         }
         write("serving.key", serving.key_pem.as_bytes())?;
         write("serving.crt", serving.cert_pem.as_bytes())?;
-        write("client.key", membership.client.key_pem.as_bytes())?;
         write("network.json", &serde_json::to_vec(&membership.network)?)?;
         write("ca.crt", membership.ca_pem.as_bytes())?;
-        // Written last, so its presence means that the other files are complete.
-        write("client.crt", membership.client.cert_pem.as_bytes())?;
-        Ok(())
+        // The certificate is on disk before its key replaces the old key, so a matching pair exists at every moment.
+        write(NEXT_CLIENT_CERT, membership.client.cert_pem.as_bytes())?;
+        write("client.key", membership.client.key_pem.as_bytes())?;
+        self.activate_next_certificate()
+    }
+
+    /// The last step of `store`, so the presence of `client.crt` means that the other files are complete.
+    fn activate_next_certificate(&self) -> anyhow::Result<()> {
+        let path = self.path("client.crt");
+        durable::rename(&self.path(NEXT_CLIENT_CERT), &path).with_context(|| format!("write {}", path.display()))
     }
 
     /// Whether the token belongs to the cluster of the stored CA bundle (PEM).
@@ -361,6 +370,12 @@ impl AgentPki {
     /// cluster.
     fn load(&self, node: &str, token: Option<&JoinToken>) -> anyhow::Result<Option<Membership>> {
         let read = |name: &str| files::read_if_present(&self.path(name));
+        // Complete a `store` that was interrupted after it replaced the key.
+        if let (Some(cert_pem), Some(key_pem)) = (read(NEXT_CLIENT_CERT)?, read("client.key")?)
+            && certified_key(&KeyCert { key_pem, cert_pem }).is_ok_and(|pair| pair.keys_match().is_ok())
+        {
+            self.activate_next_certificate()?;
+        }
         let Some(cert_pem) = read("client.crt")? else { return Ok(None) };
         let (Some(key_pem), Some(ca_pem), Some(network)) =
             (read("client.key")?, read("ca.crt")?, read("network.json")?)
@@ -380,7 +395,7 @@ impl AgentPki {
             return Ok(None);
         }
         let client = KeyCert { key_pem, cert_pem };
-        // An interrupted renewal left a new key without its certificate.
+        // In release 0.1, an interrupted renewal left a new key without its certificate.
         if certified_key(&client).is_ok_and(|pair| pair.keys_match().is_err()) {
             return Ok(None);
         }
@@ -431,6 +446,14 @@ mod tests {
         assert!(files.load("edge-2", Some(&token)).unwrap().is_none(), "the certificate says edge-1");
         let other = JoinToken::new(b"another cluster", "node", "secret");
         assert!(files.load("edge-1", Some(&other)).unwrap_err().to_string().contains("another cluster"));
+
+        // A renewal that is interrupted before or after it replaces the key leaves a usable pair.
+        let renewed = ca.issue(&Leaf::Client(Identity::node("edge-1")), now).unwrap();
+        let loaded = || files.load("edge-1", None).unwrap().unwrap().client.cert_pem;
+        std::fs::write(files.path(NEXT_CLIENT_CERT), &renewed.cert_pem).unwrap();
+        assert_eq!(loaded(), client.cert_pem);
+        std::fs::write(files.path("client.key"), &renewed.key_pem).unwrap();
+        assert_eq!(loaded(), renewed.cert_pem);
         std::fs::remove_dir_all(&folder).unwrap();
     }
 }
