@@ -4,6 +4,9 @@
 //! per chain ID, shared between images), `blobs/<digest>` (configs, plus manifests and compressed layers if nodes
 //! [`peer_registry`] images), `ingest/` (downloads in progress). Files are renamed into place when complete. Layers are
 //! verified while they are unpacked.
+//!
+//! To survive a power failure, a layer is synced before it gets its name, and before any record refers to it. A record
+//! is synced before the operation returns, and its removal is synced before its layers are deleted.
 
 mod archive_dir;
 mod archive_limits;
@@ -20,6 +23,7 @@ mod manifest;
 mod mount;
 mod peer_registry;
 mod platform;
+mod preload;
 mod pull;
 pub mod reference;
 mod registries;
@@ -37,6 +41,7 @@ use std::time::Duration;
 
 pub use archive_dir::open_archive;
 pub use peer_registry::{MARKS, PEERS_PATH, PeerConnecting, PeerStream, Peers, SharedPart};
+pub use preload::PreloadGuard;
 pub use reference::{ImageRef, ParseRefError};
 pub use registries::{Identity, RegistriesConfig, Rewrite};
 pub(crate) use store::LayerLease;

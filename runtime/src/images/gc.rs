@@ -46,7 +46,7 @@ impl Store {
             if freed >= bytes {
                 break;
             }
-            self.drop_image(&image)?;
+            self.drop_unless_pinned(&image.id)?;
             freed += self.collect_layers()?;
         }
         Ok(freed)

@@ -51,10 +51,11 @@ impl Store {
         !image.shared.is_empty() && image.shared.iter().all(|digest| self.has_blob(digest))
     }
 
-    /// Keeps a verified blob for sharing. A failure only affects other nodes.
+    /// Keeps a verified blob for sharing. A failure only affects other nodes. Blocks.
     pub(super) fn keep_file(&self, digest: &str, from: &Path) {
         let Some(to) = self.blob(digest).filter(|to| !to.exists()) else { return };
-        if let Err(error) = fs::hard_link(from, &to) {
+        // A blob with a name is served without verification, so its content must be on disk first.
+        if let Err(error) = durable::sync(from).and_then(|()| fs::hard_link(from, &to)) {
             tracing::info!(digest, %error, "cannot keep a layer for sharing with other nodes");
         }
     }

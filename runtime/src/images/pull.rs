@@ -430,7 +430,7 @@ async fn fetch_for_sharing(
         let session = source.session();
         lock(&session.authorization).clone_from(&authorization);
         match download(&store, &session, &layer, |_| ()).await {
-            Ok(blob) => store.keep_file(&layer.digest, &blob.path),
+            Ok(blob) => crate::block_in_place::run(|| store.keep_file(&layer.digest, &blob.path)),
             Err(error) => {
                 tracing::info!(digest = layer.digest, %error, "cannot download a layer for sharing with other nodes");
                 return;

@@ -9,17 +9,18 @@ pub(super) use layers::{EMPTY, layer_dirs};
 
 use super::digest::hex;
 use super::manifest::ConfigFile;
+use super::preload::PreloadState;
 use super::{ImageError, ImageRecord, ImageRef, RegistriesConfig};
 use crate::dir_tree::discard;
 use crate::records;
 use crate::shim_client::lock;
 use jiff::Timestamp;
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::watch;
 
 #[derive(Debug)]
 pub(super) struct Store {
@@ -30,6 +31,8 @@ pub(super) struct Store {
     writing: Mutex<()>,
     state: Mutex<State>,
     counter: AtomicU64,
+    /// Notified after each write of a record. Its receivers lock `state`, so do not send while holding `state`.
+    pub(super) changes: watch::Sender<PreloadState>,
 }
 
 #[derive(Debug, Default)]
@@ -55,8 +58,10 @@ const MAX_GRANTS: usize = 100;
 impl Store {
     pub(super) fn open(root: PathBuf, registries: RegistriesConfig) -> Result<Self, ImageError> {
         let (writing, state) = (Mutex::default(), Mutex::default());
-        let store = Self { root, registries, writing, state, counter: AtomicU64::new(0) };
+        let changes = watch::Sender::new(PreloadState::default());
+        let store = Self { root, registries, writing, state, changes, counter: AtomicU64::new(0) };
         let empty = store.snapshots_dir().join(EMPTY).join("fs");
+        // These directories become durable with the first layer, which syncs the file system.
         for dir in [store.records_dir(), store.blobs_dir(), store.ingest_dir(), empty] {
             fs::create_dir_all(&dir).map_err(ImageError::io(&dir))?;
         }
@@ -112,9 +117,7 @@ impl Store {
     pub(super) fn write_blob(&self, digest: &str, bytes: &[u8]) -> Result<(), ImageError> {
         let Some(hex) = hex(digest) else { return Err(bad_digest(digest)) };
         let path = self.blobs_dir().join(hex);
-        let new = self.temporary(&self.blobs_dir());
-        let written = File::create(&new).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_data()));
-        written.and_then(|()| fs::rename(&new, &path)).map_err(ImageError::io(&path))
+        durable::replace_via(&self.temporary(&self.blobs_dir()), &path, bytes).map_err(ImageError::io(&path))
     }
 
     /// Records an image whose layers are unpacked, or updates an existing one if there is no config. Its names are
@@ -128,7 +131,7 @@ impl Store {
         origin: Origin,
     ) -> Result<ImageRecord, ImageError> {
         if config.is_some() {
-            self.sync();
+            self.sync_layer_names()?;
         }
         let _writing = lock(&self.writing);
         let known = lock(&self.state).images.get(id).cloned();
@@ -155,22 +158,25 @@ impl Store {
         if let Some(digest) = repo_digest.filter(|d| !record.repo_digests.contains(d)) {
             record.repo_digests.push(digest);
         }
-        if known.as_ref() == Some(&record) {
-            return Ok(record);
-        }
         let others: Vec<ImageRecord> = lock(&self.state)
             .images
             .values()
             .filter(|other| other.id != id && other.names.iter().any(|n| names.contains(n)))
             .cloned()
             .collect();
+        if !others.is_empty() {
+            self.note_retag(id);
+        }
+        // Write the new owner of a name first, so that a power failure or a full disk cannot leave it on no image.
+        if known.as_ref() != Some(&record) {
+            self.write(record.clone())?;
+        }
         for mut other in others {
             other.names.retain(|n| !names.contains(n));
             // An image that has lost its last name is no longer pinned.
             other.pinned &= !other.names.is_empty();
             self.write(other)?;
         }
-        self.write(record.clone())?;
         Ok(record)
     }
 
@@ -178,6 +184,7 @@ impl Store {
     fn write(&self, record: ImageRecord) -> Result<(), ImageError> {
         self.save(&record)?;
         lock(&self.state).images.insert(record.id.clone(), record);
+        self.changes.send_modify(|_| ());
         Ok(())
     }
 
@@ -200,7 +207,8 @@ impl Store {
     fn save(&self, record: &ImageRecord) -> Result<(), ImageError> {
         let Some(hex) = hex(&record.id) else { return Err(bad_digest(&record.id)) };
         let path = self.records_dir().join(format!("{hex}.json"));
-        records::write(&path, record).map_err(ImageError::io(&path))
+        let json = serde_json::to_vec(record).map_err(|error| ImageError::io(&path)(error.into()))?;
+        durable::replace_via(&path.with_extension("json.new"), &path, &json).map_err(ImageError::io(&path))
     }
 
     pub(super) fn get(&self, name_or_id: &str) -> Option<ImageRecord> {
@@ -251,11 +259,23 @@ impl Store {
         self.get(name_or_id).ok_or_else(|| ImageError::NotPresent(name_or_id.to_owned()))
     }
 
-    pub(super) fn drop_image(&self, record: &ImageRecord) -> Result<(), ImageError> {
+    fn drop_image(&self, record: &ImageRecord) -> Result<(), ImageError> {
         let _writing = lock(&self.writing);
+        self.delete(record)
+    }
+
+    /// Removes an image for garbage collection, unless an import has pinned it since it was selected.
+    pub(super) fn drop_unless_pinned(&self, id: &str) -> Result<(), ImageError> {
+        let _writing = lock(&self.writing);
+        let unpinned = lock(&self.state).images.get(id).filter(|record| !record.pinned).cloned();
+        unpinned.map_or(Ok(()), |record| self.delete(&record))
+    }
+
+    /// The caller must hold `writing`.
+    fn delete(&self, record: &ImageRecord) -> Result<(), ImageError> {
         if let Some(hex) = hex(&record.id) {
             let path = self.records_dir().join(format!("{hex}.json"));
-            fs::remove_file(&path).map_err(ImageError::io(&path))?;
+            durable::remove_file(&path).map_err(ImageError::io(&path))?;
             discard(&self.blobs_dir().join(hex));
         }
         for digest in record.repo_digests.iter().filter_map(|d| d.split_once('@')).filter_map(|(_, d)| hex(d)) {
@@ -287,7 +307,7 @@ impl Store {
     pub(super) fn gc(&self, in_use: &HashSet<String>) -> Result<u64, ImageError> {
         for record in self.list() {
             if !record.pinned && !in_use.contains(&record.id) {
-                self.drop_image(&record)?;
+                self.drop_unless_pinned(&record.id)?;
             }
         }
         self.collect_layers()

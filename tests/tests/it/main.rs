@@ -30,6 +30,7 @@ mod manual;
 mod node_certificates;
 mod persistent_volumes;
 mod pod_failures;
+mod power_cuts;
 mod public_api;
 mod released;
 mod released_flags;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The lower directory of an image without layers, since an overlay needs one.
@@ -54,6 +54,14 @@ impl Drop for LayerLease {
 
 fn dir_name(chain_id: &str) -> String {
     chain_id.trim_start_matches("sha256:").chars().take(DIR_NAME_LENGTH).collect()
+}
+
+/// Whether the layer's record is missing or torn. Release 0.1 left such layers after a power failure.
+fn is_damaged(layer: &Path) -> bool {
+    match fs::read(layer.join("layer.json")) {
+        Ok(bytes) => serde_json::from_slice::<Layer>(&bytes).is_err(),
+        Err(error) => error.kind() == io::ErrorKind::NotFound && layer.exists(),
+    }
 }
 
 /// Returns the layers' directories, topmost first.
@@ -99,22 +107,34 @@ impl Store {
         let result = unpack(tar, &new.join("fs"), &parents, diff_id).and_then(|bytes| {
             let layer = Layer { chain_id: chain_id.clone(), diff_id: diff_id.clone(), bytes };
             records::write(&new.join("layer.json"), &layer).map_err(ImageError::io(&new))?;
-            match fs::rename(&new, dir.join(dir_name(chain_id))) {
-                // A concurrent pull unpacked the same layer first.
-                Err(_) if self.has_layer(chain_id) => Ok(()),
-                result => result.map_err(ImageError::io(&new)),
-            }
+            // A layer with a name is reused without verification, so its files must be on disk first.
+            File::open(&new).and_then(crate::sys::fs::sync_file_system).map_err(ImageError::io(&new))?;
+            self.publish_layer(&new, chain_id).map_err(ImageError::io(&new))
         });
         discard(&new);
         result
     }
 
-    /// Syncs the layers to disk. Call it before writing a record that refers to them.
-    pub(super) fn sync(&self) {
+    /// Gives the complete layer in `new` its name.
+    fn publish_layer(&self, new: &Path, chain_id: &str) -> io::Result<()> {
         let dir = self.snapshots_dir();
-        if let Err(error) = File::open(&dir).and_then(crate::sys::fs::sync_file_system) {
-            tracing::warn!(folder = ?dir, %error, "cannot sync image layers to disk");
-        }
+        let (target, damaged) = (dir.join(dir_name(chain_id)), self.temporary(&dir));
+        let writing = lock(&self.writing);
+        let published = match fs::rename(new, &target) {
+            // A concurrent pull unpacked the same layer first.
+            Err(_) if self.has_layer(chain_id) => Ok(()),
+            Err(_) if is_damaged(&target) => fs::rename(&target, &damaged).and_then(|()| fs::rename(new, &target)),
+            result => result,
+        };
+        drop(writing);
+        discard(&damaged);
+        published
+    }
+
+    /// Syncs the names of the layers. Call it before writing a record that refers to them.
+    pub(super) fn sync_layer_names(&self) -> Result<(), ImageError> {
+        let dir = self.snapshots_dir();
+        durable::sync(&dir).map_err(ImageError::io(&dir))
     }
 
     pub(super) fn layers_size(&self, diff_ids: &[String]) -> u64 {
@@ -147,6 +167,11 @@ impl Store {
         // The moved layers can no longer be found. Restore any that were leased before the move.
         self.restore_needed(&mut moved);
         drop(writing);
+        // A half-deleted layer must not get its name back in a power failure. Delete it even if this fails, because the
+        // disk may be full.
+        if !moved.is_empty() {
+            outcome = outcome.and(self.sync_layer_names());
+        }
         let remove = |(_, away): (String, PathBuf)| {
             let bytes = self.layer_size(&away.file_name().unwrap_or_default().to_string_lossy());
             discard(&away);
@@ -197,7 +222,34 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::images::RegistriesConfig;
+    use crate::images::{ImageConfig, Images, RegistriesConfig};
+
+    fn open_and_add(root: &Path) -> (Images, crate::ImageRecord) {
+        let images = Images::open(root.to_owned(), RegistriesConfig::default()).unwrap();
+        let image = images.add_layer_image(&"app:1".parse().unwrap(), &[], &ImageConfig::default()).unwrap();
+        (images, image)
+    }
+
+    #[test]
+    fn an_image_with_empty_records_can_be_added_again() {
+        let root = tempfile::tempdir().unwrap();
+        let (images, image) = open_and_add(root.path());
+        let layer = images.snapshots_dir().join(&layer_dirs(&image.diff_ids)[0]);
+        fs::write(layer.join("layer.json"), "").unwrap();
+        fs::write(layer.join("fs/torn"), "").unwrap();
+        fs::write(root.path().join(format!("images/{}.json", image.id.trim_start_matches("sha256:"))), "").unwrap();
+        let (images, _) = open_and_add(root.path());
+        assert!(images.get("app:1").is_some() && images.store.has_layer(&image.diff_ids[0]));
+        assert!(!layer.join("fs/torn").exists());
+    }
+
+    #[test]
+    fn garbage_collection_skips_an_image_that_was_pinned_after_its_selection() {
+        let root = tempfile::tempdir().unwrap();
+        let (images, image) = open_and_add(root.path());
+        images.store.drop_unless_pinned(&image.id).unwrap();
+        assert!(images.get("app:1").is_some());
+    }
 
     #[test]
     fn leased_layers_are_kept_and_queries_do_not_wait_for_disk() {
