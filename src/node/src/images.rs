@@ -179,7 +179,8 @@ fn should_pull(container: &Container, reference: &ImageRef, present: bool) -> bo
     }
 }
 
-/// Returns the image of `container`, pulling it if the policy requires that.
+/// Returns the image of `container`, pulling it if the policy requires that. A missing image may still be in an archive
+/// of the images directory, so this waits for the import at startup.
 pub(crate) async fn ensure(
     context: &ImageContext,
     pod: &Pod,
@@ -198,7 +199,7 @@ pub(crate) async fn ensure(
         return Err(no_image("InvalidImageName", message, 60));
     };
     let own = reference.domain() == LOCAL_IMAGE_DOMAIN;
-    let present = context.runtime.images().get(&reference.to_string());
+    let present = context.runtime.images().get_or_await_preload(&reference.to_string()).await;
     let credentials = credentials(&reference, pull_secrets);
     let grants: Vec<String> = credentials.iter().flat_map(|(_, grants)| grants.iter().cloned()).collect();
     let verification = &context.config.image_verification;

@@ -142,6 +142,7 @@ impl Node {
         // All other tasks wait for the pod list that this one provides.
         begin("static pods", |all| crate::pods::static_pods::task(&all.static_pods));
         context.stop.run_until_cancelled(Box::pin(crate::network::resume(&subsystems.network))).await;
+        context.tasks.spawn(crate::node_status::report_preloaded_images(subsystems.node_status.clone()));
         set_oom_score();
         create_qos_cgroups(&subsystems.pods);
         for (what, task) in TASKS {

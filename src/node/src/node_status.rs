@@ -69,6 +69,13 @@ pub(crate) fn task(context: &Arc<NodeStatusContext>) -> futures::future::BoxFutu
     Box::pin(run(context))
 }
 
+/// Updates the image list in the status when the import of the images directory ends.
+pub(crate) async fn report_preloaded_images(context: Arc<NodeStatusContext>) {
+    if context.stop.run_until_cancelled(context.runtime.images().preloaded()).await.is_some() {
+        context.puller.notify_changed();
+    }
+}
+
 async fn run(context: Arc<NodeStatusContext>) {
     let api: Api<NodeObject> = Api::all(context.client.clone());
     let mut health = context.health.subscribe();

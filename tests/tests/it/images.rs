@@ -4,7 +4,7 @@
 use rk_tests::http_server::Site;
 use rk_tests::image::Image;
 use rk_tests::need::{self, Need};
-use rk_tests::process::{check, output};
+use rk_tests::process::{Background, check, output};
 use rk_tests::{Cluster, beside_others, until};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -211,5 +211,56 @@ fn pods_pull_by_policy_and_with_their_secrets() {
         assert!(!ok(&cluster, &["ls"]).contains("team/"), "both names are gone");
         let said = kubectl.ok(&["exec", "first", "--", "busybox", "echo", "alive"]);
         assert_eq!(said, "alive\n", "the layers of a removed image stay while a container has them");
+    });
+}
+
+/// Takes a write lease (`F_SETLEASE`) on a file. Until this process ends, others block when they open the file, for at
+/// most `fs.lease-break-time` (45 s by default).
+const HOLD_LEASE: &str = r#"$SIG{IO} = "IGNORE"; $| = 1; open(F, "+<", $ARGV[0]) or die $!;
+    fcntl(F, 1024, 1) or die $!; print "held"; select(undef, undef, undef, undef)"#;
+
+#[test]
+fn a_node_runs_pods_while_its_images_directory_is_imported() {
+    let needs = [need::CLUSTER, &[Need::Program("perl")]].concat();
+    if !need::met("a_node_runs_pods_while_its_images_directory_is_imported", &needs) {
+        return;
+    }
+    let _turn = beside_others();
+    let mut cluster = Cluster::prepare(&[]);
+    let (image, folder) = (Image::busybox(), cluster.server.folder.clone());
+    ok(&cluster, &["import", &write(&folder, "present.tar", &image.docker_archive("example.test/present:1"))]);
+    let directory = cluster.server.data_dir().join("agent/images");
+    fs::create_dir_all(&directory).expect("create the images directory");
+    let mut perl = Command::new("perl");
+    perl.args(["-e", HOLD_LEASE, &write(&directory, "slow.tar", &image.docker_archive("example.test/slow:1"))]);
+    let lease = Background::start(perl, &folder.join("lease.log"));
+    until("the archive is blocked", TIMEOUT, || Some(lease.log()).filter(|log| log == "held").ok_or(lease.log()));
+
+    cluster.server.start();
+    cluster.api_answers();
+    cluster.node_ready("server");
+    assert!(!ok(&cluster, &["ls"]).contains("slow"), "the node registered only after the import");
+    cluster.kubectl(|kubectl| {
+        let wait = |name: &str, path: &str, expected: &str| {
+            kubectl.until(TIMEOUT, &["get", name, &format!("-o=jsonpath={{{path}}}")], |text| text.contains(expected));
+        };
+        for (name, image, policy) in [
+            ("never", "example.test/slow:1", "Never"),
+            ("if-not-present", "example.test/slow:1", "IfNotPresent"),
+            ("absent", "example.test/absent:1", "Never"),
+            ("present", "example.test/present:1", "Never"),
+        ] {
+            kubectl.ok_with(&["create", "-f", "-"], &pod(name, image, policy, ""));
+        }
+        wait("pod/present", ".status.phase", "Running");
+        assert!(!ok(&cluster, &["ls"]).contains("slow"), "the pod started only after the import");
+        drop(lease);
+        wait("pod/never", ".status.phase", "Running");
+        wait("pod/if-not-present", ".status.phase", "Running");
+        wait("pod/absent", ".status.containerStatuses[0].state.waiting.reason", "ErrImageNeverPull");
+        wait("node/server", ".status.images", "example.test/slow:1");
+        let query = ["get", "events", "--field-selector=involvedObject.name!=absent", "-o=jsonpath={.items[*].reason}"];
+        let reasons = kubectl.ok(&query);
+        assert!(!reasons.contains("Pulling") && !reasons.contains("ErrImage"), "{reasons}");
     });
 }

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_util::sync::CancellationToken;
 
-/// A broken archive is logged and does not block startup. Lists are pulled in the background.
-pub(super) async fn load(images: Images, folder: &Path, stop: CancellationToken) -> anyhow::Result<()> {
+/// Starts the import in the background. Until it ends, containers whose image is missing wait for it. A broken archive
+/// is logged and skipped.
+pub(super) fn load(images: Images, folder: &Path, stop: CancellationToken) -> anyhow::Result<()> {
     std::fs::create_dir_all(folder).with_context(|| format!("create directory {}", folder.display()))?;
     // Watch before listing, so that no file is missed.
     let changes = watch(folder);
@@ -21,11 +22,13 @@ pub(super) async fn load(images: Images, folder: &Path, stop: CancellationToken)
     files.retain(|path| is_image_source(path));
     files.sort();
     let (lists, archives): (Vec<_>, Vec<_>) = files.into_iter().partition(|path| is_list(path));
-    for file in archives {
-        import(&images, file).await;
-    }
+    let preload = images.begin_preload();
     let folder = folder.to_owned();
     let rest = async move {
+        for file in archives {
+            import(&images, file).await;
+        }
+        drop(preload);
         // Pull in a separate task, so that an unreachable registry does not delay archive imports.
         let (wanted, listed) = unbounded_channel();
         lists.into_iter().for_each(|list| wanted.send(list).unwrap_or_default());

@@ -86,7 +86,7 @@ pub(crate) async fn start(
     drop(turn);
     let running = admin_socket::AdminState { runtime: runtime.clone(), node: Arc::default() };
     tokio::spawn(admin_socket::serve(listener, running.clone(), stop.clone()));
-    image_preload::load(runtime.images().clone(), &config.images_dir(), stop.clone()).await?;
+    image_preload::load(runtime.images().clone(), &config.images_dir(), stop.clone())?;
     let (node_ip, node_ip6) = addresses(config, network)?;
     let usual = NetConfig::default();
     let (cluster_cidr, service_cidr) = network.ipv4_cidrs().unwrap_or((usual.cluster_cidr, usual.service_cidr));
