@@ -64,7 +64,7 @@ mod tests {
     use std::pin::{Pin, pin};
     use std::task::{Context, Poll, Waker};
 
-    fn poll<T>(future: Pin<&mut impl Future<Output = T>>) -> Poll<T> {
+    fn poll<T>(future: Pin<&mut (impl Future<Output = T> + Send)>) -> Poll<T> {
         future.poll(&mut Context::from_waker(Waker::noop()))
     }
 
