@@ -9,6 +9,7 @@
 #![deny(unsafe_code)]
 
 pub mod apparmor;
+pub mod arch;
 pub mod block_in_place;
 mod bundle;
 mod cgroup;

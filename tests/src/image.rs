@@ -37,7 +37,12 @@ impl Image {
     pub fn busybox() -> Self {
         let layer = busybox_layer();
         let config = serde_json::json!({
-            "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
+            "architecture": match std::env::consts::ARCH {
+                "x86_64" => "amd64",
+                "aarch64" => "arm64",
+                "powerpc64" => "ppc64le",
+                other => other,
+            },
             "os": "linux",
             "config": {"Env": ["PATH=/bin"], "Cmd": ["sh"]},
             "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{}", digest(&layer))]},

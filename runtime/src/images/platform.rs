@@ -20,13 +20,7 @@ static LEVELS: [(&str, &[&str]); 3] = [
 
 /// This machine's architecture, by the name images use.
 pub(super) fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        "x86" => "386",
-        "powerpc64" => "ppc64le",
-        other => other,
-    }
+    crate::arch::ARCHITECTURE
 }
 
 fn supported_platforms(architecture: &'static str, cpuinfo: &str) -> SupportedPlatforms {
@@ -141,6 +135,12 @@ mod tests {
         assert_eq!(best(&supported_platforms("arm64", ""), &all), Some("arm64"));
         assert_eq!(best(&supported_platforms("arm64", ""), &all[..3]), Some("arm/v7"));
         assert_eq!(best(&supported_platforms("arm64", ""), &["arm64/v8"]), Some("arm64/v8"));
-        assert_eq!(best(&supported_platforms("riscv64", ""), &["arm64", "riscv64"]), Some("riscv64"));
+    }
+
+    #[test]
+    fn power_runs_only_little_endian_images() {
+        let power = supported_platforms("ppc64le", "");
+        assert_eq!(best(&power, &["amd64", "ppc64", "ppc64le"]), Some("ppc64le"));
+        assert_eq!(best(&power, &["amd64", "386", "ppc64"]), None);
     }
 }

@@ -31,6 +31,11 @@ pub(crate) fn fork_with(flags: CloneFlags) -> io::Result<Fork> {
     }
 }
 
+pub(crate) fn page_size() -> usize {
+    // SAFETY: takes an integer. It cannot fail for this name.
+    usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096)
+}
+
 /// Exits a forked child without running the parent's exit handlers.
 pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: _exit takes any value and does not return.

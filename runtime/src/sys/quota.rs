@@ -20,13 +20,12 @@ struct Attributes {
 
 const _: () = assert!(size_of::<Attributes>() == 28);
 
-const FS_IOC_FSGETXATTR: libc::c_ulong = 0x801c_581f;
-const FS_IOC_FSSETXATTR: libc::c_ulong = 0x401c_5820;
-const FICLONE: libc::c_ulong = 0x4004_9409;
+// The encoding of ioctl numbers depends on the architecture.
+const FS_IOC_FSGETXATTR: libc::Ioctl = libc::_IOR::<Attributes>(b'X' as u32, 31);
+const FS_IOC_FSSETXATTR: libc::Ioctl = libc::_IOW::<Attributes>(b'X' as u32, 32);
 /// New files in the directory inherit its project.
 const FS_XFLAG_PROJINHERIT: u32 = 0x200;
 
-const SYS_QUOTACTL_FD: libc::c_long = 443;
 const PROJECTS: u32 = 2;
 const Q_GETQUOTA: u32 = 0x80_0007;
 const Q_SETQUOTA: u32 = 0x80_0008;
@@ -81,7 +80,7 @@ pub(crate) fn disinherit(dir: impl AsFd) -> io::Result<()> {
 /// Makes `to` share all of `from`'s blocks.
 pub(crate) fn reflink(from: impl AsFd, to: impl AsFd) -> io::Result<()> {
     // SAFETY: both descriptors live through the call; the argument is a plain number.
-    check_int(unsafe { libc::ioctl(to.as_fd().as_raw_fd(), FICLONE, from.as_fd().as_raw_fd()) }).map(drop)
+    check_int(unsafe { libc::ioctl(to.as_fd().as_raw_fd(), libc::FICLONE, from.as_fd().as_raw_fd()) }).map(drop)
 }
 
 /// Whether the file system that holds `file` enforces project quotas.
@@ -129,7 +128,7 @@ unsafe fn quotactl(file: impl AsFd, command: u32, project: u32, data: *mut libc:
     let command = (command << 8) | PROJECTS;
     let descriptor = file.as_fd().as_raw_fd();
     // SAFETY: the descriptor lives through the call; `data` is as the caller promises.
-    match check(unsafe { libc::syscall(SYS_QUOTACTL_FD, descriptor, command, project, data) }) {
+    match check(unsafe { libc::syscall(libc::SYS_quotactl_fd, descriptor, command, project, data) }) {
         Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {}
         result => return result.map(drop),
     }

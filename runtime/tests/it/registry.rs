@@ -60,7 +60,7 @@ impl Registry {
 
     /// The same image behind an index for several platforms.
     fn with_index(mut self) -> Self {
-        let architecture = if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" };
+        let architecture = runtime::arch::ARCHITECTURE;
         let platform = |a: &str| serde_json::json!({"os": "linux", "architecture": a});
         let index = serde_json::json!({"schemaVersion": 2, "manifests": [
             {"digest": sha256(b"none"), "platform": platform("mips")},

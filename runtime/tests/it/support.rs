@@ -211,11 +211,7 @@ pub(crate) fn sha256(data: &[u8]) -> String {
 }
 
 pub(crate) fn config_json(diff_ids: &[String]) -> Vec<u8> {
-    let architecture = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    };
+    let architecture = runtime::arch::ARCHITECTURE;
     serde_json::to_vec(&serde_json::json!({
         "architecture": architecture, "os": "linux",
         "config": {"Env": ["PATH=/bin", "FROM=image"], "Cmd": ["sh", "-c", "echo default"], "WorkingDir": "/tmp"},

@@ -18,7 +18,9 @@ const HWCAP_EXTENSION: u64 = 1 << 62;
 /// The flags of a native glibc library.
 #[cfg(target_arch = "aarch64")]
 const NATIVE: u32 = 0x0a03;
-#[cfg(not(target_arch = "aarch64"))]
+#[cfg(target_arch = "powerpc64")]
+const NATIVE: u32 = 0x0503;
+#[cfg(target_arch = "x86_64")]
 const NATIVE: u32 = 0x0303;
 /// The flags of a 32-bit glibc library.
 const FLAGS_32_BIT: u32 = 0x0003;
