@@ -3,7 +3,8 @@
 //! A filter has only one action besides "allow", so a profile with several actions becomes a stack of filters, of which
 //! the kernel applies the strictest result. The default profile is `default.json`. Every filter kills processes of a
 //! foreign architecture, except 32-bit processes in a 32-bit image: their `socketcall` hides the socket family from
-//! filters, so other containers must not have it. Used by the shim's forked children.
+//! filters, so other containers must not have it. For the same reason, the default profile denies `socketcall` on
+//! ppc64le. Used by the shim's forked children.
 
 mod compat;
 mod syscalls;
@@ -18,7 +19,7 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use syscalls::Calls;
+use syscalls::{Abi, Calls, NATIVE};
 
 const DEFAULT_PROFILE: &str = include_str!("seccomp/default.json");
 /// Unknown newer system calls return ENOSYS so that programs fall back; they treat EPERM as final.
@@ -95,11 +96,11 @@ pub(crate) fn compile(
     match profile {
         SeccompProfile::Unconfined => Ok(Vec::new()),
         SeccompProfile::RuntimeDefault => {
-            compile_profile(&serde_json::from_str(DEFAULT_PROFILE)?, capabilities, compat)
+            compile_profile(&serde_json::from_str(DEFAULT_PROFILE)?, &NATIVE, capabilities, compat)
         }
         SeccompProfile::Localhost(path) => {
             let text = std::fs::read(path).map_err(|source| SeccompError::Read { path: path.clone(), source })?;
-            compile_profile(&serde_json::from_slice(&text)?, capabilities, compat)
+            compile_profile(&serde_json::from_slice(&text)?, &NATIVE, capabilities, compat)
         }
     }
 }
@@ -110,16 +111,21 @@ struct GroupedRules {
     others: Vec<(SeccompAction, Rules)>,
 }
 
-fn compile_profile(profile: &Profile, capabilities: u64, compat: bool) -> Result<Vec<BpfProgram>, SeccompError> {
+fn compile_profile(
+    profile: &Profile,
+    abi: &Abi,
+    capabilities: u64,
+    compat: bool,
+) -> Result<Vec<BpfProgram>, SeccompError> {
     let default = action(&profile.default_action, profile.default_errno_ret)?;
-    let own = group_by_action(profile, &default, capabilities, &Calls::native())?;
-    let compat = Calls::compat().filter(|_| compat);
+    let own = group_by_action(profile, &default, capabilities, &abi.calls())?;
+    let compat = abi.compat.filter(|_| compat);
     let mut compat_rules =
-        compat.as_ref().map(|calls| group_by_action(profile, &default, capabilities, calls)).transpose()?;
+        compat.map(|compat| group_by_action(profile, &default, capabilities, &compat.calls())).transpose()?;
     let mut filters = Vec::new();
     if default != SeccompAction::Allow {
         let compat_rules = compat_rules.as_mut().map(|sorted| std::mem::take(&mut sorted.allowed));
-        filters.push(build(own.allowed, compat_rules, default, SeccompAction::Allow)?);
+        filters.push(build(abi, own.allowed, compat_rules, default, SeccompAction::Allow)?);
     }
     let mut others = own.others;
     // An action that only applies to 32-bit calls gets a filter that allows all native calls.
@@ -129,7 +135,7 @@ fn compile_profile(profile: &Profile, capabilities: u64, compat: bool) -> Result
     for (action, rules) in others {
         let compat_rules =
             compat_rules.as_mut().map(|sorted| std::mem::take(group(&mut sorted.others, action.clone())));
-        filters.push(build(rules, compat_rules, SeccompAction::Allow, action)?);
+        filters.push(build(abi, rules, compat_rules, SeccompAction::Allow, action)?);
     }
     Ok(filters)
 }
@@ -172,17 +178,30 @@ fn group(groups: &mut Vec<(SeccompAction, Rules)>, action: SeccompAction) -> &mu
 
 /// `compat_rules` apply to 32-bit processes. Without them, those are killed.
 fn build(
+    abi: &Abi,
     rules: Rules,
     compat_rules: Option<Rules>,
     otherwise: SeccompAction,
     matched: SeccompAction,
 ) -> Result<BpfProgram, SeccompError> {
-    let arch = TargetArch::try_from(std::env::consts::ARCH)?;
-    let own: BpfProgram = SeccompFilter::new(rules, otherwise.clone(), matched.clone(), arch)?.try_into()?;
-    match compat_rules {
-        Some(compat_rules) => compat::join(own, compat_rules, otherwise, matched),
+    let own = program(abi, rules, otherwise.clone(), matched.clone())?;
+    match abi.compat.zip(compat_rules) {
+        Some((compat, compat_rules)) => compat::join(own, compat, compat_rules, otherwise, matched),
         None => Ok(own),
     }
+}
+
+/// Compiles a filter that kills processes of any architecture other than `abi`.
+fn program(
+    abi: &Abi,
+    rules: Rules,
+    otherwise: SeccompAction,
+    matched: SeccompAction,
+) -> Result<BpfProgram, SeccompError> {
+    // seccompiler supports few architectures. Its target only sets the value that the second instruction compares.
+    let mut program: BpfProgram = SeccompFilter::new(rules, otherwise, matched, TargetArch::x86_64)?.try_into()?;
+    program[1].k = abi.audit;
+    Ok(program)
 }
 
 fn applies(entry: &Entry, capabilities: u64, arch: &str) -> bool {
@@ -196,7 +215,7 @@ fn applies(entry: &Entry, capabilities: u64, arch: &str) -> bool {
 
 fn add_entry(rules: &mut Rules, entry: &Entry, calls: &Calls) -> Result<(), SeccompError> {
     // Profiles list the calls of all architectures, so skip unknown names.
-    for number in entry.names.iter().chain(&entry.name).filter_map(|name| (calls.number)(name)) {
+    for number in entry.names.iter().chain(&entry.name).filter_map(|name| calls.numbers.get(name.as_str()).copied()) {
         match entry.args.as_deref() {
             None | Some([]) => {
                 rules.insert(number, Vec::new());
@@ -245,16 +264,98 @@ fn action(name: &str, errno: Option<u32>) -> Result<SeccompAction, SeccompError>
 
 #[cfg(test)]
 mod tests {
+    use super::syscalls::{AMD64, ARM, ARM64, PPC64LE, X86};
     use super::*;
+
+    const ALL: [Abi; 5] = [AMD64, ARM64, PPC64LE, X86, ARM];
+    const ALLOW: u32 = libc::SECCOMP_RET_ALLOW;
+    const EPERM: u32 = libc::SECCOMP_RET_ERRNO | libc::EPERM.cast_unsigned();
+    const ENOSYS: u32 = libc::SECCOMP_RET_ERRNO | libc::ENOSYS.cast_unsigned();
+
+    /// Evaluates a filter for a system call and its first argument, as the kernel would.
+    pub(super) fn run(program: &BpfProgram, audit: u32, number: i64, argument: u32) -> u32 {
+        let data = [u32::try_from(number).unwrap(), audit, 0, 0, argument, 0];
+        let (mut at, mut loaded) = (0, 0);
+        loop {
+            let seccompiler::sock_filter { code, jt, jf, k } = program[at].clone();
+            at += 1;
+            match code {
+                0x20 => loaded = data[k as usize / 4],
+                0x54 => loaded &= k,
+                0x05 => at += k as usize,
+                0x15 => at += usize::from(if loaded == k { jt } else { jf }),
+                0x06 => return k,
+                other => unreachable!("{other:#x}"),
+            }
+        }
+    }
+
+    /// The default profile's result for a call's number and first argument. A 32-bit `abi` runs on its 64-bit host.
+    fn default_filter(abi: &Abi) -> impl Fn(i64, u32) -> u32 {
+        let host = ALL.iter().find(|host| host.compat.is_some_and(|compat| compat.name == abi.name));
+        let profile = serde_json::from_str(DEFAULT_PROFILE).unwrap();
+        let filters = compile_profile(&profile, host.unwrap_or(abi), 0, host.is_some()).unwrap();
+        move |number, argument| filters.iter().map(|filter| run(filter, abi.audit, number, argument)).min().unwrap()
+    }
 
     #[test]
     fn default_profile_compiles_to_allowlist_and_enosys_filter() {
-        let filters = compile(&SeccompProfile::RuntimeDefault, 0, false).unwrap();
-        let with_theirs = compile(&SeccompProfile::RuntimeDefault, 0, true).unwrap();
-        assert_eq!((filters.len(), with_theirs.len()), (2, 2));
-        for (own, both) in filters.iter().zip(&with_theirs) {
-            assert!(both.len() <= 4096 && both.ends_with(own), "{} {}", own.len(), both.len());
+        let profile = serde_json::from_str(DEFAULT_PROFILE).unwrap();
+        for abi in [AMD64, ARM64, PPC64LE] {
+            let [native, joined] = [false, true].map(|compat| compile_profile(&profile, &abi, 0, compat).unwrap());
+            assert_eq!((native.len(), joined.len()), (2, 2));
+            for (own, both) in native.iter().zip(&joined) {
+                assert!(both.len() <= 4096 && both.ends_with(own), "{} {}", own.len(), both.len());
+                for other in ALL.iter().filter(|other| other.name != abi.name) {
+                    assert_eq!(run(own, other.audit, 1, 0), libc::SECCOMP_RET_KILL_PROCESS);
+                }
+            }
         }
+    }
+
+    #[test]
+    fn every_name_in_the_default_profile_exists() {
+        let profile: Profile = serde_json::from_str(DEFAULT_PROFILE).unwrap();
+        let tables = ALL.map(|abi| abi.calls());
+        for entry in &profile.syscalls {
+            let arches = &entry.includes.arches;
+            assert!(arches.iter().all(|name| ALL.iter().any(|abi| abi.name == name)), "{arches:?}");
+            for name in &entry.names {
+                let mut tables =
+                    tables.iter().filter(|t| arches.is_empty() || arches.iter().any(|a| a == t.architecture));
+                assert!(tables.any(|calls| calls.numbers.contains_key(name.as_str())), "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn default_profile_allows_each_architectures_variant_of_a_call() {
+        let (amd64, on_amd64) = (AMD64.calls(), default_filter(&AMD64));
+        let is_allowed = |name: &str| amd64.numbers.get(name).is_some_and(|number| on_amd64(*number, 0) == ALLOW);
+        let renamed = "_llseek _newselect arm_fadvise64_64 arm_sync_file_range breakpoint cacheflush fstatat64 ipc \
+                       mmap2 recv send set_tls sigprocmask sigreturn swapcontext sync_file_range2 ugetrlimit waitpid";
+        for abi in &ALL {
+            let filter = default_filter(abi);
+            for (name, number) in abi.calls().numbers {
+                let mut bases = ["", "32", "64", "_64", "_time64"].iter().filter_map(|end| name.strip_suffix(end));
+                if bases.any(is_allowed) || renamed.split(' ').any(|known| known == name) {
+                    assert_eq!(filter(number, 0), ALLOW, "{name} on {}", abi.name);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn default_profile_has_the_same_restrictions_everywhere() {
+        for abi in &ALL {
+            let (calls, filter) = (abi.calls(), default_filter(abi));
+            let call = |name: &str, argument: i32| filter(calls.numbers[name], argument.cast_unsigned());
+            assert_eq!([call("renameat", 0), call("mount", 0), call("clone3", 0)], [ALLOW, EPERM, ENOSYS]);
+            assert_eq!([call("clone", libc::SIGCHLD), call("clone", libc::CLONE_NEWUSER)], [ALLOW, EPERM]);
+            assert_eq!([call("socket", libc::AF_INET), call("socket", libc::AF_VSOCK)], [ALLOW, EPERM]);
+            assert_eq!(filter(calls.highest + 1, 0), ENOSYS);
+        }
+        assert_eq!(default_filter(&PPC64LE)(PPC64LE.calls().numbers["socketcall"], 1), EPERM);
     }
 
     #[test]
@@ -273,7 +374,7 @@ mod tests {
     #[test]
     fn unknown_actions_are_errors() {
         let profile: Profile = serde_json::from_str(r#"{"defaultAction":"SCMP_ACT_NOTIFY"}"#).unwrap();
-        assert!(matches!(compile_profile(&profile, 0, false), Err(SeccompError::Action(_))));
+        assert!(matches!(compile_profile(&profile, &NATIVE, 0, false), Err(SeccompError::Action(_))));
     }
 
     #[test]

@@ -1,11 +1,9 @@
 //! Seccomp filters for 32-bit processes on a 64-bit host. seccompiler cannot generate them, so they are built here and
 //! prepended to its native filter.
 
-use super::{Rules, SeccompError};
-use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, TargetArch, sock_filter};
+use super::{Abi, Rules, SeccompError};
+use seccompiler::{BpfProgram, SeccompAction, sock_filter};
 
-/// The audit architecture: i386 or little-endian ARM.
-const ARCHITECTURE: u32 = if cfg!(target_arch = "x86_64") { 0x4000_0003 } else { 0x4000_0028 };
 /// The kernel's limit on program length.
 const MAX_INSTRUCTIONS: usize = 4096;
 /// The length of seccompiler's architecture check.
@@ -32,6 +30,7 @@ fn unless(k: u32) -> sock_filter {
 /// processes are killed instead.
 pub(super) fn join(
     own: BpfProgram,
+    compat: &Abi,
     compat_rules: Rules,
     otherwise: SeccompAction,
     matched: SeccompAction,
@@ -42,9 +41,7 @@ pub(super) fn join(
     for number in whole.into_keys().filter_map(|number| u32::try_from(number).ok()) {
         program.extend([unless(number), step(RETURN, answer)]);
     }
-    // The target only affects the architecture check, which is removed.
-    let target = TargetArch::try_from(std::env::consts::ARCH)?;
-    let rest: BpfProgram = SeccompFilter::new(conditional, otherwise, matched, target)?.try_into()?;
+    let rest = super::program(compat, conditional, otherwise, matched)?;
     program.extend(rest.into_iter().skip(CHECK));
     let head = 3;
     if head + program.len() + own.len() > MAX_INSTRUCTIONS {
@@ -55,7 +52,7 @@ pub(super) fn join(
     }
     let over = u32::try_from(program.len()).unwrap_or(u32::MAX);
     let mut joined =
-        vec![step(LOAD, ARCHITECTURE_AT), sock_filter { jt: 1, jf: 0, ..unless(ARCHITECTURE) }, step(JUMP, over)];
+        vec![step(LOAD, ARCHITECTURE_AT), sock_filter { jt: 1, jf: 0, ..unless(compat.audit) }, step(JUMP, over)];
     joined.extend(program);
     joined.extend(own);
     Ok(joined)
@@ -63,36 +60,20 @@ pub(super) fn join(
 
 #[cfg(test)]
 mod tests {
+    use super::super::syscalls::{AMD64, X86};
+    use super::super::tests::run;
     use super::*;
-
-    /// Evaluates the program for a system call, as the kernel would.
-    fn run(program: &[sock_filter], architecture: u32, number: u32) -> u32 {
-        let (mut at, mut loaded) = (0, 0);
-        loop {
-            let sock_filter { code, jt, jf, k } = program[at].clone();
-            at += 1;
-            match code {
-                LOAD => loaded = if k == NUMBER_AT { number } else { architecture },
-                JUMP => at += k as usize,
-                JUMP_IF_EQUAL => at += usize::from(if loaded == k { jt } else { jf }),
-                RETURN => return k,
-                other => unreachable!("{other:#x}"),
-            }
-        }
-    }
 
     #[test]
     fn each_architecture_has_its_own_numbers() {
         let rules = |numbers: &[i64]| -> Rules { numbers.iter().map(|number| (*number, Vec::new())).collect() };
         let (allow, refuse) = (SeccompAction::Allow, SeccompAction::Errno(1));
-        let target = TargetArch::try_from(std::env::consts::ARCH).unwrap();
-        let own = SeccompFilter::new(rules(&[1, 2]), refuse.clone(), allow.clone(), target).unwrap();
-        let joined = join(own.try_into().unwrap(), rules(&[2, 300]), refuse.clone(), allow.clone()).unwrap();
-        let ours = if cfg!(target_arch = "x86_64") { 0xc000_003e } else { 0xc000_00b7 };
+        let own = super::super::program(&AMD64, rules(&[1, 2]), refuse.clone(), allow.clone()).unwrap();
+        let joined = join(own, &X86, rules(&[2, 300]), refuse.clone(), allow.clone()).unwrap();
         let (allow, refuse) = (u32::from(allow), u32::from(refuse));
-        let answers = |architecture| [1, 2, 300, 301].map(|number| run(&joined, architecture, number));
-        assert_eq!(answers(ours), [allow, allow, refuse, refuse]);
-        assert_eq!(answers(ARCHITECTURE), [refuse, allow, allow, refuse]);
-        assert_eq!(run(&joined, 0x16, 1), 0x8000_0000, "any other is killed");
+        let answers = |architecture| [1, 2, 300, 301].map(|number| run(&joined, architecture, number, 0));
+        assert_eq!(answers(AMD64.audit), [allow, allow, refuse, refuse]);
+        assert_eq!(answers(X86.audit), [refuse, allow, allow, refuse]);
+        assert_eq!(run(&joined, 0x16, 1, 0), 0x8000_0000, "any other is killed");
     }
 }

@@ -1,442 +1,155 @@
-//! System call numbers by name for the build's architecture. The names are libc's.
+//! System call numbers by name, for every supported architecture.
+//!
+//! Each table is a text file with one `name number` pair per line. All tables end with the same call, because higher
+//! numbers return ENOSYS. A test compares the tables with the kernel's headers.
 
 use std::collections::HashMap;
 
-/// Present on every 64-bit architecture.
-const COMMON: &[(&str, libc::c_long)] = &[
-    ("accept", libc::SYS_accept),
-    ("accept4", libc::SYS_accept4),
-    ("acct", libc::SYS_acct),
-    ("add_key", libc::SYS_add_key),
-    ("adjtimex", libc::SYS_adjtimex),
-    ("bind", libc::SYS_bind),
-    ("bpf", libc::SYS_bpf),
-    ("brk", libc::SYS_brk),
-    ("capget", libc::SYS_capget),
-    ("capset", libc::SYS_capset),
-    ("chdir", libc::SYS_chdir),
-    ("chroot", libc::SYS_chroot),
-    ("clock_adjtime", libc::SYS_clock_adjtime),
-    ("clock_getres", libc::SYS_clock_getres),
-    ("clock_gettime", libc::SYS_clock_gettime),
-    ("clock_nanosleep", libc::SYS_clock_nanosleep),
-    ("clock_settime", libc::SYS_clock_settime),
-    ("clone", libc::SYS_clone),
-    ("clone3", libc::SYS_clone3),
-    ("close", libc::SYS_close),
-    ("close_range", libc::SYS_close_range),
-    ("connect", libc::SYS_connect),
-    ("copy_file_range", libc::SYS_copy_file_range),
-    ("delete_module", libc::SYS_delete_module),
-    ("dup", libc::SYS_dup),
-    ("dup3", libc::SYS_dup3),
-    ("epoll_create1", libc::SYS_epoll_create1),
-    ("epoll_ctl", libc::SYS_epoll_ctl),
-    ("epoll_pwait", libc::SYS_epoll_pwait),
-    ("epoll_pwait2", libc::SYS_epoll_pwait2),
-    ("eventfd2", libc::SYS_eventfd2),
-    ("execve", libc::SYS_execve),
-    ("execveat", libc::SYS_execveat),
-    ("exit", libc::SYS_exit),
-    ("exit_group", libc::SYS_exit_group),
-    ("faccessat", libc::SYS_faccessat),
-    ("faccessat2", libc::SYS_faccessat2),
-    ("fadvise64", libc::SYS_fadvise64),
-    ("fallocate", libc::SYS_fallocate),
-    ("fanotify_init", libc::SYS_fanotify_init),
-    ("fanotify_mark", libc::SYS_fanotify_mark),
-    ("fchdir", libc::SYS_fchdir),
-    ("fchmod", libc::SYS_fchmod),
-    ("fchmodat", libc::SYS_fchmodat),
-    ("fchown", libc::SYS_fchown),
-    ("fchownat", libc::SYS_fchownat),
-    ("fcntl", libc::SYS_fcntl),
-    ("fdatasync", libc::SYS_fdatasync),
-    ("fgetxattr", libc::SYS_fgetxattr),
-    ("finit_module", libc::SYS_finit_module),
-    ("flistxattr", libc::SYS_flistxattr),
-    ("flock", libc::SYS_flock),
-    ("fremovexattr", libc::SYS_fremovexattr),
-    ("fsconfig", libc::SYS_fsconfig),
-    ("fsetxattr", libc::SYS_fsetxattr),
-    ("fsmount", libc::SYS_fsmount),
-    ("fsopen", libc::SYS_fsopen),
-    ("fspick", libc::SYS_fspick),
-    ("fstat", libc::SYS_fstat),
-    ("fstatfs", libc::SYS_fstatfs),
-    ("fsync", libc::SYS_fsync),
-    ("ftruncate", libc::SYS_ftruncate),
-    ("futex", libc::SYS_futex),
-    ("futex_waitv", libc::SYS_futex_waitv),
-    ("get_mempolicy", libc::SYS_get_mempolicy),
-    ("get_robust_list", libc::SYS_get_robust_list),
-    ("getcpu", libc::SYS_getcpu),
-    ("getcwd", libc::SYS_getcwd),
-    ("getdents64", libc::SYS_getdents64),
-    ("getegid", libc::SYS_getegid),
-    ("geteuid", libc::SYS_geteuid),
-    ("getgid", libc::SYS_getgid),
-    ("getgroups", libc::SYS_getgroups),
-    ("getitimer", libc::SYS_getitimer),
-    ("getpeername", libc::SYS_getpeername),
-    ("getpgid", libc::SYS_getpgid),
-    ("getpid", libc::SYS_getpid),
-    ("getppid", libc::SYS_getppid),
-    ("getpriority", libc::SYS_getpriority),
-    ("getrandom", libc::SYS_getrandom),
-    ("getresgid", libc::SYS_getresgid),
-    ("getresuid", libc::SYS_getresuid),
-    ("getrusage", libc::SYS_getrusage),
-    ("getsid", libc::SYS_getsid),
-    ("getsockname", libc::SYS_getsockname),
-    ("getsockopt", libc::SYS_getsockopt),
-    ("gettid", libc::SYS_gettid),
-    ("gettimeofday", libc::SYS_gettimeofday),
-    ("getuid", libc::SYS_getuid),
-    ("getxattr", libc::SYS_getxattr),
-    ("init_module", libc::SYS_init_module),
-    ("inotify_add_watch", libc::SYS_inotify_add_watch),
-    ("inotify_init1", libc::SYS_inotify_init1),
-    ("inotify_rm_watch", libc::SYS_inotify_rm_watch),
-    ("io_cancel", libc::SYS_io_cancel),
-    ("io_destroy", libc::SYS_io_destroy),
-    ("io_getevents", libc::SYS_io_getevents),
-    ("io_setup", libc::SYS_io_setup),
-    ("io_submit", libc::SYS_io_submit),
-    ("io_uring_enter", libc::SYS_io_uring_enter),
-    ("io_uring_register", libc::SYS_io_uring_register),
-    ("io_uring_setup", libc::SYS_io_uring_setup),
-    ("ioctl", libc::SYS_ioctl),
-    ("ioprio_get", libc::SYS_ioprio_get),
-    ("ioprio_set", libc::SYS_ioprio_set),
-    ("kcmp", libc::SYS_kcmp),
-    ("kexec_load", libc::SYS_kexec_load),
-    ("keyctl", libc::SYS_keyctl),
-    ("kill", libc::SYS_kill),
-    ("landlock_add_rule", libc::SYS_landlock_add_rule),
-    ("landlock_create_ruleset", libc::SYS_landlock_create_ruleset),
-    ("landlock_restrict_self", libc::SYS_landlock_restrict_self),
-    ("lgetxattr", libc::SYS_lgetxattr),
-    ("linkat", libc::SYS_linkat),
-    ("listen", libc::SYS_listen),
-    ("listxattr", libc::SYS_listxattr),
-    ("llistxattr", libc::SYS_llistxattr),
-    ("lookup_dcookie", libc::SYS_lookup_dcookie),
-    ("lremovexattr", libc::SYS_lremovexattr),
-    ("lseek", libc::SYS_lseek),
-    ("lsetxattr", libc::SYS_lsetxattr),
-    ("madvise", libc::SYS_madvise),
-    ("mbind", libc::SYS_mbind),
-    ("membarrier", libc::SYS_membarrier),
-    ("memfd_create", libc::SYS_memfd_create),
-    ("memfd_secret", libc::SYS_memfd_secret),
-    ("migrate_pages", libc::SYS_migrate_pages),
-    ("mincore", libc::SYS_mincore),
-    ("mkdirat", libc::SYS_mkdirat),
-    ("mknodat", libc::SYS_mknodat),
-    ("mlock", libc::SYS_mlock),
-    ("mlock2", libc::SYS_mlock2),
-    ("mlockall", libc::SYS_mlockall),
-    ("mmap", libc::SYS_mmap),
-    ("mount", libc::SYS_mount),
-    ("mount_setattr", libc::SYS_mount_setattr),
-    ("move_mount", libc::SYS_move_mount),
-    ("move_pages", libc::SYS_move_pages),
-    ("mprotect", libc::SYS_mprotect),
-    ("mq_getsetattr", libc::SYS_mq_getsetattr),
-    ("mq_notify", libc::SYS_mq_notify),
-    ("mq_open", libc::SYS_mq_open),
-    ("mq_timedreceive", libc::SYS_mq_timedreceive),
-    ("mq_timedsend", libc::SYS_mq_timedsend),
-    ("mq_unlink", libc::SYS_mq_unlink),
-    ("mremap", libc::SYS_mremap),
-    ("msgctl", libc::SYS_msgctl),
-    ("msgget", libc::SYS_msgget),
-    ("msgrcv", libc::SYS_msgrcv),
-    ("msgsnd", libc::SYS_msgsnd),
-    ("msync", libc::SYS_msync),
-    ("munlock", libc::SYS_munlock),
-    ("munlockall", libc::SYS_munlockall),
-    ("munmap", libc::SYS_munmap),
-    ("name_to_handle_at", libc::SYS_name_to_handle_at),
-    ("nanosleep", libc::SYS_nanosleep),
-    ("newfstatat", libc::SYS_newfstatat),
-    ("nfsservctl", libc::SYS_nfsservctl),
-    ("open_by_handle_at", libc::SYS_open_by_handle_at),
-    ("open_tree", libc::SYS_open_tree),
-    ("openat", libc::SYS_openat),
-    ("openat2", libc::SYS_openat2),
-    ("perf_event_open", libc::SYS_perf_event_open),
-    ("personality", libc::SYS_personality),
-    ("pidfd_getfd", libc::SYS_pidfd_getfd),
-    ("pidfd_open", libc::SYS_pidfd_open),
-    ("pidfd_send_signal", libc::SYS_pidfd_send_signal),
-    ("pipe2", libc::SYS_pipe2),
-    ("pivot_root", libc::SYS_pivot_root),
-    ("pkey_alloc", libc::SYS_pkey_alloc),
-    ("pkey_free", libc::SYS_pkey_free),
-    ("pkey_mprotect", libc::SYS_pkey_mprotect),
-    ("ppoll", libc::SYS_ppoll),
-    ("prctl", libc::SYS_prctl),
-    ("pread64", libc::SYS_pread64),
-    ("preadv", libc::SYS_preadv),
-    ("preadv2", libc::SYS_preadv2),
-    ("prlimit64", libc::SYS_prlimit64),
-    ("process_madvise", libc::SYS_process_madvise),
-    ("process_mrelease", libc::SYS_process_mrelease),
-    ("process_vm_readv", libc::SYS_process_vm_readv),
-    ("process_vm_writev", libc::SYS_process_vm_writev),
-    ("pselect6", libc::SYS_pselect6),
-    ("ptrace", libc::SYS_ptrace),
-    ("pwrite64", libc::SYS_pwrite64),
-    ("pwritev", libc::SYS_pwritev),
-    ("pwritev2", libc::SYS_pwritev2),
-    ("quotactl", libc::SYS_quotactl),
-    ("quotactl_fd", libc::SYS_quotactl_fd),
-    ("read", libc::SYS_read),
-    ("readahead", libc::SYS_readahead),
-    ("readlinkat", libc::SYS_readlinkat),
-    ("readv", libc::SYS_readv),
-    ("reboot", libc::SYS_reboot),
-    ("recvfrom", libc::SYS_recvfrom),
-    ("recvmmsg", libc::SYS_recvmmsg),
-    ("recvmsg", libc::SYS_recvmsg),
-    ("remap_file_pages", libc::SYS_remap_file_pages),
-    ("removexattr", libc::SYS_removexattr),
-    ("renameat2", libc::SYS_renameat2),
-    ("request_key", libc::SYS_request_key),
-    ("restart_syscall", libc::SYS_restart_syscall),
-    ("rseq", libc::SYS_rseq),
-    ("rt_sigaction", libc::SYS_rt_sigaction),
-    ("rt_sigpending", libc::SYS_rt_sigpending),
-    ("rt_sigprocmask", libc::SYS_rt_sigprocmask),
-    ("rt_sigqueueinfo", libc::SYS_rt_sigqueueinfo),
-    ("rt_sigreturn", libc::SYS_rt_sigreturn),
-    ("rt_sigsuspend", libc::SYS_rt_sigsuspend),
-    ("rt_sigtimedwait", libc::SYS_rt_sigtimedwait),
-    ("rt_tgsigqueueinfo", libc::SYS_rt_tgsigqueueinfo),
-    ("sched_get_priority_max", libc::SYS_sched_get_priority_max),
-    ("sched_get_priority_min", libc::SYS_sched_get_priority_min),
-    ("sched_getaffinity", libc::SYS_sched_getaffinity),
-    ("sched_getattr", libc::SYS_sched_getattr),
-    ("sched_getparam", libc::SYS_sched_getparam),
-    ("sched_getscheduler", libc::SYS_sched_getscheduler),
-    ("sched_rr_get_interval", libc::SYS_sched_rr_get_interval),
-    ("sched_setaffinity", libc::SYS_sched_setaffinity),
-    ("sched_setattr", libc::SYS_sched_setattr),
-    ("sched_setparam", libc::SYS_sched_setparam),
-    ("sched_setscheduler", libc::SYS_sched_setscheduler),
-    ("sched_yield", libc::SYS_sched_yield),
-    ("seccomp", libc::SYS_seccomp),
-    ("semctl", libc::SYS_semctl),
-    ("semget", libc::SYS_semget),
-    ("semop", libc::SYS_semop),
-    ("semtimedop", libc::SYS_semtimedop),
-    ("sendfile", libc::SYS_sendfile),
-    ("sendmmsg", libc::SYS_sendmmsg),
-    ("sendmsg", libc::SYS_sendmsg),
-    ("sendto", libc::SYS_sendto),
-    ("set_mempolicy", libc::SYS_set_mempolicy),
-    ("set_mempolicy_home_node", libc::SYS_set_mempolicy_home_node),
-    ("set_robust_list", libc::SYS_set_robust_list),
-    ("set_tid_address", libc::SYS_set_tid_address),
-    ("setdomainname", libc::SYS_setdomainname),
-    ("setfsgid", libc::SYS_setfsgid),
-    ("setfsuid", libc::SYS_setfsuid),
-    ("setgid", libc::SYS_setgid),
-    ("setgroups", libc::SYS_setgroups),
-    ("sethostname", libc::SYS_sethostname),
-    ("setitimer", libc::SYS_setitimer),
-    ("setns", libc::SYS_setns),
-    ("setpgid", libc::SYS_setpgid),
-    ("setpriority", libc::SYS_setpriority),
-    ("setregid", libc::SYS_setregid),
-    ("setresgid", libc::SYS_setresgid),
-    ("setresuid", libc::SYS_setresuid),
-    ("setreuid", libc::SYS_setreuid),
-    ("setsid", libc::SYS_setsid),
-    ("setsockopt", libc::SYS_setsockopt),
-    ("settimeofday", libc::SYS_settimeofday),
-    ("setuid", libc::SYS_setuid),
-    ("setxattr", libc::SYS_setxattr),
-    ("shmat", libc::SYS_shmat),
-    ("shmctl", libc::SYS_shmctl),
-    ("shmdt", libc::SYS_shmdt),
-    ("shmget", libc::SYS_shmget),
-    ("shutdown", libc::SYS_shutdown),
-    ("sigaltstack", libc::SYS_sigaltstack),
-    ("signalfd4", libc::SYS_signalfd4),
-    ("socket", libc::SYS_socket),
-    ("socketpair", libc::SYS_socketpair),
-    ("splice", libc::SYS_splice),
-    ("statfs", libc::SYS_statfs),
-    ("statx", libc::SYS_statx),
-    ("swapoff", libc::SYS_swapoff),
-    ("swapon", libc::SYS_swapon),
-    ("symlinkat", libc::SYS_symlinkat),
-    ("sync", libc::SYS_sync),
-    ("syncfs", libc::SYS_syncfs),
-    ("sysinfo", libc::SYS_sysinfo),
-    ("syslog", libc::SYS_syslog),
-    ("tee", libc::SYS_tee),
-    ("tgkill", libc::SYS_tgkill),
-    ("timer_create", libc::SYS_timer_create),
-    ("timer_delete", libc::SYS_timer_delete),
-    ("timer_getoverrun", libc::SYS_timer_getoverrun),
-    ("timer_gettime", libc::SYS_timer_gettime),
-    ("timer_settime", libc::SYS_timer_settime),
-    ("timerfd_create", libc::SYS_timerfd_create),
-    ("timerfd_gettime", libc::SYS_timerfd_gettime),
-    ("timerfd_settime", libc::SYS_timerfd_settime),
-    ("times", libc::SYS_times),
-    ("tkill", libc::SYS_tkill),
-    ("truncate", libc::SYS_truncate),
-    ("umask", libc::SYS_umask),
-    ("umount2", libc::SYS_umount2),
-    ("uname", libc::SYS_uname),
-    ("unlinkat", libc::SYS_unlinkat),
-    ("unshare", libc::SYS_unshare),
-    ("userfaultfd", libc::SYS_userfaultfd),
-    ("utimensat", libc::SYS_utimensat),
-    ("vhangup", libc::SYS_vhangup),
-    ("vmsplice", libc::SYS_vmsplice),
-    ("wait4", libc::SYS_wait4),
-    ("waitid", libc::SYS_waitid),
-    ("write", libc::SYS_write),
-    ("writev", libc::SYS_writev),
-    // These are newer than libc's table. From 424 on, the numbers are the same on all architectures.
-    ("cachestat", 451),
-    ("fchmodat2", 452),
-    ("map_shadow_stack", 453),
-    ("futex_wake", 454),
-    ("futex_wait", 455),
-    ("futex_requeue", 456),
-    ("statmount", 457),
-    ("listmount", 458),
-    ("lsm_get_self_attr", 459),
-    ("lsm_set_self_attr", 460),
-    ("lsm_list_modules", 461),
-    ("mseal", 462),
-    ("setxattrat", 463),
-    ("getxattrat", 464),
-    ("listxattrat", 465),
-    ("removexattrat", 466),
-];
-
-#[cfg(target_arch = "x86_64")]
-const NATIVE: &[(&str, libc::c_long)] = &[
-    ("io_pgetevents", 333),
-    ("uretprobe", 335),
-    ("_sysctl", libc::SYS__sysctl),
-    ("access", libc::SYS_access),
-    ("afs_syscall", libc::SYS_afs_syscall),
-    ("alarm", libc::SYS_alarm),
-    ("arch_prctl", libc::SYS_arch_prctl),
-    ("chmod", libc::SYS_chmod),
-    ("chown", libc::SYS_chown),
-    ("creat", libc::SYS_creat),
-    ("dup2", libc::SYS_dup2),
-    ("epoll_create", libc::SYS_epoll_create),
-    ("epoll_ctl_old", libc::SYS_epoll_ctl_old),
-    ("epoll_wait", libc::SYS_epoll_wait),
-    ("epoll_wait_old", libc::SYS_epoll_wait_old),
-    ("eventfd", libc::SYS_eventfd),
-    ("fork", libc::SYS_fork),
-    ("futimesat", libc::SYS_futimesat),
-    ("get_thread_area", libc::SYS_get_thread_area),
-    ("getdents", libc::SYS_getdents),
-    ("getpgrp", libc::SYS_getpgrp),
-    ("getpmsg", libc::SYS_getpmsg),
-    ("getrlimit", libc::SYS_getrlimit),
-    ("inotify_init", libc::SYS_inotify_init),
-    ("ioperm", libc::SYS_ioperm),
-    ("iopl", libc::SYS_iopl),
-    ("kexec_file_load", libc::SYS_kexec_file_load),
-    ("lchown", libc::SYS_lchown),
-    ("link", libc::SYS_link),
-    ("lstat", libc::SYS_lstat),
-    ("mkdir", libc::SYS_mkdir),
-    ("mknod", libc::SYS_mknod),
-    ("modify_ldt", libc::SYS_modify_ldt),
-    ("open", libc::SYS_open),
-    ("pause", libc::SYS_pause),
-    ("pipe", libc::SYS_pipe),
-    ("poll", libc::SYS_poll),
-    ("putpmsg", libc::SYS_putpmsg),
-    ("readlink", libc::SYS_readlink),
-    ("rename", libc::SYS_rename),
-    ("renameat", libc::SYS_renameat),
-    ("rmdir", libc::SYS_rmdir),
-    ("security", libc::SYS_security),
-    ("select", libc::SYS_select),
-    ("set_thread_area", libc::SYS_set_thread_area),
-    ("setrlimit", libc::SYS_setrlimit),
-    ("signalfd", libc::SYS_signalfd),
-    ("stat", libc::SYS_stat),
-    ("symlink", libc::SYS_symlink),
-    ("sync_file_range", libc::SYS_sync_file_range),
-    ("sysfs", libc::SYS_sysfs),
-    ("time", libc::SYS_time),
-    ("tuxcall", libc::SYS_tuxcall),
-    ("unlink", libc::SYS_unlink),
-    ("uselib", libc::SYS_uselib),
-    ("ustat", libc::SYS_ustat),
-    ("utime", libc::SYS_utime),
-    ("utimes", libc::SYS_utimes),
-    ("vfork", libc::SYS_vfork),
-    ("vserver", libc::SYS_vserver),
-];
-#[cfg(target_arch = "aarch64")]
-const NATIVE: &[(&str, libc::c_long)] = &[("io_pgetevents", 292), ("kexec_file_load", libc::SYS_kexec_file_load)];
-#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-const NATIVE: &[(&str, libc::c_long)] = &[];
-
-/// The host's 32-bit architecture, as named in profiles, and its table of system calls.
-#[cfg(target_arch = "x86_64")]
-const COMPAT: Option<(&str, &str)> = Some(("x86", include_str!("x86.txt")));
-#[cfg(target_arch = "aarch64")]
-const COMPAT: Option<(&str, &str)> = Some(("arm", include_str!("arm.txt")));
-#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-const COMPAT: Option<(&str, &str)> = None;
 /// The start of ARM's private system calls, which do not count toward the highest number.
 const PRIVATE: i64 = 0xf_0000;
 
-/// From a call's name to its number.
-type Numbers = Box<dyn Fn(&str) -> Option<i64>>;
+/// A system call interface of the kernel.
+pub(super) struct Abi {
+    /// The architecture's name in seccomp profiles.
+    pub(super) name: &'static str,
+    /// The `AUDIT_ARCH_*` value that the kernel passes to filters.
+    pub(super) audit: u32,
+    table: &'static str,
+    /// The 32-bit interface that the same kernel provides.
+    pub(super) compat: Option<&'static Abi>,
+}
+
+pub(super) const AMD64: Abi =
+    Abi { name: "amd64", audit: 0xc000_003e, table: include_str!("amd64.txt"), compat: Some(&X86) };
+pub(super) const ARM64: Abi =
+    Abi { name: "arm64", audit: 0xc000_00b7, table: include_str!("arm64.txt"), compat: Some(&ARM) };
+pub(super) const PPC64LE: Abi =
+    Abi { name: "ppc64le", audit: 0xc000_0015, table: include_str!("ppc64le.txt"), compat: None };
+pub(super) const X86: Abi = Abi { name: "x86", audit: 0x4000_0003, table: include_str!("x86.txt"), compat: None };
+pub(super) const ARM: Abi = Abi { name: "arm", audit: 0x4000_0028, table: include_str!("arm.txt"), compat: None };
+
+/// The interface that rk itself uses. [`crate::arch`] rejects other architectures.
+pub(super) const NATIVE: Abi = if cfg!(target_arch = "x86_64") {
+    AMD64
+} else if cfg!(target_arch = "aarch64") {
+    ARM64
+} else {
+    PPC64LE
+};
 
 /// The calls of one architecture.
 pub(super) struct Calls {
     /// The architecture's name in seccomp profiles.
     pub(super) architecture: &'static str,
-    /// Returns `None` for calls of other architectures or kernels.
-    pub(super) number: Numbers,
+    pub(super) numbers: HashMap<&'static str, i64>,
     /// The highest known number.
     pub(super) highest: i64,
 }
 
-impl Calls {
-    pub(super) fn native() -> Self {
-        let architecture = match std::env::consts::ARCH {
-            "x86_64" => "amd64",
-            "aarch64" => "arm64",
-            other => other,
-        };
-        let highest = COMMON.iter().chain(NATIVE).map(|(_, number)| *number).max().unwrap_or(0);
-        Self { architecture, number: Box::new(number), highest }
-    }
-
-    pub(super) fn compat() -> Option<Self> {
-        let (architecture, table) = COMPAT?;
-        let known: HashMap<&str, i64> = table
-            .lines()
-            .filter_map(|line| line.split_once(' '))
-            .filter_map(|(n, c)| Some((n, c.parse().ok()?)))
-            .collect();
-        let highest = known.values().copied().filter(|number| *number < PRIVATE).max().unwrap_or(0);
-        Some(Self { architecture, number: Box::new(move |name| known.get(name).copied()), highest })
+impl Abi {
+    pub(super) fn calls(&self) -> Calls {
+        let pairs = self.table.lines().filter_map(|line| line.split_once(' '));
+        let numbers: HashMap<_, _> = pairs.filter_map(|(name, number)| Some((name, number.parse().ok()?))).collect();
+        let highest = numbers.values().copied().filter(|number| *number < PRIVATE).max().unwrap_or(0);
+        Calls { architecture: self.name, numbers, highest }
     }
 }
 
-fn number(name: &str) -> Option<i64> {
-    COMMON.iter().chain(NATIVE).find(|(known, _)| *known == name).map(|(_, number)| *number)
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write as _;
+    use std::path::Path;
+    use std::process::Command;
+
+    /// An interface with its Debian architecture, its GNU triplet, and the macro that selects it in the headers.
+    const HEADERS: [(Abi, &str, &str, &str); 5] = [
+        (AMD64, "amd64", "x86_64-linux-gnu", "__x86_64__"),
+        (ARM64, "arm64", "aarch64-linux-gnu", "__aarch64__"),
+        (PPC64LE, "ppc64el", "powerpc64le-linux-gnu", "__powerpc64__"),
+        (X86, "i386", "i686-linux-gnu", "__i386__"),
+        (ARM, "armhf", "arm-linux-gnueabihf", "__ARM_EABI__"),
+    ];
+    /// Since Linux 5.1, a new call has the same number on all architectures.
+    const FIRST_COMMON: i64 = 424;
+
+    fn preprocess(include: &str, flags: &[&str], body: &str) -> String {
+        let mut source = tempfile::Builder::new().suffix(".c").tempfile().unwrap();
+        write!(source, "#include <asm/unistd.h>\n#include <linux/audit.h>\n{body}").unwrap();
+        let mut command = Command::new("cc");
+        command.args(["-E", "-P", "-undef", "-nostdinc", "-I", include]).args(flags).arg(source.path());
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Evaluates an expression such as `((0 + 0x0f0000) + 5)` or `(21|0x80000000)`. Flags have no bits in common.
+    fn evaluate(expression: &str) -> i64 {
+        let terms = expression.split(['(', ')', '+', '|', ' ']).filter(|term| !term.is_empty());
+        let value = |term: &str| term.strip_prefix("0x").map_or_else(|| term.parse(), |x| i64::from_str_radix(x, 16));
+        terms.map(|term| value(term).unwrap()).sum()
+    }
+
+    /// The calls in the headers, and the value of the macro `audit` under the name `AUDIT`.
+    fn read_headers(include: &str, define: &str, audit: &str) -> HashMap<String, i64> {
+        let macros = preprocess(include, &["-dM", "-D", define], "");
+        let mut lines = vec![format!("@ \"AUDIT\" {audit}\n")];
+        for word in macros.lines().filter_map(|line| line.split(' ').nth(1)) {
+            let Some(name) = word.strip_prefix("__NR_").or_else(|| word.strip_prefix("__ARM_NR_")) else { continue };
+            if !name.contains(char::is_uppercase) && !["syscalls", "arch_specific_syscall"].contains(&name) {
+                lines.push(format!("@ \"{name}\" {word}\n"));
+            }
+        }
+        let expanded = preprocess(include, &["-D", define], &lines.concat());
+        let pairs = expanded.lines().filter_map(|line| line.strip_prefix("@ \"")?.split_once('"'));
+        pairs.map(|(name, value)| (name.to_owned(), evaluate(value))).collect()
+    }
+
+    #[test]
+    fn tables_match_the_kernel_headers() {
+        let audits = ["X86_64", "AARCH64", "PPC64LE", "I386", "ARM"];
+        for ((abi, debian, triplet, define), audit) in HEADERS.into_iter().zip(audits) {
+            let include = format!("/usr/{triplet}/include");
+            if !Path::new(&include).join("asm/unistd.h").exists() {
+                drop(writeln!(std::io::stderr(), "SKIPPED: linux-libc-dev-{debian}-cross is not installed"));
+                continue;
+            }
+            let mut headers = read_headers(&include, define, &format!("AUDIT_ARCH_{audit}"));
+            assert_eq!(headers.remove("AUDIT"), Some(i64::from(abi.audit)), "{}", abi.name);
+            let calls = abi.calls();
+            for (name, number) in &headers {
+                // Calls that are newer than the table return ENOSYS.
+                if !(calls.highest + 1..PRIVATE).contains(number) {
+                    assert_eq!(calls.numbers.get(name.as_str()), Some(number), "{name} on {}", abi.name);
+                }
+            }
+            let newest = headers.values().copied().filter(|number| *number < PRIVATE).max().unwrap();
+            for (name, number) in calls.numbers {
+                // Linux 6.11 added uretprobe to amd64 only, below the common numbers.
+                let is_newer =
+                    (newest + 1..PRIVATE).contains(&number) || (abi.name, name, number) == ("amd64", "uretprobe", 335);
+                assert!(headers.contains_key(name) || is_newer, "{name} does not exist on {}", abi.name);
+            }
+        }
+    }
+
+    #[test]
+    fn new_calls_have_the_same_number_everywhere() {
+        let common = |abi: &Abi| {
+            let mut numbers = abi.calls().numbers;
+            // Some architectures reserve the number of memfd_secret, but do not have the call.
+            numbers.retain(|name, number| (FIRST_COMMON..PRIVATE).contains(number) && *name != "memfd_secret");
+            numbers
+        };
+        for (abi, ..) in HEADERS {
+            assert_eq!(abi.calls().numbers.len(), abi.table.lines().count(), "malformed line for {}", abi.name);
+            assert_eq!(common(&abi), common(&AMD64), "{}", abi.name);
+        }
+    }
+
+    #[test]
+    fn native_table_is_for_this_architecture() {
+        assert_eq!(NATIVE.name, crate::arch::ARCHITECTURE);
+        assert_eq!(NATIVE.calls().numbers["openat"], libc::SYS_openat);
+    }
 }
