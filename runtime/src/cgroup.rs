@@ -4,6 +4,7 @@
 //! libcontainer, so that pods, containers and later updates behave alike. Used by [`crate::Runtime`] and the shim.
 
 mod limits;
+mod namespace_root;
 mod nested;
 mod stats;
 mod v2_devices;
@@ -264,6 +265,7 @@ fn inherit_from_parent(directory: &Path, file: &str) -> io::Result<()> {
 }
 
 fn create_v2(root: &Path, path: &str) -> io::Result<()> {
+    namespace_root::evacuate(root)?;
     let mut parent = root.to_path_buf();
     for step in steps(path) {
         enable_controllers(&parent)?;
