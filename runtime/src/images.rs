@@ -36,7 +36,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use archive_dir::open_archive;
-pub use peer_registry::{MARKS, PEERS_PATH, PeerConnecting, PeerStream, Peers, SharedPart};
+pub use peer_registry::{
+    ARCHITECTURE_HEADER, MARKS, PEERS_PATH, PeerConnecting, PeerStream, Peers, SharedPart, serves_architecture,
+};
 pub use reference::{ImageRef, ParseRefError};
 pub use registries::{Identity, RegistriesConfig, Rewrite};
 pub(crate) use store::LayerLease;

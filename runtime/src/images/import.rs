@@ -222,7 +222,8 @@ impl Contents {
             if document.config.is_some() || document.manifests.is_empty() {
                 break;
             }
-            descriptor = manifest::choose(what, &document.manifests)?.clone();
+            let is_present = |entry: &Descriptor| blob_path(&entry.digest).is_ok_and(|path| self.find(&path).is_some());
+            descriptor = manifest::choose_present(what, &document.manifests, is_present)?;
             document = manifest::parse(&descriptor.digest, &self.blob(&descriptor.digest)?)?;
         }
         let Some(config) = &document.config else {

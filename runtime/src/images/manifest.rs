@@ -163,6 +163,17 @@ pub(super) fn choose<'a>(what: &str, manifests: &'a [Descriptor]) -> Result<&'a 
         .ok_or_else(|| platform_error(what, manifests.iter().filter_map(|d| d.platform.as_ref())))
 }
 
+/// Like [`choose`], for an archive that may contain only some of the platforms that its index lists.
+pub(super) fn choose_present(
+    what: &str,
+    manifests: &[Descriptor],
+    is_present: impl Fn(&Descriptor) -> bool,
+) -> Result<Descriptor, ImageError> {
+    let present: Vec<Descriptor> = manifests.iter().filter(|entry| is_present(entry)).cloned().collect();
+    // An archive with no platform at all is damaged. The caller reports the missing file.
+    choose(what, if present.is_empty() { manifests } else { &present }).cloned()
+}
+
 /// The error for a platform mismatch. Attestations, which have the platform `unknown`, are not listed.
 fn platform_error<'p>(what: &str, others: impl Iterator<Item = &'p Platform>) -> ImageError {
     let mut others: Vec<String> = others.filter(|p| p.architecture != "unknown").map(platform::name).collect();
@@ -194,6 +205,13 @@ mod tests {
             error.starts_with("x has no image for this machine's platform") && error.contains("linux/mips"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn archive_without_this_platform_is_a_platform_error() {
+        let all = [descriptor("mips", "a"), descriptor(architecture(), "b")];
+        assert_eq!(choose_present("x", &all, |_| true).unwrap().digest, "b");
+        assert!(matches!(choose_present("x", &all, |entry| entry.digest == "a"), Err(ImageError::Platform(..))));
     }
 
     #[test]

@@ -200,3 +200,28 @@ impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> PeerStream 
 pub const PEERS_PATH: &str = "/rk/v1/images";
 /// The header with the comma-separated credential marks of a pull ([`super::Images::pull_for`]).
 pub const MARKS: &str = "rk-marks";
+/// The header with the architecture of the node that requests an image.
+pub const ARCHITECTURE_HEADER: &str = "rk-architecture";
+
+/// Whether this node may serve `part` to a node of the `requester` architecture, which older nodes do not send.
+///
+/// A node has only its own platform's variant of a tag. The first response wins, so a node of another architecture
+/// would hide the nodes that have the right variant. Content that is requested by digest is the same on all nodes.
+pub fn serves_architecture(part: &str, requester: Option<&str>) -> bool {
+    let is_tag = part.strip_prefix("manifests/").is_some_and(|reference| !reference.contains(':'));
+    !is_tag || requester.is_none_or(|architecture| architecture == crate::arch::ARCHITECTURE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tags_are_served_only_to_the_same_architecture() {
+        assert!(serves_architecture("manifests/v1", Some(crate::arch::ARCHITECTURE)));
+        assert!(serves_architecture("manifests/v1", None));
+        assert!(!serves_architecture("manifests/v1", Some("mips")));
+        assert!(serves_architecture("manifests/sha256:1", Some("mips")));
+        assert!(serves_architecture("blobs/sha256:1", Some("mips")));
+    }
+}

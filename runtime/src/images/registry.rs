@@ -7,7 +7,7 @@ use self::auth::Challenge;
 use self::retry::{response_error, retry_delay};
 use super::connect::{Dialer, Io, TransportSecurity};
 use super::endpoint::{Endpoint, PEERS, split_port};
-use super::peer_registry::{MARKS, PeerConnector};
+use super::peer_registry::{ARCHITECTURE_HEADER, MARKS, PeerConnector};
 use super::{Auth, ImageError, RegistriesConfig};
 use crate::shim_client::lock;
 use bytes::Bytes;
@@ -170,6 +170,10 @@ impl Session<'_> {
     fn template(&self, method: Method, target: String, pairs: &[(http::HeaderName, &str)]) -> RequestTemplate {
         let mut headers = headers(pairs);
         headers.extend(self.marks.iter().map(|marks| (http::HeaderName::from_static(MARKS), marks.clone())));
+        // Only requests to other nodes have marks.
+        if self.marks.is_some() {
+            headers.insert(ARCHITECTURE_HEADER, HeaderValue::from_static(crate::arch::ARCHITECTURE));
+        }
         RequestTemplate { method, target, headers }
     }
 

@@ -210,6 +210,7 @@ async fn shared_by(images: Images) -> Peers {
             let service = service_fn(move |request: Request<Incoming>| {
                 let part = request.uri().path().strip_prefix(&format!("{PEERS_PATH}/team/app/")).unwrap().to_owned();
                 let marked = request.headers().get(MARKS).is_some_and(|marks| marks == "pod,secret");
+                assert_eq!(request.headers()[runtime::images::ARCHITECTURE_HEADER], runtime::arch::ARCHITECTURE);
                 let found = images.shared("127.0.0.1:1/team/app", &part, &|_, _| marked);
                 let mut response = Response::new(Full::<bytes::Bytes>::default());
                 match found {

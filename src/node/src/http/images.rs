@@ -8,7 +8,7 @@ use futures::TryStreamExt;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
-use runtime::images::{MARKS, SharedPart};
+use runtime::images::{ARCHITECTURE_HEADER, MARKS, SharedPart, serves_architecture};
 use tokio::fs::File;
 use tokio::io::AsyncSeekExt;
 use tokio_util::io::ReaderStream;
@@ -25,6 +25,10 @@ pub(super) async fn serve(
     part: &str,
     request: &Request<Incoming>,
 ) -> Response<Body> {
+    let architecture = request.headers().get(ARCHITECTURE_HEADER).and_then(|value| value.to_str().ok());
+    if !serves_architecture(part, architecture) {
+        return responses::text(StatusCode::NOT_FOUND, "this node has images for another architecture");
+    }
     let shown = request.headers().get(MARKS).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let proofs: Vec<&str> = shown.split(',').filter(|proof| !proof.is_empty()).collect();
     let Some(part) = host.image_part(repository, part, &proofs) else {

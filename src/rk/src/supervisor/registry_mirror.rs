@@ -15,7 +15,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::{BodyDataStream, Empty};
 use hyper::body::Incoming;
 use membership::tunnel::connections::ClientFactory;
-use runtime::images::{MARKS, PEERS_PATH, PeerStream, Peers};
+use runtime::images::{ARCHITECTURE_HEADER, MARKS, PEERS_PATH, PeerStream, Peers};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,6 +57,7 @@ pub(crate) struct MirrorRequest {
     path: String,
     marks: Vec<String>,
     range: Option<HeaderValue>,
+    architecture: Option<HeaderValue>,
     user: Arc<User>,
 }
 
@@ -70,6 +71,7 @@ impl MirrorRequest {
             path: node_path(request.uri())?,
             marks: shown.split(',').filter(|mark| !mark.is_empty()).map(str::to_owned).collect(),
             range: request.headers().get(header::RANGE).cloned(),
+            architecture: request.headers().get(ARCHITECTURE_HEADER).cloned(),
             user: user.clone(),
         })
     }
@@ -120,6 +122,9 @@ impl RegistryMirror {
             .body(Empty::<Bytes>::new())?;
         if let Some(range) = &wanted.range {
             request.headers_mut().insert(header::RANGE, range.clone());
+        }
+        if let Some(architecture) = &wanted.architecture {
+            request.headers_mut().insert(ARCHITECTURE_HEADER, architecture.clone());
         }
         Ok(http1::send(stream, request).await?)
     }
