@@ -75,14 +75,24 @@ async fn wait_for_port(at: SocketAddr) {
     }
 }
 
-/// Applies the demo, waits until it runs, and prints commands to try.
+/// The demo's manifest. Its pods can run only on `node`, because no other node has the image, and another node may have
+/// another architecture.
+fn manifest(node: &str) -> String {
+    let field = serde_json::json!({"key": "metadata.name", "operator": "In", "values": [node]});
+    let selector = serde_json::json!({"nodeSelectorTerms": [{"matchFields": [field]}]});
+    let affinity = serde_json::json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": selector}});
+    embedded::DEMO.replace("      containers:\n", &format!("      affinity: {affinity}\n      containers:\n"))
+}
+
+/// Applies the demo on `node`, waits until it runs, and prints commands to try.
 pub(crate) async fn run(
     client: &Client,
     informers: &Informers,
     config: &ServerConfig,
+    node: &str,
     progress: &Progress,
 ) -> anyhow::Result<()> {
-    manifests::apply(client, embedded::DEMO).await.context("apply the demo")?;
+    manifests::apply(client, &manifest(node)).await.context("apply the demo")?;
     progress.step("demo applied: Deployment and Service hello");
     let deployments = informers.of::<Deployment>();
     let available = deployments.until("default", "hello", |deployment| {
@@ -128,6 +138,15 @@ mod tests {
         let folders = "/usr/lib/x86_64-linux-gnu:/usr/lib64";
         let loader = "/usr/lib64/ld-linux-x86-64.so.2";
         assert_eq!(entrypoint(&found), [loader, "--library-path", folders, "/rk", "hello"]);
+    }
+
+    #[test]
+    fn pods_run_only_on_the_node_that_has_the_image() {
+        let text = manifest("edge-1");
+        let affinity = text.lines().find_map(|line| line.strip_prefix("      affinity: ")).unwrap();
+        let affinity: serde_json::Value = serde_json::from_str(affinity).unwrap();
+        let required = &affinity["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+        assert_eq!(required["nodeSelectorTerms"][0]["matchFields"][0]["values"][0], "edge-1");
     }
 
     #[test]
