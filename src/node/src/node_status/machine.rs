@@ -5,6 +5,10 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::NodeSystemInfo;
 
+/// In the kubelet's order. POWER and many ARM machines have a device tree instead of DMI.
+const SYSTEM_UUID_FILES: [&str; 4] =
+    ["/sys/class/dmi/id/product_uuid", "/proc/device-tree/system-id", "/proc/device-tree/vm,uuid", "/etc/machine-id"];
+
 /// The properties of the host that do not change until it reboots.
 #[derive(Clone, Debug)]
 pub(crate) struct MachineInfo {
@@ -27,7 +31,7 @@ impl MachineInfo {
             Ok(uts) => (uts.release().to_string_lossy().into_owned(), uts.nodename().to_string_lossy().into_owned()),
             Err(_) => (String::new(), String::new()),
         };
-        let architecture = go_architecture(std::env::consts::ARCH);
+        let architecture = runtime::arch::ARCHITECTURE;
         let info = NodeSystemInfo {
             architecture: architecture.to_owned(),
             boot_id: line("/proc/sys/kernel/random/boot_id"),
@@ -36,7 +40,7 @@ impl MachineInfo {
             machine_id: first_line(&["/etc/machine-id", "/var/lib/dbus/machine-id"]),
             operating_system: "linux".to_owned(),
             os_image: os_image(&fs::read_to_string("/etc/os-release").unwrap_or_default()),
-            system_uuid: first_line(&["/sys/class/dmi/id/product_uuid", "/etc/machine-id"]),
+            system_uuid: first_line(&SYSTEM_UUID_FILES),
             ..NodeSystemInfo::default()
         };
         MachineInfo {
@@ -56,21 +60,12 @@ impl MachineInfo {
 }
 
 fn line(path: &str) -> String {
-    fs::read_to_string(path).unwrap_or_default().trim().to_owned()
+    // Device tree strings end with NUL.
+    fs::read_to_string(path).unwrap_or_default().trim_end_matches('\0').trim().to_owned()
 }
 
 fn first_line(paths: &[&str]) -> String {
     paths.iter().map(|p| line(p)).find(|l| !l.is_empty()).unwrap_or_default()
-}
-
-fn go_architecture(arch: &'static str) -> &'static str {
-    match arch {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        "x86" => "386",
-        "powerpc64" => "ppc64le",
-        other => other,
-    }
 }
 
 /// A field of /proc/meminfo, in bytes.
@@ -110,6 +105,17 @@ fn huge_pages(root: &Path) -> Vec<(u64, u64)> {
     sizes
 }
 
+/// The resource name for a huge page size in KiB. arm64 has huge pages of 64 KiB.
+pub(crate) fn huge_page_resource(kilobytes: u64) -> String {
+    if kilobytes.is_multiple_of(1 << 20) {
+        format!("hugepages-{}Gi", kilobytes >> 20)
+    } else if kilobytes.is_multiple_of(1 << 10) {
+        format!("hugepages-{}Mi", kilobytes >> 10)
+    } else {
+        format!("hugepages-{kilobytes}Ki")
+    }
+}
+
 /// The (capacity, available bytes, inodes, free inodes) of the file system that contains `path`.
 pub(crate) fn file_system(path: &Path) -> Option<(u64, u64, u64, u64)> {
     let stat = nix::sys::statvfs::statvfs(path).ok()?;
@@ -126,6 +132,12 @@ mod tests {
         assert_eq!(count_cpus("0-3,8"), 5);
         assert_eq!(count_cpus("0"), 1);
         assert_eq!(count_cpus(""), 1);
+    }
+
+    #[test]
+    fn names_huge_pages_of_every_size() {
+        let names = [64, 2048, 1 << 20].map(huge_page_resource);
+        assert_eq!(names, ["hugepages-64Ki", "hugepages-2Mi", "hugepages-1Gi"]);
     }
 
     #[test]

@@ -233,12 +233,7 @@ pub(crate) fn resources(config: &NodeConfig, machine: &MachineInfo) -> NodeStatu
         capacity.insert("ephemeral-storage".to_owned(), quantities::bytes(size));
     }
     for (kilobytes, bytes) in &machine.huge_pages {
-        let size = if kilobytes % (1024 * 1024) == 0 {
-            format!("{}Gi", kilobytes / (1024 * 1024))
-        } else {
-            format!("{}Mi", kilobytes / 1024)
-        };
-        capacity.insert(format!("hugepages-{size}"), quantities::bytes(*bytes));
+        capacity.insert(machine::huge_page_resource(*kilobytes), quantities::bytes(*bytes));
     }
     let mut allocatable: BTreeMap<_, _> = capacity
         .iter()

@@ -4,7 +4,9 @@
 
 /// The longest string that Linux passes to a program (`MAX_ARG_STRLEN`). Without a limit, nested references could grow
 /// exponentially and exhaust memory.
-const MAX_ARG_STRLEN: usize = 128 << 10;
+fn max_argument_bytes() -> usize {
+    32 * runtime::arch::page_size()
+}
 
 /// Expands `input`, calling `lookup` for each name. Expansion stops beyond the kernel's limit; the result is still too
 /// long, so the kernel rejects it as it would the full string.
@@ -13,7 +15,7 @@ pub fn expand<'a>(input: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> Stri
     let mut rest = input;
     while let Some(dollar) = rest.find('$') {
         out.push_str(&rest[..dollar]);
-        if out.len() > MAX_ARG_STRLEN {
+        if out.len() > max_argument_bytes() {
             return out;
         }
         let after = &rest[dollar + 1..];
@@ -60,7 +62,7 @@ pub fn first_unknown<'a>(input: &str, lookup: impl Fn(&str) -> Option<&'a str>) 
 
 #[cfg(test)]
 mod tests {
-    use super::{MAX_ARG_STRLEN, expand, first_unknown};
+    use super::{expand, first_unknown, max_argument_bytes};
 
     fn vars(name: &str) -> Option<&'static str> {
         match name {
@@ -89,9 +91,9 @@ mod tests {
 
     #[test]
     fn expansion_stops_at_the_kernel_limit() {
-        let long = "x".repeat(MAX_ARG_STRLEN);
+        let long = "x".repeat(max_argument_bytes());
         let made = expand(&"$(LONG)".repeat(1_000), |_| Some(&long));
-        assert!(made.len() > MAX_ARG_STRLEN && made.len() <= 2 * MAX_ARG_STRLEN, "{}", made.len());
+        assert!(made.len() > max_argument_bytes() && made.len() <= 2 * max_argument_bytes(), "{}", made.len());
     }
 
     #[test]

@@ -13,8 +13,6 @@ use crate::spec::downward_api::{self, Allocatable, FieldError, PodAddresses};
 
 /// The maximum total size of one volume's files. A key can be projected to any number of paths.
 const MAX_PAYLOAD_BYTES: usize = 32 << 20;
-/// The memory that a file uses beyond its content: the rest of its last page, and kernel metadata.
-const FILE_OVERHEAD_BYTES: usize = 4 << 10;
 /// The file mode if the volume sets no `defaultMode`.
 const DEFAULT_MODE: i32 = 0o644;
 
@@ -69,7 +67,9 @@ pub(crate) struct TmpfsUsage {
 impl TmpfsUsage {
     /// Accounts for a volume's new files in place of its previous ones.
     pub(crate) fn reserve(&mut self, volume: &str, files: &Payload) -> Result<(), PayloadError> {
-        let wanted: usize = files.values().map(|file| file.content.len() + FILE_OVERHEAD_BYTES).sum();
+        // Beyond its content, a file uses the rest of its last page, and kernel metadata.
+        let overhead = runtime::arch::page_size();
+        let wanted: usize = files.values().map(|file| file.content.len() + overhead).sum();
         let all = self.total - self.volumes.get(volume).copied().unwrap_or(0) + wanted;
         if all > MAX_PAYLOAD_BYTES {
             return Err(PayloadError::TooMuchMemory);
