@@ -50,3 +50,13 @@ pub mod volumes;
 mod warnings;
 pub mod yaml;
 pub use compat::*;
+
+/// The `platform` in this build's version information, with Go's architecture name.
+pub const PLATFORM: &str = if cfg!(target_arch = "x86_64") {
+    "linux/amd64"
+} else if cfg!(target_arch = "aarch64") {
+    "linux/arm64"
+} else {
+    // The crate `runtime` rejects all other architectures.
+    "linux/ppc64le"
+};

@@ -140,17 +140,8 @@ fn version(call: &RequestContext) -> Result<Response<Body>, Status> {
         "buildDate": "1970-01-01T00:00:00Z",
         "goVersion": "",
         "compiler": "rustc",
-        "platform": format!("{}/{}", std::env::consts::OS, arch()),
+        "platform": objects::PLATFORM,
     }))
-}
-
-/// The host's architecture by its Go name, as Kubernetes uses it.
-fn arch() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
 }
 
 fn issuer(call: &RequestContext) -> Result<Response<Body>, Status> {

@@ -21,7 +21,8 @@ pub(crate) async fn version(args: &Args) -> Result<()> {
     if let Some(other) = args.non_empty("output").filter(|output| !["json", "yaml"].contains(output)) {
         return Err(local_error(format!("--output must be 'yaml' or 'json', not {other:?}")));
     }
-    let client = json!({"major": "1", "minor": MINOR.to_string(), "gitVersion": VERSION});
+    let client =
+        json!({"major": "1", "minor": MINOR.to_string(), "gitVersion": VERSION, "platform": objects::PLATFORM});
     let mut all = json!({"clientVersion": client, "kustomizeVersion": KUSTOMIZE});
     let mut failure = None;
     if !args.on("client") {
@@ -193,7 +194,7 @@ mod tests {
 
     #[test]
     fn match_server_version_requires_equal_versions() {
-        assert!(same_version(&json!({"gitVersion": VERSION})).is_ok());
+        assert!(same_version(&json!({"gitVersion": VERSION, "platform": objects::PLATFORM})).is_ok());
         let error = same_version(&json!({"gitVersion": "v1.37.0"})).unwrap_err().to_string();
         assert!(error.contains("(v1.37.0) differs"), "{error}");
     }
