@@ -108,7 +108,7 @@ impl GpuDiscovery {
     /// Whether to retry later: an installed library did not respond, or the IMEX channel is missing.
     pub(crate) fn needs_retry(&self) -> bool {
         let is_silent = self.seen.as_ref().is_some_and(|seen| seen.answer.is_err() && seen.host.library.is_some());
-        is_silent || self.lacks_channel()
+        (is_silent && crate::nvml_helper::IS_SUPPORTED) || self.lacks_channel()
     }
 
     fn lacks_channel(&self) -> bool {

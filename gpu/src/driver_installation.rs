@@ -28,6 +28,13 @@ const LIBRARY_DIRS: &[&str] = &[
     "opt/nvidia/lib64",
 ];
 
+#[cfg(target_arch = "x86_64")]
+const GLIBC_LOADER: &str = "lib64/ld-linux-x86-64.so.2";
+#[cfg(target_arch = "aarch64")]
+const GLIBC_LOADER: &str = "lib/ld-linux-aarch64.so.1";
+#[cfg(target_arch = "powerpc64")]
+const GLIBC_LOADER: &str = "lib64/ld64.so.2";
+
 const NVML: &str = "libnvidia-ml.so.1";
 
 /// Possible driver roots, relative to the host's root.
@@ -118,12 +125,14 @@ impl Host {
     /// The host's dynamic loader, which matches the libc that the driver was built for. On NixOS it is found through
     /// `/bin/sh`.
     pub(crate) fn loader(&self) -> Option<PathBuf> {
-        let usual =
-            if cfg!(target_arch = "aarch64") { "lib/ld-linux-aarch64.so.1" } else { "lib64/ld-linux-x86-64.so.2" };
         [&self.root, &self.driver_root].into_iter().find_map(|root| {
             let named = elf::interpreter(&root.join("bin/sh"));
             let named = named.as_deref().and_then(|path| path.strip_prefix("/").ok()).filter(|path| !is_musl(path));
-            [named, Some(Path::new(usual))].into_iter().flatten().map(|path| root.join(path)).find(|path| path.exists())
+            [named, Some(Path::new(GLIBC_LOADER))]
+                .into_iter()
+                .flatten()
+                .map(|path| root.join(path))
+                .find(|path| path.exists())
         })
     }
 }

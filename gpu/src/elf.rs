@@ -14,7 +14,12 @@ pub(crate) enum Kind {
     Foreign,
 }
 
-const MACHINE: u16 = if cfg!(target_arch = "aarch64") { 183 } else { 62 };
+#[cfg(target_arch = "x86_64")]
+const MACHINE: u16 = nix::libc::EM_X86_64;
+#[cfg(target_arch = "aarch64")]
+const MACHINE: u16 = nix::libc::EM_AARCH64;
+#[cfg(target_arch = "powerpc64")]
+const MACHINE: u16 = nix::libc::EM_PPC64;
 
 pub(crate) fn kind(path: &Path) -> Option<Kind> {
     let mut head = [0; 20];

@@ -2,6 +2,7 @@
 
 use crate::config::{CompanionDevices, Config, MigStrategy};
 use crate::driver_installation::Host;
+use crate::nvml_helper;
 use crate::nvml_output::{Gpu, NO_FUNCTION, NvmlError, NvmlOutput, VERSION_MISMATCH};
 use crate::{labels, preferred_allocation};
 use std::collections::BTreeMap;
@@ -85,7 +86,7 @@ impl Inventory {
         let labels =
             if described { labels::node_labels(&host, &driver, &gpus, config, since) } else { BTreeMap::new() };
         let problem = problem(&host, answer.as_ref().err()).or(refused);
-        let is_settled = answer.is_ok() || host.library.is_none();
+        let is_settled = answer.is_ok() || host.library.is_none() || !nvml_helper::IS_SUPPORTED;
         let driver = installed.then_some(driver);
         let (companions, is_packed) = (config.companions(), config.is_packed());
         Self { driver, problem, resources, labels, gpus, is_settled, host: Arc::new(host), companions, is_packed }
@@ -109,6 +110,9 @@ pub(crate) fn mismatch(host: &Host) -> Option<String> {
 }
 
 fn problem(host: &Host, refusal: Option<&NvmlError>) -> Option<String> {
+    if !nvml_helper::IS_SUPPORTED {
+        return Some(nvml_helper::UNSUPPORTED.into());
+    }
     if let Some(mismatch) = mismatch(host) {
         return Some(mismatch);
     }

@@ -20,6 +20,10 @@ use tokio::time::timeout;
 
 static PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/ask"));
 
+/// Whether the helper exists for this architecture.
+pub(crate) const IS_SUPPORTED: bool = cfg!(any(target_arch = "x86_64", target_arch = "aarch64"));
+pub(crate) const UNSUPPORTED: &str = "rk supports GPUs only on amd64 and arm64";
+
 /// Larger than the output for any machine.
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
@@ -96,6 +100,9 @@ impl NvmlHelper {
     }
 
     fn start(&mut self, host: &Host, arguments: &[&str]) -> Result<(Child, UnixStream), NvmlError> {
+        if !IS_SUPPORTED {
+            return Err(helper_error(UNSUPPORTED.into()));
+        }
         self.stuck.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
         if !self.stuck.is_empty() {
             let text = "the driver hangs in the kernel: see `dmesg`, and restart the machine";
@@ -166,6 +173,7 @@ impl Watcher {
 }
 
 #[cfg(test)]
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 mod tests {
     use super::PROGRAM;
     use std::collections::BTreeSet;
