@@ -1,7 +1,7 @@
 //! Packs the API's field descriptions for `kubectl explain`, and the dashboard's files.
 //!
 //! The descriptions are not in this repository. They are read from the JSON schemas in the generated source of the
-//! `k8s-openapi` crate, because compiling that crate a second time for this script takes two minutes. The result has
+//! `k8s-openapi` crate, because compiling that crate a second time for this script takes about a minute. The result has
 //! one line for each definition or field: `@<definition>\t<text>`, then `<field>\t<text>`. In a text, a line break is
 //! written `\n` and a backslash `\\`.
 
@@ -39,7 +39,8 @@ fn pack_descriptions(out: &Path) -> Result<(), Box<dyn Error>> {
             definitions.extend(describe(&source));
         }
     }
-    if !definitions.iter().any(|lines| lines.starts_with("@io.k8s.api.core.v1.Pod\tPod ") && lines.contains("\nspec\t")) {
+    if !definitions.iter().any(|lines| lines.starts_with("@io.k8s.api.core.v1.Pod\tPod ") && lines.contains("\nspec\t"))
+    {
         return Err(format!("found no description of Pod in {}; has the format changed?", sources.display()).into());
     }
     definitions.sort();
@@ -56,7 +57,8 @@ fn k8s_openapi_directory() -> Result<PathBuf, Box<dyn Error>> {
         return Err("cargo metadata failed; to build without a network, run `cargo fetch` first".into());
     }
     let metadata: Value = serde_json::from_slice(&output.stdout)?;
-    let package = metadata["packages"].as_array().into_iter().flatten().find(|package| package["name"] == "k8s-openapi");
+    let package =
+        metadata["packages"].as_array().into_iter().flatten().find(|package| package["name"] == "k8s-openapi");
     let manifest = package.and_then(|package| package["manifest_path"].as_str()).ok_or("k8s-openapi was not found")?;
     Ok(Path::new(manifest).with_file_name(""))
 }
@@ -75,7 +77,9 @@ fn describe(source: &str) -> Option<String> {
         match (line.len() - text.len(), description) {
             (12, None) => in_properties = text.starts_with("\"properties\""),
             (12, Some(literal)) => entries.first_mut()?.1 = unescape(literal),
-            (16, _) if in_properties => entries.extend(text.split('"').nth(1).map(|field| (field.into(), String::new()))),
+            (16, _) if in_properties => {
+                entries.extend(text.split('"').nth(1).map(|field| (field.into(), String::new())))
+            }
             (20, Some(literal)) if in_properties => entries.last_mut()?.1 = unescape(literal),
             _ => {}
         }

@@ -223,14 +223,13 @@ async fn attempt(what: Attempt) -> netlink::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
 
     use super::*;
 
     #[test]
     fn test_machine_has_all_features() {
         if !nix::unistd::geteuid().is_root() {
-            drop(writeln!(std::io::stderr(), "SKIPPED: making network namespaces needs root"));
+            skip::because!("making network namespaces needs root");
             return;
         }
         assert_eq!(probe(), []);
@@ -239,7 +238,7 @@ mod tests {
     #[test]
     fn rejected_rule_reports_kernel_error() {
         if !nix::unistd::geteuid().is_root() {
-            drop(writeln!(std::io::stderr(), "SKIPPED: making network namespaces needs root"));
+            skip::because!("making network namespaces needs root");
             return;
         }
         // The kernel rejects a number generator with an empty range, as a kernel without `numgen` would.

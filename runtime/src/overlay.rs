@@ -32,7 +32,7 @@ mod tests {
     #[test]
     fn layer_is_volatile_and_cannot_be_remounted() {
         if !nix::unistd::geteuid().is_root() {
-            println!("SKIPPED: mounts take root");
+            skip::because!("not root");
             return;
         }
         let folder = tempfile::tempdir().unwrap();
@@ -54,7 +54,7 @@ mod tests {
         });
         let (line, again) = tried.join().unwrap();
         if !line.contains("volatile") {
-            println!("SKIPPED: the kernel has no volatile overlays");
+            skip::because!("the kernel has no volatile overlays");
             return;
         }
         assert!(again.is_err(), "{line}");

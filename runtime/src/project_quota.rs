@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn enforces_limit_with_separate_projects() {
         let Some(disk) = Disk::mount() else {
-            println!("SKIPPED: no ext4 with project quotas can be mounted here");
+            skip::because!("no ext4 with project quotas can be mounted here");
             return;
         };
         let (one, other) = (disk.path().join("one"), disk.path().join("other"));

@@ -68,12 +68,11 @@ pub fn try_cgroup(parent: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Write as _;
 
     fn is_root() -> bool {
         let root = nix::unistd::geteuid().is_root();
         if !root {
-            drop(writeln!(io::stderr(), "SKIPPED: mounts and cgroups take root"));
+            skip::because!("not root");
         }
         root
     }

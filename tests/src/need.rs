@@ -1,6 +1,5 @@
 //! Test requirements. If one is missing, the test is skipped with a message on standard error.
 
-use std::io::Write as _;
 use std::path::Path;
 
 /// A test requirement that a machine may lack.
@@ -29,8 +28,7 @@ impl Need {
 pub fn met(test: &str, needs: &[Need]) -> bool {
     let missing: Vec<_> = needs.iter().filter_map(|need| need.missing()).collect();
     if !missing.is_empty() {
-        // Avoid `eprintln!`, whose output is shown only for failing tests.
-        drop(writeln!(std::io::stderr(), "SKIPPED {test}: {}", missing.join(", ")));
+        skip::report(test, &missing.join(", "));
     }
     missing.is_empty()
 }

@@ -74,7 +74,7 @@ async fn injects_companion_devices_when_enabled() {
 #[tokio::test]
 async fn creates_missing_device_nodes() {
     if !nix::unistd::geteuid().is_root() {
-        return drop(writeln!(std::io::stderr(), "SKIPPED: only root makes device nodes"));
+        return skip::because!("only root makes device nodes");
     }
     let machine = Machine::new("gpus 1\n");
     fs::remove_file(machine.path("dev/nvidiactl")).unwrap();

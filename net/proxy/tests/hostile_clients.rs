@@ -73,7 +73,7 @@ async fn ten_thousand_idle_clients_do_not_block_others() {
     let files = u64::try_from(2 * IDLE + 1_000).unwrap();
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     if hard < files {
-        drop(writeln!(io::stderr(), "SKIPPED: {files} open files are more than this process may have"));
+        skip::because!("{files} open files are more than this process may have");
         return;
     }
     setrlimit(Resource::RLIMIT_NOFILE, soft.max(files), hard).unwrap();

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) fn can_run() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        drop(writeln!(std::io::stderr(), "SKIPPED: making network namespaces needs root"));
+        skip::because!("making network namespaces needs root");
     }
     root
 }

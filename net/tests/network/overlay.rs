@@ -1,6 +1,5 @@
 //! Two hosts: pods, services and node ports across them.
 
-use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -118,7 +117,7 @@ fn mtu_sized_packets_cross_the_overlay() {
         })
     };
     match ping("1422") {
-        None => drop(writeln!(std::io::stderr(), "SKIPPED: no ping on this machine")),
+        None => skip::because!("no ping on this machine"),
         Some(passed) => {
             assert!(passed, "1422 bytes and headers are the MTU");
             assert_eq!(ping("1423"), Some(false));

@@ -1,6 +1,5 @@
 //! Tests of the WireGuard backend. If the kernel lacks WireGuard, `net/tests/in-guest` runs them in a virtual machine.
 
-use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use net::{Backend, OwnTunnel, Peer, Tunnel};
@@ -10,7 +9,7 @@ use crate::lab::{Host, Segment, can_run, eventually};
 fn has_wireguard() -> bool {
     let missing = if can_run() { net::probe_wireguard() } else { return false };
     if let Some(missing) = missing.first() {
-        drop(writeln!(std::io::stderr(), "SKIPPED: {missing}"));
+        skip::because!("{missing}");
     }
     missing.is_empty()
 }

@@ -97,7 +97,6 @@ impl Check {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
 
     use super::*;
 
@@ -122,12 +121,12 @@ mod tests {
     fn kernel_loads_and_enforces_program() {
         let root = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);
         let Some(root) = root.into_iter().find(|r| r.join("cgroup.controllers").exists()) else {
-            drop(writeln!(std::io::stderr(), "SKIPPED: no cgroup v2 hierarchy is mounted"));
+            skip::because!("no cgroup v2 hierarchy is mounted");
             return;
         };
         let group = root.join(format!("rkdev{}", std::process::id()));
         if let Err(error) = std::fs::create_dir(&group) {
-            drop(writeln!(std::io::stderr(), "SKIPPED: {}: {error}", group.display()));
+            skip::because!("{}: {error}", group.display());
             return;
         }
         let allowed = DeviceRule { kind: 'c', major: Some(1), minor: Some(5), access: "r".into() };

@@ -281,7 +281,7 @@ pub(super) mod tests {
     #[test]
     fn keeps_mounts_even_from_same_file_system() {
         if !nix::unistd::geteuid().is_root() {
-            println!("SKIPPED: mounts take root");
+            skip::because!("not root");
             return;
         }
         let top = tempfile::tempdir().unwrap();

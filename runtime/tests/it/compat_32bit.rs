@@ -38,7 +38,7 @@ async fn runs_32_bit_programs_only_in_32_bit_images() {
             assert_eq!(host.run(&pod, spec).await.0.exit.unwrap().code, expected, "{architecture}");
         }
     } else {
-        eprintln!("SKIPPED: this kernel runs no programs of 32 bits");
+        skip::because!("this kernel runs no programs of 32 bits");
     }
     host.close().await;
 }

@@ -4,7 +4,6 @@ use crate::support::{Host, can_run, shell};
 use runtime::ContainerSpec;
 use runtime::spec::{Hook, HookStage, Mount, MountKind, Propagation};
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 fn bind(source: &Path, destination: impl Into<PathBuf>) -> Mount {
@@ -25,7 +24,7 @@ async fn a_mounted_library_is_found_by_its_name() {
         return;
     }
     if let Some(missing) = files.iter().chain([&library]).find(|file| !file.exists()) {
-        drop(writeln!(std::io::stderr(), "SKIPPED: no {} (Debian package xz-utils)", missing.display()));
+        skip::because!("no {} (Debian package xz-utils)", missing.display());
         return;
     }
     let host = Host::new().await;

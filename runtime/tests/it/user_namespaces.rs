@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt, chown};
 fn can_run_here() -> bool {
     let reason = runtime::check_user_namespaces().err();
     if let Some(reason) = &reason {
-        println!("SKIPPED: {reason}");
+        skip::because!("{reason}");
     }
     reason.is_none() && can_run()
 }

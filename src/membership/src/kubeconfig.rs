@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn ignores_other_users_files_in_shared_directories() {
         if !nix::unistd::geteuid().is_root() {
-            println!("SKIPPED: giving files away takes root");
+            skip::because!("not root");
             return;
         }
         let folder = std::env::temp_dir().join(format!("rk-kubeconfig-strange-{}", std::process::id()));

@@ -466,7 +466,7 @@ mod tests {
     pub(super) fn may_enter_namespaces() -> bool {
         let root = nix::unistd::geteuid().is_root();
         if !root {
-            drop(writeln!(std::io::stderr(), "SKIPPED: port-forward tests need root to enter network namespaces"));
+            skip::because!("port-forward tests need root to enter network namespaces");
         }
         root
     }
@@ -646,7 +646,7 @@ mod kubectl_tests {
         let folders = std::env::var_os("PATH").unwrap_or_default();
         let found = std::env::split_paths(&folders).map(|f| f.join("kubectl")).find(|k| k.is_file());
         if found.is_none() {
-            drop(writeln!(std::io::stderr(), "SKIPPED: there is no kubectl in PATH"));
+            skip::because!("there is no kubectl in PATH");
         }
         found
     }

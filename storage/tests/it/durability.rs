@@ -339,7 +339,7 @@ impl Drop for Tmpfs {
 #[tokio::test]
 async fn a_full_disk_refuses_writes_keeps_reads_and_resumes() {
     let Some(disk) = Tmpfs::mount() else {
-        drop(writeln!(std::io::stderr(), "SKIPPED: mounting a tmpfs takes root"));
+        skip::because!("mounting a tmpfs takes root");
         return;
     };
     let dir = disk.0.path().join("data");

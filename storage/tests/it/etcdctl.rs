@@ -2,7 +2,6 @@
 //! backups. If they are not installed, the tests print `SKIPPED` and pass.
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-use std::io::Write as _;
 use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -20,7 +19,7 @@ fn installed(tool: &str) -> bool {
     let found = std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|folder| folder.join(tool).is_file()));
     if !found {
-        drop(writeln!(std::io::stderr(), "SKIPPED: {tool} is not installed"));
+        skip::because!("{tool} is not installed");
     }
     found
 }

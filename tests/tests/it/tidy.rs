@@ -122,6 +122,16 @@ fn unit_tests_are_inline() {
 }
 
 #[test]
+fn skipped_tests_are_counted() {
+    let found = offenders(|path, text| {
+        let is_test = !path.starts_with("xtask") && !path.iter().any(|part| part == "examples");
+        let prints = [concat!("\"SKIP", "PED:"), concat!("\"SKIP", "PED ")].iter().any(|mark| text.contains(mark));
+        is_test && prints && !path.starts_with("tests/skip")
+    });
+    report("`tests/run` counts skipped tests", "use `skip::because!` or `need::met`", &found);
+}
+
+#[test]
 fn no_markers_of_unfinished_work() {
     let marks = [concat!("todo", "!("), concat!("unimplemented", "!("), concat!("FIX", "ME"), concat!("XX", "X")];
     let found = offenders(|_, text| marks.iter().any(|mark| text.contains(mark)));

@@ -7,7 +7,6 @@ use rk_tests::guest::PATIENCE;
 use rk_tests::kubectl::Kubectl;
 use rk_tests::need::{self, Need};
 use rk_tests::{Guest, beside_others, until};
-use std::io::Write as _;
 
 const NEEDS: &[Need] = &[Need::Kubectl, Need::Program("qemu-system-x86_64"), Need::File("/bin/busybox")];
 const NAME: &str = "cgroup_v2_node_enforces_limits_and_shuts_down";
@@ -100,7 +99,7 @@ fn cgroup_v2_node_enforces_limits_and_shuts_down() {
     let mut guest = match Guest::start() {
         Ok(guest) => guest,
         Err(reason) => {
-            drop(writeln!(std::io::stderr(), "SKIPPED {NAME}: {reason}"));
+            skip::because!("{reason}");
             return;
         }
     };
@@ -122,15 +121,12 @@ fn cgroup_v2_node_enforces_limits_and_shuts_down() {
     if guest.has_apparmor_parser() {
         programs_run_under_their_profiles(&kubectl);
     } else {
-        drop(writeln!(std::io::stderr(), "SKIPPED AppArmor in {NAME}: no apparmor_parser beside the kernel"));
+        skip::because!("AppArmor is not tested: no apparmor_parser beside the kernel");
     }
     if guest.has_quotas() {
         volumes_keep_to_their_sizes(&kubectl);
     } else {
-        drop(writeln!(
-            std::io::stderr(),
-            "SKIPPED sizes of volumes in {NAME}: mkfs.ext4 makes no disk with quotas here"
-        ));
+        skip::because!("volume sizes are not tested: mkfs.ext4 makes no disk with quotas here");
     }
     // Init sends SIGTERM to all processes. Containers do not receive it and are killed after their grace period. rk may
     // stop before exec reports its status.

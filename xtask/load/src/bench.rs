@@ -78,7 +78,7 @@ enum Step {
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The executable to measure [default: built with `cargo build --profile dist -p rk`]
+    /// The executable to measure [default: built with `cargo build --release -p rk`]
     #[arg(long)]
     rk: Option<PathBuf>,
     /// Also write the results as JSON to this file

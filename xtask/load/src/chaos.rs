@@ -41,7 +41,7 @@ pub(crate) struct Args {
     /// With `--model claims`: the number of times that rk is killed.
     #[arg(long, default_value_t = 200)]
     kills: u64,
-    /// With `--model claims`: the executable [default: built with `cargo build --profile dist -p rk`].
+    /// With `--model claims`: the executable [default: built with `cargo build --release -p rk`].
     #[arg(long)]
     rk: Option<PathBuf>,
     /// With claims: the parent of the server's directory, which is kept on failure.

@@ -18,7 +18,9 @@ const HWCAP_EXTENSION: u64 = 1 << 62;
 /// The flags of a native glibc library.
 #[cfg(target_arch = "aarch64")]
 const NATIVE: u32 = 0x0a03;
-#[cfg(not(target_arch = "aarch64"))]
+#[cfg(target_arch = "powerpc64")]
+const NATIVE: u32 = 0x0503;
+#[cfg(target_arch = "x86_64")]
 const NATIVE: u32 = 0x0303;
 /// The flags of a 32-bit glibc library.
 const FLAGS_32_BIT: u32 = 0x0003;
@@ -144,7 +146,6 @@ fn value(digits: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Write as _;
     use std::process::Command;
 
     fn library(name: &str) -> Library {
@@ -204,7 +205,7 @@ mod tests {
         let (Ok(former), Ok(_)) =
             (std::fs::read("/etc/ld.so.cache"), Command::new("/sbin/ldconfig").arg("-V").output())
         else {
-            drop(writeln!(std::io::stderr(), "SKIPPED: this machine has no ldconfig and cache"));
+            skip::because!("this machine has no ldconfig and cache");
             return;
         };
         let file = tempfile::NamedTempFile::new().unwrap();

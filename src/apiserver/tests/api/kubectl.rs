@@ -1,19 +1,19 @@
 //! The real kubectl over TLS.
 
-use std::io::Write as _;
 use std::{path::Path, process::Output};
 
 use tokio::process::Command;
 
 use crate::server::Server;
 
-const KUBECTL: &str = "/usr/bin/kubectl";
+const KUBECTL: &str = "kubectl";
 
 /// Whether kubectl is installed. Prints a notice if it is not.
 fn is_installed() -> bool {
-    let there = Path::new(KUBECTL).exists();
+    let there =
+        std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|path| path.join(KUBECTL).exists());
     if !there {
-        drop(writeln!(std::io::stderr(), "SKIPPED: {KUBECTL} is not installed"));
+        skip::because!("{KUBECTL} is not installed");
     }
     there
 }

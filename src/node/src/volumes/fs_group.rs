@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn interrupted_change_is_repeated() {
         if !nix::unistd::geteuid().is_root() {
-            println!("SKIPPED: mounts take root");
+            skip::because!("not root");
             return;
         }
         let volume = tempfile::tempdir().unwrap();

@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn tmpfs_is_world_writable_and_sticky() {
         if !nix::unistd::geteuid().is_root() {
-            println!("SKIPPED: mounts take root");
+            skip::because!("not root");
             return;
         }
         let folder = tempfile::tempdir().unwrap();

@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn disk_mounted_inside_a_volume_survives_pod_teardown() {
         if !nix::unistd::geteuid().is_root() {
-            println!("SKIPPED: mounts take root");
+            skip::because!("not root");
             return;
         }
         let folder = tempfile::tempdir().unwrap();
@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn sub_path_deleted_under_its_mount_is_remounted() {
         if !nix::unistd::geteuid().is_root() {
-            println!("SKIPPED: mounts take root");
+            skip::because!("not root");
             return;
         }
         let folder = tempfile::tempdir().unwrap();

@@ -56,7 +56,7 @@ where
 {
     let root = fs::metadata("/proc/self").is_ok_and(|m| m.uid() == 0);
     if !root || !Path::new(BUSYBOX).exists() {
-        drop(writeln!(std::io::stderr(), "SKIPPED: root and a static busybox at {BUSYBOX} are needed"));
+        skip::because!("root and a static busybox at {BUSYBOX} are needed");
         return;
     }
     let thread = std::thread::spawn(move || {

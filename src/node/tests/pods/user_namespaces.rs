@@ -10,7 +10,7 @@ use crate::test_host::{SERVE, is_phase, is_ready, on_test_host, shell};
 #[test]
 fn pod_with_user_namespace_owns_its_volumes() {
     if let Err(reason) = runtime::check_user_namespaces() {
-        println!("SKIPPED: {reason}");
+        skip::because!("{reason}");
         return;
     }
     on_test_host(|machine, rk| async move {

@@ -40,9 +40,9 @@ pub(crate) fn find(given: Option<&Path>) -> anyhow::Result<PathBuf> {
 }
 
 fn build() -> anyhow::Result<PathBuf> {
-    super::progress("cargo build --profile dist -p rk");
+    super::progress("cargo build --release -p rk");
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.args(["build", "--profile", "dist", "-p", "rk", "--message-format=json-render-diagnostics"]);
+    command.args(["build", "--release", "-p", "rk", "--message-format=json-render-diagnostics"]);
     // This variable is from xtask's own build, and would cause half of the crates to be rebuilt.
     command.env_remove("CARGO_MANIFEST_DIR");
     let output = command.stderr(Stdio::inherit()).output().context("run cargo")?;
