@@ -50,16 +50,7 @@ jobs:
           path: /var/cache/rk/tools
           key: tools-${{ matrix.arch }}-${{ hashFiles('.ci/lint', '.ci/javascript/package-lock.json') }}
       - name: Prepare the container
-        env:
-          ARCH: ${{ matrix.arch }}
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
-          apt-get update -qq
-          apt-get install -y -qq --no-install-recommends chromium zstd
-          url=https://dl.k8s.io/release/v1.37.0/bin/linux/$ARCH/kubectl
-          curl -fsSL --retry 3 -o /usr/local/bin/kubectl "$url"
-          checksum=$(curl -fsSL --retry 3 "$url.sha256")
-          sha256sum --check <<<"$checksum  /usr/local/bin/kubectl"
-          chmod +x /usr/local/bin/kubectl
       - run: .ci/run

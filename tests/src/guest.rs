@@ -1,8 +1,8 @@
 //! A QEMU virtual machine with Debian's cloud kernel and an initramfs of busybox and rk, without systemd.
 //!
 //! It tests what the host kernel cannot: pure cgroup v2, on-demand module loading, disk quotas and shutdown. The kernel
-//! comes from `target/guest-kernel` (`.ci/run` unpacks Debian's package there), from the directory in
-//! `RK_GUEST_KERNEL`, or from the host's /boot and /lib/modules.
+//! comes from the directory in `RK_GUEST_KERNEL`, from `~/.cache/rk/guest-kernel` (`tests/prepare` unpacks Debian's
+//! package there), or from the host's /boot and /lib/modules.
 
 use crate::image;
 use crate::kubectl::Kubectl;
@@ -226,12 +226,12 @@ impl Kernel {
         if !cfg!(target_arch = "x86_64") {
             return Err("only the x86-64 machine is described".into());
         }
-        let built = crate::rk();
-        let target = built.ancestors().find(|path| path.ends_with("target")).map(|path| path.join("guest-kernel"));
+        let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+        let unpacked = cache.or_else(|| Some(std::env::home_dir()?.join(".cache"))).map(|path| path.join("rk/guest-kernel"));
         let named = std::env::var_os("RK_GUEST_KERNEL").map(PathBuf::from);
-        let roots: Vec<PathBuf> = named.into_iter().chain(target).chain([PathBuf::from("/")]).collect();
+        let roots: Vec<PathBuf> = named.into_iter().chain(unpacked).chain([PathBuf::from("/")]).collect();
         let kernel = roots.iter().find_map(|root| Self::below(root)).ok_or_else(|| {
-            format!("no Debian cloud kernel with modules.dep below {roots:?}: .ci/run says how to unpack one")
+            format!("no Debian cloud kernel with modules.dep below {roots:?}: tests/prepare unpacks one")
         })?;
         let places = roots.iter().flat_map(|root| ["sbin", "usr/sbin"].map(|folder| root.join(folder)));
         let runs = LIBRARIES.iter().all(|(library, _)| Path::new(library).exists());
