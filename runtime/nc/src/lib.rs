@@ -7,7 +7,6 @@
 use std::io;
 
 /// The kernel's `struct sched_attr`.
-#[expect(non_camel_case_types, reason = "libcontainer uses this name")]
 #[derive(Debug)]
 #[repr(C)]
 pub struct sched_attr_t {
