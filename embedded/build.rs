@@ -59,6 +59,8 @@ fn k8s_openapi_directory() -> Result<PathBuf, Box<dyn Error>> {
     let metadata: Value = serde_json::from_slice(&output.stdout)?;
     let package =
         metadata["packages"].as_array().into_iter().flatten().find(|package| package["name"] == "k8s-openapi");
+    let workspace = metadata["workspace_root"].as_str().ok_or("cargo metadata has no workspace_root")?;
+    println!("cargo::rerun-if-changed={workspace}/Cargo.lock");
     let manifest = package.and_then(|package| package["manifest_path"].as_str()).ok_or("k8s-openapi was not found")?;
     Ok(Path::new(manifest).with_file_name(""))
 }

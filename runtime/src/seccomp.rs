@@ -273,8 +273,9 @@ mod tests {
     const ENOSYS: u32 = libc::SECCOMP_RET_ERRNO | libc::ENOSYS.cast_unsigned();
 
     /// Evaluates a filter for a system call and its first argument, as the kernel would.
-    pub(super) fn run(program: &BpfProgram, audit: u32, number: i64, argument: u32) -> u32 {
-        let data = [u32::try_from(number).unwrap(), audit, 0, 0, argument, 0];
+    pub(super) fn run(program: &BpfProgram, audit: u32, number: i64, argument: u64) -> u32 {
+        let [low, high] = [argument & 0xffff_ffff, argument >> 32].map(|half| u32::try_from(half).unwrap());
+        let data = [u32::try_from(number).unwrap(), audit, 0, 0, low, high];
         let (mut at, mut loaded) = (0, 0);
         loop {
             let seccompiler::sock_filter { code, jt, jf, k } = program[at].clone();
@@ -291,7 +292,7 @@ mod tests {
     }
 
     /// The default profile's result for a call's number and first argument. A 32-bit `abi` runs on its 64-bit host.
-    fn default_filter(abi: &Abi) -> impl Fn(i64, u32) -> u32 {
+    fn default_filter(abi: &Abi) -> impl Fn(i64, u64) -> u32 {
         let host = ALL.iter().find(|host| host.compat.is_some_and(|compat| compat.name == abi.name));
         let profile = serde_json::from_str(DEFAULT_PROFILE).unwrap();
         let filters = compile_profile(&profile, host.unwrap_or(abi), 0, host.is_some()).unwrap();
@@ -310,6 +311,18 @@ mod tests {
                     assert_eq!(run(own, other.audit, 1, 0), libc::SECCOMP_RET_KILL_PROCESS);
                 }
             }
+        }
+    }
+
+    /// The kernel reads only the low half of the family, so the filter must not be misled by the high half.
+    #[test]
+    fn high_bits_do_not_hide_a_denied_socket_family() {
+        for abi in [AMD64, ARM64, PPC64LE] {
+            let (filter, socket) = (default_filter(&abi), abi.calls().numbers["socket"]);
+            assert_eq!(
+                [2, 38, 40, 1 << 32 | 38, 1 << 63 | 40].map(|family| filter(socket, family)),
+                [ALLOW, EPERM, EPERM, EPERM, EPERM]
+            );
         }
     }
 
@@ -349,7 +362,7 @@ mod tests {
     fn default_profile_has_the_same_restrictions_everywhere() {
         for abi in &ALL {
             let (calls, filter) = (abi.calls(), default_filter(abi));
-            let call = |name: &str, argument: i32| filter(calls.numbers[name], argument.cast_unsigned());
+            let call = |name: &str, argument: i32| filter(calls.numbers[name], argument.cast_unsigned().into());
             assert_eq!([call("renameat", 0), call("mount", 0), call("clone3", 0)], [ALLOW, EPERM, ENOSYS]);
             assert_eq!([call("clone", libc::SIGCHLD), call("clone", libc::CLONE_NEWUSER)], [ALLOW, EPERM]);
             assert_eq!([call("socket", libc::AF_INET), call("socket", libc::AF_VSOCK)], [ALLOW, EPERM]);

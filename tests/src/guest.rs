@@ -227,7 +227,8 @@ impl Kernel {
             return Err("only the x86-64 machine is described".into());
         }
         let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-        let unpacked = cache.or_else(|| Some(std::env::home_dir()?.join(".cache"))).map(|path| path.join("rk/guest-kernel"));
+        let unpacked =
+            cache.or_else(|| Some(std::env::home_dir()?.join(".cache"))).map(|path| path.join("rk/guest-kernel"));
         let named = std::env::var_os("RK_GUEST_KERNEL").map(PathBuf::from);
         let roots: Vec<PathBuf> = named.into_iter().chain(unpacked).chain([PathBuf::from("/")]).collect();
         let kernel = roots.iter().find_map(|root| Self::below(root)).ok_or_else(|| {

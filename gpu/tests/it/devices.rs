@@ -4,7 +4,6 @@ use crate::support::{Machine, VERSION, healthy, when};
 use gpu::{Error, Gpus, Inventory, Settings};
 use nix::sys::stat::makedev;
 use std::fs;
-use std::io::Write as _;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, symlink};
 use std::path::Path;
 

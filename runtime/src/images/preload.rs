@@ -11,13 +11,20 @@ use std::sync::Arc;
 pub(super) struct PreloadState {
     running: bool,
     /// The images that took a name from another image during this import. If several archives contain the same name,
-    /// the last archive wins, so the name may move again.
+    /// the last archive wins, so the name may move again. Also the images of [`PreloadGuard::delay`].
     retagged: HashSet<String>,
 }
 
 /// Marks the import at startup as running until it is dropped.
 #[derive(Debug)]
 pub struct PreloadGuard(Arc<Store>);
+
+impl PreloadGuard {
+    /// Makes lookups that find the image `id` wait too, because the import may move its names to another image.
+    pub fn delay(&self, id: &str) {
+        self.0.note_retag(id);
+    }
+}
 
 impl Drop for PreloadGuard {
     fn drop(&mut self) {
@@ -49,6 +56,11 @@ impl Images {
         // The store owns the sender, so the wait cannot fail.
         drop(self.store.changes.subscribe().wait_for(is_final).await);
         found
+    }
+
+    /// Whether the import at startup is running.
+    pub fn is_preloading(&self) -> bool {
+        self.store.changes.borrow().running
     }
 
     /// Waits until the import at startup has ended.
@@ -89,6 +101,20 @@ mod tests {
         drop(guard);
         assert_eq!(poll(absent), Poll::Ready(None));
         assert!(poll(pin!(images.preloaded())).is_ready());
+    }
+
+    #[test]
+    fn an_image_from_a_replaced_archive_waits_for_its_successor() {
+        let root = tempfile::tempdir().unwrap();
+        let images = Images::open(root.path().to_owned(), RegistriesConfig::default()).unwrap();
+        let old = add(&images, "app:1", "old");
+        let guard = images.begin_preload();
+        guard.delay(&old.id);
+        let mut lookup = pin!(images.get_or_await_preload("app:1"));
+        assert!(poll(lookup.as_mut()).is_pending() && images.is_preloading());
+        let new = add(&images, "app:1", "new");
+        drop(guard);
+        assert_eq!(poll(lookup), Poll::Ready(Some(new)));
     }
 
     #[test]

@@ -119,7 +119,6 @@ mod testing;
 /// Tests of the kubelet API as the API server uses it: one request per byte stream, upgraded where needed.
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
     use std::sync::Arc;
     use std::time::Duration;
 
@@ -620,7 +619,6 @@ mod tests {
 #[cfg(test)]
 mod kubectl_tests {
     use std::convert::Infallible;
-    use std::io::Write as _;
     use std::path::PathBuf;
     use std::process::{Output, Stdio};
     use std::sync::Arc;

@@ -40,6 +40,18 @@ fn bash_completes_commands_of_rk_and_of_kubectl() {
 }
 
 #[test]
+fn bash_completion_quotes_the_names_of_objects() {
+    for (load, function) in [("completion", "_rk"), ("kubectl completion", "_rk_kubectl")] {
+        let script = format!(
+            r#". <("$0" {load} bash); rk() {{ echo 'app$(reboot)'; }}
+            COMP_WORDS=(rk kubectl get role a) COMP_CWORD=4; {function}; echo "${{COMPREPLY[*]}}""#
+        );
+        let output = Command::new("bash").args(["-c", &script, env!("CARGO_BIN_EXE_rk")]).output().expect("run bash");
+        assert_eq!(String::from_utf8_lossy(&output.stdout), "app\\$\\(reboot\\)\n", "{output:?}");
+    }
+}
+
+#[test]
 fn writes_man_pages_without_the_values_of_variables() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut command = Command::new(env!("CARGO_BIN_EXE_rk"));

@@ -264,3 +264,33 @@ fn a_node_runs_pods_while_its_images_directory_is_imported() {
         assert!(!reasons.contains("Pulling") && !reasons.contains("ErrImage"), "{reasons}");
     });
 }
+
+#[test]
+fn a_restart_imports_only_archives_that_changed_or_lost_an_image() {
+    if !need::met("a_restart_imports_only_archives_that_changed_or_lost_an_image", need::CLUSTER) {
+        return;
+    }
+    let _turn = beside_others();
+    let mut cluster = Cluster::prepare(&[]);
+    let directory = cluster.server.data_dir().join("agent/images");
+    fs::create_dir_all(&directory).expect("create the images directory");
+    let archive = |file: &str, name: &str| write(&directory, file, &Image::busybox().docker_archive(name));
+    // Starts the server, and returns the archives that it imports. They are imported in the order of their names.
+    let start = |cluster: &mut Cluster| {
+        cluster.server.start();
+        until("the last archive is imported", TIMEOUT, || {
+            let log = cluster.server.log();
+            let has = |file: &&str| log.lines().any(|line| line.contains("images imported") && line.contains(file));
+            let imported: Vec<_> = ["a.tar", "b.tar", "c.tar"].into_iter().filter(has).collect();
+            if imported.contains(&"c.tar") { Ok(imported) } else { Err(log) }
+        })
+    };
+    archive("a.tar", "example.test/a:1");
+    archive("b.tar", "example.test/b:1");
+    archive("c.tar", "example.test/c:1");
+    assert_eq!(start(&mut cluster), ["a.tar", "b.tar", "c.tar"]);
+    cluster.server.stop(nix::sys::signal::Signal::SIGTERM);
+    archive("b.tar", "example.test/b:2");
+    ok(&cluster, &["rm", "example.test/c:1"]);
+    assert_eq!(start(&mut cluster), ["b.tar", "c.tar"]);
+}

@@ -17,8 +17,11 @@ _rk_kubectl() {
         [ "${COMP_WORDS[1]}" = kubectl ] && [ "$COMP_CWORD" -gt 1 ] || return 0
         skip=2
     fi
-    local IFS=$'\n'
-    COMPREPLY=($(rk kubectl __complete "${COMP_WORDS[@]:skip:COMP_CWORD-skip}" "$word" 2>/dev/null))
+    local found
+    mapfile -t found < <(rk kubectl __complete "${COMP_WORDS[@]:skip:COMP_CWORD-skip}" "$word" 2>/dev/null)
+    # The names of some objects may contain shell syntax.
+    COMPREPLY=()
+    for word in "${found[@]}"; do COMPREPLY+=("$(printf %q "$word")"); done
 }
 complete -o default -F _rk_kubectl rk
 command -v kubectl >/dev/null && complete -o default -F _rk_kubectl kubectl

@@ -81,15 +81,19 @@ async fn run(context: Arc<EvictionContext>) {
     loop {
         ticks.tick().await;
         let left_to_pods = memory_limit.enforce(&context).unwrap_or(u64::MAX);
+        // The import at startup holds a temporary copy of an archive. That copy must not cost images or pods.
+        let checks_disk = !context.runtime.images().is_preloading();
         let mut sample = sample_now(&context);
-        if sample.imagefs_available_percent < 100 - u64::from(context.config.image_gc.high_percent.min(100)) {
+        if checks_disk
+            && sample.imagefs_available_percent < 100 - u64::from(context.config.image_gc.high_percent.min(100))
+        {
             collect_images(&context, image_bytes_to_free(&context)).await;
         }
         let now = Instant::now();
         let eviction = &context.config.eviction;
         let memory_available = sample.memory_available.min(left_to_pods);
         let memory = memory_available < eviction.memory_available;
-        let disk = sample.has_disk_pressure(eviction);
+        let disk = checks_disk && sample.has_disk_pressure(eviction);
         if disk {
             // Reclaim unused files before evicting any pod.
             remove_exited_container_files(&context).await;
@@ -111,7 +115,7 @@ async fn run(context: Arc<EvictionContext>) {
         if memory {
             let shortage = Shortage { threshold: eviction.memory_available, available: memory_available };
             evict(&context, "memory", Some(shortage)).await;
-        } else if sample.has_disk_pressure(eviction) {
+        } else if disk && sample.has_disk_pressure(eviction) {
             evict(&context, "ephemeral-storage", disk_shortage(&context)).await;
         }
     }

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::future::Future;
-use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

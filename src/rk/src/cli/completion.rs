@@ -5,12 +5,15 @@ use clap::{Arg, Command, ValueEnum};
 
 const BASH: &str = r#"# Load with: . <(rk completion bash)
 _rk() {
-    local IFS=$'\n' word=${COMP_WORDS[COMP_CWORD]}
+    local word=${COMP_WORDS[COMP_CWORD]} found=()
     if [ "${COMP_WORDS[1]}" = kubectl ] && [ "$COMP_CWORD" -gt 1 ]; then
-        COMPREPLY=($(rk kubectl __complete "${COMP_WORDS[@]:2:COMP_CWORD-2}" "$word" 2>/dev/null))
+        mapfile -t found < <(rk kubectl __complete "${COMP_WORDS[@]:2:COMP_CWORD-2}" "$word" 2>/dev/null)
     else
-        COMPREPLY=($(rk __complete -- "${COMP_WORDS[@]:1:COMP_CWORD-1}" "$word" 2>/dev/null))
+        mapfile -t found < <(rk __complete -- "${COMP_WORDS[@]:1:COMP_CWORD-1}" "$word" 2>/dev/null)
     fi
+    # The names of some objects may contain shell syntax.
+    COMPREPLY=()
+    for word in "${found[@]}"; do COMPREPLY+=("$(printf %q "$word")"); done
 }
 complete -o default -F _rk rk
 "#;

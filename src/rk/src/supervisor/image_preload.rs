@@ -1,10 +1,13 @@
 //! Preloads images from `agent/images`, at startup and on changes: archives are imported, and images in `.txt` lists
 //! are pulled.
 
+mod imported;
+
 use crate::manifests::{Events, events};
 use admin::images;
 use anyhow::Context;
 use futures::future::join;
+use imported::{Fingerprint, ImportedArchives};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use runtime::{Auth, ImageRef, Images};
 use std::path::{Path, PathBuf};
@@ -22,11 +25,15 @@ pub(super) fn load(images: Images, folder: &Path, stop: CancellationToken) -> an
     files.retain(|path| is_image_source(path));
     files.sort();
     let (lists, archives): (Vec<_>, Vec<_>) = files.into_iter().partition(|path| is_list(path));
+    let mut imported = ImportedArchives::load(folder.with_file_name("imported-archives.json"));
     let preload = images.begin_preload();
+    imported.outdated_images().for_each(|id| preload.delay(id));
     let folder = folder.to_owned();
     let rest = async move {
         for file in archives {
-            import(&images, file).await;
+            if !imported.is_current(&file, &images) {
+                import(&images, &mut imported, file).await;
+            }
         }
         drop(preload);
         // Pull in a separate task, so that an unreachable registry does not delay archive imports.
@@ -34,7 +41,7 @@ pub(super) fn load(images: Images, folder: &Path, stop: CancellationToken) -> an
         lists.into_iter().for_each(|list| wanted.send(list).unwrap_or_default());
         let following = async {
             match changes {
-                Ok(changes) => follow(&images, &folder, changes, wanted).await,
+                Ok(changes) => follow(&images, imported, &folder, changes, wanted).await,
                 Err(error) => {
                     tracing::warn!(%error, "cannot watch the images directory; new files are imported only at the next start")
                 }
@@ -54,21 +61,31 @@ fn watch(folder: &Path) -> nix::Result<Events> {
 }
 
 /// Imports new archives and sends new lists to `wanted`.
-async fn follow(images: &Images, folder: &Path, mut changes: Events, wanted: UnboundedSender<PathBuf>) {
+async fn follow(
+    images: &Images,
+    mut imported: ImportedArchives,
+    folder: &Path,
+    mut changes: Events,
+    wanted: UnboundedSender<PathBuf>,
+) {
     while let Some(events) = changes.recv().await {
         for name in events.into_iter().filter_map(|event| event.name) {
             match folder.join(name) {
                 file if !is_image_source(&file) => {}
                 file if is_list(&file) => wanted.send(file).unwrap_or_default(),
-                file => import(images, file).await,
+                file => import(images, &mut imported, file).await,
             }
         }
     }
 }
 
-async fn import(images: &Images, file: PathBuf) {
+async fn import(images: &Images, imported: &mut ImportedArchives, file: PathBuf) {
+    let fingerprint = Fingerprint::of(&file);
     match images::import(images.clone(), file.clone()).await {
-        Ok(records) => tracing::info!(file = %file.display(), images = records.len(), "images imported"),
+        Ok(records) => {
+            imported.record(&file, fingerprint, &records);
+            tracing::info!(file = %file.display(), images = records.len(), "images imported");
+        }
         Err(error) => {
             tracing::error!(file = %file.display(), error = format!("{error:#}"), "cannot import the image archive")
         }
