@@ -1,6 +1,7 @@
 //! Tests of the proxy with oversized requests, slow clients, many idle clients and a port in use. They run on loopback.
 #![cfg(test)]
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;

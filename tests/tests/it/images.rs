@@ -277,9 +277,10 @@ fn a_restart_imports_only_archives_that_changed_or_lost_an_image() {
     let archive = |file: &str, name: &str| write(&directory, file, &Image::busybox().docker_archive(name));
     // Starts the server, and returns the archives that it imports. They are imported in the order of their names.
     let start = |cluster: &mut Cluster| {
+        let earlier = cluster.server.log().len();
         cluster.server.start();
         until("the last archive is imported", TIMEOUT, || {
-            let log = cluster.server.log();
+            let log = cluster.server.log().split_off(earlier);
             let has = |file: &&str| log.lines().any(|line| line.contains("images imported") && line.contains(file));
             let imported: Vec<_> = ["a.tar", "b.tar", "c.tar"].into_iter().filter(has).collect();
             if imported.contains(&"c.tar") { Ok(imported) } else { Err(log) }

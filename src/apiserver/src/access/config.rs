@@ -45,7 +45,7 @@ pub struct Config {
     pub limits: Limits,
     /// Audit logging; `None` disables it.
     pub audit: Option<AuditSettings>,
-    /// Version shown by `/version`, for example `v1.37.0+rk0.1.0`.
+    /// Version shown by `/version`, for example `v1.37.0+rk0.2.0`.
     pub version: String,
 }
 

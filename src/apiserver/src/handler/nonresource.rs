@@ -126,7 +126,7 @@ fn root() -> Result<Response<Body>, Status> {
     document(&json!({ "paths": paths }))
 }
 
-/// Serves `/version`, with the major and minor numbers of a version like `v1.37.0+rk0.1.0`.
+/// Serves `/version`, with the major and minor numbers of a version like `v1.37.0+rk0.2.0`.
 fn version(call: &RequestContext) -> Result<Response<Body>, Status> {
     let text = call.api.config.version.as_str();
     let mut numbers = text.trim_start_matches('v').split('.');
