@@ -31,6 +31,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     container: rust:1.95.0-bookworm
+    outputs:
+      xtask: ${{ steps.upload.outputs.artifact-id }}
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
@@ -45,6 +47,7 @@ jobs:
           fi
       - run: cargo build --locked --package xtask
       - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
+        id: upload
         with:
           name: xtask
           path: target/x86_64-unknown-linux-gnu/debug/xtask
@@ -94,13 +97,13 @@ jobs:
           path: dist/rk-${{ matrix.arch }}
           if-no-files-found: error
 
-  sign:
-    name: Package and sign
-    needs: [ci, advisories, compile]
+  # Runs rk to generate the man pages, so this job must not have the release key.
+  package:
+    name: Package
+    needs: compile
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     container: rust:1.95.0-bookworm
-    environment: release
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
@@ -114,14 +117,49 @@ jobs:
         with:
           pattern: rk-*
           merge-multiple: true
-          path: /tmp/input
+          path: /tmp/executables
       - name: Prepare the container
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           install /tmp/input/xtask /usr/local/bin/
           apt-get update -qq
           xargs apt-get install -y -qq --no-install-recommends <<<"$DIST_PACKAGES"
-      - name: Package and sign
+      - name: Package with a development key
+        run: |
+          xtask dist \
+            --executable amd64=/tmp/executables/rk-amd64 \
+            --executable arm64=/tmp/executables/rk-arm64 \
+            --executable ppc64le=/tmp/executables/rk-ppc64le
+      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
+        with:
+          name: packaged
+          path: dist/
+          if-no-files-found: error
+
+  # Runs only xtask, and no file of the release.
+  sign:
+    name: Sign
+    needs: [prepare, ci, advisories, package]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    container: rust:1.95.0-bookworm
+    environment: release
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      # A later job could replace the artifact named xtask, but the replacement would have another ID.
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
+        with:
+          artifact-ids: ${{ needs.prepare.outputs.xtask }}
+          merge-multiple: true
+          path: /tmp/input
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
+        with:
+          name: packaged
+          path: dist
+      - run: install /tmp/input/xtask /usr/local/bin/
+      - name: Sign
         env:
           KEY: ${{ secrets.RK_RELEASE_KEY }}
         run: |
@@ -129,10 +167,7 @@ jobs:
           trap 'rm -f "$key_file"' EXIT
           printf '%s\n' "${KEY:?add the secret RK_RELEASE_KEY to the environment named release}" >"$key_file"
           unset KEY
-          xtask dist --key "$key_file" \
-            --executable amd64=/tmp/input/rk-amd64 \
-            --executable arm64=/tmp/input/rk-arm64 \
-            --executable ppc64le=/tmp/input/rk-ppc64le
+          xtask sign --key "$key_file" dist
       - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: dist

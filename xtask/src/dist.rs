@@ -19,6 +19,7 @@ mod package;
 mod programs;
 mod rpm;
 mod sbom;
+pub(crate) mod sign;
 mod signing;
 mod toolchain;
 
@@ -32,7 +33,7 @@ use self::commit::Commit;
 use self::components::Components;
 use self::installer::Installer;
 use self::manuals::Manuals;
-use self::output::Staging;
+use self::output::{ArchFiles, Staging};
 use self::package::Package;
 use self::signing::SigningKey;
 use self::toolchain::Toolchain;
@@ -97,7 +98,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
     let services = installer.services()?;
     let ca_bundle = image::CaBundle::read()?;
     let mut targets = Vec::new();
-    for arch in architectures {
+    for &arch in &architectures {
         let source = match args.executable.iter().find(|(given, _)| *given == arch) {
             Some((_, path)) => Source::Prebuilt(read_executable(path, arch)?),
             None => Source::Compile(Toolchain::find(arch)?),
@@ -105,8 +106,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         targets.push((arch, source, Components::collect(workspace, arch)?));
     }
 
-    let target_directory = cargo::target_directory().join("dist-build");
-    fs::create_dir_all(&target_directory).with_context(|| format!("cannot create {}", target_directory.display()))?;
+    let target_directory = build_directory()?;
     let scratch = tempfile::Builder::new().prefix("packaging-").tempdir_in(&target_directory)?;
     let mut staging = Staging::create(scratch.path().join("release"))?;
     let mut shared_manuals = None;
@@ -126,29 +126,30 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
         let notices = notices::render(&components, arch, &commit)?;
         let package =
             Package { arch, commit: &commit, executable: &executable, notices: &notices, manuals, services: &services };
-        let names = [
-            staging.add_executable(format!("rk-{arch}"), &executable)?,
-            staging.add(format!("rk_{VERSION}_{}.deb", arch.debian()), &deb::build(&package, &scratch.join("deb"))?)?,
-            staging
-                .add(format!("rk-{VERSION}-1.{}.rpm", arch.machine()), &rpm::build(&package, &scratch.join("rpm"))?)?,
-            staging.add(format!("rk-image-{arch}.tar"), &image::build(&package, &ca_bundle)?)?,
-            staging.add(format!("rk-{arch}.cdx.json"), &sbom::render(&components, arch, &commit, &executable)?)?,
-            staging.add(format!("rk-{arch}.licenses.txt"), notices.as_bytes())?,
-        ];
-        staging.add_checksums(&format!("sha256sum-{arch}.txt"), &names, &key)?;
+        let names = ArchFiles::of(arch);
+        staging.add(&names.executable, &executable)?;
+        staging.add(&names.deb, &deb::build(&package, &scratch.join("deb"))?)?;
+        staging.add(&names.rpm, &rpm::build(&package, &scratch.join("rpm"))?)?;
+        staging.add(&names.image, &image::build(&package, &ca_bundle)?)?;
+        staging.add(&names.sbom, &sbom::render(&components, arch, &commit, &executable)?)?;
+        staging.add(&names.notices, notices.as_bytes())?;
     }
 
     let manuals = shared_manuals.context("no architecture is selected")?;
-    staging.add_executable("install.sh".into(), install_script.as_bytes())?;
-    staging.add(output::PUBLIC_KEY.into(), key.public_pem().as_bytes())?;
-    staging.add("rk-completions.tar.gz".into(), &manuals.completions_archive(commit.time)?)?;
-    staging.add("rk-man.tar.gz".into(), &manuals.man_archive(commit.time)?)?;
-    staging.publish(&output, &key)?;
+    staging.add(output::COMPLETIONS, &manuals.completions_archive(commit.time)?)?;
+    staging.add(output::MAN_PAGES, &manuals.man_archive(commit.time)?)?;
+    staging.sign_and_publish(&architectures, &install_script, &key, &output)?;
     eprintln!("wrote rk {VERSION} ({}) to {}", commit.id, output.display());
     if args.key.is_none() {
         eprintln!("warning: these files are signed with a development key; do not publish them");
     }
     Ok(())
+}
+
+fn build_directory() -> anyhow::Result<PathBuf> {
+    let directory = cargo::target_directory().join("dist-build");
+    fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    Ok(directory)
 }
 
 fn read_executable(path: &Path, arch: Arch) -> anyhow::Result<Vec<u8>> {

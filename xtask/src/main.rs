@@ -24,6 +24,8 @@ struct Cli {
 enum Task {
     /// Build the files of a release.
     Dist(dist::Args),
+    /// Sign an existing release with another key, without running any of its files.
+    Sign(dist::sign::Args),
     /// Install a release in Debian virtual machines and test it there.
     Vm(vm::Args),
     /// Rebuild embedded/tables from published API descriptions.
@@ -55,6 +57,7 @@ impl Forwarded {
 fn main() -> anyhow::Result<()> {
     match Cli::parse().task {
         Task::Dist(args) => dist::run(&args),
+        Task::Sign(args) => dist::sign::run(&args),
         Task::Vm(args) => vm::run(&args),
         Task::GenTables(args) => gen_tables::run(&args),
         Task::Bench(args) => args.run("bench"),

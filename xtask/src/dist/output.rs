@@ -8,12 +8,47 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 
+use super::VERSION;
 use super::file_tree::{self, name_of};
 use super::signing::SigningKey;
+use crate::arch::Arch;
 
+pub(super) const COMPLETIONS: &str = "rk-completions.tar.gz";
+pub(super) const MAN_PAGES: &str = "rk-man.tar.gz";
+pub(super) const INSTALLER: &str = "install.sh";
 pub(super) const PUBLIC_KEY: &str = "rk-release.pub";
-const CHECKSUMS: &str = "sha256sum.txt";
-const SIGNATURE: &str = "sha256sum.txt.sig";
+pub(super) const CHECKSUMS: &str = "sha256sum.txt";
+pub(super) const SIGNATURE: &str = "sha256sum.txt.sig";
+
+/// The names of an architecture's files.
+pub(super) struct ArchFiles {
+    pub(super) executable: String,
+    pub(super) deb: String,
+    pub(super) rpm: String,
+    pub(super) image: String,
+    pub(super) sbom: String,
+    pub(super) notices: String,
+    pub(super) checksums: String,
+}
+
+impl ArchFiles {
+    pub(super) fn of(arch: Arch) -> Self {
+        Self {
+            executable: format!("rk-{arch}"),
+            deb: format!("rk_{VERSION}_{}.deb", arch.debian()),
+            rpm: format!("rk-{VERSION}-1.{}.rpm", arch.machine()),
+            image: format!("rk-image-{arch}.tar"),
+            sbom: format!("rk-{arch}.cdx.json"),
+            notices: format!("rk-{arch}.licenses.txt"),
+            checksums: format!("sha256sum-{arch}.txt"),
+        }
+    }
+
+    /// The files that the architecture's checksum file lists.
+    pub(super) fn listed(self) -> [String; 6] {
+        [self.executable, self.deb, self.rpm, self.image, self.sbom, self.notices]
+    }
+}
 
 /// Creates the output directory, and checks that a release can be written to it.
 pub(super) fn check(output: &Path) -> anyhow::Result<()> {
@@ -52,34 +87,38 @@ impl Staging {
         Ok(Self { directory, digests: BTreeMap::new() })
     }
 
-    /// Returns the name.
-    pub(super) fn add(&mut self, name: String, content: &[u8]) -> anyhow::Result<String> {
-        self.write(name, content, 0o644)
-    }
-
-    pub(super) fn add_executable(&mut self, name: String, content: &[u8]) -> anyhow::Result<String> {
-        self.write(name, content, 0o755)
-    }
-
-    fn write(&mut self, name: String, content: &[u8], mode: u32) -> anyhow::Result<String> {
-        let path = self.directory.join(&name);
+    pub(super) fn add(&mut self, name: &str, content: &[u8]) -> anyhow::Result<()> {
+        let is_executable = name == INSTALLER || Arch::ALL.iter().any(|&arch| name == ArchFiles::of(arch).executable);
+        let mode = if is_executable { 0o755 } else { 0o644 };
+        let path = self.directory.join(name);
         fs::write(&path, content)
             .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(mode)))
             .with_context(|| format!("cannot write {}", path.display()))?;
-        self.digests.insert(name.clone(), file_tree::sha256(content));
-        Ok(name)
+        self.digests.insert(name.to_owned(), file_tree::sha256(content));
+        Ok(())
     }
 
     /// Adds a checksum file for `files`, and its signature.
-    pub(super) fn add_checksums(&mut self, name: &str, files: &[String], key: &SigningKey) -> anyhow::Result<()> {
+    fn add_checksums(&mut self, name: &str, files: &[String], key: &SigningKey) -> anyhow::Result<()> {
         let listed = self.digests.iter().filter(|(file, _)| files.contains(file));
         let lines: String = listed.map(|(file, digest)| format!("{digest}  {file}\n")).collect();
-        self.add(name.to_owned(), lines.as_bytes())?;
-        self.add(format!("{name}.sig"), &key.sign(&self.directory.join(name))?).map(drop)
+        self.add(name, lines.as_bytes())?;
+        self.add(&format!("{name}.sig"), &key.sign(&self.directory.join(name))?)
     }
 
-    /// Adds the checksums of all files, and replaces the release in `output`.
-    pub(super) fn publish(mut self, output: &Path, key: &SigningKey) -> anyhow::Result<()> {
+    /// Adds the installer, the public key, the checksums and their signatures, and replaces the release in `output`.
+    pub(super) fn sign_and_publish(
+        mut self,
+        architectures: &[Arch],
+        install_script: &str,
+        key: &SigningKey,
+        output: &Path,
+    ) -> anyhow::Result<()> {
+        for &arch in architectures {
+            self.add_checksums(&ArchFiles::of(arch).checksums, &ArchFiles::of(arch).listed(), key)?;
+        }
+        self.add(INSTALLER, install_script.as_bytes())?;
+        self.add(PUBLIC_KEY, key.public_pem().as_bytes())?;
         let files: Vec<_> = self.digests.keys().cloned().collect();
         self.add_checksums(CHECKSUMS, &files, key)?;
         // The checksums are deleted last and written first, so that the next run recognizes an interrupted one.

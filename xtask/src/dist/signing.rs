@@ -60,7 +60,7 @@ impl SigningKey {
     }
 }
 
-fn create(directory: &Path, path: &Path) -> anyhow::Result<()> {
+pub(super) fn create(directory: &Path, path: &Path) -> anyhow::Result<()> {
     let size = format!("rsa_keygen_bits:{MINIMUM_BITS}");
     let key = programs::output(Command::new("openssl").args(["genpkey", "-algorithm", "RSA", "-pkeyopt", &size]))?;
     fs::create_dir_all(directory)?;
