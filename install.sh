@@ -51,7 +51,7 @@ deferred=false
 redact() {
     sed -E -e 's#(://)[^/@ ]*@#\1***@#g' -e 's/[0-9a-f]{32,}::[^ "]*/***/g' \
         -e 's/((token|secret|password|secret[-_]key|access[-_]key)(=|":))("[^"]*"|[^ ]*)/\1***/g' \
-        -e 's/(--[a-z0-9-]*(secret|password|secret-key|access-key|session-token) )[^ ]*/\1***/g'
+        -e "s/(--[a-z0-9-]*(secret|password|secret-key|access-key|token)[[:blank:]]+)(\"[^\"]*\"?|'[^']*'?|[^ ]*)/\\1***/g"
 }
 info() { printf '[rk] %s\n' "$*" | redact; }
 warn() { info "warning: $*" >&2; }
@@ -447,19 +447,33 @@ run_wget() { # URL FILE
     return "$status"
 }
 
-# Copies a file of the release into the staging directory. On failure, sets `error`.
+# Limits the size of the files that this subshell writes, with one spare block that shows an oversized file. A block
+# has 512 bytes, or 1024 in bash, so the caller checks the exact size.
+limit_file_size() { # BYTES
+    # The write then fails, instead of causing a core dump.
+    trap '' XFSZ
+    ulimit -f $(($1 / 512 + 1)) 2>/dev/null || true
+}
+
+# Copies a file of the release into the staging directory. On failure, sets `error`. The size is limited, because the
+# file is not verified yet and could fill the disk.
 try_fetch() { # NAME STAGED_NAME
+    case "$2" in rk) limit_mib=512 ;; *) limit_mib=1 ;; esac
+    limit=$((limit_mib * 1024 * 1024)) fetched=true
     set -- "$from/$1" "$staging/$2"
     if "$is_local"; then
-        error=$(cat -- "$1" 2>&1 >"$2") && return 0
+        error=$(limit_file_size "$limit" && cat -- "$1" 2>&1 >"$2") || fetched=false
     elif command -v curl >/dev/null 2>&1; then
-        error=$(curl -sSfL --connect-timeout "$STALL_TIMEOUT" --speed-limit 1 --speed-time "$STALL_TIMEOUT" -o "$2" "$1" 2>&1) && return 0
+        error=$(limit_file_size "$limit" &&
+            curl -sSfL --connect-timeout "$STALL_TIMEOUT" --speed-limit 1 --speed-time "$STALL_TIMEOUT" -o "$2" "$1" 2>&1) || fetched=false
     elif command -v wget >/dev/null 2>&1; then
-        error=$(run_wget "$1" "$2" 2>&1) && return 0
+        error=$(limit_file_size "$limit" && run_wget "$1" "$2" 2>&1) || fetched=false
         error=$(printf '%s\n' "$error" | grep . | tail -n 3 | tr '\n' ' ')
     else
         abort "needs curl or wget to download $1: install one, or set INSTALL_RK_FROM to a local directory"
     fi
+    [ "$(file_size "$2")" -le "$limit" ] || abort "$1 is larger than the limit of $limit_mib MiB: check that this location has an rk release"
+    if "$fetched"; then return 0; fi
     # curl reports only that a write failed, so repeat a write to get the reason.
     if disk=$(dd if=/dev/zero of="$staging/probe" bs=65536 count=1 2>&1); then
         rm -f "$staging/probe"
@@ -511,8 +525,9 @@ check_runs() { # FILE NAME
 
 is_older() { # VERSION VERSION
     if [ "${1%%-*}" = "${2%%-*}" ]; then
-        # A pre-release is older than its release.
-        [ "$1" != "${1%%-*}" ] && [ "$2" = "${2%%-*}" ]
+        # A pre-release is older than its release, and rc.2 is older than rc.10.
+        [ "$1" != "${1%%-*}" ] && [ "$1" != "$2" ] && { [ "$2" = "${2%%-*}" ] ||
+            [ "$(printf '%s\n' "$1" "$2" | sort -t. -k3,3 -k4,4n | head -n 1)" = "$1" ]; }
     else
         [ "$(printf '%s\n' "$1" "$2" | sort -t. -k1,1n -k2,2n -k3,3n | head -n 1)" = "$1" ]
     fi
@@ -532,6 +547,9 @@ check_version() {
     esac
     current=$(version_of "$BIN_DIR/rk")
     if [ -n "$version" ] && [ -n "$current" ] && is_older "$version" "$current"; then
+        if [ -n "$key" ] && [ -z "$requested" ]; then
+            abort "$from/rk-$arch is version $version, which is older than the installed $current: to confirm the downgrade, set INSTALL_RK_VERSION=v$version"
+        fi
         warn "this is a downgrade from $current to $version; the older version may be unable to read the data (see the upgrade notes)"
     fi
 }

@@ -1,7 +1,7 @@
 //! After a bad download or a disk error, the installer reports the cause and leaves the installed version intact.
 
 use super::release::executable;
-use super::{InstallEnv, NEEDS, arch};
+use super::{InstallEnv, NEEDS, arch, assert_contains, script_at};
 use rk_tests::need::{self, Need};
 use std::io::{BufRead, BufReader, Write};
 
@@ -99,5 +99,40 @@ fn an_unreachable_or_stalled_mirror_changes_nothing() {
         assert!(!said.contains("hush"), "{said}");
         let variables = [unreachable[0], ("INSTALL_RK_BASE_URL", &stalled), ("INSTALL_RK_STALL_TIMEOUT", "1")];
         place.upgrade_fails(&variables, "", &["download failed", timeout]);
+    }
+}
+
+#[test]
+fn an_oversized_download_changes_nothing() {
+    if !need::met("an_oversized_download_changes_nothing", &[NEEDS, &[Need::Program("wget")]].concat()) {
+        return;
+    }
+    let place = InstallEnv::installed();
+    place.release("new", &executable("0.2.0"));
+    place.upgrade_fails(NEW, &format!("truncate -s 513M new/rk-{}", arch()), &["larger than the limit of 512 MiB"]);
+    let too_large = &["larger than the limit of 1 MiB"];
+    place.upgrade_fails(NEW, "rm new/rk-*; truncate -s 4M new/*.txt", too_large);
+    let url = place.serve("new", "");
+    for program in ["curl", "wget"] {
+        place.run(&[], "rm -rf only");
+        let only = place.minimal_path(program);
+        place.upgrade_fails(&[("INSTALL_RK_FROM", &url), ("ONLY_PATH", &only)], "", too_large);
+    }
+    // The limit stops the download itself.
+    script_at(&place.path("tools/cat"), r#"/bin/cat "$@" || { touch stopped; exit 1; }"#);
+    place.upgrade_fails(NEW, "", too_large);
+    assert!(place.path("stopped").exists());
+}
+
+#[test]
+fn errors_do_not_show_tokens() {
+    if !need::met("errors_do_not_show_tokens", NEEDS) {
+        return;
+    }
+    let place = InstallEnv::fake();
+    for exec in ["server --token hush --agent-token  hush --node-label 'a", "server --token 'hush hush"] {
+        let error = place.refused(&[("INSTALL_RK_EXEC", exec)]);
+        assert_contains(&error, &["cannot parse INSTALL_RK_EXEC", "--token ***"]);
+        assert!(!error.contains("hush"), "{error}");
     }
 }

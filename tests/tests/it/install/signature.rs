@@ -89,3 +89,24 @@ fn an_unverified_signature_is_reported() {
     assert_contains(&place.run(&skip, "rm new/*.sig; install_rk"), &[warning, "INSTALL_RK_SKIP_SIGNATURE is set"]);
     assert_contains(&place.run(&PUBLISHED[1..], "install_rk"), &[warning, "has no public key"]);
 }
+
+#[test]
+fn a_signed_downgrade_needs_an_explicit_version() {
+    if !met("a_signed_downgrade_needs_an_explicit_version") {
+        return;
+    }
+    let place = signed();
+    place.run(&PUBLISHED, "install_rk");
+    for version in ["0.2.0-rc.10", "0.2.0-rc.2", "0.1.5"] {
+        place.release("new", &executable(version));
+        sign(&place, "own");
+        let url = place.serve("new", "/latest/download");
+        let key = ("INSTALL_RK_PUBLIC_KEY", "own.pub");
+        let advice = format!("set INSTALL_RK_VERSION=v{version}");
+        place.upgrade_fails(&[key, ("INSTALL_RK_BASE_URL", &url)], "", &["older than the installed", &advice]);
+        let said = place.run(&[key, PUBLISHED[1], ("INSTALL_RK_VERSION", version)], "install_rk");
+        assert_contains(&said, &["warning: this is a downgrade"]);
+        // The same version is not a downgrade.
+        place.run(&[key, PUBLISHED[1]], "install_rk");
+    }
+}
