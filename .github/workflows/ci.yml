@@ -48,7 +48,7 @@ jobs:
       - uses: actions/cache@cdf6c1fa76f9f475f3d7449005a359c84ca0f306 # v5.0.3
         with:
           path: /var/cache/rk/tools
-          key: tools-${{ matrix.arch }}-${{ hashFiles('.ci/lint', '.ci/javascript/package-lock.json') }}
+          key: tools-${{ matrix.arch }}-${{ hashFiles('.ci/lint', '.ci/javascript/package-lock.json', 'tests/prepare') }}
       - name: Prepare the container
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
