@@ -1,8 +1,62 @@
-//! Placeholder.
+//! `cargo xtask vm`: installs a release in Debian virtual machines and tests it there.
+//! See docs/internals/release-tests.md.
+
+mod apt;
+mod busybox_image;
+mod channel;
+mod guest;
+mod host;
+mod qemu;
+mod report;
+mod root_image;
+mod runner;
+mod scenarios;
+mod test_disk;
+
+use std::path::PathBuf;
+
+use anyhow::ensure;
+
+use crate::arch::Arch;
+use qemu::Accelerator;
+use report::{Outcome, Report};
+use scenarios::Scenario;
 
 #[derive(clap::Args)]
-pub(crate) struct Args {}
+pub(crate) struct Args {
+    /// The architectures to test.
+    #[arg(long, value_delimiter = ',', default_values_t = Arch::ALL)]
+    arch: Vec<Arch>,
+    /// The directory that `cargo xtask dist` wrote.
+    #[arg(long, default_value = "dist")]
+    dist: PathBuf,
+    /// The amd64 executable of the previous release, for the upgrade scenario.
+    #[arg(long, value_name = "PATH")]
+    upgrade_from: Option<PathBuf>,
+    /// The scenarios to run.
+    #[arg(long, value_name = "SCENARIO", value_delimiter = ',', default_value = "lifecycle,upgrade,packages,mixed")]
+    only: Vec<Scenario>,
+    /// The QEMU accelerator for guests of the host's architecture. Other guests are always emulated.
+    #[arg(long, default_value = "tcg")]
+    accel: Accelerator,
+}
 
-pub(crate) fn run(_: &Args) -> anyhow::Result<()> {
-    anyhow::bail!("not implemented")
+pub(crate) fn run(args: &Args) -> anyhow::Result<()> {
+    if args.only.iter().any(|scenario| scenario.needs_release()) {
+        let dist = args.dist.display();
+        ensure!(args.dist.join("install.sh").is_file(), "{dist} has no install.sh: run `cargo xtask dist` first");
+    }
+    if let Some(previous) = &args.upgrade_from {
+        ensure!(previous.is_file(), "--upgrade-from: {} is not a file", previous.display());
+    }
+    let mut report = Report::default();
+    for scenario in &args.only {
+        match scenario.plans(&args.arch, args.upgrade_from.is_some()) {
+            Ok(plans) => plans.iter().for_each(|plan| runner::run(plan, args, &mut report)),
+            Err(reason) => report.add(scenario.name(), &reason, Outcome::Skipped),
+        }
+    }
+    println!("\n{}", report.summary());
+    ensure!(!report.has_failures(), "the release tests failed");
+    Ok(())
 }

@@ -1,0 +1,15 @@
+#!/busybox sh
+# shellcheck shell=sh
+# The initramfs: loads the virtio drivers, mounts both disks and starts systemd.
+set -e
+/busybox mkdir -p /dev /root
+/busybox mount -t devtmpfs dev /dev
+for module in /*.ko; do
+    # A CPU-specific implementation does not load on every CPU model.
+    /busybox insmod "$module" || true
+done
+until [ -b /dev/vdb ]; do /busybox sleep 1; done
+/busybox mount -t ext4 /dev/vda /root
+/busybox mount -t ext4 -o ro /dev/vdb /root/mnt/test
+/busybox mount -o move /dev /root/dev
+exec /busybox switch_root /root /lib/systemd/systemd

@@ -1,0 +1,166 @@
+//! QEMU's command line for a guest.
+//!
+//! A guest's only network is a Unix datagram socket to the other guest, so it cannot reach the host or the internet.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::arch::Arch;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Accelerator {
+    Tcg,
+    Kvm,
+}
+
+/// One of the two hosts on the private network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    Server,
+    Agent,
+}
+
+impl Role {
+    /// The guest's hostname. guest/agent.sh derives the IP address from it.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Server => "server",
+            Self::Agent => "agent",
+        }
+    }
+
+    fn peer(self) -> Self {
+        match self {
+            Self::Server => Self::Agent,
+            Self::Agent => Self::Server,
+        }
+    }
+}
+
+pub(super) struct Machine {
+    pub(super) arch: Arch,
+    pub(super) role: Role,
+    pub(super) accelerator: Accelerator,
+    pub(super) kernel: PathBuf,
+    pub(super) initramfs: PathBuf,
+    /// The directory for the disks of all guests of a test.
+    pub(super) disks: PathBuf,
+    /// The directory for their sockets. Its path must be short.
+    pub(super) sockets: PathBuf,
+}
+
+impl Machine {
+    pub(super) fn root_disk(&self) -> PathBuf {
+        self.file(&self.disks, "root.img")
+    }
+
+    pub(super) fn test_disk(&self) -> PathBuf {
+        self.file(&self.disks, "test.img")
+    }
+
+    /// The serial console and QEMU's own messages.
+    pub(super) fn console(&self) -> PathBuf {
+        self.file(&self.disks, "log")
+    }
+
+    pub(super) fn channel_socket(&self) -> PathBuf {
+        self.file(&self.sockets, "channel")
+    }
+
+    pub(super) fn network_socket(&self) -> PathBuf {
+        self.file(&self.sockets, "net")
+    }
+
+    fn file(&self, directory: &Path, extension: &str) -> PathBuf {
+        directory.join(self.role.name()).with_extension(extension)
+    }
+
+    pub(super) fn command(&self) -> Command {
+        // The oldest CPU models that Debian supports are the cheapest to emulate, except that POWER9 has a faster MMU.
+        let (program, board, cpu, console) = match self.arch {
+            Arch::Amd64 => ("qemu-system-x86_64", "pc", "qemu64", "ttyS0"),
+            Arch::Arm64 => ("qemu-system-aarch64", "virt,gic-version=max", "cortex-a72", "ttyAMA0"),
+            Arch::Ppc64le => ("qemu-system-ppc64", PSERIES, "power9", "hvc0"),
+        };
+        let mut command = Command::new(program);
+        command.args(["-machine", board, "-m", "2048", "-nodefaults", "-no-reboot", "-display", "none"]);
+        if self.accelerator == Accelerator::Kvm && self.arch.machine() == host_machine() {
+            command.args(["-accel", "kvm", "-cpu", "host", "-smp", "2"]);
+        } else {
+            command.args(["-accel", "tcg", "-cpu", cpu]);
+        }
+        command.arg("-kernel").arg(&self.kernel).arg("-initrd").arg(&self.initramfs);
+        let hostname = self.role.name();
+        command.arg("-append").arg(format!("console={console} {KERNEL_OPTIONS} systemd.hostname={hostname}"));
+        command.args(["-serial", "stdio", "-device", "virtio-serial-pci", "-device", "virtio-rng-pci"]);
+        command.arg("-chardev").arg(format!("socket,id=channel,path={}", escape(&self.channel_socket())));
+        command.args(["-device", "virtserialport,chardev=channel"]);
+        // QEMU does not buffer writes to a raw image, so SIGKILL loses exactly what is still in the guest's memory.
+        for (id, disk, mode) in
+            [("root", self.root_disk(), "cache=writeback"), ("test", self.test_disk(), "readonly=on")]
+        {
+            command.arg("-drive").arg(format!("if=none,id={id},format=raw,{mode},file={}", escape(&disk)));
+            command.arg("-device").arg(format!("virtio-blk-pci,drive={id}"));
+        }
+        let local = escape(&self.network_socket());
+        let remote = escape(&self.network_socket().with_file_name(self.role.peer().name()).with_extension("net"));
+        let network = format!("dgram,id=net,local.type=unix,local.path={local},remote.type=unix,remote.path={remote}");
+        let card = format!("virtio-net-pci,netdev=net,romfile=,mac=52:54:00:00:00:1{}", self.role as u8);
+        command.args(["-netdev", &network, "-device", &card]);
+        command
+    }
+}
+
+/// Virtual Open Firmware starts the kernel much sooner than SLOF. An emulated CPU has no Spectre workarounds.
+const PSERIES: &str = "pseries,x-vof=on,cap-cfpc=broken,cap-sbbc=broken,cap-ibs=broken,cap-ccf-assist=off";
+
+const KERNEL_OPTIONS: &str = "quiet panic=-1 mitigations=off cryptomgr.notests nowatchdog no_timer_check \
+    systemd.unit=multi-user.target systemd.default_timeout_start_sec=600";
+
+/// The host's architecture, as `uname -m` prints it.
+fn host_machine() -> &'static str {
+    match std::env::consts::ARCH {
+        "powerpc64" => "ppc64le",
+        other => other,
+    }
+}
+
+/// A path as the value of a QEMU option.
+fn escape(path: &Path) -> String {
+    path.display().to_string().replace(',', ",,")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn values(arch: Arch, role: Role, option: &str) -> Vec<String> {
+        let machine = Machine {
+            arch,
+            role,
+            accelerator: Accelerator::Kvm,
+            kernel: "kernel".into(),
+            initramfs: "initramfs".into(),
+            disks: "/disks".into(),
+            sockets: "/a,b".into(),
+        };
+        let arguments: Vec<_> = machine.command().get_args().map(|word| word.display().to_string()).collect();
+        arguments.windows(2).filter(|pair| pair[0] == option).map(|pair| pair[1].clone()).collect()
+    }
+
+    #[test]
+    fn the_only_network_leads_to_the_other_guest() {
+        assert_eq!(
+            values(Arch::Arm64, Role::Agent, "-netdev"),
+            ["dgram,id=net,local.type=unix,local.path=/a,,b/agent.net,remote.type=unix,remote.path=/a,,b/server.net"]
+        );
+    }
+
+    #[test]
+    fn uses_kvm_only_for_the_architecture_of_the_host() {
+        for arch in Arch::ALL {
+            let expected = if arch.machine() == host_machine() { "kvm" } else { "tcg" };
+            assert_eq!(values(arch, Role::Server, "-accel"), [expected]);
+        }
+    }
+}

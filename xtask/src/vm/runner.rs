@@ -1,0 +1,101 @@
+//! Runs the steps of a plan on new guests.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::time::Instant;
+
+use anyhow::Context as _;
+use tempfile::TempDir;
+
+use super::guest::Guest;
+use super::qemu::{Machine, Role};
+use super::report::{Outcome, Report};
+use super::root_image::RootImage;
+use super::scenarios::{Action, Plan, Step};
+use super::{Args, host, test_disk};
+
+/// Reports every step. After a required step has failed, the remaining steps are skipped.
+pub(super) fn run(plan: &Plan, args: &Args, report: &mut Report) {
+    let started = Instant::now();
+    let prepared = Guests::prepare(plan, args);
+    record(report, plan, "prepare the disks", started, &prepared);
+    let mut guests = prepared.ok();
+    for step in &plan.steps {
+        let Some(running) = &mut guests else {
+            report.add(&plan.name, step.name, Outcome::Skipped);
+            continue;
+        };
+        let started = Instant::now();
+        let result = running.perform(step);
+        record(report, plan, step.name, started, &result);
+        if result.is_err() {
+            running.by_role.values_mut().for_each(|guest| print_indented(&guest.diagnostics()));
+            if step.is_required {
+                guests = None;
+            }
+        }
+    }
+}
+
+fn record<T>(report: &mut Report, plan: &Plan, step: &str, started: Instant, result: &anyhow::Result<T>) {
+    match result {
+        Ok(_) => report.add(&plan.name, step, Outcome::Passed(started.elapsed())),
+        Err(error) => {
+            report.add(&plan.name, step, Outcome::Failed(started.elapsed()));
+            print_indented(&format!("{error:#}"));
+        }
+    }
+}
+
+fn print_indented(text: &str) {
+    text.lines().for_each(|line| println!("    {line}"));
+}
+
+struct Guests {
+    by_role: BTreeMap<Role, Guest>,
+    /// Declared last, so that the guests stop before their files are deleted.
+    _directories: [TempDir; 2],
+}
+
+impl Guests {
+    fn prepare(plan: &Plan, args: &Args) -> anyhow::Result<Self> {
+        // The disks are too large for a /tmp that is in memory.
+        let disks = tempfile::tempdir_in(host::cache_directory()?)?;
+        let sockets = tempfile::tempdir()?;
+        let mut by_role = BTreeMap::new();
+        for &(role, arch) in &plan.guests {
+            let image = RootImage::get(arch)?;
+            let machine = Machine {
+                arch,
+                role,
+                accelerator: args.accel,
+                kernel: image.kernel(),
+                initramfs: image.initramfs(),
+                disks: disks.path().to_owned(),
+                sockets: sockets.path().to_owned(),
+            };
+            host::run(Command::new("cp").arg("--reflink=auto").arg(image.disk()).arg(machine.root_disk()))?;
+            test_disk::write(plan.scenario, arch, args, &machine.test_disk())?;
+            by_role.insert(role, Guest::new(machine));
+        }
+        Ok(Self { by_role, _directories: [disks, sockets] })
+    }
+
+    fn guest(&mut self, role: Role) -> anyhow::Result<&mut Guest> {
+        self.by_role.get_mut(&role).with_context(|| format!("the plan has no {}", role.name()))
+    }
+
+    fn perform(&mut self, step: &Step) -> anyhow::Result<()> {
+        let guest = self.guest(step.role)?;
+        match step.action {
+            Action::Boot => guest.boot().and_then(|()| guest.call("check_system").map(drop)),
+            Action::Reboot => guest.reboot(),
+            Action::CutPowerAfter(function) => guest.call(function).and_then(|_| guest.cut_power()),
+            Action::Call(function) => guest.call(function).map(drop),
+            Action::CallWithToken(function) => {
+                let token = self.guest(Role::Server)?.call("print_token")?;
+                self.guest(step.role)?.call(&format!("{function} '{token}'")).map(drop)
+            }
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! The scenarios, as lists of steps. A step calls a shell function of xtask/guest, or controls the guest's power.
+
+use super::qemu::Role;
+use crate::arch::Arch;
+
+/// The commit of the release that the upgrade scenario starts from.
+pub(super) const PREVIOUS_RELEASE: &str = "f9f78e0d";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Scenario {
+    /// Install, run a workload, reboot, cut the power and uninstall.
+    Lifecycle,
+    /// Upgrade from the previous release while a workload runs.
+    Upgrade,
+    /// Run the demo from the .deb package, the .rpm package and the container image.
+    Packages,
+    /// Join an arm64 agent to an amd64 server.
+    Mixed,
+    /// Test only the guests and their network. This needs no release.
+    Guests,
+}
+
+/// Steps that run on the same new guests.
+pub(super) struct Plan {
+    pub(super) scenario: Scenario,
+    pub(super) name: String,
+    pub(super) guests: Vec<(Role, Arch)>,
+    pub(super) steps: Vec<Step>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Step {
+    pub(super) name: &'static str,
+    pub(super) role: Role,
+    pub(super) action: Action,
+    /// Whether the following steps depend on this one.
+    pub(super) is_required: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Action {
+    Boot,
+    Reboot,
+    Call(&'static str),
+    /// Passes the server's join token as the argument.
+    CallWithToken(&'static str),
+    /// Cuts the power as soon as the function returns, and boots again.
+    CutPowerAfter(&'static str),
+}
+
+impl Step {
+    const fn new(name: &'static str, action: Action) -> Self {
+        Self { name, role: Role::Server, action, is_required: true }
+    }
+
+    const fn on_agent(self) -> Self {
+        Self { role: Role::Agent, ..self }
+    }
+}
+
+const fn require(name: &'static str, function: &'static str) -> Step {
+    Step::new(name, Action::Call(function))
+}
+
+const fn check(name: &'static str, function: &'static str) -> Step {
+    Step { is_required: false, ..require(name, function) }
+}
+
+const BOOT: Step = Step::new("boot", Action::Boot);
+const BOOT_AGENT: Step = Step::new("boot the agent", Action::Boot).on_agent();
+const REBOOT: Step = Step::new("reboot", Action::Reboot);
+const NODE_READY: Step = require("the node is Ready and has the right architecture", "check_node server");
+const IMPORT: Step = require("import a multi-platform image", "import_image first");
+const DEPLOY: Step = require("run a Deployment with a PVC and a Secret", "deploy_workload");
+const VERSION: Step = check("rk --version", "check_version");
+
+const LIFECYCLE: &[Step] = &[
+    BOOT,
+    require("record the state of the host", "record_host_state"),
+    require("install with curl | sh", "install_release"),
+    VERSION,
+    NODE_READY,
+    IMPORT,
+    DEPLOY,
+    check("Service and NodePort", "check_service"),
+    check("DNS", "check_dns"),
+    check("seccomp and AppArmor", "check_confinement"),
+    check("exec and logs", "check_exec_and_logs"),
+    check("a wrong signature is refused", "refuse_wrong_signature"),
+    check("a truncated executable is refused", "refuse_truncated_executable"),
+    REBOOT,
+    require("the workload and its data are back after the reboot", "check_workload"),
+    Step::new("import another image and cut the power", Action::CutPowerAfter("write_before_power_cut")),
+    check("the workload and its data are back after the power cut", "check_data_after_power_cut"),
+    check("the image survived the power cut", "check_image_after_power_cut"),
+    check("a second installation restarts no container", "install_without_restart"),
+    check("--demo", "install_demo"),
+    require("uninstall", "uninstall"),
+    check("nothing remains", "compare_host_state"),
+];
+
+const UPGRADE: &[Step] = &[
+    BOOT,
+    require("install the previous release", "install_previous_release"),
+    NODE_READY,
+    IMPORT,
+    DEPLOY,
+    check("the upgrade keeps the containers, the Secret and the volume", "install_without_restart"),
+    check("the new executable runs, and rk.previous is the old one", "check_upgraded_executables"),
+    VERSION,
+    check("a new pod gets the Secret and the volume", "replace_pod"),
+];
+
+const PACKAGE_DEMO: Step = check("the service runs the demo", "start_packaged_demo");
+const DEB: &[Step] = &[BOOT, require("dpkg -i", "install_deb"), PACKAGE_DEMO, check("dpkg -r", "remove_deb")];
+const RPM: &[Step] = &[BOOT, require("rpm -i", "install_rpm"), PACKAGE_DEMO, check("rpm -e", "remove_rpm")];
+const DOCKER: &[Step] = &[
+    BOOT,
+    require("docker load", "load_docker_image"),
+    require("docker run serves the demo", "run_docker_demo"),
+    check("docker stop", "stop_docker_demo"),
+];
+
+const MIXED: &[Step] = &[
+    BOOT,
+    require("install the server with --demo", "install_demo"),
+    IMPORT,
+    BOOT_AGENT,
+    Step {
+        is_required: false,
+        ..Step::new("the installer reports an unreachable server", Action::CallWithToken("join_unreachable_server"))
+    }
+    .on_agent(),
+    Step::new("join the agent", Action::CallWithToken("join_server")).on_agent(),
+    require("the agent is Ready and has the right architecture", "check_node agent arm64"),
+    require("import the image on the agent", "import_image first").on_agent(),
+    require("a DaemonSet runs on both architectures", "deploy_daemon_set"),
+    check("pods reach each other across nodes", "check_pod_network"),
+    check("the demo responds through the server", "check_demo server").on_agent(),
+    check("the demo responds through the agent", "check_demo agent"),
+];
+
+const GUEST: &[Step] =
+    &[BOOT, check("kernel modules and tools", "check_tools"), REBOOT, check("the journal", "check_previous_boot")];
+const NETWORK: &[Step] = &[
+    BOOT,
+    BOOT_AGENT,
+    check("the server reaches the agent", "check_peer agent"),
+    check("the agent reaches the server", "check_peer server").on_agent(),
+];
+
+impl Scenario {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Lifecycle => "lifecycle",
+            Self::Upgrade => "upgrade",
+            Self::Packages => "packages",
+            Self::Mixed => "mixed",
+            Self::Guests => "guests",
+        }
+    }
+
+    pub(super) fn needs_release(self) -> bool {
+        self != Self::Guests
+    }
+
+    /// The plans for the selected architectures, or the reason why the scenario is skipped.
+    pub(super) fn plans(self, selected: &[Arch], has_previous_release: bool) -> Result<Vec<Plan>, String> {
+        use Arch::{Amd64, Arm64};
+        let on_each = |steps| Arch::ALL.map(|arch| self.plan("", &[arch], steps));
+        let (mut plans, needed) = match self {
+            Self::Lifecycle => (on_each(LIFECYCLE).into(), "any architecture"),
+            Self::Upgrade if !has_previous_release => return Err(how_to_build_previous_release()),
+            Self::Upgrade => (vec![self.plan("", &[Amd64], UPGRADE)], "amd64"),
+            Self::Packages => {
+                let formats = [("/deb", Amd64, DEB), ("/deb", Arm64, DEB), ("/rpm", Amd64, RPM)];
+                let formats = formats.into_iter().chain([("/docker", Amd64, DOCKER)]);
+                (formats.map(|(format, arch, steps)| self.plan(format, &[arch], steps)).collect(), "amd64 or arm64")
+            }
+            Self::Mixed => (vec![self.plan("", &[Amd64, Arm64], MIXED)], "amd64 and arm64"),
+            Self::Guests => {
+                let network = self.plan("", &[Amd64, Arm64], NETWORK);
+                (on_each(GUEST).into_iter().chain([network]).collect::<Vec<_>>(), "any architecture")
+            }
+        };
+        plans.retain(|plan| plan.guests.iter().all(|(_, arch)| selected.contains(arch)));
+        if plans.is_empty() { Err(format!("--arch must include {needed}")) } else { Ok(plans) }
+    }
+
+    /// A plan with a server of the first architecture, and an agent of the second.
+    fn plan(self, variant: &str, architectures: &[Arch], steps: &[Step]) -> Plan {
+        let names: Vec<_> = architectures.iter().map(|arch| arch.name()).collect();
+        Plan {
+            scenario: self,
+            name: format!("{}{variant} {}", self.name(), names.join("+")),
+            guests: [Role::Server, Role::Agent].into_iter().zip(architectures.iter().copied()).collect(),
+            steps: steps.to_vec(),
+        }
+    }
+}
+
+fn how_to_build_previous_release() -> String {
+    format!(
+        "--upgrade-from is not set. To build the previous release, run: \
+         git worktree add ../rk-previous {PREVIOUS_RELEASE} && (cd ../rk-previous && cargo build --release -p rk). \
+         Then pass --upgrade-from ../rk-previous/target/{}/release/rk",
+        Arch::Amd64.triple()
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::ValueEnum as _;
+
+    use super::*;
+    use crate::vm::host;
+
+    fn names(scenario: Scenario, selected: &[Arch]) -> Result<Vec<String>, String> {
+        Ok(scenario.plans(selected, false)?.into_iter().map(|plan| plan.name).collect())
+    }
+
+    #[test]
+    fn plans_only_the_selected_architectures() {
+        assert_eq!(names(Scenario::Packages, &[Arch::Arm64]).unwrap(), ["packages/deb arm64"]);
+        assert_eq!(names(Scenario::Mixed, &Arch::ALL).unwrap(), ["mixed amd64+arm64"]);
+        assert_eq!(names(Scenario::Mixed, &[Arch::Amd64]).unwrap_err(), "--arch must include amd64 and arm64");
+    }
+
+    #[test]
+    fn a_skipped_upgrade_explains_how_to_build_the_previous_release() {
+        assert!(names(Scenario::Upgrade, &Arch::ALL).unwrap_err().contains("cargo build"));
+    }
+
+    #[test]
+    fn every_step_has_its_guest_and_its_shell_function() {
+        let scripts = host::list(&crate::cargo::workspace().join("xtask/guest")).unwrap();
+        let scripts: String = scripts.iter().map(|path| std::fs::read_to_string(path).unwrap()).collect();
+        for plan in Scenario::value_variants().iter().flat_map(|scenario| scenario.plans(&Arch::ALL, true).unwrap()) {
+            for step in &plan.steps {
+                assert!(plan.guests.iter().any(|(role, _)| *role == step.role), "{}: {}", plan.name, step.name);
+                if let Action::Call(call) | Action::CallWithToken(call) | Action::CutPowerAfter(call) = step.action {
+                    let function = call.split(' ').next().unwrap();
+                    assert!(scripts.contains(&format!("\n{function}() {{")), "{function} is not defined");
+                }
+            }
+        }
+    }
+}
