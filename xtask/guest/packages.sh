@@ -17,6 +17,8 @@ check_package_removed() {
         [ ! -e "$file" ] || fail "$file remains"
     done
     fails_with '^(inactive|failed)$' systemctl is-active rk
+    # The package stops the containers before it is removed.
+    fails_with '^$' pgrep --list-full --full '^/rk hello'
 }
 
 start_packaged_demo() {

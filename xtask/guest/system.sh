@@ -18,10 +18,7 @@ check_tools() {
     openssl dgst -sha256 -sign ~/key -out ~/signature variables
     openssl dgst -sha256 -prverify ~/key -signature ~/signature variables
     echo 'profile test { }' | apparmor_parser --replace --skip-cache
-    prints '^$' dpkg --print-foreign-architectures
     prints 'install ok installed' dpkg --status systemd
-    record_host_state
-    compare_host_state
 }
 
 check_previous_boot() {

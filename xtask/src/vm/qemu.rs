@@ -114,8 +114,9 @@ impl Machine {
 /// Virtual Open Firmware starts the kernel much sooner than SLOF. An emulated CPU has no Spectre workarounds.
 const PSERIES: &str = "pseries,x-vof=on,cap-cfpc=broken,cap-sbbc=broken,cap-ibs=broken,cap-ccf-assist=off";
 
+/// The guest needs no systemd generators. They would take a third of the boot time, and run at each `daemon-reload`.
 const KERNEL_OPTIONS: &str = "quiet panic=-1 mitigations=off cryptomgr.notests nowatchdog no_timer_check \
-    systemd.unit=multi-user.target systemd.default_timeout_start_sec=600";
+    systemd.unit=multi-user.target systemd.default_timeout_start_sec=600 SYSTEMD_GENERATOR_PATH=/nonexistent";
 
 /// The host's architecture, as `uname -m` prints it.
 fn host_machine() -> &'static str {
