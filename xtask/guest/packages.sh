@@ -3,7 +3,7 @@
 
 # A package installs both units, and neither enables nor starts them.
 check_package_installed() {
-    prints "^rk $VERSION" /usr/bin/rk --version
+    [ -x /usr/bin/rk ] || fail "/usr/bin/rk is missing"
     local unit
     for unit in rk rk-agent; do
         fails_with '^disabled$' systemctl is-enabled "$unit"
@@ -51,8 +51,9 @@ remove_rpm() {
 load_docker_image() {
     systemctl start docker
     docker load -i "release/rk-image-$ARCH.tar"
-    prints "^rk $VERSION" docker run --rm "rk:$VERSION" --version
 }
+
+check_image_version() { prints "^rk $VERSION" docker run --rm "rk:$VERSION" --version; }
 
 run_docker_demo() {
     docker run -d --name rk --privileged --cgroupns=private --stop-timeout 60 -v /lib/modules:/lib/modules:ro \

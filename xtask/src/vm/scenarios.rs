@@ -112,11 +112,12 @@ const UPGRADE: &[Step] = &[
 ];
 
 const PACKAGE_DEMO: Step = check("the service runs the demo", "start_packaged_demo");
-const DEB: &[Step] = &[BOOT, require("dpkg -i", "install_deb"), PACKAGE_DEMO, check("dpkg -r", "remove_deb")];
-const RPM: &[Step] = &[BOOT, require("rpm -i", "install_rpm"), PACKAGE_DEMO, check("rpm -e", "remove_rpm")];
+const DEB: &[Step] = &[BOOT, require("dpkg -i", "install_deb"), VERSION, PACKAGE_DEMO, check("dpkg -r", "remove_deb")];
+const RPM: &[Step] = &[BOOT, require("rpm -i", "install_rpm"), VERSION, PACKAGE_DEMO, check("rpm -e", "remove_rpm")];
 const DOCKER: &[Step] = &[
     BOOT,
     require("docker load", "load_docker_image"),
+    check("rk --version", "check_image_version"),
     require("docker run serves the demo", "run_docker_demo"),
     check("docker stop", "stop_docker_demo"),
 ];
