@@ -84,7 +84,7 @@ fn manifest(node: &str) -> String {
     embedded::DEMO.replace("      containers:\n", &format!("      affinity: {affinity}\n      containers:\n"))
 }
 
-/// Applies the demo on `node`, waits until it runs, and prints commands to try.
+/// Applies the demo on `node`, waits until it runs, and prints commands to try. A slow demo does not stop the server.
 pub(crate) async fn run(
     client: &Client,
     informers: &Informers,
@@ -100,16 +100,18 @@ pub(crate) async fn run(
         let wanted = deployment.spec.replicas;
         wanted.is_some() && status.and_then(|status| status.ready_replicas) == wanted
     });
-    let running = tokio::time::timeout(STARTUP_TIMEOUT, available)
-        .await
-        .context("the demo's pods are not all ready after a minute: see `kubectl describe pods`")?;
+    let Ok(running) = tokio::time::timeout(STARTUP_TIMEOUT, available).await else {
+        tracing::warn!("the demo's pods are not all ready after a minute: see `kubectl describe pods`");
+        return Ok(());
+    };
     anyhow::ensure!(running, "the server is stopping");
     // IPv6 NodePorts are not reachable on loopback.
     let is_ipv6 = config.network.is_ipv6_primary();
     let at = SocketAddr::new(if is_ipv6 { config.advertise } else { Ipv4Addr::LOCALHOST.into() }, NODE_PORT);
-    tokio::time::timeout(STARTUP_TIMEOUT, wait_for_port(at)).await.with_context(|| {
-        format!("the demo's pods are ready, but NodePort {NODE_PORT} on this host does not accept connections")
-    })?;
+    if tokio::time::timeout(STARTUP_TIMEOUT, wait_for_port(at)).await.is_err() {
+        tracing::warn!("the demo's pods are ready, but NodePort {NODE_PORT} on this host does not accept connections");
+        return Ok(());
+    }
     progress.step("demo running: 3 pods ready");
     let place = if is_ipv6 { at.to_string() } else { format!("localhost:{NODE_PORT}") };
     progress.line(&format!(
