@@ -33,6 +33,6 @@ pub fn rk() -> PathBuf {
     let own = std::env::current_exe().expect("the test knows its own path");
     let folder = own.parent().and_then(|deps| deps.parent()).expect("tests lie in target/…/deps");
     let rk = folder.join("rk");
-    assert!(rk.exists(), "{} is missing: run the suite with `cargo test --workspace`", rk.display());
+    assert!(rk.exists(), "{} is missing: run the suite with `tests/run`", rk.display());
     rk
 }

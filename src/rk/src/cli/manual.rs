@@ -25,11 +25,13 @@ const OTHERS: &[&str] = &[
     "kube-apiserver-arg",
     "kube-controller-manager-arg",
     "kubelet-insecure-tls",
+    "match-server-version",
     "privileged",
     "server-side",
     "set",
     "stop-timeout",
     "take-ownership",
+    "version",
 ];
 /// Pages and directories about building and measuring rk. They show the flags of other programs.
 const NOT_FOR_USERS: &[&str] = &["docs/internals", "docs/reference/benchmarks.md", "docs/reference/conformance.md"];
@@ -98,7 +100,9 @@ fn unknown(rk: &Command, code: &str) -> Option<String> {
             path.push(next);
             words.next();
         }
-        let is_word = |word: &&str| word.chars().all(|letter| letter.is_ascii_lowercase() || letter == '-');
+        let is_word = |word: &&str| {
+            !word.starts_with('-') && word.chars().all(|letter| letter.is_ascii_lowercase() || letter == '-')
+        };
         if path.len() == 1 && words.peek().is_some_and(is_word) {
             return Some(format!("rk has no such command: {code}"));
         }
