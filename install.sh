@@ -466,6 +466,8 @@ try_fetch() { # NAME STAGED_NAME
     elif command -v curl >/dev/null 2>&1; then
         error=$(limit_file_size "$limit" &&
             curl -sSfL --connect-timeout "$STALL_TIMEOUT" --speed-limit 1 --speed-time "$STALL_TIMEOUT" -o "$2" "$1" 2>&1) || fetched=false
+        # curl follows a certificate error with a paragraph of advice.
+        error=${error%%"$NEWLINE"*}
     elif command -v wget >/dev/null 2>&1; then
         error=$(limit_file_size "$limit" && run_wget "$1" "$2" 2>&1) || fetched=false
         error=$(printf '%s\n' "$error" | grep . | tail -n 3 | tr '\n' ' ')

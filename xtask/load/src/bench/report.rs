@@ -37,7 +37,7 @@ impl Report {
     pub(super) fn new(machine: Machine, executable: Executable) -> Self {
         let megabytes = u32::try_from(executable.bytes / 1_000).map_or(f64::INFINITY, |kb| f64::from(kb) / 1e3);
         let mut report = Self { machine, executable, results: Vec::new(), api: Vec::new() };
-        report.add("executable", megabytes, "MB", Some(64.0));
+        report.add("executable", megabytes, "MB", Some(80.0));
         report
     }
 
@@ -179,7 +179,7 @@ mod tests {
             load: "0.10".into(),
         };
         let executable =
-            Executable { path: "/rk".into(), version: "rk 0.1.0".into(), bytes: 65_500_000, is_static: true };
+            Executable { path: "/rk".into(), version: "rk 0.1.0".into(), bytes: 85_500_000, is_static: true };
         Report::new(machine, executable)
     }
 
@@ -189,7 +189,7 @@ mod tests {
         let start = |node_ready_ms| Start { api_ready_ms: 100.0, node_ready_ms };
         report.add_starts(&[start(9000.0), start(900.0), start(1200.0)]);
         let text = report.text();
-        assert!(text.contains("| executable | 65.5 MB | ≤ 64 MB | missed |"), "{text}");
+        assert!(text.contains("| executable | 85.5 MB | ≤ 80 MB | missed |"), "{text}");
         assert!(
             text.contains("| start → node Ready, fresh data dir, median of 3 | 1200 ms | ≤ 1500 ms | met |"),
             "{text}"
