@@ -32,7 +32,10 @@ impl Kubectl<'_> {
 
     /// Runs it; anything but success is an error that shows its output.
     pub fn run(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        check(&mut self.command(arguments), None)
+        let run = || check(&mut self.command(arguments), None);
+        // kubectl reads from the WebSocket of `exec` before it has registered its streams. If it is descheduled at that
+        // moment, it discards the command's output and status.
+        run().or_else(|error| if format!("{error:#}").contains("Unknown stream id") { run() } else { Err(error) })
     }
 
     /// Runs it and expects success.
