@@ -9,21 +9,20 @@
 //! Servers compile the Ingresses, so that nodes receive the certificates that they need and no other Secrets.
 
 mod ports;
+mod table_stream;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
 use client::{Informer, format_error};
-use futures::StreamExt as _;
-use ingress::table_delta::{self, Addresses, Line, ListenPorts, PATH, TableEntries, UdpPorts};
+use ingress::table_delta::{self, Addresses, ListenPorts, TableEntries, UdpPorts};
 use k8s_openapi::api::core::v1::Service;
 use net::Net;
 use proxy::Proxy;
 use tokio::sync::watch;
 
 use crate::context::{Context, deref_to_base};
-use crate::network::server_stream::{self, ServerStreamError};
 use crate::network::services::nodes_changed;
 
 /// The handles that the Ingress proxy needs.
@@ -112,63 +111,27 @@ fn proxy(context: &IngressContext) -> Option<&Arc<Proxy>> {
     slot.get()
 }
 
+/// Applies each table, and applies it again when the node's addresses change.
 async fn follow(context: &IngressContext, desired: &watch::Sender<DesiredListeners>) {
-    let mut backoff = server_stream::backoff();
-    loop {
-        let mut received = false;
-        let Err(error) = read(context, desired, &mut received).await;
-        if received {
-            backoff.reset();
+    let (tables, mut received) = watch::channel(None);
+    let apply = async {
+        let (mut nodes, mut here) = (context.node.subscribe(), node_addresses(context));
+        loop {
+            let is_alive = tokio::select! {
+                changed = received.changed() => changed.is_ok(),
+                // A cloud controller may report an address long after the node has joined.
+                is_alive = nodes_changed(&mut nodes, || node_addresses(context) != here) => is_alive,
+            };
+            if !is_alive {
+                return;
+            }
+            here = node_addresses(context);
+            if let Some(entries) = received.borrow_and_update().as_ref() {
+                set(context, entries, desired);
+            }
         }
-        // Keep serving the last table that was received.
-        tracing::debug!(error = %format_error(&error), "Ingress configuration stream ended; reconnecting");
-        tokio::time::sleep(backoff.next_delay()).await;
-    }
-}
-
-async fn read(
-    context: &IngressContext,
-    desired: &watch::Sender<DesiredListeners>,
-    received: &mut bool,
-) -> Result<std::convert::Infallible, ServerStreamError> {
-    let mut lines = server_stream::lines(&context.client, PATH).await?;
-    let (mut pieces, mut is_whole) = (TableEntries::new(), false);
-    let (mut nodes, mut here) = (context.node.subscribe(), node_addresses(context));
-    loop {
-        let line = tokio::select! {
-            line = lines.next() => line.ok_or(ServerStreamError::Ended)??,
-            // A cloud controller may report an address long after the node has joined.
-            is_alive = nodes_changed(&mut nodes, || node_addresses(context) != here) => {
-                if !is_alive {
-                    return Err(ServerStreamError::Ended);
-                }
-                here = node_addresses(context);
-                if is_whole {
-                    set(context, &pieces, desired);
-                }
-                continue;
-            }
-        };
-        is_whole = match serde_json::from_str(&line)? {
-            Line::Set(key, piece) => {
-                pieces.insert(key, piece);
-                false
-            }
-            Line::Gone(key) => {
-                pieces.remove(&key);
-                false
-            }
-            Line::Complete => true,
-            Line::Off => {
-                pieces.clear();
-                true
-            }
-        };
-        if is_whole {
-            set(context, &pieces, desired);
-        }
-        *received = true;
-    }
+    };
+    tokio::join!(table_stream::follow(context, &tables), apply);
 }
 
 fn set(context: &IngressContext, pieces: &TableEntries, desired: &watch::Sender<DesiredListeners>) {
