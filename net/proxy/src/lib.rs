@@ -26,6 +26,7 @@ mod headers;
 mod host_ownership;
 mod htpasswd;
 mod l4_routes;
+mod listener;
 mod listener_match;
 mod match_budget;
 mod match_conditions;
@@ -56,14 +57,14 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::TaskTracker;
 
 pub use acme_tls_alpn::is_acme_challenge_path;
 pub use ca_bundle::has_ca_certificate;
 pub use certificates::CertificateError;
 pub use htpasswd::is_supported_password_hash;
+pub use listener::ProxyListener;
 pub use match_conditions::{CLIENT, HOST};
 pub use path_rewrite::RewriteStep;
 pub use patterns::{check_pattern, literal, patterns_of, size_of_pattern, weigh_pattern};
@@ -79,12 +80,16 @@ pub use variables::has_known_variables;
 use self::active_config::{ActiveConfig, CompileContext};
 use self::basic_auth::BasicAuthenticator;
 use self::certificates::Resolver;
+use self::listener::ListenerConfig;
 use self::match_conditions::ListenAddress;
 use self::metrics::Metrics;
 use self::mirror::Mirrors;
 use self::pool::Pool;
 use self::rate_limit::RateLimiter;
 use self::serve::{MAX_CONNECTIONS, ProxyState, Tls};
+
+/// The memory for client traffic, in bytes.
+pub const MEMORY_BUDGET: usize = 256 << 20;
 
 /// The proxy. It has no listeners until one is opened.
 pub struct Proxy {
@@ -96,25 +101,6 @@ pub struct Proxy {
 #[derive(Debug, thiserror::Error)]
 #[error("cannot set up TLS for the proxy")]
 pub struct ProxyError(#[source] Box<dyn std::error::Error + Send + Sync>);
-
-/// An open port. Dropping it stops accepting connections; requests in flight are completed.
-pub struct ProxyListener {
-    address: SocketAddr,
-    open: DropGuard,
-    accepting: JoinHandle<()>,
-}
-
-impl ProxyListener {
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Closes the listener and waits until the port is released.
-    pub async fn close(self) {
-        drop(self.open);
-        self.accepting.await.ok();
-    }
-}
 
 impl Proxy {
     /// `backends` is the TLS client configuration for connections to backends.
@@ -137,6 +123,7 @@ impl Proxy {
             concurrency: Arc::default(),
             basic_auth: BasicAuthenticator::default(),
             connection_slots: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            stopped_listeners: TaskTracker::new(),
             began: Instant::now(),
         };
         let (tls, tools) = (
@@ -165,37 +152,55 @@ impl Proxy {
 
     /// Opens an HTTP or HTTPS listener for the routes that specify no port.
     pub async fn open(&self, address: SocketAddr, secure: bool) -> io::Result<ProxyListener> {
-        self.listen(address, secure, |_| None).await
+        self.accept(TcpListener::bind(address).await?, secure, false, false)
     }
 
     /// Opens an HTTP or HTTPS listener for the routes that specify this port.
     pub async fn open_dedicated(&self, address: SocketAddr, secure: bool) -> io::Result<ProxyListener> {
-        self.listen(address, secure, Some).await
+        self.accept(TcpListener::bind(address).await?, secure, true, false)
     }
 
-    async fn listen(
-        &self,
-        address: SocketAddr,
-        secure: bool,
-        named: fn(u16) -> Option<u16>,
-    ) -> io::Result<ProxyListener> {
-        let listener = TcpListener::bind(address).await?;
-        let shutdown = CancellationToken::new();
-        let address = listener.local_addr()?;
-        let tls = secure.then(|| self.tls.clone());
-        let accepting = serve::accept(listener, named(address.port()), Arc::clone(&self.shared), tls, shutdown.clone());
-        Ok(ProxyListener { address, open: shutdown.drop_guard(), accepting: tokio::spawn(accepting) })
+    /// Serves a listening socket that other processes may hold too, like [`Self::open_dedicated`] if `dedicated` and
+    /// like [`Self::open`] otherwise. The socket is made non-blocking, and is never shut down. Needs a Tokio runtime.
+    pub fn serve(&self, listener: std::net::TcpListener, secure: bool, dedicated: bool) -> io::Result<ProxyListener> {
+        listener.set_nonblocking(true)?;
+        self.accept(TcpListener::from_std(listener)?, secure, dedicated, true)
+    }
+
+    fn accept(&self, socket: TcpListener, secure: bool, dedicated: bool, is_shared: bool) -> io::Result<ProxyListener> {
+        let address = socket.local_addr()?;
+        let (port, tls) = (dedicated.then_some(address.port()), secure.then(|| self.tls.clone()));
+        let config = ListenerConfig { port, tls, is_shared };
+        Ok(ProxyListener::spawn(address, |stop| listener::accept(socket, config, Arc::clone(&self.shared), stop)))
     }
 
     /// Opens a UDP listener for the routes of this port, or of the original destination `led` if traffic is redirected
     /// here from there.
     pub async fn open_datagrams(&self, address: SocketAddr, led: Option<SocketAddr>) -> io::Result<ProxyListener> {
-        let socket = UdpSocket::bind(address).await?;
-        let (address, shutdown) = (socket.local_addr()?, CancellationToken::new());
-        let destination = led.unwrap_or(address);
-        let spot = ListenAddress { ip: destination.ip().to_canonical(), is_dedicated: led.is_some() };
-        let serving = udp::serve(socket, (destination.port(), spot), Arc::clone(&self.shared), shutdown.clone());
-        Ok(ProxyListener { address, open: shutdown.drop_guard(), accepting: tokio::spawn(serving) })
+        self.serve_datagrams(UdpSocket::bind(address).await?.into_std()?, led)
+    }
+
+    /// Like [`Self::open_datagrams`], on a bound socket that other processes may hold too. Needs a Tokio runtime.
+    pub fn serve_datagrams(
+        &self,
+        socket: std::net::UdpSocket,
+        destination: Option<SocketAddr>,
+    ) -> io::Result<ProxyListener> {
+        socket.set_nonblocking(true)?;
+        let (address, socket) = (socket.local_addr()?, UdpSocket::from_std(socket)?);
+        let original = destination.unwrap_or(address);
+        let listen_address = ListenAddress { ip: original.ip().to_canonical(), is_dedicated: destination.is_some() };
+        let (destination, shared) = ((original.port(), listen_address), Arc::clone(&self.shared));
+        Ok(ProxyListener::spawn(address, |stop| udp::serve(socket, destination, shared, stop.draining)))
+    }
+
+    /// Stops accepting on these listeners, and waits until their connections, and those of closed listeners, have ended.
+    /// No request fails, and there is no deadline. Dropping the future closes the listeners.
+    ///
+    /// An HTTP/1.1 connection gets `Connection: close` with its next response, or ends at the idle timeout. An HTTP/2
+    /// connection gets GOAWAY, but not before its first request. UDP sessions end at once.
+    pub async fn drain(&self, listeners: Vec<ProxyListener>) {
+        listener::drain(&self.shared, listeners).await;
     }
 
     /// Returns the metrics in the Prometheus text format, or an empty string if there are none.
@@ -285,6 +290,15 @@ mod tests {
             }
         });
         address
+    }
+
+    /// Reads up to the end of a request's or response's headers.
+    pub(super) async fn read_head(stream: &mut TcpStream) -> String {
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+        String::from_utf8(head).unwrap()
     }
 
     /// A backend that responds with the raw request.

@@ -1,4 +1,4 @@
-//! Accepts and serves client connections, with a connection limit and handshake and idle timeouts. A client that
+//! Serves client connections, with a connection limit and handshake and idle timeouts. A client that
 //! half-closes its connection still gets its response; the request of a disconnected client is cancelled.
 
 use std::convert::Infallible;
@@ -9,18 +9,19 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response, StatusCode, Version, header};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
+use tokio::net::TcpStream;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::active_config::ActiveConfig;
 use super::basic_auth::BasicAuthenticator;
@@ -31,6 +32,7 @@ use super::client_socket::ClientSocket;
 use super::concurrency_limit::{ConcurrencyLimiter, ConcurrencyPermit};
 use super::early_response::{self, ClientConnection};
 use super::l4_routes::{self, TlsDestination};
+use super::listener::{ListenerConfig, StopSignals};
 use super::match_conditions::ListenAddress;
 use super::metrics::Metrics;
 use super::mirror::Mirrors;
@@ -46,17 +48,15 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for reading a request's headers, and the idle timeout between requests.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// For requests in flight when the listener is closed.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// Delay after `accept` fails.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_HEADER_BYTES: u16 = 32 << 10;
 const MAX_CONCURRENT_STREAMS: u32 = 128;
 /// The start of the HTTP/2 preface, which clients send in one write. No HTTP/1 method starts with it.
 const HTTP2: &[u8; 3] = b"PRI";
 
 /// A client connection counts toward the limit while any clone of this exists.
-pub(crate) type ConnectionPermit = Arc<OwnedSemaphorePermit>;
+pub(crate) type ConnectionPermit = Arc<(OwnedSemaphorePermit, TaskTrackerToken)>;
 /// The permits that a request holds: its connection's, and its client's concurrency permit if the route has a limit.
 pub(crate) type RequestPermits = (ConnectionPermit, Option<ConcurrencyPermit>);
 
@@ -71,6 +71,8 @@ pub(crate) struct ProxyState {
     pub(crate) concurrency: Arc<ConcurrencyLimiter>,
     pub(crate) basic_auth: BasicAuthenticator,
     pub(crate) connection_slots: Arc<Semaphore>,
+    /// A task for each listener that accepts no more connections, but still has some.
+    pub(crate) stopped_listeners: TaskTracker,
     pub(crate) began: Instant,
 }
 
@@ -89,51 +91,45 @@ pub(crate) struct Tls {
     pub(crate) any: TlsAcceptor,
 }
 
-/// `port` is the port that routes must specify to be served by this listener.
-pub(crate) async fn accept(
-    listener: TcpListener,
-    port: Option<u16>,
-    shared: Arc<ProxyState>,
-    tls: Option<Tls>,
-    stop: CancellationToken,
+/// Serves an accepted connection. `open` is dropped when the connection has ended.
+pub(crate) fn spawn(
+    stream: TcpStream,
+    peer: SocketAddr,
+    config: &ListenerConfig,
+    shared: &Arc<ProxyState>,
+    stop: &StopSignals,
+    open: TaskTrackerToken,
 ) {
-    let _deadlines = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&shared.backlog).enforce_deadline()));
-    while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
-        let Ok((stream, address)) = accepted else {
-            tokio::time::sleep(ACCEPT_BACKOFF).await;
-            continue;
+    let Ok(permit) = Arc::clone(&shared.connection_slots).try_acquire_owned() else { return };
+    let (disconnect, tls) = (CancellationToken::new(), config.tls.clone());
+    let handler = ConnectionHandler {
+        port: config.port,
+        shared: Arc::clone(shared),
+        connection_permit: Arc::new((permit, open)),
+        stop: stop.clone(),
+        disconnect: disconnect.clone(),
+        requested: Arc::default(),
+    };
+    tokio::spawn(async move {
+        let served = tokio::select! {
+            served = handler.serve(stream, peer, tls) => served,
+            () = disconnect.cancelled() => Err("the client does not read its responses".into()),
         };
-        let Ok(permit) = Arc::clone(&shared.connection_slots).try_acquire_owned() else { continue };
-        let (shared, tls, stop) = (Arc::clone(&shared), tls.clone(), stop.clone());
-        tokio::spawn(async move {
-            let disconnect = CancellationToken::new();
-            let guest = ConnectionHandler {
-                port,
-                shared,
-                connection_permit: Arc::new(permit),
-                stop,
-                disconnect: disconnect.clone(),
-            };
-            let served = tokio::select! {
-                served = guest.serve(stream, address, tls) => served,
-                () = disconnect.cancelled() => Err("the client does not read its responses".into()),
-            };
-            if let Err(error) = served {
-                tracing::trace!(%address, %error, "client connection failed");
-            }
-        });
-    }
-    // A child process that is being spawned holds a copy of the socket and would keep the port bound.
-    socket2::SockRef::from(&listener).shutdown(std::net::Shutdown::Read).ok();
+        if let Err(error) = served {
+            tracing::trace!(%peer, %error, "client connection failed");
+        }
+    });
 }
 
 struct ConnectionHandler {
     port: Option<u16>,
     shared: Arc<ProxyState>,
     connection_permit: ConnectionPermit,
-    stop: CancellationToken,
+    stop: StopSignals,
     /// Cancelled to close this connection at once.
     disconnect: CancellationToken,
+    /// Notified on each request.
+    requested: Arc<Notify>,
 }
 
 impl ConnectionHandler {
@@ -171,11 +167,7 @@ impl ConnectionHandler {
             let mut first = [0; HTTP2.len()];
             timeout(IDLE_TIMEOUT, wire.peek(&mut first)).await??;
             // HTTP/2 with prior knowledge, as used by plaintext gRPC clients.
-            let stream = wire.clone();
-            return match &first == HTTP2 {
-                true => self.http2(stream, visitor).await,
-                false => self.http1(stream, wire, visitor).await,
-            };
+            return self.serve_http(wire.clone(), wire, visitor, &first == HTTP2).await;
         };
         let (stream, way) = self.route_tls(&mut wire, listen_address).await?;
         let guard = match way {
@@ -195,10 +187,8 @@ impl ConnectionHandler {
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
             Arc::new(ClientIdentity::new(guard, is_strict, chain))
         });
-        if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
-            return self.http2(stream, visitor).await;
-        }
-        self.http1(stream, wire, visitor).await
+        let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+        self.serve_http(stream, wire, visitor, is_http2).await
     }
 
     /// Routes a TLS connection by its ClientHello. The returned socket replays the bytes read.
@@ -225,56 +215,115 @@ impl ConnectionHandler {
     }
 
     /// `wire` is the socket under `stream`.
-    async fn http1(self, stream: impl Stream, wire: ClientSocket, visitor: ClientConnection) -> Result<(), BoxError> {
-        self.serve_http1_requests(stream, &wire, visitor).await?;
-        self.stop.run_until_cancelled(wire.linger()).await;
-        Ok(())
-    }
-
-    async fn serve_http1_requests(
+    async fn serve_http(
         &self,
         stream: impl Stream,
-        wire: &ClientSocket,
+        wire: ClientSocket,
         visitor: ClientConnection,
+        is_http2: bool,
     ) -> Result<(), BoxError> {
+        // Boxed to keep connections small until they send something.
+        let served = match is_http2 {
+            true => Box::pin(self.http2(stream, visitor)).await,
+            false => Box::pin(self.http1(stream, &wire, visitor)).await,
+        };
+        // After a parse error, the client must still get the response that reports it.
+        if served.as_ref().err().is_none_or(|error| error.downcast_ref().is_some_and(hyper::Error::is_parse)) {
+            self.stop.closed.run_until_cancelled(wire.linger()).await;
+        }
+        served
+    }
+
+    async fn http1(&self, stream: impl Stream, wire: &ClientSocket, visitor: ClientConnection) -> Result<(), BoxError> {
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
             .header_read_timeout(IDLE_TIMEOUT)
             .max_buf_size(usize::from(MAX_HEADER_BYTES))
             .half_close(true);
-        let service = service(&self.shared, visitor, &self.connection_permit, self.disconnect.clone());
+        let service = self.service(visitor);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
         let ended = tokio::select! {
-            ended = self.stop.run_until_cancelled(connection.as_mut()) => ended,
+            ended = self.stop.closed.run_until_cancelled(connection.as_mut()) => ended,
             () = wire.broken() => return Err("the client disconnected".into()),
         };
         if let Some(ended) = ended {
             return ended.map_err(Into::into);
         }
         connection.as_mut().graceful_shutdown();
-        timeout(DRAIN_TIMEOUT, connection).await?.map_err(Into::into)
+        timeout(CLOSE_TIMEOUT, connection).await?.map_err(Into::into)
     }
 
-    async fn http2(self, stream: impl Stream, visitor: ClientConnection) -> Result<(), BoxError> {
+    async fn http2(&self, stream: impl Stream, visitor: ClientConnection) -> Result<(), BoxError> {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
             .max_header_list_size(u32::from(MAX_HEADER_BYTES));
         builder.keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_INTERVAL);
-        let service = service(&self.shared, visitor, &self.connection_permit, self.disconnect.clone());
+        let service = self.service(visitor);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
-        // Without a request in flight, only this handler and the service hold the permit.
-        loop {
-            match timeout(IDLE_TIMEOUT, self.stop.run_until_cancelled(connection.as_mut())).await {
-                Ok(Some(ended)) => return ended.map_err(Into::into),
-                Err(_) if Arc::strong_count(&self.connection_permit) > 2 => {}
-                Ok(None) | Err(_) => break,
-            }
+        let draining = async {
+            // Some clients fail a request if GOAWAY arrives before they have sent anything.
+            self.requested.notified().await;
+            self.stop.draining.cancelled().await;
+        };
+        tokio::select! {
+            biased;
+            ended = connection.as_mut() => return ended.map_err(Into::into),
+            () = draining => {}
+            () = self.stop.closed.cancelled() => {}
+            () = self.idle_for(IDLE_TIMEOUT) => {}
         }
         connection.as_mut().graceful_shutdown();
-        timeout(DRAIN_TIMEOUT, connection).await?.map_err(Into::into)
+        let closed = async {
+            self.stop.closed.cancelled().await;
+            sleep(CLOSE_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            ended = connection => ended.map_err(Into::into),
+            () = closed => Err("the listener was closed".into()),
+            () = self.idle_for(CLOSE_TIMEOUT) => Err("the client did not react to GOAWAY".into()),
+        }
+    }
+
+    /// Waits until no request is in flight at both the start and the end of a period.
+    async fn idle_for(&self, period: Duration) {
+        // Without a request in flight, only this handler and the service hold the permit.
+        let is_idle = || Arc::strong_count(&self.connection_permit) <= 2;
+        loop {
+            let was_idle = is_idle();
+            sleep(period).await;
+            if was_idle && is_idle() {
+                return;
+            }
+        }
+    }
+
+    fn service(
+        &self,
+        visitor: ClientConnection,
+    ) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture> + use<>
+    {
+        let (shared, permit) = (Arc::clone(&self.shared), Arc::clone(&self.connection_permit));
+        let (disconnect, requested) = (self.disconnect.clone(), Arc::clone(&self.requested));
+        let draining = self.stop.draining.clone();
+        service_fn(move |request: Request<Incoming>| -> ResponseFuture {
+            requested.notify_one();
+            let (shared, permit, visitor) = (Arc::clone(&shared), Arc::clone(&permit), visitor.clone());
+            let (version, address) = (request.version(), visitor.address.ip());
+            let (disconnect, draining) = (disconnect.clone(), draining.clone());
+            // Boxed to keep idle connections small.
+            Box::pin(async move {
+                let mut response = shared.answer(request, visitor, permit).await;
+                let keeps_alive = version != Version::HTTP_2 && response.status() != StatusCode::SWITCHING_PROTOCOLS;
+                if keeps_alive && draining.is_cancelled() {
+                    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                }
+                Ok(shared.backlog.track(response, version, address, disconnect))
+            })
+        })
     }
 }
 
@@ -282,22 +331,3 @@ trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for T {}
 
 type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
-
-fn service(
-    shared: &Arc<ProxyState>,
-    visitor: ClientConnection,
-    connection_permit: &ConnectionPermit,
-    disconnect: CancellationToken,
-) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture> + use<> {
-    let (shared, connection_permit) = (Arc::clone(shared), Arc::clone(connection_permit));
-    service_fn(move |request: Request<Incoming>| -> ResponseFuture {
-        let (shared, connection_permit, visitor) =
-            (Arc::clone(&shared), Arc::clone(&connection_permit), visitor.clone());
-        let (version, address, disconnect) = (request.version(), visitor.address.ip(), disconnect.clone());
-        // Boxed to keep idle connections small.
-        Box::pin(async move {
-            let response = shared.answer(request, visitor, connection_permit).await;
-            Ok(shared.backlog.track(response, version, address, disconnect))
-        })
-    })
-}

@@ -14,7 +14,8 @@ use super::path_rewrite::RewriteStep;
 pub use self::client_tls::{ClientAuthConfig, ClientAuthMode, SubjectFilter, TlsProtocolConfig};
 
 /// The proxy's whole configuration. If two routes conflict, the first wins.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Table {
     pub routes: Vec<Route>,
     pub tunnels: Vec<Tunnel>,
@@ -495,5 +496,66 @@ pub struct Certificate {
 impl std::fmt::Debug for Certificate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Certificate").field("hosts", &self.hosts).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Every field that may be omitted has a value here.
+    fn full_options() -> serde_json::Value {
+        let edits = json!({"set": [["a", "1"]], "add": [["b", "2"]], "remove": ["c"]});
+        let auth = json!({"backend": "auth", "protocol": "Https", "host": "a", "target": "/", "method": "GET",
+            "heard": ["a"], "told": ["b"], "sign_in": "/in", "speaks": true});
+        let cors =
+            json!({"origins": ["*"], "methods": "*", "headers": "a", "expose": "b", "credentials": true, "max_age": 1});
+        json!({
+            "rewrite": "/$1", "steps": [{"Add": "/a"}, {"ReplacePattern": {"pattern": "a", "to": "b"}}], "host": "a",
+            "request_headers": edits, "response_headers": edits, "secure": true, "lasting": false,
+            "elsewhere": {"scheme": "https", "host": "a", "port": 1, "status": 302},
+            "redirect": {"to": "/a", "status": 301}, "app_root": "/a", "max_body": u64::MAX,
+            "connect_timeout": 1, "read_timeout": 2, "idle_timeout": 3, "within": 4,
+            "retry": {"codes": [500], "attempts": 1, "pause": 2},
+            "mirrors": [{"backend": "web", "protocol": "H2", "part": 1, "total": 2}],
+            "allow": ["0.0.0.0/32"], "among": [], "deny": ["2001:db8::/32"], "unlimited": ["10.0.0.0/8"],
+            "limits": [{"requests": 1, "seconds": 2, "burst": 3, "status": 429}], "at_once": 1,
+            "sign_in": {"realm": "a", "users": [["anna", "hash"]], "told": "x-user"}, "inquiry": auth,
+            "affinity": {"cookie": "a", "path": "/", "max_age": 1}, "cors": cors,
+            "pages": {"codes": [404], "backend": "web", "target": "/", "told": [["a", "b"]]},
+            "moves": [{"pattern": "a", "to": "b", "permanent": true}], "closed": ["a"],
+        })
+    }
+
+    #[test]
+    fn round_trips_through_json() {
+        let certificate = json!({"hosts": ["a"], "chain": "chain", "key": "key"});
+        let conditions = json!({"port": 1, "addresses": [], "secure": false, "method": "GET",
+            "headers": [["a", {"Exact": "1"}]], "query": [["b", {"Pattern": "2"}]], "from": ["10.0.0.0/8"],
+            "except": ["a"], "gateway": "infra", "clients": "mtls"});
+        let route = json!({"owner": "shop/web", "host": "a", "path": {"Prefix": "/"}, "backend": "web",
+            "protocol": "H2c", "options": full_options(), "conditions": conditions, "part": 1,
+            "canary": {"header": "a", "value": "b", "cookie": "c", "weight": 1, "total": 2}});
+        let tunnel = json!({"port": 1, "addresses": ["192.0.2.1"], "host": "a", "namespaces": ["shop"],
+            "ends_tls": true, "bare": "Udp", "backends": [["web", 1]],
+            "gate": {"allow": ["10.0.0.0/8"], "clients": "mtls", "backends": [["web", 2]]}});
+        let clients = json!({"authorities": "ca", "revoked": "crl", "depth": 1, "demand": "Answer", "passed": true,
+            "named": {"authorities": "ca", "subject": "a"}, "security": {"is_latest": true, "suites": ["a"]}});
+        let secured = json!({"backend": "web", "host": "a", "names": [{"Uri": "b"}], "authorities": "ca",
+            "own": certificate});
+        let full = json!({
+            "routes": [route], "tunnels": [tunnel], "hosts": {"a": ["shop"]}, "secured": {"tls": secured},
+            "backends": {"web": ["10.42.0.1:80", "[2001:db8::1]:80"]}, "certificates": [certificate],
+            "clients": {"mtls": clients}, "apart": ["192.0.2.1"], "answers": {"/a": "b"}, "proofs": {"a": "b"},
+            "proxies": {"trusted": ["10.0.0.0/8"], "announcing": ["10.1.0.0/16"]},
+        });
+        let table: Table = serde_json::from_value(full.clone()).unwrap();
+        assert_eq!(serde_json::to_value(&table).unwrap(), full);
+        let sparse = crate::tests::table(&[], Protocol::Http, Options::default());
+        for table in [table, Table { tunnels: vec![Tunnel::default()], ..sparse }] {
+            assert_eq!(serde_json::from_slice::<Table>(&serde_json::to_vec(&table).unwrap()).unwrap(), table);
+        }
     }
 }

@@ -2,11 +2,12 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -65,7 +66,7 @@ pub(crate) async fn serve(
                 client
             }
             None if locked(&clients).len() >= MAX_SESSIONS => continue,
-            None => match open_session(destination, from, &shared).await {
+            None => match open_session(destination, from, &shared) {
                 Ok(client) => {
                     let client = Arc::new(client);
                     locked(&clients).insert(from, Arc::clone(&client));
@@ -92,7 +93,7 @@ pub(crate) async fn serve(
 }
 
 /// Connects a new socket for a client to an endpoint of the port's backend.
-async fn open_session((port, spot): Destination, from: SocketAddr, shared: &ProxyState) -> io::Result<UdpSession> {
+fn open_session((port, spot): Destination, from: SocketAddr, shared: &ProxyState) -> io::Result<UdpSession> {
     let who = ("datagrams", port, client_network(from.ip().to_canonical()));
     let ticket = shared.concurrency.try_acquire(who, MAX_SESSIONS_PER_IP).ok_or(io::ErrorKind::ResourceBusy)?;
     let live = shared.live.load_full();
@@ -103,9 +104,10 @@ async fn open_session((port, spot): Destination, from: SocketAddr, shared: &Prox
     });
     let endpoint = backend.and_then(|backend| backend.endpoints.candidates(None, shared.now()).first().copied());
     let endpoint = endpoint.ok_or(io::ErrorKind::HostUnreachable)?;
-    let any: IpAddr = if endpoint.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(endpoint).await?;
+    // `connect` assigns the local port. The proxy's sandbox does not allow `bind`.
+    let socket = Socket::new(Domain::for_address(endpoint), Type::DGRAM.nonblocking(), None)?;
+    socket.connect(&endpoint.into())?;
+    let socket = UdpSocket::from_std(socket.into())?;
     Ok(UdpSession { socket, is_active: AtomicBool::default(), _ticket: ticket })
 }
 
