@@ -25,6 +25,7 @@ pub mod project_quota;
 mod protocol;
 mod records;
 mod runtime;
+pub mod sandbox;
 mod seccomp;
 mod self_test;
 pub mod session;

@@ -105,6 +105,11 @@ pub(crate) fn compile(
     }
 }
 
+/// Compiles a profile for a native process without capabilities.
+pub(crate) fn compile_json(profile: serde_json::Value) -> Result<Vec<BpfProgram>, SeccompError> {
+    compile_profile(&serde_json::from_value(profile)?, &NATIVE, 0, false)
+}
+
 /// A profile's rules for one architecture, grouped by action.
 struct GroupedRules {
     allowed: Rules,
