@@ -15,6 +15,7 @@ mod zone;
 
 pub use crate::compat::in_dns::*;
 pub use custom::{Block, Custom, FixedRecord, FixedResponse, Forward, Rewrite, Servers, is_within};
+pub use resolv::{HostResolvers, ResolverSource};
 pub use zone::{Record, Zone};
 
 use std::io;
@@ -22,6 +23,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use server::Shared;
@@ -58,11 +60,31 @@ impl Dns {
         let listen = |source| DnsError::Listen { addr: config.listen, source };
         let (udp, tcp) = server::bind(config.listen).await.map_err(listen)?;
         let addr = udp.local_addr().map_err(listen)?;
-        let shared = Arc::new(Shared::new(addr, config.resolv_conf.clone()));
+        let shared = Shared::new(HostResolvers::new(config.resolv_conf.clone(), addr).into_source());
+        Ok(Self::spawn(udp, tcp, addr, shared))
+    }
+
+    /// Serves bound, non-blocking sockets, which other processes may serve at the same time. Must be called within a
+    /// tokio runtime.
+    pub fn serve(
+        udp: std::net::UdpSocket,
+        tcp: std::net::TcpListener,
+        zone: Zone,
+        custom: Custom,
+        resolvers: ResolverSource,
+    ) -> io::Result<Dns> {
+        let (addr, shared) = (udp.local_addr()?, Shared::new(resolvers));
+        shared.set_zone(zone);
+        shared.set_custom(custom);
+        Ok(Self::spawn(UdpSocket::from_std(udp)?, TcpListener::from_std(tcp)?, addr, shared))
+    }
+
+    fn spawn(udp: UdpSocket, tcp: TcpListener, addr: SocketAddr, shared: Shared) -> Dns {
+        let shared = Arc::new(shared);
         let stop = CancellationToken::new();
         server::spawn(udp, tcp, &shared, &stop);
         let guard = Arc::new(stop.clone().drop_guard());
-        Ok(Dns { addr, shared, stop, _stop_on_drop: guard })
+        Dns { addr, shared, stop, _stop_on_drop: guard }
     }
 
     pub fn addr(&self) -> SocketAddr {
@@ -82,6 +104,12 @@ impl Dns {
     /// Returns a handle to the server's metrics.
     pub fn metrics(&self) -> DnsMetrics {
         DnsMetrics(Arc::clone(&self.shared))
+    }
+
+    /// Stops receiving, and returns when the received queries are answered and the TCP connections have ended.
+    pub async fn drain(&self) {
+        self.shared.draining.cancel();
+        self.shared.stopped().await;
     }
 
     /// Stops answering and closes the sockets.

@@ -5,8 +5,7 @@
 //! socket.
 //!
 //! The primary host announces an IP. The standby host probes it several times a second and takes over when it gets
-//! no reply. It yields when it sees another host's announcement. Announcements end with the process, so a host on which
-//! rk has died stops attracting traffic. Without IPs, no socket is open and no timer runs.
+//! no reply. It yields when it sees another host's announcement. Without IPs, no socket is read and no timer runs.
 
 mod failover;
 mod frame;
@@ -21,6 +20,7 @@ use std::os::unix::net::UnixDatagram as StdDatagram;
 use std::time::Duration;
 
 use nix::sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockType, recvfrom, sendto};
+use serde::{Deserialize, Serialize};
 use socket2::{Domain, Protocol, Type};
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
@@ -35,7 +35,7 @@ use crate::family::Address;
 use crate::route_monitor::Changes;
 
 /// A host's role in announcing an IP.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// The primary: always announces the IP.
     First,
@@ -57,7 +57,21 @@ pub struct Announcer {
 impl Announcer {
     /// Must be called within a tokio runtime whose threads are in the host's network namespace.
     pub fn start() -> Self {
-        Self { ipv4: start(), ipv6: start() }
+        Self { ipv4: start(None), ipv6: start(None) }
+    }
+
+    /// Like [`Announcer::start`], for a process without `CAP_NET_RAW`. The sockets come from
+    /// [`Announcer::arp_socket`] and [`Announcer::ndp_socket`].
+    pub fn with_sockets(arp: OwnedFd, ndp: OwnedFd) -> Self {
+        Self { ipv4: start(Some(arp)), ipv6: start(Some(ndp)) }
+    }
+
+    pub fn arp_socket() -> io::Result<OwnedFd> {
+        packet_socket::<Ipv4Addr>()
+    }
+
+    pub fn ndp_socket() -> io::Result<OwnedFd> {
+        packet_socket::<Ipv6Addr>()
     }
 
     /// Replaces the set of IPs to announce.
@@ -67,9 +81,10 @@ impl Announcer {
     }
 }
 
-fn start<A: NeighborProtocol>() -> watch::Sender<DesiredRoles<A>> {
+/// Without `socket`, one is opened while there are IPs to announce.
+fn start<A: NeighborProtocol>(socket: Option<OwnedFd>) -> watch::Sender<DesiredRoles<A>> {
     let (desired, changes) = watch::channel(DesiredRoles::new());
-    tokio::spawn(run(changes));
+    tokio::spawn(run(changes, socket));
     desired
 }
 
@@ -82,13 +97,13 @@ fn publish<A: Address>(to: &watch::Sender<DesiredRoles<A>>, desired: &BTreeMap<I
     });
 }
 
-async fn run<A: NeighborProtocol>(mut desired: watch::Receiver<DesiredRoles<A>>) {
+async fn run<A: NeighborProtocol>(mut desired: watch::Receiver<DesiredRoles<A>>, socket: Option<OwnedFd>) {
     loop {
         let is_asked = desired.wait_for(|all| !all.is_empty()).await.is_ok();
         if !is_asked || desired.has_changed().is_err() {
             return;
         }
-        if let Err(error) = announce(&mut desired).await {
+        if let Err(error) = announce(&mut desired, socket.as_ref()).await {
             warn!(%error, "cannot announce load balancer IPs; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -96,26 +111,30 @@ async fn run<A: NeighborProtocol>(mut desired: watch::Receiver<DesiredRoles<A>>)
 }
 
 /// Announces IPs until none are left.
-async fn announce<A: NeighborProtocol>(desired: &mut watch::Receiver<DesiredRoles<A>>) -> io::Result<()> {
+async fn announce<A: NeighborProtocol>(
+    desired: &mut watch::Receiver<DesiredRoles<A>>,
+    socket: Option<&OwnedFd>,
+) -> io::Result<()> {
     let changes = Changes::watch()?;
-    let (socket, failover, subnets) = (Socket::open::<A>()?, FailoverState::default(), LocalSubnets::discover()?);
-    let mut desk = Responder { socket, failover, subnets, _groups: None };
+    let socket = socket.map_or_else(packet_socket::<A>, OwnedFd::try_clone)?;
+    let (socket, failover, subnets) = (Socket::new(socket)?, FailoverState::default(), LocalSubnets::discover()?);
+    let mut responder = Responder { socket, failover, subnets, _groups: None };
     let mut ticks = tokio::time::interval(failover::TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut all = desired.borrow_and_update().clone();
     while !all.is_empty() {
-        desk.set_desired(&all)?;
+        responder.set_desired(&all)?;
         // The desired IPs and the local subnets do not change within this loop.
         let event = loop {
-            match next(desired, &changes, &desk, &mut ticks).await? {
-                Event::Received(heard) => desk.handle_message(&heard),
-                Event::Tick => desk.run_tick(),
+            match next(desired, &changes, &responder, &mut ticks).await? {
+                Event::Received(received) => responder.handle_message(&received),
+                Event::Tick => responder.run_tick(),
                 other => break other,
             }
         };
         match event {
             Event::Ended => return Ok(()),
-            Event::NetworkChanged => desk.subnets = LocalSubnets::discover()?,
+            Event::NetworkChanged => responder.subnets = LocalSubnets::discover()?,
             _ => all = desired.borrow_and_update().clone(),
         }
     }
@@ -135,14 +154,14 @@ enum Event<A> {
 async fn next<A: NeighborProtocol>(
     desired: &mut watch::Receiver<DesiredRoles<A>>,
     changes: &Changes,
-    desk: &Responder<A>,
+    responder: &Responder<A>,
     ticks: &mut Interval,
 ) -> io::Result<Event<A>> {
-    let is_awake = desk.failover.needs_tick();
+    let is_awake = responder.failover.needs_tick();
     tokio::select! {
         changed = desired.changed() => Ok(if changed.is_ok() { Event::DesiredChanged } else { Event::Ended }),
         moved = changes.next() => moved.map(|()| Event::NetworkChanged),
-        heard = desk.socket.receive::<A>() => heard.map(Event::Received),
+        received = responder.socket.receive::<A>() => received.map(Event::Received),
         _ = ticks.tick(), if is_awake => Ok(Event::Tick),
     }
 }
@@ -195,10 +214,11 @@ impl<A: NeighborProtocol> Responder<A> {
         }
     }
 
-    fn handle_message(&mut self, heard: &ReceivedMessage<A>) {
-        let Message { is_request, sender, target } = heard.message;
-        let is_here =
-            |place: &local_subnets::LocalSubnet<A>| heard.interface.is_none_or(|index| index == place.link.ifindex());
+    fn handle_message(&mut self, received: &ReceivedMessage<A>) {
+        let Message { is_request, sender, target } = received.message;
+        let is_here = |place: &local_subnets::LocalSubnet<A>| {
+            received.interface.is_none_or(|index| index == place.link.ifindex())
+        };
         if let Some(place) = self.subnets.containing(sender.1).filter(|place| is_here(place))
             && sender.0 != place.mac
             && sender.0 != ZERO_MAC
@@ -221,15 +241,19 @@ impl<A: NeighborProtocol> Responder<A> {
 /// It is wrapped in `UnixDatagram` because tokio treats all datagram sockets alike.
 struct Socket(UnixDatagram);
 
+fn packet_socket<A: NeighborProtocol>() -> io::Result<OwnedFd> {
+    let (domain, kind) = (Domain::from(AddressFamily::Packet as i32), Type::from(SockType::Raw as i32));
+    let socket = socket2::Socket::new(domain, kind, Some(Protocol::from(i32::from(A::ETHER_TYPE.to_be()))))?;
+    if !A::FILTER.is_empty() {
+        socket.attach_filter(A::FILTER)?;
+    }
+    socket.set_nonblocking(true)?;
+    Ok(socket.into())
+}
+
 impl Socket {
-    fn open<A: NeighborProtocol>() -> io::Result<Self> {
-        let (domain, kind) = (Domain::from(AddressFamily::Packet as i32), Type::from(SockType::Raw as i32));
-        let socket = socket2::Socket::new(domain, kind, Some(Protocol::from(i32::from(A::ETHER_TYPE.to_be()))))?;
-        if !A::FILTER.is_empty() {
-            socket.attach_filter(A::FILTER)?;
-        }
-        socket.set_nonblocking(true)?;
-        Ok(Self(UnixDatagram::from_std(StdDatagram::from(OwnedFd::from(socket)))?))
+    fn new(socket: OwnedFd) -> io::Result<Self> {
+        UnixDatagram::from_std(StdDatagram::from(socket)).map(Self)
     }
 
     /// Returns the next valid message. Cancel safe.

@@ -9,6 +9,7 @@ use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use regex_lite::{Regex, RegexBuilder};
+use serde::{Deserialize, Serialize};
 
 use super::answer::{QueryAction, absolute, answer, empty_reply};
 use super::zone::{Zone, normalize_name};
@@ -24,12 +25,12 @@ const DEFAULT_TTL_SECONDS: u32 = 3600;
 pub type Servers = Arc<[SocketAddr]>;
 
 /// The server blocks. The block with the longest matching zone wins, and the first among equals.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Custom {
     pub blocks: Vec<Block>,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Block {
     /// Zones, including their subdomains. The empty string matches all names.
     pub zones: Vec<String>,
@@ -41,7 +42,7 @@ pub struct Block {
     pub closed: bool,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Forward {
     pub zone: String,
     pub except: Vec<String>,
@@ -49,7 +50,7 @@ pub struct Forward {
 }
 
 /// Rewrites the query name.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Rewrite {
     from: Pattern,
     to: String,
@@ -58,32 +59,70 @@ pub struct Rewrite {
 }
 
 /// Matches names with their trailing dot.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 enum Pattern {
     Exact(String),
     Prefix(String),
     Suffix(String),
     Substring(String),
-    Regex(Regex),
+    Regex(NameRegex),
+}
+
+/// A regular expression within the size limit. It is serialized as its source.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+struct NameRegex(Regex);
+
+impl From<NameRegex> for String {
+    fn from(regex: NameRegex) -> Self {
+        regex.0.as_str().to_owned()
+    }
+}
+
+impl TryFrom<String> for NameRegex {
+    type Error = String;
+
+    fn try_from(source: String) -> Result<Self, String> {
+        compile(&source)
+    }
 }
 
 /// A fixed response for matching queries, which are not forwarded: either no records, or the same records for every
 /// name.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FixedResponse {
     zones: Vec<String>,
-    /// `None` matches all types.
-    kind: Option<RecordType>,
-    patterns: Vec<Regex>,
-    code: ResponseCode,
+    /// The record type's number. `None` matches all types.
+    kind: Option<u16>,
+    patterns: Vec<NameRegex>,
+    /// The response code's number.
+    code: u16,
     records: Vec<FixedRecord>,
 }
 
 /// An address or CNAME record returned for every name that a [`FixedResponse`] matches.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
 pub struct FixedRecord {
     ttl: u32,
     data: RData,
+}
+
+impl From<FixedRecord> for String {
+    fn from(FixedRecord { ttl, data }: FixedRecord) -> Self {
+        match &data {
+            RData::CNAME(CNAME(target)) => format!("{ttl} CNAME {}", target.to_ascii()),
+            address => format!("{ttl} {} {address}", data.record_type()),
+        }
+    }
+}
+
+impl TryFrom<String> for FixedRecord {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        Self::parse(&text).ok_or_else(|| format!("invalid record {text:?}"))
+    }
 }
 
 /// How to forward a query.
@@ -99,13 +138,13 @@ pub fn is_within(name: &str, zone: &str) -> bool {
     zone.is_empty() || name.strip_suffix(zone).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
-fn compile(pattern: &str) -> Result<Regex, String> {
+fn compile(pattern: &str) -> Result<NameRegex, String> {
     let compiled = RegexBuilder::new(pattern).size_limit(MAX_REGEX_BYTES).build();
-    compiled.map_err(|error| format!("invalid regular expression {pattern:?}: {error}"))
+    compiled.map(NameRegex).map_err(|error| format!("invalid regular expression {pattern:?}: {error}"))
 }
 
 /// Matches the name with its trailing dot, as CoreDNS does, or without it.
-fn matches_name(pattern: &Regex, name: &str) -> bool {
+fn matches_name(NameRegex(pattern): &NameRegex, name: &str) -> bool {
     pattern.is_match(&format!("{name}.")) || pattern.is_match(name)
 }
 
@@ -135,7 +174,7 @@ impl Rewrite {
             Pattern::Prefix(from) => full.strip_prefix(from.as_str()).map(|rest| format!("{to}{rest}")),
             Pattern::Suffix(from) => full.strip_suffix(from.as_str()).map(|rest| format!("{rest}{to}")),
             Pattern::Substring(from) => full.contains(from.as_str()).then(|| full.replace(from.as_str(), to)),
-            Pattern::Regex(from) => {
+            Pattern::Regex(NameRegex(from)) => {
                 let groups = from.captures(&full).or_else(|| from.captures(name))?;
                 let groups = groups.iter().enumerate();
                 Some(groups.fold(to.to_owned(), |text, (at, group)| {
@@ -163,7 +202,7 @@ impl FixedResponse {
             _ => return Err(format!("unknown response code {code:?}")),
         };
         let patterns = patterns.iter().map(|pattern| compile(pattern)).collect::<Result<_, _>>()?;
-        Ok(Self { zones, kind, patterns, code, records: Vec::new() })
+        Ok(Self { zones, kind: kind.map(u16::from), patterns, code: code.into(), records: Vec::new() })
     }
 
     pub fn with(self, records: Vec<FixedRecord>) -> Self {
@@ -172,7 +211,7 @@ impl FixedResponse {
 
     /// CNAME targets are resolved as well.
     fn reply(&self, query: &Message, question: &Query) -> QueryAction {
-        let (mut reply, kind, mut alias) = (empty_reply(query, self.code), question.query_type(), None);
+        let (mut reply, kind, mut alias) = (empty_reply(query, self.code.into()), question.query_type(), None);
         for FixedRecord { ttl, data } in &self.records {
             let is_asked = kind == RecordType::ANY || data.record_type() == kind;
             let target = match data {
@@ -191,7 +230,7 @@ impl FixedResponse {
     }
 
     fn is_for(&self, name: &str, kind: RecordType) -> bool {
-        self.kind.is_none_or(|wanted| wanted == kind)
+        self.kind.is_none_or(|wanted| wanted == u16::from(kind))
             && (self.zones.is_empty() || self.zones.iter().any(|zone| is_within(name, zone)))
             && (self.patterns.is_empty() || self.patterns.iter().any(|pattern| matches_name(pattern, name)))
     }

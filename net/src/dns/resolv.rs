@@ -1,9 +1,11 @@
 //! Reads the upstream DNS servers from the host's `resolv.conf`, reloading it on demand when it changes.
 
+use futures::future::BoxFuture;
 use nix::net::if_::if_nametoindex;
 use std::fs;
 use std::net::{SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 /// The file in which systemd-resolved lists its upstream servers.
@@ -13,8 +15,12 @@ const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PORT: u16 = 53;
 
+/// Provides the host's DNS servers in query order. It is called for each forwarded query.
+pub type ResolverSource = Box<dyn Fn() -> BoxFuture<'static, Vec<SocketAddr>> + Send + Sync>;
+
+/// The DNS servers in a `resolv.conf`.
 #[derive(Debug)]
-pub(super) struct HostResolvers {
+pub struct HostResolvers {
     path: PathBuf,
     /// This server's own address, which is excluded to avoid a forwarding loop.
     own: SocketAddr,
@@ -24,12 +30,13 @@ pub(super) struct HostResolvers {
 }
 
 impl HostResolvers {
-    pub(super) fn new(path: PathBuf, own: SocketAddr) -> Self {
+    /// `own` is the address of the server that forwards to them.
+    pub fn new(path: PathBuf, own: SocketAddr) -> Self {
         Self { path, own, checked: None, stamp: None, list: Vec::new() }
     }
 
     /// The current servers in query order, and whether the list has changed.
-    pub(super) fn current(&mut self, now: Instant) -> (Vec<SocketAddr>, bool) {
+    pub fn current(&mut self, now: Instant) -> (Vec<SocketAddr>, bool) {
         let fresh = self.checked.is_some_and(|checked| now.saturating_duration_since(checked) < RECHECK_INTERVAL);
         if fresh {
             return (self.list.clone(), false);
@@ -49,6 +56,14 @@ impl HostResolvers {
             tracing::info!(servers = ?self.list, file = %self.path.display(), "using upstream DNS servers");
         }
         (self.list.clone(), changed)
+    }
+
+    pub(super) fn into_source(self) -> ResolverSource {
+        let file = Mutex::new(self);
+        Box::new(move || {
+            let (list, _) = file.lock().unwrap_or_else(PoisonError::into_inner).current(Instant::now());
+            Box::pin(std::future::ready(list))
+        })
     }
 }
 

@@ -6,7 +6,6 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +23,7 @@ use super::answer::{QueryAction, empty_reply, encode_udp};
 use super::client_limits::FairLimiter;
 use super::custom::{Custom, ForwardTarget, restore};
 use super::metrics::{Metrics, QueryLabels};
+use super::resolv::ResolverSource;
 use super::upstream::{Upstream, read_framed, write_framed};
 use super::zone::Zone;
 
@@ -48,6 +48,8 @@ pub(super) struct Shared {
     /// Limits each client's share of the TCP connections.
     shares: Arc<FairLimiter>,
     tasks: TaskTracker,
+    /// Cancelled to stop receiving, while the queries that were received are still answered.
+    pub(super) draining: CancellationToken,
 }
 
 impl std::fmt::Debug for Shared {
@@ -57,16 +59,17 @@ impl std::fmt::Debug for Shared {
 }
 
 impl Shared {
-    pub(super) fn new(own: SocketAddr, resolv_conf: PathBuf) -> Self {
+    pub(super) fn new(resolvers: ResolverSource) -> Self {
         Self {
             zone: ArcSwapOption::empty(),
             custom: ArcSwap::default(),
             metrics: Metrics::default(),
-            upstream: Upstream::new(resolv_conf, own),
+            upstream: Upstream::new(resolvers),
             forwards: FairLimiter::new(MAX_CONCURRENT_FORWARDS),
             connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             shares: FairLimiter::new(MAX_CONNECTIONS),
             tasks: TaskTracker::new(),
+            draining: CancellationToken::new(),
         }
     }
 
@@ -159,15 +162,15 @@ pub(super) async fn bind(listen: SocketAddr) -> io::Result<(UdpSocket, TcpListen
 /// Starts both loops; they end with `stop`.
 pub(super) fn spawn(udp: UdpSocket, tcp: TcpListener, shared: &Arc<Shared>, stop: &CancellationToken) {
     let datagrams = serve_udp(Arc::new(udp), Arc::clone(shared), stop.clone());
-    let streams = serve_tcp(tcp, Arc::clone(shared), stop.clone());
+    let streams = shared.draining.clone().run_until_cancelled_owned(serve_tcp(tcp, Arc::clone(shared), stop.clone()));
     shared.tasks.spawn(stop.clone().run_until_cancelled_owned(datagrams));
     shared.tasks.spawn(stop.clone().run_until_cancelled_owned(streams));
 }
 
 async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>, stop: CancellationToken) {
     let mut buffer = vec![0; QUERY_SIZE];
-    loop {
-        let (length, from) = match socket.recv_from(&mut buffer).await {
+    while let Some(received) = shared.draining.run_until_cancelled(socket.recv_from(&mut buffer)).await {
+        let (length, from) = match received {
             Ok(received) => received,
             Err(error) => {
                 tracing::debug!(%error, "cannot receive DNS query");

@@ -7,7 +7,6 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -20,7 +19,7 @@ use tokio::time::timeout;
 use super::cache::{Cache, Key};
 use super::custom::Servers as Chosen;
 use super::metrics::Metrics;
-use super::resolv::HostResolvers;
+use super::resolv::ResolverSource;
 use super::zone::normalize_name;
 
 /// Timeout per server, and the number of passes over all servers. Chosen to fit the five seconds that most clients
@@ -32,16 +31,17 @@ const PAYLOAD: u16 = 1232;
 const EDNS_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub(super) struct Upstream {
-    servers: Mutex<HostResolvers>,
+    source: ResolverSource,
+    /// The servers whose responses are in the cache.
+    servers: Mutex<Vec<SocketAddr>>,
     cache: Mutex<Cache>,
     /// Servers that do not support EDNS, and when that was detected.
     without_edns: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
 impl Upstream {
-    pub(super) fn new(resolv_conf: PathBuf, own: SocketAddr) -> Self {
-        let servers = Mutex::new(HostResolvers::new(resolv_conf, own));
-        Self { servers, cache: Mutex::default(), without_edns: Mutex::default() }
+    pub(super) fn new(source: ResolverSource) -> Self {
+        Self { source, servers: Mutex::default(), cache: Mutex::default(), without_edns: Mutex::default() }
     }
 
     /// Resolves `question` using the `chosen` servers, or the host's resolvers by default. `None` if no server
@@ -53,7 +53,7 @@ impl Upstream {
         chosen: Option<Chosen>,
         metrics: &Metrics,
     ) -> Option<Message> {
-        let own = self.servers();
+        let own = self.servers().await;
         let key: Key = (normalize_name(&question.name().to_ascii()), question.query_type(), dnssec, chosen.clone());
         let cached = self.cache().get(&key, Instant::now());
         metrics.record_cache_lookup(cached.as_ref());
@@ -75,9 +75,11 @@ impl Upstream {
     }
 
     /// Clears the cache when the servers change, because the new ones may resolve names differently.
-    fn servers(&self) -> Vec<SocketAddr> {
-        let (list, changed) = self.servers.lock().unwrap_or_else(PoisonError::into_inner).current(Instant::now());
-        if changed {
+    async fn servers(&self) -> Vec<SocketAddr> {
+        let list = (self.source)().await;
+        let mut previous = self.servers.lock().unwrap_or_else(PoisonError::into_inner);
+        if *previous != list {
+            previous.clone_from(&list);
             self.cache().clear();
         }
         list
@@ -230,7 +232,7 @@ mod tests {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let server = socket.local_addr().unwrap();
         let serving = tokio::spawn(old_server(socket));
-        let upstream = Upstream::new(PathBuf::new(), server);
+        let upstream = Upstream::new(Box::new(|| Box::pin(async { Vec::new() })));
         for _ in 0..2 {
             let answer =
                 upstream.query_server(server, &Query::query(Name::root(), RecordType::NS), false).await.unwrap();

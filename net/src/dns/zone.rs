@@ -4,9 +4,10 @@ use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hickory_proto::rr::RecordType;
+use serde::{Deserialize, Serialize};
 
 /// One record's data. Names are absolute, with or without the trailing dot.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Record {
     A(Ipv4Addr),
     Aaaa(Ipv6Addr),
@@ -32,7 +33,7 @@ impl Record {
 /// All records of the cluster domain, and the PTR records of its addresses.
 ///
 /// Names that are derived from an address (`10-42-0-7.default.pod.cluster.local`) need no record.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Zone {
     domain: String,
     records: HashMap<String, Vec<Record>>,
