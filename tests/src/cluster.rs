@@ -102,8 +102,14 @@ impl Machine {
     }
 
     pub fn start(&mut self) {
-        let arguments: Vec<_> = self.arguments.iter().map(String::as_str).collect();
-        self.process = Some(Background::start(self.rk(&arguments), &self.folder.join("rk.log")));
+        self.start_executable(&crate::rk());
+    }
+
+    /// Starts another executable of rk, as after an upgrade.
+    pub fn start_executable(&mut self, executable: &Path) {
+        let mut command = self.host.command(executable);
+        command.args(&self.arguments);
+        self.process = Some(Background::start(command, &self.folder.join("rk.log")));
     }
 
     /// Removes the flags with this prefix for the next start.
@@ -296,6 +302,11 @@ impl Cluster {
 
     pub fn network(&self) -> &Network {
         &self.network
+    }
+
+    /// Adds a host without rk to the network.
+    pub fn client_host(&mut self) -> Host {
+        self.network.host()
     }
 
     /// Puts the busybox test image, `rk.local/busybox:test`, in the server's images directory.

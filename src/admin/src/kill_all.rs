@@ -1,4 +1,4 @@
-//! `rk kill-all`: stops all containers on this host and removes what rk created outside its data directory.
+//! `rk kill-all`: stops all containers and data plane processes on this host, and removes what rk created outside its data directory.
 //!
 //! All steps run even if one fails, and any failure fails the command. `rk-uninstall.sh` relies on this: it deletes
 //! rk's directories, and a remaining mount there could lead to user data (hostPath volumes, PersistentVolumes).
@@ -10,6 +10,7 @@ use net::{Net, NetConfig};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use runtime::images::RegistriesConfig;
+use runtime::sandbox::Sandboxes;
 use runtime::{Runtime, RuntimeConfig};
 use std::path::{Path, PathBuf};
 
@@ -30,6 +31,8 @@ pub async fn run(args: KillAllOptions) -> anyhow::Result<()> {
     let kubelet_dir = host::paths::real_path(&kubelet_dir)?;
     let mounting = mount_parents(&data_dir)?;
     let mut failed = Failures::default();
+    let sandboxes = Sandboxes::open(&state_dir, &cgroup_root).and_then(|sandboxes| sandboxes.remove_all());
+    failed.record(sandboxes.context("stop the Ingress proxy and the DNS server"));
     let _turn = failed.record(images::lock_store(&data_dir).await);
     let runtime = Runtime::open(RuntimeConfig {
         root: images::store_path(&data_dir),

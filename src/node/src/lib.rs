@@ -23,6 +23,7 @@
 mod compat;
 pub mod config;
 mod context;
+mod data_plane_events;
 mod devices;
 mod eviction;
 pub mod http;

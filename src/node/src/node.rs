@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use client::restart_on_panic::run_with_restart;
 use client::{Informers, format_error};
+use dataplane::{DataPlane, Launcher};
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use net::{Net, NetError};
@@ -111,13 +112,26 @@ pub struct ContainerHandle {
 impl Node {
     /// Registers the node and starts running its pods. Returns once the Node object exists. While the API server does
     /// not respond, it retries, or starts from the offline cache if that has what the pods need. All tasks end when
-    /// `stop` is cancelled; the pods keep running.
+    /// `stop` is cancelled; the pods keep running. The Ingress proxy and DNS are tasks of this process.
     pub async fn start(
         config: NodeConfig,
         client: kube::Client,
         informers: Informers,
         runtime: Runtime,
         net: Net,
+        stop: CancellationToken,
+    ) -> Result<Node, StartError> {
+        Self::start_with_data_plane(config, client, informers, runtime, net, &Launcher::in_process(), stop).await
+    }
+
+    /// Like [`Node::start`], but `launcher` runs the Ingress proxy, DNS and the load balancer announcer.
+    pub async fn start_with_data_plane(
+        config: NodeConfig,
+        client: kube::Client,
+        informers: Informers,
+        runtime: Runtime,
+        net: Net,
+        launcher: &Launcher,
         stop: CancellationToken,
     ) -> Result<Node, StartError> {
         for path in [config.pods_root(), config.pod_logs.clone(), config.container_logs.clone()] {
@@ -129,7 +143,8 @@ impl Node {
         // Reading logs must not give access to other directories.
         let (path, private) = (config.pod_logs.clone(), Permissions::from_mode(0o750));
         std::fs::set_permissions(&path, private).map_err(|source| StartError::Folder { path, source })?;
-        let subsystems = Arc::new(Subsystems::new(config, client, informers, runtime, net, stop));
+        let data_plane = Arc::new(DataPlane::adopt(launcher, &stop).await);
+        let subsystems = Arc::new(Subsystems::new(config, client, informers, runtime, net, data_plane, stop));
         let context = subsystems.base.clone();
         if reserved_memory::pods_memory_limit(&context.config, &subsystems.pods.machine) == 0 {
             return Err(StartError::NoMemory);
@@ -142,16 +157,18 @@ impl Node {
         // All other tasks wait for the pod list that this one provides.
         begin("static pods", |all| crate::pods::static_pods::task(&all.static_pods));
         context.stop.run_until_cancelled(Box::pin(crate::network::resume(&subsystems.network))).await;
+        crate::network::dns::resume(&subsystems.dns).await;
+        crate::data_plane_events::start(&context, &subsystems.data_plane);
         context.tasks.spawn(crate::node_status::report_preloaded_images(subsystems.node_status.clone()));
         set_oom_score();
         create_qos_cgroups(&subsystems.pods);
         for (what, task) in TASKS {
             begin(what, *task);
         }
+        crate::network::ingress::start(&subsystems.ingress);
         crate::network::services::spawn(&subsystems.services);
         crate::network::load_balancers::start(&subsystems.load_balancers);
         crate::network::policies::start(&subsystems.policies);
-        crate::network::ingress::start(&subsystems.ingress);
         crate::network::dns::spawn(&subsystems.dns);
         crate::network::firewall::start(&subsystems.network);
         let node = Node { context, subsystems };

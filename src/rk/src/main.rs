@@ -1,7 +1,7 @@
 //! `rk`: a whole Kubernetes cluster in one executable.
 //!
-//! The hidden `shim` subcommand is dispatched first, because the shim must stay
-//! single-threaded, so neither the async runtime nor the argument parser may run in it.
+//! The hidden `shim` and `data-plane` subcommands are dispatched first, because they fork and so must start with one
+//! thread. Neither the async runtime nor the argument parser may run before them.
 #![forbid(unsafe_code)]
 
 mod addons;
@@ -26,6 +26,9 @@ fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().collect();
     if args.get(1).is_some_and(|arg| arg == "shim") {
         runtime::shim::main(args.into_iter().skip(2));
+    }
+    if args.get(1).is_some_and(|arg| arg == dataplane::worker::SUBCOMMAND) {
+        return dataplane::worker::main(args.into_iter().skip(2));
     }
     if let Some(begin) = kubectl_arguments(&args) {
         return kubectl::main(args.into_iter().skip(begin));

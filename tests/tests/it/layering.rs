@@ -22,6 +22,7 @@ const CRATES: &[(&str, &str)] = &[
     ("gpu", "gpu"),
     ("egress", "src/egress"),
     ("exposition", "src/exposition"),
+    ("dataplane", "src/dataplane"),
     ("durable", "src/durable"),
     ("expressions", "src/expressions"),
     ("kubectl", "src/kubectl"),
@@ -57,8 +58,13 @@ fn only_apiserver_and_rk_depend_on_storage() {
 
 #[test]
 fn only_node_and_rk_depend_on_runtime_and_network() {
-    assert_eq!(users_of("runtime"), ["rk", "node", "host", "membership", "admin"]);
-    assert_eq!(users_of("net"), ["rk", "node", "admin"]);
+    assert_eq!(users_of("runtime"), ["rk", "node", "dataplane", "host", "membership", "admin"]);
+    assert_eq!(users_of("net"), ["rk", "node", "dataplane", "admin"]);
+    assert_eq!(users_of("dataplane"), ["rk", "node"]);
+    assert!(
+        dependencies("src/dataplane")
+            .is_disjoint(&["k8s-openapi", "kube", "client", "storage", "pki"].map(str::to_owned).into())
+    );
     assert!(users_of("gpu").iter().all(|user| ["rk", "node", "admin"].contains(user)));
 }
 
@@ -106,7 +112,7 @@ fn net_uses_the_proxy_only_for_deprecated_aliases() {
 #[test]
 fn the_ingress_controller_uses_only_the_client_and_the_proxy() {
     assert_eq!(users_of("ingress"), ["rk", "node"]);
-    assert_eq!(users_of("proxy"), ["node", "net", "ingress"]);
+    assert_eq!(users_of("proxy"), ["net", "ingress", "dataplane"]);
     let known = dependencies("src/ingress");
     let ours: Vec<_> = CRATES.iter().map(|(name, _)| *name).filter(|name| known.contains(*name)).collect();
     assert_eq!(ours, ["objects", "client", "pki", "proxy", "egress"]);

@@ -13,6 +13,7 @@ mod builtin_kubectl;
 mod controller_rbac;
 mod core_workloads;
 mod dashboard;
+mod data_plane;
 mod disk_failures;
 mod dual_stack;
 mod encryption;

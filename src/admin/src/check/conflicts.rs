@@ -101,7 +101,7 @@ enum PortPurpose {
 
 /// Checks a port that is in use. `owner` describes the process, such as `nginx (pid 1)`.
 fn evaluate_port(port: u16, wanted: PortPurpose, owner: &str) -> Option<Finding> {
-    if owner.starts_with("rk (") {
+    if owner.starts_with("rk (") || owner.starts_with("rk-proxy (") {
         return None;
     }
     Some(match wanted {

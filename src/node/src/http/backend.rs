@@ -189,6 +189,11 @@ pub trait Host: Send + Sync + 'static {
         String::new()
     }
 
+    /// The metrics of the Ingress proxy and the DNS server together, which may come from other processes.
+    async fn data_plane_metrics(&self) -> String {
+        self.ingresses() + &self.names()
+    }
+
     /// The Service proxy's metrics, in the Prometheus text format.
     fn services(&self) -> String {
         String::new()

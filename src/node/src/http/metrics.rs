@@ -396,7 +396,8 @@ pub(super) async fn kubelet(host: &dyn Host) -> Response<Body> {
         let labels: Vec<_> = labels.iter().map(|(name, value)| (*name, value.as_str())).collect();
         text.sample(metric, &labels, value);
     }
-    text.extend([host.deeds(), host.ingresses(), host.names(), host.services(), client::request_metrics::metrics()]);
+    let data_plane = host.data_plane_metrics().await;
+    text.extend([host.deeds(), data_plane, host.services(), client::request_metrics::metrics()]);
     response(text)
 }
 

@@ -192,12 +192,10 @@ impl Host for Node {
         self.subsystems.pods.metrics.probes.render()
     }
 
-    fn ingresses(&self) -> String {
-        self.subsystems.ingress.ingresses.metrics()
-    }
-
-    fn names(&self) -> String {
-        self.subsystems.dns.dns_metrics.metrics()
+    async fn data_plane_metrics(&self) -> String {
+        let data_plane = &self.subsystems.data_plane;
+        let (proxy, dns) = tokio::join!(data_plane.proxy.metrics(), data_plane.dns.metrics());
+        proxy + &dns
     }
 
     fn services(&self) -> String {

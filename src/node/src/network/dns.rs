@@ -1,6 +1,6 @@
 //! Cluster DNS on this node: a server on the pods' gateway address, its zone built from Services and EndpointSlices,
-//! and the redirect from the cluster DNS address to it. Every node serves its own pods, without a DNS pod. While rk is
-//! not running on a node, pods fall back to their second nameserver, which leads to the server nodes.
+//! and the redirect from the cluster DNS address to it. Every node serves its own pods from a data plane
+//! process, without a DNS pod. If it does not respond, pods fall back to their second nameserver, on the server nodes.
 
 mod coredns_custom;
 mod corefile;
@@ -8,13 +8,15 @@ mod extra_records;
 pub mod zone;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use client::backoff::Backoff;
 use client::format_error;
-use net::dns::{Custom, Dns, DnsConfig, DnsError, DnsMetrics, Zone};
+use dataplane::{Config, DataPlane, Socket, SocketId, Supervisor};
+use net::dns::{Custom, HostResolvers, Zone};
 use net::{DnsRedirect, Net, NetError};
 use tokio::sync::watch;
 
@@ -37,7 +39,7 @@ pub(crate) struct DnsContext {
     pub(crate) base: Arc<Context>,
     pub(crate) net: Net,
     pub(crate) health: watch::Sender<NodeHealth>,
-    pub(crate) dns_metrics: DnsServerMetrics,
+    pub(crate) data_plane: Arc<DataPlane>,
 }
 
 deref_to_base!(DnsContext);
@@ -46,21 +48,12 @@ deref_to_base!(DnsContext);
 enum DnsStartError {
     #[error("the pod network has no gateway yet")]
     NoGateway,
-    #[error(transparent)]
-    Dns(#[from] DnsError),
+    #[error("cannot listen for DNS queries")]
+    Listen(#[from] io::Error),
+    #[error("the DNS process has failed")]
+    Process,
     #[error(transparent)]
     Net(#[from] NetError),
-}
-
-/// The metrics of the node's DNS server, once it has started.
-#[derive(Default)]
-pub(crate) struct DnsServerMetrics(OnceLock<DnsMetrics>);
-
-impl DnsServerMetrics {
-    /// Returns the metrics in the Prometheus text format.
-    pub(crate) fn metrics(&self) -> String {
-        self.0.get().map(DnsMetrics::text).unwrap_or_default()
-    }
 }
 
 struct DnsSettings {
@@ -134,6 +127,27 @@ pub(crate) async fn reject_queries_until_started(context: &Context, net: &Net) {
     }
 }
 
+/// Keeps queries going to a DNS process that has outlived rk, from the first time that this rk writes the rules.
+pub(crate) async fn resume(context: &DnsContext) {
+    let adopted = context.data_plane.dns.adopted_sockets();
+    let server =
+        adopted.iter().filter_map(Socket::local_address).find(|at| Some(at.ip()) == server_ip(context, &context.net));
+    let (Some(vip), Some(server)) = (context.config.cluster_dns.first(), server) else { return };
+    if let Err(error) = redirect_to_server(&context.net, *vip, server, context.config.dns_elsewhere).await {
+        tracing::debug!(error = %format_error(&error), "cannot redirect DNS queries during startup");
+    }
+}
+
+async fn redirect_to_server(
+    net: &Net,
+    vip: IpAddr,
+    server: SocketAddr,
+    elsewhere: Option<IpAddr>,
+) -> Result<(), NetError> {
+    // Pods may query the server directly.
+    redirect_queries(net, vip, Some(server).filter(|server| *server != SocketAddr::new(vip, PORT)), elsewhere).await
+}
+
 async fn run(context: &DnsContext, settings: DnsSettings) {
     let sources = ServiceInformers::new(&context.informers);
     let mut changes = sources.subscribe();
@@ -155,9 +169,9 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
         zone
     };
     let mut backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
-    let dns = loop {
-        match open(&context.net, &settings, zone(&extras), extras.custom()).await {
-            Ok(dns) => break dns,
+    let (address, sockets) = loop {
+        match open(context, &settings, zone(&extras), extras.custom()).await {
+            Ok(opened) => break opened,
             Err(error) => {
                 let delay = backoff.next_delay();
                 tracing::warn!(error = %format_error(&error), ?delay, "cannot start the DNS server; retrying");
@@ -165,42 +179,45 @@ async fn run(context: &DnsContext, settings: DnsSettings) {
             }
         }
     };
-    tracing::info!(address = %dns.addr(), vip = %settings.vip, domain = %settings.domain, "cluster DNS is up");
-    context.dns_metrics.0.set(dns.metrics()).unwrap_or_default();
+    tracing::info!(%address, vip = %settings.vip, domain = %settings.domain, "cluster DNS is up");
     loop {
-        let mut are_others = false;
         let other = async {
             extras.changed().await;
-            are_others = true;
             true
         };
         if !changes.next_or(other).await {
             return;
         }
-        if are_others {
-            dns.set_custom(extras.custom());
-        }
-        dns.set_zone(zone(&extras));
+        let config = Config::Dns { zone: zone(&extras), custom: extras.custom() };
+        context.data_plane.dns.apply(config, sockets.clone()).await;
     }
 }
 
-/// Starts the server with the complete zone, then redirects queries to it.
-async fn open(net: &Net, settings: &DnsSettings, zone: Zone, custom: Custom) -> Result<Dns, DnsStartError> {
-    let own = gateway(net, settings.vip).ok_or(DnsStartError::NoGateway)?;
-    let config = |port| DnsConfig { listen: SocketAddr::new(own, port), resolv_conf: settings.resolv_conf.clone() };
-    let dns = match Dns::start(config(PORT)).await {
-        Ok(dns) => dns,
-        // A host resolver has bound the port on all addresses. Any other port works, because packets are redirected.
-        Err(error) => {
-            tracing::debug!(error = %format_error(&error), "cannot bind DNS port 53; using another port");
-            Dns::start(config(0)).await?
-        }
-    };
-    dns.set_custom(custom);
-    dns.set_zone(zone);
-    let (server, vip) = (SocketAddr::new(own, dns.addr().port()), settings.vip);
-    // Pods may query the server directly.
-    redirect_queries(net, vip, Some(server).filter(|server| *server != SocketAddr::new(vip, PORT)), settings.fallback)
-        .await?;
-    Ok(dns)
+/// Starts the server with the complete zone, then redirects queries to it. Returns its address and sockets.
+async fn open(
+    context: &DnsContext,
+    settings: &DnsSettings,
+    zone: Zone,
+    custom: Custom,
+) -> Result<(SocketAddr, Vec<Socket>), DnsStartError> {
+    let (process, own) =
+        (&context.data_plane.dns, gateway(&context.net, settings.vip).ok_or(DnsStartError::NoGateway)?);
+    // A host resolver may have bound the port on all addresses. Any other port works, because packets are redirected.
+    let (address, sockets) = bind(process, SocketAddr::new(own, PORT)).or_else(|error| {
+        tracing::debug!(%error, "cannot bind DNS port 53; using another port");
+        bind(process, SocketAddr::new(own, 0))
+    })?;
+    process.set_resolvers(HostResolvers::new(settings.resolv_conf.clone(), address)).await;
+    if !process.apply(Config::Dns { zone, custom }, sockets.clone()).await {
+        return Err(DnsStartError::Process);
+    }
+    redirect_to_server(&context.net, settings.vip, address, settings.fallback).await?;
+    Ok((address, sockets))
+}
+
+/// Opens a UDP and a TCP socket on the same port.
+fn bind(process: &Supervisor, address: SocketAddr) -> io::Result<(SocketAddr, Vec<Socket>)> {
+    let udp = process.open(SocketId::Udp { address, destination: None })?;
+    let address = udp.local_address().unwrap_or(address);
+    Ok((address, vec![udp, process.open(SocketId::Tcp(address))?]))
 }

@@ -3,27 +3,34 @@
 //!
 //! ```text
 //! on servers:  Ingresses, Services, Secrets ─► compile ─► table_delta ─┐ (/rk/v1/ingress)
-//! on nodes:                                              proxy::Proxy ◄┘
+//! on nodes:                 the proxy process ◄─ table, sockets ◄──────┘
 //! ```
 //!
 //! Servers compile the Ingresses, so that nodes receive the certificates that they need and no other Secrets.
 
 mod ports;
+mod redirects;
 mod table_stream;
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, OnceLock};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use client::{Informer, format_error};
-use ingress::table_delta::{self, Addresses, ListenPorts, TableEntries, UdpPorts};
+use client::Informer;
+use dataplane::{Config, DataPlane};
+use ingress::table_delta::{self, TableEntries};
 use k8s_openapi::api::core::v1::Service;
 use net::Net;
-use proxy::Proxy;
 use tokio::sync::watch;
 
+use self::ports::ProxyPorts;
+pub(crate) use self::redirects::{Ingresses, ProxyRedirects};
 use crate::context::{Context, deref_to_base};
 use crate::network::services::nodes_changed;
+use crate::network::sleep;
+
+/// The interval for retrying a busy port, since there is no notification when it becomes free.
+const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The handles that the Ingress proxy needs.
 pub(crate) struct IngressContext {
@@ -31,132 +38,75 @@ pub(crate) struct IngressContext {
     pub(crate) net: Net,
     pub(crate) services: Informer<Service>,
     pub(crate) ingresses: Arc<Ingresses>,
+    pub(crate) data_plane: Arc<DataPlane>,
 }
 
 deref_to_base!(IngressContext);
 
-/// The node's proxy, and the traffic that the network redirects to it.
-#[derive(Default)]
-pub(crate) struct Ingresses {
-    /// Created on first use.
-    proxy: OnceLock<Arc<Proxy>>,
-    redirects: watch::Sender<ProxyRedirects>,
-}
-
-/// The traffic to Gateway addresses that is redirected to the proxy.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct ProxyRedirects {
-    /// The ports that accept TCP connections.
-    pub(crate) addresses: Addresses,
-    /// The UDP addresses, each with the node port that receives its datagrams.
-    pub(crate) datagrams: BTreeMap<SocketAddr, u16>,
-}
-
-impl Ingresses {
-    /// The proxy's metrics in Prometheus text format.
-    pub(crate) fn metrics(&self) -> String {
-        self.proxy.get().map(|proxy| proxy.metrics()).unwrap_or_default()
-    }
-
-    pub(crate) fn subscribe_redirects(&self) -> watch::Receiver<ProxyRedirects> {
-        self.redirects.subscribe()
-    }
-
-    fn update_redirects(&self, change: impl FnOnce(&mut ProxyRedirects)) {
-        self.redirects.send_if_modified(|known| {
-            let before = known.clone();
-            change(known);
-            *known != before
-        });
-    }
-}
-
-/// The ports and addresses that the proxy should listen on.
-#[derive(Clone, Default, PartialEq, Eq)]
-struct DesiredListeners {
-    listeners: ListenPorts,
-    datagrams: UdpPorts,
-    addresses: Addresses,
-}
-
-/// Serves until the node stops.
+/// Configures the proxy until the node stops. Call it before the Service proxy starts, which then keeps redirecting
+/// traffic to a proxy that is already running.
 pub(crate) fn start(context: &Arc<IngressContext>) {
+    if !context.data_plane.proxy.adopted_sockets().is_empty() {
+        context.ingresses.restore_redirects(&context.config.root);
+    }
     let (tasks, stop, context) = (&context.tasks, context.stop.clone(), Arc::clone(context));
     tasks.spawn(async move { stop.run_until_cancelled(run(&context)).await });
 }
 
 async fn run(context: &IngressContext) {
-    let desired = watch::Sender::new(DesiredListeners::default());
+    let ((tables, received), (closed, closed_ports)) = (watch::channel(None), watch::channel(None));
     context.node.synced().await;
-    let (doors, datagrams) = (desired.subscribe(), desired.subscribe());
     tokio::join!(
-        follow(context, &desired),
-        ports::sync_tcp_ports(context, doors),
-        ports::sync_udp_ports(context, datagrams)
+        table_stream::follow(context, &tables),
+        configure_proxy(context, received, &closed),
+        ports::publish_closed_ports(context, closed_ports),
     );
 }
 
-/// Returns the proxy, creating it on first use.
-fn proxy(context: &IngressContext) -> Option<&Arc<Proxy>> {
-    let slot = &context.ingresses.proxy;
-    if slot.get().is_none() {
-        let tls = egress::tls::Verifier::no_checks().into_config().map_err(|error| format_error(&error));
-        match tls.and_then(|tls| Proxy::new(&tls).map_err(|error| format_error(&error))) {
-            Ok(proxy) => drop(slot.set(Arc::new(proxy.with_system_roots(egress::system_roots)))),
-            Err(error) => {
-                tracing::error!(%error, "cannot create the Ingress proxy; Ingresses are not served on this node")
-            }
+/// Applies each table, and applies it again when the node's addresses change or a port may have become free.
+async fn configure_proxy(
+    context: &IngressContext,
+    mut tables: watch::Receiver<Option<TableEntries>>,
+    closed_ports: &watch::Sender<Option<String>>,
+) {
+    if tables.wait_for(Option::is_some).await.is_err() {
+        return;
+    }
+    let (mut nodes, mut ip, mut ipv6) =
+        (context.node.subscribe(), context.ip.subscribe(), context.dual_stack.subscribe());
+    let mut ports = ProxyPorts::default();
+    loop {
+        let external_ips = external_addresses(context);
+        let (config, redirects) = {
+            let entries = tables.borrow_and_update();
+            let Some(entries) = entries.as_ref() else { return };
+            ports.update(context, &table_delta::listen_ports(entries), &table_delta::datagrams(entries));
+            let mut table = table_delta::table(entries);
+            table_delta::add_local_addresses(&mut table, &external_ips, &context.ips());
+            tracing::debug!(routes = table.routes.len(), "updating Ingress routes");
+            (Config::proxy(table, ports.modes()), ports.redirects(table_delta::addresses(entries)))
+        };
+        // After a failure, the supervisor starts another proxy with this configuration.
+        context.data_plane.proxy.apply(config, ports.sockets()).await;
+        context.ingresses.set_redirects(&context.config.root, redirects);
+        let closed = Some(ports.closed_tcp_ports());
+        closed_ports.send_if_modified(|known| std::mem::replace(known, closed.clone()) != closed);
+        let is_alive = tokio::select! {
+            changed = tables.changed() => changed.is_ok(),
+            // A cloud controller may report an address long after the node has joined.
+            is_alive = nodes_changed(&mut nodes, || external_addresses(context) != external_ips) => is_alive,
+            Ok(()) = ip.changed() => true,
+            Ok(()) = ipv6.changed() => true,
+            () = sleep((!ports.are_all_open()).then_some(RETRY_INTERVAL)) => true,
+        };
+        if !is_alive {
+            return;
         }
     }
-    slot.get()
 }
 
-/// Applies each table, and applies it again when the node's addresses change.
-async fn follow(context: &IngressContext, desired: &watch::Sender<DesiredListeners>) {
-    let (tables, mut received) = watch::channel(None);
-    let apply = async {
-        let (mut nodes, mut here) = (context.node.subscribe(), node_addresses(context));
-        loop {
-            let is_alive = tokio::select! {
-                changed = received.changed() => changed.is_ok(),
-                // A cloud controller may report an address long after the node has joined.
-                is_alive = nodes_changed(&mut nodes, || node_addresses(context) != here) => is_alive,
-            };
-            if !is_alive {
-                return;
-            }
-            here = node_addresses(context);
-            if let Some(entries) = received.borrow_and_update().as_ref() {
-                set(context, entries, desired);
-            }
-        }
-    };
-    tokio::join!(table_stream::follow(context, &tables), apply);
-}
-
-fn set(context: &IngressContext, pieces: &TableEntries, desired: &watch::Sender<DesiredListeners>) {
-    let mut table = table_delta::table(pieces);
-    let (outside, inside) = node_addresses(context);
-    table_delta::add_local_addresses(&mut table, &outside, &inside);
-    let (listeners, datagrams) = (table_delta::listen_ports(pieces), table_delta::datagrams(pieces));
-    // Do not create a proxy if there is nothing to serve.
-    let is_needed = !listeners.is_empty() || !datagrams.is_empty() || context.ingresses.proxy.get().is_some();
-    if is_needed && let Some(proxy) = proxy(context) {
-        tracing::debug!(routes = table.routes.len(), "updated Ingress routes");
-        proxy.set(table);
-    }
-    let now = DesiredListeners { listeners, datagrams, addresses: table_delta::addresses(pieces) };
-    desired.send_if_modified(|before| {
-        let differs = *before != now;
-        *before = now;
-        differs
-    });
-}
-
-/// The node's external addresses, and the local addresses at which packets arrive.
-fn node_addresses(context: &IngressContext) -> (Vec<IpAddr>, Vec<IpAddr>) {
+fn external_addresses(context: &IngressContext) -> Vec<IpAddr> {
     let node = context.own_node();
     let addresses = node.iter().filter_map(|node| node.status.as_ref()).flat_map(|one| one.addresses.iter().flatten());
-    let outside = addresses.filter(|one| one.type_ == "ExternalIP").filter_map(|one| one.address.parse().ok());
-    (outside.collect(), context.ips())
+    addresses.filter(|one| one.type_ == "ExternalIP").filter_map(|one| one.address.parse().ok()).collect()
 }

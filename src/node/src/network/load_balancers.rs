@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::Api;
+use dataplane::{Config, DataPlane, Socket, SocketId};
 use k8s_openapi::api::core::v1::{Node as NodeObject, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{Patch, PatchParams};
-use net::{Announcer, Net, Protocol, Role};
+use net::{Net, Protocol, Role};
 use objects::load_balancers::{
     AnnouncerCandidates, EndpointNodes, REASON_POOL_ADDRESS, TAKEN_PORTS_ANNOTATION, is_ours, ranked, served_by,
 };
@@ -29,6 +30,7 @@ use crate::network::sleep;
 /// address.
 const PORT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A reachable API server responds within this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -36,6 +38,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct LoadBalancerContext {
     pub(crate) base: Arc<Context>,
     pub(crate) net: Net,
+    pub(crate) data_plane: Arc<DataPlane>,
     /// Whether the node's Lease was renewed recently.
     pub(crate) lease_fresh: watch::Sender<bool>,
 }
@@ -53,14 +56,18 @@ async fn run(context: &LoadBalancerContext) {
     let (mut changes, mut nodes, mut lease_freshness) =
         (sources.subscribe(), context.node.subscribe(), context.lease_fresh.subscribe());
     tokio::join!(sources.synced(), context.node.synced());
-    let announcer = Announcer::start();
+    let mut announced = Announced::default();
     loop {
         let lease_fresh = *lease_freshness.borrow_and_update();
         let mut services = sources.services.list();
         services.retain(|service| is_ours(service));
         let own = context.config.name.as_str();
-        announcer.set(&roles(&services, &sources.slices.list(), &context.node.list(), own, lease_fresh));
-        let pause = publish_ports_in_use(context, &services).await;
+        let desired = roles(&services, &sources.slices.list(), &context.node.list(), own, lease_fresh);
+        let retry = announced.update(&context.data_plane, desired).await.err().map(|error| {
+            tracing::warn!(%error, "cannot announce load balancer IPs; retrying");
+            ANNOUNCE_RETRY_DELAY
+        });
+        let pause = publish_ports_in_use(context, &services).await.into_iter().chain(retry).min();
         let is_alive = tokio::select! {
             is_alive = changes.next() => is_alive,
             change = nodes.next() => change.is_some(),
@@ -71,6 +78,29 @@ async fn run(context: &LoadBalancerContext) {
             return;
         }
         while nodes.try_next().is_some() {}
+    }
+}
+
+/// The configuration of the announcer process.
+#[derive(Default)]
+struct Announced {
+    roles: Option<BTreeMap<IpAddr, Role>>,
+    sockets: Vec<Socket>,
+}
+
+impl Announced {
+    async fn update(&mut self, data_plane: &DataPlane, roles: BTreeMap<IpAddr, Role>) -> std::io::Result<()> {
+        if self.roles.as_ref() == Some(&roles) {
+            return Ok(());
+        }
+        if roles.is_empty() {
+            self.sockets.clear();
+        } else if self.sockets.is_empty() {
+            self.sockets = vec![data_plane.announcer.open(SocketId::Arp)?, data_plane.announcer.open(SocketId::Ndp)?];
+        }
+        self.roles = Some(roles.clone());
+        data_plane.announcer.apply(Config::Announcer(roles), self.sockets.clone()).await;
+        Ok(())
     }
 }
 

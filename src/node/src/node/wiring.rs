@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use client::{EventRecorder, Informers, Scope};
+use dataplane::DataPlane;
 use gpu::Gpus;
 use net::Net;
 use runtime::Runtime;
@@ -22,7 +23,7 @@ use crate::metrics::history::{HistoryContext, UsageHistory};
 use crate::metrics::kubelet_metrics::KubeletMetrics;
 use crate::network::NetworkContext;
 use crate::network::cni_networks::CniNetworks;
-use crate::network::dns::{DnsContext, DnsServerMetrics};
+use crate::network::dns::DnsContext;
 use crate::network::ingress::IngressContext;
 use crate::network::load_balancers::LoadBalancerContext;
 use crate::network::policies::PolicyContext;
@@ -62,6 +63,7 @@ pub(crate) struct Subsystems {
     pub(crate) kubelet_port: Arc<PortContext>,
     pub(crate) history: Arc<HistoryContext>,
     pub(crate) meter: CpuMeter,
+    pub(crate) data_plane: Arc<DataPlane>,
 }
 
 impl Subsystems {
@@ -71,6 +73,7 @@ impl Subsystems {
         informers: Informers,
         runtime: Runtime,
         net: Net,
+        data_plane: Arc<DataPlane>,
         stop: CancellationToken,
     ) -> Self {
         let own_pods = Scope::fields(format!("spec.nodeName={}", config.name));
@@ -114,7 +117,12 @@ impl Subsystems {
                 ingresses: Arc::clone(&ingresses),
                 proxy_status: Arc::default(),
             }),
-            load_balancers: Arc::new(LoadBalancerContext { base: base.clone(), net: net.clone(), lease_fresh }),
+            load_balancers: Arc::new(LoadBalancerContext {
+                base: base.clone(),
+                net: net.clone(),
+                data_plane: data_plane.clone(),
+                lease_fresh,
+            }),
             policies: Arc::new(PolicyContext {
                 base: base.clone(),
                 net: net.clone(),
@@ -125,12 +133,13 @@ impl Subsystems {
                 net: net.clone(),
                 services: pods.services.clone(),
                 ingresses,
+                data_plane: data_plane.clone(),
             }),
             dns: Arc::new(DnsContext {
                 base: base.clone(),
                 net: net.clone(),
                 health: health.clone(),
-                dns_metrics: DnsServerMetrics::default(),
+                data_plane: data_plane.clone(),
             }),
             kubelet_port: Arc::new(PortContext {
                 base: base.clone(),
@@ -143,6 +152,7 @@ impl Subsystems {
                 history: UsageHistory::new(base.config.root.join("history")),
             }),
             meter: CpuMeter::default(),
+            data_plane,
             base,
             pods,
             devices,

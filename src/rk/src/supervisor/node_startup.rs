@@ -5,6 +5,7 @@ use crate::config::{NodeConfig, kubelet};
 use admin::{admin_socket, check, images};
 use anyhow::Context;
 use client::{Informers, Scope};
+use dataplane::Launcher;
 use host::registries;
 use host::startup_requirements;
 use kube::Client;
@@ -12,6 +13,7 @@ use membership::network_settings::{ClusterNetwork, PodNetwork};
 use net::cni::Cni;
 use net::{Backend, Net, NetConfig};
 use node::Node;
+use runtime::sandbox::Sandboxes;
 use runtime::{Runtime, RuntimeConfig};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -152,7 +154,10 @@ pub(crate) async fn start(
         ..node::NodeConfig::default()
     };
     kubelet::apply(&config.kubelet_args, &mut settings)?;
-    let node = Node::start(settings, client, informers, runtime.clone(), net, stop).await.context("start the node")?;
+    let launcher = Sandboxes::open(&config.state_dir, &config.cgroup_root).and_then(Launcher::sandboxed);
+    let launcher = launcher.context("prepare the data plane processes")?;
+    let node = Node::start_with_data_plane(settings, client, informers, runtime.clone(), net, &launcher, stop);
+    let node = node.await.context("start the node")?;
     running.node.get_or_init(|| node.clone());
     Ok(Worker { node, runtime })
 }

@@ -3,52 +3,96 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use client::{Api, EventType};
-use ingress::table_delta::UdpPorts;
+use dataplane::{ListenerMode, Socket, SocketId};
+use ingress::table_delta::{Addresses, ListenPorts, UdpPorts};
 use k8s_openapi::api::core::v1::{Node as NodeObject, Pod, Service};
 use kube::api::{Patch, PatchParams};
 use objects::gateway::CLOSED_PORTS_ANNOTATION;
 use objects::pods::is_terminal;
-use proxy::{Proxy, ProxyListener};
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::DesiredListeners;
-use crate::network::dual_stack::wildcard_address;
-use crate::network::ingress::IngressContext;
+use super::{IngressContext, ProxyRedirects, RETRY_INTERVAL};
+use crate::network::sleep;
 
-/// The interval for retrying a busy port, since there is no notification when it becomes free.
-const RETRY_INTERVAL: Duration = Duration::from_secs(15);
 /// The timeout for patching the Node.
 const PATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens and closes TCP ports to match `desired`.
-pub(super) async fn sync_tcp_ports(context: &IngressContext, mut desired: watch::Receiver<DesiredListeners>) {
-    let mut ports: BTreeMap<u16, Port> = BTreeMap::new();
-    loop {
-        let DesiredListeners { listeners, mut addresses, .. } = desired.borrow_and_update().clone();
-        let (stay, go) = ports.into_iter().partition(|(port, one)| listeners.get(port) == Some(&one.secure));
-        ports = stay;
-        close(go).await;
-        for (port, secure) in listeners {
-            let one = ports.entry(port).or_insert(Port { port, secure, listener: None, holder: None });
-            one.ensure_open(context).await;
-        }
-        // Do not redirect traffic to a port that another program holds.
-        let is_open = |port: &u16| ports.get(port).is_some_and(|one| one.listener.is_some());
-        addresses.values_mut().for_each(|desired| desired.retain(is_open));
-        context.ingresses.update_redirects(|led| led.addresses = addresses);
-        let closed = ports.values().filter(|one| one.listener.is_none()).map(|one| one.port.to_string());
-        let closed = closed.collect::<Vec<_>>().join(" ");
-        let is_told = publish_closed_ports(context, &closed).await;
-        tokio::select! {
-            changed = desired.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(RETRY_INTERVAL), if !closed.is_empty() || !is_told => {}
-        }
+/// The proxy's sockets. A port that could not be opened has the description of its holder instead.
+#[derive(Default)]
+pub(super) struct ProxyPorts {
+    tcp: BTreeMap<u16, Result<Vec<Socket>, String>>,
+    udp: BTreeMap<UdpBinding, Result<Socket, String>>,
+    tls: ListenPorts,
+}
+
+impl ProxyPorts {
+    /// Opens and closes ports to match the arguments. Emits an event when a port has a new holder.
+    pub(super) fn update(&mut self, context: &IngressContext, tcp: &ListenPorts, udp: &UdpPorts) {
+        self.tls.clone_from(tcp);
+        self.tcp = reopen(std::mem::take(&mut self.tcp), tcp.keys().copied(), |port, previous_holder| {
+            let opened = open_tcp(context, port);
+            match &opened {
+                Ok(_) => tracing::info!(port, "listening for Ingress and Gateway traffic"),
+                Err(holder) if Some(holder) != previous_holder => report_port_in_use(context, port, holder),
+                Err(_) => {}
+            }
+            opened
+        });
+        let bindings = udp_bindings(&context.ips(), udp);
+        self.udp = reopen(std::mem::take(&mut self.udp), bindings.into_iter(), |binding, previous_holder| {
+            open_udp(context, binding).inspect_err(|holder| {
+                if Some(holder) != previous_holder {
+                    report_port_in_use(context, binding.1.unwrap_or(binding.0).port(), holder);
+                }
+            })
+        });
     }
+
+    pub(super) fn sockets(&self) -> Vec<Socket> {
+        self.tcp.values().flatten().flatten().chain(self.udp.values().flatten()).cloned().collect()
+    }
+
+    pub(super) fn modes(&self) -> BTreeMap<u16, ListenerMode> {
+        self.tls.iter().map(|(port, tls)| (*port, ListenerMode { tls: *tls, dedicated: !is_shared(*port) })).collect()
+    }
+
+    /// No traffic is redirected to a port that another program holds.
+    pub(super) fn redirects(&self, mut addresses: Addresses) -> ProxyRedirects {
+        let is_open = |port: &u16| self.tcp.get(port).is_some_and(Result::is_ok);
+        addresses.values_mut().for_each(|ports| ports.retain(is_open));
+        let datagrams = self.udp.iter().filter_map(|((_, destination), socket)| {
+            Some(((*destination)?, socket.as_ref().ok()?.local_address()?.port()))
+        });
+        ProxyRedirects { addresses, datagrams: datagrams.collect() }
+    }
+
+    /// In the format of the Node annotation.
+    pub(super) fn closed_tcp_ports(&self) -> String {
+        let closed = self.tcp.iter().filter(|(_, sockets)| sockets.is_err());
+        closed.map(|(port, _)| port.to_string()).collect::<Vec<_>>().join(" ")
+    }
+
+    pub(super) fn are_all_open(&self) -> bool {
+        self.tcp.values().all(Result::is_ok) && self.udp.values().all(Result::is_ok)
+    }
+}
+
+/// Keeps the desired ports that are open, and calls `open` for the others with their previous holder.
+fn reopen<K: Copy + Ord, T>(
+    mut previous: BTreeMap<K, Result<T, String>>,
+    desired: impl Iterator<Item = K>,
+    open: impl Fn(K, Option<&String>) -> Result<T, String>,
+) -> BTreeMap<K, Result<T, String>> {
+    let state = |key| match previous.remove(&key) {
+        Some(Ok(sockets)) => (key, Ok(sockets)),
+        other => (key, open(key, other.and_then(Result::err).as_ref())),
+    };
+    desired.map(state).collect()
 }
 
 /// A UDP socket's address, and the Gateway address redirected to it, if any. A Gateway address uses an ephemeral port.
@@ -65,70 +109,32 @@ fn udp_bindings(ips: &[IpAddr], desired: &UdpPorts) -> BTreeSet<UdpBinding> {
     ips.iter().flat_map(|own| desired.iter().filter_map(move |one| at(own, one))).collect()
 }
 
-/// Opens and closes UDP ports to match `desired`.
-pub(super) async fn sync_udp_ports(context: &IngressContext, mut desired: watch::Receiver<DesiredListeners>) {
-    let (mut ip, mut second) = (context.ip.subscribe(), context.dual_stack.subscribe());
-    let mut ports: BTreeMap<UdpBinding, Option<ProxyListener>> = BTreeMap::new();
+/// Opens a UDP socket, or returns what holds its port.
+fn open_udp(context: &IngressContext, (address, destination): UdpBinding) -> Result<Socket, String> {
+    if destination.is_none() {
+        check_host_ports(context, address.port(), "UDP")?;
+    }
+    let opened = context.data_plane.proxy.open(SocketId::Udp { address, destination });
+    opened.map_err(|error| format!("another program ({error})"))
+}
+
+/// Publishes the unavailable ports in a Node annotation. It has its own task, because no server may be reachable.
+pub(super) async fn publish_closed_ports(context: &IngressContext, mut ports: watch::Receiver<Option<String>>) {
     loop {
-        ip.mark_unchanged();
-        second.mark_unchanged();
-        let numbers = desired.borrow_and_update().datagrams.clone();
-        let places = if numbers.is_empty() { BTreeSet::new() } else { udp_bindings(&context.ips(), &numbers) };
-        let (stay, go): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            ports.into_iter().partition(|(place, _)| places.contains(place));
-        ports = stay;
-        for door in go.into_values().flatten() {
-            door.close().await;
-        }
-        for place in places {
-            let is_new = !ports.contains_key(&place);
-            let door = ports.entry(place).or_default();
-            if door.is_none() {
-                *door = open_udp(context, place, is_new).await;
-            }
-        }
-        let led = ports.iter().filter_map(|((_, led), door)| Some(((*led)?, door.as_ref()?.address().port())));
-        let led = led.collect();
-        context.ingresses.update_redirects(|all| all.datagrams = led);
-        let is_whole = ports.values().all(Option::is_some);
+        let closed = ports.borrow_and_update().clone();
+        let is_published = match closed {
+            Some(closed) => patch_node(context, &closed).await,
+            None => true,
+        };
         tokio::select! {
-            changed = desired.changed() => if changed.is_err() { return },
-            Ok(()) = ip.changed() => {}
-            Ok(()) = second.changed() => {}
-            () = tokio::time::sleep(RETRY_INTERVAL), if !is_whole => {}
+            changed = ports.changed() => if changed.is_err() { return },
+            () = sleep((!is_published).then_some(RETRY_INTERVAL)) => {}
         }
     }
 }
 
-/// Opens a UDP socket. If the port is busy, emits one event that names its holder.
-async fn open_udp(context: &IngressContext, (place, led): UdpBinding, is_new: bool) -> Option<ProxyListener> {
-    let (port, pods) = (led.unwrap_or(place).port(), context.pods.list());
-    let mut own = pods.iter().filter(|pod| led.is_none() && context.is_bound_here(pod));
-    let pod = own.find(|pod| has_host_port(pod, port, "UDP"));
-    let holder = match (pod, super::proxy(context)) {
-        (Some(pod), _) => format!("pod {}/{}", text(&pod.metadata.namespace), text(&pod.metadata.name)),
-        (None, None) => "no process (the Ingress proxy is not running)".to_owned(),
-        (None, Some(proxy)) => match proxy.open_datagrams(place, led).await {
-            Ok(door) => return Some(door),
-            Err(error) => format!("another program ({error})"),
-        },
-    };
-    if is_new {
-        report_port_in_use(context, port, &holder);
-    }
-    None
-}
-
-/// Waits until the ports are closed, because one may be reopened at once with another protocol.
-async fn close(ports: BTreeMap<u16, Port>) {
-    for door in ports.into_values().filter_map(|one| one.listener) {
-        door.close().await;
-    }
-}
-
-/// Publishes the unavailable ports in a Node annotation. Returns whether the annotation is up to date.
-async fn publish_closed_ports(context: &IngressContext, closed: &str) -> bool {
-    context.node.synced().await;
+/// Returns whether the annotation is up to date.
+async fn patch_node(context: &IngressContext, closed: &str) -> bool {
     let Some(node) = context.own_node() else { return closed.is_empty() };
     let known = node.metadata.annotations.as_ref().and_then(|all| all.get(CLOSED_PORTS_ANNOTATION)).map(String::as_str);
     if known.unwrap_or_default() == closed {
@@ -139,35 +145,6 @@ async fn publish_closed_ports(context: &IngressContext, closed: &str) -> bool {
     let (nodes, parameters): (Api<NodeObject>, _) = (Api::all(context.client.clone()), PatchParams::default());
     let written = tokio::time::timeout(PATCH_TIMEOUT, nodes.patch(&context.config.name, &parameters, &patch)).await;
     matches!(written, Ok(Ok(_)))
-}
-
-struct Port {
-    port: u16,
-    secure: bool,
-    listener: Option<ProxyListener>,
-    /// The holder of the port that was last reported in an event.
-    holder: Option<String>,
-}
-
-impl Port {
-    /// Opens the port if it is not open.
-    async fn ensure_open(&mut self, context: &IngressContext) {
-        if self.listener.is_some() {
-            return;
-        }
-        let port = self.port;
-        match open_tcp(context, port, self.secure).await {
-            Ok(door) => {
-                tracing::info!(port, "listening for Ingress and Gateway traffic");
-                (self.listener, self.holder) = (Some(door), None);
-            }
-            Err(holder) if self.holder.as_ref() != Some(&holder) => {
-                report_port_in_use(context, port, &holder);
-                self.holder = Some(holder);
-            }
-            Err(_) => {}
-        }
-    }
 }
 
 fn report_port_in_use(context: &IngressContext, port: u16, holder: &str) {
@@ -183,33 +160,29 @@ fn is_shared(port: u16) -> bool {
 }
 
 /// Opens a TCP port, or returns what holds it.
-async fn open_tcp(context: &IngressContext, port: u16, secure: bool) -> Result<ProxyListener, String> {
-    let pods = context.pods.list();
-    let pod = pods.iter().filter(|pod| context.is_bound_here(pod)).find(|pod| has_host_port(pod, port, "TCP"));
-    if let Some(pod) = pod {
-        return Err(format!("pod {}/{}", text(&pod.metadata.namespace), text(&pod.metadata.name)));
-    }
+fn open_tcp(context: &IngressContext, port: u16) -> Result<Vec<Socket>, String> {
+    check_host_ports(context, port, "TCP")?;
     let (ips, services) = (context.ips(), context.services.list());
     if let Some(service) = services.iter().find(|service| is_published(service, &ips, port)) {
         return Err(format!("Service {}/{}", text(&service.metadata.namespace), text(&service.metadata.name)));
     }
-    let proxy = super::proxy(context).ok_or_else(|| "no process (the Ingress proxy is not running)".to_owned())?;
-    let all = wildcard_address(&context.net);
-    let mut opened = open(proxy, SocketAddr::new(all, port), secure).await;
-    if opened.is_err() && all.is_ipv6() {
-        // Another program may hold the port on IPv6 only.
-        opened = open(proxy, SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port), secure).await;
-    }
-    opened.map_err(|error| match error.kind() {
+    let open = |ip: IpAddr| context.data_plane.proxy.open(SocketId::Tcp(SocketAddr::new(ip, port)));
+    let ipv4 = open(Ipv4Addr::UNSPECIFIED.into()).map_err(|error| match error.kind() {
         io::ErrorKind::AddrInUse => (context.config.port_owner)(port).unwrap_or_else(|| "another program".to_owned()),
         _ => format!("the system ({error})"),
-    })
+    })?;
+    let config = context.net.config();
+    // Another program may hold the port on IPv6 only.
+    let ipv6 = (config.ipv6_alone || config.second.is_some()).then(|| open(Ipv6Addr::UNSPECIFIED.into()));
+    Ok(std::iter::once(ipv4).chain(ipv6.and_then(Result::ok)).collect())
 }
 
-async fn open(proxy: &Proxy, address: SocketAddr, secure: bool) -> io::Result<ProxyListener> {
-    match is_shared(address.port()) {
-        true => proxy.open(address, secure).await,
-        false => proxy.open_dedicated(address, secure).await,
+/// Fails with the name of a pod on this node that uses the port as a hostPort.
+fn check_host_ports(context: &IngressContext, port: u16, protocol: &str) -> Result<(), String> {
+    let pods = context.pods.list();
+    match pods.iter().find(|pod| context.is_bound_here(pod) && has_host_port(pod, port, protocol)) {
+        Some(pod) => Err(format!("pod {}/{}", text(&pod.metadata.namespace), text(&pod.metadata.name))),
+        None => Ok(()),
     }
 }
 

@@ -1,0 +1,59 @@
+//! The kinds of workers, with their privileges and limits.
+
+use std::time::Duration;
+
+use runtime::sandbox::Confinement;
+
+/// A configuration needs at most this many times its serialized size: it is parsed and compiled while the previous one
+/// is still in use.
+const CONFIG_OVERHEAD: usize = 32;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// The Ingress and Gateway proxy.
+    Proxy,
+    /// The cluster DNS server.
+    Dns,
+    /// Answers ARP and NDP requests for load balancer addresses.
+    Announcer,
+}
+
+impl Kind {
+    /// The name in command lines, sandbox names and logs.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Proxy => "proxy",
+            Self::Dns => "dns",
+            Self::Announcer => "announcer",
+        }
+    }
+
+    pub(crate) fn parse(name: &str) -> Option<Self> {
+        [Self::Proxy, Self::Dns, Self::Announcer].into_iter().find(|kind| kind.name() == name)
+    }
+
+    /// Each kind has its own user, from the range that systemd and Debian leave unused.
+    pub(crate) fn confinement(self) -> Confinement {
+        match self {
+            Self::Proxy => Confinement { name: c"rk-proxy", user: 65521, netlink: false },
+            Self::Dns => Confinement { name: c"rk-dns", user: 65522, netlink: false },
+            Self::Announcer => Confinement { name: c"rk-announcer", user: 65523, netlink: true },
+        }
+    }
+
+    /// The cgroup's memory limit. Workers limit their own memory, so this only contains bugs and intruders.
+    pub(crate) fn memory_limit(self, config_bytes: usize) -> usize {
+        let base = match self {
+            // The rest is for compiled regular expressions, socket buffers and fragmentation.
+            Self::Proxy => proxy::MEMORY_BUDGET + (384 << 20),
+            Self::Dns => 128 << 20,
+            Self::Announcer => 64 << 20,
+        };
+        base.saturating_add(config_bytes.saturating_mul(CONFIG_OVERHEAD))
+    }
+
+    /// How long a replaced worker may continue to serve its connections.
+    pub(crate) fn drain_timeout(self) -> Duration {
+        Duration::from_secs(if self == Self::Proxy { 3600 } else { 15 })
+    }
+}

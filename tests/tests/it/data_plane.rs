@@ -1,0 +1,251 @@
+//! The data plane processes: they are confined, and no request fails when rk or one of them restarts or is upgraded.
+
+use nix::sched::{CloneFlags, setns};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use rk_tests::process::check;
+use rk_tests::traffic::{Ask, Traffic};
+use rk_tests::workload::{Web, client, service};
+use rk_tests::{Cluster, Host, beside_others, need, until};
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POOL_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 200);
+const PROCESSES: [&str; 3] = ["rk-proxy", "rk-dns", "rk-announcer"];
+/// The Ingress serves `web`, and a backend that accepts a protocol upgrade and then echoes.
+const OBJECTS: &str = r#"
+apiVersion: v1
+kind: Pod
+metadata: {name: echo, labels: {app: echo}}
+spec:
+  terminationGracePeriodSeconds: 0
+  containers:
+  - name: main
+    image: rk.local/busybox:test
+    imagePullPolicy: Never
+    command: [nc, -ll, -p, "8080", -e, sh, -c]
+    args:
+    - |
+      while read -r line && [ ${#line} -gt 1 ]; do :; done
+      printf 'HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n'
+      exec cat
+    readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: echo}
+spec: {selector: {app: echo}, ports: [{port: 8080}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: pool}
+spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 8000, targetPort: 8080}]}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: web}
+spec:
+  defaultBackend: {service: {name: web, port: {number: 80}}}
+  rules:
+  - host: echo.example
+    http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: echo, port: {number: 8080}}}}]}
+"#;
+
+/// The live processes with this name on a host.
+fn processes(host: &Host, name: &str) -> Vec<i32> {
+    let namespace = host.network_namespace().metadata().expect("inspect the namespace").ino();
+    let all = fs::read_dir("/proc").expect("list the processes").flatten();
+    let on_host = all.filter(|entry| fs::metadata(entry.path().join("ns/net")).is_ok_and(|ns| ns.ino() == namespace));
+    let named =
+        on_host.filter(|entry| fs::read_to_string(entry.path().join("comm")).is_ok_and(|comm| comm.trim() == name));
+    named.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
+}
+
+/// Waits until the host has one process with this name, other than `old`.
+fn only_process(host: &Host, name: &str, old: i32) -> i32 {
+    until(name, TIMEOUT, || match processes(host, name)[..] {
+        [pid] if pid != old => Ok(pid),
+        ref other => Err(format!("{other:?}")),
+    })
+}
+
+fn assert_confined(pid: i32) {
+    let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).expect("read the process's state");
+    let status = read("status");
+    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).expect("a field").trim();
+    assert!(field("Uid:").split('\t').all(|id| id.starts_with("6552")), "{status}");
+    for capabilities in ["CapPrm:", "CapEff:", "CapBnd:", "CapAmb:"] {
+        assert_eq!(field(capabilities), "0000000000000000", "{capabilities}");
+    }
+    assert_eq!([field("Groups:"), field("NoNewPrivs:"), field("Seccomp:")], ["", "1", "2"]);
+    assert_eq!(fs::read_dir(format!("/proc/{pid}/root")).into_iter().flatten().flatten().count(), 0);
+    for entry in fs::read_dir(format!("/proc/{pid}/fd")).expect("list the descriptors").flatten() {
+        let target = fs::read_link(entry.path()).unwrap_or_default();
+        assert!(
+            target.is_relative() || target.ends_with("dev/null") || target.ends_with("dev/urandom"),
+            "{} is open",
+            target.display()
+        );
+    }
+    assert!(read("environ").split_terminator('\0').all(|variable| variable.starts_with("RK_SANDBOX_")));
+    let cgroups = read("cgroup");
+    let cgroup = cgroups.lines().find(|line| line.contains("/data-plane/")).and_then(|line| line.rsplit(':').next());
+    let cgroup = cgroup.expect("the process has its own cgroup");
+    let limit = fs::read_to_string(format!("/sys/fs/cgroup{cgroup}/memory.max"))
+        .or_else(|_| fs::read_to_string(format!("/sys/fs/cgroup/memory{cgroup}/memory.limit_in_bytes")));
+    let limit: u64 = limit.expect("read the memory limit").trim().parse().expect("the limit is a number");
+    assert!(limit < 1 << 30, "{limit}");
+}
+
+/// Opens a connection through the Ingress and upgrades it, as a WebSocket client does.
+fn upgraded_connection(host: &Host, proxy: SocketAddrV4) -> std::io::Result<TcpStream> {
+    let namespace = host.network_namespace();
+    let connect = std::thread::spawn(move || {
+        setns(namespace, CloneFlags::CLONE_NEWNET)?;
+        TcpStream::connect(proxy)
+    });
+    let mut stream = connect.join().expect("the thread does not panic")?;
+    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: echo.example\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n")?;
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        let mut byte = [0];
+        stream.read_exact(&mut byte)?;
+        head.extend(byte);
+    }
+    let head = String::from_utf8_lossy(&head).into_owned();
+    if head.starts_with("HTTP/1.1 101") { Ok(stream) } else { Err(std::io::Error::other(head)) }
+}
+
+fn assert_echoes(stream: &mut TcpStream, when: &str) {
+    let mut echo = [0; 4];
+    let result = stream.write_all(b"ping").and_then(|()| stream.read_exact(&mut echo));
+    assert!(result.is_ok() && echo == *b"ping", "{when}: {result:?}");
+}
+
+struct Clients {
+    outside: Host,
+    ingress: Traffic,
+    others: [Traffic; 3],
+}
+
+impl Clients {
+    fn start(cluster: &Cluster, outside: Host, proxy: SocketAddrV4) -> Self {
+        let uid = cluster.kubectl(|kubectl| kubectl.ok(&["get", "pod", "client", "-o=jsonpath={.metadata.uid}"]));
+        let (pod, namespace) = (cluster.server.pod_namespace(&uid), outside.network_namespace());
+        let name =
+            Ask::Name { servers: vec![[10, 43, 0, 10].into()], name: "web.default.svc.cluster.local".to_owned() };
+        let others = [
+            Traffic::start("DNS", &pod, name),
+            Traffic::start("ClusterIP", &pod, Ask::Page(SocketAddrV4::new(service(&cluster.server, "web"), 80))),
+            Traffic::start("pool address", &namespace, Ask::Page(SocketAddrV4::new(POOL_ADDRESS, 8000))),
+        ];
+        let clients = Self { outside, ingress: Traffic::start("Ingress", &namespace, Ask::Page(proxy)), others };
+        clients.all().for_each(|traffic| traffic.goes_on(1, TIMEOUT));
+        clients.all().for_each(|traffic| drop(traffic.take()));
+        clients
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Traffic> {
+        self.others.iter().chain([&self.ingress])
+    }
+
+    /// Waits for more responses. The pool address must be resolved with ARP again.
+    fn continue_for_a_while(&self) {
+        check(self.outside.command("ip").args(["neigh", "flush", "all"]), None).expect("flush the ARP cache");
+        let targets: Vec<_> = self.all().map(|traffic| (traffic, traffic.answered() + 10)).collect();
+        targets.into_iter().for_each(|(traffic, target)| traffic.has_answered(target, TIMEOUT));
+    }
+
+    fn assert_none_failed(&self, when: &str) {
+        self.continue_for_a_while();
+        for traffic in self.all() {
+            traffic.never_failed(when);
+        }
+    }
+}
+
+/// Waits until a restarted rk has configured the proxy and DNS again.
+fn wait_for_takeover(cluster: &Cluster, starts: usize) {
+    cluster.api_answers();
+    until("rk configures the data plane", TIMEOUT, || {
+        let log = cluster.server.log();
+        let counts = ["cluster DNS is up", "Gateway traffic port=80"].map(|line| log.matches(line).count());
+        if counts == [starts; 2] { Ok(()) } else { Err(log) }
+    });
+}
+
+#[test]
+fn no_request_fails_when_rk_restarts_or_is_upgraded() {
+    if !need::met("no_request_fails_when_rk_restarts_or_is_upgraded", need::CLUSTER) {
+        return;
+    }
+    let _turn = beside_others();
+    let mut cluster = Cluster::prepare(&[&format!("--load-balancer-pool={POOL_ADDRESS}/32")]).with_busybox();
+    let (outside, host) = (cluster.client_host(), cluster.server.host.clone());
+    cluster.server.start();
+    cluster.api_answers();
+    let web = Web { name: "web", replicas: 1, node_port: None, place: "", lingers: 0 }.manifest();
+    cluster.kubectl(|kubectl| {
+        kubectl.ok_with(&["apply", "-f", "-"], &[&web, &client("client", "server"), OBJECTS].concat());
+        kubectl.ok(&["wait", "--for=condition=Ready", "pod/client", "--timeout=60s"]);
+    });
+    let proxy = SocketAddrV4::new(host.address.parse().expect("an address"), 80);
+    let mut connection = until("the upgrade succeeds", TIMEOUT, || upgraded_connection(&outside, proxy));
+    let clients = Clients::start(&cluster, outside, proxy);
+    let first = PROCESSES.map(|name| only_process(&host, name, 0));
+    first.into_iter().for_each(assert_confined);
+
+    for (signal, starts) in [(Signal::SIGTERM, 2), (Signal::SIGKILL, 3)] {
+        cluster.server.stop(signal);
+        clients.assert_none_failed(&format!("rk is down after {signal}"));
+        cluster.server.start();
+        wait_for_takeover(&cluster, starts);
+        clients.assert_none_failed(&format!("rk has restarted after {signal}"));
+        assert_echoes(&mut connection, signal.as_str());
+        assert_eq!(PROCESSES.map(|name| only_process(&host, name, 0)), first);
+    }
+
+    // Any other file counts as another version.
+    let upgrade = cluster.server.folder.join("rk");
+    check(Command::new("cp").arg(rk_tests::rk()).arg(&upgrade), None).expect("copy the executable");
+    cluster.server.stop(Signal::SIGTERM);
+    cluster.server.start_executable(&upgrade);
+    wait_for_takeover(&cluster, 4);
+    let [dns, announcer] = [1, 2].map(|index| only_process(&host, PROCESSES[index], first[index]));
+    clients.assert_none_failed("rk is upgraded");
+    assert_echoes(&mut connection, "rk is upgraded");
+    assert_eq!(processes(&host, "rk-proxy").len(), 2, "the old proxy serves the upgraded connection");
+    drop(connection);
+    let second = [only_process(&host, "rk-proxy", first[0]), dns, announcer];
+    clients.assert_none_failed("the old proxy has exited");
+    let metrics = cluster.kubectl(|kubectl| kubectl.ok(&["get", "--raw", "/api/v1/nodes/server/proxy/metrics"]));
+    assert!(metrics.contains("coredns_dns_requests_total") && metrics.contains("default/web"), "{metrics}");
+
+    for (name, pid) in PROCESSES.into_iter().zip(second) {
+        kill(Pid::from_raw(pid), Signal::SIGKILL).expect("kill the process");
+        assert_confined(only_process_after_responses(&clients, &host, name, pid));
+        let failures = clients.ingress.take().failures;
+        assert!(failures.len() <= usize::from(name == "rk-proxy"), "only a request in flight may fail: {failures:?}");
+        for traffic in &clients.others {
+            traffic.never_failed(&format!("{name} has crashed"));
+        }
+    }
+    let events = ["get", "events", "--field-selector=reason=DataPlaneProcessFailed", "-o=jsonpath={.items[*].message}"];
+    cluster.kubectl(|kubectl| kubectl.until(TIMEOUT, &events, |text| PROCESSES.iter().all(|name| text.contains(name))));
+
+    cluster.server.stop(Signal::SIGKILL);
+    check(&mut cluster.server.kill_all(), None).expect("kill-all succeeds");
+    assert!(PROCESSES.iter().all(|name| processes(&host, name).is_empty()));
+}
+
+/// The process that replaces `old`, once it serves.
+fn only_process_after_responses(clients: &Clients, host: &Host, name: &str, old: i32) -> i32 {
+    clients.continue_for_a_while();
+    only_process(host, name, old)
+}
