@@ -13,9 +13,11 @@ use http_body_util::{BodyExt as _, Empty, Full};
 use hyper::body::Incoming;
 use tokio::time::Sleep;
 
+use super::budget::cost;
+use super::concurrency_limit::ConcurrencyPermit;
+use super::in_flight::InFlight;
 use super::mirror::MirrorSinks;
 use super::pool::{Pool, PooledConnection};
-use super::serve::RequestPermits;
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
@@ -52,11 +54,26 @@ pub(crate) struct Upload {
     left: u64,
     sent: Arc<UploadProgress>,
     copies: MirrorSinks,
+    in_flight: Arc<InFlight>,
+    /// How much more the backend connection can buffer than is charged.
+    uncharged: usize,
 }
 
 impl Upload {
-    pub(crate) fn new(body: Incoming, max_bytes: Option<u64>, sent: Arc<UploadProgress>, copies: MirrorSinks) -> Self {
-        Self { body, left: max_bytes.unwrap_or(u64::MAX), sent, copies }
+    pub(crate) fn new(
+        body: Incoming,
+        max_bytes: Option<u64>,
+        sent: Arc<UploadProgress>,
+        copies: MirrorSinks,
+        in_flight: Arc<InFlight>,
+    ) -> Self {
+        Self { body, left: max_bytes.unwrap_or(u64::MAX), sent, copies, in_flight, uncharged: cost::UPLOAD }
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        self.in_flight.set_body_unread(false);
     }
 }
 
@@ -65,9 +82,14 @@ impl http_body::Body for Upload {
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(cx));
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        self.in_flight.set_body_unread(polled.is_ready());
+        let frame = std::task::ready!(polled);
         self.sent.frames.fetch_add(1, Ordering::Relaxed);
         let size = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()).map_or(0, Bytes::len);
+        let buffered = size.min(self.uncharged);
+        self.uncharged -= buffered;
+        self.in_flight.hold(buffered);
         match self.left.checked_sub(size as u64) {
             Some(left) => self.left = left,
             None => {
@@ -101,8 +123,7 @@ pub(crate) struct Download {
     idle_timer: Option<Pin<Box<Sleep>>>,
     pool: Arc<Pool>,
     link: Option<PooledConnection>,
-    /// Keeps the client connection marked as busy.
-    _held: RequestPermits,
+    _held: Option<ConcurrencyPermit>,
 }
 
 impl Download {
@@ -111,7 +132,7 @@ impl Download {
         idle_timeout: Duration,
         pool: Arc<Pool>,
         link: PooledConnection,
-        held: RequestPermits,
+        held: Option<ConcurrencyPermit>,
     ) -> Self {
         Self { body, ended: false, idle_timeout, idle_timer: None, pool, link: Some(link), _held: held }
     }

@@ -16,15 +16,20 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 
+use super::connection_usage::ConnectionUsage;
+
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to drain a request that already has its response, as nginx does.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limits the data that the kernel queues for a peer that does not read. It does not limit data in transit.
+const MAX_UNSENT_BYTES: u32 = 64 << 10;
 
 #[derive(Clone)]
 pub(crate) struct ClientSocket {
     stream: Arc<TcpStream>,
     /// Bytes already read from the socket, which the next reader gets first.
     replay: Bytes,
+    usage: Option<Arc<ConnectionUsage>>,
 }
 
 impl ClientSocket {
@@ -32,12 +37,23 @@ impl ClientSocket {
         stream.set_nodelay(true)?;
         SockRef::from(&stream)
             .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL))?;
-        Ok(Self { stream: Arc::new(stream), replay: Bytes::new() })
+        // Some sandboxes' kernels lack this option.
+        SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES).ok();
+        Ok(Self { stream: Arc::new(stream), replay: Bytes::new(), usage: None })
+    }
+
+    /// Reports the bytes that are read to `usage`.
+    pub(crate) fn metered(self, usage: Arc<ConnectionUsage>) -> Self {
+        Self { usage: Some(usage), ..self }
+    }
+
+    pub(crate) fn options(&self) -> SockRef<'_> {
+        SockRef::from(&*self.stream)
     }
 
     /// A clone that first replays the given bytes.
     pub(crate) fn with_replay(&self, replay: Bytes) -> Self {
-        Self { stream: Arc::clone(&self.stream), replay }
+        Self { replay, ..self.clone() }
     }
 
     /// The address that the client connected to. With `led`, the original destination before DNAT.
@@ -102,6 +118,9 @@ impl AsyncRead for ClientSocket {
                 count if 0 < count && count < room => Err(ErrorKind::WouldBlock.into()),
                 _ => Ok(()),
             });
+            if let Some(usage) = &self.usage {
+                usage.received(room - buffer.remaining());
+            }
             match read {
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Poll::Ready(Err(error)),
                 Err(_) if buffer.remaining() == room => {}

@@ -1,12 +1,12 @@
-//! Per-key concurrency limits, so that a slow client or service cannot use more than its share of a common resource.
+//! Per-key concurrency limits, for routes that limit the concurrent requests of each client.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// In-flight counts by key hash.
 #[derive(Default)]
-pub(crate) struct ConcurrencyLimiter(Mutex<HashMap<u64, u32>>);
+pub(crate) struct ConcurrencyLimiter(Mutex<BTreeMap<u64, u32>>);
 
 /// Counts as in flight until dropped.
 pub(crate) struct ConcurrencyPermit {
@@ -15,7 +15,7 @@ pub(crate) struct ConcurrencyPermit {
 }
 
 impl ConcurrencyLimiter {
-    fn all(&self) -> MutexGuard<'_, HashMap<u64, u32>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<u64, u32>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

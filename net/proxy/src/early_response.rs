@@ -9,7 +9,9 @@ use http::{Method, StatusCode};
 use ipnet::IpNet;
 
 use super::client_certificates::ClientIdentity;
+use super::expansion::Expansion;
 use super::headers::value;
+use super::match_budget::TooLong;
 use super::match_conditions::ListenAddress;
 use super::table::{Cors, NO_CLIENTS, Options, UrlRedirect};
 use super::{path, variables};
@@ -92,9 +94,11 @@ impl LocalResponse {
         Self { status, headers: Vec::new(), text }
     }
 
-    pub(crate) fn redirect(status: u16, place: &str) -> Self {
+    /// A redirect to a URL, or HTTP 414 if the URL could not be built.
+    pub(crate) fn redirect(status: u16, place: Result<String, TooLong>) -> Self {
+        let Ok(place) = place else { return too_long() };
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::FOUND);
-        Self { status, headers: vec![(header::LOCATION, value(place))], text: "moved\n" }
+        Self { status, headers: vec![(header::LOCATION, value(&place))], text: "moved\n" }
     }
 }
 
@@ -105,20 +109,22 @@ pub(crate) fn too_long() -> LocalResponse {
 /// `None` if the request may go on to authentication and the backend.
 pub(crate) fn refuse(options: &Options, request: &RequestInfo<'_>) -> Option<LocalResponse> {
     if let Some(redirect) = &options.redirect {
-        let filled = variables::has_known_variables(&redirect.to).then(|| variables::fill(&redirect.to, request));
-        let Ok(filled) = filled.transpose() else { return Some(too_long()) };
-        return Some(LocalResponse::redirect(redirect.status, filled.as_ref().unwrap_or(&redirect.to)));
+        let place = match variables::has_known_variables(&redirect.to) {
+            true => variables::fill(&redirect.to, request),
+            false => Expansion::value().finish([redirect.to.as_str()]),
+        };
+        return Some(LocalResponse::redirect(redirect.status, place));
     }
     if let Some(place) = &options.elsewhere {
-        return Some(LocalResponse::redirect(place.status, &location(place, request)));
+        return Some(LocalResponse::redirect(place.status, location(place, request)));
     }
     if options.secure && !is_secure(request.visitor, request.headers) {
         let host = request.host.strip_suffix(":80").unwrap_or(request.host);
         let status = options.lasting.map_or(308, |lasting| redirect_status(lasting, request.method));
-        return Some(LocalResponse::redirect(status, &format!("https://{host}{}", request.target)));
+        return Some(LocalResponse::redirect(status, Expansion::value().finish(["https://", host, request.target])));
     }
     if let Some(root) = options.app_root.as_deref().filter(|_| request.path == "/") {
-        return Some(LocalResponse::redirect(302, root));
+        return Some(LocalResponse::redirect(302, Expansion::value().finish([root])));
     }
     if !is_ip_allowed(options, request) {
         let is_shut = options.allowed() == [NO_CLIENTS];
@@ -143,14 +149,14 @@ fn is_ip_allowed(options: &Options, request: &RequestInfo<'_>) -> bool {
     !cidrs_contain(&options.deny, client) && (allowed.is_empty() || cidrs_contain(allowed, client))
 }
 
-fn location(place: &UrlRedirect, request: &RequestInfo<'_>) -> String {
+fn location(place: &UrlRedirect, request: &RequestInfo<'_>) -> Result<String, TooLong> {
     let scheme = place.scheme.as_deref().unwrap_or(request.visitor.scheme());
     let host = place.host.clone().unwrap_or_else(|| path::host(request.host));
     // Keep the port if the scheme is unchanged.
     let port = place.port.or(request.visitor.port.filter(|_| place.scheme.is_none()));
     let port = port.filter(|port| !matches!((scheme, port), ("http", 80) | ("https", 443)));
     let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-    format!("{scheme}://{host}{port}{}", request.rewritten)
+    Expansion::value().finish([scheme, "://", &host, &port, request.rewritten])
 }
 
 /// The redirect status. Browsers change other methods to GET on 301 and 302.

@@ -4,6 +4,7 @@
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use super::early_response::ClientConnection;
+use super::match_budget::TooLong;
 use super::table::HeaderEdits;
 
 const FORWARDED_FOR: &str = "x-forwarded-for";
@@ -128,7 +129,12 @@ pub(crate) fn is_framing(name: &HeaderName) -> bool {
 }
 
 /// Applies a route's header modifiers. Skips invalid names, framing headers, and headers beyond the map's capacity.
-pub(crate) fn edit(headers: &mut HeaderMap, edits: &HeaderEdits) {
+/// Fails before it copies the new headers if they exceed `limit`.
+pub(crate) fn edit(headers: &mut HeaderMap, edits: &HeaderEdits, limit: usize) -> Result<(), TooLong> {
+    let size: usize = edits.set.iter().chain(&edits.add).map(|(name, text)| name.len() + text.len() + 32).sum();
+    if size > limit {
+        return Err(TooLong);
+    }
     let name = |text: &String| text.parse::<HeaderName>().ok().filter(|name| !is_framing(name));
     for (name, text) in edits.set.iter().filter_map(|(key, text)| Some((name(key)?, text))) {
         headers.try_insert(name, value(text)).ok();
@@ -139,6 +145,7 @@ pub(crate) fn edit(headers: &mut HeaderMap, edits: &HeaderEdits) {
     for name in edits.remove.iter().filter_map(name) {
         headers.remove(name);
     }
+    Ok(())
 }
 
 /// Converts untrusted text to a header value, which is empty if the text is invalid.
@@ -205,11 +212,17 @@ mod tests {
     fn headers_are_set_added_and_removed() {
         let mut headers = map(&[("a", "1"), ("b", "1"), ("c", "1")]);
         let pair = |name: &str| vec![(name.to_owned(), "2".to_owned()), ("no name".to_owned(), "2".to_owned())];
-        edit(&mut headers, &HeaderEdits { set: pair("A"), add: pair("b"), remove: vec!["C".to_owned()] });
+        edit(&mut headers, &HeaderEdits { set: pair("A"), add: pair("b"), remove: vec!["C".to_owned()] }, 1000)
+            .unwrap();
         let mut wanted = map(&[("a", "2"), ("b", "1")]);
         wanted.append("b", HeaderValue::from_static("2"));
         assert_eq!(headers, wanted);
-        edit(&mut headers, &HeaderEdits { set: pair("Content-Length"), add: pair("connection"), remove: Vec::new() });
+        edit(
+            &mut headers,
+            &HeaderEdits { set: pair("Content-Length"), add: pair("connection"), remove: Vec::new() },
+            1000,
+        )
+        .unwrap();
         assert_eq!(headers, wanted, "where a request ends is not for its route to say");
     }
 

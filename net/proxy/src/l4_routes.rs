@@ -9,15 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::active_config::{Backend, Endpoints};
 use super::body::BoxError;
+use super::budget::{Charge, cost};
 use super::client_certificates::ClientCertPolicy;
 use super::client_socket::ClientSocket;
+use super::connection_usage::ConnectionUsage;
 use super::early_response::cidrs_contain;
+use super::endpoint::{BackendSocket, Endpoint};
+use super::failover::ConnectError;
 use super::host_ownership::allow;
 use super::match_conditions::ListenAddress;
 use super::serve::{HANDSHAKE_TIMEOUT, ProxyState};
@@ -172,10 +175,12 @@ pub(crate) async fn forward_tls(
     shared: &ProxyState,
     tunnel: &Tunnel,
     (mut client, from): (ClientSocket, SocketAddr),
+    usage: &ConnectionUsage,
     tls: &TlsAcceptor,
 ) -> Result<(), BoxError> {
     let backend = select_backend(shared, tunnel, from)?;
     if !tunnel.ends_tls {
+        let _charge = charge(tunnel, from, usage, 0)?;
         // With passthrough, the client verifies the backend's certificate.
         copy_bidirectional(&mut client, &mut connect(shared, &backend.endpoints).await?).await?;
         return Ok(());
@@ -193,7 +198,9 @@ pub(crate) async fn forward_tls(
         None => None,
     };
     let tls = guard.as_ref().map_or(tls, |guard| guard.any());
+    usage.charge.add(cost::TLS);
     let client = timeout(HANDSHAKE_TIMEOUT, tls.accept(client)).await??;
+    let _charge = charge(tunnel, from, usage, backend.cost())?;
     join(shared, &backend, client).await
 }
 
@@ -202,8 +209,17 @@ pub(crate) async fn forward_tcp(
     shared: &ProxyState,
     tunnel: &Tunnel,
     (client, from): (ClientSocket, SocketAddr),
+    usage: &ConnectionUsage,
 ) -> Result<(), BoxError> {
-    join(shared, &select_backend(shared, tunnel, from)?, client).await
+    let backend = select_backend(shared, tunnel, from)?;
+    let _charge = charge(tunnel, from, usage, backend.cost())?;
+    join(shared, &backend, client).await
+}
+
+/// Charges a tunnel's connection. Its buffers have a fixed size.
+fn charge(tunnel: &Tunnel, from: SocketAddr, usage: &ConnectionUsage, extra: usize) -> Result<Charge, BoxError> {
+    usage.limit_input(0);
+    Ok(usage.charge.admit(tunnel.namespace(), from.ip(), cost::TUNNEL + extra)?)
 }
 
 /// Whether the client's IP is allowed.
@@ -253,14 +269,9 @@ pub(crate) fn choose(tunnel: &Tunnel, chance: u32) -> Option<&str> {
     None
 }
 
-async fn connect(shared: &ProxyState, endpoints: &Endpoints) -> Result<ClientSocket, BoxError> {
-    for address in endpoints.candidates(None, shared.now()) {
-        match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => return Ok(ClientSocket::new(stream)?),
-            _ => endpoints.mark_unhealthy(address, shared.now()),
-        }
-    }
-    Err("cannot connect to any endpoint".into())
+async fn connect(shared: &ProxyState, endpoints: &Arc<Endpoints>) -> Result<BackendSocket, ConnectError> {
+    let connect = |endpoint: Arc<Endpoint>| async move { endpoint.attempt(CONNECT_TIMEOUT, endpoint.connect()).await };
+    shared.connect(endpoints, None, connect).await
 }
 
 #[cfg(test)]

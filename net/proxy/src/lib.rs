@@ -1,12 +1,12 @@
 //! The HTTP reverse proxy for Ingress and Gateway API. It terminates TLS, matches each request to a route and forwards
 //! it to an endpoint. Routes arrive as plain data in a [`Table`], which is replaced atomically.
 //!
-//! `serve` accepts connections, and `client_hello` reads the SNI name to select TLS passthrough (`l4_routes`) or client
-//! certificate authentication. `request_handler` processes each request with `router` and `early_response`, and reaches
-//! backends through `pool` and `backend_tls`.
+//! `listener` accepts connections and `serve` serves them. `client_hello` reads the SNI name to select TLS passthrough
+//! (`l4_routes`) or client certificate authentication. `request_handler` processes each request with `router` and
+//! `early_response`, and reaches backends through `failover`, `pool` and `backend_tls`.
 //!
-//! Invariants: bodies are streamed, never buffered; hop-by-hop headers are not forwarded; untrusted input causes only
-//! bounded memory use. Called by `node`.
+//! Invariants: bodies are streamed, never buffered; hop-by-hop headers are not forwarded; the memory that traffic holds
+//! is charged to `budget`; templates are expanded only by `expansion`.
 #![forbid(unsafe_code)]
 
 mod acme_tls_alpn;
@@ -14,6 +14,7 @@ mod active_config;
 mod backend_tls;
 mod basic_auth;
 mod body;
+mod budget;
 mod ca_bundle;
 mod certificates;
 mod client_certificates;
@@ -21,10 +22,15 @@ mod client_hello;
 mod client_socket;
 mod compat;
 mod concurrency_limit;
+mod connection_usage;
 mod early_response;
+mod endpoint;
+mod expansion;
+mod failover;
 mod headers;
 mod host_ownership;
 mod htpasswd;
+mod in_flight;
 mod l4_routes;
 mod listener;
 mod listener_match;
@@ -38,29 +44,30 @@ mod patterns;
 mod pool;
 mod proxy_protocol;
 mod rate_limit;
+mod refusals;
 mod request_handler;
 mod router;
 mod serve;
 mod table;
 mod udp;
-mod unread_responses;
 mod variables;
 
 use std::collections::HashSet;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
+use exposition::Exposition as _;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
 pub use acme_tls_alpn::is_acme_challenge_path;
+pub use budget::MEMORY_BUDGET;
 pub use ca_bundle::has_ca_certificate;
 pub use certificates::CertificateError;
 pub use htpasswd::is_supported_password_hash;
@@ -79,23 +86,22 @@ pub use variables::has_known_variables;
 
 use self::active_config::{ActiveConfig, CompileContext};
 use self::basic_auth::BasicAuthenticator;
+use self::budget::Budget;
 use self::certificates::Resolver;
 use self::listener::ListenerConfig;
 use self::match_conditions::ListenAddress;
 use self::metrics::Metrics;
-use self::mirror::Mirrors;
 use self::pool::Pool;
 use self::rate_limit::RateLimiter;
-use self::serve::{MAX_CONNECTIONS, ProxyState, Tls};
-
-/// The memory for client traffic, in bytes.
-pub const MEMORY_BUDGET: usize = 256 << 20;
+use self::serve::{ProxyState, Tls};
 
 /// The proxy. It has no listeners until one is opened.
 pub struct Proxy {
     shared: Arc<ProxyState>,
     tls: Tls,
     tools: CompileContext,
+    /// Held while the table is replaced.
+    updating: Mutex<()>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -112,17 +118,16 @@ impl Proxy {
         let mut any = http.clone();
         any.alpn_protocols.clear();
         let acceptor = |config: ServerConfig| TlsAcceptor::from(Arc::new(config));
-        let pool = Arc::new(Pool::new(backends));
+        let budget = Arc::new(Budget::new(MEMORY_BUDGET));
         let shared = ProxyState {
             live,
-            mirrors: Mirrors::new(Arc::clone(&pool)),
-            pool,
+            pool: Arc::new(Pool::new(backends, Arc::clone(&budget))),
+            budget,
             metrics: Metrics::default(),
             limits: RateLimiter::default(),
-            backlog: Arc::default(),
+            unread_deadline: in_flight::DEADLINE,
             concurrency: Arc::default(),
             basic_auth: BasicAuthenticator::default(),
-            connection_slots: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
             stopped_listeners: TaskTracker::new(),
             began: Instant::now(),
         };
@@ -130,7 +135,7 @@ impl Proxy {
             Tls { http: acceptor(http), any: acceptor(any) },
             CompileContext { resolver, system: RootCertStore::empty },
         );
-        Ok(Self { shared: Arc::new(shared), tls, tools })
+        Ok(Self { shared: Arc::new(shared), tls, tools, updating: Mutex::default() })
     }
 
     /// Sets the source of the system CA certificates, for backends that are verified against them.
@@ -139,14 +144,23 @@ impl Proxy {
         self
     }
 
-    /// Replaces the routing table. Requests in flight keep using the previous one.
+    /// Replaces [`MEMORY_BUDGET`]. The proxy can have one client connection for every 16 KiB.
+    pub fn with_memory_budget(self, bytes: usize) -> Self {
+        self.shared.budget.set_limit(bytes);
+        self
+    }
+
+    /// Replaces the routing table. Requests in flight continue, but none is sent to an endpoint that was removed.
     pub fn set(&self, table: Table) {
-        let addresses: HashSet<SocketAddr> = table.backends.values().flatten().copied().collect();
+        let _updating = connection_usage::lock(&self.updating);
         let owners: HashSet<String> = table.routes.iter().map(|route| route.owner.clone()).collect();
-        let live = Arc::new(ActiveConfig::new(table, &self.shared.live.load(), &self.tools));
-        let trusts = live.backend_tls_ids();
-        self.shared.live.store(live);
-        self.shared.pool.retain(&addresses, &trusts);
+        let before = self.shared.live.load_full();
+        let live = Arc::new(ActiveConfig::new(table, &before, &self.tools));
+        // First, so that the requests that the removal wakes find the new endpoints.
+        self.shared.live.store(Arc::clone(&live));
+        let removed = before.endpoints.values().filter(|endpoint| !live.endpoints.contains_key(&endpoint.address));
+        removed.for_each(|endpoint| endpoint.remove());
+        self.shared.pool.retain(&live);
         self.shared.metrics.retain(|owner| owners.contains(owner));
     }
 
@@ -205,7 +219,13 @@ impl Proxy {
 
     /// Returns the metrics in the Prometheus text format, or an empty string if there are none.
     pub fn metrics(&self) -> String {
-        self.shared.metrics.text()
+        let (mut text, (used, limit)) = (self.shared.metrics.text(), self.shared.budget.usage());
+        self.shared.budget.refusals.write(&mut text);
+        if used > 0 || !text.is_empty() {
+            text.single("rk_ingress_memory_bytes", "gauge", "Memory that is charged to the proxy's budget.", used);
+            text.single("rk_ingress_memory_budget_bytes", "gauge", "The proxy's memory budget.", limit);
+        }
+        text
     }
 }
 
@@ -408,6 +428,26 @@ mod tests {
             let answer = exchange(&listener, request).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {code}")), "{answer}");
         }
+    }
+
+    #[tokio::test]
+    async fn long_headers_get_431_and_long_paths_414() {
+        let (proxy, listener) = proxy(table(&[backend(false).await], Protocol::Http, Options::default())).await;
+        let stream = TokioIo::new(TcpStream::connect(listener.address()).await.unwrap());
+        let (mut sender, connection) = client2::handshake(TokioExecutor::new(), stream).await.unwrap();
+        tokio::spawn(connection);
+        for (path, header, status) in
+            [(1, 32_000, 200), (1, 33_000, 431), (1, 40_000, 431), (1, 70_000, 431), (9000, 1, 414)]
+        {
+            let (path, header) = (format!("/{}", "a".repeat(path)), "a".repeat(header));
+            let response = exchange(&listener, &get(&path).replace("Host", &format!("X: {header}\r\nHost"))).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{}: {response}", header.len());
+            let request = Request::get(format!("http://shop.example{path}")).header("x", &header);
+            let response = sender.send_request(request.body(body::empty()).unwrap()).await.unwrap();
+            assert_eq!(response.status(), status, "{}", header.len());
+        }
+        let metrics = proxy.metrics();
+        assert!(metrics.contains("\"headers_too_large\"} 5") && metrics.contains("\"url_too_long\"} 2"), "{metrics}");
     }
 
     #[tokio::test]

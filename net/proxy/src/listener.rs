@@ -75,8 +75,6 @@ pub(crate) struct ListenerConfig {
 }
 
 pub(crate) async fn accept(socket: TcpListener, config: ListenerConfig, shared: Arc<ProxyState>, stop: StopSignals) {
-    let deadlines =
-        tokio_util::task::AbortOnDropHandle::new(tokio::spawn(Arc::clone(&shared.backlog).enforce_deadline()));
     let connections = TaskTracker::new();
     while let Some(accepted) = stop.draining.run_until_cancelled(socket.accept()).await {
         match accepted {
@@ -89,10 +87,7 @@ pub(crate) async fn accept(socket: TcpListener, config: ListenerConfig, shared: 
         socket2::SockRef::from(&socket).shutdown(Shutdown::Read).ok();
     }
     connections.close();
-    shared.stopped_listeners.spawn(async move {
-        connections.wait().await;
-        drop(deadlines);
-    });
+    shared.stopped_listeners.spawn(async move { connections.wait().await });
 }
 
 /// Tests of a handover: two proxies serve one socket, and the old one is drained.

@@ -1,7 +1,7 @@
 //! Request mirroring: sends copies of requests to other backends and discards the responses. A mirror never delays the
-//! client: it is aborted if it falls behind, and skipped if too many are in flight. All mirrors share one limit on
-//! buffered bytes.
+//! client: it is aborted if it falls behind, and skipped if memory is scarce.
 
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -16,13 +16,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 
 use super::body::{self, Body, BoxError};
+use super::budget::cost;
+use super::headers;
 use super::pool::{ConnectTarget, Pool};
+use super::refusals::Refusal;
+use super::serve::ProxyState;
 
-const MAX_IN_FLIGHT: usize = 256;
-/// Per mirrored request.
+/// How far a mirror may fall behind.
 const MAX_BUFFERED_FRAMES: usize = 64;
-/// For all mirrored requests together.
-const MAX_BUFFERED_BYTES: usize = 32 << 20;
+const MAX_BUFFERED_BYTES: usize = 1 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// For a mirrored request and its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,42 +32,40 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A body frame, or `None` at the end of the body.
 type BodyChunk = Option<Frame<Bytes>>;
 
-pub(crate) struct Mirrors {
-    pool: Arc<Pool>,
-    slots: Arc<Semaphore>,
-    /// One permit per buffered byte.
-    memory: Arc<Semaphore>,
-}
-
-impl Mirrors {
-    pub(crate) fn new(pool: Arc<Pool>) -> Self {
-        Self {
-            pool,
-            slots: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
-            memory: Arc::new(Semaphore::new(MAX_BUFFERED_BYTES)),
-        }
-    }
-
+impl ProxyState {
     /// Starts a mirrored request and registers it in `copies` to receive the body. `None` means that there is no body.
-    pub(crate) fn begin(&self, target: ConnectTarget, head: Parts, copies: Option<&mut MirrorSinks>) {
-        let Ok(permit) = Arc::clone(&self.slots).try_acquire_owned() else { return };
+    pub(crate) fn mirror(
+        &self,
+        (namespace, client): (&str, IpAddr),
+        target: ConnectTarget,
+        head: Parts,
+        copies: Option<&mut MirrorSinks>,
+    ) {
+        let length = head.headers.get(http::header::CONTENT_LENGTH).and_then(|text| text.to_str().ok()?.parse().ok());
+        let buffer = copies.as_ref().map_or(0, |_| length.unwrap_or(usize::MAX).min(MAX_BUFFERED_BYTES));
+        let bytes = cost::REQUEST + cost::BACKEND_BUFFER + headers::size(&head.headers) + buffer;
+        if !self.budget.has_spare(bytes) {
+            return self.budget.refusals.count(Refusal::Mirror, client, Some(namespace));
+        }
+        let Ok(reservation) = self.budget.reserve(namespace, client, bytes) else { return };
         let body = copies.map_or_else(body::empty, |copies| {
             let (sender, receiver) = mpsc::channel(MAX_BUFFERED_FRAMES);
-            copies.0.push(MirrorSink { pieces: sender, memory: Arc::clone(&self.memory) });
+            copies.0.push(MirrorSink { pieces: sender, memory: Arc::new(Semaphore::new(buffer)) });
             MirrorBody(receiver).boxed_unsync()
         });
         let (request, pool) = (Request::from_parts(head, body), Arc::clone(&self.pool));
         tokio::spawn(async move {
-            if timeout(REQUEST_TIMEOUT, deliver(&pool, &target, request)).await.is_err() {
-                tracing::debug!(address = %target.address, "mirrored request timed out");
+            let delivery = timeout(REQUEST_TIMEOUT, deliver(&pool, &target, request));
+            if let Some(Err(_)) = reservation.evicted.run_until_cancelled(delivery).await {
+                tracing::debug!(address = %target.endpoint.address, "mirrored request timed out");
             }
-            drop(permit);
+            drop(reservation);
         });
     }
 }
 
-async fn deliver(pool: &Pool, target: &ConnectTarget, mut request: Request<Body>) {
-    while let Ok(mut link) = pool.checkout(target, CONNECT_TIMEOUT).await {
+async fn deliver(pool: &Arc<Pool>, target: &ConnectTarget, mut request: Request<Body>) {
+    while let Ok(mut link) = pool.checkout(target.clone(), CONNECT_TIMEOUT).await {
         let unanswered = match link.send(request).await {
             Ok(response) => {
                 let mut answer = response.into_body();
@@ -89,6 +89,7 @@ pub(crate) struct MirrorSinks(Vec<MirrorSink>);
 
 struct MirrorSink {
     pieces: mpsc::Sender<BodyChunk>,
+    /// One permit for each byte that is reserved for this mirror's body.
     memory: Arc<Semaphore>,
 }
 
@@ -114,10 +115,10 @@ impl MirrorSink {
         self.pieces.try_send(piece).ok()
     }
 
-    /// Charges the bytes to the memory limit until they are sent or dropped.
+    /// Copies the bytes, because a small frame would keep a large read buffer alive.
     fn hold(&self, data: &Bytes) -> Option<Bytes> {
         let permit = Arc::clone(&self.memory).try_acquire_many_owned(u32::try_from(data.len()).ok()?).ok()?;
-        Some(Bytes::from_owner(ChargedBytes { data: data.clone(), _permit: permit }))
+        Some(Bytes::from_owner(ChargedBytes { data: Bytes::copy_from_slice(data), _permit: permit }))
     }
 }
 
@@ -152,18 +153,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mirrors_share_one_memory_limit() {
-        let memory = Arc::new(Semaphore::new(10));
+    fn a_mirror_that_falls_behind_is_aborted() {
         let copy = || {
             let (pieces, receiver) = mpsc::channel(MAX_BUFFERED_FRAMES);
-            (MirrorSink { pieces, memory: Arc::clone(&memory) }, receiver)
+            (MirrorSink { pieces, memory: Arc::new(Semaphore::new(5)) }, receiver)
         };
         let ((one, mut reads), (other, _silent)) = (copy(), copy());
         let mut copies = MirrorSinks(vec![one, other]);
         copies.send(&Frame::data(Bytes::from_static(b"12345")));
-        assert_eq!((copies.0.len(), memory.available_permits()), (2, 0));
+        assert_eq!(copies.0.len(), 2);
         drop(reads.try_recv().unwrap());
         copies.send(&Frame::data(Bytes::from_static(b"12345")));
         assert_eq!(copies.0.len(), 1, "the copy that nobody reads is given up");
+    }
+
+    #[tokio::test]
+    async fn a_silent_mirror_does_not_make_requests_fail() {
+        use crate::tests::*;
+
+        let silent = TcpListener::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
+        let mirrors = vec![Mirror { backend: "copy".to_owned(), protocol: Protocol::Http, part: 1, total: 1 }];
+        let mut table = table(&[backend(false).await], Protocol::Http, Options { mirrors, ..Options::default() });
+        table.backends.insert("copy".to_owned(), vec![silent.local_addr().unwrap()]);
+        let (proxy, listener) = proxy(table).await;
+        let proxy = proxy.with_memory_budget(1 << 20);
+        for _ in 0..20 {
+            assert!(exchange(&listener, &get("/")).await.starts_with("HTTP/1.1 200"));
+        }
+        assert!(proxy.metrics().contains("rk_ingress_refusals_total{reason=\"mirror\"}"));
     }
 }

@@ -5,14 +5,13 @@
 
 use std::borrow::Cow;
 
-use super::match_budget::TooLong;
-use super::patterns::MAX_REWRITE_BYTES;
-
 /// Decodes percent-encoded unreserved characters. Returns `None` if the path has dot segments such as `..`, which
 /// well-behaved clients resolve before sending.
 pub(crate) fn normalize(path: &str) -> Option<Cow<'_, str>> {
     let path = if path.contains('%') { Cow::Owned(decoded(path)) } else { Cow::Borrowed(path) };
-    let steps = decode_slashes(&path).split(['/', '\\']).any(|element| matches!(element, "." | ".."));
+    // Servlet containers read `..;x` as `..`.
+    let steps =
+        decode_delimiters(&path).split(['/', '\\']).any(|element| matches!(before_parameters(element), "." | ".."));
     // `%%361` has become `%61`, which a backend would decode to a path other than the routed one.
     let is_plain = !path.contains('%') || decoded(&path) == *path;
     (path.starts_with('/') && !steps && is_plain).then_some(path)
@@ -46,6 +45,36 @@ fn decode_slashes(path: &str) -> Cow<'_, str> {
     }
     let slashes = path.replace("%2F", "/").replace("%2f", "/");
     Cow::Owned(slashes.replace("%5C", "\\").replace("%5c", "\\"))
+}
+
+fn decode_delimiters(path: &str) -> Cow<'_, str> {
+    match decode_slashes(path) {
+        Cow::Owned(path) => Cow::Owned(path.replace("%3B", ";").replace("%3b", ";")),
+        path => path,
+    }
+}
+
+fn before_parameters(text: &str) -> &str {
+    text.split(';').next().unwrap_or_default()
+}
+
+/// The paths other than [`for_matching`] that a backend may take this path for. Servlet containers remove `;parameters`
+/// from each segment, before or after decoding. Some frameworks end the path at `;`, and Windows treats `\` as `/`.
+pub(crate) fn other_readings(path: &str) -> Vec<String> {
+    if !path.contains([';', '\\', '%']) {
+        return Vec::new();
+    }
+    let strip = |path: &str| path.split('/').map(before_parameters).collect::<Vec<_>>().join("/");
+    let decoded = decode_delimiters(path);
+    let slashed = decoded.replace('\\', "/");
+    let all = [strip(path), strip(&decoded), strip(&slashed), before_parameters(&decoded).to_owned(), slashed];
+    let (usual, mut readings) = (for_matching(path), Vec::new());
+    for reading in all.map(|reading| for_matching(&reading).into_owned()) {
+        if reading != usual && !readings.contains(&reading) {
+            readings.push(reading);
+        }
+    }
+    readings
 }
 
 /// The path used for route matching: `/admin%2Fusers` is below `/admin` and gets the same protection.
@@ -92,25 +121,6 @@ pub(crate) fn is_host(route: &str, host: &str) -> bool {
     }
 }
 
-/// `$1` to `$9` of `template`, filled in. Fails as soon as the result is longer than [`MAX_REWRITE_BYTES`].
-pub(crate) fn fill<'a>(template: &str, group: impl Fn(usize) -> Option<&'a str>) -> Result<String, TooLong> {
-    let mut text = String::with_capacity(template.len().min(MAX_REWRITE_BYTES));
-    let mut chars = template.chars().peekable();
-    while let Some(char) = chars.next() {
-        match chars.peek().and_then(|digit| digit.to_digit(10)).filter(|_| char == '$') {
-            Some(digit) => {
-                text.push_str(group(digit as usize).unwrap_or_default());
-                chars.next();
-            }
-            None => text.push(char),
-        }
-        if text.len() > MAX_REWRITE_BYTES {
-            return Err(TooLong);
-        }
-    }
-    Ok(text)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -132,6 +142,10 @@ mod tests {
             ("/public/..%2Fadmin", None),
             ("/public%2f%2E.%5cadmin", None),
             ("/a..b/...", Some("/a..b/...")),
+            ("/x/..;/admin", None),
+            ("/x/%2e%2e%3Ba=1/admin", None),
+            ("/x/.;/admin", None),
+            ("/a;b=..", Some("/a;b=..")),
             ("*", None),
         ] {
             assert_eq!(normalize(given).as_deref(), wanted, "{given}");
@@ -174,11 +188,5 @@ mod tests {
         assert_eq!(fits("a.b"), [true, false, false, false]);
         assert_eq!(fits("*.a.b"), [false, true, false, false]);
         assert_eq!(fits("**.a.b"), [false, true, true, false]);
-    }
-
-    #[test]
-    fn expands_capture_groups() {
-        let groups = ["/all", "/", "x$1"];
-        assert_eq!(fill("/v1/$2$9?a=$", |at| groups.get(at).copied()).unwrap(), "/v1/x$1?a=$");
     }
 }

@@ -4,6 +4,7 @@
 use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
 
+use super::expansion::Expansion;
 use super::match_budget::{MatchBudget, TooLong};
 use super::patterns;
 
@@ -65,18 +66,16 @@ impl RewrittenPath {
                     let found = self.beginning(own, &mut work)?;
                     self.strip(found);
                 }
-                RewriteStep::Add(prefix) => self.path = format!("{}{}", prefix.trim_end_matches('/'), self.path),
-                RewriteStep::Replace(path) => self.replace(path.clone()),
+                RewriteStep::Add(prefix) => {
+                    self.path = Expansion::path().finish([prefix.trim_end_matches('/'), &self.path])?
+                }
+                RewriteStep::Replace(path) => self.replace(Expansion::path().finish([path.as_str()])?),
                 RewriteStep::ReplacePattern { to, .. } => {
                     for pattern in own {
                         let path = patterns::replace_all(pattern, to, &self.path, &mut work)?;
                         self.replace(path);
                     }
                 }
-            }
-            // Each later step may copy the whole path into a header.
-            if self.path.len() > patterns::MAX_REWRITE_BYTES {
-                return Err(TooLong);
             }
         }
         if !self.path.starts_with('/') {

@@ -6,6 +6,7 @@ use std::collections::HashMap;
 
 use regex_lite::{Error, Regex, RegexBuilder};
 
+use super::expansion::Expansion;
 use super::match_budget::{MatchBudget, SCAN_WEIGHT, TooLong};
 use super::path_rewrite::RewriteStep;
 use super::table::{Conditions, PathRule, Route, Value};
@@ -14,10 +15,6 @@ use super::table::{Conditions, PathRule, Route, Value};
 const MAX_REGEX_BYTES: usize = 64 << 10;
 /// The compiled size of a typical pattern.
 const MIN_REGEX_BYTES: usize = 1 << 10;
-/// Maximum length of a rewritten path or URL; a pattern may match at every character.
-pub(super) const MAX_REWRITE_BYTES: usize = 16 << 10;
-/// The most bytes that the group references in one replacement may expand to in the worst case.
-const MAX_EXPANSION: usize = 16 * MAX_REWRITE_BYTES;
 
 fn build(pattern: &str, ignore_case: bool, max_bytes: usize) -> Result<Regex, Error> {
     RegexBuilder::new(pattern).case_insensitive(ignore_case).size_limit(max_bytes).build()
@@ -91,26 +88,18 @@ pub(super) fn replace_all(
     work: &mut MatchBudget,
 ) -> Result<String, TooLong> {
     work.charge(text.len(), *weight)?;
-    let references = to.matches('$').count();
-    let (mut made, mut end) = (String::new(), 0);
+    let (mut made, mut end, mut is_changed) = (Expansion::path(), 0, false);
     for found in pattern.captures_iter(text) {
         // Each search may scan the whole remaining text.
         work.charge(text.len() - end, *weight)?;
         let range = found.get(0).map(|whole| whole.range()).unwrap_or_default();
-        // `expand` cannot be stopped halfway, so check its worst case first: no group is longer than the whole match.
         work.charge(to.len(), SCAN_WEIGHT)?;
-        if references.saturating_mul(range.len()) > MAX_EXPANSION {
-            return Err(TooLong);
-        }
-        made.push_str(&text[end..range.start]);
-        found.expand(to, &mut made);
-        end = range.end;
-        if made.len() > MAX_REWRITE_BYTES {
-            return Err(TooLong);
-        }
+        made.push(&text[end..range.start])?;
+        made.push_captures(to, &found)?;
+        (end, is_changed) = (range.end, true);
     }
-    made.push_str(&text[end..]);
-    Ok(made)
+    // Without a match, nothing is expanded, and the text may be longer than the limit.
+    if is_changed { made.finish([&text[end..]]) } else { Ok(text.to_owned()) }
 }
 
 /// Validates a pattern.
@@ -173,12 +162,11 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_replacement_is_rejected_before_it_is_expanded() {
+    fn an_oversized_replacement_is_rejected() {
         let (pattern, text) = (compile_with_weight("(a+)(b?)", false).unwrap(), "a".repeat(8000));
         let replace = |to: &str| replace_all(&pattern, to, &text, &mut MatchBudget::default()).map(|made| made.len());
         assert_eq!(replace("$1$1"), Ok(16_000));
-        // `$2` is empty here, so only the check of the worst case can reject this.
-        assert_eq!(replace(&"$2".repeat(100_000)), Err(TooLong));
+        assert_eq!(replace(&"$1".repeat(100_000)), Err(TooLong));
     }
 
     #[test]

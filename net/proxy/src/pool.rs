@@ -1,11 +1,11 @@
 //! The backend connection pool. HTTP/1.1 connections carry one request at a time, and several idle ones are kept per
 //! endpoint. One HTTP/2 connection carries all of an endpoint's requests.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use egress::http1;
 use http::{Request, Response};
@@ -14,28 +14,32 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::active_config::ActiveConfig;
 use super::backend_tls::BackendTlsClient;
 use super::body::Body;
+use super::budget::{Budget, Charge, cost};
+use super::endpoint::Endpoint;
 use super::table::Protocol;
-use super::unread_responses::BACKEND_COST;
 
 /// If this is lower than the number of busy clients, connections are constantly closed and reopened.
 const MAX_IDLE_PER_ENDPOINT: usize = 256;
 /// Shorter than common servers' keep-alive timeouts, so that they rarely close a connection just as it is reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The read buffer of an HTTP/1.1 connection to a backend. This is also the size limit of a response head.
-pub(crate) const READ_BUFFER: usize = 64 << 10;
-/// The flow-control window of an HTTP/2 connection to a backend. Unread responses reach their memory limit long before
-/// they fill it.
+/// How long a backend may go on reading a request body after its response.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The flow-control window of an HTTP/2 connection to a backend. Unread responses exhaust the memory budget long
+/// before they fill it.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub(crate) struct ConnectTarget {
-    pub(crate) address: SocketAddr,
+    pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) protocol: Protocol,
     /// If set, TLS is used and the backend's certificate is verified, regardless of `protocol`.
     pub(crate) trust: Option<Arc<BackendTlsClient>>,
@@ -46,19 +50,25 @@ type Key = (SocketAddr, Protocol, Option<u64>);
 
 impl ConnectTarget {
     fn key(&self) -> Key {
-        (self.address, self.protocol, self.trust.as_ref().map(|trust| trust.id))
+        (self.endpoint.address, self.protocol, self.trust.as_ref().map(|trust| trust.id))
     }
 }
 
+/// An HTTP/1.1 connection, which carries one request at a time. Dropping it closes the socket, even if the backend does
+/// not read.
+struct Http1Connection {
+    sender: http1::SendRequest<Body>,
+    close: DropGuard,
+}
+
 enum Sender {
-    /// An HTTP/1.1 connection, which carries one request at a time.
-    Single(http1::SendRequest<Body>),
+    Single(Http1Connection),
     Shared(http2::SendRequest<Body>),
 }
 
 /// A connection checked out for one request.
 pub(crate) struct PooledConnection {
-    key: Key,
+    pub(crate) target: ConnectTarget,
     sender: Sender,
     /// Whether it has served earlier requests, and so may have been closed in the meantime.
     pub(crate) reused: bool,
@@ -74,7 +84,7 @@ pub(crate) struct SendError {
 impl PooledConnection {
     pub(crate) async fn send(&mut self, request: Request<Body>) -> Result<Response<Incoming>, SendError> {
         let sent = match &mut self.sender {
-            Sender::Single(sender) => sender.try_send_request(request).await,
+            Sender::Single(connection) => connection.sender.try_send_request(request).await,
             Sender::Shared(sender) => sender.try_send_request(request).await,
         };
         sent.map_err(|mut error| {
@@ -84,15 +94,24 @@ impl PooledConnection {
     }
 }
 
+struct IdleConnection {
+    connection: Http1Connection,
+    since: Instant,
+    charge: Charge,
+}
+
 #[derive(Default)]
 struct IdleConnections {
     /// Oldest first.
-    single: HashMap<Key, VecDeque<(http1::SendRequest<Body>, Instant)>>,
+    single: HashMap<Key, VecDeque<IdleConnection>>,
     shared: HashMap<Key, http2::SendRequest<Body>>,
+    /// Whether a task is running that closes expired connections.
+    is_expiring: bool,
 }
 
 pub(crate) struct Pool {
     idle: Mutex<IdleConnections>,
+    budget: Arc<Budget>,
     tls: Arc<ClientConfig>,
     /// The same with ALPN for HTTP/2.
     tls_h2: Arc<ClientConfig>,
@@ -106,8 +125,8 @@ pub(crate) fn with_alpn(tls: &ClientConfig, protocol: &[u8]) -> Arc<ClientConfig
 }
 
 impl Pool {
-    pub(crate) fn new(tls: &ClientConfig) -> Self {
-        Self { idle: Mutex::default(), tls: with_alpn(tls, b"http/1.1"), tls_h2: with_alpn(tls, b"h2") }
+    pub(crate) fn new(tls: &ClientConfig, budget: Arc<Budget>) -> Self {
+        Self { idle: Mutex::default(), budget, tls: with_alpn(tls, b"http/1.1"), tls_h2: with_alpn(tls, b"h2") }
     }
 
     fn idle(&self) -> MutexGuard<'_, IdleConnections> {
@@ -115,21 +134,19 @@ impl Pool {
     }
 
     /// Returns an idle connection, or opens a new one.
-    pub(crate) async fn checkout(
-        &self,
-        target: &ConnectTarget,
-        connect_timeout: Duration,
-    ) -> io::Result<PooledConnection> {
+    pub(crate) async fn checkout(&self, target: ConnectTarget, timeout: Duration) -> io::Result<PooledConnection> {
         let key = target.key();
         if let Some(sender) = self.take_idle(&key) {
-            return Ok(PooledConnection { key, sender, reused: true });
+            return Ok(PooledConnection { target, sender, reused: true });
         }
-        let connected = tokio::time::timeout(connect_timeout, self.connect(target)).await;
-        let sender = connected.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+        let sender = target.endpoint.attempt(timeout, Box::pin(self.connect(&target))).await?;
         if let Sender::Shared(sender) = &sender {
-            self.idle().shared.insert(key, sender.clone());
+            let mut idle = self.idle();
+            if !target.endpoint.removed.is_cancelled() {
+                idle.shared.insert(key, sender.clone());
+            }
         }
-        Ok(PooledConnection { key, sender, reused: false })
+        Ok(PooledConnection { target, sender, reused: false })
     }
 
     fn take_idle(&self, key: &Key) -> Option<Sender> {
@@ -138,23 +155,66 @@ impl Pool {
             return Some(Sender::Shared(sender.clone()));
         }
         let waiting = idle.single.get_mut(key)?;
-        while let Some((sender, since)) = waiting.pop_back() {
-            if sender.is_ready() && since.elapsed() < IDLE_TIMEOUT {
-                return Some(Sender::Single(sender));
+        while let Some(IdleConnection { connection, since, charge }) = waiting.pop_back() {
+            // After this, the budget cannot close the connection.
+            drop(charge);
+            let is_open = connection.sender.is_ready() && !connection.close.token().is_cancelled();
+            if is_open && since.elapsed() < IDLE_TIMEOUT {
+                return Some(Sender::Single(connection));
             }
         }
         None
     }
 
     /// Returns a connection to the pool after its response has been read.
-    pub(crate) fn checkin(&self, link: PooledConnection) {
-        let Sender::Single(sender) = link.sender else { return };
-        let now = Instant::now();
+    pub(crate) fn checkin(self: &Arc<Self>, link: PooledConnection) {
+        let (Sender::Single(mut connection), target) = (link.sender, link.target) else { return };
+        // A response body may be dropped while the runtime shuts down.
+        let Ok(runtime) = Handle::try_current() else { return };
+        if connection.sender.is_closed() {
+            return;
+        }
+        let close = connection.close.token().clone();
+        let charge = self.budget.open(target.endpoint.address.ip(), cost::POOLED_CONNECTION, close);
+        if connection.sender.is_ready() {
+            return self.keep(&target, connection, charge, &runtime);
+        }
+        let pool = Arc::clone(self);
+        runtime.spawn(async move {
+            if let Ok(Ok(())) = tokio::time::timeout(UPLOAD_TIMEOUT, connection.sender.ready()).await {
+                pool.keep(&target, connection, charge, &Handle::current());
+            }
+        });
+    }
+
+    fn keep(self: &Arc<Self>, target: &ConnectTarget, connection: Http1Connection, charge: Charge, runtime: &Handle) {
         let mut idle = self.idle();
-        let waiting = idle.single.entry(link.key).or_default();
-        while waiting.pop_front_if(|(sender, since)| sender.is_closed() || now - *since >= IDLE_TIMEOUT).is_some() {}
-        if waiting.len() < MAX_IDLE_PER_ENDPOINT && !sender.is_closed() {
-            waiting.push_back((sender, now));
+        if target.endpoint.removed.is_cancelled() {
+            return;
+        }
+        let waiting = idle.single.entry(target.key()).or_default();
+        if waiting.len() < MAX_IDLE_PER_ENDPOINT {
+            waiting.push_back(IdleConnection { connection, since: Instant::now(), charge });
+        }
+        if !std::mem::replace(&mut idle.is_expiring, true) {
+            runtime.spawn(Arc::clone(self).expire());
+        }
+    }
+
+    /// Closes expired HTTP/1.1 connections until none is idle.
+    async fn expire(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            let mut idle = self.idle();
+            idle.single.retain(|_, waiting| {
+                waiting.retain(|connection| connection.since.elapsed() < IDLE_TIMEOUT);
+                !waiting.is_empty()
+            });
+            if idle.single.is_empty() {
+                idle.single.shrink_to_fit();
+                idle.is_expiring = false;
+                return;
+            }
         }
     }
 
@@ -164,9 +224,10 @@ impl Pool {
     }
 
     /// Closes connections to removed endpoints or with outdated TLS settings, once their requests finish.
-    pub(crate) fn retain(&self, addresses: &HashSet<SocketAddr>, trusts: &HashSet<u64>) {
+    pub(crate) fn retain(&self, live: &ActiveConfig) {
+        let trusts = live.backend_tls_ids();
         let is_alive = |(address, _, trust): &Key| {
-            addresses.contains(address) && trust.is_none_or(|trust| trusts.contains(&trust))
+            live.endpoints.contains_key(address) && trust.is_none_or(|trust| trusts.contains(&trust))
         };
         let mut idle = self.idle();
         idle.single.retain(|key, _| is_alive(key));
@@ -174,14 +235,13 @@ impl Pool {
     }
 
     async fn connect(&self, target: &ConnectTarget) -> io::Result<Sender> {
-        let stream = TcpStream::connect(target.address).await?;
-        stream.set_nodelay(true)?;
+        let stream = target.endpoint.connect().await?;
         let http2 = matches!(target.protocol, Protocol::H2c | Protocol::H2);
         let (tls, name) = match (&target.trust, target.protocol) {
             (Some(trust), _) => (trust.http(http2), trust.name.clone()),
             (None, Protocol::Http | Protocol::H2c) => return handshake(stream, http2).await,
-            (None, Protocol::Https) => (&self.tls, ServerName::from(target.address.ip())),
-            (None, Protocol::H2) => (&self.tls_h2, ServerName::from(target.address.ip())),
+            (None, Protocol::Https) => (&self.tls, ServerName::from(target.endpoint.address.ip())),
+            (None, Protocol::H2) => (&self.tls_h2, ServerName::from(target.endpoint.address.ip())),
         };
         let stream = TlsConnector::from(Arc::clone(tls)).connect(name, stream).await?;
         handshake(stream, http2).await
@@ -192,16 +252,46 @@ async fn handshake(stream: impl http1::Stream, http2: bool) -> io::Result<Sender
     if http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.timer(TokioTimer::new()).keep_alive_interval(KEEPALIVE_INTERVAL);
-        // An unread stream buffers only what the backlog charges for it, and leaves the connection window to the other
+        // An unread stream buffers only what its request is charged, and leaves the connection window to the other
         // streams.
-        builder.initial_stream_window_size(u32::try_from(BACKEND_COST).ok());
+        builder.initial_stream_window_size(u32::try_from(cost::BACKEND_BUFFER).ok());
+        builder.max_send_buf_size(cost::BACKEND_BUFFER);
         builder.initial_connection_window_size(CONNECTION_WINDOW);
         let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         // Errors are reported through the requests.
         tokio::spawn(async move { connection.await.unwrap_or_default() });
         return Ok(Sender::Shared(sender));
     }
-    let (sender, connection) = http1::handshake(stream, Some(READ_BUFFER)).await.map_err(io::Error::other)?;
-    tokio::spawn(connection);
-    Ok(Sender::Single(sender))
+    // The buffer's size is also the size limit of a response head.
+    let (sender, connection) = http1::handshake(stream, Some(cost::BACKEND_BUFFER)).await.map_err(io::Error::other)?;
+    let close = CancellationToken::new();
+    tokio::spawn(close.clone().run_until_cancelled_owned(connection));
+    Ok(Sender::Single(Http1Connection { sender, close: close.drop_guard() }))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::tests::*;
+
+    #[tokio::test]
+    async fn idle_connections_are_charged_reused_and_closed() {
+        let (proxy, listener, mut arrivals) = handed_over().await;
+        let (request, mut backend) = (get("/"), None);
+        for _ in 0..2 {
+            let respond = async {
+                if backend.is_none() {
+                    backend = arrivals.recv().await;
+                }
+                let backend = backend.as_mut().unwrap();
+                read_head(backend).await;
+                backend.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await.unwrap();
+            };
+            assert!(tokio::join!(exchange(&listener, &request), respond).0.ends_with("ok"));
+        }
+        proxy.drain(vec![listener]).await;
+        assert_eq!(proxy.shared.budget.usage().0, super::cost::POOLED_CONNECTION);
+        tokio::time::pause();
+        assert_eq!(backend.unwrap().read(&mut [0]).await.unwrap(), 0);
+        assert_eq!(proxy.shared.budget.usage().0, 0);
+    }
 }

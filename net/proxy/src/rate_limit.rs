@@ -16,9 +16,17 @@ use super::table::{Limit, Options};
 /// There is one entry per client and limit.
 const MAX_ENTRIES: usize = 1 << 16;
 const SECOND: u64 = 1_000_000_000;
+const PRUNE_INTERVAL: u64 = 60 * SECOND;
 
 #[derive(Default)]
-pub(crate) struct RateLimiter(Mutex<HashMap<u64, u64>>);
+pub(crate) struct RateLimiter(Mutex<Clients>);
+
+#[derive(Default)]
+struct Clients {
+    due: HashMap<u64, u64>,
+    /// When the clients that are no longer limited were last removed.
+    pruned: u64,
+}
 
 impl RateLimiter {
     /// Returns the limit that the request exceeds, or else counts the request. `now` is in nanoseconds.
@@ -44,13 +52,17 @@ impl RateLimiter {
     fn admits(&self, client: u64, limit: &Limit, now: u64) -> bool {
         let apart = u64::from(limit.seconds.max(1)) * SECOND / u64::from(limit.requests.max(1));
         let early = apart.saturating_mul(u64::from(limit.burst));
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.len() >= MAX_ENTRIES && !all.contains_key(&client) {
+        let mut clients = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Clients { due: all, pruned } = &mut *clients;
+        let is_full = all.len() >= MAX_ENTRIES && !all.contains_key(&client);
+        if is_full || now > *pruned + PRUNE_INTERVAL {
+            *pruned = now;
             all.retain(|_, due| *due > now);
-            if all.len() >= MAX_ENTRIES / 2 {
+            if is_full && all.len() >= MAX_ENTRIES / 2 {
                 // Otherwise every new client would scan the whole table.
                 all.clear();
             }
+            all.shrink_to_fit();
         }
         let due = all.entry(client).or_default();
         let admits = *due <= now.saturating_add(early);
@@ -101,6 +113,10 @@ mod tests {
         for client in 0..=(2 * MAX_ENTRIES as u64) {
             assert!(limits.admits(client, &limit, 1));
         }
-        assert!(limits.0.lock().unwrap().len() <= MAX_ENTRIES);
+        assert!(limits.0.lock().unwrap().due.len() <= MAX_ENTRIES);
+        assert!(
+            (1..1000).all(|client| limits.admits(client, &limit, 1)) && limits.admits(0, &limit, 2 * PRUNE_INTERVAL)
+        );
+        assert!(limits.0.lock().unwrap().due.capacity() < 10);
     }
 }

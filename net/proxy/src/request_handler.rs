@@ -1,7 +1,7 @@
 //! Handles one HTTP request: finds its route, applies the route's checks and forwards it to a backend.
 //!
 //! A request is retried on another endpoint only if none of it was sent, or if it is idempotent, has no body, and a
-//! pooled connection was closed under it.
+//! pooled connection, or a connection to a removed endpoint, was closed under it.
 
 mod access_checks;
 mod error_pages;
@@ -9,11 +9,13 @@ mod external_auth;
 mod session_affinity;
 mod target;
 
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use http::header::{self, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
@@ -32,21 +34,31 @@ use self::target::RequestTarget;
 use super::active_config::{ActiveConfig, Backend};
 use super::backend_tls::BackendTlsClient;
 use super::body::{self, Body, Download, Upload, UploadProgress};
+use super::budget::cost;
+use super::concurrency_limit::ConcurrencyPermit;
 use super::early_response::{self, ClientConnection, LocalResponse, RequestInfo};
+use super::failover::ConnectError;
 use super::headers::{self, value};
+use super::in_flight::InFlight;
 use super::match_budget::TooLong;
 use super::match_conditions::MatchRequest;
 use super::mirror::MirrorSinks;
 use super::pool::{ConnectTarget, Pool, PooledConnection};
+use super::refusals::Refusal;
 use super::router::CompiledRoute;
-use super::serve::{ConnectionPermit, ProxyState, RequestPermits};
-use super::table::{Mirror, Options, Protocol, Retry};
+use super::serve::{MAX_HEADER_BYTES, ProxyState};
+use super::table::{Mirror, Options, Protocol, Retry, Route};
 use super::{client_certificates, path};
 
 /// The size limit of the headers of a request to a backend, including those that its route adds.
 const MAX_REQUEST_HEADERS: usize = 64 << 10;
 /// The size limit of the headers of a response to a client, including those that its route adds.
 const MAX_RESPONSE_HEADERS: usize = 96 << 10;
+/// How many new connections may close before a request is sent on them.
+const MAX_CLOSED_CONNECTIONS: usize = 3;
+
+/// A request's memory, and its client's concurrency permit if the route has a limit.
+type RequestPermits = (Arc<InFlight>, Option<ConcurrencyPermit>);
 
 /// Why there is no backend response. Clients get no further detail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +77,21 @@ enum ProxyFailure {
     Missing,
 }
 
+impl From<TooLong> for ProxyFailure {
+    fn from(TooLong: TooLong) -> Self {
+        Self::TooLong
+    }
+}
+
+impl From<ConnectError> for ProxyFailure {
+    fn from(error: ConnectError) -> Self {
+        match error {
+            ConnectError::NoEndpoint => Self::NotReady,
+            ConnectError::Unreachable => Self::Unreachable,
+        }
+    }
+}
+
 impl From<ProxyFailure> for LocalResponse {
     fn from(failure: ProxyFailure) -> Self {
         let (status, text) = match failure {
@@ -79,7 +106,7 @@ impl From<ProxyFailure> for LocalResponse {
             ProxyFailure::Malformed => (StatusCode::BAD_REQUEST, "malformed request\n"),
             ProxyFailure::TooLong => (StatusCode::URI_TOO_LONG, "the URL is too long for this route\n"),
             ProxyFailure::RequestHeadersTooLarge => {
-                (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "the request headers for the backend are too large\n")
+                (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "the request headers are too large\n")
             }
             ProxyFailure::ResponseHeadersTooLarge => (StatusCode::BAD_GATEWAY, "the response headers are too large\n"),
         };
@@ -103,12 +130,6 @@ impl AttemptContext<'_> {
     }
 }
 
-enum AttemptError {
-    /// Nothing was sent, so another endpoint can be tried.
-    NotSent(Box<Request<Body>>),
-    Failed(ProxyFailure),
-}
-
 /// The routes selected for a request.
 struct RouteMatch {
     /// The route whose access checks and filters apply.
@@ -122,7 +143,7 @@ fn find<B>(
     target: &RequestTarget,
     request: &Request<B>,
     visitor: &ClientConnection,
-) -> Result<Option<RouteMatch>, TooLong> {
+) -> Result<Option<RouteMatch>, ProxyFailure> {
     let headers = request.headers();
     let question = MatchRequest {
         host: &target.name,
@@ -136,6 +157,13 @@ fn find<B>(
         query: target.query.as_deref(),
     };
     let Some(entry) = live.router.find(&question)? else { return Ok(None) };
+    // The backend gets the path unchanged, and must not take it for one that a stricter route protects.
+    for path in path::other_readings(&target.path) {
+        let other = live.router.find(&MatchRequest { path: &path, ..question })?;
+        if other.is_some_and(|other| other.is_stricter_than(entry)) {
+            return Err(ProxyFailure::Malformed);
+        }
+    }
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let target_entry = entry.choose(header, |name| headers::cookie(headers, name), rand::random());
     // Weighted backends of one object have their own filters. A canary from another object supplies only pods and
@@ -144,53 +172,93 @@ fn find<B>(
     Ok(Some(RouteMatch { entry: Arc::clone(entry), target_entry }))
 }
 
+/// The size of a request's URL and headers.
+fn head_size<B>(request: &Request<B>) -> usize {
+    headers::size(request.headers()) + request.uri().path_and_query().map_or(0, |target| target.as_str().len())
+}
+
+/// What a request on this route costs above [`cost::REQUEST`], without its headers and bodies.
+fn route_cost(live: &ActiveConfig, RouteMatch { entry, target_entry }: &RouteMatch) -> usize {
+    let backend = match target_entry.route.protocol {
+        Protocol::Http => live.backends.get(&target_entry.route.backend).map_or(0, Backend::cost),
+        Protocol::Https => cost::TLS,
+        // The stream's flow-control window, but no connection of its own.
+        Protocol::H2c | Protocol::H2 => cost::BACKEND_BUFFER,
+    };
+    backend + entry.route.options.inquiry.as_ref().map_or(0, |_| external_auth::MAX_BODY_BYTES)
+}
+
 impl ProxyState {
-    pub(crate) async fn answer(
-        &self,
+    /// Routes and charges a request before it returns, so that no request waits for a task without being charged.
+    pub(crate) fn answer(
+        self: &Arc<Self>,
         request: Request<Incoming>,
         visitor: ClientConnection,
-        turn: ConnectionPermit,
-    ) -> Response<Body> {
-        let began = Instant::now();
-        let live = self.live.load_full();
-        let Some(target) = RequestTarget::from_request(&request) else {
-            return text_response(ProxyFailure::Malformed.into());
+        in_flight: &Arc<InFlight>,
+    ) -> BoxFuture<'static, Response<Body>> {
+        let (began, live) = (Instant::now(), self.live.load_full());
+        let client = early_response::client_address(&visitor, request.headers()).ip();
+        let refuse = |owner: &str, refusal: LocalResponse| {
+            let response = text_response(refusal);
+            self.count(owner, client, &response, began);
+            std::future::ready(response).boxed()
+        };
+        let size = head_size(&request);
+        // For HTTP/1.1, the parser enforces the limit.
+        if request.version() == Version::HTTP_2 && size > usize::from(MAX_HEADER_BYTES) {
+            return refuse("", ProxyFailure::RequestHeadersTooLarge.into());
+        }
+        let target = match RequestTarget::from_request(&request) {
+            Ok(target) => target,
+            Err(failure) => return refuse("", failure.into()),
         };
         if let Some(text) = live.http_challenges.get(&target.path).filter(|_| !visitor.secure) {
-            return Response::new(body::text(text.clone()));
+            return std::future::ready(Response::new(body::text(text.clone()))).boxed();
         }
-        let refuse = |status: StatusCode, text| {
-            self.metrics.count("", status.as_u16(), began.elapsed());
-            text_response(LocalResponse::new(status, text))
-        };
         let found = find(&live, &target, &request, &visitor);
         let is_gateways = |route_match: &RouteMatch| route_match.entry.route.conditions.gateway.is_some();
         let may_be_mistaken = found.as_ref().is_ok_and(|route_match| route_match.as_ref().is_none_or(is_gateways));
         if may_be_mistaken && live.listeners.is_misdirected(&visitor, &target.name) {
-            return refuse(StatusCode::MISDIRECTED_REQUEST, client_certificates::MISDIRECTED);
+            return refuse("", LocalResponse::new(StatusCode::MISDIRECTED_REQUEST, client_certificates::MISDIRECTED));
         }
         let route_match = match found {
             Ok(Some(route_match)) => route_match,
-            Ok(None) => return refuse(StatusCode::NOT_FOUND, "no route matches this host and path\n"),
-            Err(TooLong) => {
-                return refuse(
-                    StatusCode::URI_TOO_LONG,
-                    "the request is too long to match against this host's regular expressions\n",
-                );
+            Ok(None) => {
+                return refuse("", LocalResponse::new(StatusCode::NOT_FOUND, "no route matches this host and path\n"));
             }
+            Err(ProxyFailure::TooLong) => {
+                let text = "the request is too long to match against this host's regular expressions\n";
+                return refuse("", LocalResponse::new(StatusCode::URI_TOO_LONG, text));
+            }
+            Err(failure) => return refuse("", failure.into()),
         };
-        // The header need not be trusted here: a client that forges it affects only itself.
-        let is_secure = visitor.secure || early_response::is_forwarded_https(request.headers());
-        let mut response = self.on_route(&live, &route_match, target, request, visitor, turn).await;
-        if headers::size(response.headers()) > MAX_RESPONSE_HEADERS {
-            response = text_response(ProxyFailure::ResponseHeadersTooLarge.into());
+        let route = &route_match.target_entry.route;
+        let extra = route_cost(&live, &route_match) + cost::HEADER_FACTOR * size;
+        if let Err(refusal) = in_flight.admit(route.namespace(), client, extra) {
+            return refuse(&route.owner, overloaded(refusal));
         }
-        if !is_secure {
-            // HSTS must only be sent over TLS (RFC 6797 section 7.2), even if the backend set the header.
-            response.headers_mut().remove(header::STRICT_TRANSPORT_SECURITY);
+        let (this, in_flight) = (Arc::clone(self), Arc::clone(in_flight));
+        Box::pin(async move {
+            // The header need not be trusted here: a client that forges it affects only itself.
+            let is_secure = visitor.secure || early_response::is_forwarded_https(request.headers());
+            let mut response = this.on_route(&live, &route_match, target, request, visitor, in_flight).await;
+            if headers::size(response.headers()) > MAX_RESPONSE_HEADERS {
+                response = text_response(ProxyFailure::ResponseHeadersTooLarge.into());
+            }
+            if !is_secure {
+                // HSTS must only be sent over TLS (RFC 6797 section 7.2), even if the backend set the header.
+                response.headers_mut().remove(header::STRICT_TRANSPORT_SECURITY);
+            }
+            this.count(&route_match.target_entry.route.owner, client, &response, began);
+            response
+        })
+    }
+
+    fn count(&self, owner: &str, client: IpAddr, response: &Response<Body>, began: Instant) {
+        self.metrics.count(owner, response.status().as_u16(), began.elapsed());
+        if let Some(refusal) = response.extensions().get::<Refusal>() {
+            self.budget.refusals.count(*refusal, client, owner.split_once('/').map(|(namespace, _)| namespace));
         }
-        self.metrics.count(&route_match.target_entry.route.owner, response.status().as_u16(), began.elapsed());
-        response
     }
 
     async fn on_route(
@@ -200,7 +268,7 @@ impl ProxyState {
         target: RequestTarget,
         mut request: Request<Incoming>,
         visitor: ClientConnection,
-        turn: ConnectionPermit,
+        in_flight: Arc<InFlight>,
     ) -> Response<Body> {
         let entry = &*route_match.entry;
         let options = &entry.route.options;
@@ -227,10 +295,10 @@ impl ProxyState {
         if exceed_response_limit(&told) {
             return text_response(ProxyFailure::ResponseHeadersTooLarge.into());
         }
-        let order =
-            options.pages.as_ref().map(|pages| (ErrorPageRequest::new(pages, &request_info), Arc::clone(&turn)));
+        let order = options.pages.as_ref().map(|pages| ErrorPageRequest::new(pages, &request_info));
+        in_flight.hold(fields_size(&told) + order.as_ref().map_or(0, ErrorPageRequest::size));
         if options.sign_in.is_some() || options.inquiry.is_some() {
-            match Box::pin(self.authenticate(live, entry, &request_info)).await {
+            match Box::pin(self.authenticate(live, entry, &request_info, &in_flight)).await {
                 Ok(None) => {}
                 Ok(Some(consent)) => {
                     told.extend(consent.cookies());
@@ -250,16 +318,24 @@ impl ProxyState {
         if exceed_response_limit(&told) {
             return text_response(ProxyFailure::ResponseHeadersTooLarge.into());
         }
+        in_flight.hold(session.as_ref().and_then(|session| session.cookie.as_ref()).map_or(0, HeaderValue::len));
         let session = session.map(|session| session.id);
-        let answer =
-            pin!(self.forward(live, route_match, target, request, session.as_deref(), visitor, (turn, ticket)));
+        let answer = pin!(self.forward(
+            live,
+            route_match,
+            target,
+            request,
+            session.as_deref(),
+            visitor,
+            (Arc::clone(&in_flight), ticket)
+        ));
         let answered = match options.within.map(|most| Duration::from_millis(u64::from(most))) {
             Some(most) => timeout(most, answer).await.unwrap_or(Err(ProxyFailure::Timeout)),
             None => answer.await,
         };
         let mut response = answered.unwrap_or_else(|failure| text_response(failure.into()));
-        if let Some((order, turn)) = order {
-            response = Box::pin(self.apply_error_page(response, order, (live, options), turn)).await;
+        if let Some(order) = order {
+            response = Box::pin(self.apply_error_page(response, order, (live, options), &in_flight)).await;
         }
         for (name, value) in told {
             if name == header::SET_COOKIE || name == header::VARY {
@@ -290,6 +366,8 @@ impl ProxyState {
         if options.max_body.is_some_and(|most| incoming.size_hint().lower() > most) {
             return Err(ProxyFailure::TooLarge);
         }
+        let client_ip = early_response::client_address(&visitor, &head.headers).ip();
+        let client_size = headers::size(&head.headers);
         headers::forward(&mut head.headers, &visitor, &target.host);
         if entry.route.conditions.clients.is_some() {
             client_certificates::set_backend_headers(&mut head.headers, visitor.client_address.as_deref());
@@ -302,7 +380,8 @@ impl ProxyState {
             consent.apply_to(&mut head.headers);
         }
         access_checks::set_user_header(&mut head.headers, options);
-        headers::edit(&mut head.headers, &options.request_headers);
+        headers::edit(&mut head.headers, &options.request_headers, MAX_REQUEST_HEADERS)
+            .map_err(|_| ProxyFailure::RequestHeadersTooLarge)?;
         head.extensions.clear();
         let is_bare = incoming.is_end_stream();
         if !is_bare && !head.headers.contains_key(header::CONTENT_LENGTH) {
@@ -311,9 +390,11 @@ impl ProxyState {
         }
         let beyond = target.backend_path(entry, &mut head.headers)?;
         // Before mirrors copy the headers.
-        check_request_size(&head.headers)?;
+        let added = check_request_size(&head.headers)?.saturating_sub(client_size);
+        // The backend connection has a second copy.
+        held.0.hold(2 * (added + beyond.as_str().len()));
         let copies = if upgrade.is_none() {
-            self.start_mirrors(live, options, &target, &beyond, &head, is_bare)
+            self.start_mirrors(live, (&entry.route, client_ip), &target, &beyond, &head, is_bare)
         } else {
             MirrorSinks::default()
         };
@@ -325,7 +406,9 @@ impl ProxyState {
         let retry_head = (is_bare && upgrade.is_none() && head.method.is_idempotent()).then(|| head.clone());
         let body = match is_bare {
             true => body::empty(),
-            false => Upload::new(incoming, options.max_body, Arc::clone(&sent), copies).boxed_unsync(),
+            false => {
+                Upload::new(incoming, options.max_body, Arc::clone(&sent), copies, Arc::clone(&held.0)).boxed_unsync()
+            }
         };
         let attempt = AttemptContext { options, protocol, trust: backend.trust.as_ref(), sent, retry_head };
         let (response, link) =
@@ -333,14 +416,14 @@ impl ProxyState {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return switch_protocols(response, client.ok_or(ProxyFailure::Broken)?, link, held);
         }
-        Ok(client_response(response, options, Arc::clone(&self.pool), link, held))
+        client_response(response, options, Arc::clone(&self.pool), link, held.1)
     }
 
     /// Starts the route's mirror requests and returns the sink for their bodies.
     fn start_mirrors(
         &self,
         live: &ActiveConfig,
-        options: &Options,
+        (route, client): (&Route, IpAddr),
         target: &RequestTarget,
         beyond: &PathAndQuery,
         head: &Parts,
@@ -348,14 +431,14 @@ impl ProxyState {
     ) -> MirrorSinks {
         let mut copies = MirrorSinks::default();
         let is_meant = |mirror: &&Mirror| rand::random::<u32>() % mirror.total.max(1) < mirror.part;
-        for mirror in options.mirrors.iter().filter(is_meant) {
+        for mirror in route.options.mirrors.iter().filter(is_meant) {
             let Some(backend) = live.backends.get(&mirror.backend) else { continue };
-            let address = backend.endpoints.candidates(None, self.now()).first().copied();
+            let endpoint = backend.endpoints.candidates(None, self.now()).into_iter().next();
             let mut head = head.clone();
             let addressed = target.apply_to(&mut head, beyond.clone(), mirror.protocol);
-            if let Some((address, ())) = address.zip(addressed) {
-                let place = ConnectTarget { address, protocol: mirror.protocol, trust: backend.trust.clone() };
-                self.mirrors.begin(place, head, (!is_bare).then_some(&mut copies));
+            if let Some((endpoint, ())) = endpoint.zip(addressed) {
+                let place = ConnectTarget { endpoint, protocol: mirror.protocol, trust: backend.trust.clone() };
+                self.mirror((route.namespace(), client), place, head, (!is_bare).then_some(&mut copies));
             }
         }
         copies
@@ -391,65 +474,64 @@ impl ProxyState {
         attempt: &AttemptContext<'_>,
     ) -> Result<(Response<Incoming>, PooledConnection), ProxyFailure> {
         check_request_size(request.headers())?;
-        let mut request = Box::new(request);
-        let mut failure = ProxyFailure::NotReady;
-        for address in backend.endpoints.candidates(session, self.now()) {
-            match self.send_to_endpoint(address, request, attempt).await {
-                Ok(answer) => return Ok(answer),
-                Err(AttemptError::Failed(failure)) => return Err(failure),
-                Err(AttemptError::NotSent(back)) => request = back,
-            }
-            backend.endpoints.mark_unhealthy(address, self.now());
-            failure = ProxyFailure::Unreachable;
-        }
-        Err(failure)
-    }
-
-    async fn send_to_endpoint(
-        &self,
-        address: SocketAddr,
-        mut request: Box<Request<Body>>,
-        attempt: &AttemptContext<'_>,
-    ) -> Result<(Response<Incoming>, PooledConnection), AttemptError> {
-        let place = ConnectTarget { address, protocol: attempt.protocol, trust: attempt.trust.cloned() };
         let seconds = |count: u32| Duration::from_secs(u64::from(count));
-        loop {
-            let mut link = match self.pool.checkout(&place, seconds(attempt.options.connect_timeout)).await {
-                Ok(link) => link,
-                Err(error) => {
-                    tracing::debug!(%address, %error, "cannot connect to backend");
-                    return Err(AttemptError::NotSent(request));
-                }
-            };
+        let checkout = |endpoint| {
+            let target = ConnectTarget { endpoint, protocol: attempt.protocol, trust: attempt.trust.cloned() };
+            self.pool.checkout(target, seconds(attempt.options.connect_timeout))
+        };
+        let (mut request, mut closed) = (Box::new(request), 0);
+        while closed < MAX_CLOSED_CONNECTIONS {
+            let mut link = self.connect(&backend.endpoints, session, &checkout).await?;
             let answered =
                 with_progress_timeout(link.send(*request), &attempt.sent, seconds(attempt.options.read_timeout)).await;
-            let unanswered = match answered {
-                Some(Ok(response)) => return Ok((response, link)),
-                Some(Err(unanswered)) => unanswered,
-                None => return Err(AttemptError::Failed(ProxyFailure::Timeout)),
+            let unanswered = match answered.ok_or(ProxyFailure::Timeout)? {
+                Ok(response) => return Ok((response, link)),
+                Err(unanswered) => unanswered,
             };
-            self.pool.forget(&place);
-            let again = unanswered.request.or_else(|| attempt.retry_request().filter(|_| link.reused));
-            request = match again {
-                Some(again) if link.reused => again,
-                Some(again) => return Err(AttemptError::NotSent(again)),
-                None if attempt.sent.was_too_large() => return Err(AttemptError::Failed(ProxyFailure::TooLarge)),
+            self.pool.forget(&link.target);
+            let endpoint = &link.target.endpoint;
+            let is_stale = link.reused || endpoint.removed.is_cancelled();
+            request = match unanswered.request.or_else(|| attempt.retry_request().filter(|_| is_stale)) {
+                Some(again) => again,
+                None if attempt.sent.was_too_large() => return Err(ProxyFailure::TooLarge),
                 None => {
-                    tracing::debug!(%address, error = %unanswered.error, "backend connection failed before a response");
-                    return Err(AttemptError::Failed(ProxyFailure::Broken));
+                    let (address, error) = (endpoint.address, unanswered.error);
+                    tracing::debug!(%address, %error, "backend connection failed before a response");
+                    return Err(ProxyFailure::Broken);
                 }
             };
+            if !link.reused {
+                endpoint.mark_unhealthy(self.now());
+                closed += 1;
+            }
         }
+        Err(ProxyFailure::Unreachable)
     }
 }
 
-fn check_request_size(fields: &HeaderMap) -> Result<(), ProxyFailure> {
-    if headers::size(fields) > MAX_REQUEST_HEADERS { Err(ProxyFailure::RequestHeadersTooLarge) } else { Ok(()) }
+/// Returns the size of the headers.
+fn check_request_size(fields: &HeaderMap) -> Result<usize, ProxyFailure> {
+    Some(headers::size(fields)).filter(|size| *size <= MAX_REQUEST_HEADERS).ok_or(ProxyFailure::RequestHeadersTooLarge)
+}
+
+fn fields_size(fields: &[(HeaderName, HeaderValue)]) -> usize {
+    headers::size(fields.iter().map(|field| (&field.0, &field.1)))
 }
 
 /// Checks headers that are kept for a response, so that oversized ones are not held while the request waits.
 fn exceed_response_limit(fields: &[(HeaderName, HeaderValue)]) -> bool {
-    headers::size(fields.iter().map(|field| (&field.0, &field.1))) > MAX_RESPONSE_HEADERS
+    fields_size(fields) > MAX_RESPONSE_HEADERS
+}
+
+/// The response to a request that the memory budget refused.
+fn overloaded(refusal: Refusal) -> LocalResponse {
+    let (status, text) = match refusal {
+        Refusal::ClientShare => {
+            (StatusCode::TOO_MANY_REQUESTS, "too many open requests from this address: try again later\n")
+        }
+        _ => (StatusCode::SERVICE_UNAVAILABLE, "too many open requests for this site: try again later\n"),
+    };
+    LocalResponse { status, text, headers: vec![(header::RETRY_AFTER, HeaderValue::from_static("1"))] }
 }
 
 /// Converts a backend response into the client's response.
@@ -458,15 +540,16 @@ fn client_response(
     options: &Options,
     pool: Arc<Pool>,
     link: PooledConnection,
-    held: RequestPermits,
-) -> Response<Body> {
+    held: Option<ConcurrencyPermit>,
+) -> Result<Response<Body>, ProxyFailure> {
     let (mut head, body) = response.into_parts();
     headers::strip(&mut head.headers);
-    headers::edit(&mut head.headers, &options.response_headers);
+    headers::edit(&mut head.headers, &options.response_headers, MAX_RESPONSE_HEADERS)
+        .map_err(|_| ProxyFailure::ResponseHeadersTooLarge)?;
     head.version = Version::HTTP_11;
     head.extensions.clear();
     let idle_timeout = Duration::from_secs(u64::from(options.idle_timeout));
-    Response::from_parts(head, Download::new(body, idle_timeout, pool, link, held).boxed_unsync())
+    Ok(Response::from_parts(head, Download::new(body, idle_timeout, pool, link, held).boxed_unsync()))
 }
 
 fn should_retry(answer: &Result<(Response<Incoming>, PooledConnection), ProxyFailure>, retry: &Retry) -> bool {
@@ -509,10 +592,12 @@ fn switch_protocols(
     let protocol = response.headers().get(header::UPGRADE).cloned().ok_or(ProxyFailure::Broken)?;
     let server = hyper::upgrade::on(&mut response);
     tokio::spawn(async move {
-        if let Ok((client, server)) = tokio::try_join!(client, server) {
-            let (mut client, mut server) = (TokioIo::new(client), TokioIo::new(server));
-            tokio::io::copy_bidirectional(&mut client, &mut server).await.ok();
-        }
+        let tunnel = async {
+            let (client, server) = tokio::try_join!(client, server).ok()?;
+            held.0.upgraded();
+            tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(server)).await.ok()
+        };
+        held.0.connection.disconnect.run_until_cancelled(tunnel).await;
         drop((link, held));
     });
     let (mut head, _) = response.into_parts();
@@ -530,5 +615,11 @@ fn text_response(refusal: LocalResponse) -> Response<Body> {
         response.headers_mut().insert(header::CONTENT_TYPE, kind);
     }
     response.headers_mut().extend(refusal.headers);
+    // Marks the response for the metric. A backend may respond with these codes too.
+    match refusal.status {
+        StatusCode::URI_TOO_LONG => response.extensions_mut().insert(Refusal::UrlTooLong),
+        StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => response.extensions_mut().insert(Refusal::HeadersTooLarge),
+        _ => None,
+    };
     response
 }

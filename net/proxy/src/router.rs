@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use regex_lite::Regex;
 
+use super::expansion::Expansion;
 use super::host_ownership::{ADMIN_NAMESPACE, HostOwners, allow};
 use super::match_budget::{MatchBudget, TooLong};
 use super::match_conditions::{Checks, HOST, MatchRequest};
@@ -110,7 +111,9 @@ impl CompiledRoute {
             Some(groups) => groups.get(at).map(|found| found.as_str()),
             None => below.filter(|_| at == 1),
         };
-        let text = path::fill(template, group)?;
+        let mut text = Expansion::path();
+        text.push_numbered(template, group)?;
+        let text = text.finish([])?;
         Ok(Some(if text.starts_with('/') { text } else { format!("/{text}") }))
     }
 
@@ -120,6 +123,15 @@ impl CompiledRoute {
             return Ok(self.rewritten(path)?.map(RewrittenPath::from));
         }
         RewrittenPath::from(path.to_owned()).apply_steps(&self.route.options.steps, &self.steps).map(Some)
+    }
+
+    /// Whether this route restricts access in a way that `other` does not.
+    pub(crate) fn is_stricter_than(&self, other: &Self) -> bool {
+        let (own, other) = (&self.route, &other.route);
+        let options = &own.options;
+        let restricts = options.is_guarding() || !options.limits.is_empty() || options.at_once.is_some();
+        (restricts && *options != other.options)
+            || (own.conditions.clients.is_some() && own.conditions.clients != other.conditions.clients)
     }
 
     /// Whether access to the path is blocked.

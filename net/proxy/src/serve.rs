@@ -1,13 +1,14 @@
-//! Serves client connections, with a connection limit and handshake and idle timeouts. A client that
+//! Serves client connections, with handshake and idle timeouts. A client that
 //! half-closes its connection still gets its response; the request of a disconnected client is cancelled.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response, StatusCode, Version, header};
 use hyper::body::Incoming;
@@ -16,7 +17,6 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -26,23 +26,24 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::active_config::ActiveConfig;
 use super::basic_auth::BasicAuthenticator;
 use super::body::{Body, BoxError};
+use super::budget::{Budget, cost};
 use super::client_certificates::ClientIdentity;
 use super::client_hello::PeekedHello;
 use super::client_socket::ClientSocket;
-use super::concurrency_limit::{ConcurrencyLimiter, ConcurrencyPermit};
+use super::concurrency_limit::ConcurrencyLimiter;
+use super::connection_usage::{ConnectionUsage, READ_BUFFER};
 use super::early_response::{self, ClientConnection};
+use super::in_flight::InFlight;
 use super::l4_routes::{self, TlsDestination};
 use super::listener::{ListenerConfig, StopSignals};
 use super::match_conditions::ListenAddress;
 use super::metrics::Metrics;
-use super::mirror::Mirrors;
 use super::pool::Pool;
 use super::rate_limit::RateLimiter;
+use super::refusals::Refusal;
 use super::table::L4Protocol;
-use super::unread_responses::Backlog;
 use super::{acme_tls_alpn, client_hello, proxy_protocol};
 
-pub(crate) const MAX_CONNECTIONS: usize = 16_384;
 /// For the TLS handshake and the PROXY protocol header.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for reading a request's headers, and the idle timeout between requests.
@@ -50,27 +51,23 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// For requests in flight when the listener is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-const MAX_HEADER_BYTES: u16 = 32 << 10;
+pub(crate) const MAX_HEADER_BYTES: u16 = 32 << 10;
+/// The flow-control window of an HTTP/2 connection, and of each of its streams.
+const UPLOAD_WINDOW: u32 = 1 << 20;
 const MAX_CONCURRENT_STREAMS: u32 = 128;
 /// The start of the HTTP/2 preface, which clients send in one write. No HTTP/1 method starts with it.
 const HTTP2: &[u8; 3] = b"PRI";
-
-/// A client connection counts toward the limit while any clone of this exists.
-pub(crate) type ConnectionPermit = Arc<(OwnedSemaphorePermit, TaskTrackerToken)>;
-/// The permits that a request holds: its connection's, and its client's concurrency permit if the route has a limit.
-pub(crate) type RequestPermits = (ConnectionPermit, Option<ConcurrencyPermit>);
 
 /// The state that all connections share.
 pub(crate) struct ProxyState {
     pub(crate) live: Arc<ArcSwap<ActiveConfig>>,
     pub(crate) pool: Arc<Pool>,
-    pub(crate) mirrors: Mirrors,
+    pub(crate) budget: Arc<Budget>,
     pub(crate) metrics: Metrics,
     pub(crate) limits: RateLimiter,
-    pub(crate) backlog: Arc<Backlog>,
+    pub(crate) unread_deadline: Duration,
     pub(crate) concurrency: Arc<ConcurrencyLimiter>,
     pub(crate) basic_auth: BasicAuthenticator,
-    pub(crate) connection_slots: Arc<Semaphore>,
     /// A task for each listener that accepts no more connections, but still has some.
     pub(crate) stopped_listeners: TaskTracker,
     pub(crate) began: Instant,
@@ -100,20 +97,15 @@ pub(crate) fn spawn(
     stop: &StopSignals,
     open: TaskTrackerToken,
 ) {
-    let Ok(permit) = Arc::clone(&shared.connection_slots).try_acquire_owned() else { return };
     let (disconnect, tls) = (CancellationToken::new(), config.tls.clone());
-    let handler = ConnectionHandler {
-        port: config.port,
-        shared: Arc::clone(shared),
-        connection_permit: Arc::new((permit, open)),
-        stop: stop.clone(),
-        disconnect: disconnect.clone(),
-        requested: Arc::default(),
-    };
+    let charge = shared.budget.open(peer.ip(), cost::CONNECTION, disconnect.clone());
+    let usage = Arc::new(ConnectionUsage::new(charge, disconnect, open));
+    let handler = ConnectionHandler { port: config.port, shared: Arc::clone(shared), usage, stop: stop.clone() };
     tokio::spawn(async move {
         let served = tokio::select! {
+            biased;
+            () = handler.usage.disconnect.cancelled() => Err("the connection exceeded a limit".into()),
             served = handler.serve(stream, peer, tls) => served,
-            () = disconnect.cancelled() => Err("the client does not read its responses".into()),
         };
         if let Err(error) = served {
             tracing::trace!(%peer, %error, "client connection failed");
@@ -124,17 +116,13 @@ pub(crate) fn spawn(
 struct ConnectionHandler {
     port: Option<u16>,
     shared: Arc<ProxyState>,
-    connection_permit: ConnectionPermit,
+    usage: Arc<ConnectionUsage>,
     stop: StopSignals,
-    /// Cancelled to close this connection at once.
-    disconnect: CancellationToken,
-    /// Notified on each request.
-    requested: Arc<Notify>,
 }
 
 impl ConnectionHandler {
-    async fn serve(self, stream: TcpStream, peer: SocketAddr, tls: Option<Tls>) -> Result<(), BoxError> {
-        let mut wire = ClientSocket::new(stream)?;
+    async fn serve(&self, stream: TcpStream, peer: SocketAddr, tls: Option<Tls>) -> Result<(), BoxError> {
+        let mut wire = ClientSocket::new(stream)?.metered(Arc::clone(&self.usage));
         let (announces, trusted_proxies, listen_address) = {
             let live = self.shared.live.load();
             let ip = wire.destination(!live.dedicated_addresses.is_empty());
@@ -145,6 +133,9 @@ impl ConnectionHandler {
         };
         let announced =
             if announces { timeout(HANDSHAKE_TIMEOUT, proxy_protocol::read(&mut wire)).await?? } else { None };
+        if let Some(client) = announced {
+            self.usage.charge.set_client(client.ip());
+        }
         let (address, secure, trusted) = (announced.unwrap_or(peer), tls.is_some(), trusted_proxies.is_some());
         // A client reported by the PROXY protocol may have forged `X-Forwarded-For`.
         let trusted_proxies = trusted_proxies.filter(|_| announced.is_none());
@@ -161,7 +152,7 @@ impl ConnectionHandler {
         let Some(tls) = tls else {
             let tunnel = self.shared.live.load().tunnels.bare(L4Protocol::Tcp, self.port, listen_address);
             if let Some(tunnel) = tunnel {
-                return Box::pin(l4_routes::forward_tcp(&self.shared, &tunnel, (wire, address))).await;
+                return Box::pin(l4_routes::forward_tcp(&self.shared, &tunnel, (wire, address), &self.usage)).await;
             }
             // Allocate no buffers until the client sends something.
             let mut first = [0; HTTP2.len()];
@@ -172,14 +163,23 @@ impl ConnectionHandler {
         let (stream, way) = self.route_tls(&mut wire, listen_address).await?;
         let guard = match way {
             TlsDestination::Tunnel(tunnel) => {
-                return Box::pin(l4_routes::forward_tls(&self.shared, &tunnel, (stream, address), &tls.any)).await;
+                return Box::pin(l4_routes::forward_tls(
+                    &self.shared,
+                    &tunnel,
+                    (stream, address),
+                    &self.usage,
+                    &tls.any,
+                ))
+                .await;
             }
             TlsDestination::AcmeChallenge(acceptor) => {
+                self.usage.charge.add(cost::TLS);
                 timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??.shutdown().await.ok();
                 return Ok(());
             }
             TlsDestination::Proxy(guard) => guard,
         };
+        self.usage.charge.add(cost::TLS);
         let acceptor = guard.as_ref().map_or(&tls.http, |(guard, is_strict)| guard.acceptor(*is_strict));
         let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
         visitor.sni = stream.get_ref().1.server_name().map(|name| name.to_ascii_lowercase().into());
@@ -222,16 +222,37 @@ impl ConnectionHandler {
         visitor: ClientConnection,
         is_http2: bool,
     ) -> Result<(), BoxError> {
+        let client = visitor.address.ip();
+        self.usage.charge.add(if is_http2 { cost::HTTP2 } else { cost::HTTP1 });
         // Boxed to keep connections small until they send something.
-        let served = match is_http2 {
-            true => Box::pin(self.http2(stream, visitor)).await,
-            false => Box::pin(self.http1(stream, &wire, visitor)).await,
+        let serving = match is_http2 {
+            true => self.http2(stream, visitor).boxed(),
+            false => self.http1(stream, &wire, visitor).boxed(),
         };
+        let served = tokio::select! {
+            biased;
+            served = serving => served,
+            never = self.enforce_deadline(client) => match never {},
+        };
+        let error = served.as_ref().err().map(|error| error.downcast_ref::<hyper::Error>());
+        if error.flatten().is_some_and(hyper::Error::is_parse_too_large) {
+            self.shared.budget.refusals.count(Refusal::HeadersTooLarge, client, None);
+        }
         // After a parse error, the client must still get the response that reports it.
-        if served.as_ref().err().is_none_or(|error| error.downcast_ref().is_some_and(hyper::Error::is_parse)) {
+        if error.is_none_or(|error| error.is_some_and(hyper::Error::is_parse)) {
             self.stop.closed.run_until_cancelled(wire.linger()).await;
         }
         served
+    }
+
+    /// Aborts unread responses. This needs a timer, because nothing polls the body of a blocked response.
+    async fn enforce_deadline(&self, client: IpAddr) -> Infallible {
+        loop {
+            sleep(self.shared.unread_deadline / 10).await;
+            for _ in 0..self.usage.sweep(self.shared.unread_deadline) {
+                self.shared.budget.refusals.count(Refusal::UnreadResponse, client, None);
+            }
+        }
     }
 
     async fn http1(&self, stream: impl Stream, wire: &ClientSocket, visitor: ClientConnection) -> Result<(), BoxError> {
@@ -240,6 +261,7 @@ impl ConnectionHandler {
             .timer(TokioTimer::new())
             .header_read_timeout(IDLE_TIMEOUT)
             .max_buf_size(usize::from(MAX_HEADER_BYTES))
+            .max_header_size(usize::from(MAX_HEADER_BYTES))
             .half_close(true);
         let service = self.service(visitor);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
@@ -259,13 +281,17 @@ impl ConnectionHandler {
         builder
             .timer(TokioTimer::new())
             .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
-            .max_header_list_size(u32::from(MAX_HEADER_BYTES));
+            .initial_connection_window_size(UPLOAD_WINDOW)
+            .initial_stream_window_size(UPLOAD_WINDOW)
+            // The request handler enforces the limit. At this size, the library responds with 431 by itself.
+            .max_header_list_size(2 * u32::from(MAX_HEADER_BYTES));
+        self.usage.limit_input(UPLOAD_WINDOW as usize + READ_BUFFER);
         builder.keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_INTERVAL);
         let service = self.service(visitor);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
         let draining = async {
             // Some clients fail a request if GOAWAY arrives before they have sent anything.
-            self.requested.notified().await;
+            self.usage.requested.notified().await;
             self.stop.draining.cancelled().await;
         };
         tokio::select! {
@@ -290,12 +316,10 @@ impl ConnectionHandler {
 
     /// Waits until no request is in flight at both the start and the end of a period.
     async fn idle_for(&self, period: Duration) {
-        // Without a request in flight, only this handler and the service hold the permit.
-        let is_idle = || Arc::strong_count(&self.connection_permit) <= 2;
         loop {
-            let was_idle = is_idle();
+            let was_idle = self.usage.is_idle();
             sleep(period).await;
-            if was_idle && is_idle() {
+            if was_idle && self.usage.is_idle() {
                 return;
             }
         }
@@ -306,22 +330,17 @@ impl ConnectionHandler {
         visitor: ClientConnection,
     ) -> impl Service<Request<Incoming>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture> + use<>
     {
-        let (shared, permit) = (Arc::clone(&self.shared), Arc::clone(&self.connection_permit));
-        let (disconnect, requested) = (self.disconnect.clone(), Arc::clone(&self.requested));
-        let draining = self.stop.draining.clone();
+        let (shared, usage, draining) = (Arc::clone(&self.shared), Arc::clone(&self.usage), self.stop.draining.clone());
         service_fn(move |request: Request<Incoming>| -> ResponseFuture {
-            requested.notify_one();
-            let (shared, permit, visitor) = (Arc::clone(&shared), Arc::clone(&permit), visitor.clone());
-            let (version, address) = (request.version(), visitor.address.ip());
-            let (disconnect, draining) = (disconnect.clone(), draining.clone());
-            // Boxed to keep idle connections small.
+            let (in_flight, version) = (InFlight::start(&usage, &request), request.version());
+            let (response, draining) = (shared.answer(request, visitor.clone(), &in_flight), draining.clone());
             Box::pin(async move {
-                let mut response = shared.answer(request, visitor, permit).await;
+                let mut response = response.await;
                 let keeps_alive = version != Version::HTTP_2 && response.status() != StatusCode::SWITCHING_PROTOCOLS;
                 if keeps_alive && draining.is_cancelled() {
                     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
                 }
-                Ok(shared.backlog.track(response, version, address, disconnect))
+                Ok(in_flight.track(response))
             })
         })
     }

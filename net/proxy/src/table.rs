@@ -104,6 +104,13 @@ pub struct Tunnel {
     pub gate: Option<TunnelAccess>,
 }
 
+impl Tunnel {
+    /// The namespace of the route.
+    pub(crate) fn namespace(&self) -> &str {
+        self.namespaces.first().map_or("", String::as_str)
+    }
+}
+
 /// The access restrictions of a [`Tunnel`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelAccess {

@@ -1,6 +1,7 @@
-//! The UDP proxy. Each client gets its own socket to an endpoint, which is closed after an idle timeout.
+//! The UDP proxy. Each client gets its own socket to an endpoint, which is closed after an idle timeout, or when the
+//! endpoint leaves the table.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,17 +14,13 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::concurrency_limit::ConcurrencyPermit;
+use super::budget::{Reservation, cost};
+use super::endpoint::Endpoint;
 use super::l4_routes::{admits, choose};
 use super::match_conditions::ListenAddress;
-use super::rate_limit::client_network;
 use super::serve::ProxyState;
 use super::table::L4Protocol;
 
-/// Per listener port.
-const MAX_SESSIONS: usize = 4096;
-/// Keeps one client IP from using all sessions.
-const MAX_SESSIONS_PER_IP: u32 = 1024;
 /// The same as conntrack's timeout for Service flows with replies.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// For clients that sent only one datagram: DNS clients use a new port for every query.
@@ -35,12 +32,13 @@ struct UdpSession {
     socket: UdpSocket,
     /// Whether the client has sent another datagram since the last check.
     is_active: AtomicBool,
-    _ticket: ConcurrencyPermit,
+    endpoint: Arc<Endpoint>,
+    reservation: Reservation,
 }
 
-type UdpSessions = Arc<Mutex<HashMap<SocketAddr, Arc<UdpSession>>>>;
+type UdpSessions = Arc<Mutex<BTreeMap<SocketAddr, Arc<UdpSession>>>>;
 
-fn locked(clients: &UdpSessions) -> MutexGuard<'_, HashMap<SocketAddr, Arc<UdpSession>>> {
+fn locked(clients: &UdpSessions) -> MutexGuard<'_, BTreeMap<SocketAddr, Arc<UdpSession>>> {
     clients.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -56,7 +54,13 @@ pub(crate) async fn serve(
 ) {
     let (socket, clients, mut answers) = (Arc::new(socket), UdpSessions::default(), JoinSet::new());
     let mut bytes = vec![0_u8; MAX_DATAGRAM_BYTES];
-    while let Some(received) = stop.run_until_cancelled(socket.recv_from(&mut bytes)).await {
+    loop {
+        let received = tokio::select! {
+            biased;
+            () = stop.cancelled() => break,
+            Some(_) = answers.join_next() => continue,
+            received = socket.recv_from(&mut bytes) => received,
+        };
         // Errors refer to datagrams sent earlier.
         let Ok((length, from)) = received else { continue };
         let known = locked(&clients).get(&from).cloned();
@@ -65,16 +69,18 @@ pub(crate) async fn serve(
                 client.is_active.store(true, Ordering::Relaxed);
                 client
             }
-            None if locked(&clients).len() >= MAX_SESSIONS => continue,
             None => match open_session(destination, from, &shared) {
                 Ok(client) => {
                     let client = Arc::new(client);
                     locked(&clients).insert(from, Arc::clone(&client));
                     let (socket, clients) = (Arc::clone(&socket), Arc::clone(&clients));
                     let answered = Arc::clone(&client);
-                    while answers.try_join_next().is_some() {}
                     answers.spawn(async move {
-                        relay_replies(&socket, from, &answered).await;
+                        tokio::select! {
+                            () = relay_replies(&socket, from, &answered) => {}
+                            () = answered.endpoint.removed.cancelled() => {}
+                            () = answered.reservation.evicted.cancelled() => {}
+                        }
                         locked(&clients).remove(&from);
                     });
                     client
@@ -94,21 +100,19 @@ pub(crate) async fn serve(
 
 /// Connects a new socket for a client to an endpoint of the port's backend.
 fn open_session((port, spot): Destination, from: SocketAddr, shared: &ProxyState) -> io::Result<UdpSession> {
-    let who = ("datagrams", port, client_network(from.ip().to_canonical()));
-    let ticket = shared.concurrency.try_acquire(who, MAX_SESSIONS_PER_IP).ok_or(io::ErrorKind::ResourceBusy)?;
-    let live = shared.live.load_full();
+    let live = shared.live.load();
     let tunnel = live.tunnels.bare(L4Protocol::Udp, Some(port), spot).filter(|tunnel| admits(tunnel, from));
-    let backend = tunnel.and_then(|tunnel| {
-        let name = choose(&tunnel, rand::random())?;
-        live.backends.get(name).cloned()
-    });
-    let endpoint = backend.and_then(|backend| backend.endpoints.candidates(None, shared.now()).first().copied());
+    let tunnel = tunnel.ok_or(io::ErrorKind::HostUnreachable)?;
+    let backend = choose(&tunnel, rand::random()).and_then(|name| live.backends.get(name));
+    let endpoint = backend.and_then(|backend| backend.endpoints.candidates(None, shared.now()).into_iter().next());
     let endpoint = endpoint.ok_or(io::ErrorKind::HostUnreachable)?;
+    let reservation =
+        shared.budget.reserve(tunnel.namespace(), from.ip(), cost::UDP_SESSION).map_err(io::Error::other)?;
     // `connect` assigns the local port. The proxy's sandbox does not allow `bind`.
-    let socket = Socket::new(Domain::for_address(endpoint), Type::DGRAM.nonblocking(), None)?;
-    socket.connect(&endpoint.into())?;
+    let socket = Socket::new(Domain::for_address(endpoint.address), Type::DGRAM.nonblocking(), None)?;
+    socket.connect(&endpoint.address.into())?;
     let socket = UdpSocket::from_std(socket.into())?;
-    Ok(UdpSession { socket, is_active: AtomicBool::default(), _ticket: ticket })
+    Ok(UdpSession { socket, is_active: AtomicBool::default(), endpoint, reservation })
 }
 
 /// Relays replies to the client until the session is idle.
@@ -218,7 +222,7 @@ mod tests {
         let client = UdpSocket::bind(SocketAddr::from(LOOPBACK)).await.unwrap();
         client.send_to(b"anna", door.address()).await.unwrap();
         server.recv_from(&mut [0; 4]).await.unwrap();
-        let is_known = || proxy.shared.concurrency.try_acquire(("datagrams", port, door.address().ip()), 1).is_none();
+        let is_known = || proxy.shared.budget.usage().0 > 0;
         assert!(is_known());
         tokio::time::pause();
         tokio::time::advance(Duration::from_secs(11)).await;
@@ -226,6 +230,26 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(!is_known());
+    }
+
+    #[tokio::test]
+    async fn a_session_moves_when_its_endpoint_is_removed() {
+        let bind = || UdpSocket::bind(SocketAddr::from(LOOPBACK));
+        let (proxy, _door) = proxy(Table::default()).await;
+        let (door, client) = (proxy.open_datagrams(LOOPBACK.into(), None).await.unwrap(), bind().await.unwrap());
+        for server in [bind().await.unwrap(), bind().await.unwrap()] {
+            let backends = [("db".to_owned(), vec![server.local_addr().unwrap()])].into();
+            proxy.set(Table {
+                tunnels: vec![tunnel(L4Protocol::Udp, door.address().port())],
+                backends,
+                ..Table::default()
+            });
+            while proxy.shared.budget.usage().0 > 0 {
+                tokio::task::yield_now().await;
+            }
+            client.send_to(b"anna", door.address()).await.unwrap();
+            assert_eq!(server.recv(&mut [0; 8]).await.unwrap(), 4);
+        }
     }
 
     #[tokio::test]

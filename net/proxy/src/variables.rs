@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use super::early_response::RequestInfo;
+use super::expansion::{Expansion, split_name};
 use super::match_budget::TooLong;
 use super::path;
 
@@ -18,20 +19,23 @@ const KNOWN: [&str; 8] = [
 ];
 /// Per string. Each variable may expand to the size of the request headers.
 const MAX_VARIABLES: usize = 16;
-/// The most bytes that a text may have after its variables are expanded.
-const MAX_EXPANDED: usize = 32 << 10;
 const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
 
 /// Whether all variables in `text` are supported.
 pub fn has_known_variables(text: &str) -> bool {
-    expand(text, |name| KNOWN.contains(&name).then_some(Cow::Borrowed(""))).is_some()
+    let is_known = |after: &str| split_name(after).is_some_and(|(name, _)| KNOWN.contains(&name));
+    text.split('$').skip(1).enumerate().all(|(at, after)| at < MAX_VARIABLES && is_known(after))
 }
 
-/// Expands the variables. Returns an empty string if one is unknown.
+/// Expands `$name` and `${name}`. Returns an empty string if a variable is unknown or there are too many.
 pub(crate) fn fill(text: &str, request: &RequestInfo<'_>) -> Result<String, TooLong> {
-    // `MAX_VARIABLES` limits how much is allocated before this check.
-    let filled = expand(text, |name| value(name, request)).unwrap_or_default();
-    if filled.len() > MAX_EXPANDED { Err(TooLong) } else { Ok(filled) }
+    let mut filled = Expansion::value();
+    if has_known_variables(text) {
+        filled.push_template(text, |after| {
+            split_name(after).and_then(|(name, rest)| Some((value(name, request)?, rest)))
+        })?;
+    }
+    filled.finish([])
 }
 
 fn value<'a>(name: &str, request: &RequestInfo<'a>) -> Option<Cow<'a, str>> {
@@ -44,25 +48,6 @@ fn value<'a>(name: &str, request: &RequestInfo<'a>) -> Option<Cow<'a, str>> {
         "request_method" => Cow::Borrowed(request.method.as_str()),
         _ => return None,
     })
-}
-
-/// Expands `$name` and `${name}`. `None` if a variable is unknown or there are too many.
-fn expand<'a>(text: &str, value: impl Fn(&str) -> Option<Cow<'a, str>>) -> Option<String> {
-    if text.matches('$').nth(MAX_VARIABLES).is_some() {
-        return None;
-    }
-    let mut parts = text.split('$');
-    let mut filled = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let end = part.find(|char: char| !char.is_ascii_alphanumeric() && char != '_').unwrap_or(part.len());
-        let (name, rest) = match part.strip_prefix('{') {
-            Some(braced) => braced.split_once('}')?,
-            None => part.split_at(end),
-        };
-        filled.push_str(&value(name)?);
-        filled.push_str(rest);
-    }
-    Some(filled)
 }
 
 /// Percent-encodes a query value.

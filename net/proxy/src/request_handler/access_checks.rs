@@ -4,7 +4,7 @@
 use http::header::{self, HeaderMap, HeaderName};
 use http::{Response, StatusCode};
 
-use super::external_auth::{AuthGrant, remove_headers};
+use super::external_auth::{AuthGrant, MAX_BODY_BYTES, remove_headers};
 use super::text_response;
 use crate::acme_tls_alpn::is_acme_challenge_path;
 use crate::active_config::ActiveConfig;
@@ -14,6 +14,7 @@ use crate::concurrency_limit::ConcurrencyPermit;
 use crate::early_response::{self, LocalResponse, RequestInfo, too_long};
 use crate::headers::{is_framing, value};
 use crate::htpasswd;
+use crate::in_flight::InFlight;
 use crate::match_budget::TooLong;
 use crate::path;
 use crate::rate_limit::client_network;
@@ -68,6 +69,7 @@ impl ProxyState {
         live: &ActiveConfig,
         entry: &CompiledRoute,
         request: &RequestInfo<'_>,
+        in_flight: &InFlight,
     ) -> Result<Option<AuthGrant>, Box<Response<Body>>> {
         let options = &entry.route.options;
         if let Some(sign_in) = &options.sign_in {
@@ -78,7 +80,11 @@ impl ProxyState {
             }
         }
         match &options.inquiry {
-            Some(inquiry) => self.check_external_auth(live, options, inquiry, request).await.map(Some),
+            Some(inquiry) => {
+                let grant = self.check_external_auth(live, options, inquiry, request, in_flight).await?;
+                in_flight.release(MAX_BODY_BYTES);
+                Ok(Some(grant))
+            }
             None => Ok(None),
         }
     }
@@ -114,7 +120,9 @@ fn check_blocked_paths(entry: &CompiledRoute, request: &RequestInfo<'_>) -> Opti
     if entry.route.options.closed.is_empty() {
         return None;
     }
-    match entry.is_closed(&path::for_matching(request.path)) {
+    let readings =
+        std::iter::once(path::for_matching(request.path).into_owned()).chain(path::other_readings(request.path));
+    match readings.map(|path| entry.is_closed(&path)).find(|closed| *closed != Ok(false)).unwrap_or(Ok(false)) {
         Ok(false) => None,
         Ok(true) => Some(LocalResponse::new(StatusCode::FORBIDDEN, "access to this path is denied\n")),
         Err(TooLong) => Some(too_long()),
@@ -128,7 +136,7 @@ fn regex_redirect(entry: &CompiledRoute, request: &RequestInfo<'_>) -> Option<Lo
     }
     match entry.redirect_for(&format!("{}://{}{}", request.scheme(), request.host, request.target)) {
         Ok(found) => found.map(|(place, is_permanent)| {
-            LocalResponse::redirect(early_response::redirect_status(is_permanent, request.method), &place)
+            LocalResponse::redirect(early_response::redirect_status(is_permanent, request.method), Ok(place))
         }),
         Err(TooLong) => Some(too_long()),
     }
@@ -248,9 +256,14 @@ mod tests {
         let closed = vec!["^/metrics".to_owned(), r"\.git/".to_owned()];
         let options = Options { closed, ..Options::default() };
         let (_proxy, door) = proxy(table(&[backend(false).await], Protocol::Http, options)).await;
-        for (path, wanted) in
-            [("/", 200), ("/a/metrics", 200), ("/metrics?a", 403), ("/a/.git/x", 403), ("//%6detrics", 403)]
-        {
+        for (path, wanted) in [
+            ("/", 200),
+            ("/a/metrics", 200),
+            ("/metrics?a", 403),
+            ("/a/.git/x", 403),
+            ("//%6detrics", 403),
+            ("/.git;a/x", 403),
+        ] {
             let answer = exchange(&door, &get(path)).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{path}: {answer}");
         }
@@ -291,6 +304,31 @@ mod tests {
         assert!(answer.contains("GET /x?a=1 HTTP/1.1") && answer.contains("x-forwarded-prefix: /public"), "{answer}");
         assert!(exchange(&door, &get("/other")).await.contains("GET /other HTTP/1.1"));
         assert!(exchange(&door, &get("/public../x")).await.starts_with("HTTP/1.1 400"), "it would lead upwards");
+    }
+
+    #[tokio::test]
+    async fn path_parameters_do_not_bypass_a_protected_route() {
+        let mut table = table(&[reflecting().await], Protocol::Http, Options::default());
+        let sign_in = Some(BasicAuthConfig { realm: "admin".to_owned(), users: Vec::new(), told: None });
+        let (open, protected) = (table.routes[0].options.clone(), Arc::new(Options { sign_in, ..Options::default() }));
+        let prefix = |path: &str| PathRule::Prefix(path.to_owned());
+        for (path, options) in [
+            (prefix("/admin"), &protected),
+            (prefix("/a/admin"), &protected),
+            (PathRule::Exact("/exact".to_owned()), &protected),
+            (prefix("/admin/public"), &open),
+        ] {
+            table.routes.push(Route { path, options: Arc::clone(options), ..table.routes[0].clone() });
+        }
+        let (_proxy, door) = proxy(table).await;
+        let ambiguous = ["/admin;x/", "/admin;", "/admin%3Bx/", "/%61dmin%3bx", "/;x/admin", "/a;x/admin", "/admin\\x"];
+        let escaping = ["/a;x%2Fy/admin", "/a%3Bx%2Fadmin", "/exact;x/y", "/x/..;/admin", "/x/%2e%2e%3b/admin"];
+        let all = ambiguous.into_iter().chain(escaping).map(|path| (path, 400));
+        for (path, wanted) in all.chain([("/admin/x;y", 401), ("/admin/public;x/y", 401), ("/admin/public/x;y", 200)]) {
+            let answer = exchange(&door, &get(path)).await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {wanted}")), "{path}: {answer}");
+        }
+        assert!(exchange(&door, &get("/cart;jsessionid=1")).await.contains("GET /cart;jsessionid=1 HTTP/1.1"));
     }
 
     #[tokio::test]

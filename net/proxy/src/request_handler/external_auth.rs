@@ -14,21 +14,20 @@ use tokio::time::timeout;
 
 use super::access_checks::refuse;
 use super::target::RequestTarget;
-use super::{AttemptContext, ProxyFailure, RouteMatch, find, text_response};
+use super::{AttemptContext, MAX_REQUEST_HEADERS, ProxyFailure, RouteMatch, find, head_size, text_response};
 use crate::active_config::ActiveConfig;
 use crate::body::{self, Body};
 use crate::early_response::{self, ClientConnection, LocalResponse, RequestInfo};
 use crate::headers::{self, value};
+use crate::in_flight::InFlight;
 use crate::serve::ProxyState;
 use crate::table::{ExternalAuthConfig, Options, Protocol};
 use crate::variables;
 
 /// How much of the auth response body is read, to return it to the client or to reuse the connection.
-const MAX_BODY_BYTES: usize = 64 << 10;
+pub(super) const MAX_BODY_BYTES: usize = 64 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Per auth service, so that a hung service ties up a bounded number of clients and leaves capacity for others.
-const MAX_IN_FLIGHT: u32 = 1024;
 /// Headers that describe the original request to the auth service. Clients may not set them.
 const ORIGINAL_REQUEST_HEADERS: [&str; 7] = [
     "x-original-url",
@@ -103,17 +102,27 @@ impl ProxyState {
         options: &Options,
         auth: &ExternalAuthConfig,
         original: &RequestInfo<'_>,
+        in_flight: &InFlight,
     ) -> Result<AuthGrant, Box<Response<Body>>> {
         let auth_response = match build_auth_request(live, auth, original) {
-            Some(question) => self.send_auth_request(live, options, question).await,
-            None => Err(ProxyFailure::Missing),
+            Ok(question) => {
+                in_flight.hold(head_size(&question.request));
+                self.send_auth_request(live, options, question).await
+            }
+            Err(failure) => Err(failure),
         };
         let mut answer = match auth_response {
-            Ok((head, _)) if head.status.is_success() => return Ok(AuthGrant::new(auth, head.headers)),
+            Ok((head, _)) if head.status.is_success() => {
+                in_flight.hold(headers::size(&head.headers));
+                return Ok(AuthGrant::new(auth, head.headers));
+            }
             Ok((head, Some(text))) if auth.speaks && !redirects_to_sign_in(auth, head.status) => {
                 relay_response(head, text)
             }
             Ok((head, _)) => text_response(denial(auth, original, &head)),
+            Err(failure @ (ProxyFailure::TooLong | ProxyFailure::RequestHeadersTooLarge)) => {
+                text_response(failure.into())
+            }
             Err(failure) => {
                 tracing::debug!(?failure, "external authentication request failed");
                 text_response(auth_failed())
@@ -133,8 +142,6 @@ impl ProxyState {
         question: AuthRequest,
     ) -> Result<(response::Parts, Option<Bytes>), ProxyFailure> {
         let backend = live.backends.get(&question.backend).ok_or(ProxyFailure::Missing)?;
-        let _ticket =
-            self.concurrency.try_acquire(("inquiry", &question.backend), MAX_IN_FLIGHT).ok_or(ProxyFailure::Timeout)?;
         let (head, body) = question.request.into_parts();
         let retry_head = head.method.is_idempotent().then(|| head.clone());
         let (protocol, trust) = (question.protocol, backend.trust.as_ref());
@@ -151,36 +158,40 @@ impl ProxyState {
     }
 }
 
-/// `None` if there is no route to the auth service.
 fn build_auth_request(
     live: &ActiveConfig,
     auth: &ExternalAuthConfig,
     original: &RequestInfo<'_>,
-) -> Option<AuthRequest> {
-    let fill = |text: &str| variables::fill(text, original).ok();
-    let place = format!("http://{}{}", fill(&auth.host)?, fill(&auth.target)?);
-    let mut request = Request::builder().method(auth.method.as_str()).uri(place).body(body::empty()).ok()?;
+) -> Result<AuthRequest, ProxyFailure> {
+    let place =
+        format!("http://{}{}", variables::fill(&auth.host, original)?, variables::fill(&auth.target, original)?);
+    let request = Request::builder().method(auth.method.as_str()).uri(place).body(body::empty());
+    let mut request = request.map_err(|_| ProxyFailure::Malformed)?;
     let mut target = RequestTarget::from_request(&request)?;
     *request.headers_mut() = auth_request_headers(auth, original, &target);
     let (backend, protocol, beyond) = match &auth.backend {
-        Some(backend) => {
-            (backend.clone(), auth.protocol, PathAndQuery::try_from(target.with_query(&target.path)).ok()?)
-        }
+        Some(backend) => (
+            backend.clone(),
+            auth.protocol,
+            PathAndQuery::try_from(target.with_query(&target.path)).map_err(|_| ProxyFailure::Malformed)?,
+        ),
         None => {
-            let RouteMatch { entry, target_entry } = route_to_service(live, auth, &target, &request, original.visitor)?;
+            let RouteMatch { entry, target_entry } =
+                route_to_service(live, auth, &target, &request, original.visitor).ok_or(ProxyFailure::Missing)?;
             let options = &entry.route.options;
             if let Some(host) = &options.host {
                 target.host = value(host);
                 request.headers_mut().insert(header::HOST, target.host.clone());
             }
-            headers::edit(request.headers_mut(), &options.request_headers);
-            let beyond = target.backend_path(&entry, request.headers_mut()).ok()?;
+            headers::edit(request.headers_mut(), &options.request_headers, MAX_REQUEST_HEADERS)
+                .map_err(|_| ProxyFailure::RequestHeadersTooLarge)?;
+            let beyond = target.backend_path(&entry, request.headers_mut())?;
             (target_entry.route.backend.clone(), target_entry.route.protocol, beyond)
         }
     };
     let (mut head, body) = request.into_parts();
-    target.apply_to(&mut head, beyond, protocol)?;
-    Some(AuthRequest { backend, protocol, request: Request::from_parts(head, body) })
+    target.apply_to(&mut head, beyond, protocol).ok_or(ProxyFailure::Malformed)?;
+    Ok(AuthRequest { backend, protocol, request: Request::from_parts(head, body) })
 }
 
 /// The auth request's headers: the client's, plus the description of the original request.
@@ -252,8 +263,7 @@ fn relay_response(mut head: response::Parts, text: Bytes) -> Response<Body> {
 fn denial(auth: &ExternalAuthConfig, original: &RequestInfo<'_>, head: &response::Parts) -> LocalResponse {
     let (status, auth_response) = (head.status, &head.headers);
     let mut refusal = match (status, &auth.sign_in) {
-        (StatusCode::UNAUTHORIZED, Some(place)) => variables::fill(place, original)
-            .map_or_else(|_| early_response::too_long(), |place| LocalResponse::redirect(302, &place)),
+        (StatusCode::UNAUTHORIZED, Some(place)) => LocalResponse::redirect(302, variables::fill(place, original)),
         (StatusCode::UNAUTHORIZED, None) => LocalResponse::new(status, "authentication required\n"),
         (StatusCode::FORBIDDEN, _) => LocalResponse::new(status, "access denied\n"),
         _ => return auth_failed(),
@@ -361,6 +371,13 @@ mod tests {
         let gone = ExternalAuthConfig { backend: Some("gone".to_owned()), ..asked };
         proxy.set(table_with_auth(gone).await);
         assert!(exchange(&door, &from("anna")).await.starts_with("HTTP/1.1 500"));
+    }
+
+    #[tokio::test]
+    async fn an_oversized_auth_url_gets_414() {
+        let auth = ExternalAuthConfig { target: "$request_uri".repeat(16), ..inquiry(Some("door"), "auth") };
+        let (_proxy, door) = proxy(table_with_auth(auth).await).await;
+        assert!(exchange(&door, &get(&format!("/{}", "a".repeat(8000)))).await.starts_with("HTTP/1.1 414"));
     }
 
     #[tokio::test]

@@ -27,8 +27,15 @@ pub(super) struct RequestTarget {
 }
 
 impl RequestTarget {
+    pub(super) fn from_request<B>(request: &Request<B>) -> Result<Self, ProxyFailure> {
+        if request.uri().path().len() > MAX_PATH_BYTES {
+            return Err(ProxyFailure::TooLong);
+        }
+        Self::parse(request).ok_or(ProxyFailure::Malformed)
+    }
+
     /// `None` if the request is ambiguous, so that other servers might interpret it differently.
-    pub(super) fn from_request<B>(request: &Request<B>) -> Option<Self> {
+    fn parse<B>(request: &Request<B>) -> Option<Self> {
         let headers = request.headers();
         let mut hosts = headers.get_all(header::HOST).iter();
         let (given, another) = (hosts.next(), hosts.next());
@@ -39,8 +46,7 @@ impl RequestTarget {
             None => return None,
         };
         let is_host = host.len() <= MAX_HOST_BYTES && !host.contains(['@', '/']);
-        let is_short = request.uri().path().len() <= MAX_PATH_BYTES;
-        let fits = another.is_none() && is_host && is_short && request.method() != Method::CONNECT;
+        let fits = another.is_none() && is_host && request.method() != Method::CONNECT;
         let path = path::normalize(request.uri().path()).filter(|_| fits)?.into_owned();
         let query = request.uri().query().map(str::to_owned);
         Some(Self { host: value(host), name: path::host(host), path, query })
