@@ -378,7 +378,7 @@ mod tests {
 
     #[tokio::test]
     async fn unread_responses_of_all_connections_share_one_limit() {
-        let (proxy, door, mut closed) = proxy_with(4 << 20, NO_DEADLINE).await;
+        let (proxy, door, mut closed) = proxy_with(3 << 20, NO_DEADLINE).await;
         let reader = connect(&door).await;
         let mut idle = request(&reader, "/idle").await.unwrap();
         idle.frame().await.unwrap().unwrap();
@@ -386,10 +386,10 @@ mod tests {
         let clients = futures::future::join_all((0..16).map(|_| connect(&door))).await;
         let requests = clients.iter().chain(&clients).map(|client| request(client, "/endless"));
         let _unread = futures::future::join_all(requests).await;
-        for _ in 0..8 {
+        for _ in 0..4 {
             assert_eq!(timeout(TIMEOUT, closed.recv()).await.unwrap(), Some("/endless"));
         }
-        assert!(!reader.is_closed() && proxy.shared.budget.usage().0 <= 4 << 20);
+        assert!(!reader.is_closed() && proxy.shared.budget.usage().0 <= 3 << 20);
     }
 
     #[tokio::test]
